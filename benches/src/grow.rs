@@ -3,15 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::answer_check::AnswerChecker;
+use crate::binding::System;
 use crate::cluster::{Cluster, connect};
 use crate::failure::Failure;
 use crate::load::{self, LoadOptions};
-use crate::port::System;
 use crate::report::Row;
 use crate::results::Results;
-use crate::rig::{SHARDS, TestbedOptions, cluster_options, preload, scan};
 use crate::suite::CALLERS;
-use crate::witness::AnswerChecker;
+use crate::testbed::{SHARDS, TestbedOptions, cluster_options, preload, scan};
 use crate::workload::{Distribution, Mix, Workload};
 
 /// Key count when another parameter varies: large enough that concurrent writes to one key are

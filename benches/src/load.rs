@@ -11,11 +11,11 @@ use futures_util::stream::{self, StreamExt, TryStreamExt};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use crate::answer_check::{self, AnswerChecker, TrackedWrite};
+use crate::binding::{Binding, Entry, System};
 use crate::failure::Failure;
-use crate::port::{Binding, Entry, System};
 use crate::schedule::{latency_start, offset};
 use crate::tally::Tally;
-use crate::witness::{self, AnswerChecker, TrackedWrite};
 use crate::workload::{Generator, OpKind, Workload, key};
 
 /// Concurrent writers during the preload. Fewer run if their values would exceed `FILL_BYTES` in
@@ -121,7 +121,7 @@ impl Operate for Caller {
             }
             OpKind::Insert => {
                 let number = self.choices.new_number();
-                let value = self.choices.value(&witness::loaded(number));
+                let value = self.choices.value(&answer_check::loaded(number));
                 self.binding.put(key(number), value).await
             }
             OpKind::Scan => self.scan().await,
@@ -250,7 +250,7 @@ pub async fn fill(system: &System, workload: &Workload) -> Result<(), Failure> {
                     return Ok(());
                 }
                 let numbers = first..(first + batch as u64).min(keys);
-                let entry = |number| (key(number), choices.value(&witness::loaded(number)));
+                let entry = |number| (key(number), choices.value(&answer_check::loaded(number)));
                 put_with_retry(&mut binding, numbers.map(entry).collect()).await?;
             }
         });

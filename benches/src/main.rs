@@ -10,24 +10,24 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use coracle_benches::aims::{self, Aim};
+use coracle_benches::answer_check::AnswerChecker;
 use coracle_benches::baseline::Baseline;
+use coracle_benches::binding::System;
 use coracle_benches::cluster::{ClusterOptions, connect};
 use coracle_benches::failure::Failure;
 use coracle_benches::grow::{self, Axis};
-use coracle_benches::limit::{disk, echo, rocksdb};
+use coracle_benches::limit::{disk, echo, state_store};
 use coracle_benches::load::{self, LoadOptions};
 use coracle_benches::micro::{self, MicroResult};
 use coracle_benches::overload::Overload;
 use coracle_benches::page::{self, ReportPage};
 use coracle_benches::peer::etcd::Etcd;
 use coracle_benches::peer::redis::Redis;
-use coracle_benches::port::System;
 use coracle_benches::report::{self, Row};
 use coracle_benches::results::Results;
-use coracle_benches::rig::{Testbed, TestbedOptions, scan};
 use coracle_benches::stages;
 use coracle_benches::suite::{self, Suite, Timing};
-use coracle_benches::witness::AnswerChecker;
+use coracle_benches::testbed::{Testbed, TestbedOptions, scan};
 use coracle_benches::workload::{self, Distribution, Mix, Workload};
 
 /// Benchmarks a Coracle cluster and the limits of this machine.
@@ -427,7 +427,7 @@ fn measure_limit(limit: Limit) -> Result<(), Failure> {
         }
         Limit::Rocksdb { dir, batch, seconds, data, json } => {
             let window = Duration::from_secs(seconds);
-            let written = rocksdb::run(&dir, &data.put_workload()?, batch, window)?;
+            let written = state_store::run(&dir, &data.put_workload()?, batch, window)?;
             let title = format!(
                 "batches of {batch} puts, values of {} bytes, in {}; the last flush took {}",
                 data.value,

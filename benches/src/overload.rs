@@ -4,15 +4,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::answer_check::AnswerChecker;
+use crate::binding::System;
 use crate::cluster::{Cluster, connect};
 use crate::failure::Failure;
 use crate::load::{self, LoadOptions, read_all};
-use crate::port::System;
 use crate::process::Quota;
 use crate::report::{self, Row};
 use crate::results::Results;
-use crate::rig::{SHARDS, TestbedOptions, cluster_options, preload};
-use crate::witness::AnswerChecker;
+use crate::testbed::{SHARDS, TestbedOptions, cluster_options, preload};
 use crate::workload::{Distribution, Mix};
 
 /// CPU quota of all nodes together, chosen so that the load generator has more.

@@ -14,8 +14,8 @@ use crate::peer::etcd::Etcd;
 use crate::peer::redis::Redis;
 use crate::report::{self, Row};
 use crate::results::Results;
-use crate::rig::SHARDS;
 use crate::stages::{ClusterStats, STAGES};
+use crate::testbed::SHARDS;
 use crate::workload::Workload;
 
 /// Static text on the optimisations made.

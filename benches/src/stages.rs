@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 use coracle_client::Client;
 use serde_json::{Value, json};
 
+use crate::answer_check::AnswerChecker;
+use crate::binding::System;
 use crate::cluster::{Cluster, ClusterOptions, connect};
 use crate::failure::Failure;
 use crate::limit::disk;
 use crate::load::{self, LoadOptions};
 use crate::metrics::{Scrape, cpu_time};
-use crate::port::System;
 use crate::report::{self, Row};
-use crate::witness::AnswerChecker;
 use crate::workload::{OpKind, Workload};
 
 /// Block size of the disk benchmark: the size of a log append for one small command.

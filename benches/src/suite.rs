@@ -3,17 +3,17 @@
 
 use std::time::{Duration, Instant};
 
+use crate::binding::System;
 use crate::cluster::Cluster;
 use crate::failure::Failure;
-use crate::limit::alone;
 use crate::limit::disk;
 use crate::limit::echo::{self, FrameOptions};
+use crate::limit::rocksdb;
 use crate::load::{self, LoadOptions, Tallies};
-use crate::port::System;
 use crate::report::Row;
 use crate::results::Results;
-use crate::rig::{Testbed, TestbedOptions, cluster_options, scan};
 use crate::stages::{self, ClusterStats};
+use crate::testbed::{Testbed, TestbedOptions, cluster_options, scan};
 use crate::workload::{Distribution, Mix, OpKind, Workload, ycsb};
 
 /// Number of callers in most cells.
@@ -152,7 +152,7 @@ impl Suite<'_> {
         let tally = measured.await.map_err(Failure::of("measure the disk"))??;
         self.results.record("disk", Row::new("disk", &tally, window));
         let (window, plain) = (self.timing.window / 2, &self.testbed.plain);
-        let singly = tokio::task::block_in_place(|| alone::single_puts(plain, window))?;
+        let singly = tokio::task::block_in_place(|| rocksdb::single_puts(plain, window))?;
         self.results.record("rocksdb singly", Row::new("rocksdb singly", &singly, window));
         for (cell, threads, batch) in [("64 threads", 64, 1), ("batches of 256", 1, 256)] {
             let rate = tokio::task::block_in_place(|| plain.puts(threads, batch, window))?;
@@ -210,7 +210,7 @@ impl Suite<'_> {
         self.results.record_figure(&format!("{cell}/puts per sync"), batch);
         let (dir, window) = (self.testbed.dir(), self.timing.window);
         let rate = tokio::task::block_in_place(|| {
-            alone::three_replicas(dir, workload, batch as usize, window)
+            rocksdb::three_replicas(dir, workload, batch as usize, window)
         })?;
         self.figure(&format!("{cell}/rocksdb"), rate);
         Ok(())

@@ -5,7 +5,7 @@ pub mod config;
 pub mod context;
 pub mod health;
 pub mod keyspace;
-pub mod leave;
+pub mod node_lifecycle;
 pub mod node;
 pub mod operation;
 pub mod pages;

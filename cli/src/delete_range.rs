@@ -10,12 +10,12 @@ use futures_util::TryStreamExt;
 use serde::{Deserialize, Serialize};
 
 use crate::args::{DeleteRange, Encoding, Global};
-use crate::ask;
 use crate::context::{EnvVars, resolve};
 use crate::data::{decode, keyspace_name};
 use crate::encoding;
 use crate::failure::Failure;
 use crate::output::{Output, count};
+use crate::prompt;
 use crate::state;
 
 /// Interval between state saves. Bounds the work that a resumed command repeats.
@@ -81,7 +81,7 @@ pub async fn run(delete: DeleteRange, global: &Global, output: &Output) -> Resul
     if is_everything && !delete.yes && !delete.dry_run {
         let what = format!("this deletes every key of keyspace {name}");
         let next = "pass --yes, or specify a range with --prefix, --start or --end";
-        ask::confirm_keyspace(&name, &what, next, output).await?;
+        prompt::confirm_keyspace(&name, &what, next, output).await?;
     }
     let client = target.client(global).await?;
     let origin = match &delete.resume {

@@ -28,10 +28,10 @@ pub use self::replicas::{
 };
 pub use self::report::{NodeProblem, NodeReport};
 pub use self::reshape::{Merge, MergeStep, ShardMerge, ShardSplit, Split, SplitAt, SplitStep};
+use crate::cluster_header::any_cluster;
 use crate::connection::fault_of;
 use crate::driver::{Driver, closed};
 use crate::error::Error;
-use crate::meant::any_cluster;
 use crate::pipeline::Pipeline;
 use crate::retry::REDIRECTS_MAX;
 use crate::topology::{ClusterMap, EntityRule, KeyspaceInfo, Node, NodeId, ReplicaId, ShardId};

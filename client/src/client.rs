@@ -18,7 +18,7 @@ use crate::admin::Admin;
 use crate::connection::Dialer;
 use crate::driver::{CallSettings, Driver, TIMEOUT_MAX};
 use crate::error::Error;
-use crate::follow::MapWatcher;
+use crate::map_watcher::MapWatcher;
 use crate::net::{AddressMap, MappedNet, Net, RealNet};
 use crate::pipeline::{Pool, Tasks, WhenFull};
 use crate::range::DeleteRange;

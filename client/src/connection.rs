@@ -24,7 +24,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{ConnectError, Status};
 
-use crate::meant::ClusterHeader;
+use crate::cluster_header::ClusterHeader;
 use crate::net::{Net, Stream};
 
 /// Wait before the first probe of an unreachable node. Short, because the node may only have

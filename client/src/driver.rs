@@ -17,13 +17,13 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::DropGuard;
 
 use crate::answer::may_lack_value;
-use crate::budget::RetryBudget;
 use crate::error::{Error, ErrorInner, ErrorKind};
-use crate::follow::MapWatcher;
 use crate::hedge::HedgePolicy;
-use crate::near::ReplicaSelector;
+use crate::map_watcher::MapWatcher;
 use crate::pipeline::{Tasks, WhenFull};
+use crate::replica_selector::ReplicaSelector;
 use crate::retry::{AttemptInfo, Decision, Failure, RetryStep, decide};
+use crate::retry_budget::RetryBudget;
 use crate::route::{Leader, NoRoute, Route};
 use crate::session::{Consistency, OpenWrite};
 use crate::stats::Counters;

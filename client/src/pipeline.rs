@@ -27,7 +27,7 @@ use tokio_util::task::TaskTracker;
 use tonic::Status;
 
 use crate::connection::{Connection, Dialer, fault_of};
-use crate::places::{NodeLimiter, Slot, SlotOutcome};
+use crate::node_limiter::{NodeLimiter, Slot, SlotOutcome};
 use crate::stats::Counters;
 
 /// Behaviour of a call when a node's pipeline is full.

@@ -1,5 +1,5 @@
 //! Caches the shard map and known leaders in an immutable, atomically swapped table, and finds the
-//! shard and node for a key. `follow` fetches the maps.
+//! shard and node for a key. `map_watcher` fetches the maps.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::Status;
 
-use crate::near::ReadableReplica;
+use crate::replica_selector::ReadableReplica;
 use crate::topology::{ClusterMap, NodeId, ShardId};
 
 /// The route cache. Readers load the current table without a lock.

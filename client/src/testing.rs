@@ -79,18 +79,18 @@ mod reshape;
 mod range;
 mod read;
 mod scan;
-mod seen;
+mod request_log;
 mod services;
 mod wire;
 mod write;
 
 pub use faults::{Act, Hold, Refusal};
-pub use seen::{Counts, Request};
+pub use request_log::{Counts, Request};
 
 use faults::Faults;
 use model::Model;
 use read::ReadMiss;
-use seen::RequestLog;
+use request_log::RequestLog;
 use wire::Links;
 use write::Write;
 
@@ -557,7 +557,7 @@ impl FakeCluster {
 impl FakeState {
     /// Returns the delay and the action for a request.
     fn next(&mut self, node: NodeId, operation: &Operation) -> (Duration, Act) {
-        let request = seen::describe(node, operation);
+        let request = request_log::describe(node, operation);
         let place = self.model.locate(&request.keyspace, &request.key, None);
         let is_silent = place.is_ok_and(|place| self.faults.silent.contains(&place.shard));
         if is_silent && matches!(request.consistency, None | Some(Consistency::Linearizable)) {

@@ -18,8 +18,8 @@ use coracle_storage::options::Sabotage;
 use crate::chaos::Suite;
 use crate::measure::scan_reader::ReaderOptions;
 use crate::measure::{
-    elastic, exactly_once, failover, foretold, hot, lost, reads, reclaim, reclaim_store,
-    saturation, scan, steps,
+    elastic, exactly_once, failover, hot, lost, plan, reads, reclaim, reclaim_store, saturation,
+    scan, steps,
 };
 use crate::replay;
 
@@ -440,7 +440,7 @@ pub fn run(args: Args) -> ExitCode {
         Command::Reads(cmd) => reads::run(&cmd.options()),
         Command::Elastic(cmd) => elastic::run(&cmd.options()),
         Command::Steps(cmd) => steps::run(&cmd.options()),
-        Command::Plan(cmd) => foretold::run(&cmd.options()),
+        Command::Plan(cmd) => plan::run(&cmd.options()),
         Command::Hot(cmd) => hot::run(&cmd.options()),
         Command::Lost(cmd) => lost::run(&cmd.options()),
     };

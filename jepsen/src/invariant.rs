@@ -1,50 +1,50 @@
 //! Samples the running nodes and checks the invariants that must hold in every run, in addition to
 //! the history checkers. Each invariant has its own file and keeps its own state.
 
-mod a_replica_stays;
-mod applied_only_forward;
+mod unique_replica_ids;
+mod monotonic_applied;
 pub mod arcs_tile;
 mod committed_is_final;
 mod committed_is_on_a_majority;
-mod epochs_only_forward;
-mod leaders_hold_what_is_committed;
+mod monotonic_epochs;
+mod leader_completeness;
 mod learners_never_vote;
 mod log_is_bounded;
 mod maps_agree;
-mod members_are_known_once;
-mod nothing_stops_by_itself;
+mod distinct_voters;
+mod no_replica_fails;
 mod one_arc_per_epoch;
-mod one_leader_is_known_per_term;
+mod leader_agreement;
 mod one_leader_per_term;
-mod only_forward;
+mod monotonic_terms;
 mod progress_is_in_order;
 pub mod replicas_agree;
-mod restarted_give_no_vote;
+mod vote_embargo;
 mod terms_rise_with_the_log;
-mod the_deposed_read_nothing;
+mod no_deposed_reads;
 
-use coracle_raft::descriptor::Descriptor;
-use coracle_raft::leadership::{GroupStatus, RaftRole};
+use coracle_raft::command::descriptor::Descriptor;
+use coracle_raft::raft_status::{GroupStatus, RaftRole};
 use tokio::time::Instant;
 
 use crate::cluster::sim::SimCluster;
-use a_replica_stays::UniqueReplicaIds;
-use applied_only_forward::MonotonicApplied;
 use committed_is_final::CommittedIsFinal;
-use epochs_only_forward::MonotonicEpochs;
-use leaders_hold_what_is_committed::LeaderCompleteness;
+use distinct_voters::DistinctVoters;
+use leader_agreement::LeaderAgreement;
+use leader_completeness::LeaderCompleteness;
 use learners_never_vote::LearnersNeverVote;
 use maps_agree::MapsAgree;
-use members_are_known_once::DistinctVoters;
-use nothing_stops_by_itself::NoReplicaFails;
+use monotonic_applied::MonotonicApplied;
+use monotonic_epochs::MonotonicEpochs;
+use monotonic_terms::MonotonicTerms;
+use no_deposed_reads::NoDeposedReads;
+use no_replica_fails::NoReplicaFails;
 use one_arc_per_epoch::OneArcPerEpoch;
-use one_leader_is_known_per_term::LeaderAgreement;
 use one_leader_per_term::OneLeaderPerTerm;
-use only_forward::MonotonicTerms;
 use progress_is_in_order::ProgressIsInOrder;
-use restarted_give_no_vote::VoteEmbargo;
 use terms_rise_with_the_log::TermsRiseWithTheLog;
-use the_deposed_read_nothing::NoDeposedReads;
+use unique_replica_ids::UniqueReplicaIds;
+use vote_embargo::VoteEmbargo;
 
 /// A sample of one replica's state.
 #[derive(Clone, Debug)]
@@ -201,7 +201,7 @@ impl Monitor {
 
 #[cfg(test)]
 mod tests {
-    use coracle_raft::leadership::Member;
+    use coracle_raft::raft_status::Member;
     use std::sync::LazyLock;
     use std::time::Duration;
 

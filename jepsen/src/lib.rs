@@ -1,7 +1,7 @@
 //! Lists the modules of the fault harness in dependency order.
 #![doc = include_str!("../README.md")]
 
-pub mod luck;
+pub mod rng;
 pub mod history;
 pub mod trace;
 pub mod checker;
@@ -13,7 +13,7 @@ pub mod workload;
 pub mod invariant;
 pub mod nemesis;
 pub mod simulation;
-pub mod smaller;
+pub mod minimize;
 pub mod sweep;
 pub mod measure;
 pub mod chaos;

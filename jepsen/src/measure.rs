@@ -5,7 +5,7 @@ pub mod failover;
 pub mod load;
 pub mod reads;
 mod reads_bounded;
-mod reads_judge;
+mod reads_checker;
 mod reads_rate;
 mod reads_sessions;
 pub mod reclaim;
@@ -17,15 +17,15 @@ pub mod scan_load;
 pub mod scan_reader;
 pub mod scan;
 pub mod attempts;
-pub mod mixed;
+pub mod checked_load;
 pub mod moves;
 pub mod elastic;
 mod steps_work;
 pub mod steps;
-pub mod foretold;
+pub mod plan;
 pub mod hot;
 pub mod lost;
-pub mod stolen;
+pub mod steal_time;
 
 use std::time::Duration;
 

@@ -1,21 +1,21 @@
 //! Draws the fault mix for a seed, schedules the faults, and ends them. Each kind of fault has its
 //! own file.
 
-mod answers;
-mod copies;
+mod lost_responses;
+mod rollbacks;
 mod crashes;
-mod crowds;
+mod connections;
 mod disks;
-mod handovers;
+mod transfers;
 mod links;
 mod moves;
-mod points;
+mod failpoints;
 mod replicas;
 mod reshapes;
-mod scenes;
-mod sluggish;
-mod successors;
-mod times;
+mod scenarios;
+mod slow_nodes;
+mod lagging_leader;
+mod timing;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,9 +28,9 @@ use tokio::time::Instant;
 
 use crate::cluster::sim::SimCluster;
 use crate::invariant::Monitor;
-use crate::luck;
+use crate::rng;
 use crate::trace::Trace;
-pub use times::skew_initial_clock;
+pub use timing::skew_initial_clock;
 
 /// Number of shards whose leaders are targeted; most runs have no more.
 const TARGET_SHARDS: u64 = 8;
@@ -91,7 +91,7 @@ impl Mix {
     /// Includes each kind with probability 2/3, and at least one. Each kind has its own RNG, so
     /// omitting one leaves the others unchanged.
     pub fn draw(seed: u64) -> Mix {
-        let has = |fault: &Fault| luck::of(seed, &format!("{fault:?}")).below(3) != 0;
+        let has = |fault: &Fault| rng::of(seed, &format!("{fault:?}")).below(3) != 0;
         let mut mix = Mix(Fault::value_variants().iter().copied().filter(has).collect());
         let harm = [Fault::Partitions, Fault::FlakyLinks, Fault::Clocks, Fault::Stalls];
         if !harm.iter().any(|fault| mix.has(*fault)) {
@@ -183,7 +183,7 @@ impl<'a> Nemesis<'a> {
     }
 
     fn injector(&'a self, aspect: &str) -> Injector<'a> {
-        Injector { nemesis: self, rng: RefCell::new(luck::of(self.seed, aspect)) }
+        Injector { nemesis: self, rng: RefCell::new(rng::of(self.seed, aspect)) }
     }
 
     /// Injects faults for the given time. The kinds run concurrently, so they overlap.

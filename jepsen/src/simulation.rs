@@ -2,11 +2,11 @@
 //! The run uses one thread and the runtime's paused clock, and depends only on the seed; any
 //! nondeterminism is a bug.
 
-mod asked;
+mod params;
 mod draw;
-mod beside;
-mod rest;
-mod verdict;
+mod side_workload;
+mod leaks;
+mod final_checks;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,12 +25,12 @@ use crate::checker::{Violation, search, witness};
 use crate::cluster::sim::{Settings, SimCluster};
 use crate::history::{Action, EventKind, History, Recorder, Response, SeenValue};
 use crate::invariant::Monitor;
-use crate::luck;
 use crate::nemesis::{self, Mix, Nemesis};
+use crate::rng;
 use crate::situation::Situation;
 use crate::trace::{Detail, Trace};
 use crate::workload::register::{Caller, Load, Worker};
-pub use asked::{RunParams, parse_mutant};
+pub use params::{RunParams, parse_mutant};
 
 /// Interval between samples of the nodes.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
@@ -128,7 +128,7 @@ struct Run {
     helpers: u32,
     history_ms: Option<u64>,
     /// The side workload, which has its own clients.
-    side: beside::SideWorkload,
+    side: side_workload::SideWorkload,
     trace: Trace,
     cluster: SimCluster,
     monitor: RefCell<Monitor>,
@@ -147,13 +147,12 @@ impl Run {
         let mut mix = Mix::draw(seed);
         mix.0.retain(|fault| !options.params.without.contains(fault));
         let history_ms = draw::history_ms(seed);
-        let beside = beside::draw(seed);
+        let beside = side_workload::draw(seed);
         trace.event(format_args!(
             "seed {seed}: {settings:?}, {mix:?}, {clients} clients, {load:?}, history {history_ms:?}, {}",
             beside.name
         ));
-        let cluster =
-            SimCluster::new(settings, luck::of(seed, "cluster").next_u64(), trace.clone());
+        let cluster = SimCluster::new(settings, rng::of(seed, "cluster").next_u64(), trace.clone());
         Run {
             seed,
             options: options.clone(),
@@ -180,7 +179,7 @@ impl Run {
                 self.trace.event(format_args!("the cluster is bootstrapped"));
                 self.set_keyspaces().await;
                 self.run_with_faults().await;
-                verdict::check(&mut self).await;
+                final_checks::check(&mut self).await;
             }
             Ok(Err(why)) => self.violations.push(format!("bootstrap failed: {why}")),
             Err(_) => self.violations.push("bootstrap timed out".to_owned()),
@@ -233,7 +232,7 @@ impl Run {
         // The read-only client must be last.
         let beside = self.side.clients.iter().cloned();
         let clients = beside.chain((1..=reader).map(client_name)).collect();
-        let seed = luck::of(self.seed, "nemesis").next_u64();
+        let seed = rng::of(self.seed, "nemesis").next_u64();
         let (trace, mix) = (self.trace.clone(), self.mix.clone());
         let nemesis = Nemesis::new(&self.cluster, &self.monitor, trace, mix, clients, seed);
         let sample = async {
@@ -242,7 +241,7 @@ impl Run {
                 tokio::time::sleep(SAMPLE_INTERVAL).await;
             }
         };
-        let mut reclaim_rng = luck::of(self.seed, "reclaim");
+        let mut reclaim_rng = rng::of(self.seed, "reclaim");
         let reclaim = async {
             loop {
                 let pause = Duration::from_millis(reclaim_rng.below(RECLAIM_PAUSE_MS_MAX));
@@ -286,7 +285,7 @@ impl Run {
         let (recorder, trace) = (self.recorder.clone(), self.trace.clone());
         let coverage = self.cluster.points.coverage.clone();
         let caller = Caller { number, client, recorder, trace, coverage };
-        Ok(Worker::new(caller, luck::of(self.seed, &client_name(number)), self.load))
+        Ok(Worker::new(caller, rng::of(self.seed, &client_name(number)), self.load))
     }
 
     fn report(mut self) -> Report {
@@ -319,7 +318,7 @@ impl Run {
             ok: of(EventKind::Ok),
             failed: of(EventKind::Fail),
             unknown: of(EventKind::Info),
-            acknowledged: verdict::acknowledged(&history).count() as u64,
+            acknowledged: final_checks::acknowledged(&history).count() as u64,
             elections: self.monitor.borrow().elections(),
             faults: self.faults,
             mix: self.mix.names(),

@@ -4,7 +4,7 @@
 //!
 //! A sweep proves nothing about a situation that it never reaches.
 
-mod trail;
+mod tracker;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,8 +13,8 @@ use coracle_storage::Failpoint;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use trail::Tracker;
-pub use trail::Unfinished;
+use tracker::Tracker;
+pub use tracker::Unfinished;
 
 macro_rules! situations {
     ($($(#[doc = $what:literal])+ $situation:ident = $name:literal,)+) => {

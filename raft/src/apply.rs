@@ -4,7 +4,7 @@
 //! configuration or randomness. All replicas therefore produce the same bytes and replies, also on
 //! replay after a crash and however entries are batched.
 //!
-//! Delete-ranges are evaluated in `range`, splits in `reshape`, merges in `merge`.
+//! Delete-ranges are evaluated in `delete_range`, splits in `reshape`, merges in `merge`.
 //!
 //! # Applying a write
 //!
@@ -29,25 +29,28 @@ use bytes::Bytes;
 use coracle_storage::Mutant;
 use coracle_storage::state::{self, ArcFilter, IndexedBatch, MetaName, Versioned, View, key};
 
+use crate::command::descriptor::Descriptor;
 use crate::command::{
     AbsorbShard, Change, Command, Condition, DecodeError, RequestId, TimestampedCommand, Write,
 };
-use crate::dedup::{IdStatus, WATERMARK_SEQUENCE};
-use crate::descriptor::Descriptor;
-use crate::history::{COUNTER_BITS, PinOutcome, physical_ms};
-use crate::kin::LineageRecord;
 use crate::position::Position;
 use crate::wire::{Malformed, Reader};
+use dedup::{IdStatus, WATERMARK_SEQUENCE};
+use history::{COUNTER_BITS, PinOutcome, physical_ms};
+use lineage::LineageRecord;
 
 mod merge;
-mod range;
+mod delete_range;
 mod reshape;
 mod result;
-mod state_record;
+mod group_state;
+pub mod history;
+pub mod dedup;
+pub(crate) mod lineage;
 
+pub use group_state::GroupState;
 pub use merge::{MergeState, Neighbour};
 pub use reshape::{CHILD_START, Membership, ReshapeRefusal, Reshaped, SplitChild};
-pub use state_record::GroupState;
 
 use result::{FoundVersion, Invalid, StoredResult, Verdict};
 
@@ -356,7 +359,7 @@ fn apply_request(
     let above = state.clock.checked_add(1);
     let above = above.ok_or(ApplyError::ClockExhausted { index: at.index })?;
     let version = at.timestamp.max(above);
-    if range::is_ahead(request, version) {
+    if delete_range::is_ahead(request, version) {
         return refused(Outcome::FenceBeyondClock);
     }
     // Results also age by this time. The group clock alone would not advance within the entry if
@@ -378,11 +381,11 @@ fn apply_request(
         }
     }
     state.clock = version;
-    let verdict = match range::of(request) {
+    let verdict = match delete_range::of(request) {
         Some(range) => {
             let descriptor = state.descriptor.as_ref();
             let descriptor = descriptor.expect("a serving group has a descriptor");
-            range::evaluate(overlay, descriptor, request, range, version)?
+            delete_range::evaluate(overlay, descriptor, request, range, version)?
         }
         None => evaluate(overlay, request, version)?,
     };
@@ -406,7 +409,7 @@ fn malformed(request: &Write) -> Option<&'static str> {
     } else if request.id.lowest_unanswered > request.id.sequence {
         Some(ID_INCONSISTENT)
     } else {
-        range::malformed(request)
+        delete_range::malformed(request)
     }
 }
 

@@ -3,14 +3,16 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::descriptor::Descriptor;
-use crate::history::{Pin, Settings};
+use crate::apply::history::{Pin, Settings};
 use crate::wire::{Malformed, Reader};
+use descriptor::Descriptor;
 
-mod range;
+mod delete_range;
 mod reshape;
+pub mod descriptor;
+pub mod entity_rules;
 
-pub use range::{DeleteRange, KeyHashing, NO_FENCE};
+pub use delete_range::{DeleteRange, KeyHashing, NO_FENCE};
 pub use reshape::{AbsorbShard, AnnounceMerge, EndMerge, FreezeShard, PlannedState, SplitShard};
 
 /// The only command format that this release writes and reads. It is an entry's first byte; 0 and

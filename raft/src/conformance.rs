@@ -17,7 +17,7 @@ use openraft::{OptionalSend, StorageError};
 use tokio_util::sync::CancellationToken;
 
 use crate::log_store::LogStore;
-use crate::snapshot::{CheckpointDir, SnapshotData};
+use crate::network::snapshot::{CheckpointDir, SnapshotData};
 use crate::state_machine::{AppliedState, MachineParts, Startup, StateMachine};
 use crate::types::{LogId, SnapshotMeta, StoredMembership, TypeConfig};
 

@@ -3,7 +3,7 @@
 //! It runs the replica's tasks and handles requests from its peers. The host manages the set of
 //! groups.
 
-mod members;
+mod membership;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,43 +16,44 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::appends::AppendReceiver;
 use crate::clock::HostServices;
+use crate::command::descriptor::Descriptor;
 use crate::command::{Command, Write};
-use crate::descriptor::Descriptor;
-use crate::environment::HostContext;
 use crate::error::GroupError;
+use crate::host_context::HostContext;
 use crate::lag::{LogGrowth, Stragglers};
-use crate::leadership::{GroupStatus, Raft, RaftRole, RaftStatus, RoleWatch};
 use crate::lease::{Timing, VoteEmbargo};
-use crate::load::LoadHistogram;
-use crate::message::{PeerRequest, PeerResponse};
+use crate::load_histogram::LoadHistogram;
 use crate::network::NetworkFactory;
+use crate::network::message::{PeerRequest, PeerResponse};
+use crate::network::snapshot::{Snapshots, blocking};
+use crate::network::transport::{ResponseFuture, TransportError};
 use crate::proposer::Proposer;
 pub use crate::proposer::Written;
-pub use crate::read_point::FixedVersion;
-use crate::read_point::ReadIndex;
+use crate::raft_status::{GroupStatus, Raft, RaftRole, RaftStatus, RoleWatch};
 use crate::reader::Reads;
-use crate::snapshot::{Snapshots, blocking};
+pub use crate::reader::read_index::FixedVersion;
+use crate::reader::read_index::ReadIndex;
 use crate::state_machine::{AppliedState, ReadView};
-use crate::transport::{ResponseFuture, TransportError};
 use crate::types::{MemberNode, NodeId, Position, ShardId};
+use append_receiver::AppendReceiver;
 use install::Installs;
-pub use members::Members;
+pub use membership::Members;
 
 mod bootstrap;
-mod hand_over;
+mod transfer;
 mod install;
 mod merge;
-mod past;
+mod history;
 mod purge;
 mod split;
 mod start;
+pub(crate) mod append_receiver;
 
 pub(crate) use bootstrap::bootstrap_entry;
 use bootstrap::has_only_bootstrap_entry;
+pub use history::Reclaimed;
 pub use merge::{Absorbed, Frozen, MERGE_BYTES_MAX, MergePlan, MergeStatus, PrepareMerge};
-pub use past::Reclaimed;
 pub(crate) use purge::{Keep, Purge, WaitsFor};
 pub use split::{Split, SplitPlan, SplitPoints};
 pub(crate) use start::GroupSpec;
@@ -458,7 +459,7 @@ impl Group {
         if status.leader != Some(node) {
             return;
         }
-        let Some(rank) = crate::membership::campaign_rank(&status, self.replica) else {
+        let Some(rank) = crate::successor::campaign_rank(&status, self.replica) else {
             return;
         };
         let group = self.clone();
@@ -510,7 +511,7 @@ impl Group {
         if !healthy && self.status().state == RaftRole::Leader {
             let (status, fresh) = (self.status(), self.timing.heartbeat * 10);
             // Skip asking the target: this leader can no longer serve anyway.
-            let targets = crate::membership::transfer_targets(&status, self.replica, None, fresh);
+            let targets = crate::successor::transfer_targets(&status, self.replica, None, fresh);
             if let Some((target, _)) = targets.first().copied() {
                 let _ = self.start_transfer(target).await;
             }

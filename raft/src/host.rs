@@ -21,34 +21,34 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::{Clock, HostServices, HybridTime};
-use crate::descriptor::Descriptor;
-use crate::environment::HostContext;
+use crate::command::descriptor::Descriptor;
+use crate::disk_health::{DiskHealth, PROBE_INTERVAL, Probe};
 use crate::error::GroupError;
 use crate::group::{Group, GroupSpec, Reclaimed, bootstrap_entry};
-use crate::health::{DiskHealth, PROBE_INTERVAL, Probe};
-use crate::leadership::RaftRole;
+use crate::host_context::HostContext;
+use crate::keyed_lock::KeyedLock;
 use crate::lease::Timing;
+use crate::network::snapshot::blocking;
+use crate::network::transport::{ResponseFuture, Transport, TransportError};
 use crate::observer::Observer;
+use crate::raft_status::RaftRole;
 use crate::runtime::Ticks;
-use crate::snapshot::blocking;
 use crate::state_machine::{AppliedState, store_dir};
-use crate::transport::{ResponseFuture, Transport, TransportError};
-use crate::turns::KeyedLock;
 use crate::types::{NodeId, ShardId};
 
-mod birth;
-mod bound_log;
-mod expected;
+mod split_child;
+mod log_purge;
+mod prepared_child;
 mod garbage;
 mod log_budget;
-mod lost;
+mod quarantine;
 mod opening;
 mod removal;
-mod tidy;
+mod cleanup;
 
-use expected::PreparedChild;
 pub use log_budget::LogBudget;
 use opening::{clear_dir, initial_bytes, write_initial};
+use prepared_child::PreparedChild;
 use removal::Destroying;
 
 /// Interval between checks of the shared log's size.

@@ -4,6 +4,10 @@
 //! on streams. Every failure maps to `Unreachable`, because openraft retries other errors without
 //! backoff.
 
+pub(crate) mod message;
+pub mod transport;
+pub(crate) mod snapshot;
+
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -23,10 +27,10 @@ use openraft::raft::{
 use tokio::time::Instant;
 
 use crate::log_store::READ_BYTES_MAX;
-use crate::message::{PeerRequest, PeerResponse};
-use crate::snapshot::{SnapshotData, Snapshots};
-use crate::transport::{Address, Lane, Transport, TransportError};
 use crate::types::{LogId, MemberNode, ShardId, TypeConfig, Vote};
+use message::{PeerRequest, PeerResponse};
+use snapshot::{SnapshotData, Snapshots};
+use transport::{Address, Lane, Transport, TransportError};
 
 /// Unacknowledged appends per follower: the leader's in-flight entries plus commit notifications.
 /// At 1 MiB each, a follower that is catching up uses at most a quarter of the lane, so it does not

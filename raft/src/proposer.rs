@@ -28,18 +28,18 @@ use crate::apply::Reply;
 use crate::clock::{CEILING_AHEAD, CEILING_AHEAD_MIN, Clock, HostServices, HybridTime};
 use crate::command::{Command, TimestampedCommand, Write};
 use crate::error::GroupError;
-use crate::leadership::{Raft, RaftStatus};
 use crate::observer::{Observer, Stage};
+use crate::raft_status::{Raft, RaftStatus};
 use crate::state_machine::AppliedState;
 use crate::types::{EncodedCommand, Position, Replies, log_id};
 
-mod answers;
+mod replies;
 mod queue;
 
-use answers::{Proposed, refuse, reply_all, wait_applied};
 use queue::{
     ENTRY_REQUESTS_MAX, FixRequest, ITEM_BYTES, PendingWrite, QUEUE_BYTES_MAX, Queue, QueueItem,
 };
+use replies::{Proposed, refuse, reply_all, wait_applied};
 
 /// Entries in flight, reached with distant followers. Beyond it writes wait for an entry to
 /// complete.

@@ -2,7 +2,10 @@
 //!
 //! A leadership check or read index request serves only the reads that arrived before it. Otherwise
 //! a paused and deposed leader could serve new reads from an old check. Peers' requests join the
-//! leader's own batches. `read_point` obtains the index.
+//! leader's own batches. `read_index` obtains the index.
+
+pub(crate) mod read_index;
+pub(crate) mod read_pool;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,12 +20,12 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::error::GroupError;
-use crate::looks::{self, ReadFn, ReadPool};
-use crate::message::PeerResponse;
+use crate::network::message::PeerResponse;
 use crate::observer::ReadPath;
 use crate::proposer::FixTarget;
-use crate::read_point::{FixedVersion, ReadIndex, Staleness, refusal_of};
 use crate::state_machine::{AppliedState, ReadView};
+use read_index::{FixedVersion, ReadIndex, Staleness, refusal_of};
+use read_pool::{ReadFn, ReadPool};
 
 /// Queued reads and peer requests per group; each holds a closure of about 1 KB. Further ones fail
 /// with `Overloaded`.
@@ -115,7 +118,7 @@ impl Reads {
         read_fn: impl FnOnce(&ReadView) -> T + Send + 'static,
     ) -> Result<T, GroupError> {
         let (answer, receiver) = oneshot::channel();
-        self.submit(deadline, looks::read_fn(answer, read_fn), receiver).await
+        self.submit(deadline, read_pool::read_fn(answer, read_fn), receiver).await
     }
 
     /// Like `linearizable`, for point lookups. Tries a cached read and calls the closure again on a
@@ -126,7 +129,7 @@ impl Reads {
         read_fn: impl Fn(&ReadView) -> T + Send + 'static,
     ) -> Result<T, GroupError> {
         let (answer, receiver) = oneshot::channel();
-        self.submit(deadline, looks::cached_read_fn(answer, read_fn), receiver).await
+        self.submit(deadline, read_pool::cached_read_fn(answer, read_fn), receiver).await
     }
 
     async fn submit<T>(
@@ -193,7 +196,7 @@ impl Reads {
             self.refresh();
         }
         let (answer, receiver) = oneshot::channel();
-        self.pool.push([looks::read_fn(answer, self.within_bound(bound, read_fn))]);
+        self.pool.push([read_pool::read_fn(answer, self.within_bound(bound, read_fn))]);
         let read = receiver.await.unwrap_or(Err(GroupError::Stopped))?;
         if read.is_ok() {
             self.read_index.context().observer().read_indexes(ReadPath::Known, 1);
@@ -231,7 +234,7 @@ impl Reads {
     ) -> Result<T, GroupError> {
         self.reached(index, deadline).await?;
         let (answer, receiver) = oneshot::channel();
-        self.pool.push([looks::read_fn(answer, read_fn)]);
+        self.pool.push([read_pool::read_fn(answer, read_fn)]);
         receiver.await.unwrap_or(Err(GroupError::Stopped))
     }
 

@@ -25,11 +25,11 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use crate::log_store::LogStore;
-use crate::message::{PeerRequest, PeerResponse};
+use crate::network::message::{PeerRequest, PeerResponse};
+use crate::network::snapshot::{CheckpointDir, Snapshot, SnapshotData, SnapshotSlots, Snapshots};
+use crate::network::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
 use crate::observer::{Observer, Stage};
-use crate::snapshot::{CheckpointDir, Snapshot, SnapshotData, SnapshotSlots, Snapshots};
 use crate::state_machine::{AppliedState, MachineParts, Startup, StateMachine};
-use crate::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
 use crate::types::{
     EncodedCommand, Entry, NodeId, Position, ShardId, SnapshotMeta, TypeConfig, Vote, log_id,
 };

@@ -21,14 +21,14 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::apply::{CHILD_START, SplitChild};
-use crate::birth::{ChildSpec, LocalGroupsRef, StartChild};
 use crate::command::AbsorbShard;
+use crate::network::snapshot::{CHECKPOINT_FRESH, CheckpointDir, SnapshotData, blocking};
 use crate::observer::{Observer, Stage};
-use crate::snapshot::{CHECKPOINT_FRESH, CheckpointDir, SnapshotData, blocking};
 use crate::types::{
     Entry, LogId, Membership, Replies, ShardId, SnapshotMeta, StoredMembership, TypeConfig, log_id,
     position,
 };
+use local_groups::{ChildSpec, LocalGroupsRef, StartChild};
 
 type Responder = ApplyResponder<TypeConfig>;
 
@@ -37,11 +37,15 @@ const BATCH_BYTES_MAX: usize = 4 << 20;
 /// Retry interval for work that is blocked on disk space.
 const SPACE_POLL: Duration = Duration::from_secs(1);
 
-mod shared;
+mod applied_state;
+pub mod local_groups;
+pub(crate) mod child_backlog;
+pub(crate) mod merge;
+pub(crate) mod read_view;
 
-pub use shared::ReadView;
-pub(crate) use shared::{AppliedState, applied_bytes};
-use shared::{BusyGuard, ExtraStep, LiveState, PendingFlush, PreparedBatch};
+pub use applied_state::ReadView;
+pub(crate) use applied_state::{AppliedState, applied_bytes};
+use applied_state::{BusyGuard, ExtraStep, LiveState, PendingFlush, PreparedBatch};
 
 /// One replica's state machine.
 pub struct StateMachine {

@@ -11,11 +11,11 @@ use coracle_storage::Mutant;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-mod carried;
+mod cluster_time;
 #[cfg(test)]
 mod tests;
 
-use carried::{ClusterTime, millis};
+use cluster_time::{ClusterTime, millis};
 
 /// Source of wall time. In simulation it can jump, drift or stop.
 pub trait Clock: Send + Sync + 'static {

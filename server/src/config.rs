@@ -3,7 +3,7 @@
 //! keyspaces and shards is stored in Raft instead.
 
 mod check;
-mod handles;
+mod fd_usage;
 mod key;
 mod memory;
 mod problem;
@@ -17,7 +17,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-pub use handles::{FdUsage, handles};
+pub use fd_usage::{FdUsage, handles};
 pub use memory::{memory_bytes, resident_bytes};
 pub use problem::{Code, Excerpt, Origin, Problem};
 pub use source::{Flag, SourceFile, Sources};

@@ -3,7 +3,7 @@
 
 mod file;
 mod peers;
-mod starts;
+mod start_history;
 
 use std::fmt;
 use std::io;
@@ -16,7 +16,7 @@ use coracle_storage::{Fs, OpenMode};
 use rand::{Rng, RngExt};
 
 pub use peers::{Peer, Peers};
-pub use starts::{Fingerprint, PeerStarts, RolledBack, Start, StartHistory};
+pub use start_history::{Fingerprint, PeerStarts, RolledBack, Start, StartHistory};
 
 use file::{FieldReader, FieldWriter};
 

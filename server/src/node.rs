@@ -4,16 +4,19 @@
 //! (through `init` or `join`), it answers only operators and other nodes. It then opens its log and
 //! groups and serves clients.
 
-mod emptying;
-mod front;
+mod keyspace_cleanup;
 mod gauges;
-mod keeping;
-mod starting;
+mod persist;
+mod catch_up;
 mod member;
 mod health;
-mod stopping;
+mod shutdown;
 mod problems;
-mod under_way;
+mod in_flight;
+pub(crate) mod memory;
+pub mod data_dir;
+pub mod gossip;
+pub mod run;
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -43,22 +46,23 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 use crate::clock::{Clock, PeerClocks};
-use crate::cluster::{self, InitError, InitOptions, PeerCommands};
 use crate::config::Config;
-use crate::home::DataDir;
-use crate::http::Probe;
+use crate::control::controller::{self, InitError, InitOptions, PeerCommands};
 use crate::identity::{self, ClusterId, Locking};
-use crate::map::MapCache;
 use crate::metrics::{Build, Metrics};
 use crate::net::{Listener, Net};
-use crate::peers::Gossip;
-use crate::service::admin::{Admin, Operator, not_initialized};
-use crate::service::cluster::ClusterApi;
-use crate::service::health::{Health, reflection};
-use crate::service::kv::Kv;
-use crate::service::{own_cluster, unsent};
+use crate::rpc::admin::{Admin, Operator, not_initialized};
+use crate::rpc::cluster::ClusterApi;
+use crate::rpc::health::{Health, reflection};
+use crate::rpc::http::Probe;
+use crate::rpc::kv::Kv;
+use crate::rpc::listener;
+use crate::rpc::listener::{ClientListener, ConnectionLimiter};
+use crate::rpc::{cluster_check, response_bytes};
+use crate::shard_map::MapCache;
 use crate::transport::{PeerTransport, Settings};
-use front::{ClientListener, ConnectionLimiter};
+use data_dir::DataDir;
+use gossip::Gossip;
 use health::NodeHealth;
 use member::{CommandsOverTransport, KeyspacesOfCluster, Member, OpenLog, PeerHandler};
 
@@ -148,7 +152,7 @@ impl NodeContext {
             parts.exec.clone(),
             stop.clone(),
         );
-        transport.restore_starts(keeping::from_disk(&data_dir.peer_starts()));
+        transport.restore_starts(persist::from_disk(&data_dir.peer_starts()));
         Arc::new(NodeContext {
             parts,
             data_dir,
@@ -221,7 +225,7 @@ impl Operator for NodeContext {
         // A map past its first epoch means that the cluster exists, even if a plan remains.
         if let Some(map) = self.map.current().filter(|map| map.epoch().0 > 1) {
             if map.all_shards().all(|shard| !shard.forming) {
-                cluster::IdentityStore::drop_plan(&*self.data_dir);
+                controller::IdentityStore::drop_plan(&*self.data_dir);
             }
             return Err(InitError::Already);
         }
@@ -231,7 +235,8 @@ impl Operator for NodeContext {
         };
         let commands = self.commands();
         let plan =
-            cluster::plan_and_adopt(&*commands, &*self.data_dir, options, random, deadline).await?;
+            controller::plan_and_adopt(&*commands, &*self.data_dir, options, random, deadline)
+                .await?;
         let member = tokio::time::timeout_at(deadline, self.started()).await;
         let member =
             member.map_err(|_| InitError::TimedOut("for this node to start".to_owned()))?;
@@ -369,13 +374,13 @@ impl Node {
         let common = Routes::new(health_server).add_service(v1).add_service(v1alpha);
         let age = config.limits.connection_age.map(|age| (age, ctx.draw("connection ages")));
         let limiter = ConnectionLimiter::new(config.limits.connections, ctx.parts.fs.clone());
-        let settings = front::Settings { limiter, age, ending: ctx.ending.clone() };
+        let settings = listener::Settings { limiter, age, ending: ctx.ending.clone() };
         let starting = refusing(common.clone(), still_starting);
         let (front, accept) = ClientListener::new(client, settings, exec.clone(), starting);
         let front = Arc::new(front);
         exec.spawn("client listener", Box::pin(accept));
         let probe = Arc::new(NodeHealth(ctx.clone()));
-        let metrics = crate::http::serve(http, probe.clone(), exec.clone(), stop);
+        let metrics = crate::rpc::http::serve(http, probe.clone(), exec.clone(), stop);
         exec.spawn("http listener", Box::pin(metrics));
         exec.spawn("health", Box::pin(async move { probe.publish(health).await }));
         let own = ctx.data_dir.own();
@@ -545,8 +550,8 @@ impl NodeContext {
                     .max_encoding_message_size(limit),
             )
             .add_service(AdminServiceServer::new(Admin(self.clone())));
-        let routes = own_cluster::only(routes, &member.own.cluster_id);
-        front.serve(unsent::counted(routes, member.router.admission()));
+        let routes = cluster_check::only(routes, &member.own.cluster_id);
+        front.serve(response_bytes::counted(routes, member.router.admission()));
         self.member.send_replace(Some(member));
     }
 
@@ -572,7 +577,7 @@ impl NodeContext {
             let commands = joining.commands();
             match kept.await {
                 Ok(Ok(nonce)) => {
-                    cluster::join_cluster(&*commands, &*joining.data_dir, nonce, stop).await;
+                    controller::join_cluster(&*commands, &*joining.data_dir, nonce, stop).await;
                 }
                 Ok(Err(error)) => tracing::error!(error, "this node cannot join automatically"),
                 Err(_) => {}

@@ -13,7 +13,7 @@ use parking_lot::{Condvar, Mutex};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
-use crate::point::{FailAction, Failpoint};
+use crate::failpoint::{FailAction, Failpoint};
 
 /// A blocking job.
 pub type Job = Box<dyn FnOnce() + Send + 'static>;

@@ -1,7 +1,7 @@
 //! Declares the storage crate's modules and re-exports.
 #![doc = include_str!("../README.md")]
 
-pub mod point;
+pub mod failpoint;
 pub mod exec;
 pub mod fs;
 mod replica;
@@ -13,10 +13,10 @@ pub mod state;
 
 pub use error::Error;
 pub use exec::{Exec, Job, RealExec, Task, Wake};
+pub use failpoint::Failpoint;
 pub use fs::{File, Fs, OpenMode, RealFs, Space};
 pub use log::{
     Damage, Done, Log, LogEntry, LogStats, Recovery, ReplicaId, ReplicaLogState, SegmentPin,
 };
 pub use mutant::Mutant;
 pub use options::LogOptions;
-pub use point::Failpoint;

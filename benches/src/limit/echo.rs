@@ -18,9 +18,9 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::answer_check;
 use crate::failure::Failure;
 use crate::peer::etcd::dial;
-use crate::witness;
 use crate::workload::{Generator, OpKind, Workload, key};
 
 /// A server that returns empty responses.
@@ -169,7 +169,7 @@ fn frame(choices: &mut Generator, frames: FrameOptions) -> v1::PipelineRequests 
             _ => Operation::Put(v1::PutRequest {
                 keyspace,
                 key: key(number),
-                value: choices.value(&witness::loaded(number)),
+                value: choices.value(&answer_check::loaded(number)),
                 request_id: Some(v1::RequestId {
                     client: u64::MAX,
                     sequence: number,

@@ -6,10 +6,10 @@ use coracle_client::{EntityRule, Error};
 use serde::Serialize;
 
 use crate::args::{Global, Keyspace};
-use crate::ask;
 use crate::encoding::escape;
 use crate::failure::Failure;
 use crate::output::{Column, Output};
+use crate::prompt;
 
 use super::client;
 
@@ -54,7 +54,7 @@ pub async fn run(command: Keyspace, global: &Global, output: &Output) -> Result<
             };
             if !yes && !dry_run {
                 let what = format!("this deletes keyspace {name} with all its keys");
-                ask::confirm_keyspace(&name, &what, "pass --yes", output).await?;
+                prompt::confirm_keyspace(&name, &what, "pass --yes", output).await?;
             }
             let what = format!("delete keyspace {name:?}");
             let deleted = admin.delete_keyspace(&keyspace, dry_run).await;

@@ -9,7 +9,7 @@ use crate::args::{Format, Global, Node};
 use crate::failure::Failure;
 use crate::output::{Column, Output, bytes, duration};
 
-use super::{ClusterState, leave};
+use super::{ClusterState, node_lifecycle};
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -85,7 +85,7 @@ fn stat(node: &NodeView, cell: impl FnOnce(&NodeStats) -> String) -> String {
 /// Runs a `node` subcommand.
 pub async fn run(command: Node, global: &Global, output: &Output) -> Result<(), Failure> {
     let Node::Ls { all, .. } = command else {
-        return leave::run(command, global, output).await;
+        return node_lifecycle::run(command, global, output).await;
     };
     let cluster = ClusterState::of(global).await?;
     let mut views = views(&cluster);

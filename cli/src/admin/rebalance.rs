@@ -10,9 +10,9 @@ use coracle_client::{Client, Error, ErrorKind};
 use serde::Serialize;
 
 use crate::args::{Apply, BalancerArgs, Format, Global, OperationArg, Rebalance, Switch};
-use crate::ask;
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, bytes, duration, render};
+use crate::prompt;
 
 use super::operation::{self, OperationView, now_ms};
 use super::plan::{self, PlanView};
@@ -200,7 +200,7 @@ async fn confirm(question: &str, apply: &Apply, output: &Output) -> Result<(), F
         let failure = Failure::usage("this moves data and needs confirmation, but cannot prompt");
         return Err(failure.next("pass --yes, or preview with --dry-run"));
     }
-    let answer = ask::answer(question, output).await?;
+    let answer = prompt::answer(question, output).await?;
     match ["y", "yes"].contains(&answer.to_lowercase().as_str()) {
         true => Ok(()),
         false => Err(Failure::usage("nothing was moved")),

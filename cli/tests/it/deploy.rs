@@ -12,7 +12,7 @@ use coracle_cli::args::{Cli, Command};
 use coracle_cli::server::DRAIN_DEADLINE;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::lone::coracle;
+use crate::offline::coracle;
 
 /// Timeout, sized for startup on a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(60);

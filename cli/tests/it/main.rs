@@ -5,7 +5,7 @@
 mod deploy;
 mod e2e;
 mod help;
-mod lone;
-mod pictures;
+mod offline;
+mod rendering;
 mod upgrade;
 mod workspace;

@@ -17,7 +17,7 @@ use base64::engine::general_purpose::STANDARD;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::e2e::free_ports;
-use crate::lone::{coracle, text};
+use crate::offline::{coracle, text};
 
 /// Timeout, sized for startup on a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -10,8 +10,8 @@ use coracle_proto::v1::pipeline_response::Result as Answer;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::{DOWN_AFTER, RetryLoop};
+use crate::node_limiter::Slot;
 use crate::pipeline::{Completion, Pipeline, WhenFull};
-use crate::places::Slot;
 use crate::retry::Failure;
 use crate::route::Route;
 use crate::stats::Counters;

@@ -17,7 +17,7 @@ use crate::request::Operation;
 use crate::session::{Consistency, SessionMark};
 use crate::topology::EntityRule;
 
-mod past;
+mod history;
 
 /// The keyspace that the checks use, besides `default`: its entities end at `/`.
 pub const KEYSPACE: &str = "conformance";
@@ -53,17 +53,17 @@ pub async fn run(kv: &Client, mut started: impl FnMut(&str)) {
     started("a scan continues after its resume token");
     scans_resume(kv).await;
     started("a stepwise delete-range deletes exactly its range");
-    past::stepwise_delete_range(kv).await;
+    history::stepwise_delete_range(kv).await;
     started("a delete-range within one entity can be atomic");
-    past::atomic_delete_range(kv).await;
+    history::atomic_delete_range(kv).await;
     started("an atomic delete-range rejects too many keys");
-    past::atomic_delete_range_limit(kv).await;
+    history::atomic_delete_range_limit(kv).await;
     started("a read at a version returns the value at that version");
-    past::historical_reads(kv).await;
+    history::historical_reads(kv).await;
     started("a scan at a version returns the state at that version");
-    past::historical_scans(kv).await;
+    history::historical_scans(kv).await;
     started("a longer history does not restore dropped versions");
-    past::history_is_set(kv).await;
+    history::history_is_set(kv).await;
     started("a session reads its own writes and exports its mark");
     sessions_hold(kv).await;
     started("a request that exceeds a limit is not applied");

@@ -8,7 +8,7 @@ use coracle_client::testing::FakeCluster;
 use coracle_client::{Client, Consistency, ErrorKind, Outcome};
 use futures_util::TryStreamExt;
 
-use crate::start::{N1, N2, N3, shape};
+use crate::harness::{N1, N2, N3, shape};
 
 /// Two clusters, of which the second takes over the address of the first one's node 3.
 struct Moved {

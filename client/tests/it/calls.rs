@@ -13,7 +13,7 @@ use futures_util::TryStreamExt;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
-use crate::start::{N1, N2, refuse, start, until};
+use crate::harness::{N1, N2, refuse, start, until};
 use coracle_client::testing::Act;
 
 #[tokio::test(start_paused = true)]

@@ -9,7 +9,7 @@ use coracle_client::{
 use futures_util::TryStreamExt;
 use tokio::time::Instant;
 
-use crate::start::{N1, refuse, shape, start};
+use crate::harness::{N1, refuse, shape, start};
 
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 

@@ -6,7 +6,7 @@ use coracle_client::testing::{Act, FakeCluster, Hold};
 use coracle_client::{Cas, Client, Version};
 use tokio::time::sleep;
 
-use crate::start::{N1, refuse, start, until};
+use crate::harness::{N1, refuse, start, until};
 
 /// Returns one key per shard, in ring order.
 async fn keys_of(cluster: &FakeCluster, kv: &Client) -> Vec<String> {

@@ -9,7 +9,7 @@ use coracle_client::{Consistency, ErrorKind, NodeId, Outcome};
 use futures_util::TryStreamExt;
 use tokio::time::{Instant, sleep};
 
-use crate::start::{N1, N2, N3, elect, number, refuse, start, until};
+use crate::harness::{N1, N2, N3, elect, number, refuse, start, until};
 
 const MS: Duration = Duration::from_millis(1);
 

@@ -8,7 +8,7 @@ use coracle_client::{Client, Consistency, NodeId};
 use futures_util::StreamExt;
 use tokio::time::Instant;
 
-use crate::start::{N1, N2, N3};
+use crate::harness::{N1, N2, N3};
 
 const MS: Duration = Duration::from_millis(1);
 

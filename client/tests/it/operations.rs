@@ -10,7 +10,7 @@ use coracle_client::testing::FakeCluster;
 use coracle_client::topology::NodeState;
 use coracle_client::{ClusterMap, ErrorKind, NodeId, Outcome, ShardId};
 
-use crate::start::{N1, N2, N3};
+use crate::harness::{N1, N2, N3};
 
 const N4: NodeId = NodeId(4);
 

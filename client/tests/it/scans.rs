@@ -9,7 +9,7 @@ use coracle_client::{Client, ErrorKind, Version};
 use futures_util::TryStreamExt;
 use tokio::time::Instant;
 
-use crate::start::{refuse, start};
+use crate::harness::{refuse, start};
 
 async fn filled(count: u32) -> (FakeCluster, Client) {
     let cluster = start(3, 4);

@@ -8,7 +8,7 @@ use coracle_client::testing::{FakeCluster, address};
 use coracle_client::{Consistency, EntityRule, ErrorKind};
 use futures_util::TryStreamExt;
 
-use crate::start::{N1, N2, N3, refuse, shape, start};
+use crate::harness::{N1, N2, N3, refuse, shape, start};
 
 /// A cluster whose node 3 reaches clients but no peers, so its shard map never changes.
 struct CutOff {

@@ -3,7 +3,7 @@
 //! `copies`. Each case has its own cluster and checked load.
 
 mod status;
-mod scene;
+mod scenario;
 mod disk;
 mod clocks;
 mod copies;

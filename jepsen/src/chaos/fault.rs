@@ -4,7 +4,7 @@
 //! Each fault verifies that it took effect, because an ineffective fault proves nothing about the
 //! cluster. Each fault also undoes its own changes.
 
-mod bits;
+mod bit_flip;
 mod clocks;
 mod crash;
 mod links;
@@ -12,14 +12,14 @@ mod partition;
 mod pause;
 mod power;
 mod reshape;
-mod room;
+mod disk_full;
 mod stall;
 
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 
-use super::site::{Target, Testbed};
+use super::testbed::{Target, Testbed};
 
 /// The reason an injection does not count.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -119,7 +119,7 @@ pub(super) const KINDS: &[FaultKind] = &[
     FaultKind {
         requires: Availability::Reads,
         may_exit: true,
-        ..kind("full", FULL, 2_000, room::make)
+        ..kind("full", FULL, 2_000, disk_full::make)
     },
     FaultKind {
         may_exit: true,
@@ -130,8 +130,11 @@ pub(super) const KINDS: &[FaultKind] = &[
         may_exit: true,
         ..kind("blackout", "all nodes lose power at once", 0, power::all)
     },
-    FaultKind { may_exit: true, ..kind("bits-log", "bits flip in the leader's log", 0, bits::log) },
-    kind("bits-state", BITS, 0, bits::state),
+    FaultKind {
+        may_exit: true,
+        ..kind("bits-log", "bits flip in the leader's log", 0, bit_flip::log)
+    },
+    kind("bits-state", BITS, 0, bit_flip::state),
     kind("roll", "all nodes restart, one after the other", 0, crash::roll),
     kind("move", "a replica moves, and the leader is killed", 0, reshape::moves),
     kind("split", "a shard is split, and its leader killed", 0, reshape::split),

@@ -9,9 +9,9 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::desk::{self, DynWorkload, Finding, StartContext};
 use super::probes::{self, Probes};
-use super::site;
+use super::testbed;
+use super::workloads::{self, DynWorkload, Finding, StartContext};
 use crate::cluster::process::Cluster;
 
 /// Timeout for clients to stop; covers their longest call.
@@ -48,7 +48,7 @@ impl Load {
         seed: u64,
     ) -> Result<Load, String> {
         let client = cluster.client();
-        desk::create_keyspaces(client, probes::NAME).await?;
+        workloads::create_keyspaces(client, probes::NAME).await?;
         let probes = Probes::start(client).await?;
         let (stop, stopped) = watch::channel(false);
         let (mut tasks, mut rng) = (JoinSet::new(), SeededRng::new(seed));
@@ -77,7 +77,7 @@ impl Load {
         }
         self.probes.stop().await;
         report.missing.extend(final_reads(cluster, &self.workloads).await);
-        desk::write(&self.workloads, dir)?;
+        workloads::write(&self.workloads, dir)?;
         report.found = self.workloads.iter().flat_map(|workload| workload.check()).collect();
         report.operations = self.workloads.iter().map(|workload| workload.count() as u64).sum();
         Ok(report)
@@ -90,7 +90,7 @@ async fn final_reads(cluster: &Cluster, workloads: &[Box<dyn DynWorkload>]) -> V
     for workload in workloads {
         loop {
             let left = FINAL_READ_MAX.saturating_sub(began.elapsed()).max(FINAL_READ_MIN);
-            let read = match site::client(cluster, workload.name(), 0) {
+            let read = match testbed::client(cluster, workload.name(), 0) {
                 Ok(client) => tokio::time::timeout(left, workload.final_read(client)).await,
                 Err(why) => Ok(Err(why)),
             };

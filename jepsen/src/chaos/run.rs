@@ -4,11 +4,11 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use super::chapter::{self, Campaign};
 use super::fault::{FaultKind, KINDS};
 use super::journal::{self, Contents, InjectionStatus, Journal, Line, Opened};
 use super::net::TestNet;
-use super::site::NODES;
+use super::test_run::{self, Campaign};
+use super::testbed::NODES;
 use super::{clock, shell, table, tools};
 
 /// Injections per fault in one test run: enough for a fault to meet the aftermath of the others,
@@ -108,7 +108,7 @@ async fn run_campaign(dir: &Path, net: TestNet) -> Result<(), String> {
         }
         let opened = &contents.opened;
         let mut campaign = Campaign { dir, net, opened, journal: &mut journal };
-        let closed = chapter::run(&mut campaign, chapter, &next_faults).await?;
+        let closed = test_run::run(&mut campaign, chapter, &next_faults).await?;
         let minutes = began.elapsed().as_secs_f64() / Duration::from_secs(60).as_secs_f64();
         println!(
             "chapter {chapter}: {} operations checked, {} wrong; {minutes:.1} min so far",

@@ -3,18 +3,18 @@
 //! decides when.
 
 pub mod clock;
-pub mod points;
+pub mod failpoints;
 pub mod exec;
 pub mod net;
-mod death;
+mod crash_coverage;
 mod long_jobs;
 mod stores;
 #[cfg(test)]
-mod copies;
+mod rollback_tests;
 #[cfg(test)]
-mod inits;
+mod init_tests;
 #[cfg(test)]
-mod moves;
+mod disk_move_tests;
 
 use std::cell::RefCell;
 use std::net::Ipv4Addr;
@@ -32,13 +32,13 @@ use coracle_storage::state::MapEngines;
 use parking_lot::Mutex;
 
 use self::clock::SimClock;
-use self::death::PowerLosses;
 use self::exec::{DiskSpeed, Machine, SimDisk, SimExec};
 use self::net::{Down, LinkSpeed, SimNet};
-use self::points::Failpoints;
 use self::stores::SlowStores;
-use crate::luck;
+use crate::rng;
 use crate::trace::Trace;
+use crash_coverage::PowerLosses;
+use failpoints::Failpoints;
 
 /// Timeout for cleaning up a crashed node. Anything left stays in memory, without disk or network.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -179,7 +179,7 @@ impl SimCluster {
             .seeds(seeds)
             .name(name)
             .net(self.net.host(name))
-            .seed(luck::of(self.seed, name).next_u64());
+            .seed(rng::of(self.seed, name).next_u64());
         match Mutant::RetriesUnderNewIds.enabled() {
             true => builder.unsafe_fresh_request_ids_for_tests(),
             false => builder,
@@ -250,7 +250,7 @@ impl SimCluster {
             exec: exec.clone(),
             clock: Arc::new(slot.clock.clone()),
             locking: Locking::None,
-            seed: luck::of(self.seed, &format!("{} {}", slot.name, slot.boots)).next_u64(),
+            seed: rng::of(self.seed, &format!("{} {}", slot.name, slot.boots)).next_u64(),
             on_fatal,
         };
         (parts, exec, why_stopped)

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::measure::mixed::LoadShape;
-use crate::measure::{elastic, foretold, hot, lost, steps};
+use crate::measure::checked_load::LoadShape;
+use crate::measure::{elastic, hot, lost, plan, steps};
 
 /// Default percentage of requests that are scans.
 const SCANS: u32 = 4;
@@ -120,9 +120,9 @@ pub struct PlanArgs {
 }
 
 impl PlanArgs {
-    pub(super) fn options(self) -> foretold::Options {
+    pub(super) fn options(self) -> plan::Options {
         let mib = self.mib.unwrap_or(if self.quick { 16 } else { 64 });
-        foretold::Options {
+        plan::Options {
             program: self.program,
             shards: self.shards,
             bytes: mib << 20,

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use super::cores;
+use crate::minimize;
 use crate::simulation::{self, Options, Report, RunParams};
-use crate::smaller;
 use crate::sweep::{self, REPORT_PREFIX, Summary, Sweep};
 use crate::trace::Detail;
 
@@ -137,8 +137,8 @@ fn shrink(seed: u64, sim: &Sim) -> Result<bool, String> {
 fn minimize_failure(sweep: &Sweep, failed: &Report, within: Duration) {
     let seed = failed.seed;
     let until = Instant::now() + within;
-    let smaller = smaller::minimize(&sweep.params, failed, until, |asked| sweep.one(seed, asked));
-    println!("seed {seed} violates: {}", smaller::rule_of(&failed.violations[0]));
+    let smaller = minimize::minimize(&sweep.params, failed, until, |asked| sweep.one(seed, asked));
+    println!("seed {seed} violates: {}", minimize::rule_of(&failed.violations[0]));
     println!("smallest failing run of {} tried:", smaller.tries + 1);
     println!("  {}", sweep::reproduction(seed, &smaller.params));
 }

@@ -1,7 +1,7 @@
 //! Checks that the arcs of all group leaders tile the ring. Runs only at the end, because during a
 //! split the parent's leader may be one entry behind the child's.
 
-use coracle_raft::leadership::RaftRole;
+use coracle_raft::raft_status::RaftRole;
 
 use crate::cluster::sim::SimCluster;
 

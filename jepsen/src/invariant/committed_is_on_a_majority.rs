@@ -7,7 +7,7 @@
 //! replica. It therefore counts here only once it could vote. On any other disk a missing entry is
 //! a product bug, whether or not the replica votes.
 
-use coracle_raft::leadership::RaftRole;
+use coracle_raft::raft_status::RaftRole;
 use coracle_raft::types::Role;
 
 use super::Sample;

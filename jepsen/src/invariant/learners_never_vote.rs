@@ -1,6 +1,6 @@
 //! Checks that a replica that is a learner according to its own log neither campaigns nor leads.
 
-use coracle_raft::leadership::RaftRole;
+use coracle_raft::raft_status::RaftRole;
 use coracle_raft::types::Role;
 
 use super::{Invariant, Sample};

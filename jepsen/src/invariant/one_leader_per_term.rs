@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use coracle_raft::leadership::RaftRole;
+use coracle_raft::raft_status::RaftRole;
 
 use super::{Invariant, Sample};
 

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::attempts::Attempts;
 use super::block_on;
-use super::mixed::{CheckedLoad, LoadShape, Phase};
+use super::checked_load::{CheckedLoad, LoadShape, Phase};
 use super::moves::{self, MapWatch};
 use crate::cluster::process::{Cluster, Setup};
 

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::attempts::Attempts;
 use super::block_on;
-use super::mixed::{CheckedLoad, LoadShape};
+use super::checked_load::{CheckedLoad, LoadShape};
 use super::moves::{self, MapWatch};
 use crate::cluster::process::{Cluster, Setup};
 

@@ -1,5 +1,5 @@
 //! Tests session and bounded reads on followers, one of which lags, and measures their throughput
-//! gain. `reads_judge` checks the results, `reads_sessions` and `reads_bounded` run the readers,
+//! gain. `reads_checker` checks the results, `reads_sessions` and `reads_bounded` run the readers,
 //! and `reads_rate` measures throughput.
 
 use std::path::PathBuf;

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::Quantiles;
 use super::reads::{BOUND, FOLLOWER, LAGGING, LEADER, Options};
-use super::reads_judge::Ticks;
+use super::reads_checker::Ticks;
 use super::reads_sessions::reader;
 use crate::cluster::process::Cluster;
 use crate::cluster::proxy::{FaultRates, Proxies};

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use super::reads::{FOLLOWER, LAGGING, LEADER, Options};
 use super::reads_bounded::{COUNTERS, Ticker, tick_key, value_of};
-use super::reads_judge::SessionChecker;
+use super::reads_checker::SessionChecker;
 use crate::cluster::process::Cluster;
 use crate::cluster::proxy::Proxies;
 

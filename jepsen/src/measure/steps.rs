@@ -1,6 +1,6 @@
 //! Kills a process at each failpoint of moves, splits and merges, and checks that the operation
 //! completes or rolls back. `steps_work` defines the operation that reaches each failpoint and its
-//! valid outcomes. The failpoints come from the server (`coracle_server::cluster::Failpoint`).
+//! valid outcomes. The failpoints come from the server (`coracle_server::control::controller::Failpoint`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use coracle_client::admin::{BalancingChange, ClusterOperation, Control, OperationId};
 use coracle_client::{ClusterMap, ShardId};
-use coracle_server::cluster::Failpoint;
+use coracle_server::control::controller::Failpoint;
 use tokio::time::Instant;
 
 use super::block_on;

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use coracle_client::admin::{Admin, OperationState, SplitAt};
 use coracle_client::topology::Shard;
 use coracle_client::{ClusterMap, Error, NodeId, ShardId};
-use coracle_server::cluster::Failpoint;
+use coracle_server::control::controller::Failpoint;
 
 use super::moves::{self, Placement};
 use crate::cluster::process::Leader;

@@ -6,11 +6,11 @@ use coracle_client::Client;
 use coracle_client::admin::{BalancingChange, Control, SplitAt};
 use coracle_client::topology::{ClusterMap, Shard};
 use coracle_storage::Failpoint;
-use coracle_storage::point::FailAction;
+use coracle_storage::failpoint::FailAction;
 use tokio::time::Instant;
 
 use super::{Fault, Injector};
-use crate::cluster::sim::points::Trigger;
+use crate::cluster::sim::failpoints::Trigger;
 
 /// Timeout of an admin request. It is not repeated, so its outcome may stay unknown.
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(2);

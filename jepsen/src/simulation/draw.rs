@@ -5,7 +5,7 @@ use super::RunParams;
 use crate::cluster::sim::Settings;
 use crate::cluster::sim::exec::DiskSpeed;
 use crate::cluster::sim::net::LinkSpeed;
-use crate::luck;
+use crate::rng;
 use crate::workload::register::Load;
 
 /// Heartbeat and election timeouts: the defaults, and a slower set. The slower set is cheaper to
@@ -46,7 +46,7 @@ pub(super) fn load(seed: u64, params: &RunParams) -> Load {
 /// Draws the keyspace's retention in milliseconds: the default, or short enough to expire within a
 /// run.
 pub(super) fn history_ms(seed: u64) -> Option<u64> {
-    [None, Some(0), Some(2_000), Some(10_000)][luck::of(seed, "history").below(4) as usize]
+    [None, Some(0), Some(2_000), Some(10_000)][rng::of(seed, "history").below(4) as usize]
 }
 
 pub(super) fn clients(seed: u64, params: &RunParams) -> u32 {
@@ -54,5 +54,5 @@ pub(super) fn clients(seed: u64, params: &RunParams) -> u32 {
 }
 
 fn one_of<const N: usize>(seed: u64, aspect: &str, choices: [u64; N]) -> u64 {
-    choices[luck::of(seed, aspect).below(N as u64) as usize]
+    choices[rng::of(seed, aspect).below(N as u64) as usize]
 }

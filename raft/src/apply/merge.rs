@@ -19,9 +19,9 @@ use coracle_storage::state::{IndexedBatch, View};
 
 use super::reshape::planned;
 use super::{ApplyError, EntryContext, GroupState, ReshapeRefusal, Reshaped};
+use crate::apply::history::physical_ms;
+use crate::command::descriptor::Descriptor;
 use crate::command::{AbsorbShard, AnnounceMerge, EndMerge, FreezeShard};
-use crate::descriptor::Descriptor;
-use crate::history::physical_ms;
 use crate::position::Position;
 use crate::wire::{Malformed, Reader};
 

@@ -14,8 +14,8 @@
 use std::collections::BTreeSet;
 
 use super::{EntryContext, GroupState};
+use crate::command::descriptor::Descriptor;
 use crate::command::{PlannedState, SplitShard};
-use crate::descriptor::Descriptor;
 use crate::position::Position;
 
 /// The initial log position of a split child. No leader has term 0, so the first elected leader's

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{BufMut, BytesMut};
 
-use crate::descriptor::Descriptor;
+use crate::command::descriptor::Descriptor;
+use crate::command::entity_rules::EntityRules;
 use crate::position::Position;
-use crate::rules::EntityRules;
 use crate::wire::{Malformed, Reader};
 
 /// A command that moves the arc from a position onward to a new group.

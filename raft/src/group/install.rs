@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::Group;
-use crate::message::PeerResponse;
+use crate::network::message::PeerResponse;
 use crate::types::Vote;
 
 type Installed = Result<Vote, String>;

@@ -16,22 +16,22 @@
 //!    the merge.
 //!
 //! Both groups are blocked while step 4 copies R, so its size is limited to [`MERGE_BYTES_MAX`] and
-//! its dedup table to [`crate::dedup::MERGE_DEDUP_MAX`].
+//! its dedup table to [`crate::apply::dedup::MERGE_DEDUP_MAX`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_storage::ReplicaId;
 use tokio::time::Instant;
 
-use super::members::not_proposed;
-use crate::birth::FrozenReplica;
+use super::membership::not_proposed;
+use crate::apply::dedup::DedupSize;
+use crate::command::descriptor::Descriptor;
+use crate::command::entity_rules::EntityRules;
 use crate::command::{AbsorbShard, AnnounceMerge, Command, EndMerge, FreezeShard};
-use crate::dedup::DedupSize;
-use crate::descriptor::Descriptor;
 use crate::error::ChangeError;
 use crate::group::Group;
 pub use crate::merge_status::{Absorbed, Frozen, MergeStatus};
-use crate::rules::EntityRules;
+use crate::state_machine::local_groups::FrozenReplica;
 use crate::types::ShardId;
 
 /// Maximum size of an absorbed group. Neither group serves during the copy: a few seconds on a 100
@@ -179,7 +179,7 @@ impl Group {
         }
     }
 
-    /// See [`crate::birth::LocalGroups::wait_frozen`].
+    /// See [`crate::state_machine::local_groups::LocalGroups::wait_frozen`].
     pub(crate) fn frozen_replica(&self, merge: u64) -> Option<FrozenReplica> {
         self.state.frozen_replica(merge)
     }
@@ -268,7 +268,7 @@ impl MergeSize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dedup::MERGE_DEDUP_MAX;
+    use crate::apply::dedup::MERGE_DEDUP_MAX;
 
     #[test]
     fn oversized_merge_is_refused_before_the_freeze() {
@@ -295,7 +295,7 @@ mod tests {
         let unclean = MergeSize { is_clean: false, ..fat() };
         assert_eq!(unclean.may_be_announced(false), Ok(()), "most keys may be out of range");
         assert_eq!(fat().may_be_announced(true), Ok(()), "only the absorbed side is copied");
-        let full = DedupSize { results: crate::dedup::RESULTS_MAX, ..DedupSize::default() };
+        let full = DedupSize { results: crate::apply::dedup::RESULTS_MAX, ..DedupSize::default() };
         let full = MergeSize { dedup_size: full, ..small() };
         assert!(full.may_be_announced(true).is_err(), "no space for the neighbour's results");
     }

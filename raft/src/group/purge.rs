@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use crate::command::Command;
 use crate::error::GroupError;
 use crate::group::Group;
-use crate::snapshot::blocking;
+use crate::network::snapshot::blocking;
 use crate::types::TypeConfig;
 
 /// Wait for a flush before moving on to the next replica. The flush continues.

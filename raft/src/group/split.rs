@@ -7,15 +7,15 @@ use std::io;
 use coracle_storage::ReplicaId;
 use tokio::time::Instant;
 
-use super::members::not_proposed;
+use super::membership::not_proposed;
 use crate::apply::{Outcome, ReshapeRefusal, Reshaped};
+use crate::command::descriptor::Descriptor;
+use crate::command::entity_rules::EntityRules;
 use crate::command::{Command, PlannedState, SplitShard};
-use crate::descriptor::Descriptor;
 use crate::error::{ChangeError, GroupError};
 use crate::group::Group;
-use crate::load::LoadBucket;
-use crate::rules::EntityRules;
-use crate::snapshot::{background, blocking};
+use crate::load_histogram::LoadBucket;
+use crate::network::snapshot::{background, blocking};
 use crate::state_machine::AppliedState;
 use crate::types::{ShardId, position};
 

@@ -10,12 +10,12 @@ use coracle_storage::{Error, ReplicaId};
 use openraft::{Config, SnapshotPolicy};
 use tokio_util::sync::CancellationToken;
 
-use crate::descriptor::Descriptor;
-use crate::environment::HostContext;
-use crate::leadership::Raft;
+use crate::command::descriptor::Descriptor;
+use crate::host_context::HostContext;
 use crate::lease::Timing;
 use crate::log_store::LogStore;
 use crate::network::NetworkFactory;
+use crate::raft_status::Raft;
 use crate::state_machine::{self, AppliedState, Startup, StateMachine};
 use crate::types::ShardId;
 

@@ -14,8 +14,8 @@ use coracle_storage::{Error, ReplicaId};
 
 use super::{Host, LockKey};
 use crate::apply::CHILD_START;
-use crate::descriptor::Descriptor;
-use crate::snapshot::blocking;
+use crate::command::descriptor::Descriptor;
+use crate::network::snapshot::blocking;
 use crate::state_machine::{AppliedState, applied_bytes, store_dir};
 use crate::types::log_id;
 use crate::wire::Reader;

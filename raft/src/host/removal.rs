@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::{Host, LockKey, log_callback, log_result};
-use crate::snapshot::blocking;
+use crate::network::snapshot::blocking;
 use crate::state_machine::store_dir;
 use crate::types::ShardId;
 

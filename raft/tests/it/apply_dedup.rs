@@ -2,13 +2,13 @@
 //! watermark, and memory limits.
 
 use bytes::Bytes;
+use coracle_raft::apply::dedup::{AGE_MS_MAX, AGE_MS_MIN, Bounds, CREATED_AHEAD_MS_MAX};
 use coracle_raft::apply::{CurrentValue, Outcome, Reply};
+use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::{Command, Condition, RequestId};
-use coracle_raft::dedup::{AGE_MS_MAX, AGE_MS_MIN, Bounds, CREATED_AHEAD_MS_MAX};
-use coracle_raft::descriptor::Descriptor;
 use coracle_storage::state::Kind;
 
-use crate::apply_words::{
+use crate::apply_harness::{
     START_MS, TestGroup, applied_version, counter, increment, put, request, when,
 };
 

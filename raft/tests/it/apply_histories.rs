@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use coracle_raft::apply::dedup::Dedup;
+use coracle_raft::apply::history::PinOutcome;
 use coracle_raft::apply::{Outcome, Reply};
-use coracle_raft::dedup::Dedup;
-use coracle_raft::history::PinOutcome;
 use coracle_storage::state::{Key, Kind};
 use proptest::prelude::*;
 
-use crate::apply_history::{LogBuilder, steps};
+use crate::apply_generator::{LogBuilder, steps};
 use crate::apply_model::{BOUNDS, Cell, KEYSPACES, Model, mark, number};
 use crate::apply_store::{Entry, Raw, Store};
 

@@ -5,16 +5,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use coracle_raft::apply::dedup::Bounds;
+use coracle_raft::apply::history::{Pin, PinOutcome, Settings};
 use coracle_raft::apply::{CurrentValue, OperationResult, Outcome, Reply};
+use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::{
     Change, Command, Condition, DeleteRange, NO_FENCE, TimestampedCommand, Write,
 };
-use coracle_raft::dedup::Bounds;
-use coracle_raft::descriptor::Descriptor;
-use coracle_raft::history::{Pin, PinOutcome, Settings};
 use coracle_storage::state::Key;
 
-use crate::apply_history::ARC;
+use crate::apply_generator::ARC;
 use crate::apply_store::{Entry, Payload, Raw};
 
 /// Limits small enough for every history to reach.

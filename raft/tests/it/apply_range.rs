@@ -3,16 +3,16 @@
 
 use bytes::Bytes;
 use coracle_proto::entity::EntityRule;
+use coracle_raft::apply::dedup::Bounds;
+use coracle_raft::apply::history::HISTORY_MS;
 use coracle_raft::apply::{Outcome, Reply};
+use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::{
     Change, Command, Condition, DeleteRange, KeyHashing, NO_FENCE, Operation, Write,
 };
-use coracle_raft::dedup::Bounds;
-use coracle_raft::descriptor::Descriptor;
-use coracle_raft::history::HISTORY_MS;
 use coracle_storage::state::Kind;
 
-use crate::apply_words::{KEYSPACE, TestGroup, operation, put, put_for, request, when};
+use crate::apply_harness::{KEYSPACE, TestGroup, operation, put, put_for, request, when};
 
 fn range(end: &str, limit: u32) -> DeleteRange {
     DeleteRange { end: end.to_owned().into(), limit, fence: NO_FENCE, atomic: false, hashing: None }

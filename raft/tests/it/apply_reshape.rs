@@ -5,22 +5,22 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use coracle_proto::entity::EntityRule;
+use coracle_raft::apply::dedup::{AGE_MS_MIN, Bounds};
+use coracle_raft::apply::history::{Pin, PinOutcome, Settings};
 use coracle_raft::apply::{
     Applied, CHILD_START, GroupState, Membership, Neighbour, Outcome, ReshapeRefusal, Reshaped,
     SplitChild, apply,
 };
+use coracle_raft::command::descriptor::Descriptor;
+use coracle_raft::command::entity_rules::EntityRules;
 use coracle_raft::command::{
     AbsorbShard, AnnounceMerge, Change, Command, EndMerge, FreezeShard, Operation, PlannedState,
     RequestId, SplitShard, TimestampedCommand, Write,
 };
-use coracle_raft::dedup::{AGE_MS_MIN, Bounds};
-use coracle_raft::descriptor::Descriptor;
-use coracle_raft::history::{Pin, PinOutcome, Settings};
-use coracle_raft::rules::EntityRules;
 use coracle_raft::types::Position;
 use coracle_storage::state::Kind;
 
-use crate::apply_words::{KEYSPACE, TestGroup, applied_version, put, request};
+use crate::apply_harness::{KEYSPACE, TestGroup, applied_version, put, request};
 
 const AT: u64 = 1 << 63;
 const MEMBERSHIP: Position = Position { term: 3, index: 9 };

@@ -2,15 +2,15 @@
 //! `apply_dedup` tests retries, and `apply_model` all rules together.
 
 use bytes::Bytes;
+use coracle_raft::apply::dedup::Bounds;
 use coracle_raft::apply::{ApplyError, CURRENT_BYTES_MAX, CurrentValue, OperationResult, Outcome};
+use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::{Change, Command, Condition, RequestId, TimestampedCommand};
-use coracle_raft::dedup::Bounds;
-use coracle_raft::descriptor::Descriptor;
 
-use crate::apply_store::{Payload, Store};
-use crate::apply_words::{
+use crate::apply_harness::{
     TestGroup, applied_version, counter, increment, operation, put, put_for, request, when,
 };
+use crate::apply_store::{Payload, Store};
 
 fn group() -> TestGroup {
     TestGroup::new(Bounds::DEFAULT)

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use coracle_raft::apply::dedup::Bounds;
 use coracle_raft::apply::{ApplyError, GroupState, Reply, apply, state_hash};
-use coracle_raft::dedup::Bounds;
 use coracle_raft::types::Position;
 use coracle_storage::fs::faulty::FaultyFs;
 use coracle_storage::state::{

@@ -12,9 +12,9 @@ use coracle_storage::fs::faulty::FaultyFs;
 use coracle_storage::{Failpoint, Fs};
 
 use crate::cluster::{FailpointHook, SHARD};
-use crate::members::until;
+use crate::learners::until;
 use crate::merge::halves;
-use crate::ring_rig::{AT, CHILD, Ring, child_of};
+use crate::ring_harness::{AT, CHILD, Ring, child_of};
 
 /// Fills one follower's disk at a failpoint. Returns the node and its disk.
 async fn full_from(ring: &Ring, step: Failpoint) -> (NodeId, FaultyFs) {

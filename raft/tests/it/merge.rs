@@ -8,15 +8,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use coracle_raft::apply::history::Settings;
 use coracle_raft::apply::{GroupState, Outcome};
 use coracle_raft::clock::Clock;
 use coracle_raft::command::Change;
-use coracle_raft::descriptor::Descriptor;
+use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::error::ChangeError;
 use coracle_raft::group::{MergePlan, PrepareMerge, SplitPlan};
-use coracle_raft::history::Settings;
 use coracle_raft::host::ReplicaCondition;
-use coracle_raft::leadership::RaftRole;
+use coracle_raft::raft_status::RaftRole;
 use coracle_raft::state_machine::ReadView;
 use coracle_raft::types::{NodeId, ShardId};
 use coracle_storage::fs::Fs;
@@ -25,8 +25,8 @@ use coracle_storage::{Failpoint, ReplicaId};
 use tokio::time::{Instant, timeout};
 
 use crate::cluster::{SHARD, WallClock};
-use crate::members::{FOURTH, LEARNER, soon, until};
-use crate::ring_rig::{AT, CHILD, KEYSPACE, Ring, child_of, position, rules};
+use crate::learners::{FOURTH, LEARNER, soon, until};
+use crate::ring_harness::{AT, CHILD, KEYSPACE, Ring, child_of, position, rules};
 use crate::split::stop_at;
 
 const MERGE: u64 = 77;

@@ -27,14 +27,14 @@ use bytes::Bytes;
 use coracle_raft::clock::Clock;
 use coracle_raft::command::{Change, Operation, RequestId, Write};
 use coracle_raft::group::Group;
-use coracle_raft::leadership::RaftRole;
+use coracle_raft::raft_status::RaftRole;
 use coracle_raft::types::NodeId;
 use coracle_storage::fs::Fs;
 use coracle_storage::fs::faulty::{Loss, SeededRng};
 use tokio::time::Instant;
 
 use crate::cluster::{SHARD, TestCluster, WallClock};
-use crate::members::{FOURTH, soon, until};
+use crate::learners::{FOURTH, soon, until};
 
 /// Builds a write with the given id.
 fn request(client: u64, sequence: u64) -> Write {

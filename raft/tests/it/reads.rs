@@ -12,7 +12,7 @@ use coracle_raft::apply::{Outcome, Reply};
 use coracle_raft::clock::{Clock, HybridTime};
 use coracle_raft::error::GroupError;
 use coracle_raft::group::Group;
-use coracle_raft::leadership::RaftRole;
+use coracle_raft::raft_status::RaftRole;
 use coracle_raft::state_machine::ReadView;
 use coracle_raft::types::NodeId;
 use tokio::time::Instant;

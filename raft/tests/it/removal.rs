@@ -10,11 +10,11 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_raft::descriptor::Descriptor;
+use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::group::Group;
 use coracle_raft::host::{Host, HostOptions, LogBudget, ReplicaCondition};
 use coracle_raft::lease::Timing;
-use coracle_raft::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
+use coracle_raft::network::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
 use coracle_raft::types::{NodeId, ShardId};
 use coracle_storage::exec::{Exec, RealExec};
 use coracle_storage::fs::Fs;

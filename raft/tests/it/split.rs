@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_raft::apply::{CHILD_START, Outcome};
 use coracle_raft::command::Change;
-use coracle_raft::descriptor::Descriptor;
+use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::error::ChangeError;
 use coracle_raft::group::{Group, SplitPlan};
 use coracle_raft::host::ReplicaCondition;
@@ -21,8 +21,8 @@ use coracle_storage::{Failpoint, ReplicaId};
 use tokio::time::Instant;
 
 use crate::cluster::{FailpointHook, SHARD};
-use crate::members::{FOURTH, LEARNER, soon, until};
-use crate::ring_rig::{AT, CHILD, Ring, child_of, position};
+use crate::learners::{FOURTH, LEARNER, soon, until};
+use crate::ring_harness::{AT, CHILD, Ring, child_of, position};
 
 /// Partitions keys into the lower and upper half.
 fn sides(keys: std::ops::Range<u32>) -> (Vec<u32>, Vec<u32>) {

@@ -11,13 +11,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_raft::apply::Outcome;
 use coracle_raft::clock::Clock;
+use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::{Change, Operation, RequestId, Write};
-use coracle_raft::descriptor::Descriptor;
 use coracle_raft::group::{Group, SplitPlan};
 use coracle_raft::host::{Host, HostOptions, LogBudget};
 use coracle_raft::lease::Timing;
+use coracle_raft::network::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
 use coracle_raft::state_machine::ReadView;
-use coracle_raft::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
 use coracle_raft::types::{NodeId, ShardId};
 use coracle_storage::exec::{Exec, RealExec};
 use coracle_storage::fs::{Fs, RealFs};
@@ -27,8 +27,8 @@ use coracle_storage::{LogOptions, ReplicaId};
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::{NoopObserver, WallClock};
-use crate::members::{soon, until};
-use crate::ring_rig::{AT, CHILD, KEYSPACE, position, rules};
+use crate::learners::{soon, until};
+use crate::ring_harness::{AT, CHILD, KEYSPACE, position, rules};
 
 struct NoPeers;
 

@@ -7,11 +7,11 @@ use std::sync::atomic::Ordering;
 
 use coracle_raft::apply::Outcome;
 use coracle_raft::clock::{Clock, HybridTime};
-use coracle_raft::leadership::RaftRole;
+use coracle_raft::raft_status::RaftRole;
 use coracle_raft::types::NodeId;
 
 use crate::cluster::{SHARD, TestCluster, WallClock};
-use crate::members::{soon, until};
+use crate::learners::{soon, until};
 
 /// Number of transfers. Each would advance the clock by 250 ms if the version ceiling were based on
 /// the leader's first timestamp instead of its clock.

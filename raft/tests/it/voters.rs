@@ -6,13 +6,13 @@
 use std::time::Duration;
 
 use coracle_raft::error::ChangeError;
-use coracle_raft::leadership::RaftRole;
+use coracle_raft::raft_status::RaftRole;
 use coracle_raft::types::{NodeId, Role};
 use coracle_storage::ReplicaId;
 use tokio::time::Instant;
 
 use crate::cluster::{SHARD, TestCluster};
-use crate::members::{FOURTH, LEARNER, soon, until};
+use crate::learners::{FOURTH, LEARNER, soon, until};
 
 /// Returns the id of a node's replica.
 fn on(node: NodeId) -> ReplicaId {

@@ -1,6 +1,6 @@
 //! Samples the metrics that are computed at scrape time.
 
-use coracle_raft::leadership::RaftRole;
+use coracle_raft::raft_status::RaftRole;
 use coracle_storage::fs::{Fs, Space};
 
 use super::member::Member;
@@ -9,7 +9,7 @@ use crate::config;
 use crate::metrics::Metrics;
 
 /// Updates the process gauges. For `fs` see [`config::handles`].
-pub(super) fn process(metrics: &Metrics, fs: &dyn Fs) {
+pub(crate) fn process(metrics: &Metrics, fs: &dyn Fs) {
     if let Some(handles) = config::handles(fs) {
         let gauge = |number| i64::try_from(number).unwrap_or(i64::MAX);
         metrics.open_handles.set(gauge(handles.open));
@@ -18,7 +18,7 @@ pub(super) fn process(metrics: &Metrics, fs: &dyn Fs) {
 }
 
 /// Updates all other gauges.
-pub(super) fn collect(
+pub(crate) fn collect(
     metrics: &Metrics,
     member: &Member,
     clocks: &PeerClocks,

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use coracle_proto::shard_map::NodeState;
 
-use super::starting::CATCH_UP_MAX;
+use super::catch_up::CATCH_UP_MAX;
 use super::{NodeContext, NodeParts, gauges};
-use crate::http::{Check, Probe};
-use crate::memory;
-use crate::service::health::{Health, HealthStatus};
+use crate::node::memory;
+use crate::rpc::health::{Health, HealthStatus};
+use crate::rpc::http::{Check, Probe};
 
 /// Update interval of the gRPC health service. HTTP evaluates on each request.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -25,11 +25,11 @@ const DISCOVERY_TIME: Duration = Duration::from_secs(5);
 const GIVEN_UP: &str = "this node was given up (coracle node gone), and gets no replicas: stop it, and start it with an empty data directory";
 
 /// Health probe of a node.
-pub(super) struct NodeHealth(pub(super) Arc<NodeContext>);
+pub(crate) struct NodeHealth(pub(crate) Arc<NodeContext>);
 
 impl NodeHealth {
     /// Keeps gRPC's health service up to date, until the node ends.
-    pub(super) async fn publish(&self, health: Health) {
+    pub(crate) async fn publish(&self, health: Health) {
         let leaving = &self.0.leaving;
         let (mut published, mut warned) = (None, false);
         loop {

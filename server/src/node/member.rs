@@ -14,8 +14,8 @@ use coracle_proto::shard_map::ShardId;
 use coracle_proto::v1;
 use coracle_raft::host::{Host, HostOptions, LogBudget};
 use coracle_raft::lease::Timing;
+use coracle_raft::network::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
 use coracle_raft::observer::{self, Observer};
-use coracle_raft::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
 use coracle_raft::types::NodeId;
 use coracle_storage::fs::Fs;
 use coracle_storage::log::{Damage, Log, Recovery};
@@ -27,19 +27,21 @@ use peer::cluster_command::Kind;
 use prost::Message;
 use tokio::time::Instant;
 
-use super::starting::CatchUp;
-use super::{NodeContext, NodeParts, emptying};
-use crate::admission::{Admission, RequestContext};
-use crate::cluster::{CommandError, CommandTarget, Controller, Failpoints, PeerCommands};
-use crate::home::NodeIdentity;
+use super::catch_up::CatchUp;
+use super::{NodeContext, NodeParts, keyspace_cleanup};
+use crate::control::controller::{
+    CommandError, CommandTarget, Controller, Failpoints, PeerCommands,
+};
+use crate::control::records::Records;
 use crate::load::Loads;
-use crate::memory::MemoryShares;
 use crate::metrics::{Metrics, ReadCounters, ReadServed, Stage, Stages};
-use crate::peers::LeaderClock;
-use crate::peers::doubts::LOST;
-use crate::records::Records;
-use crate::router::{self, ForwardError, Forwarder, RequestIds, Router};
-use crate::service::cluster::Keyspaces;
+use crate::node::data_dir::NodeIdentity;
+use crate::node::gossip::LeaderClock;
+use crate::node::gossip::rollback::LOST;
+use crate::node::memory::MemoryShares;
+use crate::request::admission::{Admission, RequestContext};
+use crate::request::router::{self, ForwardError, Forwarder, RequestIds, Router};
+use crate::rpc::cluster::Keyspaces;
 use crate::transport::{Inbound, PeerTransport};
 
 /// A node in a cluster.
@@ -143,7 +145,7 @@ impl Member {
         let (settled, stop) = (cluster.clone(), ctx.stop.clone());
         let settle = async move { settled.reconcile_keyspaces(stop).await };
         parts.exec.spawn("settle keyspaces", Box::pin(settle));
-        let emptied = emptying::run(cluster.clone(), router.clone(), ctx.stop.clone());
+        let emptied = keyspace_cleanup::run(cluster.clone(), router.clone(), ctx.stop.clone());
         parts.exec.spawn("deleted keyspaces", Box::pin(emptied));
         let (controller, stop) = (cluster.clone(), ctx.stop.clone());
         parts
@@ -354,12 +356,12 @@ impl Inbound for PeerHandler {
             let done = match (ctx.member(), command) {
                 (Some(member), command) => member.cluster.handle_command(command).await,
                 (None, Kind::Adopt(adopt)) => {
-                    use crate::cluster::IdentityStore as _;
+                    use crate::control::controller::IdentityStore as _;
                     let error = ctx.data_dir.adopt(&adopt).err().unwrap_or_default();
                     peer::CommandDone { error, ..Default::default() }
                 }
                 (None, Kind::Probe(probe)) => {
-                    use crate::cluster::IdentityStore as _;
+                    use crate::control::controller::IdentityStore as _;
                     let plan = probe.plan.then(|| ctx.data_dir.plan()).flatten();
                     peer::CommandDone { body: plan.unwrap_or_default(), ..Default::default() }
                 }
@@ -438,7 +440,7 @@ impl Forwarder for ForwardOverTransport {
 /// maps to all nodes anyway.
 struct MapFromPeers(Arc<Controller>);
 
-impl crate::map::MapSource for MapFromPeers {
+impl crate::shard_map::MapSource for MapFromPeers {
     fn refresh(&self) -> BoxFuture<'static, ()> {
         let cluster = self.0.clone();
         async move {

@@ -11,9 +11,10 @@ use coracle_proto::v1::NodeProblem;
 use coracle_raft::types::NodeId;
 use coracle_storage::fs::Space;
 
-use super::{NodeContext, front};
+use super::NodeContext;
 use crate::config::{self, FdUsage};
-use crate::router::WriteGate;
+use crate::request::router::WriteGate;
+use crate::rpc::listener;
 
 /// Clock offset that is reported as a problem. Writes stop at [`CLOCK_BOUND`].
 const CLOCK_SKEW_MS: u64 = 100;
@@ -92,7 +93,7 @@ fn problems(reading: &Diagnostics) -> Vec<NodeProblem> {
         let next = format!("correct the clock of n{node}, and check that NTP runs there");
         found.push(problem("clock_skew", detail, next));
     }
-    if let Some(handles) = reading.handles.filter(|handles| front::spare(*handles) == 0) {
+    if let Some(handles) = reading.handles.filter(|handles| listener::spare(*handles) == 0) {
         let FdUsage { open, max } = handles;
         let detail = format!("{open} of {max} file handles are in use: new clients are refused");
         let next = format!("raise the limit (ulimit -Hn) and restart n{node}");
@@ -122,7 +123,7 @@ fn has_no_spare(map: &ShardMap, is_reachable: impl Fn(NodeId) -> bool) -> bool {
 
 impl NodeContext {
     /// Lists this node's problems, from local state only.
-    pub(super) fn problems(&self) -> Vec<NodeProblem> {
+    pub(crate) fn problems(&self) -> Vec<NodeProblem> {
         problems(&self.reading())
     }
 

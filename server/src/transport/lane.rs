@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_proto::peer::Envelope;
 use coracle_proto::peer::cluster_command::Kind;
-use coracle_raft::transport::TransportError;
+use coracle_raft::network::transport::TransportError;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;

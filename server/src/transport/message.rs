@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::peer::{self, ClusterCommand, Envelope, Forward, GroupMessage};
-use coracle_raft::transport::Address;
+use coracle_raft::network::transport::Address;
 use prost::Message;
 
 use super::frame::FRAME_BYTES_MAX;

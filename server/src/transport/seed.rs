@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::peer::{ClusterCommand, Envelope};
-use coracle_raft::transport::TransportError;
+use coracle_raft::network::transport::TransportError;
 use coracle_raft::types::NodeId;
 use tokio::time::{Instant, timeout, timeout_at};
 

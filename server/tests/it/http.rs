@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use coracle_server::http::{Check, Probe, serve};
 use coracle_server::net::{Net, RealNet};
+use coracle_server::rpc::http::{Check, Probe, serve};
 use coracle_storage::RealExec;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use coracle_proto::peer::{Adopt, KnownNode};
 use coracle_raft::types::NodeId;
-use coracle_server::cluster::IdentityStore;
-use coracle_server::home::DataDir;
+use coracle_server::control::controller::IdentityStore;
 use coracle_server::identity::{ClusterId, Error, Identity, Locking, OpenedDir};
+use coracle_server::node::data_dir::DataDir;
 use coracle_storage::{RealFs, ReplicaId};
 use rand::SeedableRng;
 use rand::rngs::StdRng;

@@ -20,7 +20,7 @@ use coracle_storage::{RealExec, RealFs};
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-use crate::service_nodes::{get, put};
+use crate::service_harness::{get, put};
 
 const NODES: usize = 3;
 

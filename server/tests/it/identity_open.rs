@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use coracle_proto::v1;
 use coracle_raft::types::NodeId;
-use coracle_server::cluster::IdentityStore;
-use coracle_server::home::DataDir;
+use coracle_server::control::controller::IdentityStore;
 use coracle_server::identity::{ClusterId, Error, FreshDir, Identity, Locking, OpenedDir};
+use coracle_server::node::data_dir::DataDir;
 use coracle_storage::fs::faulty::{FaultyFs, Loss};
 use coracle_storage::fs::{read_file, write_file_atomic};
 use coracle_storage::{File, Fs, OpenMode, RealFs, Space};

@@ -5,7 +5,7 @@
 #![allow(clippy::disallowed_methods, reason = "tests run outside the env")]
 
 mod config_load;
-mod config_shown;
+mod config_display;
 mod generated;
 mod http;
 mod identity_copies;
@@ -13,12 +13,12 @@ mod identity_moved;
 mod identity_open;
 mod identity_peers;
 mod metrics;
-mod node_life;
+mod node_lifecycle;
 mod node_starts;
 mod service_delete;
 mod service_forward;
 mod service_kv;
-mod service_nodes;
+mod service_harness;
 mod service_outcomes;
 mod service_pipeline;
 mod service_router;
@@ -29,5 +29,5 @@ mod transport_cluster;
 mod transport_handshake;
 mod transport_lanes;
 mod transport_net;
-mod transport_node;
+mod transport_harness;
 mod transport_real;

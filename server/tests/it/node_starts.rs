@@ -21,7 +21,7 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
-use crate::service_nodes::put;
+use crate::service_harness::put;
 
 const LONG: Duration = Duration::from_secs(20);
 const NODES: usize = 3;

@@ -11,13 +11,13 @@ use coracle_proto::token::DeleteToken;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::{entity, v1};
-use coracle_server::admission::RequestContext;
-use coracle_server::delete::{self, DeleteRange};
-use coracle_server::scan::Scan;
+use coracle_server::request::admission::RequestContext;
+use coracle_server::request::delete_range::{self, DeleteRange};
+use coracle_server::request::scan::Scan;
 use coracle_storage::exec::RealExec;
 use tokio::time::Instant;
 
-use crate::service_nodes::{Node, Nodes, key_on, put, shard_map, shard_of, until};
+use crate::service_harness::{Node, Nodes, key_on, put, shard_map, shard_of, until};
 
 fn range(start: &str, end: &str) -> v1::DeleteRangeRequest {
     let (start, end) = (start.to_owned().into(), end.to_owned().into());
@@ -487,7 +487,7 @@ async fn unread_stream_holds_no_resources() {
     let exec = RealExec::new(tokio::runtime::Handle::current(), 1);
     let call = RequestContext::client(Some(Duration::from_secs(2)));
     let deleting = DeleteRange::begin(nodes.one.router.clone(), request, call).await.unwrap();
-    let mut stream = delete::open(deleting, &exec);
+    let mut stream = delete_range::open(deleting, &exec);
     // The steps on the other node stay pending, with unknown outcome.
     nodes.net.cut.store(true, Ordering::SeqCst);
     let round = stream.next().await.unwrap().unwrap();

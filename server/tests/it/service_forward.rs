@@ -5,10 +5,10 @@ use std::time::Duration;
 use coracle_proto::reason::{Outcome, Reason};
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
-use coracle_server::admission::RequestContext;
-use coracle_server::delete::DeleteRange;
+use coracle_server::request::admission::RequestContext;
+use coracle_server::request::delete_range::DeleteRange;
 
-use crate::service_nodes::{Nodes, get, key_on, put};
+use crate::service_harness::{Nodes, get, key_on, put};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn forward_timeout_is_retried_until_the_callers_deadline() {

@@ -14,12 +14,12 @@ use coracle_proto::v1::kv_service_client::KvServiceClient;
 use coracle_proto::v1::kv_service_server::KvServiceServer;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
-use coracle_server::admission::{NO_FORWARD, RequestContext};
-use coracle_server::scan::RELEASE_AFTER;
-use coracle_server::service::cluster::{ClusterApi, Keyspaces};
-use coracle_server::service::health::{Health, HealthStatus, reflection};
-use coracle_server::service::kv::Kv;
-use coracle_server::service::{own_cluster, unsent};
+use coracle_server::request::admission::{NO_FORWARD, RequestContext};
+use coracle_server::request::scan::RELEASE_AFTER;
+use coracle_server::rpc::cluster::{ClusterApi, Keyspaces};
+use coracle_server::rpc::health::{Health, HealthStatus, reflection};
+use coracle_server::rpc::kv::Kv;
+use coracle_server::rpc::{cluster_check, response_bytes};
 use coracle_storage::exec::RealExec;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt};
@@ -31,7 +31,7 @@ use tonic::{Code, Request};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
-use crate::service_nodes::{Nodes, advance_time, get, key_on, put, until};
+use crate::service_harness::{Nodes, advance_time, get, key_on, put, until};
 
 /// HTTP/2's initial window, so that a client that does not read causes backpressure soon.
 const WINDOW: u32 = 65_535;
@@ -84,8 +84,8 @@ pub(crate) async fn serve(nodes: &Nodes) -> (Channel, Health) {
         .add_service(health_service)
         .add_service(reflection)
         .add_service(older);
-    let routes = own_cluster::only(routes, "test");
-    let routes = unsent::counted(routes, nodes.one.router.admission());
+    let routes = cluster_check::only(routes, "test");
+    let routes = response_bytes::counted(routes, nodes.one.router.admission());
     let server = Server::builder().add_routes(routes);
     tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
     let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
@@ -225,7 +225,7 @@ async fn scan_streams_pages_and_one_that_is_dropped_holds_nothing() {
     dropped.next().await.unwrap().unwrap();
     drop(dropped);
     let admission = nodes.one.router.admission().clone();
-    crate::service_nodes::until(|| admission.in_flight() == (0, 0)).await;
+    crate::service_harness::until(|| admission.in_flight() == (0, 0)).await;
     nodes.stop().await;
 }
 

@@ -10,15 +10,15 @@ use coracle_proto::v1;
 use coracle_proto::v1::kv_service_client::KvServiceClient;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
-use coracle_server::admission::RequestContext;
-use coracle_server::delete::DeleteRange;
+use coracle_server::request::admission::RequestContext;
+use coracle_server::request::delete_range::DeleteRange;
 use futures_util::future::join_all;
 use futures_util::stream;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
+use crate::service_harness::{Nodes, put, shard_of};
 use crate::service_kv::serve;
-use crate::service_nodes::{Nodes, put, shard_of};
 
 /// The caller's timeout; longer than the node's retries, so that the node's error arrives first.
 const TIMEOUT_MS: u64 = 20_000;

@@ -10,8 +10,8 @@ use coracle_proto::v1::pipeline_response::Result as Answer;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use tonic::transport::Channel;
 
+use crate::service_harness::{Nodes, advance_time, get, key_on, put, shard_of, until};
 use crate::service_kv::serve;
-use crate::service_nodes::{Nodes, advance_time, get, key_on, put, shard_of, until};
 
 const ALL: u64 = PIPELINE_IN_FLIGHT_MAX as u64;
 

@@ -10,11 +10,11 @@ use coracle_proto::token::{Seen, SessionToken};
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
-use coracle_server::admission::RequestContext;
-use coracle_server::scan::Scan;
+use coracle_server::request::admission::RequestContext;
+use coracle_server::request::scan::Scan;
 use prost::Message;
 
-use crate::service_nodes::{Nodes, get, key_on, put, shard_map, shard_of, until};
+use crate::service_harness::{Nodes, get, key_on, put, shard_map, shard_of, until};
 
 fn increment(key: &str, id: Option<v1::RequestId>) -> Operation {
     let by = v1::IncrementOperation { by: 1 };

@@ -10,10 +10,10 @@ use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
-use coracle_server::admission::RequestContext;
-use coracle_server::scan::{PAGE_TIME, Scan};
+use coracle_server::request::admission::RequestContext;
+use coracle_server::request::scan::{PAGE_TIME, Scan};
 
-use crate::service_nodes::{Node, Nodes, key_on, put, shard_of};
+use crate::service_harness::{Node, Nodes, key_on, put, shard_of};
 
 /// Returns all pages of a scan.
 pub(crate) async fn pages(

@@ -9,14 +9,14 @@ use bytes::Bytes;
 use coracle_proto::reason::{Fault, Outcome, Reason};
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
-use coracle_server::admission::RequestContext;
-use coracle_server::router::Router;
-use coracle_server::scan::{IDLE_MAX, Pins, PinsFactory, Scan, ScanStream, pins};
+use coracle_server::request::admission::RequestContext;
+use coracle_server::request::router::Router;
+use coracle_server::request::scan::{IDLE_MAX, Pins, PinsFactory, Scan, ScanStream, pins};
 use coracle_storage::exec::RealExec;
 use futures_util::future::{BoxFuture, ready};
 use parking_lot::Mutex;
 
-use crate::service_nodes::{Node, Nodes, advance_time, key_on, put, until};
+use crate::service_harness::{Node, Nodes, advance_time, key_on, put, until};
 use crate::service_scan::{fill, keys, pages, scan};
 
 /// Opens a scan as a client stream does.
@@ -27,7 +27,7 @@ async fn open(
     pins: Option<PinsFactory>,
 ) -> Result<ScanStream, Fault> {
     let scan = Scan::begin(node.router.clone(), request, RequestContext::client(None)).await?;
-    Ok(coracle_server::scan::open(scan, exec, pins))
+    Ok(coracle_server::request::scan::open(scan, exec, pins))
 }
 
 fn exec() -> RealExec {

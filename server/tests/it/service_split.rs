@@ -8,14 +8,14 @@ use coracle_proto::reason::Reason;
 use coracle_proto::shard_map::{ShardId, ShardMap};
 use coracle_proto::token::{Seen, SessionToken};
 use coracle_proto::v1;
+use coracle_raft::command::entity_rules::EntityRules;
 use coracle_raft::group::{Split, SplitPlan};
-use coracle_raft::rules::EntityRules;
-use coracle_server::admission::RequestContext;
-use coracle_server::scan::Scan;
+use coracle_server::request::admission::RequestContext;
+use coracle_server::request::scan::Scan;
 use coracle_storage::ReplicaId;
 use tokio::time::Instant;
 
-use crate::service_nodes::{Nodes, get, key_on, put, shard_map, shard_of, until};
+use crate::service_harness::{Nodes, get, key_on, put, shard_map, shard_of, until};
 
 /// The shard on node 1 that is split in the middle, and its child.
 const PARENT: u64 = 2;

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::peer::{Adopt, Join, KnownNode};
-use coracle_raft::transport::{Lane, TransportError};
+use coracle_raft::network::transport::{Lane, TransportError};
 use coracle_raft::types::NodeId;
 use coracle_server::transport::Target;
 use tokio::time::Instant;
 
+use crate::transport_harness::{LONG, Node, cluster, known, settings, unreachable, until};
 use crate::transport_net::MemoryNet;
-use crate::transport_node::{LONG, Node, cluster, known, settings, unreachable, until};
 
 fn ids(known: &[KnownNode]) -> Vec<u64> {
     known.iter().map(|node| node.node).collect()

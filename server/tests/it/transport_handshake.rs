@@ -6,7 +6,7 @@ use std::time::Duration;
 use coracle_proto::peer::{
     Envelope, GroupMessage, Hello, KnownNode, Lane as WireLane, Memory, Start,
 };
-use coracle_raft::transport::Lane;
+use coracle_raft::network::transport::Lane;
 use coracle_raft::types::NodeId;
 use coracle_server::net::Stream;
 use prost::Message;
@@ -14,8 +14,8 @@ use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
+use crate::transport_harness::{LONG, Node, cluster, known, settings, unreachable, until};
 use crate::transport_net::MemoryNet;
-use crate::transport_node::{LONG, Node, cluster, known, settings, unreachable, until};
 
 fn hello(from: KnownNode, to_node: u64) -> Hello {
     Hello {

@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::peer::Envelope;
-use coracle_raft::transport::{Lane, TransportError};
+use coracle_raft::network::transport::{Lane, TransportError};
 use coracle_raft::types::NodeId;
 use coracle_server::transport::Connection;
 use futures_util::future::join_all;
 use prost::Message;
 use tokio::time::Instant;
 
+use crate::transport_harness::{LONG, Node, cluster, known, settings, unreachable, until};
 use crate::transport_net::MemoryNet;
-use crate::transport_node::{LONG, Node, cluster, known, settings, unreachable, until};
 
 #[tokio::test(start_paused = true)]
 async fn requests_of_one_lane_arrive_in_order() {

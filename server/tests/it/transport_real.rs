@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::peer::KnownNode;
-use coracle_raft::transport::Lane;
+use coracle_raft::network::transport::Lane;
 use coracle_server::net::{Net, RealNet};
 use futures_util::future::join_all;
 
-use crate::transport_node::{LONG, Node, known, settings};
+use crate::transport_harness::{LONG, Node, known, settings};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_nodes_over_tcp() {

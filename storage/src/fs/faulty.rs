@@ -2,7 +2,7 @@
 //! File contents are in `content`, directory entries in `names`.
 
 mod content;
-mod dice;
+mod rng;
 mod names;
 
 use std::io;
@@ -16,7 +16,7 @@ use self::content::Inode;
 use self::names::{DirEntry, InodeCopier, NameChange, Names, apply_change};
 use super::{File, Fs, OpenMode, Space};
 
-pub use self::dice::SeededRng;
+pub use rng::SeededRng;
 
 /// Effect of a crash on unsynced data.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]

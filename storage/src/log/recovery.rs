@@ -23,9 +23,9 @@ use super::spare::Spare;
 use super::writer::{Writer, set_damaged};
 use crate::error::Error;
 use crate::exec::Exec;
+use crate::failpoint::Failpoint;
 use crate::fs::{Fs, OpenMode, check_space, create_dir_durable};
 use crate::options::LogOptions;
-use crate::point::Failpoint;
 
 /// Result of log recovery.
 #[derive(Clone, Eq, PartialEq, Debug, Default)]

@@ -1,4 +1,4 @@
-//! Implements the single log writer: group commit, segment rollover and shutdown. `freeing` decides
+//! Implements the single log writer: group commit, segment rollover and shutdown. `cleaner` decides
 //! what to delete.
 //!
 //! # Group commit
@@ -31,7 +31,7 @@ use std::sync::{Arc, Weak};
 
 use tokio::time::Instant;
 
-use super::freeing;
+use super::cleaner;
 use super::index::{Damage, Location, Ticket, WrittenRecord};
 use super::queue::{Change, Done, LogOp, LogShared, LogState, PendingBatch, Rewrite, UsedSegment};
 use super::record::{self, BLOCK, BatchHeader, Draft, HEADER_LEN, Kind, Origin, ReplicaId, align};
@@ -39,10 +39,10 @@ use super::segment::{Segment, SegmentHeader, segment_path};
 use super::spare::Spare;
 use crate::error::Error;
 use crate::exec::{Exec, NextStep};
+use crate::failpoint::Failpoint;
 use crate::fs::{check_space, is_full};
 use crate::mutant::Mutant;
 use crate::options::Sabotage;
-use crate::point::Failpoint;
 
 /// State private to the writer.
 pub(crate) struct Writer {
@@ -470,8 +470,8 @@ impl Writer {
             for (replica, error) in unreadable {
                 mark_damaged(&mut state, replica, &error);
             }
-            freeing::account(&mut state, &taken.ops, wrote.bytes, &shared.options);
-            freeing::advance(&mut state, &shared.options)
+            cleaner::account(&mut state, &taken.ops, wrote.bytes, &shared.options);
+            cleaner::advance(&mut state, &shared.options)
         };
         complete(callbacks(&mut taken.ops), &Ok(()));
         self.remove(&freed);

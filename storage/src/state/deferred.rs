@@ -7,7 +7,7 @@
 //!
 //! **The durable state is still a prefix of the batches.** RocksDB flushes whole memtables, and
 //! none is sealed while records are deferred: a batch that may fill one includes them all (see
-//! [`WriteBuffer::may_seal`](crate::state::budget::WriteBuffer::may_seal)). So does every batch
+//! [`WriteBuffer::may_seal`](crate::state::rocks_options::WriteBuffer::may_seal)). So does every batch
 //! during a flush, checkpoint or manual compaction. If a memtable is sealed anyway, the
 //! [`MetaName::DEFERRED`] marker survives a crash, the store is rejected as damaged, and its group
 //! rebuilds the replica.

@@ -1,5 +1,5 @@
 //! Implements the engine on RocksDB, on disk or in memory: open, write without a WAL, flush,
-//! checkpoint. Reads are in `rocks_view`, options in `budget`.
+//! checkpoint. Reads are in `rocks_view`, options in `rocks_options`.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -19,17 +19,17 @@ use crate::error::Error;
 use crate::fs::{Fs, RealFs};
 use crate::options::OnFatal;
 use crate::state::batch::Batch;
-use crate::state::budget::{PROTECTION_BYTES, RocksResources, StateOptions, WriteBuffer};
 use crate::state::changes::OverlayView;
 use crate::state::checkpoint;
 use crate::state::deferred::Deferred;
+use crate::state::disk_space::{BackgroundError, FlushReservation, RocksListener, SpaceManager};
 use crate::state::engine::{self, Engine, EngineMemory, Engines, FileRange, OpenState, View};
 use crate::state::filter::Filter;
 use crate::state::image::{self, Entries};
 use crate::state::key::{self, MetaName};
-use crate::state::rocks_pass::FilterFactory;
+use crate::state::rocks_filter::FilterFactory;
+use crate::state::rocks_options::{PROTECTION_BYTES, RocksResources, StateOptions, WriteBuffer};
 use crate::state::rocks_view::{self, DataView, OpenDb, RocksView, map_error};
-use crate::state::room::{BackgroundError, FlushReservation, RocksListener, SpaceManager};
 use crate::state::row_cache::RowCache;
 
 mod compact;

@@ -7,7 +7,7 @@ use coracle_storage::fs::faulty::{FaultyFs, Loss};
 use coracle_storage::log::testing::StepExec;
 use coracle_storage::{Error, Log, LogOptions, RealExec, RealFs, ReplicaId};
 
-use crate::log_rig::{
+use crate::log_harness::{
     A, B, C, DIR, LogHarness, Outcomes, entries, entry, expect_ok, ignore, segment,
 };
 

@@ -9,7 +9,7 @@ use coracle_storage::fs::faulty::Loss;
 use coracle_storage::fs::read_file;
 use coracle_storage::{Error, Fs, LogEntry, LogOptions, OpenMode, ReplicaId};
 
-use crate::log_rig::{A, B, C, LogHarness, Outcomes, entries, expect_ok, segment};
+use crate::log_harness::{A, B, C, LogHarness, Outcomes, entries, expect_ok, segment};
 
 const D: ReplicaId = ReplicaId(4);
 const BLOCK: u64 = 4096;

@@ -10,7 +10,7 @@ use coracle_storage::fs::faulty::{FsOp, Loss};
 use coracle_storage::{Error, Fs, LogOptions};
 use parking_lot::Mutex;
 
-use crate::log_rig::{A, B, DIR, LogHarness, Outcomes, entries, expect_ok, segment};
+use crate::log_harness::{A, B, DIR, LogHarness, Outcomes, entries, expect_ok, segment};
 
 #[test]
 fn failed_write_or_sync_stops_the_log_and_is_reported_once() {

@@ -6,7 +6,7 @@ use coracle_storage::fs::faulty::FaultyFs;
 use coracle_storage::fs::{read_exact_at, read_file};
 use coracle_storage::{Fs, LogEntry, LogOptions, OpenMode, ReplicaId};
 
-use crate::log_rig::{A, B, C, DIR, LogHarness, entry, expect_ok, segment};
+use crate::log_harness::{A, B, C, DIR, LogHarness, entry, expect_ok, segment};
 
 const D: ReplicaId = ReplicaId(4);
 const PINNED: &str = include_str!("log_v1.hex");

@@ -11,7 +11,7 @@ use coracle_storage::state::{
 };
 use coracle_storage::{Error, Fs, RealFs};
 
-use crate::state_rig::{ALL, StoreHarness, dump};
+use crate::state_harness::{ALL, StoreHarness, dump};
 
 fn put(engine: &dyn Engine, key: &str, value: &[u8]) {
     let mut batch = Batch::new();

@@ -8,7 +8,7 @@ use coracle_storage::fs::read_file;
 use coracle_storage::state::{Batch, Engines, OpenState, RocksEngines, StateOptions, key};
 
 use crate::state_engine::put;
-use crate::state_rig::{ALL, EngineKind, StoreHarness, dump};
+use crate::state_harness::{ALL, EngineKind, StoreHarness, dump};
 
 /// The only file spans the range but has no key in it, so RocksDB rightly skips it.
 #[test]

@@ -12,7 +12,7 @@ use coracle_storage::state::{
 use coracle_storage::{Error, Fs, RealFs};
 use proptest::prelude::*;
 
-use crate::state_rig::{ALL, EngineKind, StoreHarness, dump, flip_byte, flip_byte_in_place};
+use crate::state_harness::{ALL, EngineKind, StoreHarness, dump, flip_byte, flip_byte_in_place};
 
 type Model = BTreeMap<Vec<u8>, Vec<u8>>;
 

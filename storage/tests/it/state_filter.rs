@@ -6,8 +6,8 @@ use std::sync::Arc;
 use coracle_storage::state::{ArcFilter, FilterState, KeyRange, ReplicaState, key};
 use proptest::prelude::*;
 
+use crate::state_harness::{ALL, EngineKind, StoreHarness, dump};
 use crate::state_model::{Model, Write, add, puts, scan, writes};
-use crate::state_rig::{ALL, EngineKind, StoreHarness, dump};
 
 #[derive(Clone, Debug)]
 enum FilterOp {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use coracle_storage::fs::faulty::SeededRng;
 use coracle_storage::state::{Batch, Engine, Engines, OpenState, RocksEngines, StateOptions};
 
-use crate::state_rig::dump;
+use crate::state_harness::dump;
 
 /// Bindings to `fault_env.cc`.
 #[allow(unsafe_code, reason = "the shim is C++")]

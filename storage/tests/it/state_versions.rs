@@ -6,8 +6,8 @@ use coracle_storage::state::{
 };
 use proptest::prelude::*;
 
+use crate::state_harness::{ALL, EngineKind, StoreHarness, dump};
 use crate::state_model::{Model, Write, add, puts, scan, user_key, writes};
-use crate::state_rig::{ALL, EngineKind, StoreHarness, dump};
 
 fn check_reader(
     reader: &Reader<'_>,

@@ -47,7 +47,7 @@ async fn wrong_keys_and_values_are_refused_and_nothing_changes() {
     assert!(err.contains("KEY_BYTES"), "{err}");
     let big = vec![b'v'; (1 << 20) + 1];
     let refused = bench.run_with(&["put", "kept", "-"], &big).await;
-    let err = crate::lone::text(&refused.stderr);
+    let err = crate::offline::text(&refused.stderr);
     assert_eq!(refused.status.code(), Some(2), "{err}");
     assert!(err.contains("VALUE_BYTES_MAX"), "{err}");
     let whole = bench.run_with(&["put", "whole", "-"], &big[..1 << 20]).await;
@@ -100,7 +100,7 @@ async fn a_directory_that_cannot_be_used_is_named() {
     let args = plan.args().into_iter().filter(|arg| !arg.starts_with("--data-dir"));
     let ended = process.args(args).kill_on_drop(true).output();
     let ended = tokio::time::timeout(TIMEOUT, ended).await.unwrap().unwrap();
-    let err = crate::lone::text(&ended.stderr);
+    let err = crate::offline::text(&ended.stderr);
     assert_eq!(ended.status.code(), Some(1), "{err}");
     assert!(err.contains(&under_a_file.display().to_string()), "{err}");
 }

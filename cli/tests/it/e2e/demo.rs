@@ -11,7 +11,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 
 use super::{CLUSTER_LOCK, run, until};
-use crate::lone::{coracle, text};
+use crate::offline::{coracle, text};
 
 /// A running demo.
 struct Demo {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use coracle_cli::demo::process::{NodeProcess, NodeSpec};
 
 use super::{Testbed, free_ports, run, until};
-use crate::lone::text;
+use crate::offline::text;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 

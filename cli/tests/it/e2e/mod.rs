@@ -6,9 +6,9 @@ mod commands;
 mod contract;
 mod demo;
 mod faults;
-mod first_steps;
-mod habits;
-mod handles;
+mod bootstrap;
+mod kv_commands;
+mod fd_limit;
 mod join;
 mod kill_all;
 mod moves;
@@ -36,7 +36,7 @@ use coracle_cli::demo::ports::{self, Ports};
 use coracle_client::Client;
 use tokio::sync::{Mutex, MutexGuard};
 
-use crate::lone::{coracle, text};
+use crate::offline::{coracle, text};
 
 /// Allows one cluster at a time. Concurrent clusters would compete for CPU and time out.
 static CLUSTER_LOCK: Mutex<()> = Mutex::const_new(());

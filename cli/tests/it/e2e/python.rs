@@ -7,7 +7,7 @@ use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use super::Testbed;
-use crate::lone::text;
+use crate::offline::text;
 
 /// Timeout of the example, which takes two seconds on an idle machine.
 const EXAMPLE_DEADLINE: Duration = Duration::from_secs(120);

@@ -10,7 +10,7 @@ use coracle_client::{Client, Consistency};
 use serde_json::Value;
 
 use super::{Testbed, assert_no_loss, until};
-use crate::lone::text;
+use crate::offline::text;
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 const SHARDS: usize = 16;

@@ -15,7 +15,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::python::{clean, example_dir, python};
 use super::{Testbed, assert_no_loss};
-use crate::lone::text;
+use crate::offline::text;
 
 /// Delay before the load balancer sees a change in readiness.
 const HEALTH_DELAY: Duration = Duration::from_millis(700);

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use coracle_raft::clock::HybridTime;
 use tokio::time::Instant;
 
-use super::scene::{RESUME_MAX, Scenario, ScenarioSetup};
+use super::scenario::{RESUME_MAX, Scenario, ScenarioSetup};
 use super::{Case, CaseContext, CaseError, CaseReport};
 use crate::chaos::clock;
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use coracle_client::topology::ReplicaId;
 use tokio::time::Instant;
 
-use super::scene::{RESUME_MAX, Scenario, ScenarioSetup, inconclusive};
+use super::scenario::{RESUME_MAX, Scenario, ScenarioSetup, inconclusive};
 use super::{Case, CaseContext, CaseError, CaseReport};
 use crate::chaos::shell;
 

@@ -12,10 +12,10 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::time::Instant;
 
-use super::scene::{RESUME_MAX, Scenario, ScenarioSetup};
+use super::scenario::{RESUME_MAX, Scenario, ScenarioSetup};
 use super::{Case, CaseContext, CaseError, CaseReport};
-use crate::measure::foretold::SNAPSHOT_BYTES;
 use crate::measure::moves;
+use crate::measure::plan::SNAPSHOT_BYTES;
 
 /// Disk size: enough for a node's data in one case and its 64 MiB reserve.
 const DISK_BYTES: u64 = 384 << 20;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{Fault, FaultFuture, InjectError, Installed};
 use crate::chaos::clock;
-use crate::chaos::site::{Target, Testbed};
+use crate::chaos::testbed::{Target, Testbed};
 
 /// Offsets, from just above the tolerated skew up to a day.
 const JUMPS_S: [i64; 4] = [2, 60, 3_600, 86_400];

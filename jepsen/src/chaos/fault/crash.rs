@@ -1,7 +1,7 @@
 //! Kills one node or a whole zone, or performs a rolling restart.
 
 use super::{Fault, FaultFuture, InjectError, Installed};
-use crate::chaos::site::{NODES, Target, Testbed, zone_of};
+use crate::chaos::testbed::{NODES, Target, Testbed, zone_of};
 
 enum Scope {
     Leader,

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use super::partition::wait_for_drops;
 use super::{Fault, FaultFuture, InjectError, Installed};
-use crate::chaos::site::{Target, Testbed};
+use crate::chaos::testbed::{Target, Testbed};
 
 const LOST_PERCENT: u32 = 20;
 /// Initial bandwidth limit. On a busy machine with less traffic, it is halved until packets queue.

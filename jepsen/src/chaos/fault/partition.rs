@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use super::{Fault, FaultFuture, InjectError, Installed};
 use crate::chaos::net::{Direction, TestNet};
-use crate::chaos::site::{Target, Testbed};
+use crate::chaos::testbed::{Target, Testbed};
 
 /// Timeout for the first dropped packet. Nodes send heartbeats continuously.
 const EFFECT_MAX: Duration = Duration::from_secs(1);

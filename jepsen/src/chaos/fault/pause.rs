@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{Fault, FaultFuture, InjectError, Installed};
-use crate::chaos::site::{Target, Testbed};
+use crate::chaos::testbed::{Target, Testbed};
 
 const EFFECT_MAX: Duration = Duration::from_secs(1);
 

@@ -2,7 +2,7 @@
 //! exposes writes that were acknowledged before their sync.
 
 use super::{Fault, FaultFuture, InjectError, Installed};
-use crate::chaos::site::{NODES, Target, Testbed};
+use crate::chaos::testbed::{NODES, Target, Testbed};
 
 struct PowerCut {
     all: bool,

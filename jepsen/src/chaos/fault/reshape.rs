@@ -8,7 +8,7 @@ use coracle_storage::fs::faulty::SeededRng;
 use tokio::time::Instant;
 
 use super::{Fault, FaultFuture, InjectError, Installed};
-use crate::chaos::site::{NODES, Target, Testbed, zone_of};
+use crate::chaos::testbed::{NODES, Target, Testbed, zone_of};
 use crate::measure::moves::{Arcs, arcs, middle};
 
 /// Range of the random delay before the kill; it spans the steps of an operation.

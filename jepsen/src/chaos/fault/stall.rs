@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{Fault, FaultFuture, InjectError, Installed};
-use crate::chaos::site::{Target, Testbed};
+use crate::chaos::testbed::{Target, Testbed};
 
 /// Guaranteed deadline for giving up leadership.
 const STEP_DOWN_MAX: Duration = Duration::from_secs(3);

@@ -8,16 +8,16 @@ use std::time::Duration;
 
 use coracle_storage::Failpoint;
 use coracle_storage::exec::{Exec, Job, NextStep, Task, Wake, WorkerStep};
+use coracle_storage::failpoint::FailAction;
 use coracle_storage::fs::faulty::SeededRng;
-use coracle_storage::point::FailAction;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tracing::Instrument;
 
+use super::failpoints::Failpoints;
 use super::long_jobs::LongJob;
-use super::points::Failpoints;
 
 /// Maximum duration of a checkpoint or compaction, in syncs; longer than any other store operation.
 const LONG_SYNCS_MAX: u64 = 40;

@@ -8,12 +8,12 @@ use rocksdb::{BottommostLevelCompaction, CompactOptions, LiveFile, WriteBatch};
 
 use super::RocksEngine;
 use crate::error::Error;
-use crate::state::budget::COMPACTION_BYTES;
 use crate::state::engine::Engine;
 use crate::state::filter::Coverage;
 use crate::state::garbage::{self, SstFile};
 use crate::state::key::{self, MetaName};
-use crate::state::rocks_pass::StoreLookup;
+use crate::state::rocks_filter::StoreLookup;
+use crate::state::rocks_options::COMPACTION_BYTES;
 use crate::state::rocks_view::RocksView;
 
 /// Interval of checks for a closing store while waiting for an automatic compaction.

@@ -1,0 +1,354 @@
+//! Implements the node lifecycle commands: `coracle node add`, `weight`, `drain`, `undrain`,
+//! `decommission` and `gone`.
+
+use std::io::{self, IsTerminal};
+use std::time::Instant;
+
+use coracle_client::admin::ClusterOperation;
+use coracle_client::topology::{NodeState, Replica};
+use coracle_client::{Client, ClusterMap, Error, ErrorKind, NodeId};
+use serde::Serialize;
+
+use crate::args::{Global, Node};
+use crate::context::Target;
+use crate::failure::{Exit, Failure};
+use crate::output::{Output, bytes, duration};
+use crate::prompt;
+
+use super::operation::{OperationView, now_ms, plural, start_failure, view};
+use super::wait::{WaitMessages, WaitState};
+use super::{ClusterState, STATUS_TIMEOUT, client, health, wait};
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct LifecycleView {
+    node: u64,
+    state: String,
+    /// The started operation. `None` if nothing had to move.
+    operation: Option<OperationView>,
+}
+
+#[derive(Serialize)]
+struct WeightView {
+    node: u64,
+    /// Weight relative to other nodes.
+    weight: f64,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct DryRunView {
+    node: u64,
+    state: String,
+    leaders: usize,
+    voters: usize,
+    learners: usize,
+    state_bytes: u64,
+}
+
+/// Runs a node lifecycle subcommand.
+pub async fn run(command: Node, global: &Global, output: &Output) -> Result<(), Failure> {
+    let (target, client) = client(global).await?;
+    match command {
+        Node::Ls { .. } => Ok(()),
+        Node::Add { address } => {
+            let added = match client.admin().add_node(&address).await {
+                Ok(added) => added,
+                Err(error) => return Err(add_failure(&client, &address, &error).await),
+            };
+            let view = node_view(added.id, added.state, None);
+            output.item("Node", &view, || {
+                format!("n{} is in the cluster. Next: coracle rebalance plan", added.id)
+            })
+        }
+        Node::Weight { node, weight } => {
+            let set = client.admin().set_node_weight(node, weight).await;
+            let what = format!("set the weight of n{node}");
+            let set = set.map_err(|error| start_failure(what, &error))?;
+            let view = WeightView { node: node.0, weight: f64::from(set.weight) / 1_000.0 };
+            output.item("NodeWeight", &view, || {
+                format!("n{node} now has weight {}. Next: coracle rebalance plan", view.weight)
+            })
+        }
+        Node::Drain { node, wait } => drain(&client, node, wait, global, output).await,
+        Node::Undrain { node } => {
+            let set = client.admin().undrain(node).await;
+            let set = set.map_err(|error| start_failure(format!("undrain n{node}"), &error))?;
+            output.item("Node", &node_view(node, set.state, None), || {
+                format!("n{node} is {} again. Next: coracle rebalance plan", set.state)
+            })
+        }
+        Node::Decommission { node, dry_run: true, .. } => {
+            preview_decommission(&ClusterState::fetch(&client).await?, node, output)
+        }
+        Node::Decommission { node, wait, .. } => {
+            let begun = client.admin().decommission(node).await;
+            let what = format!("decommission n{node}");
+            let (set, operation) = begun.map_err(|error| start_failure(what, &error))?;
+            leave(&client, (node, set.state, operation), wait, global, output).await
+        }
+        Node::Gone { node, yes_i_mean, wait } => {
+            let confirmed = yes_i_mean.as_deref();
+            gone(&target, &client, node, confirmed, wait, global, output).await
+        }
+    }
+}
+
+/// Builds the error for a failed `node add`. The usual cause is passing the client address instead
+/// of the peer address.
+async fn add_failure(client: &Client, address: &str, error: &Error) -> Failure {
+    if error.kind() != ErrorKind::Conflict {
+        return start_failure(format!("add {address}"), error);
+    }
+    let status = tokio::time::timeout(STATUS_TIMEOUT, client.admin().node_status(address)).await;
+    let Ok(Ok(status)) = status else {
+        return start_failure(format!("add {address}"), error).next(
+            "check that the node is running, is not in a cluster, and has this --peer-listen \
+             address",
+        );
+    };
+    let peer_address = status.node.peer_address;
+    let what =
+        format!("{address} is the client address of a node; its peer address is {peer_address}");
+    Failure::new(Exit::Precondition, what).next(match status.cluster_id.is_empty() {
+        true => format!("coracle node add {peer_address}"),
+        false => "the node already belongs to a cluster: coracle node ls".to_owned(),
+    })
+}
+
+fn node_view(node: NodeId, state: NodeState, begun: Option<&ClusterOperation>) -> LifecycleView {
+    let operation = begun.map(|begun| view(begun, now_ms()));
+    LifecycleView { node: node.0, state: state.to_string(), operation }
+}
+
+async fn drain(
+    client: &Client,
+    node: NodeId,
+    wait: bool,
+    global: &Global,
+    output: &Output,
+) -> Result<(), Failure> {
+    let began = Instant::now();
+    let before = match wait {
+        true => leader_count(&ClusterState::fetch(client).await?, node),
+        false => 0,
+    };
+    let set = client.admin().drain(node).await;
+    let set = set.map_err(|error| start_failure(format!("drain n{node}"), &error))?;
+    let view = node_view(node, set.state, None);
+    if !wait {
+        return output.item("Node", &view, || {
+            format!(
+                "n{node} is transferring its leaderships. Next: coracle node ls, coracle \
+                 node undrain n{node}"
+            )
+        });
+    }
+    let words = WaitMessages {
+        what: format!("draining n{node}"),
+        hint: format!(
+            "keep waiting with coracle node drain n{node} --wait, or cancel with coracle \
+             node undrain n{node}"
+        ),
+    };
+    wait::until(&words, global, output, async || {
+        let cluster = ClusterState::fetch(client).await?;
+        Ok(match leader_count(&cluster, node) {
+            0 => WaitState::Done(()),
+            left => WaitState::Pending(plural(left, "leader left", "leaders left")),
+        })
+    })
+    .await?;
+    output.item("Node", &view, || {
+        let (moved, took) = (plural(before, "leader", "leaders"), duration(began.elapsed()));
+        format!("Draining n{node}: {moved} moved, 0 left ({took}). Next: coracle node decommission n{node}, or coracle node undrain n{node}")
+    })
+}
+
+/// Counts the shards that a node leads, according to the nodes' reports.
+fn leader_count(cluster: &ClusterState, node: NodeId) -> usize {
+    let leads = |shard: &&coracle_client::topology::Shard| {
+        health::leader(shard, &cluster.nodes) == Some(node)
+    };
+    cluster.map.shards.iter().filter(leads).count()
+}
+
+fn preview_decommission(
+    cluster: &ClusterState,
+    node: NodeId,
+    output: &Output,
+) -> Result<(), Failure> {
+    let known = cluster.map.node(node).ok_or_else(|| unknown(node))?;
+    let replicas = cluster.map.shards.iter().flat_map(|shard| &shard.replicas);
+    let here = replicas.filter(|replica| replica.node == node).copied();
+    let (voters, learners): (Vec<Replica>, Vec<Replica>) = here.partition(|replica| replica.voter);
+    let status = cluster.nodes.get(&node);
+    let groups = status.map(|status| status.groups.as_slice()).unwrap_or_default();
+    let view = DryRunView {
+        node: node.0,
+        state: known.state.to_string(),
+        leaders: leader_count(cluster, node),
+        voters: voters.len(),
+        learners: learners.len(),
+        state_bytes: groups.iter().map(|group| group.state_bytes).sum(),
+    };
+    output.item("NodeHolds", &view, || {
+        let DryRunView { leaders, voters, learners, state_bytes, .. } = &view;
+        format!(
+            "n{node} would give up {voters} voters and {learners} read replicas ({}), and \
+             the leadership of {leaders} shards",
+            bytes(*state_bytes)
+        )
+    })
+}
+
+fn unknown(node: NodeId) -> Failure {
+    Failure::failed(format!("node n{node} does not exist")).next("coracle node ls")
+}
+
+/// Reports the started decommission. With `wait`, waits until the node holds no replicas.
+async fn leave(
+    client: &Client,
+    (node, state, begun): (NodeId, NodeState, Option<ClusterOperation>),
+    wait: bool,
+    global: &Global,
+    output: &Output,
+) -> Result<(), Failure> {
+    let view = node_view(node, state, begun.as_ref());
+    if !wait {
+        return output.item("Node", &view, || match &begun {
+            _ if state == NodeState::Decommissioned => safe_to_stop(node),
+            Some(begun) => format!(
+                "n{node} is {state}: operation {} has {}. Next: coracle operation watch {}, and wait for it before you stop n{node}",
+                begun.id,
+                plural(begun.moves_all, "move", "moves"),
+                begun.id
+            ),
+            None => format!("n{node} is {state}. Next: coracle node ls"),
+        });
+    }
+    if let Some(begun) = &begun {
+        wait::operation(client, begun.id, global, output, |_| Ok(())).await?;
+    }
+    let words = WaitMessages {
+        what: format!("decommissioning n{node}"),
+        hint: format!(
+            "keep waiting with coracle node decommission n{node} --wait, or cancel with \
+             coracle node undrain n{node}"
+        ),
+    };
+    wait::until(&words, global, output, async || {
+        let cluster = ClusterState::fetch(client).await?;
+        let known = cluster.map.node(node).ok_or_else(|| unknown(node))?;
+        if known.state == NodeState::Active {
+            let failure = Failure::new(Exit::Precondition, format!("n{node} is active again"));
+            return Err(failure.next("the decommission was cancelled: coracle node ls"));
+        }
+        Ok(match replica_count(&cluster, node) {
+            0 if known.state == NodeState::Decommissioned => WaitState::Done(()),
+            0 => WaitState::Pending(format!("no replicas left, still {}", known.state)),
+            left => WaitState::Pending(plural(left, "replica left", "replicas left")),
+        })
+    })
+    .await?;
+    let view = node_view(node, NodeState::Decommissioned, None);
+    output.item("Node", &view, || safe_to_stop(node))
+}
+
+fn safe_to_stop(node: NodeId) -> String {
+    format!("n{node} holds no data; safe to stop")
+}
+
+/// Counts a node's replicas: the larger of the shard map's count and the node's own.
+fn replica_count(cluster: &ClusterState, node: NodeId) -> usize {
+    let replicas = cluster.map.shards.iter().flat_map(|shard| &shard.replicas);
+    let mapped = replicas.filter(|replica| replica.node == node).count();
+    mapped.max(cluster.nodes.get(&node).map_or(0, |status| status.groups.len()))
+}
+
+async fn gone(
+    target: &Target,
+    client: &Client,
+    node: NodeId,
+    confirmed: Option<&str>,
+    wait: bool,
+    global: &Global,
+    output: &Output,
+) -> Result<(), Failure> {
+    let cluster = ClusterState::fetch(client).await?;
+    if cluster.map.node(node).is_none() {
+        return Err(unknown(node));
+    }
+    if cluster.nodes.contains_key(&node) {
+        let failure = Failure::new(Exit::Precondition, format!("n{node} is still reachable"));
+        return Err(failure.next(format!("to remove it: coracle node decommission n{node}")));
+    }
+    let lost = lost_without(&cluster.map, &cluster, node);
+    if !lost.is_empty() {
+        output.note(&format!(
+            "warning: without n{node} these shards have no quorum: {}",
+            lost.join(", ")
+        ));
+    }
+    confirm(target, &cluster.map.cluster_id, node, confirmed, output).await?;
+    let set = client.admin().mark_gone(node).await;
+    let what = format!("mark n{node} as gone");
+    let (set, operation) = set.map_err(|error| start_failure(what, &error))?;
+    if let Some(begun) = operation.as_ref().filter(|_| wait) {
+        let ended = wait::operation(client, begun.id, global, output, |_| Ok(())).await?;
+        let view = node_view(node, set.state, Some(&ended));
+        return output.item("Node", &view, || {
+            format!(
+                "n{node} is gone; its {} replicas were rebuilt on other nodes",
+                ended.moves_done
+            )
+        });
+    }
+    output.item("Node", &node_view(node, set.state, operation.as_ref()), || match &operation {
+        Some(begun) => format!(
+            "n{node} is gone: operation {} rebuilds its replicas on other nodes. Next: \
+             coracle operation watch {}",
+            begun.id, begun.id
+        ),
+        None if replica_count(&cluster, node) > 0 => format!(
+            "n{node} is gone; no other node can take its replicas yet. Next: start another node with --join"
+        ),
+        None => format!("n{node} is gone; it held no replicas"),
+    })
+}
+
+/// Returns the node's shards that have no quorum among the reachable nodes.
+fn lost_without(map: &ClusterMap, cluster: &ClusterState, node: NodeId) -> Vec<String> {
+    let lost = map.shards.iter().filter(|shard| {
+        let voters: Vec<NodeId> = health::voters(shard).collect();
+        let live = voters.iter().filter(|voter| cluster.nodes.contains_key(voter)).count();
+        voters.contains(&node) && live <= voters.len() / 2
+    });
+    lost.map(|shard| shard.id.to_string()).collect()
+}
+
+/// Requires the cluster's name, typed at a prompt or passed as a flag, because the command can lose
+/// data.
+async fn confirm(
+    target: &Target,
+    cluster_id: &str,
+    node: NodeId,
+    confirmed: Option<&str>,
+    output: &Output,
+) -> Result<(), Failure> {
+    let name = target.context.as_deref().unwrap_or(cluster_id);
+    let is_it = |text: &str| text == name || text == cluster_id;
+    let nothing = |what: &str| {
+        Failure::usage(format!("nothing was done: {what} is not the cluster's name"))
+            .next(format!("this cluster is {name}: {}", target.describe()))
+    };
+    if let Some(confirmed) = confirmed {
+        return if is_it(confirmed) { Ok(()) } else { Err(nothing(confirmed)) };
+    }
+    let what = format!("this removes n{node} permanently: data stored only there is lost");
+    if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
+        return Err(Failure::usage(what).next(format!("pass --yes-i-mean {name}")));
+    }
+    let answer = prompt::answer(&format!("{what}. Type {name} to continue:"), output).await?;
+    if is_it(&answer) { Ok(()) } else { Err(nothing(&answer)) }
+}

@@ -1,0 +1,48 @@
+//! Tests the hints before bootstrap: the server, a premature command and a waiting `init` each
+//! print the next step.
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::Command;
+
+use super::{Testbed, until};
+use crate::offline::coracle;
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn next_step_is_printed_before_bootstrap() {
+    let mut bench = Testbed::prepare(2, &[]).await;
+    let endpoint = bench.cluster.nodes()[0].address();
+    let first = bench.cluster.process(0);
+    first.start().unwrap_or_else(|failure| panic!("{failure:?}"));
+    let next = format!("coracle init --nodes 2 --endpoints {endpoint}");
+    until("the node logs the command", TIMEOUT, async || first.log_tail().contains(&next)).await;
+
+    let (_, early) = bench.expect(&["put", "a", "b"], 5).await;
+    let next = format!("coracle init --nodes N --endpoints {endpoint}");
+    assert!(early.contains("there is no cluster yet") && early.contains(&next), "{early}");
+
+    let (_, ended) = bench.expect(&["init", "--nodes", "2", "--timeout", "2s"], 5).await;
+    assert!(ended.contains("there is no cluster yet") && ended.contains("--join"), "{ended}");
+
+    let args = ["init", "--nodes", "2", "--endpoints", &endpoint];
+    let mut init = Command::from(coracle(bench.home.path(), &args));
+    let mut init = init.stderr(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+    let mut lines = BufReader::new(init.stderr.take().unwrap()).lines();
+    let line = tokio::time::timeout(TIMEOUT, lines.next_line()).await;
+    let line = line.expect("init reports what it waits for").unwrap().unwrap_or_default();
+    let peer = bench.cluster.process(0).plan().ports.peer.to_string();
+    assert!(line.contains("2 nodes") && line.ends_with(&format!("--join {peer}")), "{line}");
+
+    let second = bench.cluster.process(1);
+    second.start().unwrap_or_else(|failure| panic!("{failure:?}"));
+    assert!(init.wait().await.unwrap().success(), "init continues once the second node starts");
+    bench.expect(&["put", "a", "b"], 0).await;
+    // Users are likely to pass the client address by mistake.
+    let (_, err) = bench.expect(&["node", "add", &endpoint], 8).await;
+    assert!(err.contains("client address") && err.contains(&peer), "{err}");
+    bench.stop().await;
+}

@@ -1,0 +1,104 @@
+//! Tests commands familiar from other stores against a real cluster: counters, multi-key gets,
+//! atomic batches, key lookup, and messages for no-ops.
+
+use serde_json::Value;
+
+use super::Testbed;
+
+fn json(text: &str) -> Value {
+    serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn counters_and_several_keys() {
+    let bench = Testbed::start(3).await;
+    assert_eq!(bench.expect(&["increment", "visits"], 0).await.0, "1\n");
+    assert_eq!(bench.expect(&["increment", "visits", "41"], 0).await.0, "42\n");
+    let counter = json(&bench.expect(&["incr", "visits", "-50", "-o", "json"], 0).await.0);
+    assert_eq!((&counter["kind"], &counter["value"]["utf8"]), (&"Counter".into(), &"-8".into()));
+    assert_eq!(counter["key"]["utf8"], "visits");
+    assert!(counter["version"].is_string() && counter["shard"].is_u64(), "{counter}");
+    bench.expect(&["set", "name", "Ada\tL"], 0).await;
+    let (_, err) = bench.expect(&["increment", "name"], 2).await;
+    assert!(err.contains("\"name\"") && err.contains("decimal number"), "{err}");
+
+    let (out, err) = bench.expect(&["get", "visits", "nobody", "name", "nothing"], 3).await;
+    assert_eq!(out, "visits\t-8\nname\tAda\\tL\n");
+    assert!(err.contains("no key \"nobody\", \"nothing\" in keyspace default"), "{err}");
+    let list = json(&bench.expect(&["get", "name", "visits", "-o", "json"], 0).await.0);
+    assert_eq!(
+        (&list["kind"], &list["items"][1]["value"]["utf8"]),
+        (&"EntryList".into(), &"-8".into())
+    );
+    let (hex, _) = bench.expect(&["get", "6e616d65", "766973697473", "--encoding", "hex"], 0).await;
+    assert_eq!(hex, "6e616d65\t416461094c\n766973697473\t2d38\n");
+
+    assert!(bench.expect(&["del", "name"], 0).await.0.starts_with("name deleted, version "));
+    let (again, _) = bench.expect(&["delete", "name"], 0).await;
+    assert_eq!(again, "no key \"name\" in keyspace default: nothing to delete\n");
+    let written = json(&bench.expect(&["delete", "name", "-o", "json"], 0).await.0);
+    assert_eq!(written["kind"], "Written", "JSON output stays compatible");
+    bench.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_key_shows_its_shard() {
+    let bench = Testbed::start(3).await;
+    let create = ["keyspace", "create", "orders", "--entity", "delimiter:/"];
+    assert!(bench.expect(&create, 0).await.0.contains("created"));
+    let (again, _) = bench.expect(&create, 0).await;
+    assert_eq!(again, "keyspace orders already exists (entity delimiter:/)\n");
+
+    for key in ["7/state", "8/state", "9/state"] {
+        let put = json(&bench.expect(&["put", key, "x", "-k", "orders", "-o", "json"], 0).await.0);
+        let of = ["shard", "of", key, "-k", "orders"];
+        let place = json(&bench.expect(&[&of[..], &["-o", "json"]].concat(), 0).await.0);
+        assert_eq!((&place["kind"], &place["shard"]), (&"KeyShard".into(), &put["shard"]));
+        assert_eq!(place["entity"]["utf8"], key[..2]);
+        assert_eq!(place["voters"].as_array().map(Vec::len), Some(3), "{place}");
+        let other = if place["shard"] == 1 { "2" } else { "1" };
+        let split = ["shard", "split", other, "--key", key, "--keyspace", "orders", "--dry-run"];
+        let (_, err) = bench.expect(&split, 2).await;
+        assert!(err.contains("coracle shard of KEY"), "{err}");
+        let (text, _) = bench.expect(&of, 0).await;
+        assert!(text.starts_with(&format!("shard {} holds \"{key}\"", put["shard"])), "{text}");
+    }
+    let (_, err) = bench.expect(&["shard", "of", "a", "-k", "nowhere"], 1).await;
+    assert!(err.contains("no keyspace \"nowhere\"") && err.contains("keyspace ls"), "{err}");
+    bench.expect(&["shard", "of", ""], 2).await;
+    bench.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn batch_is_atomic() {
+    let bench = Testbed::start(3).await;
+    bench.expect(&["keyspace", "create", "orders", "--entity", "delimiter:/"], 0).await;
+    let batch = ["batch", "-k", "orders"];
+    let expect = async |more: &[&str], code| bench.expect(&[&batch[..], more].concat(), code).await;
+    let (out, _) = expect(&["put 7/state open --if-absent", "increment 7/events 4"], 0).await;
+    assert!(out.starts_with("2 operations applied, version "), "{out}");
+    assert!(out.ends_with("\n7/events is 4 now\n"), "{out}");
+
+    let lines = b"put 7/state 'to be sent' --if-value open\r\n\r\nincrement 7/events\r\n";
+    let run = async || bench.run_with(&[&batch[..], &["-", "-o", "json"]].concat(), lines).await;
+    let done = run().await;
+    let done = json(&crate::offline::text(&done.stdout));
+    assert_eq!(
+        (&done["kind"], &done["operations"][1]["value"]["utf8"]),
+        (&"Batch".into(), &"5".into())
+    );
+    assert_eq!(done["operations"].as_array().map(Vec::len), Some(2), "{done}");
+    let again = run().await;
+    let err = crate::offline::text(&again.stderr);
+    assert_eq!((again.status.code(), &*again.stdout), (Some(8), &b""[..]), "{err}");
+    assert!(err.contains("nothing was changed") && err.contains("put \"7/state\""), "{err}");
+    let (kept, _) = bench.expect(&["get", "7/state", "7/events", "-k", "orders"], 0).await;
+    assert_eq!(kept, "7/state\tto be sent\n7/events\t5\n");
+
+    let (_, err) = expect(&["put 7/state x", "putt 7/a b"], 2).await;
+    assert!(err.contains("operation 2: \"putt 7/a b\" is not an operation"), "{err}");
+    let (_, err) = expect(&["put 7/state x", "put 8/state x"], 2).await;
+    assert!(err.contains("entit") && err.contains("keyspace ls"), "{err}");
+    assert_eq!(bench.expect(&["get", "7/state", "-k", "orders"], 0).await.0, "to be sent");
+    bench.stop().await;
+}

@@ -1,0 +1,62 @@
+//! Records which situations a crash covers, based on the node's state at that moment. Does not
+//! affect the run.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use coracle_raft::raft_status::RaftRole;
+use coracle_storage::fs::faulty::Loss;
+use tokio::time::Instant;
+
+use super::SimCluster;
+use crate::situation::Situation;
+
+/// Window after an acknowledgement in which a power loss hits the most recently written data.
+const ACK_WINDOW: Duration = Duration::from_millis(20);
+
+/// Window in which power losses count as simultaneous.
+const SIMULTANEOUS: Duration = Duration::from_millis(100);
+
+/// Time of each machine's last power loss.
+pub(super) type PowerLosses = BTreeMap<usize, Instant>;
+
+impl SimCluster {
+    /// Records a crash's situations. Must be called before the node is killed.
+    pub(super) fn record_crash(&self, at: usize, loss: Loss) {
+        let coverage = &self.points.coverage;
+        let unfinished = coverage.died(at);
+        let Some(host) = self.node(at).and_then(|node| node.host()) else { return };
+        unfinished.situations.iter().for_each(|situation| coverage.record(*situation));
+        let led =
+            |status: &coracle_raft::raft_status::GroupStatus| status.state == RaftRole::Leader;
+        for group in host.groups() {
+            let (shard, status) = (group.shard(), group.status());
+            if !led(&status) {
+                continue;
+            }
+            let others = (0..self.len()).filter(|other| *other != at);
+            let followers = others.filter_map(|other| self.node(other)?.host()?.group(shard));
+            let has_all = |last: Option<u64>| last >= status.last_index;
+            if unfinished.unsynced.contains(&group.replica().0) && { followers }
+                .any(|follower| has_all(follower.status().last_index))
+            {
+                coverage.record(Situation::DiesBeforeItsOwnSync);
+            }
+            let answered = coverage.last_ack(shard.0).map(|answered| answered.elapsed());
+            if loss != Loss::Nothing && answered.is_some_and(|age| age <= ACK_WINDOW) {
+                coverage.record(Situation::PowerLostBehindAnAnswer);
+            }
+        }
+        if loss != Loss::Nothing {
+            let mut deaths = self.deaths.borrow_mut();
+            deaths.insert(at, Instant::now());
+            let together = deaths.values().filter(|died| died.elapsed() <= SIMULTANEOUS).count();
+            if together == self.len() / 2 + 1 {
+                coverage.record(Situation::MajorityLosesPower);
+            }
+        }
+        if (0..self.len()).all(|other| other == at || self.node(other).is_none()) {
+            coverage.record(Situation::AllAreDown);
+        }
+    }
+}

@@ -1,0 +1,168 @@
+//! Evaluates failpoints for simulated nodes, and counts how often each was reached and triggered.
+//! `nemesis` arms them, and `exec` kills nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_storage::Failpoint;
+use coracle_storage::failpoint::FailAction;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::situation::Coverage;
+
+/// A one-shot failpoint trigger.
+#[derive(Clone, Debug)]
+pub struct Trigger {
+    /// Fires at the first of these failpoints that is reached.
+    pub points: BTreeSet<Failpoint>,
+    /// The target machine; `None` for any.
+    pub node: Option<usize>,
+    /// Number of hits to skip before firing.
+    pub skips: u64,
+    /// The action to take.
+    pub course: FailAction,
+}
+
+/// How often each failpoint was reached and triggered.
+pub type HitCounts = BTreeMap<Failpoint, [u64; 2]>;
+
+/// The failpoints of all nodes of a cluster. Clones share them.
+#[derive(Clone, Default)]
+pub struct Failpoints {
+    state: Arc<Mutex<FailpointState>>,
+    /// Situation coverage, notified of every failpoint.
+    pub coverage: Coverage,
+}
+
+#[derive(Default)]
+struct FailpointState {
+    tally: HitCounts,
+    trigger: Option<Trigger>,
+    /// A delay for the next node that reaches one of these failpoints.
+    delay: Option<(Vec<Failpoint>, Duration)>,
+    fired: Option<(usize, Failpoint)>,
+    /// Machines that got an injected error since their last boot.
+    refused: BTreeSet<usize>,
+    /// Machines whose disk is full; survives restarts.
+    full: BTreeSet<usize>,
+    /// When each failpoint was last reached.
+    passed: BTreeMap<Failpoint, Instant>,
+}
+
+impl Failpoints {
+    /// Records that a node reached a failpoint, and returns the action to take.
+    pub(super) fn course(&self, node: usize, point: Failpoint, of: u64) -> FailAction {
+        self.coverage.passed(node, point, of);
+        let mut state = self.state.lock();
+        state.tally.entry(point).or_default()[0] += 1;
+        state.passed.insert(point, Instant::now());
+        if let Some((_, lasts)) = state.delay.take_if(|(points, _)| points.contains(&point)) {
+            return FailAction::Wait(lasts);
+        }
+        let applies = |trigger: &&mut Trigger| {
+            trigger.points.contains(&point) && trigger.node.is_none_or(|only| only == node)
+        };
+        let Some(trigger) = state.trigger.as_mut().filter(applies) else {
+            return FailAction::GoOn;
+        };
+        if trigger.skips > 0 {
+            trigger.skips -= 1;
+            return FailAction::GoOn;
+        }
+        let course = trigger.course;
+        state.trigger = None;
+        state.fired = Some((node, point));
+        state.tally.entry(point).or_default()[1] += 1;
+        if course == FailAction::Fail {
+            state.refused.insert(node);
+        }
+        course
+    }
+
+    /// Returns when a failpoint was last reached.
+    pub fn last_hit(&self, point: Failpoint) -> Option<Instant> {
+        self.state.lock().passed.get(&point).copied()
+    }
+
+    /// Delays the next node that reaches one of these failpoints, independently of the trigger. An
+    /// empty list cancels the delay.
+    pub fn delay(&self, points: &[Failpoint], lasts: Duration) {
+        self.state.lock().delay = Some((points.to_vec(), lasts));
+    }
+
+    /// Arms a trigger, replacing the previous one.
+    pub fn trigger(&self, trigger: Trigger) {
+        let mut state = self.state.lock();
+        (state.trigger, state.fired) = (Some(trigger), None);
+    }
+
+    /// Returns the machine and failpoint at which the last trigger fired.
+    pub fn fired(&self) -> Option<(usize, Failpoint)> {
+        self.state.lock().fired
+    }
+
+    /// Disarms the trigger.
+    pub fn disarm(&self) {
+        self.state.lock().trigger = None;
+    }
+
+    /// Marks a machine's disk as full or not. The machine still counts as having had injected
+    /// errors afterwards.
+    pub fn fill(&self, node: usize, is_full: bool) {
+        let mut state = self.state.lock();
+        let was_full = match is_full {
+            true => !state.full.insert(node),
+            false => state.full.remove(&node),
+        };
+        if is_full || was_full {
+            state.refused.insert(node);
+        }
+    }
+
+    /// Returns whether a node got an injected error, which may stop it.
+    pub fn was_refused(&self, node: usize) -> bool {
+        let state = self.state.lock();
+        state.refused.contains(&node) || state.full.contains(&node)
+    }
+
+    /// Clears a machine's injected errors when it boots.
+    pub(super) fn forget_refusals(&self, node: usize) {
+        self.state.lock().refused.remove(&node);
+    }
+
+    /// Returns how often each failpoint was reached and triggered.
+    pub fn tally(&self) -> HitCounts {
+        self.state.lock().tally.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn trigger_fires_once_at_its_target() {
+        let points = Failpoints::default();
+        points.trigger(Trigger {
+            points: [Failpoint::LogSync, Failpoint::VoteSave].into(),
+            node: Some(1),
+            skips: 1,
+            course: FailAction::Fail,
+        });
+        assert_eq!(points.course(0, Failpoint::LogSync, 0), FailAction::GoOn, "another node");
+        assert_eq!(points.course(1, Failpoint::Apply, 0), FailAction::GoOn, "another failpoint");
+        assert_eq!(points.course(1, Failpoint::LogSync, 0), FailAction::GoOn, "skipped");
+        assert_eq!(points.course(1, Failpoint::VoteSave, 0), FailAction::Fail);
+        assert_eq!(points.course(1, Failpoint::VoteSave, 0), FailAction::GoOn, "once");
+        assert_eq!(points.fired(), Some((1, Failpoint::VoteSave)));
+        assert!(points.was_refused(1) && !points.was_refused(0));
+        assert_eq!(points.tally()[&Failpoint::VoteSave], [2, 1]);
+        let lasts = Duration::from_millis(5);
+        points.delay(&[Failpoint::Split], lasts);
+        assert_eq!(points.course(0, Failpoint::Apply, 0), FailAction::GoOn);
+        assert_eq!(points.course(0, Failpoint::Split, 0), FailAction::Wait(lasts));
+        assert_eq!(points.course(0, Failpoint::Split, 0), FailAction::GoOn, "once");
+    }
+}

@@ -1,0 +1,112 @@
+//! Picks and runs a seed's side workload, next to the registers: counters, atomic batches, lists,
+//! sets, scans, delete-ranges or expiring keys. Each has its own keyspace and checker.
+
+use std::time::Duration;
+
+use coracle_client::Client;
+use coracle_client::admin::NewKeyspace;
+use futures_util::future::BoxFuture;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::{OPERATION_TIMEOUT, Run};
+use crate::history::calls::Calls;
+use crate::rng;
+use crate::workload::{Actor, Workload, bank, counter, expiry, list, range, scan, set};
+
+/// Number of clients; fewer than with real processes, to bound the cost of a run.
+const CLIENTS: u32 = 2;
+/// Mean pause between a client's operations.
+const PAUSE: Duration = Duration::from_millis(60);
+
+/// A type-erased workload.
+pub(super) struct SideWorkload {
+    /// The name of the workload and its keyspace.
+    pub(super) name: &'static str,
+    /// The host names of its clients.
+    pub(super) clients: Vec<String>,
+    keyspace: fn() -> NewKeyspace,
+    work: Box<dyn Fn(Actor) -> BoxFuture<'static, ()>>,
+    read_final: Box<dyn Fn(Client) -> BoxFuture<'static, Result<(), String>>>,
+    check: Box<dyn Fn() -> Vec<String>>,
+}
+
+/// Draws a seed's workload. Counters have double weight, because they best expose writes applied
+/// twice.
+pub(super) fn draw(seed: u64) -> SideWorkload {
+    let all = [
+        of::<counter::Counter>,
+        of::<counter::Counter>,
+        of::<bank::Bank>,
+        of::<list::List>,
+        of::<set::Set>,
+        of::<scan::Scan>,
+        of::<expiry::Expiry>,
+        of::<range::Range>,
+    ];
+    all[rng::of(seed, "beside").below(all.len() as u64) as usize]()
+}
+
+fn of<W: Workload>() -> SideWorkload {
+    let calls = Calls::since(Instant::now());
+    let (for_work, for_read, for_check) = (calls.clone(), calls.clone(), calls);
+    SideWorkload {
+        name: W::NAME,
+        clients: (1..=CLIENTS).map(|number| format!("{}-{number}", W::NAME)).collect(),
+        keyspace: W::keyspace,
+        work: Box::new(move |actor| Box::pin(W::work(actor, for_work.clone()))),
+        read_final: Box::new(move |client| Box::pin(W::read_final(client, for_read.clone()))),
+        check: Box::new(move || {
+            let broken = W::check(&for_check.all());
+            broken.iter().map(|violation| format!("{}: {violation}", W::NAME)).collect()
+        }),
+    }
+}
+
+impl SideWorkload {
+    /// Returns the keyspace that the workload needs.
+    pub(super) fn keyspace(&self) -> NewKeyspace {
+        (self.keyspace)()
+    }
+
+    /// Starts the workload's clients.
+    pub(super) fn begin(
+        &self,
+        run: &Run,
+        stop: &watch::Receiver<bool>,
+        workers: &mut JoinSet<()>,
+    ) -> Result<(), String> {
+        for (number, name) in (1..).zip(&self.clients) {
+            let client = run.cluster.client(name).operation_timeout(OPERATION_TIMEOUT);
+            let client = client.connect_lazy().map_err(|error| format!("{name}: {error}"))?;
+            let rng = rng::of(run.seed, name);
+            let actor = Actor { number, client, rng, stop: stop.clone(), pause: PAUSE };
+            workers.spawn((self.work)(actor));
+        }
+        Ok(())
+    }
+
+    /// Reads the final state, retrying until the timeout.
+    pub(super) async fn read_final(&self, run: &Run, within: Duration) -> Result<(), String> {
+        let client = run.cluster.client(&format!("{} in the end", self.name));
+        let client = client.connect_lazy().map_err(|error| format!("a client: {error}"))?;
+        let until = Instant::now() + within;
+        loop {
+            match (self.read_final)(client.clone()).await {
+                Ok(()) => break,
+                Err(why) if Instant::now() >= until => {
+                    return Err(format!("the keys of {} can be read: {why}", self.name));
+                }
+                Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
+            }
+        }
+        client.close().await;
+        Ok(())
+    }
+
+    /// Returns the violations in the workload's history.
+    pub(super) fn check(&self) -> Vec<String> {
+        (self.check)()
+    }
+}

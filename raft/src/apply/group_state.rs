@@ -1,0 +1,227 @@
+//! Loads and stores a group's replicated metadata (FORMAT.md).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::{BufMut, BytesMut};
+use coracle_proto::entity::EntityRule;
+use coracle_storage::state::{ArcFilter, IndexedBatch, MetaName, Sample};
+
+use crate::apply::dedup::Dedup;
+use crate::apply::history::{History, Keyspaces, Pins};
+use crate::apply::lineage::{Lineage, LineageRecord};
+use crate::apply::{ApplyError, Membership, MergeState};
+use crate::command::descriptor::Descriptor;
+use crate::command::entity_rules::EntityRules;
+use crate::wire::{Malformed, Reader};
+
+const FORMAT_VERSION: u8 = 1;
+
+/// A group's replicated metadata. Loaded once, changed by `apply`, and stored in every write batch.
+/// After an error it must be discarded with the batch.
+///
+/// Invariants:
+/// - `clock`, `ceiling`, GC thresholds, eviction watermark and epoch never decrease
+/// - `clock ≤ ceiling`
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct GroupState {
+    /// The group clock: at least every assigned version and the leader timestamp of every entry
+    /// with writes.
+    pub clock: u64,
+    /// The highest version at which any leader may have served reads. The next leader's timestamps
+    /// start above it.
+    pub ceiling: u64,
+    /// Retention settings and pins, which determine each keyspace's GC threshold.
+    pub history: History,
+    /// The shard's arc and epoch. `None` until the first `Describe`; until then the group serves
+    /// nothing.
+    pub descriptor: Option<Descriptor>,
+    /// Request deduplication state.
+    pub dedup: Dedup,
+    /// The group's lineage and entity rules.
+    pub(crate) lineage: Lineage,
+    /// Merge progress.
+    pub merge: MergeState,
+    /// The membership as of the last applied entry. Set by the state machine.
+    pub membership: Membership,
+    /// The descriptor last written to the store.
+    pub(crate) stored: Option<Descriptor>,
+}
+
+impl GroupState {
+    /// Reads the state written by [`GroupState::store`]. An empty store yields a new group's state.
+    pub fn load(overlay: &mut IndexedBatch) -> Result<GroupState, ApplyError> {
+        let mut number = |name, record| {
+            record_of(overlay, name, record, |reader| {
+                format(reader)?;
+                reader.u64()
+            })
+        };
+        let clock = number(MetaName::CLOCK, "clock")?.unwrap_or_default();
+        let ceiling = number(MetaName::VERSION_CEILING, "ceiling")?.unwrap_or_default();
+        let keyspaces = record_of(overlay, MetaName::KEYSPACES, "keyspaces", Keyspaces::get)?;
+        let pins = record_of(overlay, MetaName::PINS, "pins", Pins::get)?;
+        let (keyspaces, pins) = (keyspaces.unwrap_or_default(), pins.unwrap_or_default());
+        let history = History::load(clock, keyspaces, pins);
+        let descriptor = record_of(overlay, MetaName::DESCRIPTOR, "descriptor", Descriptor::get)?;
+        let dedup = record_of(overlay, MetaName::EVICTION_WATERMARK, "floor", Dedup::get)?
+            .unwrap_or_default();
+        let lineage = record_of(overlay, MetaName::LINEAGE, "lineage", LineageRecord::get)?;
+        let rules = record_of(overlay, MetaName::RULES, "rules", EntityRules::get)?;
+        let lineage = Lineage::load(lineage.unwrap_or_default(), rules.unwrap_or_default());
+        let merge = record_of(overlay, MetaName::MERGE, "merge", MergeState::get)?;
+        let (merge, membership) = (merge.unwrap_or_default(), Membership::default());
+        let stored = descriptor.clone();
+        Ok(GroupState {
+            clock,
+            ceiling,
+            history,
+            descriptor,
+            dedup,
+            lineage,
+            merge,
+            membership,
+            stored,
+        })
+    }
+
+    /// Writes the state into the batch. Once per batch, after its last entry and before it is
+    /// written.
+    pub fn store(&mut self, overlay: &mut IndexedBatch) {
+        assert!(self.clock <= self.ceiling, "the group clock must not exceed the version ceiling");
+        let numbers = [(MetaName::CLOCK, self.clock), (MetaName::VERSION_CEILING, self.ceiling)];
+        for (name, number) in numbers {
+            let mut out = BytesMut::with_capacity(9);
+            out.put_u8(FORMAT_VERSION);
+            out.put_u64(number);
+            overlay.put_meta(name, out.freeze());
+        }
+        if let Some((keyspaces, pins)) = self.history.take_changed() {
+            overlay.put_meta(MetaName::KEYSPACES, keyspaces.freeze());
+            overlay.put_meta(MetaName::PINS, pins.freeze());
+        }
+        if let Some((lineage, rules)) = self.lineage.take_changed() {
+            overlay.put_meta(MetaName::LINEAGE, lineage.freeze());
+            overlay.put_meta(MetaName::RULES, rules.freeze());
+        }
+        if let Some(merge) = self.merge.take_changed() {
+            overlay.put_meta(MetaName::MERGE, merge.freeze());
+        }
+        let mut out = BytesMut::new();
+        self.dedup.put(&mut out);
+        overlay.put_meta(MetaName::EVICTION_WATERMARK, out.freeze());
+        if let Some(descriptor) = &self.descriptor
+            && self.descriptor != self.stored
+        {
+            let mut out = BytesMut::new();
+            descriptor.put(&mut out);
+            overlay.put_meta(MetaName::DESCRIPTOR, out.freeze());
+            self.stored = self.descriptor.clone();
+        }
+    }
+
+    /// Returns a working copy for the next batch.
+    pub(crate) fn for_next_batch(&self) -> GroupState {
+        GroupState { dedup: self.dedup.for_next_batch(), ..self.clone() }
+    }
+
+    /// Returns a filter for the keys inside the arc, or `None` without an arc or entity rules. Keys
+    /// of a keyspace with an unknown rule count as inside.
+    pub fn arc_filter(&self) -> Option<ArcFilter> {
+        let rules = self.lineage.rules().clone();
+        let descriptor = self.descriptor.clone().filter(|descriptor| descriptor.arc.is_some())?;
+        if rules.keyspaces.is_empty() {
+            return None;
+        }
+        Some(Arc::new(move |keyspace, key| {
+            let position = rules.position(keyspace, key);
+            position.is_none_or(|position| descriptor.owns(keyspace, position))
+        }))
+    }
+
+    /// Returns whether the group is frozen for a merge and serves nothing.
+    pub(crate) fn is_frozen(&self) -> bool {
+        self.merge.frozen.is_some()
+    }
+
+    /// Returns whether the group has entity rules, which it gets with its first split or merge.
+    pub(crate) fn has_entity_rules(&self) -> bool {
+        !self.lineage.rules().keyspaces.is_empty()
+    }
+
+    /// Returns the keyspaces whose entity rules are known.
+    pub(crate) fn known_keyspaces(&self) -> &BTreeMap<u32, EntityRule> {
+        &self.lineage.rules().keyspaces
+    }
+
+    pub(crate) fn has_same_arc(&self, other: &GroupState) -> bool {
+        let arc = |state: &GroupState| state.descriptor.as_ref().map(|descriptor| descriptor.arc);
+        arc(self) == arc(other)
+    }
+
+    /// Returns the position that best halves the bytes of the samples inside the arc, and their
+    /// total bytes. There is no position unless they span several entities.
+    pub(crate) fn median(&self, samples: &[Sample], rules: &EntityRules) -> (Option<u64>, u64) {
+        let mut by_position: BTreeMap<u64, u64> = BTreeMap::new();
+        for sample in samples {
+            let position = rules.position(sample.keyspace, &sample.key);
+            let owns = |position: &u64| {
+                self.descriptor.as_ref().is_some_and(|known| known.owns(sample.keyspace, *position))
+            };
+            if let Some(position) = position.filter(owns) {
+                *by_position.entry(position).or_default() += sample.bytes;
+            }
+        }
+        let bytes: u64 = by_position.values().sum();
+        let mut below = 0_u64;
+        let mut best: Option<(u64, u64)> = None;
+        for (position, here) in by_position {
+            let distance = (2 * below).abs_diff(bytes);
+            // With nothing below, the position would leave the parent empty.
+            if below > 0 && best.is_none_or(|(least, _)| distance < least) {
+                best = Some((distance, position));
+            }
+            below += here;
+        }
+        (best.map(|(_, position)| position), bytes)
+    }
+
+    /// Writes all records to the batch, changed or not.
+    pub(crate) fn store_all(&mut self, overlay: &mut IndexedBatch) {
+        self.history.mark_changed();
+        self.lineage.mark_changed();
+        self.merge.mark_changed();
+        self.stored = None;
+        self.store(overlay);
+    }
+
+    /// Raises the epoch after a membership entry, so that commands planned for the old membership
+    /// fail.
+    pub fn apply_membership(&mut self) {
+        // A frozen group must not change.
+        if let Some(descriptor) = self.descriptor.as_mut().filter(|_| self.merge.frozen.is_none()) {
+            descriptor.apply_membership();
+        }
+    }
+}
+
+fn record_of<T>(
+    overlay: &mut IndexedBatch,
+    name: MetaName,
+    record: &'static str,
+    read: impl FnOnce(&mut Reader) -> Result<T, Malformed>,
+) -> Result<Option<T>, ApplyError> {
+    let Some(bytes) = overlay.meta(name)? else {
+        return Ok(None);
+    };
+    let mut reader = Reader::new(bytes);
+    let whole = read(&mut reader).and_then(|value| reader.end().map(|()| value));
+    whole.map(Some).map_err(|source| ApplyError::Record { record, source })
+}
+
+fn format(reader: &mut Reader) -> Result<(), Malformed> {
+    if reader.u8()? != FORMAT_VERSION {
+        return Err(Malformed("unknown record format version"));
+    }
+    Ok(())
+}

@@ -1,0 +1,108 @@
+//! Provides a group's retention calls: keyspace settings, pins and garbage collection. `history`
+//! defines their semantics.
+
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+
+use tokio::sync::oneshot;
+
+use crate::apply::Outcome;
+use crate::apply::history::{Pin, PinOutcome, Settings};
+use crate::command::Command;
+use crate::command::descriptor::Descriptor;
+use crate::error::GroupError;
+use crate::group::Group;
+use crate::network::snapshot::background;
+use crate::raft_status::RaftRole;
+
+/// A store's size before and after a full compaction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Reclaimed {
+    /// Bytes before.
+    pub before: u64,
+    /// Bytes after.
+    pub after: u64,
+}
+
+impl Group {
+    /// Returns a keyspace's GC threshold as applied on this replica.
+    pub fn threshold(&self, keyspace: u32) -> u64 {
+        self.state.history().threshold(keyspace)
+    }
+
+    /// Returns the GC threshold and the descriptor, which is `None` while frozen. Never older than
+    /// a previously read view.
+    pub fn threshold_and_descriptor(&self, keyspace: u32) -> (u64, Option<Descriptor>) {
+        self.state.threshold_and_descriptor(keyspace)
+    }
+
+    /// Returns the applied revision of a keyspace's settings; 0 if there are none.
+    pub fn settings_revision(&self, keyspace: u32) -> u64 {
+        self.state.history().revision(keyspace)
+    }
+
+    /// Replicates keyspace settings. Outdated revisions have no effect. Leader only.
+    pub async fn update_settings(&self, settings: Vec<Settings>) -> Result<(), GroupError> {
+        self.proposer.internal(Command::Settings(settings)).await.map(drop)
+    }
+
+    /// Keeps a version of a keyspace readable for a time. Leader only. Safe to retry after an
+    /// unknown outcome, because pins are shared.
+    pub async fn pin(&self, pin: Pin) -> Result<PinOutcome, GroupError> {
+        let replies = self.proposer.internal(Command::Pin(pin)).await?;
+        match replies.0.into_iter().next().map(|reply| reply.outcome) {
+            Some(Outcome::Pinned(pinned)) => Ok(pinned),
+            // The group is frozen; it will soon be absorbed or thawed.
+            Some(Outcome::StaleRoute { .. }) => Err(GroupError::TooStale),
+            other => panic!("unexpected reply to a pin: {other:?}"),
+        }
+    }
+
+    /// Compacts the whole store, dropping superseded versions, tombstones and expired values that
+    /// can no longer be read. Continues if the caller gives up; ends early if the replica stops or
+    /// installs a snapshot. A leader first advances the group clock, because data in an idle group
+    /// does not age.
+    pub async fn reclaim(self: &Arc<Self>) -> Result<Reclaimed, GroupError> {
+        if self.status().state == RaftRole::Leader {
+            self.update_settings(Vec::new()).await?;
+        }
+        let (answer, done) = oneshot::channel();
+        let state = self.state.clone();
+        self.context.exec.blocking(Box::new(move || {
+            let _ = answer.send(state.reclaim());
+        }));
+        let done = done.await.map_err(|_| GroupError::Stopped)?;
+        let (before, after) = done.map_err(|error| match self.stop.is_cancelled() {
+            true => GroupError::Stopped,
+            false => GroupError::Storage(error.to_string()),
+        })?;
+        Ok(Reclaimed { before, after })
+    }
+
+    /// Advances the group clock so that data ages. Leader only.
+    pub(crate) async fn advance_clock(&self) -> Result<(), GroupError> {
+        self.update_settings(Vec::new()).await
+    }
+
+    /// Returns the key ranges of the store that are worth compacting.
+    pub(crate) async fn garbage(&self) -> Result<Vec<Range<Vec<u8>>>, GroupError> {
+        let state = self.state.clone();
+        self.in_background(move || state.garbage()).await
+    }
+
+    /// Compacts one such range.
+    pub(crate) async fn compact_range(&self, range: Range<Vec<u8>>) -> Result<(), GroupError> {
+        let state = self.state.clone();
+        self.in_background(move || state.compact_range(range)).await
+    }
+
+    async fn in_background<T: Send + 'static>(
+        &self,
+        job: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> Result<T, GroupError> {
+        let done = background(&*self.context.exec, job).await;
+        let failed = |error: io::Error| GroupError::Storage(error.to_string());
+        done.map_err(|_| GroupError::Stopped)?.map_err(failed)
+    }
+}

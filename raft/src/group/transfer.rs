@@ -1,0 +1,140 @@
+//! Transfers leadership to another voter.
+//!
+//! Checks the target before the transfer and waits for the result. `successor` selects the
+//! eligible voters.
+
+use std::time::Duration;
+
+use coracle_storage::ReplicaId;
+use openraft::raft::VoteRequest;
+use tokio::time::Instant;
+
+use super::Group;
+use crate::error::GroupError;
+use crate::network::message::{PeerRequest, PeerResponse};
+use crate::network::transport::{Address, Lane};
+use crate::raft_status::RaftRole;
+use crate::successor;
+use crate::types::{NodeId, Vote};
+
+/// Leases without contact to any other voter after which a transfer gives up.
+const GIVE_UP_LEASES: u32 = 2;
+
+impl Group {
+    /// Transfers leadership to the replica on `to`, or to the best voter. The target must be a
+    /// voter, have the whole log, and confirm that it can be elected. Returns once this replica
+    /// knows the new leader.
+    pub async fn transfer_leadership(
+        &self,
+        to: Option<NodeId>,
+        deadline: Instant,
+    ) -> Result<NodeId, GroupError> {
+        let mut leadership = self.leadership.clone();
+        let patience = self.timing.lease() * GIVE_UP_LEASES;
+        let entered = Instant::now();
+        loop {
+            let status = self.status();
+            if status.state != RaftRole::Leader {
+                return match status.leader {
+                    Some(leader) => Ok(leader),
+                    None => Err(GroupError::NotLeader { leader: None }),
+                };
+            }
+            if !successor::has_other_voter(&status, self.replica, to) {
+                return Err(GroupError::NotLeader { leader: None });
+            }
+            if let Some(target) = self.ready_target(to).await {
+                self.start_transfer(target).await?;
+                break;
+            }
+            // A new leader has had no heartbeat responses yet.
+            let alone = successor::is_alone(&status, self.replica, patience);
+            if Instant::now() >= deadline || alone && entered.elapsed() >= patience {
+                return Err(GroupError::TooStale);
+            }
+            let next_check = deadline.min(Instant::now() + self.timing.heartbeat);
+            // The loop checks again after a change or a timeout.
+            if let Ok(false) = tokio::time::timeout_at(next_check, leadership.changed()).await {
+                return Err(GroupError::Stopped);
+            }
+        }
+        let deadline = deadline.min(Instant::now() + self.transfer_timeout());
+        loop {
+            let status = self.status();
+            if let (false, Some(leader)) = (status.state == RaftRole::Leader, status.leader) {
+                return Ok(leader);
+            }
+            if !matches!(tokio::time::timeout_at(deadline, leadership.changed()).await, Ok(true)) {
+                return Err(GroupError::TooStale);
+            }
+        }
+    }
+
+    /// Returns the time within which the target or another voter will have campaigned.
+    fn transfer_timeout(&self) -> Duration {
+        (self.timing.lease() + self.timing.election_max) * 2
+    }
+
+    /// Starts a transfer. From then on openraft's leader irreversibly stops writes, reads and
+    /// heartbeats. If the target misses the request or dies, a third voter that is still catching
+    /// up blocks elections for as long as it receives entries. So this leader steps down after a
+    /// timeout; it may be re-elected.
+    pub(super) async fn start_transfer(&self, target: u64) -> Result<(), GroupError> {
+        let Ok(term) = self.leadership.leads() else { return Ok(()) };
+        let asked = self.raft.trigger().transfer_leader(target).await;
+        asked.map_err(|_| GroupError::Stopped)?;
+        let (raft, leadership, wait) =
+            (self.raft.clone(), self.leadership.clone(), self.transfer_timeout());
+        let step_down = async move {
+            tokio::time::sleep(wait).await;
+            if leadership.leads() != Ok(term) {
+                return;
+            }
+            tracing::warn!(term, target, "leadership transfer timed out: stepping down");
+            let last = raft.with_raft_state(|state| state.log_ids.last().copied()).await;
+            // Cast the vote that the target would have requested. A late request from it is still
+            // granted.
+            let vote = Vote::new(term + 1, target);
+            if let Ok(last_log_id) = last {
+                let asked = VoteRequest { vote, last_log_id, leadership_transfer: true };
+                let _ = raft.vote(asked).await;
+            }
+        };
+        let stop = self.stop.clone();
+        let run = async move {
+            let _ = stop.run_until_cancelled(step_down).await;
+        };
+        self.context.exec.spawn("transfer", Box::pin(run));
+        Ok(())
+    }
+
+    /// Returns the first eligible voter that confirms it can be elected. Writes stop once the
+    /// transfer starts, so a target under vote embargo would cost a full election timeout.
+    async fn ready_target(&self, to: Option<NodeId>) -> Option<u64> {
+        let fresh = self.timing.heartbeat * 3;
+        let eligible = || successor::transfer_targets(&self.status(), self.replica, to, fresh);
+        let mut has_declined = false;
+        for (target, node) in eligible() {
+            if !self.may_lead(target, node, self.timing.heartbeat).await {
+                has_declined = true;
+                continue;
+            }
+            // The log may have grown meanwhile; the caller then retries soon.
+            return eligible().into_iter().map(|(id, _)| id).find(|id| *id == target);
+        }
+        if has_declined {
+            // If all disks are full, voters may decline for days while reads keep waking the
+            // caller.
+            tokio::time::sleep(self.timing.heartbeat).await;
+        }
+        None
+    }
+
+    async fn may_lead(&self, replica: u64, node: NodeId, within: Duration) -> bool {
+        let to = Address { node, shard: self.shard, replica: ReplicaId(replica) };
+        let request = PeerRequest::MayLead.encode();
+        let answer = self.context.transport.ask(to, Lane::Control, request, within).await;
+        let answer = answer.ok().and_then(|bytes| PeerResponse::decode(bytes).ok());
+        matches!(answer, Some(PeerResponse::Transfer(true)))
+    }
+}

@@ -1,0 +1,264 @@
+//! Creates a split child on this node: checkpoints the parent, here or in advance (`prepared_child`),
+//! rewrites the metadata, and registers the child in the log.
+//!
+//! `Failpoint::SPLIT` lists the steps. A crash before registration leaves a directory that the next
+//! start removes; the parent's batch is not written yet, so it recreates the child. After
+//! registration, replaying the split leaves the child alone. A child destroyed in the meantime is
+//! remembered by id and not recreated.
+//!
+//! The parent is blocked meanwhile, mostly by creating and opening the store. So the store is
+//! prepared in advance if possible and stays open.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_storage::state::{Engines, MetaName, OpenState, ReplicaState, checkpoint, key};
+use coracle_storage::{Error, Failpoint, Mutant, ReplicaId};
+use futures_util::future::BoxFuture;
+use tokio::sync::oneshot;
+
+use super::opening::INITIAL_DESCRIPTOR;
+use super::{Host, LockKey, ReplicaCondition, clear_dir, initial_bytes, log_callback, log_result};
+use crate::apply::{CHILD_START, GroupState};
+use crate::command::descriptor::Descriptor;
+use crate::entry::encode_stored_membership;
+use crate::group::Group;
+use crate::keyed_lock::KeyGuard;
+use crate::network::snapshot::blocking;
+use crate::state_machine::local_groups::{ChildSpec, FrozenReplica, LocalGroups, StartChild};
+use crate::state_machine::{AppliedState, applied_bytes, store_dir};
+use crate::types::{ShardId, StoredMembership, id_bytes, log_id};
+
+/// Time for which the child campaigns on the node of the parent's leader; other replicas apply the
+/// split a heartbeat later. Then normal election timeouts take over.
+const CAMPAIGN_MAX: Duration = Duration::from_secs(3);
+/// Initial pause between campaigns, short because the child's clients are waiting. Doubles up to
+/// the maximum, because a campaign restarts the election if the previous votes are not synced yet.
+const CAMPAIGN_PAUSE_MIN: Duration = Duration::from_millis(5);
+const CAMPAIGN_PAUSE_MAX: Duration = Duration::from_millis(200);
+
+/// After a data directory rollback, the child may have existed here under the same id and
+/// acknowledged entries that it would now lack. The caller that quarantines the parent (`lost`) may
+/// not know of the child yet.
+const PARENT_LOST: &str = "its parent was lost while it was being created";
+
+/// A created child that is not running yet. Holds its locks, so it cannot be created, opened or
+/// destroyed concurrently.
+struct CreatedChild {
+    replica: ReplicaId,
+    parent_id: ReplicaId,
+    descriptor: Descriptor,
+    live: PathBuf,
+    state: AppliedState,
+    _guards: [KeyGuard; 2],
+}
+
+impl LocalGroups for Host {
+    fn create_child(
+        self: Arc<Self>,
+        spec: ChildSpec,
+    ) -> BoxFuture<'static, Result<Option<StartChild>, Error>> {
+        Box::pin(async move {
+            let created_child = self.create_child_once(spec).await?;
+            Ok(created_child.map(|created| -> StartChild {
+                let exec = self.context.exec.clone();
+                Box::new(move || {
+                    exec.spawn("birth", Box::pin(async move { self.start_child(created).await }))
+                })
+            }))
+        })
+    }
+
+    fn wait_frozen(
+        self: Arc<Self>,
+        shard: ShardId,
+        replica: ReplicaId,
+        merge: u64,
+    ) -> BoxFuture<'static, Result<FrozenReplica, Error>> {
+        Box::pin(async move { self.poll_frozen(shard, replica, merge).await })
+    }
+}
+
+/// Poll interval while waiting for the local neighbour to freeze.
+const FROZEN_POLL: Duration = Duration::from_millis(5);
+
+impl Host {
+    async fn poll_frozen(
+        &self,
+        shard: ShardId,
+        replica: ReplicaId,
+        merge: u64,
+    ) -> Result<FrozenReplica, Error> {
+        loop {
+            let group = self.group(shard).filter(|group| group.replica() == replica);
+            if let Some(sealed) = group.as_ref().and_then(|group| group.frozen_replica(merge)) {
+                return Ok(sealed);
+            }
+            // A neighbour that is opening or catching up will freeze soon. If it is absent or
+            // damaged, this replica cannot continue and is replaced.
+            if self.condition(replica) != ReplicaCondition::Running {
+                let why = format!(
+                    "replica {} of {shard}, to be absorbed, is not on this node",
+                    replica.0
+                );
+                return Err(Error::invalid(why));
+            }
+            tokio::select! {
+                () = self.context.stop.cancelled() => {
+                    return Err(Error::invalid("the node is stopping"));
+                }
+                () = tokio::time::sleep(FROZEN_POLL) => {}
+            }
+        }
+    }
+
+    async fn create_child_once(&self, spec: ChildSpec) -> Result<Option<CreatedChild>, Error> {
+        let ChildSpec { descriptor, replica, parent: parent_id, .. } = &spec;
+        let (replica, parent_id, shard) = (*replica, *parent_id, ShardId(descriptor.shard));
+        let guards = [
+            self.locks.lock(LockKey::Shard(shard)).await,
+            self.locks.lock(LockKey::Replica(replica)).await,
+        ];
+        if let Some(running) = self.group(shard) {
+            // A plan that reuses a shard id would leave the arc without an owner.
+            let start = |held: &Descriptor| held.arc.map(|(start, _)| start);
+            let held = running.descriptor();
+            if held.as_ref().is_some_and(|held| start(held) != start(descriptor)) {
+                let why = format!("split child {shard} already exists on this node with {held:?}");
+                return Err(Error::invalid(why));
+            }
+        }
+        if self.group(shard).is_some() || self.ever_existed(replica)? {
+            tracing::info!(%shard, replica = replica.0, "split child already exists or was destroyed");
+            self.context.exec.failpoint(Failpoint::SplitRepeated, parent_id.0).await;
+            return Ok(None);
+        }
+        let (live, descriptor) = (store_dir(&self.shards, replica.0), descriptor.clone());
+        let state = self.make_store(spec, &live).await?;
+        self.context.exec.failpoint(Failpoint::SplitMade, parent_id.0).await;
+        if self.has_failed(parent_id) {
+            return Err(Error::invalid(format!("replica {}: {PARENT_LOST}", replica.0)));
+        }
+        let log = &self.context.log;
+        let (done, created) = oneshot::channel();
+        log.create(replica, log_callback(done));
+        let (done, purged) = oneshot::channel();
+        log.purge(replica, CHILD_START.index, id_bytes(&log_id(CHILD_START)), log_callback(done));
+        log_result(created.await)?;
+        log_result(purged.await)?;
+        self.context.exec.failpoint(Failpoint::SplitCreated, parent_id.0).await;
+        Ok(Some(CreatedChild { replica, parent_id, descriptor, live, state, _guards: guards }))
+    }
+
+    /// Returns whether a replica is in the log, was destroyed, or has only its state left.
+    pub(super) fn ever_existed(&self, replica: ReplicaId) -> Result<bool, Error> {
+        if self.has_failed(replica) {
+            return Ok(true);
+        }
+        match self.context.log.state(replica) {
+            Err(Error::UnknownReplica(_)) => self.context.log.was_destroyed(replica),
+            Ok(_) | Err(Error::Recovering { .. }) => Ok(true),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Creates and opens the child's store in `live`; durable when it returns. A restart discards
+    /// the checkpoint until the child's metadata is flushed, so it is never opened with the
+    /// parent's.
+    async fn make_store(&self, spec: ChildSpec, live: &Path) -> Result<AppliedState, Error> {
+        let ChildSpec { descriptor, replica, state, membership, parent: parent_id, store } = spec;
+        let child = match self.take_prepared(replica).await? {
+            Some(child) => child,
+            None => {
+                let (engines, dir) = (self.context.engines.clone(), live.to_owned());
+                let copy = move || copy_store(&*engines, &store, &dir);
+                self.off_thread(copy).await?
+            }
+        };
+        self.context.exec.failpoint(Failpoint::SplitCheckpointed, parent_id.0).await;
+        let (fs, dir) = (self.context.engines.fs(), live.to_owned());
+        let mut state = state;
+        if Mutant::ChildClockGoesBack.enabled() {
+            (state.clock, state.ceiling) = (0, 0);
+        }
+        let rewrite = move || {
+            write_records(&child, &descriptor, state, &membership)?;
+            child.flush()?;
+            AppliedState::open(child).map_err(|error| Error::io(&dir, error))
+        };
+        let child = self.off_thread(rewrite).await?;
+        self.context.exec.failpoint(Failpoint::SplitRewritten, parent_id.0).await;
+        let dir = live.to_owned();
+        self.off_thread(move || checkpoint::finish_create(&*fs, &dir)).await?;
+        Ok(child)
+    }
+
+    pub(super) async fn off_thread<T: Send + 'static>(
+        &self,
+        job: impl FnOnce() -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        blocking(&*self.context.exec, job).await.map_err(Error::invalid)?
+    }
+
+    async fn start_child(self: Arc<Self>, created: CreatedChild) {
+        let CreatedChild { replica, parent_id, descriptor, live, state, _guards } = created;
+        let shard = ShardId(descriptor.shard);
+        if self.has_failed(parent_id) {
+            return self.mark_failed(replica, PARENT_LOST);
+        }
+        match self.start(replica, live, state, descriptor, false).await {
+            Ok(child) => {
+                self.context.exec.failpoint(Failpoint::SplitStarted, parent_id.0).await;
+                let parent = self.groups().into_iter().find(|group| group.replica() == parent_id);
+                let led_here = parent.is_some_and(|parent| parent.leads());
+                if led_here {
+                    campaign_until_elected(&child).await;
+                }
+            }
+            Err(error) => self.mark_failed(replica, &format!("{shard}: {error}")),
+        }
+    }
+}
+
+/// Campaigns until the child has a leader. Its replicas are identical, and its clients are
+/// connected to the parent's leader.
+async fn campaign_until_elected(child: &Arc<Group>) {
+    let until = tokio::time::Instant::now() + CAMPAIGN_MAX;
+    let mut pause = CAMPAIGN_PAUSE_MIN;
+    while child.status().leader.is_none() && tokio::time::Instant::now() < until {
+        child.campaign().await;
+        tokio::time::sleep(pause).await;
+        pause = CAMPAIGN_PAUSE_MAX.min(pause * 2);
+    }
+}
+
+/// Checkpoints the parent into `live` and opens it. A restart discards this store.
+pub(super) fn copy_store(
+    engines: &dyn Engines,
+    parent: &ReplicaState,
+    live: &Path,
+) -> Result<ReplicaState, Error> {
+    clear_dir(engines, live)?;
+    checkpoint::mark_incomplete(&*engines.fs(), live)?;
+    parent.checkpoint(live)?;
+    ReplicaState::open(engines, live, OpenState { create: false })
+}
+
+/// Writes the metadata that turns the parent's checkpoint into the child's store.
+fn write_records(
+    store: &ReplicaState,
+    descriptor: &Descriptor,
+    mut state: GroupState,
+    membership: &StoredMembership,
+) -> Result<(), Error> {
+    let mut overlay = store.indexed_batch();
+    overlay.delete_raw(key::meta(MetaName::IN_RANGE_SINCE));
+    state.store_all(&mut overlay);
+    overlay.put_meta(MetaName::APPLIED, applied_bytes(&log_id(CHILD_START)));
+    overlay.put_meta(MetaName::MEMBERSHIP, encode_stored_membership(membership));
+    let home: Bytes = initial_bytes(descriptor);
+    overlay.put_meta(INITIAL_DESCRIPTOR, home);
+    store.write(overlay.into_batch())
+}

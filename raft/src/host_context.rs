@@ -1,0 +1,75 @@
+//! Defines the context that the host passes to each group at start.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use coracle_storage::exec::Exec;
+use coracle_storage::log::Log;
+use coracle_storage::state::Engines;
+use tokio_util::sync::CancellationToken;
+
+use crate::clock::{Clock, HostServices};
+use crate::lease::Timing;
+use crate::network::snapshot::SnapshotSlots;
+use crate::network::transport::Transport;
+use crate::observer::Observer;
+use crate::runtime::Ticks;
+use crate::state_machine::local_groups::LocalGroupsRef;
+
+/// Resources shared by all groups of a node.
+pub(crate) struct HostContext {
+    pub(crate) timing: Timing,
+    pub(crate) ticks: Ticks,
+    pub(crate) log: Log,
+    pub(crate) engines: Arc<dyn Engines>,
+    pub(crate) exec: Arc<dyn Exec>,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) transport: Arc<dyn Transport>,
+    pub(crate) observer: Arc<dyn Observer>,
+    pub(crate) slots: Arc<SnapshotSlots>,
+    pub(crate) stop: CancellationToken,
+    pub(crate) healthy: AtomicBool,
+    /// See [`Host::decline_transfers`](crate::host::Host::decline_transfers).
+    pub(crate) leaving: AtomicBool,
+    pub(crate) id_ranges: AtomicU64,
+    pub(crate) local_groups: Arc<LocalGroupsRef>,
+}
+
+impl HostServices for HostContext {
+    fn clock(&self) -> Arc<dyn Clock> {
+        self.clock.clone()
+    }
+
+    fn observer(&self) -> Arc<dyn Observer> {
+        self.observer.clone()
+    }
+
+    fn healthy(&self) -> bool {
+        self.healthy.load(Ordering::Acquire)
+    }
+
+    fn log_has_space(&self) -> bool {
+        self.log.has_queue_space() && self.log.accepts_entries()
+    }
+
+    fn timing(&self) -> Timing {
+        self.timing
+    }
+
+    fn exec(&self) -> Arc<dyn Exec> {
+        self.exec.clone()
+    }
+}
+
+impl HostContext {
+    /// Returns whether a leader on this node can accept writes: its clock is in bound and its log
+    /// has space.
+    pub(crate) fn accepts_writes(&self) -> bool {
+        self.clock.check().is_ok() && self.log.accepts_entries()
+    }
+
+    /// Returns the start of an id range that no group has used, in this process or an earlier one.
+    pub(crate) fn next_id_range(&self) -> u64 {
+        self.id_ranges.fetch_add(1, Ordering::Relaxed) << 24
+    }
+}

@@ -1,0 +1,84 @@
+//! Waits for a proposed entry and replies to its callers.
+
+use std::time::Duration;
+
+use coracle_storage::Mutant;
+
+use super::queue::QueueItem;
+use super::{WriteSender, Written};
+use crate::error::{GroupError, Outcome};
+use crate::raft_status::RaftStatus;
+use crate::types::Replies;
+
+/// An entry submitted to openraft.
+pub(super) struct Proposed {
+    pub(super) receiver: openraft::alias::OneshotReceiverOf<
+        crate::types::TypeConfig,
+        openraft::raft::ClientWriteResult<crate::types::TypeConfig>,
+    >,
+    pub(super) leadership: RaftStatus,
+    pub(super) lease: Duration,
+}
+
+/// Waits until the entry is applied, is refused, or has an unknown outcome.
+pub(super) async fn wait_applied(
+    proposed: Result<Proposed, GroupError>,
+) -> Result<Replies, GroupError> {
+    use openraft::errors::ClientWriteError;
+    let Proposed { mut receiver, leadership, lease } = proposed?;
+    let mut timeout = lease;
+    let answer = loop {
+        match tokio::time::timeout(timeout, &mut receiver).await {
+            Ok(answer) => break answer,
+            // The caller learns the outcome sooner by retrying the request id on the next leader.
+            Err(_) if leadership.has_lost_quorum(lease) => {
+                return Err(GroupError::Unknown("the leader has lost its majority".to_owned()));
+            }
+            Err(_) => timeout = lease / 5,
+        }
+    };
+    match answer {
+        Ok(Ok(response)) => Ok(response.data),
+        Ok(Err(ClientWriteError::ForwardToLeader(forward))) => {
+            Err(GroupError::NotLeader { leader: forward.leader_node.map(|place| place.node) })
+        }
+        Ok(Err(error)) => Err(GroupError::Unknown(error.to_string())),
+        Err(_) => Err(GroupError::Unknown("the group stopped".to_owned())),
+    }
+}
+
+pub(super) fn reply_all(
+    answers: Vec<(WriteSender, Duration)>,
+    result: Result<Replies, GroupError>,
+    replicated: Duration,
+) {
+    match result {
+        Ok(mut replies) => {
+            if Mutant::SwapsAnswers.enabled() {
+                replies.0.reverse();
+            }
+            assert_eq!(
+                replies.0.len(),
+                answers.len(),
+                "apply gives every request of an entry exactly one reply"
+            );
+            for ((answer, queued), reply) in answers.into_iter().zip(replies.0) {
+                // The caller may have timed out, with an unknown outcome.
+                let _ = answer.send(Ok(Written { reply, queued, replicated }));
+            }
+        }
+        Err(error) => {
+            for (answer, _) in answers {
+                let _ = answer.send(Err(error.clone()));
+            }
+        }
+    }
+}
+
+pub(super) fn refuse(item: QueueItem, error: &GroupError) {
+    assert!(error.outcome() == Outcome::NotApplied, "an unproposed write must fail as not applied");
+    match item {
+        QueueItem::Write(waiting) => drop(waiting.answer.send(Err(error.clone()))),
+        QueueItem::Internal(_, _, answer) => drop(answer.send(Err(error.clone()))),
+    }
+}

@@ -1,0 +1,403 @@
+//! Obtains read indexes and fixed versions: locally on the leader, by a request to the leader
+//! elsewhere.
+//!
+//! Also tracks past read indexes for bounded reads. `reader` batches and executes the reads.
+//!
+//! **A read index is fresh as of the time it was requested.** The leader confirms its leadership
+//! after receiving the request, so the index covers every write acknowledged before the request was
+//! sent. The replica records the index and the send time by its own clock. Once the index is
+//! applied, its state is at least that fresh, whatever happens to the leader. Clocks of different
+//! nodes are never compared.
+//!
+//! **A fixed version comes with an index that covers all writes up to it.** This and all later
+//! leaders assign only higher timestamps, and entries with lower ones are already in the leader's
+//! log. The leader has applied an entry of its own term, so no entry that it lacks can commit below
+//! the index.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_storage::{Failpoint, Mutant, ReplicaId};
+use openraft::LinearizerOption;
+use openraft::errors::{LinearizableReadError, RaftError};
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+use crate::clock::HostServices;
+use crate::error::GroupError;
+use crate::network::message::{PeerRequest, PeerResponse, Refused};
+use crate::network::transport::{Address, Lane, Transport};
+use crate::observer::ReadPath;
+use crate::proposer::{FixTarget, Proposer};
+use crate::raft_status::{Raft, RaftStatus};
+use crate::types::{NodeId, ShardId, TypeConfig};
+
+/// Concurrent requests to the leader to fix a version, per replica. Further ones fail with
+/// `Overloaded`.
+const REMOTE_FIXES_MAX: usize = 256;
+/// Timeout for fixing a version, in leases. The leader may need to commit an entry.
+const FIX_LEASES: u32 = 2;
+/// Read indexes that a lagging replica tracks before applying them. Beyond it a new one replaces
+/// the newest, keeping both the next to be reached and the freshest.
+const SAMPLES_MAX: usize = 64;
+/// Divisor for the safety margin on staleness, which covers clock drift.
+const RATE_MARGIN: u32 = 100;
+/// Retry delay after `Overloaded`.
+const RETRY_AFTER: Duration = Duration::from_millis(50);
+
+/// A version that is fixed for reads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FixedVersion {
+    /// No later write gets a version at or below it, under any leader.
+    pub version: u64,
+    /// A log index that covers all writes up to the version.
+    pub(crate) index: u64,
+}
+
+/// A group's source of read indexes. Clones share state.
+#[derive(Clone)]
+pub(crate) struct ReadIndex(Arc<Inner>);
+
+struct Inner {
+    shard: ShardId,
+    raft: Raft,
+    leadership: RaftStatus,
+    proposer: Proposer,
+    transport: Arc<dyn Transport>,
+    context: Arc<dyn HostServices>,
+    samples: Mutex<FreshnessLog>,
+    remote_fixes: Semaphore,
+}
+
+impl ReadIndex {
+    pub(crate) fn new(
+        shard: ShardId,
+        raft: Raft,
+        leadership: RaftStatus,
+        proposer: Proposer,
+        transport: Arc<dyn Transport>,
+        context: Arc<dyn HostServices>,
+    ) -> Self {
+        let (samples, remote_fixes) = (Mutex::default(), Semaphore::new(REMOTE_FIXES_MAX));
+        Self(Arc::new(Inner {
+            shard,
+            raft,
+            leadership,
+            proposer,
+            transport,
+            context,
+            samples,
+            remote_fixes,
+        }))
+    }
+
+    pub(crate) fn context(&self) -> &dyn HostServices {
+        &*self.0.context
+    }
+
+    /// Returns the number of in-flight requests to fix a version.
+    pub(crate) fn fixing(&self) -> usize {
+        REMOTE_FIXES_MAX - self.0.remote_fixes.available_permits()
+    }
+
+    /// Returns whether this replica believes it is the leader. Only a hint for which path to try
+    /// first.
+    pub(crate) fn leads(&self) -> bool {
+        self.0.leadership.leads().is_ok()
+    }
+
+    /// Confirms leadership and returns the read index. A non-leader fails with the known leader.
+    pub(crate) async fn confirmed(&self) -> Result<(u64, ReadPath), GroupError> {
+        self.0.leadership.leads()?;
+        self.0.context.exec().failpoint(Failpoint::ReadAsked, self.0.leadership.replica_id()).await;
+        if Mutant::SkipsReadIndex.enabled() {
+            return Ok((0, ReadPath::Lease));
+        }
+        let (timing, asked) = (self.0.context.timing(), Instant::now());
+        let under_lease = LinearizerOption::new(Some(timing.read_lease()), false)
+            .with_wait_timeout(Duration::ZERO);
+        let (checked, path) = match self.0.raft.get_read_linearizer(under_lease).await {
+            Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
+                if let Some(committed) = self.mutant_read_index().await {
+                    return Ok((committed, ReadPath::Lease));
+                }
+                let by_heartbeats = LinearizerOption::new(Some(timing.read_lease()), true)
+                    .with_wait_timeout(timing.lease());
+                (self.0.raft.get_read_linearizer(by_heartbeats).await, ReadPath::Quorum)
+            }
+            checked => (checked, ReadPath::Lease),
+        };
+        let index = checked.map_err(refusal)?.read_log_id().index();
+        self.0
+            .context
+            .exec()
+            .failpoint(Failpoint::ReadChecked, self.0.leadership.replica_id())
+            .await;
+        self.sample(asked, index);
+        Ok((if Mutant::LeadsBehind.enabled() { 0 } else { index }, path))
+    }
+
+    /// Returns the commit index despite an expired lease, under `Mutant::LeaseTooLong`. Passing a
+    /// longer lease would not work, because openraft caps it at the followers' lease.
+    async fn mutant_read_index(&self) -> Option<u64> {
+        let trust = self.0.context.timing().lease() * 20;
+        let is_trusted = Mutant::LeaseTooLong.enabled() && self.age(u64::MAX)?.0 < trust;
+        if !is_trusted {
+            return None;
+        }
+        let committed = self.0.raft.with_raft_state(|state| {
+            state.cluster_committed().map_or(0, |committed| committed.index())
+        });
+        committed.await.ok()
+    }
+
+    /// Requests a read index from the leader, following leader changes for up to one lease.
+    pub(crate) async fn ask_leader(&self) -> Result<u64, GroupError> {
+        if Mutant::FollowersDoNotAsk.enabled() {
+            return Ok(0);
+        }
+        let until = Instant::now() + self.0.context.timing().lease();
+        loop {
+            let leader = self.0.leadership.other_leader();
+            let leader = leader.ok_or(GroupError::NotLeader { leader: None })?;
+            let asked = Instant::now();
+            let left = until.saturating_duration_since(asked);
+            if left.is_zero() {
+                return Err(GroupError::NotLeader { leader: None });
+            }
+            let answer = tokio::select! {
+                biased;
+                answer = self.ask(leader, PeerRequest::ReadIndex, left) => answer?,
+                () = self.leader_changed(leader) => continue,
+            };
+            return match answer {
+                PeerResponse::ReadIndex { index } => {
+                    self.sample(asked, index);
+                    Ok(index)
+                }
+                other => Err(refused(other)),
+            };
+        }
+    }
+
+    /// Fixes a version on the leader. If the leader chooses the version, the caller must have
+    /// confirmed leadership after the request arrived, so that no other leader can have
+    /// acknowledged a higher one.
+    pub(crate) async fn fix(&self, wanted: FixTarget) -> Result<FixedVersion, GroupError> {
+        let term = self.0.leadership.leads()?;
+        let reply = self.0.proposer.fix(wanted).await.map_err(|error| match error {
+            // This concerns the entry that raises the ceiling. No data was written, so the reader
+            // can retry elsewhere.
+            GroupError::Unknown(_) => GroupError::NotLeader { leader: None },
+            error => error,
+        })?;
+        let version = reply.version;
+        if let Some(index) = reply.settled {
+            // Any later leader's timestamps exceed the ceiling, and thus this version.
+            return Ok(FixedVersion { version, index });
+        }
+        // The Raft core handles messages in order, so it has appended every entry timestamped so
+        // far. Require unbroken leadership in this term: another leader may have truncated entries
+        // here that a third later commits.
+        let own = self.0.leadership.replica_id();
+        let last = self.0.raft.with_raft_state(move |state| {
+            let vote = state.vote_ref();
+            let by_own = vote.leader_id.term == term && vote.leader_id.voted_for == own;
+            (vote.committed && by_own).then(|| state.log_ids.last().map_or(0, |id| id.index()))
+        });
+        let index = last.await.map_err(|_| GroupError::Stopped)?;
+        let index = index.ok_or(GroupError::NotLeader { leader: None })?;
+        Ok(FixedVersion { version, index })
+    }
+
+    /// Asks the leader to fix a version.
+    pub(crate) async fn fix_on_leader(
+        &self,
+        version: Option<u64>,
+    ) -> Result<FixedVersion, GroupError> {
+        let leader = self.0.leadership.other_leader();
+        let leader = leader.ok_or(GroupError::NotLeader { leader: None })?;
+        let permit = self.0.remote_fixes.try_acquire();
+        let permit = permit.map_err(|_| GroupError::Overloaded { retry_after: RETRY_AFTER })?;
+        let timeout = self.0.context.timing().lease() * FIX_LEASES;
+        let answer = tokio::select! {
+            biased;
+            answer = self.ask(leader, PeerRequest::Fix { version }, timeout) => answer?,
+            () = self.leader_changed(leader) => {
+                if Mutant::LosesPermits.enabled() {
+                    permit.forget();
+                }
+                return Err(GroupError::NotLeader { leader: None });
+            }
+        };
+        match answer {
+            PeerResponse::Fixed { version, index } => Ok(FixedVersion { version, index }),
+            other => Err(refused(other)),
+        }
+    }
+
+    async fn ask(
+        &self,
+        (replica, node): (u64, NodeId),
+        request: PeerRequest,
+        timeout: Duration,
+    ) -> Result<PeerResponse, GroupError> {
+        let to = Address { node, shard: self.0.shard, replica: ReplicaId(replica) };
+        let answer = self.0.transport.ask(to, Lane::Control, request.encode(), timeout).await;
+        let answer = answer.ok().and_then(|bytes| PeerResponse::decode(bytes).ok());
+        // Without a response, the current leader is unknown.
+        answer.ok_or(GroupError::NotLeader { leader: None })
+    }
+
+    /// Waits until `leader` is no longer the known leader.
+    async fn leader_changed(&self, leader: (u64, NodeId)) {
+        let mut leadership = self.0.leadership.clone();
+        while leadership.other_leader() == Some(leader) {
+            if !leadership.changed().await {
+                // The replica has stopped; the caller learns that elsewhere.
+                std::future::pending::<()>().await;
+            }
+        }
+    }
+
+    fn sample(&self, asked: Instant, index: u64) {
+        let asked = if Mutant::AgesFromTheAnswer.enabled() { Instant::now() } else { asked };
+        self.0.samples.lock().record(asked, index);
+    }
+
+    /// Returns the maximum staleness of a state applied up to `applied`.
+    pub(crate) fn age(&self, applied: u64) -> Option<Staleness> {
+        let fresh = self.0.samples.lock().fresh(applied)?;
+        Some(Staleness(fresh.elapsed()))
+    }
+}
+
+/// A state's maximum staleness, by this node's clock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Staleness(Duration);
+
+impl Staleness {
+    /// Returns whether the staleness is within `bound`, allowing for clock drift.
+    pub(crate) fn is_within(self, bound: Duration) -> bool {
+        self.with_margin() <= bound || Mutant::IgnoresBounds.enabled()
+    }
+
+    /// Returns the staleness to report, including the drift margin.
+    pub(crate) fn with_margin(self) -> Duration {
+        self.0 + self.0 / RATE_MARGIN
+    }
+}
+
+/// Request times and their read indexes, ascending in both. A sample counts only once its index is
+/// applied.
+#[derive(Debug, Default)]
+struct FreshnessLog(VecDeque<(Instant, u64)>);
+
+impl FreshnessLog {
+    fn record(&mut self, asked: Instant, index: u64) {
+        // A sample with a later time and no higher index supersedes this one.
+        let supersedes = |sample: &&(Instant, u64)| sample.0 >= asked && sample.1 <= index;
+        if self.0.iter().any(|sample| supersedes(&sample)) {
+            return;
+        }
+        self.0.retain(|sample| !(sample.0 <= asked && sample.1 >= index));
+        if self.0.len() == SAMPLES_MAX {
+            self.0.pop_back();
+        }
+        let place = self.0.partition_point(|sample| sample.0 <= asked);
+        self.0.insert(place, (asked, index));
+    }
+
+    /// Returns the latest request time whose read index is applied, and drops older samples.
+    fn fresh(&mut self, applied: u64) -> Option<Instant> {
+        let reached = self.0.partition_point(|sample| sample.1 <= applied);
+        self.0.drain(..reached.saturating_sub(1));
+        self.0.front().filter(|sample| sample.1 <= applied).map(|sample| sample.0)
+    }
+}
+
+/// Converts an error to a response for a peer.
+pub(crate) fn refusal_of(error: &GroupError) -> PeerResponse {
+    PeerResponse::Refused(match error {
+        GroupError::NotLeader { leader } => Refused::NotLeader(*leader),
+        GroupError::Overloaded { retry_after } => {
+            Refused::Overloaded(retry_after.as_millis() as u64)
+        }
+        GroupError::ClockOutOfBound => Refused::ClockOutOfBound,
+        // The peer retries, here or elsewhere.
+        _ => Refused::NotLeader(None),
+    })
+}
+
+fn refused(answer: PeerResponse) -> GroupError {
+    match answer {
+        PeerResponse::Refused(Refused::NotLeader(leader)) => GroupError::NotLeader { leader },
+        PeerResponse::Refused(Refused::Overloaded(ms)) => {
+            GroupError::Overloaded { retry_after: Duration::from_millis(ms) }
+        }
+        PeerResponse::Refused(Refused::ClockOutOfBound) => GroupError::ClockOutOfBound,
+        // A response of the wrong kind.
+        _ => GroupError::NotLeader { leader: None },
+    }
+}
+
+fn refusal(error: RaftError<TypeConfig, LinearizableReadError<TypeConfig>>) -> GroupError {
+    match error {
+        RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)) => {
+            GroupError::NotLeader { leader: forward.leader_node.map(|place| place.node) }
+        }
+        RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)) => {
+            GroupError::NotLeader { leader: None }
+        }
+        RaftError::Fatal(_) => GroupError::Stopped,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_applied_samples_prove_freshness() {
+        let began = Instant::now();
+        let at = |ms| began + Duration::from_millis(ms);
+        let mut samples = FreshnessLog::default();
+        assert_eq!(samples.fresh(u64::MAX), None);
+        samples.record(at(10), 5);
+        samples.record(at(30), 9);
+        // A late, out-of-order response.
+        samples.record(at(20), 7);
+        assert_eq!(samples.fresh(4), None);
+        assert_eq!(samples.fresh(5), Some(at(10)));
+        assert_eq!(samples.fresh(8), Some(at(20)));
+        assert_eq!(samples.fresh(8), Some(at(20)), "unchanged until more is applied");
+        samples.record(at(25), 9);
+        assert_eq!(samples.0.len(), 2, "a later sample with the same index supersedes it");
+        assert_eq!(samples.fresh(9), Some(at(30)));
+        samples.record(at(40), 9);
+        assert_eq!(samples.fresh(9), Some(at(40)), "an idle group stays fresh");
+        assert_eq!(samples.0.len(), 1);
+    }
+
+    #[test]
+    fn lagging_replica_keeps_oldest_and_newest_samples() {
+        let began = Instant::now();
+        let at = |ms| began + Duration::from_millis(ms);
+        let mut samples = FreshnessLog::default();
+        (1..=1_000).for_each(|n| samples.record(at(n), n));
+        assert_eq!(samples.0.len(), SAMPLES_MAX);
+        assert_eq!(samples.fresh(1), Some(at(1)));
+        assert_eq!(samples.fresh(999), Some(at(SAMPLES_MAX as u64 - 1)));
+        assert_eq!(samples.fresh(1_000), Some(at(1_000)));
+    }
+
+    #[test]
+    fn staleness_bound_allows_for_clock_drift() {
+        let bound = Duration::from_millis(100);
+        assert!(Staleness(Duration::from_millis(99)).is_within(bound));
+        assert!(!Staleness(Duration::from_micros(99_500)).is_within(bound));
+        assert!(Staleness(Duration::from_millis(99)).with_margin() > Duration::from_micros(99_900));
+    }
+}

@@ -1,0 +1,554 @@
+//! Shares a replica's store and replicated metadata between apply, reads and the host.
+//!
+//! Batches become visible atomically, so a view always matches its descriptor. The state machine
+//! decides when to apply and write them.
+
+use std::io;
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use coracle_storage::state::{
+    Batch, CachedReads, Engine, Filter, FilterState, MetaName, ReplicaState,
+};
+use openraft::EntryPayload;
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::watch;
+
+use super::BATCH_BYTES_MAX;
+use crate::apply::dedup::DedupSize;
+use crate::apply::history::History;
+use crate::apply::{Applied, GroupState, Membership, MergeState, Neighbour, SplitChild, apply};
+use crate::command::descriptor::Descriptor;
+use crate::command::entity_rules::EntityRules;
+use crate::command::{self, AbsorbShard};
+use crate::entry::{decode_stored_membership, encode_stored_membership, get_log_id, put_log_id};
+use crate::types::{Entry, LogId, Position, Replies, StoredMembership, position};
+
+/// Keys sampled to find the median: about 1% error, in a few milliseconds.
+const SAMPLES_MAX: usize = 20_000;
+
+use super::child_backlog::ChildBacklog;
+pub(crate) use super::merge::PendingFlush;
+use super::merge::{DurableProgress, decode_clean_epoch};
+pub use super::read_view::ReadView;
+
+/// A shared handle to a replica's applied state.
+#[derive(Clone)]
+pub(crate) struct AppliedState(pub(super) Arc<Inner>);
+
+pub(super) struct Inner {
+    /// The store and its metadata. Locked during store writes, so only blocking threads may take
+    /// it.
+    pub(super) current: RwLock<LiveState>,
+    /// A summary as of the last batch, for async tasks; never locked during a write. Updated under
+    /// `current`, so it is never older than an earlier view.
+    pub(super) summary: RwLock<Summary>,
+    applied: watch::Sender<Position>,
+    /// See [`AppliedState::inherited_at`].
+    pub(super) inherited_at: watch::Sender<u64>,
+    /// Whether the store is permanently closed. Locked throughout a swap, so closing waits for it
+    /// and prevents later swaps.
+    closed: Mutex<bool>,
+    /// Whether the state machine is waiting on another local group, for an unbounded time.
+    busy: AtomicBool,
+    /// Whether the last flush failed for lack of disk space.
+    pub(super) disk_full: AtomicBool,
+}
+
+/// A guard that marks the state machine as waiting on another group.
+pub(super) struct BusyGuard(AppliedState);
+
+impl BusyGuard {
+    pub(super) fn new(shared: &AppliedState) -> BusyGuard {
+        shared.0.busy.store(true, Ordering::Release);
+        BusyGuard(shared.clone())
+    }
+}
+
+impl Drop for BusyGuard {
+    fn drop(&mut self) {
+        self.0.0.busy.store(false, Ordering::Release);
+    }
+}
+
+pub(super) struct Summary {
+    /// The handle for cached reads; `None` once the store is closing.
+    pub(super) cached_reads: Option<CachedReads>,
+    pub(super) position: Position,
+    pub(super) membership: Arc<StoredMembership>,
+    pub(super) filter: Arc<Filter>,
+    pub(super) clock: u64,
+    ceiling: u64,
+    pub(super) descriptor: Option<Descriptor>,
+    pub(super) history: History,
+    /// Weak, so that statistics do not keep a store open during a swap.
+    engine: Weak<dyn Engine>,
+    /// Expires when the store is closed.
+    open: Weak<()>,
+    pub(super) clean_epoch: Option<u64>,
+    pub(super) has_rules: bool,
+    pub(super) merge: MergeState,
+    pub(super) durable: DurableProgress,
+    pub(super) dedup_size: DedupSize,
+}
+
+pub(super) struct LiveState {
+    /// `None` during a snapshot swap and after closing.
+    pub(super) store: Option<ReplicaState>,
+    pub(super) group: GroupState,
+    pub(super) last_applied: Option<LogId>,
+    pub(super) membership: Arc<StoredMembership>,
+    pub(super) durable: DurableProgress,
+    /// The epoch at which this store had no out-of-range keys. Not replicated.
+    pub(super) clean_epoch: Option<u64>,
+    /// The batches retained for a prepared child store.
+    pub(super) backlog: Option<ChildBacklog>,
+}
+
+/// A group's replicated clock and version ceiling.
+pub(crate) struct ClockAndCeiling {
+    pub(crate) clock: u64,
+    pub(crate) ceiling: u64,
+    /// Term of the last applied entry.
+    pub(crate) term: u64,
+    /// Whether the group is frozen and cannot raise the ceiling.
+    pub(crate) frozen: bool,
+}
+
+impl AppliedState {
+    /// Loads the durable state from a store.
+    pub(crate) fn open(store: ReplicaState) -> io::Result<Self> {
+        let current = LiveState::load(store)?;
+        let at = current.last_applied.as_ref().map(position).unwrap_or_default();
+        let summary = current.summary();
+        let (applied, inherited_at) =
+            (watch::Sender::new(at), watch::Sender::new(current.inherited_at()));
+        let (current, summary, closed) =
+            (RwLock::new(current), RwLock::new(summary), Mutex::default());
+        let (busy, disk_full) = Default::default();
+        let shared = Inner { current, summary, applied, inherited_at, closed, busy, disk_full };
+        Ok(Self(Arc::new(shared)))
+    }
+
+    /// Returns whether the last flush failed for lack of disk space.
+    pub(crate) fn disk_full(&self) -> bool {
+        self.0.disk_full.load(Ordering::Acquire)
+    }
+
+    /// Returns whether a flush would wait for a split or merge with another local group.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.0.busy.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn applied(&self) -> Position {
+        *self.0.applied.borrow()
+    }
+
+    pub(crate) async fn wait_for_index(&self, index: u64) {
+        let mut applied = self.0.applied.subscribe();
+        // The sender lives in `self`, so the wait can only end by reaching the index.
+        let _ = applied.wait_for(|applied| applied.index >= index).await;
+    }
+
+    pub(crate) async fn wait_for_term(&self, term: u64, at_most: Duration) {
+        let mut applied = self.0.applied.subscribe();
+        let reached = applied.wait_for(|applied| applied.term >= term);
+        // After a timeout, the caller checks the term again.
+        let _ = tokio::time::timeout(at_most, reached).await;
+    }
+
+    pub(crate) fn clock_and_ceiling(&self) -> ClockAndCeiling {
+        let summary = self.0.summary.read();
+        ClockAndCeiling {
+            clock: summary.clock,
+            ceiling: summary.ceiling,
+            term: summary.position.term,
+            frozen: summary.merge.frozen.is_some(),
+        }
+    }
+
+    pub(crate) fn descriptor(&self) -> Option<Descriptor> {
+        self.0.summary.read().descriptor.clone()
+    }
+
+    /// Returns a keyspace's GC threshold and the descriptor, which is `None` while frozen.
+    pub(crate) fn threshold_and_descriptor(&self, keyspace: u32) -> (u64, Option<Descriptor>) {
+        let summary = self.0.summary.read();
+        let descriptor = summary.descriptor.clone().filter(|_| summary.merge.frozen.is_none());
+        (summary.history.threshold(keyspace), descriptor)
+    }
+
+    /// Returns the retention state as of the last batch.
+    pub(crate) fn history(&self) -> History {
+        self.0.summary.read().history.clone()
+    }
+
+    /// Flushes and compacts the whole store. Returns its size before and after. Blocks.
+    pub(crate) fn reclaim(&self) -> io::Result<(u64, u64)> {
+        let store = self.store()?;
+        self.flush()?;
+        let before = store.engine().approximate_bytes();
+        store.compact(None).map_err(io::Error::other)?;
+        Ok((before, store.engine().approximate_bytes()))
+    }
+
+    /// Returns the ranges that are worth a [`AppliedState::compact_range`]. Blocks.
+    pub(crate) fn garbage(&self) -> io::Result<Vec<Range<Vec<u8>>>> {
+        self.store()?.garbage().map_err(io::Error::other)
+    }
+
+    /// Compacts a range of the store. Blocks for a few seconds.
+    pub(crate) fn compact_range(&self, range: Range<Vec<u8>>) -> io::Result<()> {
+        self.store()?.compact(Some(range)).map_err(io::Error::other)
+    }
+
+    /// Estimates the position that halves the bytes, and the total bytes, by sampling. Blocks.
+    pub(crate) fn median(&self, rules: &EntityRules) -> io::Result<(Option<u64>, u64)> {
+        let (store, group) = {
+            let current = self.0.current.read();
+            (current.store.clone().ok_or_else(no_store)?, current.group.clone())
+        };
+        // Flush so that the sample includes recent writes.
+        store.flush().map_err(io::Error::other)?;
+        let samples = store.sample(SAMPLES_MAX).map_err(io::Error::other)?;
+        Ok(group.median(&samples, rules))
+    }
+
+    /// Returns the bytes that recovery would replay; 0 if the state is fully durable.
+    pub(crate) fn unflushed_bytes(&self) -> u64 {
+        self.engine().map_or(0, |engine| engine.unflushed_bytes())
+    }
+
+    /// Returns a marker that expires when the store is closed.
+    pub(crate) fn store_marker(&self) -> Weak<()> {
+        self.0.summary.read().open.clone()
+    }
+
+    /// Cancels compactions so that they do not delay closing. Blocks briefly.
+    pub(crate) fn end_compactions(&self) {
+        if let Some(engine) = self.engine() {
+            engine.cancel_compactions();
+        }
+    }
+
+    /// Releases the store permanently, after any swap in progress. Other handles may remain
+    /// briefly, see [`AppliedState::store_marker`]. Blocks.
+    pub(crate) fn close(&self) {
+        self.end_compactions();
+        *self.0.closed.lock() = true;
+        if let Some(store) = self.take_store() {
+            // Another store may have been swapped in meanwhile.
+            store.engine().cancel_compactions();
+        }
+    }
+
+    /// Removes the store, so that no new read can use it.
+    pub(super) fn take_store(&self) -> Option<ReplicaState> {
+        let mut current = self.0.current.write();
+        self.0.summary.write().cached_reads = None;
+        current.store.take()
+    }
+
+    /// Replaces the closed store with the one that `open` returns. Blocks.
+    pub(super) fn swap(&self, open: impl FnOnce() -> io::Result<LiveState>) -> io::Result<()> {
+        let closed = self.0.closed.lock();
+        if *closed {
+            return Err(no_store());
+        }
+        let current = open()?;
+        let at = current.last_applied.as_ref().map(position).unwrap_or_default();
+        let (summary, inherited_at) = (current.summary(), current.inherited_at());
+        {
+            let mut slot = self.0.current.write();
+            *slot = current;
+            *self.0.summary.write() = summary;
+        }
+        self.0.inherited_at.send_replace(inherited_at);
+        self.0.applied.send_replace(at);
+        Ok(())
+    }
+
+    /// Checks for background errors and corruption. For errors other than corruption, the engine
+    /// factory's handler stops the node.
+    pub(crate) fn check_store(&self) -> Result<(), coracle_storage::Error> {
+        self.engine().map_or(Ok(()), |engine| engine.health())
+    }
+
+    pub(crate) fn state_bytes(&self) -> u64 {
+        self.engine().map_or(0, |engine| engine.approximate_bytes())
+    }
+
+    fn engine(&self) -> Option<Arc<dyn Engine>> {
+        self.0.summary.read().engine.upgrade()
+    }
+
+    /// Returns the last index whose state survives a crash. Blocks while a batch is written.
+    pub(crate) fn durable_index(&self) -> Option<u64> {
+        let applied = self.store().ok()?.applied_bytes()?;
+        applied_from(applied).ok().flatten().map(|id| id.index())
+    }
+
+    pub(super) fn store(&self) -> io::Result<ReplicaState> {
+        self.0.current.read().store.clone().ok_or_else(no_store)
+    }
+
+    /// Asserts that entries are applied in order and only once. The log reader checks for gaps.
+    fn check_order(&self, entries: &[Entry]) {
+        let mut before = self.0.current.read().last_applied;
+        for entry in entries {
+            let this = Some(entry.log_id);
+            assert!(
+                before < this,
+                "entries are applied in order, each once: {before:?}, then {this:?}"
+            );
+            before = this;
+        }
+    }
+
+    /// Applies entries in one batch, or several if their output is large: a small entry may delete
+    /// many keys. Stops at a batch that needs extra steps and returns it unwritten.
+    pub(super) fn apply_batch(
+        &self,
+        mut entries: &[Entry],
+    ) -> io::Result<(Vec<Replies>, Option<PreparedBatch>)> {
+        let mut replies = Vec::with_capacity(entries.len());
+        while !entries.is_empty() {
+            let prepared = self.prepare(entries, None)?;
+            if prepared.wait.is_some() {
+                return Ok((replies, Some(prepared)));
+            }
+            entries = &entries[prepared.replies.len()..];
+            replies.extend(self.commit(prepared)?);
+        }
+        Ok((replies, None))
+    }
+
+    /// Evaluates a non-empty prefix of `entries` into one batch. A split, freeze or absorb gets its
+    /// own batch.
+    pub(super) fn prepare(
+        &self,
+        entries: &[Entry],
+        neighbour: Option<&Neighbour<'_>>,
+    ) -> io::Result<PreparedBatch> {
+        // Only the state machine writes, one batch at a time, so this copy stays current.
+        let (store, mut group, mut membership) = {
+            let current = self.0.current.read();
+            // Swaps never overlap with apply.
+            let store = current.store.clone().ok_or_else(no_store)?;
+            let (group, membership) = (current.group.for_next_batch(), current.membership.clone());
+            (store, group, membership)
+        };
+        let (was_frozen, members_before) = (group.is_frozen(), membership.clone());
+        let mut overlay = store.indexed_batch();
+        let (mut replies, mut wait) = (Vec::with_capacity(entries.len()), None);
+        for entry in entries {
+            let full = overlay.bytes() >= BATCH_BYTES_MAX as u64 || needs_own_batch(entry);
+            if !replies.is_empty() && full {
+                break;
+            }
+            let at = position(&entry.log_id);
+            replies.push(match &entry.payload {
+                EntryPayload::Blank => Replies::default(),
+                EntryPayload::Normal(proposal) => {
+                    let applied = apply(&mut overlay, &mut group, at, &proposal.0, neighbour);
+                    let applied: Applied = applied.map_err(io::Error::other)?;
+                    let child = applied.child.map(ExtraStep::Child);
+                    wait = child.or(applied.needs_neighbour.map(ExtraStep::Neighbour));
+                    Replies(applied.replies)
+                }
+                EntryPayload::Membership(new) => {
+                    group.apply_membership();
+                    membership = Arc::new(StoredMembership::new(Some(entry.log_id), new.clone()));
+                    group.membership = members(&membership);
+                    Replies::default()
+                }
+            });
+            if needs_own_batch(entry) {
+                break;
+            }
+        }
+        let entries = &entries[..replies.len()];
+        let last = entries.last().expect("a batch holds at least one entry").log_id;
+        self.check_order(entries);
+        if group.is_frozen() && !was_frozen {
+            wait = Some(ExtraStep::Flush);
+        }
+        // A split leaves out-of-range keys. A merge copies only keys inside the arc.
+        let splits = matches!(wait, Some(ExtraStep::Child(_)));
+        group.store(&mut overlay);
+        overlay.put_meta(MetaName::APPLIED, applied_bytes(&last));
+        if !Arc::ptr_eq(&membership, &members_before) {
+            overlay.put_meta(MetaName::MEMBERSHIP, encode_stored_membership(&membership));
+        }
+        let batch = overlay.into_batch();
+        Ok(PreparedBatch { store, group, membership, last, batch, replies, splits, wait })
+    }
+
+    /// Writes a batch and makes it visible.
+    pub(super) fn commit(&self, prepared: PreparedBatch) -> io::Result<Vec<Replies>> {
+        let PreparedBatch { store, group, membership, last, batch, replies, splits, wait } =
+            prepared;
+        assert!(wait.is_none(), "a batch's prerequisite must be met before it is written");
+        {
+            // Write under the lock, so that a read sees both the batch and its descriptor, or
+            // neither.
+            let mut current = self.0.current.write();
+            if current.store.is_none() {
+                return Err(no_store());
+            }
+            current.backlog.take_if(|backlog| !backlog.push(last, &batch));
+            store.write(batch).map_err(io::Error::other)?;
+            // Reset only on a split: a cleanup may have finished since the batch was prepared.
+            if splits {
+                current.clean_epoch = None;
+            }
+            let ends_a_merge =
+                current.group.merge.merging.is_some() && group.merge.merging.is_none();
+            current.group = group;
+            if ends_a_merge && current.may_resume_compaction() {
+                // The merge was cancelled. After an absorb, the flush resumes compaction instead.
+                store.filter().set_paused(false);
+            }
+            current.membership = membership;
+            current.last_applied = Some(last);
+            *self.0.summary.write() = current.summary();
+            let now = current.inherited_at();
+            self.0.inherited_at.send_if_modified(|at| std::mem::replace(at, now) != now);
+        }
+        self.0.applied.send_replace(position(&last));
+        Ok(replies)
+    }
+}
+
+/// A batch that is evaluated but not yet written.
+pub(super) struct PreparedBatch {
+    pub(super) store: ReplicaState,
+    group: GroupState,
+    pub(super) membership: Arc<StoredMembership>,
+    last: LogId,
+    batch: Batch,
+    replies: Vec<Replies>,
+    /// Whether the batch leaves out-of-range keys.
+    splits: bool,
+    /// An extra step required before or right after the write.
+    pub(super) wait: Option<ExtraStep>,
+}
+
+/// An extra step that a batch requires.
+pub(super) enum ExtraStep {
+    /// Create the split's child first.
+    Child(Box<SplitChild>),
+    /// Flush afterwards; only then may the group be reported as frozen.
+    Flush,
+    /// Copy the neighbour's keys, then evaluate the entry again.
+    Neighbour(Box<AbsorbShard>),
+}
+
+fn needs_own_batch(entry: &Entry) -> bool {
+    match &entry.payload {
+        EntryPayload::Normal(proposal) => command::needs_own_batch(&proposal.0),
+        _ => false,
+    }
+}
+
+/// Extracts the parts of a membership that commands check.
+fn members(stored: &StoredMembership) -> Membership {
+    let membership = stored.membership();
+    Membership {
+        at: stored.log_id().as_ref().map(position).unwrap_or_default(),
+        joint: membership.get_joint_config().len() > 1,
+        replicas: membership.nodes().map(|(id, _)| *id).collect(),
+    }
+}
+
+impl LiveState {
+    pub(super) fn summary(&self) -> Summary {
+        let store = self.store.as_ref().expect("the store is open");
+        Summary {
+            clock: self.group.clock,
+            ceiling: self.group.ceiling,
+            cached_reads: Some(store.cached_reads()),
+            position: self.last_applied.as_ref().map(position).unwrap_or_default(),
+            membership: self.membership.clone(),
+            filter: store.filter().clone(),
+            descriptor: self.group.descriptor.clone(),
+            history: self.group.history.clone(),
+            engine: Arc::downgrade(store.engine()),
+            open: store.engine().open_marker(),
+            clean_epoch: self.clean_epoch,
+            has_rules: self.group.has_entity_rules(),
+            merge: self.group.merge,
+            durable: self.durable,
+            dedup_size: self.group.dedup.size(),
+        }
+    }
+
+    fn inherited_at(&self) -> u64 {
+        self.group.lineage.record().position().index
+    }
+
+    /// Returns the compaction filter state to install once this state is durable.
+    pub(super) fn filter(&self) -> FilterState {
+        FilterState {
+            clock: self.group.clock,
+            index: self.last_applied.map_or(0, |id| id.index()),
+            threshold: self.group.history.default_threshold(),
+            thresholds: self.group.history.thresholds(),
+            arc: self.group.arc_filter(),
+            extent: self.group.descriptor.as_ref().and_then(|descriptor| descriptor.arc),
+            ..FilterState::default()
+        }
+    }
+
+    pub(super) fn load(store: ReplicaState) -> io::Result<Self> {
+        let mut group = GroupState::load(&mut store.indexed_batch()).map_err(io::Error::other)?;
+        let last_applied = read_applied(&store)?;
+        let membership = match store.meta(MetaName::MEMBERSHIP).map_err(io::Error::other)? {
+            Some(bytes) => decode_stored_membership(bytes)
+                .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?,
+            None => StoredMembership::default(),
+        };
+        group.membership = members(&membership);
+        let clean_epoch = match store.meta(MetaName::IN_RANGE_SINCE).map_err(io::Error::other)? {
+            Some(bytes) => Some(decode_clean_epoch(bytes)?),
+            None => None,
+        };
+        let (membership, durable) = (Arc::new(membership), DurableProgress::default());
+        let (store, backlog) = (Some(store), None);
+        let mut loaded =
+            Self { store, group, last_applied, membership, clean_epoch, durable, backlog };
+        // Freshly loaded state is durable.
+        loaded.durable = loaded.once_durable();
+        if loaded.may_be_absorbing()
+            && let Some(store) = &loaded.store
+        {
+            store.filter().set_paused(true);
+        }
+        Ok(loaded)
+    }
+}
+
+pub(super) fn no_store() -> io::Error {
+    io::Error::other("the store is closed or being replaced by a snapshot")
+}
+
+pub(crate) fn applied_bytes(id: &LogId) -> Bytes {
+    let mut bytes = BytesMut::new();
+    put_log_id(&mut bytes, &Some(*id));
+    bytes.freeze()
+}
+
+/// Returns the last entry applied to a store.
+pub(super) fn read_applied(store: &ReplicaState) -> io::Result<Option<LogId>> {
+    let applied = store.meta(MetaName::APPLIED).map_err(io::Error::other)?;
+    Ok(applied.map(applied_from).transpose()?.flatten())
+}
+
+fn applied_from(bytes: Bytes) -> io::Result<Option<LogId>> {
+    let mut reader = crate::wire::Reader::new(bytes);
+    let id = get_log_id(&mut reader);
+    id.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+}

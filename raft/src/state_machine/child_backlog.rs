@@ -1,0 +1,154 @@
+//! Retains the batches that a parent writes while its child's store is prepared from a checkpoint.
+//!
+//! Replaying them brings that store up to the parent's applied index. The host manages the store's
+//! lifetime.
+
+use std::io;
+
+use coracle_storage::state::{Batch, ReplicaState};
+use coracle_storage::{Mutant, ReplicaId};
+
+use super::applied_state::{AppliedState, no_store, read_applied};
+use crate::types::LogId;
+
+/// Backlog bytes per child; preparing a store takes a few hundred milliseconds. Beyond it the
+/// backlog is dropped and the split creates a new store.
+const BACKLOG_BYTES_MAX: u64 = 8 << 20;
+
+/// Batches that a child's store may lack.
+pub(super) struct ChildBacklog {
+    child: ReplicaId,
+    /// The last entry before the backlog.
+    base: Option<LogId>,
+    /// Batches in order, each with its last log id.
+    batches: Vec<(LogId, Batch)>,
+    bytes: u64,
+}
+
+impl ChildBacklog {
+    /// Copies a batch into the backlog; returns false if that exceeds the limit.
+    pub(super) fn push(&mut self, last: LogId, batch: &Batch) -> bool {
+        self.bytes += batch.bytes();
+        if self.bytes > BACKLOG_BYTES_MAX {
+            return false;
+        }
+        self.batches.push((last, batch.clone()));
+        true
+    }
+}
+
+impl AppliedState {
+    /// Starts a backlog for `child`, replacing any other. Returns the store to checkpoint.
+    pub(crate) fn start_backlog(&self, child: ReplicaId) -> io::Result<ReplicaState> {
+        let mut current = self.0.current.write();
+        let store = current.store.clone().ok_or_else(no_store)?;
+        let base = current.last_applied;
+        current.backlog = Some(ChildBacklog { child, base, batches: Vec::new(), bytes: 0 });
+        Ok(store)
+    }
+
+    /// Drops the backlog of `child`.
+    pub(crate) fn drop_backlog(&self, child: ReplicaId) {
+        let mut current = self.0.current.write();
+        current.backlog.take_if(|backlog| backlog.child == child);
+    }
+
+    /// Replays the backlog into `store`, a checkpoint taken after [`AppliedState::start_backlog`].
+    /// Returns false if the backlog is incomplete, which makes the store unusable. Blocks.
+    pub(crate) fn replay_backlog(
+        &self,
+        child: ReplicaId,
+        store: &ReplicaState,
+    ) -> io::Result<bool> {
+        let has = read_applied(store)?;
+        let batches = {
+            let mut current = self.0.current.write();
+            let now = current.last_applied;
+            let backlog = current.backlog.as_mut();
+            // An earlier replay into another store leaves a gap.
+            let Some(backlog) = backlog.filter(|it| it.child == child && it.base <= has) else {
+                return Ok(false);
+            };
+            (backlog.base, backlog.bytes) = (now, 0);
+            std::mem::take(&mut backlog.batches)
+        };
+        // The checkpoint may already contain the first batches.
+        let lost = usize::from(Mutant::LosesWhatCameMeanwhile.enabled() && batches.len() > 1);
+        for (_, batch) in batches.into_iter().filter(|(last, _)| has < Some(*last)).skip(lost) {
+            store.write(batch).map_err(io::Error::other)?;
+        }
+        Ok(true)
+    }
+
+    /// Returns whether `store` is at exactly this replica's applied position.
+    pub(crate) fn is_caught_up(&self, store: &ReplicaState) -> io::Result<bool> {
+        Ok(read_applied(store)? == self.0.current.read().last_applied)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+    use std::sync::Arc;
+
+    use coracle_storage::fs::faulty::FaultyFs;
+    use coracle_storage::state::{MapEngines, OpenState};
+    use openraft::EntryPayload;
+
+    use super::*;
+    use crate::types::{Entry, Position, log_id};
+
+    const CHILD: ReplicaId = ReplicaId(21);
+
+    fn apply(state: &AppliedState, index: u64) {
+        let log_id = log_id(Position { term: 1, index });
+        let entry = Entry { log_id, payload: EntryPayload::Blank };
+        state.apply_batch(&[entry]).expect("a healthy disk");
+    }
+
+    #[test]
+    fn child_catches_up_only_from_a_complete_backlog() {
+        let engines = MapEngines::new(Arc::new(FaultyFs::new(0)));
+        let open = |dir: &str, create| {
+            ReplicaState::open(&engines, Path::new(dir), OpenState { create }).expect("healthy")
+        };
+        let parent = AppliedState::open(open("/parent", true)).expect("a new store");
+        apply(&parent, 1);
+        let store = parent.start_backlog(CHILD).expect("open");
+        apply(&parent, 2);
+        store.checkpoint(Path::new("/child")).expect("a healthy disk");
+        apply(&parent, 3);
+        let child = open("/child", false);
+        assert!(!parent.is_caught_up(&child).expect("readable"));
+        for index in [4, 5] {
+            assert!(parent.replay_backlog(CHILD, &child).expect("writable"));
+            assert!(parent.is_caught_up(&child).expect("readable"));
+            apply(&parent, index);
+            assert!(!parent.is_caught_up(&child).expect("readable"));
+        }
+        assert!(parent.replay_backlog(CHILD, &child).expect("writable"));
+        apply(&parent, 6);
+        let late = open("/late", true);
+        assert!(!parent.replay_backlog(CHILD, &late).expect("writable"), "the backlog has a gap");
+        assert!(parent.replay_backlog(CHILD, &child).expect("writable"), "the backlog is intact");
+        assert!(parent.is_caught_up(&child).expect("readable"));
+        apply(&parent, 7);
+        parent.start_backlog(ReplicaId(22)).expect("open");
+        assert!(
+            !parent.replay_backlog(CHILD, &child).expect("writable"),
+            "it lacks the last entry"
+        );
+        parent.drop_backlog(CHILD);
+        apply(&parent, 8);
+        assert!(!parent.replay_backlog(ReplicaId(22), &child).expect("writable"), "7 is missing");
+    }
+
+    #[test]
+    fn backlog_is_bounded() {
+        let mut backlog = ChildBacklog { child: CHILD, base: None, batches: Vec::new(), bytes: 0 };
+        let mut batch = Batch::new();
+        batch.put(&b"k"[..], vec![0; (BACKLOG_BYTES_MAX / 2) as usize]);
+        let kept = [1, 2].map(|index| backlog.push(log_id(Position { term: 1, index }), &batch));
+        assert_eq!(kept, [true, false]);
+    }
+}

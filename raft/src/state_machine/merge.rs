@@ -1,0 +1,510 @@
+//! Implements the storage side of merges: progress, copying the neighbour's keys, and dropping
+//! out-of-range keys.
+//!
+//! Tracks which progress is durable and when compaction is paused. The state machine orders the
+//! steps.
+
+use std::io;
+use std::sync::atomic::Ordering;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use coracle_storage::Mutant;
+use coracle_storage::state::{Batch, FilterState, Kind, MetaName, ReplicaState, key};
+
+use super::applied_state::{AppliedState, LiveState, no_store};
+use crate::apply::dedup::DedupSize;
+use crate::apply::{GroupState, Neighbour};
+use crate::command::AbsorbShard;
+use crate::merge_status::{Absorbed, Frozen, MergeStatus};
+use crate::state_machine::flush;
+use crate::state_machine::local_groups::FrozenReplica;
+use crate::types::{Entry, Replies};
+use crate::wire::{Malformed, Reader};
+
+/// Bytes per write batch when copying a neighbour's keys.
+const INGEST_BATCH_BYTES: usize = 1 << 20;
+
+/// A store compacted to the arc in `group`.
+pub(crate) struct Compacted {
+    store: ReplicaState,
+    group: GroupState,
+    /// The compaction filter's pause count when the compaction began.
+    holds: u64,
+}
+
+/// A pending flush and the state that it will make durable.
+pub(crate) struct PendingFlush {
+    shared: AppliedState,
+    /// Keeps the store open.
+    store: ReplicaState,
+    filter: FilterState,
+    durable: DurableProgress,
+}
+
+/// The merge progress that survives a crash of this replica.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct DurableProgress {
+    frozen: Option<(u64, u64)>,
+    absorbed: Option<u64>,
+    clean_epoch: Option<u64>,
+}
+
+impl LiveState {
+    /// Returns the progress that a flush would make durable.
+    pub(super) fn once_durable(&self) -> DurableProgress {
+        let merge = self.group.merge;
+        let clean_epoch = self.clean_epoch;
+        DurableProgress { frozen: merge.frozen, absorbed: merge.absorbed, clean_epoch }
+    }
+
+    /// Records a completed flush. Flushes may finish out of order, so values that have changed
+    /// since are ignored.
+    fn note_flushed(&mut self, flushed: DurableProgress) {
+        let (now, durable) = (self.once_durable(), &mut self.durable);
+        if flushed.frozen == now.frozen {
+            durable.frozen = now.frozen;
+        }
+        if flushed.absorbed == now.absorbed {
+            durable.absorbed = now.absorbed;
+        }
+        if flushed.clean_epoch == now.clean_epoch {
+            durable.clean_epoch = now.clean_epoch;
+        }
+    }
+
+    /// Returns whether compaction may resume: the durable arc covers all keys copied from a
+    /// neighbour.
+    pub(super) fn may_resume_compaction(&self) -> bool {
+        self.durable.absorbed == self.group.merge.absorbed && !self.may_be_absorbing()
+    }
+
+    /// Returns whether the store may have a neighbour's keys that are still outside the arc, as
+    /// after a crash before the absorb batch was durable. Only a replica that is durably free of
+    /// out-of-range keys starts copying.
+    pub(super) fn may_be_absorbing(&self) -> bool {
+        let merge = self.group.merge;
+        let absorbing = |(of, absorbs)| absorbs && merge.absorbed != Some(of);
+        merge.merging.is_some_and(absorbing) && self.clean_epoch.is_some()
+    }
+}
+
+impl PendingFlush {
+    /// Flushes, and returns whether this made an absorb durable. Blocks.
+    pub(crate) fn run(self) -> io::Result<bool> {
+        let flushed = flush(&self.store, self.filter);
+        let disk_full = matches!(flushed, Err(coracle_storage::Error::Full { .. }));
+        self.shared.0.disk_full.store(disk_full, Ordering::Release);
+        flushed.map_err(io::Error::other)?;
+        let mut current = self.shared.0.current.write();
+        if current.store.is_none() {
+            // The store is closing.
+            return Ok(false);
+        }
+        let before = current.durable.absorbed;
+        current.note_flushed(self.durable);
+        if current.may_resume_compaction() {
+            self.store.filter().set_paused(false);
+        }
+        *self.shared.0.summary.write() = current.summary();
+        Ok(current.durable.absorbed != before)
+    }
+}
+
+impl AppliedState {
+    /// Returns this replica's merge progress.
+    pub(crate) fn merge_status(&self) -> MergeStatus {
+        let summary = self.0.summary.read();
+        let durable = summary.durable;
+        let frozen = durable.frozen.filter(|_| durable.frozen == summary.merge.frozen);
+        let absorbed = summary
+            .merge
+            .absorbed
+            .map(|merge| Absorbed { merge, flushed: durable.absorbed == Some(merge) });
+        MergeStatus {
+            merging: summary.merge.merging.map(|(merge, _)| merge),
+            frozen: frozen.map(|(merge, index)| Frozen { merge, index }),
+            clean_epoch: summary.clean_epoch.filter(|_| durable.clean_epoch == summary.clean_epoch),
+            absorbed,
+        }
+    }
+
+    /// Returns the log index at which the group last inherited another group's data; 0 if it never
+    /// did.
+    pub(crate) fn inherited_at(&self) -> u64 {
+        *self.0.inherited_at.borrow()
+    }
+
+    /// Waits until the group inherits data after `index`.
+    pub(crate) async fn wait_inherited_after(&self, index: u64) {
+        let mut at = self.0.inherited_at.subscribe();
+        // The sender lives in `self`, so the wait cannot fail.
+        let _ = at.wait_for(|at| *at > index).await;
+    }
+
+    /// Flushes the state and publishes it as durable to compaction and the controller.
+    pub(crate) fn flush(&self) -> io::Result<()> {
+        self.pending_flush()?.run().map(|_| ())
+    }
+
+    /// Captures the current state for a later flush.
+    pub(crate) fn pending_flush(&self) -> io::Result<PendingFlush> {
+        let current = self.0.current.read();
+        let store = current.store.clone().ok_or_else(no_store)?;
+        let (filter, durable) = (current.filter(), current.once_durable());
+        Ok(PendingFlush { shared: self.clone(), store, filter, durable })
+    }
+
+    /// Returns this replica's state for the absorbing group, if it is frozen for `merge`.
+    pub(crate) fn frozen_replica(&self, merge: u64) -> Option<FrozenReplica> {
+        let current = self.0.current.read();
+        let frozen = current.group.merge.frozen.is_some_and(|(by, _)| by == merge);
+        let store = current.store.clone().filter(|_| frozen)?;
+        Some(FrozenReplica { state: current.group.clone(), store })
+    }
+
+    /// Fails if the disk has no space for the neighbour's data, which would otherwise all stay in
+    /// memory.
+    pub(super) fn check_space_for(&self, frozen_replica: &FrozenReplica) -> io::Result<()> {
+        let bytes = frozen_replica.store.engine().approximate_bytes();
+        self.store()?.engine().check_space_for(bytes).map_err(io::Error::other)
+    }
+
+    /// Copies the keys inside the neighbour's arc. Idempotent.
+    pub(super) fn ingest(
+        &self,
+        frozen_replica: &FrozenReplica,
+        plan: &AbsorbShard,
+    ) -> io::Result<()> {
+        if Mutant::TakesNothingIn.enabled() {
+            return Ok(());
+        }
+        let store = self.store()?;
+        let view = frozen_replica.store.engine().data_view().map_err(io::Error::other)?;
+        let mut cursor = view.seek(Kind::Data.range(), false).map_err(io::Error::other)?;
+        let (mut batch, mut bytes) = (Batch::new(), 0);
+        let (mut prefix, mut own) = (Vec::new(), false);
+        while let Some((physical, stored)) = cursor.next().map_err(io::Error::other)? {
+            let not_data = || io::Error::other("the neighbour has an invalid data key");
+            let (now, _) = key::split_data(&physical).ok_or_else(not_data)?;
+            if prefix != now {
+                prefix = now.to_vec();
+                let (keyspace, user_key) = key::decode_prefix(now).ok_or_else(not_data)?;
+                // The first release sends no rules for deleted keyspaces. Their remaining keys are
+                // never read.
+                let position = plan.rules.position(keyspace, &user_key);
+                own = position.is_some_and(|position| plan.other.owns(keyspace, position));
+            }
+            if own {
+                bytes += physical.len() + stored.len();
+                batch.put(physical, stored);
+            }
+            if bytes >= INGEST_BATCH_BYTES {
+                store.write(std::mem::take(&mut batch)).map_err(io::Error::other)?;
+                bytes = 0;
+            }
+        }
+        store.write(batch).map_err(io::Error::other)?;
+        // These writes bypass the backlog, so a prepared child store may lack them.
+        self.0.current.write().backlog = None;
+        Ok(())
+    }
+
+    /// Pauses compaction until the merged arc is durable (see [`PendingFlush::run`]).
+    pub(super) fn pause_compaction(&self) -> io::Result<()> {
+        self.store()?.filter().set_paused(true);
+        Ok(())
+    }
+
+    /// Applies the absorb entry after the neighbour's keys are copied.
+    pub(super) fn absorb(
+        &self,
+        entry: &Entry,
+        frozen_replica: &FrozenReplica,
+    ) -> io::Result<Vec<Replies>> {
+        let view = frozen_replica.store.engine().view().map_err(io::Error::other)?;
+        let neighbour = Neighbour { state: &frozen_replica.state, view: &*view };
+        let prepared = self.prepare(std::slice::from_ref(entry), Some(&neighbour))?;
+        self.commit(prepared)
+    }
+
+    /// Returns whether out-of-range keys may exist and can be identified.
+    pub(crate) fn needs_cleanup(&self) -> bool {
+        let summary = self.0.summary.read();
+        // A frozen replica is being copied and will be destroyed.
+        summary.clean_epoch.is_none() && summary.has_rules && summary.merge.frozen.is_none()
+    }
+
+    /// Drops out-of-range keys and records that none remain. Returns false if a stored keyspace has
+    /// no known rule, except during a merge, which supplies all relevant rules. Blocks for a full
+    /// compaction.
+    pub(crate) fn drop_out_of_range(&self) -> io::Result<bool> {
+        let compacted = self.compact_to_arc()?;
+        self.mark_clean(&compacted)
+    }
+
+    /// Runs the compaction of [`AppliedState::drop_out_of_range`], without holding a lock.
+    pub(crate) fn compact_to_arc(&self) -> io::Result<Compacted> {
+        let (store, group) = {
+            let current = self.0.current.read();
+            (current.store.clone().ok_or_else(no_store)?, current.group.clone())
+        };
+        self.flush()?;
+        let holds = store.filter().pause_count();
+        if store.filter().state().paused {
+            // A paused filter would drop nothing, yet the store would be marked as clean.
+            return Err(io::Error::other("absorbed data is not durable yet"));
+        }
+        store.compact(None).map_err(io::Error::other)?;
+        Ok(Compacted { store, group, holds })
+    }
+
+    /// Marks the store as free of out-of-range keys, if the compaction is still valid.
+    pub(crate) fn mark_clean(&self, compacted: &Compacted) -> io::Result<bool> {
+        let Compacted { store, group, holds } = compacted;
+        let all_known = group.merge.merging.is_some();
+        let known = group.known_keyspaces();
+        let keyspaces = store.keyspaces().map_err(io::Error::other)?;
+        if !all_known && !keyspaces.iter().all(|keyspace| known.contains_key(keyspace)) {
+            return Ok(false);
+        }
+        let epoch = group.descriptor.as_ref().map_or(0, |descriptor| descriptor.epoch);
+        {
+            // The lock keeps batches from changing the arc.
+            let mut current = self.0.current.write();
+            if current.store.is_none() || !current.group.has_same_arc(group) {
+                return Ok(false);
+            }
+            if store.filter().pause_count() != *holds {
+                // Copying a neighbour's keys began before the compaction finished.
+                return Ok(false);
+            }
+            let mut overlay = store.indexed_batch();
+            overlay.put_meta(MetaName::IN_RANGE_SINCE, encode_clean_epoch(epoch));
+            store.write(overlay.into_batch()).map_err(io::Error::other)?;
+            current.clean_epoch = Some(epoch);
+            *self.0.summary.write() = current.summary();
+        }
+        // Merge decisions rely on this record, so it must survive a crash.
+        store.flush().map_err(io::Error::other)?;
+        let mut current = self.0.current.write();
+        if current.store.is_some() && current.clean_epoch == Some(epoch) {
+            current.durable.clean_epoch = Some(epoch);
+            *self.0.summary.write() = current.summary();
+        }
+        Ok(true)
+    }
+
+    /// Returns the size of the dedup table.
+    pub(crate) fn dedup_size(&self) -> DedupSize {
+        self.0.summary.read().dedup_size
+    }
+}
+
+fn encode_clean_epoch(epoch: u64) -> Bytes {
+    let mut bytes = BytesMut::with_capacity(9);
+    bytes.put_u8(1);
+    bytes.put_u64(epoch);
+    bytes.freeze()
+}
+
+pub(super) fn decode_clean_epoch(bytes: Bytes) -> io::Result<u64> {
+    let mut reader = Reader::new(bytes);
+    let epoch = match reader.u8() {
+        Ok(1) => reader.u64(),
+        _ => Err(Malformed("unknown cleanup record format version")),
+    };
+    epoch.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::path::Path;
+    use std::sync::Arc;
+
+    use coracle_proto::entity::EntityRule;
+    use coracle_storage::fs::faulty::{FaultyFs, Loss};
+    use coracle_storage::state::{MapEngines, OpenState, ReplicaState};
+    use openraft::EntryPayload;
+
+    use super::*;
+    use crate::apply::GroupState;
+    use crate::command::PlannedState;
+    use crate::command::descriptor::Descriptor;
+    use crate::command::entity_rules::EntityRules;
+    use crate::types::{Position, log_id};
+
+    const AT: u64 = 1 << 63;
+    const KEYSPACE: u32 = 1;
+
+    /// Returns a store as left by a crash in this merge state, with one key inside the arc and one
+    /// outside.
+    fn crashed_state(merging: Option<(u64, bool)>, absorbed: Option<u64>) -> AppliedState {
+        new_state((merging, absorbed), Some(4), &FaultyFs::new(0))
+    }
+
+    fn new_state(
+        (merging, absorbed): (Option<(u64, bool)>, Option<u64>),
+        clean_epoch: Option<u64>,
+        disk: &FaultyFs,
+    ) -> AppliedState {
+        let rules = EntityRules {
+            hash_seed: 7,
+            keyspaces: BTreeMap::from([(KEYSPACE, EntityRule::Whole)]),
+        };
+        let engines = MapEngines::new(Arc::new(disk.clone()));
+        let store = ReplicaState::open(&engines, Path::new("/state"), OpenState { create: true });
+        let store = store.expect("an empty disk");
+        let mut overlay = store.indexed_batch();
+        let mut state = GroupState { clock: 9, ceiling: 9, ..GroupState::default() };
+        state.descriptor = Some(Descriptor { shard: 1, arc: Some((0, AT)), epoch: 4 });
+        state.lineage.add_rules(&rules);
+        (state.merge.merging, state.merge.absorbed) = (merging, absorbed);
+        for upper in [false, true] {
+            let name = (0..).map(|n: u32| n.to_be_bytes()).find(|key| {
+                rules.position(KEYSPACE, key).is_some_and(|position| (position >= AT) == upper)
+            });
+            overlay.put(KEYSPACE, &name.expect("half of all keys match"), 5, b"v", 0);
+        }
+        if let Some(epoch) = clean_epoch {
+            overlay.put_meta(MetaName::IN_RANGE_SINCE, encode_clean_epoch(epoch));
+        }
+        state.store_all(&mut overlay);
+        store.write(overlay.into_batch()).expect("a healthy disk");
+        store.flush().expect("a healthy disk");
+        AppliedState::open(store).expect("valid records")
+    }
+
+    fn keys(state: &AppliedState) -> usize {
+        let view = state.store().expect("open").engine().view().expect("a healthy disk");
+        let mut cursor = view.seek(Kind::Data.range(), false).expect("a healthy disk");
+        std::iter::from_fn(|| cursor.next().expect("a healthy disk")).count()
+    }
+
+    #[test]
+    fn partially_absorbed_keys_survive_compaction_after_a_crash() {
+        for (merging, absorbed, kept) in [
+            (Some((7, true)), None, 2),
+            (Some((7, true)), Some(6), 2),
+            (Some((7, true)), Some(7), 1),
+            (Some((7, false)), None, 1),
+            (None, Some(7), 1),
+        ] {
+            let state = crashed_state(merging, absorbed);
+            state.reclaim().expect("a healthy disk");
+            assert_eq!(keys(&state), kept, "{merging:?} {absorbed:?}");
+            state.store().expect("open").filter().set_paused(false);
+            state.reclaim().expect("a healthy disk");
+            assert_eq!(keys(&state), 1, "{merging:?} {absorbed:?}");
+        }
+    }
+
+    #[test]
+    fn cleanup_fails_while_compaction_is_paused() {
+        let state = crashed_state(Some((7, true)), None);
+        assert!(state.drop_out_of_range().is_err(), "the keys may be from a partial absorb");
+        assert_eq!(keys(&state), 2);
+        // The merge ended and a split was applied before the absorbed data was flushed.
+        {
+            let mut current = state.0.current.write();
+            (current.group.merge.merging, current.group.merge.absorbed) = (None, Some(7));
+            current.clean_epoch = None;
+            assert!(!current.may_resume_compaction(), "recovery would absorb again");
+        }
+        assert!(state.drop_out_of_range().expect("a healthy disk"));
+        assert_eq!(keys(&state), 1);
+    }
+
+    #[test]
+    fn late_flush_does_not_revert_durable_progress() {
+        let state = crashed_state(Some((7, true)), None);
+        let reported = |state: &AppliedState| {
+            let status = state.merge_status();
+            (status.absorbed.is_some_and(|it| it.flushed), status.clean_epoch)
+        };
+        let early = {
+            let mut current = state.0.current.write();
+            let early = DurableProgress { clean_epoch: None, ..current.once_durable() };
+            current.group.merge.absorbed = Some(7);
+            (current.clean_epoch, current.durable) = (Some(5), DurableProgress::default());
+            *state.0.summary.write() = current.summary();
+            early
+        };
+        assert_eq!(reported(&state), (false, None), "not before it is flushed");
+        state.flush().expect("a healthy disk");
+        assert_eq!(reported(&state), (true, Some(5)));
+        {
+            let mut current = state.0.current.write();
+            current.note_flushed(early);
+            *state.0.summary.write() = current.summary();
+        }
+        assert_eq!(reported(&state), (true, Some(5)));
+    }
+
+    #[test]
+    fn clean_epoch_is_reported_once_durable() {
+        let disk = FaultyFs::new(0);
+        let state = new_state((None, None), None, &disk);
+        assert!(state.needs_cleanup() && state.merge_status().clean_epoch.is_none());
+        assert!(state.drop_out_of_range().expect("a healthy disk"), "all rules are known");
+        assert_eq!((keys(&state), state.merge_status().clean_epoch), (1, Some(4)));
+        assert!(!state.needs_cleanup());
+        drop(state);
+        let engines = MapEngines::new(Arc::new(disk.crash(Loss::All)));
+        let store = ReplicaState::open(&engines, Path::new("/state"), OpenState { create: false });
+        let after = AppliedState::open(store.expect("the store exists")).expect("valid records");
+        assert_eq!(after.merge_status().clean_epoch, Some(4));
+    }
+
+    #[test]
+    fn deleted_keyspace_does_not_block_a_merge() {
+        let [into, from] =
+            [1, 2].map(|disk| new_state((Some((7, true)), None), None, &FaultyFs::new(disk)));
+        let store = from.store().expect("open");
+        let state = from.0.current.read().group.clone();
+        let plan = AbsorbShard {
+            planned: PlannedState { epoch: 4, membership: Position::default() },
+            merge: 7,
+            other: Descriptor { shard: 2, arc: Some((AT, 0)), epoch: 4 },
+            frozen_at: 3,
+            replicas: BTreeMap::new(),
+            rules: EntityRules::default(),
+        };
+        into.ingest(&FrozenReplica { state, store }, &plan)
+            .expect("keys without a rule are skipped");
+    }
+
+    #[test]
+    fn concurrent_ingest_invalidates_cleanup() {
+        let state = new_state((Some((7, true)), None), None, &FaultyFs::new(0));
+        let compacted = state.compact_to_arc().expect("a healthy disk");
+        // Concurrently, the state machine starts copying the neighbour's keys.
+        state.pause_compaction().expect("open");
+        assert!(!state.mark_clean(&compacted).expect("a healthy disk"));
+        assert_eq!(state.merge_status().clean_epoch, None);
+    }
+
+    #[test]
+    fn clean_epoch_survives_a_batch_prepared_earlier() {
+        let state = new_state((None, None), None, &FaultyFs::new(0));
+        let entry =
+            Entry { log_id: log_id(Position { term: 1, index: 1 }), payload: EntryPayload::Blank };
+        let prepared = state.prepare(std::slice::from_ref(&entry), None).expect("a valid entry");
+        assert!(state.drop_out_of_range().expect("a healthy disk"), "all rules are known");
+        state.commit(prepared).expect("a healthy disk");
+        assert_eq!(state.merge_status().clean_epoch, Some(4));
+        assert!(!state.needs_cleanup(), "the store would be compacted again");
+    }
+
+    #[test]
+    fn absorbed_side_needs_cleanup_until_frozen() {
+        let state = new_state((Some((7, false)), None), None, &FaultyFs::new(0));
+        assert!(state.needs_cleanup(), "the merge would read out-of-range keys");
+        {
+            let mut current = state.0.current.write();
+            current.group.merge.frozen = Some((7, 3));
+            *state.0.summary.write() = current.summary();
+        }
+        assert!(!state.needs_cleanup());
+    }
+}

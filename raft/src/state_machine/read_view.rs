@@ -1,0 +1,105 @@
+//! Provides consistent views of a replica's state for reads.
+//!
+//! A view carries its descriptor and applied position, and can detect that compaction has removed
+//! data from it.
+
+use std::sync::Arc;
+
+use coracle_storage::state::{Filter, Reader};
+
+use super::applied_state::AppliedState;
+use crate::apply::history::History;
+use crate::command::descriptor::Descriptor;
+use crate::error::GroupError;
+use crate::types::{Position, StoredMembership, position};
+
+/// A consistent view of a replica's state.
+pub struct ReadView {
+    /// The reader of keys and versions. Other records support only point lookups, which see the
+    /// latest state.
+    pub reader: Reader<'static>,
+    /// The descriptor of this view. `None` if the group has none yet or is frozen; it then serves
+    /// nothing.
+    pub descriptor: Option<Descriptor>,
+    /// The descriptor, even while frozen.
+    pub(crate) raw_descriptor: Option<Descriptor>,
+    /// The last applied entry.
+    pub position: Position,
+    /// The group clock: the highest version in the view.
+    pub clock: u64,
+    history: History,
+    filter: Arc<Filter>,
+    /// The membership as of this view.
+    pub(crate) membership: Arc<StoredMembership>,
+}
+
+impl ReadView {
+    /// Returns a keyspace's GC threshold.
+    pub fn threshold(&self, keyspace: u32) -> u64 {
+        self.history.threshold(keyspace)
+    }
+
+    /// Returns whether the view is still complete. Compaction follows the flushed state and ignores
+    /// open views. With short retention it may drop a version that is the newest in this view, and
+    /// after a split it drops the child's keys. Call this after reading the newest state; a read at
+    /// a fixed version checks the GC threshold instead.
+    pub fn is_complete(&self, keyspace: u32) -> bool {
+        let filter = self.filter.state();
+        let arc = self.descriptor.as_ref().and_then(|descriptor| descriptor.arc);
+        // A paused filter drops nothing, and its extent may predate a merge.
+        let has_its_keys = filter.paused
+            || filter.arc.is_none()
+            || match (filter.extent, arc) {
+                (Some(kept), Some(arc)) => covers(kept, arc),
+                (kept, arc) => kept == arc,
+            };
+        filter.threshold(keyspace) <= self.clock && has_its_keys
+    }
+}
+
+/// Returns whether `kept` contains `arc`. The flushed arc is larger than the view's after a further
+/// split.
+fn covers(kept: (u64, u64), arc: (u64, u64)) -> bool {
+    let last = |(_, end): (u64, u64)| end.wrapping_sub(1);
+    kept.0 <= arc.0 && last(arc) <= last(kept)
+}
+
+impl AppliedState {
+    /// Returns a view of the state with its matching descriptor.
+    pub(crate) fn read(&self) -> Result<ReadView, GroupError> {
+        let current = self.0.current.read();
+        let store = current.store.as_ref().ok_or(GroupError::TooStale)?;
+        let reader = store.data_reader().map_err(|error| GroupError::Storage(error.to_string()))?;
+        Ok(ReadView {
+            reader,
+            descriptor: current.group.descriptor.clone().filter(|_| !current.group.is_frozen()),
+            raw_descriptor: current.group.descriptor.clone(),
+            position: current.last_applied.as_ref().map(position).unwrap_or_default(),
+            clock: current.group.clock,
+            history: current.group.history.clone(),
+            filter: store.filter().clone(),
+            membership: current.membership.clone(),
+        })
+    }
+
+    /// Returns a view for cached reads, or `None` if the store is closing. Never waits for a write,
+    /// so async tasks may call it. For `seeks_max`, see [`CachedReads::reader`].
+    ///
+    /// [`CachedReads::reader`]: coracle_storage::state::AtHand::reader
+    pub(crate) fn cached_view(&self, seeks_max: u32) -> Option<ReadView> {
+        let summary = self.0.summary.read();
+        // Create the reader last: it may see rows of later batches, whose versions exceed this
+        // clock, but must not miss an earlier batch.
+        let reader = summary.cached_reads.as_ref()?.reader(summary.clock, seeks_max);
+        Some(ReadView {
+            reader,
+            descriptor: summary.descriptor.clone().filter(|_| summary.merge.frozen.is_none()),
+            raw_descriptor: summary.descriptor.clone(),
+            position: summary.position,
+            clock: summary.clock,
+            history: summary.history.clone(),
+            filter: summary.filter.clone(),
+            membership: summary.membership.clone(),
+        })
+    }
+}

@@ -1,0 +1,160 @@
+//! Chooses leadership transfer targets and the order of campaigns.
+//!
+//! All functions are pure and depend only on a group's status.
+
+use std::time::Duration;
+
+use coracle_storage::ReplicaId;
+
+use crate::raft_status::GroupStatus;
+use crate::types::{NodeId, Role};
+
+/// Returns whether another voter could take over leadership, now or later.
+pub(crate) fn has_other_voter(status: &GroupStatus, own: ReplicaId, to: Option<NodeId>) -> bool {
+    let wanted = |node| to.is_none_or(|to| node == to);
+    status
+        .members
+        .iter()
+        .any(|(id, member)| *id != own.0 && member.role == Role::Voter && wanted(member.node))
+}
+
+/// Returns the eligible transfer targets on `to`, or on any node, most recent contact first. Each
+/// has the leader's whole log, so it can take over immediately, and has responded within `fresh`: a
+/// transfer to a dead voter leaves the group leaderless until an election timeout.
+pub(crate) fn transfer_targets(
+    status: &GroupStatus,
+    own: ReplicaId,
+    to: Option<NodeId>,
+    fresh: Duration,
+) -> Vec<(u64, NodeId)> {
+    let Some(last) = status.last_index else { return Vec::new() };
+    let eligible = status.members.iter().filter(|(id, member)| {
+        **id != own.0
+            && member.role == Role::Voter
+            && to.is_none_or(|node| member.node == node)
+            && member.matched.is_some_and(|matched| matched.index >= last)
+            && member.last_contact.is_some_and(|heard| heard <= fresh)
+    });
+    let mut eligible: Vec<_> = eligible.collect();
+    eligible.sort_by_key(|(_, member)| member.last_contact);
+    eligible.into_iter().map(|(id, member)| (*id, member.node)).collect()
+}
+
+/// Returns whether no other voter has responded within `patience`. The leader can then neither
+/// transfer nor commit.
+pub(crate) fn is_alone(status: &GroupStatus, own: ReplicaId, patience: Duration) -> bool {
+    !status.members.iter().any(|(id, member)| {
+        *id != own.0
+            && member.role == Role::Voter
+            && member.last_contact.is_some_and(|heard| heard <= patience)
+    })
+}
+
+/// Returns a voter's rank among the successors of a lost leader; `None` for other replicas.
+pub(crate) fn campaign_rank(status: &GroupStatus, own: ReplicaId) -> Option<u32> {
+    let voters = status.members.iter().filter(|(_, member)| member.role == Role::Voter);
+    let followers = voters.filter(|(id, _)| Some(**id) != status.leader_replica);
+    // Rotate by term, so that one node does not inherit every group of a lost node.
+    let ids: Vec<u64> = followers.map(|(id, _)| *id).collect();
+    let place = ids.iter().position(|id| *id == own.0)?;
+    let turned = (place as u64 + status.term) % ids.len() as u64;
+    Some(turned as u32)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+    use crate::raft_status::{Member, RaftRole};
+    use crate::types::Position;
+
+    fn status(matched: [Option<u64>; 3]) -> GroupStatus {
+        let member = |n: usize| Member {
+            node: NodeId(n as u64 + 1),
+            role: Role::Voter,
+            matched: matched[n].map(|index| Position { term: 1, index }),
+            last_contact: Some(Duration::from_millis(10 * (3 - n as u64))),
+        };
+        GroupStatus {
+            state: RaftRole::Leader,
+            term: 1,
+            leader_replica: Some(10),
+            leader: Some(NodeId(1)),
+            last_index: Some(7),
+            committed: None,
+            applied: None,
+            purged: None,
+            members: BTreeMap::from([(10, member(0)), (11, member(1)), (12, member(2))]),
+            joint: false,
+            failed: None,
+        }
+    }
+
+    fn transfer_target(
+        status: &GroupStatus,
+        own: ReplicaId,
+        to: Option<NodeId>,
+        fresh: Duration,
+    ) -> Option<u64> {
+        transfer_targets(status, own, to, fresh).first().map(|(id, _)| *id)
+    }
+
+    #[test]
+    fn only_a_voter_with_the_whole_log_takes_over() {
+        let own = ReplicaId(10);
+        let fresh = Duration::from_millis(300);
+        let behind = status([Some(7), Some(6), Some(7)]);
+        assert_eq!(transfer_target(&behind, own, None, fresh), Some(12));
+        assert_eq!(transfer_target(&behind, own, Some(NodeId(2)), fresh), None);
+        assert_eq!(transfer_target(&behind, own, Some(NodeId(3)), fresh), Some(12));
+        let mut silent = status([Some(7), Some(7), Some(7)]);
+        assert_eq!(
+            transfer_targets(&silent, own, None, fresh),
+            [(12, NodeId(3)), (11, NodeId(2))],
+            "most recent contact first"
+        );
+        assert!(!is_alone(&silent, own, fresh));
+        silent.members.get_mut(&12).expect("a member").last_contact = Some(Duration::from_secs(2));
+        assert_eq!(transfer_target(&silent, own, None, fresh), Some(11), "12 may be dead");
+        assert!(!is_alone(&silent, own, fresh), "11 is reachable");
+        silent.members.get_mut(&11).expect("a member").last_contact = None;
+        assert_eq!(transfer_target(&silent, own, None, fresh), None);
+        assert!(is_alone(&silent, own, fresh));
+    }
+
+    #[test]
+    fn learner_is_never_a_successor() {
+        let (own, fresh) = (ReplicaId(10), Duration::from_millis(300));
+        let mut status = status([Some(7), None, Some(7)]);
+        let learner = status.members.get_mut(&12).expect("a member");
+        learner.role = Role::Learner;
+        assert_eq!(transfer_target(&status, own, None, fresh), None, "caught up, but not a voter");
+        assert!(!has_other_voter(&status, own, Some(NodeId(3))));
+        assert!(has_other_voter(&status, own, Some(NodeId(2))));
+        assert_eq!(campaign_rank(&status, ReplicaId(12)), None);
+        assert_eq!(campaign_rank(&status, ReplicaId(11)), Some(0));
+        status.members.get_mut(&11).expect("a member").last_contact = None;
+        assert!(is_alone(&status, own, fresh), "learners do not count");
+    }
+
+    #[test]
+    fn followers_campaign_in_an_order_that_turns_with_the_term() {
+        let mut status = status([None, None, None]);
+        let ranks = |status: &GroupStatus| {
+            [11, 12].map(|id| campaign_rank(status, ReplicaId(id)).expect("a voter"))
+        };
+        let first = ranks(&status);
+        assert_eq!(
+            {
+                let mut sorted = first;
+                sorted.sort_unstable();
+                sorted
+            },
+            [0, 1]
+        );
+        status.term = 2;
+        assert_ne!(ranks(&status), first);
+        assert_eq!(campaign_rank(&status, ReplicaId(10)), None, "the lost leader has no rank");
+    }
+}

@@ -1,0 +1,475 @@
+//! Validates and answers operators' requests about replicas and nodes, on the controller.
+//!
+//! The resulting work is recorded as an operation. Automatic operations start in the balancer.
+
+use bytes::Bytes;
+use coracle_proto::reason::Reason;
+use coracle_proto::shard_map::NodeId;
+use coracle_proto::{peer, v1};
+use peer::cluster_command::Kind;
+use peer::elastic::Kind as Asked;
+use prost::Message;
+use tokio::time::Instant;
+use v1::{NodeState, OperationControl, OperationKind, OperationState};
+
+use crate::control::controller::{Controller, done, refused};
+use crate::control::decide::balancer::{
+    self, balancing, plan_within, planned, schedule, settings, to_proto, view,
+};
+use crate::control::decide::operations::{self, OperationSpec};
+use crate::control::decide::reshape;
+use crate::control::failpoints::Failpoint;
+use crate::control::observed::UNREACHABLE_AFTER;
+use crate::control::operations_record::is_active;
+use crate::control::records::{RecordSet, RecordsError};
+use crate::placement::model::{Goal, Stall};
+use crate::placement::truncate_plan;
+
+/// Reason code and message of a refused request.
+pub(in crate::control) type Refusal = (Reason, String);
+
+pub(in crate::control) fn conflict(why: impl Into<String>) -> Refusal {
+    (Reason::Conflict, why.into())
+}
+
+impl Controller {
+    /// Sends an operator's request to the controller. Callable on any node.
+    pub async fn admin_request(
+        &self,
+        asked: Asked,
+        deadline: Instant,
+    ) -> Result<Bytes, peer::CommandDone> {
+        let request = self.records.new_request();
+        let asked = peer::Elastic { kind: Some(asked), request };
+        self.call_controller(Kind::Elastic(asked), deadline).await
+    }
+
+    pub(in crate::control) async fn handle_admin(&self, asked: peer::Elastic) -> peer::CommandDone {
+        let Some(kind) = asked.kind else {
+            return refused("request has no kind".to_owned());
+        };
+        let request = asked.request;
+        let answered = match kind {
+            Asked::Plan(bytes) => self.handle_plan(bytes).await,
+            Asked::Operations(bytes) => self.handle_operations(bytes).await,
+            Asked::Start(bytes) => self.handle_start(bytes, request).await,
+            Asked::Move(bytes) => self.handle_move(bytes, request).await,
+            Asked::NodeState(bytes) => self.handle_node_state(bytes).await,
+            Asked::Control(bytes) => self.handle_control(bytes, request).await,
+            Asked::Balancing(bytes) => self.handle_balancing(bytes).await,
+            Asked::AddNode(bytes) => self.handle_add_node(decode(bytes)).await,
+            Asked::NodeWeight(bytes) => self.handle_node_weight(bytes).await,
+            Asked::Split(bytes) => self.handle_split(decode(bytes), request).await,
+            Asked::Merge(bytes) => self.handle_merge(decode(bytes), request).await,
+        };
+        match answered {
+            Ok(body) => peer::CommandDone { body, ..Default::default() },
+            Err(failed) => failed,
+        }
+    }
+
+    async fn handle_plan(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
+        let request: v1::PlanRebalanceRequest = decode(bytes)?;
+        let snapshot = self.records.load().await.map_err(|error| done(Err(error), self))?;
+        let (known, now) = (self.observed.lock().clone(), Instant::now());
+        let mut view = view(&snapshot, &known, now, false);
+        for asked in &request.weights {
+            check_weight(asked)?;
+            let node = view.nodes.iter_mut().find(|node| node.id.0 == asked.node);
+            let node = node.ok_or_else(|| unknown_node(asked.node))?;
+            node.weight = balancer::weight(asked.weight);
+        }
+        let threshold = request.threshold.unwrap_or(snapshot.operations.threshold);
+        let settings = settings(&snapshot, &known, Goal::Balance);
+        let mut plan = plan_within(&view, &settings, u64::from(threshold));
+        if request.moves_max > 0 {
+            plan = truncate_plan(&view, &plan, &settings, request.moves_max as usize);
+        }
+        let plan = Some(to_proto(&snapshot, &view, &plan));
+        encode(&v1::PlanRebalanceResponse { plan })
+    }
+
+    async fn handle_operations(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
+        let request: v1::ListOperationsRequest = decode(bytes)?;
+        let snapshot = self.records.load().await.map_err(|error| done(Err(error), self))?;
+        let wanted =
+            |operation: &&v1::ClusterOperation| request.id == 0 || operation.id == request.id;
+        let operations = snapshot.operations.list.iter().rev().filter(wanted).cloned().collect();
+        let known = self.observed.lock().clone();
+        let balancing = balancing(&snapshot, &known, Instant::now());
+        encode(&v1::ListOperationsResponse { operations, balancing: Some(balancing) })
+    }
+
+    async fn handle_start(&self, bytes: Bytes, id: u64) -> Result<Bytes, peer::CommandDone> {
+        let request: v1::StartRebalanceRequest = decode(bytes)?;
+        let plan = request.plan.ok_or_else(|| refused_for(Reason::InvalidArgument, "no plan"))?;
+        let now_ms = self.records.now_ms();
+        let begun = self.change_once(id, |snapshot| {
+            let map = &snapshot.map;
+            if plan.cluster_id != map.cluster_id {
+                return Err(conflict("plan is for another cluster"));
+            }
+            if plan.epoch != map.epoch {
+                return Err(conflict(format!(
+                    "plan is for shard map epoch {}, current epoch is {}: plan again",
+                    plan.epoch, map.epoch
+                )));
+            }
+            let work = OperationSpec {
+                kind: OperationKind::Rebalance,
+                moves: plan.moves.clone(),
+                transfers: plan.transfers.clone(),
+                ..OperationSpec::default()
+            };
+            operations::begin(snapshot, work, now_ms).map_err(conflict)
+        });
+        let operation = Some(begun.await?);
+        encode(&v1::StartRebalanceResponse { operation })
+    }
+
+    async fn handle_move(&self, bytes: Bytes, id: u64) -> Result<Bytes, peer::CommandDone> {
+        let request: v1::MoveReplicaRequest = decode(bytes)?;
+        let now_ms = self.records.now_ms();
+        let copies = self.observed.lock().bytes.get(&request.shard).copied().unwrap_or(0);
+        let is_full = self.observed.lock().full.contains(&request.to_node);
+        let begun = self.change_once(id, |snapshot| {
+            let shard = snapshot.map.shards.iter().find(|shard| shard.id == request.shard);
+            let Some(shard) = shard else {
+                return Err((
+                    Reason::UnknownShard,
+                    format!("there is no shard s{}", request.shard),
+                ));
+            };
+            let node = snapshot.map.nodes.iter().find(|node| node.id == request.to_node);
+            match node.map(v1::Node::state) {
+                None => {
+                    return Err((Reason::UnknownNode, format!("there is no n{}", request.to_node)));
+                }
+                Some(NodeState::Active) => {}
+                Some(_) => return Err(conflict(format!("n{} takes no replicas", request.to_node))),
+            }
+            if is_full {
+                let why = "its disk is under its reserve";
+                return Err(conflict(format!("n{} takes no replicas: {why}", request.to_node)));
+            }
+            if shard.replicas.iter().any(|replica| replica.node == request.to_node) {
+                return Err(conflict(format!(
+                    "n{} already holds a replica of s{}",
+                    request.to_node, request.shard
+                )));
+            }
+            let moves = vec![v1::PlannedMove {
+                shard: request.shard,
+                from_node: request.from_node,
+                to_node: request.to_node,
+                bytes: copies,
+            }];
+            let work =
+                OperationSpec { kind: OperationKind::Move, moves, ..OperationSpec::default() };
+            operations::begin(snapshot, work, now_ms).map_err(conflict)
+        });
+        let operation = Some(begun.await?);
+        encode(&v1::MoveReplicaResponse { operation })
+    }
+
+    async fn handle_node_state(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
+        let request: v1::SetNodeStateRequest = decode(bytes)?;
+        let (now, now_ms) = (Instant::now(), self.records.now_ms());
+        let known = self.observed.lock().clone();
+        let silence = self.commands.since_contact(NodeId(request.node));
+        let is_reachable = silence.is_some_and(|silence| silence < UNREACHABLE_AFTER);
+        let mut node = v1::Node::default();
+        let mut begun = None;
+        let changed = self.records.change_all(|snapshot| {
+            let refusal = set_node_state(snapshot, &request, is_reachable).err();
+            if let Some(refusal) = refusal {
+                return Err(packed(refusal));
+            }
+            if request.state() == NodeState::Decommissioning {
+                let plan = planned(snapshot, &known, Goal::Repair, now);
+                let stays = |stall: &&Stall| {
+                    matches!(stall, Stall::NotEmptied { node, .. } if node.0 == request.node)
+                };
+                if plan.stalls.iter().any(|stall| stays(&stall)) {
+                    let why: Vec<String> = plan.stalls.iter().map(ToString::to_string).collect();
+                    return Err(packed(conflict(format!(
+                        "n{} can't be emptied: {}",
+                        request.node,
+                        why.join("; ")
+                    ))));
+                }
+            }
+            schedule(snapshot, &known, now, now_ms);
+            node = find_node(snapshot, request.node).cloned().unwrap_or_default();
+            begun = snapshot.operations.active().find(|known| known.node == request.node).cloned();
+            Ok(true)
+        });
+        let snapshot = changed.await.map_err(|error| self.error_reply(error))?;
+        self.publish(&snapshot.map).await;
+        encode(&v1::SetNodeStateResponse { node: Some(node), operation: begun })
+    }
+
+    async fn handle_control(&self, bytes: Bytes, id: u64) -> Result<Bytes, peer::CommandDone> {
+        let request: v1::ControlOperationRequest = decode(bytes)?;
+        let now_ms = self.records.now_ms();
+        let changed = self.change_once(id, |snapshot| control(snapshot, &request, now_ms));
+        let operation = Some(changed.await?);
+        encode(&v1::ControlOperationResponse { operation })
+    }
+
+    async fn handle_balancing(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
+        let request: v1::SetBalancingRequest = decode(bytes)?;
+        if request.moves_at_a_time == Some(0) || request.down_after_ms.is_some_and(|ms| ms < 10_000)
+        {
+            let why = "allow at least one move at a time, and 10 s before a node counts as lost";
+            return Err(refused_for(Reason::InvalidArgument, why));
+        }
+        if request.split_bytes == Some(0) || request.split_load == Some(0) {
+            let why = "size and load thresholds of automatic splits must be above 0";
+            return Err(refused_for(Reason::InvalidArgument, why));
+        }
+        if request.split_pause_ms.is_some_and(|ms| ms > reshape::PAUSE_MAX_MS) {
+            let why = "the pause between splits or merges on a node must be at most 10 s";
+            return Err(refused_for(Reason::InvalidArgument, why));
+        }
+        if request.disk_fill_max.is_some_and(|fill| !(1..=1_000).contains(&fill)) {
+            let why = "the disk fill limit must be above 0 and at most 100 %";
+            return Err(refused_for(Reason::InvalidArgument, why));
+        }
+        let changed = self.records.change_all(|snapshot| {
+            let operations = &mut snapshot.operations;
+            operations.manual = request.automatic.map_or(operations.manual, |on| !on);
+            operations.moves_at_a_time =
+                request.moves_at_a_time.unwrap_or(operations.moves_at_a_time);
+            operations.down_after_ms = request.down_after_ms.unwrap_or(operations.down_after_ms);
+            operations.disk_fill_max = request.disk_fill_max.unwrap_or(operations.disk_fill_max);
+            operations.threshold = request.threshold.unwrap_or(operations.threshold);
+            operations.split_bytes = request.split_bytes.unwrap_or(operations.split_bytes);
+            operations.split_load = request.split_load.unwrap_or(operations.split_load);
+            operations.split_pause_ms = request.split_pause_ms.or(operations.split_pause_ms);
+            Ok(true)
+        });
+        let snapshot = changed.await.map_err(|error| self.error_reply(error))?;
+        let known = self.observed.lock().clone();
+        let balancing = Some(balancing(&snapshot, &known, Instant::now()));
+        encode(&v1::SetBalancingResponse { balancing })
+    }
+
+    async fn handle_node_weight(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
+        let request: v1::SetNodeWeightRequest = decode(bytes)?;
+        let asked = request.weight.unwrap_or_default();
+        check_weight(&asked)?;
+        let changed = self.records.change_all(|snapshot| {
+            let node = snapshot.map.nodes.iter_mut().find(|node| node.id == asked.node);
+            let node = node.ok_or_else(|| {
+                packed((Reason::UnknownNode, format!("there is no n{}", asked.node)))
+            })?;
+            Ok(std::mem::replace(&mut node.weight, asked.weight) != asked.weight)
+        });
+        let snapshot = changed.await.map_err(|error| self.error_reply(error))?;
+        self.publish(&snapshot.map).await;
+        let node = find_node(&snapshot, asked.node).cloned();
+        encode(&v1::SetNodeWeightResponse { node })
+    }
+
+    /// Applies `change` to the records and returns the operation that it names. Deduplicates by
+    /// `request`, since the caller may retry after a lost reply.
+    pub(in crate::control) async fn change_once(
+        &self,
+        request: u64,
+        mut change: impl FnMut(&mut RecordSet) -> Result<u64, Refusal> + Send,
+    ) -> Result<v1::ClusterOperation, peer::CommandDone> {
+        let mut id = 0;
+        let changed = self.records.change_all(|snapshot| {
+            if let Some(known) = snapshot.operations.find_request(request) {
+                id = known;
+                return Ok(false);
+            }
+            id = change(snapshot).map_err(packed)?;
+            snapshot.operations.remember(request, id);
+            Ok(true)
+        });
+        let snapshot = changed.await.map_err(|error| self.error_reply(error))?;
+        self.failpoints.at(Failpoint::OperationRecorded, 0, 0).await;
+        self.publish(&snapshot.map).await;
+        let operation = snapshot.operations.find(id).cloned();
+        operation.ok_or_else(|| refused_for(Reason::Internal, "the operation is not recorded"))
+    }
+
+    fn error_reply(&self, error: RecordsError) -> peer::CommandDone {
+        if let RecordsError::Refused(packed) = &error
+            && let Some((reason, why)) = packed.split_once('\n')
+        {
+            let (reason, error) = (reason.to_owned(), why.to_owned());
+            return peer::CommandDone { error, reason, ..Default::default() };
+        }
+        if let RecordsError::Invalid(why) = &error {
+            return refused_for(Reason::InvalidArgument, why);
+        }
+        done(Err(error), self)
+    }
+}
+
+/// Encodes a refusal as a string, the only error type of a records change.
+fn packed((reason, why): Refusal) -> String {
+    format!("{}\n{why}", reason.as_str())
+}
+
+pub(in crate::control) fn refused_for(reason: Reason, why: &str) -> peer::CommandDone {
+    let (reason, error) = (reason.as_str().to_owned(), why.to_owned());
+    peer::CommandDone { error, reason, ..Default::default() }
+}
+
+fn unknown_node(id: u64) -> peer::CommandDone {
+    refused_for(Reason::UnknownNode, &format!("there is no n{id}"))
+}
+
+/// Checks that a weight fits 16 bits, which lets shares be compared exactly.
+fn check_weight(asked: &v1::NodeWeight) -> Result<(), peer::CommandDone> {
+    match asked.weight {
+        1..=0xffff => Ok(()),
+        _ => Err(refused_for(Reason::InvalidArgument, "weight must be between 0.001 and 65.535")),
+    }
+}
+
+fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, peer::CommandDone> {
+    M::decode(bytes)
+        .map_err(|error| refused_for(Reason::InvalidArgument, &format!("not a request: {error}")))
+}
+
+pub(in crate::control) fn encode(message: &impl Message) -> Result<Bytes, peer::CommandDone> {
+    Ok(message.encode_to_vec().into())
+}
+
+fn find_node(snapshot: &RecordSet, id: u64) -> Option<&v1::Node> {
+    snapshot.map.nodes.iter().find(|node| node.id == id)
+}
+
+/// Records a node's new state if the transition is allowed.
+fn set_node_state(
+    snapshot: &mut RecordSet,
+    request: &v1::SetNodeStateRequest,
+    is_reachable: bool,
+) -> Result<(), Refusal> {
+    use NodeState::{Active, Decommissioned, Decommissioning, Draining, Gone};
+    let id = request.node;
+    let Some(node) = snapshot.map.nodes.iter_mut().find(|node| node.id == id) else {
+        return Err((Reason::UnknownNode, format!("there is no n{id}")));
+    };
+    match (node.state(), request.state()) {
+        (Gone, wanted) if wanted != Gone => {
+            return Err(conflict(format!(
+                "n{id} is gone for good: restart it with an empty data directory"
+            )));
+        }
+        (_, Active | Draining | Decommissioning) => {}
+        (Decommissioned, Gone) => {}
+        (_, Gone) if is_reachable => {
+            return Err(conflict(format!("n{id} is reachable: decommission it instead")));
+        }
+        (_, Gone) => {}
+        (_, other) => {
+            let why = format!("node state cannot be set to {}", other.as_str_name());
+            return Err((Reason::InvalidArgument, why));
+        }
+    }
+    let is_emptied = node.state() == Decommissioned && request.state() == Decommissioning;
+    if !is_emptied {
+        node.state = request.state;
+    }
+    if matches!(request.state(), Active | Draining) {
+        let its = snapshot.operations.list.iter_mut().filter(|operation| {
+            is_active(operation)
+                && operation.node == id
+                && operation.kind() == OperationKind::Decommission
+        });
+        its.for_each(|operation| operation.cancelling = true);
+    }
+    Ok(())
+}
+
+/// Starts the operation that undoes a finished one.
+fn begin_undo(
+    snapshot: &mut RecordSet,
+    found: &v1::ClusterOperation,
+    now_ms: u64,
+) -> Result<u64, Refusal> {
+    if is_active(found) {
+        let why = format!("operation {} is in progress: cancel it first", found.id);
+        return Err(conflict(why));
+    }
+    if found.split.is_some() || found.merge.is_some() {
+        snapshot.operations.manual = true;
+        return reshape::begin_undo(snapshot, found, now_ms).map_err(conflict);
+    }
+    let work = operations::reversed(found);
+    if work.moves.is_empty() {
+        let why = match found.moves_done > 0 {
+            true => "can't be undone any more: only the newest that moved something can",
+            false => "moved nothing",
+        };
+        return Err(conflict(format!("operation {} {why}", found.id)));
+    }
+    // Otherwise the balancer would redo the moves.
+    snapshot.operations.manual = true;
+    operations::begin(snapshot, work, now_ms).map_err(conflict)
+}
+
+pub(in crate::control) fn control(
+    snapshot: &mut RecordSet,
+    request: &v1::ControlOperationRequest,
+    now_ms: u64,
+) -> Result<u64, Refusal> {
+    let undo = request.control() == OperationControl::Undo;
+    let list = &snapshot.operations.list;
+    let fits = |operation: &&v1::ClusterOperation| match request.id {
+        0 => is_active(operation) != undo,
+        id => operation.id == id,
+    };
+    let found = match undo {
+        true => list.iter().rev().find(fits),
+        false => list.iter().find(fits),
+    };
+    let Some(found) = found.cloned() else {
+        return Err(conflict(match request.id {
+            0 => "no operation that this applies to".to_owned(),
+            id => format!("there is no operation {id}, or it has left the history"),
+        }));
+    };
+    let ended = || conflict(format!("operation {} has ended", found.id));
+    let state = match request.control() {
+        OperationControl::Undo => return begin_undo(snapshot, &found, now_ms),
+        _ if !is_active(&found) => return Err(ended()),
+        OperationControl::Pause => OperationState::Paused,
+        OperationControl::Resume | OperationControl::Cancel => OperationState::Running,
+        OperationControl::Unspecified => {
+            return Err((Reason::InvalidArgument, "no control action given".to_owned()));
+        }
+    };
+    if found.kind() == OperationKind::Decommission && request.control() == OperationControl::Cancel
+    {
+        // Otherwise the operation would restart. The same holds for balancing below.
+        let nodes = snapshot
+            .map
+            .nodes
+            .iter_mut()
+            .filter(|node| node.id == found.node && node.state() == NodeState::Decommissioning);
+        nodes.for_each(|node| node.state = NodeState::Active.into());
+    }
+    if found.kind() == OperationKind::Balance && request.control() == OperationControl::Cancel {
+        snapshot.operations.manual = true;
+    }
+    if request.control() == OperationControl::Cancel && reshape::is_decided(&found) {
+        let why = format!("operation {} can no longer be cancelled", found.id);
+        return Err(conflict(why));
+    }
+    let list = &mut snapshot.operations.list;
+    let operation = list.iter_mut().find(|operation| operation.id == found.id);
+    let operation = operation.ok_or_else(ended)?;
+    operation.state = state.into();
+    operation.cancelling |= request.control() == OperationControl::Cancel;
+    Ok(found.id)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,150 @@
+//! Records the deletion of keyspaces in the shard map.
+//!
+//! Deletion takes two changes. The first renames the keyspace, which frees its name and hides it
+//! from clients. The second removes it once its keys are gone (see `node::emptying`). Ids are never
+//! reused, so a removed keyspace stays unreachable.
+
+use bytes::Bytes;
+use coracle_proto::reason::Reason;
+use coracle_proto::shard_map::{Keyspace, KeyspaceId, NodeId};
+use coracle_proto::{peer, v1};
+use coracle_raft::apply::history::REVISION_DELETED;
+use peer::cluster_command::Kind;
+use prost::Message;
+use tokio::time::Instant;
+
+use super::keyspaces::keyspace_of;
+use crate::control::controller::{Controller, PUBLISH_TIMEOUT, done, refused};
+use crate::control::observed::UNREACHABLE_AFTER;
+use crate::control::records::RecordsError;
+
+impl Controller {
+    /// Deletes a keyspace through the controller. Callable on any node.
+    pub async fn delete_keyspace(
+        &self,
+        request: v1::DeleteKeyspaceRequest,
+        deadline: Instant,
+    ) -> Result<v1::Keyspace, peer::CommandDone> {
+        let kind = Kind::DeleteKeyspace(Bytes::from(request.encode_to_vec()));
+        keyspace_of(self.call_controller(kind, deadline).await?)
+    }
+
+    pub(in crate::control) async fn handle_delete_keyspace(
+        &self,
+        body: Bytes,
+    ) -> peer::CommandDone {
+        let request = match v1::DeleteKeyspaceRequest::decode(body) {
+            Ok(request) => request,
+            Err(error) => return refused(format!("not a request: {error}")),
+        };
+        let mut deleted = None;
+        let changed = self.records.change(|map, ids| {
+            let known = delete(map, ids.next_keyspace, &request)?;
+            let changes = known.is_some() && !request.validate_only;
+            let gone = || v1::Keyspace { id: request.id, ..Default::default() };
+            deleted = Some(known.unwrap_or_else(gone));
+            Ok(changes)
+        });
+        let changed = changed.await;
+        let why = format!("there is no keyspace named {}", request.name);
+        let map = changed.map(|snapshot| snapshot.map);
+        self.keyspace_changed(map, deleted, request.validate_only, why).await
+    }
+
+    /// Ensures that all reachable nodes know which keyspaces are deleted. A stale node would send
+    /// writes for a new keyspace to the deleted one of the same name, where they would be lost. The
+    /// error is retryable.
+    pub(in crate::control) async fn publish_deletions(&self) -> Result<(), peer::CommandDone> {
+        let map = self.records.load().await.map_err(|error| done(Err(error), self))?.map;
+        if map.keyspaces.iter().all(|there| there.revision != REVISION_DELETED) {
+            return Ok(());
+        }
+        self.broadcast_map(&map, PUBLISH_TIMEOUT).await;
+        let is_reachable = |node: u64| {
+            let silence = self.commands.since_contact(NodeId(node));
+            silence.is_some_and(|silence| silence < UNREACHABLE_AFTER)
+        };
+        match self.stale_nodes(&map).into_iter().find(|(node, _)| is_reachable(*node)) {
+            None => Ok(()),
+            Some((node, _)) => {
+                Err(refused(format!("n{node} has not yet acknowledged a keyspace deletion")))
+            }
+        }
+    }
+
+    /// Removes a deleted, emptied keyspace from the map. Runs on the controller.
+    pub(crate) async fn forget_keyspace(&self, id: KeyspaceId) -> Result<(), RecordsError> {
+        let name = Keyspace::deleted_name(id);
+        let changed = self.records.change(|map, _| {
+            let before = map.keyspaces.len();
+            map.keyspaces.retain(|there| (there.id, &there.name) != (id.0, &name));
+            Ok(map.keyspaces.len() < before)
+        });
+        let snapshot = changed.await?;
+        self.publish(&snapshot.map).await;
+        Ok(())
+    }
+}
+
+/// Renames the requested keyspace to mark it deleted. Returns its previous state, or `None` if it
+/// was already deleted.
+fn delete(
+    map: &mut v1::ShardMap,
+    next_id: u32,
+    request: &v1::DeleteKeyspaceRequest,
+) -> Result<Option<v1::Keyspace>, String> {
+    let asked = |there: &&mut v1::Keyspace| {
+        there.name == request.name && [0, there.id].contains(&request.id)
+    };
+    let Some(there) = map.keyspaces.iter_mut().find(asked) else {
+        let id = KeyspaceId(request.id);
+        let lives =
+            |there: &v1::Keyspace| there.id == id.0 && there.name != Keyspace::deleted_name(id);
+        return match request.id {
+            // Already deleted: this may be a retry after a lost reply.
+            1.. if request.id < next_id && !map.keyspaces.iter().any(lives) => Ok(None),
+            _ => Err(Reason::UnknownKeyspace.as_str().to_owned()),
+        };
+    };
+    let known = there.clone();
+    there.name = Keyspace::deleted_name(KeyspaceId(there.id));
+    // Groups soon drop its old versions, and evict its settings if a new keyspace needs the slot.
+    (there.history_ms, there.revision) = (0, REVISION_DELETED);
+    Ok(Some(known))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn keyspace(id: u32, name: &str) -> v1::Keyspace {
+        v1::Keyspace { id, name: name.to_owned(), revision: 1, ..Default::default() }
+    }
+
+    #[test]
+    fn a_keyspace_is_deleted_once_and_its_successor_stays() {
+        let mut map = v1::ShardMap {
+            keyspaces: vec![keyspace(7, "orders"), keyspace(8, "users")],
+            ..Default::default()
+        };
+        let request = |id, name: &str| v1::DeleteKeyspaceRequest {
+            id,
+            name: name.to_owned(),
+            validate_only: false,
+        };
+        let unknown = Err(Reason::UnknownKeyspace.as_str().to_owned());
+        assert_eq!(delete(&mut map, 9, &request(0, "nothing")), unknown);
+        assert_eq!(delete(&mut map, 9, &request(8, "orders")), unknown, "another keyspace's id");
+        assert_eq!(delete(&mut map, 9, &request(9, "orders")), unknown, "unassigned id");
+        assert_eq!(delete(&mut map, 9, &request(7, "orders")), Ok(Some(keyspace(7, "orders"))));
+        assert_eq!(map.keyspaces[0].name, "_deleted-7");
+        assert_eq!(map.keyspaces[1], keyspace(8, "users"));
+
+        map.keyspaces.push(keyspace(9, "orders"));
+        let before = map.clone();
+        assert_eq!(delete(&mut map, 10, &request(7, "orders")), Ok(None), "a retry");
+        map.keyspaces.remove(0);
+        assert_eq!(delete(&mut map, 10, &request(7, "orders")), Ok(None), "its keys are gone");
+        assert_eq!(map.keyspaces, before.keyspaces[1..]);
+    }
+}

@@ -1,0 +1,147 @@
+//! Forwards a request from any node to the controller, retrying until the deadline.
+//!
+//! Requests must be safe to retry: they either state a desired result or carry an id that the
+//! controller deduplicates by (`peer::Elastic::request`).
+
+use bytes::Bytes;
+use coracle_proto::peer;
+use coracle_proto::reason::Reason;
+use coracle_proto::shard_map::{META_SHARD, NodeId};
+use peer::cluster_command::Kind;
+use peer::elastic::Kind as Elastic;
+use tokio::time::Instant;
+
+use crate::control::controller::{
+    COMMAND_TIMEOUT, CommandError, CommandTarget, Controller, RECONCILE_INTERVAL,
+};
+
+impl Controller {
+    /// Retries a command on the controller until it succeeds or fails permanently. The error says
+    /// if the change may have been applied.
+    pub(in crate::control) async fn call_controller(
+        &self,
+        kind: Kind,
+        deadline: Instant,
+    ) -> Result<Bytes, peer::CommandDone> {
+        let (mut ask, mut failed) = (None, 0);
+        let mut open = CommandOutcome { changes: changes(&kind), unknown: false };
+        loop {
+            let own = self.membership.identity().map(|(_, node)| node);
+            // Without a meta replica, this node's leader hint may be missing or stale. Any meta
+            // voter can redirect.
+            let known = ask.take().or_else(|| self.meta_leader().filter(|_| failed % 2 == 0));
+            let leader = known.or_else(|| self.meta_voter(failed));
+            failed += 1;
+            let asked = async {
+                match leader {
+                    Some(leader) if Some(leader) != own => {
+                        let target = CommandTarget::Node(leader);
+                        self.commands.command(target, kind.clone(), COMMAND_TIMEOUT).await
+                    }
+                    _ => Ok(self.handle_command(kind.clone()).await),
+                }
+            };
+            // Reply to the caller by its deadline, even if the command is still in flight.
+            let left = deadline.saturating_duration_since(Instant::now()).max(RECONCILE_INTERVAL);
+            let answer = tokio::time::timeout(left, asked).await.unwrap_or_else(|_| {
+                Err(CommandError { why: "no answer in time".to_owned(), was_sent: true })
+            });
+            let refused = match answer {
+                Ok(done) if done.error.is_empty() => return Ok(done.body),
+                Ok(done) => done,
+                Err(lost) => lost.into(),
+            };
+            let (is_final, ask_node) = (!refused.reason.is_empty(), refused.ask_node);
+            let settled = open.settle(refused);
+            if is_final || Instant::now() >= deadline {
+                return Err(settled);
+            }
+            ask = (ask_node != 0).then_some(NodeId(ask_node));
+            tokio::time::sleep(RECONCILE_INTERVAL).await;
+        }
+    }
+
+    fn meta_voter(&self, number: usize) -> Option<NodeId> {
+        let map = self.map.current()?;
+        let voters: Vec<NodeId> = map.meta().voters().map(|replica| replica.node).collect();
+        voters.get(number % voters.len().max(1)).copied()
+    }
+
+    /// Returns the meta group's leader according to the local replica or the cached map.
+    pub fn meta_leader(&self) -> Option<NodeId> {
+        let here = self.host.group(META_SHARD).and_then(|group| group.status().leader);
+        here.or_else(|| self.map.current()?.shard(META_SHARD)?.leader)
+    }
+}
+
+/// Returns whether a command changes state.
+fn changes(kind: &Kind) -> bool {
+    let Kind::Elastic(asked) = kind else { return true };
+    !matches!(asked.kind, Some(Elastic::Plan(_) | Elastic::Operations(_)))
+}
+
+/// Outcome of a command across its attempts.
+struct CommandOutcome {
+    changes: bool,
+    /// An attempt may have been delivered, and its outcome is unknown.
+    unknown: bool,
+}
+
+impl CommandOutcome {
+    /// Marks a refusal as outcome-unknown if any attempt may have been applied. The last refusal
+    /// says nothing about earlier lost replies.
+    fn settle(&mut self, refused: peer::CommandDone) -> peer::CommandDone {
+        self.unknown |= self.changes && refused.unknown;
+        if !self.unknown {
+            return refused;
+        }
+        let error = format!(
+            "the change may have been applied, or may still be: check before you retry. Last \
+             error: {}",
+            refused.error
+        );
+        let reason = Reason::OutcomeUnknown.as_str().to_owned();
+        peer::CommandDone { error, reason, unknown: true, ..refused }
+    }
+}
+
+impl From<CommandError> for peer::CommandDone {
+    fn from(lost: CommandError) -> peer::CommandDone {
+        peer::CommandDone { error: lost.why, unknown: lost.was_sent, ..Default::default() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn lost(was_sent: bool) -> peer::CommandDone {
+        CommandError { why: "gone".to_owned(), was_sent }.into()
+    }
+
+    #[test]
+    fn possibly_applied_change_reports_unknown_outcome() {
+        let conflict = || peer::CommandDone {
+            error: "operation 3 is in progress".to_owned(),
+            reason: Reason::Conflict.as_str().to_owned(),
+            ..Default::default()
+        };
+        let start = Kind::Elastic(peer::Elastic {
+            kind: Some(Elastic::Start(Bytes::new())),
+            ..Default::default()
+        });
+        let mut open = CommandOutcome { changes: changes(&start), unknown: false };
+        assert_eq!(open.settle(lost(false)).reason, "", "the command was never sent");
+        assert_eq!(open.settle(conflict()), conflict());
+        assert_eq!(open.settle(lost(true)).reason, "OUTCOME_UNKNOWN");
+        let reply = open.settle(conflict());
+        assert_eq!(reply.reason, "OUTCOME_UNKNOWN", "a retry may conflict with itself");
+        assert!(reply.error.contains("operation 3 is in progress"), "{}", reply.error);
+        let list = Kind::Elastic(peer::Elastic {
+            kind: Some(Elastic::Operations(Bytes::new())),
+            ..Default::default()
+        });
+        let mut open = CommandOutcome { changes: changes(&list), unknown: false };
+        assert_eq!(open.settle(lost(true)).reason, "", "a query changes nothing");
+    }
+}

@@ -1,0 +1,215 @@
+//! Creates and updates keyspaces, and propagates their settings to the groups.
+//!
+//! The controller changes the records. Each node then proposes the settings to the groups that it
+//! leads, because apply reads only the group's own log, never the map.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_proto::limits::HISTORY_DEFAULT;
+use coracle_proto::reason::Reason;
+use coracle_proto::shard_map::{
+    DELETED_KEYSPACE_PREFIX, META_SHARD, SYSTEM_KEYSPACE_NAME, ShardId, ShardMap,
+};
+use coracle_proto::{peer, v1};
+use coracle_raft::apply::history::Settings;
+use coracle_raft::group::Group;
+use coracle_raft::raft_status::RaftRole;
+use peer::cluster_command::Kind;
+use prost::Message;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::control::controller::{Controller, RECONCILE_INTERVAL, done, refused};
+use crate::control::records::RecordsError;
+
+/// Timeout for a group to adopt settings, so that one without a quorum does not block the others.
+const ADOPT_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Controller {
+    /// Creates a keyspace through the controller. Callable on any node.
+    pub async fn create_keyspace(
+        &self,
+        request: v1::CreateKeyspaceRequest,
+        deadline: Instant,
+    ) -> Result<v1::Keyspace, peer::CommandDone> {
+        let kind = Kind::CreateKeyspace(Bytes::from(request.encode_to_vec()));
+        keyspace_of(self.call_controller(kind, deadline).await?)
+    }
+
+    /// Updates a keyspace's settings through the controller. Callable on any node.
+    pub async fn update_keyspace(
+        &self,
+        request: v1::UpdateKeyspaceRequest,
+        deadline: Instant,
+    ) -> Result<v1::Keyspace, peer::CommandDone> {
+        let kind = Kind::UpdateKeyspace(Bytes::from(request.encode_to_vec()));
+        keyspace_of(self.call_controller(kind, deadline).await?)
+    }
+
+    pub(in crate::control) async fn handle_create_keyspace(
+        &self,
+        body: Bytes,
+    ) -> peer::CommandDone {
+        let request = match v1::CreateKeyspaceRequest::decode(body) {
+            Ok(request) => request,
+            Err(error) => return refused(format!("not a request: {error}")),
+        };
+        let validate_only = request.validate_only;
+        if !validate_only && let Err(refused) = self.publish_deletions().await {
+            return refused;
+        }
+        let mut created = None;
+        let changed = self.records.change(|map, ids| {
+            let asked = requested_history(request.has_history, request.history_ms);
+            let whole =
+                v1::EntityRule { kind: Some(v1::entity_rule::Kind::Whole(v1::WholeKey {})) };
+            let keyspace = v1::Keyspace {
+                id: ids.next_keyspace,
+                name: request.name.clone(),
+                entity_rule: request.entity_rule.or(Some(whole)),
+                history_ms: asked.unwrap_or(HISTORY_DEFAULT.as_millis() as u64),
+                revision: 1,
+            };
+            if let Some(there) = map.keyspaces.iter().find(|there| there.name == request.name) {
+                // This may be a retry after a lost reply.
+                let (id, revision) = (there.id, there.revision);
+                if (v1::Keyspace { id, revision, ..keyspace }) == *there {
+                    created = Some(there.clone());
+                    return Ok(false);
+                }
+                return Err(Reason::KeyspaceExists.as_str().to_owned());
+            }
+            ids.next_keyspace += 1;
+            map.keyspaces.push(keyspace.clone());
+            created = Some(keyspace);
+            Ok(!validate_only)
+        });
+        let changed = changed.await;
+        let why = format!("a keyspace named {} exists, with other settings", request.name);
+        let map = changed.map(|snapshot| snapshot.map);
+        self.keyspace_changed(map, created, validate_only, why).await
+    }
+
+    pub(in crate::control) async fn handle_update_keyspace(
+        &self,
+        body: Bytes,
+    ) -> peer::CommandDone {
+        let request = match v1::UpdateKeyspaceRequest::decode(body) {
+            Ok(request) => request,
+            Err(error) => return refused(format!("not a request: {error}")),
+        };
+        let mut updated = None;
+        let changed = self.records.change(|map, _| {
+            let named = |there: &&mut v1::Keyspace| there.name == request.name;
+            let named = map.keyspaces.iter_mut().find(named);
+            let Some(there) = named.filter(|there| may_change(there)) else {
+                return Err(Reason::UnknownKeyspace.as_str().to_owned());
+            };
+            let asked = requested_history(request.has_history, request.history_ms);
+            let history_ms = asked.unwrap_or(there.history_ms);
+            let changes = history_ms != there.history_ms;
+            if changes {
+                there.history_ms = history_ms;
+                there.revision += 1;
+            }
+            updated = Some(there.clone());
+            Ok(changes && !request.validate_only)
+        });
+        let changed = changed.await;
+        let why = format!("there is no keyspace named {}", request.name);
+        let map = changed.map(|snapshot| snapshot.map);
+        self.keyspace_changed(map, updated, request.validate_only, why).await
+    }
+
+    /// Builds the reply to a keyspace change. `why` is the message if the change itself was
+    /// refused.
+    pub(in crate::control) async fn keyspace_changed(
+        &self,
+        changed: Result<v1::ShardMap, RecordsError>,
+        keyspace: Option<v1::Keyspace>,
+        validate_only: bool,
+        why: String,
+    ) -> peer::CommandDone {
+        match changed {
+            Ok(map) => {
+                // A validate-only change is not recorded and must not reach any cached map.
+                if !validate_only {
+                    self.publish(&map).await;
+                }
+                let body = keyspace.expect("set by the accepted change").encode_to_vec();
+                peer::CommandDone { body: body.into(), ..Default::default() }
+            }
+            Err(RecordsError::Refused(reason)) => {
+                peer::CommandDone { error: why, reason, ..Default::default() }
+            }
+            Err(error @ RecordsError::Invalid(_)) => peer::CommandDone {
+                error: error.to_string(),
+                reason: Reason::InvalidArgument.as_str().to_owned(),
+                ..Default::default()
+            },
+            Err(error) => done(Err(error), self),
+        }
+    }
+
+    /// Proposes missing keyspace settings to every group that this node leads.
+    pub async fn reconcile_keyspaces(&self, stop: CancellationToken) {
+        // Term and map epoch at which each group was last found up to date.
+        let mut settled: BTreeMap<ShardId, (u64, u64)> = BTreeMap::new();
+        loop {
+            tokio::select! {
+                () = stop.cancelled() => return,
+                () = tokio::time::sleep(RECONCILE_INTERVAL) => {}
+            }
+            let Some(map) = self.map.current() else { continue };
+            let groups = self.host.groups();
+            let mut adopting = Vec::new();
+            for group in groups.iter().filter(|group| group.shard() != META_SHARD) {
+                let status = group.status();
+                let checked = (status.term, map.epoch().0);
+                if status.state != RaftRole::Leader || settled.get(&group.shard()) == Some(&checked)
+                {
+                    continue;
+                }
+                let missing_settings = missing_settings(group, &map);
+                if missing_settings.is_empty() {
+                    settled.insert(group.shard(), checked);
+                } else {
+                    // The next round checks again, whatever the outcome.
+                    adopting.push(tokio::time::timeout(
+                        ADOPT_TIMEOUT,
+                        group.update_settings(missing_settings),
+                    ));
+                }
+            }
+            futures_util::future::join_all(adopting).await;
+        }
+    }
+}
+
+/// Returns false for the system keyspace and for deleted ones.
+fn may_change(keyspace: &v1::Keyspace) -> bool {
+    keyspace.name != SYSTEM_KEYSPACE_NAME && !keyspace.name.starts_with(DELETED_KEYSPACE_PREFIX)
+}
+
+pub(in crate::control) fn keyspace_of(body: Bytes) -> Result<v1::Keyspace, peer::CommandDone> {
+    v1::Keyspace::decode(body).map_err(|error| refused(error.to_string()))
+}
+
+/// Returns the settings that are newer in the map than in the group.
+fn missing_settings(group: &Group, map: &ShardMap) -> Vec<Settings> {
+    let newer =
+        map.keyspaces().filter(|known| known.revision > group.settings_revision(known.id.0));
+    let settings = newer.map(|known| Settings {
+        keyspace: known.id.0,
+        history_ms: known.history_ms,
+        revision: known.revision,
+    });
+    settings.collect()
+}
+
+/// Returns the requested history retention, if any.
+fn requested_history(has_history: bool, history_ms: u64) -> Option<u64> {
+    (has_history || history_ms > 0).then_some(history_ms)
+}

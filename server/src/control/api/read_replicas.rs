@@ -1,0 +1,85 @@
+//! Handles requests that change the read replica settings.
+//!
+//! The reply previews the resulting changes, which reconciliation then executes.
+
+use bytes::Bytes;
+use coracle_proto::limits;
+use coracle_proto::reason::Reason;
+use coracle_proto::shard_map::NodeId;
+use coracle_proto::{peer, v1};
+use peer::cluster_command::Kind;
+use prost::Message;
+use tokio::time::Instant;
+
+use crate::control::controller::{Controller, done, refused};
+use crate::control::decide::replica_records::{Constraints, planned, to_proto};
+use crate::control::observed::UNREACHABLE_AFTER;
+use crate::control::records::{RecordSet, RecordsError};
+
+impl Controller {
+    /// Sets a zone's read replica count through the controller. Callable on any node.
+    pub async fn set_read_replicas(
+        &self,
+        request: v1::SetReadReplicasRequest,
+        deadline: Instant,
+    ) -> Result<v1::SetReadReplicasResponse, peer::CommandDone> {
+        let kind = Kind::SetReadReplicas(Bytes::from(request.encode_to_vec()));
+        let body = self.call_controller(kind, deadline).await?;
+        v1::SetReadReplicasResponse::decode(body).map_err(|error| refused(error.to_string()))
+    }
+
+    pub(in crate::control) async fn handle_set_read_replicas(
+        &self,
+        request: v1::SetReadReplicasRequest,
+    ) -> peer::CommandDone {
+        let mut response = v1::SetReadReplicasResponse::default();
+        let silent = |snapshot: &RecordSet| {
+            let nodes = snapshot.map.nodes.iter().filter(|node| {
+                let silence = self.commands.since_contact(NodeId(node.id));
+                silence.is_none_or(|silence| silence >= UNREACHABLE_AFTER)
+            });
+            let silent = nodes.map(|node| (node.id, Instant::now())).collect();
+            Constraints { silent, ..Constraints::default() }
+        };
+        let changed = self.records.change_all(|snapshot| {
+            let rules = &mut snapshot.map.read_replicas;
+            let before = rules.clone();
+            rules.retain(|rule| rule.zone != request.zone);
+            if request.learners > 0 {
+                let (zone, learners) = (request.zone.clone(), request.learners);
+                rules.push(v1::ReadReplicas { zone, learners });
+            }
+            rules.sort_by(|a, b| a.zone.cmp(&b.zone));
+            let wanted = rules.iter().map(|rule| u64::from(rule.learners)).sum();
+            if limits::check_learners(wanted).is_err() {
+                return Err(Reason::TooLarge.as_str().to_owned());
+            }
+            let changed = before != *rules;
+            response = to_proto(&planned(snapshot, &silent(snapshot)));
+            Ok(changed && !request.validate_only)
+        });
+        match changed.await {
+            Ok(snapshot) => {
+                if !request.validate_only {
+                    self.publish(&snapshot.map).await;
+                }
+                let body = response.encode_to_vec().into();
+                peer::CommandDone { body, ..Default::default() }
+            }
+            Err(RecordsError::Refused(reason)) => peer::CommandDone {
+                error: format!(
+                    "a shard has at most {} read replicas across all zones",
+                    limits::LEARNERS_MAX
+                ),
+                reason,
+                ..Default::default()
+            },
+            Err(error @ RecordsError::Invalid(_)) => peer::CommandDone {
+                error: error.to_string(),
+                reason: Reason::InvalidArgument.as_str().to_owned(),
+                ..Default::default()
+            },
+            Err(error) => done(Err(error), self),
+        }
+    }
+}

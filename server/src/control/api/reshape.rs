@@ -1,0 +1,160 @@
+//! Validates and answers operators' split and merge requests, on the controller.
+//!
+//! An accepted request becomes an operation.
+
+use bytes::Bytes;
+use coracle_proto::reason::Reason;
+use coracle_proto::{peer, v1};
+
+use crate::control::api::admin::{conflict, encode, refused_for};
+use crate::control::controller::{Controller, done};
+use crate::control::decide::auto_split;
+use crate::control::decide::reshape::{self, SplitSpec};
+use crate::control::records::RecordSet;
+
+impl Controller {
+    /// Handles a split request.
+    pub(in crate::control) async fn handle_split(
+        &self,
+        request: Result<v1::SplitShardRequest, peer::CommandDone>,
+        id: u64,
+    ) -> Result<Bytes, peer::CommandDone> {
+        let request = request?;
+        let snapshot = self.records.load().await.map_err(|error| done(Err(error), self))?;
+        if let Some(operation) = begun_before(&snapshot, id) {
+            return encode(&split_retry_reply(&snapshot, operation));
+        }
+        let shard = find(&snapshot, request.shard)?;
+        let points = self.split_points(&snapshot, shard.id).await;
+        let bytes = points.as_ref().map_or(0, |points| points.bytes);
+        let by = match (request.at, request.by()) {
+            (Some(_), _) => v1::SplitBy::Unspecified,
+            (None, v1::SplitBy::Load) => v1::SplitBy::Load,
+            (None, _) => v1::SplitBy::Size,
+        };
+        let at = match request.at {
+            Some(at) => at,
+            None => points
+                .and_then(|points| auto_split::position(shard, &points, by))
+                .map_err(|why| refused_for(Reason::Conflict, &why))?,
+        };
+        if !reshape::is_inside(shard, at) {
+            let why = format!(
+                "{at:016x} is not inside the arc of s{}: it must be strictly between {:016x} \
+                 and {:016x}",
+                shard.id, shard.start, shard.end
+            );
+            return Err(refused_for(Reason::InvalidArgument, &why));
+        }
+        let mut response = v1::SplitShardResponse {
+            operation: None,
+            at,
+            start: shard.start,
+            end: shard.end,
+            bytes,
+        };
+        if request.validate_only {
+            let free = reshape::check_free(&snapshot, &[shard.id]);
+            free.map_err(|why| refused_for(Reason::Conflict, &why))?;
+            return encode(&response);
+        }
+        let now_ms = self.records.now_ms();
+        let work = SplitSpec { shard: shard.id, at, by, ..SplitSpec::default() };
+        let begun = self.change_once(id, |snapshot| {
+            reshape::begin_split(snapshot, work, now_ms).map_err(conflict)
+        });
+        response.operation = Some(begun.await?);
+        encode(&response)
+    }
+
+    /// Handles a merge request.
+    pub(in crate::control) async fn handle_merge(
+        &self,
+        request: Result<v1::MergeShardsRequest, peer::CommandDone>,
+        id: u64,
+    ) -> Result<Bytes, peer::CommandDone> {
+        let request = request?;
+        let snapshot = self.records.load().await.map_err(|error| done(Err(error), self))?;
+        if let Some(operation) = begun_before(&snapshot, id) {
+            return encode(&merge_retry_reply(&snapshot, operation));
+        }
+        let (left, right) = (find(&snapshot, request.left)?, find(&snapshot, request.right)?);
+        let pair = (left.id, right.id);
+        let checked = reshape::check_merge(&snapshot, pair);
+        let checked = checked.map_err(|why| refused_for(Reason::InvalidArgument, &why));
+        checked?;
+        let (copies, is_cleaned) = {
+            let known = self.observed.lock();
+            let bytes = known.bytes.get(&right.id).copied().unwrap_or(0);
+            (bytes, known.cleaned.contains(&right.id))
+        };
+        // A size that includes out-of-range keys is not checked.
+        let sized = reshape::check_size(right.id, if is_cleaned { copies } else { 0 });
+        sized.map_err(|why| refused_for(Reason::Conflict, &why))?;
+        let moves =
+            reshape::colocation_moves(left, right).into_iter().map(|(from_node, to_node)| {
+                let bytes = if to_node == 0 { 0 } else { copies };
+                v1::PlannedMove { shard: right.id, from_node, to_node, bytes }
+            });
+        let mut response = v1::MergeShardsResponse {
+            operation: None,
+            moves: moves.collect(),
+            start: left.start,
+            end: right.end,
+        };
+        if request.validate_only {
+            let free = reshape::check_free(&snapshot, &[left.id, right.id]);
+            free.map_err(|why| refused_for(Reason::Conflict, &why))?;
+            return encode(&response);
+        }
+        let now_ms = self.records.now_ms();
+        let begun = self.change_once(id, |snapshot| {
+            reshape::begin_merge(snapshot, pair, 0, now_ms).map_err(conflict)
+        });
+        response.operation = Some(begun.await?);
+        encode(&response)
+    }
+}
+
+/// Returns the operation that this request already started, if still recorded.
+fn begun_before(snapshot: &RecordSet, request: u64) -> Option<&v1::ClusterOperation> {
+    snapshot.operations.find(snapshot.operations.find_request(request)?)
+}
+
+/// Builds the reply to a retried split request, at any stage of the split.
+fn split_retry_reply(
+    snapshot: &RecordSet,
+    operation: &v1::ClusterOperation,
+) -> v1::SplitShardResponse {
+    let split = operation.split.clone().unwrap_or_default();
+    let shard = |id: u64| find(snapshot, id).ok();
+    let (parent, child) = (shard(split.shard), shard(split.child));
+    v1::SplitShardResponse {
+        operation: Some(operation.clone()),
+        at: split.at,
+        start: parent.map_or(0, |parent| parent.start),
+        end: child.filter(|_| split.child != 0).or(parent).map_or(0, |last| last.end),
+        bytes: 0,
+    }
+}
+
+/// Builds the reply to a retried merge request.
+fn merge_retry_reply(
+    snapshot: &RecordSet,
+    operation: &v1::ClusterOperation,
+) -> v1::MergeShardsResponse {
+    let merge = operation.merge.clone().unwrap_or_default();
+    let shard = |id: u64| find(snapshot, id).ok();
+    let (left, right) = (shard(merge.left), shard(merge.right));
+    v1::MergeShardsResponse {
+        operation: Some(operation.clone()),
+        moves: Vec::new(),
+        start: left.map_or(0, |left| left.start),
+        end: right.or(left).map_or(0, |last| last.end),
+    }
+}
+
+fn find(snapshot: &RecordSet, id: u64) -> Result<&v1::Shard, peer::CommandDone> {
+    let shard = snapshot.map.shards.iter().find(|shard| shard.id == id);
+    shard.ok_or_else(|| refused_for(Reason::UnknownShard, &format!("there is no shard s{id}")))
+}

@@ -1,0 +1,479 @@
+//! Bootstraps a cluster and lets new nodes join it.
+//!
+//! Init has two phases: plan the cluster and adopt its nodes, then form the meta group and write
+//! the first shard map.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_proto::limits::HISTORY_DEFAULT;
+use coracle_proto::reason::Reason;
+use coracle_proto::ring::equal_arcs;
+use coracle_proto::shard_map::{
+    DEFAULT_KEYSPACE, DEFAULT_KEYSPACE_NAME, META_SHARD, NodeId, ShardId, ShardMap,
+};
+use coracle_proto::{peer, v1};
+use peer::cluster_command::Kind;
+use prost::Message;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::api::admin::{encode, refused_for};
+use super::controller::{
+    COMMAND_TIMEOUT, CommandTarget, Controller, FORMING_STALL_MAX, IdentityStore, PeerCommands,
+    RECONCILE_INTERVAL, done,
+};
+use super::decide::operations::REPLICAS_AT_REST_MAX;
+use crate::placement::{Candidate, place};
+
+/// Default shard count: enough to spread over dozens of nodes before the first split.
+const SHARDS_DEFAULT: u32 = 16;
+/// Default voters per shard: tolerates the loss of one node.
+const REPLICAS_DEFAULT: u32 = 3;
+/// Probe timeout. A node that misses it is left out of the new cluster.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Wait for an added node to join. Shorter than the forwarding node's timeout.
+const ADD_TIMEOUT: Duration = Duration::from_secs(3);
+/// Interval between join attempts of a node without a cluster.
+const JOIN_INTERVAL: Duration = Duration::from_millis(300);
+
+/// Options of init.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct InitOptions {
+    /// 0 means 16.
+    pub shards: u32,
+    /// 0 means 3.
+    pub replicas: u32,
+    /// Number of nodes to wait for; 0 uses the nodes known now.
+    pub nodes: u32,
+}
+
+/// Runs the first phase of init, on a node that may have no cluster yet: plans the cluster and
+/// adopts every node. The second phase is [`Controller::bootstrap`].
+pub async fn plan_and_adopt(
+    commands: &dyn PeerCommands,
+    membership: &dyn IdentityStore,
+    options: InitOptions,
+    random: (String, u64),
+    deadline: Instant,
+) -> Result<v1::ShardMap, InitError> {
+    let plan = match (membership.plan(), membership.identity()) {
+        (Some(plan), identity) => {
+            let plan = v1::ShardMap::decode(plan).map_err(|error| {
+                InitError::Failed(format!("cannot decode the plan of an earlier init: {error}"))
+            })?;
+            if identity.is_some_and(|(cluster, _)| cluster != plan.cluster_id) {
+                // This node has since joined another cluster.
+                membership.drop_plan();
+                return Err(InitError::Already);
+            }
+            plan
+        }
+        (None, Some((cluster, _))) => {
+            let plan = fetch_init_plan(commands, |plan| plan.cluster_id == cluster).await;
+            let plan = plan.map_err(|silent| interrupted_init(&cluster, &silent))?;
+            membership.store_plan(&plan.encode_to_vec()).map_err(InitError::Failed)?;
+            plan
+        }
+        (None, None) => {
+            let plan = match commands.seed_members().first() {
+                Some(host) => {
+                    let own = commands.own().peer_address;
+                    let is_in =
+                        |plan: &v1::ShardMap| plan.nodes.iter().any(|n| n.peer_address == own);
+                    fetch_init_plan(commands, is_in).await.map_err(|_| {
+                        let address = &host.peer_address;
+                        InitError::Failed(format!(
+                            "{address}, one of the addresses in cluster.join, is in a cluster already: this node joins it by itself"
+                        ))
+                    })?
+                }
+                None => {
+                    let nodes = first_nodes(commands, options.nodes, deadline).await?;
+                    first_map(nodes, &options, random)
+                }
+            };
+            ShardMap::check_new(&plan).map_err(|error| InitError::Failed(error.to_string()))?;
+            membership.store_plan(&plan.encode_to_vec()).map_err(InitError::Failed)?;
+            plan
+        }
+    };
+    adopt_all(commands, membership, &plan, deadline).await?;
+    Ok(plan)
+}
+
+/// Fetches the plan of an interrupted init from the node that started it, so that any node can
+/// finish it. The error lists unreachable nodes.
+async fn fetch_init_plan(
+    commands: &dyn PeerCommands,
+    fits: impl Fn(&v1::ShardMap) -> bool,
+) -> Result<v1::ShardMap, Vec<String>> {
+    let others = commands
+        .known()
+        .into_iter()
+        .chain(commands.unjoined_nodes())
+        .chain(commands.seed_members());
+    let mut others: BTreeSet<String> = others.map(|node| node.peer_address).collect();
+    others.remove(&commands.own().peer_address);
+    let ask = others.into_iter().map(|address| async move {
+        let probe = Kind::Probe(peer::Probe { plan: true, ..Default::default() });
+        let target = CommandTarget::Address(address.clone());
+        let answer = commands.command(target, probe, PROBE_TIMEOUT).await;
+        answer.map(|done| v1::ShardMap::decode(done.body).ok()).map_err(|_| address)
+    });
+    let mut silent = Vec::new();
+    for answer in futures_util::future::join_all(ask).await {
+        match answer {
+            Ok(Some(plan)) if fits(&plan) => return Ok(plan),
+            Ok(_) => {}
+            Err(address) => silent.push(address),
+        }
+    }
+    Err(silent)
+}
+
+fn interrupted_init(cluster: &str, silent: &[String]) -> InitError {
+    let silent = match silent {
+        [] => String::new(),
+        silent => format!(" (no answer from {})", silent.join(", ")),
+    };
+    InitError::Failed(format!(
+        "this node belongs to cluster {cluster}, whose init has not finished, and no \
+         reachable node has its plan{silent}. Start the node on which init first ran, and \
+         run init again"
+    ))
+}
+
+async fn first_nodes(
+    commands: &dyn PeerCommands,
+    wanted: u32,
+    deadline: Instant,
+) -> Result<Vec<peer::KnownNode>, InitError> {
+    loop {
+        let mut known = commands.unjoined_nodes();
+        known.sort_by(|a, b| a.peer_address.cmp(&b.peer_address));
+        known.dedup_by(|a, b| a.peer_address == b.peer_address);
+        // Probe first: a node that died after its handshake would stay in the plan forever.
+        let answers = known.iter().map(|node| is_reachable(commands, node));
+        let answers = futures_util::future::join_all(answers).await;
+        let there: Vec<_> = known.into_iter().zip(answers).filter(|(_, there)| *there).collect();
+        if there.len() >= wanted.max(1) as usize {
+            return Ok(there.into_iter().map(|(node, _)| node).collect());
+        }
+        let what = format!("for {wanted} nodes: {} answer so far", there.len());
+        pause(deadline, &what).await?;
+    }
+}
+
+async fn is_reachable(commands: &dyn PeerCommands, node: &peer::KnownNode) -> bool {
+    if node.peer_address == commands.own().peer_address {
+        return true;
+    }
+    let target = CommandTarget::Address(node.peer_address.clone());
+    commands.command(target, Kind::Probe(peer::Probe::default()), PROBE_TIMEOUT).await.is_ok()
+}
+
+async fn adopt_all(
+    commands: &dyn PeerCommands,
+    membership: &dyn IdentityStore,
+    plan: &v1::ShardMap,
+    deadline: Instant,
+) -> Result<(), InitError> {
+    let own = commands.own().peer_address;
+    // Every init adopts in address order. Of two concurrent inits, the first adoption picks the
+    // winner, and the loser stops before changing anything.
+    let mut nodes: Vec<_> = plan.nodes.iter().collect();
+    nodes.sort_by(|a, b| a.peer_address.cmp(&b.peer_address));
+    for (n, node) in nodes.into_iter().enumerate() {
+        let adopt = peer::Adopt {
+            cluster_id: plan.cluster_id.clone(),
+            node: node.id,
+            hash_seed: plan.hash_seed,
+        };
+        if node.peer_address == own {
+            if let Err(error) = membership.adopt(&adopt) {
+                return Err(refused_adoption(membership, n, error));
+            }
+            continue;
+        }
+        let target = CommandTarget::Address(node.peer_address.clone());
+        loop {
+            let kind = Kind::Adopt(adopt.clone());
+            match commands.command(target.clone(), kind, COMMAND_TIMEOUT).await {
+                Ok(done) if done.error.is_empty() => break,
+                Ok(done) => return Err(refused_adoption(membership, n, done.error)),
+                Err(why) => pause(deadline, &format!("for {}: {why}", node.peer_address)).await?,
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Drops the plan if the very first node refused, since that node is in another cluster.
+fn refused_adoption(membership: &dyn IdentityStore, n: usize, error: String) -> InitError {
+    if n == 0 {
+        membership.drop_plan();
+    }
+    InitError::Failed(error)
+}
+
+impl Controller {
+    /// Runs the second phase of init, on the same node: forms the meta group, writes the first map
+    /// and waits for all shards to form. Returns the map and warnings.
+    pub async fn bootstrap(
+        &self,
+        plan: &v1::ShardMap,
+        options: InitOptions,
+        deadline: Instant,
+    ) -> Result<(v1::ShardMap, Vec<String>), InitError> {
+        if self.map.current().is_some_and(|map| map.epoch().0 > plan.epoch) {
+            return Err(InitError::Already);
+        }
+        self.form_meta(plan, deadline).await?;
+        self.write_first(plan, deadline).await?;
+        loop {
+            let map = self.map.current();
+            let formed = map.as_ref().is_some_and(|map| map.all_shards().all(|s| !s.forming));
+            if let (true, Some(map)) = (formed, map) {
+                // Rerunning the plan would adopt whatever nodes then have these addresses.
+                self.membership.drop_plan();
+                return Ok((map.to_proto(), warnings(plan, &options)));
+            }
+            pause(deadline, "for the shards to be created").await?;
+        }
+    }
+
+    /// Creates the meta group's replicas and initializes it.
+    async fn form_meta(&self, plan: &v1::ShardMap, deadline: Instant) -> Result<(), InitError> {
+        let meta = plan.shards.iter().find(|shard| shard.id == META_SHARD.0);
+        let meta =
+            meta.ok_or_else(|| InitError::Failed("the plan has no meta group".to_owned()))?;
+        let began = Instant::now();
+        let is_late = || began.elapsed() >= FORMING_STALL_MAX;
+        while let Err(why) = self.form_shard(meta, is_late(), &mut BTreeSet::new()).await {
+            pause(deadline, &format!("for {why}")).await?;
+        }
+        Ok(())
+    }
+
+    async fn write_first(&self, plan: &v1::ShardMap, deadline: Instant) -> Result<(), InitError> {
+        let bytes = Bytes::from(plan.encode_to_vec());
+        let meta = plan.shards.iter().filter(|shard| shard.id == META_SHARD.0);
+        let holders = meta.flat_map(|meta| &meta.replicas).map(|replica| NodeId(replica.node));
+        let holders: Vec<NodeId> = holders.collect();
+        loop {
+            let leader = self.host.group(META_SHARD).and_then(|group| group.status().leader);
+            // Without a local meta replica the leader is unknown, so try all replicas.
+            let asked = leader.map_or_else(|| holders.clone(), |leader| vec![leader]);
+            let mut why = "it has no replicas".to_owned();
+            for node in asked {
+                match self.send_first_map(node, bytes.clone()).await {
+                    Ok(()) => return Ok(()),
+                    Err(refused) => why = refused,
+                }
+            }
+            pause(deadline, &format!("for the meta group: {why}")).await?;
+        }
+    }
+
+    async fn send_first_map(&self, to: NodeId, map: Bytes) -> Result<(), String> {
+        if self.membership.identity().is_some_and(|(_, own)| own == to) {
+            return self.handle_first_map(map).await.map_err(|error| error.to_string());
+        }
+        let asked =
+            self.commands.command(CommandTarget::Node(to), Kind::FirstMap(map), COMMAND_TIMEOUT);
+        match asked.await {
+            Ok(done) if done.error.is_empty() => Ok(()),
+            Ok(done) => Err(done.error),
+            Err(lost) => Err(lost.why),
+        }
+    }
+}
+
+impl Controller {
+    /// Adds a node that was started without seed addresses. Once a member contacts it, it asks to
+    /// join ([`join_cluster`]).
+    pub(super) async fn handle_add_node(
+        &self,
+        asked: Result<v1::AddNodeRequest, peer::CommandDone>,
+    ) -> Result<Bytes, peer::CommandDone> {
+        let address = asked?.peer_address;
+        let until = Instant::now() + ADD_TIMEOUT;
+        let mut known_before = None;
+        loop {
+            let snapshot = self.records.load().await.map_err(|error| done(Err(error), self))?;
+            let nodes = &snapshot.map.nodes;
+            let before: &BTreeSet<u64> =
+                known_before.get_or_insert_with(|| nodes.iter().map(|node| node.id).collect());
+            let is_here = |node: &&v1::Node| {
+                let has_left =
+                    matches!(node.state(), v1::NodeState::Gone | v1::NodeState::Decommissioned);
+                // The node may advertise a different address than the operator gave.
+                !before.contains(&node.id) || (node.peer_address == address && !has_left)
+            };
+            if let Some(node) = nodes.iter().find(is_here) {
+                self.publish(&snapshot.map).await;
+                return encode(&v1::AddNodeResponse { node: Some(node.clone()) });
+            }
+            let (target, probe) = (CommandTarget::Address(address.clone()), peer::Probe::default());
+            let met = self.commands.command(target, Kind::Probe(probe), PROBE_TIMEOUT).await;
+            if Instant::now() >= until {
+                let why = match met {
+                    Err(why) => format!("no node without a cluster answers at {address}: {why}"),
+                    Ok(_) => format!("the node at {address} did not ask to join"),
+                };
+                return Err(refused_for(Reason::Conflict, &why));
+            }
+            tokio::time::sleep(RECONCILE_INTERVAL).await;
+        }
+    }
+}
+
+/// Sends join requests to discovered members until one admits this node.
+pub async fn join_cluster(
+    commands: &dyn PeerCommands,
+    membership: &dyn IdentityStore,
+    nonce: u64,
+    stop: CancellationToken,
+) {
+    while membership.identity().is_none() {
+        let own = peer::KnownNode { node: 0, start_count: nonce, ..commands.own() };
+        for member in commands.seed_members() {
+            let kind = Kind::Join(peer::Join { from: Some(own.clone()) });
+            let target = CommandTarget::Address(member.peer_address);
+            let answer = commands.command(target, kind, COMMAND_TIMEOUT).await;
+            let Ok(answer) = answer else { continue };
+            if answer.error.is_empty()
+                && let Ok(adopt) = peer::Adopt::decode(answer.body)
+            {
+                match membership.adopt(&adopt) {
+                    Ok(()) => return,
+                    Err(error) => tracing::error!(error, "joining failed"),
+                }
+            }
+        }
+        tokio::select! {
+            () = stop.cancelled() => return,
+            () = tokio::time::sleep(JOIN_INTERVAL) => {}
+        }
+    }
+}
+
+/// Failure of init.
+#[derive(Debug, thiserror::Error)]
+pub enum InitError {
+    /// The cluster is already initialized.
+    #[error("this node belongs to a cluster already")]
+    Already,
+    /// The deadline passed. Running init again resumes it.
+    #[error("timed out waiting {0}; run init again on this node to resume")]
+    TimedOut(String),
+    /// A step was refused.
+    #[error("{0}")]
+    Failed(String),
+}
+
+async fn pause(deadline: Instant, what: &str) -> Result<(), InitError> {
+    if Instant::now() >= deadline {
+        return Err(InitError::TimedOut(what.to_owned()));
+    }
+    tokio::time::sleep(RECONCILE_INTERVAL).await;
+    Ok(())
+}
+
+/// Builds the first shard map: node ids in list order, arcs of equal length.
+fn first_map(
+    nodes: Vec<peer::KnownNode>,
+    options: &InitOptions,
+    (cluster_id, hash_seed): (String, u64),
+) -> v1::ShardMap {
+    let shards = if options.shards == 0 { SHARDS_DEFAULT } else { options.shards };
+    let replicas = replicas(options);
+    let nodes: Vec<v1::Node> =
+        nodes.into_iter().zip(1..).map(|(known, id)| first_node(known, id)).collect();
+    let candidates: Vec<Candidate> = nodes
+        .iter()
+        .map(|node| Candidate { node: NodeId(node.id), zone: node.zone.clone() })
+        .collect();
+    let mut next_replica = 0;
+    let placed = place(&candidates, shards as usize + 1, replicas as usize);
+    let arcs = std::iter::once(None).chain(equal_arcs(shards).into_iter().map(Some));
+    let shards = placed.into_iter().zip(arcs).zip(0..).map(|((on, arc), id)| v1::Shard {
+        id: ShardId(id).0,
+        start: arc.map_or(0, |arc| arc.start().0),
+        end: arc.map_or(0, |arc| arc.end()),
+        epoch: 1,
+        replicas: on
+            .into_iter()
+            .map(|node| {
+                next_replica += 1;
+                let role = v1::ReplicaRole::Voter.into();
+                v1::Replica { id: next_replica, node: node.0, role, ..Default::default() }
+            })
+            .collect(),
+        leader_node: 0,
+        leader_term: 0,
+        forming: true,
+    });
+    v1::ShardMap {
+        cluster_id,
+        hash_seed,
+        epoch: 1,
+        shards: shards.collect(),
+        nodes,
+        keyspaces: vec![default_keyspace()],
+        server_time_ms: 0,
+        read_replicas: Vec::new(),
+        replicas,
+        new_shards_from: 0,
+    }
+}
+
+fn first_node(known: peer::KnownNode, id: u64) -> v1::Node {
+    v1::Node {
+        id,
+        address: known.address,
+        peer_address: known.peer_address,
+        zone: known.zone,
+        state: v1::NodeState::Active.into(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        http_address: known.http_address,
+        join_nonce: 0,
+        weight: 0,
+    }
+}
+
+fn default_keyspace() -> v1::Keyspace {
+    let whole = v1::entity_rule::Kind::Whole(v1::WholeKey {});
+    v1::Keyspace {
+        id: DEFAULT_KEYSPACE.0,
+        name: DEFAULT_KEYSPACE_NAME.to_owned(),
+        entity_rule: Some(v1::EntityRule { kind: Some(whole) }),
+        history_ms: HISTORY_DEFAULT.as_millis() as u64,
+        revision: 0,
+    }
+}
+
+/// Returns the requested voters per shard, capped at the limit.
+fn replicas(options: &InitOptions) -> u32 {
+    match options.replicas {
+        0 => REPLICAS_DEFAULT,
+        asked => asked.min(REPLICAS_AT_REST_MAX as u32),
+    }
+}
+
+fn warnings(plan: &v1::ShardMap, options: &InitOptions) -> Vec<String> {
+    let (wanted, have) = (replicas(options), plan.nodes.len() as u32);
+    let mut warnings = Vec::new();
+    if options.replicas > wanted {
+        warnings.push(format!("limited to the maximum of {wanted} replicas per shard"));
+    }
+    if have < wanted {
+        let survives = (have - 1) / 2;
+        warnings.push(format!(
+            "only {have} of {wanted} replicas per shard: there are {have} nodes, and the cluster survives the loss of {survives}"
+        ));
+    }
+    warnings
+}

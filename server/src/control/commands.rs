@@ -1,0 +1,4 @@
+//! OVERVIEW
+
+pub(crate) mod membership;
+pub(crate) mod reshape;

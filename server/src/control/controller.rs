@@ -1,0 +1,524 @@
+//! The controller: bootstraps a cluster and reconciles its replicas with the cluster's records.
+//!
+//! This file dispatches cluster commands, admits joining nodes, creates initial replicas and
+//! distributes the shard map.
+//!
+//! **Init** first writes its plan to the data directory, so a rerun after a crash uses the same
+//! cluster id and node ids. **Initial replicas** are created only while their shard is *forming*.
+//! The controller clears that flag with a conditional write once all of them exist, or a majority
+//! exists and creation has stalled. From then on their ids are never created again: a lost replica
+//! must not come back empty under the same id.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_proto::shard_map::{DEFAULT_KEYSPACE, META_SHARD, NodeId};
+use coracle_proto::{peer, v1};
+use coracle_raft::command::descriptor::Descriptor;
+use coracle_raft::host::Host;
+use coracle_raft::raft_status::RaftRole;
+use coracle_storage::ReplicaId;
+use coracle_storage::fs::Space;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
+use parking_lot::Mutex;
+use peer::cluster_command::Kind;
+use prost::Message;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::control::records::{Records, RecordsError};
+use crate::load::Loads;
+use crate::shard_map::MapCache;
+
+/// Timeout of a cluster command. Creating a replica syncs a few files.
+pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for publishing a change while a caller waits. A dead node fails immediately; a hung one
+/// must not delay the caller for long.
+pub(super) const PUBLISH_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time without a new initial replica after which a shard forms with just a majority. A node that
+/// dies during init may never return; its replicas are then repaired like any lost replica.
+pub(super) const FORMING_STALL_MAX: Duration = Duration::from_secs(10);
+/// Interval between checks for replicas to create and maps to send.
+pub(super) const RECONCILE_INTERVAL: Duration = Duration::from_millis(100);
+/// A command that takes this long to fail indicates a stalled node. A faster failure may concern one shard only.
+const STALLED_AFTER: Duration = Duration::from_secs(1);
+
+pub use super::bootstrap::{InitError, InitOptions, join_cluster, plan_and_adopt};
+pub use super::failpoints::{Failpoint, Failpoints};
+pub use super::observed::{BalancerSettings, ObservedState};
+
+/// Recipient of a command.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum CommandTarget {
+    /// A cluster member.
+    Node(NodeId),
+    /// The peer address of a node that has no id yet.
+    Address(String),
+}
+
+/// Transport failure of a command.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{why}")]
+pub struct CommandError {
+    /// Human-readable cause.
+    pub why: String,
+    /// True if the peer may have received and executed the command; false if it never left this
+    /// node.
+    pub was_sent: bool,
+}
+
+impl From<CommandError> for String {
+    fn from(lost: CommandError) -> String {
+        lost.why
+    }
+}
+
+/// The part of the peer transport that cluster commands need.
+pub trait PeerCommands: Send + Sync + 'static {
+    /// Sends a command and waits for the reply. `Err` is a transport failure, not the peer's
+    /// refusal.
+    fn command(
+        &self,
+        to: CommandTarget,
+        command: Kind,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Result<peer::CommandDone, CommandError>>;
+
+    /// Returns this node's handshake details.
+    fn own(&self) -> peer::KnownNode;
+
+    /// Returns the known cluster members, including this node.
+    fn known(&self) -> Vec<peer::KnownNode>;
+
+    /// Returns the time since the last contact: zero for this node, `None` if there was none yet.
+    fn since_contact(&self, node: NodeId) -> Option<Duration>;
+
+    /// Permanently disconnects a node that was removed from the cluster.
+    fn forget(&self, node: NodeId);
+
+    /// Returns the known nodes without a cluster, including this node while it has none.
+    fn unjoined_nodes(&self) -> Vec<peer::KnownNode>;
+
+    /// Returns the members of any cluster that this node has discovered while it has none itself.
+    fn seed_members(&self) -> Vec<peer::KnownNode>;
+}
+
+/// Cluster identity and init plan of this node, stored in its data directory.
+pub trait IdentityStore: Send + Sync + 'static {
+    /// Returns the cluster id and node id once the node has joined.
+    fn identity(&self) -> Option<(String, NodeId)>;
+    /// Durably makes the node a cluster member. Idempotent for the same values.
+    fn adopt(&self, adopt: &peer::Adopt) -> Result<(), String>;
+    /// Returns the stored plan of an init that this node started, if any.
+    fn plan(&self) -> Option<Bytes>;
+    /// Durably stores an init plan.
+    fn store_plan(&self, plan: &[u8]) -> Result<(), String>;
+    /// Deletes the plan, because its init has finished or lost to another one.
+    fn drop_plan(&self);
+}
+
+/// Control plane of one node. Its control loops act only while the node leads the meta group.
+pub struct Controller {
+    /// Creates and hosts replicas.
+    pub host: Arc<Host>,
+    /// The meta group's records.
+    pub records: Arc<Records>,
+    /// The cached map.
+    pub map: Arc<MapCache>,
+    /// Transport to other nodes.
+    pub commands: Arc<dyn PeerCommands>,
+    /// This node's cluster identity.
+    pub membership: Arc<dyn IdentityStore>,
+    /// Initial replicas created so far. Cleared when this node loses meta leadership.
+    pub created: Mutex<BTreeSet<u64>>,
+    /// Start count and map epoch that each node last acknowledged. Cleared likewise.
+    pub acked_maps: Mutex<BTreeMap<u64, (u64, u64)>>,
+    /// Observed state of nodes and shards. Cleared likewise.
+    pub observed: Mutex<ObservedState>,
+    /// Failpoints between control plane steps.
+    pub failpoints: Failpoints,
+    /// Start time of this node.
+    pub started: Instant,
+    /// Request rates of the local replicas.
+    pub loads: Arc<Loads>,
+    /// Returns free and total space of the data directory's file system.
+    pub space: Arc<dyn Fn() -> Option<Space> + Send + Sync>,
+    /// Bytes of that file system that must stay free.
+    pub disk_reserve: u64,
+}
+
+impl Controller {
+    pub(super) async fn handle_first_map(&self, bytes: Bytes) -> Result<(), RecordsError> {
+        let map = v1::ShardMap::decode(bytes)
+            .map_err(|error| RecordsError::Refused(format!("not a shard map: {error}")))?;
+        let next = |ids: &mut dyn Iterator<Item = u64>| ids.max().unwrap_or(0) + 1;
+        let ids = peer::IdCounters {
+            next_node: next(&mut map.nodes.iter().map(|node| node.id)),
+            next_replica: next(
+                &mut map.shards.iter().flat_map(|s| s.replicas.iter().map(|replica| replica.id)),
+            ),
+            next_shard: next(&mut map.shards.iter().map(|shard| shard.id)),
+            next_keyspace: DEFAULT_KEYSPACE.0 + 1,
+        };
+        self.records.write_first(map, ids).await
+    }
+
+    /// Handles a command from another node.
+    pub async fn handle_command(&self, command: Kind) -> peer::CommandDone {
+        let result = match command {
+            Kind::Adopt(adopt) => self.membership.adopt(&adopt).map(|()| Bytes::new()),
+            Kind::Create(create) => self.create(create).await.map(|()| Bytes::new()),
+            Kind::Map(bytes) => self.handle_map(bytes).map(|()| Bytes::new()),
+            Kind::FirstMap(bytes) => return done(self.handle_first_map(bytes).await, self),
+            Kind::Join(join) => return self.join(join).await,
+            Kind::CreateKeyspace(bytes) => return self.handle_create_keyspace(bytes).await,
+            Kind::UpdateKeyspace(bytes) => return self.handle_update_keyspace(bytes).await,
+            Kind::DeleteKeyspace(bytes) => return self.handle_delete_keyspace(bytes).await,
+            Kind::SetReadReplicas(bytes) => match v1::SetReadReplicasRequest::decode(bytes) {
+                Ok(request) => return self.handle_set_read_replicas(request).await,
+                Err(error) => Err(format!("not a request: {error}")),
+            },
+            Kind::ChangeMembers(asked) => return self.change_members(asked).await,
+            Kind::DestroyReplica(asked) => self.handle_destroy(asked).await.map(|()| Bytes::new()),
+            Kind::HandOver(asked) => self.handle_transfer(asked).await.map(|()| Bytes::new()),
+            Kind::Elastic(asked) => return self.handle_admin(asked).await,
+            Kind::Probe(probe) => return self.handle_probe(probe),
+            Kind::Reshape(asked) => return self.handle_reshape(asked).await,
+            Kind::Done(_) => Err("expected a command, got a reply".to_owned()),
+        };
+        match result {
+            Ok(body) => peer::CommandDone { body, ..Default::default() },
+            Err(error) => peer::CommandDone { error, ..Default::default() },
+        }
+    }
+
+    pub(super) async fn create(&self, create: peer::CreateReplica) -> Result<(), String> {
+        let shard = v1::Shard::decode(create.descriptor).map_err(|error| error.to_string())?;
+        let arc = (shard.id != META_SHARD.0).then_some((shard.start, shard.end));
+        let initial = Descriptor { shard: shard.id, arc, epoch: shard.epoch };
+        if !initial.is_valid() {
+            return Err(format!("invalid descriptor for s{}", shard.id));
+        }
+        let members: BTreeMap<u64, NodeId> =
+            shard.replicas.iter().map(|r| (r.id, NodeId(r.node))).collect();
+        // The replica list of a forming shard never changes, so all replicas get the same entry 0.
+        let bootstrap = (shard.forming && !create.initialize).then(|| members.clone());
+        let group = self.host.create_with_members(ReplicaId(create.replica), initial, bootstrap);
+        let group = group.await.map_err(|error| error.to_string())?;
+        if create.initialize {
+            group.initialize(members).await.map_err(|error| error.to_string())?;
+        }
+        Ok(())
+    }
+
+    fn handle_map(&self, bytes: Bytes) -> Result<(), String> {
+        let map = v1::ShardMap::decode(bytes).map_err(|error| error.to_string())?;
+        self.map.update_from_proto(&map).map_err(|error| error.to_string())
+    }
+
+    /// Admits a node under a new id. A retry gets the same id.
+    async fn join(&self, join: peer::Join) -> peer::CommandDone {
+        let Some(from) = join.from else {
+            return refused("join request has no sender".to_owned());
+        };
+        let changed = self.records.change(|map, ids| {
+            if map.nodes.iter().any(|node| node.join_nonce == from.start_count) {
+                return Ok(false);
+            }
+            map.nodes.push(v1::Node {
+                id: ids.next_node,
+                address: from.address.clone(),
+                peer_address: from.peer_address.clone(),
+                zone: from.zone.clone(),
+                state: v1::NodeState::Active.into(),
+                version: env!("CARGO_PKG_VERSION").to_owned(),
+                http_address: from.http_address.clone(),
+                join_nonce: from.start_count,
+                weight: 0,
+            });
+            ids.next_node += 1;
+            Ok(true)
+        });
+        match changed.await {
+            Ok(snapshot) => {
+                let entry = snapshot.map.nodes.iter().find(|n| n.join_nonce == from.start_count);
+                let adopt = peer::Adopt {
+                    cluster_id: snapshot.map.cluster_id.clone(),
+                    node: entry.expect("just found or added").id,
+                    hash_seed: snapshot.map.hash_seed,
+                };
+                let body = adopt.encode_to_vec().into();
+                peer::CommandDone { body, ..Default::default() }
+            }
+            Err(error) => done(Err(error), self),
+        }
+    }
+
+    /// Refreshes the cached map from the local meta replica. On the controller, also creates
+    /// initial replicas and distributes the map.
+    pub async fn reconcile(&self, stop: CancellationToken) {
+        let (mut sending, mut in_flight) = (FuturesUnordered::new(), BTreeSet::new());
+        // Number of replicas created, and when it last changed.
+        let mut made = (0, Instant::now());
+        loop {
+            let mut pause = std::pin::pin!(tokio::time::sleep(RECONCILE_INTERVAL));
+            loop {
+                tokio::select! {
+                    () = stop.cancelled() => return,
+                    () = &mut pause => break,
+                    Some(node) = sending.next(), if !sending.is_empty() => {
+                        in_flight.remove(&node);
+                    }
+                }
+            }
+            self.learn_leaders();
+            self.forget_pruned();
+            let Some(snapshot) = self.records.local().await else {
+                continue;
+            };
+            if let Err(error) = self.map.update_from_proto(&snapshot.map) {
+                tracing::error!(%error, "recorded shard map is invalid");
+                continue;
+            }
+            let group = self.host.group(META_SHARD);
+            if group.is_none_or(|group| group.status().state != RaftRole::Leader) {
+                self.created.lock().clear();
+                self.acked_maps.lock().clear();
+                made = (0, Instant::now());
+                continue;
+            }
+            let count = self.created.lock().len();
+            if made.0 != count {
+                made = (count, Instant::now());
+            }
+            self.form_shards(&snapshot.map, made.1.elapsed() >= FORMING_STALL_MAX).await;
+            self.refresh_addresses(&snapshot.map).await;
+            // At most one map in flight per node, so that a distant or hung node gets no
+            // duplicates.
+            let behind = self.stale_nodes(&snapshot.map).into_iter();
+            let behind: Vec<_> = behind.filter(|(node, _)| in_flight.insert(*node)).collect();
+            sending.extend(self.send_map(&snapshot.map, behind, COMMAND_TIMEOUT));
+        }
+    }
+
+    fn learn_leaders(&self) {
+        for group in self.host.groups() {
+            let status = group.status();
+            if let Some(leader) = status.leader {
+                self.map.observe_leader(group.shard(), status.term, leader);
+            }
+        }
+    }
+
+    /// Creates the initial replicas of forming shards; see [`Controller::form_shard`].
+    pub(super) async fn form_shards(&self, map: &v1::ShardMap, is_late: bool) {
+        let (mut whole, mut stalled) = (BTreeSet::new(), BTreeSet::new());
+        for shard in map.shards.iter().filter(|shard| shard.forming) {
+            match self.form_shard(shard, is_late, &mut stalled).await {
+                Ok(()) => drop(whole.insert(shard.id)),
+                Err(why) => {
+                    tracing::info!(shard = shard.id, why, "initial replicas not created yet")
+                }
+            }
+        }
+        if whole.is_empty() {
+            return;
+        }
+        let formed = self.records.change(|map, _| {
+            let mut changed = false;
+            for shard in map.shards.iter_mut().filter(|shard| whole.contains(&shard.id)) {
+                changed |= std::mem::replace(&mut shard.forming, false);
+            }
+            Ok(changed)
+        });
+        if let Err(error) = formed.await {
+            tracing::info!(%error, "failed to record formed shards");
+        }
+    }
+
+    /// Creates a shard's initial replicas and initializes its group. The error lists missing
+    /// replicas. If `is_late`, a majority suffices.
+    pub(super) async fn form_shard(
+        &self,
+        shard: &v1::Shard,
+        is_late: bool,
+        stalled: &mut BTreeSet<u64>,
+    ) -> Result<(), String> {
+        let Some(first) = shard.replicas.first() else { return Ok(()) };
+        let (mut there, mut missing) = (Vec::new(), Vec::new());
+        // The initializing replica comes last, so that the others can already vote.
+        for replica in shard.replicas[1..].iter().chain([first]) {
+            if !self.created.lock().contains(&replica.id) {
+                let create = create_command(shard, replica, replica.id == first.id);
+                if let Err(why) = self.try_create(replica.node, create, stalled).await {
+                    missing.push(format!("n{}: {why}", replica.node));
+                    continue;
+                }
+                self.created.lock().insert(replica.id);
+            }
+            there.push(replica);
+        }
+        if missing.is_empty() {
+            return Ok(());
+        }
+        if !is_late || 2 * there.len() <= shard.replicas.len() {
+            return Err(missing.join("; "));
+        }
+        // Followers on release 431e8ab start with empty logs: without the first replica, none would campaign.
+        self.try_create(there[0].node, create_command(shard, there[0], true), stalled).await
+    }
+
+    /// Creates a replica unless its node is in `stalled`, and adds the node if the command fails slowly.
+    /// A node that hangs then costs one timeout per round, not one per shard.
+    async fn try_create(
+        &self,
+        node: u64,
+        create: peer::CreateReplica,
+        stalled: &mut BTreeSet<u64>,
+    ) -> Result<(), String> {
+        if stalled.contains(&node) {
+            return Err("skipped after a timeout on another shard".to_owned());
+        }
+        let started = Instant::now();
+        let created = self.send_create(node, create).await;
+        if created.is_err() && started.elapsed() >= STALLED_AFTER {
+            stalled.insert(node);
+        }
+        created
+    }
+
+    pub(super) async fn send_create(
+        &self,
+        node: u64,
+        create: peer::CreateReplica,
+    ) -> Result<(), String> {
+        if self.membership.identity().is_some_and(|(_, own)| own.0 == node) {
+            return self.create(create).await;
+        }
+        let target = CommandTarget::Node(NodeId(node));
+        let answer = self.commands.command(target, Kind::Create(create), COMMAND_TIMEOUT).await?;
+        if answer.error.is_empty() { Ok(()) } else { Err(answer.error) }
+    }
+
+    /// Records the new addresses of nodes that restarted elsewhere.
+    async fn refresh_addresses(&self, map: &v1::ShardMap) {
+        let known = self.commands.known();
+        let moved = |node: &v1::Node| {
+            let known = known.iter().find(|known| known.node == node.id)?;
+            let same = known.address == node.address
+                && known.peer_address == node.peer_address
+                && known.http_address == node.http_address
+                && known.zone == node.zone;
+            (!same).then(|| known.clone())
+        };
+        if map.nodes.iter().all(|node| moved(node).is_none()) {
+            return;
+        }
+        let changed = self.records.change(|map, _| {
+            let mut changed = false;
+            for node in &mut map.nodes {
+                if let Some(known) = moved(node) {
+                    node.address = known.address;
+                    node.peer_address = known.peer_address;
+                    node.http_address = known.http_address;
+                    node.zone = known.zone;
+                    changed = true;
+                }
+            }
+            Ok(changed)
+        });
+        if let Err(error) = changed.await {
+            tracing::info!(%error, "failed to record node addresses");
+        }
+    }
+
+    /// Pushes the map to all reachable nodes, so that the caller's next request sees the change on
+    /// any of them. Unreachable nodes get it when they return.
+    pub(super) async fn publish(&self, map: &v1::ShardMap) {
+        if let Err(error) = self.map.update_from_proto(map) {
+            tracing::error!(%error, "recorded shard map is invalid");
+        }
+        self.broadcast_map(map, PUBLISH_TIMEOUT).await;
+    }
+
+    /// Sends the map to every node that lacks it.
+    pub(super) async fn broadcast_map(&self, map: &v1::ShardMap, within: Duration) {
+        futures_util::future::join_all(self.send_map(map, self.stale_nodes(map), within)).await;
+    }
+
+    /// Returns id and start count of the nodes that have not acknowledged this epoch since they
+    /// started. A node may have lost a map that it received just before stopping.
+    pub(super) fn stale_nodes(&self, map: &v1::ShardMap) -> Vec<(u64, u64)> {
+        let own = self.membership.identity().map(|(_, node)| node.0);
+        let known = self.commands.known().into_iter();
+        let starts: BTreeMap<u64, u64> = known.map(|node| (node.node, node.start_count)).collect();
+        let acked_maps = self.acked_maps.lock();
+        let nodes = map.nodes.iter().map(|node| node.id).filter(|id| Some(*id) != own);
+        let nodes = nodes.filter_map(|id| Some((id, *starts.get(&id)?)));
+        nodes.filter(|(id, start)| acked_maps.get(id) != Some(&(*start, map.epoch))).collect()
+    }
+
+    /// Sends the map to `nodes`. Each future yields its node id, even on failure.
+    fn send_map<'a>(
+        &'a self,
+        map: &v1::ShardMap,
+        nodes: Vec<(u64, u64)>,
+        within: Duration,
+    ) -> Vec<BoxFuture<'a, u64>> {
+        if nodes.is_empty() {
+            return Vec::new();
+        }
+        let (epoch, bytes) = (map.epoch, Bytes::from(map.encode_to_vec()));
+        let send_map = nodes.into_iter().map(|(id, start)| {
+            let kind = Kind::Map(bytes.clone());
+            let asked = self.commands.command(CommandTarget::Node(NodeId(id)), kind, within);
+            async move {
+                if asked.await.is_ok_and(|done| done.error.is_empty()) {
+                    let mut acked_maps = self.acked_maps.lock();
+                    // An older map may still be in flight.
+                    let known = acked_maps.entry(id).or_default();
+                    *known = (start, epoch).max(*known);
+                }
+                id
+            }
+            .boxed()
+        });
+        send_map.collect()
+    }
+}
+
+pub(super) fn refused(error: String) -> peer::CommandDone {
+    peer::CommandDone { error, ..Default::default() }
+}
+
+pub(super) fn done(result: Result<(), RecordsError>, cluster: &Controller) -> peer::CommandDone {
+    match result {
+        Ok(()) => peer::CommandDone::default(),
+        Err(error) => peer::CommandDone {
+            error: error.to_string(),
+            ask_node: cluster.meta_leader().map_or(0, |node| node.0),
+            unknown: matches!(error, RecordsError::Unknown(_)),
+            ..Default::default()
+        },
+    }
+}
+
+pub(super) fn create_command(
+    shard: &v1::Shard,
+    replica: &v1::Replica,
+    initialize: bool,
+) -> peer::CreateReplica {
+    peer::CreateReplica {
+        shard: shard.id,
+        replica: replica.id,
+        descriptor: shard.encode_to_vec().into(),
+        initialize,
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,378 @@
+//! Runs a real controller against fake peers, to find work that a hung node blocks.
+
+#![allow(clippy::disallowed_methods, reason = "the host runs on the real env")]
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use coracle_proto::shard_map::ShardId;
+use coracle_raft::clock::Clock;
+use coracle_raft::error::GroupError;
+use coracle_raft::host::{HostOptions, LogBudget};
+use coracle_raft::lease::Timing;
+use coracle_raft::network::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
+use coracle_raft::observer::{Observer, Stage};
+use coracle_storage::LogOptions;
+use coracle_storage::exec::{Exec, RealExec};
+use coracle_storage::fs::Fs;
+use coracle_storage::fs::faulty::FaultyFs;
+use coracle_storage::log::Log;
+use coracle_storage::state::MapEngines;
+use peer::MemberChange;
+use tokio::time::{sleep, timeout};
+use v1::ReplicaRole;
+
+use super::*;
+use crate::control::commands::membership;
+use crate::control::decide::reshape;
+use crate::control::testing;
+
+/// Node that is reachable and answers probes, but hangs on all other commands.
+const HUNG_NODE: u64 = 2;
+/// Start of the arc of s2.
+const HALF: u64 = 1 << 63;
+
+struct WallClock;
+
+impl Clock for WallClock {
+    fn now_ms(&self) -> u64 {
+        let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+        now.expect("after 1970").as_millis() as u64
+    }
+
+    fn check(&self) -> Result<(), GroupError> {
+        Ok(())
+    }
+}
+
+/// Stub transport, observer and identity for a single-replica group.
+struct Stub;
+
+impl Transport for Stub {
+    fn ask(&self, _: Address, _: Lane, _: Bytes, _: Duration) -> ResponseFuture {
+        let error = TransportError::Unreachable("no peers".to_owned());
+        Box::pin(std::future::ready(Err(error)))
+    }
+}
+
+impl Observer for Stub {
+    fn stage(&self, _: Stage, _: Duration) {}
+
+    fn elected(&self) {}
+}
+
+impl IdentityStore for Stub {
+    fn identity(&self) -> Option<(String, NodeId)> {
+        Some(("c".to_owned(), NodeId(1)))
+    }
+
+    fn adopt(&self, _: &peer::Adopt) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn plan(&self) -> Option<Bytes> {
+        None
+    }
+
+    fn store_plan(&self, _: &[u8]) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn drop_plan(&self) {}
+}
+
+/// Fake peers. All but one execute commands immediately.
+struct FakePeers {
+    /// Status of s2 according to its leader on n3.
+    group: Mutex<v1::GroupStatus>,
+    /// The split of s2, once it is done.
+    split: Mutex<Option<peer::Reshape>>,
+    /// Number of maps sent to the hung node.
+    maps: AtomicUsize,
+}
+
+impl FakePeers {
+    /// Returns a replica's status. n2 leads s1; n3 leads all other shards.
+    fn replica(&self, probe: peer::Probe) -> v1::GroupStatus {
+        let split = self.split.lock();
+        let at = split.as_ref().filter(|_| probe.shard == 2).map(|split| split.at);
+        v1::GroupStatus {
+            shard: probe.shard,
+            replica: probe.replica,
+            role: "leader".to_owned(),
+            leader_node: if probe.shard == 1 { HUNG_NODE } else { 3 },
+            epoch: if at.is_some() { 2 } else { 1 },
+            end: at.unwrap_or(0),
+            ..Default::default()
+        }
+    }
+}
+
+fn known(node: u64) -> peer::KnownNode {
+    peer::KnownNode { node, start_count: 1, ..Default::default() }
+}
+
+fn member(replica: u64, node: u64, role: ReplicaRole) -> v1::MemberStatus {
+    v1::MemberStatus { replica, node, role: role.into(), matched_index: 9, ..Default::default() }
+}
+
+impl PeerCommands for FakePeers {
+    fn command(
+        &self,
+        to: CommandTarget,
+        command: Kind,
+        within: Duration,
+    ) -> BoxFuture<'static, Result<peer::CommandDone, CommandError>> {
+        let asks = matches!(command, Kind::Probe(_));
+        if to == CommandTarget::Node(NodeId(HUNG_NODE)) && !asks {
+            self.maps.fetch_add(usize::from(matches!(command, Kind::Map(_))), Ordering::SeqCst);
+            let lost = CommandError { why: "no answer".to_owned(), was_sent: true };
+            return async move {
+                sleep(within).await;
+                Err(lost)
+            }
+            .boxed();
+        }
+        let mut done = peer::CommandDone::default();
+        match command {
+            Kind::ChangeMembers(asked) => {
+                let mut group = self.group.lock();
+                if asked.change() == MemberChange::AddLearner {
+                    group.epoch += 1;
+                    group.members.push(member(asked.replica, asked.node, ReplicaRole::Learner));
+                }
+                done.body = group.encode_to_vec().into();
+            }
+            Kind::Probe(probe) if probe.replica != 0 => {
+                done.body = self.replica(probe).encode_to_vec().into();
+            }
+            Kind::Reshape(asked) if asked.step() == peer::ReshapeStep::Split => {
+                *self.split.lock() = Some(asked);
+            }
+            _ => {}
+        }
+        std::future::ready(Ok(done)).boxed()
+    }
+
+    fn own(&self) -> peer::KnownNode {
+        known(1)
+    }
+
+    fn known(&self) -> Vec<peer::KnownNode> {
+        (1..=4).map(known).collect()
+    }
+
+    fn since_contact(&self, _: NodeId) -> Option<Duration> {
+        Some(Duration::ZERO)
+    }
+
+    fn forget(&self, _: NodeId) {}
+
+    fn unjoined_nodes(&self) -> Vec<peer::KnownNode> {
+        Vec::new()
+    }
+
+    fn seed_members(&self) -> Vec<peer::KnownNode> {
+        Vec::new()
+    }
+}
+
+/// Places the meta group on n1, s1 on n2 and s2 on n3. Both shards have a read replica joining on
+/// n4.
+fn first_map() -> v1::ShardMap {
+    let voter = |id: u64, node: u64| testing::voter(id, node);
+    let joins = |id: u64| v1::Replica {
+        id,
+        node: 4,
+        role: ReplicaRole::Learner.into(),
+        joining: true,
+        ..Default::default()
+    };
+    let shard = |id, start, end, replicas| v1::Shard {
+        id,
+        start,
+        end,
+        epoch: 1,
+        replicas,
+        ..Default::default()
+    };
+    let shards = vec![
+        shard(0, 0, 0, vec![voter(1, 1)]),
+        shard(1, 0, HALF, vec![voter(11, HUNG_NODE), joins(12)]),
+        shard(2, HALF, 0, vec![voter(21, 3), joins(22)]),
+    ];
+    let read_replicas = vec![v1::ReadReplicas { learners: 1, ..Default::default() }];
+    v1::ShardMap { replicas: 1, read_replicas, ..testing::records(shards.into_iter(), 4).map }
+}
+
+/// Starts a controller with this map.
+async fn start(map: v1::ShardMap) -> (Controller, Arc<FakePeers>) {
+    let exec: Arc<dyn Exec> = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 8));
+    let fs: Arc<dyn Fs> = Arc::new(FaultyFs::new(1));
+    let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
+    let opened = Log::open(fs.clone(), exec.clone(), Path::new("/log"), options);
+    let (log, recovery) = opened.expect("a new log");
+    let host = Host::new(HostOptions {
+        shards: PathBuf::from("/shards"),
+        timing: Timing::default(),
+        log,
+        log_budget: LogBudget { disk_bytes: 8 << 20, index_bytes: 8 << 20 },
+        engines: Arc::new(MapEngines::new(fs)),
+        exec: exec.clone(),
+        clock: Arc::new(WallClock),
+        transport: Arc::new(Stub),
+        observer: Arc::new(Stub),
+        incarnation: 1,
+        stop: CancellationToken::new(),
+        on_hang: Arc::new(|| panic!("the disk hangs")),
+    });
+    host.open_all(&recovery).await.expect("nothing to open");
+    let members = vec![member(21, 3, ReplicaRole::Voter)];
+    let group = v1::GroupStatus { shard: 2, epoch: 1, members, ..Default::default() };
+    let (group, split) = (Mutex::new(group), Mutex::new(None));
+    let others = Arc::new(FakePeers { group, split, maps: AtomicUsize::new(0) });
+    let cluster = Controller {
+        records: Arc::new(Records::new(host.clone(), Arc::new(WallClock), 7)),
+        host,
+        map: MapCache::new(),
+        commands: others.clone(),
+        membership: Arc::new(Stub),
+        created: Mutex::default(),
+        acked_maps: Mutex::default(),
+        observed: Mutex::default(),
+        failpoints: Failpoints::new(Duration::ZERO, exec),
+        started: Instant::now(),
+        loads: Loads::new(),
+        space: Arc::new(|| None),
+        disk_reserve: 0,
+    };
+    let create = create_command(&map.shards[0], &map.shards[0].replicas[0], true);
+    cluster.create(create).await.expect("a new replica");
+    let led = async {
+        while !cluster.leads_meta() {
+            sleep(RECONCILE_INTERVAL).await
+        }
+    };
+    timeout(Duration::from_secs(20), led).await.expect("a sole voter elects itself");
+    cluster.handle_first_map(map.encode_to_vec().into()).await.expect("the first map");
+    (cluster, others)
+}
+
+#[tokio::test]
+async fn map_in_flight_is_not_resent() {
+    let (cluster, others) = start(first_map()).await;
+    let reconcile = cluster.reconcile(CancellationToken::new());
+    timeout(Duration::from_millis(1_500), reconcile).await.expect_err("the loop never ends");
+    assert_eq!(others.maps.load(Ordering::SeqCst), 1);
+}
+
+#[tokio::test]
+async fn hung_node_blocks_only_its_own_shards() {
+    let (cluster, _) = start(first_map()).await;
+    let joins = async |shard: usize| {
+        let snapshot = cluster.records.load().await.expect("meta leader");
+        snapshot.map.shards[shard].replicas.iter().any(|replica| replica.joining)
+    };
+    let settled = async {
+        while joins(2).await {
+            sleep(RECONCILE_INTERVAL).await
+        }
+    };
+    // Each command to the hung node takes five seconds, and a replica needs several turns.
+    let settled = timeout(Duration::from_secs(8), settled);
+    tokio::select! {
+        () = cluster.run_control_loops(CancellationToken::new()) => panic!("the loop never ends"),
+        settled = settled => settled.expect("s2 does not wait for the hung node"),
+    }
+    assert!(joins(1).await, "s1 still waits");
+}
+
+#[tokio::test]
+async fn hung_split_blocks_no_other() {
+    let mut map = first_map();
+    map.read_replicas.clear();
+    map.shards.iter_mut().for_each(|shard| shard.replicas.truncate(1));
+    let (cluster, _) = start(map).await;
+    let begin = async |shard: u64, at: u64| {
+        let work = reshape::SplitSpec { shard, at, ..Default::default() };
+        let begun = cluster
+            .records
+            .change_all(|snapshot| reshape::begin_split(snapshot, work, 1).map(|_| true));
+        begun.await.expect("no conflict");
+    };
+    let shards = async || cluster.records.load().await.expect("meta leader").map.shards.len();
+    let split = async {
+        begin(1, HALF / 2).await;
+        sleep(Duration::from_secs(1)).await;
+        begin(2, HALF + HALF / 2).await;
+        // The command to n2 takes five seconds.
+        let split = async {
+            while shards().await < 4 {
+                sleep(RECONCILE_INTERVAL).await
+            }
+        };
+        timeout(Duration::from_secs(4), split).await
+    };
+    let stop = CancellationToken::new();
+    tokio::select! {
+        () = cluster.reconcile_reshapes(&stop) => panic!("the loop never ends"),
+        split = split => split.expect("s2 does not wait for the hung node"),
+    }
+}
+
+#[tokio::test]
+async fn child_of_a_pending_split_is_not_lost() {
+    let mut map = first_map();
+    map.read_replicas.clear();
+    for shard in &mut map.shards[1..] {
+        shard.replicas = vec![testing::voter(10 * shard.id, 1)];
+    }
+    let (cluster, _) = start(map.clone()).await;
+    cluster.map.update_from_proto(&map).expect("a valid map");
+    let absent = || -> Vec<u64> {
+        let statuses = cluster.replica_statuses(false).into_iter();
+        statuses.filter(|it| it.role == membership::ABSENT).map(|it| it.shard).collect()
+    };
+    assert_eq!(absent(), [1, 2]);
+    // The local replica of s1 has not applied the split that created s2.
+    let whole = v1::Shard { end: 0, ..map.shards[1].clone() };
+    let create = create_command(&whole, &whole.replicas[0], true);
+    cluster.create(create).await.expect("a new replica");
+    let described = async {
+        let group = cluster.host.group(ShardId(1)).expect("just created");
+        while group.descriptor().is_none() {
+            sleep(RECONCILE_INTERVAL).await
+        }
+    };
+    timeout(Duration::from_secs(20), described).await.expect("a sole voter elects itself");
+    assert_eq!(absent(), [0; 0]);
+}
+
+#[tokio::test]
+async fn keyspace_name_is_reusable_once_all_nodes_see_the_deletion() {
+    let (cluster, _) = start(first_map()).await;
+    let name = || "orders".to_owned();
+    let create = async || {
+        let request = v1::CreateKeyspaceRequest { name: name(), ..Default::default() };
+        cluster.handle_create_keyspace(request.encode_to_vec().into()).await
+    };
+    assert_eq!(create().await.error, "", "the name was never used");
+    let delete = v1::DeleteKeyspaceRequest { name: name(), ..Default::default() };
+    let deleted = cluster.handle_delete_keyspace(delete.encode_to_vec().into()).await;
+    assert_eq!(deleted.error, "");
+    let refused = create().await;
+    assert!(refused.error.starts_with("n2 ") && refused.reason.is_empty(), "{refused:?}");
+}
+
+#[tokio::test]
+async fn stalled_node_costs_init_one_timeout_per_round() {
+    let mut map = first_map();
+    let (cluster, _) = start(map.clone()).await;
+    for shard in &mut map.shards[1..] {
+        shard.forming = true;
+        shard.replicas = (2..=4).map(|node| testing::voter(10 * shard.id + node, node)).collect();
+    }
+    let round = timeout(COMMAND_TIMEOUT * 9 / 5, cluster.form_shards(&map, false));
+    round.await.expect("the stalled node is asked once");
+    assert_eq!(*cluster.created.lock(), BTreeSet::from([13, 14, 23, 24]));
+}

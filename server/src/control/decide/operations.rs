@@ -1,0 +1,629 @@
+//! Advances operations: recorded work on replicas that survives a change of controller.
+//!
+//! Pure functions of the records decide when moves start, finish or fail, and when an operation
+//! ends. Operations are written in one batch with the map, so the next controller sees all
+//! progress. The balancer plans the moves; replica reconciliation changes the groups.
+//!
+//! A move *starts* by recording a joining replica and the voter that it replaces. It is *done* when
+//! the map, which follows the group, has the new voter and not the old one. If the replica is
+//! abandoned before it votes, the move is retried a few times.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use coracle_proto::limits::REPLICAS_MAX;
+use coracle_proto::{peer, v1};
+use v1::{NodeState, OperationKind, OperationState};
+
+use crate::control::observed::has_majority;
+use crate::control::operations_record::{has_ended, is_active};
+use crate::control::records::{Operations, RecordSet};
+
+/// Maximum active operations; more get `CONFLICT`. Cluster-wide plans run alone, and other
+/// operations are few.
+const ACTIVE_MAX: usize = 4;
+/// Additional slots for repairs and decommissions, one per lost or departing node.
+const REPAIRS_MAX: usize = 16;
+/// Maximum moves, and transfers, per operation, since all operations share one value. The next plan
+/// picks up the rest.
+pub(in crate::control) const MOVES_MAX: usize = 2_048;
+/// Attempts before a move fails.
+const ATTEMPTS_MAX: u32 = 3;
+/// Concurrent moves to one node. Each sends it a snapshot.
+const MOVES_PER_NODE: usize = 2;
+/// Maximum replicas of a shard at rest. A move needs one more, and a map with more than
+/// [`REPLICAS_MAX`] is rejected entirely.
+pub(in crate::control) const REPLICAS_AT_REST_MAX: usize = REPLICAS_MAX - 1;
+/// Message of work that a repair preempted.
+const PREEMPTED: &str = "preempted by a repair of its shard";
+
+/// Observed node state that decides whether a move can proceed.
+#[derive(Debug, Clone, Default)]
+pub(in crate::control) struct Reachability {
+    /// Unreachable nodes.
+    pub(in crate::control) silent: BTreeSet<u64>,
+    /// Nodes to which no move may start, with the reason.
+    pub(in crate::control) closed: BTreeMap<u64, &'static str>,
+    /// Permanently lost nodes.
+    pub(in crate::control) lost: BTreeSet<u64>,
+}
+
+impl Reachability {
+    /// Returns whether a running move's nodes let it finish. A blocked move uses no resources and
+    /// does not count against concurrency limits.
+    fn can_proceed(&self, map: &v1::ShardMap, step: &v1::OperationMove) -> bool {
+        let shard = map.shards.iter().find(|shard| shard.id == step.shard);
+        !self.silent.contains(&step.to_node)
+            && shard.is_some_and(|shard| has_majority(shard, &self.silent))
+    }
+
+    /// Returns whether a node became unreachable only recently. No move to it starts, or it would
+    /// get all their snapshots at once on its return.
+    fn is_briefly_down(&self, node: u64) -> bool {
+        self.silent.contains(&node)
+            && !self.closed.contains_key(&node)
+            && !self.lost.contains(&node)
+    }
+}
+
+/// Parameters of a new operation.
+#[derive(Debug, Clone, Default)]
+pub(in crate::control) struct OperationSpec {
+    pub(in crate::control) kind: OperationKind,
+    pub(in crate::control) node: u64,
+    pub(in crate::control) undoes: u64,
+    /// Consecutive earlier failures of the same work.
+    pub(in crate::control) failures: u32,
+    pub(in crate::control) moves: Vec<v1::PlannedMove>,
+    pub(in crate::control) transfers: Vec<v1::PlannedTransfer>,
+}
+
+/// Returns whether this kind follows a cluster-wide plan. Two such plans would undo each other.
+fn is_cluster_wide(kind: OperationKind) -> bool {
+    matches!(kind, OperationKind::Rebalance | OperationKind::Balance | OperationKind::Undo)
+}
+
+/// Returns the priority, lowest first: repairs, decommissions, then optimizations.
+fn rank(kind: OperationKind) -> u8 {
+    match kind {
+        OperationKind::Repair => 0,
+        OperationKind::Decommission => 1,
+        _ => 2,
+    }
+}
+
+/// Returns whether this kind is a repair or a decommission.
+fn is_urgent(kind: OperationKind) -> bool {
+    rank(kind) < 2
+}
+
+/// Checks the limit on active operations. Decommissions never use up the slots of repairs.
+pub(in crate::control) fn check_capacity(
+    operations: &Operations,
+    kind: OperationKind,
+) -> Result<(), String> {
+    let limit = ACTIVE_MAX + usize::from(is_urgent(kind)) * REPAIRS_MAX;
+    let counts = |other: &&v1::ClusterOperation| {
+        let reshapes = other.split.is_some() || other.merge.is_some();
+        !reshapes && (kind != OperationKind::Repair || other.kind() == kind)
+    };
+    match operations.active().filter(counts).count() < limit {
+        true => Ok(()),
+        false => Err(format!("{limit} operations are already in progress")),
+    }
+}
+
+/// Records a new operation; the error is for the requester. Repairs and decommissions preempt
+/// pending moves and skip shards with running ones. Other kinds are refused if their shards are
+/// busy.
+pub(in crate::control) fn begin(
+    snapshot: &mut RecordSet,
+    work: OperationSpec,
+    now_ms: u64,
+) -> Result<u64, String> {
+    let operations = &snapshot.operations;
+    let active: Vec<&v1::ClusterOperation> = operations.active().collect();
+    let reshapes = |other: &v1::ClusterOperation| other.split.is_some() || other.merge.is_some();
+    let active: Vec<_> = active.into_iter().filter(|other| !reshapes(other)).collect();
+    let other =
+        active.iter().find(|other| is_cluster_wide(work.kind) || is_cluster_wide(other.kind()));
+    let is_urgent = is_urgent(work.kind);
+    if let Some(other) = other.filter(|_| !is_urgent) {
+        return Err(format!("operation {} is in progress: wait for it, or cancel it", other.id));
+    }
+    check_capacity(operations, work.kind)?;
+    if is_urgent {
+        preempt(&mut snapshot.operations, work.kind, &work.moves);
+    }
+    let operations = &snapshot.operations;
+    let mut moves = Vec::new();
+    for planned in &work.moves {
+        if is_urgent && operations.blocks_repair(planned.shard) {
+            continue;
+        }
+        if !is_urgent && operations.is_busy(planned.shard) {
+            return Err(format!("another operation is already moving s{}", planned.shard));
+        }
+        moves.push(to_recorded(&snapshot.map, planned)?);
+        if moves.len() == MOVES_MAX {
+            break;
+        }
+    }
+    if work.kind == OperationKind::Repair && moves.is_empty() {
+        // An empty repair would end and restart endlessly, publishing a new map each time.
+        return Err("none of its replicas can be moved yet".to_owned());
+    }
+    let id = operations.last_id + 1;
+    let operations = &mut snapshot.operations;
+    operations.last_id = id;
+    operations.list.push(v1::ClusterOperation {
+        id,
+        kind: work.kind.into(),
+        state: OperationState::Running.into(),
+        moves_all: moves.len() as u32,
+        moves,
+        transfers: work.transfers.into_iter().take(MOVES_MAX).collect(),
+        began_ms: now_ms,
+        node: work.node,
+        undoes: work.undoes,
+        failures: work.failures,
+        ..Default::default()
+    });
+    Ok(id)
+}
+
+/// Cancels pending lower-priority moves of these shards, and merges that are still colocating
+/// replicas. A pending split waits on its own. Returns whether anything changed.
+pub(in crate::control) fn preempt(
+    operations: &mut Operations,
+    kind: OperationKind,
+    moves: &[v1::PlannedMove],
+) -> bool {
+    let is_taken = |shard: u64| moves.iter().any(|planned| planned.shard == shard);
+    let mut changed = false;
+    for operation in &mut operations.list {
+        if !is_active(operation) || rank(operation.kind()) <= rank(kind) {
+            continue;
+        }
+        let gathers = operation.merge.as_ref().is_some_and(|merge| {
+            merge.step() <= v1::MergeStep::Gather && (is_taken(merge.left) || is_taken(merge.right))
+        });
+        if gathers && !operation.cancelling {
+            operation.cancelling = true;
+            operation.message = PREEMPTED.to_owned();
+            changed = true;
+        }
+        for step in &mut operation.moves {
+            if is_taken(step.shard) && step.state() == OperationState::Pending {
+                step.state = OperationState::Cancelled.into();
+                step.message = PREEMPTED.to_owned();
+                changed = true;
+            }
+        }
+    }
+    changed
+}
+
+/// Adds moves to a running repair or decommission. Returns whether anything changed.
+pub(in crate::control) fn extend(
+    snapshot: &mut RecordSet,
+    id: u64,
+    moves: &[v1::PlannedMove],
+) -> bool {
+    let kind = snapshot.operations.find(id).map(v1::ClusterOperation::kind).unwrap_or_default();
+    let preempted = preempt(&mut snapshot.operations, kind, moves);
+    let open = |operation: &v1::ClusterOperation| {
+        operation.moves.iter().filter(|step| !has_ended(step.state())).count()
+    };
+    let open = snapshot.operations.find(id).map_or(0, open);
+    let new: Vec<v1::OperationMove> = moves
+        .iter()
+        .filter(|planned| !snapshot.operations.blocks_repair(planned.shard))
+        .filter_map(|planned| to_recorded(&snapshot.map, planned).ok())
+        .take(MOVES_MAX.saturating_sub(open))
+        .collect();
+    let operation = snapshot.operations.list.iter_mut().find(|operation| operation.id == id);
+    let Some(operation) = operation.filter(|_| !new.is_empty()) else {
+        return preempted;
+    };
+    // Finished moves are only counted, to bound the record. Failed ones are kept for the final
+    // message.
+    operation.moves.retain(|step| match step.state() {
+        OperationState::Failed => open > 0 && new.iter().all(|again| again.shard != step.shard),
+        state => !has_ended(state),
+    });
+    operation.moves_all = operation.moves_done + (operation.moves.len() + new.len()) as u32;
+    operation.moves.extend(new);
+    operation.message.clear();
+    true
+}
+
+/// Converts a planned move to its recorded form, resolving the source replica.
+pub(in crate::control) fn to_recorded(
+    map: &v1::ShardMap,
+    planned: &v1::PlannedMove,
+) -> Result<v1::OperationMove, String> {
+    let shard = map.shards.iter().find(|shard| shard.id == planned.shard);
+    let shard = shard.ok_or_else(|| format!("there is no shard s{}", planned.shard))?;
+    let from = match planned.from_node {
+        0 => 0,
+        node => {
+            let voter = shard
+                .replicas
+                .iter()
+                .find(|replica| replica.node == node && replica.role() == v1::ReplicaRole::Voter);
+            let voter = voter.ok_or_else(|| format!("no voter of s{} is on n{node}", shard.id))?;
+            voter.id
+        }
+    };
+    if planned.from_node == 0 && planned.to_node == 0 {
+        return Err(format!("a move of s{} has neither source nor target", shard.id));
+    }
+    Ok(v1::OperationMove {
+        shard: shard.id,
+        from_replica: from,
+        from_node: planned.from_node,
+        to_node: planned.to_node,
+        bytes: planned.bytes,
+        state: OperationState::Pending.into(),
+        ..Default::default()
+    })
+}
+
+/// Updates operations from the map and starts moves as limits and reachability allow. Returns
+/// whether anything changed.
+pub(in crate::control) fn advance(
+    snapshot: &mut RecordSet,
+    reach: &Reachability,
+    now_ms: u64,
+) -> bool {
+    // Fast path: this runs several times a second.
+    if snapshot.operations.active().next().is_none() {
+        return false;
+    }
+    let before = (snapshot.operations.clone(), snapshot.ids);
+    let mut list = std::mem::take(&mut snapshot.operations.list);
+    let mut map_changed = false;
+    for operation in list.iter_mut().filter(|operation| is_active(operation)) {
+        map_changed |= update_moves(snapshot, operation);
+    }
+    snapshot.operations.list = list;
+    start_moves(snapshot, reach);
+    let mut list = std::mem::take(&mut snapshot.operations.list);
+    for operation in list.iter_mut().filter(|operation| is_active(operation)) {
+        end(snapshot, operation, reach, now_ms);
+    }
+    snapshot.operations.list = list;
+    snapshot.operations.prune_history();
+    map_changed || before != (snapshot.operations.clone(), snapshot.ids)
+}
+
+/// Updates an operation's moves from the map. Returns whether the map changed.
+fn update_moves(snapshot: &mut RecordSet, operation: &mut v1::ClusterOperation) -> bool {
+    let (cancelling, mut map_changed) = (operation.cancelling, false);
+    for step in &mut operation.moves {
+        match step.state() {
+            OperationState::Pending if cancelling => {
+                step.state = OperationState::Cancelled.into();
+            }
+            OperationState::Running => {
+                if cancelling {
+                    map_changed |= roll_back(snapshot, step);
+                }
+                map_changed |= update_move(snapshot, step, cancelling);
+            }
+            _ => continue,
+        }
+        if step.state() == OperationState::Done {
+            operation.moves_done += 1;
+        }
+    }
+    map_changed
+}
+
+/// Rolls a move back: the joining replica leaves and the source stays. If the group has promoted
+/// the new replica meanwhile, the map learns that later and keeps it. Returns whether anything
+/// changed.
+fn roll_back(snapshot: &mut RecordSet, step: &v1::OperationMove) -> bool {
+    let RecordSet { map, leaving, .. } = snapshot;
+    let Some(shard) = map.shards.iter_mut().find(|shard| shard.id == step.shard) else {
+        return false;
+    };
+    let comes = |replica: &v1::Replica| replica.id == step.to_replica && replica.joining;
+    let left = shard.replicas.iter().filter(|replica| comes(replica)).map(|replica| {
+        let (shard, replica, node) = (step.shard, replica.id, replica.node);
+        peer::LeavingReplica { shard, replica, node, ..Default::default() }
+    });
+    let before = leaving.len();
+    leaving.extend(left);
+    shard.replicas.retain(|replica| !comes(replica));
+    let goes = shard.replicas.iter_mut().find(|replica| replica.id == step.from_replica);
+    let stays = goes.filter(|replica| replica.goes).map(|replica| replica.goes = false);
+    leaving.len() > before || stays.is_some()
+}
+
+/// Updates one running move. Returns whether the map changed.
+fn update_move(snapshot: &mut RecordSet, step: &mut v1::OperationMove, cancelling: bool) -> bool {
+    let shard = snapshot.map.shards.iter().find(|shard| shard.id == step.shard);
+    let find = |id: u64| shard.and_then(|shard| shard.replicas.iter().find(|r| r.id == id));
+    let comes = find(step.to_replica).filter(|_| step.to_node != 0);
+    let goes = find(step.from_replica).filter(|_| step.from_replica != 0);
+    let came = step.to_node == 0
+        || comes.is_some_and(|comes| comes.role() == v1::ReplicaRole::Voter && !comes.joining);
+    let lost = step.to_node != 0 && comes.is_none();
+    let (state, message) = match (came, goes) {
+        (true, None) => (OperationState::Done, String::new()),
+        _ if cancelling && (lost || step.to_node == 0) => {
+            (OperationState::Cancelled, String::new())
+        }
+        // A sole voter can be removed only after its replacement votes.
+        (true, Some(goes)) if !goes.goes && step.to_node != 0 => {
+            let goes = goes.id;
+            let shards = snapshot.map.shards.iter_mut().filter(|shard| shard.id == step.shard);
+            let mut replicas = shards.flat_map(|shard| &mut shard.replicas);
+            replicas.find(|r| r.id == goes).into_iter().for_each(|replica| replica.goes = true);
+            return true;
+        }
+        _ if lost && step.attempts >= ATTEMPTS_MAX => {
+            let why =
+                format!("n{} did not accept the replica in {ATTEMPTS_MAX} attempts", step.to_node);
+            (OperationState::Failed, why)
+        }
+        _ if lost => {
+            step.to_replica = 0;
+            let why = format!("n{} did not accept the replica: retrying", step.to_node);
+            (OperationState::Pending, why)
+        }
+        (false, None) if step.from_replica != 0 => {
+            roll_back(snapshot, step);
+            let why = format!("the voter on n{} was removed outside this move", step.from_node);
+            (OperationState::Failed, why)
+        }
+        _ => return false,
+    };
+    step.state = state.into();
+    step.message = message;
+    false
+}
+
+/// Starts moves up to the concurrency limit: repairs first, then older operations.
+fn start_moves(snapshot: &mut RecordSet, reach: &Reachability) {
+    let mut slots = snapshot.operations.moves_at_a_time() as usize;
+    let mut taking: BTreeMap<u64, usize> = BTreeMap::new();
+    // A shard's voters change one at a time, and never during a split or merge.
+    let shards = snapshot.map.shards.iter().map(|shard| shard.id);
+    let mut moving: BTreeSet<u64> =
+        shards.filter(|shard| snapshot.operations.is_reshaped(*shard)).collect();
+    for step in snapshot.operations.running() {
+        moving.insert(step.shard);
+        if reach.can_proceed(&snapshot.map, step) {
+            *taking.entry(step.to_node).or_default() += 1;
+            slots = slots.saturating_sub(1);
+        }
+    }
+    if slots == 0 {
+        return;
+    }
+    let mut list = std::mem::take(&mut snapshot.operations.list);
+    let running = list.iter_mut().filter(|known| known.state() == OperationState::Running);
+    let steps = running.flat_map(|operation| {
+        let kind = operation.kind();
+        operation.moves.iter_mut().map(move |step| (kind, step))
+    });
+    let mut steps: Vec<_> =
+        steps.filter(|(_, step)| step.state() == OperationState::Pending).collect();
+    let even = with_even_voters(&snapshot.map);
+    steps.sort_by_key(|(kind, step)| {
+        (rank(*kind), step.from_replica != 0 || !even.contains(&step.shard))
+    });
+    for (kind, step) in steps {
+        if slots == 0 {
+            break;
+        }
+        let taken = taking.entry(step.to_node).or_default();
+        let full = step.to_node != 0 && *taken >= MOVES_PER_NODE;
+        if full || reach.is_briefly_down(step.to_node) || moving.contains(&step.shard) {
+            continue;
+        }
+        let shard = snapshot.map.shards.iter().find(|shard| shard.id == step.shard);
+        if shard.is_some_and(|shard| !has_majority(shard, &reach.silent)) {
+            moving.insert(step.shard);
+            if is_urgent(kind) {
+                // Replanned once the shard has a quorum, so that other repairs need not wait.
+                step.state = OperationState::Cancelled.into();
+                step.message = format!("no majority of s{} answers", step.shard);
+            }
+            continue;
+        }
+        match start_one(snapshot, step, reach) {
+            Ok(true) => {
+                (slots, *taken) = (slots - 1, *taken + 1);
+                moving.insert(step.shard);
+                step.state = OperationState::Running.into();
+            }
+            Ok(false) => drop(moving.insert(step.shard)),
+            Err(why) => {
+                step.message = why;
+                step.state = OperationState::Failed.into();
+            }
+        }
+    }
+    snapshot.operations.list = list;
+}
+
+/// Returns the shards with an even number of voters, which get their next voter first. Two voters
+/// must both be up, so a growing one-node cluster should leave that state quickly.
+fn with_even_voters(map: &v1::ShardMap) -> BTreeSet<u64> {
+    let voters = |shard: &v1::Shard| {
+        shard.replicas.iter().filter(|it| it.role() == v1::ReplicaRole::Voter).count()
+    };
+    let even = map.shards.iter().filter(|shard| voters(shard).is_multiple_of(2));
+    even.map(|shard| shard.id).collect()
+}
+
+/// Records the start of a move. Returns false if it must wait, and an error if it can never start.
+fn start_one(
+    snapshot: &mut RecordSet,
+    step: &mut v1::OperationMove,
+    reach: &Reachability,
+) -> Result<bool, String> {
+    if let Some(why) = reach.closed.get(&step.to_node) {
+        return Err(format!("n{} {why}", step.to_node));
+    }
+    let leaves = |leaving: &peer::LeavingReplica| {
+        leaving.shard == step.shard && leaving.node == step.to_node
+    };
+    let node_is_there = snapshot.map.nodes.iter().any(|node| {
+        node.id == step.to_node
+            && matches!(node.state(), NodeState::Active | NodeState::Unspecified)
+    });
+    let leaves_there = snapshot.leaving.iter().any(leaves);
+    let shard = snapshot.map.shards.iter_mut().find(|shard| shard.id == step.shard);
+    let shard = shard.ok_or_else(|| format!("there is no shard s{} any more", step.shard))?;
+    if step.from_replica != 0 && shard.replicas.iter().all(|r| r.id != step.from_replica) {
+        return Err(format!("the replica on n{} is already gone", step.from_node));
+    }
+    let changes = |replica: &v1::Replica| replica.becomes_voter || replica.goes;
+    if shard.forming || shard.replicas.iter().any(changes) || leaves_there {
+        return Ok(false);
+    }
+    if step.to_node == 0 {
+        let goes = shard.replicas.iter_mut().find(|replica| replica.id == step.from_replica);
+        goes.ok_or("the replica is already gone")?.goes = true;
+    } else {
+        if !node_is_there {
+            return Err(format!("n{} takes no replicas", step.to_node));
+        }
+        let is_full = shard.replicas.len() > REPLICAS_AT_REST_MAX;
+        let here = shard.replicas.iter_mut().find(|replica| replica.node == step.to_node);
+        let id = here.as_ref().map_or(snapshot.ids.next_replica, |replica| replica.id);
+        let comes = v1::Replica {
+            id,
+            node: step.to_node,
+            role: v1::ReplicaRole::Learner.into(),
+            joining: true,
+            becomes_voter: true,
+            replaces: step.from_replica,
+            goes: false,
+        };
+        match here {
+            // A read replica already has the data: promote it. A new read replica may be added
+            // later.
+            Some(replica) if replica.role() == v1::ReplicaRole::Learner && !replica.joining => {
+                *replica = comes;
+            }
+            Some(_) => {
+                let (node, shard) = (step.to_node, step.shard);
+                return Err(format!("n{node} already holds a replica of s{shard}"));
+            }
+            None if is_full => {
+                return Err(format!(
+                    "s{} already has the maximum of {REPLICAS_MAX} replicas",
+                    shard.id
+                ));
+            }
+            None => {
+                shard.replicas.push(comes);
+                snapshot.ids.next_replica += 1;
+            }
+        }
+        step.to_replica = id;
+    }
+    step.attempts += 1;
+    step.message.clear();
+    Ok(true)
+}
+
+/// Ends an operation that has no work left.
+fn end(
+    snapshot: &mut RecordSet,
+    operation: &mut v1::ClusterOperation,
+    reach: &Reachability,
+    now_ms: u64,
+) {
+    // Splits and merges end through their own steps.
+    let reshapes = operation.split.is_some() || operation.merge.is_some();
+    if reshapes || operation.moves.iter().any(|step| !has_ended(step.state())) {
+        return;
+    }
+    let failed = operation.moves.iter().filter(|step| step.state() == OperationState::Failed);
+    let failed: Vec<&str> = failed.map(|step| step.message.as_str()).collect();
+    let state = if operation.cancelling {
+        OperationState::Cancelled
+    } else if operation.kind() == OperationKind::Decommission {
+        // Do not wait for a lost node to delete its files: it was just switched off early.
+        let is_over = match reach.lost.contains(&operation.node) {
+            true => !holds(&snapshot.map, operation.node),
+            false => is_empty(snapshot, operation.node),
+        };
+        if !is_over {
+            return;
+        }
+        let node = snapshot.map.nodes.iter_mut().find(|node| node.id == operation.node);
+        if let Some(node) = node.filter(|node| node.state() == NodeState::Decommissioning) {
+            node.state = NodeState::Decommissioned.into();
+        }
+        OperationState::Done
+    } else if !failed.is_empty() {
+        operation.message = format!("{} moves failed: {}", failed.len(), failed[0]);
+        OperationState::Failed
+    } else if !operation.transfers.is_empty() {
+        return;
+    } else {
+        OperationState::Done
+    };
+    operation.transfers.clear();
+    operation.state = state.into();
+    operation.ended_ms = now_ms;
+}
+
+/// Returns whether the map has a replica on a node.
+pub(in crate::control) fn holds(map: &v1::ShardMap, node: u64) -> bool {
+    let mut replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
+    replicas.any(|replica| replica.node == node)
+}
+
+/// Returns whether a node has no replicas, not even leaving ones.
+fn is_empty(snapshot: &RecordSet, node: u64) -> bool {
+    !holds(&snapshot.map, node) && snapshot.leaving.iter().all(|leaving| leaving.node != node)
+}
+
+/// Returns the transfers of operations whose moves have all ended.
+pub(in crate::control) fn due_transfers(snapshot: &RecordSet) -> Vec<v1::PlannedTransfer> {
+    let operations = snapshot.operations.active().filter(|operation| {
+        operation.state() == OperationState::Running
+            && operation.moves.iter().all(|step| has_ended(step.state()))
+    });
+    operations.flat_map(|operation| operation.transfers.iter().copied()).collect()
+}
+
+/// Removes completed or abandoned transfers. Returns whether any operation had them.
+pub(in crate::control) fn forget_transfers(
+    snapshot: &mut RecordSet,
+    over: &[v1::PlannedTransfer],
+) -> bool {
+    let before = snapshot.operations.clone();
+    for operation in &mut snapshot.operations.list {
+        operation.transfers.retain(|transfer| !over.contains(transfer));
+    }
+    before != snapshot.operations
+}
+
+/// Returns the moves that undo an operation, in reverse order.
+pub(in crate::control) fn reversed(operation: &v1::ClusterOperation) -> OperationSpec {
+    let done = operation.moves.iter().filter(|step| step.state() == OperationState::Done);
+    let moves = done.rev().map(|step| v1::PlannedMove {
+        shard: step.shard,
+        from_node: step.to_node,
+        to_node: step.from_node,
+        bytes: step.bytes,
+    });
+    OperationSpec {
+        kind: OperationKind::Undo,
+        undoes: operation.id,
+        moves: moves.collect(),
+        ..OperationSpec::default()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,381 @@
+//! Decides the steps of split and merge operations.
+//!
+//! The decisions are pure functions of the records and of replica statuses. Each step is idempotent
+//! and recorded before it runs, so every controller decides alike.
+//!
+//! A replica reports only committed state, possibly stale. So any replica past an epoch settles the
+//! outcome of a command planned at that epoch: it was applied, or never will be.
+//!
+//! A **split** waits until its shard has no moves, allocates the child's ids and splits the group.
+//! One change then puts both shards in the map. A **merge** colocates the right shard's replicas
+//! with the left's, prepares both groups and freezes the right one for at most 500 ms. One change
+//! of the records then decides: absorb or cancel. A cancel raises both epochs to fence delayed
+//! commands, and the merge is retried a few times. Each attempt has its own merge id, so a
+//! controller paused in one attempt cannot cancel the next.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use coracle_proto::{peer, v1};
+use peer::ReshapeStep;
+use v1::{MergeStep, OperationState, SplitStep};
+
+use super::merge_step::is_voter;
+pub(in crate::control) use super::merge_step::{
+    are_neighbours, check_size, colocation_moves, has_absorbed, is_decided, needed_by,
+};
+pub(in crate::control) use super::reshape_records::{
+    SplitSpec, apply_change, begin_merge, begin_split, begin_undo, check_free, check_merge,
+    set_automatic,
+};
+use crate::control::commands::membership::is_lost_role;
+use crate::control::decide::merge_step;
+use crate::control::operations_record::has_ended;
+pub(in crate::control) use crate::control::reconcile::reshape_failpoints::{
+    failpoint_after, failpoints_around,
+};
+use crate::control::records::RecordSet;
+
+/// Time for which the right shard may be frozen before the merge is cancelled.
+pub(in crate::control) const FREEZE_MAX_MS: u64 = 500;
+/// Attempts before a split or merge fails.
+pub(super) const ATTEMPTS_MAX: u32 = 5;
+/// Base backoff after a merge attempt was cancelled automatically; doubles each time.
+pub(super) const BACKOFF_MS: u64 = 1_000;
+/// Time limit for both shards to get ready to freeze, since their repairs and other automatic
+/// operations wait meanwhile. Cleanup done so far is kept.
+pub(super) const PREPARE_MAX_MS: u64 = 10 * 60_000;
+/// Time limit for a merge to wait for other work on its shards, for the same reason.
+pub(super) const GATHER_MAX_MS: u64 = 60 * 60_000;
+/// Maximum lag in entries of a replica that must freeze within [`FREEZE_MAX_MS`].
+pub(super) const LAG_MAX: u64 = 1_000;
+/// Maximum pause between reshapes on a node, and maximum wait for one, which prevents starvation.
+/// The wait covers a turn for every concurrent reshape.
+pub(in crate::control) const PAUSE_MAX_MS: u64 = 10_000;
+const PAUSE_WAIT_MAX_MS: u64 = 5 * 60_000;
+/// Status message during that wait.
+pub(super) const PACING_MESSAGE: &str =
+    "splits and merges on a node run one by one, some seconds apart";
+/// Bits of a merge id that hold the attempt number.
+const ATTEMPT_BITS: u32 = 8;
+const _: () = assert!(ATTEMPTS_MAX < 1 << ATTEMPT_BITS);
+
+/// Observed state of an operation's replicas and nodes.
+#[derive(Debug, Clone, Default)]
+pub(in crate::control) struct ReshapeFacts {
+    /// Status by replica id.
+    pub(in crate::control) replicas: BTreeMap<u64, v1::GroupStatus>,
+    /// Unreachable nodes.
+    pub(in crate::control) silent: BTreeSet<u64>,
+    /// Permanently lost nodes.
+    pub(in crate::control) lost: BTreeSet<u64>,
+    /// Nodes whose free disk space is below the reserve.
+    pub(in crate::control) full: BTreeSet<u64>,
+    /// Leaving replicas that only await deletion on unreachable nodes.
+    pub(in crate::control) left_behind: BTreeSet<u64>,
+    /// Leader node that refused the last command.
+    pub(in crate::control) refused_by: Option<u64>,
+    /// Wall clock.
+    pub(in crate::control) now_ms: u64,
+    /// Pause at each failpoint, in tests.
+    pub(in crate::control) failpoint_ms: u64,
+}
+
+impl ReshapeFacts {
+    /// Returns the status of a shard's most advanced replica.
+    pub(in crate::control) fn shard(&self, shard: u64) -> Option<&v1::GroupStatus> {
+        let its = self.replicas.values().filter(|status| status.shard == shard && status.epoch > 0);
+        its.max_by_key(|status| (status.epoch, status.applied_index))
+    }
+
+    /// Returns the status of the self-reported leader with the highest term.
+    pub(super) fn leading(&self, shard: u64) -> Option<&v1::GroupStatus> {
+        let is_leader = |it: &&v1::GroupStatus| it.role == "leader" && it.leader_node != 0;
+        let its = self.replicas.values().filter(|it| it.shard == shard).filter(is_leader);
+        its.max_by_key(|status| status.term)
+    }
+
+    /// Returns the node of a shard's leader.
+    pub(in crate::control) fn leader(&self, shard: u64) -> Option<u64> {
+        self.leading(shard).map(|status| status.leader_node)
+    }
+
+    pub(super) fn of(&self, replica: &v1::Replica) -> Option<&v1::GroupStatus> {
+        self.replicas.get(&replica.id)
+    }
+
+    /// Returns whether a replica is reported as lost.
+    pub(super) fn is_broken(&self, replica: &v1::Replica) -> bool {
+        self.of(replica).is_some_and(|status| is_lost_role(&status.role))
+    }
+}
+
+/// Next action of a split or merge.
+#[derive(Debug, Clone, PartialEq)]
+pub(in crate::control) enum Action {
+    /// Wait, for the given reason.
+    Wait(String),
+    /// Poll again shortly.
+    Poll,
+    /// Send a command to a group's leader.
+    Send(Box<peer::Reshape>),
+    /// Transfer a shard's leadership.
+    Transfer {
+        /// The shard.
+        shard: u64,
+        /// Current leader node.
+        from: u64,
+        /// Target node.
+        to: u64,
+    },
+    /// Change the records.
+    Record(ReshapeChange),
+}
+
+/// A change of the records.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::control) enum ReshapeChange {
+    /// Allocates the child's ids, ignoring these replicas that await deletion on unreachable nodes.
+    PlanSplit { left_behind: BTreeSet<u64> },
+    /// Puts both halves in the map. The parent's leader node most likely leads the child too.
+    Split { epoch: u64, child_epoch: u64, leader: Option<u64> },
+    /// Replans the split: the group has moved on to this epoch.
+    SplitAgain { epoch: u64 },
+    /// Moves the right shard's voters and withdraws read replicas that are not colocated.
+    Gather { moves: Vec<(u64, u64)>, withdraw: Vec<(u64, u64, u64)> },
+    /// Starts preparing both groups.
+    Prepare,
+    /// Starts freezing the right shard, for at most `for_ms`.
+    Freeze { for_ms: u64 },
+    /// Commits to the merge.
+    Absorb { frozen_at: u64, epoch: u64 },
+    /// Puts the merged shard in the map, after the left group absorbed the right.
+    Taken { epoch: u64 },
+    /// Notes that the absorbed data is durable on all replicas.
+    Flushed,
+    /// Notes that the left group has ended the merge.
+    Ended { epoch: u64 },
+    /// Aborts this attempt.
+    Cancel { why: String },
+    /// Notes that both groups have rolled back, at these epochs.
+    Back { left: u64, right: u64 },
+    /// Ends the operation.
+    End { state: OperationState, message: String },
+    /// Requests cancellation because a group keeps refusing.
+    GiveUp { why: String },
+}
+
+/// Step and attempt that a change of the records requires. On a mismatch another controller was
+/// faster, and the observations behind the change are stale.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::control) struct Precondition {
+    step: i32,
+    attempts: u32,
+}
+
+impl Precondition {
+    pub(in crate::control) fn of(operation: &v1::ClusterOperation) -> Self {
+        match (&operation.split, &operation.merge) {
+            (Some(split), _) => Precondition { step: split.step, attempts: split.attempts },
+            (None, Some(merge)) => Precondition { step: merge.step, attempts: merge.attempts },
+            (None, None) => Precondition { step: 0, attempts: 0 },
+        }
+    }
+}
+
+pub(super) fn failed(why: impl Into<String>) -> Action {
+    Action::Record(ReshapeChange::End { state: OperationState::Failed, message: why.into() })
+}
+
+pub(super) fn cancelled() -> Action {
+    Action::Record(ReshapeChange::End { state: OperationState::Cancelled, message: String::new() })
+}
+
+pub(super) fn wait(why: impl Into<String>) -> Action {
+    Action::Wait(why.into())
+}
+
+/// Returns the replicas to probe before the next decision.
+pub(in crate::control) fn to_probe(
+    snapshot: &RecordSet,
+    operation: &v1::ClusterOperation,
+) -> Vec<(u64, v1::Replica)> {
+    let of = |id: u64| {
+        let shard = find(snapshot, id);
+        shard.into_iter().flat_map(move |shard| shard.replicas.iter().map(move |r| (id, *r)))
+    };
+    if let Some(split) = &operation.split {
+        let children = split.replicas.iter().map(|replica| (split.child, *replica));
+        return match split.step() {
+            SplitStep::Split => of(split.shard).chain(children).collect(),
+            _ => Vec::new(),
+        };
+    }
+    let Some(merge) = &operation.merge else { return Vec::new() };
+    match merge.step() {
+        MergeStep::Gather if has_open_moves(operation) => Vec::new(),
+        MergeStep::Flush | MergeStep::End => of(merge.left).collect(),
+        _ => of(merge.left).chain(of(merge.right)).collect(),
+    }
+}
+
+/// Decides the next action.
+pub(in crate::control) fn next(
+    snapshot: &RecordSet,
+    operation: &v1::ClusterOperation,
+    seen: &ReshapeFacts,
+) -> Action {
+    match (&operation.split, &operation.merge) {
+        (Some(split), _) => split_next(snapshot, operation, split, seen),
+        (None, Some(merge)) => merge_step::next(snapshot, operation, merge, seen),
+        (None, None) => failed("neither a split nor a merge"),
+    }
+}
+
+pub(super) fn find(snapshot: &RecordSet, id: u64) -> Option<&v1::Shard> {
+    snapshot.map.shards.iter().find(|shard| shard.id == id)
+}
+
+/// Returns whether a shard has joining or leaving replicas. Former members on unreachable nodes do
+/// not count.
+pub(super) fn moves(snapshot: &RecordSet, shard: &v1::Shard, left_behind: &BTreeSet<u64>) -> bool {
+    let changes = |replica: &v1::Replica| replica.joining || replica.becomes_voter || replica.goes;
+    let leaves = |leaving: &peer::LeavingReplica| {
+        leaving.shard == shard.id && !left_behind.contains(&leaving.replica)
+    };
+    shard.forming || shard.replicas.iter().any(changes) || snapshot.leaving.iter().any(leaves)
+}
+
+/// Returns whether an operation must wait because one of its nodes is reshaping other shards or
+/// just did. A reshape creates stores and triggers compactions and route refreshes; an unbroken
+/// series would slow every request.
+pub(super) fn must_pace(
+    snapshot: &RecordSet,
+    operation: &v1::ClusterOperation,
+    now_ms: u64,
+) -> bool {
+    let Some(shard) = shard_of(snapshot, operation) else { return false };
+    let pause_ms = snapshot.operations.split_pause_ms();
+    let disturbs = |known: &&v1::ClusterOperation| {
+        let splits = known.split.as_ref().is_some_and(|split| split.step() == SplitStep::Split);
+        let merges = known.merge.as_ref().is_some_and(|merge| {
+            matches!(merge.step(), MergeStep::Freeze | MergeStep::Absorb | MergeStep::Flush)
+        });
+        // Another controller's clock may have been ahead.
+        let ago = now_ms.checked_sub(known.ended_ms);
+        match known.state() {
+            OperationState::Done => ago.is_some_and(|ago| ago < pause_ms),
+            state => (splits || merges) && !has_ended(state),
+        }
+    };
+    let on = |node: u64| shard.replicas.iter().any(|replica| replica.node == node);
+    let others = snapshot.operations.list.iter().filter(disturbs);
+    let mut others = others.filter_map(|known| shard_of(snapshot, known));
+    let since = match &operation.merge {
+        Some(merge) => merge.freeze_until_ms.saturating_sub(PREPARE_MAX_MS),
+        None => operation.began_ms,
+    };
+    now_ms < since.saturating_add(PAUSE_WAIT_MAX_MS)
+        && others.any(|other| other.replicas.iter().any(|replica| on(replica.node)))
+}
+
+/// Returns the parent of a split or the left shard of a merge.
+fn shard_of<'a>(snapshot: &'a RecordSet, known: &v1::ClusterOperation) -> Option<&'a v1::Shard> {
+    match (&known.split, &known.merge) {
+        (Some(split), _) => find(snapshot, split.shard),
+        (None, merge) => find(snapshot, merge.as_ref()?.left),
+    }
+}
+
+/// Returns whether a position is inside an arc and after its start.
+pub(in crate::control) fn is_inside(shard: &v1::Shard, at: u64) -> bool {
+    at > shard.start && (shard.end == 0 || at < shard.end)
+}
+
+pub(super) fn has_open_moves(operation: &v1::ClusterOperation) -> bool {
+    operation.moves.iter().any(|step| !has_ended(step.state()))
+}
+
+pub(super) fn is_paused(operation: &v1::ClusterOperation) -> bool {
+    operation.state() == OperationState::Paused
+}
+
+fn split_next(
+    snapshot: &RecordSet,
+    operation: &v1::ClusterOperation,
+    split: &v1::ShardSplit,
+    seen: &ReshapeFacts,
+) -> Action {
+    let Some(shard) = find(snapshot, split.shard) else {
+        return failed(format!("there is no shard s{} any more", split.shard));
+    };
+    if split.step() != SplitStep::Split {
+        return match () {
+            () if operation.cancelling => cancelled(),
+            () if is_paused(operation) => wait("paused"),
+            () if !is_inside(shard, split.at) => failed("the split point is no longer in the arc"),
+            // Repairs go first, even pending ones.
+            () if moves(snapshot, shard, &seen.left_behind)
+                || snapshot.operations.will_move(shard.id) =>
+            {
+                wait("waiting for the shard's replica moves to finish")
+            }
+            () if must_pace(snapshot, operation, seen.now_ms) => wait(PACING_MESSAGE),
+            () => {
+                let left_behind = seen.left_behind.clone();
+                Action::Record(ReshapeChange::PlanSplit { left_behind })
+            }
+        };
+    }
+    let Some(group) = seen.shard(split.shard) else {
+        return wait(format!("s{} does not answer", split.shard));
+    };
+    if group.epoch > split.epoch && group.end == split.at {
+        // Any replica of the child knows its initial epoch.
+        return match seen.shard(split.child) {
+            Some(child) => Action::Record(ReshapeChange::Split {
+                epoch: group.epoch,
+                child_epoch: child.epoch,
+                leader: seen.leader(split.shard),
+            }),
+            None => Action::Poll,
+        };
+    }
+    if group.epoch > split.epoch {
+        return Action::Record(ReshapeChange::SplitAgain { epoch: group.epoch });
+    }
+    let command = match operation.cancelling {
+        // Raises the epoch, which fences earlier commands.
+        true => command(operation, split.shard, ReshapeStep::Thaw, split.epoch),
+        false => {
+            let pair = |child: &v1::Replica| peer::ReplicaPair {
+                replica: child.replaces,
+                other: child.id,
+            };
+            peer::Reshape {
+                at: split.at,
+                other: split.child,
+                replicas: split.replicas.iter().map(pair).collect(),
+                ..command(operation, split.shard, ReshapeStep::Split, split.epoch)
+            }
+        }
+    };
+    Action::Send(Box::new(command))
+}
+
+pub(super) fn command(
+    operation: &v1::ClusterOperation,
+    shard: u64,
+    step: ReshapeStep,
+    epoch: u64,
+) -> peer::Reshape {
+    let (step, operation) = (step.into(), attempt(operation));
+    peer::Reshape { shard, step, epoch, operation, ..Default::default() }
+}
+
+/// Returns the unique, increasing id under which groups know this attempt.
+pub(super) fn attempt(operation: &v1::ClusterOperation) -> u64 {
+    operation.id << ATTEMPT_BITS | u64::from(Precondition::of(operation).attempts)
+}
+
+#[cfg(test)]
+mod tests;

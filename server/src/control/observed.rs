@@ -1,0 +1,529 @@
+//! Holds the controller's observed state: node liveness, disk usage, shard sizes and loads, lost
+//! replicas.
+//!
+//! Node reports update it; the balancer reads it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use coracle_proto::{peer, v1};
+use prost::Message;
+use tokio::time::Instant;
+use v1::NodeState;
+
+use super::commands::membership::{is_lost_role, votes_damaged};
+use crate::control::records::{Operations, RecordSet};
+use crate::placement::model::{Disk, NodeRole};
+
+/// Time for which the node set must be unchanged before rebalancing, since nodes join and restart
+/// one by one. All nodes must also be reachable.
+const SETTLED_AFTER: Duration = Duration::from_secs(10);
+/// Time without contact after which a node is unreachable and gets no replicas or leaderships.
+pub(super) const UNREACHABLE_AFTER: Duration = Duration::from_secs(5);
+/// Time for which a voter must be reported damaged or absent before it is replaced. Its node's map
+/// may briefly differ from the controller's.
+const LOST_AFTER: Duration = Duration::from_secs(10);
+/// Hysteresis against flapping: a full node takes replicas again once its free space exceeds the
+/// reserve by the reserve divided by this.
+const HYSTERESIS_DIVISOR: u64 = 4;
+
+/// Balancer settings for metrics. All zero on nodes other than the controller.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct BalancerSettings {
+    /// Number of active operations.
+    pub active: usize,
+    /// Whether automatic balancing is on.
+    pub automatic: bool,
+    /// Size threshold of automatic splits.
+    pub split_bytes: u64,
+    /// Load threshold of automatic splits, in keys per second.
+    pub split_load: u64,
+}
+
+/// Observed state of the cluster. Reset when this node loses meta leadership.
+#[derive(Debug, Clone, Default)]
+pub struct ObservedState {
+    /// Balancer settings.
+    pub(super) settings: BalancerSettings,
+    /// Unreachable nodes, and since when.
+    pub(super) silent: BTreeMap<u64, Instant>,
+    /// Last reported disk usage of each node.
+    pub(super) disks: BTreeMap<u64, Disk>,
+    /// Nodes whose free disk space is below the reserve.
+    pub(super) full: BTreeSet<u64>,
+    /// Leaving replicas that their groups have removed. Only their files remain to be deleted.
+    pub(super) removed: BTreeSet<u64>,
+    /// Size of each shard in bytes, as reported by its leader.
+    pub(super) bytes: BTreeMap<u64, u64>,
+    /// Shards whose leaders report no out-of-range keys.
+    pub(super) cleaned: BTreeSet<u64>,
+    /// Keys read and written per second, by shard and node.
+    pub(super) loads: BTreeMap<(u64, u64), u64>,
+    /// Leader node of each shard.
+    pub(super) leaders: BTreeMap<u64, u64>,
+    /// Shards to check again because their leader or membership may have changed.
+    pub(super) to_recheck: BTreeSet<u64>,
+    /// Reason why each large or hot shard is not split automatically.
+    pub(super) unsplit: BTreeMap<u64, String>,
+    /// Replicas reported as damaged, absent or stopped, and since when.
+    pub(super) damaged: BTreeMap<u64, Instant>,
+    /// Damaged replicas that still vote.
+    pub(super) damaged_voting: BTreeSet<u64>,
+    /// Lost replicas in each node's last report.
+    pub(super) reported_lost: BTreeMap<u64, BTreeSet<u64>>,
+    /// Nodes and (shard, node) pairs that get no new replicas for now.
+    pub(super) avoided_nodes: BTreeSet<u64>,
+    pub(super) avoided_places: BTreeSet<(u64, u64)>,
+    /// The node ids, and when they last changed.
+    pub(super) nodes: Option<(Vec<u64>, Instant)>,
+    /// Time of each node's last report.
+    pub(super) reported: BTreeMap<u64, Instant>,
+    /// Nodes that respond but have not opened their replicas yet, and since when.
+    pub(super) starting: BTreeMap<u64, Instant>,
+    /// Latest time at which any reporting node had, or before a restart may have had, contact with
+    /// each node.
+    pub(super) last_contact: BTreeMap<u64, Instant>,
+}
+
+/// Returns a lower bound on the time since the last contact. Without contact since this node
+/// started, there may have been some just before.
+pub(super) fn contact_age(silence: Option<Duration>, up: Duration) -> Duration {
+    silence.unwrap_or(up)
+}
+
+impl ObservedState {
+    /// Applies a node's report. Returns the term of each shard that the node leads.
+    pub(super) fn apply_report(
+        &mut self,
+        node: u64,
+        report: &peer::NodeReport,
+        now: Instant,
+    ) -> BTreeMap<u64, u64> {
+        self.reported.insert(node, now);
+        self.starting.remove(&node);
+        for last_contact in &report.heard {
+            let at = now.checked_sub(Duration::from_millis(last_contact.silent_ms)).unwrap_or(now);
+            let last = self.last_contact.entry(last_contact.node).or_insert(at);
+            *last = at.max(*last);
+        }
+        if report.disk_total_bytes > 0 {
+            let (capacity, reserve) = (report.disk_total_bytes, report.disk_reserve_bytes);
+            let used = capacity.saturating_sub(report.disk_free_bytes);
+            self.disks.insert(node, Disk { capacity, used, reserve });
+            let more = if self.full.contains(&node) { reserve / HYSTERESIS_DIVISOR } else { 0 };
+            match report.disk_free_bytes < reserve.saturating_add(more) {
+                true => self.full.insert(node),
+                false => self.full.remove(&node),
+            };
+        }
+        let (mut leads, mut lost) = (BTreeMap::new(), BTreeSet::new());
+        self.loads.retain(|(_, at), _| *at != node);
+        for replica in &report.replicas {
+            let Ok(replica) = v1::GroupStatus::decode(replica.clone()) else { continue };
+            match votes_damaged(&replica) {
+                true => self.damaged_voting.insert(replica.replica),
+                false => self.damaged_voting.remove(&replica.replica),
+            };
+            if is_lost_role(&replica.role) {
+                self.damaged.entry(replica.replica).or_insert(now);
+                lost.insert(replica.replica);
+                continue;
+            }
+            self.damaged.remove(&replica.replica);
+            let load = replica.reads_per_second.saturating_add(replica.writes_per_second);
+            self.loads.insert((replica.shard, node), load);
+            if replica.role == "leader" {
+                leads.insert(replica.shard, replica.term);
+                self.bytes.insert(replica.shard, replica.state_bytes);
+                match replica.foreign_free > 0 {
+                    true => self.cleaned.insert(replica.shard),
+                    false => self.cleaned.remove(&replica.shard),
+                };
+            }
+        }
+        // A freshly started node may briefly report the child of a pending split as absent.
+        let before = self.reported_lost.insert(node, lost.clone()).unwrap_or_default();
+        for replica in before.difference(&lost) {
+            self.damaged.remove(replica);
+        }
+        leads
+    }
+
+    /// Copies the balancer settings and the number of active operations.
+    pub(super) fn note_settings(&mut self, operations: &Operations) {
+        self.settings = BalancerSettings {
+            active: operations.active().count(),
+            automatic: !operations.manual,
+            split_bytes: operations.split_bytes(),
+            split_load: operations.split_load(),
+        };
+    }
+
+    /// Drops the state of nodes and shards that have left the map.
+    pub(super) fn prune(&mut self, map: &v1::ShardMap) {
+        // Use sets: there may be thousands of entries, several times a second.
+        let nodes: BTreeSet<u64> = map.nodes.iter().map(|node| node.id).collect();
+        let shards: BTreeSet<u64> = map.shards.iter().map(|shard| shard.id).collect();
+        let is_node = |id: &u64| nodes.contains(id);
+        let is_shard = |id: &u64| shards.contains(id);
+        // An unreachable node's last report either reflected its shutdown or will be repeated.
+        let replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
+        let replicas = replicas.filter(|replica| !self.silent.contains_key(&replica.node));
+        let replicas: BTreeSet<u64> = replicas.map(|replica| replica.id).collect();
+        self.disks.retain(|node, _| is_node(node));
+        // An unreachable node takes no replicas anyway, and reports its disk when it returns.
+        self.full.retain(|node| is_node(node) && !self.silent.contains_key(node));
+        self.reported.retain(|node, _| is_node(node));
+        self.last_contact.retain(|node, _| is_node(node));
+        self.reported_lost.retain(|node, _| is_node(node));
+        self.starting.retain(|node, _| is_node(node));
+        self.bytes.retain(|shard, _| is_shard(shard));
+        self.cleaned.retain(is_shard);
+        self.loads.retain(|(shard, node), _| is_shard(shard) && is_node(node));
+        self.damaged.retain(|replica, _| replicas.contains(replica));
+        self.damaged_voting.retain(|replica| replicas.contains(replica));
+    }
+
+    /// Returns whether a node counts as reachable. One that is slow to open its replicas, or
+    /// crash-loops before that, serves nothing and counts as unreachable until it reports.
+    pub(super) fn is_reachable(&self, node: u64, silence: Option<Duration>, now: Instant) -> bool {
+        let since = self.starting.get(&node);
+        silence.is_some_and(|silence| silence < UNREACHABLE_AFTER)
+            && since.is_none_or(|since| now.duration_since(*since) < UNREACHABLE_AFTER)
+    }
+
+    /// Returns a shard's load summed over its replicas, so that leader changes do not affect it.
+    pub(super) fn load(&self, shard: u64) -> u64 {
+        let its = self.loads.range((shard, 0)..=(shard, u64::MAX));
+        its.fold(0, |sum, (_, load)| sum.saturating_add(*load))
+    }
+
+    /// Returns whether a replica has been reported lost for long enough to replace it.
+    pub(super) fn is_lost(&self, replica: u64, now: Instant) -> bool {
+        let since = self.damaged.get(&replica);
+        since.is_some_and(|since| now.duration_since(*since) >= LOST_AFTER)
+    }
+
+    /// Returns whether a node counts as permanently lost.
+    pub(super) fn is_node_lost(
+        &self,
+        node: &v1::Node,
+        operations: &Operations,
+        now: Instant,
+    ) -> bool {
+        let down_after = Duration::from_millis(operations.down_after_ms());
+        let silent = self.silent.get(&node.id);
+        node.state() == NodeState::Gone
+            || silent.is_some_and(|since| now.duration_since(*since) >= down_after)
+    }
+
+    pub(super) fn role(&self, node: &v1::Node, operations: &Operations, now: Instant) -> NodeRole {
+        match node.state() {
+            _ if self.is_node_lost(node, operations, now) => NodeRole::Lost,
+            NodeState::Decommissioning | NodeState::Decommissioned => NodeRole::Leaves,
+            _ if self.silent.contains_key(&node.id) => NodeRole::Absent,
+            NodeState::Active if !self.accepts_replicas(node.id) => NodeRole::Keeps,
+            state => NodeRole::of(state),
+        }
+    }
+
+    /// Returns whether a node's disk space and recent failures allow new replicas.
+    pub(super) fn accepts_replicas(&self, node: u64) -> bool {
+        !self.full.contains(&node) && !self.avoided_nodes.contains(&node)
+    }
+
+    /// Returns the (shard, node) pairs without space for the read replicas that the `left` nodes
+    /// shed. Without this check, two nearly full disks would fill each other in turn.
+    pub(super) fn without_space(
+        &self,
+        map: &v1::ShardMap,
+        left: &BTreeSet<u64>,
+    ) -> BTreeSet<(u64, u64)> {
+        let goes = |replica: &v1::Replica| {
+            replica.role() == v1::ReplicaRole::Learner && left.contains(&replica.node)
+        };
+        let shards = map.shards.iter().filter(|shard| shard.replicas.iter().any(goes));
+        let is_tight = |shard: u64, disk: &Disk| {
+            // A shard of unknown size fits nowhere. Nothing fits on a node with an unknown reserve;
+            // the first release does not report it.
+            let bytes = self.bytes.get(&shard).copied().unwrap_or(u64::MAX);
+            let used = disk.used.saturating_add(bytes);
+            disk.reserve == 0 || Disk { used, ..*disk }.shortfall() > 0
+        };
+        let tight = shards.flat_map(|shard| {
+            let disks = self.disks.iter().filter(move |(_, disk)| is_tight(shard.id, disk));
+            disks.map(move |(node, _)| (shard.id, *node))
+        });
+        tight.collect()
+    }
+
+    /// Returns whether a node is reachable and has reported. Such a node sheds only replicas that
+    /// do not fit.
+    pub(super) fn is_available(&self, node: u64) -> bool {
+        self.reported.contains_key(&node) && !self.silent.contains_key(&node)
+    }
+
+    /// Returns whether a majority of a shard's voters is reachable, as membership changes require.
+    pub(super) fn has_majority(&self, shard: &v1::Shard) -> bool {
+        has_majority(shard, &self.silent.keys().copied().collect())
+    }
+
+    /// Returns the leaving replicas that only await deletion on unreachable nodes.
+    pub(super) fn left_behind(&self, leaving: &[peer::LeavingReplica]) -> BTreeSet<u64> {
+        let is_idle = |leaving: &&peer::LeavingReplica| {
+            self.removed.contains(&leaving.replica) && self.silent.contains_key(&leaving.node)
+        };
+        leaving.iter().filter(is_idle).map(|leaving| leaving.replica).collect()
+    }
+
+    /// Backdates each node's outage from this controller's first observation (`began`) to the last
+    /// possible contact with any node, so that the grace period survives a change of controller.
+    /// Applies only once all reachable nodes have reported. Another unreachable node may have had
+    /// contact until it dropped out itself, so news of it can move the start forward.
+    pub(super) fn silent_since(
+        &self,
+        map: &v1::ShardMap,
+        began: &BTreeMap<u64, Instant>,
+    ) -> BTreeMap<u64, Instant> {
+        let is_over =
+            |node: &v1::Node| matches!(node.state(), NodeState::Gone | NodeState::Decommissioned);
+        let has_reported = |node: &v1::Node| {
+            is_over(node) || began.contains_key(&node.id) || self.reported.contains_key(&node.id)
+        };
+        if !map.nodes.iter().all(has_reported) {
+            return began.clone();
+        }
+        let observers: Vec<u64> = map
+            .nodes
+            .iter()
+            .filter(|node| !is_over(node) && began.contains_key(&node.id))
+            .map(|node| node.id)
+            .collect();
+        let since = |(node, began): (&u64, &Instant)| {
+            // The node's own last contact, and that of other unreachable nodes that may have
+            // reached it until then.
+            let moments = std::iter::once(node)
+                .chain(&observers)
+                .map(|observer| self.last_contact.get(observer));
+            let last = moments.map(|last_contact| last_contact.copied().unwrap_or(*began)).max();
+            (*node, last.map_or(*began, |last| last.min(*began)))
+        };
+        began.iter().map(since).collect()
+    }
+
+    /// Returns the nodes that balancing waits for: all but removed nodes and lost nodes without
+    /// voters.
+    fn expected<'a>(
+        &'a self,
+        snapshot: &'a RecordSet,
+        now: Instant,
+    ) -> impl Iterator<Item = &'a v1::Node> {
+        let map = &snapshot.map;
+        map.nodes.iter().filter(move |node| {
+            !matches!(node.state(), NodeState::Gone | NodeState::Decommissioned)
+                && (!self.is_node_lost(node, &snapshot.operations, now) || votes(map, node.id))
+        })
+    }
+
+    /// Returns the expected nodes that are unreachable.
+    pub(super) fn missing_nodes<'a>(
+        &'a self,
+        snapshot: &'a RecordSet,
+        now: Instant,
+    ) -> impl Iterator<Item = u64> + 'a {
+        let expected = self.expected(snapshot, now).map(|node| node.id);
+        expected.filter(move |node| self.silent.contains_key(node))
+    }
+
+    /// Returns whether the cluster is stable enough to balance: the node set is unchanged for a
+    /// while, all nodes are reachable and have reported, no replica is lost, and all shard sizes
+    /// are known. Partial sizes would look like imbalance.
+    pub(super) fn is_stable(&self, snapshot: &RecordSet, now: Instant) -> bool {
+        let since = self.nodes.as_ref().map(|(_, since)| *since);
+        let sized = |shard: &v1::Shard| shard.forming || self.bytes.contains_key(&shard.id);
+        since.is_some_and(|at| now.duration_since(at) >= SETTLED_AFTER)
+            && self.missing_nodes(snapshot, now).next().is_none()
+            && self.damaged.is_empty()
+            && snapshot.map.shards.iter().all(sized)
+            && self.expected(snapshot, now).all(|node| self.reported.contains_key(&node.id))
+    }
+}
+
+/// Returns whether the map has a voter on a node. Read replicas do not count: they stay forever if
+/// no other node can take them.
+fn votes(map: &v1::ShardMap, node: u64) -> bool {
+    let mut replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
+    replicas.any(|replica| replica.node == node && replica.role() == v1::ReplicaRole::Voter)
+}
+
+/// Returns whether a majority of a shard's voters is outside `silent`.
+pub(super) fn has_majority(shard: &v1::Shard, silent: &BTreeSet<u64>) -> bool {
+    let voters = shard.replicas.iter().filter(|replica| replica.role() == v1::ReplicaRole::Voter);
+    let (last_contact, all) = voters.fold((0, 0), |(last_contact, all), voter| {
+        (last_contact + usize::from(!silent.contains(&voter.node)), all + 1)
+    });
+    2 * last_contact > all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn map(nodes: u64) -> v1::ShardMap {
+        let node = |id| v1::Node { id, state: NodeState::Active.into(), ..Default::default() };
+        v1::ShardMap { nodes: (1..=nodes).map(node).collect(), ..Default::default() }
+    }
+
+    fn last_contact(others: &[(u64, Duration)]) -> peer::NodeReport {
+        let one = |(node, silent): &(u64, Duration)| peer::NodeHeard {
+            node: *node,
+            silent_ms: silent.as_millis() as u64,
+        };
+        peer::NodeReport { heard: others.iter().map(one).collect(), ..Default::default() }
+    }
+
+    #[test]
+    fn grace_period_survives_a_controller_change() {
+        // n4 is down. n1 to n3 are up; n3 started a minute ago.
+        let (map, now) = (map(4), Instant::now() + 1_000 * SECOND);
+        let (mut known, began) = (ObservedState::default(), BTreeMap::from([(4, now)]));
+        known.apply_report(1, &last_contact(&[(2, SECOND), (4, 70 * SECOND)]), now);
+        known.apply_report(3, &last_contact(&[(1, SECOND), (4, 60 * SECOND)]), now);
+        assert_eq!(known.silent_since(&map, &began)[&4], now, "n2 has not reported");
+        known.apply_report(2, &last_contact(&[(4, 50 * SECOND)]), now);
+        known.silent = known.silent_since(&map, &began);
+        assert_eq!(known.silent[&4], now - 50 * SECOND, "the last contact of any node");
+        let (operations, later) = (Operations::default(), now + 250 * SECOND);
+        assert!(known.is_node_lost(&map.nodes[3], &operations, later), "the five minutes are over");
+        assert!(!known.is_node_lost(&map.nodes[3], &operations, later - SECOND), "and not sooner");
+    }
+
+    #[test]
+    fn node_stuck_in_startup_counts_as_unreachable() {
+        let (mut known, now) = (ObservedState::default(), Instant::now());
+        assert!(known.is_reachable(3, Some(SECOND), now));
+        assert!(
+            !known.is_reachable(3, Some(UNREACHABLE_AFTER), now)
+                && !known.is_reachable(3, None, now)
+        );
+        known.starting.insert(3, now);
+        assert!(known.is_reachable(3, Some(SECOND), now + 4 * SECOND), "still starting normally");
+        assert!(!known.is_reachable(3, Some(SECOND), now + 5 * SECOND));
+        known.apply_report(3, &last_contact(&[]), now + 9 * SECOND);
+        assert!(known.is_reachable(3, Some(SECOND), now + 9 * SECOND));
+    }
+
+    #[test]
+    fn replica_is_lost_only_while_reported_lost() {
+        let absent = |replica| {
+            let role = crate::control::commands::membership::ABSENT.to_owned();
+            v1::GroupStatus { replica, role, ..Default::default() }.encode_to_vec().into()
+        };
+        let report = |replicas: &[u64]| peer::NodeReport {
+            replicas: replicas.iter().copied().map(absent).collect(),
+            ..Default::default()
+        };
+        let (mut known, now) = (ObservedState::default(), Instant::now());
+        known.apply_report(1, &report(&[7, 8]), now);
+        known.apply_report(2, &report(&[9]), now + SECOND);
+        // The node has now learned that a pending split will create replica 7.
+        known.apply_report(1, &report(&[8]), now + 2 * SECOND);
+        let lost = |replica| known.is_lost(replica, now + 12 * SECOND);
+        assert_eq!([7, 8, 9].map(lost), [false, true, true]);
+    }
+
+    #[test]
+    fn shed_read_replicas_need_space_on_the_target() {
+        let replica = |node, role: v1::ReplicaRole| v1::Replica {
+            id: node,
+            node,
+            role: role.into(),
+            ..Default::default()
+        };
+        let shard =
+            |id, role| v1::Shard { id, replicas: vec![replica(1, role)], ..Default::default() };
+        let shards = vec![shard(5, v1::ReplicaRole::Learner), shard(6, v1::ReplicaRole::Voter)];
+        let map = v1::ShardMap { shards, ..map(3) };
+        let disk = |used| Disk { capacity: 100, used, reserve: 10 };
+        let mut known = ObservedState {
+            disks: [(1, disk(95)), (2, disk(71)), (3, disk(70))].into(),
+            bytes: [(5, 10), (6, 90)].into(),
+            ..ObservedState::default()
+        };
+        assert_eq!(known.without_space(&map, &[1].into()), [(5, 1), (5, 2)].into());
+        assert_eq!(known.without_space(&map, &BTreeSet::new()), BTreeSet::new());
+        known.disks.insert(4, Disk { capacity: 100, used: 0, reserve: 0 });
+        assert!(
+            known.without_space(&map, &[1].into()).contains(&(5, 4)),
+            "a node of the first release"
+        );
+        known.disks.remove(&4);
+        known.bytes.remove(&5);
+        assert_eq!(
+            known.without_space(&map, &[1].into()),
+            [(5, 1), (5, 2), (5, 3)].into(),
+            "unknown shard size"
+        );
+    }
+
+    #[test]
+    fn unreachable_node_is_not_counted_as_full() {
+        let (map, now) = (map(2), Instant::now());
+        let mut known = ObservedState { full: [1, 2].into(), ..ObservedState::default() };
+        known.silent.insert(2, now);
+        known.prune(&map);
+        assert_eq!(known.full, [1].into());
+    }
+
+    #[test]
+    fn outage_is_not_backdated_if_a_peer_has_contact() {
+        let (map, now) = (map(3), Instant::now() + 1_000 * SECOND);
+        let (mut known, since) = (ObservedState::default(), now - 9 * SECOND);
+        known.apply_report(1, &last_contact(&[(3, 400 * SECOND)]), now);
+        known.apply_report(2, &last_contact(&[(3, Duration::ZERO)]), now);
+        let began = BTreeMap::from([(3, since)]);
+        assert_eq!(known.silent_since(&map, &began)[&3], since, "n2 still reaches n3");
+    }
+
+    #[test]
+    fn unreachable_peer_may_have_had_contact() {
+        // Only n2, the former controller, reaches n3. n2 drops out; n1 takes over, and n4 is up.
+        let (map, now) = (map(4), Instant::now() + 1_000 * SECOND);
+        let (mut known, operations) = (ObservedState::default(), Operations::default());
+        let mut began = BTreeMap::from([(3, now - 5 * SECOND), (2, now)]);
+        known.apply_report(1, &last_contact(&[(2, 5 * SECOND), (3, 400 * SECOND)]), now);
+        known.apply_report(4, &last_contact(&[(2, 6 * SECOND), (3, 400 * SECOND)]), now);
+        known.silent = known.silent_since(&map, &began);
+        assert_eq!(known.silent[&3], now - 5 * SECOND, "n2 may have reached n3 until then");
+        assert_eq!(known.silent[&2], now - 5 * SECOND);
+        assert!(!known.is_node_lost(&map.nodes[2], &operations, now));
+        // Both stay unreachable, and n3's grace period keeps running.
+        began.insert(3, now);
+        let later = now + 200 * SECOND;
+        known.apply_report(1, &last_contact(&[(2, 205 * SECOND), (3, 600 * SECOND)]), later);
+        known.apply_report(4, &last_contact(&[(2, 206 * SECOND), (3, 600 * SECOND)]), later);
+        assert_eq!(known.silent_since(&map, &began)[&3], now - 5 * SECOND);
+        // n2 was only partitioned, and reached n3 all along.
+        began.remove(&2);
+        known.apply_report(2, &last_contact(&[(1, SECOND), (3, SECOND)]), later);
+        assert_eq!(
+            known.silent_since(&map, &began)[&3],
+            now,
+            "this controller's first observation"
+        );
+    }
+
+    #[test]
+    fn restarted_peer_may_have_had_contact() {
+        // As above, but n2 only restarted a second ago, after three seconds down.
+        let (map, now) = (map(4), Instant::now() + 1_000 * SECOND);
+        let (mut known, began) = (ObservedState::default(), BTreeMap::from([(3, now)]));
+        known.apply_report(1, &last_contact(&[(2, SECOND), (3, 400 * SECOND)]), now);
+        known.apply_report(4, &last_contact(&[(2, SECOND), (3, 400 * SECOND)]), now);
+        known.apply_report(2, &last_contact(&[(1, SECOND), (3, contact_age(None, SECOND))]), now);
+        assert_eq!(known.silent_since(&map, &began)[&3], now - SECOND);
+        assert_eq!(contact_age(Some(9 * SECOND), 70 * SECOND), 9 * SECOND, "known contact");
+    }
+}

@@ -1,0 +1,642 @@
+//! Reconciles replicas with the read replica settings and the moves of operations.
+//!
+//! The controller records the desired state, then takes one step at a time. Each step is recorded
+//! first or idempotent, so the next controller can resume. Groups are the authority on membership:
+//! the map copies their epochs and, once a change is complete, their voters.
+//!
+//! A read replica is *recorded* as joining under a fresh id, *created* on its node, *added* to its
+//! group, and marked *readable* once it has caught up. A departing replica first moves from the map
+//! to the `leaving` record. Then its group removes it, its node destroys it, and the record drops
+//! it.
+//!
+//! A voter joins like a read replica. Once it has caught up, one membership change swaps it for the
+//! voter that it replaces, which then leaves like any replica. A joint configuration left by a
+//! failed leader is finished before anything else.
+//!
+//! A replica that its node cannot create, or that makes no progress, is abandoned after a while and
+//! placed elsewhere. A damaged replica is replaced the same way, under a fresh id.
+//!
+//! Between a membership change and the map update, writes with the old epoch are refused. So a
+//! shard's turn ends with the change, the epoch is recorded immediately, and no shard waits for
+//! another's map to be published. Key reads check only the arc.
+
+mod schedule;
+mod liveness;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use coracle_proto::shard_map::NodeId;
+use coracle_proto::{peer, v1};
+use futures_util::{FutureExt, StreamExt};
+use peer::MemberChange;
+use peer::cluster_command::Kind;
+use prost::Message;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::control::commands::membership::is_lost_role;
+use crate::control::controller::{
+    COMMAND_TIMEOUT, CommandTarget, Controller, PUBLISH_TIMEOUT, create_command,
+};
+use crate::control::decide::balancer;
+use crate::control::decide::operations::{self, Reachability};
+use crate::control::decide::replica_backoff::ReplicaBackoff;
+use crate::control::decide::replica_records::{
+    Constraints, ReplicaChange, apply_change, apply_plan, is_voter,
+};
+use crate::control::decide::replica_step::{
+    MemberState, NodeLiveness, Recorded, ReplicaFacts, ReplicaStep, next,
+};
+use crate::control::observed::{ObservedState, UNREACHABLE_AFTER};
+use crate::control::records::{Operations, RecordSet, RecordsError};
+use schedule::{ROUND_MAX, ShardTurns};
+
+/// Interval between reconciliation rounds.
+const ROUND_INTERVAL: Duration = Duration::from_millis(200);
+/// Minimum interval between balancer runs, each of which may plan the whole cluster.
+const BALANCE_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum of that interval in multiples of the last run's duration: large clusters plan slowly.
+const BALANCE_IDLE_FACTOR: u32 = 20;
+/// Time for which a joining replica's node may be unreachable before another node is tried.
+const GRACE: Duration = Duration::from_secs(60);
+/// Maximum replication lag of a caught-up replica.
+const CAUGHT_UP_LAG: Duration = Duration::from_millis(500);
+/// Maximum lag in entries. Needed because a newly elected leader knows no entry ages.
+const CAUGHT_UP_ENTRIES: u64 = 1_000;
+
+/// In-memory reconciliation state. Reset when this node loses meta leadership.
+#[derive(Default)]
+struct Reconciler {
+    /// Replicas whose creation was acknowledged.
+    made: BTreeSet<u64>,
+    /// Last reported leader of each shard.
+    leaders: BTreeMap<u64, NodeId>,
+    /// Start of each shard's last turn.
+    worked: BTreeMap<u64, Instant>,
+    /// Shards with a turn in flight.
+    in_flight: BTreeSet<u64>,
+    /// Nodes unreachable from this node, and since when.
+    no_contact: BTreeMap<u64, Instant>,
+    /// The same nodes, backdated with other nodes' reports.
+    silent: BTreeMap<u64, Instant>,
+    /// Consecutive failed requests without a leader hint, by shard.
+    failed: BTreeMap<u64, usize>,
+    /// Leaving replicas that their groups have removed.
+    removed: BTreeSet<u64>,
+    backoff: ReplicaBackoff,
+    /// Start and duration of the last balancer run.
+    balanced_at: Option<(Instant, Duration)>,
+}
+
+/// Input of one shard's reconciliation turn.
+pub(super) struct ShardJob {
+    pub(super) shard: v1::Shard,
+    leaving: Vec<peer::LeavingReplica>,
+    /// Presumed leader. `None` without a reachable quorum, since a leader could confirm nothing.
+    ask: Option<NodeId>,
+    made: BTreeSet<u64>,
+    liveness: BTreeMap<u64, NodeLiveness>,
+    silent: BTreeSet<u64>,
+    /// Replicas that have been joining for too long.
+    stuck: BTreeSet<u64>,
+}
+
+/// Result of one shard's turn.
+#[derive(Default)]
+pub(super) struct ShardOutcome {
+    shard: u64,
+    pub(super) made: Vec<u64>,
+    /// Replicas that their nodes refused to create.
+    refused: Vec<u64>,
+    /// Matched log index of each replica.
+    matched: Vec<(u64, u64)>,
+    /// Nodes on which a replica was abandoned, and whether it was lost rather than stuck.
+    abandoned: Vec<(u64, bool)>,
+    leader: Option<NodeId>,
+    /// Leaving replicas that are no longer members.
+    removed: Vec<u64>,
+    pub(super) changes: Vec<ReplicaChange>,
+}
+
+impl Controller {
+    /// Runs the control loops, which act while this node leads the meta group.
+    pub async fn run_control_loops(&self, stop: CancellationToken) {
+        let (survey, spread) = (self.poll_nodes(&stop), self.reconcile_leaders(&stop));
+        let (tend, reshape) = (self.reconcile_replicas(&stop), self.reconcile_reshapes(&stop));
+        // The loops are independent, so a hung node or an election in one does not delay the
+        // others.
+        futures_util::future::join4(tend, survey, spread, reshape).await;
+    }
+
+    async fn reconcile_replicas(&self, stop: &CancellationToken) {
+        let (mut state, mut turns) = (Reconciler::default(), ShardTurns::default());
+        loop {
+            tokio::select! {
+                () = stop.cancelled() => return,
+                () = tokio::time::sleep(ROUND_INTERVAL) => {}
+            }
+            let leads = self.leads_meta();
+            if !leads {
+                state = Reconciler::default();
+                *self.observed.lock() = ObservedState::default();
+            }
+            let act = async {
+                match leads {
+                    true => self.reconcile_round(&mut state, &mut turns).await,
+                    // Let in-flight turns finish instead of cancelling them between steps.
+                    false => turns.end().await,
+                }
+            };
+            tokio::select! {
+                () = stop.cancelled() => return,
+                () = act => {}
+            }
+        }
+    }
+
+    async fn reconcile_round<'a>(&'a self, state: &mut Reconciler, turns: &mut ShardTurns<'a>) {
+        let Ok(snapshot) = self.records.load().await else {
+            return;
+        };
+        self.observed.lock().note_settings(&snapshot.operations);
+        self.refresh_observed(&snapshot.map, state);
+        state.forget_gone(&snapshot.leaving);
+        let joining = {
+            let known = self.observed.lock();
+            let joining = snapshot.map.shards.iter().flat_map(|shard| {
+                let bytes = known.bytes.get(&shard.id).copied().unwrap_or(0);
+                let joining = shard.replicas.iter().filter(|replica| replica.joining);
+                joining.map(move |replica| (replica.id, bytes))
+            });
+            joining.collect()
+        };
+        state.backoff.track(Instant::now(), &joining);
+        let snapshot = match self.record_plan(snapshot, state).await {
+            Ok(snapshot) => snapshot,
+            Err(error) => {
+                tracing::info!(%error, "read replicas could not be planned");
+                return;
+            }
+        };
+        let jobs = self.jobs(&snapshot, state);
+        state.in_flight.extend(jobs.iter().map(|job| job.shard.id));
+        let ShardTurns { working, publishing } = turns;
+        working.extend(jobs.into_iter().map(|job| self.reconcile_shard(job).boxed()));
+        let mut over = std::pin::pin!(tokio::time::sleep(ROUND_MAX));
+        while !(working.is_empty() && publishing.is_empty()) {
+            let mut changes = tokio::select! {
+                biased;
+                Some(outcome) = working.next(), if !working.is_empty() => state.absorb(outcome),
+                Some(()) = publishing.next(), if !publishing.is_empty() => continue,
+                // A hung node delays only its own shards. Nothing else may run while a failpoint
+                // pauses.
+                () = &mut over, if self.failpoints.pause_ms() == 0 => return,
+            };
+            // Batch the other finished turns into the same write.
+            while let Some(Some(outcome)) = working.next().now_or_never() {
+                changes.extend(state.absorb(outcome));
+            }
+            if let Some(map) = self.record(&changes).await {
+                self.change_failpoints(&changes).await;
+                // Publish concurrently, so that a hung node does not delay other shards' changes.
+                publishing.push(async move { self.publish(&map).await }.boxed());
+            }
+        }
+    }
+
+    /// Records the replicas to add and remove. Returns the updated records.
+    async fn record_plan(
+        &self,
+        snapshot: RecordSet,
+        state: &mut Reconciler,
+    ) -> Result<RecordSet, RecordsError> {
+        let known = self.observed.lock().clone();
+        let mut constraints = state.constraints();
+        constraints.avoided.nodes.extend(&known.full);
+        let (now, now_ms) = (Instant::now(), self.records.now_ms());
+        let lost = snapshot.map.nodes.iter();
+        let lost = lost.filter(|node| known.is_node_lost(node, &snapshot.operations, now));
+        let lost: BTreeSet<u64> = lost.map(|node| node.id).collect();
+        constraints.shedding = &known.full | &lost;
+        constraints
+            .avoided
+            .places
+            .extend(known.without_space(&snapshot.map, &constraints.shedding));
+        let balance_due = state.balance_due(&known, now);
+        let grace = self.failpoints.grace(GRACE);
+        let given_up = state.silent.iter().filter(|(_, since)| now - **since >= grace);
+        let full = known.full.iter().map(|node| (*node, "has a disk under its reserve"));
+        let reach = Reachability {
+            lost,
+            silent: state.silent.keys().copied().collect(),
+            closed: full.chain(given_up.map(|(node, _)| (*node, "does not answer"))).collect(),
+        };
+        let enter = |snapshot: &mut RecordSet| {
+            let learners = apply_plan(snapshot, &constraints);
+            let begun = balance_due && balancer::schedule(snapshot, &known, now, now_ms);
+            operations::advance(snapshot, &reach, now_ms) | begun | learners
+        };
+        let mut snapshot = snapshot;
+        let is_new = enter(&mut snapshot);
+        state.balanced_at =
+            if balance_due { Some((now, now.elapsed())) } else { state.balanced_at };
+        if !is_new {
+            return Ok(snapshot);
+        }
+        let mut before = Operations::default();
+        let entered = self.records.change_all(|snapshot| {
+            before.clone_from(&snapshot.operations);
+            Ok(enter(snapshot))
+        });
+        let entered = entered.await?;
+        self.operation_failpoints(&before, &entered.operations).await;
+        self.publish(&entered.map).await;
+        Ok(entered)
+    }
+
+    /// Reads a group's membership and takes the next step for each of its replicas.
+    async fn reconcile_shard(&self, job: ShardJob) -> ShardOutcome {
+        let shard = &job.shard;
+        let mut outcome = ShardOutcome { shard: shard.id, ..ShardOutcome::default() };
+        let query = peer::ChangeMembers { shard: shard.id, ..Default::default() };
+        let Some(ask) = job.ask else {
+            given_up(&job, &mut outcome);
+            return outcome;
+        };
+        let mut group = match self.ask_leader(ask, query).await {
+            Ok(group) => group,
+            Err((why, leader)) => {
+                tracing::debug!(shard = shard.id, node = ask.0, why, "membership read failed");
+                outcome.leader = leader;
+                given_up(&job, &mut outcome);
+                return outcome;
+            }
+        };
+        outcome.leader = Some(ask);
+        if group.joint {
+            match self.finish_joint(ask, shard.id).await {
+                Ok(reply) => group = reply,
+                Err((why, leader)) => {
+                    tracing::info!(shard = shard.id, why, "failed to leave joint configuration");
+                    outcome.leader = leader;
+                    return outcome;
+                }
+            }
+        }
+        if let Some(change) = voters_changed(shard, &group) {
+            outcome.changes.push(change);
+            return outcome;
+        }
+        for (replica, node, recorded) in candidates(&job, &group) {
+            let member = group.members.iter().find(|member| member.replica == replica);
+            outcome.matched.extend(member.map(|member| (replica, member.matched_index)));
+            let is = member.map_or(MemberState::Absent, membership);
+            if (recorded, is) == (Recorded::Leaving, MemberState::Absent) {
+                outcome.removed.push(replica);
+            }
+            let lost = match member {
+                Some(member) => self.is_lost(&job, recorded, member).await,
+                None => false,
+            };
+            let step = job.next(replica, node, recorded, is, lost);
+            if step != ReplicaStep::Wait {
+                tracing::info!(shard = shard.id, replica, node, lost, ?step, "a replica");
+            }
+            if step == ReplicaStep::Withdraw && (lost || job.stuck.contains(&replica)) {
+                outcome.abandoned.push((node, lost));
+            }
+            let taken = self.step_with_failpoints(
+                step,
+                (&job, ask),
+                (replica, node),
+                &mut group,
+                &mut outcome,
+            );
+            let taken = taken.await;
+            if let Err(why) = &taken {
+                tracing::info!(shard = shard.id, replica, node, ?step, why, "step failed");
+            }
+            match step {
+                // The map must get the group's new epoch before any other step.
+                ReplicaStep::Add
+                | ReplicaStep::Remove
+                | ReplicaStep::Promote
+                | ReplicaStep::Retire => break,
+                // A failure on this node does not block the other replicas.
+                ReplicaStep::Make if taken.is_err() => outcome.refused.push(replica),
+                _ => {}
+            }
+        }
+        if group.epoch > shard.epoch {
+            outcome.changes.push(ReplicaChange::Epoch { shard: shard.id, epoch: group.epoch });
+        }
+        outcome
+    }
+
+    pub(super) async fn take_step(
+        &self,
+        step: ReplicaStep,
+        (job, ask): (&ShardJob, NodeId),
+        (replica, node): (u64, u64),
+        group: &mut v1::GroupStatus,
+        outcome: &mut ShardOutcome,
+    ) -> Result<(), String> {
+        let shard = job.shard.id;
+        let changed = |change| peer::ChangeMembers {
+            shard,
+            epoch: group.epoch,
+            change: i32::from(change),
+            replica,
+            node,
+            remove: 0,
+        };
+        match step {
+            ReplicaStep::Wait => {}
+            ReplicaStep::Make | ReplicaStep::Destroy if job.silent.contains(&node) => {}
+            ReplicaStep::Make => {
+                let made = v1::Replica { id: replica, node, ..Default::default() };
+                // The replica's log will supersede this descriptor's epoch.
+                self.send_create(node, create_command(&job.shard, &made, false)).await?;
+                outcome.made.push(replica);
+            }
+            ReplicaStep::Add | ReplicaStep::Remove => {
+                let change = match step {
+                    ReplicaStep::Add => MemberChange::AddLearner,
+                    _ => MemberChange::RemoveLearner,
+                };
+                let reply = self.ask_leader(ask, changed(change)).await;
+                *group = reply.map_err(|(why, leader)| {
+                    outcome.leader = leader;
+                    why
+                })?;
+            }
+            ReplicaStep::Promote | ReplicaStep::Retire => {
+                let (comes, goes) = match step {
+                    ReplicaStep::Promote => (replica, job.replaced_by(replica)),
+                    _ => (0, replica),
+                };
+                if group.epoch != job.shard.epoch {
+                    // The step is based on a stale membership: update the map first.
+                    return Ok(());
+                }
+                let voters = group.members.iter().filter(|m| m.role() == v1::ReplicaRole::Voter);
+                let is_alone = voters.count() == 1 && comes != 0;
+                if goes == group.replica && !is_alone {
+                    // The leader must transfer leadership before it is removed.
+                    let transfer = peer::HandOver { shard, to_node: 0 };
+                    return self.send_transfer(ask, transfer).await;
+                }
+                // A sole voter is removed only after its replacement votes.
+                let goes = if is_alone { 0 } else { goes };
+                let change = MemberChange::Voters;
+                let asked = peer::ChangeMembers { replica: comes, remove: goes, ..changed(change) };
+                *group = self.ask_leader(ask, asked).await.map_err(|(why, leader)| {
+                    outcome.leader = leader;
+                    why
+                })?;
+                outcome.changes.extend(voters_changed(&job.shard, group));
+            }
+            ReplicaStep::Settle => outcome.changes.push(ReplicaChange::Settle { shard, replica }),
+            ReplicaStep::Withdraw => {
+                let stray = job.is_stray(replica);
+                outcome.changes.push(ReplicaChange::Withdraw { shard, replica, node, stray });
+            }
+            ReplicaStep::Destroy => {
+                self.send_destroy(node, peer::DestroyReplica { shard, replica }).await?;
+                outcome.changes.push(ReplicaChange::Forget { replica });
+            }
+            ReplicaStep::Forget => outcome.changes.push(ReplicaChange::Forget { replica }),
+        }
+        Ok(())
+    }
+
+    /// Returns whether a replica is lost: its node has long reported so, or its leader has lost
+    /// contact and a probe confirms that it does not run.
+    async fn is_lost(&self, job: &ShardJob, recorded: Recorded, member: &v1::MemberStatus) -> bool {
+        let expected = matches!(recorded, Recorded::Joining | Recorded::Present);
+        if expected && self.observed.lock().is_lost(member.replica, Instant::now()) {
+            return true;
+        }
+        let no_contact = u128::from(member.heard_ms) >= UNREACHABLE_AFTER.as_millis();
+        if !expected || !no_contact || job.silent.contains(&member.node) {
+            return false;
+        }
+        let (id, node) = (member.replica, member.node);
+        let replica = v1::Replica { id, node, ..Default::default() };
+        let reply = self.probe(job.shard.id, replica, PUBLISH_TIMEOUT).await;
+        reply.is_some_and(|reply| is_lost_role(&reply.role))
+    }
+
+    /// Sends a membership command to a group's leader. The error carries a leader hint, if any.
+    pub(super) async fn ask_leader(
+        &self,
+        node: NodeId,
+        asked: peer::ChangeMembers,
+    ) -> Result<v1::GroupStatus, (String, Option<NodeId>)> {
+        let own = self.membership.identity().is_some_and(|(_, own)| own == node);
+        let answer = match own {
+            true => Ok(self.change_members(asked).await),
+            false => {
+                let kind = Kind::ChangeMembers(asked);
+                self.commands.command(CommandTarget::Node(node), kind, COMMAND_TIMEOUT).await
+            }
+        };
+        let reply = answer.map_err(|lost| (lost.why, None))?;
+        if !reply.error.is_empty() {
+            let instead = (reply.ask_node != 0).then_some(NodeId(reply.ask_node));
+            return Err((reply.error, instead));
+        }
+        v1::GroupStatus::decode(reply.body).map_err(|error| (error.to_string(), None))
+    }
+
+    /// Records changes. Returns the map to publish, if there were any.
+    async fn record(&self, changes: &[ReplicaChange]) -> Option<v1::ShardMap> {
+        if changes.is_empty() {
+            return None;
+        }
+        let recorded = self.records.change_all(|snapshot| {
+            let mut changed = false;
+            for change in changes {
+                changed |= apply_change(snapshot, change);
+            }
+            Ok(changed)
+        });
+        match recorded.await {
+            Ok(snapshot) => Some(snapshot.map),
+            Err(error) => {
+                tracing::info!(%error, "replicas could not be recorded");
+                None
+            }
+        }
+    }
+}
+
+impl ShardJob {
+    fn next(
+        &self,
+        replica: u64,
+        node: u64,
+        recorded: Recorded,
+        member: MemberState,
+        lost: bool,
+    ) -> ReplicaStep {
+        let home = self.liveness.get(&node).copied().unwrap_or(NodeLiveness::Gone);
+        let (made, stuck) = (self.made.contains(&replica), self.stuck.contains(&replica));
+        let becomes_voter = self.becomes_voter(replica);
+        next(ReplicaFacts { recorded, member, liveness: home, made, lost, stuck, becomes_voter })
+    }
+
+    /// Returns the voter that a replica replaces, or 0.
+    fn replaced_by(&self, replica: u64) -> u64 {
+        let replica = self.shard.replicas.iter().find(|known| known.id == replica);
+        replica.map_or(0, |replica| replica.replaces)
+    }
+
+    fn becomes_voter(&self, replica: u64) -> bool {
+        self.shard.replicas.iter().any(|known| known.id == replica && known.becomes_voter)
+    }
+
+    fn is_stray(&self, replica: u64) -> bool {
+        !self.shard.replicas.iter().any(|known| known.id == replica)
+    }
+}
+
+impl Reconciler {
+    /// Absorbs the result of a shard's turn. Returns the changes to record.
+    fn absorb(&mut self, outcome: ShardOutcome) -> Vec<ReplicaChange> {
+        let (now, shard) = (Instant::now(), outcome.shard);
+        self.in_flight.remove(&shard);
+        outcome.made.iter().for_each(|replica| self.backoff.note_create(now, *replica, false));
+        outcome.refused.iter().for_each(|replica| self.backoff.note_create(now, *replica, true));
+        for (replica, matched) in outcome.matched {
+            self.backoff.note_matched(now, replica, matched);
+        }
+        for (node, lost) in outcome.abandoned {
+            self.backoff.note_abandoned(now, shard, node, lost);
+        }
+        self.made.extend(outcome.made);
+        self.removed.extend(outcome.removed);
+        match outcome.leader {
+            Some(leader) => {
+                self.leaders.insert(shard, leader);
+                self.failed.remove(&shard);
+            }
+            None => {
+                self.leaders.remove(&shard);
+                *self.failed.entry(shard).or_default() += 1;
+            }
+        }
+        outcome.changes
+    }
+
+    /// Returns whether the balancer is due. A new controller waits for node reports, to learn which
+    /// disks are full.
+    fn balance_due(&self, known: &ObservedState, now: Instant) -> bool {
+        let is_early = self.balanced_at.is_some_and(|(at, took)| {
+            now.duration_since(at) < BALANCE_INTERVAL.max(took.saturating_mul(BALANCE_IDLE_FACTOR))
+        });
+        !is_early && !known.reported.is_empty()
+    }
+
+    /// Drops replicas that are no longer in the `leaving` record.
+    fn forget_gone(&mut self, leaving: &[peer::LeavingReplica]) {
+        let leaving: BTreeSet<u64> = leaving.iter().map(|leaving| leaving.replica).collect();
+        self.removed.retain(|replica| leaving.contains(replica));
+    }
+
+    fn constraints(&self) -> Constraints {
+        let now = Instant::now();
+        Constraints {
+            silent: self.silent.clone(),
+            avoided: self.backoff.avoided(now),
+            stalled: self.backoff.stalled(now),
+            ..Constraints::default()
+        }
+    }
+}
+
+/// Withdraws joining replicas that are stuck or on dead nodes, which needs no reply from the group.
+fn given_up(job: &ShardJob, outcome: &mut ShardOutcome) {
+    for (replica, node, recorded) in candidates(job, &v1::GroupStatus::default()) {
+        if job.next(replica, node, recorded, MemberState::NotRead, false) == ReplicaStep::Withdraw {
+            let (shard, stray) = (job.shard.id, false);
+            outcome.changes.push(ReplicaChange::Withdraw { shard, replica, node, stray });
+            if job.stuck.contains(&replica) {
+                outcome.abandoned.push((node, false));
+            }
+        }
+    }
+}
+
+/// Returns the replicas that may need a step. Leaving ones come first, since a joining one may need
+/// their node.
+fn candidates(job: &ShardJob, group: &v1::GroupStatus) -> Vec<(u64, u64, Recorded)> {
+    let leaving =
+        job.leaving.iter().map(|leaving| (leaving.replica, leaving.node, Recorded::Leaving));
+    let known = job.shard.replicas.iter().filter(|replica| !is_voter(replica) || replica.goes);
+    let known = known.map(|replica| {
+        let recorded = match (replica.joining, replica.goes) {
+            (true, _) => Recorded::Joining,
+            (false, true) => Recorded::Retiring,
+            (false, false) => Recorded::Present,
+        };
+        (replica.id, replica.node, recorded)
+    });
+    let known: Vec<_> = leaving.chain(known).collect();
+    let strays = group.members.iter().filter(|member| {
+        member.role() == v1::ReplicaRole::Learner
+            && known.iter().all(|(replica, _, _)| *replica != member.replica)
+    });
+    let strays = strays.map(|member| (member.replica, member.node, Recorded::Unknown));
+    let strays: Vec<_> = strays.collect();
+    known.into_iter().chain(strays).collect()
+}
+
+/// Returns the map change needed to match the group's quorum-confirmed voters.
+fn voters_changed(shard: &v1::Shard, group: &v1::GroupStatus) -> Option<ReplicaChange> {
+    if group.joint || group.epoch < shard.epoch {
+        return None;
+    }
+    let voters = group.members.iter().filter(|member| member.role() == v1::ReplicaRole::Voter);
+    let voters: BTreeSet<(u64, u64)> = voters.map(|voter| (voter.replica, voter.node)).collect();
+    let known = shard.replicas.iter().filter(|replica| is_voter(replica));
+    let known: BTreeSet<(u64, u64)> = known.map(|replica| (replica.id, replica.node)).collect();
+    let voters_differ = !voters.is_empty() && voters != known;
+    voters_differ.then(|| ReplicaChange::Voters {
+        shard: shard.id,
+        epoch: group.epoch,
+        voters: voters.into_iter().collect(),
+    })
+}
+
+fn membership(member: &v1::MemberStatus) -> MemberState {
+    if member.role() == v1::ReplicaRole::Voter {
+        return MemberState::Voter;
+    }
+    let near = member.lag_entries <= CAUGHT_UP_ENTRIES
+        && u128::from(member.lag_ms) <= CAUGHT_UP_LAG.as_millis();
+    // The lag of a learner that has never responded is unknown.
+    MemberState::Learner { caught_up: member.matched_index > 0 && near }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_controller_waits_for_node_reports() {
+        let (mut state, mut known, now) =
+            (Reconciler::default(), ObservedState::default(), Instant::now());
+        assert!(!state.balance_due(&known, now));
+        known.apply_report(1, &peer::NodeReport::default(), now);
+        assert!(state.balance_due(&known, now));
+        state.balanced_at = Some((now, Duration::ZERO));
+        assert!(!state.balance_due(&known, now), "it has just run");
+        assert!(state.balance_due(&known, now + BALANCE_INTERVAL));
+        // Otherwise planning a large cluster would occupy a whole core.
+        state.balanced_at = Some((now, BALANCE_INTERVAL));
+        assert!(!state.balance_due(&known, now + 19 * BALANCE_INTERVAL));
+        assert!(state.balance_due(&known, now + 20 * BALANCE_INTERVAL));
+    }
+}

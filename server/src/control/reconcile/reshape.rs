@@ -1,0 +1,491 @@
+//! Executes splits and merges on the controller.
+//!
+//! Each turn probes the replicas, asks the pure decision functions for the next action, and sends
+//! the command or records the change.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_proto::shard_map::{DEFAULT_KEYSPACE, Keyspace, KeyspaceId, NodeId};
+use coracle_proto::{peer, v1};
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
+use peer::ReshapeStep;
+use peer::cluster_command::Kind;
+use prost::Message;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::auto_reshape::AutoReshape;
+use crate::control::controller::{COMMAND_TIMEOUT, CommandTarget, Controller, PUBLISH_TIMEOUT};
+use crate::control::decide::reshape::{self, Action, Precondition, ReshapeChange, ReshapeFacts};
+use crate::control::failpoints::Failpoint;
+use crate::control::operations_record::has_ended;
+use crate::control::records::RecordSet;
+
+/// Interval between reconciliation rounds.
+const RESHAPE_INTERVAL: Duration = Duration::from_millis(100);
+/// Poll interval within a step. Short, because stale routes are refused meanwhile.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Wait for each node to prepare the child's store. It usually takes a fifth of this.
+const PREPARE_CHILD_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time slice of one operation.
+const TIME_SLICE: Duration = Duration::from_secs(2);
+/// Probe timeout while a shard is frozen.
+const FREEZE_PROBE_TIMEOUT: Duration = Duration::from_millis(150);
+/// Outright refusals by a group before the operation is cancelled.
+const REFUSALS_MAX: u32 = 20;
+/// Maximum hops to find a leader.
+const HOPS_MAX: usize = 3;
+
+/// In-memory reshape state. Reset when this node loses meta leadership.
+#[derive(Default)]
+struct ReshapeState {
+    automatic: AutoReshape,
+    /// By operation.
+    commands: BTreeMap<u64, CommandHistory>,
+    /// Operations with a turn in flight, and [`ORPHANS`].
+    in_flight: BTreeSet<u64>,
+}
+
+/// Pseudo operation id for destroying replicas whose shard is gone. Real ids start at 1.
+const ORPHANS: u64 = 0;
+
+/// One turn of an operation. Yields its id and command history.
+type Turn<'a> = BoxFuture<'a, (u64, CommandHistory)>;
+
+/// Command history of an operation.
+#[derive(Debug, Clone, Copy, Default)]
+struct CommandHistory {
+    /// Commands sent. Rotates the target while no leader is known.
+    sent: usize,
+    /// Refusals since the last recorded step.
+    refusals: u32,
+    /// Node that refused the last command.
+    refused_by: Option<u64>,
+}
+
+/// Failure of a reshape command.
+struct ReshapeError {
+    why: String,
+    /// The leader node, if the group refused outright.
+    refused_by: Option<u64>,
+}
+
+impl Controller {
+    /// Runs splits and merges while this node is the controller. They advance independently, so a
+    /// hung node in one cannot delay another that has frozen a shard.
+    pub(in crate::control) async fn reconcile_reshapes(&self, stop: &CancellationToken) {
+        let (mut memory, mut turns) = (ReshapeState::default(), FuturesUnordered::new());
+        loop {
+            let mut pause = std::pin::pin!(tokio::time::sleep(RESHAPE_INTERVAL));
+            loop {
+                tokio::select! {
+                    () = stop.cancelled() => return,
+                    Some((id, commands)) = turns.next(), if !turns.is_empty() => {
+                        memory.in_flight.remove(&id);
+                        memory.commands.insert(id, commands);
+                    }
+                    // Nothing else may run while a failpoint pauses.
+                    () = &mut pause, if self.failpoints.pause_ms() == 0 || turns.is_empty() => break,
+                }
+            }
+            if !self.leads_meta() {
+                let in_flight = std::mem::take(&mut memory.in_flight);
+                memory = ReshapeState { in_flight, ..ReshapeState::default() };
+                continue;
+            }
+            tokio::select! {
+                () = stop.cancelled() => return,
+                begun = self.begin_turns(&mut memory) => turns.extend(begun),
+            }
+        }
+    }
+
+    async fn begin_turns<'a>(&'a self, memory: &mut ReshapeState) -> Vec<Turn<'a>> {
+        let Ok(snapshot) = self.records.load().await else { return Vec::new() };
+        self.auto_reshape(&snapshot, &mut memory.automatic).await;
+        let reshapes =
+            |known: &&v1::ClusterOperation| known.split.is_some() || known.merge.is_some();
+        let ids: BTreeSet<u64> =
+            snapshot.operations.active().filter(reshapes).map(|known| known.id).collect();
+        memory.commands.retain(|id, _| ids.contains(id));
+        let mut turns: Vec<Turn<'a>> = Vec::new();
+        for id in ids.into_iter().filter(|id| memory.in_flight.insert(*id)) {
+            let commands = memory.commands.get(&id).copied().unwrap_or_default();
+            turns.push(async move { (id, self.advance_reshape(id, commands).await) }.boxed());
+        }
+        if !snapshot.leaving.is_empty() && memory.in_flight.insert(ORPHANS) {
+            let remove = async move {
+                self.remove_orphans(&snapshot).await;
+                (ORPHANS, CommandHistory::default())
+            };
+            turns.push(remove.boxed());
+        }
+        turns
+    }
+
+    /// Destroys the replicas of shards that have left the map. Failures are retried next round.
+    async fn remove_orphans(&self, snapshot: &RecordSet) {
+        let known = self.observed.lock().clone();
+        let is_orphan = |leaving: &&peer::LeavingReplica| {
+            snapshot.map.shards.iter().all(|shard| shard.id != leaving.shard)
+        };
+        let removals = snapshot.leaving.iter().filter(is_orphan).map(|leaving| {
+            let node = snapshot.map.nodes.iter().find(|node| node.id == leaving.node);
+            let gone = node.is_none_or(|node| node.state() == v1::NodeState::Gone);
+            let is_silent = known.silent.contains_key(&leaving.node);
+            async move {
+                let over = match is_silent {
+                    true => gone,
+                    false => self.remove_orphan(snapshot, leaving).await,
+                };
+                over.then_some(leaving.replica)
+            }
+        });
+        let over: Vec<u64> =
+            futures_util::future::join_all(removals).await.into_iter().flatten().collect();
+        if over.is_empty() {
+            return;
+        }
+        let forgotten = self.records.change_all(|snapshot| {
+            let before = snapshot.leaving.len();
+            snapshot.leaving.retain(|leaving| !over.contains(&leaving.replica));
+            Ok(snapshot.leaving.len() < before)
+        });
+        if let Err(error) = forgotten.await {
+            tracing::info!(%error, "failed to record destroyed replicas");
+            return;
+        }
+        for replica in over {
+            self.failpoints.at(Failpoint::Forgotten, 0, replica).await;
+        }
+    }
+
+    /// Destroys a replica unless the absorbing replica on its node may still need the files.
+    async fn remove_orphan(&self, snapshot: &RecordSet, leaving: &peer::LeavingReplica) -> bool {
+        if let Some(needed_by) = reshape::needed_by(snapshot, leaving) {
+            let status = self.probe(leaving.taken_by, *needed_by, PUBLISH_TIMEOUT).await;
+            if !status.is_some_and(|status| reshape::has_absorbed(leaving, &status)) {
+                return false;
+            }
+        }
+        let peer::LeavingReplica { shard, replica, node, .. } = *leaving;
+        self.failpoints.at(Failpoint::Destroy, shard, replica).await;
+        let sent = self.send_destroy(node, peer::DestroyReplica { shard, replica }).await;
+        if sent.is_ok() {
+            self.failpoints.at(Failpoint::Destroyed, shard, replica).await;
+        }
+        sent.is_ok()
+    }
+
+    /// Advances an operation as far as possible. Returns its updated command history.
+    async fn advance_reshape(&self, id: u64, mut commands: CommandHistory) -> CommandHistory {
+        let until = Instant::now() + TIME_SLICE;
+        while Instant::now() < until {
+            let Ok(snapshot) = self.records.load().await else { break };
+            let Some(operation) = snapshot.operations.active().find(|known| known.id == id) else {
+                break;
+            };
+            let seen = self.observe_reshape(&snapshot, operation, commands.refused_by).await;
+            let given_up = commands.refusals >= REFUSALS_MAX
+                && !operation.cancelling
+                && !reshape::is_decided(operation);
+            let next = match given_up {
+                true => Action::Record(ReshapeChange::GiveUp { why: operation.message.clone() }),
+                false => reshape::next(&snapshot, operation, &seen),
+            };
+            match next {
+                Action::Wait(why) => {
+                    self.record_message(id, &why).await;
+                    break;
+                }
+                Action::Poll => tokio::time::sleep(POLL_INTERVAL).await,
+                Action::Record(entry) => {
+                    tracing::info!(operation = id, ?entry, "recording reshape step");
+                    (commands.refusals, commands.refused_by) = (0, None);
+                    // Replan only after the map has the new membership.
+                    let again = matches!(entry, ReshapeChange::SplitAgain { .. });
+                    if !self.record_reshape(operation, &entry).await || again {
+                        break;
+                    }
+                }
+                Action::Transfer { shard, from, to } => {
+                    tracing::info!(operation = id, shard, from, to, "transferring leadership");
+                    let transfer = peer::HandOver { shard, to_node: to };
+                    if let Err(why) = self.send_transfer(NodeId(from), transfer).await {
+                        self.record_message(id, &why).await;
+                        break;
+                    }
+                    // Give the new leader time to report its role.
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                }
+                Action::Send(command) => {
+                    let leader = seen.leader(command.shard).map(NodeId);
+                    let to = leader
+                        .or_else(|| self.guess_leader(&snapshot, command.shard, commands.sent));
+                    commands.sent += 1;
+                    let Some(to) = to else { break };
+                    if command.step() == ReshapeStep::Split {
+                        self.prepare_children(&snapshot, &command).await;
+                    }
+                    if let Err(ReshapeError { why, refused_by }) = self
+                        .send_with_failpoints(operation, to, with_rules(*command, &snapshot))
+                        .await
+                    {
+                        tracing::info!(operation = id, why, "reshape command failed");
+                        commands.refusals += u32::from(refused_by.is_some());
+                        commands.refused_by = refused_by;
+                        self.record_message(id, &why).await;
+                        break;
+                    }
+                }
+            }
+        }
+        commands
+    }
+
+    /// Prepares the child's stores while the parent still serves. If that fails or is slow, the
+    /// split creates them and blocks the shard meanwhile.
+    async fn prepare_children(&self, snapshot: &RecordSet, split: &peer::Reshape) {
+        let Some(shard) = snapshot.map.shards.iter().find(|known| known.id == split.shard) else {
+            return;
+        };
+        let silent = self.observed.lock().silent.clone();
+        let expect = peer::Reshape {
+            shard: split.shard,
+            step: ReshapeStep::Expect.into(),
+            replicas: split.replicas.clone(),
+            ..Default::default()
+        };
+        let nodes = shard.replicas.iter().map(|replica| replica.node);
+        // One node at a time: the work loads a disk, and the other replicas remain a quorum. A slow
+        // node continues in the background, and the split reuses its progress.
+        for node in nodes.filter(|node| !silent.contains_key(node)) {
+            let sent = self.send_reshape(NodeId(node), expect.clone());
+            if let Ok(Err(ReshapeError { why, .. })) =
+                tokio::time::timeout(PREPARE_CHILD_TIMEOUT, sent).await
+            {
+                tracing::info!(shard = split.shard, node, why, "failed to prepare child store");
+            }
+        }
+    }
+
+    /// Sends a command between its failpoints.
+    async fn send_with_failpoints(
+        &self,
+        operation: &v1::ClusterOperation,
+        to: NodeId,
+        command: peer::Reshape,
+    ) -> Result<(), ReshapeError> {
+        let (shard, step) = (command.shard, command.step());
+        tracing::info!(operation = operation.id, ?step, shard, "sending reshape command");
+        let (before, after) = reshape::failpoints_around(operation, step);
+        self.failpoints.at(before, shard, 0).await;
+        self.send_reshape(to, command).await?;
+        self.failpoints.at(after, shard, 0).await;
+        Ok(())
+    }
+
+    /// Records why an operation is waiting, if the message changed.
+    async fn record_message(&self, id: u64, why: &str) {
+        let recorded = self.records.change_all(|snapshot| {
+            let mut list = snapshot.operations.list.iter_mut();
+            let operation = list.find(|known| known.id == id && known.message != why);
+            Ok(operation.map(|known| known.message = why.to_owned()).is_some())
+        });
+        if let Err(error) = recorded.await {
+            tracing::debug!(%error, "failed to record operation message");
+        }
+    }
+
+    async fn record_reshape(
+        &self,
+        operation: &v1::ClusterOperation,
+        entry: &ReshapeChange,
+    ) -> bool {
+        let (id, on, now_ms) = (operation.id, Precondition::of(operation), self.records.now_ms());
+        let mut entered = false;
+        let changed = self.records.change_all(|snapshot| {
+            entered = reshape::apply_change(snapshot, id, (on, entry), now_ms);
+            Ok(entered)
+        });
+        match changed.await {
+            Ok(snapshot) if entered => {
+                self.reshape_failpoints(operation, entry, &snapshot).await;
+                let own = self.map.update_from_proto(&snapshot.map);
+                // Publish raised epochs immediately, because stale routes are refused.
+                let epochs = match entry {
+                    ReshapeChange::Split { .. } | ReshapeChange::Taken { .. } => true,
+                    ReshapeChange::Back { .. } | ReshapeChange::Ended { .. } => true,
+                    ReshapeChange::SplitAgain { .. } => {
+                        let shard = operation.split.as_ref().map(|split| split.shard);
+                        self.observed.lock().to_recheck.extend(shard);
+                        true
+                    }
+                    _ => false,
+                };
+                if own.is_ok() && epochs {
+                    self.publish(&snapshot.map).await;
+                }
+                true
+            }
+            Ok(_) => true,
+            Err(error) => {
+                tracing::info!(%error, operation = id, "a step could not be recorded");
+                false
+            }
+        }
+    }
+
+    /// Reaches the failpoints of a recorded change.
+    async fn reshape_failpoints(
+        &self,
+        known: &v1::ClusterOperation,
+        entry: &ReshapeChange,
+        now: &RecordSet,
+    ) {
+        let split = known.split.as_ref().map(|split| split.shard);
+        let merge = known.merge.as_ref().map(|merge| merge.left);
+        let shard = split.or(merge).unwrap_or(0);
+        self.failpoints.at(reshape::failpoint_after(entry), shard, 0).await;
+        let known = now.operations.find(known.id);
+        let ended = known.is_some_and(|known| has_ended(known.state()));
+        self.failpoints.at(ended.then_some(Failpoint::OperationEnded), shard, 0).await;
+    }
+
+    /// Probes the replicas that the operation's current step depends on.
+    async fn observe_reshape(
+        &self,
+        snapshot: &RecordSet,
+        operation: &v1::ClusterOperation,
+        refused_by: Option<u64>,
+    ) -> ReshapeFacts {
+        let (known, now) = (self.observed.lock().clone(), Instant::now());
+        let freezes = operation.merge.as_ref().is_some_and(|it| it.step() == v1::MergeStep::Freeze);
+        let timeout = if freezes { FREEZE_PROBE_TIMEOUT } else { PUBLISH_TIMEOUT };
+        let asked = reshape::to_probe(snapshot, operation).into_iter();
+        let asked = asked.filter(|(_, replica)| !known.silent.contains_key(&replica.node));
+        let ask = asked.map(|(shard, replica)| async move {
+            let status = self.probe(shard, replica, timeout).await?;
+            Some((replica.id, status))
+        });
+        let replicas = futures_util::future::join_all(ask).await.into_iter().flatten().collect();
+        let nodes = &snapshot.map.nodes;
+        let lost = nodes.iter().filter(|node| known.is_node_lost(node, &snapshot.operations, now));
+        ReshapeFacts {
+            replicas,
+            silent: known.silent.keys().copied().collect(),
+            lost: lost.map(|node| node.id).collect(),
+            full: known.full.clone(),
+            left_behind: known.left_behind(&snapshot.leaving),
+            refused_by,
+            now_ms: self.records.now_ms(),
+            failpoint_ms: self.failpoints.pause_ms(),
+        }
+    }
+
+    /// Guesses a shard's leader when no replica reports being one.
+    fn guess_leader(&self, snapshot: &RecordSet, shard: u64, commands: usize) -> Option<NodeId> {
+        let known = self.observed.lock().leaders.get(&shard).copied();
+        let shard = snapshot.map.shards.iter().find(|known| known.id == shard)?;
+        let voters = shard.replicas.iter().filter(|r| r.role() == v1::ReplicaRole::Voter);
+        let voters: Vec<u64> = voters.map(|replica| replica.node).collect();
+        let any = voters.get(commands % voters.len().max(1)).copied();
+        known.filter(|_| commands.is_multiple_of(2)).or(any).map(NodeId)
+    }
+
+    /// Sends a command to a group's leader, following redirects.
+    async fn send_reshape(
+        &self,
+        to: NodeId,
+        command: peer::Reshape,
+    ) -> Result<Bytes, ReshapeError> {
+        let not_done = |why: String| ReshapeError { why, refused_by: None };
+        let mut to = to;
+        for _ in 0..HOPS_MAX {
+            let answer = match self.membership.identity().is_some_and(|(_, own)| own == to) {
+                true => self.handle_reshape(command.clone()).await,
+                false => {
+                    let kind = Kind::Reshape(command.clone());
+                    let asked =
+                        self.commands.command(CommandTarget::Node(to), kind, COMMAND_TIMEOUT);
+                    asked.await.map_err(|lost| not_done(lost.why))?
+                }
+            };
+            if answer.error.is_empty() {
+                return Ok(answer.body);
+            }
+            if answer.ask_node == 0 || answer.ask_node == to.0 {
+                let refused_by = (!answer.reason.is_empty()).then_some(to.0);
+                return Err(ReshapeError { why: answer.error, refused_by });
+            }
+            to = NodeId(answer.ask_node);
+        }
+        Err(not_done("the group has no stable leader".to_owned()))
+    }
+
+    /// Fetches candidate split points from a shard's leader.
+    pub(in crate::control) async fn split_points(
+        &self,
+        snapshot: &RecordSet,
+        shard: u64,
+    ) -> Result<peer::SplitPoints, String> {
+        let step = ReshapeStep::Points.into();
+        let mut why = format!("s{shard} has no leader");
+        for commands in 0..HOPS_MAX {
+            let Some(to) = self.guess_leader(snapshot, shard, commands) else { break };
+            let command = peer::Reshape { shard, step, ..Default::default() };
+            match self.send_reshape(to, with_rules(command, snapshot)).await {
+                Ok(body) => {
+                    return peer::SplitPoints::decode(body).map_err(|error| error.to_string());
+                }
+                Err(not_done) => why = not_done.why,
+            }
+        }
+        Err(why)
+    }
+}
+
+/// Attaches the keyspaces' entity rules, read after the command's epoch. A merge also copies
+/// tombstones and old versions of deleted keyspaces, so these need a rule too. Any rule works,
+/// since they are never read.
+fn with_rules(command: peer::Reshape, snapshot: &RecordSet) -> peer::Reshape {
+    let there: BTreeSet<u32> = snapshot.map.keyspaces.iter().map(|it| it.id).collect();
+    let ids = DEFAULT_KEYSPACE.0 + 1..snapshot.ids.next_keyspace;
+    let whole = v1::entity_rule::Kind::Whole(v1::WholeKey {});
+    let gone = ids.filter(|id| !there.contains(id)).map(|id| v1::Keyspace {
+        id,
+        name: Keyspace::deleted_name(KeyspaceId(id)),
+        entity_rule: Some(v1::EntityRule { kind: Some(whole) }),
+        ..Default::default()
+    });
+    let keyspaces = snapshot.map.keyspaces.iter().cloned().chain(gone);
+    peer::Reshape {
+        keyspaces: keyspaces.map(|keyspace| keyspace.encode_to_vec().into()).collect(),
+        hash_seed: snapshot.map.hash_seed,
+        ..command
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::control::testing;
+
+    #[test]
+    fn deleted_keyspaces_get_a_rule_too() {
+        let mut snapshot = testing::records(std::iter::empty(), 3);
+        let keyspace =
+            |id, name: &str| v1::Keyspace { id, name: name.into(), ..Default::default() };
+        snapshot.map.keyspaces = vec![keyspace(1, "default"), keyspace(3, "orders")];
+        snapshot.ids.next_keyspace = 5;
+        let sent = with_rules(peer::Reshape::default(), &snapshot).keyspaces.into_iter();
+        let sent = sent.map(|bytes| v1::Keyspace::decode(bytes).expect("a keyspace"));
+        let sent: Vec<(u32, String)> = sent.map(|it| (it.id, it.name)).collect();
+        let wanted = [(1, "default"), (3, "orders"), (2, "_deleted-2"), (4, "_deleted-4")];
+        assert_eq!(sent, wanted.map(|(id, name)| (id, name.to_owned())));
+    }
+}

@@ -1,0 +1,305 @@
+//! Reads and conditionally updates the cluster's records: versioned keys of the system keyspace in
+//! the meta group.
+//!
+//! Updates use the local replica, which must be the leader. Other nodes send their requests to the
+//! controller.
+//!
+//! | key | value |
+//! |---|---|
+//! | `shard_map` | `coracle.v1.ShardMap`: shards, nodes, keyspaces, and the map's epoch |
+//! | `ids` | `coracle.peer.v1.IdCounters`: the next id of each kind |
+//!
+//! | `leaving` | `coracle.peer.v1.LeavingReplicas`: replicas out of the map but not yet destroyed |
+//! | `operations_record` | `coracle.peer.v1.Operations`: operations and balancer settings |
+//!
+//! All four change in one batch, conditional on the version of `shard_map` that was read. So controllers
+//! never overwrite each other, and an epoch identifies exactly one map.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_proto::shard_map::{META_SHARD, SYSTEM_KEYSPACE, ShardMap};
+use coracle_proto::{peer, v1};
+use coracle_raft::apply::Outcome;
+use coracle_raft::clock::Clock;
+use coracle_raft::command::{Change, Condition, Operation, RequestId, Write};
+use coracle_raft::error::GroupError;
+use coracle_raft::group::Group;
+use coracle_raft::host::Host;
+use coracle_raft::raft_status::RaftRole;
+use coracle_raft::state_machine::ReadView;
+use prost::Message;
+use tokio::time::Instant;
+
+pub use super::operations_record::Operations;
+
+/// Timeout of an update: one Raft round, plus possibly an election.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Conflicts with concurrent updates before an update fails.
+const CONFLICTS_MAX: usize = 16;
+
+const MAP: &[u8] = b"map";
+const IDS: &[u8] = b"ids";
+const LEAVING: &[u8] = b"leaving";
+const OPERATIONS: &[u8] = b"operations";
+
+/// The records, as read at one version.
+#[derive(Debug, Clone)]
+pub struct RecordSet {
+    /// Shards, nodes, keyspaces.
+    pub map: v1::ShardMap,
+    /// The next ids.
+    pub ids: peer::IdCounters,
+    /// Replicas that are out of the map but not yet destroyed.
+    pub leaving: Vec<peer::LeavingReplica>,
+    /// Operations and balancer settings.
+    pub operations: Operations,
+    pub(crate) version: u64,
+}
+
+impl RecordSet {
+    /// Returns the lowest shard id that may still appear: that of a pending split's child, or the
+    /// next unassigned one.
+    fn first_new_shard(&self) -> u64 {
+        let splits = self.operations.active().filter_map(|operation| operation.split.as_ref());
+        let in_progress = splits.filter(|split| split.step() == v1::SplitStep::Split);
+        in_progress.map(|split| split.child).fold(self.ids.next_shard, u64::min)
+    }
+}
+
+/// Failure to read or update the records.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum RecordsError {
+    /// This node does not hold, or does not lead, the meta group.
+    #[error("this node does not lead the meta group")]
+    NotLeader,
+    /// There is no map yet.
+    #[error("the cluster has no map yet")]
+    NoMap,
+    /// The change does not apply to the current records.
+    #[error("{0}")]
+    Refused(String),
+    /// The result would be an invalid shard map, which every node would reject.
+    #[error("{0}")]
+    Invalid(String),
+    /// The meta group could not be read, or rejected the write.
+    #[error("the meta group: {0}")]
+    Unavailable(String),
+    /// The write was proposed, and its outcome is unknown.
+    #[error("the meta group has not answered: {0}")]
+    Unknown(String),
+}
+
+/// Access to the records through the local meta replica.
+pub struct Records {
+    host: Arc<Host>,
+    clock: Arc<dyn Clock>,
+    client: u64,
+    sequence: AtomicU64,
+}
+
+impl Records {
+    /// Creates the accessor. `client` is the random client id for writes until the node restarts.
+    pub fn new(host: Arc<Host>, clock: Arc<dyn Clock>, client: u64) -> Self {
+        Self { host, clock, client, sequence: AtomicU64::new(1) }
+    }
+
+    /// Returns a nonzero id for an operator's request, unique across nodes and restarts.
+    pub(crate) fn new_request(&self) -> u64 {
+        let sequence = self.sequence.fetch_add(1, Ordering::Relaxed);
+        self.client.wrapping_add(sequence).max(1)
+    }
+
+    /// Returns the wall clock in milliseconds.
+    pub(crate) fn now_ms(&self) -> u64 {
+        self.clock.now_ms()
+    }
+
+    fn group(&self) -> Result<Arc<Group>, RecordsError> {
+        self.host.group(META_SHARD).ok_or(RecordsError::NotLeader)
+    }
+
+    /// Reads the possibly stale local records. Returns `None` without a meta replica or a map.
+    pub async fn local(&self) -> Option<RecordSet> {
+        let group = self.group().ok()?;
+        let deadline = Instant::now() + CHANGE_TIMEOUT;
+        group.read_local(0, deadline, read).await.ok()?.ok()
+    }
+
+    /// Reads the latest records. Works only on the meta group's leader.
+    pub async fn load(&self) -> Result<RecordSet, RecordsError> {
+        let group = self.group()?;
+        // Only the leader may act on the latest records; other nodes redirect to it.
+        if group.status().state != RaftRole::Leader {
+            return Err(RecordsError::NotLeader);
+        }
+        let deadline = Instant::now() + CHANGE_TIMEOUT;
+        group.read(deadline, read).await.map_err(unavailable)?
+    }
+
+    /// Updates the records and raises the map epoch. `change` edits the current records and returns
+    /// whether to write them. It runs again after a conflict.
+    pub async fn change(
+        &self,
+        mut change: impl FnMut(&mut v1::ShardMap, &mut peer::IdCounters) -> Result<bool, String> + Send,
+    ) -> Result<RecordSet, RecordsError> {
+        self.change_all(|snapshot| change(&mut snapshot.map, &mut snapshot.ids)).await
+    }
+
+    /// Like [`Records::change`], with access to all records.
+    pub async fn change_all(
+        &self,
+        mut change: impl FnMut(&mut RecordSet) -> Result<bool, String> + Send,
+    ) -> Result<RecordSet, RecordsError> {
+        for _ in 0..CONFLICTS_MAX {
+            let mut snapshot = self.load().await?;
+            let condition = Condition::IfVersion(snapshot.version);
+            let changed = change(&mut snapshot);
+            if !changed.map_err(RecordsError::Refused)? {
+                return Ok(snapshot);
+            }
+            snapshot.map.epoch += 1;
+            snapshot.map.new_shards_from = snapshot.first_new_shard();
+            // An invalid map would block every later update too.
+            ShardMap::check_new(&snapshot.map)
+                .map_err(|error| RecordsError::Invalid(error.to_string()))?;
+            if self.write(&snapshot, condition).await? {
+                return Ok(snapshot);
+            }
+        }
+        Err(RecordsError::Unavailable("too many concurrent updates of the records".to_owned()))
+    }
+
+    /// Writes the first map of a new cluster, unless one exists.
+    pub async fn write_first(
+        &self,
+        map: v1::ShardMap,
+        ids: peer::IdCounters,
+    ) -> Result<(), RecordsError> {
+        let shards_asked = map.shards.iter().filter(|shard| shard.id != META_SHARD.0).count();
+        let operations = Operations { shards_asked: shards_asked as u64, ..Operations::default() };
+        let snapshot = RecordSet { map, ids, leaving: Vec::new(), operations, version: 0 };
+        self.write(&snapshot, Condition::IfAbsent).await.map(drop)
+    }
+
+    /// Writes all records; returns false if the condition failed. Retries reuse the request id, so
+    /// they are deduplicated.
+    async fn write(
+        &self,
+        snapshot: &RecordSet,
+        condition: Condition,
+    ) -> Result<bool, RecordsError> {
+        let put = |key: &'static [u8], value: Vec<u8>, condition| Operation {
+            key: Bytes::from_static(key),
+            condition,
+            change: Change::Put { value: value.into(), ttl_ms: 0 },
+        };
+        let leaving = peer::LeavingReplicas { replicas: snapshot.leaving.clone() };
+        let sequence = self.sequence.fetch_add(1, Ordering::Relaxed);
+        let request = Write {
+            id: RequestId {
+                client: self.client,
+                sequence,
+                created_ms: self.clock.now_ms(),
+                lowest_unanswered: 0,
+            },
+            keyspace: SYSTEM_KEYSPACE.0,
+            position: 0,
+            epoch: 0,
+            operations: vec![
+                put(MAP, snapshot.map.encode_to_vec(), Some(condition)),
+                put(IDS, snapshot.ids.encode_to_vec(), None),
+                put(LEAVING, leaving.encode_to_vec(), None),
+                put(OPERATIONS, snapshot.operations.to_proto().encode_to_vec(), None),
+            ],
+        };
+        let deadline = Instant::now() + CHANGE_TIMEOUT;
+        let mut lost = None;
+        loop {
+            let group = match self.group() {
+                Ok(group) => group,
+                Err(error) => return Err(lost.map_or(error, RecordsError::Unknown)),
+            };
+            let reply = match group.write(request.clone(), deadline).await {
+                Ok(written) => written.reply,
+                Err(GroupError::Unknown(why)) if Instant::now() < deadline => {
+                    tracing::debug!(why, "retrying an update of the records");
+                    lost = Some(why);
+                    tokio::time::sleep(Duration::from_millis(20)).await;
+                    continue;
+                }
+                Err(GroupError::Unknown(why)) => return Err(RecordsError::Unknown(why)),
+                // This error says nothing about earlier attempts.
+                Err(error) => return Err(lost.map_or(unavailable(error), RecordsError::Unknown)),
+            };
+            return match reply.outcome {
+                Outcome::Applied { .. } => Ok(true),
+                Outcome::ConditionFailed { .. } => Ok(false),
+                Outcome::StaleRoute { .. } => Err(RecordsError::NoMap),
+                other => Err(RecordsError::Unavailable(format!("{other:?}"))),
+            };
+        }
+    }
+}
+
+fn unavailable(error: GroupError) -> RecordsError {
+    match error {
+        GroupError::NotLeader { .. } | GroupError::Stopped => RecordsError::NotLeader,
+        other => RecordsError::Unavailable(other.to_string()),
+    }
+}
+
+fn read(state: &ReadView) -> Result<RecordSet, RecordsError> {
+    let unreadable = |error: &dyn std::fmt::Display| RecordsError::Unavailable(error.to_string());
+    let find = |key: &[u8]| {
+        let found = state.reader.get_at(SYSTEM_KEYSPACE.0, key, u64::MAX);
+        found.map_err(|error| unreadable(&error))
+    };
+    let get = |key: &[u8]| find(key)?.ok_or(RecordsError::NoMap);
+    let (map, ids) = (get(MAP)?, get(IDS)?);
+    let leaving = find(LEAVING)?.map(|found| peer::LeavingReplicas::decode(found.value));
+    let leaving = leaving.transpose().map_err(|error| unreadable(&error))?;
+    let operations = find(OPERATIONS)?.map(|found| peer::Operations::decode(found.value));
+    let operations = operations.transpose().map_err(|error| unreadable(&error))?;
+    Ok(RecordSet {
+        map: v1::ShardMap::decode(map.value).map_err(|error| unreadable(&error))?,
+        ids: peer::IdCounters::decode(ids.value).map_err(|error| unreadable(&error))?,
+        leaving: leaving.unwrap_or_default().replicas,
+        operations: Operations::from_proto(operations.unwrap_or_default())
+            .map_err(|error| unreadable(&error))?,
+        version: map.version,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use v1::{OperationState, SplitStep};
+
+    use super::*;
+
+    #[test]
+    fn child_of_a_running_split_may_still_appear() {
+        let first = |state: OperationState, step: SplitStep| {
+            let split = v1::ShardSplit { child: 7, step: step.into(), ..Default::default() };
+            let split = v1::ClusterOperation {
+                state: state.into(),
+                split: Some(split),
+                ..Default::default()
+            };
+            let snapshot = RecordSet {
+                map: v1::ShardMap::default(),
+                ids: peer::IdCounters { next_shard: 9, ..Default::default() },
+                leaving: Vec::new(),
+                operations: Operations { list: vec![split], ..Operations::default() },
+                version: 1,
+            };
+            snapshot.first_new_shard()
+        };
+        assert_eq!(first(OperationState::Running, SplitStep::Split), 7);
+        assert_eq!(first(OperationState::Paused, SplitStep::Split), 7);
+        assert_eq!(first(OperationState::Running, SplitStep::Plan), 9, "id 7 was abandoned");
+        assert_eq!(first(OperationState::Done, SplitStep::Done), 9, "it is in the map, or gone");
+    }
+}

@@ -1,0 +1,418 @@
+//! Manages the small metadata files of a data directory, next to the log and the shards.
+//!
+//! - `IDENTITY`, `PEERS`: see `identity`.
+//! - `MAP`: cached shard map, so that a restarted cluster can route before the meta group has a
+//!   leader.
+//! - `INIT`: plan of a bootstrap that began on this node.
+//! - `JOIN`: nonce of this node's join request.
+//! - `SALT`: prevents client data from being mistaken for log records.
+//! - `SEEN`: start histories of the other nodes.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use coracle_proto::{peer, v1};
+use coracle_raft::types::NodeId;
+use coracle_storage::ReplicaId;
+use coracle_storage::fs::{Fs, read_file, write_file_atomic};
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::sync::watch;
+
+use crate::control::controller::IdentityStore;
+use crate::identity::{
+    ClusterId, Error, FreshDir, Identity, Locking, OpenedDir, Peer, PeerStarts, Peers, RolledBack,
+    Start, StartHistory,
+};
+
+/// Identity of this node within its cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeIdentity {
+    /// The cluster.
+    pub cluster_id: String,
+    /// The node.
+    pub node: NodeId,
+    /// Seed of the position hash.
+    pub hash_seed: u64,
+    /// Number of this start of the node.
+    pub start_count: u64,
+}
+
+/// The data directory.
+pub struct DataDir {
+    fs: Arc<dyn Fs>,
+    dir: PathBuf,
+    fresh: Mutex<Option<FreshDir>>,
+    /// Keeps the directory's lock.
+    identity: Mutex<Option<Identity>>,
+    peers: Mutex<Peers>,
+    own: watch::Sender<Option<NodeIdentity>>,
+    /// Replicas found at startup.
+    found: Mutex<Vec<ReplicaId>>,
+    peer_starts: Mutex<PeerStarts>,
+    /// Copy of the identity's start history, so that readers never wait for disk I/O.
+    starts: Mutex<StartHistory>,
+    /// Lost replicas, including those not yet persisted as lost.
+    lost: Mutex<BTreeSet<ReplicaId>>,
+    /// Epoch of the shard map found at startup; 0 if there was none.
+    found_epoch: u64,
+}
+
+impl DataDir {
+    /// Opens the directory. For an existing node, increments and syncs the start count.
+    pub fn open(fs: Arc<dyn Fs>, dir: &Path, locking: Locking) -> Result<Arc<Self>, Error> {
+        let (fresh, identity) = match Identity::open(fs.clone(), dir, locking)? {
+            OpenedDir::FreshDir(fresh) => (Some(fresh), None),
+            OpenedDir::Existing(identity) => (None, Some(identity)),
+        };
+        let peers = Peers::load(&*fs, dir)?;
+        let seen = PeerStarts::load(&*fs, dir);
+        let own = watch::Sender::new(identity.as_ref().map(own_of));
+        let starts = identity.as_ref().map(|own| own.starts().clone()).unwrap_or_default();
+        let mut data_dir = Self {
+            fs,
+            dir: dir.to_owned(),
+            fresh: Mutex::new(fresh),
+            identity: Mutex::new(identity),
+            peers: Mutex::new(peers),
+            own,
+            found: Mutex::default(),
+            peer_starts: Mutex::new(seen),
+            starts: Mutex::new(starts),
+            lost: Mutex::default(),
+            found_epoch: 0,
+        };
+        data_dir.found_epoch = data_dir.map().map_or(0, |map| map.epoch);
+        Ok(Arc::new(data_dir))
+    }
+
+    /// The directory.
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Returns this node's identity; `None` before bootstrap or join.
+    pub fn own(&self) -> Option<NodeIdentity> {
+        self.own.borrow().clone()
+    }
+
+    /// Subscribes to identity changes: joining a cluster, or a jump of the start count.
+    pub fn watch_own(&self) -> watch::Receiver<Option<NodeIdentity>> {
+        self.own.subscribe()
+    }
+
+    /// Waits until the node is in a cluster.
+    pub async fn joined(&self) -> NodeIdentity {
+        let mut own = self.own.subscribe();
+        let joined = own.wait_for(Option::is_some).await;
+        joined.expect("the sender lives in self").clone().expect("checked by wait_for")
+    }
+
+    /// Records that this start opened a log ending at `log_end`, with the replicas `found`. Blocks
+    /// on disk I/O.
+    pub fn begin(&self, incarnation: u64, log_end: u64, found: &[ReplicaId]) -> Result<(), Error> {
+        *self.found.lock() = found.to_vec();
+        self.change(|own| own.begin(incarnation, log_end))
+    }
+
+    /// Returns the replicas found at startup.
+    pub fn found(&self) -> Vec<ReplicaId> {
+        self.found.lock().clone()
+    }
+
+    fn change(&self, change: impl FnOnce(&mut Identity) -> Result<(), Error>) -> Result<(), Error> {
+        let mut identity = self.identity.lock();
+        let Some(identity) = identity.as_mut() else { return Ok(()) };
+        let changed = change(identity);
+        *self.starts.lock() = identity.starts().clone();
+        changed
+    }
+
+    /// Returns this node's start history.
+    pub fn starts(&self) -> StartHistory {
+        let mut starts = self.starts.lock().clone();
+        let lost = self.lost.lock();
+        if !lost.is_empty() {
+            starts.lost_epoch = self.found_epoch;
+        }
+        starts.lost.extend(lost.iter());
+        starts.lost.sort_unstable();
+        starts.lost.dedup();
+        starts
+    }
+
+    /// Marks replicas as lost in memory, so that they are not opened while [`record_rollback`](Self::record_rollback)
+    /// waits for the disk to persist that.
+    pub fn mark_lost(&self, replicas: &[ReplicaId]) {
+        self.lost.lock().extend(replicas);
+    }
+
+    /// Checks for a rollback against a peer's record of this node's starts.
+    pub fn detect_rollback(&self, remembered: &[Start]) -> Option<RolledBack> {
+        self.starts.lock().detect_rollback(remembered)
+    }
+
+    /// Returns whether the directory is a copy that is not yet verified as complete.
+    pub fn is_unverified(&self) -> bool {
+        self.starts.lock().is_unverified
+    }
+
+    /// Records that the copy is complete. Blocks on disk I/O.
+    pub fn mark_verified(&self) -> Result<(), Error> {
+        let was_unverified = self.is_unverified();
+        self.change(Identity::mark_verified)?;
+        if was_unverified {
+            self.save(&self.peers.lock());
+        }
+        Ok(())
+    }
+
+    /// Records that the directory was rolled back and `replicas` are lost. Blocks on disk I/O.
+    pub fn record_rollback(&self, newest: u64, replicas: &[ReplicaId]) -> Result<(), Error> {
+        self.change(|identity| {
+            identity.record_rollback(newest, replicas, self.found_epoch)?;
+            self.own.send_replace(Some(own_of(identity)));
+            Ok(())
+        })?;
+        self.save(&self.peers.lock());
+        Ok(())
+    }
+
+    /// Prevents further starts from this directory, because another process has its identity.
+    /// Blocks on disk I/O.
+    pub fn mark_duplicate(&self, why: &str) -> Result<(), Error> {
+        self.identity.lock().as_ref().map_or(Ok(()), |own| own.mark_duplicate(why))
+    }
+
+    /// Records a clean shutdown, after which a copy of the directory is equivalent to it. Blocks on
+    /// disk I/O.
+    pub fn record_stop(&self) {
+        if let Err(error) = self.change(Identity::record_stop) {
+            // The only consequence is that a copy made now needs verification by the peers.
+            tracing::warn!(%error, "failed to record the clean shutdown");
+        }
+    }
+
+    /// Returns the other current members of the cluster, as last known.
+    pub fn others(&self) -> BTreeSet<NodeId> {
+        let Some(own) = self.own() else { return BTreeSet::new() };
+        let others: BTreeSet<NodeId> = match self.map() {
+            Some(map) => {
+                let has_left = |node: &v1::Node| {
+                    matches!(node.state(), v1::NodeState::Gone | v1::NodeState::Decommissioned)
+                };
+                let there = map.nodes.iter().filter(|node| !has_left(node));
+                there.map(|node| NodeId(node.id)).collect()
+            }
+            None => self.peers.lock().iter().map(|(node, _)| node).collect(),
+        };
+        others.into_iter().filter(|node| *node != own.node).collect()
+    }
+
+    /// Returns the recorded start histories of the other nodes.
+    pub fn peer_starts(&self) -> PeerStarts {
+        self.peer_starts.lock().clone()
+    }
+
+    /// Persists the other nodes' start histories. Blocks on disk I/O.
+    pub fn save_peer_starts(&self, seen: PeerStarts) {
+        let mut kept = self.peer_starts.lock();
+        if *kept == seen {
+            return;
+        }
+        match seen.save(&*self.fs, &self.dir) {
+            Ok(()) => *kept = seen,
+            Err(error) => {
+                tracing::warn!(%error, "failed to persist the peers' start histories");
+            }
+        }
+    }
+
+    /// Returns the known peers.
+    pub fn known(&self) -> Vec<peer::KnownNode> {
+        let known = |(node, peer): (NodeId, &Peer)| peer::KnownNode {
+            node: node.0,
+            peer_address: peer.peer_address.clone(),
+            address: peer.client_address.clone(),
+            zone: peer.zone.clone(),
+            start_count: peer.start_count,
+            http_address: peer.http_address.clone(),
+            ..Default::default()
+        };
+        self.peers.lock().iter().map(known).collect()
+    }
+
+    /// Persists a peer. Blocks on disk I/O.
+    pub fn remember(&self, known: &peer::KnownNode) {
+        let peer = Peer {
+            peer_address: known.peer_address.clone(),
+            client_address: known.address.clone(),
+            http_address: known.http_address.clone(),
+            zone: known.zone.clone(),
+            start_count: known.start_count,
+        };
+        let mut peers = self.peers.lock();
+        if peers.update(NodeId(known.node), peer) {
+            self.save(&peers);
+        }
+    }
+
+    /// Removes a node that left the cluster, so that the next start does not dial it. Blocks on
+    /// disk I/O.
+    pub fn forget(&self, node: NodeId) {
+        let mut peers = self.peers.lock();
+        if peers.forget(node) {
+            self.save(&peers);
+        }
+    }
+
+    fn save(&self, peers: &Peers) {
+        if self.is_unverified() {
+            // Keep the start counts from the time of the copy, across restarts too: they show which
+            // peers have restarted since.
+            return;
+        }
+        if let Err(error) = peers.save(&*self.fs, &self.dir) {
+            // Gossip supplies them again, unless the whole cluster moves to new addresses.
+            tracing::warn!(%error, "failed to persist the known peers");
+        }
+    }
+
+    /// Reads the persisted shard map.
+    pub fn map(&self) -> Option<v1::ShardMap> {
+        v1::ShardMap::decode(&*self.read("MAP")?).ok()
+    }
+
+    /// Persists a shard map for the next start. Blocks on disk I/O.
+    pub fn save_map(&self, map: &v1::ShardMap) {
+        if let Err(error) = self.write("MAP", &map.encode_to_vec()) {
+            tracing::warn!(error, "failed to persist the shard map");
+            return;
+        }
+        if is_bootstrapped(map) {
+            self.drop_plan();
+        }
+    }
+
+    /// Returns the log's salt, initializing it with `fresh` on the first start. Durable when it
+    /// returns.
+    pub fn salt(&self, fresh: u64) -> Result<u64, String> {
+        let path = self.dir.join("SALT");
+        let is_there = |path: &Path| {
+            self.fs.try_exists(path).map_err(|error| format!("{}: {error}", path.display()))
+        };
+        if is_there(&path)? {
+            let bytes = read_file(&*self.fs, &path)
+                .map_err(|error| format!("{}: {error}", self.path("SALT")))?;
+            let salt = bytes.try_into().map(u64::from_be_bytes);
+            return salt.map_err(|_| {
+                format!("{}: damaged; without it the log cannot be read", self.path("SALT"))
+            });
+        }
+        let log = self.dir.join("log");
+        let begun = is_there(&log)?
+            && !self.fs.read_dir(&log).map_err(|error| error.to_string())?.is_empty();
+        if begun {
+            // With a different salt every log record would look torn.
+            return Err(format!(
+                "{}: missing, but the log that needs it exists. Restore the file, or remove \
+                 the whole data directory and start it as a new node",
+                self.path("SALT")
+            ));
+        }
+        self.write("SALT", &fresh.to_be_bytes())?;
+        Ok(fresh)
+    }
+
+    /// Returns the join nonce, initializing it with `fresh`. It survives restarts, so a cluster
+    /// that already admitted this node recognizes it.
+    pub fn join_nonce(&self, fresh: u64) -> Result<u64, String> {
+        let kept = self.read("JOIN").and_then(|bytes| bytes.try_into().ok());
+        if let Some(kept) = kept {
+            return Ok(u64::from_be_bytes(kept));
+        }
+        self.write("JOIN", &fresh.to_be_bytes())?;
+        Ok(fresh)
+    }
+
+    fn path(&self, name: &str) -> String {
+        self.dir.join(name).display().to_string()
+    }
+
+    fn read(&self, name: &str) -> Option<Vec<u8>> {
+        let path = self.dir.join(name);
+        let bytes = self.fs.exists(&path).then(|| read_file(&*self.fs, &path))?;
+        bytes
+            .inspect_err(|error| tracing::warn!(%error, path = %path.display(), "read failed"))
+            .ok()
+    }
+
+    fn write(&self, name: &str, bytes: &[u8]) -> Result<(), String> {
+        write_file_atomic(&*self.fs, &self.dir.join(name), bytes)
+            .map_err(|error| format!("{}: {error}", self.path(name)))
+    }
+}
+
+/// Returns whether bootstrap is complete. The plan must then be dropped: a new process at one of
+/// its addresses would get the original node's identity without its Raft state.
+fn is_bootstrapped(map: &v1::ShardMap) -> bool {
+    map.epoch > 1 && map.shards.iter().all(|shard| !shard.forming)
+}
+
+fn own_of(identity: &Identity) -> NodeIdentity {
+    NodeIdentity {
+        cluster_id: identity.cluster_id().as_str().to_owned(),
+        node: identity.node_id(),
+        hash_seed: identity.hash_seed(),
+        start_count: identity.start_count(),
+    }
+}
+
+impl IdentityStore for DataDir {
+    fn identity(&self) -> Option<(String, NodeId)> {
+        self.own.borrow().as_ref().map(|own| (own.cluster_id.clone(), own.node))
+    }
+
+    fn adopt(&self, adopt: &peer::Adopt) -> Result<(), String> {
+        let mut fresh = self.fresh.lock();
+        if let Some((cluster, node)) = self.identity() {
+            if cluster == adopt.cluster_id && node.0 == adopt.node {
+                return Ok(());
+            }
+            return Err(format!("this node is {node} of cluster {cluster} already"));
+        }
+        let cluster = ClusterId::parse(&adopt.cluster_id)
+            .ok_or_else(|| format!("{:?} is not a valid cluster id", adopt.cluster_id))?;
+        if adopt.node == 0 {
+            return Err("0 is not a valid node id".to_owned());
+        }
+        let taken = fresh.take().ok_or("an earlier attempt failed: restart this node")?;
+        let identity = taken.adopt(cluster, NodeId(adopt.node), adopt.hash_seed);
+        let identity = identity.map_err(|error| error.to_string())?;
+        self.own.send_replace(Some(own_of(&identity)));
+        *self.identity.lock() = Some(identity);
+        Ok(())
+    }
+
+    fn plan(&self) -> Option<Bytes> {
+        let plan = self.read("INIT")?;
+        // The first release never removed the file.
+        let is_over = self.map().is_some_and(|map| is_bootstrapped(&map));
+        (!is_over).then(|| plan.into())
+    }
+
+    fn store_plan(&self, plan: &[u8]) -> Result<(), String> {
+        self.write("INIT", plan)
+    }
+
+    fn drop_plan(&self) {
+        if !self.fs.exists(&self.dir.join("INIT")) {
+            return;
+        }
+        if let Err(error) = self.fs.remove_file(&self.dir.join("INIT")) {
+            tracing::warn!(%error, "failed to remove the completed bootstrap plan");
+        }
+    }
+}

@@ -1,0 +1,412 @@
+//! Exchanges disk and clock status with the other nodes on every heartbeat, and acts on it.
+//!
+//! A leader accepts only deletes while no majority of voters has its disk reserve free (`disk_space`).
+//! This takes effect before disks are full, because a full disk can neither flush nor compact to
+//! recover.
+
+pub(crate) mod rollback;
+mod disk_space;
+mod stalled;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_proto::limits::CLOCK_BOUND;
+use coracle_proto::peer::{KnownNode, Memory, NodeFacts};
+use coracle_proto::reason::{Fault, Reason, metadata};
+use coracle_proto::shard_map::{NodeState, ShardId, ShardMap};
+use coracle_raft::error::GroupError;
+use coracle_raft::host::Host;
+use coracle_raft::network::transport::append_committed;
+use coracle_raft::types::NodeId;
+use coracle_storage::exec::Exec;
+use coracle_storage::fs::{Fs, Space};
+use parking_lot::Mutex;
+use tokio::sync::OnceCell;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::clock::{OutOfBound, PeerClocks};
+use crate::node::data_dir::DataDir;
+use crate::request::router::WriteGate;
+use crate::shard_map::MapCache;
+use crate::transport::PeerEvents;
+use disk_space::Disk;
+use rollback::RollbackDetector;
+use stalled::StalledShards;
+
+/// How long a free-space reading is cached.
+const SPACE_TTL: Duration = Duration::from_secs(1);
+/// Interval at which a node with a nearly full disk checks for leaderships to transfer.
+const YIELD_INTERVAL: Duration = Duration::from_secs(1);
+/// Intervals to wait first for the controller, which can choose better leaders.
+const YIELD_AFTER: usize = 5;
+/// Maximum concurrent leadership transfers.
+const YIELD_CONCURRENCY: usize = 32;
+
+/// Disk, clock and rollback state shared between this node and its peers.
+pub struct Gossip {
+    fs: Arc<dyn Fs>,
+    exec: Arc<dyn Exec>,
+    dir: PathBuf,
+    reserve_bytes: u64,
+    /// Clock samples of all nodes.
+    pub clocks: Arc<PeerClocks>,
+    map: Arc<MapCache>,
+    data_dir: Arc<DataDir>,
+    host: OnceCell<Arc<Host>>,
+    space: Mutex<Option<(Instant, Space)>>,
+    full: Mutex<BTreeMap<NodeId, bool>>,
+    stalled: Mutex<StalledShards>,
+    rollback: Arc<RollbackDetector>,
+    started: Instant,
+}
+
+impl Gossip {
+    /// Creates the state. `on_superseded` stops the node if another process has its identity.
+    pub fn new(
+        (fs, exec): (Arc<dyn Fs>, Arc<dyn Exec>),
+        reserve_bytes: u64,
+        clocks: Arc<PeerClocks>,
+        map: Arc<MapCache>,
+        data_dir: Arc<DataDir>,
+        on_superseded: Arc<dyn Fn(String) + Send + Sync>,
+    ) -> Arc<Self> {
+        let dir = data_dir.dir().to_owned();
+        let rollback =
+            RollbackDetector::new(data_dir.clone(), exec.clone(), map.clone(), on_superseded);
+        Arc::new(Self {
+            fs,
+            exec,
+            dir,
+            reserve_bytes,
+            clocks,
+            map,
+            data_dir,
+            host: OnceCell::new(),
+            space: Mutex::default(),
+            full: Mutex::default(),
+            stalled: Mutex::default(),
+            rollback,
+            started: Instant::now(),
+        })
+    }
+
+    /// Registers the host, whose groups campaign when a peer is lost.
+    pub fn set_host(&self, host: Arc<Host>) {
+        // Once per node; a second call would be the same host.
+        let _ = self.host.set(host);
+    }
+
+    /// Returns the rollback detector.
+    pub(crate) fn rollback(&self) -> &Arc<RollbackDetector> {
+        &self.rollback
+    }
+
+    /// Returns the cached space reading of the data directory's file system.
+    pub fn space(&self) -> Option<Space> {
+        let mut space = self.space.lock();
+        if let Some((at, known)) = *space
+            && at.elapsed() < SPACE_TTL
+        {
+            return Some(known);
+        }
+        let found = self.fs.space(&self.dir).ok()?;
+        *space = Some((Instant::now(), found));
+        Some(found)
+    }
+
+    /// Returns the disk space to keep free.
+    pub fn reserve_bytes(&self) -> u64 {
+        self.reserve_bytes
+    }
+
+    /// Whether this node's disk is under its reserve.
+    pub fn disk_full(&self) -> bool {
+        self.space().is_some_and(|space| space.free_bytes < self.reserve_bytes)
+    }
+
+    fn is_nearly_full(&self) -> bool {
+        let space = self.space();
+        space.is_some_and(|space| disk_space::is_nearly_full(space.free_bytes, self.reserve_bytes))
+    }
+
+    /// Returns the disk state of each voter of `shard`.
+    fn disks(&self, shard: ShardId) -> Vec<(NodeId, Disk)> {
+        let own = self.data_dir.own().map(|own| own.node);
+        let full = self.full.lock();
+        let disk = |node: NodeId| {
+            let is_full =
+                if Some(node) == own { Some(self.disk_full()) } else { full.get(&node).copied() };
+            match is_full {
+                Some(true) => Disk::Full,
+                Some(false) => Disk::HasSpace,
+                None => Disk::Unknown,
+            }
+        };
+        let map = self.map.current();
+        let shard = map.as_ref().and_then(|map| map.shard(shard));
+        shard.iter().flat_map(|shard| shard.voters()).map(|it| (it.node, disk(it.node))).collect()
+    }
+
+    /// Returns whether disk space allows the local replica to accept a message. A nearly full node
+    /// rejects entries that its group can commit without it.
+    pub fn accepts(&self, shard: ShardId, question: &Bytes) -> bool {
+        if !self.is_nearly_full() {
+            return true;
+        }
+        let Some(committed) = append_committed(question) else { return true };
+        let disks: Vec<Disk> = self.disks(shard).into_iter().map(|(_, disk)| disk).collect();
+        let group = self.host.get().and_then(|host| host.group(shard));
+        let last = group.and_then(|group| group.status().last_index).unwrap_or(0);
+        !disk_space::accepts_writes(&disks)
+            || disk_space::accepts_entries(committed, last, self.started.elapsed())
+            || self.stalled.lock().stalls(Instant::now(), shard)
+    }
+
+    /// Returns the shards led by this node that have pending entries but commit nothing. Tracked
+    /// only while a peer's disk is full.
+    fn stalled(&self) -> Vec<u64> {
+        let waiting = || {
+            let is_any_full = self.full.lock().values().any(|full| *full);
+            let host = self.host.get().filter(|_| is_any_full);
+            let led = host.iter().flat_map(|host| host.groups()).filter(|group| group.leads());
+            let waiting = led.filter_map(|group| {
+                let status = group.status();
+                let committed = status.committed.map_or(0, |at| at.index);
+                (status.last_index > Some(committed)).then_some((group.shard(), committed))
+            });
+            waiting.collect()
+        };
+        self.stalled.lock().led(Instant::now(), waiting)
+    }
+}
+
+impl PeerEvents for Gossip {
+    fn lost(&self, node: NodeId) {
+        // Its disk status is now stale, and a majority may exist without it.
+        self.full.lock().remove(&node);
+        if let Some(host) = self.host.get() {
+            host.peer_lost(node);
+        }
+    }
+
+    fn known(&self, node: &KnownNode) {
+        let (data_dir, node) = (self.data_dir.clone(), node.clone());
+        self.exec.blocking(Box::new(move || data_dir.remember(&node)));
+    }
+
+    fn forgotten(&self, node: NodeId) {
+        self.full.lock().remove(&node);
+        self.clocks.forget(node);
+        let data_dir = self.data_dir.clone();
+        self.exec.blocking(Box::new(move || data_dir.forget(node)));
+    }
+
+    fn facts(&self) -> NodeFacts {
+        NodeFacts {
+            wall_ms: self.clocks.now_ms(),
+            disk_free_bytes: self.space().map_or(0, |space| space.free_bytes),
+            disk_full: self.disk_full(),
+            map_epoch: self.map.current().map_or(0, |map| map.epoch().0),
+            elected: self.map.leader_changes(),
+            shards_ms: self.clocks.ahead_ms(),
+            stalled: self.stalled(),
+        }
+    }
+
+    fn on_facts(&self, node: NodeId, facts: NodeFacts, at: Instant) {
+        if let (Some(map), Some(own)) = (self.map.current(), self.data_dir.own()) {
+            let voters = || map.all_shards().flat_map(|shard| shard.voters()).map(|it| it.node);
+            self.clocks.set_voters(map.epoch().0, own.node, || voters().collect());
+        }
+        self.clocks.record(node, facts.wall_ms);
+        self.clocks.observe_cluster_time(facts.shards_ms);
+        self.full.lock().insert(node, facts.disk_full);
+        self.stalled.lock().record(at, &facts.stalled);
+        self.map.observe_leaders(&facts.elected);
+    }
+
+    fn log_end(&self) -> u64 {
+        self.host.get().map_or(0, |host| host.log_end())
+    }
+
+    fn is_copy(&self) -> bool {
+        self.data_dir.is_unverified()
+    }
+
+    fn on_start_history(&self, by: NodeId, memory: &Memory) {
+        self.rollback.on_report(by, memory);
+    }
+
+    fn superseded(&self, by: &KnownNode) {
+        self.rollback.on_superseded(by);
+    }
+}
+
+impl WriteGate for Gossip {
+    fn check(&self, shard: ShardId, only_deletes: bool) -> Result<(), Fault> {
+        if only_deletes {
+            return Ok(());
+        }
+        let voters = self.disks(shard);
+        let disks: Vec<Disk> = voters.iter().map(|(_, disk)| *disk).collect();
+        if disk_space::accepts_writes(&disks) {
+            return self.check_own(shard);
+        }
+        let full = voters.iter().filter(|(_, disk)| *disk == Disk::Full);
+        let full: Vec<String> = full.map(|(node, _)| format!("n{node}")).collect();
+        let message = format!(
+            "shard {shard} accepts only deletes: no majority of its voters has free space, \
+             the disks of {} are under their reserve. Free space there, or add a node",
+            full.join(", ")
+        );
+        let fault = Fault::new(Reason::DiskFull, message);
+        Err(fault
+            .with(metadata::SHARD, shard)
+            .with(metadata::NODE, full[0].trim_start_matches('n')))
+    }
+}
+
+impl Gossip {
+    /// Refuses writes on a leader with a nearly full disk, since a leader must store every entry.
+    /// The controller or `shed_leaderships` will soon transfer the leadership.
+    fn check_own(&self, shard: ShardId) -> Result<(), Fault> {
+        let leads = || self.host.get()?.group(shard).map(|group| group.leads());
+        if !self.is_nearly_full() || leads() != Some(true) {
+            return Ok(());
+        }
+        let message = "this node's disk is nearly full: another node will lead the shard";
+        Err(Fault::new(Reason::NotLeader, message).with(metadata::SHARD, shard))
+    }
+
+    /// Transfers remaining leaderships once the disk has been nearly full for a while. The meta
+    /// group may have no leader, or a first-release one that ignores disk space.
+    pub(crate) async fn shed_leaderships(self: Arc<Self>, stop: CancellationToken) {
+        let mut rounds = 0;
+        loop {
+            tokio::select! {
+                () = stop.cancelled() => return,
+                () = tokio::time::sleep(YIELD_INTERVAL) => {}
+            }
+            rounds = if self.is_nearly_full() { rounds + 1 } else { 0 };
+            let Some(host) = self.host.get().filter(|_| rounds > YIELD_AFTER) else { continue };
+            let led = host.groups().into_iter().filter(|group| group.leads());
+            let deadline = Instant::now() + YIELD_INTERVAL;
+            let transfers =
+                led.take(YIELD_CONCURRENCY).filter_map(|group| {
+                    let to = disk_space::successor(&self.disks(group.shard()), rounds)?;
+                    Some(async move {
+                        (group.shard(), group.transfer_leadership(Some(to), deadline).await)
+                    })
+                });
+            for (shard, handed) in futures_util::future::join_all(transfers).await {
+                if let Err(error) = handed {
+                    tracing::info!(%shard, %error, "disk nearly full and leadership transfer failed");
+                }
+            }
+        }
+    }
+}
+
+/// Source of leader timestamps; fails while this node's clock is out of bounds.
+pub struct LeaderClock {
+    gossip: Arc<Gossip>,
+    /// Last logged state, so that only changes are logged.
+    out_of_bounds: AtomicBool,
+}
+
+impl LeaderClock {
+    /// Creates the clock, initially assumed to be within bounds.
+    pub fn new(gossip: Arc<Gossip>) -> LeaderClock {
+        LeaderClock { gossip, out_of_bounds: AtomicBool::new(false) }
+    }
+
+    fn log_transition<T>(&self, judged: Result<T, OutOfBound>) -> Result<T, GroupError> {
+        let was_out = self.out_of_bounds.swap(judged.is_err(), Ordering::Relaxed);
+        match (&judged, was_out) {
+            (Err(out), false) => tracing::warn!(%out, "writes are refused"),
+            (Ok(_), true) => tracing::info!("the clock is within bounds again: accepting writes"),
+            _ => {}
+        }
+        judged.map_err(|_| GroupError::ClockOutOfBound)
+    }
+}
+
+impl coracle_raft::clock::Clock for LeaderClock {
+    fn now_ms(&self) -> u64 {
+        self.gossip.clocks.cluster_ms()
+    }
+
+    fn check(&self) -> Result<(), GroupError> {
+        self.log_transition(self.gossip.clocks.check(CLOCK_BOUND))
+    }
+
+    fn timestamp_ms(&self) -> Result<u64, GroupError> {
+        let Gossip { clocks, map, data_dir, .. } = &*self.gossip;
+        let has_others = || match map.current() {
+            Some(map) => has_others(&map),
+            None => !data_dir.known().is_empty(),
+        };
+        if clocks.awaits_first_sample() && has_others() {
+            // A single-voter shard could be led by the one node whose clock is wrong.
+            return Err(GroupError::NotLeader { leader: None });
+        }
+        self.log_transition(clocks.timestamp_ms(CLOCK_BOUND))
+    }
+
+    fn observe(&self, ms: u64) {
+        self.gossip.clocks.reached(ms);
+    }
+
+    fn is_ahead(&self) -> bool {
+        self.gossip.clocks.ahead_ms() > 0
+    }
+
+    fn knows(&self, node: NodeId) -> bool {
+        self.gossip.clocks.knows(node)
+    }
+
+    fn may_vote(&self, node: NodeId) -> bool {
+        self.gossip.clocks.may_vote(node)
+    }
+}
+
+/// Returns whether the cluster has more than one node. Removed nodes send no clock samples and do
+/// not count.
+fn has_others(map: &ShardMap) -> bool {
+    let has_left = |state| matches!(state, NodeState::Gone | NodeState::Decommissioned);
+    map.nodes().filter(|node| !has_left(node.state)).nth(1).is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_proto::v1;
+
+    use super::*;
+
+    #[test]
+    fn last_remaining_node_needs_no_peer_clock() {
+        let shard = |id| {
+            let replicas = vec![v1::Replica { id: id + 1, node: 1, role: 1, ..Default::default() }];
+            v1::Shard { id, epoch: 1, replicas, ..Default::default() }
+        };
+        let has_others = |state: NodeState| {
+            let node =
+                |id, state: NodeState| v1::Node { id, state: state.into(), ..Default::default() };
+            let map = v1::ShardMap {
+                cluster_id: "c".to_owned(),
+                shards: vec![shard(0), shard(1)],
+                nodes: vec![node(1, NodeState::Active), node(2, state)],
+                ..Default::default()
+            };
+            has_others(&ShardMap::from_proto(&map).expect("a valid map"))
+        };
+        assert!(has_others(NodeState::Active) && has_others(NodeState::Draining));
+        assert!(!has_others(NodeState::Gone) && !has_others(NodeState::Decommissioned));
+    }
+}

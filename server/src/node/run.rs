@@ -1,0 +1,221 @@
+//! Runs a node on the real env: the operating system's files, sockets, clock and threads.
+//!
+//! Also terminates the process on a fatal error. Everything else is in `node`, which the simulation
+//! starts with its own env.
+
+use std::fmt;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use coracle_storage::Mutant;
+use coracle_storage::exec::{Exec, RealExec};
+use coracle_storage::fs::faulty::FaultyFs;
+use coracle_storage::fs::{Fs, RealFs};
+use coracle_storage::state::{Engines, RocksEngines, StateOptions};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::clock::RealClock;
+use crate::config::{self, Config};
+use crate::identity::Locking;
+use crate::net::RealNet;
+use crate::node::memory::MemoryShares;
+use crate::node::{Addresses, Node, NodeParts};
+
+/// Maximum concurrent blocking jobs (reads, applies, flushes). More would only queue at the disk.
+const BLOCKING_MAX: usize = 32;
+/// Minimum number of stores to budget file descriptors for, since shards are created, split and
+/// moved at run time.
+const STORES_MIN: u64 = 32;
+/// RocksDB's minimum for open files.
+const STORE_FILES_MIN: u64 = 20;
+/// Time to report a fatal error before the process aborts, even if something hangs.
+const ABORT_DELAY: Duration = Duration::from_secs(2);
+
+/// Why a node did not start.
+#[derive(Debug)]
+pub struct StartError(String);
+
+impl fmt::Display for StartError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl std::error::Error for StartError {}
+
+/// A node of this process.
+pub struct RunningNode {
+    node: Node,
+    exec: Arc<RealExec>,
+    fatal: watch::Receiver<Option<String>>,
+    stop_delay: Duration,
+    skip_drain: bool,
+}
+
+/// Returns the memory of the machine or container, or `None` if it is unavailable.
+pub fn machine_memory_bytes() -> Option<u64> {
+    crate::config::memory_bytes(&RealFs)
+}
+
+/// Raises the soft file descriptor limit to the hard limit. Shells and some containers default to
+/// 1,024 for the sake of legacy programs.
+fn raise_fd_limit() {
+    let limit = getrlimit(Resource::Nofile);
+    let raised = Rlimit { current: limit.maximum, ..limit };
+    if limit.current == limit.maximum {
+        return;
+    }
+    if let Err(error) = setrlimit(Resource::Nofile, raised) {
+        tracing::warn!(%error, limit = limit.current, "failed to raise the file descriptor limit");
+    }
+}
+
+/// Returns the open-file limit per store, so that all stores together use half of the process's
+/// limit.
+fn files_per_store(handles_max: u64, stores: u64) -> u32 {
+    let each = handles_max / 2 / stores.max(STORES_MIN);
+    each.clamp(STORE_FILES_MIN, u64::from(StateOptions::default().open_files_max)) as u32
+}
+
+/// Starts a node. Returns when it listens.
+pub async fn run(config: Config) -> Result<RunningNode, StartError> {
+    raise_fd_limit();
+    let (fatal_sender, fatal) = watch::channel(None);
+    let on_fatal: Arc<dyn Fn(String) + Send + Sync> = Arc::new(move |why: String| {
+        tracing::error!(why, "fatal error: stopping the node");
+        fatal_sender.send_replace(Some(why));
+        std::mem::forget(abort_after(ABORT_DELAY));
+    });
+    let exec = Arc::new(RealExec::new(tokio::runtime::Handle::current(), BLOCKING_MAX));
+    let shares = MemoryShares::of(config.storage.memory_budget);
+    let store_fatal = on_fatal.clone();
+    let store_fatal = Arc::new(move |error: &coracle_storage::Error| {
+        store_fatal(error.to_string());
+    });
+    #[allow(clippy::disallowed_methods, reason = "the one place where randomness enters a node")]
+    let seed = rand::random();
+    let memory_bytes = shares.state_bytes;
+    let stores = RealFs.read_dir(&config.node.data_dir.join("shards")).map_or(0, |all| all.len());
+    let handles_max = config::handles(&RealFs).map_or(u64::MAX, |handles| handles.max);
+    let open_files_max = files_per_store(handles_max, stores as u64);
+    let memory = StateOptions { memory_bytes, open_files_max, seed, ..StateOptions::default() };
+    let (fs, engines): (Arc<dyn Fs>, _) = if config.test.in_memory {
+        // Run the same code on an in-memory file system and RocksDB environment.
+        let fs: Arc<dyn Fs> = Arc::new(FaultyFs::new(seed));
+        (fs.clone(), RocksEngines::in_memory(&memory, fs, store_fatal))
+    } else {
+        (Arc::new(RealFs), RocksEngines::on_disk(&memory, store_fatal))
+    };
+    let engines: Arc<dyn Engines> =
+        Arc::new(engines.map_err(|error| StartError(error.to_string()))?);
+    let locking = if config.test.in_memory { Locking::None } else { Locking::Process };
+    let (stop_delay, skip_drain) = (config.node.stop_delay, config.test.skip_drain);
+    enable_mutant(&config.test.mutant)?;
+    let parts = NodeParts {
+        config,
+        net: Arc::new(RealNet),
+        fs,
+        engines,
+        exec: exec.clone() as Arc<dyn Exec>,
+        clock: Arc::new(RealClock),
+        locking,
+        seed,
+        on_fatal,
+    };
+    let node = Node::start(parts).await.map_err(StartError)?;
+    Ok(RunningNode { node, exec, fatal, stop_delay, skip_drain })
+}
+
+/// Enables the named defect for the lifetime of the process.
+fn enable_mutant(mutant: &str) -> Result<(), StartError> {
+    match Mutant::from_name(mutant) {
+        _ if mutant == Mutant::None.name() => Ok(()),
+        Some(mutant) if mutant.enable() => {
+            tracing::warn!(defect = mutant.name(), "running with an injected defect");
+            Ok(())
+        }
+        Some(_) => Err(StartError("test.mutant: a release build has no defects".to_owned())),
+        None => Err(StartError(format!("test.mutant: there is no defect {mutant}"))),
+    }
+}
+
+impl RunningNode {
+    /// Returns the listeners' addresses.
+    pub fn addresses(&self) -> &Addresses {
+        self.node.addresses()
+    }
+
+    /// See [`Node::ready`].
+    pub async fn ready(&self) {
+        self.node.ready().await;
+    }
+
+    /// Waits for a fatal error: the disk failed, or another process has this node's identity.
+    pub async fn stopped(&self) {
+        let mut fatal = self.fatal.clone();
+        // The sender lives in the node's callbacks, and the node in self.
+        let _ = fatal.wait_for(Option::is_some).await;
+    }
+
+    /// Checks liveness. The error describes the failure.
+    pub fn live(&self) -> Result<(), String> {
+        self.node.live()
+    }
+
+    /// Returns `node.stop_delay`: how long the node keeps serving after a stop request.
+    pub fn stop_delay(&self) -> Duration {
+        self.stop_delay
+    }
+
+    /// Transfers all leaderships, serves for [`stop_delay`](Self::stop_delay), finishes requests in
+    /// flight, and stops, at most `within` after that delay. With `test.skip_drain` it returns
+    /// immediately, and the caller must exit.
+    pub async fn drain_and_stop(&self, within: Duration) {
+        let within = self.stop_delay + within;
+        // A hung disk could block shutdown forever.
+        let _ends = abort_after(within + ABORT_DELAY);
+        if self.skip_drain {
+            return;
+        }
+        let left = self.node.drain_and_stop(Instant::now() + within).await;
+        if left > 0 {
+            tracing::warn!(
+                left,
+                "some leaderships were not transferred: their shards will hold elections"
+            );
+        }
+        self.exec.shutdown().await;
+    }
+}
+
+/// Aborts the process after `within` unless the returned guard is dropped first. Works even if the
+/// disk hangs.
+#[allow(clippy::disallowed_methods, reason = "the runtime itself may hang")]
+fn abort_after(within: Duration) -> mpsc::Sender<()> {
+    let (alive, dropped) = mpsc::channel();
+    let ended = std::thread::Builder::new().name("last words".to_owned()).spawn(move || {
+        if dropped.recv_timeout(within) == Err(mpsc::RecvTimeoutError::Timeout) {
+            std::process::abort()
+        }
+    });
+    if ended.is_err() {
+        std::process::abort();
+    }
+    alive
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stores_leave_half_of_the_handles_to_others() {
+        assert_eq!(files_per_store(1 << 20, 0), 128);
+        assert_eq!(files_per_store(u64::MAX, 4_096), 128);
+        assert_eq!(files_per_store(4_096, 8), 64);
+        assert_eq!(files_per_store(20_000, 160), 62);
+        assert_eq!(files_per_store(1_024, 8), 20);
+    }
+}

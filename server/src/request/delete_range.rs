@@ -1,0 +1,299 @@
+//! Coordinates a delete-range across the shards of a keyspace: the arcs in progress, their steps,
+//! and the resume token. `router` executes each step.
+//!
+//! **Fence.** A call without a token deletes nothing. It fixes a version on all shards (see
+//! `fence`) and returns a token that contains it. Only calls with a token run steps, and steps skip
+//! keys written above that version. A caller that loses its node can therefore resume elsewhere, or
+//! restart if it has no token: late steps of the lost coordinator cannot touch anything written
+//! after the token was returned. If one call both fixed the version and deleted, a delayed
+//! coordinator could fix its version after another had finished, and delete newer writes.
+//!
+//! **Steps.** Each step is one logical write on one shard and keeps its request id across retries,
+//! so it is counted once. A step whose outcome stays unknown remains in the token; repeating it is
+//! harmless.
+//!
+//! **Splits and moves.** The token lists arcs of the ring, and each step reports its group's arc at
+//! apply time. The part that a step did not cover goes to the current owner, so no key is missed.
+//!
+//! **Guarantees.** On completion, every key that existed at the start and was not written since is
+//! deleted. A key written before the first token was returned may or may not be deleted. Later
+//! writes survive, including those between an interrupted call and its resumption.
+//!
+//! **Slow readers.** A round runs, and counts as a request in flight, only while the caller waits
+//! for it. An idle delete-range releases its request ids ([`DeleteRange::release_ids`]).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_proto::reason::{Fault, Outcome, Reason, Retry};
+use coracle_proto::ring::Position;
+use coracle_proto::shard_map::ShardId;
+use coracle_proto::token::{DeleteToken, Lane};
+use coracle_proto::v1::pipeline_request::Operation;
+use coracle_proto::v1::pipeline_response::Result as Answer;
+use coracle_proto::{delete_range, limits, ring, v1};
+use coracle_raft::clock::HybridTime;
+use futures_util::stream::StreamExt;
+use prost::Message;
+
+use crate::request::admission::RequestContext;
+use crate::request::error;
+use crate::request::router::{IssuedId, Router, mismatched, open_keyspace};
+
+mod fence;
+mod stream;
+
+pub use stream::{DeleteStream, IDLE_MAX, RELEASE_AFTER, open};
+
+/// Maximum arcs that one delete-range processes concurrently, so that one caller cannot saturate
+/// all leaders' disks. The rest follow in ring order.
+const LANE_CONCURRENCY: usize = 16;
+/// Maximum lead of a token's version over this node's clock. A leader fixes versions at most a
+/// quarter of this ahead of its own clock, and two clocks differ by at most half of it.
+const VERSION_AHEAD_MS: u64 = 4 * limits::CLOCK_BOUND.as_millis() as u64;
+/// Backoff after a round in which every step failed, unless the error specifies a delay.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// A delete-range in progress. It holds no state on any shard; dropping it stops further steps.
+pub struct DeleteRange {
+    router: Arc<Router>,
+    request: v1::DeleteRangeRequest,
+    call: RequestContext,
+    token: DeleteToken,
+    /// Steps that may have been applied, with the lane as sent. Only an identical step may reuse a
+    /// request id.
+    open: BTreeMap<u64, (Lane, IssuedId)>,
+    deleted: u64,
+    /// Version of the last applied step.
+    version: u64,
+    served: Option<v1::Served>,
+    /// Log positions of the steps since the last progress response.
+    steps: Vec<v1::Served>,
+    /// Whether keys may have been deleted; errors then have an unknown outcome.
+    may_have_deleted: bool,
+    done: bool,
+}
+
+impl DeleteRange {
+    /// Validates and admits a delete-range. Deletes nothing yet.
+    pub async fn begin(
+        router: Arc<Router>,
+        request: v1::DeleteRangeRequest,
+        call: RequestContext,
+    ) -> Result<DeleteRange, Fault> {
+        if !request.atomic && request.request_id.is_some() {
+            let message =
+                "a non-atomic delete-range assigns a request id to each step: omit request_id";
+            return Err(Fault::invalid("request_id", message));
+        }
+        // A node that is shutting down would not reach the second step.
+        router.admission().admit_part(request.encoded_len() as u64, call.origin)?;
+        let token = match initial_token(&router, &request, &call) {
+            Err(Fault { reason: Reason::UnknownKeyspace | Reason::StaleRoute, .. }) => {
+                router.refresh(call.deadline).await;
+                initial_token(&router, &request, &call)?
+            }
+            token => token?,
+        };
+        Ok(DeleteRange {
+            router,
+            call,
+            token,
+            open: BTreeMap::new(),
+            deleted: 0,
+            version: 0,
+            served: None,
+            steps: Vec::new(),
+            may_have_deleted: false,
+            done: false,
+            request: v1::DeleteRangeRequest { resume_token: Bytes::new(), ..request },
+        })
+    }
+
+    /// Returns the next progress response, or `None` after the last. An error ends this call; the
+    /// last token resumes it on any node.
+    pub async fn next_round(&mut self) -> Result<Option<v1::DeleteRangeResponse>, Fault> {
+        let round = self.until_progress().await;
+        round.map_err(|fault| match self.may_have_deleted {
+            true => fault.with_outcome(Outcome::Unknown),
+            false => fault,
+        })
+    }
+
+    async fn until_progress(&mut self) -> Result<Option<v1::DeleteRangeResponse>, Fault> {
+        if self.done {
+            return Ok(None);
+        }
+        // During shutdown the caller resumes on another node with its last token.
+        let held = (self.request.encoded_len() + self.token_bytes()) as u64;
+        let _permit = self.router.admission().admit_part(held, self.call.origin)?;
+        let call = self.call.next_page();
+        if self.request.atomic && !self.token.is_done() {
+            let operation = Operation::DeleteRange(self.request.clone());
+            let answer = self.router.execute(operation, &call).await;
+            self.done = true;
+            return match answer? {
+                Answer::DeleteRange(answer) => Ok(Some(answer)),
+                _ => Err(mismatched()),
+            };
+        }
+        if self.token.version == 0 && !self.token.is_done() {
+            self.token.version = fence::fix(&self.router, &self.token, &call).await?;
+            let first = self.progress();
+            // The caller must have the token before anything is deleted under its version.
+            self.done = true;
+            return Ok(Some(first));
+        }
+        // Otherwise the steps would be rejected until the deadline.
+        let furthest = self.router.now_ms() + VERSION_AHEAD_MS;
+        if HybridTime(self.token.version).ms() > furthest {
+            let message = "the token's version is ahead of every clock";
+            return Err(Fault::new(Reason::ClockOutOfBound, message));
+        }
+        loop {
+            let round = self.round(&call).await?;
+            let Some(failed) = round else { break };
+            let asked = Duration::from_millis(failed.retry_after_ms);
+            let pause = if asked.is_zero() { PAUSE } else { asked };
+            if pause >= call.remaining() {
+                return Err(failed);
+            }
+            tokio::time::sleep(pause).await;
+        }
+        Ok(Some(self.progress()))
+    }
+
+    /// Releases the request ids held between rounds. A step that may have been applied is repeated
+    /// under a new id, which affects only the count.
+    pub fn release_ids(&mut self) {
+        self.open.clear();
+    }
+
+    fn token_bytes(&self) -> usize {
+        self.token.lanes.iter().map(|lane| lane.from.len()).sum()
+    }
+
+    fn progress(&mut self) -> v1::DeleteRangeResponse {
+        self.done = self.token.is_done();
+        // No version is fixed for an empty range.
+        let has_token = self.token.version > 0;
+        v1::DeleteRangeResponse {
+            deleted: self.deleted,
+            resume_token: if has_token { self.token.encode() } else { Bytes::new() },
+            done: self.done,
+            version: self.version,
+            served: self.served,
+            steps: std::mem::take(&mut self.steps),
+        }
+    }
+
+    /// Runs one step on each active arc. Returns the last error if no step was applied.
+    async fn round(&mut self, call: &RequestContext) -> Result<Option<Fault>, Fault> {
+        let token = &mut self.token;
+        let map = self.router.current_map()?;
+        while token.lanes.len() < LANE_CONCURRENCY
+            && let Some(rest) = token.rest
+        {
+            let arc = map.locate(Position(rest)).arc;
+            token.open_lane(arc.expect("a shard of the ring has an arc"));
+        }
+        if token.lanes.is_empty() {
+            return Ok(None);
+        }
+        let mut steps = Vec::new();
+        for lane in &token.lanes {
+            let start = lane.arc.start().0;
+            let same = self.open.get(&start).is_some_and(|(sent, _)| sent == lane);
+            if !same {
+                let shard = map.locate(lane.arc.start()).id;
+                self.open.insert(start, (lane.clone(), self.router.ids().issue(shard)));
+            }
+            let (lane, issued) = &self.open[&start];
+            let only = DeleteToken { lanes: vec![lane.clone()], rest: None, ..token.clone() };
+            steps.push((
+                start,
+                v1::DeleteRangeRequest {
+                    request_id: Some(issued.id),
+                    resume_token: only.encode(),
+                    // The router looks up the owner of the lane's start on every attempt.
+                    only_shard: None,
+                    ..self.request.clone()
+                },
+            ));
+        }
+        let router = &self.router;
+        let ask = |(start, request): (u64, v1::DeleteRangeRequest)| async move {
+            (start, router.execute(Operation::DeleteRange(request), call).await)
+        };
+        let answers: Vec<_> = futures_util::stream::iter(steps.into_iter().map(ask))
+            .buffer_unordered(LANE_CONCURRENCY)
+            .collect()
+            .await;
+        // Check all steps first: a permanent error returns before the remaining responses are handled.
+        self.may_have_deleted |= answers
+            .iter()
+            .any(|(_, answer)| !matches!(answer, Err(Fault { outcome: Outcome::NotApplied, .. })));
+        let (mut failed, mut applied) = (None, false);
+        for (start, answer) in answers {
+            match answer {
+                Ok(Answer::DeleteRange(step)) => {
+                    self.record_step(start, step)?;
+                    applied = true;
+                }
+                Ok(_) => return Err(mismatched()),
+                Err(fault) => failed = Some(self.check_retryable(start, fault)?),
+            }
+        }
+        Ok(failed.filter(|_| !applied))
+    }
+
+    /// Advances a lane past an applied step.
+    fn record_step(&mut self, start: u64, step: v1::DeleteRangeResponse) -> Result<(), Fault> {
+        let left = DeleteToken::decode(&step.resume_token).map_err(|_| mismatched())?;
+        let sent = self.open.remove(&start).map(|(lane, _)| lane);
+        self.deleted += step.deleted;
+        (self.version, self.served) = (step.version, step.served);
+        self.steps.extend(step.served);
+        // A lane that was merged with its neighbour meanwhile covers more than this step did. It is
+        // not advanced; repeating the step is harmless.
+        if sent.is_some_and(|sent| self.token.lanes.contains(&sent)) {
+            self.token.replace(start, left.lanes);
+        }
+        Ok(())
+    }
+
+    /// Returns `Ok` if a failed step can be retried, in this round or through the token.
+    fn check_retryable(&mut self, start: u64, fault: Fault) -> Result<Fault, Fault> {
+        if fault.reason == Reason::RetryWindowPassed {
+            // Whatever the outcome, the remaining keys are deleted under a new id.
+            self.open.remove(&start);
+            return Ok(fault);
+        }
+        match fault.retry() {
+            Retry::Never if fault.reason != Reason::DeadlineNotApplied => Err(fault),
+            _ => Ok(fault),
+        }
+    }
+}
+
+/// Returns the request's token, or an initial one. For an atomic request it only indicates whether
+/// the range is empty.
+fn initial_token(
+    router: &Router,
+    request: &v1::DeleteRangeRequest,
+    call: &RequestContext,
+) -> Result<DeleteToken, Fault> {
+    let map = router.current_map()?;
+    let keyspace = open_keyspace(&map, &request.keyspace, call.origin)?;
+    let Some(asked) = delete_range::read(&map, keyspace, request)? else {
+        return Ok(DeleteToken { rest: None, ..DeleteToken::begin(request, keyspace.id) });
+    };
+    asked.begun(keyspace, request, |route| {
+        let id = ShardId(route.shard);
+        let named = map.shard(id).filter(|shard| [0, shard.epoch.0].contains(&route.shard_epoch));
+        let arc: Option<ring::Arc> = named.and_then(|shard| shard.arc);
+        arc.ok_or_else(|| error::stale_route(Some(&map), id, None))
+    })
+}

@@ -1,0 +1,62 @@
+//! Fixes a version on several shards and checks that they cover the ring. The caller chooses the
+//! version and retries if shards change.
+
+use std::sync::Arc;
+
+use coracle_proto::reason::Fault;
+use coracle_proto::ring;
+use coracle_proto::shard_map::{Shard, ShardMap};
+use coracle_proto::v1;
+use coracle_proto::v1::pipeline_request::Operation;
+use coracle_proto::v1::pipeline_response::Result as Answer;
+use futures_util::stream::{self, StreamExt, TryStreamExt};
+
+use crate::request::admission::RequestContext;
+use crate::request::error;
+use crate::request::router::{Router, mismatched};
+
+/// Maximum concurrent shard requests.
+pub(crate) const FAN_OUT_MAX: usize = 32;
+
+/// A shard's id and its response.
+pub(crate) type ShardVersion = (u64, v1::FixVersionResponse);
+
+/// Sends each request to its shard. Returns the responses in ring order.
+pub(crate) async fn fix(
+    router: &Arc<Router>,
+    requests: Vec<v1::FixVersionRequest>,
+    call: &RequestContext,
+) -> Result<Vec<ShardVersion>, Fault> {
+    let ask = |request: v1::FixVersionRequest| async move {
+        let shard = request.route.map_or(0, |route| route.shard);
+        match router.execute(Operation::FixVersion(request), call).await? {
+            Answer::FixVersion(fixed) => Ok((shard, fixed)),
+            _ => Err(mismatched()),
+        }
+    };
+    let asked = stream::iter(requests.into_iter().map(ask)).buffer_unordered(FAN_OUT_MAX);
+    let mut fixed: Vec<ShardVersion> = asked.try_collect().await?;
+    fixed.sort_by_key(|(_, fixed)| fixed.start);
+    Ok(fixed)
+}
+
+/// Sends a request to every shard. Fails with `STALE_ROUTE` if the reported arcs do not tile the
+/// ring.
+pub(crate) async fn fix_on_ring(
+    router: &Arc<Router>,
+    request: impl Fn(&ShardMap, &Shard) -> v1::FixVersionRequest,
+    call: &RequestContext,
+) -> Result<Vec<ShardVersion>, Fault> {
+    let map = router.current_map()?;
+    let route = |shard: &Shard| Some(v1::Route { shard: shard.id.0, shard_epoch: 0 });
+    let ask = |shard| v1::FixVersionRequest { route: route(shard), ..request(&map, shard) };
+    let fixed = fix(router, map.shards().iter().map(ask).collect(), call).await?;
+    let arcs: Option<Vec<_>> =
+        fixed.iter().map(|(_, fixed)| ring::Arc::new(fixed.start, fixed.end)).collect();
+    let tiled = arcs.is_some_and(|arcs| ring::check_tiling(arcs).is_ok());
+    if !tiled {
+        let first = map.shards().first().map_or(map.meta().id, |shard| shard.id);
+        return Err(error::stale_route(Some(&map), first, None));
+    }
+    Ok(fixed)
+}

@@ -1,0 +1,104 @@
+//! Forwards an operation to another node, and decides when to stop waiting for the response.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_proto::reason::{Fault, Outcome, Reason, metadata};
+use coracle_proto::shard_map::{NodeId, ShardId};
+use coracle_proto::v1;
+use coracle_proto::v1::pipeline_request::Operation;
+use coracle_proto::v1::pipeline_response::Result as Answer;
+use prost::Message;
+
+use crate::metrics::Stage;
+use crate::request::admission::RequestContext;
+use crate::request::error::{self, LeaderHint};
+use crate::request::response;
+use crate::request::router::{ForwardError, Router};
+use crate::request::target::leader_in;
+
+/// Time reserved for the response of a forwarded request to travel back.
+const FORWARD_MARGIN: Duration = Duration::from_millis(10);
+/// Timeout of one forwarded attempt, after which it counts as lost. A paused or partitioned node
+/// never responds, and its shards have new leaders by then.
+const FORWARD_MAX: Duration = Duration::from_secs(2);
+/// Wait before checking for a new leader; nearly all responses arrive sooner.
+const LEADER_CHECK_DELAY: Duration = Duration::from_millis(100);
+
+impl Router {
+    /// Forwards an operation. Without a response its outcome is unknown.
+    pub(super) async fn forward(
+        &self,
+        to: NodeId,
+        operation: Operation,
+        shard: ShardId,
+        call: &RequestContext,
+    ) -> Result<Answer, Fault> {
+        let left = call.remaining().min(FORWARD_MAX);
+        let Some(timeout) = left.checked_sub(FORWARD_MARGIN).filter(|left| !left.is_zero()) else {
+            self.stages.drop_late(Stage::Queue);
+            return Err(error::expired());
+        };
+        let timeout_ms = (timeout.as_millis() as u64).max(1);
+        let (needs, operation) = (call.needs, Some(operation));
+        let request = v1::PipelineRequest { id: 0, timeout_ms, needs, operation };
+        self.parts.metrics.forwarded_requests.inc();
+        let body = Bytes::from(request.encode_to_vec());
+        let forwarded = self.parts.forwarder.forward(to, body, left);
+        let answered = tokio::select! {
+            biased;
+            answered = forwarded => answered,
+            () = self.leader_changed(shard, to) => {
+                Err(ForwardError::Lost("the shard has a new leader".to_owned()))
+            }
+        };
+        let silent = |message: String| {
+            Fault::new(Reason::Unreachable, message)
+                .with(metadata::NODE, to)
+                .with(metadata::SHARD, shard)
+        };
+        let body = answered.map_err(|error| match error {
+            ForwardError::NotSent(why) => {
+                silent(format!("node {to} is unreachable: {why}")).with_outcome(Outcome::NotApplied)
+            }
+            ForwardError::Lost(why) => silent(format!("no response from node {to}: {why}")),
+        })?;
+        let response = v1::PipelineResponse::decode(body);
+        let response = response
+            .map_err(|error| silent(format!("invalid response from node {to}: {error}")))?;
+        response::unpipelined(response).map_err(|fault| {
+            if fault.reason == Reason::DeadlineNotApplied && left == FORWARD_MAX {
+                // Only this attempt's time is up, not the caller's.
+                return silent(format!("node {to} did not serve the request within {left:?}"))
+                    .with_outcome(fault.outcome);
+            }
+            // The node just started or is partitioned from its group. Other voters may know the
+            // leader.
+            let no_leader = fault.reason == Reason::NotLeader && error::leader_of(&fault).is_none();
+            match no_leader || fault.reason == Reason::Draining {
+                true => fault.with(metadata::NODE, to).with(metadata::SHARD, shard),
+                false => fault,
+            }
+        })
+    }
+
+    /// Waits until a new leader other than `asked` is known. A partitioned node never responds, and
+    /// its successor knows the write's outcome. The leader known at the start does not count: it
+    /// was skipped on purpose.
+    async fn leader_changed(&self, shard: ShardId, asked: NodeId) {
+        let newest = || {
+            let map = self.parts.map.current();
+            let hinted = map.as_ref().and_then(|map| map.shard(shard)).and_then(|shard| {
+                Some(LeaderHint { node: shard.leader?, term: shard.leader_term })
+            });
+            let group = self.parts.host.group(shard);
+            let here = group.and_then(|group| leader_in(&group.status()));
+            hinted.into_iter().chain(here).max_by_key(|leader| leader.term)
+        };
+        let before = newest();
+        tokio::time::sleep(LEADER_CHECK_DELAY).await;
+        while newest().is_none_or(|leader| leader.node == asked || Some(leader) == before) {
+            self.pause(Some(shard), LEADER_CHECK_DELAY).await;
+        }
+    }
+}

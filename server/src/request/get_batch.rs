@@ -1,0 +1,98 @@
+//! Batches the gets of one pipeline message. Gets for a shard led by this node share one read,
+//! which costs little more than a single get. Special cases (read options, a moving shard, a limit)
+//! fall back to the single-operation path.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use coracle_proto::shard_map::{KeyspaceId, ShardId};
+use coracle_proto::v1;
+use coracle_proto::v1::pipeline_request::Operation;
+use coracle_raft::group::Group;
+use tokio::time::Instant;
+
+use crate::request::admission::{Origin, Permit, RequestContext};
+use crate::request::router::{Router, value_bytes};
+use crate::request::shard_request::{self, Lookup, ReadConsistency, ShardOp};
+use crate::request::trace::{RequestTrace, TraceStep};
+
+/// Maximum gets per batch. More would delay the first ones and leave other threads idle.
+pub(crate) const GET_BATCH_MAX: usize = 64;
+
+/// Gets of one shard and keyspace, at least two.
+pub(crate) struct GetBatch {
+    group: Arc<Group>,
+    shard: ShardId,
+    keyspace: KeyspaceId,
+    lookup: Lookup,
+    /// Index of each get in its message.
+    pub(crate) indexes: Vec<usize>,
+}
+
+impl GetBatch {
+    fn new(group: Arc<Group>, shard: ShardId, keyspace: KeyspaceId) -> GetBatch {
+        let lookup =
+            Lookup { keys: Vec::new(), freshness: ReadConsistency::Newest { expiry_from: 0 } };
+        GetBatch { group, shard, keyspace, lookup, indexes: Vec::new() }
+    }
+}
+
+impl Router {
+    /// Groups the gets of a message into batches.
+    pub(crate) fn batch_gets(
+        &self,
+        message: &[v1::PipelineRequest],
+        origin: Origin,
+    ) -> Vec<GetBatch> {
+        let Some(map) = self.map().current().filter(|_| message.len() > 1) else {
+            return Vec::new();
+        };
+        let (mut gathered, mut full) = (BTreeMap::new(), Vec::new());
+        for (index, request) in message.iter().enumerate() {
+            let Some(operation @ Operation::Get(v1::GetRequest { read: None, .. })) =
+                request.operation.as_ref().filter(|_| request.needs == 0)
+            else {
+                continue;
+            };
+            let Ok(plan) = shard_request::plan(&map, operation, origin) else { continue };
+            let ShardOp::Get(lookup) = plan.task else { continue };
+            let led_here = || {
+                let group = self.parts.host.group(plan.shard).filter(|group| group.leads())?;
+                Some(GetBatch::new(group, plan.shard, plan.keyspace))
+            };
+            let gets = gathered.entry((plan.shard, plan.keyspace)).or_insert_with(led_here);
+            let Some(some) = gets else { continue };
+            some.lookup.keys.extend(lookup.keys);
+            some.indexes.push(index);
+            if some.indexes.len() == GET_BATCH_MAX {
+                let next = GetBatch::new(some.group.clone(), some.shard, some.keyspace);
+                full.push(std::mem::replace(some, next));
+            }
+        }
+        let rest = gathered.into_values().flatten().filter(|gets| gets.indexes.len() > 1);
+        full.into_iter().chain(rest).collect()
+    }
+
+    /// Serves a batch whose requests total `bytes`, and returns the responses with their permit. On
+    /// `None`, the caller serves each get individually, which reports any error.
+    pub(crate) async fn serve_get_batch(
+        &self,
+        gets: &GetBatch,
+        bytes: u64,
+        call: &RequestContext,
+    ) -> Option<(Vec<v1::GetResponse>, Permit)> {
+        let began = Instant::now();
+        let count = gets.indexes.len();
+        let mut permit = self.parts.admission.admit_all(count, bytes).ok()?;
+        let found = self.look_up(&gets.group, gets.keyspace, &gets.lookup, call.deadline);
+        let (entries, served) = found.await.ok()?;
+        permit.charge(entries.iter().map(value_bytes).sum::<usize>() as u64).ok()?;
+        self.parts.loads.count(gets.shard, count as u64, 0);
+        let mut trace = RequestTrace::default();
+        trace.add(TraceStep::Read, began.elapsed());
+        let (_, first) = &gets.lookup.keys[0];
+        self.log_if_slow("get", began, None, first.len(), call, &trace);
+        let answer = |entry| v1::GetResponse { entry, served: Some(served) };
+        Some((entries.into_iter().map(answer).collect(), permit))
+    }
+}

@@ -1,0 +1,84 @@
+//! Generates request ids for writes that arrive without one; this node then acts as their client.
+//! `coracle_raft::apply::dedup` deduplicates by id.
+
+use std::sync::Arc;
+
+use coracle_proto::sequences::{OpenSequence, Sequences};
+use coracle_proto::shard_map::ShardId;
+use coracle_proto::v1;
+use coracle_raft::clock::Clock;
+use parking_lot::Mutex;
+
+/// Generator of request ids.
+///
+/// Invariant: `lowest_unanswered` never exceeds an unanswered sequence number.
+pub struct RequestIds {
+    clock: Arc<dyn Clock>,
+    open: Mutex<Sequences>,
+}
+
+/// The id of one logical write, including its retries. Dropping it marks the write as answered.
+pub(crate) struct IssuedId {
+    ids: Arc<RequestIds>,
+    numbered: OpenSequence,
+    pub(crate) id: v1::RequestId,
+}
+
+impl RequestIds {
+    /// Creates a generator. `client` must be random for every start, because sequence numbers
+    /// restart.
+    pub fn new(client: u64, clock: Arc<dyn Clock>) -> Arc<RequestIds> {
+        Arc::new(RequestIds { clock, open: Mutex::new(Sequences::new(client)) })
+    }
+
+    /// Issues an id for a write that is expected to go to `shard`.
+    pub(crate) fn issue(self: &Arc<Self>, shard: ShardId) -> IssuedId {
+        let mut open = self.open.lock();
+        let numbered = open.open(shard);
+        let lowest_unanswered = open.lowest_unanswered(&numbered);
+        drop(open);
+        let (birth, OpenSequence { client, sequence, .. }) = (self.clock.now_ms(), numbered);
+        let id = v1::RequestId { client, sequence, birth, lowest_unanswered };
+        IssuedId { ids: self.clone(), numbered, id }
+    }
+}
+
+impl Drop for IssuedId {
+    fn drop(&mut self) {
+        self.ids.open.lock().close(&self.numbered);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_raft::error::GroupError;
+
+    use super::*;
+
+    struct At(u64);
+
+    impl Clock for At {
+        fn now_ms(&self) -> u64 {
+            self.0
+        }
+
+        fn check(&self) -> Result<(), GroupError> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn watermark_never_passes_an_unanswered_write() {
+        let ids = RequestIds::new(7, Arc::new(At(42)));
+        let issue = |shard| ids.issue(ShardId(shard));
+        let (first, second, elsewhere) = (issue(1), issue(1), issue(2));
+        assert_eq!((first.id.sequence, first.id.lowest_unanswered), (1, 1));
+        assert_eq!((second.id.sequence, second.id.lowest_unanswered), (2, 1));
+        assert_eq!((second.id.client, second.id.birth), (7, 42));
+        assert_eq!((elsewhere.id.sequence, elsewhere.id.lowest_unanswered), (1, 1));
+        drop(first);
+        assert_eq!(issue(1).id.lowest_unanswered, 2);
+        drop(second);
+        assert_eq!(issue(1).id.lowest_unanswered, 4);
+    }
+}

@@ -1,0 +1,487 @@
+//! Coordinates a scan across the shards of a keyspace: one version, one key order, resumable pages.
+//! `router` reads each shard and `merge` orders the keys.
+//!
+//! **One version.** The coordinator proposes a version from its own clock. Each shard's leader
+//! fixes it, or the lowest higher version that covers all acknowledged writes. Once the arcs
+//! reported by the groups tile the ring, the highest version becomes the scan's, and every shard is
+//! read at it, nearly always within that first request. A scan thus includes every write
+//! acknowledged before it began. Of two concurrent writes on different shards, it may show only the
+//! later one.
+//!
+//! **Splits and moves.** Page requests carry their shard's epoch. If a shard has changed, the scan
+//! reopens all shards at the same version and continues after the last key returned, without gaps
+//! or duplicates.
+//!
+//! **Long gaps.** A page ends after [`PAGE_TIME`], even if empty, and its token advances to the
+//! last key that all shards have examined. Any run of deleted keys is thus crossed in steps, and a
+//! reader whose node fails resumes from the last step.
+//!
+//! **Slow readers.** A scan counts as a request in flight only while it builds a requested page, or
+//! prefetches one for a returning reader ([`Scan::read_ahead`]). Prefetched data counts against the
+//! byte budget; an idle scan drops it ([`Scan::release`]) and rereads it later. No iterator or view
+//! outlives a page, so a scan retains no file or log. After [`IDLE_MAX`] without a read the scan
+//! ends, and its token resumes it.
+//!
+//! **Long scans** over several shards pin their version (see `pin`) for at most ten minutes. After
+//! that, or on a single shard, a scan fails with `VERSION_GONE` once the GC threshold passes its
+//! version.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_proto::limits::{self, SCAN_PAGE_BYTES};
+use coracle_proto::reason::{Fault, Outcome, Reason};
+use coracle_proto::shard_map::{SYSTEM_KEYSPACE, Shard, ShardMap};
+use coracle_proto::token::ScanToken;
+use coracle_proto::v1;
+use coracle_proto::v1::pipeline_request::Operation;
+use coracle_proto::v1::pipeline_response::Result as Answer;
+use futures_util::stream::{StreamExt, TryStreamExt};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::request::admission::{RequestContext, Reservation, ScanSlot};
+use crate::request::fix_version::{self, FAN_OUT_MAX, ShardVersion};
+use crate::request::router::{
+    PAGE_BYTES_MIN, PageSpec, Router, entry_bytes, mismatched, open_keyspace, page_entries,
+};
+
+mod merge;
+mod stream;
+mod pin;
+
+use merge::{ENTRY_OVERHEAD_BYTES, OutOfOrder, ScanMerge};
+pub use pin::pins;
+pub use stream::{IDLE_MAX, Pins, PinsFactory, RELEASE_AFTER, ScanStream, open};
+
+/// Key and value bytes that a scan prefetches across all shards; up to 50 % more while pages
+/// overlap. Small entries take twice that in memory, and as much again in transit. With many
+/// shards, pages shrink down to [`PAGE_BYTES_MIN`].
+const AHEAD_BYTES: usize = 2 << 20;
+/// Key limit up to which the first pages usually complete a scan. Such a scan refills only empty
+/// lanes; a longer one refills all low lanes together.
+const SHORT_SCAN_KEYS: u64 = 128;
+/// Time after which a page ends, provided that every empty lane was read at least once. Far above
+/// the cost of a normal page, and well below a client's failover timeout, so any gap can be
+/// crossed.
+pub const PAGE_TIME: Duration = Duration::from_millis(250);
+/// How long one page retries after stale routes. The last error is then returned; the token stays
+/// valid.
+const REOPEN_TIME: Duration = Duration::from_secs(1);
+/// Backoff from the second stale route on, doubling up to the maximum. A newer shard map ends it
+/// early; a split takes a moment to reach the map.
+const REOPEN_PAUSE_MIN: Duration = Duration::from_millis(10);
+const REOPEN_PAUSE_MAX: Duration = Duration::from_millis(200);
+
+/// A scan in progress. It holds no iterator or pin, so dropping it is free.
+pub struct Scan {
+    router: Arc<Router>,
+    request: v1::ScanRequest,
+    call: RequestContext,
+    /// Scan position after the last page built.
+    token: ScanToken,
+    /// The prefetched page, and the scan position before it.
+    prefetched: Option<(v1::ScanResponse, ScanToken)>,
+    shape: ScanScope,
+    page_bytes: usize,
+    /// The scan's version, published as soon as it is fixed, before the first page completes.
+    version: watch::Sender<Option<u64>>,
+    /// Reservation for the lanes' buffers and the prefetched page.
+    ahead: Reservation,
+    done: bool,
+    _slot: ScanSlot,
+}
+
+enum ScanScope {
+    /// The range is on one shard, whose pages are returned unchanged.
+    One,
+    /// The range spans all shards; `None` until the lanes are opened.
+    All(Option<Lanes>),
+}
+
+struct Lanes {
+    merge: ScanMerge,
+    lanes: Vec<Lane>,
+    page_bytes: u32,
+    /// Whether so few keys remain that only empty lanes are refilled.
+    short: bool,
+    /// Log positions of the shard pages received since the last merged page, for the session mark.
+    steps: Vec<v1::Served>,
+}
+
+/// Scan cursor on one shard.
+struct Lane {
+    shard: u64,
+    epoch: u64,
+    token: ScanToken,
+    /// Entry limit of the next page; 0 selects the default.
+    entries: u32,
+}
+
+impl Scan {
+    /// Validates and admits a scan. Reads nothing yet.
+    pub async fn begin(
+        router: Arc<Router>,
+        request: v1::ScanRequest,
+        call: RequestContext,
+    ) -> Result<Scan, Fault> {
+        limits::check_scan(&request)?;
+        limits::check_read(request.read.as_ref())?;
+        request.read.iter().try_for_each(|read| router.check_read_version(read))?;
+        let plan = || {
+            let map = router.current_map()?;
+            let keyspace = open_keyspace(&map, &request.keyspace, call.origin)?;
+            let spec = PageSpec::new(&map, keyspace, &request)?;
+            let named = request.only_shard.is_some_and(|route| route.shard != 0);
+            // The cluster's own records are one entity by definition, outside the ring.
+            let one = named || keyspace.id == SYSTEM_KEYSPACE || spec.entity(keyspace).is_some();
+            Ok((one, spec))
+        };
+        let (one, spec) = match plan() {
+            Err(Fault { reason: Reason::UnknownKeyspace, .. }) => {
+                router.refresh(call.deadline).await;
+                plan()?
+            }
+            planned => planned?,
+        };
+        let page_bytes = match request.page_bytes as usize {
+            0 => SCAN_PAGE_BYTES,
+            asked => asked.clamp(PAGE_BYTES_MIN, SCAN_PAGE_BYTES),
+        };
+        // A node that is shutting down would not reach the second page.
+        router.admission().admit_part(0, call.origin)?;
+        let (slot, ahead) =
+            (router.admission().open_scan(call.origin)?, router.admission().account(0));
+        let token = spec.token().clone();
+        Ok(Scan {
+            done: spec.is_over(),
+            version: watch::Sender::new((token.version > 0).then_some(token.version)),
+            token,
+            prefetched: None,
+            shape: if one { ScanScope::One } else { ScanScope::All(None) },
+            router,
+            request,
+            call,
+            page_bytes,
+            ahead,
+            _slot: slot,
+        })
+    }
+
+    /// Returns the next page, or `None` after the last. An error ends this call; the last page's
+    /// token resumes it on any node.
+    pub async fn next_page(&mut self) -> Result<Option<v1::ScanResponse>, Fault> {
+        if self.done {
+            return Ok(None);
+        }
+        let page = match self.prefetched.take() {
+            Some((page, _)) => {
+                let held = self.held_by_lanes() as u64;
+                self.ahead.set(held).expect("shrinking always succeeds");
+                Ok(page)
+            }
+            None => self.admitted_page(&self.call.next_page()).await,
+        };
+        self.done = page.as_ref().map_or(true, |page| page.done);
+        if self.done {
+            self.release();
+        }
+        page.map(Some)
+    }
+
+    /// Prefetches the next page. Returns false on any failure, including an exhausted budget. After
+    /// failure or cancellation the caller must call [`Scan::release`]; the page is then rebuilt on
+    /// demand.
+    pub async fn read_ahead(&mut self) -> bool {
+        if self.done || self.prefetched.is_some() {
+            return true;
+        }
+        let before = self.token.clone();
+        let Ok(page) = self.admitted_page(&self.call.next_page()).await else {
+            return false;
+        };
+        let held = page.entries.iter().map(|entry| entry_bytes(entry) + ENTRY_OVERHEAD_BYTES);
+        let held = held.sum::<usize>() + self.held_by_lanes();
+        self.prefetched = Some((page, before));
+        self.ahead.set(held as u64).is_ok()
+    }
+
+    fn held_by_lanes(&self) -> usize {
+        match &self.shape {
+            ScanScope::All(Some(lanes)) => lanes.merge.held_bytes(),
+            _ => 0,
+        }
+    }
+
+    /// Drops prefetched data and releases its reservation. The next page rereads it.
+    pub fn release(&mut self) {
+        if let Some((_, before)) = self.prefetched.take() {
+            self.token = before;
+        }
+        if let ScanScope::All(lanes) = &mut self.shape {
+            *lanes = None;
+        }
+        self.ahead.set(0).expect("shrinking always succeeds");
+    }
+
+    /// Subscribes to the scan's version.
+    pub fn version(&self) -> watch::Receiver<Option<u64>> {
+        self.version.subscribe()
+    }
+
+    /// Returns whether the version is pinned if the scan takes long. Single-shard scans never pin.
+    fn pinnable(&self) -> bool {
+        matches!(self.shape, ScanScope::All(_))
+    }
+
+    async fn admitted_page(&mut self, call: &RequestContext) -> Result<v1::ScanResponse, Fault> {
+        let room = self.page_bytes as u64;
+        let _permit = self.router.admission().admit_part(room, call.origin)?;
+        match self.shape {
+            ScanScope::One => self.page_of_one(call).await,
+            ScanScope::All(_) => self.page_of_all(call).await,
+        }
+    }
+
+    async fn page_of_one(&mut self, call: &RequestContext) -> Result<v1::ScanResponse, Fault> {
+        let mut request =
+            v1::ScanRequest { page_bytes: self.page_bytes as u32, ..self.request.clone() };
+        if self.token.version > 0 {
+            request.resume_token = self.token.encode();
+        }
+        let page = fetch_page(&self.router, request, call).await?;
+        self.token = position_of(&page)?;
+        Ok(page)
+    }
+
+    async fn page_of_all(&mut self, call: &RequestContext) -> Result<v1::ScanResponse, Fault> {
+        let (began, mut pause) = (Instant::now(), Duration::ZERO);
+        loop {
+            let epoch = self.router.map().epoch();
+            match self.merged_page(call).await {
+                Err(fault) if fault.reason == Reason::StaleRoute => {
+                    self.shape = ScanScope::All(None);
+                    if call.remaining() <= pause || began.elapsed() >= REOPEN_TIME {
+                        return Err(fault);
+                    }
+                    self.router.refresh(call.deadline).await;
+                    // The first retry does not wait: usually only a shard's membership changed, and
+                    // its new epoch works.
+                    self.router.map().wait_for_newer(epoch, pause).await;
+                    pause = (pause * 2).clamp(REOPEN_PAUSE_MIN, REOPEN_PAUSE_MAX);
+                }
+                result => return result,
+            }
+        }
+    }
+
+    async fn merged_page(&mut self, call: &RequestContext) -> Result<v1::ScanResponse, Fault> {
+        let ScanScope::All(slot) = &mut self.shape else {
+            unreachable!("only multi-shard scans merge")
+        };
+        let until = Instant::now() + PAGE_TIME;
+        let lanes = match slot {
+            Some(lanes) => lanes,
+            None => {
+                let (router, request) = (&self.router, &self.request);
+                let (version, fixed) = fix(router, &self.token, request, call).await?;
+                self.token.version = version;
+                self.version.send_replace(Some(version));
+                let lanes = open_lanes(router, &self.token, request, fixed, call).await?;
+                self.ahead.set(lanes.merge.held_bytes() as u64)?;
+                slot.insert(lanes)
+            }
+        };
+        let most = self.token.remaining.and_then(|left| usize::try_from(left).ok());
+        let page_entries = page_entries(&self.request);
+        let most = most.map_or(page_entries, |left| left.min(page_entries));
+        let (mut entries, mut bytes) = (Vec::with_capacity(lanes.merge.held().min(most)), 0);
+        // Whether the page contains every entry that can be emitted so far.
+        let drained = loop {
+            if entries.len() >= most || bytes >= self.page_bytes {
+                break false;
+            }
+            if let Some(entry) = lanes.merge.next().map_err(broken)? {
+                bytes += entry_bytes(&entry);
+                entries.push(entry);
+            } else if !lanes.merge.starved()
+                || (lanes.merge.frontier().is_some() && Instant::now() >= until)
+            {
+                break true;
+            } else {
+                lanes.refill(&self.router, &self.request, call).await?;
+                self.ahead.set(lanes.merge.held_bytes() as u64)?;
+            }
+        };
+        self.ahead.set(lanes.merge.held_bytes() as u64)?;
+        // Entries still buffered in the merge come after the token.
+        let examined = lanes.merge.frontier().filter(|_| drained).cloned();
+        if let Some(last) = examined.or_else(|| entries.last().map(|last| last.key.clone())) {
+            self.token = self.token.advance(last, entries.len() as u64);
+        }
+        Ok(v1::ScanResponse {
+            done: drained && !lanes.merge.starved() || self.token.remaining == Some(0),
+            entries,
+            version: self.token.version,
+            resume_token: self.token.encode(),
+            served: None,
+            steps: std::mem::take(&mut lanes.steps),
+        })
+    }
+}
+
+impl Lanes {
+    /// Fetches the next page of each lane that is running low.
+    async fn refill(
+        &mut self,
+        router: &Arc<Router>,
+        request: &v1::ScanRequest,
+        call: &RequestContext,
+    ) -> Result<(), Fault> {
+        let ask = |at: usize| {
+            let lane = &self.lanes[at];
+            let request = v1::ScanRequest {
+                only_shard: Some(v1::Route { shard: lane.shard, shard_epoch: lane.epoch }),
+                resume_token: lane.token.encode(),
+                page_bytes: self.page_bytes,
+                page_entries: lane.entries,
+                ..request.clone()
+            };
+            async move { fetch_page(router, request, call).await.map(|page| (at, page)) }
+        };
+        let low = if self.short { 0 } else { self.page_bytes as usize / 2 };
+        let to_refill = self.merge.needs_refill(low);
+        let pages = futures_util::stream::iter(to_refill.into_iter().map(ask))
+            .buffer_unordered(FAN_OUT_MAX);
+        let pages: Vec<_> = pages.try_collect().await?;
+        for (at, page) in pages {
+            self.push_page(at, page)?;
+        }
+        Ok(())
+    }
+
+    /// Adds a lane's next page to the merge.
+    fn push_page(&mut self, at: usize, page: v1::ScanResponse) -> Result<(), Fault> {
+        let lane = &mut self.lanes[at];
+        (lane.token, lane.entries) = (position_of(&page)?, 0);
+        self.steps.extend(page.served);
+        let examined = lane.token.last_key.clone();
+        self.merge.push_page(at, page.entries, !page.done, examined).map_err(broken)
+    }
+}
+
+/// Fixes the scan's version on every shard. Shards that accept the proposed version also return
+/// their first page.
+async fn fix(
+    router: &Arc<Router>,
+    token: &ScanToken,
+    request: &v1::ScanRequest,
+    call: &RequestContext,
+) -> Result<(u64, Vec<ShardVersion>), Fault> {
+    let from = if token.version > 0 { 0 } else { router.newest_version() };
+    let question = |map: &ShardMap, shard: &Shard| {
+        let length = shard.arc.map_or(0, |arc| arc.end().wrapping_sub(arc.start().0));
+        let page = Some(Box::new(first_page(token, request, map.shards().len(), length)));
+        v1::FixVersionRequest { route: None, version: token.version, from, page }
+    };
+    let fixed = fix_version::fix_on_ring(router, question, call).await?;
+    let highest = fixed.iter().map(|(_, fixed)| fixed.version).max().unwrap_or(0);
+    Ok((if token.version > 0 { token.version } else { highest }, fixed))
+}
+
+/// Opens one lane per shard, with its first page. `token` carries the fixed version.
+async fn open_lanes(
+    router: &Arc<Router>,
+    token: &ScanToken,
+    request: &v1::ScanRequest,
+    fixed: Vec<ShardVersion>,
+    call: &RequestContext,
+) -> Result<Lanes, Fault> {
+    let (count, left, version) = (fixed.len(), token.remaining, token.version);
+    // If one shard chose a higher version, the other shards' leaders read again. A follower would
+    // first have to catch up with its leader.
+    let is_read =
+        |(_, fixed): &ShardVersion| fixed.page.as_ref().is_some_and(|page| page.version == version);
+    let (mut read, others): (Vec<ShardVersion>, Vec<ShardVersion>) =
+        fixed.into_iter().partition(is_read);
+    let again = others.into_iter().map(|(shard, fixed)| {
+        let length = fixed.end.wrapping_sub(fixed.start);
+        let page = Some(Box::new(first_page(token, request, count, length)));
+        let route = Some(v1::Route { shard, shard_epoch: fixed.epoch });
+        v1::FixVersionRequest { route, version, from: 0, page }
+    });
+    read.extend(fix_version::fix(router, again.collect(), call).await?);
+    read.sort_by_key(|(_, fixed)| fixed.start);
+
+    let mut lanes = Lanes {
+        merge: ScanMerge::new(count, request.reverse),
+        lanes: Vec::with_capacity(count),
+        page_bytes: lane_page_bytes(count),
+        short: left.is_some_and(|left| left <= SHORT_SCAN_KEYS),
+        steps: Vec::with_capacity(count),
+    };
+    for (at, (shard, fixed)) in read.into_iter().enumerate() {
+        lanes.lanes.push(Lane {
+            shard,
+            epoch: fixed.epoch,
+            token: token.clone(),
+            entries: left.map_or(0, |left| share(left, fixed.end.wrapping_sub(fixed.start))),
+        });
+        if let Some(page) = fixed.page {
+            lanes.push_page(at, *page)?;
+        }
+    }
+    Ok(lanes)
+}
+
+/// Builds the first page request for one of `lanes` lanes, whose arc has the given `length`.
+fn first_page(
+    token: &ScanToken,
+    request: &v1::ScanRequest,
+    lanes: usize,
+    length: u64,
+) -> v1::ScanRequest {
+    v1::ScanRequest {
+        resume_token: token.encode(),
+        page_bytes: lane_page_bytes(lanes),
+        page_entries: token.remaining.map_or(0, |left| share(left, length)),
+        ..request.clone()
+    }
+}
+
+/// Returns the page size per lane.
+fn lane_page_bytes(lanes: usize) -> u32 {
+    (AHEAD_BYTES / lanes).clamp(PAGE_BYTES_MIN, SCAN_PAGE_BYTES) as u32
+}
+
+/// Estimates a likely upper bound of how many of the next `remaining` keys fall in an arc, given that
+/// entities are hashed uniformly. Later pages fetch clustered keys, such as those of one entity. A
+/// `length` of 0 is the whole ring.
+fn share(left: u64, length: u64) -> u32 {
+    let part = if length == 0 { 1.0 } else { length as f64 / 2_f64.powi(64) };
+    let mean = left as f64 * part;
+    (mean + 3.0 * mean.sqrt() + 3.0).ceil() as u32
+}
+
+async fn fetch_page(
+    router: &Arc<Router>,
+    request: v1::ScanRequest,
+    call: &RequestContext,
+) -> Result<v1::ScanResponse, Fault> {
+    match router.execute(Operation::Scan(request), call).await? {
+        Answer::Scan(page) => Ok(page),
+        _ => Err(mismatched()),
+    }
+}
+
+/// Decodes the scan position after a page.
+fn position_of(page: &v1::ScanResponse) -> Result<ScanToken, Fault> {
+    ScanToken::decode(&page.resume_token).map_err(|_| mismatched())
+}
+
+/// Builds the error for a shard that returned out-of-range or unordered keys.
+fn broken(_: OutOfOrder) -> Fault {
+    let message =
+        "two shards returned the same key, or one returned unordered keys or made no progress";
+    Fault::new(Reason::Internal, message).with_outcome(Outcome::NotApplied)
+}

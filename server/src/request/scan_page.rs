@@ -1,0 +1,464 @@
+//! Reads one scan page from one shard: selects the visible versions and decides where the page
+//! ends.
+//!
+//! A page ends at its byte or entry limit, at the scan's limit, or after examining enough stored
+//! versions to occupy a thread for long. It may then be empty, but its token still advances. No
+//! iterator outlives a page.
+
+use bytes::{Bytes, BytesMut};
+use coracle_proto::entity::{EntityRule, successor};
+use coracle_proto::limits::{SCAN_PAGE_BYTES, SCAN_PAGE_ENTRIES};
+use coracle_proto::reason::Fault;
+use coracle_proto::ring;
+use coracle_proto::shard_map::{DEFAULT_KEYSPACE, Keyspace, ShardMap};
+use coracle_proto::token::{ScanToken, TokenError};
+use coracle_proto::v1;
+use coracle_raft::clock::HybridTime;
+use coracle_raft::command::descriptor::Descriptor;
+use coracle_raft::error::GroupError;
+use coracle_raft::group::{FixedVersion, Group};
+use coracle_raft::state_machine::ReadView;
+use coracle_raft::types::Position;
+use coracle_storage::Error as StorageError;
+use coracle_storage::state::value::{HEADER_BYTES, decode_header, is_absent_at};
+use coracle_storage::state::{Cursor, View, key};
+use tokio::time::Instant;
+
+use crate::request::error::ServeError;
+use crate::request::read::{check_retained, fix};
+
+/// Minimum page size; a smaller page is not worth a request.
+pub(crate) const PAGE_BYTES_MIN: usize = 16 << 10;
+/// Stored versions examined after which a page ends: tens of milliseconds on one thread, for
+/// deleted and live keys alike.
+const EXAMINED_MAX: usize = 32_768;
+/// Bytes examined after which a page ends. Overwritten large values cost as much to read as live
+/// ones.
+const EXAMINED_BYTES_MAX: usize = 16 << 20;
+/// Versions of one key to step over before seeking past the rest; about the cost of a seek.
+const STEPS_BEFORE_SEEK: usize = 8;
+/// Allocation chunk sizes for keys and values. Larger items get the size they need.
+const KEYS_BYTES: usize = 4 << 10;
+const VALUES_BYTES: usize = 16 << 10;
+
+/// Parameters of one page.
+#[derive(Clone, Debug)]
+pub(crate) struct PageSpec {
+    keyspace: u32,
+    rule: EntityRule,
+    hash_seed: u64,
+    /// Key range of the whole scan.
+    range: Range,
+    /// Part of the range that remains after the token.
+    rest: Range,
+    keys_only: bool,
+    page_bytes: usize,
+    page_entries: usize,
+    /// Scan position. Its version is 0 while the leader may still choose it.
+    token: ScanToken,
+}
+
+/// A version to fix, and what to read at it.
+#[derive(Clone, Debug)]
+pub(crate) struct FixSpec {
+    /// Version to fix; 0 lets the leader choose.
+    pub(crate) version: u64,
+    /// Proposed version, which the leader uses if it is high enough; 0 means the leader's clock.
+    pub(crate) from: u64,
+    /// Page to read, only if the requested version is the one fixed.
+    pub(crate) page: Option<PageSpec>,
+}
+
+/// The key range `start..end`; unbounded without `end`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Range {
+    start: Vec<u8>,
+    end: Option<Vec<u8>>,
+}
+
+/// Result of reading a page.
+#[derive(Debug, Default)]
+pub(crate) struct Page {
+    entries: Vec<v1::KeyValue>,
+    /// Last key examined, visible or not; empty if there was none.
+    last: Bytes,
+    /// Whether the page reached the end of the range.
+    done: bool,
+    version: u64,
+}
+
+impl Range {
+    fn of(request: &v1::ScanRequest) -> Range {
+        let start = request.start.clone().max(request.prefix.clone()).to_vec();
+        let end = (!request.end.is_empty()).then(|| request.end.to_vec());
+        let behind = successor(&request.prefix).filter(|_| !request.prefix.is_empty());
+        let end = match (end, behind) {
+            (Some(end), Some(behind)) => Some(end.min(behind)),
+            (end, behind) => end.or(behind),
+        };
+        Range { start, end }
+    }
+
+    /// Returns the part of the range after `last`, in scan direction.
+    fn after(&self, last: &[u8], reverse: bool) -> Range {
+        if last.is_empty() {
+            return self.clone();
+        }
+        if reverse {
+            let end = self.end.as_deref().map_or(last, |end| end.min(last));
+            return Range { start: self.start.clone(), end: Some(end.to_vec()) };
+        }
+        let mut next = last.to_vec();
+        next.push(0);
+        Range { start: self.start.clone().max(next), end: self.end.clone() }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.end.as_ref().is_some_and(|end| *end <= self.start)
+    }
+}
+
+impl PageSpec {
+    /// Builds the parameters from a request whose limits were checked.
+    pub(crate) fn new(
+        map: &ShardMap,
+        keyspace: &Keyspace,
+        request: &v1::ScanRequest,
+    ) -> Result<PageSpec, Fault> {
+        let range = Range::of(request);
+        let token = if request.resume_token.is_empty() {
+            let at_version = request.read.as_ref().map_or(0, |read| read.at_version);
+            ScanToken::begin(request, keyspace.id, at_version)
+        } else {
+            let invalid = |error: TokenError| Fault::invalid("resume_token", error.to_string());
+            let token = ScanToken::decode(&request.resume_token).map_err(invalid)?;
+            token.check(request, keyspace.id).map_err(invalid)?;
+            token
+        };
+        let asked = match request.page_bytes as usize {
+            0 => SCAN_PAGE_BYTES,
+            asked => asked,
+        };
+        Ok(PageSpec {
+            keyspace: keyspace.id.0,
+            rule: keyspace.rule,
+            hash_seed: map.hash_seed(),
+            rest: range.after(&token.last_key, request.reverse),
+            range,
+            keys_only: request.keys_only,
+            page_bytes: asked.clamp(PAGE_BYTES_MIN, SCAN_PAGE_BYTES),
+            page_entries: page_entries(request),
+            token,
+        })
+    }
+
+    /// Returns the entity if the whole range lies within one, and thus on one shard.
+    pub(crate) fn entity(&self, keyspace: &Keyspace) -> Option<Vec<u8>> {
+        let end = self.range.end.as_deref().unwrap_or_default();
+        keyspace.rule.entity_of_range(&self.range.start, end).map(<[u8]>::to_vec)
+    }
+
+    /// Returns the scan position.
+    pub(crate) fn token(&self) -> &ScanToken {
+        &self.token
+    }
+
+    /// Returns whether the range or the limit is exhausted.
+    pub(crate) fn is_over(&self) -> bool {
+        self.rest.is_empty() || self.token.remaining == Some(0)
+    }
+
+    /// Returns the load that a page counts as, in keys.
+    pub(crate) fn keys(page: &Page) -> u64 {
+        1 + page.entries.len() as u64
+    }
+
+    /// Converts a page into a response.
+    pub(crate) fn response(&self, page: Page, served: v1::Served) -> v1::ScanResponse {
+        let last = if page.last.is_empty() { self.token.last_key.clone() } else { page.last };
+        let mut token = self.token.advance(last, page.entries.len() as u64);
+        token.version = page.version;
+        v1::ScanResponse {
+            done: page.done || token.remaining == Some(0),
+            entries: page.entries,
+            version: page.version,
+            resume_token: token.encode(),
+            served: Some(served),
+            steps: Vec::new(),
+        }
+    }
+
+    fn entries_max(&self) -> usize {
+        let remaining = self.token.remaining.and_then(|left| usize::try_from(left).ok());
+        remaining.map_or(self.page_entries, |left| left.min(self.page_entries))
+    }
+}
+
+/// Reads a page from a replica. `fixed` is the version, if already fixed. `position` is the ring
+/// position of a single-entity scan.
+pub(crate) async fn read_page(
+    group: &Group,
+    spec: &PageSpec,
+    fixed: Option<FixedVersion>,
+    epoch: u64,
+    position: Option<u64>,
+    deadline: Instant,
+) -> Result<(Page, Position), ServeError> {
+    let asked = spec.token.version;
+    let fixed = match fixed {
+        Some(fixed) => fixed,
+        None => fix(group, (asked > 0).then_some(asked), deadline).await?,
+    };
+    let version = fixed.version;
+    let wanted = spec.clone();
+    let look = move |state: &ReadView| {
+        let serves = |descriptor: &&Descriptor| match position {
+            Some(position) => descriptor.owns(wanted.keyspace, position),
+            None => descriptor.arc.is_some() && (epoch == 0 || epoch == descriptor.epoch),
+        };
+        let descriptor = state.descriptor.as_ref().filter(serves);
+        let descriptor = descriptor.ok_or_else(|| ServeError::Stale(state.descriptor.clone()))?;
+        let page = wanted.read(state.reader.view(), descriptor, version)?;
+        Ok::<_, ServeError>((page, state.position, descriptor.arc))
+    };
+    let (page, at, arc) = group.read_at(fixed, deadline, look).await??;
+    check_retained(group, spec.keyspace, version, arc)?;
+    Ok((page, at))
+}
+
+/// Fixes a version on a shard and returns the shard's arc. Also reads a page if the fixed version
+/// is the requested one.
+pub(crate) async fn fix_version(
+    group: &Group,
+    spec: &FixSpec,
+    epoch: u64,
+    deadline: Instant,
+) -> Result<(v1::FixVersionResponse, Option<Page>, Position), ServeError> {
+    let (_, before) = group.threshold_and_descriptor(DEFAULT_KEYSPACE.0);
+    let known = before.as_ref().filter(|known| epoch == 0 || epoch == known.epoch);
+    let Some((epoch, (start, end))) = known.and_then(|known| Some((known.epoch, known.arc?)))
+    else {
+        return Err(ServeError::Stale(before));
+    };
+    let fixed = match (spec.version, spec.from) {
+        (0, from) if from > 0 && group.leads() => {
+            let fixed = tokio::time::timeout_at(deadline, group.fix_version_from(from)).await;
+            fixed.unwrap_or(Err(GroupError::Expired))?
+        }
+        (0, _) => fix(group, None, deadline).await?,
+        (version, _) => fix(group, Some(version), deadline).await?,
+    };
+    // Epochs only rise, so an equal epoch before and after also held when the version was fixed.
+    // The child of a split in between would not know the fixed version. Later ownership changes are
+    // caught by the epoch in each page request.
+    let wanted = spec.page.as_ref().filter(|_| fixed.version == spec.version.max(spec.from));
+    let (page, at) = match wanted {
+        Some(page) => {
+            let (page, at) = read_page(group, page, Some(fixed), epoch, None, deadline).await?;
+            (Some(page), at)
+        }
+        None => (None, group.wait_for_version(fixed, deadline).await?),
+    };
+    let (_, descriptor) = group.threshold_and_descriptor(DEFAULT_KEYSPACE.0);
+    if descriptor.as_ref().is_none_or(|now| now.epoch != epoch) {
+        return Err(ServeError::Stale(descriptor));
+    }
+    let version = fixed.version;
+    Ok((v1::FixVersionResponse { version, start, end, epoch, served: None, page: None }, page, at))
+}
+
+impl PageSpec {
+    fn read(
+        &self,
+        view: &dyn View,
+        descriptor: &Descriptor,
+        version: u64,
+    ) -> Result<Page, StorageError> {
+        let mut page = Page { version, ..Page::default() };
+        if self.is_over() {
+            page.done = true;
+            return Ok(page);
+        }
+        let range = key::data_range(self.keyspace, &self.rest.start, self.rest.end.as_deref());
+        let cursor = view.seek(range, self.token.reverse)?;
+        let mut keys = KeyIter::new(view, cursor, self.token.reverse, version);
+        let mut bytes = 0;
+        // The last key examined, if it is not visible.
+        let mut hidden = None;
+        while page.entries.len() < self.entries_max() && !keys.is_exhausted() {
+            let Some((user_key, found)) = keys.next()? else {
+                page.done = true;
+                break;
+            };
+            let owned = |key: &[u8]| {
+                let entity = self.rule.entity(key);
+                let position = ring::position(self.hash_seed, self.keyspace, entity);
+                descriptor.owns(self.keyspace, position.0)
+            };
+            if let Some(found) = found.filter(|_| owned(&user_key)) {
+                let value = if self.keys_only { Bytes::new() } else { keys.take_value() };
+                let expires_at_ms = HybridTime(found.expires_at).ms();
+                let entry = v1::Entry { value, version: found.version, expires_at_ms };
+                let entry = v1::KeyValue { key: user_key, entry: Some(entry) };
+                bytes += entry_bytes(&entry);
+                if bytes > self.page_bytes && !page.entries.is_empty() {
+                    break;
+                }
+                page.entries.push(entry);
+                hidden = None;
+            } else {
+                hidden = Some(user_key);
+            }
+        }
+        let shown = || page.entries.last().map(|entry| entry.key.clone());
+        page.last = hidden.or_else(shown).unwrap_or_default();
+        Ok(page)
+    }
+}
+
+/// Iterator over the user keys of a range that counts the versions it examines.
+struct KeyIter<'a> {
+    view: &'a dyn View,
+    cursor: Box<dyn Cursor + 'a>,
+    reverse: bool,
+    version: u64,
+    /// The physical prefix of the last key.
+    prefix: Vec<u8>,
+    /// Buffer from which user keys are split off.
+    keys: BytesMut,
+    /// Buffer from which values are split off. Holds the last key's value, if that is visible.
+    values: BytesMut,
+    examined: usize,
+    examined_bytes: usize,
+}
+
+/// Metadata of a key's visible version. [`KeyIter::take_value`] returns the value.
+#[derive(Clone, Copy)]
+struct VisibleVersion {
+    version: u64,
+    expires_at: u64,
+    absent: bool,
+}
+
+impl<'a> KeyIter<'a> {
+    fn new(view: &'a dyn View, cursor: Box<dyn Cursor + 'a>, reverse: bool, version: u64) -> Self {
+        KeyIter {
+            view,
+            cursor,
+            reverse,
+            version,
+            prefix: Vec::new(),
+            keys: BytesMut::with_capacity(KEYS_BYTES),
+            values: BytesMut::with_capacity(VALUES_BYTES),
+            examined: 0,
+            examined_bytes: 0,
+        }
+    }
+
+    fn is_exhausted(&self) -> bool {
+        self.examined >= EXAMINED_MAX || self.examined_bytes >= EXAMINED_BYTES_MAX
+    }
+
+    /// Returns the next key with its visible version, if any.
+    fn next(&mut self) -> Result<Option<(Bytes, Option<VisibleVersion>)>, StorageError> {
+        let mut found = None;
+        let mut steps = 0;
+        while let Some((physical, stored)) = self.cursor.entry()? {
+            let (prefix, version) = split(physical)?;
+            if steps == 0 {
+                self.prefix.clear();
+                self.prefix.extend_from_slice(prefix);
+            } else if prefix != self.prefix {
+                break;
+            }
+            steps += 1;
+            self.examined += 1;
+            self.examined_bytes += physical.len() + stored.len();
+            // Versions sort newest first, so the first match wins going forward and the last in
+            // reverse.
+            if version <= self.version && (self.reverse || found.is_none()) {
+                found = Some(look((physical, version), stored, self.version, &mut self.values)?);
+            }
+            self.cursor.advance();
+            if steps > STEPS_BEFORE_SEEK {
+                self.skip(&mut found)?;
+                break;
+            }
+        }
+        if steps == 0 {
+            return Ok(None);
+        }
+        let keyspace = key::decode_prefix_into(&self.prefix, &mut self.keys);
+        keyspace.ok_or_else(|| damaged(&self.prefix))?;
+        Ok(Some((self.keys.split().freeze(), found.filter(|found| !found.absent))))
+    }
+
+    /// Seeks past a key's remaining versions, and looks up the visible one among them.
+    fn skip(&mut self, found: &mut Option<VisibleVersion>) -> Result<(), StorageError> {
+        self.examined += 2 * STEPS_BEFORE_SEEK;
+        if self.reverse || found.is_none() {
+            let first = self.view.first(&key::data_at(&self.prefix, self.version), &self.prefix)?;
+            *found = match first {
+                Some((physical, stored)) => {
+                    let (_, version) = split(&physical)?;
+                    Some(look((&physical, version), &stored, self.version, &mut self.values)?)
+                }
+                None => None,
+            };
+        }
+        if self.reverse {
+            // The bare prefix is not an entry and sorts before all of the key's versions.
+            self.cursor.seek_to(&self.prefix)
+        } else {
+            self.cursor.seek_to(&key::data_prefix_end(&self.prefix))
+        }
+    }
+
+    /// Takes the value of the last key, which must be visible. Values that are not taken retain no
+    /// memory.
+    fn take_value(&mut self) -> Bytes {
+        self.values.split().freeze()
+    }
+}
+
+/// Decodes a stored version as seen at version `at`. Replaces the contents of `values` with its
+/// value.
+fn look(
+    (physical, version): (&[u8], u64),
+    stored: &[u8],
+    at: u64,
+    values: &mut BytesMut,
+) -> Result<VisibleVersion, StorageError> {
+    let (tombstone, expires_at) = decode_header(stored).map_err(|_| damaged(physical))?;
+    values.clear();
+    values.extend_from_slice(&stored[HEADER_BYTES..]);
+    let absent = is_absent_at(tombstone, expires_at, at);
+    Ok(VisibleVersion { version, expires_at, absent })
+}
+
+fn split(physical: &[u8]) -> Result<(&[u8], u64), StorageError> {
+    key::split_data(physical).ok_or_else(|| damaged(physical))
+}
+
+/// Builds a corruption error without revealing the key. The file is unknown, because the store's
+/// checksums matched.
+fn damaged(physical: &[u8]) -> StorageError {
+    StorageError::Corruption {
+        file: "state".into(),
+        offset: 0,
+        why: format!("cannot decode a stored version with a key of {} bytes", physical.len()),
+    }
+}
+
+/// Returns the entry limit of a page.
+pub(crate) fn page_entries(request: &v1::ScanRequest) -> usize {
+    match request.page_entries as usize {
+        0 => SCAN_PAGE_ENTRIES,
+        asked => asked.min(SCAN_PAGE_ENTRIES),
+    }
+}
+
+/// Returns the bytes that an entry counts towards the page size.
+pub(crate) fn entry_bytes(entry: &v1::KeyValue) -> usize {
+    entry.key.len() + entry.entry.as_ref().map_or(0, |entry| entry.value.len())
+}

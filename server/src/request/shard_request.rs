@@ -1,0 +1,581 @@
+//! Validates an operation and resolves its keyspace, entity, ring position and shard. A pure
+//! function of the operation and the shard map.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_proto::limits;
+use coracle_proto::reason::{Fault, Outcome, Reason, metadata};
+use coracle_proto::shard_map::{Keyspace, KeyspaceId, SYSTEM_KEYSPACE, ShardId, ShardMap};
+use coracle_proto::token::{Need, SessionToken};
+use coracle_proto::v1;
+use coracle_proto::v1::pipeline_request::Operation;
+use coracle_raft::command::{self, Change, Condition};
+
+use crate::request::admission::Origin;
+use crate::request::delete_step::RangeSpec;
+use crate::request::error;
+use crate::request::scan_page::{FixSpec, PageSpec};
+
+/// A validated operation and its target shard.
+pub(crate) struct ShardRequest {
+    pub(crate) shard: ShardId,
+    /// Epoch in the caller's route; 0 if none.
+    pub(crate) epoch: u64,
+    /// Ring position of the keys; `None` if the operation addresses the whole shard.
+    pub(crate) position: Option<u64>,
+    pub(crate) keyspace: KeyspaceId,
+    pub(crate) task: ShardOp,
+}
+
+/// Work to do on a shard.
+pub(crate) enum ShardOp {
+    /// One key.
+    Get(Lookup),
+    /// Several keys of the shard.
+    BatchGet(Lookup),
+    /// An atomic write.
+    UnroutedWrite { request: command::Write, answer: WriteKind },
+    /// An atomic delete-range, or one step of a non-atomic one.
+    DeleteRange(RangeSpec),
+    /// A page of a scan.
+    Page(PageSpec),
+    /// A version to read at.
+    Fix(FixSpec),
+    /// A version to keep readable.
+    Pin { version: u64, until_ms: u64 },
+}
+
+/// Response type of a write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WriteKind {
+    Put,
+    Delete,
+    UnroutedWrite,
+}
+
+/// Keys to read.
+#[derive(Clone, Debug)]
+pub(crate) struct Lookup {
+    /// Ring positions and keys.
+    pub(crate) keys: Vec<(u64, Bytes)>,
+    pub(crate) freshness: ReadConsistency,
+}
+
+/// Consistency requirement of a read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum ReadConsistency {
+    /// The local replica's state, however stale.
+    Any,
+    /// The local replica's state once it has applied the session's `index`. Expiry is evaluated no
+    /// earlier than at a version that the session has seen.
+    ///
+    /// The session may have seen the same keys on another shard, before or after they changed
+    /// owner. Every such change raises the epoch, so the replica must also have reached `epoch`:
+    /// the highest of the caller's epoch, the shard map's, and those that the session saw on shards
+    /// for which the map is outdated. Otherwise the read needs the leader.
+    Session { index: u64, expiry_from: u64, epoch: u64 },
+    /// The local replica's state, if it has every write acknowledged more than `bound` ago.
+    Bounded { bound: Duration },
+    /// The latest state. Expiry is evaluated no earlier than at this version.
+    Newest { expiry_from: u64 },
+    /// The state at a version.
+    Location(u64),
+}
+
+impl ShardRequest {
+    /// Returns whether any replica may serve this. A follower gets a read index or fixed version
+    /// from the leader when needed.
+    pub(crate) fn any_replica(&self) -> bool {
+        !matches!(
+            self.task,
+            ShardOp::UnroutedWrite { .. } | ShardOp::DeleteRange(_) | ShardOp::Pin { .. }
+        )
+    }
+
+    /// Returns whether a follower could only relay this to the leader.
+    pub(crate) fn is_for_leader(&self) -> bool {
+        matches!(self.task, ShardOp::Fix(_))
+    }
+
+    /// Returns whether this read accepts any local state and never waits.
+    pub(crate) fn accepts_stale(&self) -> bool {
+        match &self.task {
+            ShardOp::Get(lookup) | ShardOp::BatchGet(lookup) => {
+                lookup.freshness == ReadConsistency::Any
+            }
+            _ => false,
+        }
+    }
+
+    /// Returns whether this reads keys by ring position. Such reads are checked against the view's
+    /// arc only, so an epoch mismatch caused by a membership change does not reject them.
+    pub(crate) fn reads_keys(&self) -> bool {
+        let reads = matches!(self.task, ShardOp::Get(_) | ShardOp::BatchGet(_) | ShardOp::Page(_));
+        reads && self.position.is_some()
+    }
+
+    /// Returns whether the cached map assigns the key to a different shard than the caller did.
+    /// Only the replica's descriptor can show which is outdated.
+    pub(crate) fn differs_from(&self, map: &ShardMap) -> bool {
+        let located = match (self.keyspace, self.position) {
+            (SYSTEM_KEYSPACE, _) => Some(map.meta().id),
+            (_, Some(position)) => Some(map.locate(coracle_proto::ring::Position(position)).id),
+            (_, None) => map.shard(self.shard).map(|shard| shard.id),
+        };
+        located != Some(self.shard)
+    }
+}
+
+/// Looks up a keyspace and checks that the caller may access it.
+pub(crate) fn keyspace<'a>(
+    map: &'a ShardMap,
+    name: &str,
+    origin: Origin,
+) -> Result<&'a Keyspace, Fault> {
+    let closed = |there: &&Keyspace| there.is_deleted() && origin == Origin::Client;
+    let Some(keyspace) = map.keyspace(name).filter(|there| !closed(there)) else {
+        let fault = Fault::new(Reason::UnknownKeyspace, "there is no keyspace of this name");
+        let known: String = name.chars().take(limits::KEYSPACE_NAME_MAX).collect();
+        return Err(fault.with(metadata::KEYSPACE, known));
+    };
+    if keyspace.id == SYSTEM_KEYSPACE && origin == Origin::Client {
+        let message = "the keyspace system is reserved for the cluster";
+        return Err(Fault::new(Reason::NotAllowed, message));
+    }
+    Ok(keyspace)
+}
+
+/// Validates an operation and finds its shard. A batch's keys must already belong to one shard.
+pub(crate) fn plan(
+    map: &ShardMap,
+    operation: &Operation,
+    origin: Origin,
+) -> Result<ShardRequest, Fault> {
+    match operation {
+        Operation::Get(request) => {
+            limits::check_key(&request.key)?;
+            let keyspace = keyspace(map, &request.keyspace, origin)?;
+            let at = locate(map, keyspace, &request.key, request.route.as_ref());
+            let freshness = freshness(request.read.as_ref(), (at.shard, at.epoch), Some(map))?;
+            let keys = vec![(at.position.unwrap_or(0), request.key.clone())];
+            Ok(at.plan(ShardOp::Get(Lookup { keys, freshness })))
+        }
+        Operation::BatchGet(request) => batch_get(map, request, origin),
+        Operation::Put(request) => {
+            limits::check_put(request)?;
+            let change = Change::Put { value: request.value.clone(), ttl_ms: request.ttl_ms };
+            let one = one(&request.key, request.condition.as_ref(), change)?;
+            let write = UnroutedWrite {
+                keyspace: keyspace(map, &request.keyspace, origin)?,
+                operations: one,
+                id: request.request_id.as_ref(),
+                route: request.route.as_ref(),
+            };
+            write.plan(map, WriteKind::Put)
+        }
+        Operation::Delete(request) => {
+            limits::check_delete(request)?;
+            let write = UnroutedWrite {
+                keyspace: keyspace(map, &request.keyspace, origin)?,
+                operations: one(&request.key, request.condition.as_ref(), Change::Delete)?,
+                id: request.request_id.as_ref(),
+                route: request.route.as_ref(),
+            };
+            write.plan(map, WriteKind::Delete)
+        }
+        Operation::Write(request) => {
+            limits::check_batch(&request.operations)?;
+            let keyspace = keyspace(map, &request.keyspace, origin)?;
+            one_entity(keyspace, &request.operations)?;
+            let write = UnroutedWrite {
+                keyspace,
+                operations: request
+                    .operations
+                    .iter()
+                    .map(operation_of)
+                    .collect::<Result<_, _>>()?,
+                id: request.request_id.as_ref(),
+                route: request.route.as_ref(),
+            };
+            write.plan(map, WriteKind::UnroutedWrite)
+        }
+        Operation::Scan(request) => page(map, request, origin),
+        Operation::FixVersion(request) => fix_version(map, request, origin),
+        Operation::DeleteRange(request) => delete_range(map, request, origin),
+        Operation::PinVersion(request) => pin_version(map, request, origin),
+    }
+}
+
+fn pin_version(
+    map: &ShardMap,
+    request: &v1::PinVersionRequest,
+    origin: Origin,
+) -> Result<ShardRequest, Fault> {
+    if origin == Origin::Client {
+        let message = "clients cannot pin versions: a long scan's version is pinned automatically";
+        return Err(Fault::new(Reason::NotAllowed, message));
+    }
+    let route = request.route.unwrap_or_default();
+    if route.shard == 0 {
+        return Err(Fault::invalid("route.shard", "pinning a version requires a shard id"));
+    }
+    let keyspace = keyspace(map, &request.keyspace, origin)?.id;
+    let (shard, epoch) = (ShardId(route.shard), route.shard_epoch);
+    let task = ShardOp::Pin { version: request.version, until_ms: request.until_ms };
+    Ok(ShardRequest { shard, epoch, position: None, keyspace, task })
+}
+
+fn delete_range(
+    map: &ShardMap,
+    request: &v1::DeleteRangeRequest,
+    origin: Origin,
+) -> Result<ShardRequest, Fault> {
+    let keyspace = keyspace(map, &request.keyspace, origin)?;
+    let spec = RangeSpec::new(map, keyspace, request)?;
+    let position = spec.position();
+    let route = request.only_shard.filter(|route| route.shard != 0);
+    let shard = route.map_or_else(|| map.locate(position).id, |route| ShardId(route.shard));
+    let epoch = route.map_or(0, |route| route.shard_epoch);
+    let (position, keyspace) = (Some(position.0), keyspace.id);
+    Ok(ShardRequest { shard, epoch, position, keyspace, task: ShardOp::DeleteRange(spec) })
+}
+
+fn fix_version(
+    map: &ShardMap,
+    request: &v1::FixVersionRequest,
+    origin: Origin,
+) -> Result<ShardRequest, Fault> {
+    let route = request.route.unwrap_or_default();
+    if route.shard == 0 {
+        return Err(Fault::invalid("route.shard", "fixing a version requires a shard id"));
+    }
+    let (shard, epoch) = (ShardId(route.shard), route.shard_epoch);
+    let page = |page: &v1::ScanRequest| {
+        limits::check_scan(page)?;
+        PageSpec::new(map, keyspace(map, &page.keyspace, origin)?, page)
+    };
+    let page = request.page.as_deref().map(page).transpose()?;
+    let task = ShardOp::Fix(FixSpec { version: request.version, from: request.from, page });
+    // Never sent to the meta group.
+    let keyspace = coracle_proto::shard_map::DEFAULT_KEYSPACE;
+    Ok(ShardRequest { shard, epoch, position: None, keyspace, task })
+}
+
+/// Derives a read's consistency requirement. `epoch` is the caller's epoch for the shard, or 0 if
+/// unknown.
+pub(crate) fn freshness(
+    read: Option<&v1::ReadOptions>,
+    (shard, epoch): (ShardId, u64),
+    map: Option<&ShardMap>,
+) -> Result<ReadConsistency, Fault> {
+    limits::check_read(read)?;
+    let Some(read) = read else {
+        return Ok(ReadConsistency::Newest { expiry_from: 0 });
+    };
+    let Ok(consistency) = v1::Consistency::try_from(read.consistency) else {
+        return Err(Fault::new(
+            Reason::Unsupported,
+            "this version does not support the requested consistency",
+        ));
+    };
+    if read.at_version > 0 {
+        return Ok(ReadConsistency::Location(read.at_version));
+    }
+    Ok(match consistency {
+        v1::Consistency::Any => ReadConsistency::Any,
+        v1::Consistency::Session => {
+            let token = SessionToken::decode(&read.session)
+                .map_err(|error| Fault::invalid("read.session", error.to_string()))?;
+            let expiry_from = token.version();
+            let index = match token.need(shard) {
+                Need::Nothing => 0,
+                Need::Applied(seen) => seen.index,
+                Need::Linearizable => return Ok(ReadConsistency::Newest { expiry_from }),
+            };
+            match epoch_for(&token, shard, map) {
+                Some(seen) => {
+                    ReadConsistency::Session { index, expiry_from, epoch: epoch.max(seen) }
+                }
+                None => ReadConsistency::Newest { expiry_from },
+            }
+        }
+        v1::Consistency::Bounded if read.max_staleness_ms > 0 => {
+            ReadConsistency::Bounded { bound: Duration::from_millis(read.max_staleness_ms) }
+        }
+        v1::Consistency::Unspecified | v1::Consistency::Linearizable | v1::Consistency::Bounded => {
+            ReadConsistency::Newest { expiry_from: 0 }
+        }
+    })
+}
+
+/// Returns the epoch from which a shard includes everything that the session may have seen of its
+/// keys on other shards, or `None` if the shard no longer exists. See [`ReadConsistency::Session`].
+fn epoch_for(token: &SessionToken, shard: ShardId, map: Option<&ShardMap>) -> Option<u64> {
+    let Some(map) = map else { return Some(0) };
+    let known = match map.shard(shard) {
+        Some(shard) => shard.epoch.0,
+        // A leftover replica may reappear on a node that was declared gone.
+        None if map.covers(shard, 0) => return None,
+        None => 0,
+    };
+    let news =
+        token.seen().filter(|(other, seen)| *other != shard && !map.covers(*other, seen.epoch));
+    Some(news.map(|(_, seen)| seen.epoch).fold(known, u64::max))
+}
+
+/// Sets the route of an operation to forward, so that the receiver cannot choose another shard or
+/// epoch.
+pub(crate) fn with_route(operation: &Operation, plan: &ShardRequest) -> Operation {
+    let route = Some(v1::Route { shard: plan.shard.0, shard_epoch: plan.epoch });
+    let mut operation = operation.clone();
+    match &mut operation {
+        Operation::Get(request) => request.route = route,
+        Operation::Put(request) => request.route = route,
+        Operation::Delete(request) => request.route = route,
+        Operation::Write(request) => request.route = route,
+        Operation::Scan(request) => request.only_shard = route,
+        Operation::FixVersion(request) => request.route = route,
+        Operation::PinVersion(request) => request.route = route,
+        Operation::DeleteRange(request) => request.only_shard = route,
+        // A batch has no route. Its keys belong to one shard here, and the receiver serves only
+        // keys that it owns.
+        Operation::BatchGet(_) => {}
+    }
+    operation
+}
+
+/// Returns whether the caller handles a stale route: it supplied the route, or partitions its keys
+/// by shard itself.
+pub(crate) fn has_route(operation: &Operation) -> bool {
+    let route = match operation {
+        Operation::Get(request) => &request.route,
+        Operation::Put(request) => &request.route,
+        Operation::Delete(request) => &request.route,
+        Operation::Write(request) => &request.route,
+        Operation::Scan(request) => &request.only_shard,
+        Operation::FixVersion(request) => &request.route,
+        Operation::DeleteRange(request) => &request.only_shard,
+        Operation::PinVersion(request) => &request.route,
+        Operation::BatchGet(_) => return true,
+    };
+    route.is_some_and(|route| route.shard != 0)
+}
+
+/// Returns a write's request id field; `None` for a read.
+pub(crate) fn request_id(operation: &mut Operation) -> Option<&mut Option<v1::RequestId>> {
+    match operation {
+        Operation::Put(request) => Some(&mut request.request_id),
+        Operation::Delete(request) => Some(&mut request.request_id),
+        Operation::Write(request) => Some(&mut request.request_id),
+        Operation::DeleteRange(request) => Some(&mut request.request_id),
+        _ => None,
+    }
+}
+
+/// Returns an operation's keyspace and first key; for a range, the longer of start and prefix.
+/// Returns `None` if it has no keys.
+pub(crate) fn first_key(operation: &Operation) -> Option<(&str, &Bytes)> {
+    let longer = |a, b| std::cmp::max_by_key(a, b, |bound: &&Bytes| bound.len());
+    Some(match operation {
+        Operation::Get(request) => (&request.keyspace, &request.key),
+        Operation::Put(request) => (&request.keyspace, &request.key),
+        Operation::Delete(request) => (&request.keyspace, &request.key),
+        Operation::Write(request) => (&request.keyspace, &request.operations.first()?.key),
+        Operation::BatchGet(request) => (&request.keyspace, request.keys.first()?),
+        Operation::Scan(request) => (&request.keyspace, longer(&request.start, &request.prefix)),
+        Operation::DeleteRange(request) => {
+            (&request.keyspace, longer(&request.start, &request.prefix))
+        }
+        Operation::FixVersion(_) | Operation::PinVersion(_) => return None,
+    })
+}
+
+/// Returns the shard of the operation's first key.
+pub(crate) fn shard_of_first_key(map: &ShardMap, operation: &Operation) -> Option<ShardId> {
+    let (keyspace, key) = first_key(operation)?;
+    Some(map.locate_key(map.keyspace(keyspace)?, key).id)
+}
+
+/// Location of a key or entity.
+struct Location {
+    shard: ShardId,
+    epoch: u64,
+    position: Option<u64>,
+    keyspace: KeyspaceId,
+}
+
+impl Location {
+    fn plan(self, task: ShardOp) -> ShardRequest {
+        let Location { shard, epoch, position, keyspace } = self;
+        ShardRequest { shard, epoch, position, keyspace, task }
+    }
+}
+
+fn locate(map: &ShardMap, keyspace: &Keyspace, key: &[u8], route: Option<&v1::Route>) -> Location {
+    let position = map.position_of(keyspace, key);
+    let route = route.filter(|route| route.shard != 0);
+    let shard = match route {
+        Some(route) => ShardId(route.shard),
+        None if keyspace.id == SYSTEM_KEYSPACE => map.meta().id,
+        None => map.locate(position).id,
+    };
+    let epoch = route.map_or(0, |route| route.shard_epoch);
+    Location { shard, epoch, position: Some(position.0), keyspace: keyspace.id }
+}
+
+fn batch_get(
+    map: &ShardMap,
+    request: &v1::BatchGetRequest,
+    origin: Origin,
+) -> Result<ShardRequest, Fault> {
+    limits::check_batch_get(&request.keys)?;
+    let keyspace = keyspace(map, &request.keyspace, origin)?;
+    let first = request.keys.first();
+    let first = first.ok_or_else(|| Fault::invalid("keys", "the batch has no keys"))?;
+    let at = locate(map, keyspace, first, None);
+    let freshness = freshness(request.read.as_ref(), (at.shard, at.epoch), Some(map))?;
+    let keys = request.keys.iter().map(|key| (map.position_of(keyspace, key).0, key.clone()));
+    Ok(at.plan(ShardOp::BatchGet(Lookup { keys: keys.collect(), freshness })))
+}
+
+fn page(map: &ShardMap, request: &v1::ScanRequest, origin: Origin) -> Result<ShardRequest, Fault> {
+    limits::check_scan(request)?;
+    let keyspace = keyspace(map, &request.keyspace, origin)?;
+    let spec = PageSpec::new(map, keyspace, request)?;
+    let entity = spec.entity(keyspace);
+    let route = request.only_shard.as_ref().filter(|route| route.shard != 0);
+    let at = match (&entity, route) {
+        (Some(entity), route) => locate(map, keyspace, entity, route),
+        (None, _) if keyspace.id == SYSTEM_KEYSPACE => locate(map, keyspace, b"", None),
+        (None, Some(route)) => {
+            let (shard, epoch) = (ShardId(route.shard), route.shard_epoch);
+            Location { shard, epoch, position: None, keyspace: keyspace.id }
+        }
+        (None, None) => {
+            let message =
+                "a page covers one shard: specify the shard, or a range within one entity";
+            return Err(Fault::invalid("only_shard", message));
+        }
+    };
+    Ok(at.plan(ShardOp::Page(spec)))
+}
+
+/// A write whose shard is not resolved yet.
+struct UnroutedWrite<'a> {
+    keyspace: &'a Keyspace,
+    operations: Vec<command::Operation>,
+    id: Option<&'a v1::RequestId>,
+    route: Option<&'a v1::Route>,
+}
+
+impl UnroutedWrite<'_> {
+    fn plan(self, map: &ShardMap, answer: WriteKind) -> Result<ShardRequest, Fault> {
+        let id = required_id(self.id)?;
+        let at = locate(map, self.keyspace, &self.operations[0].key, self.route);
+        let request = command::Write {
+            id,
+            keyspace: self.keyspace.id.0,
+            position: at.position.unwrap_or(0),
+            epoch: at.epoch,
+            operations: self.operations,
+        };
+        Ok(at.plan(ShardOp::UnroutedWrite { request, answer }))
+    }
+}
+
+/// Converts a write's request id. The router has assigned one if it was missing.
+pub(crate) fn required_id(id: Option<&v1::RequestId>) -> Result<command::RequestId, Fault> {
+    let id = id.ok_or_else(|| {
+        Fault::new(Reason::Internal, "a write has no request id").with_outcome(Outcome::NotApplied)
+    })?;
+    Ok(command::RequestId {
+        client: id.client,
+        sequence: id.sequence,
+        created_ms: id.birth,
+        lowest_unanswered: id.lowest_unanswered,
+    })
+}
+
+fn one(
+    key: &Bytes,
+    condition: Option<&v1::Condition>,
+    change: Change,
+) -> Result<Vec<command::Operation>, Fault> {
+    let condition = condition.map(condition_of).transpose()?;
+    Ok(vec![command::Operation { key: key.clone(), condition, change }])
+}
+
+fn operation_of(operation: &v1::Operation) -> Result<command::Operation, Fault> {
+    use v1::operation::Kind;
+    let change = match &operation.kind {
+        Some(Kind::Put(put)) => Change::Put { value: put.value.clone(), ttl_ms: put.ttl_ms },
+        Some(Kind::Delete(_)) => Change::Delete,
+        Some(Kind::Increment(increment)) => Change::Increment { by: increment.by },
+        Some(Kind::Check(_)) => Change::Check,
+        None => {
+            let message = "the operation kind is missing or unknown to this version";
+            return Err(Fault::invalid("operations.kind", message));
+        }
+    };
+    let condition = operation.condition.as_ref().map(condition_of).transpose()?;
+    Ok(command::Operation { key: operation.key.clone(), condition, change })
+}
+
+/// Converts a condition. An unknown kind is an error: ignoring it would make the write
+/// unconditional.
+fn condition_of(condition: &v1::Condition) -> Result<Condition, Fault> {
+    use v1::condition::Kind;
+    match &condition.kind {
+        Some(Kind::IfAbsent(true)) => Ok(Condition::IfAbsent),
+        Some(Kind::IfVersion(version)) => Ok(Condition::IfVersion(*version)),
+        Some(Kind::IfValue(value)) => Ok(Condition::IfValue(value.clone())),
+        Some(Kind::IfAbsent(false)) => {
+            Err(Fault::invalid("condition.if_absent", "if_absent must be true or unset"))
+        }
+        None => {
+            let message = "the condition kind is missing or unknown to this version";
+            Err(Fault::invalid("condition.kind", message))
+        }
+    }
+}
+
+/// Checks that all operations of an atomic batch belong to one entity.
+fn one_entity(keyspace: &Keyspace, operations: &[v1::Operation]) -> Result<(), Fault> {
+    let Some(first) = operations.first() else {
+        return Ok(());
+    };
+    let entity = keyspace.rule.entity(&first.key);
+    let other = operations.iter().find(|other| keyspace.rule.entity(&other.key) != entity);
+    let Some(other) = other else { return Ok(()) };
+    let shown = |key: &[u8]| {
+        let cut = &key[..key.len().min(64)];
+        let more = if key.len() > cut.len() { "…" } else { "" };
+        format!("\"{}{more}\"", cut.escape_ascii())
+    };
+    let message = format!(
+        "the keys {} and {} belong to different entities of keyspace {}",
+        shown(&first.key),
+        shown(&other.key),
+        keyspace.name
+    );
+    Err(Fault::new(Reason::CrossEntity, message)
+        .with(metadata::KEYSPACE, &keyspace.name)
+        .with(metadata::FIELD, "operations"))
+}
+
+/// Rejects a route older than `known`, the epoch from the descriptor or the shard map. Newer routes
+/// are left to the leader, and key reads are exempt (see [`ShardRequest::reads_keys`]).
+pub(crate) fn check_epoch(
+    map: &ShardMap,
+    plan: &ShardRequest,
+    known: Option<u64>,
+) -> Result<(), Fault> {
+    match known {
+        _ if plan.reads_keys() => Ok(()),
+        Some(known) if plan.epoch != 0 && plan.epoch < known => {
+            Err(error::stale_route(Some(map), plan.shard, None).with(metadata::EPOCH, known))
+        }
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,221 @@
+//! Implements the gRPC cluster service: the shard map, its updates, and keyspaces. Reads come from
+//! the cache and need no quorum; only keyspace changes need the meta group (see [`Keyspaces`]).
+
+use std::sync::Arc;
+
+use coracle_proto::entity::EntityRule;
+use coracle_proto::limits;
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::shard_map::{
+    DEFAULT_KEYSPACE_NAME, DELETED_KEYSPACE_PREFIX, Keyspace, SYSTEM_KEYSPACE_NAME, ShardMap,
+};
+use coracle_proto::v1;
+use coracle_proto::v1::cluster_service_server::ClusterService;
+use futures_util::future::BoxFuture;
+use futures_util::stream::{self, BoxStream, StreamExt};
+use tokio::sync::watch;
+use tonic::{Request, Response, Status};
+
+use crate::request::admission::RequestContext;
+use crate::request::router::Router;
+use crate::rpc::close_signal::CloseSignal;
+
+/// Changes the cluster's keyspaces.
+pub trait Keyspaces: Send + Sync + 'static {
+    /// Creates a keyspace from a validated request. Succeeds if it already exists with the same
+    /// settings. With `validate_only` nothing is written.
+    fn create(
+        &self,
+        request: v1::CreateKeyspaceRequest,
+        call: RequestContext,
+    ) -> BoxFuture<'static, Result<v1::Keyspace, Fault>>;
+
+    /// Updates a keyspace from a validated request. Succeeds if nothing changes. With
+    /// `validate_only` nothing is written.
+    fn update(
+        &self,
+        request: v1::UpdateKeyspaceRequest,
+        call: RequestContext,
+    ) -> BoxFuture<'static, Result<v1::Keyspace, Fault>>;
+
+    /// Deletes a keyspace from a validated request. Succeeds if it is already deleted and the
+    /// request has its id. With `validate_only` nothing is written.
+    fn delete(
+        &self,
+        request: v1::DeleteKeyspaceRequest,
+        call: RequestContext,
+    ) -> BoxFuture<'static, Result<v1::Keyspace, Fault>>;
+}
+
+/// The cluster service of a node.
+#[derive(Clone)]
+pub struct ClusterApi {
+    router: Arc<Router>,
+    keyspaces: Arc<dyn Keyspaces>,
+}
+
+impl ClusterApi {
+    /// Creates the service on a router's shard map cache.
+    pub fn new(router: Arc<Router>, keyspaces: Arc<dyn Keyspaces>) -> ClusterApi {
+        ClusterApi { router, keyspaces }
+    }
+
+    fn map(&self) -> Result<v1::ShardMap, Fault> {
+        Ok(with_server_time(&self.router, &*self.router.current_map()?))
+    }
+}
+
+#[tonic::async_trait]
+impl ClusterService for ClusterApi {
+    type WatchMapStream = BoxStream<'static, Result<v1::WatchMapResponse, Status>>;
+
+    async fn watch_map(
+        &self,
+        request: Request<v1::WatchMapRequest>,
+    ) -> Result<Response<Self::WatchMapStream>, Status> {
+        let ending = CloseSignal::of(&request, self.router.admission().ending());
+        let (router, from_epoch) = (self.router.clone(), request.into_inner().from_epoch);
+        let watcher = MapWatcher { changes: router.map().watch(), router, from_epoch, sent: None };
+        let maps = stream::unfold(watcher, |mut watcher| async move {
+            let map = watcher.next().await?;
+            Some((Ok(v1::WatchMapResponse { map: Some(map) }), watcher))
+        });
+        Ok(Response::new(maps.take_until(ending.cancelled_owned()).boxed()))
+    }
+
+    async fn get_map(
+        &self,
+        _: Request<v1::GetMapRequest>,
+    ) -> Result<Response<v1::GetMapResponse>, Status> {
+        Ok(Response::new(v1::GetMapResponse { map: Some(self.map()?) }))
+    }
+
+    async fn list_keyspaces(
+        &self,
+        _: Request<v1::ListKeyspacesRequest>,
+    ) -> Result<Response<v1::ListKeyspacesResponse>, Status> {
+        let map = self.router.current_map()?;
+        let there = map.keyspaces().filter(|there| !there.is_deleted());
+        let mut keyspaces: Vec<v1::Keyspace> = there.map(Keyspace::to_proto).collect();
+        keyspaces.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(Response::new(v1::ListKeyspacesResponse { keyspaces }))
+    }
+
+    async fn create_keyspace(
+        &self,
+        request: Request<v1::CreateKeyspaceRequest>,
+    ) -> Result<Response<v1::CreateKeyspaceResponse>, Status> {
+        let call = RequestContext::from_metadata(request.metadata())?;
+        let request = request.into_inner();
+        check(&request)?;
+        self.router.current_map()?;
+        let _permit = self.router.admission().admit(0)?;
+        let keyspace = self.keyspaces.create(request, call).await?;
+        Ok(Response::new(v1::CreateKeyspaceResponse { keyspace: Some(keyspace) }))
+    }
+
+    async fn update_keyspace(
+        &self,
+        request: Request<v1::UpdateKeyspaceRequest>,
+    ) -> Result<Response<v1::UpdateKeyspaceResponse>, Status> {
+        let call = RequestContext::from_metadata(request.metadata())?;
+        let request = request.into_inner();
+        check_update(&request)?;
+        self.router.current_map()?;
+        let _permit = self.router.admission().admit(0)?;
+        let keyspace = self.keyspaces.update(request, call).await?;
+        Ok(Response::new(v1::UpdateKeyspaceResponse { keyspace: Some(keyspace) }))
+    }
+
+    async fn delete_keyspace(
+        &self,
+        request: Request<v1::DeleteKeyspaceRequest>,
+    ) -> Result<Response<v1::DeleteKeyspaceResponse>, Status> {
+        let call = RequestContext::from_metadata(request.metadata())?;
+        let request = request.into_inner();
+        check_delete(&request)?;
+        self.router.current_map()?;
+        let _permit = self.router.admission().admit(0)?;
+        let keyspace = self.keyspaces.delete(request, call).await?;
+        Ok(Response::new(v1::DeleteKeyspaceResponse { keyspace: Some(keyspace) }))
+    }
+}
+
+/// One subscriber to the shard map.
+struct MapWatcher {
+    router: Arc<Router>,
+    changes: watch::Receiver<u64>,
+    from_epoch: u64,
+    /// The map that the subscriber has, shared with the cache until that changes.
+    sent: Option<Arc<ShardMap>>,
+}
+
+impl MapWatcher {
+    /// Returns the first map after `from_epoch`, then each changed map. Changes between two calls
+    /// are coalesced.
+    async fn next(&mut self) -> Option<v1::ShardMap> {
+        loop {
+            self.changes.borrow_and_update();
+            if let Some(map) = self.router.map().current() {
+                let wanted = match &self.sent {
+                    None => self.from_epoch == 0 || map.epoch().0 > self.from_epoch,
+                    Some(sent) => !Arc::ptr_eq(sent, &map),
+                };
+                // From now on, leader changes within the subscriber's epoch are sent too.
+                self.sent = Some(map.clone());
+                if wanted {
+                    return Some(with_server_time(&self.router, &map));
+                }
+            }
+            self.changes.changed().await.ok()?;
+        }
+    }
+}
+
+/// Converts the map to wire format and adds cluster time, which a client needs for its first
+/// request ids.
+fn with_server_time(router: &Router, map: &ShardMap) -> v1::ShardMap {
+    v1::ShardMap { server_time_ms: router.now_ms(), ..map.to_proto() }
+}
+
+/// Validates a create request, independently of existing keyspaces.
+fn check(request: &v1::CreateKeyspaceRequest) -> Result<(), Fault> {
+    limits::check_keyspace_name(&request.name)?;
+    if request.name.starts_with(DELETED_KEYSPACE_PREFIX) {
+        let message = format!(
+            "names that begin with {DELETED_KEYSPACE_PREFIX} are reserved for deleted \
+                 keyspaces"
+        );
+        return Err(Fault::invalid("keyspace", message));
+    }
+    limits::check_history(request.history_ms)?;
+    let rule = EntityRule::from_request(request.entity_rule.as_ref());
+    rule.map(drop).map_err(|error| Fault::invalid("entity_rule", error.to_string()))
+}
+
+/// Validates an update request, independently of existing keyspaces.
+fn check_update(request: &v1::UpdateKeyspaceRequest) -> Result<(), Fault> {
+    limits::check_keyspace_name(&request.name)?;
+    limits::check_history(request.history_ms)?;
+    if request.name == SYSTEM_KEYSPACE_NAME {
+        let message = "the keyspace system is reserved for the cluster";
+        return Err(Fault::new(Reason::NotAllowed, message));
+    }
+    if !request.has_history && request.history_ms == 0 {
+        return Err(Fault::invalid("history_ms", "the request names no setting to change"));
+    }
+    Ok(())
+}
+
+/// Validates a delete request, independently of existing keyspaces.
+fn check_delete(request: &v1::DeleteKeyspaceRequest) -> Result<(), Fault> {
+    limits::check_keyspace_name(&request.name)?;
+    let stays = match request.name.as_str() {
+        SYSTEM_KEYSPACE_NAME => "the keyspace system is reserved for the cluster",
+        DEFAULT_KEYSPACE_NAME => {
+            "the keyspace default cannot be deleted: delete its keys with delete-range"
+        }
+        _ => return Ok(()),
+    };
+    Err(Fault::new(Reason::NotAllowed, stays))
+}

@@ -1,0 +1,155 @@
+//! Wraps one client connection: holds its slot, counts its calls, and decides when to send GOAWAY.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::Notify;
+use tokio::time::timeout;
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tonic::transport::server::Connected;
+
+use super::GOAWAY_WAIT;
+use super::limiter::ConnectionSlot;
+use crate::net::Stream;
+use crate::rpc::close_signal::CloseSignal;
+
+/// A client connection, which holds its slot until it is closed.
+pub(super) struct Connection {
+    stream: Box<dyn Stream>,
+    ending: CloseSignal,
+    _slot: ConnectionSlot,
+    _closed: DropGuard,
+}
+
+/// Shutdown handle of a connection.
+pub(super) struct Closer {
+    ending: CloseSignal,
+    closed: CancellationToken,
+    pub(super) calls: CallCounter,
+}
+
+/// Number of calls in flight on a connection, excluding streams that last as long as it does.
+#[derive(Clone, Default)]
+pub(super) struct CallCounter(Arc<(AtomicUsize, Notify)>);
+
+/// Guard for one call in flight.
+pub(super) struct CallGuard(CallCounter);
+
+impl CallCounter {
+    /// Counts a call until the guard is dropped.
+    pub(super) fn begin(&self) -> CallGuard {
+        self.0.0.fetch_add(1, Ordering::AcqRel);
+        CallGuard(self.clone())
+    }
+
+    /// Waits until no call is in flight.
+    async fn ended(&self) {
+        let (open, none_left) = &*self.0;
+        while open.load(Ordering::Acquire) > 0 {
+            none_left.notified().await;
+        }
+    }
+}
+
+impl Drop for CallGuard {
+    fn drop(&mut self) {
+        let (open, none_left) = &*self.0.0;
+        if open.fetch_sub(1, Ordering::AcqRel) == 1 {
+            none_left.notify_one();
+        }
+    }
+}
+
+impl Connection {
+    pub(super) fn new(stream: Box<dyn Stream>, slot: ConnectionSlot) -> (Connection, Closer) {
+        let (ending, closed) = (CloseSignal::default(), CancellationToken::new());
+        let end = Closer {
+            ending: ending.clone(),
+            closed: closed.clone(),
+            calls: CallCounter::default(),
+        };
+        (Connection { stream, ending, _slot: slot, _closed: closed.drop_guard() }, end)
+    }
+}
+
+impl Closer {
+    /// Waits until GOAWAY is due or the client has disconnected. Then ends the long-lived streams,
+    /// which would keep the connection open forever.
+    ///
+    /// Prefers a moment without calls, for up to [`GOAWAY_WAIT`]: hyper's client, which tonic uses,
+    /// cancels the next call if GOAWAY arrives while others are in flight.
+    pub(super) async fn wait(self, age: Option<Duration>, ending: CancellationToken) {
+        let has_age = async {
+            match age {
+                Some(age) => tokio::time::sleep(age).await,
+                None => std::future::pending().await,
+            }
+        };
+        let due = async {
+            tokio::select! {
+                () = ending.cancelled() => {}
+                () = has_age => {}
+            }
+            // The connection may never be idle.
+            let _ = timeout(GOAWAY_WAIT, self.calls.ended()).await;
+        };
+        tokio::select! {
+            () = self.closed.cancelled() => {}
+            () = due => {}
+        }
+        self.ending.0.cancel();
+    }
+}
+
+impl Connected for Connection {
+    type ConnectInfo = CloseSignal;
+
+    fn connect_info(&self) -> CloseSignal {
+        self.ending.clone()
+    }
+}
+
+impl AsyncRead for Connection {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(context, buffer)
+    }
+}
+
+impl AsyncWrite for Connection {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write_vectored(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+}

@@ -1,0 +1,136 @@
+//! Tests the client listener over real sockets with tonic's client.
+#![allow(clippy::disallowed_methods, reason = "the tests use real sockets")]
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use axum::extract::Request as Asked;
+use axum::middleware::{Next, from_fn};
+use coracle_storage::RealFs;
+use coracle_storage::exec::RealExec;
+use tokio::io::AsyncReadExt;
+use tokio::time::{Instant, timeout};
+use tonic::transport::{Channel, Endpoint};
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_client::HealthClient;
+
+use super::*;
+use crate::net::{Net, RealNet};
+use crate::rpc::health::Health;
+
+const LONG: Duration = Duration::from_secs(20);
+
+struct Server {
+    address: String,
+    front: ClientListener,
+    ending: CancellationToken,
+    /// Number of calls received.
+    calls: Arc<AtomicUsize>,
+}
+
+/// Starts a health service in which each call lasts `takes`.
+async fn server(connections: usize, age: Option<Duration>, takes: Duration) -> Server {
+    let (_, health) = Health::new().await;
+    let calls = Arc::new(AtomicUsize::new(0));
+    let counted = calls.clone();
+    let slowly = move |request: Asked, next: Next| {
+        counted.fetch_add(1, Ordering::Relaxed);
+        async move {
+            tokio::time::sleep(takes).await;
+            next.run(request).await
+        }
+    };
+    let routes = Routes::new(health).into_axum_router().layer(from_fn(slowly));
+    let listener = RealNet.listen("127.0.0.1:0").await.unwrap();
+    let (address, ending) = (listener.local_address(), CancellationToken::new());
+    let limiter = ConnectionLimiter::new(connections, Arc::new(RealFs));
+    let settings = Settings { limiter, age: age.map(|age| (age, 7)), ending: ending.clone() };
+    let exec = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 1));
+    let (front, accept) = ClientListener::new(listener, settings, exec, Routes::from(routes));
+    tokio::spawn(accept);
+    Server { address, front, ending, calls }
+}
+
+impl Server {
+    fn channel(&self) -> Channel {
+        Endpoint::from_shared(format!("http://{}", self.address)).unwrap().connect_lazy()
+    }
+}
+
+#[tokio::test]
+async fn connection_over_the_limit_is_closed_immediately() {
+    let server = server(2, None, Duration::ZERO).await;
+    let connect = async || RealNet.connect(&server.address).await.expect("it listens");
+    let (first, mut second) = (connect().await, connect().await);
+    let mut third = connect().await;
+    let turned_away = timeout(LONG, third.read_u8()).await.expect("closed immediately");
+    assert!(turned_away.is_err());
+    let waits = timeout(Duration::from_millis(100), second.read_u8()).await;
+    assert!(waits.is_err() || waits.is_ok_and(|first| first.is_ok()), "it is served");
+    drop((first, second));
+    let mut client = HealthClient::new(server.channel());
+    let deadline = Instant::now() + LONG;
+    while client.check(HealthCheckRequest::default()).await.is_err() {
+        assert!(Instant::now() < deadline, "a slot becomes free");
+    }
+}
+
+#[tokio::test]
+async fn stalled_stream_does_not_block_its_connection() {
+    let server = server(8, None, Duration::ZERO).await;
+    let hold = async |request: Asked| {
+        let _unread = request;
+        std::future::pending::<()>().await;
+    };
+    let (_, health) = Health::new().await;
+    let routes = Routes::new(health).into_axum_router().route("/hold", axum::routing::post(hold));
+    server.front.serve(Routes::from(routes));
+    let channel = server.channel();
+    let mut client = HealthClient::new(channel.clone());
+    client.check(HealthCheckRequest::default()).await.unwrap();
+    let body = http_body_util::Full::new(bytes::Bytes::from(vec![0; 2 * STREAM_WINDOW as usize]));
+    let request = Request::post("/hold").body(tonic::body::Body::new(body)).unwrap();
+    let mut held = channel.clone();
+    std::future::poll_fn(|context| held.poll_ready(context)).await.unwrap();
+    let held = tokio::spawn(held.call(request));
+    // These follow the stalled stream on the same connection.
+    for _ in 0..100 {
+        let answer = timeout(LONG, client.check(HealthCheckRequest::default())).await;
+        answer.expect("not blocked by the stalled stream").unwrap();
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    assert!(!held.is_finished());
+    held.abort();
+}
+
+async fn until(what: &str, mut holds: impl FnMut() -> bool) {
+    let deadline = Instant::now() + LONG;
+    while !holds() {
+        assert!(Instant::now() < deadline, "timed out after {LONG:?}: {what}");
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+}
+
+#[tokio::test]
+async fn aged_connection_closes_after_its_call_completes() {
+    let server = server(8, Some(Duration::from_millis(100)), Duration::from_millis(400)).await;
+    let mut client = HealthClient::new(server.channel());
+    client.check(HealthCheckRequest::default()).await.expect("the call outlives the age limit");
+    until("the connection is closed", || server.front.is_empty()).await;
+}
+
+#[tokio::test]
+async fn shutdown_closes_the_listener_and_finishes_calls() {
+    let server = server(8, None, Duration::from_millis(300)).await;
+    let mut client = HealthClient::new(server.channel());
+    let end = async {
+        until("the call has arrived", || server.calls.load(Ordering::Relaxed) == 1).await;
+        server.ending.cancel();
+        let deadline = Instant::now() + LONG;
+        while RealNet.connect(&server.address).await.is_ok() {
+            assert!(Instant::now() < deadline, "it still listens");
+        }
+    };
+    let (answer, ()) = tokio::join!(client.check(HealthCheckRequest::default()), end);
+    answer.expect("the call in flight completes");
+    until("all connections are closed", || server.front.is_empty()).await;
+}

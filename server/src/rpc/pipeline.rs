@@ -1,0 +1,486 @@
+//! Implements the pipeline stream: runs a bounded number of operations concurrently through
+//! [`crate::request::router`], each with its own timeout, and responds in completion order.
+//!
+//! Operations run even if the caller reads no responses; otherwise an unpolled request would hold
+//! its permit forever. Three limits bound what a caller can hold. Reading stops at
+//! [`PIPELINE_IN_FLIGHT_MAX`] running or unread operations. Unread responses count against the
+//! node's byte budget. A caller that reads nothing for `UNREAD_TIMEOUT` loses its stream, even after
+//! its last request.
+//!
+//! The queue holds one message of at most [`PIPELINE_IN_FLIGHT_MAX`] operations, which count
+//! against the byte budget from arrival. Operations over budget are rejected and dropped
+//! immediately.
+//!
+//! Gets in one message for the same local shard run as one batch. Responses that are ready together
+//! are sent in one message.
+
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use coracle_proto::limits::{DEADLINE_MAX, PIPELINE_FRAME_BYTES, PIPELINE_IN_FLIGHT_MAX};
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::v1;
+use coracle_proto::v1::pipeline_response::Result as Answer;
+use coracle_storage::Exec;
+use futures_util::stream::{self, BoxStream, FuturesUnordered, Stream, StreamExt};
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tonic::Status;
+
+use crate::metrics::Stage;
+use crate::request::admission::{Origin, Permit, RequestContext, Reservation};
+use crate::request::router::{GetBatch, answer_bytes, pipelined, value_bytes};
+use crate::rpc::kv::Kv;
+
+/// How long responses may stay unread; all their deadlines have passed by then. The stream then
+/// fails and releases its resources.
+const UNREAD_TIMEOUT: Duration = DEADLINE_MAX;
+
+/// Timeout of a get batch, after which each get is served individually. A batch takes longer only
+/// if the shard or one of the gets has a problem.
+const BATCH_TIMEOUT_MS: u64 = 500;
+
+/// How long a closing pipeline waits for an idle moment, so that a sequential caller loses no
+/// request. Requests sent after the close are never read, and the client resends them elsewhere.
+const IDLE_WAIT_MAX: Duration = Duration::from_millis(200);
+/// Interval for polling for that moment.
+const IDLE_POLL: Duration = Duration::from_millis(1);
+
+/// Returns the response stream for `requests`. It ends once all accepted operations are answered
+/// and the input has ended or failed, or `ending` is cancelled.
+pub(crate) fn answers(
+    kv: Kv,
+    exec: &dyn Exec,
+    requests: impl Stream<Item = Result<v1::PipelineRequests, Status>> + Send + 'static,
+    call: RequestContext,
+    ending: CancellationToken,
+) -> BoxStream<'static, Result<v1::PipelineResponses, Status>> {
+    let (unread, stop) = (Arc::new(Mutex::new(ResponseQueue::default())), CancellationToken::new());
+    let (into, stopped) = (unread.clone(), stop.clone());
+    let drive = async move {
+        stopped.run_until_cancelled(drive(kv, requests, (call, ending), into)).await;
+    };
+    exec.spawn("pipeline", Box::pin(drive));
+    ResponseStream { unread, _stop: stop.drop_guard() }.boxed()
+}
+
+/// Serves operations until the input ends or the caller stops reading.
+async fn drive(
+    kv: Kv,
+    requests: impl Stream<Item = Result<v1::PipelineRequests, Status>> + Send + 'static,
+    (call, ending): (RequestContext, CancellationToken),
+    into: Arc<Mutex<ResponseQueue>>,
+) {
+    let slots = Arc::new(Semaphore::new(PIPELINE_IN_FLIGHT_MAX));
+    let of_all = slots.clone();
+    let ended = async move {
+        ending.cancelled().await;
+        wait_until_idle(&of_all).await;
+    };
+    let (ending, broken) = (EndGuard(into.clone()), into.clone());
+    let stages = kv.router().metrics().stages();
+    let of_operations = kv.clone();
+    let serve = requests
+        .take_until(ended)
+        // Stop reading after a stream error, but finish the operations already received.
+        .take_while(|request| std::future::ready(request.is_ok()))
+        .filter_map(|request| std::future::ready(request.ok()))
+        .take_while(move |batch| std::future::ready(is_allowed(batch, &broken)))
+        .flat_map(move |batch| {
+            let arrived = Instant::now();
+            let jobs = admit_message(&of_operations, batch, call.origin);
+            stream::iter(jobs.into_iter().map(move |job| (job, arrived)))
+        })
+        .then(move |(job, arrived)| {
+            let slots = slots.clone().acquire_many_owned(job.operations());
+            let stages = stages.clone();
+            async move {
+                let slots = slots.await.expect("it is never closed");
+                stages.observe(Stage::Admission, arrived.elapsed());
+                (job, slots)
+            }
+        })
+        // Boxed, because the combinators move each future three times.
+        .map(|(job, slots)| Box::pin(run_job(kv.clone(), job, slots, call, &into)))
+        .buffer_unordered(PIPELINE_IN_FLIGHT_MAX)
+        .for_each(std::future::ready);
+    let served = async {
+        serve.await;
+        // Signal the end, but keep the timeout running for unread responses.
+        into.lock().end();
+        all_taken(&into).await;
+    };
+    tokio::select! {
+        () = served => {}
+        () = reader_stalled(&into) => {
+            let message = format!("the pipeline's responses were not read for {UNREAD_TIMEOUT:?}");
+            into.lock().abort(Fault::new(Reason::OutcomeUnknown, message));
+        }
+    }
+    drop(ending);
+}
+
+/// Waits up to [`IDLE_WAIT_MAX`] until all slots are free, that is, every response has been read.
+async fn wait_until_idle(slots: &Semaphore) {
+    let until = Instant::now() + IDLE_WAIT_MAX;
+    while slots.available_permits() < PIPELINE_IN_FLIGHT_MAX && Instant::now() < until {
+        tokio::time::sleep(IDLE_POLL).await;
+    }
+}
+
+/// Checks the number of operations in a message. Exceeding the limit fails the stream.
+fn is_allowed(batch: &v1::PipelineRequests, into: &Mutex<ResponseQueue>) -> bool {
+    let got = batch.requests.len();
+    let allowed = got <= PIPELINE_IN_FLIGHT_MAX;
+    if !allowed {
+        let message =
+            format!("{got} operations in one message, the limit is {PIPELINE_IN_FLIGHT_MAX}");
+        into.lock().refused = Some(Fault::invalid("requests", message));
+    }
+    allowed
+}
+
+/// Unit of scheduling: one operation or a batch of gets.
+enum Job {
+    One(QueuedRequest),
+    /// A batch of gets with its reservation.
+    Gets(GetBatch, Vec<v1::PipelineRequest>, Reservation),
+}
+
+impl Job {
+    fn operations(&self) -> u32 {
+        match self {
+            Job::One(_) => 1,
+            Job::Gets(_, requests, _) => requests.len() as u32,
+        }
+    }
+}
+
+/// A queued operation with its reservation, or the error that rejected it.
+struct QueuedRequest {
+    id: u64,
+    operation: Result<(v1::PipelineRequest, Reservation), Fault>,
+}
+
+/// Admits the operations of a message as far as the byte budget allows.
+fn admit_message(kv: &Kv, batch: v1::PipelineRequests, origin: Origin) -> Vec<Job> {
+    let gathered = kv.router().batch_gets(&batch.requests, origin);
+    let mut requests: Vec<_> = batch.requests.into_iter().map(Some).collect();
+    let mut jobs = Vec::with_capacity(requests.len());
+    for gets in gathered {
+        let its: Vec<_> = gets.indexes.iter().filter_map(|place| requests[*place].take()).collect();
+        let mut charge = kv.router().admission().account(0);
+        match charge.set(its.iter().map(waiting_bytes).sum()) {
+            Ok(()) => jobs.push(Job::Gets(gets, its, charge)),
+            // Some of them may fit individually.
+            Err(_) => jobs.extend(its.into_iter().map(|request| Job::One(waiting(kv, request)))),
+        }
+    }
+    jobs.extend(requests.into_iter().flatten().map(|request| Job::One(waiting(kv, request))));
+    jobs
+}
+
+fn waiting(kv: &Kv, request: v1::PipelineRequest) -> QueuedRequest {
+    let mut charge = kv.router().admission().account(0);
+    let id = request.id;
+    let operation = match charge.set(waiting_bytes(&request)) {
+        Ok(()) => Ok((request, charge)),
+        Err(fault) => match &request.operation {
+            Some(operation) => kv.counted(operation).end(Err(fault)),
+            None => Err(fault),
+        },
+    };
+    QueuedRequest { id, operation }
+}
+
+/// Returns the memory that a queued operation uses.
+fn waiting_bytes(request: &v1::PipelineRequest) -> u64 {
+    request.encoded_len() as u64 + size_of::<v1::PipelineRequest>() as u64
+}
+
+/// Serves one unit, and publishes each response as soon as it is ready.
+async fn run_job(
+    kv: Kv,
+    job: Job,
+    mut slots: OwnedSemaphorePermit,
+    call: RequestContext,
+    into: &Mutex<ResponseQueue>,
+) {
+    let (gets, requests, waited) = match job {
+        Job::One(waiting) => {
+            let finished = answer(kv, waiting, slots, call).await;
+            return into.lock().push([finished]);
+        }
+        Job::Gets(gets, requests, waited) => (gets, requests, waited),
+    };
+    let mut slot = || slots.split(1).expect("one slot per operation");
+    let began = Instant::now();
+    let Some(answers) = serve_get_batch(&kv, &gets, &requests, waited, call).await else {
+        let spent_ms = began.elapsed().as_millis() as u64;
+        let alone = requests.into_iter().map(|request| {
+            let timeout_ms = timeout_ms(&request).saturating_sub(spent_ms).max(1);
+            let request = v1::PipelineRequest { timeout_ms, ..request };
+            answer(kv.clone(), waiting(&kv, request), slot(), call)
+        });
+        let mut alone: FuturesUnordered<_> = alone.collect();
+        while let Some(finished) = alone.next().await {
+            into.lock().push([finished]);
+        }
+        return;
+    };
+    let finished = requests.iter().zip(answers).map(|(request, (answer, charge))| ReadyResponse {
+        answer: pipelined(request.id, Ok(Answer::Get(answer))),
+        _slot: slot(),
+        _charge: Some(charge),
+    });
+    into.lock().push(finished);
+}
+
+/// Returns an operation's timeout; 0 in the request selects the maximum.
+fn timeout_ms(request: &v1::PipelineRequest) -> u64 {
+    let max = DEADLINE_MAX.as_millis() as u64;
+    if request.timeout_ms == 0 { max } else { request.timeout_ms.min(max) }
+}
+
+/// Serves a batch of gets and returns each response with its reservation, or `None` if they must be
+/// served individually.
+async fn serve_get_batch(
+    kv: &Kv,
+    gets: &GetBatch,
+    requests: &[v1::PipelineRequest],
+    waited: Reservation,
+    call: RequestContext,
+) -> Option<Vec<(v1::GetResponse, Reservation)>> {
+    // One slow get must not use up the others' timeouts.
+    let shortest_ms = requests.iter().map(timeout_ms).min().unwrap_or(0);
+    let call = call.pipelined((shortest_ms / 2).clamp(1, BATCH_TIMEOUT_MS));
+    let bytes = requests.iter().map(|request| request.encoded_len() as u64).sum();
+    let counted = kv.counted_gets(requests.len());
+    // The request permit accounts for the bytes from here on.
+    drop(waited);
+    let Some((answers, permit)) = kv.router().serve_get_batch(gets, bytes, &call).await else {
+        counted.discard();
+        return None;
+    };
+    // Record the success; the returned value is not needed.
+    let _ = counted.end(Ok(()));
+    let admission = kv.router().admission();
+    let held = |answer: v1::GetResponse| {
+        let charge = admission.account(value_bytes(&answer.entry) as u64);
+        (answer, charge)
+    };
+    let answers = answers.into_iter().map(held).collect();
+    drop(permit);
+    Some(answers)
+}
+
+async fn answer(
+    kv: Kv,
+    waiting: QueuedRequest,
+    slot: OwnedSemaphorePermit,
+    call: RequestContext,
+) -> ReadyResponse {
+    let mut charge = None;
+    let answer = match waiting.operation {
+        Ok((request, waited)) => {
+            let served = serve_one(kv, request, waited, call).await;
+            served.map(|(answer, permit)| {
+                charge = Some(permit.end(answer_bytes(&answer)));
+                answer
+            })
+        }
+        Err(fault) => Err(fault),
+    };
+    ReadyResponse { answer: pipelined(waiting.id, answer), _slot: slot, _charge: charge }
+}
+
+async fn serve_one(
+    kv: Kv,
+    request: v1::PipelineRequest,
+    waited: Reservation,
+    call: RequestContext,
+) -> Result<(Answer, Permit), Fault> {
+    let size = request.encoded_len() as u64;
+    let call = call.pipelined(request.timeout_ms).with_features(request.needs);
+    let operation = request.operation;
+    let counted = operation.as_ref().map(|operation| kv.counted(operation));
+    // The request permit accounts for the bytes from here on.
+    drop(waited);
+    let served = kv.router().admit_and_execute(size, operation, &call).await;
+    match counted {
+        Some(counted) => counted.end(served),
+        None => served,
+    }
+}
+
+/// A response that the caller has not read yet.
+struct ReadyResponse {
+    answer: v1::PipelineResponse,
+    _slot: OwnedSemaphorePermit,
+    _charge: Option<Reservation>,
+}
+
+/// Queue of a pipeline's unread responses.
+///
+/// Invariant: `finished` has at most [`PIPELINE_IN_FLIGHT_MAX`] responses; each holds a slot.
+#[derive(Default)]
+struct ResponseQueue {
+    finished: VecDeque<ReadyResponse>,
+    /// Number of responses read so far.
+    taken: u64,
+    /// Whether the last response has been queued.
+    ended: bool,
+    /// Error that aborts the stream and discards unread responses.
+    broken: Option<Fault>,
+    /// Error for an invalid message, sent after the pending responses.
+    refused: Option<Fault>,
+    /// Notified when the queue becomes empty.
+    emptied: Arc<Notify>,
+    /// Waker of the response stream, set when it finds the queue empty.
+    waker: Option<Waker>,
+}
+
+impl ResponseQueue {
+    fn push(&mut self, finished: impl IntoIterator<Item = ReadyResponse>) {
+        self.finished.extend(finished);
+        self.wake();
+    }
+
+    /// Dequeues responses until they reach [`PIPELINE_FRAME_BYTES`]; the last may exceed it.
+    fn take(&mut self) -> Vec<v1::PipelineResponse> {
+        let (mut responses, mut bytes) = (Vec::new(), 0);
+        while bytes < PIPELINE_FRAME_BYTES {
+            let Some(ReadyResponse { answer, .. }) = self.finished.pop_front() else { break };
+            bytes += answer.encoded_len();
+            responses.push(answer);
+        }
+        self.taken += responses.len() as u64;
+        if self.finished.is_empty() {
+            self.emptied.notify_one();
+        }
+        responses
+    }
+
+    fn end(&mut self) {
+        self.ended = true;
+        self.wake();
+    }
+
+    fn abort(&mut self, fault: Fault) {
+        self.finished.clear();
+        self.broken = Some(fault);
+    }
+
+    fn wake(&mut self) {
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
+        }
+    }
+}
+
+/// Waits until the caller has read all responses.
+async fn all_taken(unread: &Mutex<ResponseQueue>) {
+    let emptied = unread.lock().emptied.clone();
+    while !unread.lock().finished.is_empty() {
+        emptied.notified().await;
+    }
+}
+
+/// Returns once responses have been pending for [`UNREAD_TIMEOUT`] without any being read.
+async fn reader_stalled(unread: &Mutex<ResponseQueue>) {
+    let look = || {
+        let unread = unread.lock();
+        (unread.taken, unread.finished.is_empty())
+    };
+    let mut before = look();
+    loop {
+        tokio::time::sleep(UNREAD_TIMEOUT).await;
+        let now = look();
+        if now.0 == before.0 && !before.1 {
+            return;
+        }
+        before = now;
+    }
+}
+
+/// Guard that ends the response stream however the task exits.
+struct EndGuard(Arc<Mutex<ResponseQueue>>);
+
+impl Drop for EndGuard {
+    fn drop(&mut self) {
+        self.0.lock().end();
+    }
+}
+
+/// The response stream. Dropping it cancels the pipeline's task.
+struct ResponseStream {
+    unread: Arc<Mutex<ResponseQueue>>,
+    _stop: DropGuard,
+}
+
+impl Stream for ResponseStream {
+    type Item = Result<v1::PipelineResponses, Status>;
+
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let mut unread = self.unread.lock();
+        if let Some(fault) = unread.broken.take() {
+            return Poll::Ready(Some(Err(fault.to_status())));
+        }
+        let responses = unread.take();
+        if !responses.is_empty() {
+            return Poll::Ready(Some(Ok(v1::PipelineResponses { responses })));
+        }
+        if unread.ended {
+            let refused = unread.refused.take();
+            return Poll::Ready(refused.map(|fault| Err(fault.to_status())));
+        }
+        unread.waker = Some(context.waker().clone());
+        Poll::Pending
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "tokio::test expands to Runtime::block_on")]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_stalled_reader_is_aborted() {
+        let slots = Arc::new(Semaphore::new(PIPELINE_IN_FLIGHT_MAX));
+        let finished = || {
+            let slot = slots.clone().try_acquire_owned().expect("room");
+            ReadyResponse { answer: v1::PipelineResponse::default(), _slot: slot, _charge: None }
+        };
+        let unread = Arc::new(Mutex::new(ResponseQueue::default()));
+        let stop = CancellationToken::new();
+        let mut caller =
+            ResponseStream { unread: unread.clone(), _stop: stop.clone().drop_guard() };
+        let mut stalled = std::pin::pin!(reader_stalled(&unread));
+        for _ in 0..5 {
+            unread.lock().push([finished()]);
+            unread.lock().push([finished()]);
+            tokio::time::advance(UNREAD_TIMEOUT).await;
+            assert!((&mut stalled).now_or_never().is_none(), "the caller is reading");
+            let taken = caller.next().await.expect("not the end").expect("answers");
+            assert_eq!(taken.responses.len(), 2, "ready responses share a message");
+        }
+        unread.lock().push([finished()]);
+        let gave_up = tokio::time::timeout(3 * UNREAD_TIMEOUT, &mut stalled).await;
+        gave_up.expect("the caller stopped reading");
+        unread.lock().abort(Fault::new(Reason::OutcomeUnknown, "not read"));
+        assert_eq!(slots.available_permits(), PIPELINE_IN_FLIGHT_MAX, "all slots are released");
+        assert!(caller.next().await.is_some_and(|answer| answer.is_err()));
+        drop(EndGuard(unread.clone()));
+        assert!(caller.next().await.is_none());
+        drop(caller);
+        assert!(stop.is_cancelled(), "dropping the stream ends the task");
+    }
+}

@@ -1,0 +1,350 @@
+//! Implements RPC and discovery between nodes.
+//!
+//! Provides the raft crate's `Transport`, and treats the groups' messages as opaque bytes.
+//!
+//! # How it works
+//!
+//! Every node keeps four connections, or lanes, to every other node (see [`Connection`]), so that
+//! snapshots do not delay entries and entries do not delay heartbeats. A node sends requests on the
+//! connections that it dialled and receives the responses on the same ones.
+//!
+//! *Requests* are enqueued under one lock and return a future. The lane's task sends everything
+//! queued as one `Envelope`, in one frame and one write. Responses return the same way, in any
+//! order, matched by call id. Each lane limits the requests and bytes in flight, and every request
+//! has a timeout. When a connection breaks or times out, all its requests fail immediately, as do
+//! new ones while the peer is down. Requests are never resent, so none arrives twice or out of
+//! order: on reconnect, the old connection is closed before the first request of the new one is
+//! dispatched.
+//!
+//! *Identity* is tracked in `directory`. The first frame in each direction carries the cluster id,
+//! node id, start count, incarnation, and the recipient's recorded start history (`start_history`).
+//! Addresses are not identity: a node's latest start wins once the previous one has disconnected.
+//! Known nodes are gossiped with every Hello, and changes with the next control envelope. A cluster
+//! that restarts at new addresses therefore reconnects as long as one known address is still valid.
+//!
+//! # Not implemented
+//!
+//! Encryption and authentication: any process that reaches the peer listener is trusted. Both
+//! belong in `Net`, below the framing.
+
+mod frame;
+
+mod directory;
+
+mod message;
+
+mod lane;
+
+mod gate;
+
+mod peer;
+
+mod hub;
+
+mod start_history;
+
+mod handshake;
+
+mod dial;
+
+mod outbox;
+
+mod accept;
+
+mod seed;
+
+use std::collections::BTreeSet;
+use std::future::ready;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_proto::peer::cluster_command::Kind;
+use coracle_proto::peer::{KnownNode, Start};
+use coracle_raft::network::transport::{Address, ResponseFuture, Transport, TransportError};
+use coracle_raft::types::NodeId;
+use coracle_storage::exec::Exec;
+use futures_util::future::BoxFuture;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+pub use hub::{Inbound, PeerEvents};
+pub use message::Connection;
+pub use peer::PeerStatus;
+
+use crate::net::{Listener, Net};
+use directory::{Directory, DirectoryChanges};
+use hub::{Handlers, Hub};
+use lane::ResponseHandle;
+use message::{PeerRequest, PeerResponse};
+
+/// Initial settings of a transport.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// The cluster; empty before `init` or `join`.
+    pub cluster_id: String,
+    /// This node: its id (0 before `init` or `join`), advertised addresses, synced start count, and
+    /// a random non-zero incarnation for this process.
+    pub own: KnownNode,
+    /// Nodes reported through [`PeerEvents::known`] before the restart.
+    pub known: Vec<KnownNode>,
+    /// Seed for the reconnect jitter.
+    pub seed: u64,
+    /// Whether [`PeerTransport::cut`] does anything.
+    pub fault_injection: bool,
+}
+
+/// Recipient of a cluster command.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Target {
+    /// A known node, over its control connection.
+    Node(NodeId),
+    /// The node at this peer address, over a dedicated connection.
+    Address(String),
+}
+
+/// A node's transport to its peers. Cheap to clone; stops when its token is cancelled.
+#[derive(Clone)]
+pub struct PeerTransport {
+    hub: Arc<Hub>,
+    fault_injection: bool,
+}
+
+impl PeerTransport {
+    /// Creates a transport that can be passed to the group host, but is inactive until
+    /// [`start`](Self::start). Its tasks stop when `ended` is cancelled.
+    pub fn new(
+        settings: Settings,
+        net: Arc<dyn Net>,
+        exec: Arc<dyn Exec>,
+        ended: CancellationToken,
+    ) -> Self {
+        let Settings { cluster_id, own, known, seed, fault_injection } = settings;
+        let mut directory = Directory::new(cluster_id, own);
+        directory.learn_all(&known, Instant::now(), &mut DirectoryChanges::default());
+        Self { hub: Arc::new(Hub::new(directory, net, exec, seed, ended)), fault_injection }
+    }
+
+    /// Restores the result of [`starts`](Self::starts) from before the restart. Call it before
+    /// starting the transport.
+    pub fn restore_starts(&self, seen: Vec<(NodeId, Start)>) {
+        *self.hub.seen.lock() = seen;
+    }
+
+    /// Returns the peers' recent start histories.
+    pub fn starts(&self) -> Vec<(NodeId, Start)> {
+        let peers = self.hub.peers();
+        let starts = |(node, peer): (&NodeId, &Arc<peer::Peer>)| {
+            let node = *node;
+            peer.starts().into_iter().map(move |start| (node, start))
+        };
+        peers.iter().flat_map(starts).collect()
+    }
+
+    /// Begins to dial the known nodes and to accept. Call it once.
+    pub fn start(
+        &self,
+        listener: Box<dyn Listener>,
+        inbound: Arc<dyn Inbound>,
+        events: Arc<dyn PeerEvents>,
+    ) {
+        self.hub.set_handlers(Handlers { inbound, events });
+        self.hub.add_peers();
+        self.hub.spawn("peer listener", accept::run(self.hub.clone(), listener));
+    }
+
+    /// Gives the node its identity, once. Call it when the identity is durable.
+    pub fn set_identity(&self, cluster_id: &str, node: NodeId) {
+        let changes = self.hub.directory(|directory| directory.set_identity(cluster_id, node));
+        self.hub.identity_given.notify_waiters();
+        self.hub.apply_changes(&changes);
+    }
+
+    /// Raises this node's start count. Reopens all connections, so that no peer keeps recording it
+    /// under the old count.
+    pub fn raise_start_count(&self, start_count: u64) {
+        if !self.hub.directory(|directory| directory.raise_start_count(start_count)) {
+            return;
+        }
+        for peer in self.hub.peers().values() {
+            self.hub.gates.close(peer.node, u64::MAX);
+            peer.redial();
+        }
+    }
+
+    /// Keeps dialling this seed address until a member of the cluster answers.
+    pub fn dial_seed(&self, address: &str) {
+        assert!(self.hub.started(), "seeds are dialled after the start");
+        self.hub.spawn("seed", seed::run(self.hub.clone(), address.to_owned()));
+    }
+
+    /// Records a node learned from another source, if it is new or has a higher start count.
+    pub fn set_known(&self, known: &KnownNode) {
+        let mut changes = DirectoryChanges::default();
+        let gossip = std::slice::from_ref(known);
+        self.hub.directory(|directory| directory.learn_all(gossip, Instant::now(), &mut changes));
+        self.hub.apply_changes(&changes);
+    }
+
+    /// Disconnects a removed node, drops its state, and rejects it from now on, also in gossip.
+    /// This is not persistent: after a restart, the caller must repeat it for removed nodes that
+    /// appear in [`peers`](Self::peers). Repeated calls are cheap.
+    pub fn forget(&self, node: NodeId) {
+        self.hub.forget(node);
+    }
+
+    /// Returns the other known members with their latest addresses.
+    pub fn peers(&self) -> Vec<KnownNode> {
+        self.hub.directory(|directory| directory.nodes().cloned().collect())
+    }
+
+    /// Returns whether `node` has reported a copied data directory since this node started. The
+    /// copy may have been verified since.
+    pub fn was_copy(&self, node: NodeId) -> bool {
+        self.hub.peer(node).is_some_and(|peer| peer.was_copy())
+    }
+
+    /// Returns recently discovered nodes without a cluster, known directly or through one hop of
+    /// gossip.
+    pub fn unjoined(&self) -> Vec<KnownNode> {
+        self.hub.directory(|directory| directory.unjoined(Instant::now()))
+    }
+
+    /// Returns recently discovered cluster members, known directly or through gossip, while this
+    /// node has no cluster.
+    pub fn join_targets(&self) -> Vec<KnownNode> {
+        self.hub.directory(|directory| directory.join_targets(Instant::now()))
+    }
+
+    /// Returns this node's advertised identity and addresses.
+    pub fn own(&self) -> KnownNode {
+        self.hub.directory(|directory| directory.own().clone())
+    }
+
+    /// Returns the time since the last contact with `node`; `None` if there was none since startup.
+    pub fn silence(&self, node: NodeId) -> Option<Duration> {
+        self.hub.peers().get(&node)?.silence()
+    }
+
+    /// Returns the number and bytes of unanswered requests to other nodes.
+    pub fn in_flight(&self) -> [u64; 2] {
+        let peers = self.hub.peers();
+        let lanes = peers.values().flat_map(|peer| peer.lanes());
+        lanes.fold([0, 0], |[questions, bytes], lane| {
+            let [more, more_bytes] = lane.in_flight();
+            [questions + more, bytes + more_bytes]
+        })
+    }
+
+    /// Returns the connection status of every known node.
+    pub fn status(&self) -> Vec<PeerStatus> {
+        let peers = self.hub.peers();
+        let status = |known: KnownNode| {
+            let peer = peers.get(&NodeId(known.node))?;
+            let up = peer.lanes().iter().filter(|lane| lane.is_up());
+            Some(PeerStatus {
+                dialled: up.map(|lane| lane.connection()).collect(),
+                accepted: self.hub.gates.of(peer.node),
+                silence: peer.silence(),
+                known,
+            })
+        };
+        self.peers().into_iter().filter_map(status).collect()
+    }
+
+    /// Forwards a client request to `node`.
+    pub fn forward(&self, node: NodeId, body: Bytes, timeout: Duration) -> ResponseFuture {
+        match self.enqueue(node, Connection::Forward, PeerRequest::Forward(body), timeout) {
+            Ok(asked) => Box::pin(bytes_of(asked)),
+            Err(error) => Box::pin(ready(Err(error))),
+        }
+    }
+
+    /// Sends a cluster command, and returns its answer.
+    pub fn command(
+        &self,
+        target: Target,
+        command: Kind,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Result<Kind, TransportError>> {
+        let node = match target {
+            Target::Node(node) => node,
+            Target::Address(address) => {
+                let hub = self.hub.clone();
+                return Box::pin(
+                    async move { seed::command(&hub, &address, command, timeout).await },
+                );
+            }
+        };
+        match self.enqueue(node, Connection::Control, PeerRequest::Command(command), timeout) {
+            Ok(asked) => Box::pin(async move {
+                match asked.answer().await? {
+                    PeerResponse::Command(kind) => Ok(kind),
+                    PeerResponse::Bytes(_) => Err(mismatched()),
+                }
+            }),
+            Err(error) => Box::pin(ready(Err(error))),
+        }
+    }
+
+    /// Partitions this node from exactly `nodes`, in both directions, until the next call. Returns
+    /// false if fault injection is disabled.
+    pub fn cut(&self, nodes: BTreeSet<NodeId>) -> bool {
+        if self.fault_injection {
+            self.hub.cut(nodes);
+        }
+        self.fault_injection
+    }
+
+    /// Waits for all tasks to exit after the transport's token is cancelled.
+    pub async fn stopped(&self) {
+        self.hub.stopped().await;
+    }
+
+    fn enqueue(
+        &self,
+        node: NodeId,
+        connection: Connection,
+        question: PeerRequest,
+        timeout: Duration,
+    ) -> Result<ResponseHandle, TransportError> {
+        match self.hub.peer(node) {
+            Some(peer) => peer.lane(connection).ask(question, timeout),
+            None => Err(TransportError::NotSent(format!("node {node} is not known here"))),
+        }
+    }
+}
+
+impl Transport for PeerTransport {
+    fn ask(
+        &self,
+        to: Address,
+        lane: coracle_raft::network::transport::Lane,
+        question: Bytes,
+        timeout: Duration,
+    ) -> ResponseFuture {
+        use coracle_raft::network::transport::Lane;
+        let (connection, lingers) = match lane {
+            Lane::Control => (Connection::Control, false),
+            Lane::Heartbeat => (Connection::Control, true),
+            Lane::Appends => (Connection::Appends, false),
+            Lane::Bulk => (Connection::Bulk, false),
+        };
+        let question = PeerRequest::Group { to, body: question, lingers };
+        match self.enqueue(to.node, connection, question, timeout) {
+            Ok(asked) => Box::pin(bytes_of(asked)),
+            Err(error) => Box::pin(ready(Err(error))),
+        }
+    }
+}
+
+async fn bytes_of(asked: ResponseHandle) -> Result<Bytes, TransportError> {
+    match asked.answer().await? {
+        PeerResponse::Bytes(bytes) => Ok(bytes),
+        PeerResponse::Command(_) => Err(mismatched()),
+    }
+}
+
+fn mismatched() -> TransportError {
+    TransportError::Unreachable("the response kind does not match the request".into())
+}

@@ -1,0 +1,70 @@
+//! Stores replica state, one ordered store per replica: encoding, flushes, checkpoints, compaction
+//! and swaps. It knows nothing of shards, Raft, hashing or requests.
+//!
+//! **Durability.** Stores have no write-ahead log; the node's shared Raft log serves as one. A
+//! [`Batch`] is atomic, and durable only after [`Engine::flush`]; a crash leaves a prefix of whole
+//! batches. The state machine therefore writes the applied position in the same batch as the data,
+//! reads it at open ([`ReplicaState::applied_bytes`]) and replays from there.
+//!
+//! **Two engines, one contract.** Real nodes use [`RocksEngines`], on disk or in memory. Simulation
+//! uses [`MapEngines`], a deterministic ordered map that does all I/O through [`crate::Fs`]. One
+//! conformance suite covers both.
+//!
+//! Higher layers validate reads and writes (apply), schedule flushes (the host) and transfer
+//! checkpoints (snapshots).
+
+mod physical;
+
+pub mod batch;
+pub mod key;
+pub mod value;
+
+pub mod filter;
+
+pub mod checkpoint;
+
+pub mod engine;
+
+mod image;
+mod map_engine;
+
+pub mod rocks_options;
+mod deferred;
+mod garbage;
+mod write_throttle;
+mod rocks_view;
+
+mod rocks_filter;
+mod disk_space;
+
+mod rocks;
+mod rocks_version;
+
+mod read;
+
+mod changes;
+mod indexed_batch;
+
+mod cached_reads;
+mod row_cache;
+
+mod sample;
+
+mod replica_state;
+
+pub use batch::{Batch, BatchOp};
+pub use cached_reads::CachedReads;
+pub use checkpoint::{CHUNK_BYTES, FileEntry, IncomingCheckpoint, Manifest};
+pub use engine::{Cursor, Engine, EngineMemory, Engines, Entry, FileRange, OpenState, View};
+pub use filter::{ArcFilter, Filter, FilterState};
+pub use indexed_batch::IndexedBatch;
+pub use key::{Key, Kind, MetaName};
+pub use map_engine::MapEngines;
+pub use physical::PhysicalKey;
+pub use read::{KeyRange, Reader, Scan, ScanItem, Versioned};
+pub use replica_state::ReplicaState;
+pub use rocks::RocksEngines;
+pub use rocks_options::StateOptions;
+pub use rocks_version::ROCKSDB_VERSION;
+pub use row_cache::RowCache;
+pub use sample::Sample;

@@ -1,0 +1,185 @@
+//! Provides typed access to one replica's store and tracks its durable applied position.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use crate::error::Error;
+use crate::state::batch::Batch;
+use crate::state::cached_reads::CachedReads;
+use crate::state::engine::{Engine, Engines, OpenState};
+use crate::state::filter::Filter;
+use crate::state::indexed_batch::IndexedBatch;
+use crate::state::key::{self, MetaName};
+use crate::state::read::{self, Reader, Versioned};
+use crate::state::row_cache::Rows;
+use crate::state::sample::{self, Sample};
+
+/// Supported format version of keys, values and `Meta` records.
+const FORMAT: u32 = 1;
+
+/// The state of one replica. Clones share it.
+///
+/// Invariants:
+/// - the position from [`ReplicaState::applied_bytes`] is durable, with everything applied up to
+///   it;
+/// - batches are written atomically, in call order.
+#[derive(Clone)]
+pub struct ReplicaState {
+    engine: Arc<dyn Engine>,
+    durable_applied: Arc<Mutex<Option<Bytes>>>,
+    rows: Arc<Rows>,
+}
+
+impl ReplicaState {
+    /// Opens the store in `dir` and checks its format version. The compaction filter drops nothing
+    /// until it is set.
+    pub fn open(
+        engines: &dyn Engines,
+        dir: &Path,
+        options: OpenState,
+    ) -> Result<ReplicaState, Error> {
+        let engine = engines.open(dir, options)?;
+        check_format(&*engine, dir)?;
+        // Everything present at open is durable.
+        let applied = engine.get(&key::meta(MetaName::APPLIED))?;
+        let (durable_applied, rows) =
+            (Arc::new(Mutex::new(applied)), Rows::new(engines.rows().clone()));
+        Ok(ReplicaState { engine, durable_applied, rows })
+    }
+
+    /// Returns the engine. Do not write through it: that bypasses the row cache.
+    pub fn engine(&self) -> &Arc<dyn Engine> {
+        &self.engine
+    }
+
+    /// Returns the newest version of a key at or below `version_max`, including tombstones and
+    /// expired values. Does one seek on the latest state.
+    pub fn get_at(
+        &self,
+        keyspace: u32,
+        user_key: &[u8],
+        version_max: u64,
+    ) -> Result<Option<Versioned>, Error> {
+        let prefix = key::data_prefix(keyspace, user_key);
+        let first = self.engine.first(&key::data_at(&prefix, version_max), &prefix)?;
+        first.map(|(physical, stored)| read::versioned(&physical, &stored)).transpose()
+    }
+
+    /// Returns a reader on a consistent view; keep it for one page only.
+    pub fn reader(&self) -> Result<Reader<'static>, Error> {
+        Ok(Reader::new(self.engine.view()?))
+    }
+
+    /// Returns a reader for data keys only (see [`Engine::data_view`]).
+    pub fn data_reader(&self) -> Result<Reader<'static>, Error> {
+        let rows = self.rows.for_next_view();
+        Ok(Reader::with_rows(self.engine.data_view()?, rows))
+    }
+
+    /// Returns a handle for cached reads.
+    pub fn cached_reads(&self) -> CachedReads {
+        CachedReads::new(self.rows.clone(), &self.engine)
+    }
+
+    /// Starts a write batch that can read its own writes.
+    pub fn indexed_batch(&self) -> IndexedBatch {
+        IndexedBatch::new(self.engine.clone())
+    }
+
+    /// Writes atomically; readable when it returns, durable after the next flush.
+    pub fn write(&self, batch: Batch) -> Result<(), Error> {
+        self.rows.write(batch, |batch| self.engine.write(batch))
+    }
+
+    /// Reads a `Meta` record from the latest state.
+    pub fn meta(&self, name: MetaName) -> Result<Option<Bytes>, Error> {
+        self.engine.get(&key::meta(name))
+    }
+
+    /// Returns the durable `APPLIED` record, as read at open or before the last flush. The log must
+    /// not be purged beyond it.
+    pub fn applied_bytes(&self) -> Option<Bytes> {
+        self.durable_applied.lock().clone()
+    }
+
+    /// Makes all earlier writes durable and returns the durable `APPLIED` record.
+    pub fn flush(&self) -> Result<Option<Bytes>, Error> {
+        // Serialize flushes, or an older one could move the record back.
+        let mut durable = self.durable_applied.lock();
+        let applied = self.meta(MetaName::APPLIED)?;
+        self.engine.flush()?;
+        durable.clone_from(&applied);
+        Ok(applied)
+    }
+
+    /// Creates a checkpoint of all earlier writes in a new directory.
+    pub fn checkpoint(&self, dir: &Path) -> Result<(), Error> {
+        self.flush()?;
+        self.engine.checkpoint(dir)
+    }
+
+    /// Returns the compaction filter. Set it only from flushed state.
+    pub fn filter(&self) -> &Arc<Filter> {
+        self.engine.filter()
+    }
+
+    /// See [`Engine::compact`].
+    pub fn compact(&self, range: Option<Range<Vec<u8>>>) -> Result<(), Error> {
+        let is_whole = range.is_none();
+        let compacted = self.engine.compact(range);
+        if is_whole {
+            // Out-of-range keys may be gone now, and a merge may bring them back with other values.
+            // Each merge runs a full compaction first.
+            self.rows.invalidate();
+        }
+        compacted
+    }
+
+    /// Samples about `max` data entries across the store. May omit unflushed data.
+    pub fn sample(&self, max: usize) -> Result<Vec<Sample>, Error> {
+        sample::sample(&*self.engine, max)
+    }
+
+    /// Returns the keyspaces with any entry in the store, including dead ones.
+    pub fn keyspaces(&self) -> Result<BTreeSet<u32>, Error> {
+        sample::keyspaces(&*self.engine)
+    }
+
+    /// See [`Engine::garbage`].
+    pub fn garbage(&self) -> Result<Vec<Range<Vec<u8>>>, Error> {
+        self.engine.garbage()
+    }
+}
+
+/// Checks the `FORMAT` record, or writes it if the store is empty.
+fn check_format(engine: &dyn Engine, dir: &Path) -> Result<(), Error> {
+    let file = || dir.to_path_buf();
+    match engine.get(&key::meta(MetaName::FORMAT))? {
+        Some(bytes) => match <[u8; 4]>::try_from(&bytes[..]).map(u32::from_be_bytes) {
+            Ok(FORMAT) => Ok(()),
+            Ok(found) => Err(Error::Format { file: file(), found, known: FORMAT }),
+            Err(_) => {
+                Err(Error::corruption(dir, 0, "the store's format record has a wrong length"))
+            }
+        },
+        None => {
+            let view = engine.view()?;
+            if view.seek(vec![0]..vec![0xff], false)?.next()?.is_some() {
+                return Err(Error::corruption(
+                    dir,
+                    0,
+                    "the store has records but no format record",
+                ));
+            }
+            let mut batch = Batch::new();
+            batch.put(key::meta(MetaName::FORMAT), FORMAT.to_be_bytes().to_vec());
+            engine.write(batch)?;
+            engine.flush()
+        }
+    }
+}

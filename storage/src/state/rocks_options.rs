@@ -1,0 +1,448 @@
+//! Sets all RocksDB options and creates the resources that a node's databases share: block cache,
+//! write buffer budget, rate limiter and background threads.
+
+use std::ops::RangeInclusive;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
+use rocksdb::{
+    BlockBasedOptions, Cache, DBCompactionStyle, DBCompressionType, Env, LogLevel, Options,
+    SliceTransform, WriteBufferManager,
+};
+
+use crate::error::Error;
+use crate::exec::start_in_background;
+use crate::state::key::{self, Kind};
+use crate::state::row_cache::RowCache;
+use crate::state::write_throttle::WriteThrottle;
+
+const MIB: u64 = 1 << 20;
+
+/// Settings of a node's state stores. Per-database options derive from them.
+#[derive(Copy, Clone, Eq, PartialEq, Debug)]
+pub struct StateOptions {
+    /// Total memory for rows, blocks, indexes, filters and write buffers. Exceeding it causes
+    /// evictions and flushes, never stalls.
+    pub memory_bytes: u64,
+    /// Threads for flushes and compactions of all databases together. RocksDB keeps them per
+    /// process.
+    pub background_threads: u32,
+    /// Total write rate of flushes and compactions, which leaves disk time for log syncs; 0 means
+    /// unlimited.
+    pub write_bytes_per_second: u64,
+    /// Open file limit per database. Above it files are closed and reopened.
+    pub open_files_max: u32,
+    /// Per-node seed that jitters thresholds, so that replicas do not compact at the same time.
+    pub seed: u64,
+}
+
+impl Default for StateOptions {
+    fn default() -> StateOptions {
+        StateOptions {
+            memory_bytes: 512 * MIB,
+            background_threads: 4,
+            write_bytes_per_second: 256 * MIB,
+            open_files_max: 128,
+            seed: 0,
+        }
+    }
+}
+
+impl StateOptions {
+    /// Returns minimal sizes, for tests that need flushes and compactions.
+    pub fn test_min() -> StateOptions {
+        StateOptions {
+            memory_bytes: MEMORY_BYTES_MIN,
+            background_threads: 2,
+            write_bytes_per_second: 0,
+            open_files_max: 32,
+            seed: 0,
+        }
+    }
+
+    /// Returns the budget of all write buffers: a quarter of the memory. They are charged to the
+    /// block cache to keep the total within budget.
+    pub fn write_buffers_bytes(&self) -> u64 {
+        self.memory_bytes / 4
+    }
+
+    /// Returns the row cache size: a quarter of the memory. A point read caches only its own bytes
+    /// there, against 16 KiB in the block cache.
+    pub fn rows_bytes(&self) -> u64 {
+        self.memory_bytes / 4
+    }
+
+    /// Returns the size of one write buffer: an eighth of their budget, since few of a node's
+    /// dozens of databases are busy. At most 32 MiB: larger ones flush slowly and give no better
+    /// files.
+    pub fn write_buffer_bytes(&self) -> u64 {
+        (self.write_buffers_bytes() / 8).clamp(MIB / 2, 32 * MIB)
+    }
+
+    fn check(&self) -> Result<(), Error> {
+        if self.memory_bytes < MEMORY_BYTES_MIN {
+            let why =
+                format!("state memory of {} bytes is below {MEMORY_BYTES_MIN}", self.memory_bytes);
+            return Err(Error::invalid(why));
+        }
+        if self.background_threads < 2 {
+            return Err(Error::invalid(
+                "state stores need two background threads: one flushes, one compacts",
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// RocksDB's own limit on all write buffers, set so that it is never reached.
+const UNLIMITED_BYTES: usize = 1 << 50;
+/// Minimum memory budget. The fixed overhead of open databases would exceed a smaller one.
+const MEMORY_BYTES_MIN: u64 = 16 * MIB;
+
+/// Bits of bloom filter per key: about 1 % of the seeks for absent keys read a block.
+const BLOOM_BITS: f64 = 10.0;
+/// Larger than RocksDB's 4 KiB: fewer index entries to cache, better compression, one read on any
+/// disk.
+const BLOCK_BYTES: usize = 16 << 10;
+/// Memtables per write buffer (see [`WriteBuffer`]). More would slow down reads.
+const MEMTABLES_PER_BUFFER: u64 = 8;
+/// Arena blocks per memtable. RocksDB allocates a whole block for the first record and seals the
+/// memtable within the last block.
+const ARENA_BLOCKS: u64 = 64;
+/// Minimum memtable size. Smaller ones would be sealed after nearly every batch.
+const MEMTABLE_BYTES_MIN: u64 = MIB / 4;
+/// Unflushed write buffers of a database, including the active one, at which the writer waits for a
+/// flush.
+const WRITE_BUFFERS_MAX: u64 = 4;
+/// Memtable count at which RocksDB flushes on its own and then stops writes; never reached. On a
+/// full disk that flush would fail permanently, so everything the log still accepts must stay in
+/// memory.
+const MEMTABLES_MAX: i32 = 1 << 12;
+/// Target SST file size, small enough to keep each compaction short.
+const FILE_BYTES: u64 = 32 * MIB;
+/// Maximum input of a compaction: one file and the ten below it. While it runs, it blocks that key
+/// range and needs the space twice.
+pub(crate) const COMPACTION_BYTES: u64 = 12 * FILE_BYTES;
+/// Level 0 file count that triggers a compaction, chosen at random per database. A shard's replicas
+/// get the same writes; with one threshold they would compact together, and no majority could
+/// respond quickly.
+const LEVEL_ZERO_FILES: RangeInclusive<i32> = 4..=7;
+/// Write buffer fill level that triggers a flush, in percent. Chosen at random per database, so
+/// that a shard's replicas do not flush together.
+const FLUSHED_AT_PERCENT: RangeInclusive<u64> = 70..=100;
+/// Level 0 file count at which RocksDB slows or stops writes; never reached. While compactions wait
+/// for disk space, a stall would last until space is freed, and would also block reads and closing.
+/// See [`WriteThrottle`].
+const LEVEL_ZERO_FILES_MAX: i32 = i32::MAX;
+/// Size limit of RocksDB's info log, per database.
+const INFO_LOG_BYTES: usize = 1 << 20;
+const INFO_LOGS: usize = 2;
+/// Checksum bytes per entry from write batch to file, so that memory corruption is detected before
+/// it is written.
+pub(crate) const PROTECTION_BYTES: u32 = 8;
+
+/// Shared resources and the base options of every database.
+pub(crate) struct RocksResources {
+    options: Options,
+    cache: Cache,
+    rows: Arc<RowCache>,
+    write_buffers: WriteBufferManager,
+    /// Size limits of one write buffer and of all together.
+    write_buffer_bytes: [u64; 2],
+    /// Totals over all databases, see [`WriteBuffer`].
+    written: Arc<AtomicU64>,
+    deferred: Arc<AtomicU64>,
+    seed: u64,
+}
+
+/// One database's write buffer. It consists of memtables that RocksDB seals on its own and flushes
+/// together into one file. Inserts search a short skip list that fits the CPU cache, yet files are
+/// as large as with one big memtable.
+pub(crate) struct WriteBuffer {
+    manager: WriteBufferManager,
+    /// Size limit of one write buffer.
+    each_bytes: u64,
+    /// Size at which this one is flushed.
+    full_bytes: u64,
+    /// Size limit of all write buffers together.
+    all_bytes: u64,
+    /// Bytes written since the last flush started.
+    pub(crate) written: SharedCounter,
+    /// Bytes of deferred records (see `deferred`).
+    pub(crate) deferred: SharedCounter,
+    pub(crate) throttle: WriteThrottle,
+}
+
+impl WriteBuffer {
+    /// Returns whether to flush at a size of `bytes`. Over the global limit each writer flushes its
+    /// own buffer, unless that is small (the host handles those) or it `is_flushing` already, since
+    /// several flushes would stall its writes.
+    pub(crate) fn is_full(&self, bytes: u64, is_flushing: impl FnOnce() -> bool) -> bool {
+        let active = self.written.total() + self.deferred.total();
+        let all = self.manager.get_usage() as u64 + self.deferred.total();
+        // If half of the memory is already being flushed, more flushes would not help.
+        let all_are_full = active > self.all_bytes / 8 * 7
+            || (all >= self.all_bytes && active >= self.all_bytes / 2);
+        bytes >= self.full_bytes
+            || (all_are_full && bytes >= self.each_bytes / 16 && !is_flushing())
+    }
+
+    /// Returns whether flushes are falling behind, given the `unflushed` bytes.
+    pub(crate) fn is_behind(&self, unflushed: u64) -> bool {
+        unflushed >= (WRITE_BUFFERS_MAX - 1) * self.each_bytes
+    }
+
+    /// Returns whether RocksDB may seal a memtable of `allocated` bytes after `coming` more are
+    /// written.
+    ///
+    /// It does not while half an arena block more fits. At most a quarter of a block stays unused,
+    /// since larger records get their own blocks. That gives a margin of two blocks, plus one that
+    /// a new memtable has allocated but not yet reported.
+    ///
+    /// Assumes a single writer, so that blocks are not sharded, and that RocksDB counts blocks at
+    /// their requested size (`ROCKSDB_MALLOC_USABLE_SIZE` is off).
+    pub(crate) fn may_seal(&self, allocated: u64, coming: u64) -> bool {
+        let part = memtable_bytes(self.each_bytes);
+        allocated + coming / 3 * 4 + 3 * (part / ARENA_BLOCKS) > part
+    }
+}
+
+/// One database's byte count, which also feeds a total over all databases.
+pub(crate) struct SharedCounter {
+    own: AtomicU64,
+    all: Arc<AtomicU64>,
+}
+
+impl SharedCounter {
+    fn of(all: &Arc<AtomicU64>) -> SharedCounter {
+        SharedCounter { own: AtomicU64::new(0), all: all.clone() }
+    }
+
+    pub(crate) fn set(&self, bytes: u64) {
+        let before = self.own.swap(bytes, Ordering::Relaxed);
+        self.all.fetch_add(bytes.wrapping_sub(before), Ordering::Relaxed);
+    }
+
+    pub(crate) fn get(&self) -> u64 {
+        self.own.load(Ordering::Relaxed)
+    }
+
+    fn total(&self) -> u64 {
+        self.all.load(Ordering::Relaxed)
+    }
+}
+
+impl Drop for SharedCounter {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
+/// Returns the memtable size for a write buffer of `each_bytes`.
+fn memtable_bytes(each_bytes: u64) -> u64 {
+    (each_bytes / MEMTABLES_PER_BUFFER).max(MEMTABLE_BYTES_MIN)
+}
+
+impl RocksResources {
+    pub(crate) fn new(settings: &StateOptions, mut env: Env) -> Result<RocksResources, Error> {
+        settings.check()?;
+        let rows = RowCache::new(settings.rows_bytes(), settings.seed);
+        let cache = Cache::new_lru_cache((settings.memory_bytes - settings.rows_bytes()) as usize);
+        // No stalls: the host bounds unflushed state by flushing the replica with the oldest log
+        // entries. A stall here would block apply and all reads that wait for it.
+        let write_buffers = WriteBufferManager::new_write_buffer_manager_with_cache(
+            UNLIMITED_BYTES,
+            false,
+            cache.clone(),
+        );
+        let each_bytes = settings.write_buffer_bytes();
+        let flushers = (settings.background_threads / 4).max(1);
+        env.set_high_priority_background_threads(flushers as i32);
+        // Compactions are background work: no request waits for one.
+        let compactors = (settings.background_threads - flushers) as i32;
+        start_in_background(|| env.set_low_priority_background_threads(compactors));
+
+        let mut options = Options::default();
+        options.set_env(&env);
+        options.set_write_buffer_manager(&write_buffers);
+        if settings.write_bytes_per_second > 0 {
+            // Clones of the options share the limiter. The 100 ms refill and fairness of 10 are
+            // RocksDB's defaults.
+            options.set_ratelimiter(settings.write_bytes_per_second as i64, 100_000, 10);
+        }
+        options.set_max_background_jobs(settings.background_threads as i32);
+        options.set_max_open_files(settings.open_files_max as i32);
+        let memtable_bytes = memtable_bytes(each_bytes);
+        options.set_write_buffer_size(memtable_bytes as usize);
+        options.set_arena_block_size((memtable_bytes / ARENA_BLOCKS) as usize);
+        // Only explicit flushes.
+        options.set_max_write_buffer_number(MEMTABLES_MAX);
+        options.set_min_write_buffer_number_to_merge(MEMTABLES_MAX - 1);
+        set_integrity(&mut options);
+        set_lsm_options(&mut options);
+        options.set_block_based_table_factory(&table(&cache));
+        options.set_prefix_extractor(SliceTransform::create(
+            "coracle.prefix.1",
+            prefix,
+            Some(has_prefix),
+        ));
+        let write_buffer_bytes = [each_bytes, settings.write_buffers_bytes()];
+        let (written, deferred, seed) = (Arc::default(), Arc::default(), settings.seed);
+        Ok(RocksResources {
+            options,
+            cache,
+            rows,
+            write_buffers,
+            write_buffer_bytes,
+            written,
+            deferred,
+            seed,
+        })
+    }
+
+    /// Returns the base options for the database in `dir`; resources stay shared.
+    pub(crate) fn options(&self, dir: &Path) -> Options {
+        let mut options = self.options.clone();
+        let (files, _) = self.jittered_triggers(dir);
+        options.set_level_zero_file_num_compaction_trigger(files);
+        // Size level 1 like a full level 0. A smaller one would trigger compaction before the file
+        // count does.
+        options.set_max_bytes_for_level_base(files as u64 * FILE_BYTES);
+        options
+    }
+
+    /// Picks the values of [`LEVEL_ZERO_FILES`] and [`FLUSHED_AT_PERCENT`] for the database in
+    /// `dir`.
+    fn jittered_triggers(&self, dir: &Path) -> (i32, u64) {
+        let dir = u64::from(crc32fast::hash(dir.as_os_str().as_encoded_bytes()));
+        let mut random = SmallRng::seed_from_u64(self.seed ^ dir);
+        (random.random_range(LEVEL_ZERO_FILES), random.random_range(FLUSHED_AT_PERCENT))
+    }
+
+    pub(crate) fn rows(&self) -> &Arc<RowCache> {
+        &self.rows
+    }
+
+    pub(crate) fn cache_bytes_used(&self) -> u64 {
+        self.cache.get_usage() as u64
+    }
+
+    pub(crate) fn write_buffer_bytes_used(&self) -> u64 {
+        self.write_buffers.get_usage() as u64 + self.deferred.load(Ordering::Relaxed)
+    }
+
+    /// Creates the write buffer accounting for the database in `dir`.
+    pub(crate) fn write_buffer(&self, dir: &Path) -> WriteBuffer {
+        let [each_bytes, all_bytes] = self.write_buffer_bytes;
+        let (_, percent) = self.jittered_triggers(dir);
+        WriteBuffer {
+            manager: self.write_buffers.clone(),
+            each_bytes,
+            full_bytes: each_bytes / 100 * percent,
+            all_bytes,
+            written: SharedCounter::of(&self.written),
+            deferred: SharedCounter::of(&self.deferred),
+            throttle: WriteThrottle::default(),
+        }
+    }
+}
+
+fn set_integrity(options: &mut Options) {
+    options.set_paranoid_checks(true);
+    options.set_memtable_protection_bytes_per_key(PROTECTION_BYTES);
+    // No flush on close: it would make crash tests pass trivially and write to stores that are
+    // being discarded.
+    options.set_avoid_flush_during_shutdown(true);
+    // A failed flush is never retried: what the first attempt left on disk is unknown.
+    options.set_max_bgerror_resume_count(0);
+    // The WAL is disabled; these settings only rule out its unsafe modes should one ever be
+    // written.
+    options.set_recycle_log_file_num(0);
+    options.set_wal_bytes_per_sync(0);
+    options.set_log_level(LogLevel::Info);
+    options.set_max_log_file_size(INFO_LOG_BYTES);
+    options.set_keep_log_file_num(INFO_LOGS);
+}
+
+fn set_lsm_options(options: &mut Options) {
+    options.set_compaction_style(DBCompactionStyle::Level);
+    options.set_level_compaction_dynamic_level_bytes(true);
+    options.set_compression_type(DBCompressionType::Lz4);
+    options.set_target_file_size_base(FILE_BYTES);
+    options.set_max_compaction_bytes(COMPACTION_BYTES);
+    options.set_level_zero_slowdown_writes_trigger(LEVEL_ZERO_FILES_MAX);
+    options.set_level_zero_stop_writes_trigger(LEVEL_ZERO_FILES_MAX);
+    // The compaction filter is correct only with a single pass over a compaction's keys (see
+    // `filter`).
+    options.set_max_subcompactions(1);
+    options.set_bytes_per_sync(MIB);
+    // A node opens its stores concurrently. RocksDB's default of 16 threads each would starve other
+    // processes of CPU.
+    options.set_max_file_opening_threads(2);
+    // Only `first` asks for prefix seeks; every other iterator sees all keys.
+    options.set_prefix_seek_opt_in_only(true);
+    // Allocated up front for each memtable: at least eight bits per record when it is full.
+    options.set_memtable_prefix_bloom_ratio(0.01);
+}
+
+fn table(cache: &Cache) -> BlockBasedOptions {
+    let mut table = BlockBasedOptions::default();
+    table.set_block_cache(cache);
+    table.set_block_size(BLOCK_BYTES);
+    table.set_bloom_filter(BLOOM_BITS, false);
+    table.set_whole_key_filtering(false);
+    // Indexes and filters count against the budget as well.
+    table.set_cache_index_and_filter_blocks(true);
+    table.set_cache_index_and_filter_blocks_with_high_priority(true);
+    table.set_pin_l0_filter_and_index_blocks_in_cache(true);
+    table
+}
+
+/// Extracts the bloom filter prefix. For data keys it is everything before the version, so one seek
+/// finds the newest version; for results, client watermarks and `Meta` records it is the whole key.
+/// It is idempotent and preserves key order.
+fn prefix(physical: &[u8]) -> &[u8] {
+    match key::data_prefix_len(physical) {
+        Some(len) => &physical[..len],
+        None => physical,
+    }
+}
+
+fn has_prefix(physical: &[u8]) -> bool {
+    const WHOLE: [u8; 3] = [Kind::Meta as u8, Kind::Result as u8, Kind::Watermark as u8];
+    physical.first().is_some_and(|kind| WHOLE.contains(kind))
+        || key::data_prefix_len(physical).is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shares_fit_the_budget() {
+        for memory_bytes in [MEMORY_BYTES_MIN, 100 * MIB, 64 << 30] {
+            let options = StateOptions { memory_bytes, ..StateOptions::default() };
+            assert!(options.check().is_ok());
+            assert!(options.write_buffer_bytes() <= options.write_buffers_bytes());
+            assert!(options.write_buffers_bytes() + options.rows_bytes() < options.memory_bytes);
+        }
+        assert!(StateOptions { memory_bytes: MIB, ..StateOptions::default() }.check().is_err());
+        assert!(StateOptions { background_threads: 1, ..StateOptions::default() }.check().is_err());
+    }
+
+    #[test]
+    fn prefix_of_a_prefix_is_itself() {
+        let data = key::data(3, b"a\0b", 9);
+        for physical in [&data[..], &key::watermark(1), &key::result(1, 2, 3)] {
+            assert!(has_prefix(physical));
+            assert!(has_prefix(prefix(physical)));
+            assert_eq!(prefix(prefix(physical)), prefix(physical));
+        }
+        assert_eq!(prefix(&data), key::data_prefix(3, b"a\0b"));
+        assert!(!has_prefix(&key::result_age(1, 2, 3)));
+        assert!(!has_prefix(b"\x10\0\0"));
+    }
+}

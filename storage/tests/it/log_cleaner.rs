@@ -1,0 +1,110 @@
+//! Tests the log cleaner. The crash histories cover it under crashes.
+
+use bytes::Bytes;
+use coracle_storage::LogOptions;
+use coracle_storage::fs::faulty::Loss;
+
+use crate::log_harness::{A, B, C, LogHarness, entries, entry, expect_ok};
+
+/// Appends and purges a lot for one replica.
+fn busy(harness: &LogHarness, from: u64, count: u64) {
+    for index in from..from + count {
+        harness.log.append(B, entries(index..index + 1, 1500), expect_ok());
+        harness.exec.run();
+        if index % 4 == 0 {
+            harness.purge(B, index - 1);
+        }
+    }
+}
+
+#[test]
+fn idle_replica_retains_no_segment_and_loses_nothing() {
+    let harness = LogHarness::new(LogOptions::test_min()).with(&[A, B, C]);
+    harness.append(A, 1..4, 20);
+    harness.vote(A, b"vote of A");
+    harness.purge(A, 1);
+    harness.log.save_committed(A, Bytes::from_static(b"hint of A"));
+    harness.append(C, 9..11, 30);
+    harness.log.destroy(C, expect_ok());
+    harness.exec.run();
+    let mut harness = harness;
+    let mut highest = 0;
+    for round in 0..5 {
+        busy(&harness, 1 + round * 100, 100);
+        let stats = harness.log.stats();
+        highest = highest.max(stats.segments);
+        assert!(stats.oldest_segment > round * 5, "{stats:?}");
+        harness = harness.restart(if round % 2 == 0 { Loss::All } else { Loss::Nothing });
+        let state = harness.log.state(A).expect("whole");
+        assert_eq!(state.vote.as_deref(), Some(b"vote of A".as_slice()));
+        assert_eq!(state.committed.as_deref(), Some(b"hint of A".as_slice()));
+        assert_eq!(state.purged, Some((1, entry(1, 0).id)));
+        assert_eq!(harness.read(A).expect("whole"), entries(2..4, 20));
+        assert_eq!(harness.recovery.destroyed, [C]);
+        assert_eq!(harness.recovery.recovering, []);
+    }
+    assert!(highest <= 6, "{highest} segments of 32 KiB for a few live bytes");
+}
+
+#[test]
+fn lagging_replica_retains_segments_until_it_purges() {
+    // Too much is live for copying to pay off, so nothing can be freed.
+    let harness = LogHarness::new(LogOptions::test_min()).with(&[A, B]);
+    for index in 1..80 {
+        harness.append(A, index..index + 1, 3000);
+    }
+    let full = harness.log.stats();
+    assert_eq!(full.oldest_segment, 1);
+    assert!(full.bytes_on_disk > harness.options.log_bytes_target, "{full:?}");
+    busy(&harness, 1, 8);
+    let pinners = |harness: &LogHarness| {
+        harness.log.pins_by_age().iter().map(|pin| pin.replica).collect::<Vec<_>>()
+    };
+    assert_eq!(pinners(&harness), [A, B]);
+    assert_eq!(harness.log.stats().pins[0].replica, A);
+    harness.purge(A, 79);
+    harness.probe();
+    let freed = harness.log.stats();
+    assert!(freed.bytes_on_disk < full.bytes_on_disk / 4, "{freed:?}");
+    assert_ne!(pinners(&harness).first(), Some(&A));
+    let harness = harness.restart(Loss::All);
+    assert_eq!(harness.recovery.recovering, []);
+    assert_eq!(harness.log.state(A).expect("whole").last, Some((79, entry(79, 0).id)));
+}
+
+#[test]
+fn live_entries_at_the_start_of_a_long_dead_log_are_copied_forward() {
+    let harness = LogHarness::new(LogOptions { rewrite_small_bytes: 0, ..LogOptions::test_min() })
+        .with(&[A, B]);
+    // More than is copied in one step.
+    for index in 1..7 {
+        harness.append(A, index..index + 1, 3500);
+    }
+    busy(&harness, 1, 120);
+    let stats = harness.log.stats();
+    assert!(stats.oldest_segment > 5, "{stats:?}");
+    assert!(stats.bytes_on_disk <= harness.options.log_bytes_target + (64 << 10), "{stats:?}");
+    assert_eq!(harness.read(A).expect("whole"), entries(1..7, 3500));
+    let harness = harness.restart(Loss::All);
+    assert_eq!(harness.recovery.recovering, []);
+    assert_eq!(harness.read(A).expect("whole"), entries(1..7, 3500));
+    // A copy never resurrects entries that a later truncation removed.
+    harness.log.truncate_after(A, Some(2), expect_ok());
+    harness.exec.run();
+    busy(&harness, 121, 60);
+    let harness = harness.restart(Loss::All);
+    assert_eq!(harness.read(A).expect("whole"), entries(1..3, 3500));
+}
+
+#[test]
+fn the_log_writes_at_most_twice_what_callers_write() {
+    let harness = LogHarness::new(LogOptions::test_min()).with(&[A, B]);
+    harness.append(A, 1..3, 100);
+    let before = harness.log.stats();
+    busy(&harness, 1, 200);
+    let after = harness.log.stats();
+    // 200 appends and 50 purges of one block each: 250 blocks by callers.
+    let written =
+        (after.oldest_segment + after.segments as u64 - before.oldest_segment) * (32 << 10);
+    assert!(written <= 2 * 250 * 4096 + (64 << 10), "{written}");
+}
