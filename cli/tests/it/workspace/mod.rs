@@ -9,6 +9,7 @@
 mod documents;
 mod edges;
 mod graph;
+mod imports;
 mod licences;
 mod limits;
 mod lints;
@@ -18,6 +19,7 @@ mod rust;
 mod sources;
 mod third_party;
 mod tree;
+mod vocabulary;
 
 /// Panics with the rule and its violations, if there are any.
 #[track_caller]
