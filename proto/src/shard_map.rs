@@ -1,5 +1,22 @@
 //! Validates the shard map (arc → shard → replicas, plus nodes and keyspaces) and locates a key's
 //! shard in it.
+//!
+//! A client that routes its own requests, in any language, follows these steps:
+//!
+//! 1. **Entity.** Apply the keyspace's rule. `whole`: the key. `delimiter`: the key up to and
+//!    including the first such byte, or all of it if there is none. `prefix`: the first n bytes, or
+//!    the whole key if it is shorter.
+//! 2. **Position.** Hash the entity. The crate's README gives the formula and test vectors.
+//! 3. **Shard.** Find the arc `[start, end)` that contains the position; `end = 0` means 2⁶⁴. Skip
+//!    shard 0, the meta group, which has no arc. Try `leader_node` first, then the other voters. A
+//!    read that may be stale can go to any replica that is not `joining`.
+//! 4. **Errors.** Read `google.rpc.ErrorInfo` with domain `coracle`. On `NOT_LEADER`, go to
+//!    `leader_addr`. On `STALE_ROUTE`, fetch the map again. Unless the metadata say
+//!    `outcome: not_applied`, retry a write only with the same `request_id`.
+//! 5. **Cluster.** Send the map's `cluster_id` in the header `coracle-cluster`, because another
+//!    cluster may take over an address.
+//! 6. **Unknown values.** Let the nodes route a keyspace with an unknown entity rule, do not read
+//!    from a replica with an unknown role, and use the rest of the map.
 
 use std::collections::{BTreeMap, BTreeSet};
 
