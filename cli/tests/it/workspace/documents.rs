@@ -1,5 +1,4 @@
-//! Checks that the paths, items and links in documents exist, and that the introductory documents
-//! stay short.
+//! Checks that the paths, items and links in documents exist, and that documents stay short.
 
 use std::collections::BTreeSet;
 
@@ -7,11 +6,35 @@ use super::tree::{self, File};
 use super::{expect_none, expect_one};
 
 /// Documents whose references to files and items are checked.
-const CHECKED_DOCS: &[&str] =
-    &["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "docs/splits-and-merges.md"];
+const CHECKED_DOCS: &[&str] = &[
+    "README.md",
+    "ARCHITECTURE.md",
+    "CONTRIBUTING.md",
+    "DECISIONS.md",
+    "docs/control-plane.md",
+    "docs/glossary.md",
+];
 
 /// Maximum word count per document. Readers skip longer ones.
-const WORDS_MAX: &[(&str, usize)] = &[("README.md", 400), ("ARCHITECTURE.md", 3_500)];
+const WORDS_MAX: &[(&str, usize)] = &[
+    ("README.md", 400),
+    ("ARCHITECTURE.md", 2_500),
+    ("CONTRIBUTING.md", 900),
+    ("DECISIONS.md", 3_500),
+    ("docs/control-plane.md", 2_500),
+    ("docs/glossary.md", 800),
+    ("docs/operating.md", 2_300),
+    ("docs/performance.md", 2_400),
+    ("benches/README.md", 1_500),
+    ("cli/README.md", 400),
+    ("client/README.md", 1_500),
+    ("docs/python/README.md", 400),
+    ("jepsen/README.md", 1_200),
+    ("proto/README.md", 400),
+    ("raft/README.md", 400),
+    ("server/README.md", 400),
+    ("storage/README.md", 400),
+];
 
 /// Extensions that mark a code span as a file name, even without a directory.
 const EXTENSIONS: &[&str] = &[".rs", ".proto", ".md"];
@@ -21,11 +44,12 @@ fn paths_and_items_in_documents_exist() {
     let files = tree::files();
     let mut problems: Vec<String> = CHECKED_DOCS
         .iter()
+        .chain(WORDS_MAX.iter().map(|(path, _)| path))
         .filter(|path| tree::find(&files, path).is_none())
         .map(|path| format!("{path} is missing"))
         .collect();
     problems.extend(stale(&files));
-    expect_none("paths and items in README, ARCHITECTURE and CONTRIBUTING must exist", &problems);
+    expect_none("paths and items in documents must exist", &problems);
 }
 
 #[test]
@@ -34,7 +58,7 @@ fn document_links_resolve() {
 }
 
 #[test]
-fn the_first_documents_stay_short() {
+fn documents_stay_short() {
     expect_none("shorten it, or move a part to docs/", &wordy(&tree::files()));
 }
 
@@ -55,6 +79,7 @@ fn the_rules_can_fail() {
         ("see `raft/gone`", "gone"),
         ("see `raft/src/{apply,gone}.rs`", "gone"),
         ("see `raft/src/*.proto`", "*"),
+        ("```text\napply.rs, gone.rs  applies\n```", "gone"),
         ("see `raft::gone`", "gone"),
         ("see `raft::apply::gone()`", "gone"),
         ("see `coracle_raft::gone`", "gone"),
@@ -89,13 +114,12 @@ fn stale(files: &[File]) -> Vec<String> {
     let paths = paths(files);
     let mut problems = Vec::new();
     for document in files.iter().filter(|file| CHECKED_DOCS.contains(&file.path.as_str())) {
-        for (number, line) in prose(&document.text) {
-            for span in spans(line) {
-                let missing =
-                    missing_path(&paths, span).or_else(|| missing_item(files, &crates, span));
-                if let Some(missing) = missing {
-                    problems.push(format!("{}:{number}: {missing} in `{span}`", document.path));
-                }
+        let inline = prose(&document.text)
+            .flat_map(|(number, line)| spans(line).map(move |span| (number, span)));
+        for (number, span) in inline.chain(drawn_files(&document.text)) {
+            let missing = missing_path(&paths, span).or_else(|| missing_item(files, &crates, span));
+            if let Some(missing) = missing {
+                problems.push(format!("{}:{number}: {missing} in `{span}`", document.path));
             }
         }
     }
@@ -110,6 +134,21 @@ fn prose(text: &str) -> impl Iterator<Item = (usize, &str)> {
         fenced ^= fence;
         (!fence && !fenced).then_some((number + 1, line))
     })
+}
+
+/// Returns the Rust files named in drawings (`text` blocks), with their line numbers.
+fn drawn_files(text: &str) -> Vec<(usize, &str)> {
+    let (mut files, mut in_drawing) = (Vec::new(), false);
+    for (number, line) in (1..).zip(text.lines()) {
+        if let Some(language) = line.trim_start().strip_prefix("```") {
+            in_drawing = language == "text";
+        } else if in_drawing {
+            let words = line.split([' ', ',', '(', ')']);
+            let is_rust = |word: &&str| word.rsplit_once('.').is_some_and(|(_, end)| end == "rs");
+            files.extend(words.filter(is_rust).map(|word| (number, word)));
+        }
+    }
+    files
 }
 
 /// Returns the code spans of a line.
