@@ -1,13 +1,12 @@
-"""A client for Coracle, to copy into your own program. Safe for threads.
+"""A thread-safe Coracle client, to copy into your own program.
 
     client = Client(["127.0.0.1:7401", "127.0.0.1:7402"])
     client.put(b"user/42", b"Ada")
     client.get(b"user/42")
     client.increment(b"visits")
 
-Needs the packages of requirements.txt, and the code that `example.py --stubs DIR` generates: DIR
-must be on the module path. What has no method here goes through `read` and `write`, with the
-requests of kv.proto.
+Needs the packages in requirements.txt, and the stubs from `example.py --stubs DIR` on the module
+path. For calls that have no method here, pass a request from kv.proto to `read` or `write`.
 """
 
 import random
@@ -20,14 +19,14 @@ from google.rpc import error_details_pb2, status_pb2
 
 from coracle.v1 import cluster_pb2, cluster_pb2_grpc, kv_pb2, kv_pb2_grpc
 
-# One attempt, and a call with all its retries, in seconds.
+# Timeouts in seconds: per attempt, and per call including retries.
 ATTEMPT_TIMEOUT, CALL_TIMEOUT = 2.0, 20.0
 
 
 class Failure(Exception):
-    """A refusal with the service's own reason.
+    """A failed call, with the reason that the server reported.
 
-    For a write `outcome` is "not_applied", "applied" or "unknown".
+    For a write, `outcome` is "not_applied", "applied" or "unknown".
     """
 
     def __init__(self, error):
@@ -43,28 +42,29 @@ class Failure(Exception):
         self.outcome = self.metadata.get("outcome", "unknown")
 
     def passes(self):
-        """Whether the same request, with the same request id, may fare better later."""
+        """Returns whether the failure is transient: a retry with the same id may succeed."""
         codes = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
         return self.code in codes or self.reason in ("OVERLOADED", "WRITE_STALLED")
 
 
 class Client:
-    """Every node of a cluster. One for a program: threads share it."""
+    """Connections to a cluster's nodes. Create one per program and share it between threads."""
 
-    # Requests of KvService and ClusterService, and what a call raises.
+    # Message types of KvService and ClusterService, and the exception that calls raise.
     kv, cluster, Failure = kv_pb2, cluster_pb2, Failure
 
     def __init__(self, addresses):
-        # The largest answer, a BatchGet, has values of 4 MiB. Nodes are not behind a web proxy.
+        # A BatchGet response holds up to 4 MiB of values. Connect directly, without an HTTP proxy.
         options = [("grpc.max_receive_message_length", 8 << 20), ("grpc.enable_http_proxy", 0)]
         self.channels = [grpc.insecure_channel(address, options) for address in addresses]
         self.nodes = [kv_pb2_grpc.KvServiceStub(channel) for channel in self.channels]
         self.clusters = [cluster_pb2_grpc.ClusterServiceStub(channel) for channel in self.channels]
-        # Names this client's writes: drawn once, with a sequence that rises by one per write.
+        # A request id consists of a random client id and a sequence number per write.
         self.id, self.sequence = secrets.randbits(63) + 1, 0
-        # Sequences that wait for their answer: results of all lower ones may be forgotten.
+        # Unanswered sequence numbers. The lowest is the client watermark: the cluster may drop
+        # results below it.
         self.open, self.lock = set(), threading.Lock()
-        # When a write is born, in the servers' time.
+        # A request id's creation time (`birth`) is based on the server's clock.
         shard_map = self.call(self.clusters, "GetMap", cluster_pb2.GetMapRequest()).map
         self.birth, self.birth_read = shard_map.server_time_ms, time.monotonic()
 
@@ -73,7 +73,7 @@ class Client:
             channel.close()
 
     def get(self, key, keyspace=""):
-        """The value, or None."""
+        """Returns the value, or None if the key does not exist."""
         answer = self.read("Get", kv_pb2.GetRequest(keyspace=keyspace, key=key))
         return answer.entry.value if answer.HasField("entry") else None
 
@@ -86,17 +86,17 @@ class Client:
         self.write("Delete", kv_pb2.DeleteRequest(keyspace=keyspace, key=key))
 
     def increment(self, key, by=1, keyspace=""):
-        """Adds to a decimal number; returns the new one."""
+        """Adds to a decimal counter; returns the new value."""
         operation = kv_pb2.Operation(key=key, increment=kv_pb2.IncrementOperation(by=by))
         request = kv_pb2.WriteRequest(keyspace=keyspace, operations=[operation])
         return self.write("Write", request).results[0].counter
 
     def read(self, method, request, first=None):
-        """Calls a method of KvService that changes nothing."""
+        """Calls a read-only method of KvService."""
         return self.call(self.nodes, method, request, first)
 
     def write(self, method, request, first=None):
-        """A write is applied once, however often it is sent: every attempt has the same id."""
+        """Sends a write. All attempts share one request id, so the cluster applies it once."""
         with self.lock:
             self.sequence += 1
             sequence = self.sequence
@@ -113,7 +113,7 @@ class Client:
                 self.open.remove(sequence)
 
     def call(self, stubs, method, request, first=None):
-        """Asks `first`, or any node, and then the next, as long as the failure is one that passes."""
+        """Calls node `first`, or a random node, and retries transient failures on the next."""
         deadline, attempt = time.monotonic() + CALL_TIMEOUT, 0
         first = random.randrange(len(stubs)) if first is None else first
         while True:

@@ -1,12 +1,11 @@
 #!/usr/bin/env python3
-"""Uses Coracle from Python, with a client generated from the protos: any node for any key.
+"""Demonstrates Coracle from Python, with stubs generated from the protos.
 
-The client itself is coracle_client.py, to be copied.
+The reusable client is in coracle_client.py.
 
     python example.py [--stubs DIR] HOST:PORT...
 
-Needs the packages of requirements.txt. Prints what it does, and ends with 0 when everything was
-as it should be.
+Needs the packages in requirements.txt. Prints each step, and exits with 0 if all checks pass.
 """
 
 import argparse
@@ -34,7 +33,7 @@ def generate(directory):
 
 
 def load(directory):
-    """The client, which needs the code that was generated into this directory."""
+    """Imports the client class, using the stubs in `directory`."""
     sys.path.insert(0, str(directory))
     return importlib.import_module("coracle_client").Client
 
@@ -45,7 +44,7 @@ def expect(what, found, wanted):
 
 
 def any_node_for_any_key(client, prefix):
-    """Each key goes in through one node and comes out of all the others."""
+    """Writes each key through one node and reads it through all the others."""
     kv, nodes = client.kv, len(client.nodes)
     keys = [prefix + b"%05d" % number for number in range(KEYS)]
     for number, key in enumerate(keys):
@@ -70,7 +69,7 @@ def any_node_for_any_key(client, prefix):
 
 
 def conditions(client, key):
-    """Compare and set: only one of two writers wins, and the other learns why it did not."""
+    """Shows compare-and-set: one of two writers wins, and the other gets the current entry."""
     kv, last = client.kv, len(client.nodes) - 1
     absent = kv.Condition(if_absent=True)
     first = client.write("Put", kv.PutRequest(key=key, value=b"1", condition=absent), 0)
@@ -84,18 +83,18 @@ def conditions(client, key):
     expect("delete", deleted.applied, True)
     gone = client.read("Get", kv.GetRequest(key=key), last)
     expect("get after delete", gone.HasField("entry"), False)
-    print("conditions: the second writer was told the value and the version of the first")
+    print("conditions: the second writer received the value and the version of the first")
 
 
 def batches(client, name):
-    """Keys of one entity, here everything up to a colon, change together or not at all."""
+    """Writes two keys of one entity atomically. The entity ends at the first colon."""
     kv, last = client.kv, len(client.nodes) - 1
     rule = client.cluster.EntityRule(delimiter=ord(":"))
     create = client.cluster.CreateKeyspaceRequest(name=name, entity_rule=rule)
     try:
         client.call(client.clusters, "CreateKeyspace", create, last)
     except client.Failure as failure:
-        # From an earlier run.
+        # An earlier run may have created it.
         if failure.reason != "KEYSPACE_EXISTS":
             raise
     entity = b"order/%d:" % secrets.randbits(63)
@@ -120,7 +119,7 @@ def batches(client, name):
 
 
 def errors(client, prefix):
-    """What makes no sense is refused, with a reason that programs can rely on."""
+    """Shows that invalid requests fail with a machine-readable reason."""
     kv = client.kv
     two = [kv.Operation(key=prefix + key, delete=kv.DeleteOperation()) for key in (b"a", b"b")]
     cases = [
@@ -142,7 +141,7 @@ def errors(client, prefix):
 
 
 def threads(client, key):
-    """One client serves many threads, and each increment counts once."""
+    """Shares one client between threads and checks that each increment counts once."""
     with concurrent.futures.ThreadPoolExecutor(THREADS) as pool:
         counts = list(pool.map(lambda _: client.increment(key), range(KEYS)))
     expect("counts", sorted(counts), list(range(1, KEYS + 1)))
@@ -153,7 +152,7 @@ def threads(client, key):
 
 
 def use(client):
-    # A prefix of its own: it can run again, and beside another.
+    # A unique prefix allows repeated and concurrent runs.
     prefix = b"python/%d/" % secrets.randbits(63)
     any_node_for_any_key(client, prefix)
     conditions(client, prefix + b"condition")
