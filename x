@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# The one entry: ./x setup | demo | test | verify | fix | bench | sim | jepsen …   (./x help)
+# Builds, tests and runs Coracle. `./x help` lists the commands.
 #
-# Everything it installs and builds is kept per user, outside the checkout, so that a second
-# clone starts warm: $CORACLE_CACHE (default ~/.cache/coracle).
+# Build output is cached per user in $CORACLE_CACHE (default ~/.cache/coracle), so that a second
+# clone reuses it.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")"
 cache="${CORACLE_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/coracle}"
@@ -17,7 +17,7 @@ die() { printf 'x: %s\n' "$*" >&2; exit 1; }
 # example runs as a test.
 packages=(libclang-dev g++ make python3-venv)
 
-# What `./x bench` compares with, and counts instructions with. Not part of `./x setup`: nothing else needs them.
+# Needed only by `./x bench`: the systems to compare with, and valgrind to count instructions.
 peers=(etcd-server redis-server valgrind)
 
 install_packages() {
@@ -36,7 +36,7 @@ install_packages() {
   "${sudo[@]}" env DEBIAN_FRONTEND=noninteractive apt-get -o DPkg::Lock::Timeout=120 install -q -y --no-install-recommends "${missing[@]}" >/dev/null
 }
 
-# The folder of a crate's sources, at the version that Cargo.lock pins.
+# Prints a crate's source directory, at the version that Cargo.lock pins.
 crate_sources() {
   cargo metadata --format-version 1 --locked | python3 -c '
 import json, os, sys
@@ -45,14 +45,14 @@ for package in json.load(sys.stdin)["packages"]:
         print(os.path.dirname(package["manifest_path"]))' "$1"
 }
 
-# RocksDB as ten large translation units: file by file nearly all the time goes into parsing the
-# same headers, and takes about ten times as long.
+# Builds RocksDB as ten large translation units. Compiling file by file takes about ten times as
+# long, because each file parses the same headers.
 build_rocksdb() {
   local sys lz4
   sys=$(crate_sources rust-librocksdb-sys)
   lz4=$(crate_sources lz4-sys)
   [[ -n $sys && -n $lz4 ]] || die "cargo metadata does not name the RocksDB binding; is Cargo.lock complete?"
-  # With type information, which the binding's event listener refers to.
+  # RTTI stays enabled, because the binding's event listener needs it.
   local flags=(-O2 -std=c++20 -fPIC -ffunction-sections -fdata-sections -fno-builtin-memcmp
     -w -include cstdint
     -DNDEBUG=1 -DHAVE_ALIGNED_NEW -DHAVE_UINT128_EXTENSION -DLZ4=1 -DOS_LINUX
@@ -66,8 +66,8 @@ build_rocksdb() {
   local key dir
   key=$(printf '%s\n' "${flags[@]}" "$(basename "$sys")" "$(basename "$lz4")" "$(g++ -dumpfullversion)" "$(g++ -dumpmachine)" 'units 10' | sha256sum | cut -c1-16)
   dir="$cache/rocksdb/$key"
-  # `complete` holds the checksums of archive and headers and is written last: a half-built or damaged library
-  # does not match and is built again.
+  # `complete` is written last and holds the checksums of the archive and headers, so a partial or
+  # damaged build is redone.
   if ! { [[ -f $dir/complete ]] && (cd "$dir" && sha256sum --quiet -c complete) >/dev/null 2>&1; }; then
     mkdir -p "$cache/rocksdb"
     exec 9>"$cache/rocksdb/lock"
@@ -83,14 +83,14 @@ build_rocksdb() {
         sed 's|.*|#include "&"|' "$part" >"$part.cc"
       done
       cp "$sys/build_version.cc" "$dir/units/build_version.cc"
-      # Two at a time at most per 4 GiB of memory: a unit takes up to 2.1 GB.
+      # One job per 2.5 GiB of available memory: a unit needs up to 2.1 GB.
       local jobs memory
       memory=$(awk '/MemAvailable/ {print int($2 / 1048576 / 2.5)}' /proc/meminfo)
       jobs=$(nproc); ((memory < jobs)) && jobs=$((memory > 0 ? memory : 1))
       printf '%s\n' "$dir"/units/*.cc | xargs -P "$jobs" -I{} sh -c '
         out=$1; shift; "$@" -c "$out" -o "${out%.cc}.o" && printf "  compiled %s\n" "$(basename "$out")" >&2' \
         sh {} g++ "${flags[@]}" -I"$sys/rocksdb/include" -I"$sys/rocksdb" -I"$lz4/liblz4/lib" \
-        || die "RocksDB did not compile; the messages above say where"
+        || die "RocksDB did not compile; see the errors above"
       ar crs "$dir/librocksdb.a" "$dir"/units/*.o
       cp -r "$sys/rocksdb/include/rocksdb" "$dir/include/"
       rm -rf "$dir/units"
@@ -99,17 +99,17 @@ build_rocksdb() {
     fi
     flock -u 9
   fi
-  # RocksDB's fault-injecting environment, for the tests that cut its power.
+  # RocksDB's fault injection env, for the power cut tests.
   local shim=storage/tests/fault_env.cc faults
   faults="$dir/faults-$(sha256sum "$shim" | cut -c1-16)"
   if [[ ! -f $faults/libcoracle_fault_env.a ]]; then
     local made
     made=$(mktemp -d "$dir/faults.XXXXXX")
     g++ "${flags[@]}" -I"$sys/rocksdb/include" -I"$sys/rocksdb" -c "$shim" -o "$made/fault_env.o" \
-      || die "$shim did not compile; the messages above say where"
+      || die "$shim did not compile; see the errors above"
     ar crs "$made/libcoracle_fault_env.a" "$made/fault_env.o"
     rm "$made/fault_env.o"
-    # Whole or not at all; another setup may have been first.
+    # Rename atomically; a concurrent setup may have finished first.
     mv -T "$made" "$faults" 2>/dev/null || rm -rf "$made"
   fi
   local wanted
@@ -117,9 +117,9 @@ build_rocksdb() {
   [[ -f .cargo/local.toml && $(<.cargo/local.toml) == "$wanted" ]] || printf '%s\n' "$wanted" >.cargo/local.toml
 }
 
-# Cargo knows an unchanged crate by the age of its files, wherever they lie: what another checkout has built since then
-# would pass for this one's, tests included.
-leave_other_builds() {
+# Forces a rebuild if another checkout used the target directory last. Cargo compares only
+# modification times, so it would reuse that checkout's binaries and tests.
+invalidate_other_builds() {
   local last="$CARGO_TARGET_DIR/checkout"
   [[ -f $last && $(<"$last") == "$PWD" ]] && return
   mkdir -p "$CARGO_TARGET_DIR"
@@ -132,7 +132,7 @@ setup() {
   install_packages "${packages[@]}"
   cargo fetch --locked --quiet
   build_rocksdb
-  leave_other_builds
+  invalidate_other_builds
 }
 
 # --- commands ----------------------------------------------------------------------------------
@@ -174,7 +174,7 @@ case "$command" in
     cargo build --locked --quiet -p coracle-cli -p coracle-jepsen
     [[ $command == sim ]] && set -- sim "$@"
     if [[ ${1:-} == elastic && "$*" != *--program* && "$*" != *--help* ]]; then
-      say "building the servers as they are shipped, whose latencies it judges: 20 minutes the first time"
+      say "building release servers, because this test checks latency (20 minutes the first time)"
       cargo build --locked --quiet --release -p coracle-cli --features coracle-cli/jemalloc
       set -- "$@" --program "$CARGO_TARGET_DIR/release/coracle"
     fi
@@ -183,23 +183,25 @@ case "$command" in
   bench)
     setup
     case "${1:-}" in
-      # They are installed as Debian ships them, and started only while something is measured.
+      # These are Debian's stock packages. The benchmark starts them only while it measures.
       setup | report | compare) install_packages "${peers[@]}" ;;
     esac
-    # As it is shipped: figures of another build say nothing.
+    # Only a release build gives meaningful figures.
     cargo build --locked --quiet --release -p coracle-cli -p coracle-benches --features coracle-cli/jemalloc
     [[ ${1:-} == setup ]] && set -- peers
     exec "$CARGO_TARGET_DIR/release/coracle-bench" "$@"
     ;;
   *)
     cat <<'HELP'
-./x setup     install what the build needs, build RocksDB once per user
-./x demo      five nodes on this machine; without a terminal: the unattended tour
-./x test      all tests                  ./x verify   formatting, lints, docs (changes nothing)
-./x fix       format, regenerate, apply lints
-./x sim       clusters in simulation     ./x jepsen   the whole fault harness
-./x bench     the load generator
-./x bench report [--quick]   everything beside etcd, Redis and RocksDB, into docs/performance.md
+./x setup     install build dependencies, build RocksDB once per user
+./x demo      run five local nodes; without a terminal, run the unattended tour
+./x test      run all tests
+./x verify    check formatting, lints and docs (read-only)
+./x fix       format, regenerate files, apply lints
+./x sim       run simulated clusters
+./x jepsen    run the fault harness
+./x bench     run the load generator
+./x bench report [--quick]   compare with etcd, Redis and RocksDB; write docs/performance.md
 HELP
     [[ $command == help || $command == --help || $command == -h ]] || exit 2
     ;;

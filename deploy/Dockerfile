@@ -1,4 +1,4 @@
-# A node of Coracle, from this checkout:
+# Builds the image of a Coracle node from this checkout:
 #   docker build -f deploy/Dockerfile -t coracle --build-arg GIT=$(git rev-parse --short HEAD) .
 FROM rust:1.95-bookworm AS build
 # libclang: bindgen reads RocksDB's header.
@@ -9,7 +9,7 @@ WORKDIR /src
 COPY . .
 # The commit, for coracle_build_info.
 ARG GIT=""
-# The caches keep what others' crates compile to from build to build: above all RocksDB.
+# The cache mounts keep compiled dependencies, mainly RocksDB, between builds.
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/src/target \
     CORACLE_GIT="$GIT" cargo build --release --locked -p coracle-cli --features jemalloc \
  && install -D target/release/coracle /out/coracle
@@ -26,17 +26,18 @@ LABEL org.opencontainers.image.title="coracle" \
       org.opencontainers.image.description="A strongly consistent, sharded key-value service" \
       org.opencontainers.image.licenses="MIT OR Apache-2.0"
 USER 10001:10001
-# Others reach it only at an address beyond loopback, where nothing is encrypted: that has to be
-# asked for, by CORACLE__LISTEN__INSECURE=true or --insecure.
+# A container must listen beyond loopback, and traffic is not encrypted. The node therefore starts
+# only with CORACLE__LISTEN__INSECURE=true or --insecure.
 ENV CORACLE__NODE__DATA_DIR=/var/lib/coracle \
     CORACLE__LISTEN__CLIENT=0.0.0.0:7400 \
     CORACLE__LISTEN__PEER=0.0.0.0:7500 \
     CORACLE__LISTEN__HTTP=0.0.0.0:7600
 VOLUME /var/lib/coracle
 EXPOSE 7400 7500 7600
-# The node hands its leaderships over, and ends 12 s after node.stop_delay at the latest: docker stop --time 30.
+# The node transfers its leaderships and exits at most 12 s after node.stop_delay, so use
+# docker stop --time 30.
 STOPSIGNAL SIGTERM
-# Unhealthy after a minute: a disk that hangs for a while is none that a restart mends.
+# Unhealthy only after a minute, because a restart does not fix a brief disk stall.
 HEALTHCHECK --interval=5s --timeout=3s --start-period=30s --retries=12 \
   CMD ["bash", "-c", "exec 3<>/dev/tcp/127.0.0.1/7600 && printf 'GET /livez HTTP/1.0\\r\\n\\r\\n' >&3 && read -r _ code _ <&3 && [ \"$code\" = 200 ]"]
 ENTRYPOINT ["coracle"]

@@ -1,5 +1,5 @@
-# Rules for Prometheus: what somebody has to look at, worst first. docs/operating.md says what helps.
-# They expect that every node is scraped, under the job `coracle`.
+# Prometheus alerting rules, most severe first. See docs/troubleshooting.md for remedies.
+# The rules assume that the job `coracle` scrapes every node.
 groups:
   - name: coracle
     rules:
@@ -8,29 +8,29 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }}: {{ $value }} shards have no leader; their keys are not served"
+          summary: "{{ $labels.instance }}: {{ $value }} shards have no leader; their keys are unavailable"
           next: coracle status
       - alert: CoracleNodeDown
         expr: up{job="coracle"} == 0
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} does not answer; after five minutes other nodes take its replicas over"
-          next: "start it, or: coracle node gone"
+          summary: "{{ $labels.instance }} is unreachable; the controller replaces its replicas after five minutes"
+          next: "start the node or, if it is permanently lost: coracle node gone"
       - alert: CoracleDiskNearlyFull
-        # The reserve is 1 GiB by default: below it a node takes no more writes.
+        # Fires well before the node reaches storage.disk_reserve_bytes (default 1 GiB).
         expr: coracle_disk_free_bytes < 4 * 1024 * 1024 * 1024
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of disk left"
-          next: make room there, or add a node
+          summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of free space"
+          next: free disk space, or add a node
       - alert: CoracleClockStrays
         expr: max by (instance) (abs(coracle_clock_offset_seconds)) > 0.1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} sees a clock that is {{ $value }} s off; beyond 0.5 s a node leads no writes"
+          summary: "{{ $labels.instance }} sees a clock that is {{ $value }} s off; beyond 0.5 s a node refuses writes as leader"
           next: run NTP; coracle status names the node
       - alert: CoracleReplicaLags
         expr: max by (shard, peer) (coracle_replica_lag_seconds) > 30
@@ -44,12 +44,12 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: one sync of the log in a hundred takes {{ $value }} s or more"
-          next: look at the disk of the node, and what else writes there
+          summary: "{{ $labels.instance }}: p99 log sync latency is {{ $value }} s"
+          next: check the node's disk and other processes that write to it
       - alert: CoracleFileHandlesLow
         expr: process_open_fds{job="coracle"} / process_max_fds{job="coracle"} > 0.8
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file handles"
-          next: "raise its limit: ulimit -Hn"
+          next: "raise the limit (ulimit -Hn) and restart the node"

@@ -1,4 +1,4 @@
-# Runs .ci/run, and nothing else: what is green here is green on any machine.
+# Runs only .ci/run, so that any machine can reproduce the result.
 name: ci
 on:
   push:
@@ -17,8 +17,8 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      # RocksDB's archive and the packages' sources. Not the target folder: it is large, and
-      # restoring it takes as long as building.
+      # Caches the RocksDB library and crate sources. Restoring the target directory would take
+      # as long as building it.
       - uses: actions/cache@v4
         with:
           path: |
