@@ -20,7 +20,7 @@
 //! let fake = FakeCluster::start();
 //! let kv = fake.client().await;
 //!
-//! // Times to live follow a clock that the test moves.
+//! // TTLs follow a clock that the test advances.
 //! kv.put("session/7", "Ada").ttl(Duration::from_secs(3600)).await?;
 //! fake.advance(Duration::from_secs(3601));
 //! assert_eq!(kv.get("session/7").await?, None);
@@ -70,28 +70,34 @@ use crate::client::{Builder, Client};
 use crate::session::Consistency;
 use crate::topology::{EntityRule, NodeId, NodeState, ShardId};
 
-pub mod conformance;
-mod admin;
+mod addresses;
+mod shape;
 mod faults;
+mod links;
+mod request_log;
+mod group;
 mod model;
+mod read;
+mod write;
+mod scan;
+mod range;
+mod admin;
 mod operations;
 mod reshape;
-mod range;
-mod read;
-mod scan;
-mod request_log;
 mod services;
 mod wire;
-mod write;
+pub mod conformance;
 
+pub use addresses::address;
 pub use faults::{Act, Hold, Refusal};
 pub use request_log::{Counts, Request};
+pub use shape::Shape;
 
 use faults::Faults;
+use links::Links;
 use model::Model;
 use read::ReadMiss;
 use request_log::RequestLog;
-use wire::Links;
 use write::Write;
 
 /// How long a replica waits to catch up with a session before reporting itself stale. Matches the
@@ -107,22 +113,6 @@ pub struct FakeCluster {
     clients: Arc<AtomicU64>,
 }
 
-/// Builder of a [`FakeCluster`].
-#[derive(Clone, Debug)]
-#[must_use = "call start"]
-pub struct Shape {
-    nodes: u32,
-    shards: u32,
-    voters: Option<u32>,
-    spares: u32,
-    zones: Vec<String>,
-    leader: Option<NodeId>,
-    forwards: bool,
-    page_entries: usize,
-    initialized: bool,
-    cluster_id: String,
-}
-
 struct FakeState {
     model: Model,
     faults: Faults,
@@ -131,69 +121,7 @@ struct FakeState {
     map_is_held: bool,
 }
 
-/// Returns the address of a fake node: `n1:7400` for node 1.
-pub fn address(node: NodeId) -> String {
-    format!("n{node}:7400")
-}
-
-fn node_at(address: &str) -> Option<NodeId> {
-    let node = address.strip_prefix('n')?.strip_suffix(":7400")?;
-    node.parse().ok().map(NodeId)
-}
-
 impl Shape {
-    /// Sets the number of nodes. Default 3.
-    pub fn nodes(self, nodes: u32) -> Shape {
-        Shape { nodes, ..self }
-    }
-
-    /// Sets the number of shards. Default 4.
-    pub fn shards(self, shards: u32) -> Shape {
-        Shape { shards, ..self }
-    }
-
-    /// Makes the first `voters` nodes voters and the rest read replicas. Default: all vote.
-    pub fn voters(self, voters: u32) -> Shape {
-        Shape { voters: Some(voters), ..self }
-    }
-
-    /// Leaves the last `spares` nodes empty, as if they had just joined. Default: none.
-    pub fn spares(self, spares: u32) -> Shape {
-        Shape { spares, ..self }
-    }
-
-    /// Assigns zones to the nodes round-robin. Default: none.
-    pub fn zones<S: Into<String>>(self, zones: impl IntoIterator<Item = S>) -> Shape {
-        Shape { zones: zones.into_iter().map(Into::into).collect(), ..self }
-    }
-
-    /// Makes one node lead all shards. Default: round-robin over the voters.
-    pub fn led_by(self, node: NodeId) -> Shape {
-        Shape { leader: Some(node), ..self }
-    }
-
-    /// Makes followers redirect the client to the leader. By default they forward the request one
-    /// hop, as servers do.
-    pub fn without_forwarding(self) -> Shape {
-        Shape { forwards: false, ..self }
-    }
-
-    /// Limits the entries per scan page and the keys per delete-range step. Default: the server's
-    /// limits.
-    pub fn page_entries(self, entries: usize) -> Shape {
-        Shape { page_entries: entries, ..self }
-    }
-
-    /// Sets the cluster id. Default: `fake`. Like servers, nodes reject clients of another cluster.
-    pub fn cluster_id(self, id: impl Into<String>) -> Shape {
-        Shape { cluster_id: id.into(), ..self }
-    }
-
-    /// Leaves the cluster uninitialized until [`Admin::init`](crate::Admin::init).
-    pub fn before_init(self) -> Shape {
-        Shape { initialized: false, ..self }
-    }
-
     /// Creates the cluster. Nothing runs until a client connects.
     ///
     /// # Panics

@@ -9,7 +9,7 @@ use coracle_proto::v1;
 
 use super::Admin;
 use super::plan::{self, Plan, PlannedTransfer};
-use super::reshape::{ShardMerge, ShardSplit};
+use super::reshape_progress::{ShardMerge, ShardSplit};
 use crate::error::Error;
 use crate::pipeline::Pipeline;
 use crate::topology::{Node, NodeId, NodeState, ReplicaId, ShardId};

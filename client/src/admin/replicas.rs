@@ -1,7 +1,6 @@
 //! Provides the admin calls that list replicas and configure read replicas.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use coracle_proto::v1;
 
@@ -9,25 +8,6 @@ use super::Admin;
 use crate::error::Error;
 use crate::pipeline::Pipeline;
 use crate::topology::{NodeId, ReplicaId, ShardId};
-
-/// A member of a group, as the group's leader sees it.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct MemberStatus {
-    /// The replica.
-    pub replica: ReplicaId,
-    /// Its node.
-    pub node: NodeId,
-    /// Whether it counts for the quorum.
-    pub voter: bool,
-    /// Highest log index known to be replicated to the member.
-    pub matched_index: u64,
-    /// Entries that the member is not known to have.
-    pub lag_entries: u64,
-    /// Age of the oldest such entry.
-    pub lag: Duration,
-    /// Time since the member last responded; `None` if it never has.
-    pub heard: Option<Duration>,
-}
 
 /// A replica as the shard map records it.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -143,20 +123,6 @@ impl ReplicaChange {
             shard: ShardId(change.shard),
             node: NodeId(change.node),
             replica: (change.replica != 0).then_some(ReplicaId(change.replica)),
-        }
-    }
-}
-
-impl MemberStatus {
-    pub(super) fn from_wire(member: &v1::MemberStatus) -> MemberStatus {
-        MemberStatus {
-            replica: ReplicaId(member.replica),
-            node: NodeId(member.node),
-            voter: member.role() == v1::ReplicaRole::Voter,
-            matched_index: member.matched_index,
-            lag_entries: member.lag_entries,
-            lag: Duration::from_millis(member.lag_ms),
-            heard: (member.heard_ms != u64::MAX).then(|| Duration::from_millis(member.heard_ms)),
         }
     }
 }

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use coracle_proto::v1;
 
-use super::{Admin, NodeStatus};
+use super::Admin;
+use super::status::NodeStatus;
 use crate::error::Error;
 use crate::pipeline::Pipeline;
 use crate::topology::ShardId;

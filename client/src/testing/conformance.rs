@@ -4,23 +4,25 @@
 //! Each check uses its own keys, so the cluster may hold other data. A failed check panics. The
 //! suite injects no faults.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 
 use crate::admin::NewKeyspace;
-use crate::answer::{Cas, Entry, KeyValue, Version};
-use crate::client::{Client, Keyspace};
-use crate::error::{Error, ErrorKind, Outcome};
+use crate::answer::{Cas, KeyValue, Version};
+use crate::client::Client;
+use crate::error::ErrorKind;
 use crate::request::Operation;
 use crate::session::{Consistency, SessionMark};
 use crate::topology::EntityRule;
 
+mod harness;
 mod history;
 
-/// The keyspace that the checks use, besides `default`: its entities end at `/`.
-pub const KEYSPACE: &str = "conformance";
+pub use harness::KEYSPACE;
+
+use harness::{default, keys, mismatch, ok, refused, run_id, value};
 
 /// Runs all checks in sequence, passing each one's name to `started` first.
 ///
@@ -70,41 +72,6 @@ pub async fn run(kv: &Client, mut started: impl FnMut(&str)) {
     limits_hold(kv).await;
     started("keyspaces are isolated and keep their entity rule");
     keyspaces_are_isolated(kv).await;
-}
-
-#[track_caller]
-fn ok<T>(result: Result<T, Error>) -> T {
-    result.unwrap_or_else(|error| panic!("the call failed: {error}"))
-}
-
-#[track_caller]
-fn refused<T: std::fmt::Debug>(result: Result<T, Error>, kind: ErrorKind) -> Error {
-    let error = result.expect_err("the call is rejected");
-    assert_eq!((error.kind(), error.outcome()), (kind, Outcome::NotApplied), "{error}");
-    error
-}
-
-#[track_caller]
-fn mismatch(cas: Cas) -> Option<Entry> {
-    match cas {
-        Cas::Mismatch { current, .. } => current,
-        Cas::Applied(written) => panic!("the condition held: {written:?}"),
-    }
-}
-
-async fn value(kv: &Keyspace, key: &str) -> Option<Bytes> {
-    ok(kv.get(key.to_owned()).await).map(|entry| entry.value)
-}
-
-/// Returns a `Keyspace` handle for `default`.
-fn default(kv: &Client) -> Keyspace {
-    kv.keyspace("default")
-}
-
-/// Returns a number that differs on each run.
-fn run_id() -> u128 {
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    now.map_or(0, |since| since.as_nanos())
 }
 
 async fn versions_rise(kv: &Client) {
@@ -277,12 +244,6 @@ async fn multi_get_keeps_order(kv: &Client) {
     let got: Vec<_> = got.into_iter().map(|entry| entry.map(|entry| entry.value)).collect();
     let expected = [Some("9"), Some("3"), Some("3"), None, Some("0")];
     assert_eq!(got, expected.map(|value| value.map(Bytes::from)));
-}
-
-#[track_caller]
-fn keys(pairs: &Result<Vec<KeyValue>, Error>) -> Vec<String> {
-    let pairs = pairs.as_ref().unwrap_or_else(|error| panic!("the scan failed: {error}"));
-    pairs.iter().map(|pair| String::from_utf8_lossy(&pair.key).into_owned()).collect()
 }
 
 async fn scans_show_ranges(kv: &Client) {

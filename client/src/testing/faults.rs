@@ -8,7 +8,7 @@ use std::time::Duration;
 use coracle_proto::reason::{Fault, Reason, metadata};
 use tokio::sync::Notify;
 
-use super::address;
+use super::addresses::address;
 use crate::topology::{NodeId, ShardId};
 
 /// A node's scripted reaction to one request. See

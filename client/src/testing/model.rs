@@ -1,7 +1,7 @@
 //! Holds a fake cluster's state: shard map, clock and all versions of all keys. Nothing here waits
 //! or sends. `write`, `read`, `scan` and `range` implement the requests.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,9 +15,9 @@ use coracle_proto::shard_map::{
 use coracle_proto::v1;
 use tokio::time::Instant;
 
-use super::operations::AdminState;
-use super::write::DedupTable;
-use super::{Shape, address};
+use super::addresses::address;
+use super::group::{FakeGroup, LogPosition};
+use super::shape::Shape;
 use crate::topology::{NodeId, ShardId};
 
 /// Initial clock in milliseconds since 1970. Constant, so that test runs are reproducible.
@@ -25,9 +25,6 @@ const FIRST_MS: u64 = 1_700_000_000_000;
 
 /// Bits of a version below the millisecond.
 const COUNTER_BITS: u32 = 16;
-
-/// Log positions retained per shard, and so the most that a replica can lag.
-const POSITIONS_MAX: usize = 10_000;
 
 /// Minimum history of every keyspace, as on servers.
 const HISTORY_MS_MIN: u64 = 5_000;
@@ -71,31 +68,41 @@ pub(super) struct KeyVersion {
     pub(super) expires_at: u64,
 }
 
-/// State of one shard.
-#[derive(Default)]
-pub(super) struct FakeGroup {
-    /// The highest assigned or fixed version.
-    pub(super) clock: u64,
-    pub(super) last: LogPosition,
-    /// Earlier log positions, oldest first, for lagging replicas.
-    positions: VecDeque<(Instant, LogPosition)>,
-    pub(super) dedup: DedupTable,
-}
-
-/// A position in a shard's log.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct LogPosition {
-    pub(super) term: u64,
-    pub(super) index: u64,
-    /// The highest version up to this position.
-    pub(super) version: u64,
-}
-
 /// The keyspace and shard of a key.
 #[derive(Clone, Copy)]
 pub(super) struct KeyLocation {
     pub(super) keyspace: KeyspaceId,
     pub(super) shard: ShardId,
+}
+
+/// Recorded operations and balancer settings.
+pub(super) struct AdminState {
+    /// Ended operations, oldest first.
+    pub(super) operations: Vec<v1::ClusterOperation>,
+    pub(super) last_id: u64,
+    pub(super) moves_at_a_time: u32,
+    pub(super) down_after_ms: u64,
+    pub(super) disk_fill_max: u32,
+    pub(super) threshold: u32,
+    pub(super) split_bytes: u64,
+    pub(super) split_load: u64,
+    pub(super) split_pause_ms: u64,
+}
+
+impl Default for AdminState {
+    fn default() -> AdminState {
+        AdminState {
+            operations: Vec::new(),
+            last_id: 0,
+            moves_at_a_time: 2,
+            down_after_ms: 300_000,
+            disk_fill_max: 850,
+            threshold: 0,
+            split_bytes: 64 << 30,
+            split_load: 2_000,
+            split_pause_ms: 5_000,
+        }
+    }
 }
 
 impl KeyVersion {
@@ -110,44 +117,6 @@ impl KeyVersion {
             version: self.version,
             expires_at_ms: ms_of(self.expires_at),
         }
-    }
-}
-
-impl FakeGroup {
-    /// Appends a position to the shard's log.
-    pub(super) fn append(&mut self, now: Instant, term: u64, version: u64) -> LogPosition {
-        let step = LogPosition { term, index: self.last.index + 1, version };
-        self.positions.push_back((now, self.last));
-        self.last = step;
-        while self.positions.len() > POSITIONS_MAX {
-            self.positions.pop_front();
-        }
-        step
-    }
-
-    /// Returns the initial state of a shard split off from this one.
-    pub(super) fn child(&self) -> FakeGroup {
-        FakeGroup { clock: self.clock, dedup: self.dedup.clone(), ..FakeGroup::default() }
-    }
-
-    /// Merges a neighbour's state into this one.
-    pub(super) fn absorb(&mut self, other: FakeGroup) {
-        self.clock = self.clock.max(other.clock);
-        self.last.version = self.last.version.max(other.last.version);
-        self.dedup.merge(other.dedup);
-    }
-
-    /// Returns the position of a replica that lags by `lag`.
-    fn applied_with_lag(&self, lag: Duration, now: Instant) -> LogPosition {
-        // Each entry holds the position before its timestamp.
-        let unseen = self.positions.iter().find(|(at, _)| *at + lag > now);
-        unseen.map_or(self.last, |(_, before)| *before)
-    }
-
-    /// Returns when a replica that lags by `lag` reaches `index`.
-    pub(super) fn reached_at(&self, index: u64, lag: Duration) -> Option<Instant> {
-        let reached = self.positions.iter().find(|(_, before)| before.index + 1 >= index);
-        reached.map(|(at, _)| *at + lag)
     }
 }
 
@@ -220,7 +189,7 @@ impl Model {
 
     /// Starts a new term with the given leader, or with none.
     pub(super) fn elect(&mut self, shard: ShardId, node: Option<NodeId>) {
-        let known = self.map.shard(shard).unwrap_or_else(|| panic!("there is no shard {shard}"));
+        let known = self.map.shard(shard).unwrap_or_else(|| panic!("there is no shard s{shard}"));
         let votes = |node: NodeId| known.voters().any(|voter| voter.node == node);
         assert!(node.is_none_or(votes), "{node:?} is not a voter of shard {shard}");
         self.change_map(|map| {
@@ -324,7 +293,10 @@ impl Model {
             Err(fault) => return Err(fault),
         };
         if deleted.id == DEFAULT_KEYSPACE.0 {
-            return Err(Fault::new(Reason::NotAllowed, "cannot delete keyspace default"));
+            return Err(Fault::new(
+                Reason::NotAllowed,
+                "the keyspace default cannot be deleted: delete its keys with delete-range",
+            ));
         }
         if !request.validate_only {
             self.keys.retain(|(keyspace, _), _| keyspace.0 != deleted.id);
@@ -369,7 +341,7 @@ impl Model {
             route.shard == shard.id.0 && (epoch == 0 || epoch == shard.epoch.0)
         };
         if !route.filter(|route| route.shard != 0).is_none_or(fits) {
-            let message = "the route's epoch is stale, or the shard does not hold the key";
+            let message = "the route's epoch does not match, or the shard does not own the key";
             return Err(Fault::new(Reason::StaleRoute, message)
                 .with(metadata::SHARD, shard.id)
                 .with(metadata::EPOCH, shard.epoch.0));
@@ -387,7 +359,7 @@ impl Model {
                 Ok(leader)
             }
             _ if self.forwards => {
-                let message = "the shard has no leader or no quorum";
+                let message = "the shard has no leader, or its leader cannot reach a majority";
                 Err(Fault::new(Reason::NoQuorum, message)
                     .with(metadata::SHARD, shard)
                     .with_retry_after(NO_QUORUM_RETRY))

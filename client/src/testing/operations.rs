@@ -12,36 +12,6 @@ use crate::topology::NodeId;
 /// Maximum retained operations. As on servers, the oldest are dropped.
 const RETAINED_MAX: usize = 100;
 
-/// Recorded operations and balancer settings.
-pub(super) struct AdminState {
-    /// Ended operations, oldest first.
-    operations: Vec<v1::ClusterOperation>,
-    last_id: u64,
-    moves_at_a_time: u32,
-    down_after_ms: u64,
-    disk_fill_max: u32,
-    threshold: u32,
-    split_bytes: u64,
-    split_load: u64,
-    split_pause_ms: u64,
-}
-
-impl Default for AdminState {
-    fn default() -> AdminState {
-        AdminState {
-            operations: Vec::new(),
-            last_id: 0,
-            moves_at_a_time: 2,
-            down_after_ms: 300_000,
-            disk_fill_max: 850,
-            threshold: 0,
-            split_bytes: 64 << 30,
-            split_load: 2_000,
-            split_pause_ms: 5_000,
-        }
-    }
-}
-
 /// A move of one voter.
 #[derive(Clone, Copy)]
 struct VoterMove {
@@ -110,7 +80,7 @@ impl Model {
         }
         if plan.epoch != map.epoch {
             let message = format!(
-                "plan is for shard map epoch {}, current epoch is {}",
+                "plan is for shard map epoch {}, current epoch is {}: plan again",
                 plan.epoch, map.epoch
             );
             return Err(Fault::new(Reason::Conflict, message).with(metadata::MAP_EPOCH, map.epoch));
@@ -145,7 +115,10 @@ impl Model {
         let (node, state) = (NodeId(request.node), request.state());
         let known = self.map.node(node).ok_or_else(|| unknown_node(node.0))?.to_proto();
         if known.state() == v1::NodeState::Gone {
-            return Err(Fault::new(Reason::Conflict, "the node is gone and cannot rejoin"));
+            return Err(Fault::new(
+                Reason::Conflict,
+                "the node is gone for good: restart it with an empty data directory",
+            ));
         }
         let operation = match state {
             v1::NodeState::Active => {
@@ -165,7 +138,7 @@ impl Model {
             v1::NodeState::Gone if !self.down.contains(&node) => {
                 return Err(Fault::new(
                     Reason::Conflict,
-                    "the node is reachable, so it is not lost",
+                    "the node is reachable: decommission it instead",
                 ));
             }
             v1::NodeState::Gone => {
@@ -201,7 +174,11 @@ impl Model {
         for shard in self.map.all_shards().filter(|shard| shard.replica_on(lost).is_some()) {
             let live = shard.voters().filter(|voter| !self.down.contains(&voter.node)).count();
             if live <= shard.voters().count() / 2 {
-                let message = format!("shard {} has no quorum to change its voters", shard.id);
+                let message = format!(
+                    "shard {} has lost its quorum: its members cannot change before a majority \
+                     is back",
+                    shard.id
+                );
                 return Err(Fault::new(Reason::NoQuorum, message).with(metadata::SHARD, shard.id));
             }
         }
@@ -290,12 +267,13 @@ impl Model {
             matches!(operation.kind(), Move | Rebalance | Split | Merge) && !undone(operation.id)
         };
         if request.id != 0 && !operations.iter().any(|known| known.id == request.id) {
-            let message = format!("there is no operation {}", request.id);
+            let message =
+                format!("there is no operation {}, or it has left the history", request.id);
             return Err(Fault::invalid("id", message));
         }
         match request.control() {
             v1::OperationControl::Unspecified => {
-                Err(Fault::invalid("control", "no action is specified"))
+                Err(Fault::invalid("control", "no control action given"))
             }
             v1::OperationControl::Undo => {
                 let fits = |known: &&v1::ClusterOperation| match request.id {
@@ -436,7 +414,7 @@ impl Model {
 }
 
 fn unknown_node(node: u64) -> Fault {
-    let message = format!("there is no node n{node}");
+    let message = format!("there is no n{node}");
     Fault::new(Reason::UnknownNode, message).with(metadata::NODE, node)
 }
 
@@ -444,7 +422,7 @@ fn unknown_node(node: u64) -> Fault {
 fn check(map: &v1::ShardMap, step: VoterMove) -> Result<(), Fault> {
     let VoterMove { shard, from, to } = step;
     let Some(known) = map.shards.iter().find(|known| known.id == shard) else {
-        let message = format!("there is no shard {shard}");
+        let message = format!("there is no shard s{shard}");
         return Err(Fault::new(Reason::UnknownShard, message).with(metadata::SHARD, shard));
     };
     for node in [from, to] {
@@ -454,11 +432,11 @@ fn check(map: &v1::ShardMap, step: VoterMove) -> Result<(), Fault> {
     }
     let is_voter = |replica: &v1::Replica| replica.role() == v1::ReplicaRole::Voter;
     if !known.replicas.iter().any(|replica| replica.node == from && is_voter(replica)) {
-        let message = format!("n{from} holds no voter of shard {shard}");
+        let message = format!("no voter of s{shard} is on n{from}");
         return Err(Fault::new(Reason::Conflict, message));
     }
     if known.replicas.iter().any(|replica| replica.node == to) {
-        let message = format!("n{to} holds a replica of shard {shard} already");
+        let message = format!("n{to} already holds a replica of s{shard}");
         return Err(Fault::new(Reason::Conflict, message));
     }
     if !map.nodes.iter().any(|known| known.id == to && accepts_replicas(known)) {

@@ -13,22 +13,12 @@ use coracle_proto::token::DeleteToken;
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 
+use super::group::{Deleted, StoredResult, Verdict, reused_id_fault};
 use super::model::{KeyLocation, KeyVersion, Model};
-use super::write::{StoredResult, Verdict, reused_id_fault};
 use crate::topology::{NodeId, ShardId};
 
 /// Arcs that a delete-range processes concurrently, as on servers.
 const LANES_AT_A_TIME: usize = 16;
-
-/// Stored result of one step.
-#[derive(Clone)]
-pub(super) struct Deleted {
-    keys: u64,
-    /// Key to resume from; empty at the end of the keyspace.
-    next: Bytes,
-    /// The arc that the step covered.
-    arc: Arc,
-}
 
 /// A delete-range in progress.
 pub(super) struct DeleteCursor {
@@ -68,7 +58,8 @@ impl Model {
     ) -> Result<DeleteCursor, Fault> {
         self.check_initialized()?;
         if !request.atomic && request.request_id.is_some() {
-            let message = "omit the request id: each step of a delete-range gets its own";
+            let message =
+                "a non-atomic delete-range assigns a request id to each step: omit request_id";
             return Err(Fault::invalid("request_id", message));
         }
         let token = self.initial_token(&request)?;
@@ -272,7 +263,7 @@ impl Model {
             let is_over = next.is_empty() || step.end.as_ref().is_some_and(|end| next >= end);
             let begun = token.lanes[0].arc.start().0;
             if !token.settle(begun, deleted.arc, (!is_over).then(|| next.clone())) {
-                let message = "a step covered the wrong arc";
+                let message = "a step covered a different arc than requested";
                 return Err(Fault::new(Reason::Internal, message));
             }
         }

@@ -4,7 +4,8 @@
 use coracle_proto::reason::{Fault, Reason, metadata};
 use coracle_proto::v1;
 
-use super::model::{FakeGroup, Model};
+use super::group::FakeGroup;
+use super::model::Model;
 use crate::topology::ShardId;
 
 impl Model {
@@ -78,7 +79,7 @@ impl Model {
         let (left, index) = self.shard_on_ring(request.left)?;
         let (right, _) = self.shard_on_ring(request.right)?;
         if left.end == 0 || left.end != right.start {
-            let message = "a shard can merge only with its right neighbour";
+            let message = "only a shard and its right neighbour merge";
             return Err(Fault::invalid("right", message));
         }
         let mut response = v1::MergeShardsResponse {
@@ -120,7 +121,7 @@ impl Model {
         let map = self.wire_map();
         let index = map.shards.iter().position(|shard| shard.id == id && id != 0);
         let unknown = || {
-            let message = format!("there is no shard {id} on the ring");
+            let message = format!("there is no shard s{id}");
             Fault::new(Reason::UnknownShard, message).with(metadata::SHARD, id)
         };
         let index = index.ok_or_else(unknown)?;

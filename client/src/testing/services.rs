@@ -124,7 +124,7 @@ impl FakeNode {
         let result = match operation {
             Some(operation) => self.cluster.serve(self.id, operation).await,
             None => {
-                let message = "operation kind is missing or unknown to this version";
+                let message = "the operation kind is missing or unknown to this version";
                 Some(Answer::Error(Fault::new(Reason::Unsupported, message).to_pipeline()))
             }
         };
@@ -500,6 +500,7 @@ impl AdminService for FakeNode {
         &self,
         _: Request<v1::InjectFaultRequest>,
     ) -> Result<Response<v1::InjectFaultResponse>, Status> {
-        Err(Fault::new(Reason::NotAllowed, "started without fault injection").to_status())
+        Err(Fault::new(Reason::NotAllowed, "this server was not started with test.fault_injection")
+            .to_status())
     }
 }

@@ -1,7 +1,5 @@
-//! Connects clients to a fake cluster's gRPC servers over in-memory pipes that a test can break,
-//! freeze or refuse.
+//! Connects clients to a fake cluster's gRPC servers over in-memory pipes.
 
-use std::collections::BTreeMap;
 use std::io;
 
 use coracle_proto::cluster::{HEADER, check};
@@ -10,66 +8,22 @@ use coracle_proto::v1::admin_service_server::AdminServiceServer;
 use coracle_proto::v1::cluster_service_server::ClusterServiceServer;
 use coracle_proto::v1::kv_service_server::KvServiceServer;
 use tokio::io::{copy_bidirectional, duplex};
-use tokio::sync::watch;
-use tokio::task::AbortHandle;
 use tokio::time::{Duration, sleep};
 use tonic::metadata::AsciiMetadataValue;
 use tonic::service::InterceptorLayer;
 use tonic::transport::Server;
 use tonic::{Request, Status};
 
+use super::FakeCluster;
+use super::addresses::node_at;
 use super::services::FakeNode;
-use super::{FakeCluster, node_at};
 use crate::net::{Connecting, Net, Stream};
-use crate::topology::NodeId;
 
 /// Buffer size per direction of a connection.
 const BUFFER_BYTES: usize = 64 << 10;
 
 /// Connect latency, so that virtual time advances.
 const CONNECT_DELAY: Duration = Duration::from_millis(1);
-
-/// The links to all nodes.
-pub(super) struct Links(BTreeMap<NodeId, Link>);
-
-struct Link {
-    is_up: bool,
-    is_frozen: watch::Sender<bool>,
-    connections: Vec<AbortHandle>,
-}
-
-impl Links {
-    pub(super) fn new(nodes: impl IntoIterator<Item = NodeId>) -> Links {
-        let link =
-            || Link { is_up: true, is_frozen: watch::Sender::new(false), connections: Vec::new() };
-        Links(nodes.into_iter().map(|node| (node, link())).collect())
-    }
-
-    fn of(&mut self, node: NodeId) -> &mut Link {
-        self.0.get_mut(&node).unwrap_or_else(|| panic!("there is no node {node}"))
-    }
-
-    /// Breaks all connections of a node.
-    pub(super) fn cut(&mut self, node: NodeId) {
-        self.of(node).connections.drain(..).for_each(|connection| connection.abort());
-    }
-
-    /// Sets whether a node accepts connections.
-    pub(super) fn set_up(&mut self, node: NodeId, is_up: bool) {
-        self.of(node).is_up = is_up;
-    }
-
-    /// Sets whether a node's traffic is blocked.
-    pub(super) fn set_frozen(&mut self, node: NodeId, is_frozen: bool) {
-        self.of(node).is_frozen.send_replace(is_frozen);
-    }
-
-    /// Counts the open connections.
-    pub(super) fn count(&self) -> usize {
-        let connections = self.0.values().flat_map(|link| &link.connections);
-        connections.filter(|connection| !connection.is_finished()).count()
-    }
-}
 
 impl Net for FakeCluster {
     fn connect(&self, address: &str) -> Connecting {

@@ -13,18 +13,9 @@ use coracle_proto::v1::operation::Kind;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use tokio::time::Instant;
 
-use super::model::{KeyLocation, KeyVersion, LogPosition, Model, ms_of, version_at};
-use super::range::Deleted;
+use super::group::{StoredResult, Verdict, reused_id_fault};
+use super::model::{KeyLocation, KeyVersion, Model, ms_of, version_at};
 use crate::topology::NodeId;
-
-/// Retention of results, as on servers. Older ids get `RETRY_WINDOW_PASSED`.
-const RESULT_AGE_MS: u64 = 600_000;
-
-/// Maximum results per shard, as on servers. Further writes get `OVERLOADED`.
-const RESULTS_MAX: usize = 200_000;
-
-/// Retry delay of that error.
-const RETRY_AFTER_MS: u64 = 1_000;
 
 /// The last millisecond that a version can name.
 const LAST_MS: u64 = u64::MAX >> 16;
@@ -43,50 +34,6 @@ enum AnswerAs {
     Put,
     Delete,
     Write,
-}
-
-/// A shard's deduplication state.
-#[derive(Clone, Default)]
-pub(super) struct DedupTable {
-    /// Results by client, sequence number and creation time.
-    results: BTreeMap<(u64, u64, u64), StoredResult>,
-    /// Client watermarks by client id.
-    watermarks: BTreeMap<u64, u64>,
-    /// Eviction watermark: ids created at or before it are rejected unless their result is stored.
-    evicted_ms: u64,
-}
-
-/// Stored result of a write, which retries also get.
-#[derive(Clone)]
-pub(super) struct StoredResult {
-    /// Whether an earlier attempt produced the result.
-    pub(super) decided_before: bool,
-    pub(super) step: LogPosition,
-    pub(super) version: u64,
-    pub(super) verdict: Verdict,
-}
-
-#[derive(Clone)]
-pub(super) enum Verdict {
-    Applied(Vec<v1::OperationResult>),
-    ConditionFailed(Vec<v1::OperationResult>),
-    Invalid(&'static str),
-    /// A delete-range step was applied.
-    RangeDeleted(Deleted),
-    /// An atomic delete-range exceeded the key limit.
-    RangeTooLarge,
-}
-
-impl DedupTable {
-    /// Merges another shard's state into this one.
-    pub(super) fn merge(&mut self, other: DedupTable) {
-        self.results.extend(other.results);
-        for (client, mark) in other.watermarks {
-            let known = self.watermarks.entry(client).or_default();
-            *known = mark.max(*known);
-        }
-        self.evicted_ms = self.evicted_ms.max(other.evicted_ms);
-    }
 }
 
 impl Write {
@@ -265,76 +212,11 @@ impl Model {
     }
 }
 
-impl DedupTable {
-    /// Returns `None` for a new id, the stored result for a retry, or the reason to reject the id.
-    fn admit(&mut self, id: &v1::RequestId, now_ms: u64) -> Result<Option<StoredResult>, Fault> {
-        if id.lowest_unanswered > id.sequence {
-            let message = "the request id's lowest_unanswered exceeds its sequence";
-            return Err(Fault::new(Reason::InvalidArgument, message));
-        }
-        let passed = || {
-            let message = "the request id is too old to be deduplicated";
-            Err(Fault::new(Reason::RetryWindowPassed, message))
-        };
-        if let Some(mark) = self.watermarks.get_mut(&id.client) {
-            *mark = id.lowest_unanswered.max(*mark);
-            let mark = *mark;
-            if id.sequence < mark {
-                return passed();
-            }
-            let answered = (id.client, 0, 0)..(id.client, mark, 0);
-            let answered: Vec<_> = self.results.range(answered).map(|(id, _)| *id).collect();
-            answered.iter().for_each(|id| drop(self.results.remove(id)));
-        }
-        if let Some(stored) = self.results.get(&(id.client, id.sequence, id.birth)) {
-            return Ok(Some(stored.clone()));
-        }
-        if id.birth > now_ms + limits::CLOCK_BOUND.as_millis() as u64 {
-            let message = "the request id's creation time is ahead of the shard's clock";
-            return Err(Fault::new(Reason::ClockOutOfBound, message));
-        }
-        self.evict_before(now_ms.saturating_sub(RESULT_AGE_MS));
-        if id.birth <= self.evicted_ms {
-            return passed();
-        }
-        if self.results.len() >= RESULTS_MAX {
-            let message = "the shard's result table is full of recent request ids";
-            let fault = Fault::new(Reason::Overloaded, message);
-            return Err(fault.with_retry_after(std::time::Duration::from_millis(RETRY_AFTER_MS)));
-        }
-        Ok(None)
-    }
-
-    fn store(&mut self, id: &v1::RequestId, stored: StoredResult) {
-        self.watermarks.entry(id.client).or_insert(id.lowest_unanswered);
-        self.results.insert((id.client, id.sequence, id.birth), stored);
-    }
-
-    /// Evicts old results and raises the eviction watermark.
-    fn evict_before(&mut self, horizon_ms: u64) {
-        let mut evicted_ms = self.evicted_ms;
-        self.results.retain(|(_, _, birth), _| {
-            let young = *birth >= horizon_ms;
-            if !young {
-                evicted_ms = evicted_ms.max(*birth);
-            }
-            young
-        });
-        self.evicted_ms = evicted_ms;
-    }
-}
-
-/// Returns the error for a request id shared by a delete-range and another write.
-pub(super) fn reused_id_fault() -> Fault {
-    let message = "the request id was already used for a different write";
-    Fault::invalid("request_id", message)
-}
-
 /// Rejects a malformed operation.
 fn check_operation(operation: &v1::Operation) -> Result<(), Fault> {
     use condition::Kind::IfAbsent;
     if operation.kind.is_none() {
-        let message = "operation kind is missing or unknown to this version";
+        let message = "the operation kind is missing or unknown to this version";
         return Err(Fault::invalid("operations.kind", message));
     }
     match operation.condition.as_ref().map(|condition| &condition.kind) {
@@ -342,7 +224,7 @@ fn check_operation(operation: &v1::Operation) -> Result<(), Fault> {
             Err(Fault::invalid("condition.if_absent", "if_absent must be true or unset"))
         }
         Some(None) => {
-            let message = "condition kind is missing or unknown to this version";
+            let message = "the condition kind is missing or unknown to this version";
             Err(Fault::invalid("condition.kind", message))
         }
         _ => Ok(()),
@@ -356,7 +238,7 @@ fn one_entity(keyspace: &Keyspace, operations: &[v1::Operation]) -> Result<(), F
     let other = operations.iter().find(|other| keyspace.rule.entity(&other.key) != entity);
     let Some(other) = other else { return Ok(()) };
     let message = format!(
-        "keys \"{}\" and \"{}\" belong to different entities of keyspace {}",
+        "the keys \"{}\" and \"{}\" belong to different entities of keyspace {}",
         first.key.escape_ascii(),
         other.key.escape_ascii(),
         keyspace.name
@@ -408,5 +290,5 @@ fn add(before: Option<&[u8]>, by: i64) -> Result<i64, &'static str> {
             .and_then(|text| text.parse::<i64>().ok())
             .ok_or("the value to increment is not a 64-bit decimal number")?,
     };
-    before.checked_add(by).ok_or("the counter would overflow")
+    before.checked_add(by).ok_or("the increment overflows a 64-bit integer")
 }

@@ -6,7 +6,7 @@ use coracle_proto::limits::HISTORY_MAX;
 use futures_util::TryStreamExt;
 use tokio::time::{Instant, sleep};
 
-use super::{KEYSPACE, default, keys, ok, refused, run_id, value};
+use super::harness::{KEYSPACE, default, keys, ok, refused, run_id, value};
 use crate::admin::NewKeyspace;
 use crate::answer::Version;
 use crate::client::{Client, Keyspace};
