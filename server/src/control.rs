@@ -1,14 +1,34 @@
-//! OVERVIEW
+//! The control plane: bootstraps the cluster, keeps its records, and moves, splits and merges
+//! shards. It never imports the data plane, `request`.
+//!
+//! Every node has a [`Controller`]; the one on the meta group's leader acts for the cluster.
+//!
+//! 1. `api` validates an operator's request and writes it to the [`records`].
+//! 2. The loops in `reconcile` pass the records and the [`ObservedState`] to `decide`, whose pure
+//!    functions return the next step.
+//! 3. The loops record that step or send it to a node, where `commands` executes it.
+//!
+//! Each step is recorded first or idempotent, so the next controller can resume the work.
 
+mod failpoints;
+mod replica_status;
+mod operations_record;
 pub mod records;
-pub mod controller;
+mod observed;
+mod decide;
+mod interfaces;
+mod reply;
+mod controller;
+mod bootstrap;
+mod commands;
+mod api;
+mod reconcile;
 #[cfg(test)]
-pub(crate) mod testing;
-pub(crate) mod bootstrap;
-pub(crate) mod observed;
-pub(crate) mod failpoints;
-pub mod operations_record;
-pub mod api;
-pub mod commands;
-pub mod decide;
-pub mod reconcile;
+mod testing;
+
+pub use bootstrap::{InitError, InitOptions, join_cluster, plan_and_adopt};
+pub use controller::Controller;
+pub use failpoints::{Failpoint, Failpoints};
+pub use interfaces::{CommandError, CommandTarget, IdentityStore, PeerCommands};
+pub use observed::{BalancerSettings, ObservedState};
+pub use operations_record::Operations;

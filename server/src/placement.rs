@@ -31,8 +31,8 @@ pub mod check;
 
 use coracle_proto::shard_map::{Epoch, NodeId, ShardId};
 
-use self::model::{ClusterView, NodeRole, NodeView, PlanSettings, ShardView, WEIGHT_ONE};
-pub use self::plan::{plan, plan_leaders, plan_towards, truncate_plan};
+use model::{ClusterView, NodeRole, NodeView, PlanSettings, ShardView, WEIGHT_ONE};
+pub use plan::{plan, plan_leaders, plan_towards, truncate_plan};
 
 /// A node that can take replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]

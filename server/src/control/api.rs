@@ -1,8 +1,11 @@
-//! OVERVIEW
+//! Handles operators' requests.
+//!
+//! Any node accepts a request and forwards it to the controller, which validates it and changes the
+//! records. The loops in `reconcile` do the resulting work.
 
-pub(crate) mod forward;
-pub(crate) mod delete_keyspace;
-pub(crate) mod keyspaces;
-pub(crate) mod admin;
-pub(crate) mod read_replicas;
-pub(crate) mod reshape;
+mod forward;
+mod keyspaces;
+mod delete_keyspace;
+mod read_replicas;
+pub(super) mod admin;
+mod reshape;

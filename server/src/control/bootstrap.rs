@@ -19,12 +19,10 @@ use prost::Message;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::api::admin::{encode, refused_for};
-use super::controller::{
-    COMMAND_TIMEOUT, CommandTarget, Controller, FORMING_STALL_MAX, IdentityStore, PeerCommands,
-    RECONCILE_INTERVAL, done,
-};
+use super::controller::{COMMAND_TIMEOUT, Controller, FORMING_STALL_MAX, RECONCILE_INTERVAL};
 use super::decide::operations::REPLICAS_AT_REST_MAX;
+use super::interfaces::{CommandTarget, IdentityStore, PeerCommands};
+use super::reply::{encode, refused_for};
 use crate::placement::{Candidate, place};
 
 /// Default shard count: enough to spread over dozens of nodes before the first split.
@@ -302,7 +300,7 @@ impl Controller {
         let until = Instant::now() + ADD_TIMEOUT;
         let mut known_before = None;
         loop {
-            let snapshot = self.records.load().await.map_err(|error| done(Err(error), self))?;
+            let snapshot = self.records.load().await.map_err(|error| self.reply(Err(error)))?;
             let nodes = &snapshot.map.nodes;
             let before: &BTreeSet<u64> =
                 known_before.get_or_insert_with(|| nodes.iter().map(|node| node.id).collect());

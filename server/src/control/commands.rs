@@ -1,4 +1,4 @@
-//! OVERVIEW
+//! Executes the controller's commands on the node that hosts the replica.
 
-pub(crate) mod membership;
-pub(crate) mod reshape;
+pub(super) mod membership;
+mod reshape;

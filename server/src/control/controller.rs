@@ -30,7 +30,11 @@ use prost::Message;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::control::records::{Records, RecordsError};
+use super::failpoints::Failpoints;
+use super::interfaces::{CommandTarget, IdentityStore, PeerCommands};
+use super::observed::ObservedState;
+use super::records::{Records, RecordsError};
+use super::reply::refused;
 use crate::load::Loads;
 use crate::shard_map::MapCache;
 
@@ -44,82 +48,9 @@ pub(super) const PUBLISH_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) const FORMING_STALL_MAX: Duration = Duration::from_secs(10);
 /// Interval between checks for replicas to create and maps to send.
 pub(super) const RECONCILE_INTERVAL: Duration = Duration::from_millis(100);
-/// A command that takes this long to fail indicates a stalled node. A faster failure may concern one shard only.
+/// A command that takes this long to fail indicates a stalled node. A faster failure may concern
+/// one shard only.
 const STALLED_AFTER: Duration = Duration::from_secs(1);
-
-pub use super::bootstrap::{InitError, InitOptions, join_cluster, plan_and_adopt};
-pub use super::failpoints::{Failpoint, Failpoints};
-pub use super::observed::{BalancerSettings, ObservedState};
-
-/// Recipient of a command.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum CommandTarget {
-    /// A cluster member.
-    Node(NodeId),
-    /// The peer address of a node that has no id yet.
-    Address(String),
-}
-
-/// Transport failure of a command.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{why}")]
-pub struct CommandError {
-    /// Human-readable cause.
-    pub why: String,
-    /// True if the peer may have received and executed the command; false if it never left this
-    /// node.
-    pub was_sent: bool,
-}
-
-impl From<CommandError> for String {
-    fn from(lost: CommandError) -> String {
-        lost.why
-    }
-}
-
-/// The part of the peer transport that cluster commands need.
-pub trait PeerCommands: Send + Sync + 'static {
-    /// Sends a command and waits for the reply. `Err` is a transport failure, not the peer's
-    /// refusal.
-    fn command(
-        &self,
-        to: CommandTarget,
-        command: Kind,
-        timeout: Duration,
-    ) -> BoxFuture<'static, Result<peer::CommandDone, CommandError>>;
-
-    /// Returns this node's handshake details.
-    fn own(&self) -> peer::KnownNode;
-
-    /// Returns the known cluster members, including this node.
-    fn known(&self) -> Vec<peer::KnownNode>;
-
-    /// Returns the time since the last contact: zero for this node, `None` if there was none yet.
-    fn since_contact(&self, node: NodeId) -> Option<Duration>;
-
-    /// Permanently disconnects a node that was removed from the cluster.
-    fn forget(&self, node: NodeId);
-
-    /// Returns the known nodes without a cluster, including this node while it has none.
-    fn unjoined_nodes(&self) -> Vec<peer::KnownNode>;
-
-    /// Returns the members of any cluster that this node has discovered while it has none itself.
-    fn seed_members(&self) -> Vec<peer::KnownNode>;
-}
-
-/// Cluster identity and init plan of this node, stored in its data directory.
-pub trait IdentityStore: Send + Sync + 'static {
-    /// Returns the cluster id and node id once the node has joined.
-    fn identity(&self) -> Option<(String, NodeId)>;
-    /// Durably makes the node a cluster member. Idempotent for the same values.
-    fn adopt(&self, adopt: &peer::Adopt) -> Result<(), String>;
-    /// Returns the stored plan of an init that this node started, if any.
-    fn plan(&self) -> Option<Bytes>;
-    /// Durably stores an init plan.
-    fn store_plan(&self, plan: &[u8]) -> Result<(), String>;
-    /// Deletes the plan, because its init has finished or lost to another one.
-    fn drop_plan(&self);
-}
 
 /// Control plane of one node. Its control loops act only while the node leads the meta group.
 pub struct Controller {
@@ -173,7 +104,7 @@ impl Controller {
             Kind::Adopt(adopt) => self.membership.adopt(&adopt).map(|()| Bytes::new()),
             Kind::Create(create) => self.create(create).await.map(|()| Bytes::new()),
             Kind::Map(bytes) => self.handle_map(bytes).map(|()| Bytes::new()),
-            Kind::FirstMap(bytes) => return done(self.handle_first_map(bytes).await, self),
+            Kind::FirstMap(bytes) => return self.reply(self.handle_first_map(bytes).await),
             Kind::Join(join) => return self.join(join).await,
             Kind::CreateKeyspace(bytes) => return self.handle_create_keyspace(bytes).await,
             Kind::UpdateKeyspace(bytes) => return self.handle_update_keyspace(bytes).await,
@@ -193,6 +124,19 @@ impl Controller {
         match result {
             Ok(body) => peer::CommandDone { body, ..Default::default() },
             Err(error) => peer::CommandDone { error, ..Default::default() },
+        }
+    }
+
+    /// Converts the result of a records access to a reply. An error names the meta leader.
+    pub(super) fn reply(&self, result: Result<(), RecordsError>) -> peer::CommandDone {
+        match result {
+            Ok(()) => peer::CommandDone::default(),
+            Err(error) => peer::CommandDone {
+                error: error.to_string(),
+                ask_node: self.meta_leader().map_or(0, |node| node.0),
+                unknown: matches!(error, RecordsError::Unknown(_)),
+                ..Default::default()
+            },
         }
     }
 
@@ -254,7 +198,7 @@ impl Controller {
                 let body = adopt.encode_to_vec().into();
                 peer::CommandDone { body, ..Default::default() }
             }
-            Err(error) => done(Err(error), self),
+            Err(error) => self.reply(Err(error)),
         }
     }
 
@@ -302,6 +246,18 @@ impl Controller {
             let behind = self.stale_nodes(&snapshot.map).into_iter();
             let behind: Vec<_> = behind.filter(|(node, _)| in_flight.insert(*node)).collect();
             sending.extend(self.send_map(&snapshot.map, behind, COMMAND_TIMEOUT));
+        }
+    }
+
+    /// Disconnects the nodes that were pruned from the map.
+    fn forget_pruned(&self) {
+        let Some(map) = self.map.current() else { return };
+        let nodes: BTreeSet<u64> = map.nodes().map(|node| node.id.0).collect();
+        let own = self.commands.own().node;
+        for node in pruned_nodes(&nodes, &self.commands.known()).into_iter().filter(|it| *it != own)
+        {
+            tracing::info!(node, "forgetting a node that was removed from the cluster");
+            self.commands.forget(NodeId(node));
         }
     }
 
@@ -368,12 +324,13 @@ impl Controller {
         if !is_late || 2 * there.len() <= shard.replicas.len() {
             return Err(missing.join("; "));
         }
-        // Followers on release 431e8ab start with empty logs: without the first replica, none would campaign.
+        // Followers on release 431e8ab start with empty logs: without the first replica, none would
+        // campaign.
         self.try_create(there[0].node, create_command(shard, there[0], true), stalled).await
     }
 
-    /// Creates a replica unless its node is in `stalled`, and adds the node if the command fails slowly.
-    /// A node that hangs then costs one timeout per round, not one per shard.
+    /// Creates a replica unless its node is in `stalled`, and adds the node if the command fails
+    /// slowly. A node that hangs then costs one timeout per round, not one per shard.
     async fn try_create(
         &self,
         node: u64,
@@ -491,22 +448,6 @@ impl Controller {
     }
 }
 
-pub(super) fn refused(error: String) -> peer::CommandDone {
-    peer::CommandDone { error, ..Default::default() }
-}
-
-pub(super) fn done(result: Result<(), RecordsError>, cluster: &Controller) -> peer::CommandDone {
-    match result {
-        Ok(()) => peer::CommandDone::default(),
-        Err(error) => peer::CommandDone {
-            error: error.to_string(),
-            ask_node: cluster.meta_leader().map_or(0, |node| node.0),
-            unknown: matches!(error, RecordsError::Unknown(_)),
-            ..Default::default()
-        },
-    }
-}
-
 pub(super) fn create_command(
     shard: &v1::Shard,
     replica: &v1::Replica,
@@ -518,6 +459,14 @@ pub(super) fn create_command(
         descriptor: shard.encode_to_vec().into(),
         initialize,
     }
+}
+
+/// Returns the known nodes that were pruned. Ids increase, so a missing id below the map's highest
+/// cannot be a new node.
+fn pruned_nodes(map: &BTreeSet<u64>, known: &[peer::KnownNode]) -> Vec<u64> {
+    let last = map.last().copied().unwrap_or(0);
+    let known = known.iter().map(|known| known.node);
+    known.filter(|node| *node != 0 && *node < last && !map.contains(node)).collect()
 }
 
 #[cfg(test)]

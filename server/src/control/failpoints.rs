@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_storage::Exec;
+
 pub use coracle_storage::Failpoint;
 
 /// Optional pause at every control plane failpoint.

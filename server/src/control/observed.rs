@@ -11,8 +11,9 @@ use prost::Message;
 use tokio::time::Instant;
 use v1::NodeState;
 
-use super::commands::membership::{is_lost_role, votes_damaged};
-use crate::control::records::{Operations, RecordSet};
+use super::operations_record::Operations;
+use super::records::RecordSet;
+use super::replica_status::{is_lost_role, votes_damaged};
 use crate::placement::model::{Disk, NodeRole};
 
 /// Time for which the node set must be unchanged before rebalancing, since nodes join and restart
@@ -279,7 +280,7 @@ impl ObservedState {
     /// Backdates each node's outage from this controller's first observation (`began`) to the last
     /// possible contact with any node, so that the grace period survives a change of controller.
     /// Applies only once all reachable nodes have reported. Another unreachable node may have had
-    /// contact until it dropped out itself, so news of it can move the start forward.
+    /// contact until it dropped out itself, so a report of it can move the start forward.
     pub(super) fn silent_since(
         &self,
         map: &v1::ShardMap,
@@ -418,7 +419,7 @@ mod tests {
     #[test]
     fn replica_is_lost_only_while_reported_lost() {
         let absent = |replica| {
-            let role = crate::control::commands::membership::ABSENT.to_owned();
+            let role = crate::control::replica_status::ABSENT.to_owned();
             v1::GroupStatus { replica, role, ..Default::default() }.encode_to_vec().into()
         };
         let report = |replicas: &[u64]| peer::NodeReport {

@@ -1,9 +1,15 @@
-//! OVERVIEW
+//! Runs the control loops, which compare the records with the observed state and take the next
+//! step.
+//!
+//! `node_reports`, `leaders`, `replicas` and `reshape` act only on the meta group's leader.
+//! `keyspaces` acts on every node.
 
-pub(crate) mod node_reports;
-pub(crate) mod leaders;
-pub(crate) mod replicas;
-pub(crate) mod reshape;
-pub(crate) mod replica_failpoints;
-pub(crate) mod reshape_failpoints;
-pub(crate) mod auto_reshape;
+mod keyspaces;
+mod node_reports;
+mod leaders;
+mod shard_job;
+mod replica_failpoints;
+mod replicas;
+mod auto_reshape;
+pub(super) mod reshape_failpoints;
+mod reshape;

@@ -6,13 +6,12 @@
 //!
 //! | key | value |
 //! |---|---|
-//! | `shard_map` | `coracle.v1.ShardMap`: shards, nodes, keyspaces, and the map's epoch |
+//! | `map` | `coracle.v1.ShardMap`: shards, nodes, keyspaces, and the map's epoch |
 //! | `ids` | `coracle.peer.v1.IdCounters`: the next id of each kind |
-//!
 //! | `leaving` | `coracle.peer.v1.LeavingReplicas`: replicas out of the map but not yet destroyed |
-//! | `operations_record` | `coracle.peer.v1.Operations`: operations and balancer settings |
+//! | `operations` | `coracle.peer.v1.Operations`: operations and balancer settings |
 //!
-//! All four change in one batch, conditional on the version of `shard_map` that was read. So controllers
+//! All four change in one batch, conditional on the version of `map` that was read. So controllers
 //! never overwrite each other, and an epoch identifies exactly one map.
 
 use std::sync::Arc;
@@ -33,7 +32,7 @@ use coracle_raft::state_machine::ReadView;
 use prost::Message;
 use tokio::time::Instant;
 
-pub use super::operations_record::Operations;
+use super::operations_record::Operations;
 
 /// Timeout of an update: one Raft round, plus possibly an election.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -271,6 +270,11 @@ fn read(state: &ReadView) -> Result<RecordSet, RecordsError> {
             .map_err(|error| unreadable(&error))?,
         version: map.version,
     })
+}
+
+/// Returns whether the map records a replica as a voter.
+pub(super) fn is_voter(replica: &v1::Replica) -> bool {
+    replica.role() == v1::ReplicaRole::Voter
 }
 
 #[cfg(test)]

@@ -2,7 +2,8 @@
 
 use coracle_proto::{peer, v1};
 
-use crate::control::records::{Operations, RecordSet};
+use super::operations_record::Operations;
+use super::records::RecordSet;
 
 pub(super) fn voter(id: u64, node: u64) -> v1::Replica {
     v1::Replica { id, node, role: v1::ReplicaRole::Voter.into(), ..Default::default() }

@@ -325,7 +325,8 @@ impl Assignment {
 
     /// Counts the slots that are not on their initial nodes.
     pub(super) fn moved(&self) -> usize {
-        let news = |item: &Item| item.on.iter().filter(|node| !item.initial.contains(node)).count();
-        self.items.iter().map(news).sum()
+        let added =
+            |item: &Item| item.on.iter().filter(|node| !item.initial.contains(node)).count();
+        self.items.iter().map(added).sum()
     }
 }

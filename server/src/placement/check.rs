@@ -4,6 +4,7 @@
 //! order as a cluster would, then checks the result. `best` proves optimality where the planner
 //! claims it.
 
+mod state;
 mod best;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,68 +13,11 @@ use std::time::Duration;
 use coracle_proto::shard_map::{NodeId, ShardId};
 
 use super::model::{
-    ClusterView, Goal, Move, NodeRole, NodeView, PlacementPlan, PlanSettings, PlanStep,
-    ShardPlacement, ShardView, Spread, Stall, Transfer, Voter,
+    ClusterView, Move, NodeRole, NodeView, PlacementPlan, PlanSettings, PlanStep, ShardPlacement,
+    ShardView, Spread, Stall, Transfer, Voter,
 };
-
-/// A defect in a plan.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum PlanError {
-    /// The plan is for another shard map.
-    #[error("the plan is for another epoch")]
-    Epoch,
-    /// A step cannot be executed at its position.
-    #[error("step {at} (shard {shard}): {why}")]
-    Step {
-        /// Step index, from 0.
-        at: usize,
-        /// Its shard.
-        shard: ShardId,
-        /// The obstacle.
-        why: &'static str,
-    },
-    /// A shard's final placement is invalid.
-    #[error("shard {shard}: {why}")]
-    Shard {
-        /// The shard.
-        shard: ShardId,
-        /// The violation.
-        why: &'static str,
-    },
-    /// A summary figure of the plan is wrong.
-    #[error("the plan's {what} is wrong")]
-    Sum {
-        /// Name of the figure.
-        what: &'static str,
-    },
-    /// A better placement exists, or an equal one with fewer moves.
-    #[error("{what} could be better")]
-    NotBest {
-        /// Replicas or leaders.
-        what: &'static str,
-    },
-    /// A stall is missing or spurious.
-    #[error("wrongly reported stalls: {what}")]
-    Stalls {
-        /// Kind of stall.
-        what: &'static str,
-    },
-}
-
-/// State of a shard while the plan executes.
-#[derive(Clone)]
-struct ShardState<'a> {
-    shard: &'a ShardView,
-    voters: BTreeMap<NodeId, Option<Voter>>,
-    leader: Option<NodeId>,
-}
-
-struct PlanChecker<'a> {
-    view: &'a ClusterView,
-    settings: &'a PlanSettings,
-    plan: &'a PlacementPlan,
-    nodes: BTreeMap<NodeId, &'a NodeView>,
-}
+pub use state::PlanError;
+use state::{PlanChecker, ShardState};
 
 /// Verifies a plan from [`super::plan()`].
 pub fn check(
@@ -95,39 +39,12 @@ pub fn check(
 }
 
 impl<'a> PlanChecker<'a> {
-    fn role(&self, node: NodeId) -> NodeRole {
-        self.nodes.get(&node).map_or(NodeRole::Lost, |node| node.role)
-    }
-
-    /// Returns the shard's leader if it is a reachable voter.
-    fn leader(&self, shard: &ShardView) -> Option<NodeId> {
-        let leader = shard.leader?;
-        let votes = shard.voters.iter().any(|seat| seat.node == leader);
-        let answers =
-            matches!(self.role(leader), NodeRole::Serves | NodeRole::Keeps | NodeRole::Leaves);
-        (votes && answers).then_some(leader)
-    }
-
-    fn quorum_lost(&self, shard: &ShardView) -> bool {
-        let alive =
-            shard.voters.iter().filter(|seat| self.role(seat.node) != NodeRole::Lost).count();
-        !shard.voters.is_empty() && alive < shard.voters.len() / 2 + 1
-    }
-
-    /// Returns the nodes eligible for a shard's unpinned replicas.
-    fn eligible(&self, shard: &ShardView) -> BTreeSet<NodeId> {
-        let here = |node: NodeId| shard.voters.iter().any(|seat| seat.node == node);
-        let nodes = self.nodes.values().filter(|node| node.role == NodeRole::Serves);
-        let free = nodes.filter(|node| !shard.learners.contains(&node.id) || here(node.id));
-        free.map(|node| node.id).collect()
-    }
-
     /// Executes the plan.
     fn execute(&self) -> Result<BTreeMap<ShardId, ShardState<'a>>, PlanError> {
         let mut states: BTreeMap<ShardId, ShardState> = BTreeMap::new();
         for shard in &self.view.shards {
             let voters: BTreeMap<NodeId, Option<Voter>> =
-                shard.voters.iter().map(|seat| (seat.node, Some(*seat))).collect();
+                shard.voters.iter().map(|voter| (voter.node, Some(*voter))).collect();
             if voters.len() != shard.voters.len() {
                 return Err(PlanError::Shard { shard: shard.id, why: "two voters on one node" });
             }
@@ -267,7 +184,7 @@ impl<'a> PlanChecker<'a> {
             return Err(PlanError::Sum { what: "lower bound" });
         }
         let before = self.view.shards.iter().map(|shard| {
-            (shard, shard.voters.iter().map(|seat| seat.node).collect::<Vec<_>>(), shard.leader)
+            (shard, shard.voters.iter().map(|voter| voter.node).collect::<Vec<_>>(), shard.leader)
         });
         let after = states.values().map(|state| {
             let leader = plan.wanted[&state.shard.id].leader;
@@ -342,8 +259,8 @@ impl<'a> PlanChecker<'a> {
     /// Returns how many replicas a shard can have on eligible nodes, and how many of them are
     /// pinned.
     fn possible(&self, shard: &ShardView) -> (usize, usize) {
-        let count = |duties: &[NodeRole]| {
-            shard.voters.iter().filter(|seat| duties.contains(&self.role(seat.node))).count()
+        let count = |roles: &[NodeRole]| {
+            shard.voters.iter().filter(|voter| roles.contains(&self.role(voter.node))).count()
         };
         let replicas = self.settings.voters();
         let spare = replicas.saturating_sub(count(&[NodeRole::Serves]));
@@ -392,9 +309,5 @@ impl<'a> PlanChecker<'a> {
             return wrong("shards without an eligible leader");
         }
         Ok(())
-    }
-
-    fn goal(&self) -> Goal {
-        self.settings.goal
     }
 }

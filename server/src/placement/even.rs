@@ -130,11 +130,11 @@ impl SwapSearch<'_> {
             }
         };
         for b in open(assignment).filter(|b| self.fullness(*b) < self.fullness(a)) {
-            let news = slots[b].iter().copied().filter(|item| is_new(assignment, *item, b));
-            let news: Vec<usize> = news.collect();
+            let added = slots[b].iter().copied().filter(|item| is_new(assignment, *item, b));
+            let added: Vec<usize> = added.collect();
             for there in slots[a].iter().copied().filter(|item| can_place(assignment, *item, b)) {
                 self.shift(there, a, b).into_iter().for_each(&mut consider);
-                self.near(there, a, b, &news).for_each(&mut consider);
+                self.near(there, a, b, &added).for_each(&mut consider);
                 if paid || is_new(assignment, there, a) {
                     self.near(there, a, b, &slots[b]).for_each(&mut consider);
                 }

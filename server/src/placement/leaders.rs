@@ -73,7 +73,8 @@ pub(super) fn choose(
 
 /// Returns a shard's leader if it is reachable and so can transfer leadership.
 pub(super) fn known_leader(shard: &ShardView, nodes: &NodeIndex) -> Option<NodeId> {
-    let leader = shard.leader.filter(|leader| shard.voters.iter().any(|seat| seat.node == *leader));
+    let leader =
+        shard.leader.filter(|leader| shard.voters.iter().any(|voter| voter.node == *leader));
     leader.filter(|leader| !matches!(nodes.role(*leader), NodeRole::Absent | NodeRole::Lost))
 }
 
@@ -115,7 +116,8 @@ fn by_count(candidates: &[LeaderOptions], nodes: &NodeIndex, goal: Goal) -> Vec<
     assignment.items.iter().map(|item| item.on.first().copied()).collect()
 }
 
-/// Load-based leader assignment. A shard weighs its load times [`IDLE_DIVISOR`], plus the mean load.
+/// Load-based leader assignment. A shard weighs its load times [`IDLE_DIVISOR`], plus the mean
+/// load.
 struct LeaderLoads<'a> {
     candidates: &'a [LeaderOptions],
     sizes: Vec<i128>,

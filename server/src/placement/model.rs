@@ -371,8 +371,8 @@ impl ClusterView {
     pub fn after(&self, plan: &PlacementPlan) -> ClusterView {
         let mut view = self.clone();
         view.epoch.0 += 1;
-        let seats = self.shards.iter().flat_map(|shard| &shard.voters);
-        let mut next = seats.map(|seat| seat.replica.0).max().unwrap_or(0);
+        let voters = self.shards.iter().flat_map(|shard| &shard.voters);
+        let mut next = voters.map(|voter| voter.replica.0).max().unwrap_or(0);
         let places: BTreeMap<ShardId, usize> =
             view.shards.iter().enumerate().map(|(at, shard)| (shard.id, at)).collect();
         for step in &plan.steps {
@@ -387,7 +387,7 @@ impl ClusterView {
                         shard.voters.push(Voter { replica: ReplicaId(next), node });
                     }
                     if let Some(from) = change.from {
-                        shard.voters.retain(|seat| *seat != from);
+                        shard.voters.retain(|voter| *voter != from);
                         if shard.leader == Some(from.node) {
                             shard.leader = change.successor;
                         }

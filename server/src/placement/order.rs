@@ -33,7 +33,7 @@ pub(super) fn order(
     let mut queue: Vec<(Move, usize)> = Vec::new();
     let mut voters = BTreeMap::new();
     for shard in &view.shards {
-        let now = shard.voters.iter().map(|seat| seat.node);
+        let now = shard.voters.iter().map(|voter| voter.node);
         voters.insert(shard.id, now.collect::<Vec<NodeId>>());
         let Some(wanted) = wanted.get(&shard.id) else { continue };
         let moves = moves(shard, wanted, &nodes, settings);
@@ -81,12 +81,12 @@ fn moves(
     nodes: &NodeIndex,
     settings: &PlanSettings,
 ) -> Vec<Move> {
-    let is_voter = |node: &NodeId| shard.voters.iter().any(|seat| seat.node == *node);
+    let is_voter = |node: &NodeId| shard.voters.iter().any(|voter| voter.node == *node);
     let mut come: Vec<NodeId> = wanted.iter().copied().filter(|node| !is_voter(node)).collect();
-    let goes = shard.voters.iter().copied().filter(|seat| !wanted.contains(&seat.node));
+    let goes = shard.voters.iter().copied().filter(|voter| !wanted.contains(&voter.node));
     let mut goes: Vec<Voter> = goes.collect();
-    goes.sort_by_key(|seat| {
-        (shard.leader == Some(seat.node), removal_reason(seat.node, nodes), seat.node)
+    goes.sort_by_key(|voter| {
+        (shard.leader == Some(voter.node), removal_reason(voter.node, nodes), voter.node)
     });
     let zone = |node: NodeId| nodes.index(node).map(|at| nodes.zones[at]);
     let change = |from: Option<Voter>, to: Option<NodeId>, why| Move {
@@ -148,7 +148,7 @@ fn zones_or_balance(
         let pair = |at: usize| zones[..at].iter().filter(|other| **other == zones[at]).count();
         (0..zones.len()).map(pair).sum()
     };
-    let now = pairs(&mut shard.voters.iter().map(|seat| seat.node));
+    let now = pairs(&mut shard.voters.iter().map(|voter| voter.node));
     if pairs(&mut wanted.iter().copied()) < now { MoveReason::Zones } else { MoveReason::Balance }
 }
 

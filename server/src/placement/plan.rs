@@ -94,7 +94,7 @@ pub fn truncate_plan(
     let steps = plan.steps.iter().filter(|step| matches!(step, PlanStep::Move(_))).take(moves_max);
     let first = PlacementPlan { steps: steps.cloned().collect(), ..plan.clone() };
     let after = view.after(&first).shards.into_iter().map(|shard| {
-        let voters = shard.voters.iter().map(|seat| seat.node).collect();
+        let voters = shard.voters.iter().map(|voter| voter.node).collect();
         (shard.id, ShardPlacement { voters, leader: None })
     });
     let made = plan_towards(view, &after.collect(), settings);
@@ -150,7 +150,7 @@ fn assemble(
     });
     let wanted: BTreeMap<ShardId, ShardPlacement> = wanted.collect();
     let before = view.shards.iter().map(|shard| {
-        let voters = shard.voters.iter().map(|seat| seat.node).collect();
+        let voters = shard.voters.iter().map(|voter| voter.node).collect();
         (shard.id, ShardPlacement { voters, leader: shard.leader })
     });
     PlacementPlan {

@@ -127,7 +127,7 @@ pub(super) fn choose(
     };
     for ((shard, sorted), item) in shards.iter().zip(&sorted).zip(&assignment.items) {
         let mut voters: Vec<NodeId> = match sorted.quorum_lost {
-            true => shard.voters.iter().map(|seat| seat.node).collect(),
+            true => shard.voters.iter().map(|voter| voter.node).collect(),
             false => {
                 let slots = item.on.iter().chain(&item.pinned);
                 slots.map(|node| nodes.views[*node].id).collect()
@@ -147,14 +147,14 @@ pub(super) fn choose(
 
 /// Returns whether too many voters are lost for a membership change.
 pub(super) fn quorum_lost(shard: &ShardView, nodes: &NodeIndex) -> bool {
-    let lost = shard.voters.iter().filter(|seat| nodes.role(seat.node) == NodeRole::Lost).count();
+    let lost = shard.voters.iter().filter(|voter| nodes.role(voter.node) == NodeRole::Lost).count();
     lost > 0 && 2 * lost >= shard.voters.len()
 }
 
 fn sort(shard: &ShardView, nodes: &NodeIndex, replicas: usize) -> VotersByRole {
     let mut sorted = VotersByRole::default();
     let (mut absent, mut lost) = (Vec::new(), Vec::new());
-    let mut voters: Vec<NodeId> = shard.voters.iter().map(|seat| seat.node).collect();
+    let mut voters: Vec<NodeId> = shard.voters.iter().map(|voter| voter.node).collect();
     voters.sort_unstable();
     for voter in voters {
         match (nodes.role(voter), nodes.index(voter)) {
@@ -220,12 +220,12 @@ fn lower_bound(assignment: &Assignment, proof: &Proof, goal: Goal) -> usize {
     }
     let (mut gain, mut stay) = (0, 0);
     for node in (0..assignment.nodes.len()).filter(|node| assignment.nodes[*node].open) {
-        let homes =
+        let existing =
             assignment.items.iter().filter(|item| item.initial.contains(&node)).count() as u64;
         let (low, high) = proof.slot_range(assignment, node);
         let base = assignment.nodes[node].base;
-        gain += low.saturating_sub(base + homes) as usize;
-        stay += homes.min(high - base) as usize;
+        gain += low.saturating_sub(base + existing) as usize;
+        stay += existing.min(high - base) as usize;
     }
     let stay_by_zones: usize =
         assignment.items.iter().map(|item| kept_by_zones(item, assignment)).sum();
@@ -237,20 +237,22 @@ fn kept_by_zones(item: &Item, assignment: &Assignment) -> usize {
     let zone = |node: usize| assignment.nodes[node].zone;
     let zones = assignment.nodes.iter().map(|node| node.zone + 1).max().unwrap_or(0);
     let mut slots = vec![0_usize; zones];
-    let (mut homes, mut free) = (vec![0_usize; zones], vec![0_usize; zones]);
+    let (mut existing, mut free) = (vec![0_usize; zones], vec![0_usize; zones]);
     item.pinned.iter().for_each(|node| slots[zone(*node)] += 1);
-    item.initial.iter().for_each(|node| homes[zone(*node)] += 1);
+    item.initial.iter().for_each(|node| existing[zone(*node)] += 1);
     let may = (0..assignment.nodes.len()).filter(|node| item.eligible[*node]);
     may.for_each(|node| free[zone(node)] += 1);
     let mut kept = 0;
     for _ in 0..item.want {
         let zones = (0..zones).filter(|zone| free[*zone] > 0);
         // The emptiest zone, preferring one with an existing slot.
-        let Some(zone) = zones.min_by_key(|zone| (slots[*zone], homes[*zone] == 0)) else { break };
+        let Some(zone) = zones.min_by_key(|zone| (slots[*zone], existing[*zone] == 0)) else {
+            break;
+        };
         slots[zone] += 1;
         free[zone] -= 1;
-        if homes[zone] > 0 {
-            homes[zone] -= 1;
+        if existing[zone] > 0 {
+            existing[zone] -= 1;
             kept += 1;
         }
     }

@@ -12,25 +12,18 @@ use prost::Message;
 use tokio::time::Instant;
 use v1::{NodeState, OperationControl, OperationKind, OperationState};
 
-use crate::control::controller::{Controller, done, refused};
-use crate::control::decide::balancer::{
-    self, balancing, plan_within, planned, schedule, settings, to_proto, view,
-};
+use crate::control::controller::Controller;
+use crate::control::decide::balancer::{balancing, schedule};
 use crate::control::decide::operations::{self, OperationSpec};
-use crate::control::decide::reshape;
+use crate::control::decide::planning::{self, plan_within, planned, settings, to_proto, view};
+use crate::control::decide::{merge_step, reshape, reshape_records};
 use crate::control::failpoints::Failpoint;
 use crate::control::observed::UNREACHABLE_AFTER;
 use crate::control::operations_record::is_active;
 use crate::control::records::{RecordSet, RecordsError};
+use crate::control::reply::{Refusal, conflict, encode, refused, refused_for};
 use crate::placement::model::{Goal, Stall};
 use crate::placement::truncate_plan;
-
-/// Reason code and message of a refused request.
-pub(in crate::control) type Refusal = (Reason, String);
-
-pub(in crate::control) fn conflict(why: impl Into<String>) -> Refusal {
-    (Reason::Conflict, why.into())
-}
 
 impl Controller {
     /// Sends an operator's request to the controller. Callable on any node.
@@ -70,14 +63,14 @@ impl Controller {
 
     async fn handle_plan(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
         let request: v1::PlanRebalanceRequest = decode(bytes)?;
-        let snapshot = self.records.load().await.map_err(|error| done(Err(error), self))?;
+        let snapshot = self.records.load().await.map_err(|error| self.reply(Err(error)))?;
         let (known, now) = (self.observed.lock().clone(), Instant::now());
         let mut view = view(&snapshot, &known, now, false);
         for asked in &request.weights {
             check_weight(asked)?;
             let node = view.nodes.iter_mut().find(|node| node.id.0 == asked.node);
             let node = node.ok_or_else(|| unknown_node(asked.node))?;
-            node.weight = balancer::weight(asked.weight);
+            node.weight = planning::weight(asked.weight);
         }
         let threshold = request.threshold.unwrap_or(snapshot.operations.threshold);
         let settings = settings(&snapshot, &known, Goal::Balance);
@@ -91,7 +84,7 @@ impl Controller {
 
     async fn handle_operations(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
         let request: v1::ListOperationsRequest = decode(bytes)?;
-        let snapshot = self.records.load().await.map_err(|error| done(Err(error), self))?;
+        let snapshot = self.records.load().await.map_err(|error| self.reply(Err(error)))?;
         let wanted =
             |operation: &&v1::ClusterOperation| request.id == 0 || operation.id == request.id;
         let operations = snapshot.operations.list.iter().rev().filter(wanted).cloned().collect();
@@ -306,18 +299,13 @@ impl Controller {
         if let RecordsError::Invalid(why) = &error {
             return refused_for(Reason::InvalidArgument, why);
         }
-        done(Err(error), self)
+        self.reply(Err(error))
     }
 }
 
 /// Encodes a refusal as a string, the only error type of a records change.
 fn packed((reason, why): Refusal) -> String {
     format!("{}\n{why}", reason.as_str())
-}
-
-pub(in crate::control) fn refused_for(reason: Reason, why: &str) -> peer::CommandDone {
-    let (reason, error) = (reason.as_str().to_owned(), why.to_owned());
-    peer::CommandDone { error, reason, ..Default::default() }
 }
 
 fn unknown_node(id: u64) -> peer::CommandDone {
@@ -335,10 +323,6 @@ fn check_weight(asked: &v1::NodeWeight) -> Result<(), peer::CommandDone> {
 fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, peer::CommandDone> {
     M::decode(bytes)
         .map_err(|error| refused_for(Reason::InvalidArgument, &format!("not a request: {error}")))
-}
-
-pub(in crate::control) fn encode(message: &impl Message) -> Result<Bytes, peer::CommandDone> {
-    Ok(message.encode_to_vec().into())
 }
 
 fn find_node(snapshot: &RecordSet, id: u64) -> Option<&v1::Node> {
@@ -400,7 +384,7 @@ fn begin_undo(
     }
     if found.split.is_some() || found.merge.is_some() {
         snapshot.operations.manual = true;
-        return reshape::begin_undo(snapshot, found, now_ms).map_err(conflict);
+        return reshape_records::begin_undo(snapshot, found, now_ms).map_err(conflict);
     }
     let work = operations::reversed(found);
     if work.moves.is_empty() {
@@ -459,7 +443,7 @@ pub(in crate::control) fn control(
     if found.kind() == OperationKind::Balance && request.control() == OperationControl::Cancel {
         snapshot.operations.manual = true;
     }
-    if request.control() == OperationControl::Cancel && reshape::is_decided(&found) {
+    if request.control() == OperationControl::Cancel && merge_step::is_decided(&found) {
         let why = format!("operation {} can no longer be cancelled", found.id);
         return Err(conflict(why));
     }

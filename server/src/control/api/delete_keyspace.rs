@@ -1,8 +1,8 @@
 //! Records the deletion of keyspaces in the shard map.
 //!
 //! Deletion takes two changes. The first renames the keyspace, which frees its name and hides it
-//! from clients. The second removes it once its keys are gone (see `node::emptying`). Ids are never
-//! reused, so a removed keyspace stays unreachable.
+//! from clients. The second removes it once its keys are gone (see `node::keyspace_cleanup`). Ids
+//! are never reused, so a removed keyspace stays unreachable.
 
 use bytes::Bytes;
 use coracle_proto::reason::Reason;
@@ -14,9 +14,10 @@ use prost::Message;
 use tokio::time::Instant;
 
 use super::keyspaces::keyspace_of;
-use crate::control::controller::{Controller, PUBLISH_TIMEOUT, done, refused};
+use crate::control::controller::{Controller, PUBLISH_TIMEOUT};
 use crate::control::observed::UNREACHABLE_AFTER;
 use crate::control::records::RecordsError;
+use crate::control::reply::refused;
 
 impl Controller {
     /// Deletes a keyspace through the controller. Callable on any node.
@@ -55,7 +56,7 @@ impl Controller {
     /// writes for a new keyspace to the deleted one of the same name, where they would be lost. The
     /// error is retryable.
     pub(in crate::control) async fn publish_deletions(&self) -> Result<(), peer::CommandDone> {
-        let map = self.records.load().await.map_err(|error| done(Err(error), self))?.map;
+        let map = self.records.load().await.map_err(|error| self.reply(Err(error)))?.map;
         if map.keyspaces.iter().all(|there| there.revision != REVISION_DELETED) {
             return Ok(());
         }

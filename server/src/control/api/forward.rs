@@ -11,9 +11,8 @@ use peer::cluster_command::Kind;
 use peer::elastic::Kind as Elastic;
 use tokio::time::Instant;
 
-use crate::control::controller::{
-    COMMAND_TIMEOUT, CommandError, CommandTarget, Controller, RECONCILE_INTERVAL,
-};
+use crate::control::controller::{COMMAND_TIMEOUT, Controller, RECONCILE_INTERVAL};
+use crate::control::interfaces::{CommandError, CommandTarget};
 
 impl Controller {
     /// Retries a command on the controller until it succeeds or fails permanently. The error says
@@ -102,12 +101,6 @@ impl CommandOutcome {
         );
         let reason = Reason::OutcomeUnknown.as_str().to_owned();
         peer::CommandDone { error, reason, unknown: true, ..refused }
-    }
-}
-
-impl From<CommandError> for peer::CommandDone {
-    fn from(lost: CommandError) -> peer::CommandDone {
-        peer::CommandDone { error: lost.why, unknown: lost.was_sent, ..Default::default() }
     }
 }
 

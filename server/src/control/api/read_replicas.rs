@@ -3,18 +3,18 @@
 //! The reply previews the resulting changes, which reconciliation then executes.
 
 use bytes::Bytes;
-use coracle_proto::limits;
 use coracle_proto::reason::Reason;
 use coracle_proto::shard_map::NodeId;
-use coracle_proto::{peer, v1};
+use coracle_proto::{limits, peer, v1};
 use peer::cluster_command::Kind;
 use prost::Message;
 use tokio::time::Instant;
 
-use crate::control::controller::{Controller, done, refused};
+use crate::control::controller::Controller;
 use crate::control::decide::replica_records::{Constraints, planned, to_proto};
 use crate::control::observed::UNREACHABLE_AFTER;
 use crate::control::records::{RecordSet, RecordsError};
+use crate::control::reply::refused;
 
 impl Controller {
     /// Sets a zone's read replica count through the controller. Callable on any node.
@@ -79,7 +79,7 @@ impl Controller {
                 reason: Reason::InvalidArgument.as_str().to_owned(),
                 ..Default::default()
             },
-            Err(error) => done(Err(error), self),
+            Err(error) => self.reply(Err(error)),
         }
     }
 }

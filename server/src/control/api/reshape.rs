@@ -6,11 +6,11 @@ use bytes::Bytes;
 use coracle_proto::reason::Reason;
 use coracle_proto::{peer, v1};
 
-use crate::control::api::admin::{conflict, encode, refused_for};
-use crate::control::controller::{Controller, done};
-use crate::control::decide::auto_split;
-use crate::control::decide::reshape::{self, SplitSpec};
+use crate::control::controller::Controller;
+use crate::control::decide::reshape_records::{self, SplitSpec};
+use crate::control::decide::{auto_split, merge_step, reshape};
 use crate::control::records::RecordSet;
+use crate::control::reply::{conflict, encode, refused_for};
 
 impl Controller {
     /// Handles a split request.
@@ -20,7 +20,7 @@ impl Controller {
         id: u64,
     ) -> Result<Bytes, peer::CommandDone> {
         let request = request?;
-        let snapshot = self.records.load().await.map_err(|error| done(Err(error), self))?;
+        let snapshot = self.records.load().await.map_err(|error| self.reply(Err(error)))?;
         if let Some(operation) = begun_before(&snapshot, id) {
             return encode(&split_retry_reply(&snapshot, operation));
         }
@@ -54,14 +54,14 @@ impl Controller {
             bytes,
         };
         if request.validate_only {
-            let free = reshape::check_free(&snapshot, &[shard.id]);
+            let free = reshape_records::check_free(&snapshot, &[shard.id]);
             free.map_err(|why| refused_for(Reason::Conflict, &why))?;
             return encode(&response);
         }
         let now_ms = self.records.now_ms();
         let work = SplitSpec { shard: shard.id, at, by, ..SplitSpec::default() };
         let begun = self.change_once(id, |snapshot| {
-            reshape::begin_split(snapshot, work, now_ms).map_err(conflict)
+            reshape_records::begin_split(snapshot, work, now_ms).map_err(conflict)
         });
         response.operation = Some(begun.await?);
         encode(&response)
@@ -74,13 +74,13 @@ impl Controller {
         id: u64,
     ) -> Result<Bytes, peer::CommandDone> {
         let request = request?;
-        let snapshot = self.records.load().await.map_err(|error| done(Err(error), self))?;
+        let snapshot = self.records.load().await.map_err(|error| self.reply(Err(error)))?;
         if let Some(operation) = begun_before(&snapshot, id) {
             return encode(&merge_retry_reply(&snapshot, operation));
         }
         let (left, right) = (find(&snapshot, request.left)?, find(&snapshot, request.right)?);
         let pair = (left.id, right.id);
-        let checked = reshape::check_merge(&snapshot, pair);
+        let checked = reshape_records::check_merge(&snapshot, pair);
         let checked = checked.map_err(|why| refused_for(Reason::InvalidArgument, &why));
         checked?;
         let (copies, is_cleaned) = {
@@ -89,10 +89,10 @@ impl Controller {
             (bytes, known.cleaned.contains(&right.id))
         };
         // A size that includes out-of-range keys is not checked.
-        let sized = reshape::check_size(right.id, if is_cleaned { copies } else { 0 });
+        let sized = merge_step::check_size(right.id, if is_cleaned { copies } else { 0 });
         sized.map_err(|why| refused_for(Reason::Conflict, &why))?;
         let moves =
-            reshape::colocation_moves(left, right).into_iter().map(|(from_node, to_node)| {
+            merge_step::colocation_moves(left, right).into_iter().map(|(from_node, to_node)| {
                 let bytes = if to_node == 0 { 0 } else { copies };
                 v1::PlannedMove { shard: right.id, from_node, to_node, bytes }
             });
@@ -103,13 +103,13 @@ impl Controller {
             end: right.end,
         };
         if request.validate_only {
-            let free = reshape::check_free(&snapshot, &[left.id, right.id]);
+            let free = reshape_records::check_free(&snapshot, &[left.id, right.id]);
             free.map_err(|why| refused_for(Reason::Conflict, &why))?;
             return encode(&response);
         }
         let now_ms = self.records.now_ms();
         let begun = self.change_once(id, |snapshot| {
-            reshape::begin_merge(snapshot, pair, 0, now_ms).map_err(conflict)
+            reshape_records::begin_merge(snapshot, pair, 0, now_ms).map_err(conflict)
         });
         response.operation = Some(begun.await?);
         encode(&response)

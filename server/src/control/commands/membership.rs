@@ -17,27 +17,10 @@ use peer::cluster_command::Kind;
 use prost::Message;
 use tokio::time::Instant;
 
-use crate::control::controller::{
-    COMMAND_TIMEOUT, CommandTarget, Controller, PUBLISH_TIMEOUT, refused,
-};
-
-/// Reported role of a replica that exists but does not run, or runs with damaged files.
-pub(in crate::control) const DAMAGED: &str = "recovering";
-/// Reported role of a replica that is missing.
-pub(in crate::control) const ABSENT: &str = "absent";
-
-/// Reported role of a replica that ran and has stopped.
-pub(in crate::control) const STOPPED: &str = "stopped";
-
-/// Returns whether a replica with this role will not recover on its own.
-pub(in crate::control) fn is_lost_role(role: &str) -> bool {
-    [DAMAGED, ABSENT, STOPPED].contains(&role)
-}
-
-/// Returns whether a damaged replica still votes. One that does not run reports no term.
-pub(in crate::control) fn votes_damaged(status: &v1::GroupStatus) -> bool {
-    status.role == DAMAGED && status.term > 0
-}
+use crate::control::controller::{COMMAND_TIMEOUT, Controller, PUBLISH_TIMEOUT};
+use crate::control::interfaces::CommandTarget;
+use crate::control::replica_status::{ABSENT, DAMAGED};
+use crate::control::reply::refused;
 
 /// Returns the local leader's view of a group's members; empty on a follower.
 pub(in crate::control) fn member_statuses(group: &Group) -> Vec<v1::MemberStatus> {

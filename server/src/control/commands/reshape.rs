@@ -17,8 +17,9 @@ use peer::ReshapeStep;
 use prost::Message;
 use tokio::time::Instant;
 
-use crate::control::controller::{COMMAND_TIMEOUT, Controller, refused};
+use crate::control::controller::{COMMAND_TIMEOUT, Controller};
 use crate::control::decide::reshape;
+use crate::control::reply::refused;
 
 impl Controller {
     /// Executes a reshape command on the local leader, or prepares a split on any replica.

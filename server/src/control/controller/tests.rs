@@ -23,9 +23,9 @@ use tokio::time::{sleep, timeout};
 use v1::ReplicaRole;
 
 use super::*;
-use crate::control::commands::membership;
-use crate::control::decide::reshape;
-use crate::control::testing;
+use crate::control::decide::reshape_records;
+use crate::control::interfaces::CommandError;
+use crate::control::{replica_status, testing};
 
 /// Node that is reachable and answers probes, but hangs on all other commands.
 const HUNG_NODE: u64 = 2;
@@ -294,10 +294,10 @@ async fn hung_split_blocks_no_other() {
     map.shards.iter_mut().for_each(|shard| shard.replicas.truncate(1));
     let (cluster, _) = start(map).await;
     let begin = async |shard: u64, at: u64| {
-        let work = reshape::SplitSpec { shard, at, ..Default::default() };
+        let work = reshape_records::SplitSpec { shard, at, ..Default::default() };
         let begun = cluster
             .records
-            .change_all(|snapshot| reshape::begin_split(snapshot, work, 1).map(|_| true));
+            .change_all(|snapshot| reshape_records::begin_split(snapshot, work, 1).map(|_| true));
         begun.await.expect("no conflict");
     };
     let shards = async || cluster.records.load().await.expect("meta leader").map.shards.len();
@@ -331,7 +331,7 @@ async fn child_of_a_pending_split_is_not_lost() {
     cluster.map.update_from_proto(&map).expect("a valid map");
     let absent = || -> Vec<u64> {
         let statuses = cluster.replica_statuses(false).into_iter();
-        statuses.filter(|it| it.role == membership::ABSENT).map(|it| it.shard).collect()
+        statuses.filter(|it| it.role == replica_status::ABSENT).map(|it| it.shard).collect()
     };
     assert_eq!(absent(), [1, 2]);
     // The local replica of s1 has not applied the split that created s2.
@@ -375,4 +375,12 @@ async fn stalled_node_costs_init_one_timeout_per_round() {
     let round = timeout(COMMAND_TIMEOUT * 9 / 5, cluster.form_shards(&map, false));
     round.await.expect("the stalled node is asked once");
     assert_eq!(*cluster.created.lock(), BTreeSet::from([13, 14, 23, 24]));
+}
+
+#[test]
+fn pruned_nodes_are_found_among_known_nodes() {
+    let known = [1, 2, 9, 0, 4].map(|node| peer::KnownNode { node, ..Default::default() });
+    // n4 was pruned, n9 has just joined, and this node has never contacted most others.
+    let map = BTreeSet::from([1, 2, 3, 5, 6, 7, 8]);
+    assert_eq!(pruned_nodes(&map, &known), [4]);
 }

@@ -10,10 +10,11 @@ use coracle_proto::v1;
 use coracle_raft::group::MERGE_BYTES_MAX;
 use tokio::time::Instant;
 
-use super::reshape::{are_neighbours, begin_merge, set_automatic};
+use super::merge_step::are_neighbours;
+use super::reshape_records::{begin_merge, set_automatic};
 use crate::control::observed::ObservedState;
-use crate::control::operations_record::has_ended;
-use crate::control::records::{Operations, RecordSet};
+use crate::control::operations_record::{Operations, has_ended};
+use crate::control::records::RecordSet;
 
 /// Interval between checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);

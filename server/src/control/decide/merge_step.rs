@@ -17,7 +17,7 @@ use super::reshape::{
     ReshapeChange, ReshapeFacts, attempt, cancelled, command, failed, find, has_open_moves,
     is_paused, moves, must_pace, wait,
 };
-use crate::control::records::RecordSet;
+use crate::control::records::{RecordSet, is_voter};
 
 /// Failpoints between recording a freeze and the decision, plus a margin. Their pauses extend the
 /// freeze deadline.
@@ -146,10 +146,6 @@ fn pair_moves(
     [left, right].into_iter().any(|shard| moves(snapshot, shard, &seen.left_behind))
 }
 
-pub(in crate::control) fn is_voter(replica: &v1::Replica) -> bool {
-    replica.role() == v1::ReplicaRole::Voter
-}
-
 /// Returns the (from, to) nodes that colocate the right shard's voters with the left's; 0 means
 /// none.
 pub(in crate::control) fn colocation_moves(left: &v1::Shard, right: &v1::Shard) -> Vec<(u64, u64)> {
@@ -171,13 +167,13 @@ pub(in crate::control) fn colocation_moves(left: &v1::Shard, right: &v1::Shard) 
 /// Returns (shard, replica, node) of read replicas on nodes without the other shard. They are
 /// re-added after the merge.
 fn unpaired_learners(left: &v1::Shard, right: &v1::Shard) -> Vec<(u64, u64, u64)> {
-    let lone = |shard: &v1::Shard, other: &v1::Shard| -> Vec<(u64, u64, u64)> {
-        let lone = shard.replicas.iter().filter(|replica| {
+    let unmatched = |shard: &v1::Shard, other: &v1::Shard| -> Vec<(u64, u64, u64)> {
+        let unmatched = shard.replicas.iter().filter(|replica| {
             !is_voter(replica) && other.replicas.iter().all(|o| o.node != replica.node)
         });
-        lone.map(|replica| (shard.id, replica.id, replica.node)).collect()
+        unmatched.map(|replica| (shard.id, replica.id, replica.node)).collect()
     };
-    [lone(left, right), lone(right, left)].concat()
+    [unmatched(left, right), unmatched(right, left)].concat()
 }
 
 fn prepare(

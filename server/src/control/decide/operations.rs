@@ -15,8 +15,8 @@ use coracle_proto::{peer, v1};
 use v1::{NodeState, OperationKind, OperationState};
 
 use crate::control::observed::has_majority;
-use crate::control::operations_record::{has_ended, is_active};
-use crate::control::records::{Operations, RecordSet};
+use crate::control::operations_record::{Operations, has_ended, is_active};
+use crate::control::records::RecordSet;
 
 /// Maximum active operations; more get `CONFLICT`. Cluster-wide plans run alone, and other
 /// operations are few.

@@ -8,9 +8,9 @@ use coracle_proto::shard_map::{META_SHARD, NodeId, ReadReplicas, ReplicaId, Shar
 use coracle_proto::{peer, v1};
 use tokio::time::Instant;
 
+use super::operations::REPLICAS_AT_REST_MAX;
 use super::replica_backoff::Avoided;
-use crate::control::decide::operations::REPLICAS_AT_REST_MAX;
-use crate::control::records::RecordSet;
+use crate::control::records::{RecordSet, is_voter};
 use crate::placement::learners::{LearnerNode, LearnerPlan, LearnerShard, plan};
 
 /// Maximum joining replicas in the cluster. Each costs a leader a snapshot on top of client load.
@@ -56,10 +56,6 @@ pub(in crate::control) struct Constraints {
     pub(in crate::control) stalled: BTreeSet<u64>,
     /// Lost or full nodes. Their read replicas are removed once replacements have caught up.
     pub(in crate::control) shedding: BTreeSet<u64>,
-}
-
-pub(in crate::control) fn is_voter(replica: &v1::Replica) -> bool {
-    replica.role() == v1::ReplicaRole::Voter
 }
 
 /// Returns whether a shard has formed, so that its membership may change.

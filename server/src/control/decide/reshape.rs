@@ -1,4 +1,4 @@
-//! Decides the steps of split and merge operations.
+//! Defines the facts, actions, limits and conditions that split and merge decisions share.
 //!
 //! The decisions are pure functions of the records and of replica statuses. Each step is idempotent
 //! and recorded before it runs, so every controller decides alike.
@@ -19,21 +19,9 @@ use coracle_proto::{peer, v1};
 use peer::ReshapeStep;
 use v1::{MergeStep, OperationState, SplitStep};
 
-use super::merge_step::is_voter;
-pub(in crate::control) use super::merge_step::{
-    are_neighbours, check_size, colocation_moves, has_absorbed, is_decided, needed_by,
-};
-pub(in crate::control) use super::reshape_records::{
-    SplitSpec, apply_change, begin_merge, begin_split, begin_undo, check_free, check_merge,
-    set_automatic,
-};
-use crate::control::commands::membership::is_lost_role;
-use crate::control::decide::merge_step;
 use crate::control::operations_record::has_ended;
-pub(in crate::control) use crate::control::reconcile::reshape_failpoints::{
-    failpoint_after, failpoints_around,
-};
 use crate::control::records::RecordSet;
+use crate::control::replica_status::is_lost_role;
 
 /// Time for which the right shard may be frozen before the merge is cancelled.
 pub(in crate::control) const FREEZE_MAX_MS: u64 = 500;
@@ -194,43 +182,6 @@ pub(super) fn wait(why: impl Into<String>) -> Action {
     Action::Wait(why.into())
 }
 
-/// Returns the replicas to probe before the next decision.
-pub(in crate::control) fn to_probe(
-    snapshot: &RecordSet,
-    operation: &v1::ClusterOperation,
-) -> Vec<(u64, v1::Replica)> {
-    let of = |id: u64| {
-        let shard = find(snapshot, id);
-        shard.into_iter().flat_map(move |shard| shard.replicas.iter().map(move |r| (id, *r)))
-    };
-    if let Some(split) = &operation.split {
-        let children = split.replicas.iter().map(|replica| (split.child, *replica));
-        return match split.step() {
-            SplitStep::Split => of(split.shard).chain(children).collect(),
-            _ => Vec::new(),
-        };
-    }
-    let Some(merge) = &operation.merge else { return Vec::new() };
-    match merge.step() {
-        MergeStep::Gather if has_open_moves(operation) => Vec::new(),
-        MergeStep::Flush | MergeStep::End => of(merge.left).collect(),
-        _ => of(merge.left).chain(of(merge.right)).collect(),
-    }
-}
-
-/// Decides the next action.
-pub(in crate::control) fn next(
-    snapshot: &RecordSet,
-    operation: &v1::ClusterOperation,
-    seen: &ReshapeFacts,
-) -> Action {
-    match (&operation.split, &operation.merge) {
-        (Some(split), _) => split_next(snapshot, operation, split, seen),
-        (None, Some(merge)) => merge_step::next(snapshot, operation, merge, seen),
-        (None, None) => failed("neither a split nor a merge"),
-    }
-}
-
 pub(super) fn find(snapshot: &RecordSet, id: u64) -> Option<&v1::Shard> {
     snapshot.map.shards.iter().find(|shard| shard.id == id)
 }
@@ -297,69 +248,6 @@ pub(super) fn has_open_moves(operation: &v1::ClusterOperation) -> bool {
 
 pub(super) fn is_paused(operation: &v1::ClusterOperation) -> bool {
     operation.state() == OperationState::Paused
-}
-
-fn split_next(
-    snapshot: &RecordSet,
-    operation: &v1::ClusterOperation,
-    split: &v1::ShardSplit,
-    seen: &ReshapeFacts,
-) -> Action {
-    let Some(shard) = find(snapshot, split.shard) else {
-        return failed(format!("there is no shard s{} any more", split.shard));
-    };
-    if split.step() != SplitStep::Split {
-        return match () {
-            () if operation.cancelling => cancelled(),
-            () if is_paused(operation) => wait("paused"),
-            () if !is_inside(shard, split.at) => failed("the split point is no longer in the arc"),
-            // Repairs go first, even pending ones.
-            () if moves(snapshot, shard, &seen.left_behind)
-                || snapshot.operations.will_move(shard.id) =>
-            {
-                wait("waiting for the shard's replica moves to finish")
-            }
-            () if must_pace(snapshot, operation, seen.now_ms) => wait(PACING_MESSAGE),
-            () => {
-                let left_behind = seen.left_behind.clone();
-                Action::Record(ReshapeChange::PlanSplit { left_behind })
-            }
-        };
-    }
-    let Some(group) = seen.shard(split.shard) else {
-        return wait(format!("s{} does not answer", split.shard));
-    };
-    if group.epoch > split.epoch && group.end == split.at {
-        // Any replica of the child knows its initial epoch.
-        return match seen.shard(split.child) {
-            Some(child) => Action::Record(ReshapeChange::Split {
-                epoch: group.epoch,
-                child_epoch: child.epoch,
-                leader: seen.leader(split.shard),
-            }),
-            None => Action::Poll,
-        };
-    }
-    if group.epoch > split.epoch {
-        return Action::Record(ReshapeChange::SplitAgain { epoch: group.epoch });
-    }
-    let command = match operation.cancelling {
-        // Raises the epoch, which fences earlier commands.
-        true => command(operation, split.shard, ReshapeStep::Thaw, split.epoch),
-        false => {
-            let pair = |child: &v1::Replica| peer::ReplicaPair {
-                replica: child.replaces,
-                other: child.id,
-            };
-            peer::Reshape {
-                at: split.at,
-                other: split.child,
-                replicas: split.replicas.iter().map(pair).collect(),
-                ..command(operation, split.shard, ReshapeStep::Split, split.epoch)
-            }
-        }
-    };
-    Action::Send(Box::new(command))
 }
 
 pub(super) fn command(

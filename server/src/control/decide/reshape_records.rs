@@ -1,18 +1,19 @@
 //! Applies the start, steps and end of splits and merges to the records, each in one write with the
 //! map.
 //!
-//! Every change has a precondition ([`Precondition`]), which fails if another controller was faster.
+//! Every change has a [`Precondition`], which fails if another controller was faster.
 
 use coracle_proto::{peer, v1};
 use v1::{MergeStep, OperationKind, OperationState, SplitStep};
 
+use super::merge_step::{are_neighbours, is_decided};
+use super::operations;
 use super::reshape::{
-    ATTEMPTS_MAX, PREPARE_MAX_MS, Precondition, ReshapeChange, are_neighbours, attempt, find,
-    has_open_moves, is_decided, is_inside, is_voter, moves, must_pace,
+    ATTEMPTS_MAX, PREPARE_MAX_MS, Precondition, ReshapeChange, attempt, find, has_open_moves,
+    is_inside, moves, must_pace,
 };
-use crate::control::decide::operations;
 use crate::control::operations_record::has_ended;
-use crate::control::records::RecordSet;
+use crate::control::records::{RecordSet, is_voter};
 
 /// Maximum active splits and merges. Each probes all its replicas several times a second.
 const RESHAPES_MAX: usize = 16;

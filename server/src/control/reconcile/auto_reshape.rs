@@ -7,23 +7,19 @@ use tokio::time::Instant;
 use crate::control::controller::Controller;
 use crate::control::decide::auto_merge::{self, AutoMerge};
 use crate::control::decide::auto_split::{self, AutoSplit};
-use crate::control::decide::reshape::{self, SplitSpec};
+use crate::control::decide::reshape_records::{self, SplitSpec};
 use crate::control::failpoints::Failpoint;
 use crate::control::records::RecordSet;
 
 /// The controller's in-memory state for automatic splits and merges.
 #[derive(Default)]
-pub(in crate::control) struct AutoReshape {
+pub(super) struct AutoReshape {
     splits: AutoSplit,
     merges: AutoMerge,
 }
 
 impl Controller {
-    pub(in crate::control) async fn auto_reshape(
-        &self,
-        snapshot: &RecordSet,
-        memory: &mut AutoReshape,
-    ) {
+    pub(super) async fn auto_reshape(&self, snapshot: &RecordSet, memory: &mut AutoReshape) {
         self.auto_split(snapshot, &mut memory.splits).await;
         self.auto_merge(snapshot, &mut memory.merges).await;
     }
@@ -40,7 +36,7 @@ impl Controller {
                 let work = SplitSpec { shard: shard.id, at, by, automatic: true, undoes: 0 };
                 let now_ms = self.records.now_ms();
                 let begun = self.records.change_all(|snapshot| {
-                    reshape::begin_split(snapshot, work, now_ms).map(|_| true)
+                    reshape_records::begin_split(snapshot, work, now_ms).map(|_| true)
                 });
                 begun.await.map(drop).map_err(|error| error.to_string())
             }

@@ -42,8 +42,8 @@ pub(in crate::control) struct TransferAttempts {
 type Failures = BTreeMap<(u64, u64), u32>;
 
 impl TransferAttempts {
-    /// Reduces `wanted` to the next batch: leaders on full disks first, then the least recently tried,
-    /// so that transfers that keep timing out do not starve the others.
+    /// Reduces `wanted` to the next batch: leaders on full disks first, then the least recently
+    /// tried, so that transfers that keep timing out do not starve the others.
     fn select_batch(
         &mut self,
         wanted: &mut Vec<(u64, u64, u64)>,
@@ -178,8 +178,8 @@ fn evictions(
             .map(|voter| voter.node)
             .filter(|node| unfit(*node) < unfit(leader) && !known.silent.contains_key(node));
         let led_by = |node: u64| led.get(&node).copied().unwrap_or(0);
-        // A node that refuses to lead (wrong clock, lagging) leads the fewest shards, and would otherwise be
-        // chosen every time.
+        // A node that refuses to lead (wrong clock, lagging) leads the fewest shards, and would
+        // otherwise be chosen every time.
         let failed = |node: u64| failures.get(&(shard.id, node)).copied().unwrap_or(0);
         let rank = |node: &u64| (unfit(*node), failed(*node), led_by(*node), *node);
         if let Some(to) = others.min_by_key(rank) {

@@ -18,9 +18,11 @@ use prost::Message;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::control::commands::membership::{ABSENT, DAMAGED, STOPPED, member_statuses};
-use crate::control::controller::{CommandTarget, Controller, PUBLISH_TIMEOUT};
+use crate::control::commands::membership::member_statuses;
+use crate::control::controller::{Controller, PUBLISH_TIMEOUT};
+use crate::control::interfaces::CommandTarget;
 use crate::control::observed::{BalancerSettings, contact_age};
+use crate::control::replica_status::{ABSENT, DAMAGED, STOPPED};
 
 /// Interval between polls.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -7,13 +7,12 @@ use coracle_proto::{peer, v1};
 use peer::MemberChange;
 use v1::OperationState;
 
-use super::replicas::{ShardJob, ShardOutcome};
+use super::shard_job::{ShardJob, ShardOutcome};
 use crate::control::controller::Controller;
 use crate::control::decide::replica_records::ReplicaChange;
 use crate::control::decide::replica_step::ReplicaStep;
 use crate::control::failpoints::Failpoint;
-use crate::control::operations_record::has_ended;
-use crate::control::records::Operations;
+use crate::control::operations_record::{Operations, has_ended};
 
 /// Returns the failpoints before and after a step. A step that only changes records has its second
 /// failpoint after the write.
@@ -34,7 +33,7 @@ fn failpoints_around(step: ReplicaStep) -> (Option<Failpoint>, Option<Failpoint>
 
 impl Controller {
     /// Takes a step between its failpoints.
-    pub(in crate::control) async fn step_with_failpoints(
+    pub(super) async fn step_with_failpoints(
         &self,
         step: ReplicaStep,
         (job, ask): (&ShardJob, NodeId),
@@ -59,7 +58,7 @@ impl Controller {
     }
 
     /// Makes a group leave its joint configuration.
-    pub(in crate::control) async fn finish_joint(
+    pub(super) async fn finish_joint(
         &self,
         ask: NodeId,
         shard: u64,
@@ -73,7 +72,7 @@ impl Controller {
     }
 
     /// Reaches the failpoints of recorded changes.
-    pub(in crate::control) async fn change_failpoints(&self, changes: &[ReplicaChange]) {
+    pub(super) async fn change_failpoints(&self, changes: &[ReplicaChange]) {
         for change in changes {
             let (point, shard, replica) = match *change {
                 ReplicaChange::Settle { shard, replica } => (Failpoint::Settled, shard, replica),
@@ -89,11 +88,7 @@ impl Controller {
     }
 
     /// Reaches the failpoints of started moves and ended operations.
-    pub(in crate::control) async fn operation_failpoints(
-        &self,
-        before: &Operations,
-        now: &Operations,
-    ) {
+    pub(super) async fn operation_failpoints(&self, before: &Operations, now: &Operations) {
         for operation in &now.list {
             let known = before.find(operation.id);
             for step in &operation.moves {

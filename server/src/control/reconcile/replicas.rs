@@ -20,10 +20,11 @@
 //! shard's turn ends with the change, the epoch is recorded immediately, and no shard waits for
 //! another's map to be published. Key reads check only the arc.
 
-mod schedule;
+mod state;
 mod liveness;
+mod schedule;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coracle_proto::shard_map::NodeId;
@@ -35,98 +36,35 @@ use prost::Message;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::control::commands::membership::is_lost_role;
-use crate::control::controller::{
-    COMMAND_TIMEOUT, CommandTarget, Controller, PUBLISH_TIMEOUT, create_command,
-};
+use super::shard_job::{ShardJob, ShardOutcome};
+use crate::control::controller::{COMMAND_TIMEOUT, Controller, PUBLISH_TIMEOUT, create_command};
 use crate::control::decide::balancer;
 use crate::control::decide::operations::{self, Reachability};
-use crate::control::decide::replica_backoff::ReplicaBackoff;
-use crate::control::decide::replica_records::{
-    Constraints, ReplicaChange, apply_change, apply_plan, is_voter,
-};
-use crate::control::decide::replica_step::{
-    MemberState, NodeLiveness, Recorded, ReplicaFacts, ReplicaStep, next,
-};
+use crate::control::decide::replica_records::{ReplicaChange, apply_change, apply_plan};
+use crate::control::decide::replica_step::{MemberState, Recorded, ReplicaStep};
+use crate::control::interfaces::CommandTarget;
 use crate::control::observed::{ObservedState, UNREACHABLE_AFTER};
-use crate::control::records::{Operations, RecordSet, RecordsError};
+use crate::control::operations_record::Operations;
+use crate::control::records::{RecordSet, RecordsError, is_voter};
+use crate::control::replica_status::is_lost_role;
 use schedule::{ROUND_MAX, ShardTurns};
+use state::{GRACE, Reconciler};
 
 /// Interval between reconciliation rounds.
 const ROUND_INTERVAL: Duration = Duration::from_millis(200);
-/// Minimum interval between balancer runs, each of which may plan the whole cluster.
-const BALANCE_INTERVAL: Duration = Duration::from_secs(1);
-/// Minimum of that interval in multiples of the last run's duration: large clusters plan slowly.
-const BALANCE_IDLE_FACTOR: u32 = 20;
-/// Time for which a joining replica's node may be unreachable before another node is tried.
-const GRACE: Duration = Duration::from_secs(60);
 /// Maximum replication lag of a caught-up replica.
 const CAUGHT_UP_LAG: Duration = Duration::from_millis(500);
 /// Maximum lag in entries. Needed because a newly elected leader knows no entry ages.
 const CAUGHT_UP_ENTRIES: u64 = 1_000;
 
-/// In-memory reconciliation state. Reset when this node loses meta leadership.
-#[derive(Default)]
-struct Reconciler {
-    /// Replicas whose creation was acknowledged.
-    made: BTreeSet<u64>,
-    /// Last reported leader of each shard.
-    leaders: BTreeMap<u64, NodeId>,
-    /// Start of each shard's last turn.
-    worked: BTreeMap<u64, Instant>,
-    /// Shards with a turn in flight.
-    in_flight: BTreeSet<u64>,
-    /// Nodes unreachable from this node, and since when.
-    no_contact: BTreeMap<u64, Instant>,
-    /// The same nodes, backdated with other nodes' reports.
-    silent: BTreeMap<u64, Instant>,
-    /// Consecutive failed requests without a leader hint, by shard.
-    failed: BTreeMap<u64, usize>,
-    /// Leaving replicas that their groups have removed.
-    removed: BTreeSet<u64>,
-    backoff: ReplicaBackoff,
-    /// Start and duration of the last balancer run.
-    balanced_at: Option<(Instant, Duration)>,
-}
-
-/// Input of one shard's reconciliation turn.
-pub(super) struct ShardJob {
-    pub(super) shard: v1::Shard,
-    leaving: Vec<peer::LeavingReplica>,
-    /// Presumed leader. `None` without a reachable quorum, since a leader could confirm nothing.
-    ask: Option<NodeId>,
-    made: BTreeSet<u64>,
-    liveness: BTreeMap<u64, NodeLiveness>,
-    silent: BTreeSet<u64>,
-    /// Replicas that have been joining for too long.
-    stuck: BTreeSet<u64>,
-}
-
-/// Result of one shard's turn.
-#[derive(Default)]
-pub(super) struct ShardOutcome {
-    shard: u64,
-    pub(super) made: Vec<u64>,
-    /// Replicas that their nodes refused to create.
-    refused: Vec<u64>,
-    /// Matched log index of each replica.
-    matched: Vec<(u64, u64)>,
-    /// Nodes on which a replica was abandoned, and whether it was lost rather than stuck.
-    abandoned: Vec<(u64, bool)>,
-    leader: Option<NodeId>,
-    /// Leaving replicas that are no longer members.
-    removed: Vec<u64>,
-    pub(super) changes: Vec<ReplicaChange>,
-}
-
 impl Controller {
     /// Runs the control loops, which act while this node leads the meta group.
     pub async fn run_control_loops(&self, stop: CancellationToken) {
-        let (survey, spread) = (self.poll_nodes(&stop), self.reconcile_leaders(&stop));
-        let (tend, reshape) = (self.reconcile_replicas(&stop), self.reconcile_reshapes(&stop));
+        let (reports, leaders) = (self.poll_nodes(&stop), self.reconcile_leaders(&stop));
+        let (replicas, reshape) = (self.reconcile_replicas(&stop), self.reconcile_reshapes(&stop));
         // The loops are independent, so a hung node or an election in one does not delay the
         // others.
-        futures_util::future::join4(tend, survey, spread, reshape).await;
+        futures_util::future::join4(replicas, reports, leaders, reshape).await;
     }
 
     async fn reconcile_replicas(&self, stop: &CancellationToken) {
@@ -232,27 +170,27 @@ impl Controller {
             silent: state.silent.keys().copied().collect(),
             closed: full.chain(given_up.map(|(node, _)| (*node, "does not answer"))).collect(),
         };
-        let enter = |snapshot: &mut RecordSet| {
+        let apply = |snapshot: &mut RecordSet| {
             let learners = apply_plan(snapshot, &constraints);
             let begun = balance_due && balancer::schedule(snapshot, &known, now, now_ms);
             operations::advance(snapshot, &reach, now_ms) | begun | learners
         };
         let mut snapshot = snapshot;
-        let is_new = enter(&mut snapshot);
+        let is_new = apply(&mut snapshot);
         state.balanced_at =
             if balance_due { Some((now, now.elapsed())) } else { state.balanced_at };
         if !is_new {
             return Ok(snapshot);
         }
         let mut before = Operations::default();
-        let entered = self.records.change_all(|snapshot| {
+        let applied = self.records.change_all(|snapshot| {
             before.clone_from(&snapshot.operations);
-            Ok(enter(snapshot))
+            Ok(apply(snapshot))
         });
-        let entered = entered.await?;
-        self.operation_failpoints(&before, &entered.operations).await;
-        self.publish(&entered.map).await;
-        Ok(entered)
+        let applied = applied.await?;
+        self.operation_failpoints(&before, &applied.operations).await;
+        self.publish(&applied.map).await;
+        Ok(applied)
     }
 
     /// Reads a group's membership and takes the next step for each of its replicas.
@@ -472,90 +410,6 @@ impl Controller {
     }
 }
 
-impl ShardJob {
-    fn next(
-        &self,
-        replica: u64,
-        node: u64,
-        recorded: Recorded,
-        member: MemberState,
-        lost: bool,
-    ) -> ReplicaStep {
-        let home = self.liveness.get(&node).copied().unwrap_or(NodeLiveness::Gone);
-        let (made, stuck) = (self.made.contains(&replica), self.stuck.contains(&replica));
-        let becomes_voter = self.becomes_voter(replica);
-        next(ReplicaFacts { recorded, member, liveness: home, made, lost, stuck, becomes_voter })
-    }
-
-    /// Returns the voter that a replica replaces, or 0.
-    fn replaced_by(&self, replica: u64) -> u64 {
-        let replica = self.shard.replicas.iter().find(|known| known.id == replica);
-        replica.map_or(0, |replica| replica.replaces)
-    }
-
-    fn becomes_voter(&self, replica: u64) -> bool {
-        self.shard.replicas.iter().any(|known| known.id == replica && known.becomes_voter)
-    }
-
-    fn is_stray(&self, replica: u64) -> bool {
-        !self.shard.replicas.iter().any(|known| known.id == replica)
-    }
-}
-
-impl Reconciler {
-    /// Absorbs the result of a shard's turn. Returns the changes to record.
-    fn absorb(&mut self, outcome: ShardOutcome) -> Vec<ReplicaChange> {
-        let (now, shard) = (Instant::now(), outcome.shard);
-        self.in_flight.remove(&shard);
-        outcome.made.iter().for_each(|replica| self.backoff.note_create(now, *replica, false));
-        outcome.refused.iter().for_each(|replica| self.backoff.note_create(now, *replica, true));
-        for (replica, matched) in outcome.matched {
-            self.backoff.note_matched(now, replica, matched);
-        }
-        for (node, lost) in outcome.abandoned {
-            self.backoff.note_abandoned(now, shard, node, lost);
-        }
-        self.made.extend(outcome.made);
-        self.removed.extend(outcome.removed);
-        match outcome.leader {
-            Some(leader) => {
-                self.leaders.insert(shard, leader);
-                self.failed.remove(&shard);
-            }
-            None => {
-                self.leaders.remove(&shard);
-                *self.failed.entry(shard).or_default() += 1;
-            }
-        }
-        outcome.changes
-    }
-
-    /// Returns whether the balancer is due. A new controller waits for node reports, to learn which
-    /// disks are full.
-    fn balance_due(&self, known: &ObservedState, now: Instant) -> bool {
-        let is_early = self.balanced_at.is_some_and(|(at, took)| {
-            now.duration_since(at) < BALANCE_INTERVAL.max(took.saturating_mul(BALANCE_IDLE_FACTOR))
-        });
-        !is_early && !known.reported.is_empty()
-    }
-
-    /// Drops replicas that are no longer in the `leaving` record.
-    fn forget_gone(&mut self, leaving: &[peer::LeavingReplica]) {
-        let leaving: BTreeSet<u64> = leaving.iter().map(|leaving| leaving.replica).collect();
-        self.removed.retain(|replica| leaving.contains(replica));
-    }
-
-    fn constraints(&self) -> Constraints {
-        let now = Instant::now();
-        Constraints {
-            silent: self.silent.clone(),
-            avoided: self.backoff.avoided(now),
-            stalled: self.backoff.stalled(now),
-            ..Constraints::default()
-        }
-    }
-}
-
 /// Withdraws joining replicas that are stuck or on dead nodes, which needs no reply from the group.
 fn given_up(job: &ShardJob, outcome: &mut ShardOutcome) {
     for (replica, node, recorded) in candidates(job, &v1::GroupStatus::default()) {
@@ -618,25 +472,4 @@ fn membership(member: &v1::MemberStatus) -> MemberState {
         && u128::from(member.lag_ms) <= CAUGHT_UP_LAG.as_millis();
     // The lag of a learner that has never responded is unknown.
     MemberState::Learner { caught_up: member.matched_index > 0 && near }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn new_controller_waits_for_node_reports() {
-        let (mut state, mut known, now) =
-            (Reconciler::default(), ObservedState::default(), Instant::now());
-        assert!(!state.balance_due(&known, now));
-        known.apply_report(1, &peer::NodeReport::default(), now);
-        assert!(state.balance_due(&known, now));
-        state.balanced_at = Some((now, Duration::ZERO));
-        assert!(!state.balance_due(&known, now), "it has just run");
-        assert!(state.balance_due(&known, now + BALANCE_INTERVAL));
-        // Otherwise planning a large cluster would occupy a whole core.
-        state.balanced_at = Some((now, BALANCE_INTERVAL));
-        assert!(!state.balance_due(&known, now + 19 * BALANCE_INTERVAL));
-        assert!(state.balance_due(&known, now + 20 * BALANCE_INTERVAL));
-    }
 }

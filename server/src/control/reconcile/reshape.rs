@@ -19,9 +19,12 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::auto_reshape::AutoReshape;
-use crate::control::controller::{COMMAND_TIMEOUT, CommandTarget, Controller, PUBLISH_TIMEOUT};
-use crate::control::decide::reshape::{self, Action, Precondition, ReshapeChange, ReshapeFacts};
+use super::reshape_failpoints;
+use crate::control::controller::{COMMAND_TIMEOUT, Controller, PUBLISH_TIMEOUT};
+use crate::control::decide::reshape::{Action, Precondition, ReshapeChange, ReshapeFacts};
+use crate::control::decide::{merge_step, reshape_records, reshape_step};
 use crate::control::failpoints::Failpoint;
+use crate::control::interfaces::CommandTarget;
 use crate::control::operations_record::has_ended;
 use crate::control::records::RecordSet;
 
@@ -166,9 +169,9 @@ impl Controller {
 
     /// Destroys a replica unless the absorbing replica on its node may still need the files.
     async fn remove_orphan(&self, snapshot: &RecordSet, leaving: &peer::LeavingReplica) -> bool {
-        if let Some(needed_by) = reshape::needed_by(snapshot, leaving) {
+        if let Some(needed_by) = merge_step::needed_by(snapshot, leaving) {
             let status = self.probe(leaving.taken_by, *needed_by, PUBLISH_TIMEOUT).await;
-            if !status.is_some_and(|status| reshape::has_absorbed(leaving, &status)) {
+            if !status.is_some_and(|status| merge_step::has_absorbed(leaving, &status)) {
                 return false;
             }
         }
@@ -192,10 +195,10 @@ impl Controller {
             let seen = self.observe_reshape(&snapshot, operation, commands.refused_by).await;
             let given_up = commands.refusals >= REFUSALS_MAX
                 && !operation.cancelling
-                && !reshape::is_decided(operation);
+                && !merge_step::is_decided(operation);
             let next = match given_up {
                 true => Action::Record(ReshapeChange::GiveUp { why: operation.message.clone() }),
-                false => reshape::next(&snapshot, operation, &seen),
+                false => reshape_step::next(&snapshot, operation, &seen),
             };
             match next {
                 Action::Wait(why) => {
@@ -282,7 +285,7 @@ impl Controller {
     ) -> Result<(), ReshapeError> {
         let (shard, step) = (command.shard, command.step());
         tracing::info!(operation = operation.id, ?step, shard, "sending reshape command");
-        let (before, after) = reshape::failpoints_around(operation, step);
+        let (before, after) = reshape_failpoints::failpoints_around(operation, step);
         self.failpoints.at(before, shard, 0).await;
         self.send_reshape(to, command).await?;
         self.failpoints.at(after, shard, 0).await;
@@ -307,13 +310,13 @@ impl Controller {
         entry: &ReshapeChange,
     ) -> bool {
         let (id, on, now_ms) = (operation.id, Precondition::of(operation), self.records.now_ms());
-        let mut entered = false;
+        let mut applied = false;
         let changed = self.records.change_all(|snapshot| {
-            entered = reshape::apply_change(snapshot, id, (on, entry), now_ms);
-            Ok(entered)
+            applied = reshape_records::apply_change(snapshot, id, (on, entry), now_ms);
+            Ok(applied)
         });
         match changed.await {
-            Ok(snapshot) if entered => {
+            Ok(snapshot) if applied => {
                 self.reshape_failpoints(operation, entry, &snapshot).await;
                 let own = self.map.update_from_proto(&snapshot.map);
                 // Publish raised epochs immediately, because stale routes are refused.
@@ -350,7 +353,7 @@ impl Controller {
         let split = known.split.as_ref().map(|split| split.shard);
         let merge = known.merge.as_ref().map(|merge| merge.left);
         let shard = split.or(merge).unwrap_or(0);
-        self.failpoints.at(reshape::failpoint_after(entry), shard, 0).await;
+        self.failpoints.at(reshape_failpoints::failpoint_after(entry), shard, 0).await;
         let known = now.operations.find(known.id);
         let ended = known.is_some_and(|known| has_ended(known.state()));
         self.failpoints.at(ended.then_some(Failpoint::OperationEnded), shard, 0).await;
@@ -366,7 +369,7 @@ impl Controller {
         let (known, now) = (self.observed.lock().clone(), Instant::now());
         let freezes = operation.merge.as_ref().is_some_and(|it| it.step() == v1::MergeStep::Freeze);
         let timeout = if freezes { FREEZE_PROBE_TIMEOUT } else { PUBLISH_TIMEOUT };
-        let asked = reshape::to_probe(snapshot, operation).into_iter();
+        let asked = reshape_step::to_probe(snapshot, operation).into_iter();
         let asked = asked.filter(|(_, replica)| !known.silent.contains_key(&replica.node));
         let ask = asked.map(|(shard, replica)| async move {
             let status = self.probe(shard, replica, timeout).await?;

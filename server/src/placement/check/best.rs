@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use coracle_proto::shard_map::{NodeId, ShardId};
 
-use super::super::model::{Goal, NodeRole, ShardView};
-use super::{PlanChecker, PlanError, ShardState};
+use super::state::{PlanChecker, PlanError, ShardState};
+use crate::placement::model::{Goal, NodeRole, ShardView};
 
 /// Cost components, by priority.
 type Cost = [i128; 4];
@@ -84,7 +84,7 @@ fn replicas<'a>(
             |node: &NodeId| matches!(checker.role(*node), NodeRole::Keeps | NodeRole::Absent);
         flows.push(Flow {
             eligible: checker.eligible(state.shard),
-            initial: state.shard.voters.iter().map(|seat| seat.node).filter(serving).collect(),
+            initial: state.shard.voters.iter().map(|voter| voter.node).filter(serving).collect(),
             on: on.clone().filter(serving).collect(),
             pinned: on.filter(pinned).collect(),
         });
@@ -103,10 +103,10 @@ fn check_leaders(
     for state in states.values().filter(|state| !checker.quorum_lost(state.shard)) {
         let serving = state.voters.keys().filter(|node| checker.role(**node) == NodeRole::Serves);
         let mut eligible: BTreeSet<NodeId> = serving.copied().collect();
-        let liked =
+        let is_preferred =
             |node: &NodeId| checker.settings.leader_zones.contains(&checker.nodes[node].zone);
-        if eligible.iter().any(liked) {
-            eligible.retain(liked);
+        if eligible.iter().any(is_preferred) {
+            eligible.retain(is_preferred);
         }
         let leader = checker.plan.wanted[&state.shard.id].leader;
         if !eligible.is_empty() && !leader.is_some_and(|leader| eligible.contains(&leader)) {
@@ -176,7 +176,8 @@ impl<'a> FlowNetwork<'a> {
         self.cost(0, outside, (i128::from(2 * slots + 1) << FRACTION) / weight, 0)
     }
 
-    /// Residual edges: from, to, cost. Vertex 0 is the sink, then nodes, then shards and their zones.
+    /// Residual edges: from, to, cost. Vertex 0 is the sink, then nodes, then shards and their
+    /// zones.
     fn edges(&self) -> (usize, Vec<Vec<(usize, Cost)>>) {
         let places: BTreeMap<NodeId, usize> = self.slots.keys().copied().zip(1..).collect();
         let zone = |node: NodeId| self.checker.nodes[&node].zone.as_str();
@@ -261,7 +262,7 @@ fn minimum_copies(checker: &PlanChecker) -> Option<usize> {
     let serving = || view.nodes.iter().filter(|node| node.role == NodeRole::Serves);
     let weight = serving().next()?.weight.max(1);
     let whole = |shard: &ShardView| {
-        let all = shard.voters.iter().all(|seat| checker.role(seat.node) == NodeRole::Serves);
+        let all = shard.voters.iter().all(|voter| checker.role(voter.node) == NodeRole::Serves);
         all && shard.voters.len() == replicas && shard.learners.is_empty()
     };
     let equal = serving().all(|node| node.weight.max(1) == weight);
@@ -271,7 +272,7 @@ fn minimum_copies(checker: &PlanChecker) -> Option<usize> {
     let mut zones: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
     serving().for_each(|node| zones.entry(node.zone.as_str()).or_default().push(node.id));
     let in_zone = |shard: &ShardView, nodes: &[NodeId]| {
-        shard.voters.iter().filter(|seat| nodes.contains(&seat.node)).count()
+        shard.voters.iter().filter(|voter| nodes.contains(&voter.node)).count()
     };
     let parts: Vec<Vec<NodeId>> = match zones.values().all(|nodes| nodes.len() == 1) {
         // Every node is in its own zone.
@@ -288,7 +289,7 @@ fn minimum_copies(checker: &PlanChecker) -> Option<usize> {
     };
     let fewest = |nodes: &Vec<NodeId>| {
         let had = |node: &NodeId| {
-            let on = |shard: &&ShardView| shard.voters.iter().any(|seat| seat.node == *node);
+            let on = |shard: &&ShardView| shard.voters.iter().any(|voter| voter.node == *node);
             view.shards.iter().filter(on).count()
         };
         let had: Vec<usize> = nodes.iter().map(had).collect();

@@ -67,7 +67,8 @@ fn plan_reports_bytes_time_and_spread() {
 fn departing_node_loses_replicas_and_leaders() {
     let mut view = cluster(&["z"; 4], 16, 3);
     view.nodes[0].role = NodeRole::Leaves;
-    let held = view.shards.iter().filter(|shard| shard.voters.iter().any(|seat| seat.node.0 == 1));
+    let held =
+        view.shards.iter().filter(|shard| shard.voters.iter().any(|voter| voter.node.0 == 1));
     let held = held.count();
     for goal in [Goal::Repair, Goal::Balance] {
         let made = checked(&view, &PlanSettings { goal, ..settings(3) });
@@ -81,15 +82,15 @@ fn departing_node_loses_replicas_and_leaders() {
 
 #[test]
 fn node_that_restarts_loses_its_leaders_and_nothing_else() {
-    for duty in [NodeRole::Keeps, NodeRole::Absent] {
+    for role in [NodeRole::Keeps, NodeRole::Absent] {
         let mut view = cluster(&["a", "b", "c", "d", "e"], 20, 3);
-        view.nodes[2].role = duty;
+        view.nodes[2].role = role;
         let made = checked(&view, &settings(3));
         assert_eq!(made.copies(), 0);
         let leads = made.wanted.values().any(|placed| placed.leader == Some(NodeId(3)));
         assert!(!leads);
         // An unreachable node has no leadership to transfer.
-        assert_eq!(made.transfers().any(|t| t.from == NodeId(3)), duty == NodeRole::Keeps);
+        assert_eq!(made.transfers().any(|t| t.from == NodeId(3)), role == NodeRole::Keeps);
     }
 }
 
@@ -101,9 +102,9 @@ fn repairs_come_first_and_lost_quorums_are_reported() {
     view.shards.push(shard(10, &[1, 5, 7]));
     let made = checked(&view, &settings(3));
     assert_eq!(made.stalls, [Stall::QuorumLost { shard: ShardId(10) }]);
-    let whys: Vec<MoveReason> = made.moves().map(|change| change.why).collect();
-    assert!(whys.is_sorted(), "{whys:?}");
-    assert!(whys.contains(&MoveReason::Missing));
+    let reasons: Vec<MoveReason> = made.moves().map(|change| change.why).collect();
+    assert!(reasons.is_sorted(), "{reasons:?}");
+    assert!(reasons.contains(&MoveReason::Missing));
     let text = made.stalls[0].to_string();
     assert!(text.starts_with("shard 10 has lost its quorum"), "{text}");
 }
@@ -151,8 +152,8 @@ fn too_few_nodes_are_reported_and_no_replica_is_dropped() {
 fn full_disk_gets_nothing_and_is_reported() {
     let mut view = cluster(&["z"; 4], 8, 3);
     view.nodes[3].role = NodeRole::Leaves;
-    let room = |used: u64| Some(Disk { capacity: 100 << 20, used: used << 20, reserve: 0 });
-    view.nodes.iter_mut().for_each(|node| node.disk = room(84));
+    let disk = |used: u64| Some(Disk { capacity: 100 << 20, used: used << 20, reserve: 0 });
+    view.nodes.iter_mut().for_each(|node| node.disk = disk(84));
     let made = checked(&view, &settings(3));
     // Each of the other three nodes has space for one replica.
     assert_eq!(made.copies(), 3);
@@ -165,7 +166,7 @@ fn full_disk_gets_nothing_and_is_reported() {
     assert_eq!(full.1[0].1, 840);
     let text = made.stalls[0].to_string();
     assert!(text.contains("the disk of n1 is 84 % full"), "{text}");
-    view.nodes[0].disk = room(10);
+    view.nodes[0].disk = disk(10);
     let made = checked(&view, &settings(3));
     assert!(made.moves().all(|change| view.node(change.to.unwrap()).is_some()), "{made:?}");
 }
@@ -200,7 +201,7 @@ fn hot_leaders_are_spread_and_jitter_moves_nothing() {
         (0..16).map(|id| shard(id, &voters(id))).collect(),
     );
     for (at, shard) in view.shards.iter_mut().enumerate() {
-        let third = shard.voters.iter().any(|seat| seat.node.0 == 3);
+        let third = shard.voters.iter().any(|voter| voter.node.0 == 3);
         shard.leader = if third { Some(NodeId(3)) } else { shard.leader };
         shard.load = if at < 4 { 1_000 } else { 50 };
     }
@@ -250,7 +251,7 @@ fn replicas_of_hot_shards_are_spread_where_bytes_stay_even() {
         shard.load = if at % 2 == 0 { 1_000 } else { 10 };
     }
     let load = |view: &ClusterView, id: u64| -> u64 {
-        let here = |shard: &&ShardView| shard.voters.iter().any(|seat| seat.node.0 == id);
+        let here = |shard: &&ShardView| shard.voters.iter().any(|voter| voter.node.0 == id);
         view.shards.iter().filter(here).map(|shard| shard.load).sum()
     };
     let most = |view: &ClusterView| (1..=6).map(|id| load(view, id)).max();
@@ -283,14 +284,14 @@ fn truncated_plan_reports_its_own_result() {
     assert!(three.estimate < whole.estimate && three.estimate > std::time::Duration::ZERO);
     let after = view.after(&three);
     for shard in &after.shards {
-        let mut voters: Vec<NodeId> = shard.voters.iter().map(|seat| seat.node).collect();
+        let mut voters: Vec<NodeId> = shard.voters.iter().map(|voter| voter.node).collect();
         voters.sort_unstable();
         let placed = &three.wanted[&shard.id];
         assert_eq!((&voters, shard.leader), (&placed.voters, placed.leader), "final placement");
         assert!(placed.leader.is_some_and(|leader| voters.contains(&leader)));
     }
     let held = after.shards.iter().flat_map(|shard| &shard.voters);
-    assert_eq!(held.filter(|seat| seat.node.0 == 6).count(), 3);
+    assert_eq!(held.filter(|voter| voter.node.0 == 6).count(), 3);
     assert_eq!(truncate_plan(&view, &whole, &settings(3), 99), whole);
 }
 
@@ -304,7 +305,7 @@ fn plan_towards_undoes_a_plan() {
         .shards
         .iter()
         .map(|shard| {
-            let voters = shard.voters.iter().map(|seat| seat.node).collect();
+            let voters = shard.voters.iter().map(|voter| voter.node).collect();
             (shard.id, super::super::model::ShardPlacement { voters, leader: shard.leader })
         })
         .collect();
@@ -312,7 +313,7 @@ fn plan_towards_undoes_a_plan() {
     let undone = after.after(&plan_towards(&after, &before, &settings(3)));
     for (was, is) in view.shards.iter().zip(&undone.shards) {
         let nodes = |shard: &ShardView| {
-            let mut nodes: Vec<NodeId> = shard.voters.iter().map(|seat| seat.node).collect();
+            let mut nodes: Vec<NodeId> = shard.voters.iter().map(|voter| voter.node).collect();
             nodes.sort_unstable();
             nodes
         };

@@ -33,7 +33,7 @@ impl<'a> Scorer<'a> {
         let same = |at: usize| good[..at].iter().filter(|id| zone(id) == zone(&good[at])).count();
         let zones: usize = (0..good.len()).map(same).sum();
         let new =
-            good.iter().filter(|id| shard.voters.iter().all(|seat| seat.node != **id)).count();
+            good.iter().filter(|id| shard.voters.iter().all(|voter| voter.node != **id)).count();
         [(self.settings.replicas.saturating_sub(good.len())) as u64, zones as u64, new as u64]
     }
 
@@ -175,7 +175,7 @@ pub(super) fn is_no_worse(
     let mut still = plan.clone();
     for shard in &view.shards {
         let placed = still.wanted.get_mut(&shard.id).expect("a plan names every shard");
-        placed.voters = shard.voters.iter().map(|seat| seat.node).collect();
+        placed.voters = shard.voters.iter().map(|voter| voter.node).collect();
     }
     let places =
         |plan: &PlacementPlan| score(view, settings, plan).map(|score| score[..4].to_vec());
@@ -231,8 +231,8 @@ fn clusters(count: usize) -> Vec<Vec<NodeView>> {
     };
     let made = |nodes: Vec<(usize, usize)>| {
         let node = |((zone, kind), id): ((usize, usize), u64)| {
-            let (duty, weight) = KINDS[kind];
-            NodeView { role: duty, weight, ..node(id, &format!("z{zone}")) }
+            let (role, weight) = KINDS[kind];
+            NodeView { role, weight, ..node(id, &format!("z{zone}")) }
         };
         nodes.into_iter().zip(1..).map(node).collect()
     };

@@ -55,7 +55,7 @@ const MUTATIONS: [(&str, Mutation); 19] = [
             |change| change.to.is_some(),
             |change| {
                 let shard = wanted.iter().find(|shard| shard.id == change.shard).unwrap();
-                change.to = shard.voters.last().map(|seat| seat.node);
+                change.to = shard.voters.last().map(|voter| voter.node);
             },
         )
     }),
@@ -68,7 +68,7 @@ const MUTATIONS: [(&str, Mutation); 19] = [
             rng,
             |change| change.from.is_some(),
             |change| {
-                change.from = change.from.map(|seat| Voter { replica: ReplicaId(9), ..seat });
+                change.from = change.from.map(|voter| Voter { replica: ReplicaId(9), ..voter });
             },
         )
     }),
@@ -110,7 +110,9 @@ const MUTATIONS: [(&str, Mutation); 19] = [
     }),
     ("step: successor for a follower", |_, plan, rng| {
         let follower = |change: &Move| change.from.is_some() && change.successor.is_none();
-        changed(plan, rng, follower, |change| change.successor = change.from.map(|seat| seat.node))
+        changed(plan, rng, follower, |change| {
+            change.successor = change.from.map(|voter| voter.node)
+        })
     }),
     ("step: transfer to an unknown node", |_, plan, rng| {
         let at = rng.below(plan.steps.len().max(1) as u64) as usize;

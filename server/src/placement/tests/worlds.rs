@@ -26,11 +26,11 @@ pub(super) fn node(id: u64, zone: &str) -> NodeView {
 
 /// Builds a shard led by its first voter. Replica 1007 is shard 0's on n7.
 pub(super) fn shard(id: u64, voters: &[u64]) -> ShardView {
-    let seat =
+    let to_voter =
         |node: &u64| Voter { replica: ReplicaId(1_000 * (id + 1) + node), node: NodeId(*node) };
     ShardView {
         id: ShardId(id),
-        voters: voters.iter().map(seat).collect(),
+        voters: voters.iter().map(to_voter).collect(),
         learners: Vec::new(),
         leader: voters.first().copied().map(NodeId),
         bytes: 1 << 20,
@@ -55,14 +55,14 @@ pub(super) fn world(seed: u64) -> (ClusterView, PlanSettings) {
             made.weight = [0, 333, 500, 1_000, 1_500, 4_000][rng.below(6) as usize];
         }
         if troubled {
-            let duties = [
+            let roles = [
                 NodeRole::Keeps,
                 NodeRole::Absent,
                 NodeRole::Leaves,
                 NodeRole::Leaves,
                 NodeRole::Lost,
             ];
-            made.role = *duties.get(rng.below(15) as usize).unwrap_or(&NodeRole::Serves);
+            made.role = *roles.get(rng.below(15) as usize).unwrap_or(&NodeRole::Serves);
         }
         nodes.push(made);
     }
@@ -92,7 +92,7 @@ pub(super) fn world(seed: u64) -> (ClusterView, PlanSettings) {
     });
     let shards: Vec<ShardView> = shards.collect();
     for node in nodes.iter_mut().filter(|_| disks) {
-        let here = |shard: &&ShardView| shard.voters.iter().any(|seat| seat.node == node.id);
+        let here = |shard: &&ShardView| shard.voters.iter().any(|voter| voter.node == node.id);
         let held: u64 = shards.iter().filter(here).map(|shard| shard.bytes).sum();
         let used = held + rng.below(500);
         // Disks range from overfull to nearly empty.

@@ -77,8 +77,8 @@ fn operations_can_be_paused_resumed_cancelled_and_undone() {
     assert_eq!(state(&snapshot), OperationState::Running);
     assert_eq!(controlled(&mut snapshot, id, Undo), Err(Reason::Conflict), "still running");
     assert_eq!(controlled(&mut snapshot, id + 1, Cancel), Err(Reason::Conflict), "bad id");
-    let unsaid = OperationControl::Unspecified;
-    assert_eq!(controlled(&mut snapshot, id, unsaid), Err(Reason::InvalidArgument));
+    let unspecified = OperationControl::Unspecified;
+    assert_eq!(controlled(&mut snapshot, id, unspecified), Err(Reason::InvalidArgument));
     controlled(&mut snapshot, id, Pause).expect("again");
     assert_eq!(controlled(&mut snapshot, id, Cancel), Ok(id));
     let known = snapshot.operations.find(id).expect("known");

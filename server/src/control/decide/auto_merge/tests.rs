@@ -3,7 +3,7 @@
 use coracle_proto::peer;
 
 use super::*;
-use crate::control::records::Operations;
+use crate::control::operations_record::Operations;
 
 const SHARDS: u64 = 5;
 
@@ -75,30 +75,30 @@ fn the_smallest_neighbours_are_merged_when_they_were_idle_for_an_hour() {
 
 #[test]
 fn no_merge_if_large_busy_requested_or_disabled() {
-    let look = |change: &dyn Fn(&mut RecordSet, &mut ObservedState)| {
+    let choice = |change: &dyn Fn(&mut RecordSet, &mut ObservedState)| {
         let (mut snapshot, mut known, now) = world();
         change(&mut snapshot, &mut known);
         found(&mut AutoMerge::default(), (&snapshot, &known), now, 600).map(|(_, pair)| pair)
     };
-    assert_eq!(look(&|_, _| ()), Some((1, 2)));
-    assert_eq!(look(&|snapshot, _| snapshot.operations.shards_asked = SHARDS), None);
-    assert_eq!(look(&|snapshot, _| snapshot.operations.shards_asked = 0), None, "unknown");
-    assert_eq!(look(&|snapshot, _| snapshot.operations.manual = true), None);
-    assert_eq!(look(&|snapshot, _| snapshot.operations.split_bytes = 4 << 20), None);
-    assert_eq!(look(&|snapshot, _| snapshot.operations.split_load = 40), None);
+    assert_eq!(choice(&|_, _| ()), Some((1, 2)));
+    assert_eq!(choice(&|snapshot, _| snapshot.operations.shards_asked = SHARDS), None);
+    assert_eq!(choice(&|snapshot, _| snapshot.operations.shards_asked = 0), None, "unknown");
+    assert_eq!(choice(&|snapshot, _| snapshot.operations.manual = true), None);
+    assert_eq!(choice(&|snapshot, _| snapshot.operations.split_bytes = 4 << 20), None);
+    assert_eq!(choice(&|snapshot, _| snapshot.operations.split_load = 40), None);
     let large = |_: &mut RecordSet, known: &mut ObservedState| {
         known.bytes.values_mut().for_each(|bytes| *bytes += MERGE_BYTES_MAX / 2);
     };
-    assert_eq!(look(&large), None, "above the merge size limit");
+    assert_eq!(choice(&large), None, "above the merge size limit");
     let unknown = |_: &mut RecordSet, known: &mut ObservedState| {
         known.bytes.remove(&2);
     };
-    assert_eq!(look(&unknown), None, "not before every size is known");
+    assert_eq!(choice(&unknown), None, "not before every size is known");
     let work = |snapshot: &mut RecordSet, _: &mut ObservedState| {
         let state = v1::OperationState::Running.into();
         snapshot.operations.list.push(v1::ClusterOperation { state, ..Default::default() });
     };
-    assert_eq!(look(&work), None, "one operation at a time");
+    assert_eq!(choice(&work), None, "one operation at a time");
 }
 
 #[test]

@@ -63,16 +63,16 @@ fn shard_hot_for_a_minute_is_split_by_load() {
 
 #[test]
 fn no_split_if_load_is_low_or_even_or_balancing_is_off() {
-    let look = |change: &dyn Fn(&mut RecordSet, &mut ObservedState)| {
+    let choice = |change: &dyn Fn(&mut RecordSet, &mut ObservedState)| {
         let (mut snapshot, mut known, now) = world();
         known.loads.insert((2, 1), 5_000);
         change(&mut snapshot, &mut known);
         found(&mut AutoSplit::default(), (&snapshot, &known), now, 200).map(|(_, what)| what)
     };
-    assert_eq!(look(&|_, _| ()), Some((2, SplitBy::Load)));
-    assert_eq!(look(&|_, known| known.loads.extend([((2, 1), 1_999)])), None, "load too low");
+    assert_eq!(choice(&|_, _| ()), Some((2, SplitBy::Load)));
+    assert_eq!(choice(&|_, known| known.loads.extend([((2, 1), 1_999)])), None, "load too low");
     assert_eq!(
-        look(&|snapshot, known| {
+        choice(&|snapshot, known| {
             known.loads.extend([((2, 1), 1_999)]);
             snapshot.operations.split_load = 100;
         }),
@@ -82,10 +82,10 @@ fn no_split_if_load_is_low_or_even_or_balancing_is_off() {
     let same = |_: &mut RecordSet, known: &mut ObservedState| {
         known.loads.extend((1..=SHARDS).map(|shard| ((shard, 1), 5_000)));
     };
-    assert_eq!(look(&same), None, "all shards have equal load");
-    assert_eq!(look(&|snapshot, _| snapshot.operations.manual = true), None);
+    assert_eq!(choice(&same), None, "all shards have equal load");
+    assert_eq!(choice(&|snapshot, _| snapshot.operations.manual = true), None);
     let one = |snapshot: &mut RecordSet, _: &mut ObservedState| snapshot.map.nodes.truncate(1);
-    assert_eq!(look(&one), None, "no other node could take load");
+    assert_eq!(choice(&one), None, "no other node could take load");
     let dead = |snapshot: &mut RecordSet, known: &mut ObservedState| {
         // All three nodes lead the same load.
         known.loads.extend((1..=SHARDS).map(|shard| ((shard, 1), 500)));
@@ -97,22 +97,22 @@ fn no_split_if_load_is_low_or_even_or_balancing_is_off() {
             known.silent.insert(id, lost);
         }
     };
-    assert_eq!(look(&dead), None, "dead nodes do not lower the mean");
+    assert_eq!(choice(&dead), None, "dead nodes do not lower the mean");
     let work = |snapshot: &mut RecordSet, _: &mut ObservedState| {
         let state = v1::OperationState::Running.into();
         snapshot.operations.list.push(v1::ClusterOperation { state, ..Default::default() });
     };
-    assert_eq!(look(&work), None, "one operation at a time");
+    assert_eq!(choice(&work), None, "one operation at a time");
     let large = |_: &mut RecordSet, known: &mut ObservedState| {
         known.loads.clear();
         known.bytes.insert(5, 64 << 30);
     };
-    assert_eq!(look(&large), Some((5, SplitBy::Size)));
+    assert_eq!(choice(&large), Some((5, SplitBy::Size)));
     let meta = |_: &mut RecordSet, known: &mut ObservedState| {
         known.loads = [((0, 1), 9_000)].into();
         known.bytes.insert(0, 64 << 30);
     };
-    assert_eq!(look(&meta), None, "the meta group has no arc");
+    assert_eq!(choice(&meta), None, "the meta group has no arc");
 }
 
 #[test]

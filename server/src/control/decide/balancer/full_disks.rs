@@ -5,8 +5,10 @@
 use coracle_proto::v1;
 use v1::{NodeState, OperationKind};
 
-use super::{RepairContext, begin, may_begin, moves_of, settings, view};
+use super::repair::RepairContext;
+use super::start::{begin, may_begin};
 use crate::control::decide::operations::OperationSpec;
+use crate::control::decide::planning::{moves_of, settings, view};
 use crate::control::observed::ObservedState;
 use crate::control::records::RecordSet;
 use crate::placement;

@@ -6,6 +6,7 @@ use coracle_proto::peer;
 use v1::ReplicaRole;
 
 use super::*;
+use crate::control::decide::operations;
 use crate::control::testing;
 use crate::placement::model::Disk;
 

@@ -193,18 +193,18 @@ fn stale_stray_report_changes_nothing() {
 #[test]
 fn failed_targets_are_avoided() {
     let records = snapshot();
-    let entered = |zone: &str, avoided| {
+    let applied = |zone: &str, avoided| {
         let mut records = records.clone();
         records.map.read_replicas[0].zone = zone.to_owned();
         apply_plan(&mut records, &Constraints { avoided, ..Constraints::default() });
         learners(&records).iter().map(|(shard, _, node, _)| (*shard, *node)).collect::<Vec<_>>()
     };
     let place = Avoided { places: [(1, 4)].into(), ..Avoided::default() };
-    assert_eq!(entered("a", place.clone()), [(2, 4)], "only s1 avoids n4");
-    assert_eq!(entered("", place), [(1, 5), (2, 4)]);
+    assert_eq!(applied("a", place.clone()), [(2, 4)], "only s1 avoids n4");
+    assert_eq!(applied("", place), [(1, 5), (2, 4)]);
     let node = Avoided { nodes: [4].into(), ..Avoided::default() };
-    assert_eq!(entered("a", node.clone()), []);
-    assert_eq!(entered("", node), [(1, 5), (2, 5)]);
+    assert_eq!(applied("a", node.clone()), []);
+    assert_eq!(applied("", node), [(1, 5), (2, 5)]);
 }
 
 #[test]

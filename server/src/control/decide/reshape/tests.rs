@@ -10,6 +10,8 @@ use v1::{OperationControl, ReplicaRole};
 
 use super::*;
 use crate::control::decide::operations;
+use crate::control::decide::reshape_records::{SplitSpec, apply_change, begin_merge, begin_split};
+use crate::control::decide::reshape_step::next;
 use crate::control::failpoints::Failpoint;
 use world::{HALF, L, R, World, replica, world};
 

@@ -4,11 +4,11 @@ use coracle_proto::shard_map::NodeId;
 use coracle_proto::v1;
 use tokio::time::Instant;
 
-use super::Reconciler;
+use super::state::Reconciler;
 use crate::control::controller::Controller;
 
 impl Controller {
-    pub(in crate::control) fn refresh_observed(&self, map: &v1::ShardMap, state: &mut Reconciler) {
+    pub(super) fn refresh_observed(&self, map: &v1::ShardMap, state: &mut Reconciler) {
         let mut known = self.observed.lock();
         for node in &map.nodes {
             let silence = self.commands.since_contact(NodeId(node.id));

@@ -12,12 +12,13 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::Instant;
 
-use super::{GRACE, Reconciler, ShardJob, ShardOutcome};
+use super::state::{GRACE, Reconciler};
 use crate::control::controller::Controller;
-use crate::control::decide::replica_records::{is_formed, is_voter};
+use crate::control::decide::replica_records::is_formed;
 use crate::control::decide::replica_step::NodeLiveness;
 use crate::control::observed::has_majority;
-use crate::control::records::RecordSet;
+use crate::control::reconcile::shard_job::{ShardJob, ShardOutcome};
+use crate::control::records::{RecordSet, is_voter};
 
 /// Shards reconciled per round. Each costs a request to its leader.
 const SHARDS_AT_ONCE: usize = 16;
@@ -28,21 +29,21 @@ const AUDIT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Maximum wait for a round's turns before the next round, since a hung node delays each of its
 /// turns.
-pub(in crate::control) const ROUND_MAX: Duration = Duration::from_millis(500);
+pub(super) const ROUND_MAX: Duration = Duration::from_millis(500);
 /// Maximum turns in flight. Only hung nodes cause more than [`SHARDS_AT_ONCE`].
 const IN_FLIGHT_MAX: usize = 64;
 
 /// Work in flight. It outlives a round if nodes hang.
 #[derive(Default)]
-pub(in crate::control) struct ShardTurns<'a> {
-    pub(in crate::control) working: FuturesUnordered<BoxFuture<'a, ShardOutcome>>,
+pub(super) struct ShardTurns<'a> {
+    pub(super) working: FuturesUnordered<BoxFuture<'a, ShardOutcome>>,
     /// Maps being published.
-    pub(in crate::control) publishing: FuturesUnordered<BoxFuture<'a, ()>>,
+    pub(super) publishing: FuturesUnordered<BoxFuture<'a, ()>>,
 }
 
 impl ShardTurns<'_> {
     /// Waits for all work and discards the results. The next controller rediscovers them.
-    pub(in crate::control) async fn end(&mut self) {
+    pub(super) async fn end(&mut self) {
         while self.working.next().await.is_some() {}
         while self.publishing.next().await.is_some() {}
     }
@@ -50,11 +51,7 @@ impl ShardTurns<'_> {
 
 impl Controller {
     /// Returns the turns of this round.
-    pub(in crate::control) fn jobs(
-        &self,
-        snapshot: &RecordSet,
-        state: &mut Reconciler,
-    ) -> Vec<ShardJob> {
+    pub(super) fn jobs(&self, snapshot: &RecordSet, state: &mut Reconciler) -> Vec<ShardJob> {
         if state.in_flight.len() + SHARDS_AT_ONCE > IN_FLIGHT_MAX {
             return Vec::new();
         }
@@ -87,7 +84,7 @@ impl Controller {
         due.sort_by_key(|shard| state.worked.get(&shard.id).copied());
         let due = select_round(due.into_iter().partition(|shard| has_work(shard)));
         let grace = self.failpoints.grace(GRACE);
-        let homes: BTreeMap<u64, NodeLiveness> =
+        let liveness: BTreeMap<u64, NodeLiveness> =
             snapshot.map.nodes.iter().map(|node| (node.id, state.liveness(node, grace))).collect();
         let mut stuck = state.backoff.stuck(now);
         // A replica cannot catch up on a full node: try another.
@@ -102,7 +99,7 @@ impl Controller {
                 ask: may_have_quorum(shard, &silent).then(|| self.presumed_leader(shard, state)),
                 leaving: leaving.copied().collect(),
                 made: state.made.clone(),
-                liveness: homes.clone(),
+                liveness: liveness.clone(),
                 silent: silent.clone(),
                 stuck: stuck.clone(),
                 shard: shard.clone(),
@@ -120,17 +117,6 @@ impl Controller {
         let voters: Vec<NodeId> = voters.map(|replica| NodeId(replica.node)).collect();
         let any = voters[failed % voters.len()];
         reported.or_else(|| hint().filter(|_| failed == 0)).unwrap_or(any)
-    }
-}
-
-impl Reconciler {
-    fn liveness(&self, node: &v1::Node, grace: Duration) -> NodeLiveness {
-        match (node.state(), self.silent.get(&node.id)) {
-            // A removed node that is still reachable can delete its replicas.
-            (v1::NodeState::Gone | v1::NodeState::Decommissioned, Some(_)) => NodeLiveness::Gone,
-            (_, Some(since)) if since.elapsed() >= grace => NodeLiveness::Unreachable,
-            _ => NodeLiveness::Live,
-        }
     }
 }
 

@@ -1,9 +1,12 @@
 //! Tests repairs with full disks, lost or returning nodes, shards without quorum and waiting
 //! operations. None of these may block other repairs.
 
+use std::collections::BTreeMap;
+
 use super::*;
 use crate::control::decide::operations::{Reachability, advance};
-use crate::control::decide::reshape;
+use crate::control::decide::{reshape, reshape_records, reshape_step};
+use crate::control::operations_record::has_ended;
 
 const GIB: u64 = 1 << 30;
 
@@ -107,15 +110,15 @@ fn returning_full_node_sheds_just_enough_replicas() {
 fn pending_split_does_not_block_repair() {
     let (mut snapshot, mut known, now) = world(1);
     (snapshot.map.shards[2].start, snapshot.map.shards[2].end) = (0, 100);
-    let work = reshape::SplitSpec { shard: 2, at: 50, ..Default::default() };
-    let split = reshape::begin_split(&mut snapshot, work, NOW_MS).expect("no conflict");
+    let work = reshape_records::SplitSpec { shard: 2, at: 50, ..Default::default() };
+    let split = reshape_records::begin_split(&mut snapshot, work, NOW_MS).expect("no conflict");
     known.silent.insert(3, now - Duration::from_secs(301));
     assert!(schedule(&mut snapshot, &known, now, NOW_MS));
     let repair = snapshot.operations.list.last().expect("repair started").clone();
     assert!(routes(&repair).contains(&(2, 3, 4)), "{:?}", routes(&repair));
     // The split waits for the repair, even a pending one.
     let operation = snapshot.operations.find(split).expect("split exists").clone();
-    let next = reshape::next(&snapshot, &operation, &reshape::ReshapeFacts::default());
+    let next = reshape_step::next(&snapshot, &operation, &reshape::ReshapeFacts::default());
     assert!(matches!(next, reshape::Action::Wait(_)), "{next:?}");
     // If the split started first, only its shard's repair waits.
     let known_split = snapshot.operations.list[0].split.as_mut().expect("a split");
@@ -135,7 +138,7 @@ fn blocked_repair_cancels_a_colocating_merge() {
         (shard.start, shard.end) = (start, end);
     }
     snapshot.map.shards.remove(0);
-    let merge = reshape::begin_merge(&mut snapshot, (1, 2), 0, NOW_MS).expect("neighbours");
+    let merge = reshape_records::begin_merge(&mut snapshot, (1, 2), 0, NOW_MS).expect("neighbours");
     known.silent.insert(3, now - Duration::from_secs(301));
     assert!(schedule(&mut snapshot, &known, now, NOW_MS), "the merge is cancelled");
     assert!(only(&snapshot).cancelling && only(&snapshot).id == merge);
@@ -210,9 +213,9 @@ fn running_relief_move_survives_a_little_free_space() {
     known.apply_report(2, &disk(GIB + GIB / 4, 20 * GIB), now);
     assert!(!known.full.contains(&2));
     schedule(&mut snapshot, &known, now, NOW_MS);
-    let relief = snapshot.operations.list[0].clone();
-    assert!(!relief.cancelling);
-    assert!(relief.moves.iter().all(|step| step.state() == OperationState::Running), "{relief:?}");
+    let repair = snapshot.operations.list[0].clone();
+    assert!(!repair.cancelling);
+    assert!(repair.moves.iter().all(|step| step.state() == OperationState::Running), "{repair:?}");
     known.apply_report(2, &disk(2 * GIB, 20 * GIB), now);
     schedule(&mut snapshot, &known, now, NOW_MS);
     assert!(snapshot.operations.list[0].cancelling);
@@ -222,8 +225,8 @@ fn running_relief_move_survives_a_little_free_space() {
 fn unblocked_shard_is_added_to_a_running_repair() {
     let (mut snapshot, mut known, now) = world(1);
     (snapshot.map.shards[2].start, snapshot.map.shards[2].end) = (0, 100);
-    let work = reshape::SplitSpec { shard: 2, at: 50, ..Default::default() };
-    reshape::begin_split(&mut snapshot, work, NOW_MS).expect("no conflict");
+    let work = reshape_records::SplitSpec { shard: 2, at: 50, ..Default::default() };
+    reshape_records::begin_split(&mut snapshot, work, NOW_MS).expect("no conflict");
     let split = snapshot.operations.list[0].split.as_mut().expect("a split");
     split.set_step(v1::SplitStep::Split);
     known.silent.insert(3, now - Duration::from_secs(301));

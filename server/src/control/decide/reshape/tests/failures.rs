@@ -3,6 +3,7 @@
 use v1::MergeStep;
 
 use super::*;
+use crate::control::decide::merge_step::{has_absorbed, is_decided, needed_by};
 
 const TOO_LARGE: u64 = coracle_raft::group::MERGE_BYTES_MAX + 1;
 
@@ -99,8 +100,8 @@ fn leadership_moves_if_the_leader_cannot_absorb() {
     let leader = world.groups[&L].leader();
     let broken = world.groups[&R].on(leader);
     world.group(R).broken.insert(broken);
-    let handed = world.step(id);
-    let Action::Transfer { shard: L, from, to } = handed else { panic!("{handed:?}") };
+    let action = world.step(id);
+    let Action::Transfer { shard: L, from, to } = action else { panic!("{action:?}") };
     assert!(from == leader && to != leader);
     world.step(id);
     assert_ne!(world.groups[&L].absorbed, 0, "the new leader absorbs");
@@ -132,8 +133,8 @@ fn committed_merge_is_never_abandoned() {
         world.until(id, step);
         let on = Precondition::of(&world.operation(id));
         let entry = ReshapeChange::GiveUp { why: "it is refused".to_owned() };
-        let entered = apply_change(&mut world.snapshot, id, (on, &entry), world.now_ms);
-        assert_eq!((entered, world.operation(id).cancelling), (gives_up, gives_up), "{step:?}");
+        let applied = apply_change(&mut world.snapshot, id, (on, &entry), world.now_ms);
+        assert_eq!((applied, world.operation(id).cancelling), (gives_up, gives_up), "{step:?}");
         assert_eq!(is_decided(&world.operation(id)), !gives_up);
     }
 }

@@ -1,6 +1,7 @@
 //! Tests the requested shard count and the limit on shards.
 
 use super::*;
+use crate::control::decide::reshape_records::set_automatic;
 
 fn undo(world: &mut World, id: u64) -> u64 {
     let request = v1::ControlOperationRequest { id, control: OperationControl::Undo.into() };

@@ -29,8 +29,8 @@ impl World {
             Action::Transfer { .. } => panic!("transfer before the commit, in {step:?}"),
             Action::Record(entry) => {
                 let (records, on) = (self.snapshot.clone(), Precondition::of(known));
-                let entered = apply_change(&mut self.snapshot, id, (on, &entry), self.now_ms);
-                assert!(!entered, "{entry:?}, of {step:?}");
+                let applied = apply_change(&mut self.snapshot, id, (on, &entry), self.now_ms);
+                assert!(!applied, "{entry:?}, of {step:?}");
                 assert_eq!(self.snapshot.operations, records.operations);
                 assert_eq!(self.snapshot.map, records.map);
             }
@@ -105,9 +105,9 @@ fn duplicate_colocation_is_recorded_once() {
     let Action::Record(gather) = next(&world.snapshot, &known, &world.seen()) else {
         panic!("expected colocation moves")
     };
-    for entered in [true, false] {
+    for applied in [true, false] {
         let on = (Precondition::of(&known), &gather);
-        assert_eq!(apply_change(&mut world.snapshot, id, on, world.now_ms), entered);
+        assert_eq!(apply_change(&mut world.snapshot, id, on, world.now_ms), applied);
     }
     assert_eq!(world.run(id).moves.len(), 1);
 }

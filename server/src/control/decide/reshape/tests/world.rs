@@ -10,9 +10,12 @@ use v1::ReplicaRole;
 
 use crate::control::decide::operations::{Reachability, advance};
 use crate::control::decide::reshape::*;
+use crate::control::decide::reshape_records::{SplitSpec, apply_change, begin_merge, begin_split};
+use crate::control::decide::reshape_step::next;
 use crate::control::failpoints::Failpoint;
-use crate::control::operations_record::has_ended;
-use crate::control::records::{Operations, RecordSet};
+use crate::control::operations_record::{Operations, has_ended};
+use crate::control::reconcile::reshape_failpoints::{failpoint_after, failpoints_around};
+use crate::control::records::RecordSet;
 
 pub(super) const L: u64 = 1;
 pub(super) const R: u64 = 2;

@@ -1,0 +1,225 @@
+//! Runs the placement planner on the records and the observed state, and converts its plans.
+
+use std::collections::BTreeMap;
+
+use coracle_proto::shard_map::{Epoch, NodeId, ReplicaId, ShardId};
+use coracle_proto::v1;
+use tokio::time::Instant;
+
+use super::operations;
+use crate::control::observed::ObservedState;
+use crate::control::records::{RecordSet, is_voter};
+use crate::placement;
+use crate::placement::model::{
+    ClusterView, Goal, NodeRole, NodeView, PlacementPlan, PlanSettings, ShardView, Stall, Voter,
+    WEIGHT_ONE,
+};
+
+/// Free space that suffices on a disk of any size, subject to [`FREE_SHARDS`].
+const FREE_ENOUGH: u64 = 8 << 30;
+/// Minimum of that free space, in multiples of the largest shard: one for a full compaction, one
+/// for an incoming snapshot.
+const FREE_SHARDS: u64 = 2;
+
+/// Builds the planner's view, without lost voters. If `promote`, caught-up read replicas may be
+/// promoted, so they do not block a voter from their node.
+pub(in crate::control) fn view(
+    snapshot: &RecordSet,
+    known: &ObservedState,
+    now: Instant,
+    promote: bool,
+) -> ClusterView {
+    let nodes = snapshot.map.nodes.iter().map(|node| NodeView {
+        id: NodeId(node.id),
+        zone: node.zone.clone(),
+        weight: weight(node.weight),
+        role: known.role(node, &snapshot.operations, now),
+        disk: known.disks.get(&node.id).copied(),
+    });
+    let shards = snapshot.map.shards.iter().filter(|shard| !shard.forming).map(|shard| {
+        let (voters, others): (Vec<&v1::Replica>, Vec<&v1::Replica>) =
+            shard.replicas.iter().partition(|replica| is_voter(replica));
+        let to_voter =
+            |voter: &v1::Replica| Voter { replica: ReplicaId(voter.id), node: NodeId(voter.node) };
+        let stays = |voter: &&v1::Replica| !voter.goes && !known.is_lost(voter.id, now);
+        let blocks = |replica: &&v1::Replica| !promote || replica.joining;
+        ShardView {
+            id: ShardId(shard.id),
+            voters: voters.into_iter().filter(stays).map(to_voter).collect(),
+            learners: {
+                let avoided = known.avoided_places.iter().filter(|(id, _)| *id == shard.id);
+                let avoided = avoided.map(|(_, node)| *node);
+                let others = others.into_iter().filter(blocks).map(|replica| replica.node);
+                others.chain(avoided).map(NodeId).collect()
+            },
+            leader: known.leaders.get(&shard.id).copied().map(NodeId),
+            bytes: known.bytes.get(&shard.id).copied().unwrap_or(0),
+            load: known.load(shard.id),
+        }
+    });
+    let (nodes, shards) = (nodes.collect(), shards.collect());
+    ClusterView { epoch: Epoch(snapshot.map.epoch), nodes, shards }
+}
+
+/// Converts a recorded weight, where 0 means the default.
+pub(in crate::control) fn weight(recorded: u32) -> u16 {
+    match recorded {
+        0 => WEIGHT_ONE,
+        weight => u16::try_from(weight).unwrap_or(u16::MAX),
+    }
+}
+
+pub(in crate::control) fn settings(
+    snapshot: &RecordSet,
+    known: &ObservedState,
+    goal: Goal,
+) -> PlanSettings {
+    let largest = known.bytes.values().copied().max().unwrap_or(0);
+    PlanSettings {
+        replicas: match snapshot.map.replicas {
+            0 => PlanSettings::default().replicas,
+            count => (count as usize).min(operations::REPLICAS_AT_REST_MAX),
+        },
+        goal,
+        fill_max: snapshot.operations.disk_fill_max(),
+        free_enough: FREE_ENOUGH.max(largest.saturating_mul(FREE_SHARDS)),
+        moves_at_a_time: snapshot.operations.moves_at_a_time() as usize,
+        ..PlanSettings::default()
+    }
+}
+
+/// Plans from the records and the observed state.
+pub(in crate::control) fn planned(
+    snapshot: &RecordSet,
+    known: &ObservedState,
+    goal: Goal,
+    now: Instant,
+) -> PlacementPlan {
+    let settings = settings(snapshot, known, goal);
+    let made = plan_within(&view(snapshot, known, now, false), &settings, threshold(snapshot));
+    let is_short = |plan: &PlacementPlan| {
+        let short =
+            |stall: &Stall| matches!(stall, Stall::TooFewNodes { .. } | Stall::NotEmptied { .. });
+        plan.stalls.iter().filter(|stall| short(stall)).count()
+    };
+    // Promote read replicas only if no other node can take a voter.
+    if goal == Goal::Balance || is_short(&made) == 0 {
+        return made;
+    }
+    let promote = placement::plan(&view(snapshot, known, now, true), &settings);
+    match is_short(&promote) < is_short(&made) || promote.copies() > made.copies() {
+        true => promote,
+        false => made,
+    }
+}
+
+fn threshold(snapshot: &RecordSet) -> u64 {
+    u64::from(snapshot.operations.threshold)
+}
+
+/// Reports the balancing moves that full disks prevent.
+fn disk_stall(view: &ClusterView, settings: &PlanSettings, made: &PlacementPlan) -> Option<Stall> {
+    let largest = view.shards.iter().map(|shard| shard.bytes).max().unwrap_or(0);
+    let is_tight = |node: &&NodeView| {
+        let disk = node.disk.filter(|_| node.role == NodeRole::Serves);
+        disk.is_some_and(|disk| disk.used.saturating_add(largest) > settings.limit(disk))
+    };
+    let tight: Vec<&NodeView> = view.nodes.iter().filter(is_tight).collect();
+    let is_reported = made.stalls.iter().any(|stall| matches!(stall, Stall::DisksFull { .. }));
+    if settings.goal == Goal::Repair || tight.is_empty() || is_reported {
+        return None;
+    }
+    let mut unlimited = view.clone();
+    unlimited.nodes.iter_mut().for_each(|node| node.disk = None);
+    let wanted = placement::plan(&unlimited, settings).copies();
+    let full = |node: &NodeView| {
+        let disk = node.disk?;
+        let part = u128::from(disk.used) * 1_000 / u128::from(disk.capacity.max(1));
+        Some((node.id, u64::try_from(part).unwrap_or(u64::MAX)))
+    };
+    (wanted > made.copies()).then(|| Stall::DisksFull {
+        shards: wanted - made.copies(),
+        fill_max: settings.fill_max,
+        nodes: tight.into_iter().filter_map(full).collect(),
+    })
+}
+
+/// Plans, but only repairs if the imbalance is within `threshold` thousandths of a node's share.
+pub(in crate::control) fn plan_within(
+    view: &ClusterView,
+    settings: &PlanSettings,
+    threshold: u64,
+) -> PlacementPlan {
+    let mut made = placement::plan(view, settings);
+    made.stalls.extend(disk_stall(view, settings, &made));
+    let most = made.before.replicas.max(made.before.bytes);
+    if settings.goal == Goal::Repair || threshold == 0 || most > 1_000 + threshold {
+        return made;
+    }
+    placement::plan(view, &PlanSettings { goal: Goal::Repair, ..settings.clone() })
+}
+
+pub(in crate::control) fn moves_of(plan: &PlacementPlan) -> Vec<v1::PlannedMove> {
+    let moves = plan.moves().map(|change| v1::PlannedMove {
+        shard: change.shard.0,
+        from_node: change.from.map_or(0, |voter| voter.node.0),
+        to_node: change.to.map_or(0, |node| node.0),
+        bytes: change.bytes,
+    });
+    moves.collect()
+}
+
+pub(in crate::control) fn transfers_of(plan: &PlacementPlan) -> Vec<v1::PlannedTransfer> {
+    let transfers = plan.transfers().map(|transfer| v1::PlannedTransfer {
+        shard: transfer.shard.0,
+        from_node: transfer.from.0,
+        to_node: transfer.to.0,
+    });
+    transfers.collect()
+}
+
+/// Converts a plan for the API.
+pub(in crate::control) fn to_proto(
+    snapshot: &RecordSet,
+    view: &ClusterView,
+    plan: &PlacementPlan,
+) -> v1::RebalancePlan {
+    let mut nodes: BTreeMap<u64, v1::PlannedNode> = BTreeMap::new();
+    for node in &view.nodes {
+        nodes.insert(node.id.0, v1::PlannedNode { node: node.id.0, ..Default::default() });
+    }
+    for shard in &view.shards {
+        for voter in &shard.voters {
+            let node = nodes.entry(voter.node.0).or_default();
+            node.replicas_before += 1;
+            node.bytes_before += shard.bytes;
+        }
+        if let Some(leader) = shard.leader {
+            let node = nodes.entry(leader.0).or_default();
+            node.leaders_before += 1;
+            node.load_before += shard.load;
+        }
+        let Some(placed) = plan.wanted.get(&shard.id) else { continue };
+        for voter in &placed.voters {
+            let node = nodes.entry(voter.0).or_default();
+            node.replicas_after += 1;
+            node.bytes_after += shard.bytes;
+        }
+        if let Some(leader) = placed.leader {
+            let node = nodes.entry(leader.0).or_default();
+            node.leaders_after += 1;
+            node.load_after += shard.load;
+        }
+    }
+    v1::RebalancePlan {
+        cluster_id: snapshot.map.cluster_id.clone(),
+        epoch: snapshot.map.epoch,
+        bytes: plan.bytes,
+        moves: moves_of(plan),
+        transfers: transfers_of(plan),
+        nodes: nodes.into_values().collect(),
+        moves_min: plan.lower_bound as u32,
+        estimate_ms: u64::try_from(plan.estimate.as_millis()).unwrap_or(u64::MAX),
+        stalled: plan.stalls.iter().map(ToString::to_string).collect(),
+    }
+}

@@ -1,0 +1,85 @@
+//! Declares what the control plane needs from its node: a command transport and identity storage.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_proto::peer;
+use coracle_proto::shard_map::NodeId;
+use futures_util::future::BoxFuture;
+use peer::cluster_command::Kind;
+
+/// Recipient of a command.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum CommandTarget {
+    /// A cluster member.
+    Node(NodeId),
+    /// The peer address of a node that has no id yet.
+    Address(String),
+}
+
+/// Transport failure of a command.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{why}")]
+pub struct CommandError {
+    /// Human-readable cause.
+    pub why: String,
+    /// True if the peer may have received and executed the command; false if it never left this
+    /// node.
+    pub was_sent: bool,
+}
+
+impl From<CommandError> for String {
+    fn from(lost: CommandError) -> String {
+        lost.why
+    }
+}
+
+impl From<CommandError> for peer::CommandDone {
+    fn from(lost: CommandError) -> peer::CommandDone {
+        peer::CommandDone { error: lost.why, unknown: lost.was_sent, ..Default::default() }
+    }
+}
+
+/// The part of the peer transport that cluster commands need.
+pub trait PeerCommands: Send + Sync + 'static {
+    /// Sends a command and waits for the reply. `Err` is a transport failure, not the peer's
+    /// refusal.
+    fn command(
+        &self,
+        to: CommandTarget,
+        command: Kind,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Result<peer::CommandDone, CommandError>>;
+
+    /// Returns this node's handshake details.
+    fn own(&self) -> peer::KnownNode;
+
+    /// Returns the known cluster members, including this node.
+    fn known(&self) -> Vec<peer::KnownNode>;
+
+    /// Returns the time since the last contact: zero for this node, `None` if there was none yet.
+    fn since_contact(&self, node: NodeId) -> Option<Duration>;
+
+    /// Permanently disconnects a node that was removed from the cluster.
+    fn forget(&self, node: NodeId);
+
+    /// Returns the known nodes without a cluster, including this node while it has none.
+    fn unjoined_nodes(&self) -> Vec<peer::KnownNode>;
+
+    /// Returns the members of any cluster that this node has discovered while it has none itself.
+    fn seed_members(&self) -> Vec<peer::KnownNode>;
+}
+
+/// Cluster identity and init plan of this node, stored in its data directory.
+pub trait IdentityStore: Send + Sync + 'static {
+    /// Returns the cluster id and node id once the node has joined.
+    fn identity(&self) -> Option<(String, NodeId)>;
+    /// Durably makes the node a cluster member. Idempotent for the same values.
+    fn adopt(&self, adopt: &peer::Adopt) -> Result<(), String>;
+    /// Returns the stored plan of an init that this node started, if any.
+    fn plan(&self) -> Option<Bytes>;
+    /// Durably stores an init plan.
+    fn store_plan(&self, plan: &[u8]) -> Result<(), String>;
+    /// Deletes the plan, because its init has finished or lost to another one.
+    fn drop_plan(&self);
+}

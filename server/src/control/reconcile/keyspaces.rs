@@ -1,0 +1,66 @@
+//! Propagates keyspace settings from the shard map to the groups.
+//!
+//! Each node proposes the settings to the groups that it leads, because apply reads only the
+//! group's own log, never the map.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use coracle_proto::shard_map::{META_SHARD, ShardId, ShardMap};
+use coracle_raft::apply::history::Settings;
+use coracle_raft::group::Group;
+use coracle_raft::raft_status::RaftRole;
+use tokio_util::sync::CancellationToken;
+
+use crate::control::controller::{Controller, RECONCILE_INTERVAL};
+
+/// Timeout for a group to adopt settings, so that one without a quorum does not block the others.
+const ADOPT_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Controller {
+    /// Proposes missing keyspace settings to every group that this node leads.
+    pub async fn reconcile_keyspaces(&self, stop: CancellationToken) {
+        // Term and map epoch at which each group was last found up to date.
+        let mut settled: BTreeMap<ShardId, (u64, u64)> = BTreeMap::new();
+        loop {
+            tokio::select! {
+                () = stop.cancelled() => return,
+                () = tokio::time::sleep(RECONCILE_INTERVAL) => {}
+            }
+            let Some(map) = self.map.current() else { continue };
+            let groups = self.host.groups();
+            let mut adopting = Vec::new();
+            for group in groups.iter().filter(|group| group.shard() != META_SHARD) {
+                let status = group.status();
+                let checked = (status.term, map.epoch().0);
+                if status.state != RaftRole::Leader || settled.get(&group.shard()) == Some(&checked)
+                {
+                    continue;
+                }
+                let missing_settings = missing_settings(group, &map);
+                if missing_settings.is_empty() {
+                    settled.insert(group.shard(), checked);
+                } else {
+                    // The next round checks again, whatever the outcome.
+                    adopting.push(tokio::time::timeout(
+                        ADOPT_TIMEOUT,
+                        group.update_settings(missing_settings),
+                    ));
+                }
+            }
+            futures_util::future::join_all(adopting).await;
+        }
+    }
+}
+
+/// Returns the settings that are newer in the map than in the group.
+fn missing_settings(group: &Group, map: &ShardMap) -> Vec<Settings> {
+    let newer =
+        map.keyspaces().filter(|known| known.revision > group.settings_revision(known.id.0));
+    let settings = newer.map(|known| Settings {
+        keyspace: known.id.0,
+        history_ms: known.history_ms,
+        revision: known.revision,
+    });
+    settings.collect()
+}
