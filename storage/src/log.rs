@@ -13,20 +13,22 @@
 //!
 //! The marker that proves the last batch durable is written by the next batch or by [`Log::probe`],
 //! which the node calls periodically to check its disk.
+//!
+//! A failed write or sync is final: the log stops and reports the failure once.
 
+mod record;
+mod segment;
 mod cache;
-mod cleaner;
 mod index;
 mod queue;
-mod record;
-mod recovery;
+mod spare;
+mod cleaner;
+mod writer;
 mod replay;
 mod scan;
-mod segment;
-mod spare;
+mod recovery;
 #[doc(hidden)]
 pub mod testing;
-mod writer;
 
 use std::fmt;
 use std::ops::Range;
@@ -37,20 +39,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use self::index::{Location, ReplicaLog, SLOT_BYTES, Ticket};
-use self::queue::{Change, LogOp, LogShared, LogState};
-use self::segment::Segment;
-use self::spare::Spare;
 use crate::error::Error;
 use crate::exec::{Exec, Wake};
 use crate::fs::Fs;
 use crate::options::LogOptions;
+use index::{Location, ReplicaLog, SLOT_BYTES, Ticket};
+use queue::{Change, LogOp, LogShared, LogState};
+use segment::Segment;
+use spare::Spare;
 
-pub use self::index::Damage;
-pub use self::queue::Done;
-pub use self::record::LogEntry;
-pub use self::recovery::Recovery;
 pub use crate::replica::ReplicaId;
+pub use index::Damage;
+pub use queue::Done;
+pub use record::LogEntry;
+pub use recovery::Recovery;
 
 /// Per-operation overhead charged against the queue limit.
 const OP_BYTES: u64 = 64;

@@ -20,7 +20,7 @@ pub struct LogOptions {
     pub segment_bytes: u64,
     /// Log size above which the cleaner copies lagging replicas' live records forward to free the
     /// oldest segment. The log still accepts writes above it: the host flushes and purges (see
-    /// `pinners`), and higher layers handle full disks.
+    /// `Log::pins_by_age`), and higher layers handle full disks.
     pub log_bytes_target: u64,
     /// Live bytes up to which the oldest segment is copied forward regardless of the log's size.
     pub rewrite_small_bytes: u64,

@@ -14,42 +14,30 @@
 //! checkpoints (snapshots).
 
 mod physical;
-
-pub mod batch;
+mod batch;
 pub mod key;
 pub mod value;
-
+mod versioned;
 pub mod filter;
-
+mod row_cache;
 pub mod checkpoint;
-
-pub mod engine;
-
+mod engine;
+mod changes;
 mod image;
 mod map_engine;
-
-pub mod rocks_options;
+mod write_throttle;
+mod rocks_options;
 mod deferred;
 mod garbage;
-mod write_throttle;
 mod rocks_view;
-
 mod rocks_filter;
 mod disk_space;
-
 mod rocks;
 mod rocks_version;
-
 mod read;
-
-mod changes;
 mod indexed_batch;
-
 mod cached_reads;
-mod row_cache;
-
 mod sample;
-
 mod replica_state;
 
 pub use batch::{Batch, BatchOp};
@@ -61,10 +49,11 @@ pub use indexed_batch::IndexedBatch;
 pub use key::{Key, Kind, MetaName};
 pub use map_engine::MapEngines;
 pub use physical::PhysicalKey;
-pub use read::{KeyRange, Reader, Scan, ScanItem, Versioned};
+pub use read::{KeyRange, Reader, Scan, ScanItem};
 pub use replica_state::ReplicaState;
 pub use rocks::RocksEngines;
 pub use rocks_options::StateOptions;
 pub use rocks_version::ROCKSDB_VERSION;
 pub use row_cache::RowCache;
 pub use sample::Sample;
+pub use versioned::Versioned;

@@ -1,6 +1,6 @@
-// Owns RocksDB's own fault-injecting file system, made reachable from Rust tests: a power cut at any
-// write, sync or rename, after which everything is gone that was not synced. `./x setup` compiles it
-// beside the RocksDB library; nothing but tests ever links it.
+// Exposes RocksDB's fault-injecting file system to Rust tests. It simulates a power loss at any
+// write, sync or rename, which drops all unsynced data. `./x setup` compiles it
+// beside the RocksDB library; only tests use it.
 
 #include <atomic>
 #include <memory>
@@ -16,7 +16,7 @@
 
 using namespace rocksdb;
 
-// As RocksDB's C interface has it (db/c.cc, of the version that Cargo.lock pins).
+// Copied from RocksDB's C interface (db/c.cc, of the version that Cargo.lock pins).
 struct rocksdb_env_t {
   Env* rep;
   bool is_default;
@@ -24,7 +24,7 @@ struct rocksdb_env_t {
 
 namespace {
 
-// Counts what changes something, and at a given number cuts the power: from then on everything fails.
+// Counts mutating operations and cuts the power at a given count. All later operations fail.
 class Countdown : public FileSystemWrapper {
  public:
   explicit Countdown(const std::shared_ptr<FileSystem>& target) : FileSystemWrapper(target) {}
@@ -150,14 +150,14 @@ coracle_power* coracle_power_new() {
   auto* power = new coracle_power;
   power->countdown = std::make_shared<Countdown>(FileSystem::Default());
   power->faults = std::make_shared<FaultInjectionTestFS>(power->countdown);
-  // Keeps what is not synced in memory; else it would stand in the files and survive.
+  // Keep unsynced data in memory; in the files it would survive the power loss.
   power->faults->SetInjectUnsyncedDataLoss(true);
   return power;
 }
 
 void coracle_power_free(coracle_power* power) { delete power; }
 
-// An environment on these files, owned by the caller; it must be gone before the power is freed.
+// Returns an environment on these files. The caller must free it before the power handle.
 rocksdb_env_t* coracle_power_env(coracle_power* power) {
   auto clock = std::make_shared<ImpatientClock>();
   return new rocksdb_env_t{new CompositeEnvWrapper(Env::Default(), power->faults, clock), false};
@@ -171,8 +171,8 @@ void coracle_power_cut_at(coracle_power* power, uint64_t operation) {
   power->countdown->cut_at.store(operation);
 }
 
-// After every store on it was closed: what was not synced is lost, whole (seed 0) or a random tail of
-// each file. The power is back. False when that itself went wrong.
+// Drops all unsynced data (seed 0) or a random tail of each file, then restores power. Every store
+// must be closed first. Returns false on failure.
 bool coracle_power_lose(coracle_power* power, uint32_t seed) {
   power->faults->SetFilesystemActive(false);
   power->countdown->cut_at.store(UINT64_MAX);

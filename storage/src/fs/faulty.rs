@@ -1,8 +1,9 @@
 //! Implements an in-memory file system that injects faults and tracks what would survive a crash.
 //! File contents are in `content`, directory entries in `names`.
 
-mod content;
 mod rng;
+mod loss;
+mod content;
 mod names;
 
 use std::io;
@@ -12,24 +13,12 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use self::content::Inode;
-use self::names::{DirEntry, InodeCopier, NameChange, Names, apply_change};
 use super::{File, Fs, OpenMode, Space};
+use content::Inode;
+use names::{DirEntry, InodeCopier, NameChange, Names, apply_change};
 
+pub use loss::Loss;
 pub use rng::SeededRng;
-
-/// Effect of a crash on unsynced data.
-#[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub enum Loss {
-    /// All of it is lost.
-    All,
-    /// Each write is kept, lost, or torn at 512-byte sectors. A prefix of each directory's changes
-    /// is kept.
-    Subset,
-    /// All of it is kept, as after a process kill. It is still not durable, so a later power loss
-    /// may drop it.
-    Nothing,
-}
 
 /// An operation, as a hook sees it.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]

@@ -105,7 +105,7 @@ pub(crate) struct LogState {
     pub(crate) log_start_planned: Option<(u64, Ticket)>,
     /// Ticket of the copy in progress.
     pub(crate) rewriting: Option<Ticket>,
-    /// Bytes that may still be copied forward; callers' batches earn them, see `freeing`.
+    /// Bytes that may still be copied forward; callers' batches earn them, see `cleaner`.
     pub(crate) copy_credit: i64,
     /// No spare segment could be reserved; the last segment is kept for records that free the log,
     /// see `Log`.

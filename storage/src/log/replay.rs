@@ -5,13 +5,12 @@
 //! precede copies of older ones. Completeness is checked only at the end.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
 use super::index::{Damage, Index, LiveBytes, Location, ReplicaLog, Slot, Stored};
 use super::record::{Kind, RecordHeader, ReplicaId, split_id};
-use super::scan::LostRange;
 use super::segment::segment_path;
 
 /// A record with a valid header.
@@ -23,6 +22,18 @@ pub(crate) struct ScannedRecord<'a> {
     pub(crate) batch: u64,
     /// None on a checksum mismatch.
     pub(crate) body: Option<&'a [u8]>,
+}
+
+/// A part of the log that was durable and cannot be read.
+#[derive(Clone, Debug)]
+pub(crate) struct LostRange {
+    pub(crate) file: PathBuf,
+    pub(crate) offset: u64,
+    pub(crate) why: String,
+    /// Number of the first batch after it.
+    pub(crate) next_batch: u64,
+    /// Replicas with records in it; None if unknown.
+    pub(crate) replicas: Option<Vec<ReplicaId>>,
 }
 
 /// The newest record of its kind: its value, or none when it is damaged.

@@ -16,25 +16,13 @@ use std::path::{Path, PathBuf};
 
 use super::index::Location;
 use super::record::{
-    BLOCK, BatchHeader, HEADER_LEN, Kind, Origin, RECORD_VERSION, RecordHeader, ReplicaId, align,
+    BLOCK, BatchHeader, HEADER_LEN, Kind, Origin, RECORD_VERSION, RecordHeader, align,
     decode_header,
 };
-use super::replay::{Replay, ScannedRecord};
+use super::replay::{LostRange, Replay, ScannedRecord};
 use super::segment::{HeaderRead, Segment, SegmentHeader, segment_path};
 use crate::error::Error;
 use crate::fs::{File, read_full_at};
-
-/// A part of the log that was durable and cannot be read.
-#[derive(Clone, Debug)]
-pub(crate) struct LostRange {
-    pub(crate) file: PathBuf,
-    pub(crate) offset: u64,
-    pub(crate) why: String,
-    /// Number of the first batch after it.
-    pub(crate) next_batch: u64,
-    /// Replicas with records in it; None if unknown.
-    pub(crate) replicas: Option<Vec<ReplicaId>>,
-}
 
 /// A segment with its content.
 pub(crate) struct SegmentData {

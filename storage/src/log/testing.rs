@@ -15,13 +15,13 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use self::model::{Change, Model};
 use super::{Done, Log, LogEntry, ReplicaId};
 use crate::error::Error;
 use crate::exec::{Exec, Job, NextStep, Task, Wake, WorkerStep};
 use crate::fs::Fs;
 use crate::fs::faulty::{FaultyFs, Loss, SeededRng};
 use crate::options::{LogOptions, Sabotage};
+use model::{Change, Model};
 
 /// A manually driven [`Exec`]: [`StepExec::run`] steps the workers on the caller's thread.
 #[derive(Default)]

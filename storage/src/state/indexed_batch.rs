@@ -11,8 +11,9 @@ use crate::state::changes::{Changes, OverlayView};
 use crate::state::engine::{Engine, View};
 use crate::state::key::{self, MetaName};
 use crate::state::physical::PhysicalKey;
-use crate::state::read::{self, Reader, Versioned};
+use crate::state::read::Reader;
 use crate::state::value;
+use crate::state::versioned::{Versioned, versioned};
 
 /// A write batch under construction, overlaid on the latest state of a store.
 ///
@@ -59,7 +60,7 @@ impl IndexedBatch {
         self.update_index();
         let below = |from: &[u8]| self.engine.first(from, &prefix);
         let first = self.indexed.first(&from, &prefix, below)?;
-        first.map(|(physical, stored)| read::versioned(&physical, &stored)).transpose()
+        first.map(|(physical, stored)| versioned(&physical, &stored)).transpose()
     }
 
     /// Puts a version of a key. An `expires_at_version` of 0 means no expiry.

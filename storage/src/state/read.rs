@@ -12,33 +12,11 @@ use crate::state::engine::{Cursor, View};
 use crate::state::filter::ArcFilter;
 use crate::state::key::{self, Kind};
 use crate::state::row_cache::ViewedRows;
-use crate::state::value::Value;
+use crate::state::versioned::{Versioned, damaged, versioned};
 
 /// Versions of one key that a scan iterates before it seeks past the rest. A seek costs about this
 /// many steps.
 const STEPS_BEFORE_SEEK: u32 = 8;
-
-/// One version of a key, as it is stored.
-#[derive(Clone, Eq, PartialEq, Debug)]
-pub struct Versioned {
-    /// The version.
-    pub version: u64,
-    /// The user's value; empty for a tombstone.
-    pub value: Bytes,
-    /// From this version on the value counts as absent; 0: never.
-    pub expires_at_version: u64,
-    /// Whether this version is a tombstone.
-    pub tombstone: bool,
-}
-
-impl Versioned {
-    /// Returns whether the key is absent for a read at `version`. Conditions and responses must
-    /// treat it exactly like a missing key and not expose its version, since only some replicas may
-    /// have compacted it away.
-    pub fn is_absent_at(&self, version: u64) -> bool {
-        super::value::is_absent_at(self.tombstone, self.expires_at_version, version)
-    }
-}
 
 /// The user keys `start..end` of one keyspace.
 #[derive(Clone, Eq, PartialEq, Debug, Default)]
@@ -115,7 +93,7 @@ impl<'a> Reader<'a> {
 
     /// Returns whether it does only cached reads (see [`CachedReads`]).
     ///
-    /// [`CachedReads`]: crate::state::AtHand
+    /// [`CachedReads`]: crate::state::CachedReads
     pub fn is_cache_only(&self) -> bool {
         self.miss_flag.is_some()
     }
@@ -190,27 +168,6 @@ impl<'a> Reader<'a> {
         }
         Ok(hash.0)
     }
-}
-
-pub(crate) fn versioned(physical: &[u8], stored: &Bytes) -> Result<Versioned, Error> {
-    let (_, version) =
-        key::split_data(physical).ok_or_else(|| damaged(physical, "not a data key"))?;
-    let value = Value::decode(stored).map_err(|why| damaged(physical, why))?;
-    Ok(Versioned {
-        version,
-        value: value.bytes,
-        expires_at_version: value.expires_at,
-        tombstone: value.tombstone,
-    })
-}
-
-/// Reports an undecodable entry. The file is unknown, because RocksDB's checksums matched.
-fn damaged(physical: &[u8], why: &str) -> Error {
-    Error::corruption(
-        std::path::Path::new("state"),
-        0,
-        format!("{why}, at key {}", physical.escape_ascii()),
-    )
 }
 
 /// A running scan. Holds its view: keep it for one page.

@@ -15,9 +15,10 @@ use crate::state::engine::{Engine, Engines, OpenState};
 use crate::state::filter::Filter;
 use crate::state::indexed_batch::IndexedBatch;
 use crate::state::key::{self, MetaName};
-use crate::state::read::{self, Reader, Versioned};
+use crate::state::read::Reader;
 use crate::state::row_cache::Rows;
 use crate::state::sample::{self, Sample};
+use crate::state::versioned::{Versioned, versioned};
 
 /// Supported format version of keys, values and `Meta` records.
 const FORMAT: u32 = 1;
@@ -67,7 +68,7 @@ impl ReplicaState {
     ) -> Result<Option<Versioned>, Error> {
         let prefix = key::data_prefix(keyspace, user_key);
         let first = self.engine.first(&key::data_at(&prefix, version_max), &prefix)?;
-        first.map(|(physical, stored)| read::versioned(&physical, &stored)).transpose()
+        first.map(|(physical, stored)| versioned(&physical, &stored)).transpose()
     }
 
     /// Returns a reader on a consistent view; keep it for one page only.

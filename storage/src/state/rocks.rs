@@ -318,18 +318,18 @@ impl RocksEngine {
     fn write_ops(&self, deferred: &mut Deferred, mut ops: WriteBatch) -> Result<(), Error> {
         let taken =
             |ops: &WriteBatch| (ops.size_in_bytes() + ops.len() * ENTRY_OVERHEAD_BYTES) as u64;
-        let (coming, waiting) = (taken(&ops), deferred.memory_bytes());
+        let (added, waiting) = (taken(&ops), deferred.memory_bytes());
         let allocated = self.db.property_int_value(properties::CUR_SIZE_ACTIVE_MEM_TABLE);
         let may_seal = allocated.ok().flatten().is_none_or(|allocated| {
             // Include the deferral marker.
-            self.write_buffer.may_seal(allocated, coming + ENTRY_OVERHEAD_BYTES as u64)
+            self.write_buffer.may_seal(allocated, added + ENTRY_OVERHEAD_BYTES as u64)
         });
         let is_flushing = || {
             self.property(properties::MEM_TABLE_FLUSH_PENDING) > 0
                 || self.property(properties::NUM_RUNNING_FLUSHES) > 0
         };
         let written = self.write_buffer.written.get();
-        let is_full = self.write_buffer.is_full(written + coming + waiting, is_flushing);
+        let is_full = self.write_buffer.is_full(written + added + waiting, is_flushing);
         if is_full || may_seal || deferred.bypasses > 0 || waiting >= DEFERRED_BYTES_MAX {
             deferred.drain_into(&mut ops);
         } else if !ops.is_empty() {

@@ -195,7 +195,7 @@ impl WriteBuffer {
         unflushed >= (WRITE_BUFFERS_MAX - 1) * self.each_bytes
     }
 
-    /// Returns whether RocksDB may seal a memtable of `allocated` bytes after `coming` more are
+    /// Returns whether RocksDB may seal a memtable of `allocated` bytes after `added` more are
     /// written.
     ///
     /// It does not while half an arena block more fits. At most a quarter of a block stays unused,
@@ -204,9 +204,9 @@ impl WriteBuffer {
     ///
     /// Assumes a single writer, so that blocks are not sharded, and that RocksDB counts blocks at
     /// their requested size (`ROCKSDB_MALLOC_USABLE_SIZE` is off).
-    pub(crate) fn may_seal(&self, allocated: u64, coming: u64) -> bool {
+    pub(crate) fn may_seal(&self, allocated: u64, added: u64) -> bool {
         let part = memtable_bytes(self.each_bytes);
-        allocated + coming / 3 * 4 + 3 * (part / ARENA_BLOCKS) > part
+        allocated + added / 3 * 4 + 3 * (part / ARENA_BLOCKS) > part
     }
 }
 

@@ -30,7 +30,7 @@ use crate::error::Error;
 use crate::mutant::Mutant;
 use crate::state::batch::{Batch, BatchOp};
 use crate::state::key;
-use crate::state::read::{Versioned, versioned};
+use crate::state::versioned::{Versioned, versioned};
 
 /// Largest cached value. For larger ones a seek is a small part of the cost.
 const VALUE_BYTES_MAX: usize = 16 << 10;

@@ -3,7 +3,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::{Loss, SeededRng};
+use super::loss::Loss;
+use super::rng::SeededRng;
 
 /// Granularity of torn writes. No drive guarantees atomicity beyond a sector.
 const SECTOR: usize = 512;

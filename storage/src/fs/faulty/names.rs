@@ -8,7 +8,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::content::Inode;
-use super::{Loss, SeededRng};
+use super::loss::Loss;
+use super::rng::SeededRng;
 
 /// Target of a directory entry.
 #[derive(Clone)]
