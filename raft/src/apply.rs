@@ -23,6 +23,17 @@
 //! An increment parses the value as a decimal number and treats an absent, deleted or expired key
 //! as 0. It writes decimal text without expiry, because the TTL belonged to the replaced value.
 
+pub mod history;
+pub mod dedup;
+mod lineage;
+mod merge_state;
+mod result;
+mod reply;
+mod group_state;
+mod delete_range;
+mod reshape;
+mod merge;
+
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -31,32 +42,25 @@ use coracle_storage::state::{self, ArcFilter, IndexedBatch, MetaName, Versioned,
 
 use crate::command::descriptor::Descriptor;
 use crate::command::{
-    AbsorbShard, Change, Command, Condition, DecodeError, RequestId, TimestampedCommand, Write,
+    AbsorbShard, Change, Command, Condition, RequestId, TimestampedCommand, Write,
 };
 use crate::position::Position;
-use crate::wire::{Malformed, Reader};
+use crate::wire::Reader;
 use dedup::{IdStatus, WATERMARK_SEQUENCE};
-use history::{COUNTER_BITS, PinOutcome, physical_ms};
+use history::{COUNTER_BITS, physical_ms};
 use lineage::LineageRecord;
-
-mod merge;
-mod delete_range;
-mod reshape;
-mod result;
-mod group_state;
-pub mod history;
-pub mod dedup;
-pub(crate) mod lineage;
-
-pub use group_state::GroupState;
-pub use merge::{MergeState, Neighbour};
-pub use reshape::{CHILD_START, Membership, ReshapeRefusal, Reshaped, SplitChild};
-
+use reply::EntryContext;
 use result::{FoundVersion, Invalid, StoredResult, Verdict};
 
-/// Bytes of current values in one reply to failed conditions; equals the size limit of a batch.
-/// From the first value that does not fit, only versions are returned.
-pub const CURRENT_BYTES_MAX: usize = 4 << 20;
+pub use group_state::{GroupState, Membership};
+pub use merge::Neighbour;
+pub use merge_state::MergeState;
+pub use reply::{
+    ApplyError, CURRENT_BYTES_MAX, CurrentValue, OperationResult, Outcome, Reply, ReshapeRefusal,
+    Reshaped,
+};
+pub use reshape::{CHILD_START, SplitChild};
+
 /// Retry delay after `Overloaded`. Results age out in steps of one second.
 const RETRY_AFTER_MS: u64 = 1_000;
 /// The highest millisecond that a version can represent.
@@ -65,135 +69,6 @@ const LAST_MS: u64 = u64::MAX >> COUNTER_BITS;
 const NO_OPERATIONS: &str = "the request has no operations";
 const ID_INCONSISTENT: &str = "the request id's lowest unanswered sequence exceeds its sequence";
 const SEQUENCE_RESERVED: &str = "the request id uses the reserved sequence number";
-
-/// The outcome of a write, pin or reshape command.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
-    /// The write was applied atomically.
-    Applied {
-        /// The version of all its changes.
-        version: u64,
-        /// One per operation.
-        results: Vec<OperationResult>,
-    },
-    /// The delete-range was applied. It deleted the keys in the arc, from its start key up to
-    /// `next`, that were live at its version.
-    RangeDeleted {
-        /// The version of the deletions.
-        version: u64,
-        /// Number of keys deleted.
-        deleted: u32,
-        /// Start key of the next step; empty at the end of the keyspace.
-        next: Bytes,
-        /// The group's arc at that version: the part of the ring that the step covered.
-        arc: Option<(u64, u64)>,
-    },
-    /// The range has more live keys than an atomic delete-range allows. Nothing changed.
-    RangeTooLarge {
-        /// Maximum number of keys.
-        limit: u32,
-    },
-    /// A condition did not hold; nothing changed.
-    ConditionFailed {
-        /// One per operation.
-        results: Vec<OperationResult>,
-    },
-    /// The key is outside the group's arc, or the epoch differs. No result was stored, so the same
-    /// id may be sent to another shard.
-    StaleRoute {
-        /// The group's current descriptor.
-        descriptor: Option<Descriptor>,
-    },
-    /// The id is too old to determine whether it was applied before. This attempt was not applied.
-    RetryWindowPassed,
-    /// The id's creation time is further ahead than the clock bound allows. Not applied.
-    CreatedInFuture,
-    /// The delete-range's fence is ahead of the group clock. Not applied, and no result was stored.
-    FenceBeyondClock,
-    /// The dedup table is full of results too recent to evict. Not applied.
-    Overloaded {
-        /// Delay before retrying with the same id.
-        retry_after_ms: u64,
-    },
-    /// The request is invalid. Nothing changed, and retries fail the same way.
-    Invalid {
-        /// The violated rule.
-        why: &'static str,
-    },
-    /// The outcome of a pin command; never returned for a write.
-    Pinned(PinOutcome),
-    /// The outcome of a split or merge step; never returned for a write.
-    Reshaped(Result<Reshaped, ReshapeRefusal>),
-}
-
-/// The result of one operation.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct OperationResult {
-    /// Its condition did not hold.
-    pub condition_failed: bool,
-    /// The key's state when its condition failed; also `None` if the key was absent.
-    pub current: Option<CurrentValue>,
-    /// The value after an increment.
-    pub counter: Option<i64>,
-}
-
-/// The state of a key whose condition failed.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CurrentValue {
-    /// The key's version.
-    pub version: u64,
-    /// The version at which the key expires; 0 means never.
-    pub expires_at: u64,
-    /// The key's value. `None` if the reply is full ([`CURRENT_BYTES_MAX`]), or if a late retry
-    /// finds its version below the GC threshold.
-    pub value: Option<Bytes>,
-}
-
-/// The reply to one write.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Reply {
-    /// The write's outcome.
-    pub outcome: Outcome,
-    /// Term of the entry that applied the write; for a duplicate, of the original entry.
-    pub term: u64,
-    /// Index of the entry that applied the write; for a duplicate, of the original entry.
-    pub index: u64,
-    /// Whether the original write preceded a split or merge. Term and index then refer to the
-    /// reshape that moved its result to this group.
-    pub or_earlier: bool,
-    /// Whether this is a retry answered from a stored result.
-    pub duplicate: bool,
-}
-
-/// A fatal apply error. The replica stops and must not write the entry's batch.
-#[derive(Debug, thiserror::Error)]
-pub enum ApplyError {
-    /// The entry is not a command that this release can decode.
-    #[error("entry {index}: {source}")]
-    Decode {
-        /// The entry's index.
-        index: u64,
-        /// The decoding error.
-        source: DecodeError,
-    },
-    /// A state record is corrupt.
-    #[error("state record {record}: {source}")]
-    Record {
-        /// The record's name.
-        record: &'static str,
-        /// The decoding error.
-        source: Malformed,
-    },
-    /// The state could not be read.
-    #[error(transparent)]
-    Storage(#[from] coracle_storage::Error),
-    /// The group clock has reached the maximum version, because of an invalid leader timestamp.
-    #[error("entry {index}: no version is left above the group clock")]
-    ClockExhausted {
-        /// The entry's index.
-        index: u64,
-    },
-}
 
 /// The effects of an entry other than its changes to the store.
 #[derive(Debug, Default)]
@@ -210,26 +85,26 @@ pub struct Applied {
 /// Applies one entry to the pending batch and to `state`. `neighbour` is the group that the entry
 /// absorbs, once it is available.
 pub fn apply(
-    overlay: &mut IndexedBatch,
+    batch: &mut IndexedBatch,
     state: &mut GroupState,
     Position { term, index }: Position,
     entry: &Bytes,
     neighbour: Option<&Neighbour<'_>>,
 ) -> Result<Applied, ApplyError> {
-    let stamped =
+    let decoded =
         TimestampedCommand::decode(entry).map_err(|source| ApplyError::Decode { index, source })?;
-    let at = EntryContext { timestamp: stamped.timestamp, term, index };
+    let at = EntryContext { timestamp: decoded.timestamp, term, index };
     let Applied { mut replies, mut child, mut needs_neighbour } = Applied::default();
     let was_frozen = state.is_frozen();
-    if was_frozen && !matches!(stamped.command, Command::Thaw(_)) {
-        replies = frozen_replies(state, &at, &stamped.command);
+    if was_frozen && !matches!(decoded.command, Command::Thaw(_)) {
+        replies = frozen_replies(state, &at, &decoded.command);
         return Ok(Applied { replies, child, needs_neighbour });
     }
-    match stamped.command {
+    match decoded.command {
         Command::Requests(requests) => {
             replies.reserve(requests.len());
             for request in &requests {
-                replies.push(apply_request(overlay, state, &at, request)?);
+                replies.push(apply_request(batch, state, &at, request)?);
             }
             // Advance even if no write got a version. Request ids age by this clock: if it went
             // back under a leader with a slow clock, an evicted id would look recent again.
@@ -252,7 +127,7 @@ pub fn apply(
             let done = reshape::split(state, &at, &plan);
             let done = done.map(|(reshaped, new_child)| {
                 // The child's keys are now out of range in this store.
-                overlay.delete_raw(key::meta(MetaName::IN_RANGE_SINCE));
+                batch.delete_raw(key::meta(MetaName::IN_RANGE_SINCE));
                 child = Some(Box::new(new_child));
                 reshaped
             });
@@ -276,7 +151,7 @@ pub fn apply(
                     needs_neighbour = Some(Box::new(plan));
                     return Ok(Applied { replies, child, needs_neighbour });
                 }
-                (Ok(_), Some(neighbour)) => merge::absorb(overlay, state, &at, &plan, neighbour)?,
+                (Ok(_), Some(neighbour)) => merge::absorb(batch, state, &at, &plan, neighbour)?,
                 (Err(refused), _) => Err(refused),
             };
             replies.push(at.own_reply(Outcome::Reshaped(done)));
@@ -288,7 +163,7 @@ pub fn apply(
         return Ok(Applied { replies, child, needs_neighbour });
     }
     for state in child.iter_mut().map(|child| &mut child.state).chain([state]) {
-        state.ceiling = state.ceiling.max(stamped.ceiling).max(state.clock);
+        state.ceiling = state.ceiling.max(decoded.ceiling).max(state.clock);
         state.history.end_entry(state.clock);
     }
     Ok(Applied { replies, child, needs_neighbour })
@@ -327,21 +202,8 @@ fn frozen_replies(state: &mut GroupState, at: &EntryContext, command: &Command) 
     }
 }
 
-/// The entry being applied.
-struct EntryContext {
-    timestamp: u64,
-    term: u64,
-    index: u64,
-}
-
-impl EntryContext {
-    fn own_reply(&self, outcome: Outcome) -> Reply {
-        Reply { outcome, term: self.term, index: self.index, or_earlier: false, duplicate: false }
-    }
-}
-
 fn apply_request(
-    overlay: &mut IndexedBatch,
+    batch: &mut IndexedBatch,
     state: &mut GroupState,
     at: &EntryContext,
     request: &Write,
@@ -365,14 +227,14 @@ fn apply_request(
     // Results also age by this time. The group clock alone would not advance within the entry if
     // the dedup table were too full to admit a write.
     let now_ms = physical_ms(at.timestamp.max(state.clock));
-    match state.dedup.admit(overlay, &request.id, now_ms)? {
+    match state.dedup.admit(batch, &request.id, now_ms)? {
         IdStatus::New => {}
         IdStatus::Known(bytes)
             if Mutant::ForgetsAcrossShards.enabled() && is_inherited(state, &bytes) => {}
         IdStatus::Known(bytes) => {
             let stored = StoredResult::decode(bytes)
                 .map_err(|source| ApplyError::Record { record: "result", source })?;
-            return reply(overlay, state, request, &stored, true);
+            return reply(batch, state, request, &stored, true);
         }
         IdStatus::WindowPassed => return refused(Outcome::RetryWindowPassed),
         IdStatus::CreatedInFuture => return refused(Outcome::CreatedInFuture),
@@ -385,13 +247,13 @@ fn apply_request(
         Some(range) => {
             let descriptor = state.descriptor.as_ref();
             let descriptor = descriptor.expect("a serving group has a descriptor");
-            delete_range::evaluate(overlay, descriptor, request, range, version)?
+            delete_range::evaluate(batch, descriptor, request, range, version)?
         }
-        None => evaluate(overlay, request, version)?,
+        None => evaluate(batch, request, version)?,
     };
     let stored = StoredResult { term: at.term, index: at.index, version, verdict };
-    state.dedup.store_result(overlay, &request.id, stored.encode())?;
-    reply(overlay, state, request, &stored, false)
+    state.dedup.store_result(batch, &request.id, stored.encode())?;
+    reply(batch, state, request, &stored, false)
 }
 
 /// Returns whether a result was stored before the group's last split or merge.
@@ -421,7 +283,7 @@ enum KeyWrite {
 
 /// Evaluates a write at its version and, if it succeeds, adds it to the batch.
 fn evaluate(
-    overlay: &mut IndexedBatch,
+    batch: &mut IndexedBatch,
     request: &Write,
     version: u64,
 ) -> Result<Verdict, ApplyError> {
@@ -431,7 +293,7 @@ fn evaluate(
         let Some(condition) = &operation.condition else {
             continue;
         };
-        let found = live_value(overlay, keyspace, &operation.key, version)?;
+        let found = live_value(batch, keyspace, &operation.key, version)?;
         if !holds(condition, found.as_ref()) {
             let met = |found: Versioned| FoundVersion {
                 version: found.version,
@@ -456,7 +318,7 @@ fn evaluate(
                 let before = match writes.get(&operation.key) {
                     Some(KeyWrite::Value { value, .. }) => Some(value.clone()),
                     Some(KeyWrite::Tombstone) => None,
-                    None => live_value(overlay, keyspace, &operation.key, version)?
+                    None => live_value(batch, keyspace, &operation.key, version)?
                         .map(|found| found.value),
                 };
                 match add(before.as_deref(), *by) {
@@ -475,9 +337,9 @@ fn evaluate(
     for (key, write) in writes {
         match write {
             KeyWrite::Value { value, expires_at } => {
-                overlay.put(keyspace, key, version, &value, expires_at);
+                batch.put(keyspace, key, version, &value, expires_at);
             }
-            KeyWrite::Tombstone => overlay.delete(keyspace, key, version),
+            KeyWrite::Tombstone => batch.delete(keyspace, key, version),
         }
     }
     Ok(Verdict::Applied { operations, counters })
@@ -486,12 +348,12 @@ fn evaluate(
 /// Returns the key's live value at `version`. Deleted and expired values count as absent, including
 /// their version, because some replicas may have compacted them away.
 fn live_value(
-    overlay: &mut IndexedBatch,
+    batch: &mut IndexedBatch,
     keyspace: u32,
     key: &[u8],
     version: u64,
 ) -> Result<Option<Versioned>, ApplyError> {
-    let found = overlay.get_at(keyspace, key, version)?;
+    let found = batch.get_at(keyspace, key, version)?;
     let sees = |found: &Versioned| Mutant::SeesTheExpired.enabled() && !found.tombstone;
     Ok(found.filter(|found| !found.is_absent_at(version) || sees(found)))
 }
@@ -559,7 +421,7 @@ fn range_outcome(stored: &StoredResult) -> Option<Outcome> {
 
 /// Builds the reply from a stored result, identically for the first attempt and for retries.
 fn reply(
-    overlay: &mut IndexedBatch,
+    batch: &mut IndexedBatch,
     state: &GroupState,
     request: &Write,
     stored: &StoredResult,
@@ -587,7 +449,7 @@ fn reply(
                     && let Some(operation) = request.operations.get(*at as usize)
                 {
                     let found =
-                        live_value(overlay, request.keyspace, &operation.key, stored.version)?;
+                        live_value(batch, request.keyspace, &operation.key, stored.version)?;
                     value = found.filter(|found| found.version == version).map(|found| found.value);
                 }
                 match value.as_ref().map_or(0, Bytes::len) {

@@ -1,23 +1,23 @@
 //! Defines the commands that a group replicates and their encoding (FORMAT.md). See `apply` for
 //! their effects and `entry` for Raft's own entries.
 
-use bytes::{BufMut, Bytes, BytesMut};
-
-use crate::apply::history::{Pin, Settings};
-use crate::wire::{Malformed, Reader};
-use descriptor::Descriptor;
-
-mod delete_range;
-mod reshape;
+mod encoding;
 pub mod descriptor;
 pub mod entity_rules;
+mod retention;
+mod delete_range;
+mod reshape;
+
+use bytes::{BufMut, Bytes, BytesMut};
+
+use crate::wire::Reader;
+use descriptor::Descriptor;
+use encoding::{put_bytes, put_len};
 
 pub use delete_range::{DeleteRange, KeyHashing, NO_FENCE};
+pub use encoding::{DecodeError, FORMAT_VERSION};
 pub use reshape::{AbsorbShard, AnnounceMerge, EndMerge, FreezeShard, PlannedState, SplitShard};
-
-/// The only command format that this release writes and reads. It is an entry's first byte; 0 and
-/// 255 mark Raft's own entries.
-pub const FORMAT_VERSION: u8 = 1;
+pub use retention::{Pin, Settings};
 
 const KIND_REQUESTS: u8 = 1;
 const KIND_ADVANCE: u8 = 2;
@@ -165,29 +165,6 @@ pub struct TimestampedCommand {
     pub command: Command,
 }
 
-/// A command decoding error. It always stops apply: replicas would diverge permanently if one
-/// skipped a command that another applied.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum DecodeError {
-    /// Written by a newer release.
-    #[error("command has format version {found}, newest supported is {FORMAT_VERSION}")]
-    UnknownVersion {
-        /// The entry's first byte.
-        found: u8,
-    },
-    /// Corrupt, or written by a newer release that did not raise the format version.
-    #[error("unknown {what} {found}")]
-    UnknownKind {
-        /// The field with the unknown tag.
-        what: &'static str,
-        /// The tag's value.
-        found: u8,
-    },
-    /// Not a command.
-    #[error(transparent)]
-    Malformed(#[from] Malformed),
-}
-
 impl TimestampedCommand {
     /// Encodes the entry's payload.
     pub fn encode(&self) -> Bytes {
@@ -330,15 +307,6 @@ impl Operation {
         };
         OPERATION_OVERHEAD_BYTES + self.key.len() + condition + change
     }
-}
-
-fn put_len(out: &mut BytesMut, len: usize) {
-    out.put_u32(u32::try_from(len).expect("an entry is bounded far below 4 GiB"));
-}
-
-fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
-    put_len(out, bytes.len());
-    out.put_slice(bytes);
 }
 
 fn put_request(out: &mut BytesMut, request: &Write) {

@@ -3,7 +3,17 @@
 //! It runs the replica's tasks and handles requests from its peers. The host manages the set of
 //! groups.
 
+mod start;
+mod append_receiver;
+mod install_state;
+mod install;
+mod bootstrap;
+mod transfer;
 mod membership;
+mod history;
+mod purge;
+mod split;
+mod merge;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,43 +31,33 @@ use crate::command::descriptor::Descriptor;
 use crate::command::{Command, Write};
 use crate::error::GroupError;
 use crate::host_context::HostContext;
+use crate::job::blocking;
 use crate::lag::{LogGrowth, Stragglers};
 use crate::lease::{Timing, VoteEmbargo};
 use crate::load_histogram::LoadHistogram;
 use crate::network::NetworkFactory;
 use crate::network::message::{PeerRequest, PeerResponse};
-use crate::network::snapshot::{Snapshots, blocking};
+use crate::network::snapshot::Snapshots;
 use crate::network::transport::{ResponseFuture, TransportError};
 use crate::proposer::Proposer;
-pub use crate::proposer::Written;
 use crate::raft_status::{GroupStatus, Raft, RaftRole, RaftStatus, RoleWatch};
 use crate::reader::Reads;
-pub use crate::reader::read_index::FixedVersion;
 use crate::reader::read_index::ReadIndex;
 use crate::state_machine::{AppliedState, ReadView};
 use crate::types::{MemberNode, NodeId, Position, ShardId};
 use append_receiver::AppendReceiver;
-use install::Installs;
-pub use membership::Members;
+use install_state::Installs;
+use start::{config, has_only_bootstrap_entry, start_core};
 
-mod bootstrap;
-mod transfer;
-mod install;
-mod merge;
-mod history;
-mod purge;
-mod split;
-mod start;
-pub(crate) mod append_receiver;
-
+pub use crate::proposer::Written;
+pub use crate::reader::read_index::FixedVersion;
 pub(crate) use bootstrap::bootstrap_entry;
-use bootstrap::has_only_bootstrap_entry;
 pub use history::Reclaimed;
+pub use membership::Members;
 pub use merge::{Absorbed, Frozen, MERGE_BYTES_MAX, MergePlan, MergeStatus, PrepareMerge};
 pub(crate) use purge::{Keep, Purge, WaitsFor};
 pub use split::{Split, SplitPlan, SplitPoints};
 pub(crate) use start::GroupSpec;
-use start::{config, start_core};
 
 /// Poll interval while waiting for a store to close.
 const CLOSE_POLL: Duration = Duration::from_millis(2);

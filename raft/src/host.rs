@@ -3,6 +3,18 @@
 //! The host creates, opens, stops and destroys replicas, monitors the disk, and purges the shared
 //! log. The controller decides which replicas exist.
 
+mod log_budget;
+mod replica_dir;
+mod destroying;
+mod opening;
+mod removal;
+mod quarantine;
+mod prepared_child;
+mod split_child;
+mod log_purge;
+mod garbage;
+mod cleanup;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -26,30 +38,19 @@ use crate::disk_health::{DiskHealth, PROBE_INTERVAL, Probe};
 use crate::error::GroupError;
 use crate::group::{Group, GroupSpec, Reclaimed, bootstrap_entry};
 use crate::host_context::HostContext;
+use crate::job::blocking;
 use crate::keyed_lock::KeyedLock;
 use crate::lease::Timing;
-use crate::network::snapshot::blocking;
 use crate::network::transport::{ResponseFuture, Transport, TransportError};
 use crate::observer::Observer;
 use crate::raft_status::RaftRole;
 use crate::runtime::Ticks;
 use crate::state_machine::{AppliedState, store_dir};
 use crate::types::{NodeId, ShardId};
-
-mod split_child;
-mod log_purge;
-mod prepared_child;
-mod garbage;
-mod log_budget;
-mod quarantine;
-mod opening;
-mod removal;
-mod cleanup;
+use destroying::Destroying;
+use replica_dir::{clear_dir, write_initial};
 
 pub use log_budget::LogBudget;
-use opening::{clear_dir, initial_bytes, write_initial};
-use prepared_child::PreparedChild;
-use removal::Destroying;
 
 /// Interval between checks of the shared log's size.
 const COMPACT_INTERVAL: Duration = Duration::from_secs(1);
@@ -130,6 +131,13 @@ pub struct Host {
     reclaiming: Arc<tokio::sync::Mutex<()>>,
 }
 
+/// A prepared child store.
+struct PreparedChild {
+    store: ReplicaState,
+    /// The state that the store was copied from.
+    parent: AppliedState,
+}
+
 impl Host {
     /// Returns the snapshot bytes that other nodes have acknowledged since this node started.
     pub fn snapshot_bytes_sent(&self) -> u64 {
@@ -191,9 +199,9 @@ impl Host {
         self.create_with_members(replica, initial, None).await
     }
 
-    /// Creates a replica like [`Host::create`]. With `members`, a new replica starts with the group's initial
-    /// membership, and can be elected if the replica that calls [`Group::initialize`] fails. Both must be
-    /// given the same members.
+    /// Creates a replica like [`Host::create`]. With `members`, a new replica starts with the
+    /// group's initial membership, and can be elected if the replica that calls
+    /// [`Group::initialize`] fails. Both must be given the same members.
     pub async fn create_with_members(
         self: &Arc<Self>,
         replica: ReplicaId,
@@ -253,11 +261,12 @@ impl Host {
         }
         self.remove_prepared(replica).await?;
         let live = store_dir(&self.shards, replica.0);
-        let (engines, dir, home) = (self.context.engines.clone(), live.clone(), initial.clone());
+        let (engines, dir, descriptor) =
+            (self.context.engines.clone(), live.clone(), initial.clone());
         let made = blocking(&*self.context.exec, move || {
             clear_dir(&*engines, &dir)?;
             let store = ReplicaState::open(&*engines, &dir, OpenState { create: true })?;
-            write_initial(&store, &home)?;
+            write_initial(&store, &descriptor)?;
             AppliedState::open(store).map_err(|error| Error::io(&dir, error))
         });
         let state = made.await.map_err(Error::invalid)??;

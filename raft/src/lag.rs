@@ -118,13 +118,13 @@ struct Straggler {
 }
 
 impl Stragglers {
-    /// Returns the members that should get a snapshot instead of the log: all stragglers if `hurry`
-    /// is set, otherwise those not catching up.
+    /// Returns the members that should get a snapshot instead of the log: all stragglers if
+    /// `urgent` is set, otherwise those not catching up.
     pub(crate) fn select(
         &mut self,
         now: Instant,
         lags: &BTreeMap<u64, Lag>,
-        hurry: bool,
+        urgent: bool,
     ) -> Vec<u64> {
         self.0.retain(|member, _| lags.get(member).is_some_and(|lag| lag.age >= BUSY));
         let behind = lags.iter().filter(|(_, lag)| lag.age >= BUSY);
@@ -135,7 +135,7 @@ impl Stragglers {
             if lag.entries.saturating_add(gain) <= known.lacked {
                 *known = met;
             }
-            hurry || now.duration_since(known.since) >= CATCH_UP_WINDOW
+            urgent || now.duration_since(known.since) >= CATCH_UP_WINDOW
         });
         given_up.map(|(member, _)| *member).collect()
     }

@@ -3,6 +3,7 @@
 
 mod wire;
 mod position;
+mod job;
 pub mod runtime;
 pub mod command;
 mod merge_status;
@@ -12,8 +13,8 @@ pub mod error;
 pub mod observer;
 mod entry;
 mod log_store;
-pub mod state_machine;
 pub mod network;
+pub mod state_machine;
 pub mod raft_status;
 pub mod lag;
 pub mod load_histogram;
@@ -24,7 +25,7 @@ mod host_context;
 mod keyed_lock;
 mod successor;
 mod proposer;
-pub mod reader;
+mod reader;
 pub mod group;
 pub mod host;
 

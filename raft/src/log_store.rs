@@ -19,7 +19,7 @@ use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use tokio::sync::oneshot;
 
 use crate::entry::{decode_payload, encode_payload, get_log_id, get_vote, put_log_id, put_vote};
-use crate::network::snapshot::blocking;
+use crate::job::blocking;
 use crate::types::{Entry, LogId, TypeConfig, Vote, id_bytes, id_from_bytes};
 use crate::wire::{Malformed, Reader};
 

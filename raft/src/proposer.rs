@@ -11,6 +11,9 @@
 //! Each write gets exactly one reply: its result if applied, *not applied* only if the entry was
 //! certainly not appended, and *unknown* otherwise.
 
+mod queue;
+mod replies;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,7 +27,6 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::apply::Reply;
 use crate::clock::{CEILING_AHEAD, CEILING_AHEAD_MIN, Clock, HostServices, HybridTime};
 use crate::command::{Command, TimestampedCommand, Write};
 use crate::error::GroupError;
@@ -32,14 +34,13 @@ use crate::observer::{Observer, Stage};
 use crate::raft_status::{Raft, RaftStatus};
 use crate::state_machine::AppliedState;
 use crate::types::{EncodedCommand, Position, Replies, log_id};
-
-mod replies;
-mod queue;
-
 use queue::{
     ENTRY_REQUESTS_MAX, FixRequest, ITEM_BYTES, PendingWrite, QUEUE_BYTES_MAX, Queue, QueueItem,
 };
 use replies::{Proposed, refuse, reply_all, wait_applied};
+
+pub use queue::Written;
+pub(crate) use queue::{FixReply, FixTarget};
 
 /// Entries in flight, reached with distant followers. Beyond it writes wait for an entry to
 /// complete.
@@ -57,39 +58,6 @@ const BATCH_WRITES_MIN: usize = 4;
 const SPACE_POLL: Duration = Duration::from_millis(5);
 /// Time that writes wait for a new leader to apply its term's first entry.
 const FIRST_ENTRY_WAIT: Duration = Duration::from_millis(20);
-
-type WriteSender = oneshot::Sender<Result<Written, GroupError>>;
-
-/// An applied write and its latency breakdown.
-#[derive(Debug, Clone)]
-pub struct Written {
-    /// The write's reply.
-    pub reply: Reply,
-    /// Time spent in the queue.
-    pub queued: Duration,
-    /// Time from proposal to local apply.
-    pub replicated: Duration,
-}
-
-/// The version to fix for reads.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum FixTarget {
-    /// Exactly this version.
-    At(u64),
-    /// The newest version: at least the leader's clock and every write's version.
-    Newest,
-    /// The lowest version at or above this one that covers all acknowledged writes and revives no
-    /// key that a read saw as expired.
-    From(u64),
-}
-
-/// The proposer's reply to a request to fix a version.
-pub(crate) struct FixReply {
-    pub(crate) version: u64,
-    /// An applied index that covers all writes up to the version; `None` while timestamped entries
-    /// may still be in flight.
-    pub(crate) settled: Option<u64>,
-}
 
 /// The handle for submitting writes to the proposer task.
 #[derive(Clone)]
@@ -159,8 +127,8 @@ impl Proposer {
         self.internal_above(0, command).await
     }
 
-    /// Like `internal`, but this and all later entries get timestamps above `version`. That holds even
-    /// before the local apply, when another replica may already have applied it.
+    /// Like `internal`, but this and all later entries get timestamps above `version`. That holds
+    /// even before the local apply, when another replica may already have applied it.
     pub(crate) async fn internal_above(
         &self,
         version: u64,

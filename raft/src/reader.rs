@@ -5,7 +5,7 @@
 //! leader's own batches. `read_index` obtains the index.
 
 pub(crate) mod read_index;
-pub(crate) mod read_pool;
+mod read_pool;
 
 use std::sync::Arc;
 use std::time::Duration;

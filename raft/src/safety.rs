@@ -161,7 +161,7 @@ async fn store_swap_waits_for_reads_and_flushes() {
 async fn append_waits_while_the_log_queue_is_full() {
     let fs = FaultyFs::new(1);
     let options = LogOptions::test_min();
-    let room = options.queue_bytes;
+    let queue_limit = options.queue_bytes;
     let (log, _) = Log::open(Arc::new(fs.clone()), exec(), Path::new("/log"), options)
         .expect("an empty log opens");
     let (sender, created) = tokio::sync::oneshot::channel();
@@ -177,7 +177,7 @@ async fn append_waits_while_the_log_queue_is_full() {
     })));
     let mut store = LogStore::new(log.clone(), ReplicaId(1), exec());
     let (mut flushed, mut waited) = (Vec::new(), false);
-    for index in 1..=3 * room / 10_000 {
+    for index in 1..=3 * queue_limit / 10_000 {
         let payload = EntryPayload::Normal(EncodedCommand(Bytes::from(vec![1; 10_000])));
         let entry = Entry { log_id: log_id(Position { term: 1, index }), payload };
         let (sender, receiver) = TypeConfig::oneshot();
@@ -187,7 +187,7 @@ async fn append_waits_while_the_log_queue_is_full() {
             append.await.expect("taken");
         } else if tokio::time::timeout(Duration::from_secs(1), &mut append).await.is_err() {
             waited = true;
-            assert!(log.stats().queue_bytes > room, "appends wait only on a full queue");
+            assert!(log.stats().queue_bytes > queue_limit, "appends wait only on a full queue");
             stalled.store(false, Ordering::SeqCst);
             append.await.expect("taken");
         }

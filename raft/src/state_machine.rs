@@ -3,6 +3,14 @@
 //! Entries are applied one batch at a time. Each batch is written atomically with its applied
 //! position, and only then becomes visible to reads and is acknowledged.
 
+pub mod local_groups;
+mod child_backlog;
+mod live_state;
+mod applied_state;
+mod durability;
+mod read_view;
+mod merge;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,7 +20,7 @@ use std::time::Duration;
 
 use coracle_storage::exec::Exec;
 use coracle_storage::fs::Fs;
-use coracle_storage::state::{Engines, FilterState, OpenState, ReplicaState, checkpoint};
+use coracle_storage::state::{Engines, OpenState, ReplicaState, checkpoint};
 use coracle_storage::{Failpoint, Mutant, ReplicaId};
 use futures_util::{FutureExt, Stream, StreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
@@ -22,30 +30,26 @@ use tokio_util::sync::CancellationToken;
 
 use crate::apply::{CHILD_START, SplitChild};
 use crate::command::AbsorbShard;
-use crate::network::snapshot::{CHECKPOINT_FRESH, CheckpointDir, SnapshotData, blocking};
+use crate::job::blocking;
+use crate::network::snapshot::{CHECKPOINT_FRESH, CheckpointDir, SnapshotData};
 use crate::observer::{Observer, Stage};
 use crate::types::{
     Entry, LogId, Membership, Replies, ShardId, SnapshotMeta, StoredMembership, TypeConfig, log_id,
     position,
 };
+use applied_state::{BATCH_BYTES_MAX, BusyGuard, ExtraStep, PreparedBatch};
+use durability::PendingFlush;
+use live_state::LiveState;
 use local_groups::{ChildSpec, LocalGroupsRef, StartChild};
+
+pub(crate) use applied_state::AppliedState;
+pub(crate) use live_state::applied_bytes;
+pub use read_view::ReadView;
 
 type Responder = ApplyResponder<TypeConfig>;
 
-/// Entry bytes per batch. Bounds its memory and the time that it blocks reads.
-const BATCH_BYTES_MAX: usize = 4 << 20;
 /// Retry interval for work that is blocked on disk space.
 const SPACE_POLL: Duration = Duration::from_secs(1);
-
-mod applied_state;
-pub mod local_groups;
-pub(crate) mod child_backlog;
-pub(crate) mod merge;
-pub(crate) mod read_view;
-
-pub use applied_state::ReadView;
-pub(crate) use applied_state::{AppliedState, applied_bytes};
-use applied_state::{BusyGuard, ExtraStep, LiveState, PendingFlush, PreparedBatch};
 
 /// One replica's state machine.
 pub struct StateMachine {
@@ -551,17 +555,6 @@ impl RaftSnapshotBuilder<TypeConfig> for DurableBuilder {
 fn is_disk_full(error: &io::Error) -> bool {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<coracle_storage::Error>());
     matches!(inner, Some(coracle_storage::Error::Full { .. }))
-}
-
-/// Flushes the state, then installs the compaction `filter` captured before the flush.
-fn flush(store: &ReplicaState, filter: FilterState) -> Result<(), coracle_storage::Error> {
-    if !Mutant::PurgesBeyondFlush.enabled() {
-        store.flush()?;
-    }
-    // Only durable state may drive compaction: replay after a crash must evaluate every condition
-    // as before.
-    store.filter().set(filter);
-    Ok(())
 }
 
 /// Returns the directory of a replica's store.

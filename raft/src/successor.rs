@@ -40,13 +40,13 @@ pub(crate) fn transfer_targets(
     eligible.into_iter().map(|(id, member)| (*id, member.node)).collect()
 }
 
-/// Returns whether no other voter has responded within `patience`. The leader can then neither
+/// Returns whether no other voter has responded within `silence_max`. The leader can then neither
 /// transfer nor commit.
-pub(crate) fn is_alone(status: &GroupStatus, own: ReplicaId, patience: Duration) -> bool {
+pub(crate) fn is_alone(status: &GroupStatus, own: ReplicaId, silence_max: Duration) -> bool {
     !status.members.iter().any(|(id, member)| {
         *id != own.0
             && member.role == Role::Voter
-            && member.last_contact.is_some_and(|heard| heard <= patience)
+            && member.last_contact.is_some_and(|heard| heard <= silence_max)
     })
 }
 
@@ -57,8 +57,8 @@ pub(crate) fn campaign_rank(status: &GroupStatus, own: ReplicaId) -> Option<u32>
     // Rotate by term, so that one node does not inherit every group of a lost node.
     let ids: Vec<u64> = followers.map(|(id, _)| *id).collect();
     let place = ids.iter().position(|id| *id == own.0)?;
-    let turned = (place as u64 + status.term) % ids.len() as u64;
-    Some(turned as u32)
+    let rotated = (place as u64 + status.term) % ids.len() as u64;
+    Some(rotated as u32)
 }
 
 #[cfg(test)]

@@ -20,6 +20,8 @@
 //! is indexed at the end of the minute of the client's newest request, so a busy client moves it
 //! only once a minute.
 
+mod recent;
+
 use std::ops::Range;
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -28,10 +30,7 @@ use coracle_storage::{Error, Mutant};
 
 use crate::command::RequestId;
 use crate::wire::{Malformed, Reader};
-
-mod recent;
-
-use recent::{DedupCache, ResultInfo};
+use recent::{ClientWatermark, DROP_STEP, DedupCache, ResultInfo};
 
 /// Results per group: one minute of 3,300 writes/s from clients that never advance their watermark
 /// (others leave very few). Beyond it the oldest are evicted; if all are younger than
@@ -67,9 +66,6 @@ pub const WATERMARK_SEQUENCE: u64 = u64::MAX;
 /// Records removed per scan; a write runs a few scans. More than the two records that a write adds,
 /// so cleanup keeps up, and few enough to keep apply fast.
 const WORK_MAX: usize = 64;
-/// Advance of a client watermark that triggers deleting the results below it. Amortizes one seek
-/// over this many writes.
-const DROP_STEP: u64 = 64;
 /// Span of creation times per scan of the age index. Most records are deleted early, and their
 /// tombstones are costly to skip until compaction. So a scan covers one second, or 1/64 of the
 /// backlog, and the next resumes from there.
@@ -149,7 +145,8 @@ impl DedupSize {
 /// The classification of a request id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum IdStatus {
-    /// Never applied here. The caller applies it and calls [`Dedup::store_result`], in the same batch.
+    /// Never applied here. The caller applies it and calls [`Dedup::store_result`], in the same
+    /// batch.
     New,
     /// Applied before, with this result.
     Known(Bytes),
@@ -159,21 +156,6 @@ pub(crate) enum IdStatus {
     CreatedInFuture,
     /// The table is full and nothing is old enough to evict.
     Overloaded,
-}
-
-/// A client's watermark record.
-///
-/// Invariants:
-/// - no result stored since this record was created remains with a sequence in `..dropped_below`
-/// - no result of the client was created after `newest_ms`
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-struct ClientWatermark {
-    lowest_unanswered: u64,
-    /// At most `lowest_unanswered`: results below were dropped.
-    dropped_below: u64,
-    /// End of the minute of the newest creation time. This is the record's key in the age index,
-    /// and evicting the record raises the eviction watermark to it.
-    newest_ms: u64,
 }
 
 impl Default for Dedup {
@@ -207,11 +189,11 @@ impl Dedup {
     /// client watermark whatever the outcome.
     pub(crate) fn admit(
         &mut self,
-        overlay: &mut IndexedBatch,
+        batch: &mut IndexedBatch,
         id: &RequestId,
         now_ms: u64,
     ) -> Result<IdStatus, Error> {
-        let watermark = self.raise_watermark(overlay, id)?;
+        let watermark = self.raise_watermark(batch, id)?;
         if watermark.is_some_and(|watermark| id.sequence < watermark.lowest_unanswered) {
             return Ok(IdStatus::WindowPassed);
         }
@@ -222,20 +204,19 @@ impl Dedup {
             || (Mutant::ForgetsBesideOlder.enabled() && has_older);
         if !forgets
             && !surely_new
-            && let Some(result) =
-                overlay.get(&key::result(id.client, id.sequence, id.created_ms))?
+            && let Some(result) = batch.get(&key::result(id.client, id.sequence, id.created_ms))?
         {
             return Ok(IdStatus::Known(result));
         }
         if id.created_ms > now_ms.saturating_add(CREATED_AHEAD_MS_MAX) {
             return Ok(IdStatus::CreatedInFuture);
         }
-        self.evict_aged(overlay, now_ms)?;
+        self.evict_aged(batch, now_ms)?;
         if self.is_full(watermark.is_none()) {
-            self.drop_answered(overlay, id.client)?;
+            self.drop_answered(batch, id.client)?;
         }
         if self.is_full(watermark.is_none()) {
-            self.evict_before(overlay, now_ms.saturating_sub(AGE_MS_MIN))?;
+            self.evict_before(batch, now_ms.saturating_sub(AGE_MS_MIN))?;
         }
         // Checked after eviction, which may raise the eviction watermark.
         if id.created_ms <= self.evicted_ms {
@@ -250,18 +231,18 @@ impl Dedup {
     /// Stores the result of an id that was admitted as new.
     pub(crate) fn store_result(
         &mut self,
-        overlay: &mut IndexedBatch,
+        batch: &mut IndexedBatch,
         id: &RequestId,
         result: Bytes,
     ) -> Result<(), Error> {
         assert!(id.sequence != WATERMARK_SEQUENCE, "sequence is reserved for the client watermark");
         let newest_ms = end_of_minute(id.created_ms);
-        let mut watermark = match self.watermark(overlay, id.client)? {
+        let mut watermark = match self.watermark(batch, id.client)? {
             Some(watermark) => watermark,
             None => {
                 self.index(id.created_ms);
                 self.watermarks += 1;
-                put_watermark_age(overlay, newest_ms, id.client);
+                put_watermark_age(batch, newest_ms, id.client);
                 let lowest_unanswered = id.lowest_unanswered;
                 let watermark = ClientWatermark {
                     lowest_unanswered,
@@ -269,17 +250,17 @@ impl Dedup {
                     newest_ms,
                 };
                 self.recent.load(id.client, watermark, Vec::new());
-                self.put_watermark(overlay, id.client, watermark);
+                self.put_watermark(batch, id.client, watermark);
                 watermark
             }
         };
         if newest_ms > watermark.newest_ms {
-            overlay.delete_raw(key::result_age(watermark.newest_ms, id.client, WATERMARK_SEQUENCE));
-            put_watermark_age(overlay, newest_ms, id.client);
+            batch.delete_raw(key::result_age(watermark.newest_ms, id.client, WATERMARK_SEQUENCE));
+            put_watermark_age(batch, newest_ms, id.client);
             watermark.newest_ms = newest_ms;
-            self.put_watermark(overlay, id.client, watermark);
+            self.put_watermark(batch, id.client, watermark);
         }
-        self.put_result(overlay, (id.client, id.sequence, id.created_ms), result);
+        self.put_result(batch, (id.client, id.sequence, id.created_ms), result);
         Ok(())
     }
 
@@ -301,10 +282,10 @@ impl Dedup {
     /// watermark, so refused writes leave no records.
     fn raise_watermark(
         &mut self,
-        overlay: &mut IndexedBatch,
+        batch: &mut IndexedBatch,
         id: &RequestId,
     ) -> Result<Option<ClientWatermark>, Error> {
-        let Some(mut watermark) = self.watermark(overlay, id.client)? else {
+        let Some(mut watermark) = self.watermark(batch, id.client)? else {
             return Ok(None);
         };
         if id.lowest_unanswered <= watermark.lowest_unanswered {
@@ -312,20 +293,20 @@ impl Dedup {
         }
         watermark.lowest_unanswered = id.lowest_unanswered;
         if watermark.lowest_unanswered - watermark.dropped_below >= DROP_STEP {
-            self.drop_below_watermark(overlay, id.client, &mut watermark)?;
+            self.drop_below_watermark(batch, id.client, &mut watermark)?;
         }
-        self.put_watermark(overlay, id.client, watermark);
+        self.put_watermark(batch, id.client, watermark);
         Ok(Some(watermark))
     }
 
     /// Deletes the client's answered results, however few, to free space.
-    fn drop_answered(&mut self, overlay: &mut IndexedBatch, client: u64) -> Result<(), Error> {
-        let Some(mut watermark) = self.watermark(overlay, client)? else {
+    fn drop_answered(&mut self, batch: &mut IndexedBatch, client: u64) -> Result<(), Error> {
+        let Some(mut watermark) = self.watermark(batch, client)? else {
             return Ok(());
         };
         if watermark.dropped_below < watermark.lowest_unanswered {
-            self.drop_below_watermark(overlay, client, &mut watermark)?;
-            self.put_watermark(overlay, client, watermark);
+            self.drop_below_watermark(batch, client, &mut watermark)?;
+            self.put_watermark(batch, client, watermark);
         }
         Ok(())
     }
@@ -334,19 +315,19 @@ impl Dedup {
     /// watermark still refuses their ids.
     fn drop_below_watermark(
         &mut self,
-        overlay: &mut IndexedBatch,
+        batch: &mut IndexedBatch,
         client: u64,
         watermark: &mut ClientWatermark,
     ) -> Result<(), Error> {
         let below = watermark.dropped_below..watermark.lowest_unanswered;
         let cached = self.recent.results(client, below.clone(), WORK_MAX);
         let is_cached = cached.is_some();
-        let found = cached.map_or_else(|| stored(overlay, client, below, WORK_MAX), Ok)?;
+        let found = cached.map_or_else(|| stored(batch, client, below, WORK_MAX), Ok)?;
         let all = found.len() < WORK_MAX;
         watermark.dropped_below = watermark.lowest_unanswered;
         for ResultInfo { sequence, created_ms, bytes } in found {
-            overlay.delete_raw(key::result(client, sequence, created_ms));
-            overlay.delete_raw(key::result_age(created_ms, client, sequence));
+            batch.delete_raw(key::result(client, sequence, created_ms));
+            batch.delete_raw(key::result_age(created_ms, client, sequence));
             self.recent.forget_result(client, (sequence, created_ms));
             self.forget_result(bytes)?;
             if !all {
@@ -357,7 +338,7 @@ impl Dedup {
         if all && !is_cached && self.recent.should_load(client, *watermark) {
             // Usually runs once per busy client after a restart.
             let left = watermark.dropped_below..WATERMARK_SEQUENCE;
-            let left = stored(overlay, client, left, recent::LOADED_MAX + 1)?;
+            let left = stored(batch, client, left, recent::LOADED_MAX + 1)?;
             self.recent.load(client, *watermark, left);
         }
         Ok(())
@@ -371,48 +352,47 @@ impl Dedup {
     }
 
     /// Evicts records older than [`AGE_MS_MAX`], scanning a bounded part of the index per call.
-    fn evict_aged(&mut self, overlay: &mut IndexedBatch, now_ms: u64) -> Result<(), Error> {
+    fn evict_aged(&mut self, batch: &mut IndexedBatch, now_ms: u64) -> Result<(), Error> {
         let horizon = now_ms.saturating_sub(AGE_MS_MAX);
         let behind = horizon.saturating_sub(self.oldest_ms);
         if behind < AGE_STEP_MS || (self.results == 0 && self.watermarks == 0) {
             return Ok(());
         }
-        self.evict_before(overlay, self.oldest_ms.saturating_add(AGE_STEP_MS.max(behind / 64)))
+        self.evict_before(batch, self.oldest_ms.saturating_add(AGE_STEP_MS.max(behind / 64)))
     }
 
     /// Evicts up to [`WORK_MAX`] of the oldest results and client watermarks created before
     /// `end_ms`.
-    fn evict_before(&mut self, overlay: &mut IndexedBatch, end_ms: u64) -> Result<(), Error> {
+    fn evict_before(&mut self, batch: &mut IndexedBatch, end_ms: u64) -> Result<(), Error> {
         if end_ms <= self.oldest_ms {
             return Ok(());
         }
         let range =
             key::result_age(self.oldest_ms, 0, 0).into()..key::result_age(end_ms, 0, 0).into();
-        let found = overlay.range(range, WORK_MAX)?;
+        let found = batch.range(range, WORK_MAX)?;
         let all = found.len() < WORK_MAX;
         self.oldest_ms = end_ms;
         for (physical, age) in found {
-            let Some(Key::ResultAge { created: birth, client, sequence }) = Key::decode(&physical)
-            else {
+            let Some(Key::ResultAge { created, client, sequence }) = Key::decode(&physical) else {
                 return Err(damaged("age index key"));
             };
-            overlay.delete_raw(physical);
+            batch.delete_raw(physical);
             if sequence == WATERMARK_SEQUENCE {
-                overlay.delete_raw(key::watermark(client));
+                batch.delete_raw(key::watermark(client));
                 self.recent.forget(client);
                 self.watermarks = self.watermarks.checked_sub(1).ok_or_else(|| damaged("marks"))?;
-                self.raise_eviction_watermark(birth);
+                self.raise_eviction_watermark(created);
             } else {
-                overlay.delete_raw(key::result(client, sequence, birth));
-                self.recent.forget_result(client, (sequence, birth));
+                batch.delete_raw(key::result(client, sequence, created));
+                self.recent.forget_result(client, (sequence, created));
                 self.forget_result(decode_age(age).map_err(|_| damaged("age index value"))?)?;
-                let watermark = self.watermark(overlay, client)?;
+                let watermark = self.watermark(batch, client)?;
                 if watermark.is_none_or(|watermark| sequence >= watermark.lowest_unanswered) {
-                    self.raise_eviction_watermark(birth);
+                    self.raise_eviction_watermark(created);
                 }
             }
             if !all {
-                self.oldest_ms = birth;
+                self.oldest_ms = created;
             }
         }
         Ok(())
@@ -422,7 +402,7 @@ impl Dedup {
     /// watermarks. Then evicts any excess that is old enough at `now_ms`.
     pub(crate) fn merge(
         &mut self,
-        overlay: &mut IndexedBatch,
+        batch: &mut IndexedBatch,
         other: &Dedup,
         view: &dyn View,
         now_ms: u64,
@@ -430,14 +410,13 @@ impl Dedup {
         self.recent = DedupCache::default();
         let mut cursor = view.seek(Kind::Result.range(), false)?;
         while let Some((physical, result)) = cursor.next()? {
-            let Some(Key::Result { client, sequence, created: birth }) = Key::decode(&physical)
-            else {
+            let Some(Key::Result { client, sequence, created }) = Key::decode(&physical) else {
                 return Err(damaged("a result's key"));
             };
-            if overlay.get(&physical)?.is_some() {
+            if batch.get(&physical)?.is_some() {
                 continue;
             }
-            self.put_result(overlay, (client, sequence, birth), result);
+            self.put_result(batch, (client, sequence, created), result);
         }
         let mut cursor = view.seek(Kind::Watermark.range(), false)?;
         while let Some((physical, bytes)) = cursor.next()? {
@@ -445,7 +424,7 @@ impl Dedup {
                 return Err(damaged("a mark's key"));
             };
             let theirs = decode_watermark(bytes).map_err(|_| damaged("a mark"))?;
-            let watermark = match self.watermark(overlay, client)? {
+            let watermark = match self.watermark(batch, client)? {
                 None => {
                     self.index(theirs.newest_ms);
                     self.watermarks += 1;
@@ -453,7 +432,7 @@ impl Dedup {
                 }
                 Some(ours) => {
                     let old = key::result_age(ours.newest_ms, client, WATERMARK_SEQUENCE);
-                    overlay.delete_raw(old);
+                    batch.delete_raw(old);
                     ClientWatermark {
                         lowest_unanswered: ours.lowest_unanswered.max(theirs.lowest_unanswered),
                         // Neither group has results below the lower value.
@@ -462,15 +441,15 @@ impl Dedup {
                     }
                 }
             };
-            put_watermark_age(overlay, watermark.newest_ms, client);
-            self.put_watermark(overlay, client, watermark);
+            put_watermark_age(batch, watermark.newest_ms, client);
+            self.put_watermark(batch, client, watermark);
         }
         self.raise_eviction_watermark(other.evicted_ms);
         // Otherwise writes would be refused until their incremental evictions had freed enough
         // space.
         let end_ms = now_ms.saturating_sub(AGE_MS_MIN);
         while self.is_full(true) && self.oldest_ms < end_ms {
-            self.evict_before(overlay, end_ms)?;
+            self.evict_before(batch, end_ms)?;
         }
         Ok(())
     }
@@ -478,7 +457,7 @@ impl Dedup {
     /// Stores a new result and its age index record.
     fn put_result(
         &mut self,
-        overlay: &mut IndexedBatch,
+        batch: &mut IndexedBatch,
         (client, sequence, created_ms): (u64, u64, u64),
         result: Bytes,
     ) {
@@ -490,8 +469,8 @@ impl Dedup {
         let mut age = BytesMut::with_capacity(9);
         age.put_u8(FORMAT_VERSION);
         age.put_u64(bytes);
-        overlay.put_new(key::result_age(created_ms, client, sequence), age.freeze());
-        overlay.put_new(key::result(client, sequence, created_ms), result);
+        batch.put_new(key::result_age(created_ms, client, sequence), age.freeze());
+        batch.put_new(key::result(client, sequence, created_ms), result);
     }
 
     fn raise_eviction_watermark(&mut self, created_ms: u64) {
@@ -500,30 +479,25 @@ impl Dedup {
 
     fn watermark(
         &self,
-        overlay: &mut IndexedBatch,
+        batch: &mut IndexedBatch,
         client: u64,
     ) -> Result<Option<ClientWatermark>, Error> {
         if let Some(watermark) = self.recent.watermark(client) {
             return Ok(Some(watermark));
         }
-        let Some(bytes) = overlay.get(&key::watermark(client))? else {
+        let Some(bytes) = batch.get(&key::watermark(client))? else {
             return Ok(None);
         };
         decode_watermark(bytes).map(Some).map_err(|_| damaged("a mark"))
     }
 
-    fn put_watermark(
-        &mut self,
-        overlay: &mut IndexedBatch,
-        client: u64,
-        watermark: ClientWatermark,
-    ) {
+    fn put_watermark(&mut self, batch: &mut IndexedBatch, client: u64, watermark: ClientWatermark) {
         let mut out = BytesMut::with_capacity(25);
         out.put_u8(FORMAT_VERSION);
         out.put_u64(watermark.lowest_unanswered);
         out.put_u64(watermark.dropped_below);
         out.put_u64(watermark.newest_ms);
-        overlay.put_raw(key::watermark(client), out.freeze());
+        batch.put_raw(key::watermark(client), out.freeze());
         self.recent.set_watermark(client, watermark);
     }
 
@@ -557,14 +531,14 @@ impl Dedup {
 
 /// Reads up to `max` of a client's results in a sequence range from the store, in order.
 fn stored(
-    overlay: &mut IndexedBatch,
+    batch: &mut IndexedBatch,
     client: u64,
     sequences: Range<u64>,
     max: usize,
 ) -> Result<Vec<ResultInfo>, Error> {
     let range = key::result(client, sequences.start, 0).into()
         ..key::result(client, sequences.end, 0).into();
-    let found = overlay.range(range, max)?.into_iter().map(|(physical, result)| {
+    let found = batch.range(range, max)?.into_iter().map(|(physical, result)| {
         let Some(Key::Result { sequence, created: created_ms, .. }) = Key::decode(&physical) else {
             return Err(damaged("a result's key"));
         };
@@ -589,9 +563,9 @@ fn decode_watermark(bytes: Bytes) -> Result<ClientWatermark, Malformed> {
     Ok(watermark)
 }
 
-fn put_watermark_age(overlay: &mut IndexedBatch, newest_ms: u64, client: u64) {
+fn put_watermark_age(batch: &mut IndexedBatch, newest_ms: u64, client: u64) {
     let age = key::result_age(newest_ms, client, WATERMARK_SEQUENCE);
-    overlay.put_raw(age, Bytes::from_static(&[FORMAT_VERSION]));
+    batch.put_raw(age, Bytes::from_static(&[FORMAT_VERSION]));
 }
 
 fn decode_age(bytes: Bytes) -> Result<u64, Malformed> {

@@ -28,7 +28,7 @@ use bytes::Bytes;
 use coracle_storage::Mutant;
 use coracle_storage::state::{IndexedBatch, KeyRange};
 
-use super::ApplyError;
+use super::reply::ApplyError;
 use super::result::Verdict;
 use crate::command::descriptor::Descriptor;
 use crate::command::{Change, DeleteRange, NO_FENCE, Write};
@@ -65,7 +65,7 @@ pub(super) fn is_ahead(request: &Write, version: u64) -> bool {
 
 /// Evaluates a delete-range at its version and, if it succeeds, writes its tombstones.
 pub(super) fn evaluate(
-    overlay: &mut IndexedBatch,
+    batch: &mut IndexedBatch,
     descriptor: &Descriptor,
     request: &Write,
     range: &DeleteRange,
@@ -74,7 +74,7 @@ pub(super) fn evaluate(
     let limit = range.limit as usize;
     // An atomic delete-range reads one extra key to detect that it exceeds the limit.
     let wanted = limit.saturating_add(usize::from(range.atomic));
-    let keys = live_keys(overlay, descriptor, request, range, version, wanted)?;
+    let keys = live_keys(batch, descriptor, request, range, version, wanted)?;
     if range.atomic && keys.len() > limit {
         return Ok(Verdict::RangeTooLarge { limit: range.limit });
     }
@@ -84,7 +84,7 @@ pub(super) fn evaluate(
     };
     let left = usize::from(Mutant::LeavesFirstKeys.enabled() && keys.len() == limit);
     for key in &keys[left..] {
-        overlay.delete(request.keyspace, key, version);
+        batch.delete(request.keyspace, key, version);
     }
     Ok(Verdict::RangeDeleted { deleted: keys.len() as u32, next, arc: descriptor.arc })
 }
@@ -92,7 +92,7 @@ pub(super) fn evaluate(
 /// Returns the first keys of the range that are live at `version`, not newer than the fence, and
 /// inside the arc.
 fn live_keys(
-    overlay: &mut IndexedBatch,
+    batch: &mut IndexedBatch,
     descriptor: &Descriptor,
     request: &Write,
     range: &DeleteRange,
@@ -105,7 +105,7 @@ fn live_keys(
         return Ok(keys);
     }
     let end = (!range.end.is_empty()).then(|| range.end.to_vec());
-    let reader = overlay.reader()?;
+    let reader = batch.reader()?;
     let keyspace = request.keyspace;
     let found = reader.scan(keyspace, KeyRange { start: start.to_vec(), end }, false, version)?;
     for found in found {

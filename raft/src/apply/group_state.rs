@@ -1,18 +1,20 @@
 //! Loads and stores a group's replicated metadata (FORMAT.md).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
 use coracle_proto::entity::EntityRule;
 use coracle_storage::state::{ArcFilter, IndexedBatch, MetaName, Sample};
 
-use crate::apply::dedup::Dedup;
-use crate::apply::history::{History, Keyspaces, Pins};
-use crate::apply::lineage::{Lineage, LineageRecord};
-use crate::apply::{ApplyError, Membership, MergeState};
+use super::dedup::Dedup;
+use super::history::{History, Keyspaces, Pins};
+use super::lineage::{Lineage, LineageRecord};
+use super::merge_state::MergeState;
+use super::reply::ApplyError;
 use crate::command::descriptor::Descriptor;
 use crate::command::entity_rules::EntityRules;
+use crate::position::Position;
 use crate::wire::{Malformed, Reader};
 
 const FORMAT_VERSION: u8 = 1;
@@ -48,28 +50,39 @@ pub struct GroupState {
     pub(crate) stored: Option<Descriptor>,
 }
 
+/// The membership as commands see it. Derived from the Raft membership, not stored separately.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Membership {
+    /// Log position of the membership entry.
+    pub at: Position,
+    /// Whether this is a joint configuration.
+    pub joint: bool,
+    /// All members.
+    pub replicas: BTreeSet<u64>,
+}
+
 impl GroupState {
     /// Reads the state written by [`GroupState::store`]. An empty store yields a new group's state.
-    pub fn load(overlay: &mut IndexedBatch) -> Result<GroupState, ApplyError> {
+    pub fn load(batch: &mut IndexedBatch) -> Result<GroupState, ApplyError> {
         let mut number = |name, record| {
-            record_of(overlay, name, record, |reader| {
+            record_of(batch, name, record, |reader| {
                 format(reader)?;
                 reader.u64()
             })
         };
         let clock = number(MetaName::CLOCK, "clock")?.unwrap_or_default();
         let ceiling = number(MetaName::VERSION_CEILING, "ceiling")?.unwrap_or_default();
-        let keyspaces = record_of(overlay, MetaName::KEYSPACES, "keyspaces", Keyspaces::get)?;
-        let pins = record_of(overlay, MetaName::PINS, "pins", Pins::get)?;
+        let keyspaces = record_of(batch, MetaName::KEYSPACES, "keyspaces", Keyspaces::get)?;
+        let pins = record_of(batch, MetaName::PINS, "pins", Pins::get)?;
         let (keyspaces, pins) = (keyspaces.unwrap_or_default(), pins.unwrap_or_default());
         let history = History::load(clock, keyspaces, pins);
-        let descriptor = record_of(overlay, MetaName::DESCRIPTOR, "descriptor", Descriptor::get)?;
-        let dedup = record_of(overlay, MetaName::EVICTION_WATERMARK, "floor", Dedup::get)?
+        let descriptor = record_of(batch, MetaName::DESCRIPTOR, "descriptor", Descriptor::get)?;
+        let dedup = record_of(batch, MetaName::EVICTION_WATERMARK, "floor", Dedup::get)?
             .unwrap_or_default();
-        let lineage = record_of(overlay, MetaName::LINEAGE, "lineage", LineageRecord::get)?;
-        let rules = record_of(overlay, MetaName::RULES, "rules", EntityRules::get)?;
+        let lineage = record_of(batch, MetaName::LINEAGE, "lineage", LineageRecord::get)?;
+        let rules = record_of(batch, MetaName::RULES, "rules", EntityRules::get)?;
         let lineage = Lineage::load(lineage.unwrap_or_default(), rules.unwrap_or_default());
-        let merge = record_of(overlay, MetaName::MERGE, "merge", MergeState::get)?;
+        let merge = record_of(batch, MetaName::MERGE, "merge", MergeState::get)?;
         let (merge, membership) = (merge.unwrap_or_default(), Membership::default());
         let stored = descriptor.clone();
         Ok(GroupState {
@@ -87,35 +100,35 @@ impl GroupState {
 
     /// Writes the state into the batch. Once per batch, after its last entry and before it is
     /// written.
-    pub fn store(&mut self, overlay: &mut IndexedBatch) {
+    pub fn store(&mut self, batch: &mut IndexedBatch) {
         assert!(self.clock <= self.ceiling, "the group clock must not exceed the version ceiling");
         let numbers = [(MetaName::CLOCK, self.clock), (MetaName::VERSION_CEILING, self.ceiling)];
         for (name, number) in numbers {
             let mut out = BytesMut::with_capacity(9);
             out.put_u8(FORMAT_VERSION);
             out.put_u64(number);
-            overlay.put_meta(name, out.freeze());
+            batch.put_meta(name, out.freeze());
         }
         if let Some((keyspaces, pins)) = self.history.take_changed() {
-            overlay.put_meta(MetaName::KEYSPACES, keyspaces.freeze());
-            overlay.put_meta(MetaName::PINS, pins.freeze());
+            batch.put_meta(MetaName::KEYSPACES, keyspaces.freeze());
+            batch.put_meta(MetaName::PINS, pins.freeze());
         }
         if let Some((lineage, rules)) = self.lineage.take_changed() {
-            overlay.put_meta(MetaName::LINEAGE, lineage.freeze());
-            overlay.put_meta(MetaName::RULES, rules.freeze());
+            batch.put_meta(MetaName::LINEAGE, lineage.freeze());
+            batch.put_meta(MetaName::RULES, rules.freeze());
         }
         if let Some(merge) = self.merge.take_changed() {
-            overlay.put_meta(MetaName::MERGE, merge.freeze());
+            batch.put_meta(MetaName::MERGE, merge.freeze());
         }
         let mut out = BytesMut::new();
         self.dedup.put(&mut out);
-        overlay.put_meta(MetaName::EVICTION_WATERMARK, out.freeze());
+        batch.put_meta(MetaName::EVICTION_WATERMARK, out.freeze());
         if let Some(descriptor) = &self.descriptor
             && self.descriptor != self.stored
         {
             let mut out = BytesMut::new();
             descriptor.put(&mut out);
-            overlay.put_meta(MetaName::DESCRIPTOR, out.freeze());
+            batch.put_meta(MetaName::DESCRIPTOR, out.freeze());
             self.stored = self.descriptor.clone();
         }
     }
@@ -187,12 +200,12 @@ impl GroupState {
     }
 
     /// Writes all records to the batch, changed or not.
-    pub(crate) fn store_all(&mut self, overlay: &mut IndexedBatch) {
+    pub(crate) fn store_all(&mut self, batch: &mut IndexedBatch) {
         self.history.mark_changed();
         self.lineage.mark_changed();
         self.merge.mark_changed();
         self.stored = None;
-        self.store(overlay);
+        self.store(batch);
     }
 
     /// Raises the epoch after a membership entry, so that commands planned for the old membership
@@ -206,12 +219,12 @@ impl GroupState {
 }
 
 fn record_of<T>(
-    overlay: &mut IndexedBatch,
+    batch: &mut IndexedBatch,
     name: MetaName,
     record: &'static str,
     read: impl FnOnce(&mut Reader) -> Result<T, Malformed>,
 ) -> Result<Option<T>, ApplyError> {
-    let Some(bytes) = overlay.meta(name)? else {
+    let Some(bytes) = batch.meta(name)? else {
         return Ok(None);
     };
     let mut reader = Reader::new(bytes);

@@ -3,8 +3,8 @@
 //!
 //! **The GC threshold** is the lowest readable version: the group clock minus the keyspace's
 //! retention. It never decreases. A longer retention takes effect from the previous threshold
-//! (`Retention::min_threshold`), and a new pin must be at or above the threshold. It is derived from replicated
-//! state and not stored.
+//! (`Retention::min_threshold`), and a new pin must be at or above the threshold. It is derived
+//! from replicated state and not stored.
 //!
 //! **A pin** holds a keyspace's GC threshold at or below a version until an expiry time. Requests
 //! for the same keyspace and version share one pin, which lasts until the latest requested time.
@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
 
+pub use crate::command::{Pin, Settings};
 use crate::wire::{Malformed, Reader};
 
 /// Retention of superseded versions in a keyspace without settings: 60 s, twice the longest
@@ -40,28 +41,6 @@ pub const PIN_MS_MAX: u64 = 600_000;
 pub(crate) const COUNTER_BITS: u32 = 16;
 
 const FORMAT_VERSION: u8 = 1;
-
-/// A keyspace's retention settings, as replicated in a group.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub struct Settings {
-    /// The keyspace.
-    pub keyspace: u32,
-    /// How long superseded versions stay readable, at least.
-    pub history_ms: u64,
-    /// The settings revision, starting at 1. Older revisions never replace newer ones.
-    pub revision: u64,
-}
-
-/// A request to keep a version readable.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub struct Pin {
-    /// The keyspace.
-    pub keyspace: u32,
-    /// The lowest version to keep readable.
-    pub version: u64,
-    /// Expiry time, in milliseconds of the group clock.
-    pub until_ms: u64,
-}
 
 /// The outcome of a pin request.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -287,38 +266,6 @@ fn count(reader: &mut Reader, item_bytes: usize) -> Result<usize, Malformed> {
         return Err(Malformed("unknown record format version"));
     }
     reader.count(item_bytes)
-}
-
-impl Settings {
-    /// Encoded size.
-    pub(crate) const BYTES: usize = 20;
-
-    pub(crate) fn put(&self, out: &mut BytesMut) {
-        out.put_u32(self.keyspace);
-        out.put_u64(self.history_ms);
-        out.put_u64(self.revision);
-    }
-
-    pub(crate) fn get(reader: &mut Reader) -> Result<Settings, Malformed> {
-        let keyspace = reader.u32()?;
-        Ok(Settings { keyspace, history_ms: reader.u64()?, revision: reader.u64()? })
-    }
-}
-
-impl Pin {
-    /// Encoded size.
-    pub(crate) const BYTES: usize = 20;
-
-    pub(crate) fn put(&self, out: &mut BytesMut) {
-        out.put_u32(self.keyspace);
-        out.put_u64(self.version);
-        out.put_u64(self.until_ms);
-    }
-
-    pub(crate) fn get(reader: &mut Reader) -> Result<Pin, Malformed> {
-        let keyspace = reader.u32()?;
-        Ok(Pin { keyspace, version: reader.u64()?, until_ms: reader.u64()? })
-    }
 }
 
 /// Returns a version's physical part, in milliseconds.

@@ -1,5 +1,5 @@
-//! Applies splits to a group's replicated state and defines the types shared with merges. Pure: the
-//! state machine and the host handle files and the other group.
+//! Applies splits to a group's replicated state. Pure: the state machine and the host handle files
+//! and the other group.
 //!
 //! # Splits
 //!
@@ -11,9 +11,10 @@
 //! retries find their results. The parent's arc ends where the child's begins. Both get a new
 //! epoch, so requests with the old one are rerouted.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::{EntryContext, GroupState};
+use super::group_state::GroupState;
+use super::reply::{EntryContext, ReshapeRefusal, Reshaped};
 use crate::command::descriptor::Descriptor;
 use crate::command::{PlannedState, SplitShard};
 use crate::position::Position;
@@ -22,57 +23,13 @@ use crate::position::Position;
 /// entries compare higher. The log is purged up to here, so new members need a snapshot.
 pub const CHILD_START: Position = Position { term: 0, index: 1 };
 
-/// The membership as commands see it. Derived from the Raft membership, not stored separately.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Membership {
-    /// Log position of the membership entry.
-    pub at: Position,
-    /// Whether this is a joint configuration.
-    pub joint: bool,
-    /// All members.
-    pub replicas: BTreeSet<u64>,
-}
-
-/// The result of a successful reshape command.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Reshaped {
-    /// The group's new descriptor.
-    pub descriptor: Descriptor,
-    /// For a split, the child's descriptor.
-    pub child: Option<Descriptor>,
-    /// The version of the change.
-    pub version: u64,
-    /// For a freeze or absorb, the entry's index; otherwise 0.
-    pub index: u64,
-}
-
-/// The reason why a reshape command had no effect.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReshapeRefusal {
-    /// The command was planned for another epoch.
-    Epoch {
-        /// The group's current epoch.
-        epoch: u64,
-    },
-    /// The command was planned for another membership, or the group is in a joint configuration.
-    Members,
-    /// The listed replicas do not map one-to-one to the members.
-    Replicas,
-    /// The position is outside the arc or at its start.
-    Position,
-    /// The child is the group itself, or the meta group.
-    SplitChild,
-    /// The command conflicts with a merge in progress.
-    Merging,
-}
-
 /// The group created by a split.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SplitChild {
     /// Its replicated state.
     pub state: GroupState,
     /// Child replica ids, by parent replica id.
-    pub replicas: std::collections::BTreeMap<u64, u64>,
+    pub replicas: BTreeMap<u64, u64>,
 }
 
 /// Splits a group; `state` becomes the parent's. A refusal leaves it unchanged.
@@ -90,7 +47,7 @@ pub(super) fn split(
         return Err(ReshapeRefusal::Position);
     }
     if plan.child == descriptor.shard || plan.child == coracle_proto::shard_map::META_SHARD.0 {
-        return Err(ReshapeRefusal::SplitChild);
+        return Err(ReshapeRefusal::Child);
     }
     let children: BTreeSet<u64> = plan.replicas.values().copied().collect();
     if !plan.replicas.keys().eq(&state.membership.replicas)

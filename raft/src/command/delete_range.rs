@@ -1,11 +1,12 @@
-//! Defines the delete-range command and its encoding (FORMAT.md). `apply::range` executes it.
+//! Defines the delete-range command and its encoding (FORMAT.md). `apply::delete_range` executes
+//! it.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use coracle_proto::entity::EntityRule;
 use coracle_proto::ring;
 
-use super::{DecodeError, put_bytes};
-use crate::command::entity_rules::{get_rule, put_rule};
+use super::encoding::{DecodeError, put_bytes};
+use super::entity_rules::{get_rule, put_rule};
 use crate::wire::Reader;
 
 /// Bytes charged per key that a delete-range may delete: a tombstone with a short key, plus batch

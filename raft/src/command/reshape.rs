@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{BufMut, BytesMut};
 
-use crate::command::descriptor::Descriptor;
-use crate::command::entity_rules::EntityRules;
+use super::descriptor::Descriptor;
+use super::entity_rules::EntityRules;
 use crate::position::Position;
 use crate::wire::{Malformed, Reader};
 

@@ -1,25 +1,26 @@
 //! Gives the initial followers of a new group its membership before the first election.
 //!
-//! A replica with an empty log never campaigns, and openraft refuses to initialize it once it has voted.
-//! If only the planned leader held the membership, its crash would leave the group leaderless for ever.
+//! A replica with an empty log never campaigns, and openraft refuses to initialize it once it has
+//! voted. If only the planned leader held the membership, its crash would leave the group
+//! leaderless for ever.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use coracle_storage::log::{Log, LogEntry};
-use coracle_storage::{Error, ReplicaId};
+use coracle_storage::log::LogEntry;
 use openraft::EntryPayload;
 
 use super::Group;
 use crate::entry::encode_payload;
 use crate::types::{Entry, MemberNode, Membership, NodeId, Position, id_bytes, log_id};
 
-/// Wait for the planned leader before an initial follower campaigns. Long enough to create the other
-/// replicas on slow disks, so that leaders start where placement put them.
+/// Wait for the planned leader before an initial follower campaigns. Long enough to create the
+/// other replicas on slow disks, so that leaders start where placement put them.
 const PLANNED_LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Builds log entry 0. It must equal the entry that [`Group::initialize`] writes on the planned leader.
+/// Builds log entry 0. It must equal the entry that [`Group::initialize`] writes on the planned
+/// leader.
 pub(crate) fn bootstrap_entry(members: BTreeMap<u64, NodeId>) -> LogEntry {
     let members: BTreeMap<u64, MemberNode> =
         members.into_iter().map(|(replica, node)| (replica, MemberNode { node })).collect();
@@ -28,12 +29,6 @@ pub(crate) fn bootstrap_entry(members: BTreeMap<u64, NodeId>) -> LogEntry {
         payload: EntryPayload::Membership(Membership::from(members)),
     };
     LogEntry { index: 0, id: id_bytes(&entry.log_id), payload: encode_payload(&entry) }
-}
-
-/// Checks whether the replica's log ends at entry 0.
-pub(super) fn has_only_bootstrap_entry(log: &Log, replica: ReplicaId) -> Result<bool, Error> {
-    let state = log.state(replica)?;
-    Ok(state.purged.is_none() && matches!(state.last, Some((0, _))))
 }
 
 impl Group {

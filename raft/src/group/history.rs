@@ -1,5 +1,5 @@
-//! Provides a group's retention calls: keyspace settings, pins and garbage collection. `history`
-//! defines their semantics.
+//! Provides a group's retention calls: keyspace settings, pins and garbage collection.
+//! `apply::history` defines their semantics.
 
 use std::io;
 use std::ops::Range;
@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
+use super::Group;
 use crate::apply::Outcome;
-use crate::apply::history::{Pin, PinOutcome, Settings};
-use crate::command::Command;
+use crate::apply::history::PinOutcome;
 use crate::command::descriptor::Descriptor;
+use crate::command::{Command, Pin, Settings};
 use crate::error::GroupError;
-use crate::group::Group;
-use crate::network::snapshot::background;
+use crate::job::background;
 use crate::raft_status::RaftRole;
 
 /// A store's size before and after a full compaction.

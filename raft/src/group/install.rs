@@ -4,26 +4,12 @@
 
 use std::sync::Arc;
 
-use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::Group;
+use super::install_state::{Install, Installed};
 use crate::network::message::PeerResponse;
 use crate::types::Vote;
-
-type Installed = Result<Vote, String>;
-
-/// The latest installation.
-#[derive(Default)]
-pub(super) struct Installs(Mutex<Option<Install>>);
-
-struct Install {
-    /// The sending leader's vote.
-    vote: Vote,
-    transfer: u64,
-    /// `None` while in progress.
-    ended: watch::Receiver<Option<Installed>>,
-}
 
 impl Group {
     /// Installs a transfer's snapshot. Continues if the sender times out or disconnects; a retry

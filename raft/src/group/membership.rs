@@ -69,10 +69,10 @@ impl Group {
     ) -> Result<(u64, Arc<StoredMembership>), ChangeError> {
         // Any replica can read linearizably, but only the leader knows replication progress.
         self.leadership.leads().map_err(not_proposed)?;
-        let look = |state: &crate::state_machine::ReadView| {
+        let read = |state: &crate::state_machine::ReadView| {
             (state.raw_descriptor.as_ref().map(|known| known.epoch), state.membership.clone())
         };
-        match self.reads.linearizable(deadline, look).await.map_err(not_proposed)? {
+        match self.reads.linearizable(deadline, read).await.map_err(not_proposed)? {
             (Some(epoch), stored) => Ok((epoch, stored)),
             // The first leader has not applied the descriptor yet.
             (None, _) => Err(ChangeError::InProgress),

@@ -23,13 +23,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use coracle_storage::ReplicaId;
 use tokio::time::Instant;
 
+use super::Group;
 use super::membership::not_proposed;
 use crate::apply::dedup::DedupSize;
 use crate::command::descriptor::Descriptor;
 use crate::command::entity_rules::EntityRules;
 use crate::command::{AbsorbShard, AnnounceMerge, Command, EndMerge, FreezeShard};
 use crate::error::ChangeError;
-use crate::group::Group;
 pub use crate::merge_status::{Absorbed, Frozen, MergeStatus};
 use crate::state_machine::local_groups::FrozenReplica;
 use crate::types::ShardId;

@@ -14,10 +14,10 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::Instant;
 
+use super::Group;
 use crate::command::Command;
 use crate::error::GroupError;
-use crate::group::Group;
-use crate::network::snapshot::blocking;
+use crate::job::blocking;
 use crate::types::TypeConfig;
 
 /// Wait for a flush before moving on to the next replica. The flush continues.
@@ -91,11 +91,11 @@ impl Group {
         if waits_for == WaitsFor::All {
             return Vec::new();
         }
-        let (mut lags, hurry) = (self.lags(), waits_for == WaitsFor::NoFollower);
+        let (mut lags, urgent) = (self.lags(), waits_for == WaitsFor::NoFollower);
         // Lag peaks right after a large snapshot. Sending another before the replica has had time
         // to catch up would not help.
-        lags.retain(|replica, _| hurry || !self.snapshots.is_recipient(*replica));
-        self.stragglers.lock().select(Instant::now(), &lags, hurry)
+        lags.retain(|replica, _| urgent || !self.snapshots.is_recipient(*replica));
+        self.stragglers.lock().select(Instant::now(), &lags, urgent)
     }
 
     /// Returns the lowest matched index of the followers that are receiving entries. A purge beyond

@@ -7,15 +7,15 @@ use std::io;
 use coracle_storage::ReplicaId;
 use tokio::time::Instant;
 
+use super::Group;
 use super::membership::not_proposed;
 use crate::apply::{Outcome, ReshapeRefusal, Reshaped};
 use crate::command::descriptor::Descriptor;
 use crate::command::entity_rules::EntityRules;
 use crate::command::{Command, PlannedState, SplitShard};
 use crate::error::{ChangeError, GroupError};
-use crate::group::Group;
+use crate::job::{background, blocking};
 use crate::load_histogram::LoadBucket;
-use crate::network::snapshot::{background, blocking};
 use crate::state_machine::AppliedState;
 use crate::types::{ShardId, position};
 
@@ -187,9 +187,7 @@ fn refusal(refused: ReshapeRefusal) -> ChangeError {
         ReshapeRefusal::Members | ReshapeRefusal::Merging => return ChangeError::InProgress,
         ReshapeRefusal::Replicas => "the plan does not list exactly the group's replicas",
         ReshapeRefusal::Position => "the position is outside the group's arc or at its start",
-        ReshapeRefusal::SplitChild => {
-            "the child's shard id is that of the parent or the meta group"
-        }
+        ReshapeRefusal::Child => "the child's shard id is that of the parent or the meta group",
     };
     ChangeError::Refused(why.to_owned())
 }

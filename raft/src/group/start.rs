@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_storage::log::Log;
 use coracle_storage::{Error, ReplicaId};
 use openraft::{Config, SnapshotPolicy};
 use tokio_util::sync::CancellationToken;
@@ -70,6 +71,12 @@ pub(super) async fn start_core(
             Err(fatal) => return Err(Error::invalid(format!("group {}: {fatal}", start.shard))),
         }
     }
+}
+
+/// Checks whether the replica's log ends at entry 0.
+pub(super) fn has_only_bootstrap_entry(log: &Log, replica: ReplicaId) -> Result<bool, Error> {
+    let state = log.state(replica)?;
+    Ok(state.purged.is_none() && matches!(state.last, Some((0, _))))
 }
 
 pub(super) fn config(timing: &Timing, may_elect: bool) -> Config {

@@ -30,7 +30,7 @@ impl Group {
         deadline: Instant,
     ) -> Result<NodeId, GroupError> {
         let mut leadership = self.leadership.clone();
-        let patience = self.timing.lease() * GIVE_UP_LEASES;
+        let silence_max = self.timing.lease() * GIVE_UP_LEASES;
         let entered = Instant::now();
         loop {
             let status = self.status();
@@ -48,8 +48,8 @@ impl Group {
                 break;
             }
             // A new leader has had no heartbeat responses yet.
-            let alone = successor::is_alone(&status, self.replica, patience);
-            if Instant::now() >= deadline || alone && entered.elapsed() >= patience {
+            let alone = successor::is_alone(&status, self.replica, silence_max);
+            if Instant::now() >= deadline || alone && entered.elapsed() >= silence_max {
                 return Err(GroupError::TooStale);
             }
             let next_check = deadline.min(Instant::now() + self.timing.heartbeat);

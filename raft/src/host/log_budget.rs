@@ -34,8 +34,8 @@ pub(super) enum LogPressure {
 }
 
 impl LogBudget {
-    /// Classifies the log's size. With ample disk space (`ample_space`) the log may keep growing for
-    /// snapshot receivers: a large snapshot takes long, and without the following entries they
+    /// Classifies the log's size. With ample disk space (`ample_space`) the log may keep growing
+    /// for snapshot receivers: a large snapshot takes long, and without the following entries they
     /// would never catch up.
     pub(super) fn pressure(&self, log: &LogStats, ample_space: bool) -> LogPressure {
         let of = |used: u64, budget: u64, factor: u64| match used {

@@ -1,27 +1,18 @@
 //! Opens a node's replicas at startup and handles incomplete or damaged ones.
 //!
-//! Also records which shard a store belongs to, and decides when a directory unknown to the log may
-//! be deleted.
+//! Also decides when a directory unknown to the log may be deleted.
 
 use std::collections::BTreeSet;
-use std::io::ErrorKind;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle_storage::log::Recovery;
-use coracle_storage::state::{Engines, MetaName, OpenState, ReplicaState, checkpoint};
+use coracle_storage::state::{OpenState, ReplicaState, checkpoint};
 use coracle_storage::{Error, ReplicaId};
 
+use super::replica_dir::{read_initial, was_never_active};
 use super::{Host, LockKey};
-use crate::apply::CHILD_START;
-use crate::command::descriptor::Descriptor;
-use crate::network::snapshot::blocking;
-use crate::state_machine::{AppliedState, applied_bytes, store_dir};
-use crate::types::log_id;
-use crate::wire::Reader;
-
-/// The local record of a replica's initial descriptor.
-pub(super) const INITIAL_DESCRIPTOR: MetaName = MetaName(0x80);
+use crate::job::blocking;
+use crate::state_machine::{AppliedState, store_dir};
 
 impl Host {
     /// Starts every intact replica, concurrently so that one waiting for a merge neighbour blocks
@@ -145,9 +136,9 @@ impl Host {
         let (engines, dir) = (self.context.engines.clone(), live.clone());
         let opened = blocking(&*self.context.exec, move || {
             let store = ReplicaState::open(&*engines, &dir, OpenState { create: false })?;
-            let home = read_initial(&store, &dir)?;
+            let initial = read_initial(&store, &dir)?;
             let state = AppliedState::open(store).map_err(|error| Error::io(&dir, error))?;
-            Ok::<_, Error>((home, state))
+            Ok::<_, Error>((initial, state))
         });
         let (initial, state) = opened.await.map_err(Error::invalid)??;
         let purged = self.context.log.state(replica)?.purged.map(|(index, _)| index);
@@ -159,56 +150,4 @@ impl Host {
         }
         self.start(replica, live, state, initial, true).await.map(drop)
     }
-}
-
-/// Removes the leftovers of a failed creation from the directory of a replica unknown to the log.
-/// Fails if the replica may have been active.
-pub(super) fn clear_dir(engines: &dyn Engines, dir: &Path) -> Result<(), Error> {
-    let fs = engines.fs();
-    // A failed child creation leaves a copy of the parent's state.
-    let was_never_made = checkpoint::is_incomplete(&*fs, dir)?;
-    if !was_never_made && !was_never_active(engines, dir) {
-        let why = format!("{}: the log has lost the replica of this state", dir.display());
-        return Err(Error::invalid(why));
-    }
-    engines.destroy(dir)?;
-    if was_never_made { checkpoint::finish_create(&*fs, dir) } else { Ok(()) }
-}
-
-/// Returns whether a directory has no store, or a new or split-off store that never applied an
-/// entry. False if it cannot be read.
-fn was_never_active(engines: &dyn Engines, dir: &Path) -> bool {
-    match ReplicaState::open(engines, dir, OpenState { create: false }) {
-        Ok(store) => {
-            let applied = store.applied_bytes();
-            applied.is_none_or(|applied| applied == applied_bytes(&log_id(CHILD_START)))
-        }
-        Err(Error::Io { source, .. }) => source.kind() == ErrorKind::NotFound,
-        Err(_) => false,
-    }
-}
-
-pub(super) fn write_initial(store: &ReplicaState, initial: &Descriptor) -> Result<(), Error> {
-    let mut overlay = store.indexed_batch();
-    overlay.put_meta(INITIAL_DESCRIPTOR, initial_bytes(initial));
-    store.write(overlay.into_batch())?;
-    store.flush().map(drop)
-}
-
-pub(super) fn initial_bytes(descriptor: &Descriptor) -> Bytes {
-    let mut bytes = BytesMut::new();
-    bytes.put_u8(1);
-    descriptor.put(&mut bytes);
-    bytes.freeze()
-}
-
-fn read_initial(store: &ReplicaState, dir: &Path) -> Result<Descriptor, Error> {
-    let damaged = |why: &str| Error::corruption(dir, 0, why.to_owned());
-    let bytes = store.meta(INITIAL_DESCRIPTOR)?;
-    let mut bytes = bytes.ok_or_else(|| damaged("the store has no initial descriptor"))?;
-    if bytes.try_get_u8() != Ok(1) {
-        return Err(damaged("the store's initial descriptor has an unknown format"));
-    }
-    let mut reader = Reader::new(bytes);
-    Descriptor::get(&mut reader).map_err(|error| damaged(&error.to_string()))
 }

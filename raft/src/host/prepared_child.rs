@@ -11,23 +11,15 @@ use coracle_storage::state::ReplicaState;
 use coracle_storage::{Error, Failpoint, ReplicaId};
 use tokio::sync::oneshot;
 
-use super::opening::clear_dir;
-use super::split_child::copy_store;
-use super::{Host, LockKey};
-use crate::network::snapshot::background;
-use crate::state_machine::{AppliedState, store_dir};
+use super::replica_dir::{clear_dir, copy_store};
+use super::{Host, LockKey, PreparedChild};
+use crate::job::background;
+use crate::state_machine::store_dir;
 use crate::types::ShardId;
 
 /// Lifetime of an unused prepared store; the split is proposed as soon as all replicas are ready.
 /// The store pins files that the parent may have replaced.
 const PREPARED_TTL: Duration = Duration::from_secs(10);
-
-/// A prepared child store.
-pub(super) struct PreparedChild {
-    store: ReplicaState,
-    /// The state that the store was copied from.
-    parent: AppliedState,
-}
 
 impl Host {
     /// Prepares the store for a child replica of this shard. Idempotent. Continues if the caller

@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 
 use super::Host;
 use crate::group::Group;
-use crate::network::snapshot::blocking;
+use crate::job::blocking;
 
 impl Host {
     /// Stops these replicas and prevents unopened ones from starting.

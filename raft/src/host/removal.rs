@@ -2,17 +2,16 @@
 //!
 //! Concurrent requests for a replica share one destruction, which blocks no other replica.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_storage::{Error, ReplicaId};
-use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::{Host, LockKey, log_callback, log_result};
-use crate::network::snapshot::blocking;
+use crate::job::blocking;
 use crate::state_machine::store_dir;
 use crate::types::ShardId;
 
@@ -21,29 +20,6 @@ use crate::types::ShardId;
 const REMEMBERED: usize = 1_024;
 /// Interval at which older ids are forgotten, and the minimum time that each is remembered.
 const FORGET_INTERVAL: Duration = Duration::from_secs(3_600);
-
-type Waiter = oneshot::Sender<Result<(), Arc<Error>>>;
-
-/// Destructions in progress and their waiters.
-#[derive(Default)]
-pub(super) struct Destroying(Mutex<BTreeMap<ReplicaId, Vec<Waiter>>>);
-
-impl Destroying {
-    /// Registers a waiter. Returns true for the first, which runs the destruction.
-    fn join(&self, replica: ReplicaId, answer: Waiter) -> bool {
-        let mut destroying = self.0.lock();
-        let first = !destroying.contains_key(&replica);
-        let waiting = destroying.entry(replica).or_default();
-        // Drop cancelled waiters to bound the list.
-        waiting.retain(|answer| !answer.is_closed());
-        waiting.push(answer);
-        first
-    }
-
-    fn end(&self, replica: ReplicaId) -> Vec<Waiter> {
-        self.0.lock().remove(&replica).unwrap_or_default()
-    }
-}
 
 /// A guard that releases a destruction's waiters, even if its task is dropped.
 struct DestroyGuard {

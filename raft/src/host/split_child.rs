@@ -1,5 +1,5 @@
-//! Creates a split child on this node: checkpoints the parent, here or in advance (`prepared_child`),
-//! rewrites the metadata, and registers the child in the log.
+//! Creates a split child on this node: checkpoints the parent, here or in advance
+//! (`prepared_child`), rewrites the metadata, and registers the child in the log.
 //!
 //! `Failpoint::SPLIT` lists the steps. A crash before registration leaves a directory that the next
 //! start removes; the parent's batch is not written yet, so it recreates the child. After
@@ -14,19 +14,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_storage::state::{Engines, MetaName, OpenState, ReplicaState, checkpoint, key};
+use coracle_storage::state::{MetaName, ReplicaState, checkpoint, key};
 use coracle_storage::{Error, Failpoint, Mutant, ReplicaId};
 use futures_util::future::BoxFuture;
 use tokio::sync::oneshot;
 
-use super::opening::INITIAL_DESCRIPTOR;
-use super::{Host, LockKey, ReplicaCondition, clear_dir, initial_bytes, log_callback, log_result};
+use super::replica_dir::{INITIAL_DESCRIPTOR, copy_store, initial_bytes};
+use super::{Host, LockKey, ReplicaCondition, log_callback, log_result};
 use crate::apply::{CHILD_START, GroupState};
 use crate::command::descriptor::Descriptor;
 use crate::entry::encode_stored_membership;
 use crate::group::Group;
+use crate::job::blocking;
 use crate::keyed_lock::KeyGuard;
-use crate::network::snapshot::blocking;
 use crate::state_machine::local_groups::{ChildSpec, FrozenReplica, LocalGroups, StartChild};
 use crate::state_machine::{AppliedState, applied_bytes, store_dir};
 use crate::types::{ShardId, StoredMembership, id_bytes, log_id};
@@ -40,7 +40,7 @@ const CAMPAIGN_PAUSE_MIN: Duration = Duration::from_millis(5);
 const CAMPAIGN_PAUSE_MAX: Duration = Duration::from_millis(200);
 
 /// After a data directory rollback, the child may have existed here under the same id and
-/// acknowledged entries that it would now lack. The caller that quarantines the parent (`lost`) may
+/// acknowledged entries that it would now lack. The caller that quarantines the parent may
 /// not know of the child yet.
 const PARENT_LOST: &str = "its parent was lost while it was being created";
 
@@ -234,18 +234,6 @@ async fn campaign_until_elected(child: &Arc<Group>) {
     }
 }
 
-/// Checkpoints the parent into `live` and opens it. A restart discards this store.
-pub(super) fn copy_store(
-    engines: &dyn Engines,
-    parent: &ReplicaState,
-    live: &Path,
-) -> Result<ReplicaState, Error> {
-    clear_dir(engines, live)?;
-    checkpoint::mark_incomplete(&*engines.fs(), live)?;
-    parent.checkpoint(live)?;
-    ReplicaState::open(engines, live, OpenState { create: false })
-}
-
 /// Writes the metadata that turns the parent's checkpoint into the child's store.
 fn write_records(
     store: &ReplicaState,
@@ -258,7 +246,7 @@ fn write_records(
     state.store_all(&mut overlay);
     overlay.put_meta(MetaName::APPLIED, applied_bytes(&log_id(CHILD_START)));
     overlay.put_meta(MetaName::MEMBERSHIP, encode_stored_membership(membership));
-    let home: Bytes = initial_bytes(descriptor);
-    overlay.put_meta(INITIAL_DESCRIPTOR, home);
+    let initial: Bytes = initial_bytes(descriptor);
+    overlay.put_meta(INITIAL_DESCRIPTOR, initial);
     store.write(overlay.into_batch())
 }

@@ -10,18 +10,19 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_storage::exec::{Exec, Job};
+use coracle_storage::exec::Exec;
 use coracle_storage::fs::{Fs, OpenMode, read_exact_at};
 use coracle_storage::state::{Engine, IncomingCheckpoint, Manifest};
 use coracle_storage::{Failpoint, ReplicaId};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
-use crate::network::message::{PeerRequest, PeerResponse};
-use crate::network::transport::{Address, Lane, Transport, TransportError};
+use super::message::{PeerRequest, PeerResponse};
+use super::transport::{Address, Lane, Transport, TransportError};
+use crate::job::blocking;
 use crate::types::{SnapshotMeta, TypeConfig, Vote};
 
 /// Unacknowledged chunks per transfer. Keeps the link busy, and stays within the bulk lane's 8 MiB
@@ -618,29 +619,4 @@ fn read_chunk(fs: &dyn Fs, path: &Path, offset: u64, len: usize) -> std::io::Res
     let mut data = vec![0; len];
     read_exact_at(&*fs.open(path, OpenMode::Read)?, &mut data, offset)?;
     Ok(data.into())
-}
-
-/// Runs `job` on a blocking thread and returns its result.
-pub(crate) async fn blocking<T: Send + 'static>(
-    exec: &dyn Exec,
-    job: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, String> {
-    run_job(job, |job| exec.blocking(job)).await
-}
-
-/// Like `blocking`, for background work that no request waits for.
-pub(crate) async fn background<T: Send + 'static>(
-    exec: &dyn Exec,
-    job: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, String> {
-    run_job(job, |job| exec.background(job)).await
-}
-
-async fn run_job<T: Send + 'static>(
-    job: impl FnOnce() -> T + Send + 'static,
-    run: impl FnOnce(Job),
-) -> Result<T, String> {
-    let (answer, receiver) = oneshot::channel();
-    run(Box::new(move || drop(answer.send(job()))));
-    receiver.await.map_err(|_| "the node is stopping".to_owned())
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_storage::ReplicaId;
 
-use crate::network::message::PeerRequest;
+use super::message::PeerRequest;
 use crate::types::{NodeId, ShardId, position};
 
 /// The connection that a message uses. Separate lanes keep snapshots from delaying heartbeats.

@@ -1,13 +1,14 @@
-//! Queues writes and commands for a group's next entry.
+//! Queues writes and commands for a group's next entry, and defines their replies.
 //!
 //! Bounds the queue and the size of an entry. The proposer task decides when to propose.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::{FixReply, FixTarget, WriteSender};
+use crate::apply::Reply;
 use crate::command::{Command, Write};
 use crate::error::GroupError;
 use crate::types::Replies;
@@ -21,6 +22,39 @@ pub(super) const ITEM_BYTES: usize = 64;
 const ENTRY_BYTES_MAX: usize = 1 << 20;
 /// Writes per entry; bounds the time to apply it.
 pub(super) const ENTRY_REQUESTS_MAX: usize = 1_024;
+
+pub(super) type WriteSender = oneshot::Sender<Result<Written, GroupError>>;
+
+/// An applied write and its latency breakdown.
+#[derive(Debug, Clone)]
+pub struct Written {
+    /// The write's reply.
+    pub reply: Reply,
+    /// Time spent in the queue.
+    pub queued: Duration,
+    /// Time from proposal to local apply.
+    pub replicated: Duration,
+}
+
+/// The version to fix for reads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FixTarget {
+    /// Exactly this version.
+    At(u64),
+    /// The newest version: at least the leader's clock and every write's version.
+    Newest,
+    /// The lowest version at or above this one that covers all acknowledged writes and revives no
+    /// key that a read saw as expired.
+    From(u64),
+}
+
+/// The proposer's reply to a request to fix a version.
+pub(crate) struct FixReply {
+    pub(crate) version: u64,
+    /// An applied index that covers all writes up to the version; `None` while timestamped entries
+    /// may still be in flight.
+    pub(crate) settled: Option<u64>,
+}
 
 pub(super) struct PendingWrite {
     pub(super) request: Write,

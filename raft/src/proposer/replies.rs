@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use coracle_storage::Mutant;
 
-use super::queue::QueueItem;
-use super::{WriteSender, Written};
+use super::queue::{QueueItem, WriteSender, Written};
 use crate::error::{GroupError, Outcome};
 use crate::raft_status::RaftStatus;
 use crate::types::Replies;

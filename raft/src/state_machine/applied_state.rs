@@ -9,31 +9,26 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
-use coracle_storage::state::{
-    Batch, CachedReads, Engine, Filter, FilterState, MetaName, ReplicaState,
-};
+use coracle_storage::state::{Batch, Engine, MetaName, ReplicaState};
+use coracle_storage::{Mutant, ReplicaId};
 use openraft::EntryPayload;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
-use super::BATCH_BYTES_MAX;
-use crate::apply::dedup::DedupSize;
+use super::child_backlog::ChildBacklog;
+use super::live_state::{LiveState, Summary, applied_bytes, applied_from, members, read_applied};
 use crate::apply::history::History;
-use crate::apply::{Applied, GroupState, Membership, MergeState, Neighbour, SplitChild, apply};
+use crate::apply::{Applied, GroupState, Neighbour, SplitChild, apply};
 use crate::command::descriptor::Descriptor;
 use crate::command::entity_rules::EntityRules;
 use crate::command::{self, AbsorbShard};
-use crate::entry::{decode_stored_membership, encode_stored_membership, get_log_id, put_log_id};
+use crate::entry::encode_stored_membership;
 use crate::types::{Entry, LogId, Position, Replies, StoredMembership, position};
 
+/// Entry bytes per batch. Bounds its memory and the time that it blocks reads.
+pub(super) const BATCH_BYTES_MAX: usize = 4 << 20;
 /// Keys sampled to find the median: about 1% error, in a few milliseconds.
 const SAMPLES_MAX: usize = 20_000;
-
-use super::child_backlog::ChildBacklog;
-pub(crate) use super::merge::PendingFlush;
-use super::merge::{DurableProgress, decode_clean_epoch};
-pub use super::read_view::ReadView;
 
 /// A shared handle to a replica's applied state.
 #[derive(Clone)]
@@ -72,40 +67,6 @@ impl Drop for BusyGuard {
     fn drop(&mut self) {
         self.0.0.busy.store(false, Ordering::Release);
     }
-}
-
-pub(super) struct Summary {
-    /// The handle for cached reads; `None` once the store is closing.
-    pub(super) cached_reads: Option<CachedReads>,
-    pub(super) position: Position,
-    pub(super) membership: Arc<StoredMembership>,
-    pub(super) filter: Arc<Filter>,
-    pub(super) clock: u64,
-    ceiling: u64,
-    pub(super) descriptor: Option<Descriptor>,
-    pub(super) history: History,
-    /// Weak, so that statistics do not keep a store open during a swap.
-    engine: Weak<dyn Engine>,
-    /// Expires when the store is closed.
-    open: Weak<()>,
-    pub(super) clean_epoch: Option<u64>,
-    pub(super) has_rules: bool,
-    pub(super) merge: MergeState,
-    pub(super) durable: DurableProgress,
-    pub(super) dedup_size: DedupSize,
-}
-
-pub(super) struct LiveState {
-    /// `None` during a snapshot swap and after closing.
-    pub(super) store: Option<ReplicaState>,
-    pub(super) group: GroupState,
-    pub(super) last_applied: Option<LogId>,
-    pub(super) membership: Arc<StoredMembership>,
-    pub(super) durable: DurableProgress,
-    /// The epoch at which this store had no out-of-range keys. Not replicated.
-    pub(super) clean_epoch: Option<u64>,
-    /// The batches retained for a prepared child store.
-    pub(super) backlog: Option<ChildBacklog>,
 }
 
 /// A group's replicated clock and version ceiling.
@@ -423,6 +384,56 @@ impl AppliedState {
     }
 }
 
+/// The backlog of a prepared child store.
+impl AppliedState {
+    /// Starts a backlog for `child`, replacing any other. Returns the store to checkpoint.
+    pub(crate) fn start_backlog(&self, child: ReplicaId) -> io::Result<ReplicaState> {
+        let mut current = self.0.current.write();
+        let store = current.store.clone().ok_or_else(no_store)?;
+        let base = current.last_applied;
+        current.backlog = Some(ChildBacklog { child, base, batches: Vec::new(), bytes: 0 });
+        Ok(store)
+    }
+
+    /// Drops the backlog of `child`.
+    pub(crate) fn drop_backlog(&self, child: ReplicaId) {
+        let mut current = self.0.current.write();
+        current.backlog.take_if(|backlog| backlog.child == child);
+    }
+
+    /// Replays the backlog into `store`, a checkpoint taken after [`AppliedState::start_backlog`].
+    /// Returns false if the backlog is incomplete, which makes the store unusable. Blocks.
+    pub(crate) fn replay_backlog(
+        &self,
+        child: ReplicaId,
+        store: &ReplicaState,
+    ) -> io::Result<bool> {
+        let has = read_applied(store)?;
+        let batches = {
+            let mut current = self.0.current.write();
+            let now = current.last_applied;
+            let backlog = current.backlog.as_mut();
+            // An earlier replay into another store leaves a gap.
+            let Some(backlog) = backlog.filter(|it| it.child == child && it.base <= has) else {
+                return Ok(false);
+            };
+            (backlog.base, backlog.bytes) = (now, 0);
+            std::mem::take(&mut backlog.batches)
+        };
+        // The checkpoint may already contain the first batches.
+        let lost = usize::from(Mutant::LosesWhatCameMeanwhile.enabled() && batches.len() > 1);
+        for (_, batch) in batches.into_iter().filter(|(last, _)| has < Some(*last)).skip(lost) {
+            store.write(batch).map_err(io::Error::other)?;
+        }
+        Ok(true)
+    }
+
+    /// Returns whether `store` is at exactly this replica's applied position.
+    pub(crate) fn is_caught_up(&self, store: &ReplicaState) -> io::Result<bool> {
+        Ok(read_applied(store)? == self.0.current.read().last_applied)
+    }
+}
+
 /// A batch that is evaluated but not yet written.
 pub(super) struct PreparedBatch {
     pub(super) store: ReplicaState,
@@ -454,101 +465,6 @@ fn needs_own_batch(entry: &Entry) -> bool {
     }
 }
 
-/// Extracts the parts of a membership that commands check.
-fn members(stored: &StoredMembership) -> Membership {
-    let membership = stored.membership();
-    Membership {
-        at: stored.log_id().as_ref().map(position).unwrap_or_default(),
-        joint: membership.get_joint_config().len() > 1,
-        replicas: membership.nodes().map(|(id, _)| *id).collect(),
-    }
-}
-
-impl LiveState {
-    pub(super) fn summary(&self) -> Summary {
-        let store = self.store.as_ref().expect("the store is open");
-        Summary {
-            clock: self.group.clock,
-            ceiling: self.group.ceiling,
-            cached_reads: Some(store.cached_reads()),
-            position: self.last_applied.as_ref().map(position).unwrap_or_default(),
-            membership: self.membership.clone(),
-            filter: store.filter().clone(),
-            descriptor: self.group.descriptor.clone(),
-            history: self.group.history.clone(),
-            engine: Arc::downgrade(store.engine()),
-            open: store.engine().open_marker(),
-            clean_epoch: self.clean_epoch,
-            has_rules: self.group.has_entity_rules(),
-            merge: self.group.merge,
-            durable: self.durable,
-            dedup_size: self.group.dedup.size(),
-        }
-    }
-
-    fn inherited_at(&self) -> u64 {
-        self.group.lineage.record().position().index
-    }
-
-    /// Returns the compaction filter state to install once this state is durable.
-    pub(super) fn filter(&self) -> FilterState {
-        FilterState {
-            clock: self.group.clock,
-            index: self.last_applied.map_or(0, |id| id.index()),
-            threshold: self.group.history.default_threshold(),
-            thresholds: self.group.history.thresholds(),
-            arc: self.group.arc_filter(),
-            extent: self.group.descriptor.as_ref().and_then(|descriptor| descriptor.arc),
-            ..FilterState::default()
-        }
-    }
-
-    pub(super) fn load(store: ReplicaState) -> io::Result<Self> {
-        let mut group = GroupState::load(&mut store.indexed_batch()).map_err(io::Error::other)?;
-        let last_applied = read_applied(&store)?;
-        let membership = match store.meta(MetaName::MEMBERSHIP).map_err(io::Error::other)? {
-            Some(bytes) => decode_stored_membership(bytes)
-                .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?,
-            None => StoredMembership::default(),
-        };
-        group.membership = members(&membership);
-        let clean_epoch = match store.meta(MetaName::IN_RANGE_SINCE).map_err(io::Error::other)? {
-            Some(bytes) => Some(decode_clean_epoch(bytes)?),
-            None => None,
-        };
-        let (membership, durable) = (Arc::new(membership), DurableProgress::default());
-        let (store, backlog) = (Some(store), None);
-        let mut loaded =
-            Self { store, group, last_applied, membership, clean_epoch, durable, backlog };
-        // Freshly loaded state is durable.
-        loaded.durable = loaded.once_durable();
-        if loaded.may_be_absorbing()
-            && let Some(store) = &loaded.store
-        {
-            store.filter().set_paused(true);
-        }
-        Ok(loaded)
-    }
-}
-
 pub(super) fn no_store() -> io::Error {
     io::Error::other("the store is closed or being replaced by a snapshot")
-}
-
-pub(crate) fn applied_bytes(id: &LogId) -> Bytes {
-    let mut bytes = BytesMut::new();
-    put_log_id(&mut bytes, &Some(*id));
-    bytes.freeze()
-}
-
-/// Returns the last entry applied to a store.
-pub(super) fn read_applied(store: &ReplicaState) -> io::Result<Option<LogId>> {
-    let applied = store.meta(MetaName::APPLIED).map_err(io::Error::other)?;
-    Ok(applied.map(applied_from).transpose()?.flatten())
-}
-
-fn applied_from(bytes: Bytes) -> io::Result<Option<LogId>> {
-    let mut reader = crate::wire::Reader::new(bytes);
-    let id = get_log_id(&mut reader);
-    id.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }

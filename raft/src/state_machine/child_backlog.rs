@@ -3,12 +3,9 @@
 //! Replaying them brings that store up to the parent's applied index. The host manages the store's
 //! lifetime.
 
-use std::io;
+use coracle_storage::ReplicaId;
+use coracle_storage::state::Batch;
 
-use coracle_storage::state::{Batch, ReplicaState};
-use coracle_storage::{Mutant, ReplicaId};
-
-use super::applied_state::{AppliedState, no_store, read_applied};
 use crate::types::LogId;
 
 /// Backlog bytes per child; preparing a store takes a few hundred milliseconds. Beyond it the
@@ -17,12 +14,12 @@ const BACKLOG_BYTES_MAX: u64 = 8 << 20;
 
 /// Batches that a child's store may lack.
 pub(super) struct ChildBacklog {
-    child: ReplicaId,
+    pub(super) child: ReplicaId,
     /// The last entry before the backlog.
-    base: Option<LogId>,
+    pub(super) base: Option<LogId>,
     /// Batches in order, each with its last log id.
-    batches: Vec<(LogId, Batch)>,
-    bytes: u64,
+    pub(super) batches: Vec<(LogId, Batch)>,
+    pub(super) bytes: u64,
 }
 
 impl ChildBacklog {
@@ -37,65 +34,17 @@ impl ChildBacklog {
     }
 }
 
-impl AppliedState {
-    /// Starts a backlog for `child`, replacing any other. Returns the store to checkpoint.
-    pub(crate) fn start_backlog(&self, child: ReplicaId) -> io::Result<ReplicaState> {
-        let mut current = self.0.current.write();
-        let store = current.store.clone().ok_or_else(no_store)?;
-        let base = current.last_applied;
-        current.backlog = Some(ChildBacklog { child, base, batches: Vec::new(), bytes: 0 });
-        Ok(store)
-    }
-
-    /// Drops the backlog of `child`.
-    pub(crate) fn drop_backlog(&self, child: ReplicaId) {
-        let mut current = self.0.current.write();
-        current.backlog.take_if(|backlog| backlog.child == child);
-    }
-
-    /// Replays the backlog into `store`, a checkpoint taken after [`AppliedState::start_backlog`].
-    /// Returns false if the backlog is incomplete, which makes the store unusable. Blocks.
-    pub(crate) fn replay_backlog(
-        &self,
-        child: ReplicaId,
-        store: &ReplicaState,
-    ) -> io::Result<bool> {
-        let has = read_applied(store)?;
-        let batches = {
-            let mut current = self.0.current.write();
-            let now = current.last_applied;
-            let backlog = current.backlog.as_mut();
-            // An earlier replay into another store leaves a gap.
-            let Some(backlog) = backlog.filter(|it| it.child == child && it.base <= has) else {
-                return Ok(false);
-            };
-            (backlog.base, backlog.bytes) = (now, 0);
-            std::mem::take(&mut backlog.batches)
-        };
-        // The checkpoint may already contain the first batches.
-        let lost = usize::from(Mutant::LosesWhatCameMeanwhile.enabled() && batches.len() > 1);
-        for (_, batch) in batches.into_iter().filter(|(last, _)| has < Some(*last)).skip(lost) {
-            store.write(batch).map_err(io::Error::other)?;
-        }
-        Ok(true)
-    }
-
-    /// Returns whether `store` is at exactly this replica's applied position.
-    pub(crate) fn is_caught_up(&self, store: &ReplicaState) -> io::Result<bool> {
-        Ok(read_applied(store)? == self.0.current.read().last_applied)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::path::Path;
     use std::sync::Arc;
 
     use coracle_storage::fs::faulty::FaultyFs;
-    use coracle_storage::state::{MapEngines, OpenState};
+    use coracle_storage::state::{MapEngines, OpenState, ReplicaState};
     use openraft::EntryPayload;
 
     use super::*;
+    use crate::state_machine::AppliedState;
     use crate::types::{Entry, Position, log_id};
 
     const CHILD: ReplicaId = ReplicaId(21);

@@ -1,8 +1,8 @@
 //! Gives a state machine access to the node's other groups, for splits and merges.
 //!
 //! A parent requests its child before writing the split's batch, and an absorbing group requests
-//! its frozen neighbour. The host implements both. `Failpoint::SPLIT` and `Failpoint::MERGE` list the
-//! steps.
+//! its frozen neighbour. The host implements both. `Failpoint::SPLIT` and `Failpoint::MERGE` list
+//! the steps.
 
 use std::sync::{Arc, OnceLock, Weak};
 

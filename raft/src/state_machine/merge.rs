@@ -1,25 +1,21 @@
 //! Implements the storage side of merges: progress, copying the neighbour's keys, and dropping
 //! out-of-range keys.
 //!
-//! Tracks which progress is durable and when compaction is paused. The state machine orders the
-//! steps.
+//! The state machine orders the steps.
 
 use std::io;
-use std::sync::atomic::Ordering;
 
-use bytes::{BufMut, Bytes, BytesMut};
 use coracle_storage::Mutant;
-use coracle_storage::state::{Batch, FilterState, Kind, MetaName, ReplicaState, key};
+use coracle_storage::state::{Batch, Kind, MetaName, ReplicaState, key};
 
-use super::applied_state::{AppliedState, LiveState, no_store};
+use super::applied_state::{AppliedState, no_store};
+use super::live_state::encode_clean_epoch;
+use super::local_groups::FrozenReplica;
 use crate::apply::dedup::DedupSize;
 use crate::apply::{GroupState, Neighbour};
 use crate::command::AbsorbShard;
 use crate::merge_status::{Absorbed, Frozen, MergeStatus};
-use crate::state_machine::flush;
-use crate::state_machine::local_groups::FrozenReplica;
 use crate::types::{Entry, Replies};
-use crate::wire::{Malformed, Reader};
 
 /// Bytes per write batch when copying a neighbour's keys.
 const INGEST_BATCH_BYTES: usize = 1 << 20;
@@ -30,84 +26,6 @@ pub(crate) struct Compacted {
     group: GroupState,
     /// The compaction filter's pause count when the compaction began.
     holds: u64,
-}
-
-/// A pending flush and the state that it will make durable.
-pub(crate) struct PendingFlush {
-    shared: AppliedState,
-    /// Keeps the store open.
-    store: ReplicaState,
-    filter: FilterState,
-    durable: DurableProgress,
-}
-
-/// The merge progress that survives a crash of this replica.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct DurableProgress {
-    frozen: Option<(u64, u64)>,
-    absorbed: Option<u64>,
-    clean_epoch: Option<u64>,
-}
-
-impl LiveState {
-    /// Returns the progress that a flush would make durable.
-    pub(super) fn once_durable(&self) -> DurableProgress {
-        let merge = self.group.merge;
-        let clean_epoch = self.clean_epoch;
-        DurableProgress { frozen: merge.frozen, absorbed: merge.absorbed, clean_epoch }
-    }
-
-    /// Records a completed flush. Flushes may finish out of order, so values that have changed
-    /// since are ignored.
-    fn note_flushed(&mut self, flushed: DurableProgress) {
-        let (now, durable) = (self.once_durable(), &mut self.durable);
-        if flushed.frozen == now.frozen {
-            durable.frozen = now.frozen;
-        }
-        if flushed.absorbed == now.absorbed {
-            durable.absorbed = now.absorbed;
-        }
-        if flushed.clean_epoch == now.clean_epoch {
-            durable.clean_epoch = now.clean_epoch;
-        }
-    }
-
-    /// Returns whether compaction may resume: the durable arc covers all keys copied from a
-    /// neighbour.
-    pub(super) fn may_resume_compaction(&self) -> bool {
-        self.durable.absorbed == self.group.merge.absorbed && !self.may_be_absorbing()
-    }
-
-    /// Returns whether the store may have a neighbour's keys that are still outside the arc, as
-    /// after a crash before the absorb batch was durable. Only a replica that is durably free of
-    /// out-of-range keys starts copying.
-    pub(super) fn may_be_absorbing(&self) -> bool {
-        let merge = self.group.merge;
-        let absorbing = |(of, absorbs)| absorbs && merge.absorbed != Some(of);
-        merge.merging.is_some_and(absorbing) && self.clean_epoch.is_some()
-    }
-}
-
-impl PendingFlush {
-    /// Flushes, and returns whether this made an absorb durable. Blocks.
-    pub(crate) fn run(self) -> io::Result<bool> {
-        let flushed = flush(&self.store, self.filter);
-        let disk_full = matches!(flushed, Err(coracle_storage::Error::Full { .. }));
-        self.shared.0.disk_full.store(disk_full, Ordering::Release);
-        flushed.map_err(io::Error::other)?;
-        let mut current = self.shared.0.current.write();
-        if current.store.is_none() {
-            // The store is closing.
-            return Ok(false);
-        }
-        let before = current.durable.absorbed;
-        current.note_flushed(self.durable);
-        if current.may_resume_compaction() {
-            self.store.filter().set_paused(false);
-        }
-        *self.shared.0.summary.write() = current.summary();
-        Ok(current.durable.absorbed != before)
-    }
 }
 
 impl AppliedState {
@@ -139,19 +57,6 @@ impl AppliedState {
         let mut at = self.0.inherited_at.subscribe();
         // The sender lives in `self`, so the wait cannot fail.
         let _ = at.wait_for(|at| *at > index).await;
-    }
-
-    /// Flushes the state and publishes it as durable to compaction and the controller.
-    pub(crate) fn flush(&self) -> io::Result<()> {
-        self.pending_flush()?.run().map(|_| ())
-    }
-
-    /// Captures the current state for a later flush.
-    pub(crate) fn pending_flush(&self) -> io::Result<PendingFlush> {
-        let current = self.0.current.read();
-        let store = current.store.clone().ok_or_else(no_store)?;
-        let (filter, durable) = (current.filter(), current.once_durable());
-        Ok(PendingFlush { shared: self.clone(), store, filter, durable })
     }
 
     /// Returns this replica's state for the absorbing group, if it is frozen for `merge`.
@@ -209,7 +114,7 @@ impl AppliedState {
         Ok(())
     }
 
-    /// Pauses compaction until the merged arc is durable (see [`PendingFlush::run`]).
+    /// Pauses compaction until the merged arc is durable (see `PendingFlush::run`).
     pub(super) fn pause_compaction(&self) -> io::Result<()> {
         self.store()?.filter().set_paused(true);
         Ok(())
@@ -300,22 +205,6 @@ impl AppliedState {
     }
 }
 
-fn encode_clean_epoch(epoch: u64) -> Bytes {
-    let mut bytes = BytesMut::with_capacity(9);
-    bytes.put_u8(1);
-    bytes.put_u64(epoch);
-    bytes.freeze()
-}
-
-pub(super) fn decode_clean_epoch(bytes: Bytes) -> io::Result<u64> {
-    let mut reader = Reader::new(bytes);
-    let epoch = match reader.u8() {
-        Ok(1) => reader.u64(),
-        _ => Err(Malformed("unknown cleanup record format version")),
-    };
-    epoch.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
@@ -332,6 +221,7 @@ mod tests {
     use crate::command::PlannedState;
     use crate::command::descriptor::Descriptor;
     use crate::command::entity_rules::EntityRules;
+    use crate::state_machine::live_state::DurableProgress;
     use crate::types::{Position, log_id};
 
     const AT: u64 = 1 << 63;

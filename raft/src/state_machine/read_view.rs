@@ -85,7 +85,7 @@ impl AppliedState {
     /// Returns a view for cached reads, or `None` if the store is closing. Never waits for a write,
     /// so async tasks may call it. For `seeks_max`, see [`CachedReads::reader`].
     ///
-    /// [`CachedReads::reader`]: coracle_storage::state::AtHand::reader
+    /// [`CachedReads::reader`]: coracle_storage::state::CachedReads::reader
     pub(crate) fn cached_view(&self, seeks_max: u32) -> Option<ReadView> {
         let summary = self.0.summary.read();
         // Create the reader last: it may see rows of later batches, whose versions exceed this

@@ -4,13 +4,12 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use coracle_proto::entity::EntityRule;
-use coracle_raft::apply::history::{Pin, Settings};
 use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::entity_rules::EntityRules;
 use coracle_raft::command::{
     AbsorbShard, AnnounceMerge, Change, Command, Condition, DecodeError, DeleteRange, EndMerge,
-    FreezeShard, KeyHashing, NO_FENCE, Operation, PlannedState, RequestId, SplitShard,
-    TimestampedCommand, Write,
+    FreezeShard, KeyHashing, NO_FENCE, Operation, Pin, PlannedState, RequestId, Settings,
+    SplitShard, TimestampedCommand, Write,
 };
 use coracle_raft::types::Position;
 use proptest::collection::vec;

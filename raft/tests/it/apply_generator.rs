@@ -6,11 +6,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use coracle_proto::entity::EntityRule;
-use coracle_raft::apply::history::{Pin, Settings};
 use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::{
-    Change, Command, Condition, DeleteRange, KeyHashing, NO_FENCE, Operation, RequestId,
-    TimestampedCommand, Write,
+    Change, Command, Condition, DeleteRange, KeyHashing, NO_FENCE, Operation, Pin, RequestId,
+    Settings, TimestampedCommand, Write,
 };
 use proptest::prelude::*;
 

@@ -278,7 +278,7 @@ fn histories_cover_every_outcome() {
         }
         evicted += u32::from(store.state().dedup.evicted_ms > 0);
     }
-    // All but "pinned beyond the bound", which `apply_past` covers.
+    // All but "pinned beyond the bound", which `apply_retention` covers.
     assert_eq!(met.len(), 15, "{met:?}");
     assert!(met.values().all(|count| *count >= 10), "{met:?}");
     assert!(evicted >= 50, "results were evicted in {evicted} of 100 histories");

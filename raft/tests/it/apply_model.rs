@@ -6,11 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use coracle_raft::apply::dedup::Bounds;
-use coracle_raft::apply::history::{Pin, PinOutcome, Settings};
+use coracle_raft::apply::history::PinOutcome;
 use coracle_raft::apply::{CurrentValue, OperationResult, Outcome, Reply};
 use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::{
-    Change, Command, Condition, DeleteRange, NO_FENCE, TimestampedCommand, Write,
+    Change, Command, Condition, DeleteRange, NO_FENCE, Pin, Settings, TimestampedCommand, Write,
 };
 use coracle_storage::state::Key;
 

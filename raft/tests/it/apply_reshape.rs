@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use coracle_proto::entity::EntityRule;
 use coracle_raft::apply::dedup::{AGE_MS_MIN, Bounds};
-use coracle_raft::apply::history::{Pin, PinOutcome, Settings};
+use coracle_raft::apply::history::PinOutcome;
 use coracle_raft::apply::{
     Applied, CHILD_START, GroupState, Membership, Neighbour, Outcome, ReshapeRefusal, Reshaped,
     SplitChild, apply,
@@ -14,8 +14,8 @@ use coracle_raft::apply::{
 use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::entity_rules::EntityRules;
 use coracle_raft::command::{
-    AbsorbShard, AnnounceMerge, Change, Command, EndMerge, FreezeShard, Operation, PlannedState,
-    RequestId, SplitShard, TimestampedCommand, Write,
+    AbsorbShard, AnnounceMerge, Change, Command, EndMerge, FreezeShard, Operation, Pin,
+    PlannedState, RequestId, Settings, SplitShard, TimestampedCommand, Write,
 };
 use coracle_raft::types::Position;
 use coracle_storage::state::Kind;
@@ -96,8 +96,8 @@ fn split_checks_its_preconditions() {
     let own = with(&|plan| plan.replicas = BTreeMap::from([(11, 12), (12, 22)]));
     assert_eq!(refused(members(), own), ReshapeRefusal::Replicas);
     assert_eq!(refused(members(), with(&|plan| plan.at = 0)), ReshapeRefusal::Position);
-    assert_eq!(refused(members(), with(&|plan| plan.child = 1)), ReshapeRefusal::SplitChild);
-    assert_eq!(refused(members(), with(&|plan| plan.child = 0)), ReshapeRefusal::SplitChild);
+    assert_eq!(refused(members(), with(&|plan| plan.child = 1)), ReshapeRefusal::Child);
+    assert_eq!(refused(members(), with(&|plan| plan.child = 0)), ReshapeRefusal::Child);
 }
 
 #[test]

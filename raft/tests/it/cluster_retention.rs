@@ -5,8 +5,9 @@
 
 use std::time::Duration;
 
-use coracle_raft::apply::history::{Pin, PinOutcome, Settings};
+use coracle_raft::apply::history::PinOutcome;
 use coracle_raft::clock::{Clock, HybridTime};
+use coracle_raft::command::{Pin, Settings};
 use coracle_raft::group::Group;
 use coracle_raft::types::NodeId;
 use tokio::time::Instant;

@@ -8,11 +8,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use coracle_raft::apply::history::Settings;
 use coracle_raft::apply::{GroupState, Outcome};
 use coracle_raft::clock::Clock;
-use coracle_raft::command::Change;
 use coracle_raft::command::descriptor::Descriptor;
+use coracle_raft::command::{Change, Settings};
 use coracle_raft::error::ChangeError;
 use coracle_raft::group::{MergePlan, PrepareMerge, SplitPlan};
 use coracle_raft::host::ReplicaCondition;

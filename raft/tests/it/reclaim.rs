@@ -11,10 +11,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_raft::apply::Outcome;
-use coracle_raft::apply::history::Settings;
 use coracle_raft::clock::Clock;
 use coracle_raft::command::descriptor::Descriptor;
-use coracle_raft::command::{Change, Operation, RequestId, Write};
+use coracle_raft::command::{Change, Operation, RequestId, Settings, Write};
 use coracle_raft::error::GroupError;
 use coracle_raft::group::Group;
 use coracle_raft::host::{Host, HostOptions, LogBudget};

@@ -10,8 +10,9 @@ use std::ops::Range;
 
 use parking_lot::Mutex;
 
-use super::{ClientWatermark, DROP_STEP};
-
+/// Advance of a client watermark that triggers deleting the results below it. Amortizes one seek
+/// over this many writes.
+pub(super) const DROP_STEP: u64 = 64;
 /// Cached clients, sized for a group's concurrent writers. Beyond it clients are evicted
 /// round-robin.
 const CLIENTS_MAX: usize = 1_024;
@@ -24,6 +25,21 @@ const CAPACITY_MIN: usize = 64;
 /// Results loaded per client: twice the writes that our client has in flight to a node, because the
 /// slowest write on any node holds back its watermark.
 pub(super) const LOADED_MAX: usize = 2_048;
+
+/// A client's watermark record.
+///
+/// Invariants:
+/// - no result stored since this record was created remains with a sequence in `..dropped_below`
+/// - no result of the client was created after `newest_ms`
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(super) struct ClientWatermark {
+    pub(super) lowest_unanswered: u64,
+    /// At most `lowest_unanswered`: results below were dropped.
+    pub(super) dropped_below: u64,
+    /// End of the minute of the newest creation time. This is the record's key in the age index,
+    /// and evicting the record raises the eviction watermark to it.
+    pub(super) newest_ms: u64,
+}
 
 /// A group's dedup cache.
 #[derive(Debug, Default)]

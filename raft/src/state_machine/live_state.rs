@@ -1,0 +1,208 @@
+//! Holds a replica's open store with its metadata, and tracks which merge progress is durable.
+
+use std::io;
+use std::sync::{Arc, Weak};
+
+use bytes::{BufMut, Bytes, BytesMut};
+use coracle_storage::state::{CachedReads, Engine, Filter, FilterState, MetaName, ReplicaState};
+
+use super::child_backlog::ChildBacklog;
+use crate::apply::dedup::DedupSize;
+use crate::apply::history::History;
+use crate::apply::{GroupState, Membership, MergeState};
+use crate::command::descriptor::Descriptor;
+use crate::entry::{decode_stored_membership, get_log_id, put_log_id};
+use crate::types::{LogId, Position, StoredMembership, position};
+use crate::wire::{Malformed, Reader};
+
+/// The store and its metadata as of the last batch.
+pub(super) struct LiveState {
+    /// `None` during a snapshot swap and after closing.
+    pub(super) store: Option<ReplicaState>,
+    pub(super) group: GroupState,
+    pub(super) last_applied: Option<LogId>,
+    pub(super) membership: Arc<StoredMembership>,
+    pub(super) durable: DurableProgress,
+    /// The epoch at which this store had no out-of-range keys. Not replicated.
+    pub(super) clean_epoch: Option<u64>,
+    /// The batches retained for a prepared child store.
+    pub(super) backlog: Option<ChildBacklog>,
+}
+
+/// A copy of the metadata that async tasks read without waiting for a store write.
+pub(super) struct Summary {
+    /// The handle for cached reads; `None` once the store is closing.
+    pub(super) cached_reads: Option<CachedReads>,
+    pub(super) position: Position,
+    pub(super) membership: Arc<StoredMembership>,
+    pub(super) filter: Arc<Filter>,
+    pub(super) clock: u64,
+    pub(super) ceiling: u64,
+    pub(super) descriptor: Option<Descriptor>,
+    pub(super) history: History,
+    /// Weak, so that statistics do not keep a store open during a swap.
+    pub(super) engine: Weak<dyn Engine>,
+    /// Expires when the store is closed.
+    pub(super) open: Weak<()>,
+    pub(super) clean_epoch: Option<u64>,
+    pub(super) has_rules: bool,
+    pub(super) merge: MergeState,
+    pub(super) durable: DurableProgress,
+    pub(super) dedup_size: DedupSize,
+}
+
+/// The merge progress that survives a crash of this replica.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct DurableProgress {
+    pub(super) frozen: Option<(u64, u64)>,
+    pub(super) absorbed: Option<u64>,
+    pub(super) clean_epoch: Option<u64>,
+}
+
+impl LiveState {
+    pub(super) fn summary(&self) -> Summary {
+        let store = self.store.as_ref().expect("the store is open");
+        Summary {
+            clock: self.group.clock,
+            ceiling: self.group.ceiling,
+            cached_reads: Some(store.cached_reads()),
+            position: self.last_applied.as_ref().map(position).unwrap_or_default(),
+            membership: self.membership.clone(),
+            filter: store.filter().clone(),
+            descriptor: self.group.descriptor.clone(),
+            history: self.group.history.clone(),
+            engine: Arc::downgrade(store.engine()),
+            open: store.engine().open_marker(),
+            clean_epoch: self.clean_epoch,
+            has_rules: self.group.has_entity_rules(),
+            merge: self.group.merge,
+            durable: self.durable,
+            dedup_size: self.group.dedup.size(),
+        }
+    }
+
+    pub(super) fn inherited_at(&self) -> u64 {
+        self.group.lineage.record().position().index
+    }
+
+    /// Returns the compaction filter state to install once this state is durable.
+    pub(super) fn filter(&self) -> FilterState {
+        FilterState {
+            clock: self.group.clock,
+            index: self.last_applied.map_or(0, |id| id.index()),
+            threshold: self.group.history.default_threshold(),
+            thresholds: self.group.history.thresholds(),
+            arc: self.group.arc_filter(),
+            extent: self.group.descriptor.as_ref().and_then(|descriptor| descriptor.arc),
+            ..FilterState::default()
+        }
+    }
+
+    pub(super) fn load(store: ReplicaState) -> io::Result<Self> {
+        let mut group = GroupState::load(&mut store.indexed_batch()).map_err(io::Error::other)?;
+        let last_applied = read_applied(&store)?;
+        let membership = match store.meta(MetaName::MEMBERSHIP).map_err(io::Error::other)? {
+            Some(bytes) => decode_stored_membership(bytes)
+                .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?,
+            None => StoredMembership::default(),
+        };
+        group.membership = members(&membership);
+        let clean_epoch = match store.meta(MetaName::IN_RANGE_SINCE).map_err(io::Error::other)? {
+            Some(bytes) => Some(decode_clean_epoch(bytes)?),
+            None => None,
+        };
+        let (membership, durable) = (Arc::new(membership), DurableProgress::default());
+        let (store, backlog) = (Some(store), None);
+        let mut loaded =
+            Self { store, group, last_applied, membership, clean_epoch, durable, backlog };
+        // Freshly loaded state is durable.
+        loaded.durable = loaded.once_durable();
+        if loaded.may_be_absorbing()
+            && let Some(store) = &loaded.store
+        {
+            store.filter().set_paused(true);
+        }
+        Ok(loaded)
+    }
+
+    /// Returns the progress that a flush would make durable.
+    pub(super) fn once_durable(&self) -> DurableProgress {
+        let merge = self.group.merge;
+        let clean_epoch = self.clean_epoch;
+        DurableProgress { frozen: merge.frozen, absorbed: merge.absorbed, clean_epoch }
+    }
+
+    /// Records a completed flush. Flushes may finish out of order, so values that have changed
+    /// since are ignored.
+    pub(super) fn note_flushed(&mut self, flushed: DurableProgress) {
+        let (now, durable) = (self.once_durable(), &mut self.durable);
+        if flushed.frozen == now.frozen {
+            durable.frozen = now.frozen;
+        }
+        if flushed.absorbed == now.absorbed {
+            durable.absorbed = now.absorbed;
+        }
+        if flushed.clean_epoch == now.clean_epoch {
+            durable.clean_epoch = now.clean_epoch;
+        }
+    }
+
+    /// Returns whether compaction may resume: the durable arc covers all keys copied from a
+    /// neighbour.
+    pub(super) fn may_resume_compaction(&self) -> bool {
+        self.durable.absorbed == self.group.merge.absorbed && !self.may_be_absorbing()
+    }
+
+    /// Returns whether the store may have a neighbour's keys that are still outside the arc, as
+    /// after a crash before the absorb batch was durable. Only a replica that is durably free of
+    /// out-of-range keys starts copying.
+    pub(super) fn may_be_absorbing(&self) -> bool {
+        let merge = self.group.merge;
+        let absorbing = |(of, absorbs)| absorbs && merge.absorbed != Some(of);
+        merge.merging.is_some_and(absorbing) && self.clean_epoch.is_some()
+    }
+}
+
+/// Extracts the parts of a membership that commands check.
+pub(super) fn members(stored: &StoredMembership) -> Membership {
+    let membership = stored.membership();
+    Membership {
+        at: stored.log_id().as_ref().map(position).unwrap_or_default(),
+        joint: membership.get_joint_config().len() > 1,
+        replicas: membership.nodes().map(|(id, _)| *id).collect(),
+    }
+}
+
+pub(crate) fn applied_bytes(id: &LogId) -> Bytes {
+    let mut bytes = BytesMut::new();
+    put_log_id(&mut bytes, &Some(*id));
+    bytes.freeze()
+}
+
+/// Returns the last entry applied to a store.
+pub(super) fn read_applied(store: &ReplicaState) -> io::Result<Option<LogId>> {
+    let applied = store.meta(MetaName::APPLIED).map_err(io::Error::other)?;
+    Ok(applied.map(applied_from).transpose()?.flatten())
+}
+
+pub(super) fn applied_from(bytes: Bytes) -> io::Result<Option<LogId>> {
+    let mut reader = Reader::new(bytes);
+    let id = get_log_id(&mut reader);
+    id.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+}
+
+pub(super) fn encode_clean_epoch(epoch: u64) -> Bytes {
+    let mut bytes = BytesMut::with_capacity(9);
+    bytes.put_u8(1);
+    bytes.put_u64(epoch);
+    bytes.freeze()
+}
+
+fn decode_clean_epoch(bytes: Bytes) -> io::Result<u64> {
+    let mut reader = Reader::new(bytes);
+    let epoch = match reader.u8() {
+        Ok(1) => reader.u64(),
+        _ => Err(Malformed("unknown cleanup record format version")),
+    };
+    epoch.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+}
