@@ -21,9 +21,9 @@ pub(crate) fn seed(seed: u64) {
 
 fn fill(bytes: &mut [u8]) -> bool {
     match &mut *SEEDED.lock().unwrap_or_else(PoisonError::into_inner) {
-        Some(dice) => {
+        Some(rng) => {
             bytes.chunks_mut(8).for_each(|chunk| {
-                let drawn = dice.next_u64().to_le_bytes();
+                let drawn = rng.next_u64().to_le_bytes();
                 chunk.copy_from_slice(&drawn[..chunk.len()]);
             });
             true

@@ -1,21 +1,21 @@
 //! Draws the fault mix for a seed, schedules the faults, and ends them. Each kind of fault has its
 //! own file.
 
-mod lost_responses;
-mod rollbacks;
-mod crashes;
+mod links;
 mod connections;
 mod disks;
-mod transfers;
-mod links;
-mod moves;
-mod failpoints;
-mod replicas;
-mod reshapes;
-mod scenarios;
-mod slow_nodes;
-mod lagging_leader;
 mod timing;
+mod slow_nodes;
+mod crashes;
+mod failpoints;
+mod transfers;
+mod replicas;
+mod moves;
+mod reshapes;
+mod lost_responses;
+mod rollbacks;
+mod lagging_leader;
+mod scenarios;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,6 +34,9 @@ pub use timing::skew_initial_clock;
 
 /// Number of shards whose leaders are targeted; most runs have no more.
 const TARGET_SHARDS: u64 = 8;
+
+/// Normal disk capacity.
+const CAPACITY_BYTES: u64 = 1 << 40;
 
 /// A kind of fault, or of work that faults interrupt. A run has only some kinds, because some bugs
 /// appear only when nothing else happens.
@@ -93,8 +96,8 @@ impl Mix {
     pub fn draw(seed: u64) -> Mix {
         let has = |fault: &Fault| rng::of(seed, &format!("{fault:?}")).below(3) != 0;
         let mut mix = Mix(Fault::value_variants().iter().copied().filter(has).collect());
-        let harm = [Fault::Partitions, Fault::FlakyLinks, Fault::Clocks, Fault::Stalls];
-        if !harm.iter().any(|fault| mix.has(*fault)) {
+        let disruptive = [Fault::Partitions, Fault::FlakyLinks, Fault::Clocks, Fault::Stalls];
+        if !disruptive.iter().any(|fault| mix.has(*fault)) {
             mix.0.insert(Fault::Crashes);
         }
         mix
@@ -190,20 +193,21 @@ impl<'a> Nemesis<'a> {
     pub async fn inject(&'a self, lasts: Duration) {
         let end = Instant::now() + lasts;
         let injector = |aspect| self.injector(aspect);
-        let (crashes, links, shakes) = (injector("crashes"), injector("links"), injector("shakes"));
+        let (crashes, links, flaky) = (injector("crashes"), injector("links"), injector("shakes"));
         let (clocks, stalls, supervisor) =
             (injector("clocks"), injector("stalls"), injector("keeper"));
         let (replicas, moves, reshapes) =
             (injector("replicas"), injector("moves"), injector("reshapes"));
-        let (points, disks, scenes) = (injector("points"), injector("disks"), injector("scenes"));
-        let (handovers, first_clock) = (injector("handovers"), injector("first clock"));
-        let (sluggish, copies, crowds) =
+        let (points, disks, scenarios) =
+            (injector("points"), injector("disks"), injector("scenes"));
+        let (transfers, first_clock) = (injector("handovers"), injector("first clock"));
+        let (slow_nodes, rollbacks, connections) =
             (injector("sluggish"), injector("copies"), injector("crowds"));
         tokio::join!(
             biased;
             crashes.crash_nodes(end),
             links.cut_links(end),
-            shakes.degrade_links(end),
+            flaky.degrade_links(end),
             clocks.jump_clocks(end),
             stalls.stall_disks(end),
             supervisor.supervise(end),
@@ -212,12 +216,12 @@ impl<'a> Nemesis<'a> {
             reshapes.reshape(end),
             points.trigger_failpoints(end),
             disks.fill_disks(end),
-            scenes.run_scenarios(end),
-            handovers.transfer_leaderships(end),
+            scenarios.run_scenarios(end),
+            transfers.transfer_leaderships(end),
             first_clock.correct_initial_clock(end),
-            sluggish.slow_down(end),
-            copies.roll_back_disk(end),
-            crowds.exhaust_connections(end),
+            slow_nodes.slow_down(end),
+            rollbacks.roll_back_disk(end),
+            connections.exhaust_connections(end),
         );
     }
 
@@ -230,7 +234,7 @@ impl<'a> Nemesis<'a> {
             self.cluster.disk(at).stall(false);
             self.cluster.disk(at).slow(1);
             self.cluster.files(at).crash_at(u64::MAX);
-            self.cluster.files(at).set_capacity(disks::CAPACITY_BYTES);
+            self.cluster.files(at).set_capacity(CAPACITY_BYTES);
             self.cluster.points.fill(at, false);
             self.cluster.clock(at).correct();
         }

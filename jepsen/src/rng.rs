@@ -18,7 +18,7 @@ mod tests {
     fn aspects_and_seeds_have_independent_rngs() {
         assert_eq!(of(1, "a").next_u64(), of(1, "a").next_u64());
         let all = [of(1, "a"), of(1, "b"), of(2, "a"), of(1, "ab"), of(1, "ba")];
-        let drawn: std::collections::BTreeSet<u64> = all.map(|mut dice| dice.next_u64()).into();
+        let drawn: std::collections::BTreeSet<u64> = all.map(|mut rng| rng.next_u64()).into();
         assert_eq!(drawn.len(), 5);
     }
 }

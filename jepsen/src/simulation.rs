@@ -1,16 +1,23 @@
 //! Runs one seed: a cluster, a workload and a fault mix, with checks during and after the faults.
 //! The run uses one thread and the runtime's paused clock, and depends only on the seed; any
 //! nondeterminism is a bug.
+//!
+//! The paused clock jumps to the next timer whenever all tasks are idle. Nodes, clients, openraft
+//! (through `coracle_raft::runtime`) and the C library's `getrandom` (`entropy.rs`) all draw from
+//! the seed. The only use of real time, the `date` header of gRPC responses, affects no ordering.
+//!
+//! The load is two to five register clients with up to eight calls in flight each, one read-only
+//! client, and the clients of `side_workload`. Replicas are flushed and compacted throughout, so
+//! that reads at old versions meet the GC threshold.
 
 mod params;
 mod draw;
 mod side_workload;
+mod state;
 mod leaks;
 mod final_checks;
 
-use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,21 +26,14 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::Instant;
 
 use crate::checker::{Violation, search, witness};
-use crate::cluster::sim::{Settings, SimCluster};
-use crate::history::{Action, EventKind, History, Recorder, Response, SeenValue};
-use crate::invariant::Monitor;
-use crate::nemesis::{self, Mix, Nemesis};
+use crate::history::{Action, EventKind, History, Response, SeenValue};
+use crate::nemesis::{self, Nemesis};
 use crate::rng;
 use crate::situation::Situation;
-use crate::trace::{Detail, Trace};
-use crate::workload::register::{Caller, Load, Worker};
-pub use params::{RunParams, parse_mutant};
-
-/// Interval between samples of the nodes.
-const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
+pub use params::{Options, RunParams, parse_mutant};
+use state::{OPERATION_TIMEOUT, Run, SAMPLE_INTERVAL, client_name};
 
 /// Bootstrap timeout; healthy machines need a second or two.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(40);
@@ -41,23 +41,9 @@ const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(40);
 /// Timeout for stopping the clients. Each first finishes its call, which has its own timeout.
 const STOP_DEADLINE: Duration = Duration::from_secs(30);
 
-/// Call timeout: longer than a failover, short enough for clients to make progress.
-const OPERATION_TIMEOUT: Duration = Duration::from_secs(3);
-
 /// Maximum pause between forced compactions of a replica, so that versions below the GC threshold
 /// disappear soon.
 const RECLAIM_PAUSE_MS_MAX: u64 = 1_000;
-
-/// The options of a run, other than its seed.
-#[derive(Clone, Debug)]
-pub struct Options {
-    /// The run's size and faults.
-    pub params: RunParams,
-    /// The trace verbosity.
-    pub detail: Detail,
-    /// Where the history is written.
-    pub history: Option<PathBuf>,
-}
 
 /// The result of a run.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -118,60 +104,7 @@ pub fn run(seed: u64, options: &Options) -> Report {
     report
 }
 
-struct Run {
-    seed: u64,
-    options: Options,
-    mix: Mix,
-    load: Load,
-    clients: u32,
-    /// Number of extra clients, including those of the final checks.
-    helpers: u32,
-    history_ms: Option<u64>,
-    /// The side workload, which has its own clients.
-    side: side_workload::SideWorkload,
-    trace: Trace,
-    cluster: SimCluster,
-    monitor: RefCell<Monitor>,
-    recorder: Recorder,
-    violations: Vec<String>,
-    faults: BTreeMap<String, u64>,
-}
-
 impl Run {
-    /// Creates the run. Must be called inside the runtime, whose clock the trace uses.
-    fn new(seed: u64, options: &Options) -> Run {
-        let trace = Trace::begin(options.detail);
-        let settings: Settings = draw::settings(seed, &options.params);
-        let (load, clients) =
-            (draw::load(seed, &options.params), draw::clients(seed, &options.params));
-        let mut mix = Mix::draw(seed);
-        mix.0.retain(|fault| !options.params.without.contains(fault));
-        let history_ms = draw::history_ms(seed);
-        let beside = side_workload::draw(seed);
-        trace.event(format_args!(
-            "seed {seed}: {settings:?}, {mix:?}, {clients} clients, {load:?}, history {history_ms:?}, {}",
-            beside.name
-        ));
-        let cluster = SimCluster::new(settings, rng::of(seed, "cluster").next_u64(), trace.clone());
-        Run {
-            seed,
-            options: options.clone(),
-            mix,
-            load,
-            clients,
-            // The first extra client only reads.
-            helpers: 1,
-            history_ms,
-            side: beside,
-            trace,
-            cluster,
-            monitor: RefCell::default(),
-            recorder: Recorder::default(),
-            violations: Vec::new(),
-            faults: BTreeMap::new(),
-        }
-    }
-
     async fn execute(mut self) -> Report {
         nemesis::skew_initial_clock(&self.cluster, &self.mix, self.seed);
         match tokio::time::timeout(BOOTSTRAP_TIMEOUT, self.cluster.bootstrap()).await {
@@ -226,12 +159,14 @@ impl Run {
             Ok(worker) => drop(workers.spawn(worker.run_read_only(stopped.clone()))),
             Err(why) => self.violations.push(why),
         }
-        if let Err(why) = self.side.begin(self, &stopped, &mut workers) {
+        if let Err(why) =
+            self.side.begin(&self.cluster, self.seed, OPERATION_TIMEOUT, &stopped, &mut workers)
+        {
             self.violations.push(why);
         }
         // The read-only client must be last.
-        let beside = self.side.clients.iter().cloned();
-        let clients = beside.chain((1..=reader).map(client_name)).collect();
+        let side = self.side.clients.iter().cloned();
+        let clients = side.chain((1..=reader).map(client_name)).collect();
         let seed = rng::of(self.seed, "nemesis").next_u64();
         let (trace, mix) = (self.trace.clone(), self.mix.clone());
         let nemesis = Nemesis::new(&self.cluster, &self.monitor, trace, mix, clients, seed);
@@ -276,16 +211,6 @@ impl Run {
         let applied = nemesis.applied();
         self.violations.extend(nemesis.unexplained());
         self.faults = applied.into_iter().map(|(kind, times)| (kind.to_owned(), times)).collect();
-    }
-
-    fn worker(&self, number: u32) -> Result<Worker, String> {
-        let builder =
-            self.cluster.client(&client_name(number)).operation_timeout(OPERATION_TIMEOUT);
-        let client = builder.connect_lazy().map_err(|error| format!("a client: {error}"))?;
-        let (recorder, trace) = (self.recorder.clone(), self.trace.clone());
-        let coverage = self.cluster.points.coverage.clone();
-        let caller = Caller { number, client, recorder, trace, coverage };
-        Ok(Worker::new(caller, rng::of(self.seed, &client_name(number)), self.load))
     }
 
     fn report(mut self) -> Report {
@@ -345,24 +270,8 @@ fn resolved(history: &History) -> usize {
     written.filter(|value| seen.contains(value)).count()
 }
 
-fn client_name(number: u32) -> String {
-    format!("c{number}")
-}
-
 fn write_history(history: &History, path: &std::path::Path) -> std::io::Result<()> {
     let mut file = std::io::BufWriter::new(std::fs::File::create(path)?);
     history.write(&mut file)?;
     std::io::Write::flush(&mut file)
-}
-
-/// Polls the condition; returns false on timeout.
-async fn until(within: Duration, mut holds: impl FnMut() -> bool) -> bool {
-    let deadline = Instant::now() + within;
-    while !holds() {
-        if Instant::now() >= deadline {
-            return false;
-        }
-        tokio::time::sleep(SAMPLE_INTERVAL).await;
-    }
-    true
 }

@@ -129,10 +129,10 @@ impl TtlWrite<'_> {
         let ttl_us = self.ttl_ms * 1_000;
         let (began, ended) = (self.call.began_us, self.call.ended_us);
         let Some(version) = shown else {
-            let lives = self.version <= at && at < self.expires(self.version);
+            let is_live = self.version <= at && at < self.expires(self.version);
             let early = ended < scan.began_us && scan.ended_us + SLACK_US < began + ttl_us;
             return match self.call.is_ok() {
-                true if lives => {
+                true if is_live => {
                     Some((LOST, format!("written at version {}, missing at {at}", self.version)))
                 }
                 true if early => {

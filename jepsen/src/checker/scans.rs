@@ -1,6 +1,9 @@
 //! Checks scans against a ledger of all writes sent. A scan at version V must return exactly the
 //! keys that exist at V, in order, once each, with their newest write up to V. Trusts the versions
 //! of acknowledged writes, and nothing that a scan reports.
+//!
+//! V must cover every write acknowledged before the scan began. A write with unknown outcome may
+//! appear or not, but always at the same version.
 
 use std::collections::BTreeMap;
 

@@ -15,6 +15,9 @@
 //!
 //! Versions serve only as names: a condition on a version is a condition on the value read or
 //! written at it. Weaker reads (session, bounded, at a version) are left to the witness checker.
+//!
+//! A search that exceeds its limits fails the check. A million operations take about 16 s; `cargo
+//! test -p coracle-jepsen --test it -- --nocapture search` prints the rate.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
@@ -41,19 +44,19 @@ const UNREPORTED: Value = Value::MAX;
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Transition {
     /// Observed this value and left it unchanged.
-    Saw(Value),
+    Read(Value),
     /// Set this value.
-    Wrote(Value),
+    Write(Value),
     /// Replaced the value `.0` with `.1`.
-    Replaced(Value, Value),
+    Cas(Value, Value),
 }
 
 impl Transition {
     fn apply(self, value: Value) -> Option<Value> {
         match self {
-            Transition::Saw(seen) => (value == seen).then_some(value),
-            Transition::Wrote(new) => Some(new),
-            Transition::Replaced(old, new) => (value == old).then_some(new),
+            Transition::Read(seen) => (value == seen).then_some(value),
+            Transition::Write(new) => Some(new),
+            Transition::Cas(old, new) => (value == old).then_some(new),
         }
     }
 }
@@ -180,19 +183,21 @@ impl<'a> ValueIds<'a> {
                 // The condition failed against the returned value, so that value cannot be the
                 // expected one.
                 match (seen(answer), self.expected(action)) {
-                    (seen, Some(expected)) if seen == expected => Some(Transition::Saw(UNREPORTED)),
-                    (seen, _) => Some(Transition::Saw(seen)),
+                    (seen, Some(expected)) if seen == expected => {
+                        Some(Transition::Read(UNREPORTED))
+                    }
+                    (seen, _) => Some(Transition::Read(seen)),
                 }
             }
             (Outcome::Ok(answer), Action::Get | Action::ReplicaGet) => {
-                Some(Transition::Saw(seen(answer)))
+                Some(Transition::Read(seen(answer)))
             }
-            (_, Action::Delete | Action::DeleteRange) => Some(Transition::Wrote(ABSENT)),
+            (_, Action::Delete | Action::DeleteRange) => Some(Transition::Write(ABSENT)),
             (_, action) => {
                 let new = self.known(action.value()?);
                 Some(match self.expected(action) {
-                    Some(UNREPORTED) | None => Transition::Wrote(new),
-                    Some(expected) => Transition::Replaced(expected, new),
+                    Some(UNREPORTED) | None => Transition::Write(new),
+                    Some(expected) => Transition::Cas(expected, new),
                 })
             }
         }
@@ -207,8 +212,7 @@ fn prepare(operations: &[Operation]) -> (Vec<SearchOp>, Vec<usize>) {
     let mut shown: HashMap<Value, usize> = HashMap::new();
     for operation in operations {
         if let Outcome::Ok(_) = operation.outcome
-            && let Some(Transition::Saw(value) | Transition::Replaced(value, _)) =
-                names.step(operation)
+            && let Some(Transition::Read(value) | Transition::Cas(value, _)) = names.step(operation)
         {
             let first = shown.entry(value).or_insert(operation.end);
             *first = (*first).min(operation.end);
@@ -218,7 +222,7 @@ fn prepare(operations: &[Operation]) -> (Vec<SearchOp>, Vec<usize>) {
     loop {
         let mut more = false;
         for operation in operations.iter().filter(|one| one.outcome == Outcome::Unknown) {
-            if let Some(Transition::Replaced(old, new)) = names.step(operation)
+            if let Some(Transition::Cas(old, new)) = names.step(operation)
                 && let Some(&end) = shown.get(&new)
                 && shown.get(&old).is_none_or(|known| *known > end)
             {
@@ -236,17 +240,17 @@ fn prepare(operations: &[Operation]) -> (Vec<SearchOp>, Vec<usize>) {
         let mut end = operation.end;
         if operation.outcome == Outcome::Unknown {
             end = match step {
-                Transition::Wrote(ABSENT) => {
+                Transition::Write(ABSENT) => {
                     open_deletes.push(operation.begin);
                     continue;
                 }
-                Transition::Wrote(new) | Transition::Replaced(_, new) => match shown.get(&new) {
+                Transition::Write(new) | Transition::Cas(_, new) => match shown.get(&new) {
                     // The write takes effect before the response that shows it. It cannot explain a
                     // response that precedes its start.
                     Some(end) => (*end).max(operation.begin),
                     None => continue,
                 },
-                Transition::Saw(_) => continue,
+                Transition::Read(_) => continue,
             };
         }
         moves.push(SearchOp { call: operation.call, begin: operation.begin, end, step });

@@ -14,6 +14,11 @@
 //!
 //! A split or merge moves a key to another shard. Responses do not order the entries of different
 //! shards, so across shards only versions are compared; they must still increase.
+//!
+//! Weaker reads have their own rules. A session never reads a key older than it has seen it, in any
+//! shard. A bounded read reflects every response older than its bound, by the harness's clock; the
+//! same holds for the staleness that any read reports. A read at a version returns the newest write
+//! up to it, or reports that the version is gone.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -428,10 +433,10 @@ impl<'a> Register<'a> {
     /// Returns the newest delete of the entry inside which the observation was made.
     fn deleted_in_entry(&self, obs: &Observation<'_>) -> Option<u64> {
         let is_mid_entry = obs.upto < obs.at.index;
-        let beside = |write: &&KnownWrite<'_>| {
+        let is_delete_in_entry = |write: &&KnownWrite<'_>| {
             is_mid_entry && write.is_delete() && write.index_in(obs.at.shard) == obs.at.index
         };
-        self.writes.iter().rev().find(beside).and_then(|write| write.version)
+        self.writes.iter().rev().find(is_delete_in_entry).and_then(|write| write.version)
     }
 
     /// Returns the newest delete that may precede the observation because it is in another shard's

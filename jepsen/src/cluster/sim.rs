@@ -1,14 +1,19 @@
 //! Simulates a cluster: whole nodes run the real code, from gRPC to the log, on an env that one
 //! seed determines. Boots, crashes and restarts nodes; a crash can lose unsynced writes. `nemesis`
 //! decides when.
+//!
+//! The disk is the storage crate's faulty file system: a crash drops unsynced writes entirely or in
+//! part, or tears them. Stores use the map engine, which passes the same tests as RocksDB. A crash
+//! aborts all tasks of a node and invalidates its streams and file handles; the next boot starts
+//! from what the disk kept.
 
 pub mod clock;
 pub mod failpoints;
+mod long_jobs;
 pub mod exec;
 pub mod net;
-mod crash_coverage;
-mod long_jobs;
 mod stores;
+mod crash_coverage;
 #[cfg(test)]
 mod rollback_tests;
 #[cfg(test)]
@@ -17,6 +22,7 @@ mod init_tests;
 mod disk_move_tests;
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,15 +36,15 @@ use coracle_storage::Mutant;
 use coracle_storage::fs::faulty::{FaultyFs, Loss, SeededRng};
 use coracle_storage::state::MapEngines;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
-use self::clock::SimClock;
-use self::exec::{DiskSpeed, Machine, SimDisk, SimExec};
-use self::net::{Down, LinkSpeed, SimNet};
-use self::stores::SlowStores;
 use crate::rng;
 use crate::trace::Trace;
-use crash_coverage::PowerLosses;
+use clock::SimClock;
+use exec::{DiskSpeed, Machine, SimDisk, SimExec};
 use failpoints::Failpoints;
+use net::{Down, LinkSpeed, SimNet};
+use stores::SlowStores;
 
 /// Timeout for cleaning up a crashed node. Anything left stays in memory, without disk or network.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -74,7 +80,8 @@ pub struct SimCluster {
     pub net: SimNet,
     /// The failpoints of all nodes.
     pub points: Failpoints,
-    deaths: RefCell<PowerLosses>,
+    /// Time of each machine's last power loss.
+    power_losses: RefCell<BTreeMap<usize, Instant>>,
     trace: Trace,
     seed: u64,
     slots: Vec<RefCell<Slot>>,
@@ -105,8 +112,8 @@ impl SimCluster {
         let net = SimNet::new(rng.next_u64(), settings.link, trace.clone());
         let slots = (0..settings.nodes).map(|at| RefCell::new(Slot::new(at, &settings, &mut rng)));
         let slots = slots.collect();
-        let (points, deaths) = (Failpoints::default(), RefCell::default());
-        SimCluster { settings, net, points, deaths, trace, slots, seed }
+        let (points, power_losses) = (Failpoints::default(), RefCell::default());
+        SimCluster { settings, net, points, power_losses, trace, slots, seed }
     }
 
     /// Boots all nodes and bootstraps the cluster.
@@ -295,7 +302,7 @@ impl SimCluster {
     pub async fn stop(&self, at: usize, within: Duration) {
         let Some(node) = self.node(at) else { return };
         self.trace.event(format_args!("{} is stopped", self.name(at)));
-        let deadline = tokio::time::Instant::now() + within;
+        let deadline = Instant::now() + within;
         let _ = tokio::time::timeout(within * 2, node.drain_and_stop(deadline)).await;
         self.crash(at, Down::Process, Loss::Nothing);
     }

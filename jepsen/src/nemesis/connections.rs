@@ -24,16 +24,16 @@ impl Injector<'_> {
             let at = if self.one_in(2) { self.some_leader() } else { self.any_node() };
             let (host, address) = (self.cluster.net.host("crowd"), self.cluster.client_address(at));
             let connect = || tokio::time::timeout(CONNECT_WITHIN, Net::connect(&*host, &address));
-            let crowd = join_all((0..CONNECTIONS_MAX).map(|_| connect())).await;
+            let idle = join_all((0..CONNECTIONS_MAX).map(|_| connect())).await;
             // Connections beyond the limit were closed immediately.
-            let connected = crowd.iter().filter(|one| matches!(one, Ok(Ok(_)))).count();
+            let connected = idle.iter().filter(|one| matches!(one, Ok(Ok(_)))).count();
             self.trace.event(format_args!("{connected} idle clients connect to n{}", at + 1));
             if connected == CONNECTIONS_MAX {
                 self.count("connections exhausted");
                 self.cluster.points.coverage.record(Situation::ConnectionsRunOut);
             }
             self.pause(1_000, 6_000, end).await;
-            drop(crowd);
+            drop(idle);
             self.trace.event(format_args!("the idle clients leave n{}", at + 1));
         }
     }

@@ -3,10 +3,7 @@
 
 use tokio::time::Instant;
 
-use super::{Fault, Injector};
-
-/// Normal disk capacity.
-pub(super) const CAPACITY_BYTES: u64 = 1 << 40;
+use super::{CAPACITY_BYTES, Fault, Injector};
 
 /// Maximum free space on a full disk: a few log segments.
 const FREE_BYTES_MAX: u64 = 3 << 20;

@@ -1,5 +1,5 @@
-//! Triggers random failpoints (`coracle_storage::Failpoint`), which kill a node, delay it, or fail its
-//! next step.
+//! Triggers random failpoints (`coracle_storage::Failpoint`), which kill a node, delay it, or fail
+//! its next step.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -53,7 +53,7 @@ impl Injector<'_> {
                 true => (self.draw_rare_trigger(), RARE_TRIGGER_TIMEOUT),
                 false => (self.draw_trigger(), TRIGGER_TIMEOUT),
             };
-            let course = trigger.course;
+            let action = trigger.action;
             self.cluster.points.trigger(trigger);
             let until = end.min(Instant::now() + lasts);
             while self.cluster.points.fired().is_none() && Instant::now() < until {
@@ -62,7 +62,7 @@ impl Injector<'_> {
             self.cluster.points.disarm();
             if let Some((at, point)) = self.cluster.points.fired() {
                 let name = point.name();
-                self.trace.event(format_args!("n{} hits failpoint {name}: {course:?}", at + 1));
+                self.trace.event(format_args!("n{} hits failpoint {name}: {action:?}", at + 1));
                 self.count("failpoint triggered");
             }
         }
@@ -70,7 +70,7 @@ impl Injector<'_> {
 
     fn draw_rare_trigger(&self) -> Trigger {
         let point = RARE[self.below(RARE.len() as u64) as usize];
-        Trigger { points: [point].into(), node: None, skips: 0, course: FailAction::End }
+        Trigger { points: [point].into(), node: None, skips: 0, action: FailAction::End }
     }
 
     /// Draws a trigger for one common failpoint, or for the first reached of several uncommon ones.
@@ -83,18 +83,18 @@ impl Injector<'_> {
             let others: Vec<Failpoint> = others.collect();
             ((0..others.len() / 2).map(|_| of(&others)).collect(), self.below(3))
         };
-        let course = match self.below(5) {
+        let action = match self.below(5) {
             0 => FailAction::Wait(Duration::from_millis(1 + self.below(1_500))),
             1 => FailAction::Fail,
             _ => FailAction::End,
         };
-        let points = match course {
+        let points = match action {
             FailAction::Fail => {
                 let fallible = Failpoint::ALL.iter().copied().filter(|point| point.can_fail());
                 [of(&fallible.collect::<Vec<_>>())].into()
             }
             _ => points,
         };
-        Trigger { points, node: None, skips, course }
+        Trigger { points, node: None, skips, action }
     }
 }

@@ -25,12 +25,12 @@ impl Injector<'_> {
                 }
                 4..=5 => self.split(),
                 6 => {
-                    let (deaf, other) = (self.some_leader(), self.any_node());
+                    let (target, other) = (self.some_leader(), self.any_node());
                     self.count("one-way cut");
-                    self.trace.event(format_args!("inbound traffic to n{} is blocked", deaf + 1));
-                    for from in nodes.iter().filter(|name| **name != nodes[deaf]) {
-                        if other == deaf || *from == nodes[other] {
-                            self.cluster.net.block(from, &nodes[deaf]);
+                    self.trace.event(format_args!("inbound traffic to n{} is blocked", target + 1));
+                    for from in nodes.iter().filter(|name| **name != nodes[target]) {
+                        if other == target || *from == nodes[other] {
+                            self.cluster.net.block(from, &nodes[target]);
                         }
                     }
                 }

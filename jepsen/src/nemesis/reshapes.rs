@@ -80,7 +80,7 @@ impl Injector<'_> {
                 points,
                 node: None,
                 skips: 0,
-                course: FailAction::End,
+                action: FailAction::End,
             });
         }
         let admin = client.admin();

@@ -8,8 +8,7 @@ use std::time::Duration;
 use coracle_storage::fs::faulty::Loss;
 use tokio::time::{Instant, sleep};
 
-use super::disks::CAPACITY_BYTES;
-use super::{Fault, Injector};
+use super::{CAPACITY_BYTES, Fault, Injector};
 use crate::cluster::sim::net::Down;
 use crate::situation::Situation;
 

@@ -1,7 +1,7 @@
 //! Draws a seed's sizes, latencies, timeouts and load. Each aspect has its own RNG, so overriding
 //! one leaves the others unchanged.
 
-use super::RunParams;
+use super::params::RunParams;
 use crate::cluster::sim::Settings;
 use crate::cluster::sim::exec::DiskSpeed;
 use crate::cluster::sim::net::LinkSpeed;

@@ -10,8 +10,10 @@ use coracle_client::{Client, Error};
 use coracle_raft::raft_status::{Member, RaftRole};
 use coracle_raft::types::Role;
 use coracle_storage::fs::faulty::Loss;
+use tokio::time::Instant;
 
-use super::{Run, leaks, until};
+use super::leaks;
+use super::state::{Run, SAMPLE_INTERVAL};
 use crate::cluster::sim::SimCluster;
 use crate::cluster::sim::net::Down;
 use crate::history::{Action, EventKind, History, Response};
@@ -68,7 +70,7 @@ pub(super) async fn check(run: &mut Run) {
         let lacking = without_settings(&run.cluster, revision).join("; ");
         run.violations.push(format!("every replica has its keyspaces' settings: {lacking}"));
     }
-    let final_read = run.side.read_final(run, RESPONSES_WITHIN).await;
+    let final_read = run.side.read_final(&run.cluster, RESPONSES_WITHIN).await;
     run.violations.extend(final_read.err());
     run.violations.extend(replicas_agree::check(&run.cluster, AGREEMENT_WITHIN).await);
     run.violations.extend(leaks::check(&run.cluster).await);
@@ -132,13 +134,13 @@ async fn settle_replicas(run: &mut Run) {
         Ok(client) => client,
         Err(error) => return run.violations.push(format!("a client: {error}")),
     };
-    let deadline = tokio::time::Instant::now() + REPLICAS_WITHIN;
+    let deadline = Instant::now() + REPLICAS_WITHIN;
     loop {
         let open = settle_operations(&client).await;
         if open.is_empty() {
             break;
         }
-        if tokio::time::Instant::now() >= deadline {
+        if Instant::now() >= deadline {
             run.violations.push(format!("every operation ends: {open}"));
             return client.close().await;
         }
@@ -149,7 +151,7 @@ async fn settle_replicas(run: &mut Run) {
             Ok(replicas) => misplaced(&run.cluster, &replicas),
             Err(error) => format!("status unknown: {error}"),
         };
-        if different.is_empty() || tokio::time::Instant::now() >= deadline {
+        if different.is_empty() || Instant::now() >= deadline {
             break different;
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -292,8 +294,8 @@ async fn serve_without_one(run: &mut Run) {
 
 /// Reads every key and writes to every shard with a new client.
 async fn serve(run: &mut Run, within: Duration, when: &str) {
-    run.helpers += 1;
-    let mut worker = match run.worker(run.clients + run.helpers) {
+    run.extra_clients += 1;
+    let mut worker = match run.worker(run.clients + run.extra_clients) {
         Ok(worker) => worker,
         Err(why) => return run.violations.push(why),
     };
@@ -339,7 +341,7 @@ async fn write_to_all(run: &Run, worker: &mut Worker) -> BTreeSet<u64> {
         let Some(wanted) = wanted.filter(|_| !missing.is_empty()) else { return missing };
         probe = wanted;
         // Values must be unique, also among the probing clients.
-        let value = format!("{}-{}-{attempt}", key(probe), run.helpers);
+        let value = format!("{}-{}-{attempt}", key(probe), run.extra_clients);
         match worker.perform(&key(probe), Action::Put { value }).await {
             Some(Response::Written { at, .. }) => {
                 written.insert(at.shard);
@@ -388,4 +390,16 @@ fn lost(history: &History) -> Vec<String> {
         }
     }
     lost
+}
+
+/// Polls the condition; returns false on timeout.
+async fn until(within: Duration, mut holds: impl FnMut() -> bool) -> bool {
+    let deadline = Instant::now() + within;
+    while !holds() {
+        if Instant::now() >= deadline {
+            return false;
+        }
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
+    }
+    true
 }

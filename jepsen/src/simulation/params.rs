@@ -1,9 +1,23 @@
 //! Defines the command-line overrides of a run. The seed decides everything else. An override
 //! shifts no other draw, so a run can be minimized step by step.
 
+use std::path::PathBuf;
+
 use coracle_storage::Mutant;
 
 use crate::nemesis::Fault;
+use crate::trace::Detail;
+
+/// The parameters of a run, and the output that it produces.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// The run's size and faults.
+    pub params: RunParams,
+    /// The trace verbosity.
+    pub detail: Detail,
+    /// Where the history is written.
+    pub history: Option<PathBuf>,
+}
 
 /// The parameters of a run, other than its seed.
 #[derive(Clone, Debug, PartialEq, clap::Args)]

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::{OPERATION_TIMEOUT, Run};
+use crate::cluster::sim::SimCluster;
 use crate::history::calls::Calls;
 use crate::rng;
 use crate::workload::{Actor, Workload, bank, counter, expiry, list, range, scan, set};
@@ -73,14 +73,16 @@ impl SideWorkload {
     /// Starts the workload's clients.
     pub(super) fn begin(
         &self,
-        run: &Run,
+        cluster: &SimCluster,
+        seed: u64,
+        operation_timeout: Duration,
         stop: &watch::Receiver<bool>,
         workers: &mut JoinSet<()>,
     ) -> Result<(), String> {
         for (number, name) in (1..).zip(&self.clients) {
-            let client = run.cluster.client(name).operation_timeout(OPERATION_TIMEOUT);
+            let client = cluster.client(name).operation_timeout(operation_timeout);
             let client = client.connect_lazy().map_err(|error| format!("{name}: {error}"))?;
-            let rng = rng::of(run.seed, name);
+            let rng = rng::of(seed, name);
             let actor = Actor { number, client, rng, stop: stop.clone(), pause: PAUSE };
             workers.spawn((self.work)(actor));
         }
@@ -88,8 +90,12 @@ impl SideWorkload {
     }
 
     /// Reads the final state, retrying until the timeout.
-    pub(super) async fn read_final(&self, run: &Run, within: Duration) -> Result<(), String> {
-        let client = run.cluster.client(&format!("{} in the end", self.name));
+    pub(super) async fn read_final(
+        &self,
+        cluster: &SimCluster,
+        within: Duration,
+    ) -> Result<(), String> {
+        let client = cluster.client(&format!("{} in the end", self.name));
         let client = client.connect_lazy().map_err(|error| format!("a client: {error}"))?;
         let until = Instant::now() + within;
         loop {

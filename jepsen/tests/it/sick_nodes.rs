@@ -134,7 +134,7 @@ fn retried_split_happens_once() {
                 points: [Failpoint::OperationRecorded].into(),
                 node: None,
                 skips: 0,
-                course: FailAction::End,
+                action: FailAction::End,
             });
             let map = client.admin().map().await.expect("a map");
             let whole = map.shard(ShardId(shard)).expect("the shard exists");

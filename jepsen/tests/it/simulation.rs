@@ -35,8 +35,8 @@ fn same_seed_gives_the_same_trace() {
     for seed in ["3", "8"] {
         let args = ["--seed", seed, "--seconds", "10", "--trace"];
         let (one, other) = (text(&sim(&args)), text(&sim(&args)));
-        let parted = one.lines().zip(other.lines()).find(|(one, other)| one != other);
-        assert_eq!(parted, None, "seed {seed}: the first line that differs");
+        let difference = one.lines().zip(other.lines()).find(|(one, other)| one != other);
+        assert_eq!(difference, None, "seed {seed}: the first line that differs");
         assert_eq!(one, other, "seed {seed}: one trace is longer");
         let logged = text(&sim(&["--seed", seed, "--seconds", "10", "--log", "error"]));
         let hash = |text: &str| text.rsplit_once(", trace ").map(|(_, hash)| hash[..16].to_owned());
@@ -45,8 +45,9 @@ fn same_seed_gives_the_same_trace() {
     }
 }
 
-/// A minimized seed that violates `the_deposed_read_nothing` without `ACK_AGE_DIVISOR` in the raft
-/// crate's network.
+/// A minimized seed that violates `no_deposed_reads` without `ACK_AGE_DIVISOR` in the raft
+/// crate's network: when the partition heals, the response to an old append confirms a leader that
+/// has been replaced.
 #[test]
 fn old_response_does_not_confirm_a_deposed_leader() {
     let without = "power-cuts,crash-points,points,flaky-links,clocks,full-disks,scenes";

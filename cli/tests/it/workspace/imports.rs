@@ -11,7 +11,7 @@ use super::tree::{self, File};
 use super::{expect_none, expect_one};
 
 /// Files that define a trait and list its implementations, which are in their folder.
-const REGISTRIES: &[&str] = &[];
+const REGISTRIES: &[&str] = &["jepsen/src/chaos/fault.rs", "jepsen/src/invariant.rs"];
 
 const PLANES: [&str; 2] = ["server/src/request", "server/src/control"];
 

@@ -1,7 +1,6 @@
 //! Records which situations a crash covers, based on the node's state at that moment. Does not
 //! affect the run.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_raft::raft_status::RaftRole;
@@ -16,9 +15,6 @@ const ACK_WINDOW: Duration = Duration::from_millis(20);
 
 /// Window in which power losses count as simultaneous.
 const SIMULTANEOUS: Duration = Duration::from_millis(100);
-
-/// Time of each machine's last power loss.
-pub(super) type PowerLosses = BTreeMap<usize, Instant>;
 
 impl SimCluster {
     /// Records a crash's situations. Must be called before the node is killed.
@@ -48,9 +44,10 @@ impl SimCluster {
             }
         }
         if loss != Loss::Nothing {
-            let mut deaths = self.deaths.borrow_mut();
-            deaths.insert(at, Instant::now());
-            let together = deaths.values().filter(|died| died.elapsed() <= SIMULTANEOUS).count();
+            let mut power_losses = self.power_losses.borrow_mut();
+            power_losses.insert(at, Instant::now());
+            let together =
+                power_losses.values().filter(|died| died.elapsed() <= SIMULTANEOUS).count();
             if together == self.len() / 2 + 1 {
                 coverage.record(Situation::MajorityLosesPower);
             }

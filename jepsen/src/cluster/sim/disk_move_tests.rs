@@ -1,5 +1,5 @@
-//! Tests the start history when disks move to other machines or all are restored. `rollback_tests` tests
-//! copies of one disk.
+//! Tests the start history when disks move to other machines or all are restored. `rollback_tests`
+//! tests copies of one disk.
 
 use std::path::Path;
 use std::time::Duration;

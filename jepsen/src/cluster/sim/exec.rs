@@ -213,11 +213,11 @@ impl Exec for SimExec {
         if self.dead.load(Ordering::SeqCst) {
             return FailAction::End;
         }
-        let course = self.machine.points.course(self.machine.at, point, of);
-        if course == FailAction::End {
+        let action = self.machine.points.evaluate(self.machine.at, point, of);
+        if action == FailAction::End {
             (self.machine.unplug)(point);
             self.kill();
         }
-        course
+        action
     }
 }

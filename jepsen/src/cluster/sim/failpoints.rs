@@ -22,7 +22,7 @@ pub struct Trigger {
     /// Number of hits to skip before firing.
     pub skips: u64,
     /// The action to take.
-    pub course: FailAction,
+    pub action: FailAction,
 }
 
 /// How often each failpoint was reached and triggered.
@@ -53,7 +53,7 @@ struct FailpointState {
 
 impl Failpoints {
     /// Records that a node reached a failpoint, and returns the action to take.
-    pub(super) fn course(&self, node: usize, point: Failpoint, of: u64) -> FailAction {
+    pub(super) fn evaluate(&self, node: usize, point: Failpoint, of: u64) -> FailAction {
         self.coverage.passed(node, point, of);
         let mut state = self.state.lock();
         state.tally.entry(point).or_default()[0] += 1;
@@ -71,14 +71,14 @@ impl Failpoints {
             trigger.skips -= 1;
             return FailAction::GoOn;
         }
-        let course = trigger.course;
+        let action = trigger.action;
         state.trigger = None;
         state.fired = Some((node, point));
         state.tally.entry(point).or_default()[1] += 1;
-        if course == FailAction::Fail {
+        if action == FailAction::Fail {
             state.refused.insert(node);
         }
-        course
+        action
     }
 
     /// Returns when a failpoint was last reached.
@@ -149,20 +149,20 @@ mod tests {
             points: [Failpoint::LogSync, Failpoint::VoteSave].into(),
             node: Some(1),
             skips: 1,
-            course: FailAction::Fail,
+            action: FailAction::Fail,
         });
-        assert_eq!(points.course(0, Failpoint::LogSync, 0), FailAction::GoOn, "another node");
-        assert_eq!(points.course(1, Failpoint::Apply, 0), FailAction::GoOn, "another failpoint");
-        assert_eq!(points.course(1, Failpoint::LogSync, 0), FailAction::GoOn, "skipped");
-        assert_eq!(points.course(1, Failpoint::VoteSave, 0), FailAction::Fail);
-        assert_eq!(points.course(1, Failpoint::VoteSave, 0), FailAction::GoOn, "once");
+        assert_eq!(points.evaluate(0, Failpoint::LogSync, 0), FailAction::GoOn, "another node");
+        assert_eq!(points.evaluate(1, Failpoint::Apply, 0), FailAction::GoOn, "another failpoint");
+        assert_eq!(points.evaluate(1, Failpoint::LogSync, 0), FailAction::GoOn, "skipped");
+        assert_eq!(points.evaluate(1, Failpoint::VoteSave, 0), FailAction::Fail);
+        assert_eq!(points.evaluate(1, Failpoint::VoteSave, 0), FailAction::GoOn, "once");
         assert_eq!(points.fired(), Some((1, Failpoint::VoteSave)));
         assert!(points.was_refused(1) && !points.was_refused(0));
         assert_eq!(points.tally()[&Failpoint::VoteSave], [2, 1]);
         let lasts = Duration::from_millis(5);
         points.delay(&[Failpoint::Split], lasts);
-        assert_eq!(points.course(0, Failpoint::Apply, 0), FailAction::GoOn);
-        assert_eq!(points.course(0, Failpoint::Split, 0), FailAction::Wait(lasts));
-        assert_eq!(points.course(0, Failpoint::Split, 0), FailAction::GoOn, "once");
+        assert_eq!(points.evaluate(0, Failpoint::Apply, 0), FailAction::GoOn);
+        assert_eq!(points.evaluate(0, Failpoint::Split, 0), FailAction::Wait(lasts));
+        assert_eq!(points.evaluate(0, Failpoint::Split, 0), FailAction::GoOn, "once");
     }
 }

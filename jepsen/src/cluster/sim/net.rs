@@ -1,41 +1,30 @@
-//! Simulates the network: opaque byte streams between named hosts, for the `Net` traits of server
-//! and client. `pipe` models one connection. Callers inject link and host faults here.
+//! Simulates the network: opaque byte streams between named hosts. `pipe` models one connection,
+//! and `host` opens connections. Callers inject link and host faults here.
 //!
 //! Behaves like TCP: data arrives in order or not at all. A blocked link holds data back until it
 //! is healed. A host without power is silent, and resets unknown connections once it is back. A
 //! killed process resets its connections immediately.
+//!
+//! Messages are therefore duplicated or reordered only across connections: by resends after a
+//! reset, by links of different speed, and by half-open connections.
 
 mod pipe;
 mod stream;
+mod host;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::sync::Arc;
 use std::task::{Context, Waker};
-use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_server::net::{Accepted, Listener, Net, Stream};
-use coracle_storage::fs::faulty::SeededRng;
-use futures_util::future::BoxFuture;
+use coracle_server::net::Accepted;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
-use tokio::time::Instant;
 
-use self::pipe::{Connection, EndState, Packet, Pipe, Pull, Push};
-use self::stream::SimStream;
 use crate::trace::Trace;
-
-/// Latency of a link.
-#[derive(Clone, Copy, Debug)]
-pub struct LinkSpeed {
-    /// Minimum latency.
-    pub latency_ms_min: u64,
-    /// Maximum latency, except for slow messages.
-    pub latency_ms_max: u64,
-    /// One in this many messages takes ten times as long.
-    pub slow_one_in: u64,
-}
+pub use host::SimHost;
+pub use pipe::LinkSpeed;
+use pipe::{Connection, EndState, Packet, Pull, Push};
 
 /// How a host goes down.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -60,7 +49,7 @@ pub struct NetStats {
 /// The simulated network. Clones share it.
 #[derive(Clone)]
 pub struct SimNet {
-    world: Arc<Mutex<NetState>>,
+    state: Arc<Mutex<NetState>>,
     /// Changes when links are healed or hosts come back.
     changes: Arc<watch::Sender<u64>>,
 }
@@ -88,7 +77,7 @@ struct NetState {
 impl SimNet {
     /// Creates a network without faults.
     pub fn new(seed: u64, speed: LinkSpeed, trace: Trace) -> SimNet {
-        let world = NetState {
+        let state = NetState {
             seed,
             speed,
             trace,
@@ -103,29 +92,23 @@ impl SimNet {
             last: 0,
             stats: NetStats::default(),
         };
-        SimNet { world: Arc::new(Mutex::new(world)), changes: Arc::new(watch::Sender::new(0)) }
-    }
-
-    /// Returns a host's handle to the network. It is valid until the host goes down.
-    pub fn host(&self, name: &str) -> Arc<SimHost> {
-        let generation = self.world.lock().generation(name);
-        Arc::new(SimHost { net: self.clone(), name: name.to_owned(), generation })
+        SimNet { state: Arc::new(Mutex::new(state)), changes: Arc::new(watch::Sender::new(0)) }
     }
 
     /// Blocks traffic in one direction until it is healed.
     pub fn block(&self, from: &str, to: &str) {
-        self.world.lock().blocked.insert((from.to_owned(), to.to_owned()));
+        self.state.lock().blocked.insert((from.to_owned(), to.to_owned()));
     }
 
     /// Sets the latency multiplier of one direction; 1 is normal.
     pub fn slow(&self, from: &str, to: &str, times: u64) {
-        self.world.lock().slow.insert((from.to_owned(), to.to_owned()), times);
+        self.state.lock().slow.insert((from.to_owned(), to.to_owned()), times);
     }
 
     /// Returns whether no link is blocked or slow.
     pub fn is_healthy(&self) -> bool {
-        let world = self.world.lock();
-        world.blocked.is_empty() && world.slow.values().all(|times| *times == 1)
+        let state = self.state.lock();
+        state.blocked.is_empty() && state.slow.values().all(|times| *times == 1)
     }
 
     /// Unblocks all links and retransmits held data. Slow links stay slow.
@@ -136,13 +119,13 @@ impl SimNet {
     /// Unblocks the directions that match the predicate.
     pub fn unblock(&self, filter: impl Fn(&str, &str) -> bool) {
         let woken = {
-            let mut world = self.world.lock();
-            let all = std::mem::take(&mut world.blocked);
+            let mut state = self.state.lock();
+            let all = std::mem::take(&mut state.blocked);
             let (blocked, others): (BTreeSet<_>, BTreeSet<_>) =
                 all.into_iter().partition(|(from, to)| filter(from, to));
-            world.blocked = others;
+            state.blocked = others;
             let mut woken = Vec::new();
-            for connection in world.connections.values_mut() {
+            for connection in state.connections.values_mut() {
                 for side in 0..2 {
                     let way = connection.direction(side);
                     if blocked.contains(&way) {
@@ -159,9 +142,9 @@ impl SimNet {
     pub fn reset(&self, one: &str, other: &str) {
         let mut woken = Vec::new();
         {
-            let mut world = self.world.lock();
+            let mut state = self.state.lock();
             let mut resets = 0;
-            for connection in world.connections.values_mut() {
+            for connection in state.connections.values_mut() {
                 let hosts = [connection.hosts[0].as_str(), connection.hosts[1].as_str()];
                 if hosts == [one, other] || hosts == [other, one] {
                     connection.ends = [EndState::Reset; 2];
@@ -169,7 +152,7 @@ impl SimNet {
                     resets += 1;
                 }
             }
-            world.stats.resets += resets;
+            state.stats.resets += resets;
         }
         self.changed(woken);
     }
@@ -179,20 +162,20 @@ impl SimNet {
     pub fn take_down(&self, host: &str, how: Down) {
         let mut woken = Vec::new();
         {
-            let mut world = self.world.lock();
-            *world.generations.entry(host.to_owned()).or_default() += 1;
-            world.listeners.retain(|_, (owner, _)| owner != host);
+            let mut state = self.state.lock();
+            *state.generations.entry(host.to_owned()).or_default() += 1;
+            state.listeners.retain(|_, (owner, _)| owner != host);
             if how == Down::Power {
-                world.powered_off.insert(host.to_owned());
+                state.powered_off.insert(host.to_owned());
             }
-            for connection in world.connections.values_mut() {
+            for connection in state.connections.values_mut() {
                 for side in 0..2 {
                     if connection.hosts[side] == host {
                         woken.extend(connection.die(side, how == Down::Process));
                     }
                 }
             }
-            world.sweep();
+            state.sweep();
         }
         self.changed(woken);
     }
@@ -201,9 +184,9 @@ impl SimNet {
     pub fn bring_up(&self, host: &str) {
         let mut woken = Vec::new();
         {
-            let mut world = self.world.lock();
-            if world.powered_off.remove(host) {
-                for connection in world.connections.values_mut() {
+            let mut state = self.state.lock();
+            if state.powered_off.remove(host) {
+                for connection in state.connections.values_mut() {
                     for side in 0..2 {
                         if connection.hosts[side] == host && connection.ends[side] == EndState::Dead
                         {
@@ -218,7 +201,7 @@ impl SimNet {
 
     /// Returns the current counters.
     pub fn stats(&self) -> NetStats {
-        self.world.lock().stats
+        self.state.lock().stats
     }
 
     fn changed(&self, woken: Vec<Waker>) {
@@ -226,47 +209,18 @@ impl SimNet {
         self.changes.send_modify(|changes| *changes += 1);
     }
 
-    async fn connect(
-        self,
-        from: String,
-        generation: u64,
-        address: String,
-    ) -> io::Result<SimStream> {
-        let mut changes = self.changes.subscribe();
-        let (number, round_trip) = self.world.lock().begin_dial(&from, &address);
-        tokio::time::sleep(round_trip).await;
-        loop {
-            changes.borrow_and_update();
-            let dialled = {
-                let mut world = self.world.lock();
-                match world.generation(&from) == generation {
-                    true => world.open(&self, &from, &address, number),
-                    false => Dialled::NoAnswer,
-                }
-            };
-            match dialled {
-                Dialled::Connected(stream) => return Ok(stream),
-                Dialled::Refused => return Err(io::ErrorKind::ConnectionRefused.into()),
-                // The caller's own timeout ends the wait.
-                Dialled::NoAnswer => {
-                    let _ = changes.changed().await;
-                }
-            }
-        }
-    }
-
     fn pull(&self, number: u64, side: usize, capacity: usize, context: &mut Context<'_>) -> Pull {
-        let mut world = self.world.lock();
-        let world = &mut *world;
-        let Some(connection) = world.connections.get_mut(&number) else {
+        let mut state = self.state.lock();
+        let state = &mut *state;
+        let Some(connection) = state.connections.get_mut(&number) else {
             return Pull::Broken;
         };
-        let is_blocked = world.blocked.contains(&connection.direction(1 - side));
+        let is_blocked = state.blocked.contains(&connection.direction(1 - side));
         let (pulled, woken) = connection.pull(side, capacity, is_blocked, context);
         if let Pull::Bytes(_, true) = &pulled {
             // Trace neither sizes nor read counts: gRPC responses carry the real time of day,
             // compressed, so their length varies by a byte.
-            world.trace.message(&[number, side as u64]);
+            state.trace.message(&[number, side as u64]);
         }
         if let Some(waker) = woken {
             waker.wake();
@@ -275,16 +229,16 @@ impl SimNet {
     }
 
     fn push(&self, number: u64, side: usize, data: &[u8], context: &mut Context<'_>) -> Push {
-        let mut world = self.world.lock();
-        let world = &mut *world;
-        let Some(connection) = world.connections.get_mut(&number) else {
+        let mut state = self.state.lock();
+        let state = &mut *state;
+        let Some(connection) = state.connections.get_mut(&number) else {
             return Push::Broken;
         };
         let (there, back) = (connection.direction(side), connection.direction(1 - side));
-        let is_reachable = !world.blocked.contains(&there) && !world.blocked.contains(&back);
-        let is_off = world.powered_off.contains(&there.1);
-        world.stats.half_open += u64::from(is_off);
-        let times = world.slow.get(&there).copied().unwrap_or(1);
+        let is_reachable = !state.blocked.contains(&there) && !state.blocked.contains(&back);
+        let is_off = state.powered_off.contains(&there.1);
+        state.stats.half_open += u64::from(is_off);
+        let times = state.slow.get(&there).copied().unwrap_or(1);
         let item = Packet::Data(Bytes::copy_from_slice(data));
         let (pushed, woken) = connection.push(side, item, times, is_reachable, is_off, context);
         if let Some(waker) = woken {
@@ -294,12 +248,12 @@ impl SimNet {
     }
 
     fn finish(&self, number: u64, side: usize) {
-        let mut world = self.world.lock();
-        let woken = match world.connections.get_mut(&number) {
+        let mut state = self.state.lock();
+        let woken = match state.connections.get_mut(&number) {
             Some(connection) => connection.finish(side),
             None => None,
         };
-        drop(world);
+        drop(state);
         if let Some(waker) = woken {
             waker.wake();
         }
@@ -307,164 +261,37 @@ impl SimNet {
 
     fn close(&self, number: u64, side: usize) {
         self.finish(number, side);
-        let mut world = self.world.lock();
+        let mut state = self.state.lock();
         let mut woken = None;
-        if let Some(connection) = world.connections.get_mut(&number) {
+        if let Some(connection) = state.connections.get_mut(&number) {
             woken = connection.close(side);
         }
-        world.sweep();
-        drop(world);
+        state.sweep();
+        drop(state);
         if let Some(waker) = woken {
             waker.wake();
         }
     }
 }
 
-enum Dialled {
-    Connected(SimStream),
-    Refused,
-    NoAnswer,
-}
-
 impl NetState {
-    fn generation(&self, host: &str) -> u64 {
-        self.generations.get(host).copied().unwrap_or(0)
-    }
-
-    /// Returns the dial's sequence number and round-trip time.
-    fn begin_dial(&mut self, from: &str, address: &str) -> (u64, Duration) {
-        let number = self.dialled.entry((from.to_owned(), address.to_owned())).or_default();
-        *number += 1;
-        let number = *number;
-        let mut rng = self.pipe_rng(from, address, number, 2);
-        let ms = self.speed.draw(&mut rng) + self.speed.draw(&mut rng);
-        (number, Duration::from_millis(ms))
-    }
-
-    fn open(&mut self, net: &SimNet, from: &str, address: &str, number: u64) -> Dialled {
-        let Some(owner) = self.owners.get(address).cloned() else {
-            return Dialled::Refused;
-        };
-        let is_cut = self.blocked.contains(&(from.to_owned(), owner.clone()))
-            || self.blocked.contains(&(owner.clone(), from.to_owned()));
-        if is_cut || self.powered_off.contains(&owner) {
-            return Dialled::NoAnswer;
-        }
-        // A stopping node has dropped its listener.
-        let listening = self.listeners.get(address).filter(|(_, incoming)| !incoming.is_closed());
-        let Some((_, incoming)) = listening else {
-            return Dialled::Refused;
-        };
-        let incoming = incoming.clone();
-        self.last += 1;
-        let id = self.last;
-        let pipe = |side| Pipe::new(self.pipe_rng(from, address, number, side), self.speed);
-        let connection = Connection::new([from.to_owned(), owner], [pipe(0), pipe(1)]);
-        self.connections.insert(id, connection);
-        self.stats.connections += 1;
-        self.trace.detail(format_args!("connection {id}: from {from} to {address}"));
-        let far = SimStream::new(net.clone(), id, 1);
-        let sent = incoming.send((Box::new(far), format!("{from}:1")));
-        assert!(sent.is_ok(), "a listener cannot close within one simulation step");
-        Dialled::Connected(SimStream::new(net.clone(), id, 0))
-    }
-
-    /// Returns the RNG for one direction of one connection, independent of all other traffic.
-    fn pipe_rng(&self, from: &str, address: &str, number: u64, side: u64) -> SeededRng {
-        let mut seed = self.seed ^ number.rotate_left(32) ^ side;
-        for byte in from.bytes().chain([b'>']).chain(address.bytes()) {
-            seed = SeededRng::new(seed ^ u64::from(byte)).next_u64();
-        }
-        SeededRng::new(seed)
-    }
-
     /// Removes connections whose ends are both closed or dead.
     fn sweep(&mut self) {
         self.connections.retain(|_, connection| !connection.is_over());
     }
 }
 
-impl LinkSpeed {
-    fn draw(&self, rng: &mut SeededRng) -> u64 {
-        let span = self.latency_ms_max.saturating_sub(self.latency_ms_min);
-        let ms = self.latency_ms_min + rng.below(span + 1);
-        if rng.one_in(self.slow_one_in) { ms * 10 } else { ms }
-    }
-}
-
-/// One host's handle to the network. Implements the `Net` traits of server and client.
-pub struct SimHost {
-    net: SimNet,
-    name: String,
-    generation: u64,
-}
-
-impl SimHost {
-    fn dial(&self, address: &str) -> impl Future<Output = io::Result<SimStream>> + use<> {
-        self.net.clone().connect(self.name.clone(), self.generation, address.to_owned())
-    }
-}
-
-impl Net for SimHost {
-    fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn Stream>>> {
-        let dialling = self.dial(address);
-        Box::pin(async move { Ok(Box::new(dialling.await?) as Box<dyn Stream>) })
-    }
-
-    fn listen(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn Listener>>> {
-        let (sender, incoming) = mpsc::unbounded_channel();
-        let mut world = self.net.world.lock();
-        if world.generation(&self.name) != self.generation {
-            return Box::pin(std::future::ready(Err(io::ErrorKind::NetworkDown.into())));
-        }
-        world.owners.insert(address.to_owned(), self.name.clone());
-        world.listeners.insert(address.to_owned(), (self.name.clone(), sender));
-        let listener = SimListener { incoming, address: address.to_owned() };
-        Box::pin(std::future::ready(Ok(Box::new(listener) as Box<dyn Listener>)))
-    }
-}
-
-impl coracle_client::net::Net for SimHost {
-    fn connect(&self, address: &str) -> coracle_client::net::Connecting {
-        let dialling = self.dial(address);
-        Box::pin(
-            async move { Ok(Box::new(dialling.await?) as Box<dyn coracle_client::net::Stream>) },
-        )
-    }
-}
-
-struct SimListener {
-    incoming: mpsc::UnboundedReceiver<Accepted>,
-    address: String,
-}
-
-impl Listener for SimListener {
-    fn accept(&mut self) -> BoxFuture<'_, io::Result<Accepted>> {
-        Box::pin(async move {
-            match self.incoming.recv().await {
-                Some(accepted) => Ok(accepted),
-                // The host is down: no connection will arrive.
-                None => std::future::pending().await,
-            }
-        })
-    }
-
-    fn local_address(&self) -> String {
-        self.address.clone()
-    }
-}
-
-fn at(ms: u64) -> Instant {
-    Instant::now() + Duration::from_millis(ms)
-}
-
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use coracle_server::net::Net;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
     use crate::trace::Detail;
 
+    /// A write to a closed end must not discard the data that this end sent before it closed.
     #[test]
     fn data_sent_before_close_is_delivered() {
         let runtime = tokio::runtime::Builder::new_current_thread();

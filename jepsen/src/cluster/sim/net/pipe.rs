@@ -3,18 +3,36 @@
 
 use std::collections::VecDeque;
 use std::task::{Context, Waker};
+use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_storage::fs::faulty::SeededRng;
 use tokio::time::Instant;
-
-use super::{LinkSpeed, at};
 
 /// Limit on in-flight bytes per direction, like socket buffers. Beyond it the sender waits.
 const IN_FLIGHT_BYTES_MAX: usize = 256 << 10;
 
 /// Maximum retransmission delay after a link is unblocked.
 const RETRANSMIT_MS_MAX: u64 = 200;
+
+/// Latency of a link.
+#[derive(Clone, Copy, Debug)]
+pub struct LinkSpeed {
+    /// Minimum latency.
+    pub latency_ms_min: u64,
+    /// Maximum latency, except for slow messages.
+    pub latency_ms_max: u64,
+    /// One in this many messages takes ten times as long.
+    pub slow_one_in: u64,
+}
+
+impl LinkSpeed {
+    pub(super) fn draw(&self, rng: &mut SeededRng) -> u64 {
+        let span = self.latency_ms_max.saturating_sub(self.latency_ms_min);
+        let ms = self.latency_ms_min + rng.below(span + 1);
+        if rng.one_in(self.slow_one_in) { ms * 10 } else { ms }
+    }
+}
 
 /// The state of one end of a connection.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -43,7 +61,7 @@ pub(super) enum Packet {
 pub(super) enum Pull {
     /// Data, and whether it completes one write of the sender.
     Bytes(Bytes, bool),
-    EndState,
+    Eof,
     /// Data is in flight and arrives at this time.
     Until(Instant),
     Wait,
@@ -85,7 +103,7 @@ impl Pipe {
 
     /// Retransmits the held items, in order.
     pub(super) fn retransmit(&mut self) -> Option<Waker> {
-        let again = at(self.rng.below(RETRANSMIT_MS_MAX + 1));
+        let again = after_ms(self.rng.below(RETRANSMIT_MS_MAX + 1));
         for (arrives, _) in &mut self.items {
             *arrives = (*arrives).max(again);
         }
@@ -97,7 +115,7 @@ impl Pipe {
         if let Packet::Data(bytes) = &item {
             self.bytes += bytes.len();
         }
-        let arrives = at(self.speed.draw(&mut self.rng) * times).max(self.last);
+        let arrives = after_ms(self.speed.draw(&mut self.rng) * times).max(self.last);
         self.last = arrives;
         self.items.push_back((arrives, item));
         // The reader needs a wake only if the queue was empty.
@@ -171,7 +189,7 @@ impl Connection {
             return (Pull::Until(*arrives), None);
         }
         match item {
-            Packet::Finish => (Pull::EndState, None),
+            Packet::Finish => (Pull::Eof, None),
             Packet::Reset => {
                 self.ends[side] = EndState::Reset;
                 // Wake a blocked writer too.
@@ -242,4 +260,8 @@ impl Connection {
         }
         self.pipes[1 - side].writer.take()
     }
+}
+
+fn after_ms(ms: u64) -> Instant {
+    Instant::now() + Duration::from_millis(ms)
 }

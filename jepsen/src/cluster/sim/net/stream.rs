@@ -42,7 +42,7 @@ impl AsyncRead for SimStream {
                     buffer.put_slice(&bytes);
                     return Poll::Ready(Ok(()));
                 }
-                Pull::EndState => return Poll::Ready(Ok(())),
+                Pull::Eof => return Poll::Ready(Ok(())),
                 Pull::Broken => return Poll::Ready(Err(broken())),
                 Pull::Wait => return Poll::Pending,
                 Pull::Until(arrives) => {

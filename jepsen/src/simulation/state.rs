@@ -1,0 +1,95 @@
+//! Builds the state that all phases of a run share: the cluster, workloads and fault mix that the
+//! seed draws, and the violations found so far.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::draw;
+use super::params::Options;
+use super::side_workload::{self, SideWorkload};
+use crate::cluster::sim::SimCluster;
+use crate::history::Recorder;
+use crate::invariant::Monitor;
+use crate::nemesis::Mix;
+use crate::rng;
+use crate::trace::Trace;
+use crate::workload::register::{Caller, Load, Worker};
+
+/// Interval between samples of the nodes.
+pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Call timeout: longer than a failover, short enough for clients to make progress.
+pub(super) const OPERATION_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The state of one run.
+pub(super) struct Run {
+    pub(super) seed: u64,
+    pub(super) options: Options,
+    pub(super) mix: Mix,
+    pub(super) load: Load,
+    pub(super) clients: u32,
+    /// Number of extra clients, including those of the final checks.
+    pub(super) extra_clients: u32,
+    pub(super) history_ms: Option<u64>,
+    /// The side workload, which has its own clients.
+    pub(super) side: SideWorkload,
+    pub(super) trace: Trace,
+    pub(super) cluster: SimCluster,
+    pub(super) monitor: RefCell<Monitor>,
+    pub(super) recorder: Recorder,
+    pub(super) violations: Vec<String>,
+    pub(super) faults: BTreeMap<String, u64>,
+}
+
+impl Run {
+    /// Creates the run. Must be called inside the runtime, whose clock the trace uses.
+    pub(super) fn new(seed: u64, options: &Options) -> Run {
+        let trace = Trace::begin(options.detail);
+        let settings = draw::settings(seed, &options.params);
+        let (load, clients) =
+            (draw::load(seed, &options.params), draw::clients(seed, &options.params));
+        let mut mix = Mix::draw(seed);
+        mix.0.retain(|fault| !options.params.without.contains(fault));
+        let history_ms = draw::history_ms(seed);
+        let side = side_workload::draw(seed);
+        trace.event(format_args!(
+            "seed {seed}: {settings:?}, {mix:?}, {clients} clients, {load:?}, history {history_ms:?}, {}",
+            side.name
+        ));
+        let cluster = SimCluster::new(settings, rng::of(seed, "cluster").next_u64(), trace.clone());
+        Run {
+            seed,
+            options: options.clone(),
+            mix,
+            load,
+            clients,
+            // The first extra client only reads.
+            extra_clients: 1,
+            history_ms,
+            side,
+            trace,
+            cluster,
+            monitor: RefCell::default(),
+            recorder: Recorder::default(),
+            violations: Vec::new(),
+            faults: BTreeMap::new(),
+        }
+    }
+
+    /// Creates a client of the register workload.
+    pub(super) fn worker(&self, number: u32) -> Result<Worker, String> {
+        let builder =
+            self.cluster.client(&client_name(number)).operation_timeout(OPERATION_TIMEOUT);
+        let client = builder.connect_lazy().map_err(|error| format!("a client: {error}"))?;
+        let (recorder, trace) = (self.recorder.clone(), self.trace.clone());
+        let coverage = self.cluster.points.coverage.clone();
+        let caller = Caller { number, client, recorder, trace, coverage };
+        Ok(Worker::new(caller, rng::of(self.seed, &client_name(number)), self.load))
+    }
+}
+
+/// Returns the host name of a register client.
+pub(super) fn client_name(number: u32) -> String {
+    format!("c{number}")
+}
