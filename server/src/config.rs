@@ -2,15 +2,15 @@
 //! origin of each. The caller reads the file and the environment. Cluster-wide state such as
 //! keyspaces and shards is stored in Raft instead.
 
-mod check;
-mod fd_usage;
-mod key;
-mod memory;
 mod problem;
-mod show;
-mod source;
-mod suggest;
 mod value;
+mod key;
+mod suggest;
+mod source;
+mod check;
+mod show;
+mod memory;
+mod fd_usage;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,30 +1,43 @@
 //! Persists the node's identity (`IDENTITY`) and known peers (`PEERS`), and locks the data
 //! directory against other processes.
+//!
+//! | file | content |
+//! |---|---|
+//! | `IDENTITY` | `cluster` (UUID), `node`, `hash_seed`, `start_count` |
+//! | `PEERS` | per node: `peer = NODE start_count=N peer=ADDR client=ADDR http=ADDR zone=ZONE` |
+//! | `LOCK` | id of the process that holds the OS lock on it |
+//!
+//! The first two are checksummed text (see `file`) and are replaced atomically. A start raises and
+//! syncs the start count before anything else. Peers remember it, so a copied or rolled-back
+//! directory shows an old or repeated count (see `start_history`).
 
+mod cluster_id;
+mod error;
 mod file;
 mod peers;
 mod start_history;
 
 use std::fmt;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use coracle_raft::types::NodeId;
 use coracle_storage::fs::{read_file, write_file_atomic};
-use coracle_storage::{Fs, OpenMode};
-use rand::{Rng, RngExt};
+use coracle_storage::{Fs, OpenMode, ReplicaId};
 
+use file::{FieldReader, FieldWriter, exists};
+
+pub use cluster_id::ClusterId;
+pub use error::{Error, FORMAT};
 pub use peers::{Peer, Peers};
 pub use start_history::{Fingerprint, PeerStarts, RolledBack, Start, StartHistory};
 
-use file::{FieldReader, FieldWriter};
-
 const IDENTITY: &str = "IDENTITY";
 const LOCK: &str = "LOCK";
-
-/// The newest format that this program reads, and the one that it writes.
-pub const FORMAT: u32 = 1;
+/// Marker file that blocks startup and contains the reason.
+const REFUSED: &str = "REFUSED";
 
 /// Files allowed in a directory without an identity: leftovers of an interrupted start, the
 /// bootstrap plan and join nonce (both precede the identity), and what `mkfs` creates.
@@ -47,186 +60,6 @@ const PROBE: &str = "PROBE";
 /// Files that only a node with an identity creates.
 const MEMBER_FILES: [&str; 7] = ["log", "shards", "MAP", "SALT", "STARTS", "SEEN", "REFUSED"];
 
-/// Unique id of a cluster: 128 random bits, formatted as a UUID.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ClusterId(String);
-
-impl ClusterId {
-    /// Generates a random id.
-    pub fn generate(rng: &mut impl Rng) -> ClusterId {
-        let mut bits: u128 = rng.random();
-        // Set the version 4 and variant bits, so that tools accept it as a UUID.
-        bits = bits & !(0xf << 76) | 0x4 << 76;
-        bits = bits & !(0x3 << 62) | 0x2 << 62;
-        let hex = format!("{bits:032x}");
-        let parts = [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]];
-        ClusterId(parts.join("-"))
-    }
-
-    /// Parses an id; returns `None` if it is malformed.
-    pub fn parse(text: &str) -> Option<ClusterId> {
-        let dash = |at: usize| matches!(at, 8 | 13 | 18 | 23);
-        let fits = |(at, byte): (usize, u8)| match dash(at) {
-            true => byte == b'-',
-            false => byte.is_ascii_digit() || matches!(byte, b'a'..=b'f'),
-        };
-        let whole = text.len() == 36 && text.bytes().enumerate().all(fits);
-        whole.then(|| ClusterId(text.to_owned()))
-    }
-
-    /// Returns the text form.
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
-}
-
-impl fmt::Display for ClusterId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-/// Reason why a node cannot start on a directory. Each message includes the remedy.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    /// The directory contains unrelated files.
-    #[error(
-        "{} is not a data directory of Coracle: it holds {found}, and no IDENTITY; \
-         name an empty or new directory with --data-dir", dir.display()
-    )]
-    NotDataDir {
-        /// The directory.
-        dir: PathBuf,
-        /// Some of the file names.
-        found: String,
-    },
-    /// The directory contains node data but no identity.
-    #[error(
-        "{} holds {found} but no IDENTITY, so its node is unknown. Restore IDENTITY from the \
-         original directory, or start this node empty in a new directory: its cluster \
-         rebuilds its replicas", dir.display()
-    )]
-    MissingIdentity {
-        /// The directory.
-        dir: PathBuf,
-        /// Names of the files found.
-        found: String,
-    },
-    /// A file is corrupt.
-    #[error(
-        "{} is damaged: {why}. Start this node empty in a new directory: its cluster rebuilds its \
-         replicas{aside}", file.display(),
-        aside = if file.ends_with("PEERS") { "; or remove PEERS, which is rebuilt from --join" } else { "" }
-    )]
-    Damaged {
-        /// The file.
-        file: PathBuf,
-        /// The failed check.
-        why: String,
-    },
-    /// A newer release wrote the file.
-    #[error(
-        "{} has format {found}, this program reads up to {FORMAT}: start the newer release that \
-         wrote it", file.display()
-    )]
-    Format {
-        /// The file.
-        file: PathBuf,
-        /// Its format.
-        found: u32,
-    },
-    /// The directory belongs to another cluster.
-    #[error(
-        "{} belongs to cluster {found}, not to {wanted}: --data-dir or --join is wrong. A node \
-         never changes its cluster; to join this one, start it in an empty directory", dir.display()
-    )]
-    OtherCluster {
-        /// The directory.
-        dir: PathBuf,
-        /// Cluster id on disk.
-        found: ClusterId,
-        /// Expected cluster id.
-        wanted: ClusterId,
-    },
-    /// The directory belongs to another node.
-    #[error(
-        "{} belongs to node n{}, not to n{wanted}: --data-dir is wrong, or the directory was copied. \
-         A copy must never run; start n{wanted} in its own directory",
-        dir.display(), found.0, wanted = wanted.0
-    )]
-    OtherNode {
-        /// The directory.
-        dir: PathBuf,
-        /// Node id on disk.
-        found: NodeId,
-        /// Expected node id.
-        wanted: NodeId,
-    },
-    /// The same node is running from another directory.
-    #[error(
-        "{} must not be started: {why}. Remove it; with an empty directory this process \
-         becomes a new node. If the other process and its directory are permanently gone, \
-         remove only {}: the node then starts here and the cluster rebuilds the missing data", dir.display(), dir.join("REFUSED").display()
-    )]
-    Refused {
-        /// The directory.
-        dir: PathBuf,
-        /// Evidence of the other process.
-        why: String,
-    },
-    /// Another process holds the directory's lock.
-    #[error(
-        "{} is in use by {}: stop it first, or give this node a directory of its own \
-         with --data-dir", dir.display(),
-        holder.as_deref().map_or("another process".to_owned(), |pid| format!("process {pid}"))
-    )]
-    InUse {
-        /// The directory.
-        dir: PathBuf,
-        /// Process id of the lock holder, if recorded.
-        holder: Option<String>,
-    },
-    /// The disk is full.
-    #[error("{}: the disk is full: free some space (a node needs it even to start)", path.display())]
-    Full {
-        /// Path that could not be written.
-        path: PathBuf,
-    },
-    /// No write permission, or a read-only file system.
-    #[error(
-        "{} cannot be written ({source}): give the directory to the user that runs the node \
-         (chown), or remount it writable", path.display()
-    )]
-    ReadOnly {
-        /// Path that could not be written.
-        path: PathBuf,
-        /// The underlying error.
-        source: io::Error,
-    },
-    /// Any other I/O error.
-    #[error("{}: {source}", path.display())]
-    Io {
-        /// The file or directory.
-        path: PathBuf,
-        /// The underlying error.
-        source: io::Error,
-    },
-}
-
-impl Error {
-    fn io(path: &Path, source: io::Error) -> Error {
-        use io::ErrorKind;
-        let path = path.to_owned();
-        match source.kind() {
-            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => Error::Full { path },
-            ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem => {
-                Error::ReadOnly { path, source }
-            }
-            _ => Error::Io { path, source },
-        }
-    }
-}
-
 /// Whether the directory is locked against other processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Locking {
@@ -240,7 +73,7 @@ pub enum Locking {
 #[derive(Debug)]
 pub enum OpenedDir {
     /// The directory has no identity yet.
-    FreshDir(FreshDir),
+    Fresh(FreshDir),
     /// The directory has an identity, whose start count was just incremented.
     Existing(Identity),
 }
@@ -298,7 +131,7 @@ impl Identity {
         // Check again under the lock: another process may just have written an identity.
         if !exists(&*locked.fs, &dir.join(IDENTITY))? {
             locked.probe()?;
-            return Ok(OpenedDir::FreshDir(FreshDir { locked }));
+            return Ok(OpenedDir::Fresh(FreshDir { locked }));
         }
         locked.check_refused()?;
         let mut identity = Identity::read(locked)?;
@@ -383,6 +216,77 @@ impl Identity {
     }
 }
 
+/// Updates of the start history.
+impl Identity {
+    /// Returns the node's start history.
+    pub fn starts(&self) -> &StartHistory {
+        &self.starts
+    }
+
+    /// Records that this start opened a log ending at `log_end`. Must be called before contacting
+    /// any peer.
+    pub fn begin(&mut self, incarnation: u64, log_end: u64) -> Result<(), Error> {
+        self.starts.begin(self.start_count, incarnation, log_end);
+        self.starts.origin = self.locked.origin();
+        match self.save_starts() {
+            // A node must start even on a full disk. The next start treats this one like a run of
+            // an older release: only peers can detect a copy made meanwhile.
+            Err(Error::Full { path }) => {
+                tracing::warn!(path = %path.display(), "disk full: failed to record this start");
+                Ok(())
+            }
+            saved => saved,
+        }
+    }
+
+    /// Records a clean shutdown.
+    pub fn record_stop(&mut self) -> Result<(), Error> {
+        self.starts.stopped = true;
+        self.save_starts()
+    }
+
+    /// Records that the copied directory is complete.
+    pub fn mark_verified(&mut self) -> Result<(), Error> {
+        if !self.starts.is_unverified {
+            return Ok(());
+        }
+        self.starts.is_unverified = false;
+        self.save_starts()
+    }
+
+    /// Records a rollback: `replicas` never run again, and the start count moves past `newest`, the
+    /// highest that peers know. `map_epoch` is the epoch of the shard map found at startup.
+    pub fn record_rollback(
+        &mut self,
+        newest: u64,
+        replicas: &[ReplicaId],
+        map_epoch: u64,
+    ) -> Result<(), Error> {
+        self.start_count = self.start_count.max(newest + 1);
+        self.starts.record_rollback(self.start_count, replicas);
+        self.starts.lost_epoch = map_epoch;
+        // Write STARTS before IDENTITY, so that a crash in between cannot hide the rollback. Omit
+        // the fingerprint, or after a crash the new IDENTITY would look like a copy.
+        self.starts.origin = None;
+        self.save_starts()?;
+        self.write()?;
+        self.starts.origin = self.locked.origin();
+        self.save_starts()
+    }
+
+    /// Blocks startup from this directory until an operator removes the marker file, because
+    /// another process has this identity.
+    pub fn mark_duplicate(&self, why: &str) -> Result<(), Error> {
+        let path = self.locked.dir.join(REFUSED);
+        write_file_atomic(&*self.locked.fs, &path, why.as_bytes())
+            .map_err(|error| Error::io(&path, error))
+    }
+
+    fn save_starts(&self) -> Result<(), Error> {
+        self.starts.save(&*self.locked.fs, &self.locked.dir)
+    }
+}
+
 impl FreshDir {
     /// Assigns an identity to the directory. Durable when it returns.
     pub fn adopt(
@@ -400,6 +304,32 @@ impl FreshDir {
 }
 
 impl LockedDir {
+    /// Refuses a directory whose node runs elsewhere.
+    fn check_refused(&self) -> Result<(), Error> {
+        let path = self.dir.join(REFUSED);
+        if !exists(&*self.fs, &path)? {
+            return Ok(());
+        }
+        let why = read_file(&*self.fs, &path).map_err(|error| Error::io(&path, error))?;
+        let why = String::from_utf8_lossy(&why).into_owned();
+        Err(Error::Refused { dir: self.dir.clone(), why })
+    }
+
+    /// Returns the fingerprint of IDENTITY; `None` in simulation, where files are never copied.
+    #[allow(clippy::disallowed_methods, reason = "only the OS knows a file's creation time")]
+    fn origin(&self) -> Option<Fingerprint> {
+        self.lock.as_ref()?;
+        let file = std::fs::metadata(self.dir.join(IDENTITY)).ok()?;
+        let created =
+            file.created().ok().and_then(|at| at.duration_since(std::time::UNIX_EPOCH).ok());
+        let changed_ns = file.ctime().wrapping_mul(1_000_000_000).wrapping_add(file.ctime_nsec());
+        Some(Fingerprint {
+            created_ns: created.map_or(0, |created| created.as_nanos() as u64),
+            inode: file.ino(),
+            changed_ns: changed_ns as u64,
+        })
+    }
+
     /// Checks that the directory is writable before the node requests an identity.
     fn probe(&self) -> Result<(), Error> {
         let path = self.dir.join(PROBE);
@@ -428,12 +358,6 @@ fn make_dir(fs: &dyn Fs, dir: &Path) -> io::Result<()> {
         fs.sync_dir(parent.unwrap_or(Path::new(".")))?;
     }
     Ok(())
-}
-
-/// Returns whether `path` exists. An I/O error must not count as "missing", which would
-/// reinitialize state.
-fn exists(fs: &dyn Fs, path: &Path) -> Result<bool, Error> {
-    fs.try_exists(path).map_err(|error| Error::io(path, error))
 }
 
 fn refuse_foreign(dir: &Path, names: &[String]) -> Result<(), Error> {

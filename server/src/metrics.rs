@@ -6,7 +6,7 @@
 //! lookups by name. Labels never contain a key, client id or request id.
 
 mod family;
-mod page;
+mod reference;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use prometheus_client::registry::Registry;
 use tokio::time::Instant;
 
 pub use family::Family;
-pub use page::page;
+pub use reference::page;
 
 /// An integer gauge.
 pub type Gauge = prometheus_client::metrics::gauge::Gauge;

@@ -1,23 +1,36 @@
-//! OVERVIEW
+//! Serves reads and writes: the data plane. It never imports the control plane.
+//!
+//! A put or a get arrives from [`crate::rpc`] with its [`context::RequestContext`] and passes these
+//! files in order:
+//!
+//! 1. [`router`] admits it, gives a write a request id if it has none, and runs the retry loop.
+//! 2. `shard_request` validates it and finds its shard, which yields a `ShardRequest`.
+//! 3. `local` serves that on this node's replica; a write leaves the crate there, through
+//!    `Group::write`. If `target` chooses another node, `forward` sends it to that node's router.
+//! 4. `read` reads a get's key from the group, at the required consistency.
+//! 5. `response` converts the result.
+//!
+//! Pipelined gets for a shard that this node leads enter through `get_batch` instead of step 1.
+//! [`scan`] and [`delete_range`] span shards, and send each page or step through the router.
 
+pub mod context;
+pub(crate) mod error;
 pub mod admission;
-pub mod error;
+pub mod request_ids;
+mod consistency;
+mod read;
+mod scan_page;
+mod delete_step;
+pub(crate) mod response;
+mod shard_request;
+mod target;
+mod retry;
+mod trace;
 pub mod router;
-pub(crate) mod fix_version;
+mod local;
+mod forward;
+mod newer_owner;
+pub(crate) mod get_batch;
+mod fix_version;
 pub mod scan;
 pub mod delete_range;
-pub(crate) mod response;
-pub(crate) mod retry;
-pub(crate) mod forward;
-pub(crate) mod newer_owner;
-pub(crate) mod request_ids;
-pub(crate) mod scan_page;
-pub(crate) mod pin;
-pub(crate) mod shard_request;
-pub(crate) mod delete_step;
-pub(crate) mod read;
-pub(crate) mod local;
-pub(crate) mod slow_log;
-pub(crate) mod trace;
-pub(crate) mod get_batch;
-pub(crate) mod target;

@@ -134,7 +134,7 @@ impl fmt::Display for Problem {
         if !self.allowed.is_empty() {
             write!(f, "\n  allowed: {}", self.allowed)?;
         }
-        write!(f, "\n  mend:    {}", self.fix)
+        write!(f, "\n  fix:     {}", self.fix)
     }
 }
 

@@ -15,7 +15,9 @@
 use std::fmt::{Display, Write};
 use std::path::{Path, PathBuf};
 
-use super::{Error, FORMAT};
+use coracle_storage::Fs;
+
+use super::error::{Error, FORMAT};
 
 /// Writer of a metadata file.
 pub(super) struct FieldWriter(String);
@@ -101,4 +103,10 @@ impl<'a> FieldReader<'a> {
     pub(super) fn damaged(&self, why: String) -> Error {
         Error::Damaged { file: self.path.clone(), why }
     }
+}
+
+/// Returns whether `path` exists. An I/O error must not count as "missing", which would
+/// reinitialize state.
+pub(super) fn exists(fs: &dyn Fs, path: &Path) -> Result<bool, Error> {
+    fs.try_exists(path).map_err(|error| Error::io(path, error))
 }

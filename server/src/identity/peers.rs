@@ -9,8 +9,8 @@ use coracle_raft::types::NodeId;
 use coracle_storage::Fs;
 use coracle_storage::fs::{read_file, write_file_atomic};
 
-use super::file::{FieldReader, FieldWriter};
-use super::{Error, exists};
+use super::error::Error;
+use super::file::{FieldReader, FieldWriter, exists};
 
 const PEERS: &str = "PEERS";
 

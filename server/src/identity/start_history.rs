@@ -15,19 +15,16 @@
 //!   a copy of a running or killed node. Such a copy stays inactive until all peers confirm that it
 //!   is complete. A copy made after a clean shutdown is equivalent to the original.
 
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use coracle_raft::types::NodeId;
 use coracle_storage::fs::{read_file, write_file_atomic};
 use coracle_storage::{Fs, Mutant, ReplicaId};
 
-use super::file::{FieldReader, FieldWriter};
-use super::{Error, Identity, LockedDir, exists};
+use super::error::Error;
+use super::file::{FieldReader, FieldWriter, exists};
 
 const STARTS: &str = "STARTS";
-/// Marker file that blocks startup and contains the reason.
-const REFUSED: &str = "REFUSED";
 /// Maximum number of earlier starts kept. Peers keep fewer; an older start is checked against the
 /// next one kept here.
 const STARTS_MAX: usize = 64;
@@ -176,7 +173,7 @@ impl StartHistory {
 
     /// Records a rollback: the node continues as start `start_count`, and `replicas` never run
     /// again.
-    fn record_rollback(&mut self, start_count: u64, replicas: &[ReplicaId]) {
+    pub(super) fn record_rollback(&mut self, start_count: u64, replicas: &[ReplicaId]) {
         self.own.start_count = start_count;
         self.lost_before = start_count;
         self.is_unverified = false;
@@ -222,104 +219,6 @@ impl StartHistory {
             format!(
                 "its log ended at batch {has} after start {number}, but had reached batch {had}"
             )
-        })
-    }
-}
-
-impl Identity {
-    /// Returns the node's start history.
-    pub fn starts(&self) -> &StartHistory {
-        &self.starts
-    }
-
-    /// Records that this start opened a log ending at `log_end`. Must be called before contacting
-    /// any peer.
-    pub fn begin(&mut self, incarnation: u64, log_end: u64) -> Result<(), Error> {
-        self.starts.begin(self.start_count, incarnation, log_end);
-        self.starts.origin = self.locked.origin();
-        match self.save_starts() {
-            // A node must start even on a full disk. The next start treats this one like a run of
-            // an older release: only peers can detect a copy made meanwhile.
-            Err(Error::Full { path }) => {
-                tracing::warn!(path = %path.display(), "disk full: failed to record this start");
-                Ok(())
-            }
-            saved => saved,
-        }
-    }
-
-    /// Records a clean shutdown.
-    pub fn record_stop(&mut self) -> Result<(), Error> {
-        self.starts.stopped = true;
-        self.save_starts()
-    }
-
-    /// Records that the copied directory is complete.
-    pub fn mark_verified(&mut self) -> Result<(), Error> {
-        if !self.starts.is_unverified {
-            return Ok(());
-        }
-        self.starts.is_unverified = false;
-        self.save_starts()
-    }
-
-    /// Records a rollback: `replicas` never run again, and the start count moves past `newest`, the
-    /// highest that peers know. `map_epoch` is the epoch of the shard map found at startup.
-    pub fn record_rollback(
-        &mut self,
-        newest: u64,
-        replicas: &[ReplicaId],
-        map_epoch: u64,
-    ) -> Result<(), Error> {
-        self.start_count = self.start_count.max(newest + 1);
-        self.starts.record_rollback(self.start_count, replicas);
-        self.starts.lost_epoch = map_epoch;
-        // Write STARTS before IDENTITY, so that a crash in between cannot hide the rollback. Omit
-        // the fingerprint, or after a crash the new IDENTITY would look like a copy.
-        self.starts.origin = None;
-        self.save_starts()?;
-        self.write()?;
-        self.starts.origin = self.locked.origin();
-        self.save_starts()
-    }
-
-    /// Blocks startup from this directory until an operator removes the marker file, because
-    /// another process has this identity.
-    pub fn mark_duplicate(&self, why: &str) -> Result<(), Error> {
-        let path = self.locked.dir.join(REFUSED);
-        write_file_atomic(&*self.locked.fs, &path, why.as_bytes())
-            .map_err(|error| Error::io(&path, error))
-    }
-
-    fn save_starts(&self) -> Result<(), Error> {
-        self.starts.save(&*self.locked.fs, &self.locked.dir)
-    }
-}
-
-impl LockedDir {
-    /// Refuses a directory whose node runs elsewhere.
-    pub(super) fn check_refused(&self) -> Result<(), Error> {
-        let path = self.dir.join(REFUSED);
-        if !exists(&*self.fs, &path)? {
-            return Ok(());
-        }
-        let why = read_file(&*self.fs, &path).map_err(|error| Error::io(&path, error))?;
-        let why = String::from_utf8_lossy(&why).into_owned();
-        Err(Error::Refused { dir: self.dir.clone(), why })
-    }
-
-    /// Returns the fingerprint of IDENTITY; `None` in simulation, where files are never copied.
-    #[allow(clippy::disallowed_methods, reason = "only the OS knows a file's creation time")]
-    pub(super) fn origin(&self) -> Option<Fingerprint> {
-        self.lock.as_ref()?;
-        let file = std::fs::metadata(self.dir.join(super::IDENTITY)).ok()?;
-        let created =
-            file.created().ok().and_then(|at| at.duration_since(std::time::UNIX_EPOCH).ok());
-        let changed_ns = file.ctime().wrapping_mul(1_000_000_000).wrapping_add(file.ctime_nsec());
-        Some(Fingerprint {
-            created_ns: created.map_or(0, |created| created.as_nanos() as u64),
-            inode: file.ino(),
-            changed_ns: changed_ns as u64,
         })
     }
 }

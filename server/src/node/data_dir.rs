@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::watch;
 
-use crate::control::controller::IdentityStore;
+use crate::control::IdentityStore;
 use crate::identity::{
     ClusterId, Error, FreshDir, Identity, Locking, OpenedDir, Peer, PeerStarts, Peers, RolledBack,
     Start, StartHistory,
@@ -64,7 +64,7 @@ impl DataDir {
     /// Opens the directory. For an existing node, increments and syncs the start count.
     pub fn open(fs: Arc<dyn Fs>, dir: &Path, locking: Locking) -> Result<Arc<Self>, Error> {
         let (fresh, identity) = match Identity::open(fs.clone(), dir, locking)? {
-            OpenedDir::FreshDir(fresh) => (Some(fresh), None),
+            OpenedDir::Fresh(fresh) => (Some(fresh), None),
             OpenedDir::Existing(identity) => (None, Some(identity)),
         };
         let peers = Peers::load(&*fs, dir)?;
@@ -143,8 +143,8 @@ impl DataDir {
         starts
     }
 
-    /// Marks replicas as lost in memory, so that they are not opened while [`record_rollback`](Self::record_rollback)
-    /// waits for the disk to persist that.
+    /// Marks replicas as lost in memory, so that they are not opened while
+    /// [`record_rollback`](Self::record_rollback) waits for the disk to persist that.
     pub fn mark_lost(&self, replicas: &[ReplicaId]) {
         self.lost.lock().extend(replicas);
     }

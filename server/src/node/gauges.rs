@@ -37,7 +37,7 @@ pub(crate) fn collect(
         orphaned += i64::from(status.leader.is_none());
         let shard = format!("s{}", group.shard());
         metrics.shard_size_bytes.with([shard.as_str()]).set(group.state_bytes() as i64);
-        let rates = member.cluster.loads.rates(group.shard());
+        let rates = member.controller.loads.rates(group.shard());
         metrics.shard_reads_per_second.with([shard.as_str()]).set(rates.reads as i64);
         metrics.shard_writes_per_second.with([shard.as_str()]).set(rates.writes as i64);
         for (replica, lag) in group.lags() {
@@ -58,7 +58,7 @@ pub(crate) fn collect(
     let sent = member.host.snapshot_bytes_sent();
     metrics.snapshot_sent_bytes.inc_by(sent.saturating_sub(metrics.snapshot_sent_bytes.get()));
     metrics.log_size_bytes.set(member.log.stats().bytes_on_disk as i64);
-    let balancing = member.cluster.balancer_settings();
+    let balancing = member.controller.balancer_settings();
     metrics.operations_active.set(balancing.active as i64);
     metrics.balancer_automatic.set(i64::from(balancing.automatic));
     metrics.balancer_split_bytes.set(i64::try_from(balancing.split_bytes).unwrap_or(i64::MAX));

@@ -1,8 +1,8 @@
 //! Exchanges disk and clock status with the other nodes on every heartbeat, and acts on it.
 //!
-//! A leader accepts only deletes while no majority of voters has its disk reserve free (`disk_space`).
-//! This takes effect before disks are full, because a full disk can neither flush nor compact to
-//! recover.
+//! A leader accepts only deletes while no majority of voters has its disk reserve free
+//! (`disk_space`). This takes effect before disks are full, because a full disk can neither flush
+//! nor compact to recover.
 
 pub(crate) mod rollback;
 mod disk_space;
@@ -30,8 +30,8 @@ use tokio::sync::OnceCell;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::data_dir::DataDir;
 use crate::clock::{OutOfBound, PeerClocks};
-use crate::node::data_dir::DataDir;
 use crate::request::router::WriteGate;
 use crate::shard_map::MapCache;
 use crate::transport::PeerEvents;
@@ -49,13 +49,13 @@ const YIELD_AFTER: usize = 5;
 const YIELD_CONCURRENCY: usize = 32;
 
 /// Disk, clock and rollback state shared between this node and its peers.
-pub struct Gossip {
+pub(crate) struct Gossip {
     fs: Arc<dyn Fs>,
     exec: Arc<dyn Exec>,
     dir: PathBuf,
     reserve_bytes: u64,
     /// Clock samples of all nodes.
-    pub clocks: Arc<PeerClocks>,
+    pub(crate) clocks: Arc<PeerClocks>,
     map: Arc<MapCache>,
     data_dir: Arc<DataDir>,
     host: OnceCell<Arc<Host>>,
@@ -68,7 +68,7 @@ pub struct Gossip {
 
 impl Gossip {
     /// Creates the state. `on_superseded` stops the node if another process has its identity.
-    pub fn new(
+    pub(crate) fn new(
         (fs, exec): (Arc<dyn Fs>, Arc<dyn Exec>),
         reserve_bytes: u64,
         clocks: Arc<PeerClocks>,
@@ -97,7 +97,7 @@ impl Gossip {
     }
 
     /// Registers the host, whose groups campaign when a peer is lost.
-    pub fn set_host(&self, host: Arc<Host>) {
+    pub(crate) fn set_host(&self, host: Arc<Host>) {
         // Once per node; a second call would be the same host.
         let _ = self.host.set(host);
     }
@@ -108,7 +108,7 @@ impl Gossip {
     }
 
     /// Returns the cached space reading of the data directory's file system.
-    pub fn space(&self) -> Option<Space> {
+    pub(crate) fn space(&self) -> Option<Space> {
         let mut space = self.space.lock();
         if let Some((at, known)) = *space
             && at.elapsed() < SPACE_TTL
@@ -121,12 +121,12 @@ impl Gossip {
     }
 
     /// Returns the disk space to keep free.
-    pub fn reserve_bytes(&self) -> u64 {
+    pub(crate) fn reserve_bytes(&self) -> u64 {
         self.reserve_bytes
     }
 
     /// Whether this node's disk is under its reserve.
-    pub fn disk_full(&self) -> bool {
+    pub(crate) fn disk_full(&self) -> bool {
         self.space().is_some_and(|space| space.free_bytes < self.reserve_bytes)
     }
 
@@ -155,7 +155,7 @@ impl Gossip {
 
     /// Returns whether disk space allows the local replica to accept a message. A nearly full node
     /// rejects entries that its group can commit without it.
-    pub fn accepts(&self, shard: ShardId, question: &Bytes) -> bool {
+    pub(crate) fn accepts(&self, shard: ShardId, question: &Bytes) -> bool {
         if !self.is_nearly_full() {
             return true;
         }
@@ -314,7 +314,7 @@ impl Gossip {
 }
 
 /// Source of leader timestamps; fails while this node's clock is out of bounds.
-pub struct LeaderClock {
+pub(crate) struct LeaderClock {
     gossip: Arc<Gossip>,
     /// Last logged state, so that only changes are logged.
     out_of_bounds: AtomicBool,
@@ -322,7 +322,7 @@ pub struct LeaderClock {
 
 impl LeaderClock {
     /// Creates the clock, initially assumed to be within bounds.
-    pub fn new(gossip: Arc<Gossip>) -> LeaderClock {
+    pub(crate) fn new(gossip: Arc<Gossip>) -> LeaderClock {
         LeaderClock { gossip, out_of_bounds: AtomicBool::new(false) }
     }
 

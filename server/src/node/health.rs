@@ -9,8 +9,8 @@ use std::time::Duration;
 use coracle_proto::shard_map::NodeState;
 
 use super::catch_up::CATCH_UP_MAX;
-use super::{NodeContext, NodeParts, gauges};
-use crate::node::memory;
+use super::context::{NodeContext, NodeParts};
+use super::{gauges, memory};
 use crate::rpc::health::{Health, HealthStatus};
 use crate::rpc::http::{Check, Probe};
 
@@ -133,7 +133,7 @@ impl Probe for NodeHealth {
 
     fn ready(&self) -> Vec<Check> {
         let member = self.0.member();
-        let left = member.as_ref().map_or(0, |member| member.starting.left());
+        let left = member.as_ref().map_or(0, |member| member.catch_up.left());
         let stopping = self.0.leaving.is_cancelled();
         let given_up = Check { name: "given up", ok: false, detail: GIVEN_UP.to_owned() };
         let given_up = self.is_given_up().then_some(given_up);

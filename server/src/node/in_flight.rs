@@ -8,7 +8,7 @@ impl Node {
     pub fn in_flight(&self) -> Vec<(&'static str, u64)> {
         let [questions, question_bytes] = self.ctx.transport.in_flight();
         let mut numbers = vec![
-            ("connections of clients", u64::from(!self.front.is_empty())),
+            ("connections of clients", u64::from(!self.listener.is_empty())),
             ("questions to other nodes", questions),
             ("bytes of questions to other nodes", question_bytes),
         ];

@@ -16,8 +16,8 @@ use coracle_proto::v1;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::control::controller::Controller;
-use crate::request::admission::RequestContext;
+use crate::control::Controller;
+use crate::request::context::RequestContext;
 use crate::request::delete_range::DeleteRange;
 use crate::request::router::Router;
 
@@ -35,14 +35,14 @@ struct KeyspaceCleanup {
 }
 
 /// Runs until the node stops.
-pub(crate) async fn run(cluster: Arc<Controller>, router: Arc<Router>, stop: CancellationToken) {
+pub(crate) async fn run(controller: Arc<Controller>, router: Arc<Router>, stop: CancellationToken) {
     let mut known: BTreeMap<KeyspaceId, KeyspaceCleanup> = BTreeMap::new();
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
             () = tokio::time::sleep(INTERVAL) => {}
         }
-        let map = cluster.map.current().filter(|_| cluster.leads_meta());
+        let map = controller.map.current().filter(|_| controller.leads_meta());
         let deleted: Vec<Keyspace> = map.map_or_else(Vec::new, |map| {
             map.keyspaces().filter(|there| there.is_deleted()).cloned().collect()
         });
@@ -56,7 +56,7 @@ pub(crate) async fn run(cluster: Arc<Controller>, router: Arc<Router>, stop: Can
             tokio::select! {
                 () = stop.cancelled() => return,
                 done = delete_keys(&router, &keyspace, &mut emptying.token) => match done {
-                    Ok(()) => forget(&cluster, keyspace.id).await,
+                    Ok(()) => forget(&controller, keyspace.id).await,
                     Err(fault) => tracing::debug!(
                         keyspace = keyspace.id.0, %fault, "a deleted keyspace still has keys"
                     ),
@@ -90,8 +90,8 @@ async fn delete_keys(
     }
 }
 
-async fn forget(cluster: &Controller, id: KeyspaceId) {
-    match cluster.forget_keyspace(id).await {
+async fn forget(controller: &Controller, id: KeyspaceId) {
+    match controller.forget_keyspace(id).await {
         Ok(()) => tracing::info!(keyspace = id.0, "all keys of a deleted keyspace are gone"),
         Err(error) => {
             tracing::debug!(keyspace = id.0, %error, "a deleted keyspace is still in the map");

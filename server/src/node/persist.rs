@@ -1,6 +1,6 @@
 //! Persists the latest shard map and the peers' start histories for the next start.
 //!
-//! `starts` in `identity` explains how the histories detect rollbacks.
+//! `start_history` in `identity` explains how the histories detect rollbacks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,21 +8,12 @@ use std::time::Duration;
 use coracle_proto::peer;
 use coracle_raft::types::NodeId;
 
-use super::NodeContext;
+use super::context::NodeContext;
 use crate::identity::{PeerStarts, Start};
 
 /// Interval for persisting the start histories. A crash loses the peers' progress since the last
 /// write.
 const INTERVAL: Duration = Duration::from_secs(2);
-
-/// Converts persisted start histories to the transport's types.
-pub(crate) fn from_disk(seen: &PeerStarts) -> Vec<(NodeId, peer::Start)> {
-    let start = |(node, start): &(NodeId, Start)| {
-        let Start { start_count, incarnation, log_end } = *start;
-        (*node, peer::Start { start_count, incarnation, log_end })
-    };
-    seen.0.iter().map(start).collect()
-}
 
 impl NodeContext {
     /// Persists the shard map whenever its epoch changes.

@@ -11,7 +11,7 @@ use coracle_proto::v1::NodeProblem;
 use coracle_raft::types::NodeId;
 use coracle_storage::fs::Space;
 
-use super::NodeContext;
+use super::context::NodeContext;
 use crate::config::{self, FdUsage};
 use crate::request::router::WriteGate;
 use crate::rpc::listener;

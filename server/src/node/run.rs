@@ -16,12 +16,13 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::Node;
+use super::context::{Addresses, NodeParts};
+use super::memory::MemoryShares;
 use crate::clock::RealClock;
 use crate::config::{self, Config};
 use crate::identity::Locking;
 use crate::net::RealNet;
-use crate::node::memory::MemoryShares;
-use crate::node::{Addresses, Node, NodeParts};
 
 /// Maximum concurrent blocking jobs (reads, applies, flushes). More would only queue at the disk.
 const BLOCKING_MAX: usize = 32;

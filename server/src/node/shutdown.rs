@@ -25,8 +25,8 @@ const TRANSFER_INTERVAL: Duration = Duration::from_millis(500);
 /// Idle time after which the remaining connections are ignored. By then clients have reacted to
 /// GOAWAY and their requests have arrived; the rest are unresponsive or hold an endless stream.
 const QUIET: Duration = Duration::from_secs(1);
-/// Time by which clients have received GOAWAY, which is sent within [`listener::GOAWAY_WAIT`]. A client
-/// rejected earlier would have no other connection to try.
+/// Time by which clients have received GOAWAY, which is sent within [`listener::GOAWAY_WAIT`]. A
+/// client rejected earlier would have no other connection to try.
 const GOAWAY_DELIVERED: Duration = listener::GOAWAY_WAIT.saturating_add(Duration::from_millis(500));
 /// Interval for polling the work in flight.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -78,7 +78,7 @@ impl Node {
             member.is_some_and(|member| member.router.admission().in_flight() != (0, 0))
         };
         let (ending_since, mut quiet_since) = (Instant::now(), Instant::now());
-        while is_busy() || !self.front.is_empty() && quiet_since.elapsed() < QUIET {
+        while is_busy() || !self.listener.is_empty() && quiet_since.elapsed() < QUIET {
             if is_busy() {
                 quiet_since = Instant::now();
             }

@@ -22,28 +22,30 @@
 //! **Slow readers.** A round runs, and counts as a request in flight, only while the caller waits
 //! for it. An idle delete-range releases its request ids ([`DeleteRange::release_ids`]).
 
+mod fence;
+mod stream;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::reason::{Fault, Outcome, Reason, Retry};
-use coracle_proto::ring::Position;
+use coracle_proto::ring::{self, Position};
 use coracle_proto::shard_map::ShardId;
 use coracle_proto::token::{DeleteToken, Lane};
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
-use coracle_proto::{delete_range, limits, ring, v1};
+use coracle_proto::{delete_range, limits, v1};
 use coracle_raft::clock::HybridTime;
 use futures_util::stream::StreamExt;
 use prost::Message;
 
-use crate::request::admission::RequestContext;
-use crate::request::error;
-use crate::request::router::{IssuedId, Router, mismatched, open_keyspace};
-
-mod fence;
-mod stream;
+use super::context::RequestContext;
+use super::error::{self, mismatched};
+use super::request_ids::IssuedId;
+use super::router::Router;
+use super::shard_request::open_keyspace;
 
 pub use stream::{DeleteStream, IDLE_MAX, RELEASE_AFTER, open};
 
@@ -60,11 +62,11 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub struct DeleteRange {
     router: Arc<Router>,
     request: v1::DeleteRangeRequest,
-    call: RequestContext,
+    ctx: RequestContext,
     token: DeleteToken,
     /// Steps that may have been applied, with the lane as sent. Only an identical step may reuse a
     /// request id.
-    open: BTreeMap<u64, (Lane, IssuedId)>,
+    open_steps: BTreeMap<u64, (Lane, IssuedId)>,
     deleted: u64,
     /// Version of the last applied step.
     version: u64,
@@ -81,7 +83,7 @@ impl DeleteRange {
     pub async fn begin(
         router: Arc<Router>,
         request: v1::DeleteRangeRequest,
-        call: RequestContext,
+        ctx: RequestContext,
     ) -> Result<DeleteRange, Fault> {
         if !request.atomic && request.request_id.is_some() {
             let message =
@@ -89,19 +91,19 @@ impl DeleteRange {
             return Err(Fault::invalid("request_id", message));
         }
         // A node that is shutting down would not reach the second step.
-        router.admission().admit_part(request.encoded_len() as u64, call.origin)?;
-        let token = match initial_token(&router, &request, &call) {
+        router.admission().admit_part(request.encoded_len() as u64, ctx.origin)?;
+        let token = match initial_token(&router, &request, &ctx) {
             Err(Fault { reason: Reason::UnknownKeyspace | Reason::StaleRoute, .. }) => {
-                router.refresh(call.deadline).await;
-                initial_token(&router, &request, &call)?
+                router.refresh(ctx.deadline).await;
+                initial_token(&router, &request, &ctx)?
             }
             token => token?,
         };
         Ok(DeleteRange {
             router,
-            call,
+            ctx,
             token,
-            open: BTreeMap::new(),
+            open_steps: BTreeMap::new(),
             deleted: 0,
             version: 0,
             served: None,
@@ -128,11 +130,11 @@ impl DeleteRange {
         }
         // During shutdown the caller resumes on another node with its last token.
         let held = (self.request.encoded_len() + self.token_bytes()) as u64;
-        let _permit = self.router.admission().admit_part(held, self.call.origin)?;
-        let call = self.call.next_page();
+        let _permit = self.router.admission().admit_part(held, self.ctx.origin)?;
+        let ctx = self.ctx.next_page();
         if self.request.atomic && !self.token.is_done() {
             let operation = Operation::DeleteRange(self.request.clone());
-            let answer = self.router.execute(operation, &call).await;
+            let answer = self.router.execute(operation, &ctx).await;
             self.done = true;
             return match answer? {
                 Answer::DeleteRange(answer) => Ok(Some(answer)),
@@ -140,7 +142,7 @@ impl DeleteRange {
             };
         }
         if self.token.version == 0 && !self.token.is_done() {
-            self.token.version = fence::fix(&self.router, &self.token, &call).await?;
+            self.token.version = fence::fix(&self.router, &self.token, &ctx).await?;
             let first = self.progress();
             // The caller must have the token before anything is deleted under its version.
             self.done = true;
@@ -153,11 +155,11 @@ impl DeleteRange {
             return Err(Fault::new(Reason::ClockOutOfBound, message));
         }
         loop {
-            let round = self.round(&call).await?;
+            let round = self.round(&ctx).await?;
             let Some(failed) = round else { break };
             let asked = Duration::from_millis(failed.retry_after_ms);
             let pause = if asked.is_zero() { PAUSE } else { asked };
-            if pause >= call.remaining() {
+            if pause >= ctx.remaining() {
                 return Err(failed);
             }
             tokio::time::sleep(pause).await;
@@ -168,7 +170,7 @@ impl DeleteRange {
     /// Releases the request ids held between rounds. A step that may have been applied is repeated
     /// under a new id, which affects only the count.
     pub fn release_ids(&mut self) {
-        self.open.clear();
+        self.open_steps.clear();
     }
 
     fn token_bytes(&self) -> usize {
@@ -190,7 +192,7 @@ impl DeleteRange {
     }
 
     /// Runs one step on each active arc. Returns the last error if no step was applied.
-    async fn round(&mut self, call: &RequestContext) -> Result<Option<Fault>, Fault> {
+    async fn round(&mut self, ctx: &RequestContext) -> Result<Option<Fault>, Fault> {
         let token = &mut self.token;
         let map = self.router.current_map()?;
         while token.lanes.len() < LANE_CONCURRENCY
@@ -205,12 +207,12 @@ impl DeleteRange {
         let mut steps = Vec::new();
         for lane in &token.lanes {
             let start = lane.arc.start().0;
-            let same = self.open.get(&start).is_some_and(|(sent, _)| sent == lane);
+            let same = self.open_steps.get(&start).is_some_and(|(sent, _)| sent == lane);
             if !same {
                 let shard = map.locate(lane.arc.start()).id;
-                self.open.insert(start, (lane.clone(), self.router.ids().issue(shard)));
+                self.open_steps.insert(start, (lane.clone(), self.router.ids().issue(shard)));
             }
-            let (lane, issued) = &self.open[&start];
+            let (lane, issued) = &self.open_steps[&start];
             let only = DeleteToken { lanes: vec![lane.clone()], rest: None, ..token.clone() };
             steps.push((
                 start,
@@ -225,13 +227,14 @@ impl DeleteRange {
         }
         let router = &self.router;
         let ask = |(start, request): (u64, v1::DeleteRangeRequest)| async move {
-            (start, router.execute(Operation::DeleteRange(request), call).await)
+            (start, router.execute(Operation::DeleteRange(request), ctx).await)
         };
         let answers: Vec<_> = futures_util::stream::iter(steps.into_iter().map(ask))
             .buffer_unordered(LANE_CONCURRENCY)
             .collect()
             .await;
-        // Check all steps first: a permanent error returns before the remaining responses are handled.
+        // Check all steps first: a permanent error returns before the remaining responses are
+        // handled.
         self.may_have_deleted |= answers
             .iter()
             .any(|(_, answer)| !matches!(answer, Err(Fault { outcome: Outcome::NotApplied, .. })));
@@ -252,7 +255,7 @@ impl DeleteRange {
     /// Advances a lane past an applied step.
     fn record_step(&mut self, start: u64, step: v1::DeleteRangeResponse) -> Result<(), Fault> {
         let left = DeleteToken::decode(&step.resume_token).map_err(|_| mismatched())?;
-        let sent = self.open.remove(&start).map(|(lane, _)| lane);
+        let sent = self.open_steps.remove(&start).map(|(lane, _)| lane);
         self.deleted += step.deleted;
         (self.version, self.served) = (step.version, step.served);
         self.steps.extend(step.served);
@@ -268,7 +271,7 @@ impl DeleteRange {
     fn check_retryable(&mut self, start: u64, fault: Fault) -> Result<Fault, Fault> {
         if fault.reason == Reason::RetryWindowPassed {
             // Whatever the outcome, the remaining keys are deleted under a new id.
-            self.open.remove(&start);
+            self.open_steps.remove(&start);
             return Ok(fault);
         }
         match fault.retry() {
@@ -283,10 +286,10 @@ impl DeleteRange {
 fn initial_token(
     router: &Router,
     request: &v1::DeleteRangeRequest,
-    call: &RequestContext,
+    ctx: &RequestContext,
 ) -> Result<DeleteToken, Fault> {
     let map = router.current_map()?;
-    let keyspace = open_keyspace(&map, &request.keyspace, call.origin)?;
+    let keyspace = open_keyspace(&map, &request.keyspace, ctx.origin)?;
     let Some(asked) = delete_range::read(&map, keyspace, request)? else {
         return Ok(DeleteToken { rest: None, ..DeleteToken::begin(request, keyspace.id) });
     };

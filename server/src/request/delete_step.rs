@@ -6,16 +6,15 @@
 //! not be fresh: apply handles concurrent writes, and the group's queue bounds their number.
 
 use bytes::Bytes;
-use coracle_proto::delete_range;
 use coracle_proto::limits::{
     DELETE_RANGE_EXAMINED_BYTES_MAX, DELETE_RANGE_EXAMINED_MAX, DELETE_RANGE_KEYS_MAX,
     DELETE_RANGE_STEP_KEYS,
 };
-use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::reason::{Fault, Reason, metadata};
 use coracle_proto::ring::{Arc, Position};
 use coracle_proto::shard_map::{Keyspace, ShardMap};
 use coracle_proto::token::DeleteToken;
-use coracle_proto::v1;
+use coracle_proto::{delete_range, v1};
 use coracle_raft::apply;
 use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::{self, Change, DeleteRange, KeyHashing, NO_FENCE};
@@ -26,9 +25,8 @@ use coracle_storage::state::value::Value;
 use coracle_storage::state::{View, key};
 use tokio::time::Instant;
 
-use crate::request::error::ServeError;
-use crate::request::response::range_too_large;
-use crate::request::shard_request::required_id;
+use super::error::ServeError;
+use super::request_ids::required_id;
 
 /// Stored versions examined after which a step ends, for deleted and live keys alike. The same as
 /// for a scan page.
@@ -279,4 +277,9 @@ fn damaged(physical: &[u8]) -> StorageError {
         offset: 0,
         why: format!("cannot decode a stored version with a key of {} bytes", physical.len()),
     }
+}
+
+/// Builds the error for an atomic delete-range over too much data. Nothing was deleted.
+pub(crate) fn range_too_large(limit: &str, max: u64, message: String) -> Fault {
+    Fault::new(Reason::TooLarge, message).with(metadata::LIMIT, limit).with(metadata::MAX, max)
 }

@@ -1,5 +1,5 @@
-//! Converts group errors into API errors with reason, outcome and metadata. [`crate::request::router`]
-//! decides about retries.
+//! Converts group errors into API errors with reason, outcome and metadata.
+//! [`crate::request::router`] decides about retries.
 
 use std::time::Duration;
 
@@ -17,15 +17,19 @@ const CLOCK_RETRY: Duration = Duration::from_millis(250);
 
 /// A leader hint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LeaderHint {
+pub(crate) struct LeaderHint {
     /// Its node.
-    pub node: NodeId,
+    pub(crate) node: NodeId,
     /// The term in which it leads.
-    pub term: u64,
+    pub(crate) term: u64,
 }
 
 /// Builds a `NOT_LEADER` error, with the leader and its address if known.
-pub fn not_leader(map: Option<&ShardMap>, shard: ShardId, leader: Option<LeaderHint>) -> Fault {
+pub(crate) fn not_leader(
+    map: Option<&ShardMap>,
+    shard: ShardId,
+    leader: Option<LeaderHint>,
+) -> Fault {
     let fault =
         with_shard(Fault::new(Reason::NotLeader, "this node does not lead the shard"), map, shard);
     let Some(leader) = leader else { return fault };
@@ -39,20 +43,20 @@ pub fn not_leader(map: Option<&ShardMap>, shard: ShardId, leader: Option<LeaderH
 }
 
 /// Extracts the leader hint from a `NOT_LEADER` error.
-pub fn leader_of(fault: &Fault) -> Option<LeaderHint> {
+pub(crate) fn leader_of(fault: &Fault) -> Option<LeaderHint> {
     let node = NodeId(fault.number(metadata::LEADER_NODE)?);
     Some(LeaderHint { node, term: fault.number(metadata::LEADER_TERM)? })
 }
 
 /// Builds the error for a shard whose leader cannot be found.
-pub fn no_quorum(map: Option<&ShardMap>, shard: ShardId) -> Fault {
+pub(crate) fn no_quorum(map: Option<&ShardMap>, shard: ShardId) -> Fault {
     let message = "the shard has no leader, or its leader cannot reach a majority";
     with_shard(Fault::new(Reason::NoQuorum, message), map, shard).with_retry_after(NO_QUORUM_RETRY)
 }
 
 /// Builds a `STALE_ROUTE` error. The epoch comes from the local replica's `descriptor` if given,
 /// otherwise from the shard map.
-pub fn stale_route(
+pub(crate) fn stale_route(
     map: Option<&ShardMap>,
     shard: ShardId,
     descriptor: Option<&Descriptor>,
@@ -66,20 +70,20 @@ pub fn stale_route(
 }
 
 /// Builds the error for a deadline that passed before anything was proposed or read.
-pub fn expired() -> Fault {
+pub(crate) fn expired() -> Fault {
     let message = "the deadline passed before anything was proposed or read";
     Fault::new(Reason::DeadlineNotApplied, message)
 }
 
 /// Builds the error for a write that may have been applied.
-pub fn unknown(why: impl std::fmt::Display) -> Fault {
+pub(crate) fn unknown(why: impl std::fmt::Display) -> Fault {
     let message = format!("the write may have been applied, retry with the same request id: {why}");
     Fault::new(Reason::OutcomeUnknown, message)
 }
 
 /// Converts a local group's error. The node and term in `leader` must come from one status reading:
 /// all nodes would trust a mismatched pair for a whole term.
-pub fn from_group(
+pub(crate) fn from_group(
     map: Option<&ShardMap>,
     shard: ShardId,
     leader: Option<LeaderHint>,
@@ -175,6 +179,12 @@ fn with_shard(fault: Fault, map: Option<&ShardMap>, shard: ShardId) -> Fault {
         Some(shard) => fault.with(metadata::EPOCH, shard.epoch),
         None => fault,
     }
+}
+
+/// Builds the error for a peer's response of the wrong kind.
+pub(crate) fn mismatched() -> Fault {
+    Fault::new(Reason::Internal, "the response does not match the request")
+        .with_outcome(Outcome::Unknown)
 }
 
 #[cfg(test)]

@@ -4,16 +4,15 @@
 use std::sync::Arc;
 
 use coracle_proto::reason::Fault;
-use coracle_proto::ring;
 use coracle_proto::shard_map::{Shard, ShardMap};
-use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
+use coracle_proto::{ring, v1};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
-use crate::request::admission::RequestContext;
-use crate::request::error;
-use crate::request::router::{Router, mismatched};
+use super::context::RequestContext;
+use super::error::{self, mismatched};
+use super::router::Router;
 
 /// Maximum concurrent shard requests.
 pub(crate) const FAN_OUT_MAX: usize = 32;
@@ -25,11 +24,11 @@ pub(crate) type ShardVersion = (u64, v1::FixVersionResponse);
 pub(crate) async fn fix(
     router: &Arc<Router>,
     requests: Vec<v1::FixVersionRequest>,
-    call: &RequestContext,
+    ctx: &RequestContext,
 ) -> Result<Vec<ShardVersion>, Fault> {
     let ask = |request: v1::FixVersionRequest| async move {
         let shard = request.route.map_or(0, |route| route.shard);
-        match router.execute(Operation::FixVersion(request), call).await? {
+        match router.execute(Operation::FixVersion(request), ctx).await? {
             Answer::FixVersion(fixed) => Ok((shard, fixed)),
             _ => Err(mismatched()),
         }
@@ -45,12 +44,12 @@ pub(crate) async fn fix(
 pub(crate) async fn fix_on_ring(
     router: &Arc<Router>,
     request: impl Fn(&ShardMap, &Shard) -> v1::FixVersionRequest,
-    call: &RequestContext,
+    ctx: &RequestContext,
 ) -> Result<Vec<ShardVersion>, Fault> {
     let map = router.current_map()?;
     let route = |shard: &Shard| Some(v1::Route { shard: shard.id.0, shard_epoch: 0 });
     let ask = |shard| v1::FixVersionRequest { route: route(shard), ..request(&map, shard) };
-    let fixed = fix(router, map.shards().iter().map(ask).collect(), call).await?;
+    let fixed = fix(router, map.shards().iter().map(ask).collect(), ctx).await?;
     let arcs: Option<Vec<_>> =
         fixed.iter().map(|(_, fixed)| ring::Arc::new(fixed.start, fixed.end)).collect();
     let tiled = arcs.is_some_and(|arcs| ring::check_tiling(arcs).is_ok());

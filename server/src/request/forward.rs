@@ -10,12 +10,12 @@ use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use prost::Message;
 
+use super::context::RequestContext;
+use super::error::{self, LeaderHint};
+use super::response;
+use super::router::{ForwardError, Router};
+use super::target::leader_in;
 use crate::metrics::Stage;
-use crate::request::admission::RequestContext;
-use crate::request::error::{self, LeaderHint};
-use crate::request::response;
-use crate::request::router::{ForwardError, Router};
-use crate::request::target::leader_in;
 
 /// Time reserved for the response of a forwarded request to travel back.
 const FORWARD_MARGIN: Duration = Duration::from_millis(10);
@@ -32,15 +32,15 @@ impl Router {
         to: NodeId,
         operation: Operation,
         shard: ShardId,
-        call: &RequestContext,
+        ctx: &RequestContext,
     ) -> Result<Answer, Fault> {
-        let left = call.remaining().min(FORWARD_MAX);
+        let left = ctx.remaining().min(FORWARD_MAX);
         let Some(timeout) = left.checked_sub(FORWARD_MARGIN).filter(|left| !left.is_zero()) else {
             self.stages.drop_late(Stage::Queue);
             return Err(error::expired());
         };
         let timeout_ms = (timeout.as_millis() as u64).max(1);
-        let (needs, operation) = (call.needs, Some(operation));
+        let (needs, operation) = (ctx.needs, Some(operation));
         let request = v1::PipelineRequest { id: 0, timeout_ms, needs, operation };
         self.parts.metrics.forwarded_requests.inc();
         let body = Bytes::from(request.encode_to_vec());

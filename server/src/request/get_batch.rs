@@ -11,13 +11,14 @@ use coracle_proto::v1::pipeline_request::Operation;
 use coracle_raft::group::Group;
 use tokio::time::Instant;
 
-use crate::request::admission::{Origin, Permit, RequestContext};
-use crate::request::router::{Router, value_bytes};
-use crate::request::shard_request::{self, Lookup, ReadConsistency, ShardOp};
-use crate::request::trace::{RequestTrace, TraceStep};
-
-/// Maximum gets per batch. More would delay the first ones and leave other threads idle.
-pub(crate) const GET_BATCH_MAX: usize = 64;
+use super::admission::Permit;
+use super::consistency::{Lookup, ReadConsistency};
+use super::context::{Origin, RequestContext};
+use super::read::GET_BATCH_MAX;
+use super::response::value_bytes;
+use super::router::Router;
+use super::shard_request::{self, ShardOp};
+use super::trace::{RequestTrace, TraceStep};
 
 /// Gets of one shard and keyspace, at least two.
 pub(crate) struct GetBatch {
@@ -32,7 +33,7 @@ pub(crate) struct GetBatch {
 impl GetBatch {
     fn new(group: Arc<Group>, shard: ShardId, keyspace: KeyspaceId) -> GetBatch {
         let lookup =
-            Lookup { keys: Vec::new(), freshness: ReadConsistency::Newest { expiry_from: 0 } };
+            Lookup { keys: Vec::new(), consistency: ReadConsistency::Newest { expiry_from: 0 } };
         GetBatch { group, shard, keyspace, lookup, indexes: Vec::new() }
     }
 }
@@ -54,13 +55,13 @@ impl Router {
             else {
                 continue;
             };
-            let Ok(plan) = shard_request::plan(&map, operation, origin) else { continue };
-            let ShardOp::Get(lookup) = plan.task else { continue };
+            let Ok(request) = shard_request::resolve(&map, operation, origin) else { continue };
+            let ShardOp::Get(lookup) = request.op else { continue };
             let led_here = || {
-                let group = self.parts.host.group(plan.shard).filter(|group| group.leads())?;
-                Some(GetBatch::new(group, plan.shard, plan.keyspace))
+                let group = self.parts.host.group(request.shard).filter(|group| group.leads())?;
+                Some(GetBatch::new(group, request.shard, request.keyspace))
             };
-            let gets = gathered.entry((plan.shard, plan.keyspace)).or_insert_with(led_here);
+            let gets = gathered.entry((request.shard, request.keyspace)).or_insert_with(led_here);
             let Some(some) = gets else { continue };
             some.lookup.keys.extend(lookup.keys);
             some.indexes.push(index);
@@ -79,19 +80,19 @@ impl Router {
         &self,
         gets: &GetBatch,
         bytes: u64,
-        call: &RequestContext,
+        ctx: &RequestContext,
     ) -> Option<(Vec<v1::GetResponse>, Permit)> {
         let began = Instant::now();
         let count = gets.indexes.len();
         let mut permit = self.parts.admission.admit_all(count, bytes).ok()?;
-        let found = self.look_up(&gets.group, gets.keyspace, &gets.lookup, call.deadline);
+        let found = self.look_up(&gets.group, gets.keyspace, &gets.lookup, ctx.deadline);
         let (entries, served) = found.await.ok()?;
         permit.charge(entries.iter().map(value_bytes).sum::<usize>() as u64).ok()?;
         self.parts.loads.count(gets.shard, count as u64, 0);
         let mut trace = RequestTrace::default();
         trace.add(TraceStep::Read, began.elapsed());
         let (_, first) = &gets.lookup.keys[0];
-        self.log_if_slow("get", began, None, first.len(), call, &trace);
+        self.log_if_slow("get", began, None, first.len(), ctx, &trace);
         let answer = |entry| v1::GetResponse { entry, served: Some(served) };
         Some((entries.into_iter().map(answer).collect(), permit))
     }

@@ -1,13 +1,14 @@
 //! Executes a request on a local replica: checks the write gate, calls the group, and builds the
 //! response.
 
-use coracle_proto::limits;
-use coracle_proto::reason::{Fault, Reason, metadata};
+use std::time::Duration;
+
+use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{KeyspaceId, ShardId, ShardMap};
-use coracle_proto::v1;
 use coracle_proto::v1::pipeline_response::Result as Answer;
+use coracle_proto::{limits, v1};
 use coracle_raft::apply::Reply;
-use coracle_raft::apply::history::Pin;
+use coracle_raft::apply::history::{PIN_MS_MAX, PINS_MAX, Pin, PinOutcome};
 use coracle_raft::clock::HybridTime;
 use coracle_raft::command::{self, Change};
 use coracle_raft::error::GroupError;
@@ -15,118 +16,74 @@ use coracle_raft::group::Group;
 use coracle_raft::types::Position;
 use tokio::time::Instant;
 
+use super::consistency::{Lookup, ReadConsistency};
+use super::context::RequestContext;
+use super::error::{self, ServeError};
+use super::router::Router;
+use super::scan_page::{self, PageSpec};
+use super::shard_request::{ShardOp, ShardRequest};
+use super::target::leader_in;
+use super::trace::{RequestTrace, TraceStep};
+use super::{delete_step, read, response};
 use crate::metrics::{ReadServed, Stage};
-use crate::request::admission::RequestContext;
-use crate::request::error::{self, ServeError};
-use crate::request::router::Router;
-use crate::request::scan_page::PageSpec;
-use crate::request::shard_request::{Lookup, ReadConsistency, ShardOp, ShardRequest};
-use crate::request::target::leader_in;
-use crate::request::trace::{RequestTrace, TraceStep};
-use crate::request::{delete_step, pin, read, response, scan_page};
+
+/// Retry delay when a group is at its pin limit; pins expire continually.
+const PIN_LIMIT_RETRY: Duration = Duration::from_secs(1);
 
 impl Router {
-    /// Serves a request on a local replica.
-    pub(super) async fn serve(
+    /// Serves a request on a local replica, and traces a failed attempt.
+    pub(super) async fn serve_local(
         &self,
         map: &ShardMap,
         group: &Group,
-        plan: ShardRequest,
-        call: &RequestContext,
+        request: ShardRequest,
+        ctx: &RequestContext,
         trace: &mut RequestTrace,
     ) -> Result<Answer, Fault> {
-        let (began, deadline) = (Instant::now(), call.deadline);
-        let to_fault = |refusal: ServeError| self.refused(map, plan.shard, group, refusal);
-        match plan.task {
+        let began = Instant::now();
+        let served = self.serve(map, group, request, ctx, trace).await;
+        if served.is_err() {
+            trace.add(TraceStep::Tried, began.elapsed());
+        }
+        served
+    }
+
+    async fn serve(
+        &self,
+        map: &ShardMap,
+        group: &Group,
+        request: ShardRequest,
+        ctx: &RequestContext,
+        trace: &mut RequestTrace,
+    ) -> Result<Answer, Fault> {
+        let (began, deadline) = (Instant::now(), ctx.deadline);
+        let to_fault = |refusal: ServeError| self.refused(map, request.shard, group, refusal);
+        match request.op {
             ShardOp::Get(lookup) => {
-                let found = self.look_up(group, plan.keyspace, &lookup, deadline);
+                let found = self.look_up(group, request.keyspace, &lookup, deadline);
                 let (mut entries, served) = found.await.map_err(to_fault)?;
-                self.parts.loads.count(plan.shard, 1, 0);
+                self.parts.loads.count(request.shard, 1, 0);
                 trace.add(TraceStep::Read, began.elapsed());
                 let (entry, served) = (entries.pop().flatten(), Some(served));
                 Ok(Answer::Get(v1::GetResponse { entry, served }))
             }
             ShardOp::BatchGet(lookup) => {
-                let found = self.look_up(group, plan.keyspace, &lookup, deadline);
+                let found = self.look_up(group, request.keyspace, &lookup, deadline);
                 let (entries, served) = found.await.map_err(to_fault)?;
-                self.parts.loads.count(plan.shard, entries.len() as u64, 0);
+                self.parts.loads.count(request.shard, entries.len() as u64, 0);
                 trace.add(TraceStep::Read, began.elapsed());
                 let item = |entry| v1::BatchGetItem { entry, served: Some(served) };
                 let items = entries.into_iter().map(item).collect();
                 Ok(Answer::BatchGet(v1::BatchGetResponse { items }))
             }
-            ShardOp::UnroutedWrite { request, answer } => {
-                self.parts.gate.check(plan.shard, only_deletes(&request))?;
-                let reply = self.write(group, plan.shard, request, deadline, trace);
+            ShardOp::Write { write, kind } => {
+                self.parts.gate.check(request.shard, only_deletes(&write))?;
+                let reply = self.write(group, request.shard, write, deadline, trace);
                 let reply = reply.await.map_err(to_fault)?;
                 let served = self.served(group, Position::default(), true);
-                response::write_response(reply, answer, served, map)
+                response::write_response(reply, kind, served, map)
             }
-            _ => Box::pin(self.serve_uncommon(map, group, plan, call, trace)).await,
-        }
-    }
-
-    /// Serves the less common request types, in a separate boxed future: see [`Router::execute`].
-    async fn serve_uncommon(
-        &self,
-        map: &ShardMap,
-        group: &Group,
-        plan: ShardRequest,
-        call: &RequestContext,
-        trace: &mut RequestTrace,
-    ) -> Result<Answer, Fault> {
-        let (began, deadline) = (Instant::now(), call.deadline);
-        let to_fault = |refusal: ServeError| self.refused(map, plan.shard, group, refusal);
-        match plan.task {
-            ShardOp::Get(_) | ShardOp::BatchGet(_) | ShardOp::UnroutedWrite { .. } => {
-                unreachable!("handled by the caller")
-            }
-            ShardOp::DeleteRange(spec) => {
-                self.parts.gate.check(plan.shard, true)?;
-                let next = delete_step::step(group, &spec, plan.epoch, deadline)
-                    .await
-                    .map_err(to_fault)?;
-                trace.add(TraceStep::Read, began.elapsed());
-                let reply = match next {
-                    delete_step::PreparedStep::Decided(reply) => reply,
-                    delete_step::PreparedStep::Propose(request) => {
-                        let reply = self.write(group, plan.shard, request, deadline, trace);
-                        reply.await.map_err(to_fault)?
-                    }
-                };
-                let served = self.served(group, Position::default(), true);
-                response::range_deleted(reply, &spec, served, map)
-            }
-            ShardOp::Page(spec) => {
-                let page =
-                    scan_page::read_page(group, &spec, None, plan.epoch, plan.position, deadline)
-                        .await;
-                let (page, at) = page.map_err(to_fault)?;
-                self.parts.loads.count(plan.shard, PageSpec::keys(&page), 0);
-                self.stages.observe(Stage::Read, began.elapsed());
-                trace.add(TraceStep::Read, began.elapsed());
-                Ok(Answer::Scan(spec.response(page, self.served(group, at, group.leads()))))
-            }
-            ShardOp::Fix(spec) => {
-                let fixed = scan_page::fix_version(group, &spec, plan.epoch, deadline).await;
-                let (fixed, page, at) = fixed.map_err(to_fault)?;
-                let served = self.served(group, at, group.leads());
-                let page = spec.page.zip(page).map(|(spec, page)| {
-                    self.parts.loads.count(plan.shard, PageSpec::keys(&page), 0);
-                    Box::new(spec.response(page, served))
-                });
-                self.stages.observe(Stage::Read, began.elapsed());
-                trace.add(TraceStep::Read, began.elapsed());
-                let served = Some(served);
-                Ok(Answer::FixVersion(v1::FixVersionResponse { served, page, ..fixed }))
-            }
-            ShardOp::Pin { version, until_ms } => {
-                let pin = Pin { keyspace: plan.keyspace.0, version, until_ms };
-                let until_ms = pin::pin_version(group, pin, plan.epoch, deadline).await;
-                let until_ms = until_ms.map_err(to_fault)?;
-                let served = Some(self.served(group, Position::default(), true));
-                Ok(Answer::PinVersion(v1::PinVersionResponse { until_ms, served }))
-            }
+            _ => Box::pin(self.serve_uncommon(map, group, request, ctx, trace)).await,
         }
     }
 
@@ -135,12 +92,12 @@ impl Router {
         &self,
         group: &Group,
         shard: ShardId,
-        request: command::Write,
+        write: command::Write,
         deadline: Instant,
         trace: &mut RequestTrace,
     ) -> Result<Reply, ServeError> {
-        self.parts.loads.count(shard, 0, request.operations.len() as u64);
-        let written = group.write(request, deadline).await?;
+        self.parts.loads.count(shard, 0, write.operations.len() as u64);
+        let written = group.write(write, deadline).await?;
         trace.add(TraceStep::Queue, written.queued);
         trace.add(TraceStep::Replicate, written.replicated);
         Ok(written.reply)
@@ -166,7 +123,7 @@ impl Router {
         served.staleness_ms = match found.age {
             Some(age) => u64::try_from(age.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX),
             None => {
-                match lookup.freshness {
+                match lookup.consistency {
                     ReadConsistency::Any => self.reads.count(ReadServed::Any, 1),
                     _ => self.reads.count(ReadServed::Session, 1),
                 }
@@ -179,29 +136,81 @@ impl Router {
         Ok((entries.collect(), served))
     }
 
+    /// Serves the less common request types, in a separate boxed future: see [`Router::execute`].
+    async fn serve_uncommon(
+        &self,
+        map: &ShardMap,
+        group: &Group,
+        request: ShardRequest,
+        ctx: &RequestContext,
+        trace: &mut RequestTrace,
+    ) -> Result<Answer, Fault> {
+        let (began, deadline) = (Instant::now(), ctx.deadline);
+        let to_fault = |refusal: ServeError| self.refused(map, request.shard, group, refusal);
+        match request.op {
+            ShardOp::Get(_) | ShardOp::BatchGet(_) | ShardOp::Write { .. } => {
+                unreachable!("handled by the caller")
+            }
+            ShardOp::DeleteRange(spec) => {
+                self.parts.gate.check(request.shard, true)?;
+                let next = delete_step::step(group, &spec, request.epoch, deadline)
+                    .await
+                    .map_err(to_fault)?;
+                trace.add(TraceStep::Read, began.elapsed());
+                let reply = match next {
+                    delete_step::PreparedStep::Decided(reply) => reply,
+                    delete_step::PreparedStep::Propose(write) => {
+                        let reply = self.write(group, request.shard, write, deadline, trace);
+                        reply.await.map_err(to_fault)?
+                    }
+                };
+                let served = self.served(group, Position::default(), true);
+                response::range_deleted(reply, &spec, served, map)
+            }
+            ShardOp::Page(spec) => {
+                let page = scan_page::read_page(
+                    group,
+                    &spec,
+                    None,
+                    request.epoch,
+                    request.position,
+                    deadline,
+                )
+                .await;
+                let (page, at) = page.map_err(to_fault)?;
+                self.parts.loads.count(request.shard, PageSpec::keys(&page), 0);
+                self.stages.observe(Stage::Read, began.elapsed());
+                trace.add(TraceStep::Read, began.elapsed());
+                Ok(Answer::Scan(spec.response(page, self.served(group, at, group.leads()))))
+            }
+            ShardOp::Fix(spec) => {
+                let fixed = scan_page::fix_version(group, &spec, request.epoch, deadline).await;
+                let (fixed, page, at) = fixed.map_err(to_fault)?;
+                let served = self.served(group, at, group.leads());
+                let page = spec.page.zip(page).map(|(spec, page)| {
+                    self.parts.loads.count(request.shard, PageSpec::keys(&page), 0);
+                    Box::new(spec.response(page, served))
+                });
+                self.stages.observe(Stage::Read, began.elapsed());
+                trace.add(TraceStep::Read, began.elapsed());
+                let served = Some(served);
+                Ok(Answer::FixVersion(v1::FixVersionResponse { served, page, ..fixed }))
+            }
+            ShardOp::Pin { version, until_ms } => {
+                let pin = Pin { keyspace: request.keyspace.0, version, until_ms };
+                let until_ms = pin_version(group, pin, request.epoch, deadline).await;
+                let until_ms = until_ms.map_err(to_fault)?;
+                let served = Some(self.served(group, Position::default(), true));
+                Ok(Answer::PinVersion(v1::PinVersionResponse { until_ms, served }))
+            }
+        }
+    }
+
     /// Converts a local replica's error, adding its leader hint.
     fn refused(&self, map: &ShardMap, shard: ShardId, group: &Group, refusal: ServeError) -> Fault {
         let leader = leader_in(&group.status()).filter(|leader| leader.node != self.parts.node);
         let refused = refusal.fault(Some(map), shard, leader);
         if group.leads() { refused } else { defer_to_leader(Some(map), shard, refused) }
-    }
-
-    /// Returns whether this node leads the shard but cannot reach a quorum.
-    pub(super) fn leads_without_quorum(&self, shard: Option<ShardId>) -> bool {
-        let group = shard.and_then(|shard| self.parts.host.group(shard));
-        group.is_some_and(|group| group.leads_without_quorum())
-    }
-
-    /// Finalizes an error: if retries found no leader, `NOT_LEADER` becomes `NO_QUORUM`.
-    pub(super) fn final_error(&self, fault: Fault, retried: bool) -> Fault {
-        let nowhere = fault.reason == Reason::NotLeader && error::leader_of(&fault).is_none();
-        match fault.number(metadata::SHARD) {
-            Some(shard) if nowhere && retried => {
-                let map = self.parts.map.current();
-                error::no_quorum(map.as_deref(), ShardId(shard)).with_outcome(fault.outcome)
-            }
-            _ => fault,
-        }
     }
 
     /// Builds the response metadata for the log position `at`.
@@ -222,8 +231,42 @@ impl Router {
     }
 }
 
-/// Turns a follower's storage failure (corruption, I/O error, no file descriptor) into `TOO_STALE`, so
-/// that the request is retried on the leader.
+/// Pins a version on the shard's leader. Returns the pin's expiry time.
+async fn pin_version(
+    group: &Group,
+    pin: Pin,
+    epoch: u64,
+    deadline: Instant,
+) -> Result<u64, ServeError> {
+    let descriptor = group.descriptor();
+    let meant = descriptor.as_ref().filter(|known| epoch == 0 || epoch == known.epoch);
+    if meant.is_none_or(|known| known.arc.is_none()) {
+        return Err(ServeError::Stale(descriptor));
+    }
+    let pinned = tokio::time::timeout_at(deadline, group.pin(pin)).await;
+    match pinned.unwrap_or(Err(GroupError::Expired)) {
+        Ok(PinOutcome::Held { until_ms }) => Ok(until_ms),
+        Ok(PinOutcome::Gone { oldest }) => Err(ServeError::Gone { oldest }),
+        Ok(PinOutcome::Full) => {
+            let message = format!("the shard is at its limit of {PINS_MAX} pinned versions");
+            let fault = Fault::new(Reason::Overloaded, message);
+            Err(fault.with_retry_after(PIN_LIMIT_RETRY).into())
+        }
+        Ok(PinOutcome::OutOfRange) => {
+            let message = format!(
+                "a pin must end in the future, at most {PIN_MS_MAX} ms from now and from its \
+                 version"
+            );
+            Err(Fault::invalid("until_ms", message).into())
+        }
+        // Pinning is idempotent, so a retry is safe.
+        Err(GroupError::Unknown(_)) => Err(GroupError::TooStale.into()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Turns a follower's storage failure (corruption, I/O error, no file descriptor) into `TOO_STALE`,
+/// so that the request is retried on the leader.
 fn defer_to_leader(map: Option<&ShardMap>, shard: ShardId, refused: Fault) -> Fault {
     if !matches!(refused.reason, Reason::Corruption | Reason::Internal) {
         return refused;
@@ -232,9 +275,9 @@ fn defer_to_leader(map: Option<&ShardMap>, shard: ShardId, refused: Fault) -> Fa
     Fault { message: refused.message, ..elsewhere }
 }
 
-fn only_deletes(request: &command::Write) -> bool {
+fn only_deletes(write: &command::Write) -> bool {
     let deletes = |change: &Change| matches!(change, Change::Delete | Change::Check);
-    request.operations.iter().all(|operation| deletes(&operation.change))
+    write.operations.iter().all(|operation| deletes(&operation.change))
 }
 
 #[cfg(test)]

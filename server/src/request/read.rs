@@ -22,13 +22,15 @@ use coracle_storage::Mutant;
 use coracle_storage::state::Versioned;
 use tokio::time::Instant;
 
-use crate::request::error::ServeError;
-use crate::request::get_batch::GET_BATCH_MAX;
-use crate::request::shard_request::{Lookup, ReadConsistency};
+use super::consistency::{Lookup, ReadConsistency};
+use super::error::ServeError;
 
 /// Time for a follower to reach the session mark before the read goes to the leader: a few
 /// heartbeats, which carry the commit index.
 const CATCH_UP_MAX: Duration = Duration::from_millis(250);
+
+/// Maximum gets per batch. More would delay the first ones and leave other threads idle.
+pub(crate) const GET_BATCH_MAX: usize = 64;
 
 /// Maximum keys for a cached read: one full batch of gets. Each key blocks other reads for about a
 /// microsecond. Larger reads use a view directly.
@@ -86,7 +88,7 @@ async fn look_up_once(
     deadline: Instant,
 ) -> Result<ReadResult, ServeError> {
     let query = KeyQuery { keyspace, keys: Arc::new(lookup.keys.clone()) };
-    match lookup.freshness.clone() {
+    match lookup.consistency.clone() {
         ReadConsistency::Newest { expiry_from } => {
             newest(group, query, expiry_from, deadline).await
         }
@@ -96,15 +98,15 @@ async fn look_up_once(
 
 /// Serves all reads other than linearizable ones. Boxed: see [`Router::execute`].
 ///
-/// [`Router::execute`]: crate::router::Router::execute
+/// [`Router::execute`]: super::router::Router::execute
 async fn look_up_relaxed(
     group: &Group,
     query: KeyQuery,
-    freshness: ReadConsistency,
+    consistency: ReadConsistency,
     now_ms: u64,
     deadline: Instant,
 ) -> Result<ReadResult, ServeError> {
-    match freshness {
+    match consistency {
         ReadConsistency::Any => {
             let look = move |state: &ReadView| query.read(state, u64::MAX);
             let mut found = group.read_local(0, deadline, look).await??;
@@ -149,7 +151,7 @@ async fn look_up_relaxed(
                 false => newest(group, query, 0, deadline).await,
             }
         }
-        ReadConsistency::Location(version) => {
+        ReadConsistency::AtVersion(version) => {
             let mut found = query.read_at(group, Some(version), deadline).await?;
             found.drop_absent(version);
             found.judged_at = version;
@@ -310,13 +312,14 @@ impl ReadResult {
         expiries.map(|found| found.expires_at_version).filter(|expiry| *expiry > past).min()
     }
 
-    /// Evaluates expiry locally if the result is certain; otherwise changes nothing and returns false.
+    /// Evaluates expiry locally if the result is certain; otherwise changes nothing and returns
+    /// false.
     ///
     /// An entry has expired once the group clock has passed its expiry. The session's version
-    /// (`expiry_from`) proves less: a lagging replica may lack the write that renewed the key. An entry
-    /// is live if it expires after `expiry_from` and after any possible leader timestamp: this clock and
-    /// the leader's may each be one bound off the median, and a reader can push a leader one bound
-    /// further. `now_ms` is 0 if this node's clock is out of bounds.
+    /// (`expiry_from`) proves less: a lagging replica may lack the write that renewed the key. An
+    /// entry is live if it expires after `expiry_from` and after any possible leader timestamp:
+    /// this clock and the leader's may each be one bound off the median, and a reader can push a
+    /// leader one bound further. `now_ms` is 0 if this node's clock is out of bounds.
     fn try_expire_locally(&mut self, expiry_from: u64, now_ms: u64) -> bool {
         let past = self.clock.max(expiry_from);
         let now = HybridTime::at_ms(now_ms).0.max(self.clock);

@@ -3,10 +3,12 @@
 
 use std::sync::Arc;
 
+use coracle_proto::reason::{Fault, Outcome, Reason};
 use coracle_proto::sequences::{OpenSequence, Sequences};
 use coracle_proto::shard_map::ShardId;
 use coracle_proto::v1;
 use coracle_raft::clock::Clock;
+use coracle_raft::command;
 use parking_lot::Mutex;
 
 /// Generator of request ids.
@@ -47,6 +49,19 @@ impl Drop for IssuedId {
     fn drop(&mut self) {
         self.ids.open.lock().close(&self.numbered);
     }
+}
+
+/// Converts a write's request id. The router has assigned one if it was missing.
+pub(crate) fn required_id(id: Option<&v1::RequestId>) -> Result<command::RequestId, Fault> {
+    let id = id.ok_or_else(|| {
+        Fault::new(Reason::Internal, "a write has no request id").with_outcome(Outcome::NotApplied)
+    })?;
+    Ok(command::RequestId {
+        client: id.client,
+        sequence: id.sequence,
+        created_ms: id.birth,
+        lowest_unanswered: id.lowest_unanswered,
+    })
 }
 
 #[cfg(test)]

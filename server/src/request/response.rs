@@ -13,9 +13,16 @@ use coracle_raft::apply;
 use coracle_raft::clock::HybridTime;
 use coracle_storage::state::Versioned;
 
-use crate::request::delete_step::RangeSpec;
-use crate::request::error;
-use crate::request::shard_request::WriteKind;
+use super::delete_step::{RangeSpec, range_too_large};
+use super::error;
+
+/// Response type of a write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WriteKind {
+    Put,
+    Delete,
+    Write,
+}
 
 /// Converts a stored entry to its wire form.
 pub(crate) fn entry(found: Versioned) -> v1::Entry {
@@ -35,7 +42,7 @@ fn decided(reply: &apply::Reply, served: v1::Served) -> v1::Served {
 /// Builds the response to a write, and completes `served` with its log position.
 pub(crate) fn write_response(
     reply: apply::Reply,
-    answer: WriteKind,
+    kind: WriteKind,
     served: v1::Served,
     map: &ShardMap,
 ) -> Result<Answer, Fault> {
@@ -46,8 +53,8 @@ pub(crate) fn write_response(
         refused => return Err(refusal(refused, map, served)),
     };
     let (at, served) = (served, Some(served));
-    Ok(match answer {
-        WriteKind::UnroutedWrite => {
+    Ok(match kind {
+        WriteKind::Write => {
             let results = operation_results(results);
             Answer::Write(v1::WriteResponse { applied, version, results, served })
         }
@@ -97,11 +104,6 @@ pub(crate) fn range_deleted(
         apply::Outcome::Applied { .. } | apply::Outcome::ConditionFailed { .. } => Err(reused_id()),
         refused => Err(refusal(refused, map, served)),
     }
-}
-
-/// Builds the error for an atomic delete-range over too much data. Nothing was deleted.
-pub(crate) fn range_too_large(limit: &str, max: u64, message: String) -> Fault {
-    Fault::new(Reason::TooLarge, message).with(metadata::LIMIT, limit).with(metadata::MAX, max)
 }
 
 fn reused_id() -> Fault {
@@ -227,7 +229,7 @@ fn page_bytes(page: &v1::ScanResponse) -> usize {
 }
 
 /// Returns the bytes that admission control counts for a response until it is sent.
-pub(crate) fn bytes(answer: &Answer) -> u64 {
+pub(crate) fn answer_bytes(answer: &Answer) -> u64 {
     let entry = value_bytes;
     let bytes = match answer {
         Answer::Get(answer) => entry(&answer.entry),
@@ -267,13 +269,12 @@ mod tests {
             .iter()
             .map(|result| (result.current.as_ref().map(|c| c.value.len()), result.value_left_out))
             .collect();
-        let converted =
+        let expected =
             [(Some(most - 1), false), (Some(0), true), (Some(1), false), (Some(0), true)];
-        assert_eq!(lengths[..4], converted);
+        assert_eq!(lengths[..4], expected);
         assert_eq!(lengths[4], (None, false));
-        let current = results[..4].iter().map(|result| result.current.as_ref().expect("told"));
-        let converted: Vec<_> =
-            current.map(|converted| (converted.version, converted.expires_at_ms)).collect();
+        let current = results[..4].iter().map(|result| result.current.as_ref().expect("an entry"));
+        let converted: Vec<_> = current.map(|entry| (entry.version, entry.expires_at_ms)).collect();
         assert_eq!(converted, [(7, 9); 4], "version and expiry are always present");
     }
 

@@ -1,5 +1,5 @@
-//! Routes a request: to a local replica, to another node, or back with an error. `shard_request` validates
-//! and locates it; `retry` decides about retries.
+//! Routes a request: to a local replica, to another node, or back with an error. `shard_request`
+//! validates and locates it; `retry` decides about retries.
 //!
 //! Only the node at which a request enters the cluster forwards and retries it, until its deadline
 //! and always with the same request id. The receiver never forwards it again, so stale shard maps
@@ -10,13 +10,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_proto::features;
-use coracle_proto::limits;
-use coracle_proto::reason::{Fault, Outcome, Reason, metadata};
+use coracle_proto::reason::{Fault, Reason, metadata};
 use coracle_proto::shard_map::{META_SHARD, NodeId, ShardId, ShardMap};
-use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
+use coracle_proto::{features, limits, v1};
 use coracle_raft::clock::{Clock, HybridTime};
 use coracle_raft::group::Group;
 use coracle_raft::host::Host;
@@ -25,27 +23,19 @@ use futures_util::stream::{self, StreamExt};
 use prost::Message;
 use tokio::time::Instant;
 
+use super::admission::{Admission, Permit};
+use super::consistency::required_consistency;
+use super::context::{Origin, RequestContext};
+use super::error::{self, LeaderHint, mismatched};
+use super::request_ids::{IssuedId, RequestIds};
+use super::response::{self, answer_bytes};
+use super::retry::{RetryAction, RetryState};
+use super::shard_request::{self, NewerOwner, ShardRequest};
+use super::target::{AttemptHistory, RouteTarget, choose_target, leader_in, leads, reads_locally};
+use super::trace::{RequestTrace, SlowLog, TraceStep};
 use crate::load::Loads;
 use crate::metrics::{Metrics, ReadCounters, Stage, Stages};
-use crate::request::admission::{Admission, Origin, Permit, RequestContext};
-use crate::request::error::{self, LeaderHint};
-use crate::request::response;
-use crate::request::shard_request;
 use crate::shard_map::{MapCache, MapSource};
-
-pub use super::request_ids::RequestIds;
-
-pub(crate) use super::get_batch::GetBatch;
-use super::newer_owner::NewerOwner;
-pub(crate) use super::request_ids::IssuedId;
-pub(crate) use super::response::{bytes as answer_bytes, pipelined, value_bytes};
-use super::retry::{RetryAction, RetryState};
-pub(crate) use super::scan_page::{PAGE_BYTES_MIN, PageSpec, entry_bytes, page_entries};
-use super::shard_request::ShardRequest;
-pub(crate) use super::shard_request::keyspace as open_keyspace;
-use super::slow_log::SlowLog;
-use super::target::{AttemptHistory, RouteTarget, choose_target, leader_in, leads, reads_locally};
-use super::trace::{RequestTrace, TraceStep};
 
 /// Timeout for refreshing the shard map.
 const REFRESH_MAX: Duration = Duration::from_secs(1);
@@ -123,6 +113,401 @@ pub struct Router {
     refreshing: tokio::sync::Mutex<Option<Instant>>,
 }
 
+/// The request path, in call order.
+impl Router {
+    /// Serves an encoded `PipelineRequest` forwarded by another node.
+    pub fn serve_forwarded(
+        self: &Arc<Self>,
+        from: NodeId,
+        body: Bytes,
+    ) -> BoxFuture<'static, Result<Bytes, String>> {
+        let router = self.clone();
+        Box::pin(async move {
+            let size = body.len() as u64;
+            let request = v1::PipelineRequest::decode(body);
+            let request =
+                request.map_err(|error| format!("invalid request from node {from}: {error}"))?;
+            let ctx = RequestContext::forwarded(request.timeout_ms).with_features(request.needs);
+            let served = router.admit_and_execute(size, request.operation, &ctx).await;
+            let result = served.map(|(answer, _permit)| answer);
+            Ok(response::pipelined(request.id, result).encode_to_vec().into())
+        })
+    }
+
+    /// Admits and serves an operation. The response's bytes count against the budget until the
+    /// returned permit is dropped.
+    pub async fn admit_and_execute(
+        &self,
+        bytes: u64,
+        operation: Option<Operation>,
+        ctx: &RequestContext,
+    ) -> Result<(Answer, Permit), Fault> {
+        features::check(ctx.needs)?;
+        let mut permit = self.parts.admission.admit(bytes)?;
+        let operation = operation.ok_or_else(|| {
+            let message = "the operation kind is missing or unknown to this version";
+            Fault::new(Reason::Unsupported, message)
+        })?;
+        let write = is_write(&operation);
+        let answer = self.execute(operation, ctx).await?;
+        // Return an applied write's response even over budget: it is the caller's only proof.
+        match permit.charge(answer_bytes(&answer)) {
+            Err(fault) if !write => Err(fault),
+            _ => Ok((answer, permit)),
+        }
+    }
+
+    /// Serves one operation, locally or by forwarding.
+    ///
+    /// Rare paths are boxed, here and in the callees. A future is as large as its largest state,
+    /// and one is created, moved and freed per operation.
+    pub async fn execute(
+        &self,
+        mut operation: Operation,
+        ctx: &RequestContext,
+    ) -> Result<Answer, Fault> {
+        let (began, name) = (Instant::now(), name_of(&operation));
+        let mut trace = RequestTrace::default();
+        match &operation {
+            Operation::Get(v1::GetRequest { read: Some(read), .. })
+            | Operation::BatchGet(v1::BatchGetRequest { read: Some(read), .. }) => {
+                self.check_read_version(read)?;
+            }
+            _ => {}
+        }
+        // Logs show only a key's length.
+        let key_bytes = shard_request::first_key(&operation).map_or(0, |(_, key)| key.len());
+        let result = match &mut operation {
+            Operation::BatchGet(request) => {
+                Box::pin(self.batch_get(request, ctx, &mut trace)).await
+            }
+            _ => {
+                // Held until the write completes, so that the client watermark cannot pass it.
+                let issued = self.assign_id(&mut operation);
+                self.execute_with_retries(&operation, ctx, issued.is_some(), &mut trace).await
+            }
+        };
+        let reason = result.as_ref().err().map(|fault| fault.reason);
+        self.log_if_slow(name, began, reason, key_bytes, ctx, &trace);
+        result
+    }
+
+    /// Assigns a request id to a write that has none.
+    fn assign_id(&self, operation: &mut Operation) -> Option<IssuedId> {
+        shard_request::request_id(operation).filter(|id| id.is_none())?;
+        let map = self.parts.map.current();
+        let shard = map.and_then(|map| shard_request::shard_of_first_key(&map, operation));
+        let issued = self.parts.ids.issue(shard.unwrap_or(META_SHARD));
+        *shard_request::request_id(operation)? = Some(issued.id);
+        Some(issued)
+    }
+
+    /// Serves a single-shard operation, with retries.
+    async fn execute_with_retries(
+        &self,
+        operation: &Operation,
+        ctx: &RequestContext,
+        own_id: bool,
+        trace: &mut RequestTrace,
+    ) -> Result<Answer, Fault> {
+        let retries = ctx.origin != Origin::Peer && ctx.may_forward;
+        let route_named = shard_request::has_route(operation);
+        let mut attempts = RetryState::new(is_write(operation), own_id, retries, route_named);
+        let mut history = AttemptHistory::default();
+        loop {
+            let fault = match self.attempt(operation, ctx, &history, attempts.made(), trace).await {
+                Ok(answer) => return Ok(answer),
+                Err(fault) => fault,
+            };
+            let shard = fault.number(metadata::SHARD).map(ShardId);
+            let learned = self.learn(&fault, &mut history);
+            // A leader without a quorum fails fast, so that a routing client tries another replica
+            // immediately.
+            let (retries, left) = match route_named && self.leads_without_quorum(shard) {
+                true => (false, Duration::ZERO),
+                false => (retries, ctx.remaining()),
+            };
+            let stale = fault.reason == Reason::StaleRoute;
+            match attempts.failed(fault, learned, left) {
+                RetryAction::Fail(fault) => return Err(self.final_error(fault, retries)),
+                RetryAction::Again { pause } => {
+                    let began = Instant::now();
+                    Box::pin(async {
+                        if stale {
+                            self.refresh(ctx.deadline).await;
+                        }
+                        self.pause(shard, pause).await;
+                    })
+                    .await;
+                    trace.add(TraceStep::Pause, began.elapsed());
+                }
+            }
+        }
+    }
+
+    /// Tries the shard from the shard map, then the key's new owner if a local replica is ahead of
+    /// the map.
+    async fn attempt(
+        &self,
+        operation: &Operation,
+        ctx: &RequestContext,
+        history: &AttemptHistory,
+        number: u32,
+        trace: &mut RequestTrace,
+    ) -> Result<Answer, Fault> {
+        let asked = self.attempt_at(None, operation, ctx, history, number, trace).await;
+        let Err(Fault { reason: Reason::StaleRoute, .. }) = &asked else { return asked };
+        Box::pin(self.refresh(ctx.deadline)).await;
+        match self.newer_owner(operation, ctx) {
+            None => asked,
+            owner => Box::pin(self.attempt_at(owner, operation, ctx, history, number, trace)).await,
+        }
+    }
+
+    /// Makes one attempt: resolves the shard, then serves the request locally or forwards it.
+    async fn attempt_at(
+        &self,
+        owner: Option<NewerOwner>,
+        operation: &Operation,
+        ctx: &RequestContext,
+        history: &AttemptHistory,
+        number: u32,
+        trace: &mut RequestTrace,
+    ) -> Result<Answer, Fault> {
+        if ctx.remaining().is_zero() {
+            self.stages.drop_late(Stage::Queue);
+            return Err(error::expired());
+        }
+        let (map, request) = self.resolve(owner, operation, ctx).await?;
+        let group = self.parts.host.group(request.shard);
+        // Fast path: most requests arrive at the leader, so skip reading the full group status.
+        if let Some(group) = group.as_deref().filter(|group| history.term == 0 && group.leads()) {
+            return self.serve_local(&map, group, request, ctx, trace).await;
+        }
+        let status = group.as_deref().map(Group::status);
+        // After a restart, a replica that has had no contact with its leader would only block the
+        // read.
+        let waits = self.parts.admission.is_starting() && !request.accepts_stale();
+        let is_known = map.shard(request.shard).is_some();
+        let relays = request.is_for_leader() && ctx.may_forward && is_known;
+        let is_local =
+            request.any_replica() && !relays && reads_locally(status.as_ref(), history, waits);
+        let target = match map.shard(request.shard) {
+            _ if is_local => RouteTarget::Local,
+            Some(shard) => choose_target(shard, self.parts.node, status.as_ref(), history, number),
+            None if status.as_ref().is_some_and(leads) => RouteTarget::Local,
+            None => RouteTarget::Unknown,
+        };
+        let began = Instant::now();
+        match (target, group) {
+            (RouteTarget::Local, Some(group)) => {
+                Box::pin(self.serve_local(&map, &group, request, ctx, trace)).await
+            }
+            (RouteTarget::Node(node), _) if ctx.may_forward => {
+                let operation = shard_request::with_route(operation, &request);
+                let answer = Box::pin(self.forward(node, operation, request.shard, ctx)).await;
+                trace.add(TraceStep::Forward(node), began.elapsed());
+                answer
+            }
+            (_, _) => {
+                let hinted = map.shard(request.shard).and_then(|shard| {
+                    Some(LeaderHint { node: shard.leader?, term: shard.leader_term })
+                });
+                let leader = status.as_ref().and_then(leader_in).into_iter().chain(hinted);
+                let leader = leader.filter(|leader| leader.node != self.parts.node);
+                let leader = leader.max_by_key(|leader| leader.term);
+                Err(error::not_leader(Some(&map), request.shard, leader))
+            }
+        }
+    }
+
+    /// Resolves an operation against the cached shard map. Refreshes the map and tries once more if
+    /// the keyspace is unknown or the route disagrees with it.
+    async fn resolve(
+        &self,
+        owner: Option<NewerOwner>,
+        operation: &Operation,
+        ctx: &RequestContext,
+    ) -> Result<(Arc<ShardMap>, ShardRequest), Fault> {
+        let resolve = |map: Arc<ShardMap>| {
+            let request = shard_request::resolve(&map, operation, ctx.origin)?.with_owner(owner);
+            let descriptor =
+                self.parts.host.group(request.shard).and_then(|group| group.descriptor());
+            let epoch = map.shard(request.shard).map(|shard| shard.epoch.0);
+            let epoch = descriptor.as_ref().map(|descriptor| descriptor.epoch).or(epoch);
+            shard_request::check_epoch(&map, &request, epoch)?;
+            // The replica's descriptor overrides the shard map.
+            let owned = descriptor.is_some_and(|descriptor| match request.position {
+                Some(position) => descriptor.owns(request.keyspace.0, position),
+                None => true,
+            });
+            if request.differs_from(&map) && !owned {
+                return Err(error::stale_route(Some(&map), request.shard, None));
+            }
+            Ok((map, request))
+        };
+        match resolve(self.current_map()?) {
+            Err(fault)
+                if fault.reason == Reason::UnknownKeyspace
+                    || fault.reason == Reason::StaleRoute =>
+            {
+                Box::pin(self.refresh(ctx.deadline)).await;
+                resolve(self.current_map()?)
+            }
+            result => result,
+        }
+    }
+}
+
+/// Handling of failed attempts.
+impl Router {
+    /// Updates the known leader and the node to avoid from an error. Returns whether the next
+    /// attempt goes to a leader that is new to this request.
+    fn learn(&self, fault: &Fault, history: &mut AttemptHistory) -> bool {
+        let unusable =
+            matches!(fault.reason, Reason::Unreachable | Reason::Draining | Reason::NotLeader);
+        history.avoid = fault.number(metadata::NODE).map(NodeId).filter(|_| unusable);
+        history.follow = None;
+        // The local replica lags too far or cannot get a read index, so go to the leader.
+        history.behind |= matches!(fault.reason, Reason::TooStale | Reason::NotLeader);
+        let Some(leader) = error::leader_of(fault) else {
+            return false;
+        };
+        if let Some(shard) = fault.number(metadata::SHARD) {
+            self.parts.map.observe_leader(ShardId(shard), leader.term, leader.node);
+        }
+        let is_new = leader.term > history.term && leader.node != self.parts.node;
+        if is_new {
+            (history.follow, history.term) = (Some(leader.node), leader.term);
+        }
+        is_new
+    }
+
+    /// Sleeps for `pause`, or until a new leader of the shard is known.
+    pub(super) async fn pause(&self, shard: Option<ShardId>, pause: Duration) {
+        if pause.is_zero() {
+            return;
+        }
+        let hint = || {
+            let map = self.parts.map.current()?;
+            map.shard(shard?).map(|shard| (shard.leader, shard.leader_term))
+        };
+        let mut changes = self.parts.map.watch();
+        let before = hint();
+        let hinted = async { while hint() == before && changes.changed().await.is_ok() {} };
+        let group = shard.and_then(|shard| self.parts.host.group(shard));
+        let elected = async {
+            match &group {
+                Some(group) => group.next_leader().await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! { () = hinted => {}, () = elected => {}, () = tokio::time::sleep(pause) => {} }
+    }
+
+    /// Refreshes the shard map. A caller that arrives during a refresh waits for the next one, so
+    /// it sees every change made before its call.
+    pub async fn refresh(&self, deadline: Instant) {
+        let asked = Instant::now();
+        let refresh = async {
+            let mut last = self.refreshing.lock().await;
+            if last.is_none_or(|last| last < asked) {
+                *last = Some(Instant::now());
+                self.parts.source.refresh().await;
+            }
+        };
+        // On timeout the caller uses the cached map.
+        let _ = tokio::time::timeout_at(deadline.min(asked + REFRESH_MAX), refresh).await;
+    }
+
+    /// Returns whether this node leads the shard but cannot reach a quorum.
+    fn leads_without_quorum(&self, shard: Option<ShardId>) -> bool {
+        let group = shard.and_then(|shard| self.parts.host.group(shard));
+        group.is_some_and(|group| group.leads_without_quorum())
+    }
+
+    /// Finalizes an error: if retries found no leader, `NOT_LEADER` becomes `NO_QUORUM`.
+    fn final_error(&self, fault: Fault, retried: bool) -> Fault {
+        let nowhere = fault.reason == Reason::NotLeader && error::leader_of(&fault).is_none();
+        match fault.number(metadata::SHARD) {
+            Some(shard) if nowhere && retried => {
+                let map = self.parts.map.current();
+                error::no_quorum(map.as_deref(), ShardId(shard)).with_outcome(fault.outcome)
+            }
+            _ => fault,
+        }
+    }
+}
+
+/// Fan-out of a `BatchGet` to its shards.
+impl Router {
+    /// Reads keys from any shards and returns them in request order.
+    async fn batch_get(
+        &self,
+        request: &v1::BatchGetRequest,
+        ctx: &RequestContext,
+        trace: &mut RequestTrace,
+    ) -> Result<Answer, Fault> {
+        limits::check_batch_get(&request.keys)?;
+        // Invalid read options are invalid for every shard.
+        required_consistency(request.read.as_ref(), (META_SHARD, 0), None)?;
+        for _ in 1..PARTITIONINGS_MAX {
+            match self.batch_get_once(request, ctx, trace).await {
+                Err(fault) if fault.reason == Reason::StaleRoute && ctx.origin != Origin::Peer => {
+                    self.refresh(ctx.deadline).await;
+                }
+                Err(fault) if fault.reason == Reason::UnknownKeyspace => {
+                    self.refresh(ctx.deadline).await;
+                }
+                result => return result,
+            }
+        }
+        self.batch_get_once(request, ctx, trace).await
+    }
+
+    async fn batch_get_once(
+        &self,
+        request: &v1::BatchGetRequest,
+        ctx: &RequestContext,
+        trace: &mut RequestTrace,
+    ) -> Result<Answer, Fault> {
+        let map = self.current_map()?;
+        let keyspace = shard_request::open_keyspace(&map, &request.keyspace, ctx.origin)?;
+        let mut parts: BTreeMap<ShardId, Vec<usize>> = BTreeMap::new();
+        for (index, key) in request.keys.iter().enumerate() {
+            parts.entry(map.locate_key(keyspace, key).id).or_default().push(index);
+        }
+        let parts: Vec<_> = parts.into_values().collect();
+        let ask = |indexes: Vec<usize>| async move {
+            let keys = indexes.iter().map(|index| request.keys[*index].clone()).collect();
+            let (keyspace, read) = (request.keyspace.clone(), request.read.clone());
+            let part = Operation::BatchGet(v1::BatchGetRequest { keyspace, keys, read });
+            let mut trace = RequestTrace::default();
+            let answer = self.execute_with_retries(&part, ctx, false, &mut trace).await;
+            answer.map(|answer| (indexes, answer, trace))
+        };
+        let mut answers =
+            stream::iter(parts.into_iter().map(ask)).buffer_unordered(SHARD_CONCURRENCY);
+        let mut items = vec![v1::BatchGetItem::default(); request.keys.len()];
+        let mut bytes = 0;
+        while let Some(part) = answers.next().await {
+            let (indexes, answer, part_trace) = part?;
+            // Keep the trace of the slowest part.
+            *trace = part_trace;
+            bytes += answer_bytes(&answer) as usize;
+            limits::check_batch_get_answer(bytes)?;
+            let Answer::BatchGet(found) = answer else {
+                return Err(mismatched());
+            };
+            if found.items.len() != indexes.len() {
+                return Err(mismatched());
+            }
+            indexes.into_iter().zip(found.items).for_each(|(index, item)| items[index] = item);
+        }
+        Ok(Answer::BatchGet(v1::BatchGetResponse { items }))
+    }
+}
+
 impl Router {
     /// Creates a router.
     pub fn new(parts: RouterParts) -> Arc<Router> {
@@ -139,6 +524,12 @@ impl Router {
     /// Returns the shard map cache.
     pub fn map(&self) -> &Arc<MapCache> {
         &self.parts.map
+    }
+
+    /// Returns the cached shard map, or `NOT_INITIALIZED`.
+    pub fn current_map(&self) -> Result<Arc<ShardMap>, Fault> {
+        let message = "the cluster is not initialized: run `coracle init`";
+        self.parts.map.current().ok_or_else(|| Fault::new(Reason::NotInitialized, message))
     }
 
     /// Returns the node's admission control.
@@ -180,51 +571,6 @@ impl Router {
         clock.check().map_or(0, |()| HybridTime::last_of_ms(clock.now_ms()).0)
     }
 
-    /// Serves one operation, locally or by forwarding.
-    ///
-    /// Rare paths are boxed, here and in the callees. A future is as large as its largest state,
-    /// and one is created, moved and freed per operation.
-    pub async fn execute(
-        &self,
-        mut operation: Operation,
-        call: &RequestContext,
-    ) -> Result<Answer, Fault> {
-        let (began, name) = (Instant::now(), name_of(&operation));
-        let mut trace = RequestTrace::default();
-        match &operation {
-            Operation::Get(v1::GetRequest { read: Some(read), .. })
-            | Operation::BatchGet(v1::BatchGetRequest { read: Some(read), .. }) => {
-                self.check_read_version(read)?;
-            }
-            _ => {}
-        }
-        // Logs show only a key's length.
-        let key_bytes = shard_request::first_key(&operation).map_or(0, |(_, key)| key.len());
-        let result = match &mut operation {
-            Operation::BatchGet(request) => {
-                Box::pin(self.batch_get(request, call, &mut trace)).await
-            }
-            _ => {
-                // Held until the write completes, so that the client watermark cannot pass it.
-                let issued = self.with_id(&mut operation);
-                self.on_shard(&operation, call, issued.is_some(), &mut trace).await
-            }
-        };
-        let reason = result.as_ref().err().map(|fault| fault.reason);
-        self.log_if_slow(name, began, reason, key_bytes, call, &trace);
-        result
-    }
-
-    /// Assigns a request id to a write that has none.
-    fn with_id(&self, operation: &mut Operation) -> Option<IssuedId> {
-        shard_request::request_id(operation).filter(|id| id.is_none())?;
-        let map = self.parts.map.current();
-        let shard = map.and_then(|map| shard_request::shard_of_first_key(&map, operation));
-        let issued = self.parts.ids.issue(shard.unwrap_or(META_SHARD));
-        *shard_request::request_id(operation)? = Some(issued.id);
-        Some(issued)
-    }
-
     /// Logs the request if it was slow.
     pub(super) fn log_if_slow(
         &self,
@@ -232,361 +578,17 @@ impl Router {
         began: Instant,
         failed: Option<Reason>,
         key_bytes: usize,
-        call: &RequestContext,
+        ctx: &RequestContext,
         trace: &RequestTrace,
     ) {
         let took = began.elapsed();
         if took >= self.parts.slow {
             self.parts.metrics.slow_requests.inc();
             let Some(left_out) = self.slow_log.take_line(Instant::now()) else { return };
-            let (reason, origin) = (failed.map(|reason| reason.as_str()), call.origin);
+            let (reason, origin) = (failed.map(|reason| reason.as_str()), ctx.origin);
             tracing::warn!(
                 name, ?took, reason, key_bytes, ?origin, steps = %trace, left_out, "slow request"
             );
-        }
-    }
-
-    /// Serves an encoded `PipelineRequest` forwarded by another node.
-    pub fn serve_forwarded(
-        self: &Arc<Self>,
-        from: NodeId,
-        body: Bytes,
-    ) -> BoxFuture<'static, Result<Bytes, String>> {
-        let router = self.clone();
-        Box::pin(async move {
-            let size = body.len() as u64;
-            let request = v1::PipelineRequest::decode(body);
-            let request =
-                request.map_err(|error| format!("invalid request from node {from}: {error}"))?;
-            let call = RequestContext::forwarded(request.timeout_ms).with_features(request.needs);
-            let served = router.admit_and_execute(size, request.operation, &call).await;
-            let result = served.map(|(answer, _permit)| answer);
-            Ok(response::pipelined(request.id, result).encode_to_vec().into())
-        })
-    }
-
-    /// Admits and serves an operation. The response's bytes count against the budget until the
-    /// returned permit is dropped.
-    pub async fn admit_and_execute(
-        &self,
-        bytes: u64,
-        operation: Option<Operation>,
-        call: &RequestContext,
-    ) -> Result<(Answer, Permit), Fault> {
-        features::check(call.needs)?;
-        let mut permit = self.parts.admission.admit(bytes)?;
-        let operation = operation.ok_or_else(|| {
-            let message = "the operation kind is missing or unknown to this version";
-            Fault::new(Reason::Unsupported, message)
-        })?;
-        let write = is_write(&operation);
-        let answer = self.execute(operation, call).await?;
-        // Return an applied write's response even over budget: it is the caller's only proof.
-        match permit.charge(answer_bytes(&answer)) {
-            Err(fault) if !write => Err(fault),
-            _ => Ok((answer, permit)),
-        }
-    }
-
-    /// Refreshes the shard map. A caller that arrives during a refresh waits for the next one, so
-    /// it sees every change made before its call.
-    pub async fn refresh(&self, deadline: Instant) {
-        let asked = Instant::now();
-        let look = async {
-            let mut last = self.refreshing.lock().await;
-            if last.is_none_or(|last| last < asked) {
-                *last = Some(Instant::now());
-                self.parts.source.refresh().await;
-            }
-        };
-        // On timeout the caller uses the cached map.
-        let _ = tokio::time::timeout_at(deadline.min(asked + REFRESH_MAX), look).await;
-    }
-
-    /// Returns the cached shard map, or `NOT_INITIALIZED`.
-    pub fn current_map(&self) -> Result<Arc<ShardMap>, Fault> {
-        let message = "the cluster is not initialized: run `coracle init`";
-        self.parts.map.current().ok_or_else(|| Fault::new(Reason::NotInitialized, message))
-    }
-
-    /// Reads keys from any shards and returns them in request order.
-    async fn batch_get(
-        &self,
-        request: &v1::BatchGetRequest,
-        call: &RequestContext,
-        trace: &mut RequestTrace,
-    ) -> Result<Answer, Fault> {
-        limits::check_batch_get(&request.keys)?;
-        // Invalid read options are invalid for every shard.
-        shard_request::freshness(request.read.as_ref(), (META_SHARD, 0), None)?;
-        for _ in 1..PARTITIONINGS_MAX {
-            match self.batch_get_once(request, call, trace).await {
-                Err(fault) if fault.reason == Reason::StaleRoute && call.origin != Origin::Peer => {
-                    self.refresh(call.deadline).await;
-                }
-                Err(fault) if fault.reason == Reason::UnknownKeyspace => {
-                    self.refresh(call.deadline).await;
-                }
-                result => return result,
-            }
-        }
-        self.batch_get_once(request, call, trace).await
-    }
-
-    async fn batch_get_once(
-        &self,
-        request: &v1::BatchGetRequest,
-        call: &RequestContext,
-        trace: &mut RequestTrace,
-    ) -> Result<Answer, Fault> {
-        let map = self.current_map()?;
-        let keyspace = shard_request::keyspace(&map, &request.keyspace, call.origin)?;
-        let mut parts: BTreeMap<ShardId, Vec<usize>> = BTreeMap::new();
-        for (place, key) in request.keys.iter().enumerate() {
-            parts.entry(map.locate_key(keyspace, key).id).or_default().push(place);
-        }
-        let parts: Vec<_> = parts.into_values().collect();
-        let ask = |places: Vec<usize>| async move {
-            let keys = places.iter().map(|place| request.keys[*place].clone()).collect();
-            let (keyspace, read) = (request.keyspace.clone(), request.read.clone());
-            let part = Operation::BatchGet(v1::BatchGetRequest { keyspace, keys, read });
-            let mut trace = RequestTrace::default();
-            let answer = self.on_shard(&part, call, false, &mut trace).await;
-            answer.map(|answer| (places, answer, trace))
-        };
-        let mut answers =
-            stream::iter(parts.into_iter().map(ask)).buffer_unordered(SHARD_CONCURRENCY);
-        let mut items = vec![v1::BatchGetItem::default(); request.keys.len()];
-        let mut bytes = 0;
-        while let Some(part) = answers.next().await {
-            let (places, answer, part_trace) = part?;
-            // Keep the trace of the slowest part.
-            *trace = part_trace;
-            bytes += answer_bytes(&answer) as usize;
-            limits::check_batch_get_answer(bytes)?;
-            let Answer::BatchGet(found) = answer else {
-                return Err(mismatched());
-            };
-            if found.items.len() != places.len() {
-                return Err(mismatched());
-            }
-            places.into_iter().zip(found.items).for_each(|(place, item)| items[place] = item);
-        }
-        Ok(Answer::BatchGet(v1::BatchGetResponse { items }))
-    }
-
-    /// Serves a single-shard operation, with retries.
-    async fn on_shard(
-        &self,
-        operation: &Operation,
-        call: &RequestContext,
-        own_id: bool,
-        trace: &mut RequestTrace,
-    ) -> Result<Answer, Fault> {
-        let retries = call.origin != Origin::Peer && call.may_forward;
-        let route_named = shard_request::has_route(operation);
-        let mut attempts = RetryState::new(is_write(operation), own_id, retries, route_named);
-        let mut history = AttemptHistory::default();
-        loop {
-            let fault = match self.attempt(operation, call, &history, attempts.made(), trace).await
-            {
-                Ok(answer) => return Ok(answer),
-                Err(fault) => fault,
-            };
-            let shard = fault.number(metadata::SHARD).map(ShardId);
-            let learned = self.learn(&fault, &mut history);
-            // A leader without a quorum fails fast, so that a routing client tries another replica
-            // immediately.
-            let (retries, left) = match route_named && self.leads_without_quorum(shard) {
-                true => (false, Duration::ZERO),
-                false => (retries, call.remaining()),
-            };
-            let stale = fault.reason == Reason::StaleRoute;
-            match attempts.failed(fault, learned, left) {
-                RetryAction::Fail(fault) => return Err(self.final_error(fault, retries)),
-                RetryAction::Again { pause } => {
-                    let began = Instant::now();
-                    Box::pin(async {
-                        if stale {
-                            self.refresh(call.deadline).await;
-                        }
-                        self.pause(shard, pause).await;
-                    })
-                    .await;
-                    trace.add(TraceStep::Pause, began.elapsed());
-                }
-            }
-        }
-    }
-
-    /// Updates the known leader and the node to avoid from an error. Returns whether the next
-    /// attempt goes to a leader that is new to this request.
-    fn learn(&self, fault: &Fault, history: &mut AttemptHistory) -> bool {
-        let unusable =
-            matches!(fault.reason, Reason::Unreachable | Reason::Draining | Reason::NotLeader);
-        history.avoid = fault.number(metadata::NODE).map(NodeId).filter(|_| unusable);
-        history.follow = None;
-        // The local replica lags too far or cannot get a read index, so go to the leader.
-        history.behind |= matches!(fault.reason, Reason::TooStale | Reason::NotLeader);
-        let Some(leader) = error::leader_of(fault) else {
-            return false;
-        };
-        if let Some(shard) = fault.number(metadata::SHARD) {
-            self.parts.map.observe_leader(ShardId(shard), leader.term, leader.node);
-        }
-        let news = leader.term > history.term && leader.node != self.parts.node;
-        if news {
-            (history.follow, history.term) = (Some(leader.node), leader.term);
-        }
-        news
-    }
-
-    /// Sleeps for `pause`, or until a new leader of the shard is known.
-    pub(super) async fn pause(&self, shard: Option<ShardId>, pause: Duration) {
-        if pause.is_zero() {
-            return;
-        }
-        let hint = || {
-            let map = self.parts.map.current()?;
-            map.shard(shard?).map(|shard| (shard.leader, shard.leader_term))
-        };
-        let mut changes = self.parts.map.watch();
-        let before = hint();
-        let hinted = async { while hint() == before && changes.changed().await.is_ok() {} };
-        let group = shard.and_then(|shard| self.parts.host.group(shard));
-        let elected = async {
-            match &group {
-                Some(group) => group.next_leader().await,
-                None => std::future::pending().await,
-            }
-        };
-        tokio::select! { () = hinted => {}, () = elected => {}, () = tokio::time::sleep(pause) => {} }
-    }
-
-    /// Tries the shard from the shard map, then the key's new owner if a local replica is ahead of
-    /// the map.
-    async fn attempt(
-        &self,
-        operation: &Operation,
-        call: &RequestContext,
-        history: &AttemptHistory,
-        number: u32,
-        trace: &mut RequestTrace,
-    ) -> Result<Answer, Fault> {
-        let asked = self.attempt_at(None, operation, call, history, number, trace).await;
-        let Err(Fault { reason: Reason::StaleRoute, .. }) = &asked else { return asked };
-        Box::pin(self.refresh(call.deadline)).await;
-        match self.newer_owner(operation, call) {
-            None => asked,
-            held => Box::pin(self.attempt_at(held, operation, call, history, number, trace)).await,
-        }
-    }
-
-    async fn attempt_at(
-        &self,
-        held: Option<NewerOwner>,
-        operation: &Operation,
-        call: &RequestContext,
-        history: &AttemptHistory,
-        number: u32,
-        trace: &mut RequestTrace,
-    ) -> Result<Answer, Fault> {
-        if call.remaining().is_zero() {
-            self.stages.drop_late(Stage::Queue);
-            return Err(error::expired());
-        }
-        let (map, plan) = self.plan(held, operation, call).await?;
-        let group = self.parts.host.group(plan.shard);
-        // Fast path: most requests arrive at the leader, so skip reading the full group status.
-        if let Some(group) = group.as_deref().filter(|group| history.term == 0 && group.leads()) {
-            return self.serve_local(&map, group, plan, call, trace).await;
-        }
-        let status = group.as_deref().map(Group::status);
-        // After a restart, a replica that has had no contact with its leader would only block the
-        // read.
-        let waits = self.parts.admission.is_starting() && !plan.accepts_stale();
-        let is_known = map.shard(plan.shard).is_some();
-        let passed_on = plan.is_for_leader() && call.may_forward && is_known;
-        let here =
-            plan.any_replica() && !passed_on && reads_locally(status.as_ref(), history, waits);
-        let target = match map.shard(plan.shard) {
-            _ if here => RouteTarget::Local,
-            Some(shard) => choose_target(shard, self.parts.node, status.as_ref(), history, number),
-            None if status.as_ref().is_some_and(leads) => RouteTarget::Local,
-            None => RouteTarget::Unknown,
-        };
-        let began = Instant::now();
-        match (target, group) {
-            (RouteTarget::Local, Some(group)) => {
-                Box::pin(self.serve_local(&map, &group, plan, call, trace)).await
-            }
-            (RouteTarget::Node(node), _) if call.may_forward => {
-                let operation = shard_request::with_route(operation, &plan);
-                let answer = Box::pin(self.forward(node, operation, plan.shard, call)).await;
-                trace.add(TraceStep::Forward(node), began.elapsed());
-                answer
-            }
-            (_, _) => {
-                let hinted = map.shard(plan.shard).and_then(|shard| {
-                    Some(LeaderHint { node: shard.leader?, term: shard.leader_term })
-                });
-                let leader = status.as_ref().and_then(leader_in).into_iter().chain(hinted);
-                let leader = leader.filter(|leader| leader.node != self.parts.node);
-                let leader = leader.max_by_key(|leader| leader.term);
-                Err(error::not_leader(Some(&map), plan.shard, leader))
-            }
-        }
-    }
-
-    async fn serve_local(
-        &self,
-        map: &ShardMap,
-        group: &Group,
-        plan: ShardRequest,
-        call: &RequestContext,
-        trace: &mut RequestTrace,
-    ) -> Result<Answer, Fault> {
-        let began = Instant::now();
-        let served = self.serve(map, group, plan, call, trace).await;
-        if served.is_err() {
-            trace.add(TraceStep::Tried, began.elapsed());
-        }
-        served
-    }
-
-    /// Resolves an operation against the cached shard map. Refreshes the map and tries once more if
-    /// the keyspace is unknown or the route disagrees with it.
-    async fn plan(
-        &self,
-        held: Option<NewerOwner>,
-        operation: &Operation,
-        call: &RequestContext,
-    ) -> Result<(Arc<ShardMap>, ShardRequest), Fault> {
-        let planned = |map: Arc<ShardMap>| {
-            let plan = shard_request::plan(&map, operation, call.origin)?.with_owner(held);
-            let descriptor = self.parts.host.group(plan.shard).and_then(|group| group.descriptor());
-            let epoch = map.shard(plan.shard).map(|shard| shard.epoch.0);
-            let epoch = descriptor.as_ref().map(|descriptor| descriptor.epoch).or(epoch);
-            shard_request::check_epoch(&map, &plan, epoch)?;
-            // The replica's descriptor overrides the shard map.
-            let owned = descriptor.is_some_and(|descriptor| match plan.position {
-                Some(position) => descriptor.owns(plan.keyspace.0, position),
-                None => true,
-            });
-            if plan.differs_from(&map) && !owned {
-                return Err(error::stale_route(Some(&map), plan.shard, None));
-            }
-            Ok((map, plan))
-        };
-        match planned(self.current_map()?) {
-            Err(fault)
-                if fault.reason == Reason::UnknownKeyspace
-                    || fault.reason == Reason::StaleRoute =>
-            {
-                Box::pin(self.refresh(call.deadline)).await;
-                planned(self.current_map()?)
-            }
-            result => result,
         }
     }
 }
@@ -619,10 +621,4 @@ fn name_of(operation: &Operation) -> &'static str {
         Operation::DeleteRange(_) => "delete_range",
         Operation::PinVersion(_) => "pin_version",
     }
-}
-
-/// Builds the error for a peer's response of the wrong kind.
-pub(crate) fn mismatched() -> Fault {
-    Fault::new(Reason::Internal, "the response does not match the request")
-        .with_outcome(Outcome::Unknown)
 }

@@ -26,6 +26,10 @@
 //! that, or on a single shard, a scan fails with `VERSION_GONE` once the GC threshold passes its
 //! version.
 
+mod merge;
+mod stream;
+mod pin;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -40,17 +44,15 @@ use futures_util::stream::{StreamExt, TryStreamExt};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::request::admission::{RequestContext, Reservation, ScanSlot};
-use crate::request::fix_version::{self, FAN_OUT_MAX, ShardVersion};
-use crate::request::router::{
-    PAGE_BYTES_MIN, PageSpec, Router, entry_bytes, mismatched, open_keyspace, page_entries,
-};
-
-mod merge;
-mod stream;
-mod pin;
-
+use super::admission::{Reservation, ScanSlot};
+use super::context::RequestContext;
+use super::error::mismatched;
+use super::fix_version::{self, FAN_OUT_MAX, ShardVersion};
+use super::router::Router;
+use super::scan_page::{PAGE_BYTES_MIN, PageSpec, entry_bytes, page_entries};
+use super::shard_request::open_keyspace;
 use merge::{ENTRY_OVERHEAD_BYTES, OutOfOrder, ScanMerge};
+
 pub use pin::pins;
 pub use stream::{IDLE_MAX, Pins, PinsFactory, RELEASE_AFTER, ScanStream, open};
 
@@ -77,7 +79,7 @@ const REOPEN_PAUSE_MAX: Duration = Duration::from_millis(200);
 pub struct Scan {
     router: Arc<Router>,
     request: v1::ScanRequest,
-    call: RequestContext,
+    ctx: RequestContext,
     /// Scan position after the last page built.
     token: ScanToken,
     /// The prefetched page, and the scan position before it.
@@ -123,14 +125,14 @@ impl Scan {
     pub async fn begin(
         router: Arc<Router>,
         request: v1::ScanRequest,
-        call: RequestContext,
+        ctx: RequestContext,
     ) -> Result<Scan, Fault> {
         limits::check_scan(&request)?;
         limits::check_read(request.read.as_ref())?;
         request.read.iter().try_for_each(|read| router.check_read_version(read))?;
         let plan = || {
             let map = router.current_map()?;
-            let keyspace = open_keyspace(&map, &request.keyspace, call.origin)?;
+            let keyspace = open_keyspace(&map, &request.keyspace, ctx.origin)?;
             let spec = PageSpec::new(&map, keyspace, &request)?;
             let named = request.only_shard.is_some_and(|route| route.shard != 0);
             // The cluster's own records are one entity by definition, outside the ring.
@@ -139,7 +141,7 @@ impl Scan {
         };
         let (one, spec) = match plan() {
             Err(Fault { reason: Reason::UnknownKeyspace, .. }) => {
-                router.refresh(call.deadline).await;
+                router.refresh(ctx.deadline).await;
                 plan()?
             }
             planned => planned?,
@@ -149,9 +151,9 @@ impl Scan {
             asked => asked.clamp(PAGE_BYTES_MIN, SCAN_PAGE_BYTES),
         };
         // A node that is shutting down would not reach the second page.
-        router.admission().admit_part(0, call.origin)?;
+        router.admission().admit_part(0, ctx.origin)?;
         let (slot, ahead) =
-            (router.admission().open_scan(call.origin)?, router.admission().account(0));
+            (router.admission().open_scan(ctx.origin)?, router.admission().account(0));
         let token = spec.token().clone();
         Ok(Scan {
             done: spec.is_over(),
@@ -161,7 +163,7 @@ impl Scan {
             shape: if one { ScanScope::One } else { ScanScope::All(None) },
             router,
             request,
-            call,
+            ctx,
             page_bytes,
             ahead,
             _slot: slot,
@@ -180,7 +182,7 @@ impl Scan {
                 self.ahead.set(held).expect("shrinking always succeeds");
                 Ok(page)
             }
-            None => self.admitted_page(&self.call.next_page()).await,
+            None => self.admitted_page(&self.ctx.next_page()).await,
         };
         self.done = page.as_ref().map_or(true, |page| page.done);
         if self.done {
@@ -197,7 +199,7 @@ impl Scan {
             return true;
         }
         let before = self.token.clone();
-        let Ok(page) = self.admitted_page(&self.call.next_page()).await else {
+        let Ok(page) = self.admitted_page(&self.ctx.next_page()).await else {
             return false;
         };
         let held = page.entries.iter().map(|entry| entry_bytes(entry) + ENTRY_OVERHEAD_BYTES);
@@ -234,37 +236,37 @@ impl Scan {
         matches!(self.shape, ScanScope::All(_))
     }
 
-    async fn admitted_page(&mut self, call: &RequestContext) -> Result<v1::ScanResponse, Fault> {
+    async fn admitted_page(&mut self, ctx: &RequestContext) -> Result<v1::ScanResponse, Fault> {
         let room = self.page_bytes as u64;
-        let _permit = self.router.admission().admit_part(room, call.origin)?;
+        let _permit = self.router.admission().admit_part(room, ctx.origin)?;
         match self.shape {
-            ScanScope::One => self.page_of_one(call).await,
-            ScanScope::All(_) => self.page_of_all(call).await,
+            ScanScope::One => self.page_of_one(ctx).await,
+            ScanScope::All(_) => self.page_of_all(ctx).await,
         }
     }
 
-    async fn page_of_one(&mut self, call: &RequestContext) -> Result<v1::ScanResponse, Fault> {
+    async fn page_of_one(&mut self, ctx: &RequestContext) -> Result<v1::ScanResponse, Fault> {
         let mut request =
             v1::ScanRequest { page_bytes: self.page_bytes as u32, ..self.request.clone() };
         if self.token.version > 0 {
             request.resume_token = self.token.encode();
         }
-        let page = fetch_page(&self.router, request, call).await?;
+        let page = fetch_page(&self.router, request, ctx).await?;
         self.token = position_of(&page)?;
         Ok(page)
     }
 
-    async fn page_of_all(&mut self, call: &RequestContext) -> Result<v1::ScanResponse, Fault> {
+    async fn page_of_all(&mut self, ctx: &RequestContext) -> Result<v1::ScanResponse, Fault> {
         let (began, mut pause) = (Instant::now(), Duration::ZERO);
         loop {
             let epoch = self.router.map().epoch();
-            match self.merged_page(call).await {
+            match self.merged_page(ctx).await {
                 Err(fault) if fault.reason == Reason::StaleRoute => {
                     self.shape = ScanScope::All(None);
-                    if call.remaining() <= pause || began.elapsed() >= REOPEN_TIME {
+                    if ctx.remaining() <= pause || began.elapsed() >= REOPEN_TIME {
                         return Err(fault);
                     }
-                    self.router.refresh(call.deadline).await;
+                    self.router.refresh(ctx.deadline).await;
                     // The first retry does not wait: usually only a shard's membership changed, and
                     // its new epoch works.
                     self.router.map().wait_for_newer(epoch, pause).await;
@@ -275,7 +277,7 @@ impl Scan {
         }
     }
 
-    async fn merged_page(&mut self, call: &RequestContext) -> Result<v1::ScanResponse, Fault> {
+    async fn merged_page(&mut self, ctx: &RequestContext) -> Result<v1::ScanResponse, Fault> {
         let ScanScope::All(slot) = &mut self.shape else {
             unreachable!("only multi-shard scans merge")
         };
@@ -284,10 +286,10 @@ impl Scan {
             Some(lanes) => lanes,
             None => {
                 let (router, request) = (&self.router, &self.request);
-                let (version, fixed) = fix(router, &self.token, request, call).await?;
+                let (version, fixed) = fix(router, &self.token, request, ctx).await?;
                 self.token.version = version;
                 self.version.send_replace(Some(version));
-                let lanes = open_lanes(router, &self.token, request, fixed, call).await?;
+                let lanes = open_lanes(router, &self.token, request, fixed, ctx).await?;
                 self.ahead.set(lanes.merge.held_bytes() as u64)?;
                 slot.insert(lanes)
             }
@@ -309,7 +311,7 @@ impl Scan {
             {
                 break true;
             } else {
-                lanes.refill(&self.router, &self.request, call).await?;
+                lanes.refill(&self.router, &self.request, ctx).await?;
                 self.ahead.set(lanes.merge.held_bytes() as u64)?;
             }
         };
@@ -336,7 +338,7 @@ impl Lanes {
         &mut self,
         router: &Arc<Router>,
         request: &v1::ScanRequest,
-        call: &RequestContext,
+        ctx: &RequestContext,
     ) -> Result<(), Fault> {
         let ask = |at: usize| {
             let lane = &self.lanes[at];
@@ -347,7 +349,7 @@ impl Lanes {
                 page_entries: lane.entries,
                 ..request.clone()
             };
-            async move { fetch_page(router, request, call).await.map(|page| (at, page)) }
+            async move { fetch_page(router, request, ctx).await.map(|page| (at, page)) }
         };
         let low = if self.short { 0 } else { self.page_bytes as usize / 2 };
         let to_refill = self.merge.needs_refill(low);
@@ -376,7 +378,7 @@ async fn fix(
     router: &Arc<Router>,
     token: &ScanToken,
     request: &v1::ScanRequest,
-    call: &RequestContext,
+    ctx: &RequestContext,
 ) -> Result<(u64, Vec<ShardVersion>), Fault> {
     let from = if token.version > 0 { 0 } else { router.newest_version() };
     let question = |map: &ShardMap, shard: &Shard| {
@@ -384,7 +386,7 @@ async fn fix(
         let page = Some(Box::new(first_page(token, request, map.shards().len(), length)));
         v1::FixVersionRequest { route: None, version: token.version, from, page }
     };
-    let fixed = fix_version::fix_on_ring(router, question, call).await?;
+    let fixed = fix_version::fix_on_ring(router, question, ctx).await?;
     let highest = fixed.iter().map(|(_, fixed)| fixed.version).max().unwrap_or(0);
     Ok((if token.version > 0 { token.version } else { highest }, fixed))
 }
@@ -395,7 +397,7 @@ async fn open_lanes(
     token: &ScanToken,
     request: &v1::ScanRequest,
     fixed: Vec<ShardVersion>,
-    call: &RequestContext,
+    ctx: &RequestContext,
 ) -> Result<Lanes, Fault> {
     let (count, left, version) = (fixed.len(), token.remaining, token.version);
     // If one shard chose a higher version, the other shards' leaders read again. A follower would
@@ -410,7 +412,7 @@ async fn open_lanes(
         let route = Some(v1::Route { shard, shard_epoch: fixed.epoch });
         v1::FixVersionRequest { route, version, from: 0, page }
     });
-    read.extend(fix_version::fix(router, again.collect(), call).await?);
+    read.extend(fix_version::fix(router, again.collect(), ctx).await?);
     read.sort_by_key(|(_, fixed)| fixed.start);
 
     let mut lanes = Lanes {
@@ -454,9 +456,9 @@ fn lane_page_bytes(lanes: usize) -> u32 {
     (AHEAD_BYTES / lanes).clamp(PAGE_BYTES_MIN, SCAN_PAGE_BYTES) as u32
 }
 
-/// Estimates a likely upper bound of how many of the next `remaining` keys fall in an arc, given that
-/// entities are hashed uniformly. Later pages fetch clustered keys, such as those of one entity. A
-/// `length` of 0 is the whole ring.
+/// Estimates a likely upper bound of how many of the next `remaining` keys fall in an arc, given
+/// that entities are hashed uniformly. Later pages fetch clustered keys, such as those of one
+/// entity. A `length` of 0 is the whole ring.
 fn share(left: u64, length: u64) -> u32 {
     let part = if length == 0 { 1.0 } else { length as f64 / 2_f64.powi(64) };
     let mean = left as f64 * part;
@@ -466,9 +468,9 @@ fn share(left: u64, length: u64) -> u32 {
 async fn fetch_page(
     router: &Arc<Router>,
     request: v1::ScanRequest,
-    call: &RequestContext,
+    ctx: &RequestContext,
 ) -> Result<v1::ScanResponse, Fault> {
-    match router.execute(Operation::Scan(request), call).await? {
+    match router.execute(Operation::Scan(request), ctx).await? {
         Answer::Scan(page) => Ok(page),
         _ => Err(mismatched()),
     }

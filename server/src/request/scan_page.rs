@@ -9,10 +9,9 @@ use bytes::{Bytes, BytesMut};
 use coracle_proto::entity::{EntityRule, successor};
 use coracle_proto::limits::{SCAN_PAGE_BYTES, SCAN_PAGE_ENTRIES};
 use coracle_proto::reason::Fault;
-use coracle_proto::ring;
 use coracle_proto::shard_map::{DEFAULT_KEYSPACE, Keyspace, ShardMap};
 use coracle_proto::token::{ScanToken, TokenError};
-use coracle_proto::v1;
+use coracle_proto::{ring, v1};
 use coracle_raft::clock::HybridTime;
 use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::error::GroupError;
@@ -24,8 +23,8 @@ use coracle_storage::state::value::{HEADER_BYTES, decode_header, is_absent_at};
 use coracle_storage::state::{Cursor, View, key};
 use tokio::time::Instant;
 
-use crate::request::error::ServeError;
-use crate::request::read::{check_retained, fix};
+use super::error::ServeError;
+use super::read::{check_retained, fix};
 
 /// Minimum page size; a smaller page is not worth a request.
 pub(crate) const PAGE_BYTES_MIN: usize = 16 << 10;

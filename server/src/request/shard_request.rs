@@ -1,21 +1,20 @@
 //! Validates an operation and resolves its keyspace, entity, ring position and shard. A pure
 //! function of the operation and the shard map.
 
-use std::time::Duration;
-
 use bytes::Bytes;
-use coracle_proto::limits;
-use coracle_proto::reason::{Fault, Outcome, Reason, metadata};
+use coracle_proto::reason::{Fault, Reason, metadata};
 use coracle_proto::shard_map::{Keyspace, KeyspaceId, SYSTEM_KEYSPACE, ShardId, ShardMap};
-use coracle_proto::token::{Need, SessionToken};
-use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
+use coracle_proto::{limits, v1};
 use coracle_raft::command::{self, Change, Condition};
 
-use crate::request::admission::Origin;
-use crate::request::delete_step::RangeSpec;
-use crate::request::error;
-use crate::request::scan_page::{FixSpec, PageSpec};
+use super::consistency::{Lookup, ReadConsistency, required_consistency};
+use super::context::Origin;
+use super::delete_step::RangeSpec;
+use super::error;
+use super::request_ids::required_id;
+use super::response::WriteKind;
+use super::scan_page::{FixSpec, PageSpec};
 
 /// A validated operation and its target shard.
 pub(crate) struct ShardRequest {
@@ -25,7 +24,7 @@ pub(crate) struct ShardRequest {
     /// Ring position of the keys; `None` if the operation addresses the whole shard.
     pub(crate) position: Option<u64>,
     pub(crate) keyspace: KeyspaceId,
-    pub(crate) task: ShardOp,
+    pub(crate) op: ShardOp,
 }
 
 /// Work to do on a shard.
@@ -35,7 +34,7 @@ pub(crate) enum ShardOp {
     /// Several keys of the shard.
     BatchGet(Lookup),
     /// An atomic write.
-    UnroutedWrite { request: command::Write, answer: WriteKind },
+    Write { write: command::Write, kind: WriteKind },
     /// An atomic delete-range, or one step of a non-atomic one.
     DeleteRange(RangeSpec),
     /// A page of a scan.
@@ -46,63 +45,30 @@ pub(crate) enum ShardOp {
     Pin { version: u64, until_ms: u64 },
 }
 
-/// Response type of a write.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum WriteKind {
-    Put,
-    Delete,
-    UnroutedWrite,
-}
-
-/// Keys to read.
-#[derive(Clone, Debug)]
-pub(crate) struct Lookup {
-    /// Ring positions and keys.
-    pub(crate) keys: Vec<(u64, Bytes)>,
-    pub(crate) freshness: ReadConsistency,
-}
-
-/// Consistency requirement of a read.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum ReadConsistency {
-    /// The local replica's state, however stale.
-    Any,
-    /// The local replica's state once it has applied the session's `index`. Expiry is evaluated no
-    /// earlier than at a version that the session has seen.
-    ///
-    /// The session may have seen the same keys on another shard, before or after they changed
-    /// owner. Every such change raises the epoch, so the replica must also have reached `epoch`:
-    /// the highest of the caller's epoch, the shard map's, and those that the session saw on shards
-    /// for which the map is outdated. Otherwise the read needs the leader.
-    Session { index: u64, expiry_from: u64, epoch: u64 },
-    /// The local replica's state, if it has every write acknowledged more than `bound` ago.
-    Bounded { bound: Duration },
-    /// The latest state. Expiry is evaluated no earlier than at this version.
-    Newest { expiry_from: u64 },
-    /// The state at a version.
-    Location(u64),
+/// A shard that owns a key according to its replica's descriptor.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) struct NewerOwner {
+    pub(super) shard: ShardId,
+    pub(super) epoch: u64,
 }
 
 impl ShardRequest {
     /// Returns whether any replica may serve this. A follower gets a read index or fixed version
     /// from the leader when needed.
     pub(crate) fn any_replica(&self) -> bool {
-        !matches!(
-            self.task,
-            ShardOp::UnroutedWrite { .. } | ShardOp::DeleteRange(_) | ShardOp::Pin { .. }
-        )
+        !matches!(self.op, ShardOp::Write { .. } | ShardOp::DeleteRange(_) | ShardOp::Pin { .. })
     }
 
     /// Returns whether a follower could only relay this to the leader.
     pub(crate) fn is_for_leader(&self) -> bool {
-        matches!(self.task, ShardOp::Fix(_))
+        matches!(self.op, ShardOp::Fix(_))
     }
 
     /// Returns whether this read accepts any local state and never waits.
     pub(crate) fn accepts_stale(&self) -> bool {
-        match &self.task {
+        match &self.op {
             ShardOp::Get(lookup) | ShardOp::BatchGet(lookup) => {
-                lookup.freshness == ReadConsistency::Any
+                lookup.consistency == ReadConsistency::Any
             }
             _ => false,
         }
@@ -111,7 +77,7 @@ impl ShardRequest {
     /// Returns whether this reads keys by ring position. Such reads are checked against the view's
     /// arc only, so an epoch mismatch caused by a membership change does not reject them.
     pub(crate) fn reads_keys(&self) -> bool {
-        let reads = matches!(self.task, ShardOp::Get(_) | ShardOp::BatchGet(_) | ShardOp::Page(_));
+        let reads = matches!(self.op, ShardOp::Get(_) | ShardOp::BatchGet(_) | ShardOp::Page(_));
         reads && self.position.is_some()
     }
 
@@ -125,10 +91,94 @@ impl ShardRequest {
         };
         located != Some(self.shard)
     }
+
+    /// Returns whether this addresses a single entity, so that it can follow a change of owner.
+    pub(super) fn has_one_key(&self) -> bool {
+        matches!(self.op, ShardOp::Get(_) | ShardOp::Write { .. })
+    }
+
+    /// Redirects the request to the key's new owner, if any.
+    pub(super) fn with_owner(self, owner: Option<NewerOwner>) -> ShardRequest {
+        let Some(NewerOwner { shard, epoch }) = owner else { return self };
+        let mut resolved = ShardRequest { shard, epoch, ..self };
+        match &mut resolved.op {
+            ShardOp::Write { write, .. } => write.epoch = epoch,
+            // The session's index refers to the old shard's log.
+            ShardOp::Get(lookup) => {
+                if let ReadConsistency::Session { expiry_from, .. } = lookup.consistency {
+                    lookup.consistency = ReadConsistency::Newest { expiry_from };
+                }
+            }
+            _ => {}
+        }
+        resolved
+    }
+}
+
+/// Validates an operation and finds its shard. A batch's keys must already belong to one shard.
+pub(crate) fn resolve(
+    map: &ShardMap,
+    operation: &Operation,
+    origin: Origin,
+) -> Result<ShardRequest, Fault> {
+    match operation {
+        Operation::Get(request) => {
+            limits::check_key(&request.key)?;
+            let keyspace = open_keyspace(map, &request.keyspace, origin)?;
+            let at = locate(map, keyspace, &request.key, request.route.as_ref());
+            let consistency =
+                required_consistency(request.read.as_ref(), (at.shard, at.epoch), Some(map))?;
+            let keys = vec![(at.position.unwrap_or(0), request.key.clone())];
+            Ok(at.with_op(ShardOp::Get(Lookup { keys, consistency })))
+        }
+        Operation::BatchGet(request) => batch_get(map, request, origin),
+        Operation::Put(request) => {
+            limits::check_put(request)?;
+            let change = Change::Put { value: request.value.clone(), ttl_ms: request.ttl_ms };
+            let one = one(&request.key, request.condition.as_ref(), change)?;
+            let write = UnroutedWrite {
+                keyspace: open_keyspace(map, &request.keyspace, origin)?,
+                operations: one,
+                id: request.request_id.as_ref(),
+                route: request.route.as_ref(),
+            };
+            write.resolve(map, WriteKind::Put)
+        }
+        Operation::Delete(request) => {
+            limits::check_delete(request)?;
+            let write = UnroutedWrite {
+                keyspace: open_keyspace(map, &request.keyspace, origin)?,
+                operations: one(&request.key, request.condition.as_ref(), Change::Delete)?,
+                id: request.request_id.as_ref(),
+                route: request.route.as_ref(),
+            };
+            write.resolve(map, WriteKind::Delete)
+        }
+        Operation::Write(request) => {
+            limits::check_batch(&request.operations)?;
+            let keyspace = open_keyspace(map, &request.keyspace, origin)?;
+            one_entity(keyspace, &request.operations)?;
+            let write = UnroutedWrite {
+                keyspace,
+                operations: request
+                    .operations
+                    .iter()
+                    .map(operation_of)
+                    .collect::<Result<_, _>>()?,
+                id: request.request_id.as_ref(),
+                route: request.route.as_ref(),
+            };
+            write.resolve(map, WriteKind::Write)
+        }
+        Operation::Scan(request) => page(map, request, origin),
+        Operation::FixVersion(request) => fix_version(map, request, origin),
+        Operation::DeleteRange(request) => delete_range(map, request, origin),
+        Operation::PinVersion(request) => pin_version(map, request, origin),
+    }
 }
 
 /// Looks up a keyspace and checks that the caller may access it.
-pub(crate) fn keyspace<'a>(
+pub(crate) fn open_keyspace<'a>(
     map: &'a ShardMap,
     name: &str,
     origin: Origin,
@@ -146,67 +196,6 @@ pub(crate) fn keyspace<'a>(
     Ok(keyspace)
 }
 
-/// Validates an operation and finds its shard. A batch's keys must already belong to one shard.
-pub(crate) fn plan(
-    map: &ShardMap,
-    operation: &Operation,
-    origin: Origin,
-) -> Result<ShardRequest, Fault> {
-    match operation {
-        Operation::Get(request) => {
-            limits::check_key(&request.key)?;
-            let keyspace = keyspace(map, &request.keyspace, origin)?;
-            let at = locate(map, keyspace, &request.key, request.route.as_ref());
-            let freshness = freshness(request.read.as_ref(), (at.shard, at.epoch), Some(map))?;
-            let keys = vec![(at.position.unwrap_or(0), request.key.clone())];
-            Ok(at.plan(ShardOp::Get(Lookup { keys, freshness })))
-        }
-        Operation::BatchGet(request) => batch_get(map, request, origin),
-        Operation::Put(request) => {
-            limits::check_put(request)?;
-            let change = Change::Put { value: request.value.clone(), ttl_ms: request.ttl_ms };
-            let one = one(&request.key, request.condition.as_ref(), change)?;
-            let write = UnroutedWrite {
-                keyspace: keyspace(map, &request.keyspace, origin)?,
-                operations: one,
-                id: request.request_id.as_ref(),
-                route: request.route.as_ref(),
-            };
-            write.plan(map, WriteKind::Put)
-        }
-        Operation::Delete(request) => {
-            limits::check_delete(request)?;
-            let write = UnroutedWrite {
-                keyspace: keyspace(map, &request.keyspace, origin)?,
-                operations: one(&request.key, request.condition.as_ref(), Change::Delete)?,
-                id: request.request_id.as_ref(),
-                route: request.route.as_ref(),
-            };
-            write.plan(map, WriteKind::Delete)
-        }
-        Operation::Write(request) => {
-            limits::check_batch(&request.operations)?;
-            let keyspace = keyspace(map, &request.keyspace, origin)?;
-            one_entity(keyspace, &request.operations)?;
-            let write = UnroutedWrite {
-                keyspace,
-                operations: request
-                    .operations
-                    .iter()
-                    .map(operation_of)
-                    .collect::<Result<_, _>>()?,
-                id: request.request_id.as_ref(),
-                route: request.route.as_ref(),
-            };
-            write.plan(map, WriteKind::UnroutedWrite)
-        }
-        Operation::Scan(request) => page(map, request, origin),
-        Operation::FixVersion(request) => fix_version(map, request, origin),
-        Operation::DeleteRange(request) => delete_range(map, request, origin),
-        Operation::PinVersion(request) => pin_version(map, request, origin),
-    }
-}
-
 fn pin_version(
     map: &ShardMap,
     request: &v1::PinVersionRequest,
@@ -220,10 +209,10 @@ fn pin_version(
     if route.shard == 0 {
         return Err(Fault::invalid("route.shard", "pinning a version requires a shard id"));
     }
-    let keyspace = keyspace(map, &request.keyspace, origin)?.id;
+    let keyspace = open_keyspace(map, &request.keyspace, origin)?.id;
     let (shard, epoch) = (ShardId(route.shard), route.shard_epoch);
-    let task = ShardOp::Pin { version: request.version, until_ms: request.until_ms };
-    Ok(ShardRequest { shard, epoch, position: None, keyspace, task })
+    let op = ShardOp::Pin { version: request.version, until_ms: request.until_ms };
+    Ok(ShardRequest { shard, epoch, position: None, keyspace, op })
 }
 
 fn delete_range(
@@ -231,14 +220,14 @@ fn delete_range(
     request: &v1::DeleteRangeRequest,
     origin: Origin,
 ) -> Result<ShardRequest, Fault> {
-    let keyspace = keyspace(map, &request.keyspace, origin)?;
+    let keyspace = open_keyspace(map, &request.keyspace, origin)?;
     let spec = RangeSpec::new(map, keyspace, request)?;
     let position = spec.position();
     let route = request.only_shard.filter(|route| route.shard != 0);
     let shard = route.map_or_else(|| map.locate(position).id, |route| ShardId(route.shard));
     let epoch = route.map_or(0, |route| route.shard_epoch);
     let (position, keyspace) = (Some(position.0), keyspace.id);
-    Ok(ShardRequest { shard, epoch, position, keyspace, task: ShardOp::DeleteRange(spec) })
+    Ok(ShardRequest { shard, epoch, position, keyspace, op: ShardOp::DeleteRange(spec) })
 }
 
 fn fix_version(
@@ -253,81 +242,19 @@ fn fix_version(
     let (shard, epoch) = (ShardId(route.shard), route.shard_epoch);
     let page = |page: &v1::ScanRequest| {
         limits::check_scan(page)?;
-        PageSpec::new(map, keyspace(map, &page.keyspace, origin)?, page)
+        PageSpec::new(map, open_keyspace(map, &page.keyspace, origin)?, page)
     };
     let page = request.page.as_deref().map(page).transpose()?;
-    let task = ShardOp::Fix(FixSpec { version: request.version, from: request.from, page });
+    let op = ShardOp::Fix(FixSpec { version: request.version, from: request.from, page });
     // Never sent to the meta group.
     let keyspace = coracle_proto::shard_map::DEFAULT_KEYSPACE;
-    Ok(ShardRequest { shard, epoch, position: None, keyspace, task })
-}
-
-/// Derives a read's consistency requirement. `epoch` is the caller's epoch for the shard, or 0 if
-/// unknown.
-pub(crate) fn freshness(
-    read: Option<&v1::ReadOptions>,
-    (shard, epoch): (ShardId, u64),
-    map: Option<&ShardMap>,
-) -> Result<ReadConsistency, Fault> {
-    limits::check_read(read)?;
-    let Some(read) = read else {
-        return Ok(ReadConsistency::Newest { expiry_from: 0 });
-    };
-    let Ok(consistency) = v1::Consistency::try_from(read.consistency) else {
-        return Err(Fault::new(
-            Reason::Unsupported,
-            "this version does not support the requested consistency",
-        ));
-    };
-    if read.at_version > 0 {
-        return Ok(ReadConsistency::Location(read.at_version));
-    }
-    Ok(match consistency {
-        v1::Consistency::Any => ReadConsistency::Any,
-        v1::Consistency::Session => {
-            let token = SessionToken::decode(&read.session)
-                .map_err(|error| Fault::invalid("read.session", error.to_string()))?;
-            let expiry_from = token.version();
-            let index = match token.need(shard) {
-                Need::Nothing => 0,
-                Need::Applied(seen) => seen.index,
-                Need::Linearizable => return Ok(ReadConsistency::Newest { expiry_from }),
-            };
-            match epoch_for(&token, shard, map) {
-                Some(seen) => {
-                    ReadConsistency::Session { index, expiry_from, epoch: epoch.max(seen) }
-                }
-                None => ReadConsistency::Newest { expiry_from },
-            }
-        }
-        v1::Consistency::Bounded if read.max_staleness_ms > 0 => {
-            ReadConsistency::Bounded { bound: Duration::from_millis(read.max_staleness_ms) }
-        }
-        v1::Consistency::Unspecified | v1::Consistency::Linearizable | v1::Consistency::Bounded => {
-            ReadConsistency::Newest { expiry_from: 0 }
-        }
-    })
-}
-
-/// Returns the epoch from which a shard includes everything that the session may have seen of its
-/// keys on other shards, or `None` if the shard no longer exists. See [`ReadConsistency::Session`].
-fn epoch_for(token: &SessionToken, shard: ShardId, map: Option<&ShardMap>) -> Option<u64> {
-    let Some(map) = map else { return Some(0) };
-    let known = match map.shard(shard) {
-        Some(shard) => shard.epoch.0,
-        // A leftover replica may reappear on a node that was declared gone.
-        None if map.covers(shard, 0) => return None,
-        None => 0,
-    };
-    let news =
-        token.seen().filter(|(other, seen)| *other != shard && !map.covers(*other, seen.epoch));
-    Some(news.map(|(_, seen)| seen.epoch).fold(known, u64::max))
+    Ok(ShardRequest { shard, epoch, position: None, keyspace, op })
 }
 
 /// Sets the route of an operation to forward, so that the receiver cannot choose another shard or
 /// epoch.
-pub(crate) fn with_route(operation: &Operation, plan: &ShardRequest) -> Operation {
-    let route = Some(v1::Route { shard: plan.shard.0, shard_epoch: plan.epoch });
+pub(crate) fn with_route(operation: &Operation, resolved: &ShardRequest) -> Operation {
+    let route = Some(v1::Route { shard: resolved.shard.0, shard_epoch: resolved.epoch });
     let mut operation = operation.clone();
     match &mut operation {
         Operation::Get(request) => request.route = route,
@@ -406,9 +333,9 @@ struct Location {
 }
 
 impl Location {
-    fn plan(self, task: ShardOp) -> ShardRequest {
+    fn with_op(self, op: ShardOp) -> ShardRequest {
         let Location { shard, epoch, position, keyspace } = self;
-        ShardRequest { shard, epoch, position, keyspace, task }
+        ShardRequest { shard, epoch, position, keyspace, op }
     }
 }
 
@@ -430,18 +357,18 @@ fn batch_get(
     origin: Origin,
 ) -> Result<ShardRequest, Fault> {
     limits::check_batch_get(&request.keys)?;
-    let keyspace = keyspace(map, &request.keyspace, origin)?;
+    let keyspace = open_keyspace(map, &request.keyspace, origin)?;
     let first = request.keys.first();
     let first = first.ok_or_else(|| Fault::invalid("keys", "the batch has no keys"))?;
     let at = locate(map, keyspace, first, None);
-    let freshness = freshness(request.read.as_ref(), (at.shard, at.epoch), Some(map))?;
+    let consistency = required_consistency(request.read.as_ref(), (at.shard, at.epoch), Some(map))?;
     let keys = request.keys.iter().map(|key| (map.position_of(keyspace, key).0, key.clone()));
-    Ok(at.plan(ShardOp::BatchGet(Lookup { keys: keys.collect(), freshness })))
+    Ok(at.with_op(ShardOp::BatchGet(Lookup { keys: keys.collect(), consistency })))
 }
 
 fn page(map: &ShardMap, request: &v1::ScanRequest, origin: Origin) -> Result<ShardRequest, Fault> {
     limits::check_scan(request)?;
-    let keyspace = keyspace(map, &request.keyspace, origin)?;
+    let keyspace = open_keyspace(map, &request.keyspace, origin)?;
     let spec = PageSpec::new(map, keyspace, request)?;
     let entity = spec.entity(keyspace);
     let route = request.only_shard.as_ref().filter(|route| route.shard != 0);
@@ -458,7 +385,7 @@ fn page(map: &ShardMap, request: &v1::ScanRequest, origin: Origin) -> Result<Sha
             return Err(Fault::invalid("only_shard", message));
         }
     };
-    Ok(at.plan(ShardOp::Page(spec)))
+    Ok(at.with_op(ShardOp::Page(spec)))
 }
 
 /// A write whose shard is not resolved yet.
@@ -470,31 +397,18 @@ struct UnroutedWrite<'a> {
 }
 
 impl UnroutedWrite<'_> {
-    fn plan(self, map: &ShardMap, answer: WriteKind) -> Result<ShardRequest, Fault> {
+    fn resolve(self, map: &ShardMap, kind: WriteKind) -> Result<ShardRequest, Fault> {
         let id = required_id(self.id)?;
         let at = locate(map, self.keyspace, &self.operations[0].key, self.route);
-        let request = command::Write {
+        let write = command::Write {
             id,
             keyspace: self.keyspace.id.0,
             position: at.position.unwrap_or(0),
             epoch: at.epoch,
             operations: self.operations,
         };
-        Ok(at.plan(ShardOp::UnroutedWrite { request, answer }))
+        Ok(at.with_op(ShardOp::Write { write, kind }))
     }
-}
-
-/// Converts a write's request id. The router has assigned one if it was missing.
-pub(crate) fn required_id(id: Option<&v1::RequestId>) -> Result<command::RequestId, Fault> {
-    let id = id.ok_or_else(|| {
-        Fault::new(Reason::Internal, "a write has no request id").with_outcome(Outcome::NotApplied)
-    })?;
-    Ok(command::RequestId {
-        client: id.client,
-        sequence: id.sequence,
-        created_ms: id.birth,
-        lowest_unanswered: id.lowest_unanswered,
-    })
 }
 
 fn one(
@@ -568,13 +482,13 @@ fn one_entity(keyspace: &Keyspace, operations: &[v1::Operation]) -> Result<(), F
 /// are left to the leader, and key reads are exempt (see [`ShardRequest::reads_keys`]).
 pub(crate) fn check_epoch(
     map: &ShardMap,
-    plan: &ShardRequest,
+    resolved: &ShardRequest,
     known: Option<u64>,
 ) -> Result<(), Fault> {
     match known {
-        _ if plan.reads_keys() => Ok(()),
-        Some(known) if plan.epoch != 0 && plan.epoch < known => {
-            Err(error::stale_route(Some(map), plan.shard, None).with(metadata::EPOCH, known))
+        _ if resolved.reads_keys() => Ok(()),
+        Some(known) if resolved.epoch != 0 && resolved.epoch < known => {
+            Err(error::stale_route(Some(map), resolved.shard, None).with(metadata::EPOCH, known))
         }
         _ => Ok(()),
     }

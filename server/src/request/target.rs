@@ -4,7 +4,7 @@
 use coracle_proto::shard_map::{NodeId, Shard};
 use coracle_raft::raft_status::{GroupStatus, RaftRole};
 
-use crate::request::error::LeaderHint;
+use super::error::LeaderHint;
 
 /// Destination of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

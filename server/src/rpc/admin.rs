@@ -1,5 +1,5 @@
 //! Implements the gRPC admin service: bootstrap, node status, leadership transfer, compaction and
-//! fault injection. Delegates to `cluster`, the host and the transport.
+//! fault injection. Delegates to the controller, the host and the transport.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use prost::Message;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use crate::control::controller::{InitError, InitOptions};
+use crate::control::{InitError, InitOptions};
 
 /// Timeout of a bootstrap, which waits for nodes that are still starting.
 const INIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -31,7 +31,7 @@ const SET_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The node functions behind the admin service.
 #[tonic::async_trait]
-pub trait Operator: Send + Sync + 'static {
+pub(crate) trait Operator: Send + Sync + 'static {
     /// Bootstraps a cluster from the known nodes, resuming an earlier attempt. Returns the shard
     /// map and warnings.
     async fn init(
@@ -62,7 +62,7 @@ pub trait Operator: Send + Sync + 'static {
 
 /// The admin service of a node, with or without a cluster.
 #[derive(Clone)]
-pub struct Admin(pub Arc<dyn Operator>);
+pub(crate) struct Admin(pub(crate) Arc<dyn Operator>);
 
 #[tonic::async_trait]
 impl AdminService for Admin {

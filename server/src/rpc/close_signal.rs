@@ -7,11 +7,11 @@ use tonic::Request;
 /// Token that is cancelled when a request's connection must close, on shutdown or at its age limit.
 /// The listener attaches it to each request.
 #[derive(Clone, Debug, Default)]
-pub struct CloseSignal(pub CancellationToken);
+pub(crate) struct CloseSignal(pub(crate) CancellationToken);
 
 impl CloseSignal {
     /// Returns the token of the request's connection, or `otherwise` if none is attached.
-    pub fn of<T>(request: &Request<T>, otherwise: &CancellationToken) -> CancellationToken {
+    pub(crate) fn of<T>(request: &Request<T>, otherwise: &CancellationToken) -> CancellationToken {
         let attached = request.extensions().get::<CloseSignal>();
         attached.map_or(otherwise, |ending| &ending.0).clone()
     }

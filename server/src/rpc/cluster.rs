@@ -4,21 +4,20 @@
 use std::sync::Arc;
 
 use coracle_proto::entity::EntityRule;
-use coracle_proto::limits;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{
     DEFAULT_KEYSPACE_NAME, DELETED_KEYSPACE_PREFIX, Keyspace, SYSTEM_KEYSPACE_NAME, ShardMap,
 };
-use coracle_proto::v1;
 use coracle_proto::v1::cluster_service_server::ClusterService;
+use coracle_proto::{limits, v1};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
-use crate::request::admission::RequestContext;
+use super::close_signal::CloseSignal;
+use crate::request::context::RequestContext;
 use crate::request::router::Router;
-use crate::rpc::close_signal::CloseSignal;
 
 /// Changes the cluster's keyspaces.
 pub trait Keyspaces: Send + Sync + 'static {
@@ -27,7 +26,7 @@ pub trait Keyspaces: Send + Sync + 'static {
     fn create(
         &self,
         request: v1::CreateKeyspaceRequest,
-        call: RequestContext,
+        ctx: RequestContext,
     ) -> BoxFuture<'static, Result<v1::Keyspace, Fault>>;
 
     /// Updates a keyspace from a validated request. Succeeds if nothing changes. With
@@ -35,7 +34,7 @@ pub trait Keyspaces: Send + Sync + 'static {
     fn update(
         &self,
         request: v1::UpdateKeyspaceRequest,
-        call: RequestContext,
+        ctx: RequestContext,
     ) -> BoxFuture<'static, Result<v1::Keyspace, Fault>>;
 
     /// Deletes a keyspace from a validated request. Succeeds if it is already deleted and the
@@ -43,7 +42,7 @@ pub trait Keyspaces: Send + Sync + 'static {
     fn delete(
         &self,
         request: v1::DeleteKeyspaceRequest,
-        call: RequestContext,
+        ctx: RequestContext,
     ) -> BoxFuture<'static, Result<v1::Keyspace, Fault>>;
 }
 
@@ -105,12 +104,12 @@ impl ClusterService for ClusterApi {
         &self,
         request: Request<v1::CreateKeyspaceRequest>,
     ) -> Result<Response<v1::CreateKeyspaceResponse>, Status> {
-        let call = RequestContext::from_metadata(request.metadata())?;
+        let ctx = RequestContext::from_metadata(request.metadata())?;
         let request = request.into_inner();
         check(&request)?;
         self.router.current_map()?;
         let _permit = self.router.admission().admit(0)?;
-        let keyspace = self.keyspaces.create(request, call).await?;
+        let keyspace = self.keyspaces.create(request, ctx).await?;
         Ok(Response::new(v1::CreateKeyspaceResponse { keyspace: Some(keyspace) }))
     }
 
@@ -118,12 +117,12 @@ impl ClusterService for ClusterApi {
         &self,
         request: Request<v1::UpdateKeyspaceRequest>,
     ) -> Result<Response<v1::UpdateKeyspaceResponse>, Status> {
-        let call = RequestContext::from_metadata(request.metadata())?;
+        let ctx = RequestContext::from_metadata(request.metadata())?;
         let request = request.into_inner();
         check_update(&request)?;
         self.router.current_map()?;
         let _permit = self.router.admission().admit(0)?;
-        let keyspace = self.keyspaces.update(request, call).await?;
+        let keyspace = self.keyspaces.update(request, ctx).await?;
         Ok(Response::new(v1::UpdateKeyspaceResponse { keyspace: Some(keyspace) }))
     }
 
@@ -131,12 +130,12 @@ impl ClusterService for ClusterApi {
         &self,
         request: Request<v1::DeleteKeyspaceRequest>,
     ) -> Result<Response<v1::DeleteKeyspaceResponse>, Status> {
-        let call = RequestContext::from_metadata(request.metadata())?;
+        let ctx = RequestContext::from_metadata(request.metadata())?;
         let request = request.into_inner();
         check_delete(&request)?;
         self.router.current_map()?;
         let _permit = self.router.admission().admit(0)?;
-        let keyspace = self.keyspaces.delete(request, call).await?;
+        let keyspace = self.keyspaces.delete(request, ctx).await?;
         Ok(Response::new(v1::DeleteKeyspaceResponse { keyspace: Some(keyspace) }))
     }
 }

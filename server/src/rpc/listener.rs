@@ -4,8 +4,8 @@
 //! The routes change as the node starts, waits for a cluster and becomes a member. Connections
 //! survive these changes.
 
-mod connection;
 mod limiter;
+mod connection;
 
 use std::convert::Infallible;
 use std::io;
@@ -30,6 +30,7 @@ use tonic::service::Routes;
 use tonic::transport::Server;
 
 use crate::net::{Listener, Stream};
+pub(crate) use connection::GOAWAY_WAIT;
 use connection::{CallCounter, Connection};
 use limiter::ConnectionSlot;
 pub(crate) use limiter::{ConnectionLimiter, spare};
@@ -49,9 +50,6 @@ const STREAM_WINDOW: u32 = 1 << 20;
 /// the node aborts them.
 const CONNECTION_WINDOW: u32 = 8 * STREAM_WINDOW;
 
-/// How long a closing connection waits for a moment without calls. Short, because shutdown waits
-/// for it.
-pub(crate) const GOAWAY_WAIT: Duration = Duration::from_secs(1);
 /// Path suffixes of the calls that last as long as their connection.
 const LONG_LIVED: [&str; 3] = ["/Pipeline", "/WatchMap", "/Watch"];
 

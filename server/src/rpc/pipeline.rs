@@ -4,8 +4,8 @@
 //! Operations run even if the caller reads no responses; otherwise an unpolled request would hold
 //! its permit forever. Three limits bound what a caller can hold. Reading stops at
 //! [`PIPELINE_IN_FLIGHT_MAX`] running or unread operations. Unread responses count against the
-//! node's byte budget. A caller that reads nothing for `UNREAD_TIMEOUT` loses its stream, even after
-//! its last request.
+//! node's byte budget. A caller that reads nothing for `UNREAD_TIMEOUT` loses its stream, even
+//! after its last request.
 //!
 //! The queue holds one message of at most [`PIPELINE_IN_FLIGHT_MAX`] operations, which count
 //! against the byte budget from arrival. Operations over budget are rejected and dropped
@@ -33,10 +33,13 @@ use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::Status;
 
+use super::kv_metrics::KvMetrics;
 use crate::metrics::Stage;
-use crate::request::admission::{Origin, Permit, RequestContext, Reservation};
-use crate::request::router::{GetBatch, answer_bytes, pipelined, value_bytes};
-use crate::rpc::kv::Kv;
+use crate::request::admission::{Permit, Reservation};
+use crate::request::context::{Origin, RequestContext};
+use crate::request::get_batch::GetBatch;
+use crate::request::response::{answer_bytes, pipelined, value_bytes};
+use crate::request::router::Router;
 
 /// How long responses may stay unread; all their deadlines have passed by then. The stream then
 /// fails and releases its resources.
@@ -52,19 +55,26 @@ const IDLE_WAIT_MAX: Duration = Duration::from_millis(200);
 /// Interval for polling for that moment.
 const IDLE_POLL: Duration = Duration::from_millis(1);
 
+/// The router and metrics that a pipeline's operations use.
+#[derive(Clone)]
+pub(super) struct Pipeline {
+    pub(super) router: Arc<Router>,
+    pub(super) metrics: Arc<KvMetrics>,
+}
+
 /// Returns the response stream for `requests`. It ends once all accepted operations are answered
 /// and the input has ended or failed, or `ending` is cancelled.
-pub(crate) fn answers(
-    kv: Kv,
+pub(super) fn open(
+    pipeline: Pipeline,
     exec: &dyn Exec,
     requests: impl Stream<Item = Result<v1::PipelineRequests, Status>> + Send + 'static,
-    call: RequestContext,
+    ctx: RequestContext,
     ending: CancellationToken,
 ) -> BoxStream<'static, Result<v1::PipelineResponses, Status>> {
     let (unread, stop) = (Arc::new(Mutex::new(ResponseQueue::default())), CancellationToken::new());
-    let (into, stopped) = (unread.clone(), stop.clone());
+    let (queue, stopped) = (unread.clone(), stop.clone());
     let drive = async move {
-        stopped.run_until_cancelled(drive(kv, requests, (call, ending), into)).await;
+        stopped.run_until_cancelled(drive(pipeline, requests, (ctx, ending), queue)).await;
     };
     exec.spawn("pipeline", Box::pin(drive));
     ResponseStream { unread, _stop: stop.drop_guard() }.boxed()
@@ -72,20 +82,20 @@ pub(crate) fn answers(
 
 /// Serves operations until the input ends or the caller stops reading.
 async fn drive(
-    kv: Kv,
+    pipeline: Pipeline,
     requests: impl Stream<Item = Result<v1::PipelineRequests, Status>> + Send + 'static,
-    (call, ending): (RequestContext, CancellationToken),
-    into: Arc<Mutex<ResponseQueue>>,
+    (ctx, ending): (RequestContext, CancellationToken),
+    queue: Arc<Mutex<ResponseQueue>>,
 ) {
     let slots = Arc::new(Semaphore::new(PIPELINE_IN_FLIGHT_MAX));
-    let of_all = slots.clone();
+    let all_slots = slots.clone();
     let ended = async move {
         ending.cancelled().await;
-        wait_until_idle(&of_all).await;
+        wait_until_idle(&all_slots).await;
     };
-    let (ending, broken) = (EndGuard(into.clone()), into.clone());
-    let stages = kv.router().metrics().stages();
-    let of_operations = kv.clone();
+    let (ending, broken) = (EndGuard(queue.clone()), queue.clone());
+    let stages = pipeline.router.metrics().stages();
+    let admitting = pipeline.clone();
     let serve = requests
         .take_until(ended)
         // Stop reading after a stream error, but finish the operations already received.
@@ -94,7 +104,7 @@ async fn drive(
         .take_while(move |batch| std::future::ready(is_allowed(batch, &broken)))
         .flat_map(move |batch| {
             let arrived = Instant::now();
-            let jobs = admit_message(&of_operations, batch, call.origin);
+            let jobs = admit_message(&admitting, batch, ctx.origin);
             stream::iter(jobs.into_iter().map(move |job| (job, arrived)))
         })
         .then(move |(job, arrived)| {
@@ -107,20 +117,20 @@ async fn drive(
             }
         })
         // Boxed, because the combinators move each future three times.
-        .map(|(job, slots)| Box::pin(run_job(kv.clone(), job, slots, call, &into)))
+        .map(|(job, slots)| Box::pin(run_job(pipeline.clone(), job, slots, ctx, &queue)))
         .buffer_unordered(PIPELINE_IN_FLIGHT_MAX)
         .for_each(std::future::ready);
     let served = async {
         serve.await;
         // Signal the end, but keep the timeout running for unread responses.
-        into.lock().end();
-        all_taken(&into).await;
+        queue.lock().end();
+        all_taken(&queue).await;
     };
     tokio::select! {
         () = served => {}
-        () = reader_stalled(&into) => {
+        () = reader_stalled(&queue) => {
             let message = format!("the pipeline's responses were not read for {UNREAD_TIMEOUT:?}");
-            into.lock().abort(Fault::new(Reason::OutcomeUnknown, message));
+            queue.lock().abort(Fault::new(Reason::OutcomeUnknown, message));
         }
     }
     drop(ending);
@@ -135,13 +145,13 @@ async fn wait_until_idle(slots: &Semaphore) {
 }
 
 /// Checks the number of operations in a message. Exceeding the limit fails the stream.
-fn is_allowed(batch: &v1::PipelineRequests, into: &Mutex<ResponseQueue>) -> bool {
+fn is_allowed(batch: &v1::PipelineRequests, queue: &Mutex<ResponseQueue>) -> bool {
     let got = batch.requests.len();
     let allowed = got <= PIPELINE_IN_FLIGHT_MAX;
     if !allowed {
         let message =
             format!("{got} operations in one message, the limit is {PIPELINE_IN_FLIGHT_MAX}");
-        into.lock().refused = Some(Fault::invalid("requests", message));
+        queue.lock().refused = Some(Fault::invalid("requests", message));
     }
     allowed
 }
@@ -169,30 +179,33 @@ struct QueuedRequest {
 }
 
 /// Admits the operations of a message as far as the byte budget allows.
-fn admit_message(kv: &Kv, batch: v1::PipelineRequests, origin: Origin) -> Vec<Job> {
-    let gathered = kv.router().batch_gets(&batch.requests, origin);
+fn admit_message(pipeline: &Pipeline, batch: v1::PipelineRequests, origin: Origin) -> Vec<Job> {
+    let batches = pipeline.router.batch_gets(&batch.requests, origin);
     let mut requests: Vec<_> = batch.requests.into_iter().map(Some).collect();
     let mut jobs = Vec::with_capacity(requests.len());
-    for gets in gathered {
-        let its: Vec<_> = gets.indexes.iter().filter_map(|place| requests[*place].take()).collect();
-        let mut charge = kv.router().admission().account(0);
-        match charge.set(its.iter().map(waiting_bytes).sum()) {
-            Ok(()) => jobs.push(Job::Gets(gets, its, charge)),
+    for gets in batches {
+        let batched: Vec<_> =
+            gets.indexes.iter().filter_map(|index| requests[*index].take()).collect();
+        let mut charge = pipeline.router.admission().account(0);
+        match charge.set(batched.iter().map(queued_bytes).sum()) {
+            Ok(()) => jobs.push(Job::Gets(gets, batched, charge)),
             // Some of them may fit individually.
-            Err(_) => jobs.extend(its.into_iter().map(|request| Job::One(waiting(kv, request)))),
+            Err(_) => {
+                jobs.extend(batched.into_iter().map(|request| Job::One(enqueue(pipeline, request))))
+            }
         }
     }
-    jobs.extend(requests.into_iter().flatten().map(|request| Job::One(waiting(kv, request))));
+    jobs.extend(requests.into_iter().flatten().map(|request| Job::One(enqueue(pipeline, request))));
     jobs
 }
 
-fn waiting(kv: &Kv, request: v1::PipelineRequest) -> QueuedRequest {
-    let mut charge = kv.router().admission().account(0);
+fn enqueue(pipeline: &Pipeline, request: v1::PipelineRequest) -> QueuedRequest {
+    let mut charge = pipeline.router.admission().account(0);
     let id = request.id;
-    let operation = match charge.set(waiting_bytes(&request)) {
+    let operation = match charge.set(queued_bytes(&request)) {
         Ok(()) => Ok((request, charge)),
         Err(fault) => match &request.operation {
-            Some(operation) => kv.counted(operation).end(Err(fault)),
+            Some(operation) => pipeline.metrics.start_timer(operation).end(Err(fault)),
             None => Err(fault),
         },
     };
@@ -200,37 +213,37 @@ fn waiting(kv: &Kv, request: v1::PipelineRequest) -> QueuedRequest {
 }
 
 /// Returns the memory that a queued operation uses.
-fn waiting_bytes(request: &v1::PipelineRequest) -> u64 {
+fn queued_bytes(request: &v1::PipelineRequest) -> u64 {
     request.encoded_len() as u64 + size_of::<v1::PipelineRequest>() as u64
 }
 
 /// Serves one unit, and publishes each response as soon as it is ready.
 async fn run_job(
-    kv: Kv,
+    pipeline: Pipeline,
     job: Job,
     mut slots: OwnedSemaphorePermit,
-    call: RequestContext,
-    into: &Mutex<ResponseQueue>,
+    ctx: RequestContext,
+    queue: &Mutex<ResponseQueue>,
 ) {
-    let (gets, requests, waited) = match job {
-        Job::One(waiting) => {
-            let finished = answer(kv, waiting, slots, call).await;
-            return into.lock().push([finished]);
+    let (gets, requests, reservation) = match job {
+        Job::One(queued) => {
+            let finished = serve_queued(pipeline, queued, slots, ctx).await;
+            return queue.lock().push([finished]);
         }
-        Job::Gets(gets, requests, waited) => (gets, requests, waited),
+        Job::Gets(gets, requests, reservation) => (gets, requests, reservation),
     };
     let mut slot = || slots.split(1).expect("one slot per operation");
     let began = Instant::now();
-    let Some(answers) = serve_get_batch(&kv, &gets, &requests, waited, call).await else {
+    let Some(answers) = serve_get_batch(&pipeline, &gets, &requests, reservation, ctx).await else {
         let spent_ms = began.elapsed().as_millis() as u64;
         let alone = requests.into_iter().map(|request| {
             let timeout_ms = timeout_ms(&request).saturating_sub(spent_ms).max(1);
             let request = v1::PipelineRequest { timeout_ms, ..request };
-            answer(kv.clone(), waiting(&kv, request), slot(), call)
+            serve_queued(pipeline.clone(), enqueue(&pipeline, request), slot(), ctx)
         });
         let mut alone: FuturesUnordered<_> = alone.collect();
         while let Some(finished) = alone.next().await {
-            into.lock().push([finished]);
+            queue.lock().push([finished]);
         }
         return;
     };
@@ -239,7 +252,7 @@ async fn run_job(
         _slot: slot(),
         _charge: Some(charge),
     });
-    into.lock().push(finished);
+    queue.lock().push(finished);
 }
 
 /// Returns an operation's timeout; 0 in the request selects the maximum.
@@ -251,26 +264,26 @@ fn timeout_ms(request: &v1::PipelineRequest) -> u64 {
 /// Serves a batch of gets and returns each response with its reservation, or `None` if they must be
 /// served individually.
 async fn serve_get_batch(
-    kv: &Kv,
+    pipeline: &Pipeline,
     gets: &GetBatch,
     requests: &[v1::PipelineRequest],
-    waited: Reservation,
-    call: RequestContext,
+    reservation: Reservation,
+    ctx: RequestContext,
 ) -> Option<Vec<(v1::GetResponse, Reservation)>> {
     // One slow get must not use up the others' timeouts.
     let shortest_ms = requests.iter().map(timeout_ms).min().unwrap_or(0);
-    let call = call.pipelined((shortest_ms / 2).clamp(1, BATCH_TIMEOUT_MS));
+    let ctx = ctx.pipelined((shortest_ms / 2).clamp(1, BATCH_TIMEOUT_MS));
     let bytes = requests.iter().map(|request| request.encoded_len() as u64).sum();
-    let counted = kv.counted_gets(requests.len());
+    let timer = pipeline.metrics.start_batch_timer(requests.len());
     // The request permit accounts for the bytes from here on.
-    drop(waited);
-    let Some((answers, permit)) = kv.router().serve_get_batch(gets, bytes, &call).await else {
-        counted.discard();
+    drop(reservation);
+    let Some((answers, permit)) = pipeline.router.serve_get_batch(gets, bytes, &ctx).await else {
+        timer.discard();
         return None;
     };
     // Record the success; the returned value is not needed.
-    let _ = counted.end(Ok(()));
-    let admission = kv.router().admission();
+    let _ = timer.end(Ok(()));
+    let admission = pipeline.router.admission();
     let held = |answer: v1::GetResponse| {
         let charge = admission.account(value_bytes(&answer.entry) as u64);
         (answer, charge)
@@ -280,16 +293,16 @@ async fn serve_get_batch(
     Some(answers)
 }
 
-async fn answer(
-    kv: Kv,
-    waiting: QueuedRequest,
+async fn serve_queued(
+    pipeline: Pipeline,
+    queued: QueuedRequest,
     slot: OwnedSemaphorePermit,
-    call: RequestContext,
+    ctx: RequestContext,
 ) -> ReadyResponse {
     let mut charge = None;
-    let answer = match waiting.operation {
-        Ok((request, waited)) => {
-            let served = serve_one(kv, request, waited, call).await;
+    let answer = match queued.operation {
+        Ok((request, reservation)) => {
+            let served = serve_one(pipeline, request, reservation, ctx).await;
             served.map(|(answer, permit)| {
                 charge = Some(permit.end(answer_bytes(&answer)));
                 answer
@@ -297,24 +310,24 @@ async fn answer(
         }
         Err(fault) => Err(fault),
     };
-    ReadyResponse { answer: pipelined(waiting.id, answer), _slot: slot, _charge: charge }
+    ReadyResponse { answer: pipelined(queued.id, answer), _slot: slot, _charge: charge }
 }
 
 async fn serve_one(
-    kv: Kv,
+    pipeline: Pipeline,
     request: v1::PipelineRequest,
-    waited: Reservation,
-    call: RequestContext,
+    reservation: Reservation,
+    ctx: RequestContext,
 ) -> Result<(Answer, Permit), Fault> {
     let size = request.encoded_len() as u64;
-    let call = call.pipelined(request.timeout_ms).with_features(request.needs);
+    let ctx = ctx.pipelined(request.timeout_ms).with_features(request.needs);
     let operation = request.operation;
-    let counted = operation.as_ref().map(|operation| kv.counted(operation));
+    let timer = operation.as_ref().map(|operation| pipeline.metrics.start_timer(operation));
     // The request permit accounts for the bytes from here on.
-    drop(waited);
-    let served = kv.router().admit_and_execute(size, operation, &call).await;
-    match counted {
-        Some(counted) => counted.end(served),
+    drop(reservation);
+    let served = pipeline.router.admit_and_execute(size, operation, &ctx).await;
+    match timer {
+        Some(timer) => timer.end(served),
         None => served,
     }
 }

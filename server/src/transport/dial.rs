@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_proto::peer::{Envelope, KnownNode};
+use coracle_raft::types::NodeId;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::Instant;
@@ -28,8 +29,25 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// half second.
 const FACTS_INTERVAL: Duration = Duration::from_millis(400);
 
+impl Hub {
+    /// Creates a peer for every known node.
+    pub(crate) fn add_peers(self: &Arc<Self>) {
+        let nodes: Vec<_> = self.directory(|d| d.nodes().map(|known| NodeId(known.node)).collect());
+        for node in nodes {
+            self.add_peer(node);
+        }
+    }
+
+    /// Creates the peer of a known node and starts its tasks, unless it exists.
+    pub(super) fn add_peer(self: &Arc<Self>, node: NodeId) {
+        if let Some(peer) = self.insert_peer(node) {
+            spawn(self, &peer);
+        }
+    }
+}
+
 /// Starts the tasks of a peer.
-pub(crate) fn spawn(hub: &Arc<Hub>, peer: &Arc<Peer>) {
+fn spawn(hub: &Arc<Hub>, peer: &Arc<Peer>) {
     for lane in peer.lanes() {
         let (task_hub, peer, lane) = (hub.clone(), peer.clone(), lane.clone());
         hub.spawn("connection to a peer", async move {

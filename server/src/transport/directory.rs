@@ -259,8 +259,8 @@ impl Directory {
         Ok(if to_node == 0 { Access::Guest } else { Access::Member(NodeId(from.node)) })
     }
 
-    /// Records the sender and the gossip of a Hello. Call it after `check_hello`, under the same lock. A
-    /// rejected Hello counts only if it comes from this cluster.
+    /// Records the sender and the gossip of a Hello. Call it after `check_hello`, under the same
+    /// lock. A rejected Hello counts only if it comes from this cluster.
     pub(crate) fn learn_hello(
         &mut self,
         hello: &Hello,
@@ -518,10 +518,10 @@ mod tests {
         let met = Instant::now();
         let mut from = hello(node(0, 1, 7), 0);
         from.from.as_mut().expect("set above").peer_address = "direct:1".into();
-        from.known = vec![KnownNode { peer_address: "told:1".into(), ..node(0, 1, 8) }];
+        from.known = vec![KnownNode { peer_address: "gossiped:1".into(), ..node(0, 1, 8) }];
         directory.learn_hello(&from, true, met);
         let known: Vec<_> = directory.unjoined(met).into_iter().map(|s| s.peer_address).collect();
-        assert_eq!(known, ["direct:1", "told:1"]);
+        assert_eq!(known, ["direct:1", "gossiped:1"]);
         let claimed = directory.hello(0, 1, met, String::new()).known;
         assert_eq!(claimed.len(), 1, "only the direct contact");
         assert!(directory.unjoined(met + DISCOVERY_TTL).is_empty());

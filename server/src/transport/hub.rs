@@ -256,29 +256,19 @@ impl Hub {
         }
     }
 
-    /// Creates a peer for every known node.
-    pub(crate) fn add_peers(self: &Arc<Self>) {
-        let nodes: Vec<_> = self.directory(|d| d.nodes().map(|known| NodeId(known.node)).collect());
-        for node in nodes {
-            self.add_peer(node);
+    /// Creates the peer of a known node. Returns `None` if it exists or the node is unknown.
+    pub(super) fn insert_peer(&self, node: NodeId) -> Option<Arc<Peer>> {
+        let _change = self.peers_change.lock();
+        let mut peers = BTreeMap::clone(&self.peers.load());
+        // The node may have been removed meanwhile.
+        let is_known = self.directory(|directory| directory.get(node).is_some());
+        if peers.contains_key(&node) || !is_known {
+            return None;
         }
-    }
-
-    fn add_peer(self: &Arc<Self>, node: NodeId) {
-        let peer = {
-            let _change = self.peers_change.lock();
-            let mut peers = BTreeMap::clone(&self.peers.load());
-            // The node may have been removed meanwhile.
-            let is_known = self.directory(|directory| directory.get(node).is_some());
-            if peers.contains_key(&node) || !is_known {
-                return;
-            }
-            let peer = Arc::new(Peer::new(node, self.ended.child_token(), self.seen(node)));
-            peers.insert(node, peer.clone());
-            self.peers.store(Arc::new(peers));
-            peer
-        };
-        super::dial::spawn(self, &peer);
+        let peer = Arc::new(Peer::new(node, self.ended.child_token(), self.seen(node)));
+        peers.insert(node, peer.clone());
+        self.peers.store(Arc::new(peers));
+        Some(peer)
     }
 
     /// See [`PeerTransport::forget`](super::PeerTransport::forget).

@@ -57,9 +57,9 @@ impl Hub {
         self.gates.holds(node, start_count) || dialled()
     }
 
-    /// Returns the start count of the connected process, if `claimed` claims a later start of the same
-    /// node. An exited process closes its connections immediately, and a vanished one times out
-    /// within three seconds. A process that only raised its start count does not conflict with
+    /// Returns the start count of the connected process, if `claimed` claims a later start of the
+    /// same node. An exited process closes its connections immediately, and a vanished one times
+    /// out within three seconds. A process that only raised its start count does not conflict with
     /// itself.
     pub(crate) fn connected_start(&self, claimed: &KnownNode) -> Option<u64> {
         let node = NodeId(claimed.node);

@@ -129,7 +129,7 @@ fn a_bare_number_is_no_duration() {
         \x202 | heartbeat_interval = 150\n\
         \x20  |                      ^^^\n\
         \x20 allowed: a duration from 10ms to 10s\n\
-        \x20 mend:    write a whole number and ms, s, m or h, for example \"80ms\"\n"
+        \x20 fix:     write a whole number and ms, s, m or h, for example \"80ms\"\n"
     );
     assert_eq!(codes(&env("CORACLE__STORAGE__LOG_SEGMENT_BYTES", "1048576")), [Code::Unit]);
     assert_eq!(codes(&set(&[("observability.slow_request", "0")])), [Code::Unit]);
@@ -145,14 +145,14 @@ fn an_unknown_key_is_refused_with_a_suggestion() {
         \x203 | heartbeat = \"150ms\"\n\
         \x20  | ^^^^^^^^^\n\
         \x20 allowed: in raft: heartbeat_interval, election_timeout_min, election_timeout_max\n\
-        \x20 mend:    did you mean raft.heartbeat_interval?\n"
+        \x20 fix:     did you mean raft.heartbeat_interval?\n"
     );
     assert_eq!(
         text(&problems(&env("CORACLE__RAFT__HEARTBEAT_INTERVALL", "150ms"))),
         "error[UNKNOWN_KEY]: CORACLE__RAFT__HEARTBEAT_INTERVALL names no setting\n\
         \x20 --> environment variable CORACLE__RAFT__HEARTBEAT_INTERVALL\n\
         \x20 allowed: CORACLE__<SECTION>__<KEY> in capitals\n\
-        \x20 mend:    did you mean CORACLE__RAFT__HEARTBEAT_INTERVAL?\n"
+        \x20 fix:     did you mean CORACLE__RAFT__HEARTBEAT_INTERVAL?\n"
     );
     let fix = |sources: &Sources| problems(sources)[0].fix.clone();
     assert_eq!(fix(&file("[storge]\n")), "did you mean [storage]?");
@@ -249,7 +249,7 @@ fn raft_timeouts_must_be_consistent() {
          raft.heartbeat_interval (120ms)\n\
         \x20 --> flag --set raft.heartbeat_interval\n\
         \x20 allowed: a leader's lease must outlast several heartbeats\n\
-        \x20 mend:    raise raft.election_timeout_max to \"600ms\", or lower \
+        \x20 fix:     raise raft.election_timeout_max to \"600ms\", or lower \
          raft.heartbeat_interval to \"100ms\"\n"
     );
     let at_min = [("raft.election_timeout_min", "199ms")];
@@ -272,7 +272,7 @@ fn listeners_have_ports_of_their_own() {
          the same port\n\
         \x20 --> flag --set listen.http\n\
         \x20 allowed: each listener has a port of its own\n\
-        \x20 mend:    give listen.http another port, or port 0 for any free one\n"
+        \x20 fix:     give listen.http another port, or port 0 for any free one\n"
     );
     // The wildcard address includes loopback.
     let all = [("listen.http", "0.0.0.0:7400"), ("listen.insecure", "true")];
@@ -292,7 +292,7 @@ fn non_loopback_address_requires_insecure() {
          encryption\n\
         \x20 --> flag --set listen.client\n\
         \x20 allowed: loopback addresses (127.0.0.1, [::1]) as long as listen.insecure is false\n\
-        \x20 mend:    listen on 127.0.0.1, or start with --insecure where the whole network is \
+        \x20 fix:     listen on 127.0.0.1, or start with --insecure where the whole network is \
          trusted\n"
     );
     let mut sources = set(&outside);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use coracle_proto::peer::{Adopt, KnownNode};
 use coracle_raft::types::NodeId;
-use coracle_server::control::controller::IdentityStore;
+use coracle_server::control::IdentityStore;
 use coracle_server::identity::{ClusterId, Error, Identity, Locking, OpenedDir};
 use coracle_server::node::data_dir::DataDir;
 use coracle_storage::{RealFs, ReplicaId};
@@ -17,7 +17,7 @@ use rand::rngs::StdRng;
 fn open(dir: &Path) -> Result<Identity, Error> {
     match Identity::open(Arc::new(RealFs), dir, Locking::Process)? {
         OpenedDir::Existing(identity) => Ok(identity),
-        OpenedDir::FreshDir(fresh) => {
+        OpenedDir::Fresh(fresh) => {
             fresh.adopt(ClusterId::generate(&mut StdRng::seed_from_u64(1)), NodeId(3), 99)
         }
     }

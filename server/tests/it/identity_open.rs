@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use coracle_proto::v1;
 use coracle_raft::types::NodeId;
-use coracle_server::control::controller::IdentityStore;
+use coracle_server::control::IdentityStore;
 use coracle_server::identity::{ClusterId, Error, FreshDir, Identity, Locking, OpenedDir};
 use coracle_server::node::data_dir::DataDir;
 use coracle_storage::fs::faulty::{FaultyFs, Loss};
@@ -28,7 +28,7 @@ fn open(fs: &FaultyFs) -> Result<OpenedDir, Error> {
 
 fn fresh(opened: OpenedDir) -> FreshDir {
     match opened {
-        OpenedDir::FreshDir(fresh) => fresh,
+        OpenedDir::Fresh(fresh) => fresh,
         OpenedDir::Existing(identity) => panic!("already {identity:?}"),
     }
 }
@@ -36,7 +36,7 @@ fn fresh(opened: OpenedDir) -> FreshDir {
 fn existing(opened: OpenedDir) -> Identity {
     match opened {
         OpenedDir::Existing(identity) => identity,
-        OpenedDir::FreshDir(fresh) => panic!("nobody's: {fresh:?}"),
+        OpenedDir::Fresh(fresh) => panic!("nobody's: {fresh:?}"),
     }
 }
 
@@ -108,7 +108,7 @@ fn crash_never_loses_an_identity_or_reuses_a_start_count() {
                     assert_eq!(identity.node_id(), NodeId(3));
                     assert!(Some(identity.start_count()) > shown, "op {op}, {loss:?}");
                 }
-                (OpenedDir::FreshDir(_), shown) => {
+                (OpenedDir::Fresh(_), shown) => {
                     assert_eq!(shown, None, "op {op}, {loss:?}: an identity was lost");
                 }
             }
@@ -119,7 +119,7 @@ fn crash_never_loses_an_identity_or_reuses_a_start_count() {
 
 /// Adopts an identity and restarts once; returns the last start count returned.
 fn start_twice(fs: &FaultyFs) -> Option<u64> {
-    let Ok(OpenedDir::FreshDir(fresh)) = open(fs) else {
+    let Ok(OpenedDir::Fresh(fresh)) = open(fs) else {
         return None;
     };
     let first = fresh.adopt(cluster(), NodeId(3), 99).ok()?.start_count();

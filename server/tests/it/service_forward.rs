@@ -5,7 +5,7 @@ use std::time::Duration;
 use coracle_proto::reason::{Outcome, Reason};
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
-use coracle_server::request::admission::RequestContext;
+use coracle_server::request::context::RequestContext;
 use coracle_server::request::delete_range::DeleteRange;
 
 use crate::service_harness::{Nodes, get, key_on, put};

@@ -24,10 +24,10 @@ use coracle_raft::observer::{Observer, Stage};
 use coracle_raft::raft_status::RaftRole;
 use coracle_server::load::Loads;
 use coracle_server::metrics::{Build, Metrics};
-use coracle_server::request::admission::{Admission, RequestContext};
-use coracle_server::request::router::{
-    ForwardError, Forwarder, RequestIds, Router, RouterParts, WriteGate,
-};
+use coracle_server::request::admission::Admission;
+use coracle_server::request::context::RequestContext;
+use coracle_server::request::request_ids::RequestIds;
+use coracle_server::request::router::{ForwardError, Forwarder, Router, RouterParts, WriteGate};
 use coracle_server::shard_map::{MapCache, MapSource};
 use coracle_storage::exec::{Exec, RealExec};
 use coracle_storage::fs::{Fs, RealFs};

@@ -14,7 +14,7 @@ use coracle_proto::v1::kv_service_client::KvServiceClient;
 use coracle_proto::v1::kv_service_server::KvServiceServer;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
-use coracle_server::request::admission::{NO_FORWARD, RequestContext};
+use coracle_server::request::context::{NO_FORWARD, RequestContext};
 use coracle_server::request::scan::RELEASE_AFTER;
 use coracle_server::rpc::cluster::{ClusterApi, Keyspaces};
 use coracle_server::rpc::health::{Health, HealthStatus, reflection};

@@ -3,14 +3,13 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use coracle_proto::features;
 use coracle_proto::reason::{Outcome, Reason, metadata};
 use coracle_proto::shard_map::{NodeId, ShardId};
 use coracle_proto::token::{Seen, SessionToken};
-use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
-use coracle_server::request::admission::RequestContext;
+use coracle_proto::{features, v1};
+use coracle_server::request::context::RequestContext;
 use coracle_server::request::scan::Scan;
 use prost::Message;
 

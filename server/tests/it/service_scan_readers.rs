@@ -9,7 +9,7 @@ use bytes::Bytes;
 use coracle_proto::reason::{Fault, Outcome, Reason};
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
-use coracle_server::request::admission::RequestContext;
+use coracle_server::request::context::RequestContext;
 use coracle_server::request::router::Router;
 use coracle_server::request::scan::{IDLE_MAX, Pins, PinsFactory, Scan, ScanStream, pins};
 use coracle_storage::exec::RealExec;

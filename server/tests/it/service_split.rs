@@ -10,7 +10,7 @@ use coracle_proto::token::{Seen, SessionToken};
 use coracle_proto::v1;
 use coracle_raft::command::entity_rules::EntityRules;
 use coracle_raft::group::{Split, SplitPlan};
-use coracle_server::request::admission::RequestContext;
+use coracle_server::request::context::RequestContext;
 use coracle_server::request::scan::Scan;
 use coracle_storage::ReplicaId;
 use tokio::time::Instant;
@@ -173,7 +173,7 @@ async fn session_read_is_local_only_if_the_replica_covers_its_mark() {
         let request = v1::GetRequest { read: Some(read), route, ..get(&key) };
         let answer = nodes.one.get(request).await.expect("a read");
         assert_eq!(answer.entry.map(|entry| entry.value), Some("new".into()));
-        answer.served.expect("told").staleness_ms > 0
+        answer.served.expect("metadata").staleness_ms > 0
     };
     assert!(
         is_local(PARENT, epoch, epoch).await,

@@ -59,7 +59,7 @@ async fn requests_time_out() {
     assert!((timeout..timeout * 2).contains(&begun.elapsed()));
     let why = unreachable(nodes[0].ask(2, Lane::Appends, "refuse", LONG).await);
     assert_eq!(why, "no such group");
-    let why = unreachable(nodes[0].ask(9, Lane::Appends, "whoever", LONG).await);
+    let why = unreachable(nodes[0].ask(9, Lane::Appends, "hello", LONG).await);
     assert_eq!(why, "node 9 is not known here");
 }
 

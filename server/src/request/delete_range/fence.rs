@@ -9,14 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::ring;
 use coracle_proto::token::DeleteToken;
-use coracle_proto::v1;
+use coracle_proto::{ring, v1};
 
-use crate::request::admission::RequestContext;
-use crate::request::error;
+use crate::request::context::RequestContext;
+use crate::request::error::{self, mismatched};
 use crate::request::fix_version::{self, ShardVersion};
-use crate::request::router::{Router, mismatched};
+use crate::request::router::Router;
 
 /// Maximum attempts while shards keep changing; the last error is then returned.
 const ATTEMPTS_MAX: u32 = 8;
@@ -27,15 +26,15 @@ const PAUSE: Duration = Duration::from_millis(50);
 pub(super) async fn fix(
     router: &Arc<Router>,
     token: &DeleteToken,
-    call: &RequestContext,
+    ctx: &RequestContext,
 ) -> Result<u64, Fault> {
     for attempt in 1.. {
-        match fixed(router, token, call).await {
+        match fixed(router, token, ctx).await {
             Err(fault) if fault.reason == Reason::StaleRoute && attempt < ATTEMPTS_MAX => {
-                if call.remaining() <= PAUSE * attempt {
+                if ctx.remaining() <= PAUSE * attempt {
                     return Err(fault);
                 }
-                router.refresh(call.deadline).await;
+                router.refresh(ctx.deadline).await;
                 tokio::time::sleep(PAUSE * (attempt - 1)).await;
             }
             result => return result,
@@ -47,13 +46,13 @@ pub(super) async fn fix(
 async fn fixed(
     router: &Arc<Router>,
     token: &DeleteToken,
-    call: &RequestContext,
+    ctx: &RequestContext,
 ) -> Result<u64, Fault> {
     let newest = match token.lanes.first() {
         None => {
-            fix_version::fix_on_ring(router, |_, _| v1::FixVersionRequest::default(), call).await?
+            fix_version::fix_on_ring(router, |_, _| v1::FixVersionRequest::default(), ctx).await?
         }
-        Some(lane) => vec![fix_on_arc(router, lane.arc, call).await?],
+        Some(lane) => vec![fix_on_arc(router, lane.arc, ctx).await?],
     };
     let version = newest.iter().map(|(_, fixed)| fixed.version).max();
     let version = version.filter(|version| *version > 0).ok_or_else(mismatched)?;
@@ -63,7 +62,7 @@ async fn fixed(
         let route = Some(v1::Route { shard: *shard, shard_epoch: fixed.epoch });
         v1::FixVersionRequest { route, version, ..Default::default() }
     };
-    fix_version::fix(router, behind.map(request).collect(), call).await?;
+    fix_version::fix(router, behind.map(request).collect(), ctx).await?;
     Ok(version)
 }
 
@@ -71,13 +70,13 @@ async fn fixed(
 async fn fix_on_arc(
     router: &Arc<Router>,
     arc: ring::Arc,
-    call: &RequestContext,
+    ctx: &RequestContext,
 ) -> Result<ShardVersion, Fault> {
     let map = router.current_map()?;
     let shard = map.locate(arc.start()).id;
     let route = Some(v1::Route { shard: shard.0, shard_epoch: 0 });
     let request = v1::FixVersionRequest { route, ..Default::default() };
-    let fixed = fix_version::fix(router, vec![request], call).await?.pop();
+    let fixed = fix_version::fix(router, vec![request], ctx).await?.pop();
     let holds = |(_, fixed): &ShardVersion| {
         let held = ring::Arc::new(fixed.start, fixed.end);
         held.is_some_and(|held| held.contains(arc.start()) && held.contains(arc.last()))

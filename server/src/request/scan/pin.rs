@@ -16,10 +16,11 @@ use coracle_raft::clock::HybridTime;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
-use crate::request::admission::RequestContext;
+use super::stream::{Pins, PinsFactory};
+use crate::request::context::RequestContext;
+use crate::request::error::mismatched;
 use crate::request::fix_version::FAN_OUT_MAX;
-use crate::request::router::{Router, mismatched};
-use crate::request::scan::stream::{Pins, PinsFactory};
+use crate::request::router::Router;
 
 /// Requested duration of a pin.
 const PIN_MS: u64 = 60_000;
@@ -61,7 +62,7 @@ impl PinState {
         shards: &[v1::Route],
         keyspace: &str,
         version: u64,
-        call: &RequestContext,
+        ctx: &RequestContext,
     ) -> Result<(), Fault> {
         let map = router.current_map()?;
         let history_ms = map.keyspace(keyspace).map_or(0, |keyspace| keyspace.history_ms);
@@ -78,7 +79,7 @@ impl PinState {
             let route = Some(route);
             let question = v1::PinVersionRequest { route, keyspace, version, until_ms };
             async move {
-                match router.execute(Operation::PinVersion(question), call).await? {
+                match router.execute(Operation::PinVersion(question), ctx).await? {
                     Answer::PinVersion(pinned) => Ok(pinned.until_ms),
                     _ => Err(mismatched()),
                 }
@@ -113,9 +114,9 @@ impl Pins for PinState {
         shards: &'a [v1::Route],
         keyspace: &'a str,
         version: u64,
-        call: &'a RequestContext,
+        ctx: &'a RequestContext,
     ) -> BoxFuture<'a, Result<(), Fault>> {
-        Box::pin(self.renew(router, shards, keyspace, version, call))
+        Box::pin(self.renew(router, shards, keyspace, version, ctx))
     }
 }
 

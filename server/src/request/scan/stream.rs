@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::Scan;
-use crate::request::admission::RequestContext;
+use crate::request::context::RequestContext;
 use crate::request::router::Router;
 
 /// Idle time after which a scan drops prefetched data. Longer than any client round trip, so an
@@ -38,7 +38,7 @@ pub trait Pins: Send {
         shards: &'a [v1::Route],
         keyspace: &'a str,
         version: u64,
-        call: &'a RequestContext,
+        ctx: &'a RequestContext,
     ) -> BoxFuture<'a, Result<(), Fault>>;
 }
 
@@ -174,13 +174,13 @@ async fn keep_pinned(
         let (Some(version), Ok(map)) = (version, router.current_map()) else { continue };
         let route = |shard: &Shard| v1::Route { shard: shard.id.0, shard_epoch: shard.epoch.0 };
         let shards: Vec<v1::Route> = map.shards().iter().map(route).collect();
-        let call = RequestContext::internal(PIN_TIMEOUT);
-        let Err(fault) = pins.keep(&router, &shards, &keyspace, version, &call).await else {
+        let ctx = RequestContext::internal(PIN_TIMEOUT);
+        let Err(fault) = pins.keep(&router, &shards, &keyspace, version, &ctx).await else {
             continue;
         };
         tracing::debug!(version, %fault, "a scan's version could not be pinned");
         if fault.reason == Reason::StaleRoute {
-            router.refresh(call.deadline).await;
+            router.refresh(ctx.deadline).await;
             pins = new();
         }
     }

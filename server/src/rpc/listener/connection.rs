@@ -13,10 +13,13 @@ use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::transport::server::Connected;
 
-use super::GOAWAY_WAIT;
 use super::limiter::ConnectionSlot;
 use crate::net::Stream;
 use crate::rpc::close_signal::CloseSignal;
+
+/// How long a closing connection waits for a moment without calls. Short, because shutdown waits
+/// for it.
+pub(crate) const GOAWAY_WAIT: Duration = Duration::from_secs(1);
 
 /// A client connection, which holds its slot until it is closed.
 pub(super) struct Connection {

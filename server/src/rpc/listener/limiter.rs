@@ -74,8 +74,8 @@ impl ConnectionLimiter {
         Some(slot)
     }
 
-    /// Returns the file descriptors available to connections. Counting needs a descriptor itself, so a
-    /// count that fails where it worked before means that none is left.
+    /// Returns the file descriptors available to connections. Counting needs a descriptor itself,
+    /// so a count that fails where it worked before means that none is left.
     fn available(&mut self, handles: Option<FdUsage>) -> u64 {
         self.has_counted |= handles.is_some();
         handles.map_or(if self.has_counted { 0 } else { u64::MAX }, spare)

@@ -3,7 +3,7 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use axum::extract::Request as Asked;
+use axum::extract::Request as HttpRequest;
 use axum::middleware::{Next, from_fn};
 use coracle_storage::RealFs;
 use coracle_storage::exec::RealExec;
@@ -32,7 +32,7 @@ async fn server(connections: usize, age: Option<Duration>, takes: Duration) -> S
     let (_, health) = Health::new().await;
     let calls = Arc::new(AtomicUsize::new(0));
     let counted = calls.clone();
-    let slowly = move |request: Asked, next: Next| {
+    let slowly = move |request: HttpRequest, next: Next| {
         counted.fetch_add(1, Ordering::Relaxed);
         async move {
             tokio::time::sleep(takes).await;
@@ -77,7 +77,7 @@ async fn connection_over_the_limit_is_closed_immediately() {
 #[tokio::test]
 async fn stalled_stream_does_not_block_its_connection() {
     let server = server(8, None, Duration::ZERO).await;
-    let hold = async |request: Asked| {
+    let hold = async |request: HttpRequest| {
         let _unread = request;
         std::future::pending::<()>().await;
     };

@@ -1,0 +1,225 @@
+//! Implements the traits through which groups, router, controller and services reach the
+//! transport, the metrics and each other.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::Bytes;
+use coracle_proto::peer::cluster_command::Kind;
+use coracle_proto::peer::{self, KnownNode};
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::v1;
+use coracle_raft::network::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
+use coracle_raft::observer::{self, Observer};
+use coracle_raft::types::NodeId;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use tokio::time::Instant;
+
+use crate::control::{CommandError, CommandTarget, Controller, PeerCommands};
+use crate::metrics::{Metrics, ReadCounters, ReadServed, Stage, Stages};
+use crate::request::context::RequestContext;
+use crate::request::router::{ForwardError, Forwarder};
+use crate::rpc::cluster::Keyspaces;
+use crate::transport::PeerTransport;
+
+/// Transport that sends nothing until all groups are open. The node serves no requests before that,
+/// so a replica elected earlier would be an unavailable leader.
+pub(super) struct GatedTransport {
+    pub(super) transport: PeerTransport,
+    pub(super) all_open: Arc<AtomicBool>,
+}
+
+impl Transport for GatedTransport {
+    fn ask(
+        &self,
+        to: Address,
+        lane: Lane,
+        question: Bytes,
+        timeout: std::time::Duration,
+    ) -> ResponseFuture {
+        if self.all_open.load(Ordering::Acquire) {
+            return self.transport.ask(to, lane, question, timeout);
+        }
+        let why = "this node is still starting".to_owned();
+        Box::pin(std::future::ready(Err(TransportError::NotSent(why))))
+    }
+}
+
+/// Observer that records group events as metrics.
+pub(super) struct GroupMetrics {
+    pub(super) stages: Stages,
+    pub(super) reads: ReadCounters,
+    pub(super) metrics: Arc<Metrics>,
+}
+
+impl Observer for GroupMetrics {
+    fn stage(&self, stage: observer::Stage, took: std::time::Duration) {
+        let stage = match stage {
+            observer::Stage::Queue => Stage::Queue,
+            observer::Stage::Propose => Stage::Propose,
+            observer::Stage::Replicate => Stage::Replicate,
+            observer::Stage::Apply => Stage::Apply,
+        };
+        self.stages.observe(stage, took);
+    }
+
+    fn elected(&self) {
+        self.metrics.raft_elections.inc();
+    }
+
+    fn read_indexes(&self, path: observer::ReadPath, reads: usize) {
+        let how = match path {
+            observer::ReadPath::Lease => ReadServed::Lease,
+            observer::ReadPath::Quorum => ReadServed::Heartbeats,
+            observer::ReadPath::Asked => ReadServed::Asked,
+            observer::ReadPath::Known => ReadServed::Bounded,
+        };
+        self.reads.count(how, reads as u64);
+    }
+}
+
+/// Request forwarding over the transport.
+pub(super) struct ForwardOverTransport(pub(super) PeerTransport);
+
+impl Forwarder for ForwardOverTransport {
+    fn forward(
+        &self,
+        to: NodeId,
+        body: Bytes,
+        timeout: std::time::Duration,
+    ) -> BoxFuture<'static, Result<Bytes, ForwardError>> {
+        let answer = self.0.forward(to, body, timeout);
+        let answer = answer.map(|answer| {
+            answer.map_err(|error| match error {
+                TransportError::NotSent(why) => ForwardError::NotSent(why),
+                other => ForwardError::Lost(other.to_string()),
+            })
+        });
+        answer.boxed()
+    }
+}
+
+/// Shard map source that rereads the local meta replica, if there is one. The controller pushes
+/// maps to all nodes anyway.
+pub(super) struct LocalMapSource(pub(super) Arc<Controller>);
+
+impl crate::shard_map::MapSource for LocalMapSource {
+    fn refresh(&self) -> BoxFuture<'static, ()> {
+        let controller = self.0.clone();
+        async move {
+            if let Some(snapshot) = controller.records.local().await
+                && let Err(error) = controller.map.update_from_proto(&snapshot.map)
+            {
+                tracing::error!(%error, "the stored shard map is invalid");
+            }
+        }
+        .boxed()
+    }
+}
+
+/// Cluster commands over the transport.
+pub(super) struct CommandsOverTransport(pub(super) PeerTransport);
+
+impl PeerCommands for CommandsOverTransport {
+    fn command(
+        &self,
+        to: CommandTarget,
+        command: Kind,
+        timeout: std::time::Duration,
+    ) -> BoxFuture<'static, Result<peer::CommandDone, CommandError>> {
+        let target = match to {
+            CommandTarget::Node(node) => crate::transport::Target::Node(node),
+            CommandTarget::Address(address) => crate::transport::Target::Address(address),
+        };
+        let answer = self.0.command(target, command, timeout);
+        let done = |kind| match kind {
+            Ok(Kind::Done(done)) => Ok(done),
+            Ok(_) => {
+                let why = "received a command instead of a response".to_owned();
+                Err(CommandError { why, was_sent: true })
+            }
+            Err(error) => {
+                let was_sent = !matches!(error, TransportError::NotSent(_));
+                Err(CommandError { why: error.to_string(), was_sent })
+            }
+        };
+        answer.map(done).boxed()
+    }
+
+    fn own(&self) -> KnownNode {
+        self.0.own()
+    }
+
+    fn known(&self) -> Vec<KnownNode> {
+        let mut known = self.0.peers();
+        let own = self.0.own();
+        if own.node != 0 {
+            known.push(own);
+        }
+        known
+    }
+
+    fn since_contact(&self, node: NodeId) -> Option<std::time::Duration> {
+        if self.0.own().node == node.0 {
+            return Some(std::time::Duration::ZERO);
+        }
+        self.0.silence(node)
+    }
+
+    fn forget(&self, node: NodeId) {
+        self.0.forget(node);
+    }
+
+    fn seed_members(&self) -> Vec<KnownNode> {
+        self.0.join_targets()
+    }
+
+    fn unjoined_nodes(&self) -> Vec<KnownNode> {
+        let mut unjoined = self.0.unjoined();
+        let own = self.0.own();
+        if own.node == 0 {
+            unjoined.push(own);
+        }
+        unjoined
+    }
+}
+
+/// Creates and changes keyspaces through the meta group's leader.
+pub(super) struct KeyspacesOfCluster(pub(super) Arc<Controller>);
+
+impl Keyspaces for KeyspacesOfCluster {
+    fn create(
+        &self,
+        request: v1::CreateKeyspaceRequest,
+        ctx: RequestContext,
+    ) -> BoxFuture<'static, Result<v1::Keyspace, Fault>> {
+        let controller = self.0.clone();
+        let deadline = Instant::now() + ctx.remaining();
+        async move { controller.create_keyspace(request, deadline).await.map_err(not_done) }.boxed()
+    }
+
+    fn update(
+        &self,
+        request: v1::UpdateKeyspaceRequest,
+        ctx: RequestContext,
+    ) -> BoxFuture<'static, Result<v1::Keyspace, Fault>> {
+        let controller = self.0.clone();
+        let deadline = Instant::now() + ctx.remaining();
+        async move { controller.update_keyspace(request, deadline).await.map_err(not_done) }.boxed()
+    }
+
+    fn delete(
+        &self,
+        request: v1::DeleteKeyspaceRequest,
+        ctx: RequestContext,
+    ) -> BoxFuture<'static, Result<v1::Keyspace, Fault>> {
+        let controller = self.0.clone();
+        let deadline = Instant::now() + ctx.remaining();
+        async move { controller.delete_keyspace(request, deadline).await.map_err(not_done) }.boxed()
+    }
+}
+
+fn not_done(done: peer::CommandDone) -> Fault {
+    Fault::new(Reason::parse(&done.reason).unwrap_or(Reason::NoQuorum), done.error)
+}

@@ -1,0 +1,288 @@
+//! Assembles the components of a cluster member: log, groups, records and router.
+//!
+//! They start only once the node has an identity, because a log without one could not be attributed
+//! to a node.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use coracle_raft::host::{Host, HostOptions, LogBudget};
+use coracle_raft::lease::Timing;
+use coracle_raft::types::NodeId;
+use coracle_storage::fs::Fs;
+use coracle_storage::log::Log;
+use coracle_storage::{Error, LogOptions};
+use parking_lot::Mutex;
+
+use super::adapters::{ForwardOverTransport, GatedTransport, GroupMetrics, LocalMapSource};
+use super::catch_up::CatchUp;
+use super::context::{NodeContext, NodeParts};
+use super::data_dir::NodeIdentity;
+use super::gossip::LeaderClock;
+use super::gossip::rollback::LOST;
+use super::keyspace_cleanup;
+use super::member::{Member, OpenLog};
+use super::memory::MemoryShares;
+use crate::control::records::Records;
+use crate::control::{Controller, Failpoints};
+use crate::load::Loads;
+use crate::metrics::Stage;
+use crate::request::admission::Admission;
+use crate::request::request_ids::RequestIds;
+use crate::request::router::{self, Router};
+
+impl Member {
+    /// Starts a node that just joined, or one on a copied directory once the copy is verified.
+    pub(crate) async fn begin(
+        own: NodeIdentity,
+        ctx: &Arc<NodeContext>,
+    ) -> Result<Arc<Self>, String> {
+        let rollback = ctx.gossip.rollback();
+        if let Some(trouble) = rollback.wait_reason() {
+            tracing::warn!("{trouble}");
+            tokio::select! {
+                () = ctx.stop.cancelled() => return Err("the node is stopping".to_owned()),
+                () = rollback.wait_until_resolved() => {}
+            }
+        }
+        let opened = ctx.unverified_log.lock().take();
+        let log = match opened {
+            Some(log) => log,
+            None => {
+                tracing::info!(node = %own.node, cluster = own.cluster_id, "joined a cluster");
+                open_log(own.start_count, ctx)?
+            }
+        };
+        Self::resume(log, ctx).await
+    }
+
+    /// Starts a member whose data directory needs no further verification.
+    pub(crate) async fn resume(log: OpenLog, ctx: &Arc<NodeContext>) -> Result<Arc<Self>, String> {
+        ctx.data_dir.mark_verified().map_err(|error| error.to_string())?;
+        // The start count may have been raised meanwhile.
+        let own = ctx.data_dir.own().ok_or("the node is in no cluster")?;
+        Self::start(own, log, ctx).await
+    }
+
+    /// Opens every replica and spawns the background tasks.
+    async fn start(
+        own: NodeIdentity,
+        (log, recovery): OpenLog,
+        ctx: &Arc<NodeContext>,
+    ) -> Result<Arc<Self>, String> {
+        let parts = &ctx.parts;
+        for damage in &recovery.recovering {
+            tracing::error!(
+                replica = damage.replica.0, file = %damage.file.display(), offset = damage.offset,
+                why = %damage.why, "a replica's log is damaged: it does not run"
+            );
+        }
+        let clock = Arc::new(LeaderClock::new(ctx.gossip.clone()));
+        let opened = Arc::new(AtomicBool::new(false));
+        let transport =
+            GatedTransport { transport: ctx.transport.clone(), all_open: opened.clone() };
+        let host = new_host(ctx, log.clone(), clock.clone(), (own.start_count, transport));
+        // Register the host first, then read the lost replicas, so that a concurrently detected
+        // rollback is not missed.
+        ctx.gossip.rollback().set_host(host.clone());
+        host.quarantine(&ctx.data_dir.starts().lost, LOST).await;
+        host.open_all(&recovery).await.map_err(|error| error.to_string())?;
+        opened.store(true, Ordering::Release);
+        ctx.gossip.set_host(host.clone());
+        let records =
+            Arc::new(Records::new(host.clone(), clock.clone(), ctx.draw("records client")));
+        let controller = Arc::new(Controller {
+            host: host.clone(),
+            records,
+            map: ctx.map.clone(),
+            commands: ctx.commands(),
+            membership: ctx.data_dir.clone(),
+            created: Mutex::default(),
+            acked_maps: Mutex::default(),
+            observed: Mutex::default(),
+            failpoints: Failpoints::new(parts.config.test.hold_steps, parts.exec.clone()),
+            started: tokio::time::Instant::now(),
+            loads: Loads::new(),
+            space: {
+                let gossip = ctx.gossip.clone();
+                Arc::new(move || gossip.space())
+            },
+            disk_reserve: ctx.gossip.reserve_bytes(),
+        });
+        let router = new_router(ctx, own.node, &controller, clock);
+        let (reconciled, stop) = (controller.clone(), ctx.stop.clone());
+        parts.exec.spawn("reconcile", Box::pin(async move { reconciled.reconcile(stop).await }));
+        let (settled, stop) = (controller.clone(), ctx.stop.clone());
+        let settle = async move { settled.reconcile_keyspaces(stop).await };
+        parts.exec.spawn("settle keyspaces", Box::pin(settle));
+        let emptied = keyspace_cleanup::run(controller.clone(), router.clone(), ctx.stop.clone());
+        parts.exec.spawn("deleted keyspaces", Box::pin(emptied));
+        let (looping, stop) = (controller.clone(), ctx.stop.clone());
+        parts
+            .exec
+            .spawn("replicas", Box::pin(async move { looping.run_control_loops(stop).await }));
+        let (rollback, stop) = (ctx.gossip.rollback().clone(), ctx.stop.clone());
+        parts.exec.spawn("lost replicas", Box::pin(rollback.remove_lost(stop)));
+        let yields = ctx.gossip.clone().shed_leaderships(ctx.stop.clone());
+        parts.exec.spawn("nearly full disk", Box::pin(yields));
+        let catch_up = spawn_catch_up(ctx, &host, &router);
+        let recovering = recovery.recovering;
+        Ok(Arc::new(Self { own, host, log, controller, router, recovering, catch_up }))
+    }
+}
+
+/// Spawns the task that waits for the existing replicas to catch up.
+fn spawn_catch_up(ctx: &Arc<NodeContext>, host: &Arc<Host>, router: &Router) -> Arc<CatchUp> {
+    let groups = host.groups();
+    let catch_up = CatchUp::new(groups.len());
+    let admission = router.admission().clone();
+    admission.set_starting(!groups.is_empty());
+    let wait = catch_up.clone().run(host.clone(), groups, admission, ctx.stop.clone());
+    ctx.parts.exec.spawn("starting", Box::pin(wait));
+    catch_up
+}
+
+fn new_host(
+    ctx: &Arc<NodeContext>,
+    log: Log,
+    clock: Arc<LeaderClock>,
+    (start_count, transport): (u64, GatedTransport),
+) -> Arc<Host> {
+    let parts = &ctx.parts;
+    let on_fatal = parts.on_fatal.clone();
+    Host::new(HostOptions {
+        shards: parts.config.node.data_dir.join("shards"),
+        timing: timing(parts),
+        log,
+        log_budget: LogBudget {
+            disk_bytes: parts.config.storage.log_bytes_target,
+            index_bytes: MemoryShares::of(parts.config.storage.memory_budget).log_index_bytes,
+        },
+        engines: parts.engines.clone(),
+        exec: parts.exec.clone(),
+        clock,
+        transport: Arc::new(transport),
+        observer: Arc::new(GroupMetrics {
+            stages: ctx.metrics.stages(),
+            reads: ctx.metrics.reads(),
+            metrics: ctx.metrics.clone(),
+        }),
+        incarnation: start_count,
+        stop: ctx.stop.clone(),
+        on_hang: Arc::new(move || on_fatal("the log's disk hangs".to_owned())),
+    })
+}
+
+fn new_router(
+    ctx: &Arc<NodeContext>,
+    node: NodeId,
+    controller: &Arc<Controller>,
+    clock: Arc<LeaderClock>,
+) -> Arc<Router> {
+    let config = &ctx.parts.config;
+    let limits = &config.limits;
+    Router::new(router::RouterParts {
+        node,
+        map: ctx.map.clone(),
+        source: Arc::new(LocalMapSource(controller.clone())),
+        host: controller.host.clone(),
+        forwarder: Arc::new(ForwardOverTransport(ctx.transport.clone())),
+        clock: clock.clone(),
+        gate: ctx.gossip.clone(),
+        ids: RequestIds::new(ctx.draw("request ids"), clock),
+        admission: Admission::new(
+            limits.requests_in_flight,
+            limits.request_bytes_in_flight,
+            ctx.yielding.clone(),
+        ),
+        metrics: ctx.metrics.clone(),
+        loads: controller.loads.clone(),
+        slow: config.observability.slow_request.unwrap_or(std::time::Duration::MAX),
+    })
+}
+
+fn timing(parts: &NodeParts) -> Timing {
+    let raft = &parts.config.raft;
+    Timing {
+        heartbeat: raft.heartbeat_interval,
+        election_min: raft.election_timeout_min,
+        election_max: raft.election_timeout_max,
+    }
+}
+
+/// Opens the log and records this start. Only then may the node contact its peers.
+pub(crate) fn open_log(start_count: u64, ctx: &Arc<NodeContext>) -> Result<OpenLog, String> {
+    let parts = &ctx.parts;
+    let dir = parts.config.node.data_dir.join("log");
+    check_log_is_there(&*parts.fs, &parts.config.node.data_dir, start_count)?;
+    let on_fatal = parts.on_fatal.clone();
+    let options = LogOptions {
+        segment_bytes: parts.config.storage.log_segment_bytes,
+        log_bytes_target: parts.config.storage.log_bytes_target,
+        cache_bytes: MemoryShares::of(parts.config.storage.memory_budget).log_cache_bytes,
+        salt: ctx.data_dir.salt(ctx.draw("log salt"))?,
+        on_fatal: Arc::new(move |error: &Error| on_fatal(error.to_string())),
+        on_sync: {
+            let (metrics, stages) = (ctx.metrics.clone(), ctx.metrics.stages());
+            Arc::new(move |took| {
+                metrics.log_fsync_duration_seconds.observe(took.as_secs_f64());
+                stages.observe(Stage::LogSync, took);
+            })
+        },
+        ..LogOptions::default()
+    };
+    let opened = Log::open(parts.fs.clone(), parts.exec.clone(), &dir, options);
+    let (log, recovery) = opened.map_err(|error| error.to_string())?;
+    let incarnation = ctx.transport.own().incarnation;
+    let begun = ctx.data_dir.begin(incarnation, recovery.last_batch, &recovery.replicas);
+    begun.map_err(|error| error.to_string())?;
+    Ok((log, recovery))
+}
+
+/// Rejects a restart with replicas but no log. The node would have forgotten its votes and could
+/// vote twice.
+fn check_log_is_there(fs: &dyn Fs, data_dir: &Path, start_count: u64) -> Result<(), String> {
+    let log = data_dir.join("log");
+    let replicas = files_in(fs, &data_dir.join("shards"))?;
+    if start_count > 1 && replicas > 0 && files_in(fs, &log)? == 0 {
+        return Err(format!(
+            "{}: the log is gone, but {replicas} replicas exist: their votes and entries are \
+             lost. Restore the directory, or remove the whole data directory and start it as \
+             a new node",
+            log.display()
+        ));
+    }
+    Ok(())
+}
+
+/// Counts a directory's entries; 0 if it does not exist. I/O errors are returned.
+fn files_in(fs: &dyn Fs, dir: &Path) -> Result<usize, String> {
+    let files = match fs.try_exists(dir) {
+        Ok(true) => fs.read_dir(dir).map(|files| files.len()),
+        Ok(false) => Ok(0),
+        Err(error) => Err(error),
+    };
+    files.map_err(|error| format!("{}: {error}", dir.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_storage::RealFs;
+
+    use super::*;
+
+    #[test]
+    fn missing_or_unreadable_log_prevents_startup() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let check = |dir: &Path, start| check_log_is_there(&RealFs, dir, start);
+        assert_eq!(check(dir.path(), 9), Ok(()), "it was never in a cluster");
+        RealFs.create_dir_all(&dir.path().join("shards/7")).expect("a replica");
+        assert_eq!(check(dir.path(), 1), Ok(()), "first start");
+        assert!(check(dir.path(), 2).is_err_and(|why| why.contains("the log is gone")));
+        RealFs.create_dir_all(&dir.path().join("log/1")).expect("a log");
+        assert_eq!(check(dir.path(), 2), Ok(()));
+        // The name is too long, which causes an I/O error.
+        assert!(check(&dir.path().join("d".repeat(300)), 2).is_err());
+    }
+}

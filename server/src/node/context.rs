@@ -1,0 +1,200 @@
+//! Holds the env, settings and state that all parts of a node share.
+
+use std::sync::Arc;
+
+use coracle_proto::peer::{self, KnownNode};
+use coracle_raft::types::NodeId;
+use coracle_storage::exec::Exec;
+use coracle_storage::fs::Fs;
+use coracle_storage::state::Engines;
+use parking_lot::Mutex;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::adapters::CommandsOverTransport;
+use super::data_dir::DataDir;
+use super::gossip::Gossip;
+use super::member::{Member, OpenLog};
+use crate::clock::{Clock, PeerClocks};
+use crate::config::Config;
+use crate::control::PeerCommands;
+use crate::identity::{Locking, PeerStarts, Start};
+use crate::metrics::{Build, Metrics};
+use crate::net::Net;
+use crate::shard_map::MapCache;
+use crate::transport::{PeerTransport, Settings};
+
+/// The env and settings from which a node is built.
+pub struct NodeParts {
+    /// Validated settings.
+    pub config: Config,
+    /// Sockets.
+    pub net: Arc<dyn Net>,
+    /// Files.
+    pub fs: Arc<dyn Fs>,
+    /// State stores.
+    pub engines: Arc<dyn Engines>,
+    /// Tasks, threads, blocking work.
+    pub exec: Arc<dyn Exec>,
+    /// Wall time.
+    pub clock: Arc<dyn Clock>,
+    /// Whether the data directory is locked against other processes.
+    pub locking: Locking,
+    /// Source of all randomness of the node.
+    pub seed: u64,
+    /// Terminates the process when the log or a store fails, or another process has this identity.
+    pub on_fatal: Arc<dyn Fn(String) + Send + Sync>,
+}
+
+/// Addresses of a node's listeners.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Addresses {
+    /// gRPC for clients.
+    pub client: String,
+    /// Other nodes.
+    pub peer: String,
+    /// Metrics and health.
+    pub http: String,
+}
+
+/// State shared by all parts of a node.
+pub(crate) struct NodeContext {
+    pub(crate) parts: NodeParts,
+    pub(crate) data_dir: Arc<DataDir>,
+    pub(crate) map: Arc<MapCache>,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) gossip: Arc<Gossip>,
+    pub(crate) transport: PeerTransport,
+    /// Cancelled on a stop request: the node reports not ready and transfers its leaderships.
+    pub(crate) leaving: CancellationToken,
+    /// Cancelled when the node stops accepting clients and closes connections and streams.
+    pub(crate) ending: CancellationToken,
+    /// Cancelled after clients have received GOAWAY: long-running requests must resume on other
+    /// nodes.
+    pub(crate) yielding: CancellationToken,
+    /// Cancelled when the node ends.
+    pub(crate) stop: CancellationToken,
+    pub(super) member: watch::Sender<Option<Arc<Member>>>,
+    /// Log of a copied data directory, parked until the copy is verified.
+    pub(super) unverified_log: Mutex<Option<OpenLog>>,
+    pub(super) rng: Mutex<StdRng>,
+    pub(super) began: Instant,
+    /// Serializes bootstraps; concurrent ones would write two plans.
+    pub(super) init: tokio::sync::Mutex<()>,
+}
+
+impl NodeContext {
+    pub(super) fn new(
+        parts: NodeParts,
+        data_dir: Arc<DataDir>,
+        addresses: &Addresses,
+    ) -> Arc<Self> {
+        let stop = CancellationToken::new();
+        let ending = stop.child_token();
+        let mut rng = StdRng::seed_from_u64(parts.seed);
+        let in_memory = parts.config.test.in_memory;
+        let map = MapCache::new();
+        if let Some(kept) = data_dir.map()
+            && let Err(error) = map.update_from_proto(&kept)
+        {
+            tracing::warn!(%error, "ignoring the persisted shard map");
+        }
+        let clocks = Arc::new(PeerClocks::new(parts.clock.clone()));
+        let gossip = Gossip::new(
+            (parts.fs.clone(), parts.exec.clone()),
+            parts.config.storage.disk_reserve_bytes,
+            clocks,
+            map.clone(),
+            data_dir.clone(),
+            parts.on_fatal.clone(),
+        );
+        let transport = PeerTransport::new(
+            transport_settings(&data_dir, &parts.config, addresses, &mut rng),
+            parts.net.clone(),
+            parts.exec.clone(),
+            stop.clone(),
+        );
+        transport.restore_starts(starts_to_proto(&data_dir.peer_starts()));
+        Arc::new(NodeContext {
+            parts,
+            data_dir,
+            map,
+            metrics: Metrics::new(&Build {
+                version: env!("CARGO_PKG_VERSION").to_owned(),
+                engine: if in_memory { "memory" } else { "rocksdb" }.to_owned(),
+                // Set by package and image builds.
+                git: option_env!("CORACLE_GIT").unwrap_or_default().to_owned(),
+                rocksdb: coracle_storage::state::ROCKSDB_VERSION.to_owned(),
+            }),
+            gossip,
+            transport,
+            leaving: ending.child_token(),
+            ending,
+            yielding: stop.child_token(),
+            stop,
+            member: watch::Sender::new(None),
+            unverified_log: Mutex::default(),
+            rng: Mutex::new(rng),
+            began: Instant::now(),
+            init: tokio::sync::Mutex::default(),
+        })
+    }
+
+    pub(crate) fn member(&self) -> Option<Arc<Member>> {
+        self.member.borrow().clone()
+    }
+
+    /// Waits until the node is in a cluster and its groups run.
+    pub(super) async fn started(&self) -> Arc<Member> {
+        let mut members = self.member.subscribe();
+        let started = members.wait_for(Option::is_some).await;
+        started.expect("the sender lives in self").clone().expect("checked by wait_for")
+    }
+
+    pub(crate) fn commands(&self) -> Arc<dyn PeerCommands> {
+        Arc::new(CommandsOverTransport(self.transport.clone()))
+    }
+
+    /// Draws a random number; `what` labels it in the trace.
+    pub(crate) fn draw(&self, what: &'static str) -> u64 {
+        let drawn = self.rng.lock().random();
+        tracing::trace!(what, drawn, "a number was drawn");
+        drawn
+    }
+}
+
+fn transport_settings(
+    data_dir: &DataDir,
+    config: &Config,
+    addresses: &Addresses,
+    rng: &mut StdRng,
+) -> Settings {
+    let own = data_dir.own();
+    Settings {
+        cluster_id: own.as_ref().map(|own| own.cluster_id.clone()).unwrap_or_default(),
+        own: KnownNode {
+            node: own.as_ref().map_or(0, |own| own.node.0),
+            peer_address: addresses.peer.clone(),
+            address: addresses.client.clone(),
+            zone: config.node.zone.clone(),
+            start_count: own.as_ref().map_or(1, |own| own.start_count),
+            http_address: addresses.http.clone(),
+            incarnation: rng.random_range(1..u64::MAX),
+        },
+        known: data_dir.known(),
+        seed: rng.random(),
+        fault_injection: config.test.fault_injection,
+    }
+}
+
+/// Converts persisted start histories to the transport's types.
+fn starts_to_proto(seen: &PeerStarts) -> Vec<(NodeId, peer::Start)> {
+    let start = |(node, start): &(NodeId, Start)| {
+        let Start { start_count, incarnation, log_end } = *start;
+        (*node, peer::Start { start_count, incarnation, log_end })
+    };
+    seen.0.iter().map(start).collect()
+}

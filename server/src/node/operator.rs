@@ -1,0 +1,154 @@
+//! Answers the admin service: bootstraps a cluster, reports the node's status, and passes other
+//! requests to the controller.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::{peer, v1};
+use coracle_raft::host::Host;
+use coracle_raft::types::NodeId;
+use rand::RngExt;
+use tokio::time::Instant;
+
+use super::context::NodeContext;
+use super::member::Member;
+use crate::control::{self, InitError, InitOptions};
+use crate::identity::ClusterId;
+use crate::rpc::admin::{Operator, not_initialized};
+
+#[tonic::async_trait]
+impl Operator for NodeContext {
+    async fn init(
+        &self,
+        options: InitOptions,
+        deadline: Instant,
+    ) -> Result<(v1::ShardMap, Vec<String>), InitError> {
+        let _one = self.init.lock().await;
+        // A map past its first epoch means that the cluster exists, even if a plan remains.
+        if let Some(map) = self.map.current().filter(|map| map.epoch().0 > 1) {
+            if map.all_shards().all(|shard| !shard.forming) {
+                control::IdentityStore::drop_plan(&*self.data_dir);
+            }
+            return Err(InitError::Already);
+        }
+        let random = {
+            let mut rng = self.rng.lock();
+            (ClusterId::generate(&mut *rng).as_str().to_owned(), rng.random())
+        };
+        let commands = self.commands();
+        let plan =
+            control::plan_and_adopt(&*commands, &*self.data_dir, options, random, deadline).await?;
+        let member = tokio::time::timeout_at(deadline, self.started()).await;
+        let member =
+            member.map_err(|_| InitError::TimedOut("for this node to start".to_owned()))?;
+        member.controller.bootstrap(&plan, options, deadline).await
+    }
+
+    async fn set_read_replicas(
+        &self,
+        request: v1::SetReadReplicasRequest,
+        deadline: Instant,
+    ) -> Result<v1::SetReadReplicasResponse, Fault> {
+        let member = self.member().ok_or_else(not_initialized)?;
+        let set = member.controller.set_read_replicas(request, deadline).await;
+        set.map_err(|done| {
+            let reason = Reason::parse(&done.reason).unwrap_or(Reason::NoQuorum);
+            Fault::new(reason, done.error)
+        })
+    }
+
+    async fn elastic(&self, asked: peer::elastic::Kind, deadline: Instant) -> Result<Bytes, Fault> {
+        let member = self.member().ok_or_else(not_initialized)?;
+        let answered = member.controller.admin_request(asked, deadline).await;
+        answered.map_err(|done| {
+            let reason = Reason::parse(&done.reason).unwrap_or(Reason::NoQuorum);
+            Fault::new(reason, done.error)
+        })
+    }
+
+    fn host(&self) -> Option<Arc<Host>> {
+        self.member().map(|member| member.host.clone())
+    }
+
+    fn cut(&self, nodes: BTreeSet<NodeId>) -> bool {
+        self.transport.cut(nodes)
+    }
+
+    fn status(&self) -> v1::NodeStatusResponse {
+        let known = self.transport.own();
+        let space = self.gossip.space();
+        let member = self.member();
+        v1::NodeStatusResponse {
+            node: Some(v1::Node {
+                id: known.node,
+                address: known.address,
+                peer_address: known.peer_address,
+                zone: known.zone,
+                state: v1::NodeState::Active.into(),
+                version: env!("CARGO_PKG_VERSION").to_owned(),
+                http_address: known.http_address,
+                join_nonce: 0,
+                weight: 0,
+            }),
+            cluster_id: self.data_dir.own().map(|own| own.cluster_id).unwrap_or_default(),
+            start_count: self.data_dir.own().map_or(known.start_count, |own| own.start_count),
+            groups: member
+                .iter()
+                .flat_map(|member| member.controller.replica_statuses(true))
+                .collect(),
+            peers: {
+                let peers = self.transport.status().into_iter().map(peer_status);
+                peers.chain(self.unjoined_peers()).collect()
+            },
+            disk_free_bytes: space.map_or(0, |space| space.free_bytes),
+            disk_total_bytes: space.map_or(0, |space| space.total_bytes),
+            log_bytes: member.as_ref().map_or(0, |member| member.log.stats().bytes_on_disk),
+            recovering: {
+                let trouble = self.gossip.rollback().wait_reason().into_iter();
+                trouble.chain(member.iter().flat_map(|member| damages(member))).collect()
+            },
+            uptime_ms: self.began.elapsed().as_millis() as u64,
+            draining: self.leaving.is_cancelled(),
+            problems: self.problems(),
+        }
+    }
+}
+
+impl NodeContext {
+    /// Lists the nodes that `init` would bootstrap a cluster with; they have no ids yet. Empty once
+    /// this node is in a cluster.
+    fn unjoined_peers(&self) -> Vec<v1::PeerStatus> {
+        if self.data_dir.own().is_some() {
+            return Vec::new();
+        }
+        let own = self.transport.own().peer_address;
+        let others = self.transport.unjoined().into_iter().map(|known| known.peer_address);
+        let others: BTreeSet<String> = others.filter(|address| *address != own).collect();
+        let status = |address| v1::PeerStatus { address, connected: true, ..Default::default() };
+        others.into_iter().map(status).collect()
+    }
+}
+
+fn damages(member: &Member) -> Vec<String> {
+    let one = |damage: &coracle_storage::log::Damage| {
+        let file = damage.file.display();
+        format!("replica {}: {file} at {}: {}", damage.replica.0, damage.offset, damage.why)
+    };
+    // Skip replicas that have been removed since.
+    let is_there = |damage: &&coracle_storage::log::Damage| {
+        !member.log.was_destroyed(damage.replica).unwrap_or(false)
+    };
+    member.recovering.iter().filter(is_there).map(one).chain(member.host.failed()).collect()
+}
+
+fn peer_status(status: crate::transport::PeerStatus) -> v1::PeerStatus {
+    v1::PeerStatus {
+        node: status.known.node,
+        address: status.known.peer_address,
+        // The other lanes are dialled when they are first needed.
+        connected: status.dialled.contains(&crate::transport::Connection::Control),
+        silent_ms: status.silence.map_or(u64::MAX, |silence| silence.as_millis() as u64),
+    }
+}

@@ -1,0 +1,97 @@
+//! Dispatches requests from other nodes to the groups, the router or the controller.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use coracle_proto::peer::cluster_command::Kind;
+use coracle_proto::peer::{self, GroupMessage, KnownNode};
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::shard_map::ShardId;
+use coracle_raft::types::NodeId;
+use coracle_storage::ReplicaId;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use prost::Message;
+
+use super::context::NodeContext;
+use crate::control::IdentityStore;
+use crate::request::response::pipelined;
+use crate::transport::Inbound;
+
+/// Handler of requests from other nodes, also before this node is in a cluster.
+pub(crate) struct PeerHandler(pub(crate) Arc<NodeContext>);
+
+impl Inbound for PeerHandler {
+    fn question(
+        &self,
+        from: NodeId,
+        question: GroupMessage,
+    ) -> BoxFuture<'static, Result<Bytes, String>> {
+        let Some(member) = self.0.member() else {
+            return std::future::ready(Err("this node is still starting".to_owned())).boxed();
+        };
+        let (shard, replica) = (ShardId(question.shard), ReplicaId(question.to_replica));
+        if !self.0.gossip.accepts(shard, &question.body) {
+            let why =
+                "this node's disk is nearly full and the other voters have free space".to_owned();
+            return std::future::ready(Err(why)).boxed();
+        }
+        let answer = member.host.handle_request(from, shard, replica, question.body);
+        answer.map(|answer| answer.map_err(|error| error.to_string())).boxed()
+    }
+
+    fn forward(&self, from: NodeId, body: Bytes) -> BoxFuture<'static, Result<Bytes, String>> {
+        match self.0.member() {
+            Some(member) => member.router.serve_forwarded(from, body),
+            None => std::future::ready(Ok(not_serving_yet())).boxed(),
+        }
+    }
+
+    fn command(&self, _from: KnownNode, command: Kind) -> BoxFuture<'static, Kind> {
+        let ctx = self.0.clone();
+        async move {
+            let done = match (ctx.member(), command) {
+                (Some(member), command) => member.controller.handle_command(command).await,
+                (None, Kind::Adopt(adopt)) => {
+                    let error = ctx.data_dir.adopt(&adopt).err().unwrap_or_default();
+                    peer::CommandDone { error, ..Default::default() }
+                }
+                (None, Kind::Probe(probe)) => {
+                    let plan = probe.plan.then(|| ctx.data_dir.plan()).flatten();
+                    peer::CommandDone { body: plan.unwrap_or_default(), ..Default::default() }
+                }
+                (None, _) => peer::CommandDone {
+                    error: "this node is still starting".to_owned(),
+                    ..Default::default()
+                },
+            };
+            Kind::Done(done)
+        }
+        .boxed()
+    }
+}
+
+/// Builds the response to a request forwarded before the replicas are open. A transport error would
+/// leave a write's outcome unknown.
+fn not_serving_yet() -> Bytes {
+    let fault = Fault::new(Reason::NotLeader, "this node is still starting");
+    pipelined(0, Err(fault)).encode_to_vec().into()
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_proto::reason::Outcome;
+    use coracle_proto::v1;
+
+    use super::*;
+
+    #[test]
+    fn a_write_that_meets_a_starting_node_was_not_applied() {
+        let response = v1::PipelineResponse::decode(not_serving_yet()).expect("a response");
+        let Some(v1::pipeline_response::Result::Error(error)) = response.result else {
+            panic!("expected an error, got {response:?}")
+        };
+        let fault = Fault::from_pipeline(&error);
+        assert_eq!((fault.reason, fault.outcome), (Reason::NotLeader, Outcome::NotApplied));
+    }
+}

@@ -1,0 +1,100 @@
+//! Derives a read's consistency requirement from its options and session token.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::shard_map::{ShardId, ShardMap};
+use coracle_proto::token::{Need, SessionToken};
+use coracle_proto::{limits, v1};
+
+/// Keys to read.
+#[derive(Clone, Debug)]
+pub(crate) struct Lookup {
+    /// Ring positions and keys.
+    pub(crate) keys: Vec<(u64, Bytes)>,
+    pub(crate) consistency: ReadConsistency,
+}
+
+/// Consistency requirement of a read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum ReadConsistency {
+    /// The local replica's state, however stale.
+    Any,
+    /// The local replica's state once it has applied the session's `index`. Expiry is evaluated no
+    /// earlier than at a version that the session has seen.
+    ///
+    /// The session may have seen the same keys on another shard, before or after they changed
+    /// owner. Every such change raises the epoch, so the replica must also have reached `epoch`:
+    /// the highest of the caller's epoch, the shard map's, and those that the session saw on shards
+    /// for which the map is outdated. Otherwise the read needs the leader.
+    Session { index: u64, expiry_from: u64, epoch: u64 },
+    /// The local replica's state, if it has every write acknowledged more than `bound` ago.
+    Bounded { bound: Duration },
+    /// The latest state. Expiry is evaluated no earlier than at this version.
+    Newest { expiry_from: u64 },
+    /// The state at a version.
+    AtVersion(u64),
+}
+
+/// Derives a read's consistency requirement. `epoch` is the caller's epoch for the shard, or 0 if
+/// unknown.
+pub(crate) fn required_consistency(
+    read: Option<&v1::ReadOptions>,
+    (shard, epoch): (ShardId, u64),
+    map: Option<&ShardMap>,
+) -> Result<ReadConsistency, Fault> {
+    limits::check_read(read)?;
+    let Some(read) = read else {
+        return Ok(ReadConsistency::Newest { expiry_from: 0 });
+    };
+    let Ok(consistency) = v1::Consistency::try_from(read.consistency) else {
+        return Err(Fault::new(
+            Reason::Unsupported,
+            "this version does not support the requested consistency",
+        ));
+    };
+    if read.at_version > 0 {
+        return Ok(ReadConsistency::AtVersion(read.at_version));
+    }
+    Ok(match consistency {
+        v1::Consistency::Any => ReadConsistency::Any,
+        v1::Consistency::Session => {
+            let token = SessionToken::decode(&read.session)
+                .map_err(|error| Fault::invalid("read.session", error.to_string()))?;
+            let expiry_from = token.version();
+            let index = match token.need(shard) {
+                Need::Nothing => 0,
+                Need::Applied(seen) => seen.index,
+                Need::Linearizable => return Ok(ReadConsistency::Newest { expiry_from }),
+            };
+            match epoch_for(&token, shard, map) {
+                Some(seen) => {
+                    ReadConsistency::Session { index, expiry_from, epoch: epoch.max(seen) }
+                }
+                None => ReadConsistency::Newest { expiry_from },
+            }
+        }
+        v1::Consistency::Bounded if read.max_staleness_ms > 0 => {
+            ReadConsistency::Bounded { bound: Duration::from_millis(read.max_staleness_ms) }
+        }
+        v1::Consistency::Unspecified | v1::Consistency::Linearizable | v1::Consistency::Bounded => {
+            ReadConsistency::Newest { expiry_from: 0 }
+        }
+    })
+}
+
+/// Returns the epoch from which a shard includes everything that the session may have seen of its
+/// keys on other shards, or `None` if the shard no longer exists. See [`ReadConsistency::Session`].
+fn epoch_for(token: &SessionToken, shard: ShardId, map: Option<&ShardMap>) -> Option<u64> {
+    let Some(map) = map else { return Some(0) };
+    let known = match map.shard(shard) {
+        Some(shard) => shard.epoch.0,
+        // A leftover replica may reappear on a node that was declared gone.
+        None if map.covers(shard, 0) => return None,
+        None => 0,
+    };
+    let news =
+        token.seen().filter(|(other, seen)| *other != shard && !map.covers(*other, seen.epoch));
+    Some(news.map(|(_, seen)| seen.epoch).fold(known, u64::max))
+}
