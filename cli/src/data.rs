@@ -1,27 +1,24 @@
 //! Implements the key-value commands: put, get, increment, batch, delete and scan.
 
+mod kv_context;
 mod batch;
 
 use std::io::Read;
-use std::path::Path;
 
 use bytes::Bytes;
-use coracle_client::{
-    Cas, Client, Consistency, Entry, KeyValue, Keyspace, SessionMark, Version, Written,
-};
+use coracle_client::{Cas, Consistency, Entry, KeyValue, Version, Written};
 use futures_util::TryStreamExt;
 use serde::Serialize;
 
-use crate::args::{
-    Addressing, Delete, Encoding, Format, Get, Global, Increment, Put, ReadLevel, Scan,
-};
-use crate::context::{EnvVars, Target, resolve};
+use crate::args::{Delete, Encoding, Format, Get, Global, Increment, Put, ReadLevel, Scan};
 use crate::encoding::{self, Text};
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, bytes};
-use crate::state;
 
 pub use batch::batch;
+pub use kv_context::{decode, keyspace_name};
+
+use kv_context::KvContext;
 
 /// Maximum size of a value read from a file or pipe. It stops an endless pipe, and is far above the
 /// server's limit so that users normally see the server's error.
@@ -69,71 +66,6 @@ impl WrittenView {
             index: served.index,
         }
     }
-}
-
-/// The client, keyspace and session of a command.
-struct KvContext<'a> {
-    client: Client,
-    keyspace: Keyspace,
-    addressing: &'a Addressing,
-    session: Option<&'a Path>,
-}
-
-impl<'a> KvContext<'a> {
-    async fn new(
-        global: &Global,
-        addressing: &'a Addressing,
-        session: Option<&'a Path>,
-    ) -> Result<KvContext<'a>, Failure> {
-        let target = resolve(global, &EnvVars::read())?;
-        // Load before connecting, so that an invalid session file changes nothing.
-        let mark = session.map(state::load::<Text>).transpose()?.flatten();
-        let client = target.client(global).await?;
-        if let (Some(mark), Some(path)) = (mark, session) {
-            let mark = mark.into_bytes().map(SessionMark::from_bytes);
-            let taken = mark.and_then(|mark| client.take_in(&mark).map_err(|e| e.to_string()));
-            taken.map_err(|error| {
-                Failure::failed(format!("{} is not a session file: {error}", path.display()))
-                    .next("use another file, or remove it to start over")
-            })?;
-        }
-        let keyspace = client.keyspace(keyspace_name(&target, addressing.keyspace.as_deref()));
-        Ok(KvContext { client, keyspace, addressing, session })
-    }
-
-    /// Saves the session mark for the next command.
-    fn save_session(&self) -> Result<(), Failure> {
-        let Some(path) = self.session else { return Ok(()) };
-        state::save(path, &Text::of(self.client.session_mark().as_bytes()))
-    }
-
-    fn bytes(&self, what: &str, text: &str) -> Result<Bytes, Failure> {
-        decode(self.addressing, what, text)
-    }
-
-    /// Quotes a key for a message.
-    fn quoted(&self, key: &[u8]) -> String {
-        format!("\"{}\"", encoding::escape(key))
-    }
-
-    /// Builds the error for keys that do not exist.
-    fn absent(&self, keys: &[Bytes]) -> Failure {
-        let names: Vec<String> = keys.iter().map(|key| self.quoted(key)).collect();
-        let what = format!("no key {} in keyspace {}", names.join(", "), self.keyspace.name());
-        Failure::new(Exit::NotFound, what)
-    }
-}
-
-/// Resolves the keyspace name. Precedence: flag, context, `default`.
-pub fn keyspace_name(target: &Target, flag: Option<&str>) -> String {
-    flag.or(target.keyspace.as_deref()).unwrap_or("default").to_owned()
-}
-
-/// Decodes an argument with the selected encoding.
-pub fn decode(addressing: &Addressing, what: &str, text: &str) -> Result<Bytes, Failure> {
-    let encoding = addressing.encoding.unwrap_or(Encoding::Utf8);
-    let bytes = encoding::decode(encoding, text);
-    bytes.map(Bytes::from).map_err(|error| Failure::usage(format!("{what}: {error}")))
 }
 
 /// Runs `coracle put`.

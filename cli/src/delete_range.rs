@@ -14,7 +14,7 @@ use crate::context::{EnvVars, resolve};
 use crate::data::{decode, keyspace_name};
 use crate::encoding;
 use crate::failure::Failure;
-use crate::output::{Output, count};
+use crate::output::{Output, count, count_of};
 use crate::prompt;
 use crate::state;
 
@@ -108,7 +108,7 @@ pub async fn run(delete: DeleteRange, global: &Global, output: &Output) -> Resul
             }
         }
         let deleted = run.done.deleted;
-        progress.update(|| format!("{} keys deleted", count(deleted)));
+        progress.update(|| format!("{} deleted", count_of(deleted, "key")));
     }
     run.save()?;
     drop(progress);
@@ -122,8 +122,8 @@ impl Summary {
     /// Formats the summary. `before` is the number of keys deleted by earlier runs.
     fn text(&self, before: u64) -> String {
         let at_least = if self.may_be_more { "at least " } else { "" };
-        let (keyspace, deleted) = (&self.keyspace, count(self.deleted));
-        let mut text = format!("{at_least}{deleted} keys of keyspace {keyspace} deleted");
+        let (keyspace, deleted) = (&self.keyspace, count_of(self.deleted, "key"));
+        let mut text = format!("{at_least}{deleted} of keyspace {keyspace} deleted");
         if before > 0 {
             text.push_str(&format!(", {} of them by earlier runs", count(before)));
         }
@@ -167,11 +167,11 @@ impl Range {
             };
             would_delete += page.entries.len() as u64;
             version = page.version.to_string();
-            progress.update(|| format!("{} keys", count(would_delete)));
+            progress.update(|| count_of(would_delete, "key"));
         }
         drop(progress);
         let keyspace = self.keyspace.name().to_owned();
-        let text = format!("would delete {} keys of keyspace {keyspace}", count(would_delete));
+        let text = format!("would delete {} of keyspace {keyspace}", count_of(would_delete, "key"));
         output.item("DeleteRangeDryRun", &DryRun { keyspace, would_delete, version }, || text)
     }
 }
@@ -263,10 +263,8 @@ impl DeleteRun {
             }
             (_, Some(_)) => failure.next("rerun the command to resume"),
             (_, None) if self.done.deleted > 0 => {
-                let deleted = count(self.done.deleted);
-                failure.next(format!(
-                    "{deleted} keys were deleted; rerun the command to delete the rest"
-                ))
+                let deleted = count_of(self.done.deleted, "key");
+                failure.next(format!("{deleted} deleted; rerun the command to delete the rest"))
             }
             (_, None) => failure,
         }

@@ -1,15 +1,18 @@
 //! Implements `coracle demo`: runs a local multi-process cluster under a verified load, injects
 //! faults interactively or from a script, and cleans up on exit.
+//!
+//! `process` and `cluster` start the nodes from this same binary. `load` writes, and `ledger`
+//! records which writes were acknowledged. `screen` draws the terminal; `tour` is the script.
 
+pub mod ports;
+pub mod process;
 pub mod cluster;
 pub mod dataset;
 pub mod ledger;
 pub mod load;
-pub mod ports;
-pub mod process;
 pub mod screen;
-pub mod tour;
 pub mod verdict;
+pub mod tour;
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -21,7 +24,7 @@ use tokio::net::TcpStream;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
-use crate::admin::ClusterState;
+use crate::admin::cluster_state::ClusterState;
 use crate::admin::health::Health;
 use crate::args::{Demo, Script};
 use crate::context::{ContextEntry, Contexts, EnvVars};

@@ -18,7 +18,7 @@ use crate::data::{decode, keyspace_name};
 use crate::encoding;
 use crate::failure::Failure;
 use crate::import::record;
-use crate::output::{Output, Progress, bytes, count};
+use crate::output::{Output, Progress, bytes, count_of};
 use crate::state;
 
 /// Interval at which the file is synced and progress is saved.
@@ -294,7 +294,8 @@ impl ExportRun<'_> {
         let token = encoding::encode(Encoding::Hex, &page.resume_token);
         self.done.resume_token = String::from_utf8_lossy(&token).into_owned();
         let done = &self.done;
-        self.progress.update(|| format!("{} records, {}", count(done.records), bytes(done.bytes)));
+        self.progress
+            .update(|| format!("{}, {}", count_of(done.records, "record"), bytes(done.bytes)));
         if self.saved.elapsed() >= SAVE_INTERVAL {
             self.save()?;
         }
@@ -327,8 +328,8 @@ impl ExportRun<'_> {
 
 fn summary(done: &ExportState, output: &Output, is_stdout: bool) -> Result<(), Failure> {
     let text = || {
-        let (records, size) = (count(done.records), bytes(done.bytes));
-        format!("{records} records, {size}, at version {}", done.version)
+        let (records, size) = (count_of(done.records, "record"), bytes(done.bytes));
+        format!("{records}, {size}, at version {}", done.version)
     };
     if is_stdout {
         output.note(&text());

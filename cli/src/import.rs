@@ -5,6 +5,7 @@
 //! The saved position advances only when all earlier records are acknowledged, so a resumed import
 //! misses nothing. It may write some records again, which is harmless.
 
+mod options;
 pub mod table;
 pub mod record;
 mod bad;
@@ -24,12 +25,14 @@ use futures_util::stream::FuturesOrdered;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::args::{Global, Import, RecordFormat, Table};
+use crate::args::{Global, Import};
 use crate::context::{EnvVars, resolve};
 use crate::data::keyspace_name;
 use crate::failure::{Exit, Failure};
-use crate::output::{Output, count};
+use crate::output::{Output, count, count_of};
 use crate::state;
+
+pub use options::{ImportOptions, OnBad};
 
 use bad::BadRecords;
 use record::{Lifetime, Parsed, Position, Record, Records};
@@ -53,38 +56,6 @@ const REPORTED_MAX: u64 = 20;
 
 /// Number of records that the reader thread may buffer.
 const READ_AHEAD: usize = 256;
-
-/// Options of an import.
-#[derive(Clone, Debug)]
-pub struct ImportOptions {
-    /// The input file, or `-` for standard input.
-    pub file: PathBuf,
-    /// The file format. `None` detects it from the name and the first bytes.
-    pub format: Option<RecordFormat>,
-    /// The table columns to read.
-    pub table: Table,
-    /// The state file for resuming.
-    pub resume: Option<PathBuf>,
-    /// Identity of the keyspace, for the state file. See [`state::origin`].
-    pub origin: String,
-    /// Handling of malformed or rejected records.
-    pub on_bad: OnBad,
-    /// Maximum number of records, including those of earlier runs.
-    pub limit: Option<u64>,
-    /// Maximum number of writes in flight.
-    pub concurrency: usize,
-}
-
-/// Handling of a bad record.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub enum OnBad {
-    /// Fail the import.
-    Stop,
-    /// Skip and count the record.
-    Skip,
-    /// Skip the record and copy it to the given file, by default one next to the source.
-    Keep(Option<PathBuf>),
-}
 
 /// Saved progress of an import.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
@@ -137,7 +108,7 @@ pub async fn run(import: Import, global: &Global, output: &Output) -> Result<(),
         Some(_) => state::origin(&client, keyspace.name()).await?,
         None => String::new(),
     };
-    let plan = ImportOptions {
+    let options = ImportOptions {
         format: import.format,
         table: import.table,
         file: import.file,
@@ -148,19 +119,19 @@ pub async fn run(import: Import, global: &Global, output: &Output) -> Result<(),
         concurrency: import.concurrency.into(),
     };
     let started = Instant::now();
-    let done = import_all(&plan, &keyspace, output).await?;
+    let done = import_all(&options, &keyspace, output).await?;
     let seconds = started.elapsed().as_secs_f64();
     let ImportState { records, skipped, expired, earlier, bad_file, .. } = done;
     let view = Summary { records, skipped, expired, bad_file, seconds };
     output.item("Import", &view, || {
-        let mut text = format!("{} records in keyspace {}", count(records), keyspace.name());
+        let mut text = format!("{} in keyspace {}", count_of(records, "record"), keyspace.name());
         for (number, what) in [
-            (earlier, "of them by earlier runs"),
-            (skipped, "bad records skipped"),
-            (expired, "expired records skipped"),
+            (earlier, format!("{} of them by earlier runs", count(earlier))),
+            (skipped, format!("{} skipped", count_of(skipped, "bad record"))),
+            (expired, format!("{} skipped", count_of(expired, "expired record"))),
         ] {
             if number > 0 {
-                text.push_str(&format!(", {} {what}", count(number)));
+                text.push_str(&format!(", {what}"));
             }
         }
         if let Some(path) = &view.bad_file {
@@ -172,28 +143,28 @@ pub async fn run(import: Import, global: &Global, output: &Output) -> Result<(),
 
 /// Writes all records after the saved position. Returns when all are acknowledged.
 pub async fn import_all(
-    plan: &ImportOptions,
+    options: &ImportOptions,
     keyspace: &Keyspace,
     output: &Output,
 ) -> Result<ImportState, Failure> {
-    let asked = plan.clone();
+    let asked = options.clone();
     let Source { reader, layout, title, spool } =
         run_blocking(move || open_source(&asked)).await??;
     if let Some(title) = title {
-        output.note(&format!("{}: {title}", plan.file.display()));
+        output.note(&format!("{}: {title}", options.file.display()));
     }
-    let (then, fresh) = load_state(plan, layout, keyspace.name())?;
-    let (file, position) = (plan.file.clone(), then.position);
+    let (then, fresh) = load_state(options, layout, keyspace.name())?;
+    let (file, position) = (options.file.clone(), then.position);
     let (reader, is_same) = run_blocking(move || skip_imported(reader, &file, position)).await??;
     let begun = if is_same { then } else { fresh };
     if !is_same {
-        let file = plan.file.display();
+        let file = options.file.display();
         output.note(&format!("{file} changed since the last import: starting over"));
     }
-    let bad = keep_bad(plan, &begun, layout, spool)?;
+    let bad = keep_bad(options, &begun, layout, spool)?;
     let steps = read_ahead(Records::new(reader, layout, begun.position))?;
     let mut run = ImportRun {
-        plan,
+        options,
         keyspace,
         output,
         done: begun,
@@ -206,7 +177,7 @@ pub async fn import_all(
     };
     let mut result = run.write_all(steps).await;
     if let Err(failure) = &mut result {
-        let next = match &plan.resume {
+        let next = match &options.resume {
             Some(state) => format!("rerun the command to resume from {}", state.display()),
             None => "use --resume STATE to make an import resumable".to_owned(),
         };
@@ -219,34 +190,34 @@ pub async fn import_all(
 
 /// Sets up the file for bad records, if requested. A resumed import appends to the same file.
 fn keep_bad(
-    plan: &ImportOptions,
+    options: &ImportOptions,
     begun: &ImportState,
     layout: Layout,
     spool: Option<File>,
 ) -> Result<Option<BadRecords>, Failure> {
-    let OnBad::Keep(named) = &plan.on_bad else { return Ok(None) };
-    let mut bad = BadRecords::new(&plan.file, spool, layout.format, layout.lines_before)?;
+    let OnBad::Keep(named) = &options.on_bad else { return Ok(None) };
+    let mut bad = BadRecords::new(&options.file, spool, layout.format, layout.lines_before)?;
     let then = begun.bad_file.as_ref().filter(|path| path.exists());
     if let Some(path) = named.as_ref().or(then) {
-        bad.set_output(&plan.file, path, begun.position.offset > 0)?;
+        bad.set_output(&options.file, path, begun.position.offset > 0)?;
     }
     Ok(Some(bad))
 }
 
 /// Returns the saved state, validated against the current options, and an initial state.
 fn load_state(
-    plan: &ImportOptions,
+    options: &ImportOptions,
     layout: Layout,
     keyspace: &str,
 ) -> Result<(ImportState, ImportState), Failure> {
     let fresh = ImportState {
-        file: plan.file.display().to_string(),
+        file: options.file.display().to_string(),
         keyspace: keyspace.to_owned(),
         format: layout.name(),
-        origin: plan.origin.clone(),
+        origin: options.origin.clone(),
         ..ImportState::default()
     };
-    let Some(path) = &plan.resume else {
+    let Some(path) = &options.resume else {
         return Ok((fresh.clone(), fresh));
     };
     let Some(state) = state::load::<ImportState>(path)? else {
@@ -328,7 +299,7 @@ enum RecordStatus {
 }
 
 struct ImportRun<'a> {
-    plan: &'a ImportOptions,
+    options: &'a ImportOptions,
     keyspace: &'a Keyspace,
     output: &'a Output,
     done: ImportState,
@@ -347,11 +318,11 @@ impl ImportRun<'_> {
         mut steps: mpsc::Receiver<io::Result<Parsed>>,
     ) -> Result<(), Failure> {
         let mut taken = self.done.records;
-        let mut open = self.plan.limit.is_none_or(|limit| taken < limit);
+        let mut open = self.options.limit.is_none_or(|limit| taken < limit);
         let mut is_end = false;
         loop {
             let may_take = open
-                && self.flight.answers.len() < self.plan.concurrency
+                && self.flight.answers.len() < self.options.concurrency
                 && self.flight.bytes < BYTES_IN_FLIGHT_MAX;
             tokio::select! {
                 answered = self.flight.answers.next(), if !self.flight.answers.is_empty() => {
@@ -360,7 +331,7 @@ impl ImportRun<'_> {
                 step = steps.recv(), if may_take => {
                     let step = match step {
                         Some(step) => {
-                            step.map_err(|error| Failure::io("read", &self.plan.file, &error))
+                            step.map_err(|error| Failure::io("read", &self.options.file, &error))
                         }
                         None => { (open, is_end) = (false, true); continue }
                     };
@@ -373,7 +344,7 @@ impl ImportRun<'_> {
                         // Wait for earlier writes so that they count as progress.
                         Err(failure) => { self.drain().await?; return Err(failure) }
                     }
-                    open = self.plan.limit.is_none_or(|limit| taken < limit);
+                    open = self.options.limit.is_none_or(|limit| taken < limit);
                 }
                 else => { self.done.done = is_end; return Ok(()) }
             }
@@ -385,7 +356,7 @@ impl ImportRun<'_> {
         let Parsed { line, start, end, record, warning } = step;
         if let Some(warning) = warning {
             self.progress.clear();
-            let place = format!("{}:{line}", self.plan.file.display());
+            let place = format!("{}:{line}", self.options.file.display());
             self.output.note(&format!("{place}: {warning}"));
         }
         let checked = record.and_then(|record| {
@@ -429,7 +400,7 @@ impl ImportRun<'_> {
         }
         let written = match answered.result {
             // The record violates a cluster limit, so a retry would fail too.
-            Err(failure) if self.plan.on_bad != OnBad::Stop && failure.exit == Exit::Usage => {
+            Err(failure) if self.options.on_bad != OnBad::Stop && failure.exit == Exit::Usage => {
                 self.bad(answered.line, &failure.what)?;
                 RecordStatus::Bad
             }
@@ -462,7 +433,7 @@ impl ImportRun<'_> {
         let (done, started) = (&self.done, self.started);
         self.progress.update(|| {
             let rate = done.records as f64 / started.elapsed().as_secs_f64().max(0.001);
-            format!("{} records, {} per second", count(done.records), count(rate as u64))
+            format!("{}, {} per second", count_of(done.records, "record"), count(rate as u64))
         });
         if self.saved.elapsed() >= SAVE_INTERVAL {
             self.save()?;
@@ -478,8 +449,8 @@ impl ImportRun<'_> {
     }
 
     fn bad(&mut self, line: u64, why: &str) -> Result<(), Failure> {
-        let text = format!("{}:{line}: {why}", self.plan.file.display());
-        if self.plan.on_bad == OnBad::Stop {
+        let text = format!("{}:{line}: {why}", self.options.file.display());
+        if self.options.on_bad == OnBad::Stop {
             let failure = Failure::failed(format!("bad record at {text}"));
             return Err(failure.next("fix the line, or skip such lines with --skip-bad"));
         }
@@ -494,7 +465,7 @@ impl ImportRun<'_> {
 
     fn save(&mut self) -> Result<(), Failure> {
         self.saved = Instant::now();
-        match &self.plan.resume {
+        match &self.options.resume {
             Some(path) => state::save(path, &self.done),
             None => Ok(()),
         }
@@ -544,8 +515,9 @@ mod tests {
     use coracle_client::testing::FakeCluster;
 
     use super::*;
+    use crate::args::{RecordFormat, Table};
 
-    fn plan(file: &str, resume: &Path) -> ImportOptions {
+    fn options(file: &str, resume: &Path) -> ImportOptions {
         ImportOptions {
             file: file.into(),
             format: None,
@@ -582,7 +554,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
         let load_state = |file: &str, keyspace: &str| {
-            load_state(&plan(file, &path), RecordFormat::Tsv.into(), keyspace)
+            load_state(&options(file, &path), RecordFormat::Tsv.into(), keyspace)
         };
         let (begun, _) = load_state("a.tsv", "default").unwrap();
         assert_eq!(begun.position, Position::default());

@@ -17,7 +17,7 @@ use serde::Serialize;
 use crate::args::{ColorMode, Format, Global};
 use crate::failure::Failure;
 
-pub use human::{bytes, count, duration, latency};
+pub use human::{bytes, count, count_of, duration, latency, plural};
 pub use progress::Progress;
 pub use table::{Column, render};
 

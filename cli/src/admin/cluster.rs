@@ -9,11 +9,13 @@ use serde::Serialize;
 use crate::args::{self, Global};
 use crate::context::{EnvVars, TIMEOUT_DEFAULT, Target, resolve};
 use crate::failure::{Exit, Failure, init_command};
-use crate::output::{Output, bytes};
+use crate::output::{Output, bytes, plural};
 
+use super::client;
+use super::cluster_state::{ClusterState, STATUS_TIMEOUT};
 use super::health::{Health, silent};
-use super::operation::{OperationView, now_ms, plural, progress, view as operation_view};
-use super::{ClusterState, STATUS_TIMEOUT, client};
+use super::operation::{OperationView, view as operation_view};
+use super::progress::{now_ms, progress};
 
 /// Delay between attempts to reach a server that is starting.
 const STARTING_PAUSE: Duration = Duration::from_millis(200);

@@ -3,14 +3,16 @@
 mod sick;
 pub mod silent;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use coracle_client::admin::{GroupStatus, NodeStatus};
-use coracle_client::topology::{NodeState, Shard};
+use coracle_client::topology::NodeState;
 use coracle_client::{NodeId, ShardId};
 use serde::Serialize;
 
-use super::ClusterState;
+use super::cluster_state::{ClusterState, leader, voters};
+use crate::output::plural;
+
 pub use sick::SickNode;
 
 /// The health of a cluster.
@@ -200,15 +202,6 @@ impl Health {
     }
 }
 
-fn plural(number: usize, one: &str, many: &str) -> String {
-    if number == 1 { format!("1 {one}") } else { format!("{number} {many}") }
-}
-
-/// Returns the nodes that host a shard's voters.
-pub fn voters(shard: &Shard) -> impl Iterator<Item = NodeId> + '_ {
-    shard.replicas.iter().filter(|replica| replica.voter).map(|replica| replica.node)
-}
-
 /// Returns whether a node reports that its replica of `shard` is not running. A replica with
 /// damaged files still votes if it knows its term.
 fn replica_is_down(status: &NodeStatus, shard: ShardId) -> bool {
@@ -220,24 +213,12 @@ fn replica_is_down(status: &NodeStatus, shard: ShardId) -> bool {
     its.peek().is_some() && its.all(is_out)
 }
 
-/// Returns a shard's leader: among the voters that claim leadership, the one with the highest term.
-/// The leader hint in the shard map is not used.
-pub fn leader(shard: &Shard, nodes: &BTreeMap<NodeId, NodeStatus>) -> Option<NodeId> {
-    let group = |node: NodeId, id: ShardId| {
-        nodes.get(&node)?.groups.iter().find(move |group| group.shard == id)
-    };
-    let claims = voters(shard).filter_map(|node| {
-        let group = group(node, shard.id)?;
-        (group.role == "leader").then_some((group.term, node))
-    });
-    claims.max().map(|(_, node)| node)
-}
-
 #[cfg(test)]
 pub(super) mod tests {
-    use coracle_client::topology::{Node, Replica, ReplicaId};
+    use std::collections::BTreeMap;
 
     use coracle_client::ClusterMap;
+    use coracle_client::topology::{Node, Replica, ReplicaId, Shard};
 
     use super::*;
 

@@ -9,7 +9,8 @@ use crate::args::{Format, Global, Node};
 use crate::failure::Failure;
 use crate::output::{Column, Output, bytes, duration};
 
-use super::{ClusterState, node_lifecycle};
+use super::cluster_state::ClusterState;
+use super::node_lifecycle;
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]

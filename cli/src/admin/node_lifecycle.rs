@@ -12,12 +12,14 @@ use serde::Serialize;
 use crate::args::{Global, Node};
 use crate::context::Target;
 use crate::failure::{Exit, Failure};
-use crate::output::{Output, bytes, duration};
+use crate::output::{Output, bytes, duration, plural};
 use crate::prompt;
 
-use super::operation::{OperationView, now_ms, plural, start_failure, view};
+use super::cluster_state::{self, ClusterState, STATUS_TIMEOUT};
+use super::operation::{OperationView, start_failure, view};
+use super::progress::now_ms;
 use super::wait::{WaitMessages, WaitState};
-use super::{ClusterState, STATUS_TIMEOUT, client, health, wait};
+use super::{client, wait};
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -47,7 +49,7 @@ struct DryRunView {
 }
 
 /// Runs a node lifecycle subcommand.
-pub async fn run(command: Node, global: &Global, output: &Output) -> Result<(), Failure> {
+pub(super) async fn run(command: Node, global: &Global, output: &Output) -> Result<(), Failure> {
     let (target, client) = client(global).await?;
     match command {
         Node::Ls { .. } => Ok(()),
@@ -168,7 +170,7 @@ async fn drain(
 /// Counts the shards that a node leads, according to the nodes' reports.
 fn leader_count(cluster: &ClusterState, node: NodeId) -> usize {
     let leads = |shard: &&coracle_client::topology::Shard| {
-        health::leader(shard, &cluster.nodes) == Some(node)
+        cluster_state::leader(shard, &cluster.nodes) == Some(node)
     };
     cluster.map.shards.iter().filter(leads).count()
 }
@@ -320,7 +322,7 @@ async fn gone(
 /// Returns the node's shards that have no quorum among the reachable nodes.
 fn lost_without(map: &ClusterMap, cluster: &ClusterState, node: NodeId) -> Vec<String> {
     let lost = map.shards.iter().filter(|shard| {
-        let voters: Vec<NodeId> = health::voters(shard).collect();
+        let voters: Vec<NodeId> = cluster_state::voters(shard).collect();
         let live = voters.iter().filter(|voter| cluster.nodes.contains_key(voter)).count();
         voters.contains(&node) && live <= voters.len() / 2
     });

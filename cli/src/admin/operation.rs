@@ -1,18 +1,18 @@
 //! Implements `coracle operation`, and formats operations for all commands.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use coracle_client::Client;
 use coracle_client::admin::{
-    ClusterOperation, Control, OperationId, OperationKind, OperationMove, OperationState,
+    ClusterOperation, Control, OperationId, OperationKind, OperationMove, PlannedTransfer,
 };
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::args::{Global, Operation, OperationArg};
 use crate::failure::{Exit, Failure};
-use crate::output::{Column, Output, bytes, duration};
+use crate::output::{Column, Output, bytes, duration, plural};
 
-use super::plan::TransferView;
+use super::progress::{estimate, now_ms};
 use super::{client, wait};
 
 /// JSON form of an operation.
@@ -80,6 +80,26 @@ struct MoveView {
     state: String,
     message: String,
     attempts: u32,
+}
+
+/// JSON form of a leadership transfer.
+#[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct TransferView {
+    pub(super) shard: u64,
+    pub(super) from_node: Option<u64>,
+    pub(super) to_node: Option<u64>,
+}
+
+impl TransferView {
+    /// Converts a transfer to its JSON form.
+    pub fn of(transfer: &PlannedTransfer) -> TransferView {
+        TransferView {
+            shard: transfer.shard.0,
+            from_node: transfer.from.map(|node| node.0),
+            to_node: transfer.to.map(|node| node.0),
+        }
+    }
 }
 
 /// Columns of the operations table.
@@ -266,55 +286,6 @@ pub fn done(operation: &ClusterOperation) -> String {
     format!("operation {} is {}: {what}{took}", operation.id, operation.state)
 }
 
-/// Formats an operation's progress: `3 of 12 moves, 40 MiB of 1.2 GiB, about 20 s left`.
-pub fn progress(operation: &ClusterOperation, now_ms: u64) -> String {
-    let mut parts = Vec::new();
-    let step = operation.split.as_ref().map(|split| split.step.to_string());
-    parts.extend(step.or_else(|| operation.merge.as_ref().map(|merge| merge.step.to_string())));
-    if parts.is_empty() || operation.moves_all > 0 {
-        parts.push(format!("{} of {} moves", operation.moves_done, operation.moves_all));
-    }
-    let (done, all) = operation.bytes();
-    if all > 0 {
-        parts.push(format!("{} of {}", bytes(done), bytes(all)));
-    }
-    if let Some(left) = estimate(operation, now_ms) {
-        parts.push(format!("about {} left", duration(left)));
-    }
-    match operation.state {
-        OperationState::Paused => parts.push("paused".to_owned()),
-        _ if operation.cancelling => parts.push("cancelling".to_owned()),
-        _ => {}
-    }
-    let stuck = operation.moves.iter().filter(|step| step.state == OperationState::Running);
-    let stuck = stuck.map(|step| step.message.as_str()).find(|message| !message.is_empty());
-    let messages = [operation.message.as_str(), stuck.unwrap_or_default()];
-    parts.extend(messages.into_iter().filter(|text| !text.is_empty()).map(str::to_owned));
-    parts.join(", ")
-}
-
-/// Extrapolates the remaining time from the bytes moved so far, or from the number of moves if no
-/// bytes moved. The result is approximate because it compares the clocks of two machines.
-pub fn estimate(operation: &ClusterOperation, now_ms: u64) -> Option<Duration> {
-    if operation.state != OperationState::Running || operation.cancelling {
-        return None;
-    }
-    let (bytes_done, bytes_all) = operation.bytes();
-    let (done, all) = match bytes_done {
-        0 => (operation.moves_done as u64, operation.moves_all as u64),
-        _ => (bytes_done, bytes_all),
-    };
-    let took = now_ms.checked_sub(operation.began_ms)?;
-    let left = all.saturating_sub(done) as f64 / (done > 0).then_some(done)? as f64;
-    Some(Duration::from_millis((took as f64 * left) as u64))
-}
-
-/// Returns the wall clock in the unit of operation timestamps.
-pub fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    since.as_millis() as u64
-}
-
 /// Converts an operation to its JSON form.
 pub fn view(operation: &ClusterOperation, now_ms: u64) -> OperationView {
     let (bytes_done, bytes_all) = operation.bytes();
@@ -363,9 +334,4 @@ fn move_view(step: &OperationMove) -> MoveView {
         message: step.message.clone(),
         attempts: step.attempts,
     }
-}
-
-/// Formats a count with its noun: `1 move`, `3 moves`.
-pub fn plural(number: usize, one: &str, many: &str) -> String {
-    if number == 1 { format!("1 {one}") } else { format!("{number} {many}") }
 }

@@ -9,9 +9,9 @@ use coracle_client::{ClusterMap, NodeId, ShardId};
 use serde::{Deserialize, Serialize};
 
 use crate::failure::Failure;
-use crate::output::{Column, bytes, duration, render};
+use crate::output::{Column, bytes, duration, plural, render};
 
-use super::operation::plural;
+use super::operation::TransferView;
 
 /// The `kind` field of a plan's JSON document.
 pub const KIND: &str = "RebalancePlan";
@@ -45,15 +45,6 @@ struct MoveView {
     /// `None` if the move removes a surplus voter.
     to_node: Option<u64>,
     bytes: u64,
-}
-
-/// JSON form of a leadership transfer.
-#[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct TransferView {
-    shard: u64,
-    from_node: Option<u64>,
-    to_node: Option<u64>,
 }
 
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
@@ -185,17 +176,6 @@ impl PlanView {
             bytes: self.bytes,
             estimate: Duration::from_millis(self.estimate_ms),
             stalled: self.stalled,
-        }
-    }
-}
-
-impl TransferView {
-    /// Converts a transfer to its JSON form.
-    pub fn of(transfer: &PlannedTransfer) -> TransferView {
-        TransferView {
-            shard: transfer.shard.0,
-            from_node: transfer.from.map(|node| node.0),
-            to_node: transfer.to.map(|node| node.0),
         }
     }
 }

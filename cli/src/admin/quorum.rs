@@ -10,8 +10,8 @@ use crate::args::Global;
 use crate::failure::{Exit, Failure};
 use crate::output::Output;
 
-use super::ClusterState;
-use super::health::{Health, voters};
+use super::cluster_state::{ClusterState, voters};
+use super::health::Health;
 
 /// Delay before reporting what the command is waiting for. A failover finishes sooner.
 const NOTICE_DELAY: Duration = Duration::from_secs(2);

@@ -14,8 +14,9 @@ use crate::failure::{Exit, Failure};
 use crate::output::{Output, bytes, duration, render};
 use crate::prompt;
 
-use super::operation::{self, OperationView, now_ms};
+use super::operation::{self, OperationView};
 use super::plan::{self, PlanView};
+use super::progress::now_ms;
 use super::{client, wait};
 
 /// Maximum size of a plan file, which has at most one entry per replica of a large cluster. A

@@ -12,7 +12,8 @@ use crate::args::{Global, Replica};
 use crate::failure::{Exit, Failure};
 use crate::output::{Column, Output};
 
-use super::{ClusterState, client, health};
+use super::client;
+use super::cluster_state::{self, ClusterState};
 
 /// Polling interval while waiting.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -142,7 +143,7 @@ pub async fn fetch(client: &Client) -> Result<(ClusterState, Replicas), Failure>
 /// Derives a replica's role, state and lag.
 pub fn view(place: &ReplicaPlace, cluster: &ClusterState) -> ReplicaView {
     let shard = cluster.map.shard(place.shard);
-    let leader = shard.and_then(|shard| health::leader(shard, &cluster.nodes));
+    let leader = shard.and_then(|shard| cluster_state::leader(shard, &cluster.nodes));
     let group = |node: NodeId| {
         cluster.nodes.get(&node)?.groups.iter().find(|group| group.shard == place.shard)
     };

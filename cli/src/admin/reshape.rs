@@ -8,25 +8,24 @@ use crate::args::{Global, SplitBy};
 use crate::context::Target;
 use crate::data::keyspace_name;
 use crate::failure::{Exit, Failure};
-use crate::output::{Output, bytes};
+use crate::output::{Output, bytes, plural};
 
-use super::operation::plural;
 use super::{client, operation, rebalance};
 
 /// Arguments of a split.
-pub struct SplitArgs {
+pub(super) struct SplitArgs {
     /// The shard to split.
-    pub shard: ShardId,
+    pub(super) shard: ShardId,
     /// Ring position to split at.
-    pub at: Option<u64>,
+    pub(super) at: Option<u64>,
     /// Key to split at, and its keyspace.
-    pub key: Option<(String, Option<String>)>,
+    pub(super) key: Option<(String, Option<String>)>,
     /// The quantity to divide evenly.
-    pub by: Option<SplitBy>,
+    pub(super) by: Option<SplitBy>,
     /// Whether to only report the split point.
-    pub dry_run: bool,
+    pub(super) dry_run: bool,
     /// Whether to wait for completion.
-    pub wait: bool,
+    pub(super) wait: bool,
 }
 
 #[derive(Serialize)]
@@ -64,7 +63,11 @@ struct MoveView {
 }
 
 /// Runs `coracle shard split`.
-pub async fn split(request: SplitArgs, global: &Global, output: &Output) -> Result<(), Failure> {
+pub(super) async fn split(
+    request: SplitArgs,
+    global: &Global,
+    output: &Output,
+) -> Result<(), Failure> {
     let (target, client) = client(global).await?;
     let at = split_point(&client, &target, &request).await?;
     let shard = request.shard;
@@ -122,7 +125,7 @@ async fn split_point(
 }
 
 /// Runs `coracle shard merge`.
-pub async fn merge(
+pub(super) async fn merge(
     (left, right): (ShardId, ShardId),
     (dry_run, wait): (bool, bool),
     global: &Global,

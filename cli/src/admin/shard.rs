@@ -10,8 +10,9 @@ use crate::encoding::{Text, escape};
 use crate::failure::Failure;
 use crate::output::{Column, Output, bytes, render};
 
+use super::cluster_state::{self, ClusterState};
 use super::ring::{RingDiagram, draw};
-use super::{ClusterState, client, health, operation, rebalance, replica, reshape};
+use super::{client, operation, rebalance, replica, reshape};
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -271,7 +272,7 @@ async fn compact(shard: ShardId, global: &Global, output: &Output) -> Result<(),
     let cluster = ClusterState::of(global).await?;
     let unknown = || Failure::failed(format!("no shard {shard}")).next("coracle shard ls");
     let known = cluster.map.shard(shard).ok_or_else(unknown)?;
-    let leader = health::leader(known, &cluster.nodes);
+    let leader = cluster_state::leader(known, &cluster.nodes);
     let mut nodes: Vec<NodeId> = known.replicas.iter().map(|replica| replica.node).collect();
     nodes.sort_by_key(|node| (Some(*node) != leader, *node));
     let (_, client) = client(global).await?;
@@ -335,7 +336,7 @@ fn views(cluster: &ClusterState) -> Vec<ShardView> {
             start: format!("{:016x}", shard.start),
             end: format!("{:016x}", shard.end),
             epoch: shard.epoch,
-            leader: health::leader(shard, &cluster.nodes).map(|node| node.0),
+            leader: cluster_state::leader(shard, &cluster.nodes).map(|node| node.0),
             term: groups.iter().map(|group| group.term).max().unwrap_or(shard.leader_term),
             live: voters.iter().filter(is_live).count(),
             voters,

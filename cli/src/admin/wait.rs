@@ -10,7 +10,7 @@ use crate::args::Global;
 use crate::failure::{Exit, Failure};
 use crate::output::Output;
 
-use super::operation::{now_ms, progress};
+use super::progress::{now_ms, progress};
 
 /// Polling interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
 /// The result of one poll.
-pub enum WaitState<T> {
+pub(super) enum WaitState<T> {
     /// Finished, with the awaited value.
     Done(T),
     /// Still in progress, with a progress message.
@@ -28,15 +28,15 @@ pub enum WaitState<T> {
 }
 
 /// Messages for a wait that times out or is interrupted.
-pub struct WaitMessages {
+pub(super) struct WaitMessages {
     /// The subject of the wait, such as `operation 7`.
-    pub what: String,
+    pub(super) what: String,
     /// Hint on how to resume waiting and how to cancel the work.
-    pub hint: String,
+    pub(super) hint: String,
 }
 
 /// Polls until the work is done. Retries while the cluster is unreachable.
-pub async fn until<T>(
+pub(super) async fn until<T>(
     words: &WaitMessages,
     global: &Global,
     output: &Output,
@@ -85,7 +85,7 @@ fn detached(words: &WaitMessages) -> Failure {
 
 /// Waits for an operation to end, and fails if it did not complete. Calls `seen` whenever the
 /// operation changes.
-pub async fn operation(
+pub(super) async fn operation(
     client: &Client,
     id: OperationId,
     global: &Global,

@@ -7,7 +7,8 @@ use clap::{Args, Subcommand, ValueEnum};
 use coracle_client::admin::OperationId;
 use coracle_client::{NodeId, ShardId};
 
-use super::{Addressing, parse_duration, parse_node, parse_shard};
+use super::data::Addressing;
+use super::values::{parse_duration, parse_node, parse_shard};
 
 /// See [`Command::Node`](super::Command::Node).
 #[derive(Debug, Subcommand)]

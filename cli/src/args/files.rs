@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
 
-use super::Addressing;
+use super::data::Addressing;
 
 /// File format of records.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq, ValueEnum)]

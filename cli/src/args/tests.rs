@@ -1,5 +1,7 @@
 //! Tests which arguments the parser accepts and rejects.
 
+use coracle_client::{NodeId, ShardId};
+
 use super::*;
 
 #[test]

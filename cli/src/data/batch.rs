@@ -8,7 +8,7 @@ use bytes::Bytes;
 use coracle_client::{BatchOutcome, ErrorKind, Operation, Version};
 use serde::Serialize;
 
-use super::KvContext;
+use super::kv_context::KvContext;
 use crate::args::{Batch, Encoding, Global, parse_duration, parse_increment};
 use crate::encoding::{self, Text};
 use crate::failure::{Exit, Failure};

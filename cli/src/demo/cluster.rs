@@ -337,7 +337,7 @@ impl LocalCluster {
             if let Ok(map) = self.client.admin().map().await {
                 let nodes = self.statuses().await.into_iter().flatten();
                 let nodes = nodes.map(|status| (status.node.id, status)).collect();
-                let led = |shard| crate::admin::health::leader(shard, &nodes).is_some();
+                let led = |shard| crate::admin::cluster_state::leader(shard, &nodes).is_some();
                 if map.shards.len() > 1 && map.shards.iter().all(led) {
                     return Ok(());
                 }

@@ -11,7 +11,7 @@ use coracle_client::{Client, NodeId};
 use crate::args::{RecordFormat, Table};
 use crate::failure::{Exit, Failure};
 use crate::import::{ImportOptions, OnBad, import_all};
-use crate::output::{Output, count, duration};
+use crate::output::{Output, count, count_of, duration};
 
 use super::cluster::LocalCluster;
 use super::dataset::{Comparison, Dataset, RECORDS_MAX};
@@ -97,9 +97,9 @@ pub async fn run(
     results.verified = verify(&reader, "default", &ledger).await?;
     results.imported_after = dataset.compare(&reader.keyspace(KEYSPACE)).await?;
     screen.event(&format!(
-        "{} acknowledged writes and {} records read",
+        "{} acknowledged writes and {} read",
         count(results.verified.acknowledged),
-        count(results.imported_after.equal)
+        count_of(results.imported_after.equal, "record")
     ));
 
     screen.caption("Verdict");
@@ -134,8 +134,8 @@ async fn import(
     let started = Instant::now();
     let done = import_all(&plan, &writer.keyspace(KEYSPACE), output).await?;
     screen.event(&format!(
-        "{} records from {} imported through {} in {}",
-        count(done.records),
+        "{} from {} imported through {} in {}",
+        count_of(done.records, "record"),
         dataset.origin,
         cluster.nodes()[0].name(),
         duration(started.elapsed())

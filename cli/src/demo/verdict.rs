@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::output::{count, duration};
+use crate::output::{count, count_of, duration};
 
 use super::dataset::{Comparison, RECORDS_MIN};
 use super::load::Verified;
@@ -49,10 +49,13 @@ impl TourResults {
         };
         expect(self.lost() == 0, format!("{} acknowledged writes were lost", count(self.lost())));
         let differ = self.imported.wrong_count;
-        expect(differ == 0, format!("{} records were not read back as written", count(differ)));
+        expect(differ == 0, format!("{} not read back as written", count_of(differ, "record")));
         expect(
             self.imported.equal >= RECORDS_MIN as u64,
-            format!("only {} records, at least {RECORDS_MIN} are required", self.imported.equal),
+            format!(
+                "only {}, at least {RECORDS_MIN} are required",
+                count_of(self.imported.equal, "record")
+            ),
         );
         expect(
             self.verified.acknowledged >= WRITES_MIN,

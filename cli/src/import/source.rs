@@ -8,9 +8,9 @@ use crate::args::{RecordFormat, Table};
 use crate::failure::Failure;
 
 use super::bad::Spool;
+use super::options::{ImportOptions, OnBad};
 use super::record::Position;
 use super::table::{self, Layout};
-use super::{ImportOptions, OnBad};
 
 /// Size of the read buffer, and of the prefix used for format detection.
 const HEAD_BYTES: usize = 256 << 10;
@@ -41,18 +41,18 @@ pub(super) struct Source {
 }
 
 /// Opens the input and detects its format.
-pub(super) fn open_source(plan: &ImportOptions) -> Result<Source, Failure> {
-    let path = &*plan.file;
+pub(super) fn open_source(options: &ImportOptions) -> Result<Source, Failure> {
+    let path = &*options.file;
     let mut reader = open(path)?;
     let mut spool = None;
-    if matches!(plan.on_bad, OnBad::Keep(_)) && !is_file(path) {
+    if matches!(options.on_bad, OnBad::Keep(_)) && !is_file(path) {
         let failed = |error| Failure::io("spool the input in", std::env::temp_dir(), &error);
         let (spooled, file) = Spool::new(reader).map_err(failed)?;
         (reader, spool) = (Box::new(spooled), Some(file));
     }
     // A pipe may deliver less than a line per read.
     let mut head = Vec::new();
-    while head.len() < HEAD_BYTES && !is_enough(&head, plan) {
+    while head.len() < HEAD_BYTES && !is_enough(&head, options) {
         let available = reader.fill_buf().map_err(|error| Failure::io("read", path, &error))?;
         let used = available.len();
         if used == 0 {
@@ -61,7 +61,7 @@ pub(super) fn open_source(plan: &ImportOptions) -> Result<Source, Failure> {
         head.extend_from_slice(available);
         reader.consume(used);
     }
-    let layout = table::recognise(&head, path, plan.format, &plan.table)
+    let layout = table::recognise(&head, path, options.format, &options.table)
         .map_err(|why| Failure::failed(format!("cannot import {}: {why}", path.display())))?;
     let is_tsv = layout.format == RecordFormat::Tsv && !layout.is_chosen;
     let title = is_tsv.then(|| table::title(&head)).flatten();
@@ -71,11 +71,11 @@ pub(super) fn open_source(plan: &ImportOptions) -> Result<Source, Failure> {
 
 /// Returns whether `head` suffices to detect the layout. A header may follow several rows, but
 /// records may also trickle in over hours, so read no more than needed.
-fn is_enough(head: &[u8], plan: &ImportOptions) -> bool {
+fn is_enough(head: &[u8], options: &ImportOptions) -> bool {
     let text = head.strip_prefix(table::BYTE_ORDER_MARK).unwrap_or(head).trim_ascii_start();
-    let is_plain = match plan.format {
+    let is_plain = match options.format {
         Some(RecordFormat::Csv) => false,
-        Some(RecordFormat::Tsv) => plan.table == Table::default(),
+        Some(RecordFormat::Tsv) => options.table == Table::default(),
         Some(RecordFormat::Ndjson | RecordFormat::Packages) => true,
         None => text.starts_with(b"{"),
     };
@@ -120,7 +120,7 @@ mod tests {
 
     #[test]
     fn detection_waits_for_all_possible_header_rows() {
-        let plan = |format| ImportOptions {
+        let options = |format| ImportOptions {
             file: "-".into(),
             format,
             table: Table::default(),
@@ -139,7 +139,7 @@ mod tests {
             (Some(RecordFormat::Csv), "a title\n", false),
             (Some(RecordFormat::Tsv), "a\tb\n", true),
         ] {
-            assert_eq!(is_enough(head.as_bytes(), &plan(format)), enough, "{format:?} {head}");
+            assert_eq!(is_enough(head.as_bytes(), &options(format)), enough, "{format:?} {head}");
         }
     }
 

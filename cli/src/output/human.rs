@@ -55,6 +55,16 @@ pub fn count(number: u64) -> String {
     out
 }
 
+/// Formats a count with its noun: `1 move`, `3 moves`.
+pub fn plural(number: usize, one: &str, many: &str) -> String {
+    if number == 1 { format!("1 {one}") } else { format!("{number} {many}") }
+}
+
+/// Formats a count in groups of digits, with a regular noun: `1 record`, `63 666 records`.
+pub fn count_of(number: u64, noun: &str) -> String {
+    format!("{} {noun}{}", count(number), if number == 1 { "" } else { "s" })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -73,5 +83,8 @@ mod tests {
         assert_eq!(count(63_666), "63 666");
         assert_eq!(count(100), "100");
         assert_eq!(count(1_000_000), "1 000 000");
+        assert_eq!(count_of(0, "record"), "0 records");
+        assert_eq!(count_of(1, "record"), "1 record");
+        assert_eq!(count_of(1_001, "record"), "1 001 records");
     }
 }

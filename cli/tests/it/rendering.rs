@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use coracle_cli::admin::operation;
 use coracle_cli::admin::plan::{PlanView, text};
+use coracle_cli::admin::progress::{estimate, progress};
 use coracle_cli::admin::rebalance::status_text;
 use coracle_cli::admin::ring::{RingDiagram, draw};
 use coracle_client::admin::{
@@ -279,7 +280,7 @@ fn the_balancer_and_its_operations() {
         };
         texts.push(status_text(&Operations { operations, balancing: balancing(state) }, now));
     }
-    texts.push(operation::progress(&in_progress(), now));
+    texts.push(progress(&in_progress(), now));
     texts.push(operation::done(&done));
     golden("balancer.txt", &texts.join("\n----\n"));
 }
@@ -288,13 +289,13 @@ fn the_balancer_and_its_operations() {
 fn estimate_requires_progress() {
     let operation = in_progress();
     // A quarter of the bytes in 8 s.
-    assert_eq!(operation::estimate(&operation, 108_000), Some(Duration::from_secs(24)));
-    assert_eq!(operation::estimate(&operation, 99_000), None, "the clocks differ");
+    assert_eq!(estimate(&operation, 108_000), Some(Duration::from_secs(24)));
+    assert_eq!(estimate(&operation, 99_000), None, "the clocks differ");
     let mut empty = operation.clone();
     empty.moves.clear();
-    assert_eq!(operation::estimate(&empty, 108_000), Some(Duration::from_secs(24)), "by moves");
+    assert_eq!(estimate(&empty, 108_000), Some(Duration::from_secs(24)), "by moves");
     empty.moves_done = 0;
-    assert_eq!(operation::estimate(&empty, 108_000), None);
+    assert_eq!(estimate(&empty, 108_000), None);
     let paused = ClusterOperation { state: OperationState::Paused, ..operation };
-    assert_eq!(operation::estimate(&paused, 108_000), None);
+    assert_eq!(estimate(&paused, 108_000), None);
 }

@@ -8,7 +8,7 @@ use coracle_client::NodeId;
 use coracle_client::admin::NodeProblem;
 use serde::Serialize;
 
-use super::super::ClusterState;
+use crate::admin::cluster_state::ClusterState;
 
 /// Time without contact after which a peer counts as partitioned or down.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use coracle_client::NodeId;
 use coracle_client::topology::{Node, NodeState};
 
-use super::super::ClusterState;
+use crate::admin::cluster_state::ClusterState;
 
 /// Returns one message per unreachable member. A node is replaced after `down_after` without
 /// contact. Call only if every shard has a quorum, because replacement requires one.

@@ -44,7 +44,7 @@ async fn delete_range_counts_deletes_and_resumes() {
     // After completion, the same command starts over and deletes newer keys.
     bench.expect(&["put", "1/299", "x", "-k", "orders"], 0).await;
     let (out, _) = bench.expect(&resumed, 0).await;
-    assert_eq!(out, "1 keys of keyspace orders deleted\n");
+    assert_eq!(out, "1 key of keyspace orders deleted\n");
     bench.expect(&["get", "1/299", "-k", "orders"], 3).await;
     let other = [&delete[..], &["--prefix", "1/", "--resume", &state]].concat();
     let (_, err) = bench.expect(&other, 2).await;

@@ -1,0 +1,92 @@
+//! Collects the shard map and every node's status, and derives each shard's leader from them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use coracle_client::admin::{NodeProblem, NodeStatus};
+use coracle_client::topology::{Node, NodeState, Shard};
+use coracle_client::{Client, ClusterMap, NodeId, ShardId};
+use futures_util::future::join_all;
+
+use crate::args::Global;
+use crate::failure::Failure;
+
+use super::client;
+
+/// Timeout of a node status request. A slower node is treated as down.
+pub(super) const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The shard map together with each node's own status report.
+pub struct ClusterState {
+    /// The shard map.
+    pub map: ClusterMap,
+    /// The status of each node that responded.
+    pub nodes: BTreeMap<NodeId, NodeStatus>,
+    /// The problems that those nodes report about themselves.
+    pub problems: Vec<(NodeId, NodeProblem)>,
+}
+
+impl ClusterState {
+    /// Queries all nodes concurrently.
+    pub async fn fetch(client: &Client) -> Result<ClusterState, Failure> {
+        let admin = client.admin();
+        let map = admin.map().await.map_err(|error| Failure::call("read the shard map", &error))?;
+        let asked = map.nodes.iter().map(|node| {
+            let admin = admin.clone();
+            async move {
+                let report = admin.node_report(&node.address);
+                let report = tokio::time::timeout(STATUS_TIMEOUT, report).await.ok()?.ok()?;
+                // Another node may have reused the address of a removed one.
+                (report.status.node.id == node.id).then_some((node.id, report))
+            }
+        });
+        let reports = join_all(asked).await.into_iter().flatten();
+        let (mut nodes, mut problems) = (BTreeMap::new(), Vec::new());
+        for (node, report) in reports {
+            nodes.insert(node, report.status);
+            problems.extend(report.problems.into_iter().map(|problem| (node, problem)));
+        }
+        Ok(ClusterState { map, nodes, problems })
+    }
+
+    /// Returns a node's state according to the map and its own report, ignoring reachability.
+    pub fn state(&self, node: &Node) -> NodeState {
+        match self.nodes.get(&node.id) {
+            Some(status) if status.draining && node.state == NodeState::Active => {
+                NodeState::Draining
+            }
+            _ => node.state,
+        }
+    }
+
+    /// Returns the leader of each shard that has one.
+    pub fn leaders(&self) -> BTreeMap<ShardId, NodeId> {
+        let shards = self.map.shards.iter();
+        let led = shards.map(|shard| (shard.id, leader(shard, &self.nodes)));
+        led.filter_map(|(shard, leader)| leader.map(|leader| (shard, leader))).collect()
+    }
+
+    /// Queries the cluster that the global options select.
+    pub async fn of(global: &Global) -> Result<ClusterState, Failure> {
+        let (_, client) = client(global).await?;
+        ClusterState::fetch(&client).await
+    }
+}
+
+/// Returns the nodes that host a shard's voters.
+pub fn voters(shard: &Shard) -> impl Iterator<Item = NodeId> + '_ {
+    shard.replicas.iter().filter(|replica| replica.voter).map(|replica| replica.node)
+}
+
+/// Returns a shard's leader: among the voters that claim leadership, the one with the highest term.
+/// The leader hint in the shard map is not used.
+pub fn leader(shard: &Shard, nodes: &BTreeMap<NodeId, NodeStatus>) -> Option<NodeId> {
+    let group = |node: NodeId, id: ShardId| {
+        nodes.get(&node)?.groups.iter().find(move |group| group.shard == id)
+    };
+    let claims = voters(shard).filter_map(|node| {
+        let group = group(node, shard.id)?;
+        (group.role == "leader").then_some((group.term, node))
+    });
+    claims.max().map(|(_, node)| node)
+}

@@ -1,0 +1,56 @@
+//! Formats an operation's progress and estimates its remaining time.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use coracle_client::admin::{ClusterOperation, OperationState};
+
+use crate::output::{bytes, duration};
+
+/// Formats an operation's progress: `3 of 12 moves, 40 MiB of 1.2 GiB, about 20 s left`.
+pub fn progress(operation: &ClusterOperation, now_ms: u64) -> String {
+    let mut parts = Vec::new();
+    let step = operation.split.as_ref().map(|split| split.step.to_string());
+    parts.extend(step.or_else(|| operation.merge.as_ref().map(|merge| merge.step.to_string())));
+    if parts.is_empty() || operation.moves_all > 0 {
+        parts.push(format!("{} of {} moves", operation.moves_done, operation.moves_all));
+    }
+    let (done, all) = operation.bytes();
+    if all > 0 {
+        parts.push(format!("{} of {}", bytes(done), bytes(all)));
+    }
+    if let Some(left) = estimate(operation, now_ms) {
+        parts.push(format!("about {} left", duration(left)));
+    }
+    match operation.state {
+        OperationState::Paused => parts.push("paused".to_owned()),
+        _ if operation.cancelling => parts.push("cancelling".to_owned()),
+        _ => {}
+    }
+    let stuck = operation.moves.iter().filter(|step| step.state == OperationState::Running);
+    let stuck = stuck.map(|step| step.message.as_str()).find(|message| !message.is_empty());
+    let messages = [operation.message.as_str(), stuck.unwrap_or_default()];
+    parts.extend(messages.into_iter().filter(|text| !text.is_empty()).map(str::to_owned));
+    parts.join(", ")
+}
+
+/// Extrapolates the remaining time from the bytes moved so far, or from the number of moves if no
+/// bytes moved. The result is approximate because it compares the clocks of two machines.
+pub fn estimate(operation: &ClusterOperation, now_ms: u64) -> Option<Duration> {
+    if operation.state != OperationState::Running || operation.cancelling {
+        return None;
+    }
+    let (bytes_done, bytes_all) = operation.bytes();
+    let (done, all) = match bytes_done {
+        0 => (operation.moves_done as u64, operation.moves_all as u64),
+        _ => (bytes_done, bytes_all),
+    };
+    let took = now_ms.checked_sub(operation.began_ms)?;
+    let left = all.saturating_sub(done) as f64 / (done > 0).then_some(done)? as f64;
+    Some(Duration::from_millis((took as f64 * left) as u64))
+}
+
+/// Returns the wall clock in the unit of operation timestamps.
+pub fn now_ms() -> u64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    since.as_millis() as u64
+}

@@ -1,0 +1,77 @@
+//! Sets up what a key-value command needs: client, keyspace, encoding and session file.
+
+use std::path::Path;
+
+use bytes::Bytes;
+use coracle_client::{Client, Keyspace, SessionMark};
+
+use crate::args::{Addressing, Encoding, Global};
+use crate::context::{EnvVars, Target, resolve};
+use crate::encoding::{self, Text};
+use crate::failure::{Exit, Failure};
+use crate::state;
+
+/// The client, keyspace and session of a command.
+pub(super) struct KvContext<'a> {
+    pub(super) client: Client,
+    pub(super) keyspace: Keyspace,
+    pub(super) addressing: &'a Addressing,
+    pub(super) session: Option<&'a Path>,
+}
+
+impl<'a> KvContext<'a> {
+    pub(super) async fn new(
+        global: &Global,
+        addressing: &'a Addressing,
+        session: Option<&'a Path>,
+    ) -> Result<KvContext<'a>, Failure> {
+        let target = resolve(global, &EnvVars::read())?;
+        // Load before connecting, so that an invalid session file changes nothing.
+        let mark = session.map(state::load::<Text>).transpose()?.flatten();
+        let client = target.client(global).await?;
+        if let (Some(mark), Some(path)) = (mark, session) {
+            let mark = mark.into_bytes().map(SessionMark::from_bytes);
+            let taken = mark.and_then(|mark| client.take_in(&mark).map_err(|e| e.to_string()));
+            taken.map_err(|error| {
+                Failure::failed(format!("{} is not a session file: {error}", path.display()))
+                    .next("use another file, or remove it to start over")
+            })?;
+        }
+        let keyspace = client.keyspace(keyspace_name(&target, addressing.keyspace.as_deref()));
+        Ok(KvContext { client, keyspace, addressing, session })
+    }
+
+    /// Saves the session mark for the next command.
+    pub(super) fn save_session(&self) -> Result<(), Failure> {
+        let Some(path) = self.session else { return Ok(()) };
+        state::save(path, &Text::of(self.client.session_mark().as_bytes()))
+    }
+
+    pub(super) fn bytes(&self, what: &str, text: &str) -> Result<Bytes, Failure> {
+        decode(self.addressing, what, text)
+    }
+
+    /// Quotes a key for a message.
+    pub(super) fn quoted(&self, key: &[u8]) -> String {
+        format!("\"{}\"", encoding::escape(key))
+    }
+
+    /// Builds the error for keys that do not exist.
+    pub(super) fn absent(&self, keys: &[Bytes]) -> Failure {
+        let names: Vec<String> = keys.iter().map(|key| self.quoted(key)).collect();
+        let what = format!("no key {} in keyspace {}", names.join(", "), self.keyspace.name());
+        Failure::new(Exit::NotFound, what)
+    }
+}
+
+/// Resolves the keyspace name. Precedence: flag, context, `default`.
+pub fn keyspace_name(target: &Target, flag: Option<&str>) -> String {
+    flag.or(target.keyspace.as_deref()).unwrap_or("default").to_owned()
+}
+
+/// Decodes an argument with the selected encoding.
+pub fn decode(addressing: &Addressing, what: &str, text: &str) -> Result<Bytes, Failure> {
+    let encoding = addressing.encoding.unwrap_or(Encoding::Utf8);
+    let bytes = encoding::decode(encoding, text);
+    bytes.map(Bytes::from).map_err(|error| Failure::usage(format!("{what}: {error}")))
+}
