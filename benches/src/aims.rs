@@ -44,12 +44,12 @@ pub fn all(results: &Results) -> Vec<Aim> {
     }
     aims.extend([
         Aim { aim: 0.0, ..at_least(results, "YCSB E (reported, no aim)", 0.0, "ycsb e") },
-        share_of_limit(results, "put, of three RocksDBs with the same puts to a sync", 0.5, "put"),
-        share_of_limit(results, "put, 1,024 clients, of three RocksDBs likewise", 0.5, "batch put"),
+        share_of_limit(results, "put, vs. three RocksDBs, same puts per sync", 0.5, "put"),
+        share_of_limit(results, "put, 1,024 clients, vs. three RocksDBs", 0.5, "batch put"),
         get_limit(results),
-        share_of_limit(results, "scan, MB/s, of RocksDB's own iterator", 0.5, "scan"),
-        at_least(results, "put, 1,024 under way: pipeline, etcd's Txn of 128", 3.0, "batch put"),
-        at_least(results, "get, 1,024 under way: pipeline, etcd's Txn of 128", 3.0, "batch get"),
+        share_of_limit(results, "scan, MB/s, vs. RocksDB's iterator", 0.5, "scan"),
+        at_least(results, "put, 1,024 in flight: pipeline vs. etcd's Txn of 128", 3.0, "batch put"),
+        at_least(results, "get, 1,024 in flight: pipeline vs. etcd's Txn of 128", 3.0, "batch get"),
     ]);
     aims.extend(of_overload(results));
     aims.extend(idle(results));
@@ -116,7 +116,7 @@ fn get_limit(results: &Results) -> Aim {
     let [ours, echo, rocksdb] = ["get/coracle", "get/echo", "get/rocksdb"].map(|c| results.rate(c));
     let limit = echo.zip(rocksdb).map(|(echo, rocksdb)| 1.0 / (1.0 / echo + 1.0 / rocksdb));
     Aim {
-        work: "get, of 1 / (1 / echo + 1 / RocksDB)".to_owned(),
+        work: "get, vs. 1 / (1 / echo + 1 / RocksDB)".to_owned(),
         measure: "of the limit",
         aim: 0.6,
         at_least: true,
@@ -146,7 +146,7 @@ fn overload(results: &Results, work: &str, aim: f64, cell: &str) -> Aim {
 
 fn idle(results: &Results) -> Vec<Aim> {
     let cores = |shards: u32, aim: f64| Aim {
-        work: format!("idle: five nodes, {shards} shards, of a core per node"),
+        work: format!("idle: five nodes, {shards} shards, CPU per node"),
         measure: "share",
         aim,
         at_least: false,
@@ -157,7 +157,7 @@ fn idle(results: &Results) -> Vec<Aim> {
     // Three replicas of each shard.
     let replica = few.zip(many).map(|(few, many)| (many - few) / (48.0 * 3.0));
     let memory = Aim {
-        work: "idle: memory of one more replica, RocksDB's with it".to_owned(),
+        work: "idle: memory per replica, including RocksDB".to_owned(),
         measure: "MiB",
         aim: 1.0,
         at_least: false,
@@ -191,7 +191,7 @@ mod tests {
         let found = |work: &str| aims.iter().find(|aim| aim.work.starts_with(work)).unwrap();
         assert_eq!(found("linearizable get").is_met(), Some(true));
         assert_eq!(found("put, 256").is_met(), Some(false));
-        let limit = found("get, of 1 /");
+        let limit = found("get, vs. 1 /");
         assert!((limit.reached.unwrap() - 0.6).abs() < 1e-9, "{limit:?}");
         assert_eq!(found("idle: five nodes, 16").is_met(), Some(true));
         assert_eq!(found("idle: five nodes, 64").is_met(), None);

@@ -119,8 +119,8 @@ impl Canvas {
         ));
         canvas.text(LEFT, 18.0, "start", "font-size=\"14\" font-weight=\"bold\"", title);
         let middle = (TOP + HEIGHT - BOTTOM) / 2.0;
-        let turned = format!("transform=\"rotate(-90 14 {middle})\"");
-        canvas.text(14.0, middle, "middle", &turned, up);
+        let rotated = format!("transform=\"rotate(-90 14 {middle})\"");
+        canvas.text(14.0, middle, "middle", &rotated, up);
         canvas
     }
 

@@ -1,5 +1,5 @@
 //! Generates load. Each caller runs one operation at a time, back to back (closed loop) or at a
-//! constant rate (open loop). `workload` chooses the operations and `checker` checks the responses.
+//! constant rate (open loop). `workload` chooses the operations; `answer_check` checks responses.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,5 +1,8 @@
 //! Parses the `coracle-bench` command line and runs the benchmark. Exits with 1 if the run produced
 //! no figures or a response was wrong.
+//!
+//! Unlike the server, this binary uses the system allocator. With jemalloc it reaches 77,000 to
+//! 92,000 gets/s instead of 109,000 to 117,000.
 
 use std::net::SocketAddr;
 use std::num::NonZeroUsize;

@@ -79,8 +79,8 @@ async fn get(http: SocketAddr) -> std::io::Result<String> {
 
 /// Returns the CPU time of a process (`None` for this one), or 0 if it has exited.
 pub fn cpu_time(process: Option<u32>) -> Duration {
-    let who = process.map_or("self".to_owned(), |id| id.to_string());
-    let stat = fs::read_to_string(format!("/proc/{who}/stat")).unwrap_or_default();
+    let pid = process.map_or("self".to_owned(), |id| id.to_string());
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     Duration::from_secs_f64(ticks(&stat) / TICKS_PER_SECOND)
 }
 

@@ -46,7 +46,7 @@ pub struct MicroResult {
 
 impl MicroResult {
     /// Headings of [`MicroResult::cells`].
-    pub const HEADING: [&str; 3] = ["part, alone", "ns", "instructions"];
+    pub const HEADING: [&str; 3] = ["benchmark", "ns", "instructions"];
 
     /// Formats a table row.
     pub fn cells(&self) -> Vec<String> {
@@ -234,11 +234,11 @@ fn frames(parts: &mut Runner, _: &Path, workload: &Workload) -> Result<(), Failu
     let responses = v1::PipelineResponses { responses };
     frame(
         parts,
-        ["frame of puts, encoded, for each", "frame of puts, decoded, for each"],
+        ["frame of puts, encoded, per item", "frame of puts, decoded, per item"],
         &requests,
     );
     let names =
-        ["frame of gets' answers, encoded, for each", "frame of gets' answers, decoded, for each"];
+        ["frame of get responses, encoded, per item", "frame of get responses, decoded, per item"];
     frame(parts, names, &responses);
     Ok(())
 }
@@ -296,7 +296,7 @@ fn state(parts: &mut Runner, dir: &Path, workload: &Workload) -> Result<(), Fail
         }));
         1
     });
-    parts.measure("point read, a hundred in one view", || {
+    parts.measure("point read, 100 per view", || {
         note(store.data_reader().and_then(|reader| {
             for _ in 0..BATCH {
                 black_box(reader.get_at(1, &key(choices.number()), u64::MAX)?);
@@ -305,7 +305,7 @@ fn state(parts: &mut Runner, dir: &Path, workload: &Workload) -> Result<(), Fail
         }));
         BATCH as u64
     });
-    parts.measure("scan, for each key", || {
+    parts.measure("scan, per key", || {
         let mut count = 0;
         note(store.data_reader().and_then(|reader| {
             let range = KeyRange { start: key(choices.number()).to_vec(), end: None };
@@ -317,7 +317,7 @@ fn state(parts: &mut Runner, dir: &Path, workload: &Workload) -> Result<(), Fail
         }));
         count.max(1)
     });
-    parts.measure("put in the batch that applies a hundred", || {
+    parts.measure("put, 100 per write batch", || {
         let numbers: Vec<u64> = (0..BATCH).map(|_| choices.number()).collect();
         note(store.write(batch_of(&numbers, &mut choices)));
         BATCH as u64
@@ -349,7 +349,7 @@ fn appends(parts: &mut Runner, dir: &Path, workload: &Workload) -> Result<(), Fa
     let (mut choices, mut failed) = (workload.generator(0), Ok(()));
     let mut last = vec![0; replicas.len()];
     for (name, groups) in
-        [("log append and sync, one group", 1), ("log append, 16 groups in one sync, each", 16)]
+        [("log append and sync, one group", 1), ("log append, 16 groups per sync", 16)]
     {
         parts.measure(name, || {
             let done = wait(groups, &mut |at, done| {

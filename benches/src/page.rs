@@ -18,8 +18,12 @@ use crate::stages::{ClusterStats, STAGES};
 use crate::testbed::SHARDS;
 use crate::workload::Workload;
 
-/// Static text on the optimisations made.
-const OPTIMISATIONS: &str = include_str!("../optimisations.md");
+/// Summary of the method.
+const METHOD: &str = "\
+    Each caller has one operation in flight, and responses are checked. Loads are closed loops, \
+    except `half` and `overload/during`, where latency counts from an operation's due time. \
+    `echo` is gRPC alone and `rocksdb` is RocksDB alone. Scans are in MB/s. `benches/README.md` \
+    has the full method.";
 
 /// Static text that explains the scaling curves.
 const CURVES: &str = include_str!("../curves.md");
@@ -60,13 +64,13 @@ impl ReportPage<'_> {
              not the absolute figures.\n\n",
         );
         self.machine(&mut text);
-        text.push_str("## Aims\n\n");
+        let _ = writeln!(text, "## Method\n\n{METHOD}\n\n## Aims\n");
         text.push_str(&aims_table(&aims::all(self.results)));
         text.push_str("\n![get and put, by system](performance/systems.svg)\n");
         text.push_str("\n![YCSB, by system](performance/ycsb.svg)\n");
         text.push_str("\n## Latency breakdown\n\n");
         self.stages(&mut text);
-        text.push_str("\n## All cells\n\nMedians of the rounds.\n\n");
+        text.push_str("\n## Throughput and latency\n\nMedians of the rounds.\n\n");
         self.cells(&mut text);
         if !self.micro.is_empty() {
             text.push_str(
@@ -85,7 +89,6 @@ impl ReportPage<'_> {
                 let _ = writeln!(text, "\n![p99 by {name}](performance/{file}-p99.svg)");
             }
         }
-        let _ = write!(text, "\n## Optimisations\n\n{}\n", OPTIMISATIONS.trim());
         text
     }
 
@@ -162,7 +165,7 @@ impl ReportPage<'_> {
     fn cells(&self, text: &mut String) {
         text.push_str("| cell | per s | p50 | p99 | p99.9 | failed |\n|---|---|---|---|---|---|\n");
         for (cell, rows) in self.results.rows() {
-            if Axis::ALL.iter().any(|axis| cell.starts_with(&format!("{}/", axis.name()))) {
+            if is_shown_elsewhere(cell) {
                 continue;
             }
             let Some(row) = median_row(rows) else { continue };
@@ -242,6 +245,14 @@ impl ReportPage<'_> {
         }
         charts
     }
+}
+
+/// Returns whether a cell belongs to a growth chart, or is not a rate and appears in another table.
+fn is_shown_elsewhere(cell: &str) -> bool {
+    Axis::ALL.iter().any(|axis| cell.starts_with(&format!("{}/", axis.name())))
+        || cell.starts_with("idle ")
+        || cell.ends_with(", MiB")
+        || cell.ends_with("/puts per sync")
 }
 
 /// Returns the row with the median rate.
