@@ -4,6 +4,10 @@
 //!
 //! Everything runs in private namespaces, so faults do not affect the rest of the machine, and the
 //! kernel cleans up when the last process in them exits.
+//!
+//! `run` needs root, and installs Debian's `iproute2`, `iptables` and `libfaketime`. Each node has
+//! its own network namespace on one bridge, and a small loop-mounted ext4 file system. `run_cases`
+//! tests persistent problems instead of transient faults.
 
 mod shell;
 mod tools;

@@ -4,8 +4,8 @@
 mod cases;
 mod chaos;
 mod moves;
-mod mutants;
 mod sim;
+mod mutants;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -452,11 +452,6 @@ pub fn run(args: Args) -> ExitCode {
             ExitCode::from(2)
         }
     }
-}
-
-/// Returns the default number of parallel processes.
-fn cores() -> usize {
-    std::thread::available_parallelism().map_or(1, usize::from)
 }
 
 fn log_histories(cmd: &LogHistories) -> bool {

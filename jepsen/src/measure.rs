@@ -1,22 +1,28 @@
-//! Lists the measurements on real processes, and provides their runtime and latency summary.
+//! Tests and measures clusters of real processes, one property per command.
+//!
+//! A module named after a command runs it; modules with that name as a prefix are its parts. `load`
+//! and `checked_load` generate load for several commands. This file provides their runtime and
+//! latency summary.
 
-pub mod exactly_once;
-pub mod failover;
 pub mod load;
-pub mod reads;
-mod reads_bounded;
-mod reads_checker;
-mod reads_rate;
-mod reads_sessions;
-pub mod reclaim;
-mod reclaim_keys;
-pub mod reclaim_store;
-pub mod memory;
+pub mod failover;
 pub mod saturation;
-pub mod scan_load;
+pub mod exactly_once;
+mod reads_setup;
+mod reads_checker;
+mod reads_bounded;
+mod reads_sessions;
+mod reads_rate;
+pub mod reads;
+mod reclaim_keys;
+pub mod reclaim;
+pub mod reclaim_store;
+mod memory;
+mod scan_load;
 pub mod scan_reader;
 pub mod scan;
-pub mod attempts;
+mod attempts;
+mod steal_time;
 pub mod checked_load;
 pub mod moves;
 pub mod elastic;
@@ -25,7 +31,6 @@ pub mod steps;
 pub mod plan;
 pub mod hot;
 pub mod lost;
-pub mod steal_time;
 
 use std::time::Duration;
 

@@ -1,7 +1,11 @@
 //! Tests persistent node problems: a full disk, a wrong clock, a copied data directory. Sets up the
 //! namespaces, runs the cases and prints the verdict for the commands `disk`, `clocks` and
 //! `copies`. Each case has its own cluster and checked load.
+//!
+//! All suites need root. `disk` and one case of `copies` also need loop devices, and `clocks` needs
+//! libfaketime. A failed run keeps its logs and histories, and prints their directory.
 
+mod case;
 mod status;
 mod scenario;
 mod disk;
@@ -11,11 +15,10 @@ mod copies;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use futures_util::future::LocalBoxFuture;
-
 use super::guard::Guard;
 use super::{clock, shell, tools};
 use crate::cluster::process;
+use case::{Case, CaseContext, CaseError, CaseReport};
 
 /// Maximum number of violations printed per case.
 const PRINTED_MAX: usize = 12;
@@ -42,46 +45,6 @@ pub struct CaseOptions {
     pub quick: bool,
     /// Random seed.
     pub seed: u64,
-}
-
-/// The reason a case did not pass.
-#[derive(Clone, Debug, Eq, PartialEq)]
-enum CaseError {
-    /// The cluster violated a guarantee.
-    Violation(String),
-    /// The machine or the harness failed, so the result is inconclusive.
-    Inconclusive(String),
-}
-
-impl From<String> for CaseError {
-    fn from(why: String) -> CaseError {
-        CaseError::Violation(why)
-    }
-}
-
-/// Inputs of one case.
-struct CaseContext {
-    /// The case's private directory.
-    dir: PathBuf,
-    program: PathBuf,
-    seed: u64,
-}
-
-/// Result of one case.
-#[derive(Debug, Default)]
-struct CaseReport {
-    operations: u64,
-    /// Evidence that the fault took effect, and timings.
-    notes: Vec<String>,
-    wrong: Vec<String>,
-}
-
-struct Case {
-    /// Name on the command line.
-    name: &'static str,
-    about: &'static str,
-    is_quick: bool,
-    run: fn(CaseContext) -> LocalBoxFuture<'static, Result<CaseReport, CaseError>>,
 }
 
 impl Suite {

@@ -7,8 +7,8 @@
 mod bit_flip;
 mod clocks;
 mod crash;
-mod links;
 mod partition;
+mod links;
 mod pause;
 mod power;
 mod reshape;

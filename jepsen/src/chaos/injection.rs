@@ -1,5 +1,10 @@
 //! Performs one injection: installs a fault, holds it, heals it, waits for recovery, and measures
 //! the downtime.
+//!
+//! The fault targets the leader of a shard. The cluster has recovered when every node is ready,
+//! every shard is fully replicated, no operation is running, and reads and writes succeed. A node
+//! that exits is a finding unless the fault allows it. Downtime is the longest gap between probe
+//! responses on any shard, from the injection until recovery.
 
 use std::time::Duration;
 

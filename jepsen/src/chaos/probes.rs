@@ -2,7 +2,7 @@
 //! between responses is the shard's downtime. A read older than an acknowledged write counts as a
 //! lost write.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -13,12 +13,12 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use crate::measure::load::{keys_of_shards, longest_gap};
+
 /// Keyspace of the probes.
 pub(super) const NAME: &str = "probes";
 /// Probe keys per shard.
 const PER_SHARD: usize = 1;
-/// Maximum candidate keys tried to cover all shards.
-const TRIES_MAX: u32 = 10_000;
 /// Pause between requests. With the normal latency, it sets the resolution of a gap.
 const PAUSE: Duration = Duration::from_millis(15);
 /// Maximum age of the last response for a key to count as available.
@@ -66,7 +66,7 @@ impl Probes {
         let (stop, stopped) = watch::channel(false);
         let (mut keys, mut tasks) = (Vec::new(), JoinSet::new());
         let lost: Arc<Mutex<Vec<_>>> = Arc::default();
-        for key in keys_of_shards(client, &keyspace).await? {
+        for key in keys_of_shards(client, &keyspace, PER_SHARD).await?.into_values().flatten() {
             let known = Arc::new(ProbeKey::default());
             tasks.spawn(write(keyspace.clone(), key.clone(), known.clone(), stopped.clone()));
             let reader = (keyspace.clone(), key, known.clone());
@@ -134,38 +134,6 @@ impl Responses {
     }
 }
 
-/// Returns the longest gap, starting at the last response before `from`. A gap still open ends at
-/// `to`.
-fn longest_gap(responses: &[Instant], from: Instant, to: Instant) -> Duration {
-    let first = responses.partition_point(|at| *at < from);
-    let mut last = first.checked_sub(1).map_or(from, |at| responses[at]);
-    let mut longest = Duration::ZERO;
-    for at in responses[first..].iter().copied().take_while(|at| *at <= to).chain([to]) {
-        longest = longest.max(at - last);
-        last = at;
-    }
-    longest
-}
-
-async fn keys_of_shards(client: &Client, keyspace: &Keyspace) -> Result<Vec<String>, String> {
-    let map = client.admin().map().await.map_err(|error| error.to_string())?;
-    // The meta group has no arc.
-    let shards = map.shards.iter().filter(|shard| shard.id.0 != 0);
-    let mut found: BTreeMap<ShardId, Vec<String>> = shards.map(|s| (s.id, Vec::new())).collect();
-    for number in 0..TRIES_MAX {
-        if found.values().all(|keys| keys.len() >= PER_SHARD) {
-            return Ok(found.into_values().flatten().collect());
-        }
-        let key = format!("probe-{number}");
-        let written = keyspace.put(key.clone(), "").await.map_err(|error| error.to_string())?;
-        match found.get_mut(&written.served.shard) {
-            Some(keys) if keys.len() < PER_SHARD => keys.push(key),
-            _ => {}
-        }
-    }
-    Err(format!("{TRIES_MAX} keys do not cover every shard"))
-}
-
 async fn write(
     keyspace: Keyspace,
     key: String,
@@ -207,16 +175,6 @@ async fn read(
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn gaps_include_both_edges_of_the_window() {
-        let began = Instant::now();
-        let at = |ms: u64| began + Duration::from_millis(ms);
-        let responses = [0, 10, 500, 510, 900].map(at);
-        let gap = |from, to| longest_gap(&responses, at(from), at(to)).as_millis();
-        assert_eq!([gap(100, 600), gap(505, 1_000), gap(950, 2_000)], [490, 390, 1_100]);
-        assert_eq!(longest_gap(&[], at(0), at(70)).as_millis(), 70);
-    }
 
     #[test]
     fn availability_needs_a_recent_request_and_response() {

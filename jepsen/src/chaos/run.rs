@@ -1,5 +1,9 @@
 //! Runs or resumes a campaign: repeats test runs until every fault has been injected often enough,
 //! then prints the verdict.
+//!
+//! A fault that the machine does not support is *skipped*; one that may not have taken effect is
+//! *indeterminate*. Both fail the campaign unless `--allow-skip` names the fault. An interruption
+//! loses at most the current test run.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};

@@ -37,7 +37,7 @@ fn page(contents: &Contents) -> String {
 pub(super) fn summary(contents: &Contents) -> String {
     let mut text =
         "| fault | times | no reads for (ms): p50 / p99 / max | no writes for (ms): p50 / p99 / \
-                    max | acknowledged and lost | again |\n|---|---|---|---|---|---|\n"
+                    max | acknowledged and lost | reproduce |\n|---|---|---|---|---|---|\n"
             .to_owned();
     for kind in KINDS.iter().filter(|kind| contents.opened.faults.iter().any(|it| it == kind.name))
     {

@@ -78,12 +78,12 @@ impl Testbed {
         program: Option<PathBuf>,
         settings: &[String],
     ) -> Result<Testbed, String> {
-        let (mut disks, mut clocks, mut places) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut disks, mut clocks, mut envs) = (Vec::new(), Vec::new(), Vec::new());
         for at in 0..NODES {
             let name = format!("n{}", at + 1);
             let disk = Disk::make(dir, &name, disk::BYTES)?;
             let clock = FakeClock::make(dir.join(&name).with_extension("clock"))?;
-            places.push(NodeEnv {
+            envs.push(NodeEnv {
                 address: net::address(at),
                 dir: disk.folder().join("data"),
                 log: dir.join(&name).with_extension("log"),
@@ -102,7 +102,7 @@ impl Testbed {
             nodes: NODES,
             shards: SHARDS,
             settings: text,
-            places,
+            envs,
             ..Setup::default()
         };
         Ok(Testbed { cluster: Cluster::start_with(setup).await?, net, disks, clocks })

@@ -1,5 +1,9 @@
 //! Lists the concurrent workloads, starts their clients, and writes and rechecks their history
 //! files.
+//!
+//! Each workload has its own keyspace: registers (with both linearizability checkers), a set,
+//! counters, bank transfers as atomic batches, lists appended to by conditional writes, sessions,
+//! scans during writes, and expiring keys.
 
 use std::fs::File;
 use std::io::{BufReader, BufWriter, Write};
@@ -107,14 +111,14 @@ impl<W: Workload> DynWorkload for CallWorkload<W> {
 
     fn start(&self, ctx: StartContext<'_>) -> Result<(), String> {
         for number in 1..=W::CLIENTS {
-            let seat = Actor {
+            let actor = Actor {
                 number,
                 client: testbed::client(ctx.cluster, W::NAME, number)?,
                 rng: SeededRng::new(ctx.rng.next_u64()),
                 stop: ctx.stop.clone(),
                 pause: W::PAUSE,
             };
-            ctx.tasks.spawn(W::work(seat, self.0.clone()));
+            ctx.tasks.spawn(W::work(actor, self.0.clone()));
         }
         Ok(())
     }
@@ -166,8 +170,8 @@ impl Registers {
     fn worker(&self, number: u32, client: Client, seed: u64) -> Worker {
         let (recorder, trace) = (self.recorder.clone(), self.trace.clone());
         // Only simulated nodes report situations.
-        let sightings = Coverage::default();
-        let caller = Caller { number, client, recorder, trace, coverage: sightings };
+        let coverage = Coverage::default();
+        let caller = Caller { number, client, recorder, trace, coverage };
         Worker::new(caller, SeededRng::new(seed), REGISTERS)
     }
 }

@@ -62,7 +62,7 @@ pub struct Setup {
     /// The node whose incoming peer traffic can be delayed; see [`Cluster::delay_node`].
     pub delayed: Option<usize>,
     /// Environment of each node; empty for loopback and a scratch directory.
-    pub places: Vec<NodeEnv>,
+    pub envs: Vec<NodeEnv>,
     /// Whether the data directories already hold a cluster.
     pub exists: bool,
 }
@@ -88,7 +88,7 @@ pub struct Cluster {
     program: PathBuf,
     /// Arguments common to all nodes.
     common: Vec<String>,
-    places: Vec<NodeEnv>,
+    envs: Vec<NodeEnv>,
     // Declared last, so that the processes are killed before their directory is removed.
     scratch: TempDir,
 }
@@ -122,13 +122,13 @@ impl Cluster {
 
     /// Starts a cluster with explicit options.
     pub async fn start_with(setup: Setup) -> Result<Cluster, String> {
-        let Setup { program, nodes, shards, replicas, settings, delayed, places, exists } = setup;
+        let Setup { program, nodes, shards, replicas, settings, delayed, envs, exists } = setup;
         let program = server_binary(program)?;
         let scratch = tempfile::Builder::new().prefix("coracle-jepsen-").tempdir();
         let scratch = scratch.map_err(|error| format!("create a scratch directory: {error}"))?;
-        let ports = match places.is_empty() {
+        let ports = match envs.is_empty() {
             true => free_ports(nodes * 3).map_err(|error| format!("free ports: {error}"))?,
-            false => default_ports(&places),
+            false => default_ports(&envs),
         };
         let (clients, rest) = ports.split_at(nodes);
         let (peers, https) = rest.split_at(nodes);
@@ -149,7 +149,7 @@ impl Cluster {
             .connect_lazy()
             .map_err(|error| error.to_string())?;
         let nodes = Vec::new();
-        let mut cluster = Cluster { nodes, client, relay, program, common, places, scratch };
+        let mut cluster = Cluster { nodes, client, relay, program, common, envs, scratch };
         for (at, client) in clients.iter().enumerate() {
             cluster.push(*client, peers[at], https[at], &join);
             if let Some(relay) = cluster.relay.as_ref().filter(|_| delayed == Some(at)) {
@@ -166,10 +166,10 @@ impl Cluster {
         let at = self.nodes.len();
         let (mut dir, mut program) = (self.scratch.path().join(format!("n{}", at + 1)), None);
         let (mut log, mut args) = (dir.with_extension("log"), Vec::new());
-        if let Some(place) = self.places.get(at) {
-            (dir, log) = (place.dir.clone(), place.log.clone());
+        if let Some(node_env) = self.envs.get(at) {
+            (dir, log) = (node_env.dir.clone(), node_env.log.clone());
             let own = self.program.display().to_string();
-            let mut words = place.wrapper.iter().cloned().chain([own]);
+            let mut words = node_env.wrapper.iter().cloned().chain([own]);
             program = words.next().map(PathBuf::from);
             args.extend(words);
         }
@@ -219,10 +219,10 @@ impl Cluster {
 
     /// Adds a process with its own environment, configured to join the existing nodes.
     /// [`Cluster::restart`] starts it; the caller checks whether it joins.
-    pub fn add_with_env(&mut self, place: NodeEnv) -> usize {
+    pub fn add_with_env(&mut self, node_env: NodeEnv) -> usize {
         let join: Vec<String> = self.nodes.iter().map(|node| node.peer.clone()).collect();
-        let ports = default_ports(std::slice::from_ref(&place));
-        self.places.push(place);
+        let ports = default_ports(std::slice::from_ref(&node_env));
+        self.envs.push(node_env);
         self.push(ports[0], ports[1], ports[2], &join);
         self.nodes.len() - 1
     }
@@ -521,7 +521,7 @@ fn all_led(status: &NodeStatus) -> bool {
 /// Sends an HTTP GET with a timeout and returns the response, including headers.
 pub async fn http_get(address: &str, path: &str) -> Result<String, String> {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    let asked = async {
+    let response = async {
         let mut stream = tokio::net::TcpStream::connect(address).await?;
         let request = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n");
         stream.write_all(request.as_bytes()).await?;
@@ -529,9 +529,9 @@ pub async fn http_get(address: &str, path: &str) -> Result<String, String> {
         stream.read_to_string(&mut text).await?;
         Ok::<_, io::Error>(text)
     };
-    let asked = tokio::time::timeout(HTTP_DEADLINE, asked).await;
-    let asked = asked.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-    asked.map_err(|error| format!("{path} of {address}: {error}"))
+    let response = tokio::time::timeout(HTTP_DEADLINE, response).await;
+    let response = response.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+    response.map_err(|error| format!("{path} of {address}: {error}"))
 }
 
 /// Returns the server binary: `named`, or the one next to the harness. Fails if it does not exist.
@@ -548,8 +548,9 @@ pub fn server_binary(named: Option<PathBuf>) -> Result<PathBuf, String> {
 }
 
 /// Returns the default ports grouped by listener, the order in which [`free_ports`] are assigned.
-fn default_ports(places: &[NodeEnv]) -> Vec<SocketAddr> {
-    let of = |port: u16| places.iter().map(move |place| SocketAddr::from((place.address, port)));
+fn default_ports(envs: &[NodeEnv]) -> Vec<SocketAddr> {
+    let of =
+        |port: u16| envs.iter().map(move |node_env| SocketAddr::from((node_env.address, port)));
     [7400, 7500, 7600].into_iter().flat_map(of).collect()
 }
 

@@ -1,5 +1,9 @@
 //! Runs a gRPC proxy in front of each node that randomly drops responses and duplicates requests,
 //! and counts both. Only pipeline messages are decoded.
+//!
+//! Clients reach the proxies through an address map. A proxy drops only responses to applied
+//! writes. It sends a duplicate immediately or after a delay, to the same node or another, and
+//! counts it only if a node responds.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -297,10 +301,10 @@ impl Proxy {
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let ready = node.ready().await;
         ready.map_err(|error| Status::unavailable(format!("proxy upstream: {error}")))?;
-        let mut asking = Request::new(asked);
-        *asking.metadata_mut() = metadata;
+        let mut upstream_request = Request::new(asked);
+        *upstream_request.metadata_mut() = metadata;
         let (metadata, answers, extensions) =
-            node.streaming(asking, path, RawCodec).await?.into_parts();
+            node.streaming(upstream_request, path, RawCodec).await?.into_parts();
         let shared = self.shared;
         let answers = answers.filter_map(move |answer| {
             let left = match answer {

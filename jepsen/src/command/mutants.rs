@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use coracle_storage::Mutant;
 
-use super::cores;
+use super::sim::cores;
 use crate::simulation::{RunParams, parse_mutant};
 use crate::sweep::{Summary, Sweep};
 
@@ -38,9 +38,9 @@ struct Detection {
     by: String,
 }
 
-pub(super) fn run(asked: &Mutants) -> Result<bool, String> {
-    let mutants = if asked.only.is_empty() { Mutant::ALL } else { &asked.only };
-    if asked.list {
+pub(super) fn run(cmd: &Mutants) -> Result<bool, String> {
+    let mutants = if cmd.only.is_empty() { Mutant::ALL } else { &cmd.only };
+    if cmd.list {
         mutants.iter().for_each(|mutant| println!("{:26}{}", mutant.name(), mutant.description()));
         return Ok(true);
     }
@@ -50,7 +50,7 @@ pub(super) fn run(asked: &Mutants) -> Result<bool, String> {
     println!("{:26} {:>5} {:>6} {:>8}  found by", "defect", "seed", "seeds", "took");
     let (mut missed, mut needed) = (Vec::new(), 0);
     for mutant in mutants.iter().copied() {
-        let summary = sweep(asked, asked.seeds, Some(mutant))?.run(|_| ());
+        let summary = sweep(cmd, cmd.seeds, Some(mutant))?.run(|_| ());
         let (seeds, took) = (summary.reports.len(), format_secs(summary.took));
         match found(&summary) {
             Some(Detection { seed, by }) => {
@@ -64,12 +64,12 @@ pub(super) fn run(asked: &Mutants) -> Result<bool, String> {
         }
     }
     let began = Instant::now();
-    let sound = sweep(asked, needed, None)?.run(|_| ());
+    let sound = sweep(cmd, needed, None)?.run(|_| ());
     let failed = sound.failed();
     let took = format_secs(began.elapsed());
     println!("without a mutant: {needed} seeds, {} failed, {took}", failed.len());
     for seed in &failed {
-        println!("  again: coracle-jepsen sim --seed {seed} --seconds {} --trace", asked.seconds);
+        println!("  again: coracle-jepsen sim --seed {seed} --seconds {} --trace", cmd.seconds);
     }
     match missed.is_empty() {
         true => println!("all {} mutants were found", mutants.len()),
@@ -78,13 +78,13 @@ pub(super) fn run(asked: &Mutants) -> Result<bool, String> {
     Ok(missed.is_empty() && failed.is_empty())
 }
 
-fn sweep(asked: &Mutants, seeds: u64, mutant: Option<Mutant>) -> Result<Sweep, String> {
+fn sweep(cmd: &Mutants, seeds: u64, mutant: Option<Mutant>) -> Result<Sweep, String> {
     let program =
         std::env::current_exe().map_err(|error| format!("current executable: {error}"))?;
-    let (from, jobs) = (asked.from, asked.jobs.unwrap_or_else(cores));
-    let (until_failure, asked) =
-        (mutant.is_some(), RunParams { mutant, ..RunParams::seconds(asked.seconds) });
-    Ok(Sweep { program, from, seeds, jobs, until_failure, params: asked })
+    let (from, jobs) = (cmd.from, cmd.jobs.unwrap_or_else(cores));
+    let (until_failure, cmd) =
+        (mutant.is_some(), RunParams { mutant, ..RunParams::seconds(cmd.seconds) });
+    Ok(Sweep { program, from, seeds, jobs, until_failure, params: cmd })
 }
 
 /// Returns the first failing seed and its violation.

@@ -4,7 +4,6 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use super::cores;
 use crate::minimize;
 use crate::simulation::{self, Options, Report, RunParams};
 use crate::sweep::{self, REPORT_PREFIX, Summary, Sweep};
@@ -36,7 +35,7 @@ pub struct Sim {
     pub from: u64,
     /// Size and faults of a run.
     #[command(flatten)]
-    pub asked: RunParams,
+    pub params: RunParams,
     /// Parallel processes (default: one per core)
     #[arg(long, value_name = "N")]
     pub jobs: Option<usize>,
@@ -73,7 +72,7 @@ pub(super) fn run(sim: &Sim) -> Result<bool, String> {
 
 fn one_seed(seed: u64, sim: &Sim) -> Result<bool, String> {
     init_logging(sim.log.as_deref());
-    if let Some(mutant) = sim.asked.mutant
+    if let Some(mutant) = sim.params.mutant
         && !mutant.enable()
     {
         return Err("release builds have no mutants: build without --release".to_owned());
@@ -83,7 +82,7 @@ fn one_seed(seed: u64, sim: &Sim) -> Result<bool, String> {
         (false, true) => Detail::Events,
         (false, false) => Detail::Silent,
     };
-    let options = Options { params: sim.asked.clone(), detail, history: sim.history.clone() };
+    let options = Options { params: sim.params.clone(), detail, history: sim.history.clone() };
     let report = simulation::run(seed, &options);
     if sim.report {
         let json = serde_json::to_string(&report).expect("a report is serializable");
@@ -119,13 +118,13 @@ fn sweep_of(sim: &Sim) -> Result<Sweep, String> {
         std::env::current_exe().map_err(|error| format!("current executable: {error}"))?;
     let (from, seeds) = (sim.from, sim.seeds);
     let jobs = sim.jobs.unwrap_or_else(cores);
-    let (until_failure, asked) = (false, sim.asked.clone());
-    Ok(Sweep { program, from, seeds, jobs, until_failure, params: asked })
+    let (until_failure, params) = (false, sim.params.clone());
+    Ok(Sweep { program, from, seeds, jobs, until_failure, params })
 }
 
 fn shrink(seed: u64, sim: &Sim) -> Result<bool, String> {
     let sweep = sweep_of(sim)?;
-    let report = sweep.one(seed, &sim.asked);
+    let report = sweep.one(seed, &sim.params);
     println!("{}", sweep::line(&report));
     if report.violations.is_empty() {
         return Ok(true);
@@ -137,7 +136,8 @@ fn shrink(seed: u64, sim: &Sim) -> Result<bool, String> {
 fn minimize_failure(sweep: &Sweep, failed: &Report, within: Duration) {
     let seed = failed.seed;
     let until = Instant::now() + within;
-    let smaller = minimize::minimize(&sweep.params, failed, until, |asked| sweep.one(seed, asked));
+    let smaller =
+        minimize::minimize(&sweep.params, failed, until, |params| sweep.one(seed, params));
     println!("seed {seed} violates: {}", minimize::rule_of(&failed.violations[0]));
     println!("smallest failing run of {} tried:", smaller.tries + 1);
     println!("  {}", sweep::reproduction(seed, &smaller.params));
@@ -151,14 +151,15 @@ fn many_seeds(sim: &Sim) -> Result<bool, String> {
             println!("  {violation}");
         }
         if !report.violations.is_empty() {
-            println!("  again: {}", sweep::reproduction(report.seed, &sim.asked));
+            println!("  again: {}", sweep::reproduction(report.seed, &sim.params));
         }
     });
     println!("{}", summary.situations());
     println!("{}", summary.points());
     println!("{}", summary.text());
     let failed = summary.reports.values().find(|report| !report.violations.is_empty());
-    if let Some(failed) = failed.filter(|_| sim.asked.mutant.is_none() && !sim.asked.lying_disks) {
+    if let Some(failed) = failed.filter(|_| sim.params.mutant.is_none() && !sim.params.lying_disks)
+    {
         minimize_failure(&sweep, failed, SWEEP_SHRINK_MAX);
     }
     let is_covered = !(sim.all_situations || sim.seeds >= COVERAGE_SEEDS) || has_coverage(&summary);
@@ -176,4 +177,9 @@ fn has_coverage(summary: &Summary) -> bool {
         println!("the median seed has {median} acknowledged writes, fewer than {ACKNOWLEDGED_MIN}");
     }
     missing.is_empty() && median >= ACKNOWLEDGED_MIN
+}
+
+/// Returns the default number of parallel processes.
+pub(super) fn cores() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
 }

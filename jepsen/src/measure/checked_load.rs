@@ -1,5 +1,9 @@
 //! Runs a checked open-loop load of reads, writes and scans, and collects statistics by phase. Each
 //! request is one client call with a short deadline, and each response is checked against a ledger.
+//!
+//! Requests are due at a fixed rate, and latency counts from the due time. The writes of a key are
+//! numbered: a read or scan may return any write from the last one acknowledged before it started
+//! to the last one sent before it ended.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,5 +1,12 @@
 //! Grows, shrinks, reshapes and restarts a cluster under a checked load. Verifies for each phase
 //! that no request fails and that latency stays bounded.
+//!
+//! The test waits for a restarted node only through `/readyz`. It prints the client's attempts for
+//! failed requests and, with `--slowest`, for the slowest ones.
+//!
+//! Because the test checks latency, `./x` gives it release servers. Run it on an idle machine and
+//! watch the steal time of each phase: a busy hypervisor can raise latency tenfold, and such a
+//! phase is checked like any other.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -251,8 +258,8 @@ fn verdict(plan: &Options, phases: &[Phase], lost: &[String]) -> bool {
     println!();
     phases.iter().for_each(|phase| println!("{}", phase.line()));
     // A request may start before the first phase has a name.
-    let judged = || phases.iter().filter(|phase| !["", "warm up"].contains(&&*phase.name));
-    let base = judged().next().map(Phase::quantiles).unwrap_or_default().p99;
+    let checked = || phases.iter().filter(|phase| !["", "warm up"].contains(&&*phase.name));
+    let base = checked().next().map(Phase::quantiles).unwrap_or_default().p99;
     let (mut failed, mut wrong, mut slow) = (0, 0, Vec::new());
     let mut all = Phase { name: "all".to_owned(), ..Phase::default() };
     for phase in phases {
@@ -266,7 +273,7 @@ fn verdict(plan: &Options, phases: &[Phase], lost: &[String]) -> bool {
             .iter()
             .for_each(|(cause, n)| *all.causes.entry(cause.clone()).or_default() += n);
     }
-    for phase in judged().filter(|phase| phase.took.len() >= PHASE_REQUESTS_MIN) {
+    for phase in checked().filter(|phase| phase.took.len() >= PHASE_REQUESTS_MIN) {
         let times = phase.quantiles().p99.as_secs_f64() / base.as_secs_f64().max(1e-6);
         if times > plan.p99_times {
             slow.push(format!("{}: p99 is {times:.1} times the baseline", phase.name));

@@ -3,6 +3,9 @@
 //!
 //! The negative control uses a new request id for every attempt. Retries of applied increments then
 //! count twice, so the sum must drift. This shows that the faults exercise deduplication.
+//!
+//! The n increments of a counter must also return the values 1 to n, each once. Leaders change at
+//! even intervals of the load's progress, and the load does not finish before the last change.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

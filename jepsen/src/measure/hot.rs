@@ -1,5 +1,8 @@
 //! Concentrates load on one shard and checks that the cluster splits and spreads it without an
 //! operator's request.
+//!
+//! The test sets only the rate above which a shard splits; the cluster chooses the split point and
+//! moves the leaders. The load has no scans, because a scan reads every shard.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_client::{Client, ShardId};
+use coracle_client::{Client, Keyspace, ShardId};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -32,20 +32,11 @@ impl Ledger {
         all.len() - all.partition_point(|at| *at < moment)
     }
 
-    /// Returns a shard's longest gap between acknowledgements that ends after `from`. A gap still
-    /// open ends at `to`.
+    /// Returns a shard's [`longest_gap`] between acknowledgements.
     pub fn longest_gap(&self, shard: u64, from: Instant, to: Instant) -> Duration {
         let acknowledged = self.acknowledged.lock();
         let all = acknowledged.get(&shard).map_or(&[][..], Vec::as_slice);
-        let first = all.partition_point(|at| *at < from);
-        let before = first.checked_sub(1).map_or(from, |at| all[at]);
-        let mut longest = Duration::ZERO;
-        let mut last = before;
-        for at in all[first..].iter().copied().take_while(|at| *at <= to).chain([to]) {
-            longest = longest.max(at - last);
-            last = at;
-        }
-        longest
+        longest_gap(all, from, to)
     }
 
     /// Counts the recorded acknowledgements.
@@ -98,7 +89,7 @@ impl WriteLoad {
     ) -> Result<WriteLoad, String> {
         let (stop, stopped) = watch::channel(false);
         let mut load = WriteLoad { ledger: Arc::default(), stop, writers: JoinSet::new() };
-        for (shard, keys) in keys_of_shards(client, per_shard).await? {
+        for (shard, keys) in keys_of_shards(client, &client.keyspace("default"), per_shard).await? {
             for key in keys {
                 let (client, ledger) = (client.clone(), load.ledger.clone());
                 load.writers.spawn(write(client, ledger, shard, key, pause, stopped.clone()));
@@ -115,9 +106,23 @@ impl WriteLoad {
     }
 }
 
+/// Returns the longest gap, starting at the last response before `from`. A gap still open ends at
+/// `to`.
+pub fn longest_gap(responses: &[Instant], from: Instant, to: Instant) -> Duration {
+    let first = responses.partition_point(|at| *at < from);
+    let mut last = first.checked_sub(1).map_or(from, |at| responses[at]);
+    let mut longest = Duration::ZERO;
+    for at in responses[first..].iter().copied().take_while(|at| *at <= to).chain([to]) {
+        longest = longest.max(at - last);
+        last = at;
+    }
+    longest
+}
+
 /// Finds keys on every shard by writing candidates; each response names its shard.
-async fn keys_of_shards(
+pub async fn keys_of_shards(
     client: &Client,
+    keyspace: &Keyspace,
     per_shard: usize,
 ) -> Result<BTreeMap<ShardId, Vec<String>>, String> {
     let map = client.admin().map().await.map_err(|error| error.to_string())?;
@@ -130,7 +135,7 @@ async fn keys_of_shards(
             return Ok(keys);
         }
         let key = format!("load-{number}");
-        let written = client.put(key.clone(), "first").await;
+        let written = keyspace.put(key.clone(), "first").await;
         let written = written.map_err(|error| format!("the first write of {key}: {error}"))?;
         let found = keys.get_mut(&written.served.shard);
         if let Some(keys) = found.filter(|keys| keys.len() < per_shard) {

@@ -1,5 +1,7 @@
 //! Checks a rebalance plan against its execution: the bytes sent match the estimate, a plan for an
 //! older shard map is refused, and undo restores the placement.
+//!
+//! The bytes sent come from the servers' `coracle_snapshot_sent_bytes_total`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -69,8 +71,8 @@ async fn measure(plan: &Options) -> Result<bool, String> {
     passed &= compare("the plan", estimate.bytes, sent, plan.off_max);
     passed &= check_refused(&client, &estimate, "an already executed plan").await?;
     let map = moves::settle(&client).await?;
-    let went = moves::placement(&map) != before;
-    passed &= report(went, "the placement changed");
+    let has_changed = moves::placement(&map) != before;
+    passed &= report(has_changed, "the placement changed");
     let sent_before = moves::metric_sum(&cluster, SNAPSHOT_BYTES).await?;
     let undone = client.admin().control(None, Control::Undo).await;
     let undone = undone.map_err(|error| format!("undo: {error}"))?;

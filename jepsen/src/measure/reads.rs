@@ -2,46 +2,13 @@
 //! gain. `reads_checker` checks the results, `reads_sessions` and `reads_bounded` run the readers,
 //! and `reads_rate` measures throughput.
 
-use std::path::PathBuf;
-use std::time::Duration;
-
 use super::reads_bounded::{self, Ticker};
+use super::reads_setup::{BOUND, LAGGING, LEADER};
 use super::{Quantiles, block_on, reads_rate, reads_sessions};
 use crate::cluster::process::{Cluster, Setup};
 use crate::cluster::proxy::{FaultRates, Proxies};
 
-/// Process indexes of the leader of all shards, an up-to-date follower, and a lagging follower.
-pub(super) const LEADER: usize = 0;
-pub(super) const FOLLOWER: usize = 1;
-pub(super) const LAGGING: usize = 2;
-
-/// Staleness bound of the bounded reads.
-pub(super) const BOUND: Duration = Duration::from_millis(100);
-
-/// Options of the test.
-#[derive(Clone, Debug)]
-pub struct Options {
-    /// Server binary; `None` for the one next to the harness.
-    pub program: Option<PathBuf>,
-    /// Minimum number of session reads to check.
-    pub checks: u64,
-    /// Minimum number of bounded reads to check.
-    pub bounded: u64,
-    /// Delay of the lagging follower's incoming peer traffic.
-    pub delay: Duration,
-    /// Number of sessions, each with a writing and a reading client.
-    pub sessions: u32,
-    /// Minimum percentage of session reads served by followers.
-    pub followers_min: f64,
-    /// Minimum number of reads that waited at a follower and were then forwarded.
-    pub moved_min: u64,
-    /// Rounds of the throughput comparison; 0 skips it.
-    pub rounds: u32,
-    /// Minimum throughput of three replicas, as a multiple of the leader's alone; 0 only prints it.
-    pub ratio_min: f64,
-    /// Random seed.
-    pub seed: u64,
-}
+pub use super::reads_setup::Options;
 
 /// Runs the test, prints the results, and returns whether it passed.
 pub fn run(opts: &Options) -> Result<bool, String> {

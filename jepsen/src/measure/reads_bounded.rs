@@ -12,9 +12,8 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::Quantiles;
-use super::reads::{BOUND, FOLLOWER, LAGGING, LEADER, Options};
 use super::reads_checker::Ticks;
-use super::reads_sessions::reader;
+use super::reads_setup::{BOUND, FOLLOWER, LAGGING, LEADER, Options, reader};
 use crate::cluster::process::Cluster;
 use crate::cluster::proxy::{FaultRates, Proxies};
 

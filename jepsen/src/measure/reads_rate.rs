@@ -13,7 +13,7 @@ use coracle_client::{Client, Consistency};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::reads::{LEADER, Options};
+use super::reads_setup::{LEADER, Options};
 use crate::cluster::process::{Cluster, Setup};
 use crate::cluster::quota::Quota;
 

@@ -16,9 +16,9 @@ use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::reads::{FOLLOWER, LAGGING, LEADER, Options};
 use super::reads_bounded::{COUNTERS, Ticker, tick_key, value_of};
 use super::reads_checker::SessionChecker;
+use super::reads_setup::{FOLLOWER, LAGGING, LEADER, Options, reader};
 use crate::cluster::process::Cluster;
 use crate::cluster::proxy::Proxies;
 
@@ -39,9 +39,6 @@ const BOTH_ONE_IN: u32 = 6;
 /// Interval between progress lines.
 const PROGRESS: Duration = Duration::from_secs(10);
 
-/// An address with no listener.
-const NOWHERE: &str = "127.0.0.1:1";
-
 /// Statistics of all sessions.
 #[derive(Default)]
 struct SessionStats {
@@ -51,20 +48,6 @@ struct SessionStats {
     failed: Mutex<Vec<String>>,
     /// Read counts by node and by whether it was the leader.
     served: Mutex<BTreeMap<(NodeId, bool), u64>>,
-}
-
-/// Creates a client that can reach only the nodes in `reached`, through their proxies.
-pub(super) fn reader(
-    cluster: &Cluster,
-    proxies: &Proxies,
-    reached: &[usize],
-) -> Result<Client, String> {
-    let mut table = proxies.table();
-    for at in (0..cluster.len()).filter(|at| !reached.contains(at)) {
-        table.insert(cluster.address(at).to_owned(), NOWHERE.to_owned());
-    }
-    let builder = Client::builder().seeds(cluster.addresses()).name("coracle-jepsen-reader");
-    builder.address_map(table).connect_lazy().map_err(|error| error.to_string())
 }
 
 /// Runs the sessions until enough reads are checked, and returns whether all passed.

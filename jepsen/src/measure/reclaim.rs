@@ -1,6 +1,9 @@
 //! Checks that unreadable data is reclaimed from disk, and that expired keys do not reappear after
 //! a compaction, a crash of all nodes, a failover or a snapshot. `reclaim_keys` defines the keys
 //! and the expected results.
+//!
+//! After each step, the test reads all keys in three ways: linearizably, in one session that spans
+//! all steps, and by a scan.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -129,8 +132,8 @@ async fn measure(opts: &Options) -> Result<bool, String> {
 
 /// Returns the remaining bytes as a percentage of those added to the empty cluster.
 fn left(empty: u64, before: u64, after: u64) -> f64 {
-    let came = before.saturating_sub(empty).max(1);
-    after.saturating_sub(empty) as f64 * 100.0 / came as f64
+    let added_bytes = before.saturating_sub(empty).max(1);
+    after.saturating_sub(empty) as f64 * 100.0 / added_bytes as f64
 }
 
 async fn start(opts: &Options) -> Result<ReclaimRun, String> {

@@ -78,13 +78,13 @@ pub fn run(gib: u64, left_max: f64, seed: u64) -> Result<bool, String> {
     let after = settled(&dir)?;
     // All background writes are live, because each key is written once.
     let background = rates.iter().map(|(bytes, _)| *bytes).sum::<u64>();
-    let lives = before / LIVE_ONE_IN;
-    let left = after.saturating_sub(background + lives) as f64 * 100.0 / (before - lives) as f64;
+    let live = before / LIVE_ONE_IN;
+    let left = after.saturating_sub(background + live) as f64 * 100.0 / (before - live) as f64;
     println!(
         "{:.1} GiB after {took:.0?}, including {:.1} GiB live and {:.1} GiB newly written: \
          {left:.1} % of the garbage remains",
         gibibytes(after),
-        gibibytes(lives),
+        gibibytes(live),
         gibibytes(background)
     );
     let (quiet, busy) = rates.split_at((BASELINE.as_secs() as usize).min(rates.len()));
@@ -282,11 +282,11 @@ fn wrong_keys(store: &ReplicaState, keys: u64) -> Result<u64, coracle_storage::E
     let mut wrong = 0;
     for number in 0..keys {
         // Check all live keys and a sample of the others.
-        let lives = number.is_multiple_of(LIVE_ONE_IN);
-        if lives || number.is_multiple_of(97) {
+        let live = number.is_multiple_of(LIVE_ONE_IN);
+        if live || number.is_multiple_of(97) {
             let found = store.get_at(KEYSPACE, &user_key(number), u64::MAX)?;
             let is_there = found.is_some_and(|found| !found.is_absent_at(u64::MAX));
-            wrong += u64::from(is_there != lives);
+            wrong += u64::from(is_there != live);
         }
     }
     Ok(wrong)

@@ -43,12 +43,12 @@ pub async fn read(opts: &ReaderOptions) -> Result<(), String> {
     // Warm up the connection, so that further memory growth is due to the scan.
     client.get(key(0)).await.map_err(|error| report(&error))?;
     let mut out = BufWriter::new(std::io::stdout());
-    let mut say = |line: &str| writeln!(out, "{line}").and_then(|()| out.flush());
-    say("ready").map_err(|error| report(&error))?;
+    let mut print_line = |line: &str| writeln!(out, "{line}").and_then(|()| out.flush());
+    print_line("ready").map_err(|error| report(&error))?;
     wait_for_line().await?;
     match scan(&client, opts).await {
-        Ok(()) => say("end"),
-        Err(why) => say(&format!("error {why}")),
+        Ok(()) => print_line("end"),
+        Err(why) => print_line(&format!("error {why}")),
     }
     .map_err(|error| report(&error))?;
     wait_for_line().await

@@ -1,6 +1,13 @@
 //! Kills a process at each failpoint of moves, splits and merges, and checks that the operation
 //! completes or rolls back. `steps_work` defines the operation that reaches each failpoint and its
-//! valid outcomes. The failpoints come from the server (`coracle_server::control::controller::Failpoint`).
+//! valid outcomes.
+//!
+//! With `test.hold_steps`, servers pause at each of [`Failpoint::CONTROLLER`] and log its name. The
+//! test fails if a failpoint is never reached. A joint configuration cannot be paused, so the test
+//! kills the leader slightly later in each attempt until it leaves one behind.
+//!
+//! The shard maps of all nodes are checked throughout. After each round, a node's `shards/`
+//! directory must hold exactly the replicas that the map assigns to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -10,7 +17,7 @@ use std::time::Duration;
 
 use coracle_client::admin::{BalancingChange, ClusterOperation, Control, OperationId};
 use coracle_client::{ClusterMap, ShardId};
-use coracle_server::control::controller::Failpoint;
+use coracle_storage::failpoint::Failpoint;
 use tokio::time::Instant;
 
 use super::block_on;
@@ -78,11 +85,11 @@ async fn measure(opts: &Options) -> Result<bool, String> {
     }
     let mut reached = BTreeMap::new();
     let mut passed = true;
-    let acts = points.iter().flat_map(|point| works_at(*point).iter().map(|work| (*work, *point)));
-    let (alone, others): (Vec<_>, Vec<_>) = acts.partition(|(work, _)| *work == Work::OnlyVoter);
-    for (nodes, replicas, acts) in [(5, 3, others), (3, 1, alone)] {
-        if !acts.is_empty() {
-            passed &= rounds(opts, nodes, replicas, &acts, &mut reached).await?;
+    let cases = points.iter().flat_map(|point| works_at(*point).iter().map(|work| (*work, *point)));
+    let (alone, others): (Vec<_>, Vec<_>) = cases.partition(|(work, _)| *work == Work::OnlyVoter);
+    for (nodes, replicas, cases) in [(5, 3, others), (3, 1, alone)] {
+        if !cases.is_empty() {
+            passed &= rounds(opts, nodes, replicas, &cases, &mut reached).await?;
         }
     }
     println!("\nhits per failpoint:");
@@ -112,7 +119,7 @@ async fn rounds(
     opts: &Options,
     nodes: usize,
     replicas: u32,
-    acts: &[(Work, Failpoint)],
+    cases: &[(Work, Failpoint)],
     reached: &mut BTreeMap<String, u64>,
 ) -> Result<bool, String> {
     let cluster = Cluster::start_with(Setup {
@@ -135,7 +142,7 @@ async fn rounds(
     let (log_offsets, replicas) = (vec![0; nodes], replicas as usize);
     let mut test = StepsRun { cluster, log_offsets, reached: BTreeMap::new(), round: 0, replicas };
     let mut passed = true;
-    for (work, point) in acts {
+    for (work, point) in cases {
         match work {
             Work::JointConfig if test.reached.contains_key(&point.name()) => continue,
             Work::JointConfig => passed &= test.kill_in_joint(*point).await?,
@@ -307,8 +314,8 @@ impl StepsRun {
         }
         let known = admin.operations().await.map_err(|error| error.to_string())?;
         let last = known.operations.iter().map(|known| known.id).max();
-        let asking = admin.clone();
-        let asked = tokio::spawn(async move { roles.start(work, &asking).await });
+        let task_admin = admin.clone();
+        let asked = tokio::spawn(async move { roles.start(work, &task_admin).await });
         let began = Instant::now();
         loop {
             let known = admin.operations().await.map_err(|error| error.to_string())?;
@@ -340,11 +347,11 @@ impl StepsRun {
             let of_it = |(_, shard): &&(String, u64)| {
                 *shard == 0 || *shard == roles.shard.0 || Some(*shard) == roles.right.map(|id| id.0)
             };
-            let mine = seen.iter().filter(|seen| work == Work::ReadReplicas || of_it(seen));
-            if mine.clone().any(|(name, _)| *name == point.name()) {
+            let relevant = seen.iter().filter(|seen| work == Work::ReadReplicas || of_it(seen));
+            if relevant.clone().any(|(name, _)| *name == point.name()) {
                 return Ok(true);
             }
-            let at = |name: Failpoint| mine.clone().any(|(seen, _)| *seen == name.name());
+            let at = |name: Failpoint| relevant.clone().any(|(seen, _)| *seen == name.name());
             let admin = self.cluster.client().admin();
             if !cancelled && work.cancelled_at().is_some_and(at) {
                 cancelled = true;

@@ -1,12 +1,15 @@
 //! Defines the operation that is interrupted at each failpoint, its participants, and its valid
 //! outcomes. Pure, except for the call that starts the operation; `steps` kills the nodes.
+//!
+//! In a split, the source is the leader's node and the target is another voter's. In a merge, they
+//! are the nodes that lead the right and the left shard.
 
 use std::collections::BTreeMap;
 
 use coracle_client::admin::{Admin, OperationState, SplitAt};
 use coracle_client::topology::Shard;
 use coracle_client::{ClusterMap, Error, NodeId, ShardId};
-use coracle_server::control::controller::Failpoint;
+use coracle_storage::failpoint::Failpoint;
 
 use super::moves::{self, Placement};
 use crate::cluster::process::Leader;

@@ -7,8 +7,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use coracle_raft::clock::HybridTime;
 use tokio::time::Instant;
 
+use super::case::{Case, CaseContext, CaseError, CaseReport};
 use super::scenario::{RESUME_MAX, Scenario, ScenarioSetup};
-use super::{Case, CaseContext, CaseError, CaseReport};
 use crate::chaos::clock;
 
 const HOUR: i64 = 3_600;

@@ -9,8 +9,8 @@ use std::time::Duration;
 use coracle_client::topology::ReplicaId;
 use tokio::time::Instant;
 
+use super::case::{Case, CaseContext, CaseError, CaseReport};
 use super::scenario::{RESUME_MAX, Scenario, ScenarioSetup, inconclusive};
-use super::{Case, CaseContext, CaseError, CaseReport};
 use crate::chaos::shell;
 
 /// Duration of the load between taking a copy and using it.
@@ -177,8 +177,8 @@ async fn reminded(scenario: &mut Scenario) -> Result<(), CaseError> {
     let began = Instant::now();
     loop {
         let status = scenario.cluster.status(2).await;
-        let takes_part = status.is_ok_and(|status| status.recovering.is_empty());
-        if takes_part || began.elapsed() >= CONTACT_MAX {
+        let has_rejoined = status.is_ok_and(|status| status.recovering.is_empty());
+        if has_rejoined || began.elapsed() >= CONTACT_MAX {
             break;
         }
         tokio::time::sleep(POLL).await;

@@ -1,6 +1,8 @@
 //! Tests disks filled by the load, another program, compactions or snapshots. While one disk of
 //! three is full, the other nodes must serve. Once space is freed, the cluster must recover
 //! unaided.
+//!
+//! A node must not exit because a compaction lacks free space.
 
 use std::time::Duration;
 
@@ -12,8 +14,8 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::time::Instant;
 
+use super::case::{Case, CaseContext, CaseError, CaseReport};
 use super::scenario::{RESUME_MAX, Scenario, ScenarioSetup};
-use super::{Case, CaseContext, CaseError, CaseReport};
 use crate::measure::moves;
 use crate::measure::plan::SNAPSHOT_BYTES;
 

@@ -1,6 +1,11 @@
 //! Runs the cluster of one case: processes, disks, clocks, a checked load, and a supervisor that
 //! restarts exited nodes as systemd does. Defines the recovery deadlines and the checks common to
 //! all cases: no panic, no lost write, no crash loop.
+//!
+//! While one node of three is sick, `coracle status` must name it, and the other two must serve
+//! within [`RESUME_MAX`]. Once the cause is removed, all reads and writes must succeed within the
+//! same deadline. Within [`RECOVERY_MAX`], every replica must be in place and `coracle status` must
+//! report no problem. Only the supervisor intervenes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -10,8 +15,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::case::{CaseContext, CaseError, CaseReport};
 use super::status::{self, CliStatus};
-use super::{CaseContext, CaseError, CaseReport};
 use crate::chaos::clock::FakeClock;
 use crate::chaos::disk::Disk;
 use crate::chaos::load::Load;
@@ -90,13 +95,13 @@ impl Scenario {
         ctx: &CaseContext,
         config: &ScenarioSetup,
     ) -> Result<Scenario, CaseError> {
-        let (mut disks, mut clocks, mut places) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut disks, mut clocks, mut envs) = (Vec::new(), Vec::new(), Vec::new());
         for at in 0..config.nodes {
-            let place = prepare_node(ctx, config, at, &mut disks, &mut clocks)?;
+            let node_env = prepare_node(ctx, config, at, &mut disks, &mut clocks)?;
             if let Some(copy) = config.copies.get(at) {
-                fs::rename(copy, &place.dir).map_err(inconclusive)?;
+                fs::rename(copy, &node_env.dir).map_err(inconclusive)?;
             }
-            places.push(place);
+            envs.push(node_env);
         }
         let settings = SETTINGS.iter().copied().map(str::to_owned).chain(config.settings.clone());
         let setup = Setup {
@@ -104,7 +109,7 @@ impl Scenario {
             nodes: config.nodes,
             shards: 4,
             settings: settings.collect(),
-            places,
+            envs,
             exists: !config.copies.is_empty(),
             ..Setup::default()
         };
@@ -143,9 +148,9 @@ impl Scenario {
         config: &ScenarioSetup,
     ) -> Result<usize, CaseError> {
         let at = self.cluster.len();
-        let place = prepare_node(ctx, config, at, &mut self.disks, &mut self.clocks)?;
+        let node_env = prepare_node(ctx, config, at, &mut self.disks, &mut self.clocks)?;
         self.down.insert(at);
-        Ok(self.cluster.add_with_env(place))
+        Ok(self.cluster.add_with_env(node_env))
     }
 
     /// Adds a process that uses a copy of another node's directory at a new address.
@@ -254,13 +259,13 @@ impl Scenario {
         let began = Instant::now();
         loop {
             self.supervise()?;
-            let flows =
+            let serving =
                 self.start_load.as_ref().map_or((true, true), |load| load.probes.available(began));
-            if (flows.0 || !reads) && (flows.1 || !writes) {
+            if (serving.0 || !reads) && (serving.1 || !writes) {
                 return Ok(began.elapsed());
             }
             if began.elapsed() >= within {
-                let (reads, writes) = flows;
+                let (reads, writes) = serving;
                 let why =
                     format!("{when}: after {within:?}, readable: {reads}, writable: {writes}");
                 return Err(CaseError::Violation(why));
@@ -418,7 +423,7 @@ fn prepare_node(
     clocks: &mut Vec<FakeClock>,
 ) -> Result<NodeEnv, CaseError> {
     let name = format!("n{}", at + 1);
-    let mut place = NodeEnv {
+    let mut node_env = NodeEnv {
         address: address(config, at),
         dir: ctx.dir.join(&name),
         log: ctx.dir.join(&name).with_extension("log"),
@@ -427,7 +432,7 @@ fn prepare_node(
     if let Some(bytes) = config.disk_bytes {
         let disk = Disk::make(&ctx.dir, &name, bytes).map_err(CaseError::Inconclusive)?;
         disk.check_supported().map_err(CaseError::Inconclusive)?;
-        place.dir = disk.folder().join("data");
+        node_env.dir = disk.folder().join("data");
         disks.push(disk);
     }
     if let Some(seconds) = config.clocks.get(at) {
@@ -435,10 +440,10 @@ fn prepare_node(
         let clock = clock.map_err(CaseError::Inconclusive)?;
         clock.check_supported().map_err(CaseError::Inconclusive)?;
         clock.set(*seconds).map_err(CaseError::Inconclusive)?;
-        place.wrapper = clock.wrapper();
+        node_env.wrapper = clock.wrapper();
         clocks.push(clock);
     }
-    Ok(place)
+    Ok(node_env)
 }
 
 /// Lists the request and log queue gauges that are nonzero or missing.

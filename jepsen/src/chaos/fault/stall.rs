@@ -40,11 +40,11 @@ impl Fault for Stall {
             let mut installed = Installed::confirmed("the file system is frozen")?;
             let took = loop {
                 let now = testbed.cluster.leaders().await;
-                let given_up = led.iter().all(|(shard, then)| {
+                let stepped_down = led.iter().all(|(shard, then)| {
                     now.get(shard).is_some_and(|leads| leads.at != at && leads.term > then.term)
                 });
                 let took = began.elapsed();
-                if given_up || took >= MEASURE_MAX {
+                if stepped_down || took >= MEASURE_MAX {
                     break took;
                 }
                 tokio::time::sleep(POLL).await;
