@@ -12,8 +12,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Parser, Subcommand, ValueEnum};
+use coracle_storage::Mutant;
 use coracle_storage::log::testing::run_history;
-use coracle_storage::options::Sabotage;
 
 use crate::chaos::Suite;
 use crate::measure::scan_reader::ReaderOptions;
@@ -456,9 +456,9 @@ pub fn run(args: Args) -> ExitCode {
 
 fn log_histories(cmd: &LogHistories) -> bool {
     let sabotage = cmd.sabotage.map(|fault| match fault {
-        Fault::AckBeforeSync => Sabotage::AckBeforeSync,
-        Fault::LostVote => Sabotage::LostVote,
-        Fault::ForgottenTruncate => Sabotage::ForgottenTruncate,
+        Fault::AckBeforeSync => Mutant::AcknowledgesBeforeSync,
+        Fault::LostVote => Mutant::ForgetsVotes,
+        Fault::ForgottenTruncate => Mutant::ForgetsTruncations,
     });
     let (mut acknowledged, mut crashes) = (0, 0);
     for seed in cmd.from..cmd.from + cmd.count {

@@ -6,8 +6,8 @@ pub mod exec;
 pub mod fs;
 mod replica;
 pub mod error;
-pub mod options;
 pub mod mutant;
+pub mod options;
 pub mod log;
 pub mod state;
 

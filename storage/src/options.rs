@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use crate::error::Error;
+use crate::mutant::Mutant;
 
 /// Callback invoked once after a failed write or sync; the node then exits.
 pub type OnFatal = Arc<dyn Fn(&Error) + Send + Sync>;
@@ -42,21 +43,9 @@ pub struct LogOptions {
     pub on_fatal: OnFatal,
     /// Called after each sync with its duration.
     pub on_sync: OnSync,
-    /// A deliberate defect, to prove that the crash tests can fail.
+    /// A mutant for this log only, to prove that the crash tests can fail.
     #[doc(hidden)]
-    pub sabotage: Option<Sabotage>,
-}
-
-/// Faults that the crash tests must catch.
-#[doc(hidden)]
-#[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub enum Sabotage {
-    /// Acknowledges a batch before its sync.
-    AckBeforeSync,
-    /// Acknowledges votes without writing them.
-    LostVote,
-    /// Does not write truncations.
-    ForgottenTruncate,
+    pub sabotage: Option<Mutant>,
 }
 
 impl Default for LogOptions {

@@ -20,7 +20,8 @@ use crate::error::Error;
 use crate::exec::{Exec, Job, NextStep, Task, Wake, WorkerStep};
 use crate::fs::Fs;
 use crate::fs::faulty::{FaultyFs, Loss, SeededRng};
-use crate::options::{LogOptions, Sabotage};
+use crate::mutant::Mutant;
+use crate::options::LogOptions;
 use model::{Change, Model};
 
 /// A manually driven [`Exec`]: [`StepExec::run`] steps the workers on the caller's thread.
@@ -117,7 +118,7 @@ pub struct HistoryReport {
 }
 
 /// Runs the history of a seed. The error names the violation and the seed.
-pub fn run_history(seed: u64, sabotage: Option<Sabotage>) -> Result<HistoryReport, String> {
+pub fn run_history(seed: u64, sabotage: Option<Mutant>) -> Result<HistoryReport, String> {
     let outcome = catch_unwind(AssertUnwindSafe(|| CrashHistory::new(seed, sabotage).run()));
     let outcome = outcome.unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
@@ -157,7 +158,7 @@ struct CrashHistory {
 }
 
 impl CrashHistory {
-    fn new(seed: u64, sabotage: Option<Sabotage>) -> CrashHistory {
+    fn new(seed: u64, sabotage: Option<Mutant>) -> CrashHistory {
         let mut rng = SeededRng::new(seed);
         let fatal = Arc::new(AtomicUsize::new(0));
         let counted = fatal.clone();

@@ -42,7 +42,6 @@ use crate::exec::{Exec, NextStep};
 use crate::failpoint::Failpoint;
 use crate::fs::{check_space, is_full};
 use crate::mutant::Mutant;
-use crate::options::Sabotage;
 
 /// State private to the writer.
 pub(crate) struct Writer {
@@ -282,7 +281,9 @@ impl Writer {
         }
         self.torn_to = 0;
         bytes.truncate(len);
-        if sabotage == Some(Sabotage::AckBeforeSync) || Mutant::AcknowledgesBeforeSync.enabled() {
+        if sabotage == Some(Mutant::AcknowledgesBeforeSync)
+            || Mutant::AcknowledgesBeforeSync.enabled()
+        {
             complete(callbacks(&mut taken.ops), &Ok(()));
         }
         self.last_empty = is_empty.then_some((self.offset, bytes));
@@ -588,7 +589,7 @@ fn complete(callbacks: Vec<Done>, outcome: &Result<(), Arc<Error>>) {
 }
 
 /// Returns the records of a batch, in order.
-fn pieces(taken: &PendingBatch, sabotage: Option<Sabotage>) -> Vec<NewRecord<'_>> {
+fn pieces(taken: &PendingBatch, sabotage: Option<Mutant>) -> Vec<NewRecord<'_>> {
     let mut pieces = Vec::new();
     for op in &taken.ops {
         let draft =
@@ -604,10 +605,10 @@ fn pieces(taken: &PendingBatch, sabotage: Option<Sabotage>) -> Vec<NewRecord<'_>
                 }
             }
             Change::Vote(_)
-                if sabotage == Some(Sabotage::LostVote) || Mutant::ForgetsVotes.enabled() => {}
+                if sabotage == Some(Mutant::ForgetsVotes) || Mutant::ForgetsVotes.enabled() => {}
             Change::Vote(vote) => add(draft(Kind::Vote, 0, (vote, &[]))),
             Change::Truncate(_)
-                if sabotage == Some(Sabotage::ForgottenTruncate)
+                if sabotage == Some(Mutant::ForgetsTruncations)
                     || Mutant::ForgetsTruncations.enabled() => {}
             Change::Truncate(from) => add(draft(Kind::Truncate, *from, (&[], &[]))),
             Change::Purge(index, id) => add(draft(Kind::Purge, *index, (id, &[]))),

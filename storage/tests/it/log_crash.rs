@@ -1,8 +1,8 @@
 //! Tests crash consistency with random histories, and that the check can fail. Corruption tests are
 //! in `log_damage`.
 
+use coracle_storage::Mutant;
 use coracle_storage::log::testing::{HistoryReport, run_history};
-use coracle_storage::options::Sabotage;
 
 const HISTORIES_DEFAULT: u64 = 500;
 
@@ -50,7 +50,9 @@ fn crash_leaves_a_prefix_with_all_acknowledged_operations() {
 
 #[test]
 fn each_sabotage_is_caught_within_500_histories() {
-    for sabotage in [Sabotage::AckBeforeSync, Sabotage::LostVote, Sabotage::ForgottenTruncate] {
+    for sabotage in
+        [Mutant::AcknowledgesBeforeSync, Mutant::ForgetsVotes, Mutant::ForgetsTruncations]
+    {
         let caught = (0..500).find_map(|seed| run_history(seed, Some(sabotage)).err());
         println!("{sabotage:?}: {caught:?}");
         assert!(caught.is_some(), "{sabotage:?} was not caught");
