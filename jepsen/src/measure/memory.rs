@@ -11,12 +11,12 @@ use tokio::task::JoinHandle;
 const INTERVAL: Duration = Duration::from_millis(50);
 
 /// Returns a process's resident memory in bytes; `None` if it has exited.
-pub fn resident(pid: u32) -> Option<u64> {
+pub(super) fn resident(pid: u32) -> Option<u64> {
     field(pid, "VmRSS:")
 }
 
 /// Returns a process's peak resident memory in bytes.
-pub fn resident_max(pid: u32) -> Option<u64> {
+pub(super) fn resident_max(pid: u32) -> Option<u64> {
     field(pid, "VmHWM:")
 }
 
@@ -32,7 +32,7 @@ fn kib(status: &str, name: &str) -> Option<u64> {
 
 /// Periodic memory sampler. Processes are keyed by a name that survives restarts. Dropping it stops
 /// the sampling.
-pub struct MemorySampler {
+pub(super) struct MemorySampler {
     samples: Arc<Mutex<Samples>>,
     task: JoinHandle<()>,
 }
@@ -45,7 +45,7 @@ struct Samples {
 
 impl MemorySampler {
     /// Starts sampling the processes registered with [`MemorySampler::set`].
-    pub fn start() -> MemorySampler {
+    pub(super) fn start() -> MemorySampler {
         let samples = Arc::new(Mutex::new(Samples::default()));
         let of_task = samples.clone();
         let task = tokio::spawn(async move {
@@ -58,7 +58,7 @@ impl MemorySampler {
     }
 
     /// Sets the process to sample for `name`; `None` while it is down.
-    pub fn set(&self, name: usize, pid: Option<u32>) {
+    pub(super) fn set(&self, name: usize, pid: Option<u32>) {
         let mut samples = self.samples.lock();
         match pid {
             Some(pid) => samples.pids.insert(name, pid),
@@ -67,7 +67,7 @@ impl MemorySampler {
     }
 
     /// Returns each process's peak since the last call.
-    pub fn take(&self) -> BTreeMap<usize, u64> {
+    pub(super) fn take(&self) -> BTreeMap<usize, u64> {
         let mut samples = self.samples.lock();
         samples.sample();
         std::mem::take(&mut samples.peak)

@@ -24,18 +24,18 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 const VALUE_BYTES: usize = 100;
 
 /// Returns the 16-byte key for `number`. Keys sort in numeric order.
-pub fn key(number: u64) -> String {
+pub(super) fn key(number: u64) -> String {
     format!("k{number:015}")
 }
 
 /// Parses the number of a key.
-pub fn number(key: &[u8]) -> Option<u64> {
+pub(super) fn number(key: &[u8]) -> Option<u64> {
     let digits = std::str::from_utf8(key).ok()?.strip_prefix('k').filter(|it| it.len() == 15)?;
     digits.bytes().all(|byte| byte.is_ascii_digit()).then(|| digits.parse().ok())?
 }
 
 /// Hashes a value for the ledger (FNV-1a). Accidental collisions are negligible.
-pub fn fingerprint(value: &[u8]) -> u64 {
+pub(super) fn fingerprint(value: &[u8]) -> u64 {
     let fold = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
     value.iter().fold(0xcbf2_9ce4_8422_2325, fold)
 }
@@ -46,7 +46,7 @@ fn value(key: u64, seq: u64) -> String {
 }
 
 /// Record of all writes and their acknowledgement times.
-pub struct WriteLog {
+pub(super) struct WriteLog {
     began: Instant,
     /// Number of preloaded keys. They have the even numbers below twice this; inserts fill the
     /// gaps.
@@ -57,28 +57,28 @@ pub struct WriteLog {
 
 impl WriteLog {
     /// Creates an empty record for `keys` preloaded keys.
-    pub fn new(keys: u64) -> Arc<WriteLog> {
+    pub(super) fn new(keys: u64) -> Arc<WriteLog> {
         let (ledger, failed) = (Mutex::default(), Mutex::default());
         Arc::new(WriteLog { began: Instant::now(), keys, ledger, failed })
     }
 
     /// Returns the current time on the ledger's clock.
-    pub fn now_us(&self) -> u64 {
+    pub(super) fn now_us(&self) -> u64 {
         self.began.elapsed().as_micros() as u64
     }
 
     /// Locks the ledger, which blocks the writers.
-    pub fn ledger(&self) -> parking_lot::MutexGuard<'_, Ledger> {
+    pub(super) fn ledger(&self) -> parking_lot::MutexGuard<'_, Ledger> {
         self.ledger.lock()
     }
 
     /// Returns the errors of failed writes.
-    pub fn failed(&self) -> Vec<String> {
+    pub(super) fn failed(&self) -> Vec<String> {
         self.failed.lock().clone()
     }
 
     /// Writes every key once.
-    pub async fn fill(self: &Arc<Self>, client: &Client) -> Result<(), String> {
+    pub(super) async fn fill(self: &Arc<Self>, client: &Client) -> Result<(), String> {
         let mut fillers = JoinSet::new();
         for filler in 0..FILLERS {
             let (log, client) = (self.clone(), client.clone());
@@ -117,7 +117,7 @@ impl WriteLog {
 }
 
 /// The running writers.
-pub struct Writers {
+pub(super) struct Writers {
     stop: watch::Sender<bool>,
     tasks: JoinSet<u64>,
     began: Instant,
@@ -125,7 +125,12 @@ pub struct Writers {
 
 impl Writers {
     /// Starts the writers at a total rate of `per_second`. `round` keeps their values unique.
-    pub fn start(log: &Arc<WriteLog>, client: &Client, per_second: u32, round: u64) -> Writers {
+    pub(super) fn start(
+        log: &Arc<WriteLog>,
+        client: &Client,
+        per_second: u32,
+        round: u64,
+    ) -> Writers {
         let (stop, stopped) = watch::channel(false);
         let mut tasks = JoinSet::new();
         for writer in 0..WRITERS {
@@ -138,7 +143,7 @@ impl Writers {
 
     /// Stops the writers and waits for writes in flight. Returns the number of writes sent and
     /// their rate.
-    pub async fn stop(mut self) -> (u64, f64) {
+    pub(super) async fn stop(mut self) -> (u64, f64) {
         self.stop.send_replace(true);
         let mut sent = 0;
         while let Some(ended) = self.tasks.join_next().await {

@@ -5,19 +5,19 @@ use std::fs;
 
 /// CPU ticks of all cores since boot.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-pub struct CpuTicks {
+pub(super) struct CpuTicks {
     all: u64,
     stolen: u64,
 }
 
 impl CpuTicks {
     /// Reads the current counters; zero if they are unavailable.
-    pub fn now() -> CpuTicks {
+    pub(super) fn now() -> CpuTicks {
         fs::read_to_string("/proc/stat").ok().and_then(|text| read(&text)).unwrap_or_default()
     }
 
     /// Returns the fraction of CPU time stolen since `before`, from 0 to 1.
-    pub fn stolen_since(self, before: CpuTicks) -> f64 {
+    pub(super) fn stolen_since(self, before: CpuTicks) -> f64 {
         let all = self.all.saturating_sub(before.all);
         self.stolen.saturating_sub(before.stolen) as f64 / all.max(1) as f64
     }
