@@ -50,7 +50,7 @@ pub async fn run(server: Server, output: &Output) -> Result<(), Failure> {
     let identity = config.node.data_dir.join("IDENTITY");
     let is_member = identity.exists();
     let node = tokio::select! {
-        node = coracle_server::node::run(config) => node.map_err(|error| {
+        node = coracle_server::run(config) => node.map_err(|error| {
             Failure::failed(format!("cannot start the node: {error}"))
                 .next("nothing was changed; `coracle config show --origin` shows the settings")
         })?,
