@@ -431,8 +431,8 @@ fn supported_keyspaces(keyspaces: &[v1::Keyspace]) -> Vec<KeyspaceInfo> {
 }
 
 fn keyspace(keyspace: &v1::Keyspace) -> Result<KeyspaceInfo, Error> {
-    let parse_map = shard_map::Keyspace::from_proto(keyspace).map_err(invalid_map)?;
-    Ok(KeyspaceInfo::of(&parse_map))
+    let parsed = shard_map::Keyspace::from_proto(keyspace).map_err(invalid_map)?;
+    Ok(KeyspaceInfo::of(&parsed))
 }
 
 fn invalid_map(error: shard_map::ShardMapError) -> Error {

@@ -212,6 +212,8 @@ mod tests {
         assert_eq!(second.lowest_unanswered(), 2);
     }
 
+    /// A read must also name shards that the client's map is too old to know. Otherwise a parent
+    /// replica that has not applied a split could hide the session's write to the child.
     #[test]
     fn marks_merge_and_reads_carry_the_relevant_shards() {
         let session = Session::new(7);

@@ -383,6 +383,7 @@ impl ProposerTask {
         self.last_writes = requests.len();
         let result = self.propose(term, Command::Requests(requests), highest).await;
         // Each write gets its own version.
+        // Counting only the first would let a scan miss a write that a follower has already served.
         self.timestamps.last += self.last_writes as u64 - 1;
         self.observer.stage(Stage::Propose, now.elapsed());
         let observer = self.observer.clone();

@@ -309,6 +309,8 @@ impl Transport for SlowFollower {
     }
 }
 
+/// If a log over its budget were purged past a snapshot in transit, the follower would need a
+/// second snapshot.
 #[tokio::test]
 async fn log_is_retained_during_and_after_a_snapshot() {
     let Receiver { fs, snapshots, .. } = Receiver::new();

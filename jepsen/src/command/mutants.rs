@@ -1,5 +1,28 @@
 //! Enables each mutant (a deliberate bug) in turn and prints how many seeds it takes to detect it.
 //! The mutants are defined in `coracle_storage::mutant`.
+//!
+//! To add a mutant, list it in `storage/src/mutant.rs` and test `Mutant::ItsName.enabled()` in the
+//! code that it breaks. `mutants --only NAME` searches for it, and `sim --mutant NAME --seed N
+//! --trace` shows one run.
+//!
+//! The hardest mutants depend on specific faults. `acknowledges-before-sync` needs a power loss on
+//! all nodes just after an acknowledgement, and virtual time between a batch's write and its sync.
+//! `lease-too-long` needs clients that keep reading from a partitioned leader while others write to
+//! its successor; it trusts the last leadership check, because openraft caps a longer lease.
+//! `no-embargo` also needs the voter that granted the lease to restart within it.
+//! `ignores-ceilings` needs reads at future versions just before a transfer to a node whose clock
+//! is behind. `unknown-is-not-applied` needs deadlines that expire while the entry is in flight.
+//!
+//! Real processes detect some mutants with `run --only FAULTS --times 2 --mutant NAME`: `crash`
+//! detects `swaps-answers`, `ignores-conditions`, `fixes-nothing` and `applies-out-of-order`;
+//! `pause,cut,loss` detects `skips-read-index` and `forgets-request-ids`; `cut,cut-one-way` detects
+//! `lease-too-long`; `cut-partly,loss` detects `followers-do-not-ask` and `forgets-sessions`;
+//! `split` detects `serves-foreign-keys`; `merge` detects `takes-nothing-in`. `reads --program
+//! WRAPPER` detects `ignores-bounds` if the wrapper starts the server with
+//! `CORACLE__TEST__MUTANT=ignores-bounds`, and `exactly-once --fresh-ids` equals
+//! `retries-under-new-ids`. Real processes miss mutants that need a crash within a millisecond, a
+//! long history or log, a clock error too small for a node to notice, short deadlines or concurrent
+//! snapshots.
 
 use std::time::{Duration, Instant};
 

@@ -344,11 +344,11 @@ impl LoadState {
                 phase.wrong.extend(wrong);
             }
             Err(why) => {
-                let format_attempts = format_attempts(&tried, due);
+                let attempts_text = format_attempts(&tried, due);
                 let took = took.as_secs_f64();
-                phase.failed.push(format!(
-                    "request {number}, a {kind}, {took:.3} s: {why}{format_attempts}"
-                ));
+                phase
+                    .failed
+                    .push(format!("request {number}, a {kind}, {took:.3} s: {why}{attempts_text}"));
             }
         }
     }

@@ -1,5 +1,9 @@
 //! Measures a shard's write downtime when its leader is killed, paused or partitioned. Each round
 //! waits until the previous victim is back and past its vote embargo.
+//!
+//! Write gaps measured on two cores: p50 594 ms, p99 833 ms, max 855 ms with `--kills 100`; over 30
+//! faults, p50 1,007 ms, max 1,019 ms with `--how stop`, and p50 1,012 ms, max 1,041 ms with `--how
+//! cut`.
 
 use std::path::PathBuf;
 use std::time::Duration;

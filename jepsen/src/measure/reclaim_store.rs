@@ -1,5 +1,7 @@
 //! Checks that one large store reclaims expired and deleted data automatically while writes keep
 //! their rate. Uses no servers, because their log would slow down loading this much data.
+//!
+//! `reclaim --store 20` takes 10 minutes and 25 GB of disk.
 
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
 
-pub use crate::command::{Pin, Settings};
+use crate::command::{Pin, Settings};
 use crate::wire::{Malformed, Reader};
 
 /// Retention of superseded versions in a keyspace without settings: 60 s, twice the longest

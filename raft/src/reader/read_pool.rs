@@ -2,6 +2,9 @@
 //!
 //! Callers must already have waited for their read index. Every closure sees a state taken after
 //! its submission.
+//!
+//! Unlike writes, reads do not yield to let a batch fill: that has no measurable effect on the cost
+//! of a get.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};

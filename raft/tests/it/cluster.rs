@@ -492,6 +492,7 @@ async fn a_leader_that_is_cut_off_serves_no_read_after_another_was_elected() {
 }
 
 /// Writers should retry at the next leader instead of waiting.
+/// Such waits add up over the shards that the isolated node leads.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn isolated_leader_fails_its_in_flight_writes() {
     let mut cluster = TestCluster::new().await;
@@ -543,6 +544,8 @@ async fn a_leader_whose_disk_stalls_serves_nothing_and_gives_its_leadership_up()
     }
 }
 
+/// Such a leader refuses every write, so its shard would be unwritable until the clock is
+/// corrected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_with_a_wrong_clock_transfers_leadership() {
     let mut cluster = TestCluster::new().await;

@@ -225,6 +225,7 @@ async fn writes_during_a_merge_apply_once() {
     assert!(nodes().all(|node| ring.cluster.nodes[&node].host.group(CHILD).is_none()));
 }
 
+/// A frozen group must not fix a version either: its next leader would not know that version.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn frozen_group_serves_nothing_until_thawed_even_after_a_crash() {
     let mut ring = halves(10).await;

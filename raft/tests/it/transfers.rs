@@ -57,6 +57,8 @@ async fn transfer_waits_for_the_targets_embargo() {
 
 /// A successor starts above the version ceiling. A group whose versions run far ahead of the clocks
 /// could not be read together with others.
+/// The ceiling must follow the clock, not the leader timestamp, or every leader change adds to the
+/// lead and scans wait after splits.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rapid_transfers_keep_the_clock_within_bounds() {
     let mut cluster = TestCluster::new().await;

@@ -150,8 +150,8 @@ impl SwapSearch<'_> {
         }
         let bytes = |item: usize| self.assignment.items[item].bytes;
         let (there, back) = (bytes(swap.there), swap.back.map_or(0, bytes));
-        let after = |node: usize, can_place: u64, goes: u64| {
-            let on = self.assignment.bytes[node].saturating_add(can_place).saturating_sub(goes);
+        let after = |node: usize, comes: u64, goes: u64| {
+            let on = self.assignment.bytes[node].saturating_add(comes).saturating_sub(goes);
             !beyond(self.assignment, Quantity::Bytes, node, on, self.bytes)
         };
         after(a, back, there) && after(swap.b, there, back)

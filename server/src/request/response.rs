@@ -278,6 +278,8 @@ mod tests {
         assert_eq!(converted, [(7, 9); 4], "version and expiry are always present");
     }
 
+    /// A conditional put can be retried after the value that its condition saw has left the
+    /// keyspace's history.
     #[test]
     fn collected_value_is_not_returned_as_empty() {
         assert_eq!(first_current(vec![apply::OperationResult::default()]), Ok(None));

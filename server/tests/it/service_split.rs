@@ -150,6 +150,7 @@ async fn scan_across_a_split_returns_each_key_once() {
     }
 }
 
+/// A replica that has not applied a split must not serve a session that has written to the child.
 #[tokio::test(flavor = "multi_thread")]
 async fn session_read_is_local_only_if_the_replica_covers_its_mark() {
     let nodes = Nodes::start().await;

@@ -273,13 +273,13 @@ impl IncomingCheckpoint {
         fs.create_dir_all(dir).map_err(|error| Error::io(dir, error))?;
         let files = manifest.files.iter().map(|file| {
             let path = dir.join(&file.name);
-            let finish_create = fs.open(&path, OpenMode::CreateNew).and_then(|finish_create| {
+            let created = fs.open(&path, OpenMode::CreateNew).and_then(|created| {
                 if file.bytes > 0 {
-                    finish_create.allocate(file.bytes)?;
+                    created.allocate(file.bytes)?;
                 }
-                Ok(finish_create)
+                Ok(created)
             });
-            finish_create.map_err(|error| Error::io(&path, error))
+            created.map_err(|error| Error::io(&path, error))
         });
         files.collect()
     }

@@ -250,6 +250,10 @@ impl RocksResources {
     pub(crate) fn new(settings: &StateOptions, mut env: Env) -> Result<RocksResources, Error> {
         settings.check()?;
         let rows = RowCache::new(settings.rows_bytes(), settings.seed);
+        // RocksDB's clock cache is slower: 87,000 gets/s against 104,000 to 117,000. Lending this
+        // cache the unused memory of the row cache and the log index costs 240 MiB and does not
+        // speed up scans (254 against 251 MB/s): they are limited by old versions that await level
+        // 0 compaction.
         let cache = Cache::new_lru_cache((settings.memory_bytes - settings.rows_bytes()) as usize);
         // No stalls: the host bounds unflushed state by flushing the replica with the oldest log
         // entries. A stall here would block apply and all reads that wait for it.
@@ -262,6 +266,8 @@ impl RocksResources {
         let flushers = (settings.background_threads / 4).max(1);
         env.set_high_priority_background_threads(flushers as i32);
         // Compactions are background work: no request waits for one.
+        // One thread gives the same mean throughput as three on two cores, with an earlier,
+        // shallower dip.
         let compactors = (settings.background_threads - flushers) as i32;
         start_in_background(|| env.set_low_priority_background_threads(compactors));
 
@@ -271,11 +277,13 @@ impl RocksResources {
         if settings.write_bytes_per_second > 0 {
             // Clones of the options share the limiter. The 100 ms refill and fairness of 10 are
             // RocksDB's defaults.
+            // The auto-tuned limiter follows the load too slowly to spread compactions.
             options.set_ratelimiter(settings.write_bytes_per_second as i64, 100_000, 10);
         }
         options.set_max_background_jobs(settings.background_threads as i32);
         options.set_max_open_files(settings.open_files_max as i32);
         let memtable_bytes = memtable_bytes(each_bytes);
+        // Memtable insert hints stay off: they have no measurable effect on the cost of a put.
         options.set_write_buffer_size(memtable_bytes as usize);
         options.set_arena_block_size((memtable_bytes / ARENA_BLOCKS) as usize);
         // Only explicit flushes.
@@ -370,6 +378,7 @@ fn set_integrity(options: &mut Options) {
 fn set_lsm_options(options: &mut Options) {
     options.set_compaction_style(DBCompactionStyle::Level);
     options.set_level_compaction_dynamic_level_bytes(true);
+    // Level 0 is compressed too: leaving it uncompressed has no measurable effect on puts.
     options.set_compression_type(DBCompressionType::Lz4);
     options.set_target_file_size_base(FILE_BYTES);
     options.set_max_compaction_bytes(COMPACTION_BYTES);

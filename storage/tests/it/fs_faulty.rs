@@ -92,6 +92,8 @@ fn names_need_the_sync_of_their_directory() {
     assert_eq!(lost.read_dir(path("a/b")).expect("there"), ["file"]);
 }
 
+/// If they stayed with the path, a crash could revive them in the next directory of that name: an
+/// old store under a new log.
 #[test]
 fn unsynced_entries_follow_a_renamed_directory() {
     let mut kept = 0;

@@ -421,6 +421,8 @@ fn failed_flush_stops_the_store_and_is_reported_once() {
     assert_eq!(fatal_calls.load(Ordering::SeqCst), 1);
 }
 
+/// If this were fatal, one flipped bit in an SST file would stop the node again after every
+/// restart.
 #[test]
 fn corruption_in_compaction_stops_only_the_store() {
     let temporary = tempfile::tempdir().expect("a temporary directory");

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_proto::shard_map::{META_SHARD, ShardId, ShardMap};
-use coracle_raft::apply::history::Settings;
+use coracle_raft::command::Settings;
 use coracle_raft::group::Group;
 use coracle_raft::raft_status::RaftRole;
 use tokio_util::sync::CancellationToken;
