@@ -3,10 +3,10 @@
 
 use coracle_raft::apply::dedup::Bounds;
 use coracle_raft::apply::history::{
-    HISTORY_MS, HISTORY_MS_MIN, KEYSPACES_MAX, PIN_MS_MAX, PINS_MAX, Pin, PinOutcome, Settings,
+    HISTORY_MS, HISTORY_MS_MIN, KEYSPACES_MAX, PIN_MS_MAX, PINS_MAX, PinOutcome,
 };
 use coracle_raft::apply::{Outcome, Reply};
-use coracle_raft::command::{Command, Condition};
+use coracle_raft::command::{Command, Condition, Pin, Settings};
 use coracle_storage::state::{Key, MetaName};
 
 use crate::apply_harness::{KEYSPACE, START_MS, TestGroup, put, request, when};
