@@ -81,7 +81,7 @@ pub struct EnvVars {
     pub context: Option<String>,
     /// `XDG_CONFIG_HOME`.
     pub config_home: Option<OsString>,
-    /// `INITIAL_DESCRIPTOR`.
+    /// `HOME`.
     pub home: Option<OsString>,
 }
 
@@ -120,7 +120,7 @@ impl Contexts {
 
     /// Parses the file for a command that needs no context. Permission errors count as a missing
     /// file, because `sudo -u` and service managers may leave HOME pointing to another user.
-    fn optional(read: std::io::Result<String>, path: &Path) -> Result<Contexts, Failure> {
+    fn parse_optional(read: std::io::Result<String>, path: &Path) -> Result<Contexts, Failure> {
         match read {
             Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
                 Ok(Contexts::default())
@@ -148,7 +148,7 @@ impl Contexts {
         let text = toml::to_string(self).map_err(|error| {
             Failure::failed(format!("cannot write {}: {error}", path.display()))
         })?;
-        let written = || -> std::io::Result<()> {
+        let write = || -> std::io::Result<()> {
             let dir = path.parent().unwrap_or(Path::new("."));
             fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
             let temp = path.with_extension(format!("toml.{}", std::process::id()));
@@ -158,11 +158,11 @@ impl Contexts {
             file.write_all(text.as_bytes())?;
             fs::rename(&temp, path)
         };
-        written().map_err(|error| Failure::io("write", path, &error))
+        write().map_err(|error| Failure::io("write", path, &error))
     }
 
     /// Makes `name` the current context and remembers the previous one.
-    pub fn choose(&mut self, name: &str) {
+    pub fn set_current(&mut self, name: &str) {
         if self.current.as_deref() != Some(name) {
             self.previous = self.current.replace(name.to_owned());
         }
@@ -183,40 +183,40 @@ impl Contexts {
 
 /// Resolves the target cluster. Precedence: flags, environment, current context, localhost.
 pub fn resolve(global: &Global, env: &EnvVars) -> Result<Target, Failure> {
-    let plain = |endpoints: Vec<String>, origin: &str| Target {
+    let direct = |endpoints: Vec<String>, origin: &str| Target {
         endpoints,
         keyspace: None,
         context: None,
         origin: origin.to_owned(),
     };
     if !global.endpoints.is_empty() {
-        return Ok(plain(addresses(&global.endpoints, ENDPOINTS_FLAG)?, ENDPOINTS_FLAG));
+        return Ok(direct(addresses(&global.endpoints, ENDPOINTS_FLAG)?, ENDPOINTS_FLAG));
     }
     if let Some(name) = &global.context {
-        return named(name, "--context", &Contexts::load(&env.path()?)?);
+        return context_target(name, "--context", &Contexts::load(&env.path()?)?);
     }
     if let Some(endpoints) = &env.endpoints {
         let endpoints = std::slice::from_ref(endpoints);
-        return Ok(plain(addresses(endpoints, ENDPOINTS_VARIABLE)?, ENDPOINTS_VARIABLE));
+        return Ok(direct(addresses(endpoints, ENDPOINTS_VARIABLE)?, ENDPOINTS_VARIABLE));
     }
     if let Some(name) = &env.context {
-        return named(name, "CORACLE_CONTEXT", &Contexts::load(&env.path()?)?);
+        return context_target(name, "CORACLE_CONTEXT", &Contexts::load(&env.path()?)?);
     }
     // Without a home directory there are no contexts.
     if let Ok(path) = env.path() {
-        let contexts = Contexts::optional(fs::read_to_string(&path), &path)?;
+        let contexts = Contexts::parse_optional(fs::read_to_string(&path), &path)?;
         if let Some(name) = &contexts.current {
-            return named(name, "current context", &contexts);
+            return context_target(name, "current context", &contexts);
         }
     }
-    Ok(plain(vec![ENDPOINT_DEFAULT.to_owned()], ORIGIN_DEFAULT))
+    Ok(direct(vec![ENDPOINT_DEFAULT.to_owned()], ORIGIN_DEFAULT))
 }
 
 /// Normalizes addresses to `host:port`. Accepts spaces after commas, a trailing comma, and URLs.
 /// `origin` names their source in errors.
-pub fn addresses(written: &[String], origin: &str) -> Result<Vec<String>, Failure> {
+pub fn addresses(inputs: &[String], origin: &str) -> Result<Vec<String>, Failure> {
     let mut addresses = Vec::new();
-    for text in written.iter().flat_map(|text| text.split(',')).map(str::trim) {
+    for text in inputs.iter().flat_map(|text| text.split(',')).map(str::trim) {
         let address = match text.split_once("://") {
             None => text,
             Some((scheme, rest)) if ["http", "grpc", "coracle"].contains(&scheme) => {
@@ -238,7 +238,7 @@ pub fn addresses(written: &[String], origin: &str) -> Result<Vec<String>, Failur
     }
 }
 
-fn named(name: &str, origin: &str, contexts: &Contexts) -> Result<Target, Failure> {
+fn context_target(name: &str, origin: &str, contexts: &Contexts) -> Result<Target, Failure> {
     let entry = contexts.contexts.get(name).ok_or_else(|| {
         Failure::usage(format!("context {name:?} does not exist ({origin})"))
             .next("see coracle context ls, or add it with coracle context add NAME HOST:PORT")
@@ -286,35 +286,35 @@ impl Target {
         // client.
         let client = self.client_lazy(global)?;
         let Err(error) = probe.connect().await else { return Ok(client) };
-        Err(match self.without_cluster(&client).await {
+        Err(match self.uninitialized_endpoint(&client).await {
             Some(node) => no_cluster(&node),
             None => self.unreachable(&error),
         })
     }
 
     /// Returns a running endpoint if none of the responding endpoints belongs to a cluster.
-    async fn without_cluster(&self, client: &Client) -> Option<String> {
-        let ask = self.endpoints.iter().map(|endpoint| {
+    async fn uninitialized_endpoint(&self, client: &Client) -> Option<String> {
+        let probes = self.endpoints.iter().map(|endpoint| {
             let admin = client.admin();
             async move {
                 let status = tokio::time::timeout(PROBE_TIMEOUT, admin.node_status(endpoint)).await;
                 Some((endpoint, status.ok()?.ok()?.cluster_id))
             }
         });
-        let answers: Vec<_> = join_all(ask).await.into_iter().flatten().collect();
-        let uninitialized = answers.iter().all(|(_, cluster)| cluster.is_empty());
-        answers.first().filter(|_| uninitialized).map(|(endpoint, _)| (*endpoint).clone())
+        let responses: Vec<_> = join_all(probes).await.into_iter().flatten().collect();
+        let uninitialized = responses.iter().all(|(_, cluster)| cluster.is_empty());
+        responses.first().filter(|_| uninitialized).map(|(endpoint, _)| (*endpoint).clone())
     }
 
     fn unreachable(&self, error: &coracle_client::Error) -> Failure {
         let failure = Failure::call("reach the cluster", error);
         match failure.exit {
-            Exit::Unreachable => self.no_answer(failure),
+            Exit::Unreachable => self.with_unreachable_hint(failure),
             _ => failure,
         }
     }
 
-    fn no_answer(&self, failure: Failure) -> Failure {
+    fn with_unreachable_hint(&self, failure: Failure) -> Failure {
         failure.next(match (&self.context, self.origin.as_str()) {
             // A demo that was killed could not remove its context.
             (Some(name), _) if name.starts_with("demo") => {
@@ -364,7 +364,7 @@ mod tests {
         assert_eq!(Contexts::load(&path).unwrap(), Contexts::default());
         let mut contexts = Contexts::default();
         contexts.contexts.insert("a".to_owned(), entry("a:1"));
-        contexts.choose("a");
+        contexts.set_current("a");
         contexts.save(&path).unwrap();
         assert_eq!(Contexts::load(&path).unwrap(), contexts);
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
@@ -379,9 +379,9 @@ mod tests {
         let mut contexts = Contexts::default();
         for name in ["a", "b"] {
             contexts.contexts.insert(name.to_owned(), entry("x:1"));
-            contexts.choose(name);
+            contexts.set_current(name);
         }
-        contexts.choose("b");
+        contexts.set_current("b");
         assert_eq!(contexts.previous.as_deref(), Some("a"));
         contexts.remove("b").unwrap();
         assert_eq!((contexts.current.as_deref(), contexts.previous.as_deref()), (Some("a"), None));
@@ -400,7 +400,7 @@ mod tests {
         contexts.contexts.insert("file".to_owned(), entry("file:1"));
         contexts.contexts.insert("env".to_owned(), entry("env:1"));
         contexts.contexts.insert("flag".to_owned(), entry("flag:1"));
-        contexts.choose("file");
+        contexts.set_current("file");
         contexts.save(&env.path().unwrap()).unwrap();
         assert_eq!(endpoint(&global, &env), ["file:1"]);
         env.context = Some("env".to_owned());
@@ -419,21 +419,21 @@ mod tests {
 
     #[test]
     fn addresses_are_normalized() {
-        let read = |written: &[&str]| {
-            let written: Vec<String> = written.iter().map(|text| (*text).to_owned()).collect();
-            addresses(&written, "--endpoints")
+        let read = |inputs: &[&str]| {
+            let inputs: Vec<String> = inputs.iter().map(|text| (*text).to_owned()).collect();
+            addresses(&inputs, "--endpoints")
         };
         // The parser has already split the first case at its comma.
-        for written in [
+        for inputs in [
             ["n1:7400", " n2:7400"].as_slice(),
             &["n1:7400, n2:7400,"],
             &["http://n1:7400/", "grpc://n2:7400"],
         ] {
-            assert_eq!(read(written).unwrap(), ["n1:7400", "n2:7400"], "{written:?}");
+            assert_eq!(read(inputs).unwrap(), ["n1:7400", "n2:7400"], "{inputs:?}");
         }
         assert_eq!(read(&["[::1]:7400"]).unwrap(), ["[::1]:7400"]);
-        for (written, named) in [("https://n1:7400", "https"), (" ,", "no address")] {
-            let failure = read(&[written]).unwrap_err();
+        for (inputs, named) in [("https://n1:7400", "https"), (" ,", "no address")] {
+            let failure = read(&[inputs]).unwrap_err();
             assert_eq!(failure.exit, Exit::Usage);
             assert!(failure.what.contains(named) && failure.next.is_some(), "{failure:?}");
         }
@@ -442,9 +442,12 @@ mod tests {
     #[test]
     fn unreadable_optional_file_counts_as_empty() {
         let (path, denied) = (Path::new("contexts.toml"), std::io::ErrorKind::PermissionDenied);
-        assert_eq!(Contexts::optional(Err(denied.into()), path).unwrap(), Contexts::default());
+        assert_eq!(
+            Contexts::parse_optional(Err(denied.into()), path).unwrap(),
+            Contexts::default()
+        );
         assert!(Contexts::parse(Err(denied.into()), path).is_err(), "a context is required");
-        assert!(Contexts::optional(Ok("current =".to_owned()), path).is_err());
+        assert!(Contexts::parse_optional(Ok("current =".to_owned()), path).is_err());
     }
 
     #[test]
@@ -456,14 +459,14 @@ mod tests {
                 context: context.map(str::to_owned),
                 origin: origin.to_owned(),
             };
-            target.no_answer(Failure::new(Exit::Unreachable, "")).next.unwrap()
+            target.with_unreachable_hint(Failure::new(Exit::Unreachable, "")).next.unwrap()
         };
         assert!(next("default", None).contains("coracle demo"));
         let named = next("--endpoints", None);
         assert!(named.contains("--peer-listen") && !named.contains("demo"), "{named}");
         assert!(next("current context", Some("prod")).contains("why prod is selected"));
         assert!(next("current context", Some("demo")).contains("coracle context rm demo"));
-        let made = no_cluster("n1:7400").next.unwrap();
-        assert!(made.ends_with("coracle init --nodes N --endpoints n1:7400"), "{made}");
+        let hint = no_cluster("n1:7400").next.unwrap();
+        assert!(hint.ends_with("coracle init --nodes N --endpoints n1:7400"), "{hint}");
     }
 }

@@ -71,7 +71,7 @@ impl WrittenView {
 /// Runs `coracle put`.
 pub async fn put(put: Put, global: &Global, output: &Output) -> Result<(), Failure> {
     // Read before connecting, so that an unreadable value writes nothing.
-    let value = value(&put)?;
+    let value = read_value(&put)?;
     let kv = KvContext::new(global, &put.addressing, put.session.file.as_deref()).await?;
     let key = kv.bytes("KEY", &put.key)?;
     let mut call = kv.keyspace.put(key.clone(), value);
@@ -89,7 +89,7 @@ pub async fn put(put: Put, global: &Global, output: &Output) -> Result<(), Failu
     };
     kv.save_session()?;
     let what = format!("write {}", kv.quoted(&key));
-    report(&what, &key, outcome, "written", output)
+    report_write(&what, &key, outcome, "written", output)
 }
 
 /// Runs `coracle increment`.
@@ -122,7 +122,7 @@ pub async fn delete(delete: Delete, global: &Global, output: &Output) -> Result<
         let what = || format!("delete {}", kv.quoted(&key));
         if entry.map_err(|error| Failure::call(what(), &error))?.is_none() {
             kv.save_session()?;
-            let what = kv.absent(std::slice::from_ref(&key)).what;
+            let what = kv.not_found(std::slice::from_ref(&key)).what;
             return output.line(&format!("{what}: nothing to delete"));
         }
     }
@@ -136,7 +136,7 @@ pub async fn delete(delete: Delete, global: &Global, output: &Output) -> Result<
     };
     kv.save_session()?;
     let what = format!("delete {}", kv.quoted(&key));
-    report(&what, &key, outcome, "deleted", output)
+    report_write(&what, &key, outcome, "deleted", output)
 }
 
 fn consistency(get: &Get) -> Result<Consistency, Failure> {
@@ -158,7 +158,7 @@ fn consistency(get: &Get) -> Result<Consistency, Failure> {
 pub async fn get(get: Get, global: &Global, output: &Output) -> Result<(), Failure> {
     let consistency = consistency(&get)?;
     let kv = KvContext::new(global, &get.addressing, get.session.file.as_deref()).await?;
-    let [key] = &*get.keys else { return get_each(&get, consistency, &kv, output).await };
+    let [key] = &*get.keys else { return get_many(&get, consistency, &kv, output).await };
     let key = kv.bytes("KEY", key)?;
     let mut call = kv.keyspace.get(key.clone()).consistency(consistency);
     if let Some(version) = get.at {
@@ -168,7 +168,7 @@ pub async fn get(get: Get, global: &Global, output: &Output) -> Result<(), Failu
     kv.save_session()?;
     let entry =
         entry.map_err(|error| Failure::call(format!("read {}", kv.quoted(&key)), &error))?;
-    let entry = entry.ok_or_else(|| kv.absent(std::slice::from_ref(&key)))?;
+    let entry = entry.ok_or_else(|| kv.not_found(std::slice::from_ref(&key)))?;
     let Entry { value, version, expires_at_ms } = entry;
     if output.is_json() {
         let view = view(KeyValue { key, value, version, expires_at_ms }, false);
@@ -186,7 +186,7 @@ pub async fn get(get: Get, global: &Global, output: &Output) -> Result<(), Failu
 }
 
 /// Runs `coracle get` for several keys. Prints those that exist in scan format, in argument order.
-async fn get_each(
+async fn get_many(
     get: &Get,
     consistency: Consistency,
     kv: &KvContext<'_>,
@@ -218,7 +218,7 @@ async fn get_each(
     rows.begin()?;
     found.into_iter().try_for_each(|pair| rows.row(pair))?;
     rows.end()?;
-    if absent.is_empty() { Ok(()) } else { Err(kv.absent(&absent)) }
+    if absent.is_empty() { Ok(()) } else { Err(kv.not_found(&absent)) }
 }
 
 /// Runs `coracle scan`.
@@ -302,7 +302,7 @@ impl Rows<'_> {
 }
 
 /// Reads the value of a `put` from the argument, a file or standard input.
-fn value(put: &Put) -> Result<Bytes, Failure> {
+fn read_value(put: &Put) -> Result<Bytes, Failure> {
     let read = |name: &str, reader: &mut dyn Read| {
         let mut value = Vec::new();
         let mut reader = reader.take(VALUE_BYTES_MAX + 1);
@@ -326,16 +326,16 @@ fn value(put: &Put) -> Result<Bytes, Failure> {
     decode(&put.addressing, "VALUE", &put.value)
 }
 
-fn report(
+fn report_write(
     what: &str,
     key: &Bytes,
     outcome: Result<Cas, coracle_client::Error>,
-    done: &str,
+    verb: &str,
     output: &Output,
 ) -> Result<(), Failure> {
     match outcome.map_err(|error| Failure::call(what, &error))? {
         Cas::Applied(written) => output.item("Written", &WrittenView::of(key, written), || {
-            format!("{} {done}, version {}", encoding::escape(key), written.version)
+            format!("{} {verb}, version {}", encoding::escape(key), written.version)
         }),
         Cas::Mismatch { current, .. } => {
             let current = match current {

@@ -89,43 +89,44 @@ pub async fn run(delete: DeleteRange, global: &Global, output: &Output) -> Resul
         None => String::new(),
     };
     let fresh = DeleteState::new(&name, origin, &prefix, &start, end.as_ref());
-    let begun = load_state(fresh, delete.resume.as_deref())?;
+    let initial = load_state(fresh, delete.resume.as_deref())?;
     let range = Range { keyspace: client.keyspace(name), prefix, start, end };
     if delete.dry_run {
         return range.count(output).await;
     }
     let mut progress = output.progress();
-    let (before, is_resumed) = (begun.deleted, !begun.resume_token.is_empty());
-    let mut run = DeleteRun { before, done: begun, state: delete.resume, saved: None };
-    let mut rounds = range.call(&run.done, delete.atomic)?.stream();
+    let (deleted_earlier, is_resumed) = (initial.deleted, !initial.resume_token.is_empty());
+    let mut run =
+        DeleteRun { deleted_earlier, progress: initial, state_file: delete.resume, saved_at: None };
+    let mut steps = range.call(&run.progress, delete.atomic)?.stream();
     loop {
-        match rounds.try_next().await {
-            Ok(Some(round)) => run.round(round)?,
+        match steps.try_next().await {
+            Ok(Some(step)) => run.record_step(step)?,
             Ok(None) => break,
             Err(error) => {
                 run.save()?;
                 return Err(run.failure(&error, delete.atomic));
             }
         }
-        let deleted = run.done.deleted;
+        let deleted = run.progress.deleted;
         progress.update(|| format!("{} deleted", count_of(deleted, "key")));
     }
     run.save()?;
     drop(progress);
-    let DeleteState { keyspace, deleted, version, .. } = run.done;
-    let may_be_more = is_resumed || rounds.may_be_more();
+    let DeleteState { keyspace, deleted, version, .. } = run.progress;
+    let may_be_more = is_resumed || steps.may_be_more();
     let summary = Summary { keyspace, deleted, may_be_more, version };
-    output.item("DeletedRange", &summary, || summary.text(before))
+    output.item("DeletedRange", &summary, || summary.text(deleted_earlier))
 }
 
 impl Summary {
-    /// Formats the summary. `before` is the number of keys deleted by earlier runs.
-    fn text(&self, before: u64) -> String {
+    /// Formats the summary. `deleted_earlier` is the number of keys deleted by earlier runs.
+    fn text(&self, deleted_earlier: u64) -> String {
         let at_least = if self.may_be_more { "at least " } else { "" };
         let (keyspace, deleted) = (&self.keyspace, count_of(self.deleted, "key"));
         let mut text = format!("{at_least}{deleted} of keyspace {keyspace} deleted");
-        if before > 0 {
-            text.push_str(&format!(", {} of them by earlier runs", count(before)));
+        if deleted_earlier > 0 {
+            text.push_str(&format!(", {} of them by earlier runs", count(deleted_earlier)));
         }
         text
     }
@@ -134,7 +135,7 @@ impl Summary {
 impl Range {
     fn call(
         &self,
-        begun: &DeleteState,
+        initial: &DeleteState,
         atomic: bool,
     ) -> Result<coracle_client::range::DeleteRange, Failure> {
         let start = self.start.clone();
@@ -146,7 +147,7 @@ impl Range {
         if atomic {
             return Ok(call.atomic());
         }
-        let token = encoding::decode(Encoding::Hex, &begun.resume_token);
+        let token = encoding::decode(Encoding::Hex, &initial.resume_token);
         Ok(call.resume(token.map_err(Failure::failed)?))
     }
 
@@ -201,69 +202,69 @@ impl DeleteState {
 
 /// Loads the progress of an earlier run. A completed run is not resumed, because keys may have been
 /// written since.
-fn load_state(fresh: DeleteState, state: Option<&Path>) -> Result<DeleteState, Failure> {
-    let Some(path) = state else {
+fn load_state(fresh: DeleteState, state_file: Option<&Path>) -> Result<DeleteState, Failure> {
+    let Some(path) = state_file else {
         return Ok(fresh);
     };
-    let Some(then) = state::load::<DeleteState>(path)? else {
+    let Some(stored) = state::load::<DeleteState>(path)? else {
         return Ok(fresh);
     };
     let range = |of: &DeleteState| {
         (of.keyspace.clone(), of.prefix.clone(), of.start.clone(), of.end.clone())
     };
-    if range(&then) != range(&fresh) {
+    if range(&stored) != range(&fresh) {
         let text = format!(
             "{} belongs to another delete-range, in keyspace {}",
             path.display(),
-            then.keyspace
+            stored.keyspace
         );
         return Err(Failure::usage(text).next("use a separate state file for each range"));
     }
-    state::check_origin(path, &then.origin, &fresh.origin)?;
-    match then.done {
+    state::check_origin(path, &stored.origin, &fresh.origin)?;
+    match stored.done {
         true => Ok(fresh),
-        false => Ok(DeleteState { origin: fresh.origin, ..then }),
+        false => Ok(DeleteState { origin: fresh.origin, ..stored }),
     }
 }
 
 struct DeleteRun {
     /// Keys deleted by earlier runs.
-    before: u64,
-    done: DeleteState,
-    state: Option<PathBuf>,
-    saved: Option<Instant>,
+    deleted_earlier: u64,
+    progress: DeleteState,
+    state_file: Option<PathBuf>,
+    saved_at: Option<Instant>,
 }
 
 impl DeleteRun {
-    fn round(&mut self, round: DeleteProgress) -> Result<(), Failure> {
-        let token = encoding::encode(Encoding::Hex, &round.resume_token);
-        self.done.resume_token = String::from_utf8_lossy(&token).into_owned();
-        self.done.deleted = self.before + round.deleted;
-        self.done.version = round.version.to_string();
-        self.done.done = round.done;
-        if self.saved.is_none_or(|saved| saved.elapsed() >= SAVE_INTERVAL) {
+    fn record_step(&mut self, step: DeleteProgress) -> Result<(), Failure> {
+        let token = encoding::encode(Encoding::Hex, &step.resume_token);
+        self.progress.resume_token = String::from_utf8_lossy(&token).into_owned();
+        self.progress.deleted = self.deleted_earlier + step.deleted;
+        self.progress.version = step.version.to_string();
+        self.progress.done = step.done;
+        if self.saved_at.is_none_or(|saved_at| saved_at.elapsed() >= SAVE_INTERVAL) {
             self.save()?;
         }
         Ok(())
     }
 
     fn save(&mut self) -> Result<(), Failure> {
-        self.saved = Some(Instant::now());
-        match &self.state {
-            Some(path) => state::save(path, &self.done),
+        self.saved_at = Some(Instant::now());
+        match &self.state_file {
+            Some(path) => state::save(path, &self.progress),
             None => Ok(()),
         }
     }
 
     fn failure(&self, error: &Error, atomic: bool) -> Failure {
         let failure = Failure::call("delete the range", error);
-        match (error.limit(), &self.state) {
+        match (error.limit(), &self.state_file) {
             (Some(limit), _) if atomic && limit.starts_with("DELETE_RANGE") => {
                 failure.next("omit --atomic to delete the range in steps")
             }
             (_, Some(_)) => failure.next("rerun the command to resume"),
-            (_, None) if self.done.deleted > 0 => {
-                let deleted = count_of(self.done.deleted, "key");
+            (_, None) if self.progress.deleted > 0 => {
+                let deleted = count_of(self.progress.deleted, "key");
                 failure.next(format!("{deleted} deleted; rerun the command to delete the rest"))
             }
             (_, None) => failure,
@@ -290,7 +291,7 @@ mod tests {
     fn state_must_match_and_completed_state_restarts() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
-        let begun = |prefix: &'static str, end: Option<&'static str>, origin: &str| {
+        let load = |prefix: &'static str, end: Option<&'static str>, origin: &str| {
             let (prefix, end) = (Bytes::from_static(prefix.as_bytes()), end.map(Bytes::from));
             let (origin, start) = (origin.to_owned(), Bytes::new());
             load_state(
@@ -298,18 +299,17 @@ mod tests {
                 Some(&path),
             )
         };
-        let fresh = begun("a", None, "c/1").unwrap();
+        let fresh = load("a", None, "c/1").unwrap();
         assert_eq!((fresh.deleted, fresh.resume_token.as_str()), (0, ""));
-        let then = DeleteState { deleted: 7, resume_token: "ff".to_owned(), ..fresh.clone() };
-        state::save(&path, &then).unwrap();
-        assert_eq!(begun("a", None, "c/1").unwrap(), then);
-        for other in [begun("b", None, "c/1"), begun("a", Some(""), ""), begun("a", Some("z"), "")]
-        {
+        let stored = DeleteState { deleted: 7, resume_token: "ff".to_owned(), ..fresh.clone() };
+        state::save(&path, &stored).unwrap();
+        assert_eq!(load("a", None, "c/1").unwrap(), stored);
+        for other in [load("b", None, "c/1"), load("a", Some(""), ""), load("a", Some("z"), "")] {
             assert!(other.unwrap_err().what.contains("another delete-range"));
         }
-        assert!(begun("a", None, "c/2").unwrap_err().what.contains("another cluster"));
-        state::save(&path, &DeleteState { done: true, ..then }).unwrap();
-        assert_eq!(begun("a", None, "c/1").unwrap(), fresh);
+        assert!(load("a", None, "c/2").unwrap_err().what.contains("another cluster"));
+        state::save(&path, &DeleteState { done: true, ..stored }).unwrap();
+        assert_eq!(load("a", None, "c/1").unwrap(), fresh);
     }
 
     #[test]

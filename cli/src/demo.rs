@@ -55,7 +55,7 @@ const ALIVE_TIMEOUT: Duration = Duration::from_millis(200);
 pub async fn run(demo: Demo, output: &Output) -> Result<(), Failure> {
     let program = std::env::current_exe()
         .map_err(|error| Failure::failed(format!("cannot locate this executable: {error}")))?;
-    let plan = ClusterSpec {
+    let spec = ClusterSpec {
         program,
         nodes: demo.nodes.into(),
         zones: demo.zones.clone(),
@@ -68,7 +68,7 @@ pub async fn run(demo: Demo, output: &Output) -> Result<(), Failure> {
     let mut terminate = signal(SignalKind::terminate())
         .map_err(|error| Failure::failed(format!("cannot listen for signals: {error}")))?;
     let screen = Screen::new(output, demo.plain);
-    let mut cluster = LocalCluster::prepare(&plan)?;
+    let mut cluster = LocalCluster::prepare(&spec)?;
     let mut context = None;
     let result = tokio::select! {
         result = run_cluster(&demo, &mut cluster, &mut context, &screen, output) => result,
@@ -98,13 +98,13 @@ async fn run_cluster(
     screen: &Screen<'_>,
     output: &Output,
 ) -> Result<(), Failure> {
-    announce(demo, cluster, screen);
-    let ready = |node: &Node, after: Duration| {
+    print_banner(demo, cluster, screen);
+    let on_ready = |node: &Node, after: Duration| {
         let seconds = after.as_secs_f64();
         let (name, zone, address) = (node.name(), node.zone(), node.address());
         screen.line(&format!("  {name}  zone {zone}  {address}  ready  {seconds:.1} s"));
     };
-    let took = cluster.start(ready).await?;
+    let took = cluster.start(on_ready).await?;
     screen.line(&format!("  every shard has a leader                {:.1} s", took.as_secs_f64()));
     *context = write_context(cluster, screen).await;
     match demo.script {
@@ -116,7 +116,7 @@ async fn run_cluster(
     }
 }
 
-fn announce(demo: &Demo, cluster: &LocalCluster, screen: &Screen<'_>) {
+fn print_banner(demo: &Demo, cluster: &LocalCluster, screen: &Screen<'_>) {
     let zones = demo.zones.len().min(demo.nodes.into());
     let disk = if demo.in_memory { "in memory" } else { "on disk" };
     screen.line(&format!(
@@ -155,7 +155,7 @@ impl Drop for ContextGuard {
 fn add_context(contexts: &mut Contexts, name: &str, entry: &ContextEntry) {
     contexts.contexts.insert(name.to_owned(), entry.clone());
     if contexts.current.is_none() {
-        contexts.choose(name);
+        contexts.set_current(name);
     }
 }
 
@@ -176,9 +176,9 @@ fn second_terminal(
         }
         _ => format!("  Second terminal (context {name}):"),
     }];
-    let is_found = path
+    let is_on_path = path
         .is_some_and(|path| std::env::split_paths(path).any(|dir| dir.join("coracle").is_file()));
-    if let Some(dir) = program.parent().filter(|_| !is_found) {
+    if let Some(dir) = program.parent().filter(|_| !is_on_path) {
         let dir = dir.display().to_string().replace('\'', r"'\''");
         lines.push(format!("    export PATH='{dir}':\"$PATH\""));
     }
@@ -256,11 +256,11 @@ async fn interactive(
         Load::start(vec![keyspace; WRITERS], ledger.clone(), demo.load)
     });
     let mut console = Console { cluster, screen, ledger: &ledger };
-    let mut typed = Some(screen::input_lines());
+    let mut input = Some(screen::input_lines());
     let mut ticks = tokio::time::interval(TICK);
     loop {
         tokio::select! {
-                    line = next(&mut typed) => {
+                    line = next_line(&mut input) => {
          screen.entered();
          match line.as_deref().map(Command::parse) {
                         Some(Ok(Some(Command::Quit))) => break,
@@ -272,7 +272,7 @@ async fn interactive(
                         Some(Ok(None)) => {}
                         Some(Err(what)) => screen.line(&what),
                         // Standard input is closed. Keep running until a signal arrives.
-                        None => typed = None,
+                        None => input = None,
                     }
         },
                     _ = ticks.tick() => {
@@ -284,21 +284,21 @@ async fn interactive(
     }
     if let Some(load) = load {
         load.finish().await;
-        last_check(cluster, &ledger, screen).await?;
+        final_check(cluster, &ledger, screen).await?;
     }
     Ok(())
 }
 
 /// Returns the next input line. Never completes once input is closed.
-async fn next(typed: &mut Option<mpsc::Receiver<String>>) -> Option<String> {
-    match typed {
-        Some(typed) => typed.recv().await,
+async fn next_line(input: &mut Option<mpsc::Receiver<String>>) -> Option<String> {
+    match input {
+        Some(input) => input.recv().await,
         None => std::future::pending().await,
     }
 }
 
 /// Verifies all acknowledged writes before the demo exits.
-async fn last_check(
+async fn final_check(
     cluster: &LocalCluster,
     ledger: &Ledger,
     screen: &Screen<'_>,
@@ -333,9 +333,9 @@ impl Console<'_> {
             Command::Kill(node) => self.kill(node).await,
             Command::Restart(node) => self.restart(node).await,
             Command::Partition(node) => {
-                let at = self.node_index(node)?;
-                self.cluster.partition(at).await?;
-                let name = self.cluster.nodes()[at].name();
+                let index = self.node_index(node)?;
+                self.cluster.partition(index).await?;
+                let name = self.cluster.nodes()[index].name();
                 self.screen
                     .event(&format!("{name} is isolated from its peers. :heal reconnects it"));
                 Ok(())
@@ -361,22 +361,22 @@ impl Console<'_> {
         let running = || self.cluster.nodes().iter().find(|node| node.is_started());
         let node = node.or_else(busiest).or_else(|| running().map(|node| node.id));
         let node = node.ok_or_else(|| Failure::usage("no node is running: r restarts them"))?;
-        let at = self.cluster.find(node)?;
-        match self.cluster.nodes()[at].is_started() {
-            true => Ok(at),
+        let index = self.cluster.find(node)?;
+        match self.cluster.nodes()[index].is_started() {
+            true => Ok(index),
             false => Err(Failure::usage(format!("n{node} is not running: :restart n{node}"))),
         }
     }
 
     async fn kill(&mut self, node: Option<NodeId>) -> Result<(), Failure> {
-        let at = self.node_index(node)?;
-        let id = self.cluster.nodes()[at].id;
-        let seen = self.ledger.shards().into_iter().filter(|(_, seen)| seen.node == id);
-        let led: std::collections::BTreeSet<_> = seen.map(|(shard, _)| shard).collect();
+        let index = self.node_index(node)?;
+        let id = self.cluster.nodes()[index].id;
+        let stats = self.ledger.shards().into_iter().filter(|(_, stats)| stats.node == id);
+        let led: std::collections::BTreeSet<_> = stats.map(|(shard, _)| shard).collect();
         let shards = led.len();
-        let killed = self.cluster.kill(at);
+        let killed = self.cluster.kill(index);
         self.ledger.watch_failover(id, led, killed);
-        self.cluster.reap(at).await;
+        self.cluster.reap(index).await;
         self.screen
             .event(&format!("killed n{id} (leader of {shards} shards under load). r restarts it"));
         Ok(())
@@ -387,22 +387,22 @@ impl Console<'_> {
             Some(node) => vec![self.cluster.find(node)?],
             None => (0..self.cluster.nodes().len()).collect(),
         };
-        let stopped = |at: &usize| !self.cluster.nodes()[*at].is_started();
+        let stopped = |index: &usize| !self.cluster.nodes()[*index].is_started();
         let indexes: Vec<usize> = indexes.into_iter().filter(stopped).collect();
         if indexes.is_empty() {
             return Err(Failure::usage("no node to restart"));
         }
         self.cluster.restart(&indexes).await?;
-        for at in indexes {
-            let name = self.cluster.nodes()[at].name();
+        for index in indexes {
+            let name = self.cluster.nodes()[index].name();
             self.screen.event(&format!("{name} is back"));
         }
         Ok(())
     }
 
     async fn status(&self) -> Result<(), Failure> {
-        let picture = ClusterState::fetch(self.cluster.client()).await?;
-        let health = Health::of(&picture);
+        let state = ClusterState::fetch(self.cluster.client()).await?;
+        let health = Health::of(&state);
         self.screen.line(&format!("  {}", health.summary()));
         for problem in health.problems() {
             self.screen.line(&format!("  ! {problem}"));
@@ -410,9 +410,9 @@ impl Console<'_> {
         if let Some(failover) = self.ledger.failover() {
             let slowest = failover.first_writes.values().max();
             let slowest = slowest.map_or_else(|| "never".to_owned(), |after| duration(*after));
-            let (back, led) = (failover.first_writes.len(), failover.led.len());
+            let (recovered, led) = (failover.first_writes.len(), failover.led.len());
             self.screen.line(&format!(
-                "  last kill: {back} of {led} shards recovered, the slowest after {slowest}"
+                "  last kill: {recovered} of {led} shards recovered, the slowest after {slowest}"
             ));
         }
         Ok(())
@@ -430,7 +430,7 @@ mod tests {
         add_context(&mut contexts, "demo", &entry);
         assert_eq!(contexts.current.as_deref(), Some("demo"), "no other context was current");
         contexts.contexts.insert("prod".to_owned(), entry.clone());
-        contexts.choose("prod");
+        contexts.set_current("prod");
         add_context(&mut contexts, "demo", &entry);
         assert_eq!(contexts.current.as_deref(), Some("prod"));
         assert_eq!(contexts.contexts["demo"], entry);
@@ -447,8 +447,8 @@ mod tests {
         assert!(alone.contains(r#"export PATH='/it'\''s here':"$PATH""#), "{alone}");
         assert!(alone.ends_with("coracle status"), "{alone}");
         std::fs::write(dir.path().join("coracle"), "").expect("a file");
-        let beside = printed(Some("prod"));
-        assert!(beside.ends_with("coracle status --context demo"), "{beside}");
-        assert!(!beside.contains("export"), "{beside}");
+        let with_prod = printed(Some("prod"));
+        assert!(with_prod.ends_with("coracle status --context demo"), "{with_prod}");
+        assert!(!with_prod.contains("export"), "{with_prod}");
     }
 }

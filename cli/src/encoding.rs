@@ -106,7 +106,7 @@ pub fn unescape(text: &[u8]) -> Result<Vec<u8>, String> {
             out.push(byte);
             continue;
         }
-        let (known, used) = match rest {
+        let (decoded, used) = match rest {
             [b'n', ..] => (Some(b'\n'), 1),
             [b'r', ..] => (Some(b'\r'), 1),
             [b't', ..] => (Some(b'\t'), 1),
@@ -119,7 +119,7 @@ pub fn unescape(text: &[u8]) -> Result<Vec<u8>, String> {
             _ => (None, 0),
         };
         let at = text.len() - rest.len() - 1;
-        let byte = known.ok_or_else(|| {
+        let byte = decoded.ok_or_else(|| {
             format!("unknown escape at byte {at}: expected \\n, \\r, \\t, \\\\ or \\x00 to \\xff")
         })?;
         out.push(byte);

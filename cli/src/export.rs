@@ -59,9 +59,9 @@ enum Sink<'a> {
 impl Sink<'_> {
     fn write(&mut self, text: &str) -> Result<(), Failure> {
         match self {
-            Sink::File(file, to) => file
+            Sink::File(file, dest) => file
                 .write_all(text.as_bytes())
-                .map_err(|error| Failure::io("write", &to.written, &error)),
+                .map_err(|error| Failure::io("write", &dest.write_path, &error)),
             Sink::Stdout(output) => output.data(text.as_bytes()),
         }
     }
@@ -69,14 +69,14 @@ impl Sink<'_> {
     /// Flushes the output, and syncs it if it is a regular file.
     fn sync(&mut self) -> Result<(), Failure> {
         match self {
-            Sink::File(file, to) => {
-                let is_regular = to.written != to.wanted;
+            Sink::File(file, dest) => {
+                let is_regular = dest.write_path != dest.final_path;
                 let synced = file.flush().and_then(|()| match is_regular {
                     true => file.get_ref().sync_data(),
                     // Pipes and devices cannot be synced.
                     false => Ok(()),
                 });
-                synced.map_err(|error| Failure::io("write", &to.written, &error))
+                synced.map_err(|error| Failure::io("write", &dest.write_path, &error))
             }
             Sink::Stdout(output) => output.flush(),
         }
@@ -87,48 +87,48 @@ impl Sink<'_> {
 #[derive(Debug)]
 struct Destination {
     /// The final path.
-    wanted: PathBuf,
+    final_path: PathBuf,
     /// The path being written: a temporary file next to the final path, or the path itself for a
     /// pipe or device.
-    written: PathBuf,
-    /// Whether this run created `written` and cannot be resumed, so that a failure removes the
+    write_path: PathBuf,
+    /// Whether this run created `write_path` and cannot be resumed, so that a failure removes the
     /// file.
-    is_scratch: bool,
+    remove_on_drop: bool,
 }
 
 impl Destination {
     fn new(file: &Path) -> Destination {
         // Keep a symlink and replace its target.
-        let wanted = fs::canonicalize(file).unwrap_or_else(|_| file.to_owned());
-        let is_special = fs::metadata(&wanted).is_ok_and(|metadata| !metadata.is_file());
-        let mut written = wanted.as_os_str().to_owned();
+        let final_path = fs::canonicalize(file).unwrap_or_else(|_| file.to_owned());
+        let is_special = fs::metadata(&final_path).is_ok_and(|metadata| !metadata.is_file());
+        let mut write_path = final_path.as_os_str().to_owned();
         if !is_special {
-            written.push(".part");
+            write_path.push(".part");
         }
-        Destination { wanted, written: written.into(), is_scratch: false }
+        Destination { final_path, write_path: write_path.into(), remove_on_drop: false }
     }
 
     /// Replaces the old file with the completed one, preserving its permissions.
     fn finish(&self) -> Result<(), Failure> {
-        if self.written == self.wanted {
+        if self.write_path == self.final_path {
             return Ok(());
         }
-        let replaced = match fs::metadata(&self.wanted) {
-            Ok(old) => fs::set_permissions(&self.written, old.permissions()),
+        let replaced = match fs::metadata(&self.final_path) {
+            Ok(old) => fs::set_permissions(&self.write_path, old.permissions()),
             Err(_) => Ok(()),
         };
         replaced
-            .and_then(|()| fs::rename(&self.written, &self.wanted))
-            .map_err(|error| Failure::io("write", &self.wanted, &error))
+            .and_then(|()| fs::rename(&self.write_path, &self.final_path))
+            .map_err(|error| Failure::io("write", &self.final_path, &error))
     }
 }
 
 impl Drop for Destination {
     fn drop(&mut self) {
-        if self.is_scratch && self.written != self.wanted {
+        if self.remove_on_drop && self.write_path != self.final_path {
             // After `finish` the file no longer exists. Otherwise an error has already been
             // reported.
-            let _ = fs::remove_file(&self.written);
+            let _ = fs::remove_file(&self.write_path);
         }
     }
 }
@@ -161,43 +161,50 @@ pub async fn run(export: Export, global: &Global, output: &Output) -> Result<(),
     let prefix = decode(&export.addressing, "--prefix", &export.prefix)?;
     let target = resolve(global, &EnvVars::read())?;
     let name = keyspace_name(&target, export.addressing.keyspace.as_deref());
-    let mut to = Destination::new(&export.file);
-    let begun = load_state(&export, &to, format, &name, &prefix)?;
-    let token = encoding::decode(Encoding::Hex, &begun.resume_token).map_err(Failure::failed)?;
+    let mut dest = Destination::new(&export.file);
+    let initial = load_state(&export, &dest, format, &name, &prefix)?;
+    let token = encoding::decode(Encoding::Hex, &initial.resume_token).map_err(Failure::failed)?;
     let client = target.client(global).await?;
     let sink = match is_stdout {
         true => Sink::Stdout(output),
         false => {
-            let file = open(&to.written, begun.bytes)?;
-            to.is_scratch = export.resume.is_none();
-            Sink::File(file, to)
+            let file = open(&dest.write_path, initial.bytes)?;
+            dest.remove_on_drop = export.resume.is_none();
+            Sink::File(file, dest)
         }
     };
     let scan = client.keyspace(name).scan(..).prefix(prefix).resume(token);
     let progress = output.progress();
-    let state = export.resume;
-    let mut run = ExportRun { format, sink, done: begun, state, saved: Instant::now(), progress };
+    let state_file = export.resume;
+    let mut run = ExportRun {
+        format,
+        sink,
+        current: initial,
+        state_file,
+        saved_at: Instant::now(),
+        progress,
+    };
     let mut pages = scan.pages();
     loop {
         let page = pages.try_next().await.map_err(|error| {
             let failure = Failure::call("export", &error);
-            match (error.reason(), &run.state) {
-                (Some("VERSION_GONE"), Some(state)) => failure.next(format!(
+            match (error.reason(), &run.state_file) {
+                (Some("VERSION_GONE"), Some(state_file)) => failure.next(format!(
                     "the export's version is no longer retained: remove {} to start over",
-                    state.display()
+                    state_file.display()
                 )),
                 (_, Some(_)) => failure.next("rerun the command to resume"),
                 (_, None) => failure,
             }
         })?;
         match page {
-            Some(page) => run.page(page)?,
+            Some(page) => run.write_page(page)?,
             None => break,
         }
     }
     run.finish()?;
     drop(run.progress);
-    summary(&run.done, output, is_stdout)
+    summary(&run.current, output, is_stdout)
 }
 
 /// Derives the format from the file name.
@@ -211,7 +218,7 @@ fn format_of(file: &Path) -> RecordFormat {
 /// Loads the progress of an earlier run. After a completed run, starts a new export.
 fn load_state(
     export: &Export,
-    to: &Destination,
+    dest: &Destination,
     format: RecordFormat,
     keyspace: &str,
     prefix: &Bytes,
@@ -227,32 +234,32 @@ fn load_state(
     let Some(path) = &export.resume else {
         return Ok(fresh);
     };
-    let Some(then) = state::load::<ExportState>(path)? else {
+    let Some(stored) = state::load::<ExportState>(path)? else {
         return Ok(fresh);
     };
-    let same = ExportState {
-        resume_token: then.resume_token.clone(),
-        bytes: then.bytes,
-        records: then.records,
-        version: then.version.clone(),
-        done: then.done,
+    let expected = ExportState {
+        resume_token: stored.resume_token.clone(),
+        bytes: stored.bytes,
+        records: stored.records,
+        version: stored.version.clone(),
+        done: stored.done,
         ..fresh
     };
-    if same != then {
+    if expected != stored {
         let text = format!(
             "{} belongs to an export of keyspace {} to {} as {}",
             path.display(),
-            then.keyspace,
-            then.file,
-            then.format
+            stored.keyspace,
+            stored.file,
+            stored.format
         );
         return Err(Failure::usage(text).next("use a separate state file for each export"));
     }
-    if then.done || !to.written.exists() {
-        let ExportState { file, keyspace, format, prefix, .. } = then;
+    if stored.done || !dest.write_path.exists() {
+        let ExportState { file, keyspace, format, prefix, .. } = stored;
         return Ok(ExportState { file, keyspace, format, prefix, ..ExportState::default() });
     }
-    Ok(then)
+    Ok(stored)
 }
 
 /// Opens the file and truncates it to the saved length.
@@ -276,27 +283,28 @@ fn open(path: &Path, bytes: u64) -> Result<BufWriter<File>, Failure> {
 struct ExportRun<'a> {
     format: RecordFormat,
     sink: Sink<'a>,
-    done: ExportState,
-    state: Option<PathBuf>,
-    saved: Instant,
+    current: ExportState,
+    state_file: Option<PathBuf>,
+    saved_at: Instant,
     progress: Progress,
 }
 
 impl ExportRun<'_> {
-    fn page(&mut self, page: Page) -> Result<(), Failure> {
+    fn write_page(&mut self, page: Page) -> Result<(), Failure> {
         for pair in &page.entries {
             let text = record::write(self.format, &pair.key, &pair.value, pair.expires_at_ms);
             self.sink.write(&text)?;
-            self.done.bytes += text.len() as u64;
+            self.current.bytes += text.len() as u64;
         }
-        self.done.records += page.entries.len() as u64;
-        self.done.version = page.version.to_string();
+        self.current.records += page.entries.len() as u64;
+        self.current.version = page.version.to_string();
         let token = encoding::encode(Encoding::Hex, &page.resume_token);
-        self.done.resume_token = String::from_utf8_lossy(&token).into_owned();
-        let done = &self.done;
-        self.progress
-            .update(|| format!("{}, {}", count_of(done.records, "record"), bytes(done.bytes)));
-        if self.saved.elapsed() >= SAVE_INTERVAL {
+        self.current.resume_token = String::from_utf8_lossy(&token).into_owned();
+        let current = &self.current;
+        self.progress.update(|| {
+            format!("{}, {}", count_of(current.records, "record"), bytes(current.bytes))
+        });
+        if self.saved_at.elapsed() >= SAVE_INTERVAL {
             self.save()?;
         }
         Ok(())
@@ -305,12 +313,12 @@ impl ExportRun<'_> {
     /// Moves the completed file into place, then marks the state as done.
     fn finish(&mut self) -> Result<(), Failure> {
         self.sink.sync()?;
-        if let Sink::File(_, to) = &self.sink {
-            to.finish()?;
+        if let Sink::File(_, dest) = &self.sink {
+            dest.finish()?;
         }
-        self.done.done = true;
-        match &self.state {
-            Some(path) => state::save(path, &self.done),
+        self.current.done = true;
+        match &self.state_file {
+            Some(path) => state::save(path, &self.current),
             None => Ok(()),
         }
     }
@@ -318,24 +326,24 @@ impl ExportRun<'_> {
     /// Syncs the records, then saves the state that refers to them.
     fn save(&mut self) -> Result<(), Failure> {
         self.sink.sync()?;
-        self.saved = Instant::now();
-        match &self.state {
-            Some(path) => state::save(path, &self.done),
+        self.saved_at = Instant::now();
+        match &self.state_file {
+            Some(path) => state::save(path, &self.current),
             None => Ok(()),
         }
     }
 }
 
-fn summary(done: &ExportState, output: &Output, is_stdout: bool) -> Result<(), Failure> {
+fn summary(current: &ExportState, output: &Output, is_stdout: bool) -> Result<(), Failure> {
     let text = || {
-        let (records, size) = (count_of(done.records, "record"), bytes(done.bytes));
-        format!("{records}, {size}, at version {}", done.version)
+        let (records, size) = (count_of(current.records, "record"), bytes(current.bytes));
+        format!("{records}, {size}, at version {}", current.version)
     };
     if is_stdout {
         output.note(&text());
         return Ok(());
     }
-    let ExportState { records, bytes, version, .. } = done.clone();
+    let ExportState { records, bytes, version, .. } = current.clone();
     output.item("Export", &Summary { records, bytes, version }, text)
 }
 
@@ -370,46 +378,46 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("all.tsv");
         fs::write(&path, "good").unwrap();
-        for is_whole in [false, true] {
-            let mut to = Destination::new(&path);
-            let mut file = open(&to.written, 0).unwrap();
-            to.is_scratch = true;
+        for is_complete in [false, true] {
+            let mut dest = Destination::new(&path);
+            let mut file = open(&dest.write_path, 0).unwrap();
+            dest.remove_on_drop = true;
             file.write_all(b"new").unwrap();
             file.flush().unwrap();
             assert_eq!(fs::read(&path).unwrap(), b"good");
-            if is_whole {
-                to.finish().unwrap();
+            if is_complete {
+                dest.finish().unwrap();
             }
-            drop(to);
+            drop(dest);
             assert_eq!(fs::read_dir(&dir).unwrap().count(), 1, "no temporary file remains");
         }
         assert_eq!(fs::read(&path).unwrap(), b"new");
         let device = Destination::new(Path::new("/dev/null"));
-        assert_eq!(device.written, device.wanted);
+        assert_eq!(device.write_path, device.final_path);
     }
 
     #[test]
     fn completed_export_is_not_resumed() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, state) = (dir.path().join("all.tsv"), dir.path().join("state"));
+        let (path, state_file) = (dir.path().join("all.tsv"), dir.path().join("state"));
         let export = Export {
             file: path.clone(),
             prefix: String::new(),
             format: None,
-            resume: Some(state.clone()),
+            resume: Some(state_file.clone()),
             addressing: crate::args::Addressing { keyspace: None, encoding: None },
         };
-        let to = Destination::new(&path);
+        let dest = Destination::new(&path);
         let load_state =
-            || load_state(&export, &to, RecordFormat::Tsv, "default", &Bytes::new()).unwrap();
+            || load_state(&export, &dest, RecordFormat::Tsv, "default", &Bytes::new()).unwrap();
         let fresh = load_state();
         let mut half = ExportState { bytes: 4, records: 1, ..fresh.clone() };
-        state::save(&state, &half).unwrap();
+        state::save(&state_file, &half).unwrap();
         assert_eq!(load_state(), fresh, "the partial file is missing");
-        fs::write(&to.written, "a\t1\n").unwrap();
+        fs::write(&dest.write_path, "a\t1\n").unwrap();
         assert_eq!(load_state(), half);
         half.done = true;
-        state::save(&state, &half).unwrap();
+        state::save(&state_file, &half).unwrap();
         assert_eq!(load_state(), fresh);
     }
 }

@@ -83,7 +83,7 @@ impl Failure {
     /// Creates an error for a failed request to the cluster.
     pub fn call(what: impl std::fmt::Display, error: &Error) -> Failure {
         let mut failure = Failure::new(exit_of(error), format!("cannot {what}: {error}"));
-        failure.next = next_of(error).map(str::to_owned);
+        failure.next = hint_for(error).map(str::to_owned);
         failure.details = Some(details_of(error));
         failure.shard = error.shard();
         failure
@@ -114,7 +114,7 @@ pub fn exit_of(error: &Error) -> Exit {
     }
 }
 
-fn next_of(error: &Error) -> Option<&'static str> {
+fn hint_for(error: &Error) -> Option<&'static str> {
     if error.outcome() == Outcome::Unknown {
         return Some("read the key to see whether the write was applied");
     }

@@ -46,7 +46,7 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Backoff after the client's own retries have failed.
-const PAUSE: Duration = Duration::from_millis(250);
+const BACKOFF: Duration = Duration::from_millis(250);
 
 /// Maximum bytes in flight. Reduces concurrency for large values.
 const BYTES_IN_FLIGHT_MAX: usize = 16 << 20;
@@ -119,9 +119,9 @@ pub async fn run(import: Import, global: &Global, output: &Output) -> Result<(),
         concurrency: import.concurrency.into(),
     };
     let started = Instant::now();
-    let done = import_all(&options, &keyspace, output).await?;
+    let state = import_all(&options, &keyspace, output).await?;
     let seconds = started.elapsed().as_secs_f64();
-    let ImportState { records, skipped, expired, earlier, bad_file, .. } = done;
+    let ImportState { records, skipped, expired, earlier, bad_file, .. } = state;
     let view = Summary { records, skipped, expired, bad_file, seconds };
     output.item("Import", &view, || {
         let mut text = format!("{} in keyspace {}", count_of(records, "record"), keyspace.name());
@@ -147,35 +147,36 @@ pub async fn import_all(
     keyspace: &Keyspace,
     output: &Output,
 ) -> Result<ImportState, Failure> {
-    let asked = options.clone();
-    let Source { reader, layout, title, spool } =
-        run_blocking(move || open_source(&asked)).await??;
+    let owned = options.clone();
+    let Source { reader, layout, title_warning: title, spool } =
+        run_blocking(move || open_source(&owned)).await??;
     if let Some(title) = title {
         output.note(&format!("{}: {title}", options.file.display()));
     }
-    let (then, fresh) = load_state(options, layout, keyspace.name())?;
-    let (file, position) = (options.file.clone(), then.position);
-    let (reader, is_same) = run_blocking(move || skip_imported(reader, &file, position)).await??;
-    let begun = if is_same { then } else { fresh };
-    if !is_same {
+    let (stored, fresh) = load_state(options, layout, keyspace.name())?;
+    let (file, position) = (options.file.clone(), stored.position);
+    let (reader, is_unchanged) =
+        run_blocking(move || skip_imported(reader, &file, position)).await??;
+    let initial = if is_unchanged { stored } else { fresh };
+    if !is_unchanged {
         let file = options.file.display();
         output.note(&format!("{file} changed since the last import: starting over"));
     }
-    let bad = keep_bad(options, &begun, layout, spool)?;
-    let steps = read_ahead(Records::new(reader, layout, begun.position))?;
+    let bad = open_bad_records(options, &initial, layout, spool)?;
+    let input = read_ahead(Records::new(reader, layout, initial.position))?;
     let mut run = ImportRun {
         options,
         keyspace,
         output,
-        done: begun,
+        state: initial,
         bad,
         failed: false,
-        flight: InFlight::default(),
-        saved: Instant::now(),
+        in_flight: InFlight::default(),
+        saved_at: Instant::now(),
         started: Instant::now(),
         progress: output.progress(),
     };
-    let mut result = run.write_all(steps).await;
+    let mut result = run.write_all(input).await;
     if let Err(failure) = &mut result {
         let next = match &options.resume {
             Some(state) => format!("rerun the command to resume from {}", state.display()),
@@ -185,21 +186,21 @@ pub async fn import_all(
     }
     // Save after a failure too, so that acknowledged records are not written again.
     run.save()?;
-    result.map(|()| run.done)
+    result.map(|()| run.state)
 }
 
 /// Sets up the file for bad records, if requested. A resumed import appends to the same file.
-fn keep_bad(
+fn open_bad_records(
     options: &ImportOptions,
-    begun: &ImportState,
+    initial: &ImportState,
     layout: Layout,
     spool: Option<File>,
 ) -> Result<Option<BadRecords>, Failure> {
-    let OnBad::Keep(named) = &options.on_bad else { return Ok(None) };
+    let OnBad::Keep(explicit) = &options.on_bad else { return Ok(None) };
     let mut bad = BadRecords::new(&options.file, spool, layout.format, layout.lines_before)?;
-    let then = begun.bad_file.as_ref().filter(|path| path.exists());
-    if let Some(path) = named.as_ref().or(then) {
-        bad.set_output(&options.file, path, begun.position.offset > 0)?;
+    let stored = initial.bad_file.as_ref().filter(|path| path.exists());
+    if let Some(path) = explicit.as_ref().or(stored) {
+        bad.set_output(&options.file, path, initial.position.offset > 0)?;
     }
     Ok(Some(bad))
 }
@@ -223,14 +224,16 @@ fn load_state(
     let Some(state) = state::load::<ImportState>(path)? else {
         return Ok((fresh.clone(), fresh));
     };
-    for (what, then, now) in [
+    for (what, stored, current) in [
         ("file", &state.file, &fresh.file),
         ("keyspace", &state.keyspace, &fresh.keyspace),
         ("format", &state.format, &fresh.format),
     ] {
-        if then != now {
-            let text =
-                format!("{} belongs to an import with {what} {then}, not {now}", path.display());
+        if stored != current {
+            let text = format!(
+                "{} belongs to an import with {what} {stored}, not {current}",
+                path.display()
+            );
             return Err(Failure::usage(text).next("use a separate state file for each import"));
         }
     }
@@ -241,7 +244,7 @@ fn load_state(
 
 /// Runs `work` on a detached thread, because a pipe read can block indefinitely and cannot be
 /// cancelled.
-fn detached(work: impl FnOnce() + Send + 'static) -> Result<(), Failure> {
+fn spawn_detached(work: impl FnOnce() + Send + 'static) -> Result<(), Failure> {
     let thread = std::thread::Builder::new().name("import-read".to_owned()).spawn(work);
     thread.map(drop).map_err(|error| Failure::failed(format!("cannot start a thread: {error}")))
 }
@@ -251,17 +254,17 @@ async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Failure> {
     let (tx, rx) = oneshot::channel();
-    detached(move || drop(tx.send(work())))?;
+    spawn_detached(move || drop(tx.send(work())))?;
     rx.await.map_err(|_| Failure::failed("the file reader thread exited"))
 }
 
 /// Parses records on a separate thread, ahead of the writes.
 fn read_ahead(records: Records<Reader>) -> Result<mpsc::Receiver<io::Result<Parsed>>, Failure> {
     let (tx, rx) = mpsc::channel(READ_AHEAD);
-    detached(move || {
-        for step in records {
-            let failed = step.is_err();
-            if tx.blocking_send(step).is_err() || failed {
+    spawn_detached(move || {
+        for parsed in records {
+            let failed = parsed.is_err();
+            if tx.blocking_send(parsed).is_err() || failed {
                 return;
             }
         }
@@ -272,7 +275,7 @@ fn read_ahead(records: Records<Reader>) -> Result<mpsc::Receiver<io::Result<Pars
 /// The writes in flight, in file order.
 #[derive(Default)]
 struct InFlight {
-    answers: FuturesOrdered<BoxFuture<'static, Completed>>,
+    writes: FuturesOrdered<BoxFuture<'static, Completed>>,
     keys: HashSet<Bytes>,
     bytes: usize,
 }
@@ -302,12 +305,12 @@ struct ImportRun<'a> {
     options: &'a ImportOptions,
     keyspace: &'a Keyspace,
     output: &'a Output,
-    done: ImportState,
+    state: ImportState,
     bad: Option<BadRecords>,
     /// Whether a write failed. The next run writes all later records again.
     failed: bool,
-    flight: InFlight,
-    saved: Instant,
+    in_flight: InFlight,
+    saved_at: Instant,
     started: Instant,
     progress: crate::output::Progress,
 }
@@ -315,49 +318,49 @@ struct ImportRun<'a> {
 impl ImportRun<'_> {
     async fn write_all(
         &mut self,
-        mut steps: mpsc::Receiver<io::Result<Parsed>>,
+        mut input: mpsc::Receiver<io::Result<Parsed>>,
     ) -> Result<(), Failure> {
-        let mut taken = self.done.records;
-        let mut open = self.options.limit.is_none_or(|limit| taken < limit);
-        let mut is_end = false;
+        let mut submitted = self.state.records;
+        let mut wants_more = self.options.limit.is_none_or(|limit| submitted < limit);
+        let mut at_eof = false;
         loop {
-            let may_take = open
-                && self.flight.answers.len() < self.options.concurrency
-                && self.flight.bytes < BYTES_IN_FLIGHT_MAX;
+            let has_capacity = wants_more
+                && self.in_flight.writes.len() < self.options.concurrency
+                && self.in_flight.bytes < BYTES_IN_FLIGHT_MAX;
             tokio::select! {
-                answered = self.flight.answers.next(), if !self.flight.answers.is_empty() => {
-                    self.complete(answered.expect("a write is in flight"))?;
+                completed = self.in_flight.writes.next(), if !self.in_flight.writes.is_empty() => {
+                    self.complete(completed.expect("a write is in flight"))?;
                 }
-                step = steps.recv(), if may_take => {
-                    let step = match step {
-                        Some(step) => {
-                            step.map_err(|error| Failure::io("read", &self.options.file, &error))
+                parsed = input.recv(), if has_capacity => {
+                    let parsed = match parsed {
+                        Some(parsed) => {
+                            parsed.map_err(|error| Failure::io("read", &self.options.file, &error))
                         }
-                        None => { (open, is_end) = (false, true); continue }
+                        None => { (wants_more, at_eof) = (false, true); continue }
                     };
-                    let took = match step {
-                        Ok(step) => self.submit(step).await,
+                    let result = match parsed {
+                        Ok(parsed) => self.submit(parsed).await,
                         Err(failure) => Err(failure),
                     };
-                    match took {
-                        Ok(more) => taken += more,
+                    match result {
+                        Ok(more) => submitted += more,
                         // Wait for earlier writes so that they count as progress.
                         Err(failure) => { self.drain().await?; return Err(failure) }
                     }
-                    open = self.options.limit.is_none_or(|limit| taken < limit);
+                    wants_more = self.options.limit.is_none_or(|limit| submitted < limit);
                 }
-                else => { self.done.done = is_end; return Ok(()) }
+                else => { self.state.done = at_eof; return Ok(()) }
             }
         }
     }
 
     /// Starts writing a record. Returns the number of writes started.
-    async fn submit(&mut self, step: Parsed) -> Result<u64, Failure> {
-        let Parsed { line, start, end, record, warning } = step;
+    async fn submit(&mut self, parsed: Parsed) -> Result<u64, Failure> {
+        let Parsed { line, start, end, record, warning } = parsed;
         if let Some(warning) = warning {
             self.progress.clear();
-            let place = format!("{}:{line}", self.options.file.display());
-            self.output.note(&format!("{place}: {warning}"));
+            let location = format!("{}:{line}", self.options.file.display());
+            self.output.note(&format!("{location}: {warning}"));
         }
         let checked = record.and_then(|record| {
             record.lifetime.check(now_ms(self.keyspace))?;
@@ -368,21 +371,21 @@ impl ImportRun<'_> {
             Err(why) => {
                 self.bad(line, &why)?;
                 let result = Ok(RecordStatus::Bad);
-                let passed = Completed { key: None, bytes: 0, line, start, end, result };
-                self.flight.answers.push_back(Box::pin(std::future::ready(passed)));
+                let skipped = Completed { key: None, bytes: 0, line, start, end, result };
+                self.in_flight.writes.push_back(Box::pin(std::future::ready(skipped)));
                 return Ok(0);
             }
         };
         // Writes to the same key must not race: the later record in the file wins.
-        while self.flight.keys.contains(&record.key) {
-            let answered = self.flight.answers.next().await;
-            self.complete(answered.expect("an in-flight key has a pending write"))?;
+        while self.in_flight.keys.contains(&record.key) {
+            let completed = self.in_flight.writes.next().await;
+            self.complete(completed.expect("an in-flight key has a pending write"))?;
         }
-        self.flight.keys.insert(record.key.clone());
+        self.in_flight.keys.insert(record.key.clone());
         let bytes = record.key.len() + record.value.len();
-        self.flight.bytes += bytes;
+        self.in_flight.bytes += bytes;
         let keyspace = self.keyspace.clone();
-        self.flight.answers.push_back(Box::pin(async move {
+        self.in_flight.writes.push_back(Box::pin(async move {
             let key = Some(record.key.clone());
             let result = put(&keyspace, record, line).await;
             Completed { key, bytes, line, start, end, result }
@@ -390,18 +393,18 @@ impl ImportRun<'_> {
         Ok(1)
     }
 
-    fn complete(&mut self, answered: Completed) -> Result<(), Failure> {
-        self.flight.bytes -= answered.bytes;
-        if let Some(key) = &answered.key {
-            self.flight.keys.remove(key);
+    fn complete(&mut self, completed: Completed) -> Result<(), Failure> {
+        self.in_flight.bytes -= completed.bytes;
+        if let Some(key) = &completed.key {
+            self.in_flight.keys.remove(key);
         }
         if self.failed {
             return Ok(());
         }
-        let written = match answered.result {
+        let status = match completed.result {
             // The record violates a cluster limit, so a retry would fail too.
             Err(failure) if self.options.on_bad != OnBad::Stop && failure.exit == Exit::Usage => {
-                self.bad(answered.line, &failure.what)?;
+                self.bad(completed.line, &failure.what)?;
                 RecordStatus::Bad
             }
             Err(mut failure) => {
@@ -413,37 +416,37 @@ impl ImportRun<'_> {
                 }
                 return Err(failure);
             }
-            Ok(written) => written,
+            Ok(status) => status,
         };
-        match written {
-            RecordStatus::Stored => self.done.records += 1,
-            RecordStatus::Expired => self.done.expired += 1,
+        match status {
+            RecordStatus::Stored => self.state.records += 1,
+            RecordStatus::Expired => self.state.expired += 1,
             RecordStatus::Bad => {
-                self.done.skipped += 1;
+                self.state.skipped += 1;
                 if let Some(bad) = &mut self.bad {
-                    bad.keep(answered.start..answered.end.offset)?;
-                    self.done.bad_file = bad.path().map(Path::to_owned);
+                    bad.save(completed.start..completed.end.offset)?;
+                    self.state.bad_file = bad.path().map(Path::to_owned);
                 }
             }
         }
-        self.done.position = answered.end;
+        self.state.position = completed.end;
         if let Some(bad) = &mut self.bad {
-            bad.release_before(answered.end.offset);
+            bad.release_before(completed.end.offset);
         }
-        let (done, started) = (&self.done, self.started);
+        let (state, started) = (&self.state, self.started);
         self.progress.update(|| {
-            let rate = done.records as f64 / started.elapsed().as_secs_f64().max(0.001);
-            format!("{}, {} per second", count_of(done.records, "record"), count(rate as u64))
+            let rate = state.records as f64 / started.elapsed().as_secs_f64().max(0.001);
+            format!("{}, {} per second", count_of(state.records, "record"), count(rate as u64))
         });
-        if self.saved.elapsed() >= SAVE_INTERVAL {
+        if self.saved_at.elapsed() >= SAVE_INTERVAL {
             self.save()?;
         }
         Ok(())
     }
 
     async fn drain(&mut self) -> Result<(), Failure> {
-        while let Some(answered) = self.flight.answers.next().await {
-            self.complete(answered)?;
+        while let Some(completed) = self.in_flight.writes.next().await {
+            self.complete(completed)?;
         }
         Ok(())
     }
@@ -455,7 +458,7 @@ impl ImportRun<'_> {
             return Err(failure.next("fix the line, or skip such lines with --skip-bad"));
         }
         self.progress.clear();
-        match self.done.skipped {
+        match self.state.skipped {
             ..REPORTED_MAX => self.output.note(&format!("skipped {text}")),
             REPORTED_MAX => self.output.note("further bad records are only counted"),
             _ => {}
@@ -464,9 +467,9 @@ impl ImportRun<'_> {
     }
 
     fn save(&mut self) -> Result<(), Failure> {
-        self.saved = Instant::now();
+        self.saved_at = Instant::now();
         match &self.options.resume {
-            Some(path) => state::save(path, &self.done),
+            Some(path) => state::save(path, &self.state),
             None => Ok(()),
         }
     }
@@ -498,7 +501,7 @@ async fn put(keyspace: &Keyspace, record: Record, line: u64) -> Result<RecordSta
         if !is_transient || Instant::now() >= deadline {
             return Err(Failure::call(format!("write the record on line {line}"), &error));
         }
-        tokio::time::sleep(error.retry_after().unwrap_or(PAUSE)).await;
+        tokio::time::sleep(error.retry_after().unwrap_or(BACKOFF)).await;
     }
 }
 
@@ -556,10 +559,10 @@ mod tests {
         let load_state = |file: &str, keyspace: &str| {
             load_state(&options(file, &path), RecordFormat::Tsv.into(), keyspace)
         };
-        let (begun, _) = load_state("a.tsv", "default").unwrap();
-        assert_eq!(begun.position, Position::default());
+        let (initial, _) = load_state("a.tsv", "default").unwrap();
+        assert_eq!(initial.position, Position::default());
         let position = Position { offset: 8, lines: 2, crc: 7 };
-        state::save(&path, &ImportState { position, records: 2, ..begun }).unwrap();
+        state::save(&path, &ImportState { position, records: 2, ..initial }).unwrap();
         let (again, fresh) = load_state("a.tsv", "default").unwrap();
         assert_eq!((again.position, again.earlier), (position, 2));
         assert_eq!(fresh.position, Position::default());

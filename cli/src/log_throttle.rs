@@ -13,7 +13,7 @@ use tracing_subscriber::layer::{Context, Filter};
 /// Prefix of the log targets to limit.
 const TARGET: &str = "openraft";
 /// Maximum number of events logged per call site and window.
-const SHOWN_MAX: u32 = 5;
+const EVENTS_MAX: u32 = 5;
 /// Length of a window. Short enough to show that a problem persists and which peer it affects.
 /// Excess events are only counted.
 const WINDOW: Duration = Duration::from_secs(30);
@@ -28,7 +28,7 @@ pub(crate) struct LogThrottle(Arc<ThrottleState>);
 struct ThrottleState {
     /// Window start and event count per call site. Bounded by the number of call sites in openraft.
     sites: Mutex<HashMap<Identifier, (Instant, u32)>>,
-    left_out: AtomicU64,
+    suppressed: AtomicU64,
 }
 
 impl LogThrottle {
@@ -38,13 +38,13 @@ impl LogThrottle {
         }
         // A panic cannot leave the map inconsistent.
         let mut sites = self.0.sites.lock().unwrap_or_else(PoisonError::into_inner);
-        let (began, shown) = sites.entry(metadata.callsite()).or_insert((now, 0));
-        if now.duration_since(*began) >= WINDOW {
-            (*began, *shown) = (now, 0);
+        let (window_start, count) = sites.entry(metadata.callsite()).or_insert((now, 0));
+        if now.duration_since(*window_start) >= WINDOW {
+            (*window_start, *count) = (now, 0);
         }
-        *shown = shown.saturating_add(1);
-        let allows = *shown <= SHOWN_MAX;
-        self.0.left_out.fetch_add(u64::from(!allows), Ordering::Relaxed);
+        *count = count.saturating_add(1);
+        let allows = *count <= EVENTS_MAX;
+        self.0.suppressed.fetch_add(u64::from(!allows), Ordering::Relaxed);
         allows
     }
 
@@ -52,7 +52,7 @@ impl LogThrottle {
     pub(crate) async fn report_suppressed(self) {
         loop {
             tokio::time::sleep(REPORT_INTERVAL).await;
-            let left_out = self.0.left_out.swap(0, Ordering::Relaxed);
+            let left_out = self.0.suppressed.swap(0, Ordering::Relaxed);
             if left_out > 0 {
                 tracing::warn!(left_out, "suppressed repeated openraft log lines");
             }
@@ -107,9 +107,12 @@ mod tests {
         });
         let text = String::from_utf8(lines.0.lock().unwrap().clone()).unwrap();
         let count = |word: &str| text.lines().filter(|line| line.contains(word)).count();
-        let most = SHOWN_MAX as usize;
+        let most = EVENTS_MAX as usize;
         assert_eq!(["dead", "alone", "asked for", "own"].map(count), [most, most, 100, 100]);
-        assert_eq!(throttle.0.left_out.load(Ordering::Relaxed), 2 * (100 - u64::from(SHOWN_MAX)));
+        assert_eq!(
+            throttle.0.suppressed.load(Ordering::Relaxed),
+            2 * (100 - u64::from(EVENTS_MAX))
+        );
     }
 
     #[test]
@@ -123,8 +126,8 @@ mod tests {
         });
         let (metadata, now) = (found.expect("the span is enabled"), Instant::now());
         let shown = |at: Duration| (0..9).filter(|_| throttle.allows(metadata, now + at)).count();
-        assert_eq!(shown(Duration::ZERO), SHOWN_MAX as usize);
+        assert_eq!(shown(Duration::ZERO), EVENTS_MAX as usize);
         assert_eq!(shown(WINDOW - Duration::from_millis(1)), 0);
-        assert_eq!(shown(WINDOW), SHOWN_MAX as usize);
+        assert_eq!(shown(WINDOW), EVENTS_MAX as usize);
     }
 }

@@ -63,15 +63,17 @@ fn code(exit: Exit) -> ExitCode {
 async fn dispatch(cli: Cli, output: &Output) -> Result<(), Failure> {
     let Cli { global, command } = cli;
     match command {
-        Command::Put(put) => call(data::put(put, &global, output), &global, output).await,
-        Command::Get(get) => call(data::get(get, &global, output), &global, output).await,
+        Command::Put(put) => run_request(data::put(put, &global, output), &global, output).await,
+        Command::Get(get) => run_request(data::get(get, &global, output), &global, output).await,
         Command::Increment(increment) => {
-            call(data::increment(increment, &global, output), &global, output).await
+            run_request(data::increment(increment, &global, output), &global, output).await
         }
         Command::Delete(delete) => {
-            call(data::delete(delete, &global, output), &global, output).await
+            run_request(data::delete(delete, &global, output), &global, output).await
         }
-        Command::Batch(batch) => call(data::batch(batch, &global, output), &global, output).await,
+        Command::Batch(batch) => {
+            run_request(data::batch(batch, &global, output), &global, output).await
+        }
         Command::DeleteRange(delete) => {
             interruptible(delete_range::run(delete, &global, output)).await
         }
@@ -118,7 +120,7 @@ async fn dispatch(cli: Cli, output: &Output) -> Result<(), Failure> {
 }
 
 /// Runs a single-request command, explaining delays caused by a lost quorum.
-async fn call(
+async fn run_request(
     command: impl Future<Output = Result<(), Failure>>,
     global: &Global,
     output: &Output,

@@ -17,7 +17,7 @@ pub(crate) async fn confirm_keyspace(
     if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
         return Err(Failure::usage(what).next(next));
     }
-    let answer = answer(&format!("{what}. Type its name to continue:"), output).await?;
+    let answer = read_answer(&format!("{what}. Type its name to continue:"), output).await?;
     match answer == keyspace {
         true => Ok(()),
         false => Err(Failure::usage("nothing was deleted: that is not the keyspace's name")),
@@ -25,7 +25,7 @@ pub(crate) async fn confirm_keyspace(
 }
 
 /// Prints a question and returns the line that the user types.
-pub(crate) async fn answer(question: &str, output: &Output) -> Result<String, Failure> {
+pub(crate) async fn read_answer(question: &str, output: &Output) -> Result<String, Failure> {
     output.note(question);
     // On a blocking thread, so that Ctrl-C still works.
     let line = || io::stdin().lock().lines().next().transpose();

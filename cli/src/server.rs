@@ -25,7 +25,7 @@ mod seeds;
 /// before the node stops regardless. A transfer takes milliseconds per shard, so one still pending
 /// has no target (the other nodes are stopping too). Service managers wait longer than this before
 /// killing.
-pub const DRAIN_DEADLINE: Duration = Duration::from_secs(10);
+pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Stop timeout requested from the service manager, in addition to `node.stop_delay`.
 const STOP_MARGIN: Duration = Duration::from_secs(20);
@@ -123,7 +123,7 @@ async fn drain(
     notifier.stopping("transferring leaderships", node.stop_delay() + STOP_MARGIN);
     tracing::info!(signal, "transferring leaderships, then stopping");
     tokio::select! {
-        () = node.drain_and_stop(DRAIN_DEADLINE) => tracing::info!("stopped"),
+        () = node.drain_and_stop(DRAIN_TIMEOUT) => tracing::info!("stopped"),
         _ = interrupt.recv() => tracing::warn!("interrupted before leaderships were transferred"),
     }
     Ok(())
@@ -141,8 +141,8 @@ async fn orphaned(parent: Option<u32>) {
     let mut interval = tokio::time::interval(PARENT_INTERVAL);
     loop {
         interval.tick().await;
-        let now = rustix::process::getppid().map_or(0, |pid| pid.as_raw_nonzero().get());
-        if now != parent {
+        let current = rustix::process::getppid().map_or(0, |pid| pid.as_raw_nonzero().get());
+        if current != parent {
             return;
         }
     }
@@ -152,7 +152,7 @@ async fn orphaned(parent: Option<u32>) {
 pub fn load(settings: &Settings, file: Option<&Path>) -> Result<Config, Failure> {
     let path = file.or(settings.config.as_deref());
     let file = path.map(read).transpose()?;
-    let (set, unreadable): (Vec<_>, Vec<_>) =
+    let (set, malformed): (Vec<_>, Vec<_>) =
         settings.set.iter().map(|text| split_set(text)).partition(Result::is_ok);
     let sources = Sources {
         file,
@@ -164,12 +164,12 @@ pub fn load(settings: &Settings, file: Option<&Path>) -> Result<Config, Failure>
         memory_bytes: coracle_server::machine_memory_bytes(),
     };
     let mut problems: Vec<String> =
-        unreadable.into_iter().filter_map(Result::err).map(|problem| problem.to_string()).collect();
+        malformed.into_iter().filter_map(Result::err).map(|problem| problem.to_string()).collect();
     match Config::load(&sources) {
         Ok(config) if problems.is_empty() => Ok(config),
         Ok(_) => Err(invalid_settings(&problems)),
-        Err(found) => {
-            problems.extend(found.iter().map(ToString::to_string));
+        Err(errors) => {
+            problems.extend(errors.iter().map(ToString::to_string));
             Err(invalid_settings(&problems))
         }
     }

@@ -30,13 +30,13 @@ pub fn save<T: Serialize>(path: &Path, state: &T) -> Result<(), Failure> {
         .map_err(|error| Failure::failed(format!("cannot write {}: {error}", path.display())))?;
     let mut temp = path.as_os_str().to_owned();
     temp.push(".new");
-    let written = || -> std::io::Result<()> {
+    let write = || -> std::io::Result<()> {
         let mut file = File::create(&temp)?;
         file.write_all(&text)?;
         file.sync_all()?;
         fs::rename(&temp, path)
     };
-    written().map_err(|error| Failure::io("write", path, &error))
+    write().map_err(|error| Failure::io("write", path, &error))
 }
 
 /// Returns an id that distinguishes a keyspace from others with the same name, in another cluster
@@ -44,14 +44,14 @@ pub fn save<T: Serialize>(path: &Path, state: &T) -> Result<(), Failure> {
 pub async fn origin(client: &Client, keyspace: &str) -> Result<String, Failure> {
     let map = client.admin().map().await;
     let map = map.map_err(|error| Failure::call("read the shard map", &error))?;
-    let known = map.keyspaces.iter().find(|known| known.name == keyspace);
-    Ok(known.map(|known| format!("{}/{}", map.cluster_id, known.id)).unwrap_or_default())
+    let info = map.keyspaces.iter().find(|info| info.name == keyspace);
+    Ok(info.map(|info| format!("{}/{}", map.cluster_id, info.id)).unwrap_or_default())
 }
 
 /// Rejects a state file of another keyspace. Files from the first release record no origin and are
 /// accepted.
-pub fn check_origin(path: &Path, then: &str, now: &str) -> Result<(), Failure> {
-    if then.is_empty() || now.is_empty() || then == now {
+pub fn check_origin(path: &Path, saved: &str, current: &str) -> Result<(), Failure> {
+    if saved.is_empty() || current.is_empty() || saved == current {
         return Ok(());
     }
     let what = format!(
@@ -67,7 +67,7 @@ mod tests {
 
     #[test]
     fn a_state_of_another_cluster_is_refused() {
-        let check = |then, now| check_origin(Path::new("state"), then, now);
+        let check = |saved, current| check_origin(Path::new("state"), saved, current);
         assert!(
             check("a/1", "a/1").is_ok() && check("", "a/1").is_ok() && check("a/1", "").is_ok()
         );

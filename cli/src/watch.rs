@@ -6,36 +6,36 @@ use crate::failure::{Exit, Failure};
 use crate::output::Output;
 
 /// Refresh interval. Responsive enough for a user, and a negligible load on the nodes.
-const PAUSE: Duration = Duration::from_secs(2);
+const INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs a command once, or repeatedly until Ctrl-C. Cluster problems are displayed but do not end
 /// the watch, since they are the reason for watching.
 pub async fn show(
     watch: bool,
     output: &Output,
-    once: impl AsyncFn() -> Result<(), Failure>,
+    command: impl AsyncFn() -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     match watch {
-        true => repeat(PAUSE, output, once).await,
-        false => once().await,
+        true => repeat(INTERVAL, output, command).await,
+        false => command().await,
     }
 }
 
 async fn repeat(
     pause: Duration,
     output: &Output,
-    once: impl AsyncFn() -> Result<(), Failure>,
+    command: impl AsyncFn() -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     loop {
         output.clear_screen();
-        match once().await {
+        match command().await {
             Err(failure) if is_transient(failure.exit) => {
                 // Clear the previous output even if the command printed nothing.
                 output.data(b"")?;
                 output.flush()?;
                 output.failure(&failure);
             }
-            shown => shown?,
+            result => result?,
         }
         output.flush()?;
         tokio::time::sleep(pause).await;
@@ -57,7 +57,7 @@ mod tests {
     async fn watch_survives_cluster_errors_but_not_usage_errors() {
         let output = Output::new(&Global::default());
         let rounds = Cell::new(0);
-        let once = async || {
+        let command = async || {
             rounds.set(rounds.get() + 1);
             match rounds.get() {
                 1 => Ok(()),
@@ -66,10 +66,11 @@ mod tests {
                 _ => Err(Failure::usage("no such context")),
             }
         };
-        let ended = repeat(Duration::ZERO, &output, &once).await;
+        let ended = repeat(Duration::ZERO, &output, &command).await;
         assert_eq!((ended, rounds.get()), (Err(Failure::usage("no such context")), 4));
         rounds.set(1);
-        let ended = show(false, &output, &once).await.expect_err("a single run returns its error");
+        let ended =
+            show(false, &output, &command).await.expect_err("a single run returns its error");
         assert_eq!((ended.exit, rounds.get()), (Exit::Unhealthy, 2));
     }
 }

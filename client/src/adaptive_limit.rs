@@ -17,13 +17,13 @@ use tokio::time::Instant;
 
 /// Latency above the minimum at which a response is late. Far more than a healthy node needs, and a
 /// quarter of the default attempt timeout.
-pub(crate) const LATE: Duration = Duration::from_millis(250);
+pub(crate) const LATE_AFTER: Duration = Duration::from_millis(250);
 
 /// Lowest limit: enough traffic to notice that a node has recovered.
 const SIZE_MIN: usize = 16;
 
 /// Samples per adjustment.
-const ROUND: usize = 64;
+const SAMPLES_PER_ROUND: usize = 64;
 
 /// An adaptive limit on operations in flight.
 pub(crate) struct AdaptiveLimit {
@@ -38,9 +38,9 @@ struct LimitState {
     /// Outstanding permits above `size`, discarded on release.
     excess: usize,
     /// Time of the last change of `size`.
-    since: Instant,
+    resized_at: Instant,
     /// Lowest latency observed.
-    fastest: Duration,
+    latency_min: Duration,
     latencies: Vec<Duration>,
 }
 
@@ -52,8 +52,8 @@ pub(crate) struct Permit {
 
 impl AdaptiveLimit {
     pub(crate) fn new(size_max: usize) -> Arc<AdaptiveLimit> {
-        let (since, fastest, latencies) = (Instant::now(), Duration::MAX, Vec::new());
-        let state = LimitState { size: size_max, excess: 0, since, fastest, latencies };
+        let (resized_at, latency_min, latencies) = (Instant::now(), Duration::MAX, Vec::new());
+        let state = LimitState { size: size_max, excess: 0, resized_at, latency_min, latencies };
         let permits = Arc::new(Semaphore::new(size_max));
         Arc::new(AdaptiveLimit { permits, size_max, state: Mutex::new(state) })
     }
@@ -74,40 +74,40 @@ impl AdaptiveLimit {
         self.permits.available_permits() == 0
     }
 
-    /// Records that an operation sent at `sent` was answered or abandoned.
-    pub(crate) fn record(&self, sent: Instant, now: Instant, answered: bool) {
-        let took = now.saturating_duration_since(sent);
+    /// Records that an operation sent at `sent_at` was answered or abandoned.
+    pub(crate) fn record(&self, sent_at: Instant, now: Instant, answered: bool) {
+        let latency = now.saturating_duration_since(sent_at);
         let mut state = self.state.lock();
         if answered {
-            state.fastest = state.fastest.min(took);
+            state.latency_min = state.latency_min.min(latency);
         }
         // An operation abandoned early is no evidence about the node.
-        if sent < state.since || !answered && took < LATE {
+        if sent_at < state.resized_at || !answered && latency < LATE_AFTER {
             return;
         }
-        state.latencies.push(took);
-        if state.latencies.len() < ROUND.min(state.size / 2) {
+        state.latencies.push(latency);
+        if state.latencies.len() < SAMPLES_PER_ROUND.min(state.size / 2) {
             return;
         }
         let mut latencies = std::mem::take(&mut state.latencies);
-        let at = latencies.len() / 4;
-        let (_, p25, _) = latencies.select_nth_unstable(at);
-        let size = next_size(state.size, p25.saturating_sub(state.fastest), self.size_max);
+        let p25_index = latencies.len() / 4;
+        let (_, p25, _) = latencies.select_nth_unstable(p25_index);
+        let size = next_size(state.size, p25.saturating_sub(state.latency_min), self.size_max);
         if size != state.size {
-            state.since = now;
+            state.resized_at = now;
             self.resize(&mut state, size);
         }
     }
 
     fn resize(&self, state: &mut LimitState, size: usize) {
         if size < state.size {
-            let fewer = state.size - size;
-            state.excess += fewer - self.permits.forget_permits(fewer);
+            let decrease = state.size - size;
+            state.excess += decrease - self.permits.forget_permits(decrease);
         } else {
             // Cancel pending discards before adding permits.
-            let stay = state.excess.min(size - state.size);
-            state.excess -= stay;
-            self.permits.add_permits(size - state.size - stay);
+            let reinstated = state.excess.min(size - state.size);
+            state.excess -= reinstated;
+            self.permits.add_permits(size - state.size - reinstated);
         }
         state.size = size;
     }
@@ -115,10 +115,10 @@ impl AdaptiveLimit {
 
 /// Returns the next limit. `p25` is the round's 25th percentile minus the minimum latency.
 fn next_size(size: usize, p25: Duration, size_max: usize) -> usize {
-    if p25 > LATE {
-        let kept = size as f64 * LATE.as_secs_f64() / p25.as_secs_f64();
-        (kept as usize).max(SIZE_MIN.min(size_max))
-    } else if p25 < LATE / 2 {
+    if p25 > LATE_AFTER {
+        let scaled = size as f64 * LATE_AFTER.as_secs_f64() / p25.as_secs_f64();
+        (scaled as usize).max(SIZE_MIN.min(size_max))
+    } else if p25 < LATE_AFTER / 2 {
         (size + size / 4 + 1).min(size_max)
     } else {
         size
@@ -162,9 +162,9 @@ mod tests {
         let limit = AdaptiveLimit::new(100);
         let mut permits: Vec<_> = std::iter::from_fn(|| limit.try_acquire()).collect();
         assert_eq!(permits.len(), 100);
-        let sent = Instant::now();
-        limit.record(sent, sent, true);
-        (0..49).for_each(|_| limit.record(sent, sent + LATE * 2, true));
+        let sent_at = Instant::now();
+        limit.record(sent_at, sent_at, true);
+        (0..49).for_each(|_| limit.record(sent_at, sent_at + LATE_AFTER * 2, true));
         assert_eq!(limit.state.lock().size, 50);
         permits.truncate(50);
         assert!(limit.try_acquire().is_none(), "half of the permits were discarded");
@@ -172,24 +172,24 @@ mod tests {
         assert!(limit.try_acquire().is_some());
         drop(permits);
         assert_eq!(limit.permits.available_permits(), 50);
-        tokio::time::advance(LATE * 3).await;
-        let sent = Instant::now();
-        (0..25).for_each(|_| limit.record(sent, sent + MS, true));
+        tokio::time::advance(LATE_AFTER * 3).await;
+        let sent_at = Instant::now();
+        (0..25).for_each(|_| limit.record(sent_at, sent_at + MS, true));
         assert_eq!(limit.permits.available_permits(), 63);
         // Operations sent before the last change are ignored.
-        (0..100).for_each(|_| limit.record(sent - MS, sent + LATE * 4, true));
+        (0..100).for_each(|_| limit.record(sent_at - MS, sent_at + LATE_AFTER * 4, true));
         assert_eq!(limit.state.lock().size, 63);
     }
 
     #[tokio::test(start_paused = true)]
     async fn network_latency_does_not_lower_the_limit() {
         let limit = AdaptiveLimit::new(1_024);
-        let sent = Instant::now();
+        let sent_at = Instant::now();
         // An abandoned operation does not lower the minimum latency.
-        limit.record(sent, sent, false);
-        (0..1_000).for_each(|_| limit.record(sent, sent + LATE * 2, true));
+        limit.record(sent_at, sent_at, false);
+        (0..1_000).for_each(|_| limit.record(sent_at, sent_at + LATE_AFTER * 2, true));
         assert_eq!(limit.state.lock().size, 1_024);
-        (0..1_000).for_each(|_| limit.record(sent, sent + LATE * 4, false));
+        (0..1_000).for_each(|_| limit.record(sent_at, sent_at + LATE_AFTER * 4, false));
         assert!(limit.state.lock().size < 1_024, "late timeouts count");
     }
 }

@@ -33,10 +33,10 @@ pub use status::{GroupStatus, MemberStatus, NodeStatus, PeerStatus};
 
 use crate::cluster_header::any_cluster;
 use crate::connection::fault_of;
-use crate::driver::{Driver, closed};
+use crate::driver::{Driver, closed_error};
 use crate::error::Error;
 use crate::pipeline::Pipeline;
-use crate::retry::REDIRECTS_MAX;
+use crate::retry::FAST_RETRIES_MAX;
 use crate::topology::{ClusterMap, EntityRule, KeyspaceInfo, NodeId, ShardId};
 
 /// A request in flight to one node.
@@ -126,10 +126,10 @@ impl Admin {
         limits::check_shards(init.shards)?;
         let Init { shards, replicas, nodes } = init;
         let request = v1::InitRequest { shards, replicas, nodes };
-        let made = self.on_any(INIT_TIMEOUT, true, |node: Arc<Pipeline>| async move {
+        let response = self.call_any(INIT_TIMEOUT, true, |node: Arc<Pipeline>| async move {
             node.connection().admin().init(request).await
         });
-        let v1::InitResponse { cluster_id, shards, replicas, warnings } = made.await?;
+        let v1::InitResponse { cluster_id, shards, replicas, warnings } = response.await?;
         Ok(Initialized { cluster_id, shards, replicas, warnings })
     }
 
@@ -140,7 +140,7 @@ impl Admin {
 
     /// Fetches the shard map from any node.
     pub async fn map(&self) -> Result<ClusterMap, Error> {
-        let map = self.on_any(self.timeout(), false, |node: Arc<Pipeline>| async move {
+        let map = self.call_any(self.timeout(), false, |node: Arc<Pipeline>| async move {
             node.connection().cluster().get_map(v1::GetMapRequest {}).await
         });
         parse_map(map.await?.map)
@@ -148,20 +148,21 @@ impl Admin {
 
     /// Fetches the shard map from one node, even if it belongs to another cluster.
     pub async fn map_of(&self, address: &str) -> Result<ClusterMap, Error> {
-        let map = self.on_node(address, self.timeout(), false, |node: Arc<Pipeline>| async move {
-            node.connection().cluster().get_map(any_cluster(v1::GetMapRequest {})).await
-        });
+        let map =
+            self.call_node(address, self.timeout(), false, |node: Arc<Pipeline>| async move {
+                node.connection().cluster().get_map(any_cluster(v1::GetMapRequest {})).await
+            });
         parse_map(map.await?.map)
     }
 
     /// Returns the client's cached map, which is empty until the first map arrives.
     pub fn cached_map(&self) -> ClusterMap {
-        self.driver.watcher.routes.table().snapshot()
+        self.driver.watcher.routes.table().to_cluster_map()
     }
 
     /// Lists the keyspaces by name. Like the map, omits those that need a newer client.
     pub async fn keyspaces(&self) -> Result<Vec<KeyspaceInfo>, Error> {
-        let list = self.on_any(self.timeout(), false, |node: Arc<Pipeline>| async move {
+        let list = self.call_any(self.timeout(), false, |node: Arc<Pipeline>| async move {
             node.connection().cluster().list_keyspaces(v1::ListKeyspacesRequest {}).await
         });
         Ok(supported_keyspaces(&list.await?.keyspaces))
@@ -180,20 +181,20 @@ impl Admin {
             validate_only: new.validate_only,
         };
         let deadline = Instant::now() + self.timeout();
-        let made = self.on_any(self.timeout(), true, |node: Arc<Pipeline>| {
+        let created = self.call_any(self.timeout(), true, |node: Arc<Pipeline>| {
             let request = request.clone();
             async move { node.connection().cluster().create_keyspace(request).await }
         });
-        let made = made.await?.keyspace.unwrap_or_default();
+        let created = created.await?.keyspace.unwrap_or_default();
         if !new.validate_only {
             let is_known = self.driver.watcher.wait_for_keyspace(&new.name, deadline).await;
             if !is_known {
                 let message = format!("created keyspace {:?}, but no map shows it yet", new.name);
                 let fault = Fault::new(Reason::Unreachable, message);
-                return Err(Error::of_fault(fault.with_outcome(Outcome::Applied), 1, true));
+                return Err(Error::from_fault(fault.with_outcome(Outcome::Applied), 1, true));
             }
         }
-        keyspace(&made)
+        parse_keyspace(&created)
     }
 
     /// Sets how long a keyspace keeps old versions readable. A longer history does not restore
@@ -213,11 +214,11 @@ impl Admin {
             has_history: true,
             validate_only,
         };
-        let changed = self.on_any(self.timeout(), true, |node: Arc<Pipeline>| {
+        let changed = self.call_any(self.timeout(), true, |node: Arc<Pipeline>| {
             let request = request.clone();
             async move { node.connection().cluster().update_keyspace(request).await }
         });
-        keyspace(&changed.await?.keyspace.unwrap_or_default())
+        parse_keyspace(&changed.await?.keyspace.unwrap_or_default())
     }
 
     /// Deletes the listed keyspace and all its keys. Succeeds if it is already gone, and leaves a
@@ -230,7 +231,7 @@ impl Admin {
     ) -> Result<(), Error> {
         let (name, id) = (keyspace.name.clone(), keyspace.id);
         let request = v1::DeleteKeyspaceRequest { name, id, validate_only };
-        let deleted = self.on_any(self.timeout(), true, |node: Arc<Pipeline>| {
+        let deleted = self.call_any(self.timeout(), true, |node: Arc<Pipeline>| {
             let request = request.clone();
             async move { node.connection().cluster().delete_keyspace(request).await }
         });
@@ -242,11 +243,11 @@ impl Admin {
     /// clock. It rewrites the whole replica; a node runs one at a time.
     pub async fn compact_shard(&self, address: &str, shard: ShardId) -> Result<Compacted, Error> {
         let request = v1::CompactShardRequest { shard: shard.0 };
-        let done =
-            self.on_node(address, COMPACT_TIMEOUT, false, |node: Arc<Pipeline>| async move {
+        let response =
+            self.call_node(address, COMPACT_TIMEOUT, false, |node: Arc<Pipeline>| async move {
                 node.connection().admin().compact_shard(request).await
             });
-        let v1::CompactShardResponse { bytes_before, bytes_after } = done.await?;
+        let v1::CompactShardResponse { bytes_before, bytes_after } = response.await?;
         Ok(Compacted { bytes_before, bytes_after })
     }
 
@@ -267,29 +268,29 @@ impl Admin {
             let table = routes.table();
             let unknown = || Fault::new(Reason::UnknownShard, format!("no shard {shard}"));
             let route =
-                table.route_of(shard).ok_or_else(|| Error::of_fault(unknown(), 0, false))?;
+                table.route_of(shard).ok_or_else(|| Error::from_fault(unknown(), 0, false))?;
             let pool = &self.driver.watcher.pool;
             let usable = |node| table.address(node).is_some_and(|address| pool.is_usable(address));
-            let node = route.choose(redirects as usize, None, usable);
+            let node = route.choose_node(redirects as usize, None, usable);
             let address = node.and_then(|node| table.address(node)).unwrap_or_default();
-            let asked = self.send(address, deadline, |node: Arc<Pipeline>| async move {
+            let result = self.send(address, deadline, |node: Arc<Pipeline>| async move {
                 node.connection().admin().transfer_leader(request).await
             });
-            let fault = match asked.await {
+            let fault = match result.await {
                 Ok(response) => return Ok(NodeId(response.leader_node)),
                 Err(fault) => fault,
             };
             redirects += 1;
-            if fault.reason != Reason::NotLeader || redirects > REDIRECTS_MAX {
-                return Err(Error::of_fault(fault, redirects, true));
+            if fault.reason != Reason::NotLeader || redirects > FAST_RETRIES_MAX {
+                return Err(Error::from_fault(fault, redirects, true));
             }
             if let Some(node) = node {
-                routes.saw_follower(shard, node);
+                routes.observe_follower(shard, node);
             }
             if let (Some(leader), Some(term)) =
                 (fault.number(metadata::LEADER_NODE), fault.number(metadata::LEADER_TERM))
             {
-                routes.saw_leader(shard, NodeId(leader), term, false);
+                routes.observe_leader(shard, NodeId(leader), term, false);
             }
         }
     }
@@ -299,11 +300,11 @@ impl Admin {
     pub async fn inject_fault(&self, address: &str, cut_from: &[NodeId]) -> Result<(), Error> {
         let cut_from: Vec<u64> = cut_from.iter().map(|node| node.0).collect();
         let request = v1::InjectFaultRequest { cut_from };
-        let done = self.on_node(address, self.timeout(), true, |node: Arc<Pipeline>| {
+        let response = self.call_node(address, self.timeout(), true, |node: Arc<Pipeline>| {
             let request = request.clone();
             async move { node.connection().admin().inject_fault(request).await }
         });
-        let v1::InjectFaultResponse {} = done.await?;
+        let v1::InjectFaultResponse {} = response.await?;
         Ok(())
     }
 
@@ -314,7 +315,7 @@ impl Admin {
     /// Sends a request to one node. Retries a read on a new connection if the old one broke: nodes
     /// close connections at their maximum age, and nodes of the first release close all of them
     /// when they join a cluster.
-    async fn on_node<T, F: RpcFuture<T>>(
+    async fn call_node<T, F: RpcFuture<T>>(
         &self,
         address: &str,
         timeout: Duration,
@@ -322,23 +323,23 @@ impl Admin {
         call: impl Fn(Arc<Pipeline>) -> F,
     ) -> Result<T, Error> {
         let deadline = Instant::now() + timeout;
-        let mut asked = self.send(address, deadline, &call).await;
+        let mut result = self.send(address, deadline, &call).await;
         let mut attempts = 1;
         for pause in RETRY_PAUSES {
             let is_broken = |fault: &Fault| fault.reason == Reason::Unreachable;
-            if is_write || !asked.as_ref().is_err_and(is_broken) || Instant::now() >= deadline {
+            if is_write || !result.as_ref().is_err_and(is_broken) || Instant::now() >= deadline {
                 break;
             }
             tokio::time::sleep(pause).await;
             attempts += 1;
-            asked = self.send(address, deadline, &call).await;
+            result = self.send(address, deadline, &call).await;
         }
-        asked.map_err(|fault| Error::of_fault(fault, attempts, is_write))
+        result.map_err(|fault| Error::from_fault(fault, attempts, is_write))
     }
 
     /// Tries the nodes in turn until one answers. A change moves on to the next node only if it was
     /// definitely not applied.
-    async fn on_any<T, F: RpcFuture<T>>(
+    async fn call_any<T, F: RpcFuture<T>>(
         &self,
         timeout: Duration,
         is_write: bool,
@@ -346,37 +347,37 @@ impl Admin {
     ) -> Result<T, Error> {
         // An unresponsive node must not use up the whole timeout. A change cannot be sent twice,
         // though, so its one attempt gets all of it.
-        let each = match is_write {
+        let node_timeout = match is_write {
             true => timeout,
             false => self.driver.settings.attempt_timeout,
         };
-        self.on_any_with(timeout, each, is_write, call).await
+        self.call_any_within(timeout, node_timeout, is_write, call).await
     }
 
-    /// Like `on_any`, with a timeout of `each` per node.
-    async fn on_any_with<T, F: RpcFuture<T>>(
+    /// Like `call_any`, with a timeout of `node_timeout` per node.
+    async fn call_any_within<T, F: RpcFuture<T>>(
         &self,
         timeout: Duration,
-        each: Duration,
+        node_timeout: Duration,
         is_write: bool,
         call: impl Fn(Arc<Pipeline>) -> F,
     ) -> Result<T, Error> {
         let deadline = Instant::now() + timeout;
         let mut attempts = 0;
-        let mut last =
+        let mut last_fault =
             Fault::new(Reason::Unreachable, "no node is known").with_outcome(Outcome::NotApplied);
         for address in self.driver.watcher.candidates() {
             if self.driver.is_closed() {
-                return Err(closed());
+                return Err(closed_error());
             }
-            let until = deadline.min(Instant::now() + each);
+            let until = deadline.min(Instant::now() + node_timeout);
             attempts += 1;
-            last = match self.send(&address, until, &call).await {
+            last_fault = match self.send(&address, until, &call).await {
                 Ok(response) => return Ok(response),
                 Err(fault) => fault,
             };
-            let elsewhere = matches!(
-                last.reason,
+            let try_next_node = matches!(
+                last_fault.reason,
                 Reason::Unreachable
                     | Reason::WrongCluster
                     | Reason::OutcomeUnknown
@@ -387,11 +388,11 @@ impl Admin {
                     // the last one's error is returned.
                     | Reason::NotInitialized
             );
-            if !elsewhere || (is_write && last.outcome == Outcome::Unknown) {
+            if !try_next_node || (is_write && last_fault.outcome == Outcome::Unknown) {
                 break;
             }
         }
-        Err(Error::of_fault(last, attempts, is_write))
+        Err(Error::from_fault(last_fault, attempts, is_write))
     }
 
     async fn send<T, F: RpcFuture<T>>(
@@ -421,22 +422,22 @@ fn parse_map(map: Option<v1::ShardMap>) -> Result<ClusterMap, Error> {
     let map = map.unwrap_or_default();
     if map.cluster_id.is_empty() {
         let fault = Fault::new(Reason::NotInitialized, "the cluster is not initialized");
-        return Err(Error::of_fault(fault, 1, false));
+        return Err(Error::from_fault(fault, 1, false));
     }
     ShardMap::for_client(&map).map(|map| ClusterMap::of(&map)).map_err(invalid_map)
 }
 
 fn supported_keyspaces(keyspaces: &[v1::Keyspace]) -> Vec<KeyspaceInfo> {
-    keyspaces.iter().filter_map(|wire| keyspace(wire).ok()).collect()
+    keyspaces.iter().filter_map(|wire| parse_keyspace(wire).ok()).collect()
 }
 
-fn keyspace(keyspace: &v1::Keyspace) -> Result<KeyspaceInfo, Error> {
+fn parse_keyspace(keyspace: &v1::Keyspace) -> Result<KeyspaceInfo, Error> {
     let parsed = shard_map::Keyspace::from_proto(keyspace).map_err(invalid_map)?;
     Ok(KeyspaceInfo::of(&parsed))
 }
 
 fn invalid_map(error: shard_map::ShardMapError) -> Error {
-    Error::of_fault(Fault::new(Reason::Internal, error.to_string()), 1, false)
+    Error::from_fault(Fault::new(Reason::Internal, error.to_string()), 1, false)
 }
 
 #[cfg(test)]
@@ -452,10 +453,13 @@ mod tests {
             ..Default::default()
         };
         let newer = v1::EntityRule { kind: None };
-        let known = supported_keyspaces(&[
+        let keyspaces = supported_keyspaces(&[
             named(1, "default", EntityRule::Whole.into()),
             named(2, "newer", newer),
         ]);
-        assert_eq!(known.iter().map(|known| &known.name[..]).collect::<Vec<_>>(), ["default"]);
+        assert_eq!(
+            keyspaces.iter().map(|keyspaces| &keyspaces.name[..]).collect::<Vec<_>>(),
+            ["default"]
+        );
     }
 }

@@ -141,7 +141,7 @@ pub struct Counter {
 
 /// Returns whether a failed condition's current value may be missing. Nodes of the first release
 /// return an empty value if a retry arrives after the version has left the keyspace's history.
-pub(crate) fn may_lack_value(answer: &Answer) -> bool {
+pub(crate) fn value_may_be_missing(answer: &Answer) -> bool {
     let (current, served) = match answer {
         Answer::Put(put) if !put.applied => (&put.current, &put.served),
         Answer::Delete(delete) if !delete.applied => (&delete.current, &delete.served),

@@ -22,7 +22,7 @@ use crate::map_watcher::MapWatcher;
 use crate::net::{AddressMap, MappedNet, Net, RealNet};
 use crate::pipeline::{Pool, Tasks, WhenFull};
 use crate::range::DeleteRange;
-use crate::request::{Batch, Delete, Get, Increment, MultiGet, Operation, Put, Target};
+use crate::request::{Batch, CallContext, Delete, Get, Increment, MultiGet, Operation, Put};
 use crate::scan::{KeyRange, Scan};
 use crate::session::{Consistency, Session, SessionMark};
 use crate::stats::Stats;
@@ -49,7 +49,7 @@ pub struct Client {
 /// A handle to one keyspace. Cheap to clone.
 #[derive(Clone)]
 pub struct Keyspace {
-    target: Target,
+    context: CallContext,
 }
 
 /// Builder of a [`Client`].
@@ -97,7 +97,7 @@ impl Client {
     /// Returns a handle to a keyspace. Its existence is checked on use.
     pub fn keyspace(&self, name: impl Into<String>) -> Keyspace {
         let keyspace = Arc::from(name.into());
-        Keyspace { target: Target { keyspace, ..self.default.target.clone() } }
+        Keyspace { context: CallContext { keyspace, ..self.default.context.clone() } }
     }
 
     /// Returns a handle to the same client with another default read consistency.
@@ -113,30 +113,30 @@ impl Client {
 
     /// Returns the client's counters, summed over all its handles.
     pub fn stats(&self) -> Stats {
-        self.default.target.driver.counters.stats()
+        self.default.context.driver.counters.stats()
     }
 
     /// Returns a mark of everything this client has seen, across handles and keyspaces. Another
     /// client that merges it returns nothing older from session reads.
     pub fn session_mark(&self) -> SessionMark {
-        self.default.target.driver.watcher.session.mark()
+        self.default.context.driver.watcher.session.mark()
     }
 
     /// Merges another client's session mark. Fails with `InvalidArgument` if the mark is damaged.
     pub fn take_in(&self, mark: &SessionMark) -> Result<(), Error> {
-        let taken = self.default.target.driver.watcher.session.merge(mark);
-        taken.map_err(|error| Error::invalid(error.to_string()))
+        let merged = self.default.context.driver.watcher.session.merge(mark);
+        merged.map_err(|error| Error::invalid(error.to_string()))
     }
 
     /// Returns the handle for admin calls.
     pub fn admin(&self) -> Admin {
-        Admin::new(self.default.target.driver.clone())
+        Admin::new(self.default.context.driver.clone())
     }
 
     /// Stops the background tasks and waits for them. Calls in flight and later calls on other
     /// handles fail with [`ErrorKind::Closed`](crate::ErrorKind::Closed).
     pub async fn close(self) {
-        self.default.target.driver.close().await;
+        self.default.context.driver.close().await;
     }
 
     /// See [`Keyspace::get`].
@@ -183,68 +183,68 @@ impl Client {
 impl Keyspace {
     /// Returns the keyspace's name.
     pub fn name(&self) -> &str {
-        &self.target.keyspace
+        &self.context.keyspace
     }
 
     /// Estimates the cluster time, by which TTLs expire, in milliseconds since 1970. May be
     /// slightly behind. `None` until a node has responded.
     pub fn server_time_ms(&self) -> Option<u64> {
-        Some(self.target.driver.watcher.session.cluster_time_ms()).filter(|time_ms| *time_ms > 0)
+        Some(self.context.driver.watcher.session.cluster_time_ms()).filter(|time_ms| *time_ms > 0)
     }
 
     /// Returns a handle to the same keyspace with another default read consistency.
     pub fn with_consistency(&self, consistency: Consistency) -> Keyspace {
-        Keyspace { target: Target { consistency, ..self.target.clone() } }
+        Keyspace { context: CallContext { consistency, ..self.context.clone() } }
     }
 
     /// Returns a handle that sends reads of every consistency level to the nearest replica. See
     /// [`Get::from_any_replica`].
     pub fn from_any_replica(&self) -> Keyspace {
-        Keyspace { target: Target { any_replica: true, ..self.target.clone() } }
+        Keyspace { context: CallContext { any_replica: true, ..self.context.clone() } }
     }
 
     /// Reads one key, linearizably by default. Yields `Option<Entry>`; [`Get::read`] adds details.
     pub fn get(&self, key: impl Into<Bytes>) -> Get {
-        Get::new(self.target.clone(), key.into())
+        Get::new(self.context.clone(), key.into())
     }
 
     /// Reads many keys, batched by shard. Yields `Vec<Option<Entry>>` in request order.
     pub fn multi_get<K: Into<Bytes>>(&self, keys: impl IntoIterator<Item = K>) -> MultiGet {
-        MultiGet::new(self.target.clone(), keys.into_iter().map(Into::into).collect())
+        MultiGet::new(self.context.clone(), keys.into_iter().map(Into::into).collect())
     }
 
     /// Writes one key. Yields [`Written`](crate::Written), or [`Cas`](crate::Cas) if conditional.
     pub fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Put {
-        Put::new(self.target.clone(), key.into(), value.into())
+        Put::new(self.context.clone(), key.into(), value.into())
     }
 
     /// Deletes one key; deleting an absent key succeeds. Yields [`Written`](crate::Written), or
     /// [`Cas`](crate::Cas) if conditional.
     pub fn delete(&self, key: impl Into<Bytes>) -> Delete {
-        Delete::new(self.target.clone(), key.into())
+        Delete::new(self.context.clone(), key.into())
     }
 
     /// Adds to a decimal counter; an absent key counts as 0. Yields [`Counter`](crate::Counter).
     ///
     /// An increment clears the key's TTL. For an expiring counter, use a put with `if_version`.
     pub fn increment(&self, key: impl Into<Bytes>, by: i64) -> Increment {
-        Increment::new(self.target.clone(), key.into(), by)
+        Increment::new(self.context.clone(), key.into(), by)
     }
 
     /// Writes keys of one entity atomically. Yields [`BatchOutcome`](crate::BatchOutcome).
     pub fn batch(&self, operations: impl IntoIterator<Item = Operation>) -> Batch {
-        Batch::new(self.target.clone(), operations)
+        Batch::new(self.context.clone(), operations)
     }
 
     /// Deletes a range: `delete_range("a".."b")`, `delete_range(..).prefix("user/7/").atomic()`.
     /// Yields [`DeletedRange`](crate::DeletedRange).
     pub fn delete_range(&self, range: impl KeyRange) -> DeleteRange {
-        DeleteRange::new(self.target.clone(), range)
+        DeleteRange::new(self.context.clone(), range)
     }
 
     /// Reads a range in key order at one version: `scan("a".."b")`, `scan(..).prefix("user/")`.
     pub fn scan(&self, range: impl KeyRange) -> Scan {
-        Scan::new(self.target.clone(), range)
+        Scan::new(self.context.clone(), range)
     }
 }
 
@@ -343,12 +343,12 @@ impl Builder {
     /// services may start in any order. Must be called within a tokio runtime.
     pub fn connect_lazy(self) -> Result<Client, Error> {
         self.check()?;
-        let mut random = match self.seed {
+        let mut rng = match self.seed {
             Some(seed) => StdRng::seed_from_u64(seed),
             None => rand::make_rng(),
         };
         // On the wire, 0 means no client.
-        let session = Arc::new(Session::new(random.next_u64().max(1)));
+        let session = Arc::new(Session::new(rng.next_u64().max(1)));
         let tasks = Tasks { tracker: TaskTracker::new(), stop: CancellationToken::new() };
         let net = match self.address_map {
             Some(map) => Arc::new(MappedNet { net: self.net, map }),
@@ -357,21 +357,20 @@ impl Builder {
         let dialer = Dialer::new(net, &self.name, self.connect_timeout);
         let pool = Pool::new(dialer, self.in_flight_max, tasks.clone());
         let attempt_timeout = self.settings.attempt_timeout;
-        let watcher =
-            MapWatcher::new(pool, session, self.seeds, attempt_timeout, random.next_u64());
+        let watcher = MapWatcher::new(pool, session, self.seeds, attempt_timeout, rng.next_u64());
         let driver = Arc::new(Driver::new(watcher, self.settings, tasks));
         let keyspace = Arc::from(DEFAULT_KEYSPACE_NAME);
         let consistency = Consistency::default();
         let (timeout, any_replica) = (None, false);
-        let target = Target { driver, keyspace, timeout, consistency, any_replica };
-        Ok(Client { default: Keyspace { target } })
+        let context = CallContext { driver, keyspace, timeout, consistency, any_replica };
+        Ok(Client { default: Keyspace { context } })
     }
 
     /// Creates the client and waits up to the operation timeout for the first shard map.
     pub async fn connect(self) -> Result<Client, Error> {
         let deadline = Instant::now() + self.settings.operation_timeout;
         let client = self.connect_lazy()?;
-        client.default.target.driver.ready(deadline).await?;
+        client.default.context.driver.ready(deadline).await?;
         Ok(client)
     }
 

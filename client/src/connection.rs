@@ -29,10 +29,10 @@ use crate::net::{Net, Stream};
 
 /// Wait before the first probe of an unreachable node. Short, because the node may only have
 /// restarted.
-const PROBE_FIRST: Duration = Duration::from_millis(100);
+const PROBE_DELAY_MIN: Duration = Duration::from_millis(100);
 
 /// Maximum wait between probes, so that a recovered node is noticed soon.
-const PROBE_MAX: Duration = Duration::from_secs(2);
+const PROBE_DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// Idle time before a keepalive ping. With the ping timeout, it bounds how long a watch or scan
 /// hangs on a node that vanished without closing the connection.
@@ -48,15 +48,15 @@ const CONNECTION_WINDOW: u32 = 16 << 20;
 
 /// Receive windows for scans. One scan buffers half of what a node may hold for it, and sixteen
 /// readers can stall before they block the others on the connection.
-const SCAN_WINDOW: u32 = 2 << 20;
-const SCANS_WINDOW: u32 = 32 << 20;
+const SCAN_STREAM_WINDOW: u32 = 2 << 20;
+const SCAN_CONNECTION_WINDOW: u32 = 32 << 20;
 
 /// Largest HTTP/2 response frame (the default is 16 KiB). Each frame costs both sides a system
 /// call, but a large one delays other streams.
-const FRAME: u32 = 64 << 10;
+const FRAME_BYTES: u32 = 64 << 10;
 
 /// Largest frame on the scan connection, where it delays no calls.
-const SCAN_FRAME: u32 = 256 << 10;
+const SCAN_FRAME_BYTES: u32 = 256 << 10;
 
 /// A channel that adds the cluster id to every call.
 type ClusterChannel = InterceptedService<Channel, ClusterHeader>;
@@ -131,8 +131,8 @@ impl Dialer {
         };
         Some(Connection {
             address: address.to_owned(),
-            channel: channel(STREAM_WINDOW, CONNECTION_WINDOW, FRAME),
-            scans: channel(SCAN_WINDOW, SCANS_WINDOW, SCAN_FRAME),
+            channel: channel(STREAM_WINDOW, CONNECTION_WINDOW, FRAME_BYTES),
+            scans: channel(SCAN_STREAM_WINDOW, SCAN_CONNECTION_WINDOW, SCAN_FRAME_BYTES),
             health: Mutex::default(),
             went_down: Notify::new(),
         })
@@ -197,11 +197,12 @@ impl Connection {
             }
             while !self.is_usable() {
                 let failures = self.health.lock().failures.clamp(1, 8);
-                sleep(PROBE_FIRST.saturating_mul(1 << (failures - 1)).min(PROBE_MAX)).await;
-                let answers = self.probe_once().await;
+                sleep(PROBE_DELAY_MIN.saturating_mul(1 << (failures - 1)).min(PROBE_DELAY_MAX))
+                    .await;
+                let is_reachable = self.probe_once().await;
                 let mut health = self.health.lock();
                 // Keep the backoff: a node that answers probes may still fail calls.
-                match answers {
+                match is_reachable {
                     true => health.is_down = false,
                     false if health.is_down => health.failures = health.failures.saturating_add(1),
                     // A call was answered meanwhile.
@@ -214,8 +215,8 @@ impl Connection {
     async fn probe_once(&self) -> bool {
         // The cheapest request: the node accepts it immediately and has no such map to send.
         let request = WatchMapRequest { from_epoch: u64::MAX };
-        let asked = timeout(PING_TIMEOUT, self.cluster().watch_map(request)).await;
-        asked.is_ok_and(|answer| answer.is_ok())
+        let result = timeout(PING_TIMEOUT, self.cluster().watch_map(request)).await;
+        result.is_ok_and(|answer| answer.is_ok())
     }
 
     /// Returns whether the node has sent no response since `since`.
@@ -249,7 +250,7 @@ fn is_connect_error(mut cause: &(dyn Error + 'static)) -> bool {
             return true;
         }
         match cause.source() {
-            Some(deeper) => cause = deeper,
+            Some(source) => cause = source,
             None => return false,
         }
     }

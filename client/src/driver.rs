@@ -16,7 +16,7 @@ use coracle_proto::v1::pipeline_response::Result as Answer;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::DropGuard;
 
-use crate::answer::may_lack_value;
+use crate::answer::value_may_be_missing;
 use crate::error::{Error, ErrorInner, ErrorKind};
 use crate::hedge::HedgePolicy;
 use crate::map_watcher::MapWatcher;
@@ -34,7 +34,7 @@ mod nearest;
 
 /// Time without any response, while one is due, after which a node counts as down. A healthy node
 /// finishes its fastest request well within it.
-pub(crate) const DOWN_AFTER: Duration = Duration::from_millis(500);
+pub(crate) const UNREACHABLE_AFTER: Duration = Duration::from_millis(500);
 
 /// Cap on timeouts. Callers pass `Duration::MAX` for "no timeout", which overflows an `Instant`.
 pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
@@ -108,23 +108,23 @@ impl Driver {
 
     /// Runs a call to completion.
     pub(crate) async fn call(&self, call: Call) -> Result<Answer, Error> {
-        let mut attempts = RetryLoop::new(self, call);
-        attempts.run().await
+        let mut retry_loop = RetryLoop::new(self, call);
+        retry_loop.run().await
     }
 
     /// Waits for a first map.
     pub(crate) async fn ready(&self, until: Instant) -> Result<(), Error> {
         tokio::select! {
             biased;
-            () = self.tasks.stop.cancelled() => Err(closed()),
+            () = self.tasks.stop.cancelled() => Err(closed_error()),
             ready = self.watcher.ready(until) => match ready {
                 true => Ok(()),
-                false => Err(self.no_map()),
+                false => Err(self.no_map_error()),
             }
         }
     }
 
-    fn no_map(&self) -> Error {
+    fn no_map_error(&self) -> Error {
         let seeds = self.watcher.seeds().join(", ");
         let why = self.watcher.last_failure().unwrap_or_else(|| "no answer yet".to_owned());
         let message = format!("no node gave a shard map (seeds: {seeds}; last: {why})");
@@ -164,7 +164,7 @@ impl Driver {
     }
 }
 
-pub(crate) fn closed() -> Error {
+pub(crate) fn closed_error() -> Error {
     Error::unsent(ErrorKind::Closed, "the client has been closed")
 }
 
@@ -182,9 +182,9 @@ struct RetryLoop<'a> {
     backoffs: u32,
     fast_retries: u32,
     /// Rotates through the voters while no leader is known.
-    turn: usize,
+    rotation: usize,
     /// Target of the next attempt, if already chosen.
-    next: Option<NodeId>,
+    next_node: Option<NodeId>,
     /// Node to skip in the next attempt, unless it is the only one or the leader has changed.
     avoid: Option<(NodeId, Leader)>,
     /// Replicas already tried. `Some` while a read should go to the nearest replica.
@@ -192,7 +192,7 @@ struct RetryLoop<'a> {
     /// Whether the call has already refetched the map to find its keyspace.
     map_refetched: bool,
     /// The previous failure. Reported if the call's deadline cuts the last attempt short.
-    previous: Option<AttemptError>,
+    last_error: Option<AttemptError>,
 }
 
 /// A failed attempt.
@@ -207,7 +207,7 @@ struct AttemptError {
 impl<'a> RetryLoop<'a> {
     fn new(driver: &'a Driver, call: Call) -> RetryLoop<'a> {
         let now = Instant::now();
-        driver.budget.earn(now);
+        driver.budget.credit_call(now);
         Counters::add(&driver.counters.calls);
         let is_write = matches!(
             call.operation,
@@ -217,7 +217,7 @@ impl<'a> RetryLoop<'a> {
                 | Operation::DeleteRange(_)
         );
         let timeout = call.timeout.unwrap_or(driver.settings.operation_timeout);
-        let call_is_local = call.any_replica || call.consistency != Consistency::Linearizable;
+        let any_replica = call.any_replica || call.consistency != Consistency::Linearizable;
         RetryLoop {
             deadline: now + timeout.min(TIMEOUT_MAX),
             driver,
@@ -228,12 +228,12 @@ impl<'a> RetryLoop<'a> {
             attempts: 0,
             backoffs: 0,
             fast_retries: 0,
-            turn: (driver.watcher.random() * f64::from(u16::MAX)) as usize,
-            next: None,
+            rotation: (driver.watcher.random() * f64::from(u16::MAX)) as usize,
+            next_node: None,
             avoid: None,
-            tried: (!is_write && call_is_local).then(Vec::new),
+            tried: (!is_write && any_replica).then(Vec::new),
             map_refetched: false,
-            previous: None,
+            last_error: None,
         }
     }
 
@@ -244,7 +244,7 @@ impl<'a> RetryLoop<'a> {
             }
             let route = self.route().await?;
             if Instant::now() >= self.deadline {
-                return Err(match self.previous.take() {
+                return Err(match self.last_error.take() {
                     Some(failed) => self.error(&route, failed),
                     None => self.give_up(ErrorKind::TimedOut, "deadline passed before sending"),
                 });
@@ -263,8 +263,8 @@ impl<'a> RetryLoop<'a> {
             let table = self.driver.watcher.routes.table();
             match table.route(&self.call.keyspace, &self.call.key) {
                 Ok(route) => return Ok(route),
-                Err(NoRoute::Map) => Box::pin(self.driver.ready(self.deadline)).await?,
-                Err(NoRoute::Keyspace) if !self.map_refetched => {
+                Err(NoRoute::NoMap) => Box::pin(self.driver.ready(self.deadline)).await?,
+                Err(NoRoute::UnknownKeyspace) if !self.map_refetched => {
                     self.map_refetched = true;
                     let (watcher, keyspace) = (&self.driver.watcher, &self.call.keyspace);
                     if !Box::pin(watcher.look_up_keyspace(keyspace, self.deadline)).await {
@@ -273,14 +273,14 @@ impl<'a> RetryLoop<'a> {
                         return Err(self.give_up(ErrorKind::Unavailable, message));
                     }
                 }
-                Err(NoRoute::NewerKeyspace) => {
+                Err(NoRoute::UnsupportedKeyspace) => {
                     let message = format!(
                         "keyspace {:?} is of a kind unknown to this client: update the client",
                         self.call.keyspace
                     );
                     return Err(self.give_up(ErrorKind::Unsupported, message));
                 }
-                Err(NoRoute::Keyspace) => {
+                Err(NoRoute::UnknownKeyspace) => {
                     let message = format!("no keyspace {:?}", self.call.keyspace);
                     return Err(self.give_up(ErrorKind::NotFound, message));
                 }
@@ -293,7 +293,7 @@ impl<'a> RetryLoop<'a> {
         if self.tried.is_some() {
             // Boxed, or it would double the future of every linearizable call.
             match Box::pin(self.attempt_nearest(route)).await {
-                Some(ended) => return ended,
+                Some(result) => return result,
                 // No replica is left to try: fall back to the leader.
                 None => self.tried = None,
             }
@@ -304,7 +304,8 @@ impl<'a> RetryLoop<'a> {
         let avoid = avoid.map(|(node, _)| node);
         let usable =
             |node| table.address(node).is_some_and(|address| watcher.pool.is_usable(address));
-        let node = self.next.take().or_else(|| route.choose(self.turn, avoid, usable));
+        let node =
+            self.next_node.take().or_else(|| route.choose_node(self.rotation, avoid, usable));
         let pipeline =
             node.and_then(|node| table.address(node)).and_then(|address| watcher.pool.get(address));
         let (Some(node), Some(pipeline)) = (node, pipeline) else {
@@ -323,29 +324,34 @@ impl<'a> RetryLoop<'a> {
         self.attempts = self.attempts.saturating_add(1);
         let is_get = matches!(self.call.operation, Operation::Get(_));
         let started = Instant::now();
-        let leads = route.leader.node == Some(node);
-        let ended = match self
-            .acquire_slot(self.quorum_of(route.shard), leads.then_some(route), node, &pipeline)
+        let is_leader = route.leader.node == Some(node);
+        let result = match self
+            .acquire_slot(
+                self.quorum_shard(route.shard),
+                is_leader.then_some(route),
+                node,
+                &pipeline,
+            )
             .await
         {
-            Ok((slot, newer)) => {
-                let route = newer.as_ref().unwrap_or(route);
+            Ok((slot, newer_route)) => {
+                let route = newer_route.as_ref().unwrap_or(route);
                 // Allocate the request id only now: a queued write would hold back the client
                 // watermark.
-                let operation = self.operation(route);
+                let operation = self.build_operation(route);
                 self.exchange(Some(route), node, &pipeline, slot, operation).await
             }
             Err(failed) => Err(failed),
         };
-        if is_get && ended.is_ok() {
+        if is_get && result.is_ok() {
             self.driver.selector.record(node, started.elapsed(), Instant::now());
         }
-        match ended {
+        match result {
             Ok(Answer::Error(error)) => {
                 let fault = Fault::from_pipeline(&error);
                 Err(self.classify(route, node, fault))
             }
-            Ok(answer) if may_lack_value(&answer) => {
+            Ok(answer) if value_may_be_missing(&answer) => {
                 let message = "the compared value is no longer retained";
                 Err(self.classify(route, node, Fault::new(Reason::VersionGone, message)))
             }
@@ -361,13 +367,13 @@ impl<'a> RetryLoop<'a> {
     }
 
     /// Returns the shard if the call needs its quorum.
-    fn quorum_of(&self, shard: ShardId) -> Option<ShardId> {
-        let needs = self.is_write || self.call.consistency == Consistency::Linearizable;
-        needs.then_some(shard)
+    fn quorum_shard(&self, shard: ShardId) -> Option<ShardId> {
+        let needs_quorum = self.is_write || self.call.consistency == Consistency::Linearizable;
+        needs_quorum.then_some(shard)
     }
 
     /// Builds this attempt's operation, with its route and, for a write, the request id.
-    fn operation(&mut self, route: &Route) -> Operation {
+    fn build_operation(&mut self, route: &Route) -> Operation {
         if self.driver.settings.fresh_request_ids {
             self.write = None;
         }
@@ -383,11 +389,11 @@ impl<'a> RetryLoop<'a> {
                 lowest_unanswered: write.lowest_unanswered(),
             }
         });
-        let named = Some(v1::Route { shard: route.shard.0, shard_epoch: route.epoch });
+        let wire_route = Some(v1::Route { shard: route.shard.0, shard_epoch: route.epoch });
         let mut operation = self.call.operation.clone();
         match &mut operation {
             Operation::Get(get) => {
-                get.route = named;
+                get.route = wire_route;
                 get.read = get.read.take().or_else(|| self.read_options(Some(route)));
             }
             // Batch gets carry no route. Nor do the node-to-node operations below.
@@ -395,10 +401,12 @@ impl<'a> RetryLoop<'a> {
                 get.read = get.read.take().or_else(|| self.read_options(None));
             }
             Operation::Scan(_) | Operation::FixVersion(_) | Operation::PinVersion(_) => {}
-            Operation::Put(put) => (put.route, put.request_id) = (named, id),
-            Operation::Delete(delete) => (delete.route, delete.request_id) = (named, id),
-            Operation::Write(write) => (write.route, write.request_id) = (named, id),
-            Operation::DeleteRange(delete) => (delete.only_shard, delete.request_id) = (named, id),
+            Operation::Put(put) => (put.route, put.request_id) = (wire_route, id),
+            Operation::Delete(delete) => (delete.route, delete.request_id) = (wire_route, id),
+            Operation::Write(write) => (write.route, write.request_id) = (wire_route, id),
+            Operation::DeleteRange(delete) => {
+                (delete.only_shard, delete.request_id) = (wire_route, id)
+            }
         }
         operation
     }
@@ -449,64 +457,64 @@ impl<'a> RetryLoop<'a> {
         };
         let Some(served) = served else { return };
         self.driver.watcher.session.observe(served, version);
-        self.driver.watcher.session.saw_server_time(served.server_time_ms);
+        self.driver.watcher.session.observe_server_time(served.server_time_ms);
         let (shard, node) = (ShardId(served.shard), NodeId(served.node));
         if served.leader {
-            self.driver.watcher.routes.saw_leader(shard, node, served.term, true);
+            self.driver.watcher.routes.observe_leader(shard, node, served.term, true);
         } else {
             // Forget the node as leader, if it was cached as such.
-            self.driver.watcher.routes.saw_follower(shard, node);
+            self.driver.watcher.routes.observe_follower(shard, node);
         }
     }
 
     /// Updates routes and session from a node's error, and classifies the error.
-    fn classify(&self, route: &Route, asked: NodeId, fault: Fault) -> AttemptError {
+    fn classify(&self, route: &Route, responder: NodeId, fault: Fault) -> AttemptError {
         let watcher = &self.driver.watcher;
         if let Some(time) = fault.number(metadata::SERVER_TIME_MS) {
-            watcher.session.saw_server_time(time);
+            watcher.session.observe_server_time(time);
         }
         let shard = fault.number(metadata::SHARD).map_or(route.shard, ShardId);
         if let Some(index) = fault.number(metadata::INDEX) {
             let shard_epoch = fault.number(metadata::EPOCH).unwrap_or(0);
-            let at = v1::Served { shard: shard.0, shard_epoch, index, ..Default::default() };
-            watcher.session.observe(&at, 0);
+            let served = v1::Served { shard: shard.0, shard_epoch, index, ..Default::default() };
+            watcher.session.observe(&served, 0);
         }
         let leader = fault.number(metadata::LEADER_NODE).filter(|node| *node != 0).map(NodeId);
         match (fault.reason, fault.number(metadata::EPOCH)) {
-            (Reason::NotLeader, _) => watcher.routes.saw_follower(shard, asked),
-            (Reason::StaleRoute, Some(epoch)) => watcher.routes.saw_epoch(shard, epoch),
+            (Reason::NotLeader, _) => watcher.routes.observe_follower(shard, responder),
+            (Reason::StaleRoute, Some(epoch)) => watcher.routes.observe_epoch(shard, epoch),
             _ => {}
         }
         if let Some(leader) = leader {
             if let Some(address) = fault.text(metadata::LEADER_ADDR) {
-                watcher.routes.saw_address(leader, address);
+                watcher.routes.observe_address(leader, address);
             }
             if let Some(term) = fault.number(metadata::LEADER_TERM) {
-                watcher.routes.saw_leader(shard, leader, term, false);
+                watcher.routes.observe_leader(shard, leader, term, false);
             }
         }
         let table = watcher.routes.table();
-        let can_be_asked = |node: &NodeId| {
+        let is_candidate = |node: &NodeId| {
             let address = table.address(*node);
-            *node != asked && address.is_some_and(|address| watcher.pool.is_usable(address))
+            *node != responder && address.is_some_and(|address| watcher.pool.is_usable(address))
         };
-        let leader = leader.filter(can_be_asked);
+        let leader = leader.filter(is_candidate);
         let failure = match fault.reason {
             // For a write, this reason has no other meaning.
-            Reason::VersionGone if self.is_write => Failure::ConditionFailed,
+            Reason::VersionGone if self.is_write => Failure::ComparedValueGone,
             reason => self.driver.failure_of(reason, &self.call.keyspace, leader),
         };
-        AttemptError { failure, fault, node: Some(asked), cut_short: false }
+        AttemptError { failure, fault, node: Some(responder), cut_short: false }
     }
 
     /// Decides how to retry a failed attempt, waits if needed, and prepares the retry.
     async fn handle_failure(&mut self, route: &Route, failed: AttemptError) -> Result<(), Error> {
-        // A passed retry window rejects this attempt. Only earlier attempts remain in doubt.
-        let refused = failed.failure == Failure::WindowPassed;
-        if self.is_write && !refused && failed.fault.outcome == Outcome::Unknown {
+        // An expired request id rejects this attempt. Only earlier attempts remain in doubt.
+        let id_expired = failed.failure == Failure::RetryWindowPassed;
+        if self.is_write && !id_expired && failed.fault.outcome == Outcome::Unknown {
             self.unresolved = true;
         }
-        if failed.failure == Failure::ConditionFailed {
+        if failed.failure == Failure::ComparedValueGone {
             // The condition was evaluated once for all attempts with this id.
             self.unresolved = false;
         }
@@ -517,7 +525,7 @@ impl<'a> RetryLoop<'a> {
             backoffs: self.backoffs,
             fast_retries: self.fast_retries,
             unresolved: self.unresolved,
-            budget: self.driver.budget.has_token(now),
+            has_token: self.driver.budget.has_token(now),
             retry_after: (retry_after_ms > 0).then(|| Duration::from_millis(retry_after_ms)),
             remaining: self.deadline.saturating_duration_since(now),
             jitter: self.driver.watcher.random(),
@@ -531,30 +539,31 @@ impl<'a> RetryLoop<'a> {
             "attempt failed"
         );
         if step.decision == Decision::Stop {
-            let previous = match failed.cut_short {
-                true => self.previous.take().unwrap_or(failed),
+            let last_error = match failed.cut_short {
+                true => self.last_error.take().unwrap_or(failed),
                 false => failed,
             };
-            return Err(self.error(route, previous));
+            return Err(self.error(route, last_error));
         }
-        if step.paid {
+        if step.costs_token {
             self.driver.budget.spend(now);
         }
-        self.pause(route, &failed, step).await;
-        self.prepare(route, &failed, step.decision).await;
-        self.previous = Some(failed);
+        self.back_off(route, &failed, step).await;
+        self.prepare_retry(route, &failed, step.decision).await;
+        self.last_error = Some(failed);
         Ok(())
     }
 
     /// Backs off. A call that found no leader wakes early when one becomes known.
-    async fn pause(&mut self, route: &Route, failed: &AttemptError, step: RetryStep) {
+    async fn back_off(&mut self, route: &Route, failed: &AttemptError, step: RetryStep) {
         if step.wait.is_zero() {
             self.fast_retries = self.fast_retries.saturating_add(1);
             return;
         }
         self.fast_retries = 0;
         self.backoffs = self.backoffs.saturating_add(1);
-        let leader_known = self.driver.watcher.routes.leader_after(route.shard, route.leader, None);
+        let leader_known =
+            self.driver.watcher.routes.wait_for_new_leader(route.shard, route.leader, None);
         match failed.failure {
             Failure::Unavailable | Failure::NotLeader { .. } => tokio::select! {
                 biased;
@@ -565,23 +574,23 @@ impl<'a> RetryLoop<'a> {
         }
     }
 
-    async fn prepare(&mut self, route: &Route, failed: &AttemptError, decision: Decision) {
+    async fn prepare_retry(&mut self, route: &Route, failed: &AttemptError, decision: Decision) {
         self.avoid = None;
         match decision {
             // An overloaded follower must not hold a call that the leader can serve.
-            Decision::SameNode if route.leader.node.is_some() => {}
-            Decision::SameNode => self.next = failed.node,
+            Decision::KnownLeader if route.leader.node.is_some() => {}
+            Decision::KnownLeader => self.next_node = failed.node,
             Decision::OtherReplica => {
                 self.avoid = failed.node.map(|node| (node, route.leader));
-                self.turn = self.turn.wrapping_add(1);
+                self.rotation = self.rotation.wrapping_add(1);
             }
-            Decision::Redirect(node) => self.next = Some(node),
+            Decision::Redirect(node) => self.next_node = Some(node),
             Decision::RefreshRoute => {
                 let watcher = &self.driver.watcher;
                 let table = watcher.routes.table();
                 let preferred = failed.node.and_then(|node| table.address(node));
                 let until = self.deadline;
-                watcher.refresh(table.maps(), preferred, until).await;
+                watcher.refresh(table.maps_received(), preferred, until).await;
             }
             Decision::FreshRequestId => {
                 assert!(!self.unresolved, "an unresolved write keeps its request id");

@@ -71,8 +71,8 @@ pub(crate) struct ErrorInner {
 }
 
 impl Error {
-    pub(crate) fn new(report: ErrorInner) -> Error {
-        Error(Arc::new(report))
+    pub(crate) fn new(inner: ErrorInner) -> Error {
+        Error(Arc::new(inner))
     }
 
     /// Creates the error of a call that was never sent.
@@ -95,7 +95,7 @@ impl Error {
     }
 
     /// Creates an error from the last attempt's fault alone.
-    pub(crate) fn of_fault(fault: Fault, attempts: u32, is_write: bool) -> Error {
+    pub(crate) fn from_fault(fault: Fault, attempts: u32, is_write: bool) -> Error {
         Error::new(ErrorInner {
             kind: ErrorKind::of(fault.reason),
             outcome: if is_write { fault.outcome } else { Outcome::NotApplied },
@@ -112,7 +112,7 @@ impl Error {
     /// Creates the error for a response of the wrong type.
     pub(crate) fn wrong_response(is_write: bool) -> Error {
         let fault = Fault::new(Reason::Internal, "the response does not match the request");
-        Error::of_fault(fault, 1, is_write)
+        Error::from_fault(fault, 1, is_write)
     }
 
     /// Returns the error's category.
@@ -128,11 +128,11 @@ impl Error {
     /// Returns whether repeating the call is safe and may succeed. False for a write that may have
     /// been applied, because a new call is a new logical write.
     pub fn is_retryable(&self) -> bool {
-        let passes = matches!(
+        let is_transient = matches!(
             self.0.kind,
             ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::TimedOut
         );
-        passes && self.0.outcome == Outcome::NotApplied
+        is_transient && self.0.outcome == Outcome::NotApplied
     }
 
     /// Returns the delay that the server requested before a retry.
@@ -225,28 +225,28 @@ impl From<KeyspaceNameError> for Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let report = &self.0;
-        out.write_str(&report.message)?;
+        let inner = &self.0;
+        out.write_str(&inner.message)?;
         if let Some(reason) = self.reason() {
             write!(out, " ({reason})")?;
         }
-        if report.is_write {
-            match report.outcome {
+        if inner.is_write {
+            match inner.outcome {
                 Outcome::NotApplied => out.write_str("; the write was not applied")?,
                 Outcome::Applied => out.write_str("; the write was applied")?,
                 Outcome::Unknown => out.write_str("; the write may have been applied")?,
             }
         }
-        if let Some(shard) = report.shard {
+        if let Some(shard) = inner.shard {
             write!(out, ", shard {shard}")?;
         }
-        if let Some(node) = report.node {
+        if let Some(node) = inner.node {
             write!(out, ", node {node}")?;
         }
-        if report.attempts > 1 {
-            write!(out, ", {} attempts", report.attempts)?;
+        if inner.attempts > 1 {
+            write!(out, ", {} attempts", inner.attempts)?;
         }
-        if let Some(id) = report.request_id {
+        if let Some(id) = inner.request_id {
             write!(out, ", request {id}")?;
         }
         Ok(())
@@ -255,16 +255,16 @@ impl fmt::Display for Error {
 
 impl fmt::Debug for Error {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let report = &self.0;
+        let inner = &self.0;
         out.debug_struct("Error")
-            .field("kind", &report.kind)
-            .field("outcome", &report.outcome)
-            .field("message", &report.message)
+            .field("kind", &inner.kind)
+            .field("outcome", &inner.outcome)
+            .field("message", &inner.message)
             .field("reason", &self.reason())
-            .field("shard", &report.shard)
-            .field("node", &report.node)
-            .field("attempts", &report.attempts)
-            .field("request_id", &report.request_id)
+            .field("shard", &inner.shard)
+            .field("node", &inner.node)
+            .field("attempts", &inner.attempts)
+            .field("request_id", &inner.request_id)
             .finish()
     }
 }

@@ -27,10 +27,10 @@ const BUCKETS: usize = 216;
 const CREDIT_PER_READ: u32 = 2;
 
 /// Credit that a hedge costs.
-const COST: u32 = 100;
+const HEDGE_COST: u32 = 100;
 
 /// Maximum credit. A cluster that suddenly slows down gets a burst of five hedges at most.
-const CREDIT_MAX: u32 = 5 * COST;
+const CREDIT_MAX: u32 = 5 * HEDGE_COST;
 
 /// Hedging state of one client for one kind of read.
 #[derive(Debug, Default)]
@@ -46,7 +46,7 @@ struct HedgeState {
 
 impl HedgePolicy {
     /// Credits a new read and returns its hedge delay, or `None` if it must not be hedged.
-    pub(crate) fn begin(&self) -> Option<Duration> {
+    pub(crate) fn start_read(&self) -> Option<Duration> {
         let mut state = self.state.lock();
         state.credit = (state.credit + CREDIT_PER_READ).min(CREDIT_MAX);
         state.latencies.quantile(QUANTILE).map(|delay| delay.max(DELAY_MIN))
@@ -55,14 +55,14 @@ impl HedgePolicy {
     /// Spends the credit for one hedge, if available.
     pub(crate) fn try_spend(&self) -> bool {
         let mut state = self.state.lock();
-        let left = state.credit.checked_sub(COST);
-        state.credit = left.unwrap_or(state.credit);
-        left.is_some()
+        let remaining = state.credit.checked_sub(HEDGE_COST);
+        state.credit = remaining.unwrap_or(state.credit);
+        remaining.is_some()
     }
 
     /// Records a read's latency, or a lower bound if the read was abandoned.
-    pub(crate) fn record(&self, took: Duration) {
-        self.state.lock().latencies.add(took);
+    pub(crate) fn record(&self, latency: Duration) {
+        self.state.lock().latencies.add(latency);
     }
 }
 
@@ -80,28 +80,28 @@ impl Default for Latencies {
 }
 
 impl Latencies {
-    fn add(&mut self, took: Duration) {
+    fn add(&mut self, latency: Duration) {
         if self.total >= SAMPLES_MAX {
             self.buckets.iter_mut().for_each(|count| *count /= 2.0);
             self.total /= 2.0;
         }
-        let micros = (took.as_nanos() as f64 / 1_000.0).max(1.0);
+        let micros = (latency.as_nanos() as f64 / 1_000.0).max(1.0);
         let bucket = (micros.log2() * BUCKETS_PER_DOUBLING) as usize;
         self.buckets[bucket.min(BUCKETS - 1)] += 1.0;
         self.total += 1.0;
     }
 
     /// Returns the upper bound of the bucket that holds the quantile.
-    fn quantile(&self, share: f64) -> Option<Duration> {
+    fn quantile(&self, quantile: f64) -> Option<Duration> {
         if self.total < SAMPLES_MIN {
             return None;
         }
-        let mut below = 0.0;
-        let within = |count: &f64| {
-            below += count;
-            below >= self.total * share
+        let mut cumulative = 0.0;
+        let reaches_quantile = |count: &f64| {
+            cumulative += count;
+            cumulative >= self.total * quantile
         };
-        let bucket = self.buckets.iter().position(within).unwrap_or(BUCKETS - 1);
+        let bucket = self.buckets.iter().position(reaches_quantile).unwrap_or(BUCKETS - 1);
         let micros = ((bucket + 1) as f64 / BUCKETS_PER_DOUBLING).exp2();
         Some(Duration::from_secs_f64(micros / 1e6))
     }
@@ -120,13 +120,13 @@ mod tests {
         for n in 1..=900 {
             latencies.add(n * MS);
         }
-        let found = latencies.quantile(QUANTILE).expect("enough samples");
-        assert!((855 * MS..940 * MS).contains(&found), "{found:?}");
+        let p95 = latencies.quantile(QUANTILE).expect("enough samples");
+        assert!((855 * MS..940 * MS).contains(&p95), "{p95:?}");
         for _ in 0..10_000 {
             latencies.add(2 * MS);
         }
-        let found = latencies.quantile(QUANTILE).expect("enough samples");
-        assert!((2 * MS..3 * MS).contains(&found), "{found:?}");
+        let p95 = latencies.quantile(QUANTILE).expect("enough samples");
+        assert!((2 * MS..3 * MS).contains(&p95), "{p95:?}");
         latencies.add(Duration::ZERO);
         latencies.add(Duration::MAX);
     }
@@ -134,14 +134,14 @@ mod tests {
     #[test]
     fn at_most_two_of_a_hundred_reads_are_hedged() {
         let hedging = HedgePolicy::default();
-        let mut paid = 0u32;
+        let mut hedges = 0u32;
         for _ in 0..10_000 {
-            hedging.begin();
-            paid += u32::from(hedging.try_spend());
+            hedging.start_read();
+            hedges += u32::from(hedging.try_spend());
         }
-        assert_eq!(paid, 200);
+        assert_eq!(hedges, 200);
         for _ in 0..10_000 {
-            hedging.begin();
+            hedging.start_read();
         }
         let burst = (0..100).filter(|_| hedging.try_spend()).count();
         assert_eq!(burst, 5, "credit is capped");
@@ -150,10 +150,10 @@ mod tests {
     #[test]
     fn hedge_delay_has_a_minimum() {
         let hedging = HedgePolicy::default();
-        assert_eq!(hedging.begin(), None);
+        assert_eq!(hedging.start_read(), None);
         for _ in 0..100 {
             hedging.record(Duration::from_micros(90));
         }
-        assert_eq!(hedging.begin(), Some(DELAY_MIN));
+        assert_eq!(hedging.start_read(), Some(DELAY_MIN));
     }
 }

@@ -34,9 +34,9 @@ pub(crate) struct MapWatcher {
     attempt_timeout: Duration,
     random: Mutex<StdRng>,
     /// Serializes refreshes, so that waiters reuse the map just fetched.
-    refreshing: tokio::sync::Mutex<()>,
+    refresh_lock: tokio::sync::Mutex<()>,
     /// Serializes keyspace lookups, so that concurrent callers share one.
-    looking_up: tokio::sync::Mutex<()>,
+    lookup_lock: tokio::sync::Mutex<()>,
     /// Keyspace lookups that fetched maps without finding their keyspace.
     lookup_misses: AtomicU64,
     /// The last watch error, reported if the client reaches no node.
@@ -58,8 +58,8 @@ impl MapWatcher {
             seeds,
             attempt_timeout,
             random: Mutex::new(StdRng::seed_from_u64(seed)),
-            refreshing: tokio::sync::Mutex::new(()),
-            looking_up: tokio::sync::Mutex::new(()),
+            refresh_lock: tokio::sync::Mutex::new(()),
+            lookup_lock: tokio::sync::Mutex::new(()),
             lookup_misses: AtomicU64::new(0),
             last_failure: Mutex::default(),
         }
@@ -74,15 +74,15 @@ impl MapWatcher {
     /// seeds that are missing from the map or have left the cluster come last.
     pub(crate) fn candidates(&self) -> Vec<String> {
         let table = self.routes.table();
-        let known = table.addresses();
-        let seeds = self.seeds.iter().filter(|seed| !known.contains(seed)).cloned().collect();
-        let from_random = |mut addresses: Vec<String>| {
+        let in_map = table.addresses();
+        let seeds = self.seeds.iter().filter(|seed| !in_map.contains(seed)).cloned().collect();
+        let rotate_randomly = |mut addresses: Vec<String>| {
             let start = (self.random() * addresses.len() as f64) as usize;
             addresses.rotate_left(start);
             addresses
         };
-        let mut candidates = from_random(known);
-        candidates.extend(from_random(seeds));
+        let mut candidates = rotate_randomly(in_map);
+        candidates.extend(rotate_randomly(seeds));
         candidates.sort_by_key(|address| !self.is_healthy(&table, address));
         candidates
     }
@@ -174,13 +174,13 @@ impl MapWatcher {
         }
     }
 
-    /// Fetches a map, unless more than `seen` maps have arrived by now. Asks `preferred` first: the
+    /// Fetches a map, unless more than `maps_seen` maps have arrived by now. Asks `preferred` first: the
     /// node that reported the stale route has a newer one.
-    pub(crate) async fn refresh(&self, seen: u64, preferred: Option<&str>, until: Instant) {
-        let Ok(_guard) = timeout_at(until, self.refreshing.lock()).await else {
+    pub(crate) async fn refresh(&self, maps_seen: u64, preferred: Option<&str>, until: Instant) {
+        let Ok(_guard) = timeout_at(until, self.refresh_lock.lock()).await else {
             return;
         };
-        if self.routes.table().maps() > seen {
+        if self.routes.table().maps_received() > maps_seen {
             return;
         }
         let preferred = preferred.map(str::to_owned);
@@ -198,7 +198,7 @@ impl MapWatcher {
     pub(crate) async fn look_up_keyspace(&self, name: &str, until: Instant) -> bool {
         let is_known = || self.routes.table().has_keyspace(name);
         let misses = self.lookup_misses.load(Ordering::Relaxed);
-        let Ok(_guard) = timeout_at(until, self.looking_up.lock()).await else {
+        let Ok(_guard) = timeout_at(until, self.lookup_lock.lock()).await else {
             return is_known();
         };
         // The first miss may have begun before this call; the second cannot have.
@@ -259,7 +259,7 @@ impl MapWatcher {
     }
 
     fn install(&self, map: ShardMap) -> Result<(), Status> {
-        self.session.saw_server_time(map.server_time_ms);
+        self.session.observe_server_time(map.server_time_ms);
         self.routes.install(&map)?;
         let table = self.routes.table();
         if let Some(cluster_id) = table.cluster_id() {

@@ -77,7 +77,7 @@ pub(crate) struct MappedNet {
 impl Net for MappedNet {
     fn connect(&self, address: &str) -> Connecting {
         match self.map.dial_instead(address) {
-            Some(instead) => self.net.connect(&instead),
+            Some(mapped) => self.net.connect(&mapped),
             None => self.net.connect(address),
         }
     }

@@ -1,5 +1,5 @@
-//! Limits the operations in flight to one node: by the adaptive limit (see `limit`) in total, and
-//! to two for each unresponsive shard whose quorum they need.
+//! Limits the operations in flight to one node: in total (see `adaptive_limit`), and to two for
+//! each unresponsive shard whose quorum they need.
 //!
 //! A shard without a quorum answers no writes or linearizable reads, and each such call holds its
 //! slot until it times out. These calls would soon starve the node's healthy shards. So a shard
@@ -14,12 +14,12 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-use crate::adaptive_limit::{AdaptiveLimit, LATE, Permit};
+use crate::adaptive_limit::{AdaptiveLimit, LATE_AFTER, Permit};
 use crate::topology::ShardId;
 
 /// Concurrent probes of an unresponsive shard. With only one, a single slow call would block all
 /// others.
-const PROBES: usize = 2;
+const PROBES_MAX: usize = 2;
 
 /// Maximum tracked shards, far more than a node leads. Beyond it the oldest shard is evicted, as
 /// the most likely to be gone; at worst it must be detected as unresponsive again.
@@ -28,21 +28,21 @@ const SHARDS_MAX: usize = 4_096;
 /// The in-flight slots of one node.
 pub(crate) struct NodeLimiter {
     limit: Arc<AdaptiveLimit>,
-    served: Mutex<Served>,
+    activity: Mutex<NodeActivity>,
 }
 
 /// Times of the last successful responses.
 #[derive(Default)]
-struct Served {
+struct NodeActivity {
     /// The last success on any shard.
-    last: Option<Instant>,
+    last_success: Option<Instant>,
     shards: BTreeMap<ShardId, ShardActivity>,
 }
 
 #[derive(Default)]
 struct ShardActivity {
-    served: Option<Instant>,
-    silence: Option<Unresponsive>,
+    last_success: Option<Instant>,
+    unresponsive: Option<Unresponsive>,
 }
 
 /// State of an unresponsive shard. Dropping it releases all waiters.
@@ -75,7 +75,7 @@ pub(crate) enum SlotOutcome {
 
 impl NodeLimiter {
     pub(crate) fn new(size_max: usize) -> NodeLimiter {
-        NodeLimiter { limit: AdaptiveLimit::new(size_max), served: Mutex::default() }
+        NodeLimiter { limit: AdaptiveLimit::new(size_max), activity: Mutex::default() }
     }
 
     /// Acquires a slot in FIFO order. `shard` is the shard whose quorum the operation needs.
@@ -120,56 +120,65 @@ impl NodeLimiter {
 
     /// Returns the probe semaphore of a shard while it is unresponsive.
     fn probes(&self, shard: Option<ShardId>) -> Option<Arc<Semaphore>> {
-        let mut served = self.served.lock();
-        let silence = &mut served.shards.get_mut(&shard?)?.silence;
-        if silence.as_ref()?.until <= Instant::now() {
-            *silence = None;
+        let mut activity = self.activity.lock();
+        let unresponsive = &mut activity.shards.get_mut(&shard?)?.unresponsive;
+        if unresponsive.as_ref()?.until <= Instant::now() {
+            *unresponsive = None;
         }
-        silence.as_ref().map(|silence| silence.probes.clone())
+        unresponsive.as_ref().map(|unresponsive| unresponsive.probes.clone())
     }
 
-    /// Records the end of the operation in this slot, which was sent at `sent`.
-    pub(crate) fn record(&self, slot: &Slot, sent: Instant, now: Instant, ended: SlotOutcome) {
-        let only_its_shard = {
-            let mut served = self.served.lock();
+    /// Records the end of the operation in this slot, which was sent at `sent_at`.
+    pub(crate) fn record(&self, slot: &Slot, sent_at: Instant, now: Instant, outcome: SlotOutcome) {
+        let is_shard_failure = {
+            let mut activity = self.activity.lock();
             let is_unresponsive =
-                slot.shard.is_some_and(|shard| served.ended(shard, sent, now, ended));
-            if ended == SlotOutcome::Served {
-                served.last = Some(now);
+                slot.shard.is_some_and(|shard| activity.record(shard, sent_at, now, outcome));
+            if outcome == SlotOutcome::Served {
+                activity.last_success = Some(now);
             }
-            is_unresponsive && served.last.is_some_and(|last| last > sent)
+            is_unresponsive && activity.last_success.is_some_and(|last| last > sent_at)
         };
         // An unresponsive shard must not lower the limit of a node that serves other shards.
-        if !only_its_shard {
-            self.limit.record(sent, now, ended != SlotOutcome::NoResponse);
+        if !is_shard_failure {
+            self.limit.record(sent_at, now, outcome != SlotOutcome::NoResponse);
         }
     }
 }
 
-impl Served {
+impl NodeActivity {
     /// Records the end of an operation. Returns whether the shard is unresponsive.
-    fn ended(&mut self, shard: ShardId, sent: Instant, now: Instant, ended: SlotOutcome) -> bool {
+    fn record(
+        &mut self,
+        shard: ShardId,
+        sent_at: Instant,
+        now: Instant,
+        outcome: SlotOutcome,
+    ) -> bool {
         if self.shards.len() == SHARDS_MAX && !self.shards.contains_key(&shard) {
             self.shards.pop_first();
         }
-        let took = now.saturating_duration_since(sent);
+        let latency = now.saturating_duration_since(sent_at);
         let shard = self.shards.entry(shard).or_default();
-        match ended {
+        match outcome {
             SlotOutcome::Served => {
-                shard.served = Some(now);
-                shard.silence = None;
+                shard.last_success = Some(now);
+                shard.unresponsive = None;
             }
             SlotOutcome::Refused | SlotOutcome::NoResponse => {
-                if took >= LATE && shard.served.is_none_or(|served| served <= sent) {
+                if latency >= LATE_AFTER
+                    && shard.last_success.is_none_or(|success| success <= sent_at)
+                {
                     // Twice the time that the next probe may take.
-                    let until = now + took * 2;
-                    let new = || Unresponsive { probes: Arc::new(Semaphore::new(PROBES)), until };
-                    let silence = shard.silence.get_or_insert_with(new);
-                    silence.until = silence.until.max(until);
+                    let until = now + latency * 2;
+                    let new =
+                        || Unresponsive { probes: Arc::new(Semaphore::new(PROBES_MAX)), until };
+                    let unresponsive = shard.unresponsive.get_or_insert_with(new);
+                    unresponsive.until = unresponsive.until.max(until);
                 }
             }
         }
-        shard.silence.is_some()
+        shard.unresponsive.is_some()
     }
 }
 
@@ -187,41 +196,41 @@ mod tests {
 
     use super::*;
 
-    const SILENT: Option<ShardId> = Some(ShardId(1));
+    const SHARD: Option<ShardId> = Some(ShardId(1));
 
     /// Runs an operation that ends late.
-    async fn end_late(limiter: &NodeLimiter, ended: SlotOutcome) {
-        let (sent, taken) = (Instant::now(), limiter.acquire(SILENT).await);
-        advance(LATE).await;
-        limiter.record(&taken, sent, Instant::now(), ended);
+    async fn end_late(limiter: &NodeLimiter, outcome: SlotOutcome) {
+        let (sent_at, slot) = (Instant::now(), limiter.acquire(SHARD).await);
+        advance(LATE_AFTER).await;
+        limiter.record(&slot, sent_at, Instant::now(), outcome);
     }
 
     #[tokio::test(start_paused = true)]
     async fn unresponsive_shard_is_limited_to_two_probes() {
         let limiter = NodeLimiter::new(8);
         end_late(&limiter, SlotOutcome::NoResponse).await;
-        let probes: Vec<_> = std::iter::from_fn(|| limiter.try_acquire(SILENT)).collect();
-        assert_eq!(probes.len(), PROBES);
+        let probes: Vec<_> = std::iter::from_fn(|| limiter.try_acquire(SHARD)).collect();
+        assert_eq!(probes.len(), PROBES_MAX);
         assert!(!limiter.is_full());
         assert!(limiter.try_acquire(None).is_some(), "reads without a quorum continue");
         assert!(limiter.try_acquire(Some(ShardId(2))).is_some());
-        advance(LATE * 2).await;
-        assert!(limiter.try_acquire(SILENT).is_some(), "the restriction expires");
+        advance(LATE_AFTER * 2).await;
+        assert!(limiter.try_acquire(SHARD).is_some(), "the restriction expires");
     }
 
     #[tokio::test(start_paused = true)]
     async fn concurrent_success_keeps_the_shard_responsive() {
         let limiter = NodeLimiter::new(8);
-        let (sent, slow) = (Instant::now(), limiter.acquire(SILENT).await);
+        let (sent_at, slow) = (Instant::now(), limiter.acquire(SHARD).await);
         advance(Duration::from_millis(1)).await;
         limiter.record(
-            &limiter.acquire(SILENT).await,
+            &limiter.acquire(SHARD).await,
             Instant::now(),
             Instant::now(),
             SlotOutcome::Served,
         );
-        advance(LATE).await;
-        limiter.record(&slow, sent, Instant::now(), SlotOutcome::NoResponse);
+        advance(LATE_AFTER).await;
+        limiter.record(&slow, sent_at, Instant::now(), SlotOutcome::NoResponse);
         assert!(!limiter.is_unresponsive(ShardId(1)));
         // The next failed operation is sent after that success.
         end_late(&limiter, SlotOutcome::Refused).await;
@@ -235,8 +244,8 @@ mod tests {
     async fn waiters_proceed_when_the_shard_recovers() {
         let limiter = NodeLimiter::new(8);
         end_late(&limiter, SlotOutcome::NoResponse).await;
-        let probes = [limiter.acquire(SILENT).await, limiter.acquire(SILENT).await];
-        let mut other = std::pin::pin!(limiter.acquire(SILENT));
+        let probes = [limiter.acquire(SHARD).await, limiter.acquire(SHARD).await];
+        let mut other = std::pin::pin!(limiter.acquire(SHARD));
         let soon = Duration::from_millis(1);
         assert!(tokio::time::timeout(soon, &mut other).await.is_err());
         limiter.record(&probes[0], Instant::now(), Instant::now(), SlotOutcome::Served);

@@ -69,7 +69,7 @@ pub(crate) struct Tasks {
 
 /// The pipeline to one node. Dropping it ends its stream.
 pub(crate) struct Pipeline {
-    shared: Arc<PipelineInner>,
+    inner: Arc<PipelineInner>,
     limiter: NodeLimiter,
     tracker: TaskTracker,
     stop: DropGuard,
@@ -91,8 +91,8 @@ struct StreamState {
     /// Number of the open stream.
     stream: Option<u64>,
     /// The node rejected the whole stream.
-    refused: bool,
-    streams: u64,
+    rejected: bool,
+    streams_opened: u64,
     queued: BTreeMap<u64, Queued>,
     waiting: BTreeMap<u64, oneshot::Sender<Completion>>,
     /// Waker of the open stream, set when it finds `queued` empty.
@@ -101,7 +101,7 @@ struct StreamState {
 
 /// A request that has not been sent yet.
 struct Queued {
-    since: Instant,
+    queued_at: Instant,
     request: PipelineRequest,
 }
 
@@ -136,9 +136,9 @@ impl Pool {
         pipeline.is_none_or(|pipeline| pipeline.connection().is_usable())
     }
 
-    /// Drops the pipelines whose address `queued_at` rejects. Calls in flight still finish.
-    pub(crate) fn retain(&self, wanted: impl Fn(&str) -> bool) {
-        self.by_address.lock().retain(|address, _| wanted(address));
+    /// Drops the pipelines whose address `keep` rejects. Calls in flight still finish.
+    pub(crate) fn retain(&self, keep: impl Fn(&str) -> bool) {
+        self.by_address.lock().retain(|address, _| keep(address));
     }
 }
 
@@ -150,13 +150,13 @@ impl Pipeline {
         counters: Arc<Counters>,
     ) -> Pipeline {
         let (tracker, stop) = (tasks.tracker.clone(), tasks.stop.child_token());
-        let shared = Arc::new(PipelineInner { connection, counters, state: Mutex::default() });
-        let (probed, stopped) = (shared.clone(), stop.clone());
+        let inner = Arc::new(PipelineInner { connection, counters, state: Mutex::default() });
+        let (probed, stopped) = (inner.clone(), stop.clone());
         tracker.spawn(async move {
             stopped.run_until_cancelled(probed.connection.probe()).await;
         });
         Pipeline {
-            shared,
+            inner,
             limiter: NodeLimiter::new(in_flight_max),
             tracker,
             stop: stop.drop_guard(),
@@ -164,7 +164,7 @@ impl Pipeline {
     }
 
     pub(crate) fn connection(&self) -> &Connection {
-        &self.shared.connection
+        &self.inner.connection
     }
 
     /// Returns the node's concurrency limiter.
@@ -180,13 +180,13 @@ impl Pipeline {
         timeout: Duration,
     ) -> InFlight {
         let (sender, answer) = oneshot::channel();
-        let mut state = self.shared.state.lock();
+        let mut state = self.inner.state.lock();
         state.next_id += 1;
         let id = state.next_id;
         // Rounded up: 0 would mean the server's maximum.
         let timeout_ms = timeout.as_millis() as u64 + 1;
         let request = PipelineRequest { id, timeout_ms, needs: 0, operation: Some(operation) };
-        state.queued.insert(id, Queued { since: slot.queued_at, request });
+        state.queued.insert(id, Queued { queued_at: slot.queued_at, request });
         state.waiting.insert(id, sender);
         match state.stream {
             Some(_) => {
@@ -197,27 +197,27 @@ impl Pipeline {
                 }
             }
             None => {
-                state.streams += 1;
-                let stream = state.streams;
+                state.streams_opened += 1;
+                let stream = state.streams_opened;
                 state.stream = Some(stream);
                 drop(state);
                 let stop = self.stop.token().clone();
-                self.tracker.spawn(run(self.shared.clone(), stream, stop));
+                self.tracker.spawn(run(self.inner.clone(), stream, stop));
             }
         }
         InFlight {
             pipeline: self.clone(),
             id,
             answer,
-            sent: Instant::now(),
-            ended: SlotOutcome::NoResponse,
+            sent_at: Instant::now(),
+            outcome: SlotOutcome::NoResponse,
             slot,
         }
     }
 
     #[cfg(test)]
     fn counts(&self) -> (usize, usize) {
-        let state = self.shared.state.lock();
+        let state = self.inner.state.lock();
         (state.queued.len(), state.waiting.len())
     }
 }
@@ -227,8 +227,8 @@ pub(crate) struct InFlight {
     pipeline: Arc<Pipeline>,
     id: u64,
     answer: oneshot::Receiver<Completion>,
-    sent: Instant,
-    ended: SlotOutcome,
+    sent_at: Instant,
+    outcome: SlotOutcome,
     slot: Slot,
 }
 
@@ -236,7 +236,7 @@ impl InFlight {
     /// Waits for the operation to complete.
     pub(crate) async fn answer(&mut self) -> Completion {
         let reply = (&mut self.answer).await;
-        self.ended = match &reply {
+        self.outcome = match &reply {
             Ok(Completion::Answer(pipeline_response::Result::Error(_))) => SlotOutcome::Refused,
             Ok(Completion::Answer(_)) => SlotOutcome::Served,
             _ => SlotOutcome::NoResponse,
@@ -250,7 +250,7 @@ impl InFlight {
 
     /// Abandons the operation. Returns whether it was sent; if not, it never will be.
     pub(crate) fn withdraw(self) -> bool {
-        let mut state = self.pipeline.shared.state.lock();
+        let mut state = self.pipeline.inner.state.lock();
         state.waiting.remove(&self.id);
         state.queued.remove(&self.id).is_none()
     }
@@ -259,55 +259,55 @@ impl InFlight {
 impl Drop for InFlight {
     fn drop(&mut self) {
         let limiter = &self.pipeline.limiter;
-        limiter.record(&self.slot, self.sent, Instant::now(), self.ended);
-        let mut state = self.pipeline.shared.state.lock();
+        limiter.record(&self.slot, self.sent_at, Instant::now(), self.outcome);
+        let mut state = self.pipeline.inner.state.lock();
         state.waiting.remove(&self.id);
         state.queued.remove(&self.id);
     }
 }
 
 /// Runs one stream to its end.
-async fn run(shared: Arc<PipelineInner>, stream: u64, stop: CancellationToken) {
+async fn run(inner: Arc<PipelineInner>, stream: u64, stop: CancellationToken) {
     let ended = tokio::select! {
         biased;
         () = stop.cancelled() => Err(Status::cancelled("the client was closed")),
-        ended = run_stream(&shared, stream) => {
-            tracing::debug!(node = shared.connection.address(), ?ended, "pipeline ended");
+        ended = run_stream(&inner, stream) => {
+            tracing::debug!(node = inner.connection.address(), ?ended, "pipeline ended");
             ended
         }
     };
-    shared.close_stream(stream, ended);
+    inner.close_stream(stream, ended);
 }
 
 /// Sends requests and delivers responses. Returns `Ok` if the node closes the stream gracefully.
-async fn run_stream(shared: &Arc<PipelineInner>, stream: u64) -> Result<(), Status> {
-    let outgoing = Outgoing { shared: shared.clone(), stream };
-    let mut answers = match shared.connection.kv().pipeline(batched(outgoing)).await {
+async fn run_stream(inner: &Arc<PipelineInner>, stream: u64) -> Result<(), Status> {
+    let outgoing = Outgoing { inner: inner.clone(), stream };
+    let mut responses = match inner.connection.kv().pipeline(batched(outgoing)).await {
         Ok(response) => response.into_inner(),
         Err(status) => {
-            let refused = fault_of(&status, shared.connection.address());
-            if refused.outcome == Outcome::NotApplied {
-                shared.mark_rejected(stream);
+            let fault = fault_of(&status, inner.connection.address());
+            if fault.outcome == Outcome::NotApplied {
+                inner.mark_rejected(stream);
             }
             return Err(status);
         }
     };
-    while let Some(batch) = answers.message().await? {
-        batch.responses.into_iter().for_each(|answer| shared.deliver(answer));
+    while let Some(batch) = responses.message().await? {
+        batch.responses.into_iter().for_each(|answer| inner.deliver(answer));
     }
     Ok(())
 }
 
 impl PipelineInner {
-    fn deliver(&self, answer: PipelineResponse) {
+    fn deliver(&self, response: PipelineResponse) {
         self.connection.record_response();
-        let waiting = self.state.lock().waiting.remove(&answer.id);
-        match (waiting, answer.result) {
+        let waiting = self.state.lock().waiting.remove(&response.id);
+        match (waiting, response.result) {
             // The caller may have timed out.
             (Some(waiting), Some(result)) => drop(waiting.send(Completion::Answer(result))),
             // Dropping the sender reports the operation as sent, with an unknown outcome.
             (Some(waiting), None) => drop(waiting),
-            (None, _) => tracing::trace!(id = answer.id, "ignoring a late response"),
+            (None, _) => tracing::trace!(id = response.id, "ignoring a late response"),
         }
     }
 
@@ -315,31 +315,32 @@ impl PipelineInner {
     fn mark_rejected(&self, stream: u64) {
         let mut state = self.state.lock();
         if state.stream == Some(stream) {
-            state.refused = true;
+            state.rejected = true;
         }
     }
 
     /// Fails all operations in flight.
-    fn close_stream(&self, stream: u64, ended: Result<(), Status>) {
-        let (waiting, queued, refused, waker) = {
+    fn close_stream(&self, stream: u64, result: Result<(), Status>) {
+        let (waiting, queued, rejected, waker) = {
             let mut state = self.state.lock();
             if state.stream != Some(stream) {
                 return;
             }
             state.stream = None;
             let waiting = std::mem::take(&mut state.waiting);
-            let refused = std::mem::take(&mut state.refused);
-            (waiting, std::mem::take(&mut state.queued), refused, state.waker.take())
+            let rejected = std::mem::take(&mut state.rejected);
+            (waiting, std::mem::take(&mut state.queued), rejected, state.waker.take())
         };
         // Only a break with operations in flight marks the node down. After a graceful close, the
         // next connection shows whether the node still serves.
-        if ended.is_err() && !waiting.is_empty() {
+        if result.is_err() && !waiting.is_empty() {
             self.connection.mark_down();
         }
-        let why = ended.err().unwrap_or_else(|| Status::unavailable("the node ended the pipeline"));
+        let why =
+            result.err().unwrap_or_else(|| Status::unavailable("the node ended the pipeline"));
         let why = Arc::new(why);
         for (id, sender) in waiting {
-            let was_sent = !refused && !queued.contains_key(&id);
+            let was_sent = !rejected && !queued.contains_key(&id);
             drop(sender.send(Completion::Broken { was_sent, why: why.clone() }));
         }
         if let Some(waker) = waker {
@@ -350,14 +351,14 @@ impl PipelineInner {
 
 /// The requests of one stream.
 struct Outgoing {
-    shared: Arc<PipelineInner>,
+    inner: Arc<PipelineInner>,
     stream: u64,
 }
 
 /// Yields once before each batch, so that callers woken by the same response can join it.
 fn batched(outgoing: Outgoing) -> impl Stream<Item = PipelineRequests> + Send + 'static {
     stream::unfold(outgoing, |mut outgoing| async move {
-        outgoing.filled().await;
+        outgoing.wait_for_requests().await;
         tokio::task::yield_now().await;
         Some((outgoing.next().await?, outgoing))
     })
@@ -365,16 +366,16 @@ fn batched(outgoing: Outgoing) -> impl Stream<Item = PipelineRequests> + Send + 
 
 impl Outgoing {
     /// Waits until something is queued, or the stream is over.
-    async fn filled(&self) {
-        let filled = |context: &mut Context<'_>| {
-            let mut state = self.shared.state.lock();
+    async fn wait_for_requests(&self) {
+        let poll_queue = |context: &mut Context<'_>| {
+            let mut state = self.inner.state.lock();
             if state.stream != Some(self.stream) || !state.queued.is_empty() {
                 return Poll::Ready(());
             }
             state.waker = Some(context.waker().clone());
             Poll::Pending
         };
-        poll_fn(filled).await;
+        poll_fn(poll_queue).await;
     }
 }
 
@@ -385,15 +386,15 @@ impl Stream for Outgoing {
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<PipelineRequests>> {
-        let mut state = self.shared.state.lock();
+        let mut state = self.inner.state.lock();
         if state.stream != Some(self.stream) {
             return Poll::Ready(None);
         }
         let (mut requests, mut bytes) = (Vec::new(), 0);
-        let (now, mut waited) = (Instant::now(), Duration::ZERO);
+        let (now, mut queue_time) = (Instant::now(), Duration::ZERO);
         while bytes < PIPELINE_FRAME_BYTES && requests.len() < PIPELINE_IN_FLIGHT_MAX {
-            let Some((_, Queued { since, request })) = state.queued.pop_first() else { break };
-            waited += now - since;
+            let Some((_, Queued { queued_at, request })) = state.queued.pop_first() else { break };
+            queue_time += now - queued_at;
             bytes += request.encoded_len();
             requests.push(request);
         }
@@ -401,7 +402,7 @@ impl Stream for Outgoing {
             state.waker = Some(context.waker().clone());
             return Poll::Pending;
         }
-        self.shared.counters.add_queue_time(waited);
+        self.inner.counters.add_queue_time(queue_time);
         Poll::Ready(Some(PipelineRequests { requests }))
     }
 }
@@ -418,7 +419,7 @@ mod tests {
         let connection = dialer.dial("localhost:1").expect("an address");
         let pipeline = Arc::new(Pipeline::new(connection, slots, &tasks, Arc::default()));
         // A stream that the test itself polls.
-        pipeline.shared.state.lock().stream = Some(1);
+        pipeline.inner.state.lock().stream = Some(1);
         pipeline
     }
 
@@ -435,28 +436,28 @@ mod tests {
     #[tokio::test]
     async fn queued_operations_are_batched_up_to_the_size_limit() {
         let pipeline = pipeline(3);
-        let mut outgoing = Outgoing { shared: pipeline.shared.clone(), stream: 1 };
+        let mut outgoing = Outgoing { inner: pipeline.inner.clone(), stream: 1 };
         let put = |bytes: usize| {
             let value = vec![0; bytes].into();
             Operation::Put(PutRequest { value, ..Default::default() })
         };
-        let mut tickets = Vec::new();
+        let mut in_flight = Vec::new();
         for bytes in [1, PIPELINE_FRAME_BYTES, 1] {
             let slot = pipeline.limiter().try_acquire(None).expect("room");
-            tickets.push(pipeline.submit(slot, put(bytes), Duration::from_secs(1)));
+            in_flight.push(pipeline.submit(slot, put(bytes), Duration::from_secs(1)));
         }
-        assert_eq!(next_ids(&mut outgoing).await, [tickets[0].id, tickets[1].id]);
-        assert_eq!(next_ids(&mut outgoing).await, [tickets[2].id]);
+        assert_eq!(next_ids(&mut outgoing).await, [in_flight[0].id, in_flight[1].id]);
+        assert_eq!(next_ids(&mut outgoing).await, [in_flight[2].id]);
     }
 
     #[tokio::test]
     async fn broken_stream_reports_which_operations_were_sent() {
         let pipeline = pipeline(2);
         let mut first = submit(&pipeline).await;
-        let mut outgoing = Outgoing { shared: pipeline.shared.clone(), stream: 1 };
+        let mut outgoing = Outgoing { inner: pipeline.inner.clone(), stream: 1 };
         assert_eq!(next_ids(&mut outgoing).await, [first.id]);
         let mut second = submit(&pipeline).await;
-        pipeline.shared.close_stream(1, Err(Status::unavailable("cut")));
+        pipeline.inner.close_stream(1, Err(Status::unavailable("cut")));
         assert!(matches!(first.answer().await, Completion::Broken { was_sent: true, .. }));
         assert!(matches!(second.answer().await, Completion::Broken { was_sent: false, .. }));
         assert!(outgoing.next().await.is_none(), "the broken stream has ended");
@@ -468,9 +469,9 @@ mod tests {
     async fn graceful_close_keeps_the_node_usable() {
         let pipeline = pipeline(1);
         let mut unread = submit(&pipeline).await;
-        let mut outgoing = Outgoing { shared: pipeline.shared.clone(), stream: 1 };
+        let mut outgoing = Outgoing { inner: pipeline.inner.clone(), stream: 1 };
         assert_eq!(next_ids(&mut outgoing).await, [unread.id]);
-        pipeline.shared.close_stream(1, Ok(()));
+        pipeline.inner.close_stream(1, Ok(()));
         assert!(matches!(unread.answer().await, Completion::Broken { was_sent: true, .. }));
         assert!(pipeline.connection().is_usable());
     }
@@ -481,7 +482,7 @@ mod tests {
         let first = submit(&pipeline).await;
         let second = submit(&pipeline).await;
         assert!(!first.withdraw());
-        let mut outgoing = Outgoing { shared: pipeline.shared.clone(), stream: 1 };
+        let mut outgoing = Outgoing { inner: pipeline.inner.clone(), stream: 1 };
         assert_eq!(next_ids(&mut outgoing).await, [second.id]);
         assert!(second.withdraw());
         assert_eq!(pipeline.counts(), (0, 0), "abandoned calls leave no state");

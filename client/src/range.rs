@@ -25,7 +25,7 @@ use crate::answer::{Served, Version};
 use crate::connection::Connection;
 use crate::driver::{Call, TIMEOUT_MAX};
 use crate::error::{Error, ErrorInner, ErrorKind};
-use crate::request::{Pending, Target};
+use crate::request::{CallContext, Pending};
 use crate::resume::{AfterPart, Resumable, ResumingCall, StreamError};
 use crate::scan::KeyRange;
 
@@ -33,7 +33,7 @@ use crate::scan::KeyRange;
 /// progress.
 #[must_use = "a call does nothing unless awaited"]
 pub struct DeleteRange {
-    target: Target,
+    context: CallContext,
     request: v1::DeleteRangeRequest,
     /// The range is empty. Tracked here because an empty end means unbounded on the wire.
     is_empty: bool,
@@ -66,7 +66,7 @@ pub struct DeleteProgress {
 }
 
 impl DeleteProgress {
-    fn of(answer: v1::DeleteRangeResponse) -> DeleteProgress {
+    fn from_wire(answer: v1::DeleteRangeResponse) -> DeleteProgress {
         DeleteProgress {
             deleted: answer.deleted,
             version: Version(answer.version),
@@ -78,16 +78,16 @@ impl DeleteProgress {
 }
 
 impl DeleteRange {
-    pub(crate) fn new(target: Target, range: impl KeyRange) -> DeleteRange {
+    pub(crate) fn new(context: CallContext, range: impl KeyRange) -> DeleteRange {
         let (start, end) = range.bounds();
         let is_empty = end.as_ref().is_some_and(|end| *end <= start);
         let request = v1::DeleteRangeRequest {
-            keyspace: target.keyspace.as_ref().to_owned(),
+            keyspace: context.keyspace.as_ref().to_owned(),
             start,
             end: end.unwrap_or_default(),
             ..Default::default()
         };
-        DeleteRange { target, request, is_empty }
+        DeleteRange { context, request, is_empty }
     }
 
     /// Restricts the range to keys with this prefix.
@@ -113,7 +113,7 @@ impl DeleteRange {
     /// Sets the timeout, retries included, of each progress report or of an atomic call. A stepwise
     /// delete has no overall deadline.
     pub fn timeout(mut self, timeout: Duration) -> DeleteRange {
-        self.target.timeout = Some(timeout);
+        self.context.timeout = Some(timeout);
         self
     }
 
@@ -127,19 +127,19 @@ impl DeleteRange {
     /// deleted nothing, and writes after it survive. An atomic delete reports once. Dropping the
     /// stream starts no further step.
     pub fn stream(self) -> DeleteStream {
-        let Target { driver, timeout, .. } = self.target.clone();
+        let CallContext { driver, timeout, .. } = self.context.clone();
         let timeout = timeout.unwrap_or(driver.settings.operation_timeout).min(TIMEOUT_MAX);
         let may_be_more = Arc::new(AtomicBool::new(false));
         let deleter = RangeDeleter {
             may_be_more: may_be_more.clone(),
-            first: (!self.is_empty).then(|| first_key(&self.request)).flatten(),
-            target: self.target,
-            rounds: ResumingCall::new(driver, timeout, self.request),
-            stream: 0,
-            before: 0,
+            first_key: (!self.is_empty).then(|| first_key(&self.request)).flatten(),
+            context: self.context,
+            call: ResumingCall::new(driver, timeout, self.request),
+            last_stream: 0,
+            deleted_before: 0,
             deleted: 0,
             may_have_deleted: false,
-            is_new: true,
+            needs_check: true,
         };
         let progress = try_unfold(deleter, |mut deleter| async move {
             let progress = deleter.next().await?;
@@ -196,87 +196,87 @@ fn first_key(request: &v1::DeleteRangeRequest) -> Option<Bytes> {
 
 /// A delete-range in progress.
 struct RangeDeleter {
-    target: Target,
-    rounds: ResumingCall<v1::DeleteRangeRequest>,
+    context: CallContext,
+    call: ResumingCall<v1::DeleteRangeRequest>,
     /// First key of the range; `None` if it is empty.
-    first: Option<Bytes>,
+    first_key: Option<Bytes>,
     /// Number of the stream that delivered the last report.
-    stream: u64,
+    last_stream: u64,
     /// Keys deleted by earlier streams.
-    before: u64,
+    deleted_before: u64,
     deleted: u64,
     may_have_deleted: bool,
     /// See [`DeleteStream::may_be_more`].
     may_be_more: Arc<AtomicBool>,
-    is_new: bool,
+    needs_check: bool,
 }
 
 impl RangeDeleter {
     /// Returns the next progress report, or `None` after the last.
     async fn next(&mut self) -> Result<Option<DeleteProgress>, Error> {
-        if std::mem::take(&mut self.is_new) {
-            limits::check_delete_range(&self.rounds.request)?;
+        if std::mem::take(&mut self.needs_check) {
+            limits::check_delete_range(&self.call.request)?;
         }
-        if self.rounds.done {
+        if self.call.done {
             return Ok(None);
         }
-        let Some(first) = &self.first else {
-            self.rounds.done = true;
-            return Ok(Some(DeleteProgress::of(v1::DeleteRangeResponse {
+        let Some(first) = &self.first_key else {
+            self.call.done = true;
+            return Ok(Some(DeleteProgress::from_wire(v1::DeleteRangeResponse {
                 done: true,
                 ..Default::default()
             })));
         };
-        if self.rounds.request.atomic {
-            self.rounds.done = true;
+        if self.call.request.atomic {
+            self.call.done = true;
             let key = first.clone();
             return self.delete_atomic(key).await.map(Some);
         }
-        self.round().await
+        self.next_report().await
     }
 
     /// Sends an atomic delete as an ordinary write: routed to the leader, retried under one id.
     async fn delete_atomic(&self, key: Bytes) -> Result<DeleteProgress, Error> {
-        let operation = Wire::DeleteRange(self.rounds.request.clone());
-        let Target { driver, keyspace, timeout, consistency, .. } = self.target.clone();
+        let operation = Wire::DeleteRange(self.call.request.clone());
+        let CallContext { driver, keyspace, timeout, consistency, .. } = self.context.clone();
         let any_replica = false;
         let call = Call { keyspace, key, operation, timeout, consistency, any_replica };
         let answer = driver.call(call).await?;
         match answer {
-            Answer::DeleteRange(answer) => Ok(DeleteProgress::of(answer)),
+            Answer::DeleteRange(answer) => Ok(DeleteProgress::from_wire(answer)),
             _ => Err(Error::wrong_response(true)),
         }
     }
 
-    async fn round(&mut self) -> Result<Option<DeleteProgress>, Error> {
+    async fn next_report(&mut self) -> Result<Option<DeleteProgress>, Error> {
         // A call without a token only fixes the version and never deletes.
-        let deletes = !self.rounds.request.resume_token.is_empty();
-        let round = self.rounds.next().await;
-        let is_lost = std::mem::take(&mut self.rounds.unknown) && deletes;
-        self.may_have_deleted |= is_lost || (deletes && round.is_ok());
-        self.may_be_more.fetch_or(is_lost, Ordering::Relaxed);
-        let round = round.map_err(|broken| match broken {
-            StreamError::Closed => self.closed(),
+        let has_token = !self.call.request.resume_token.is_empty();
+        let report = self.call.next().await;
+        let response_lost = std::mem::take(&mut self.call.outcome_unknown) && has_token;
+        self.may_have_deleted |= response_lost || (has_token && report.is_ok());
+        self.may_be_more.fetch_or(response_lost, Ordering::Relaxed);
+        let report = report.map_err(|error| match error {
+            StreamError::Closed => self.closed_error(),
             StreamError::Fault(fault, attempts) => {
                 let outcome = match self.may_have_deleted {
                     true => Outcome::Unknown,
-                    false if deletes => fault.outcome,
+                    false if has_token => fault.outcome,
                     false => Outcome::NotApplied,
                 };
-                Error::of_fault(fault.with_outcome(outcome), attempts, true)
+                Error::from_fault(fault.with_outcome(outcome), attempts, true)
             }
         })?;
-        let Some(round) = round else { return Ok(None) };
-        if std::mem::replace(&mut self.stream, self.rounds.streams) != self.stream {
-            self.before = self.deleted;
+        let Some(report) = report else { return Ok(None) };
+        if std::mem::replace(&mut self.last_stream, self.call.streams_opened) != self.last_stream {
+            self.deleted_before = self.deleted;
         }
-        let session = &self.target.driver.watcher.session;
-        round.steps.iter().for_each(|served| session.observe(served, round.version));
-        self.deleted = self.before + round.deleted;
-        Ok(Some(DeleteProgress { deleted: self.deleted, ..DeleteProgress::of(round) }))
+        let session = &self.context.driver.watcher.session;
+        report.steps.iter().for_each(|served| session.observe(served, report.version));
+        self.deleted = self.deleted_before + report.deleted;
+        Ok(Some(DeleteProgress { deleted: self.deleted, ..DeleteProgress::from_wire(report) }))
     }
 
-    fn closed(&self) -> Error {
+    fn closed_error(&self) -> Error {
         Error::new(ErrorInner {
             kind: ErrorKind::Closed,
             outcome: match self.may_have_deleted {
@@ -319,8 +319,8 @@ impl Resumable for v1::DeleteRangeRequest {
         if progress.resume_token.is_empty() {
             return AfterPart::NoToken;
         }
-        let before = std::mem::replace(&mut self.resume_token, progress.resume_token.clone());
+        let old_token = std::mem::replace(&mut self.resume_token, progress.resume_token.clone());
         // The call that fixes the version deletes nothing, and ends.
-        if before.is_empty() { AfterPart::Reopen } else { AfterPart::Continue }
+        if old_token.is_empty() { AfterPart::Reopen } else { AfterPart::Continue }
     }
 }

@@ -62,7 +62,7 @@ pub(crate) struct ReadableReplica {
     pub(crate) node: NodeId,
     /// Whether it is in the client's zone. True if the client has none.
     pub(crate) is_in_zone: bool,
-    pub(crate) leads: bool,
+    pub(crate) is_leader: bool,
 }
 
 /// A replica with its latency and penalty.
@@ -71,17 +71,17 @@ struct ScoredReplica {
     replica: ReadableReplica,
     latency: Option<Duration>,
     is_unmeasured: bool,
-    is_penalised: bool,
+    is_penalized: bool,
 }
 
 impl ReplicaSelector {
     /// Records a node's latency, or a lower bound if the request was abandoned.
-    pub(crate) fn record(&self, node: NodeId, took: Duration, now: Instant) {
+    pub(crate) fn record(&self, node: NodeId, elapsed: Duration, now: Instant) {
         let mut state = self.state.lock();
         if state.latencies.len() >= NODES_MAX && !state.latencies.contains_key(&node) {
             return;
         }
-        let sample = took.as_secs_f64();
+        let sample = elapsed.as_secs_f64();
         let Some(latency) = state.latencies.get_mut(&node) else {
             let first = Latency { seconds: sample, is_first: true, measured_at: now };
             state.latencies.insert(node, first);
@@ -90,9 +90,9 @@ impl ReplicaSelector {
         if std::mem::take(&mut latency.is_first) {
             latency.seconds = sample;
         }
-        let since = now.saturating_duration_since(latency.measured_at);
-        let fresh = 1.0 - (-since.as_secs_f64() / DECAY.as_secs_f64()).exp();
-        latency.seconds += (sample - latency.seconds) * fresh.max(WEIGHT_MIN);
+        let age = now.saturating_duration_since(latency.measured_at);
+        let weight = 1.0 - (-age.as_secs_f64() / DECAY.as_secs_f64()).exp();
+        latency.seconds += (sample - latency.seconds) * weight.max(WEIGHT_MIN);
         latency.measured_at = now;
     }
 
@@ -105,63 +105,64 @@ impl ReplicaSelector {
         }
     }
 
-    /// Returns the replicas in the order to try them. `turn` rotates among equals; `chance`,
+    /// Returns the replicas in the order to try them. `rotation` rotates among equals; `random`,
     /// uniform in `[0, 1)`, decides whether to explore.
     pub(crate) fn order(
         &self,
         shard: ShardId,
         replicas: &[ReadableReplica],
-        turn: usize,
-        chance: f64,
+        rotation: usize,
+        random: f64,
         now: Instant,
     ) -> Vec<NodeId> {
         let state = self.state.lock();
-        let known = |replica: &ReadableReplica| {
-            let latency = state.latencies.get(&replica.node).filter(|known| !known.is_first);
-            let since = latency.map(|known| now.saturating_duration_since(known.measured_at));
+        let scored = |replica: &ReadableReplica| {
+            let latency = state.latencies.get(&replica.node).filter(|scored| !scored.is_first);
+            let age = latency.map(|scored| now.saturating_duration_since(scored.measured_at));
             let until = state.penalties.get(&(shard, replica.node));
             ScoredReplica {
                 replica: *replica,
-                latency: latency.map(|known| Duration::from_secs_f64(known.seconds.max(0.0))),
-                is_unmeasured: since.is_none_or(|since| since >= UNMEASURED_AFTER),
-                is_penalised: until.is_some_and(|until| *until > now),
+                latency: latency.map(|scored| Duration::from_secs_f64(scored.seconds.max(0.0))),
+                is_unmeasured: age.is_none_or(|age| age >= UNMEASURED_AFTER),
+                is_penalized: until.is_some_and(|until| *until > now),
             }
         };
-        let mut all: Vec<ScoredReplica> = replicas.iter().map(known).collect();
+        let mut candidates: Vec<ScoredReplica> = replicas.iter().map(scored).collect();
         drop(state);
-        let count = all.len().max(1);
-        all.rotate_left(turn % count);
-        ordered(all, chance)
+        let count = candidates.len().max(1);
+        candidates.rotate_left(rotation % count);
+        sort_replicas(candidates, random)
     }
 }
 
 /// Sorts replicas as the module documentation describes.
-fn ordered(all: Vec<ScoredReplica>, chance: f64) -> Vec<NodeId> {
-    let group = |known: &ScoredReplica| (known.is_penalised, !known.replica.is_in_zone);
-    let Some(first) = all.iter().map(group).min() else { return Vec::new() };
+fn sort_replicas(candidates: Vec<ScoredReplica>, random: f64) -> Vec<NodeId> {
+    let group = |scored: &ScoredReplica| (scored.is_penalized, !scored.replica.is_in_zone);
+    let Some(best_group) = candidates.iter().map(group).min() else { return Vec::new() };
     // Replicas close to the best of their group rank equally, as do unmeasured ones.
     let best = |wanted| {
-        let same = all.iter().filter(|known| group(known) == wanted);
-        same.filter_map(|known| known.latency).min().unwrap_or_default()
+        let same = candidates.iter().filter(|scored| group(scored) == wanted);
+        same.filter_map(|scored| scored.latency).min().unwrap_or_default()
     };
-    let rank = |known: &ScoredReplica| {
-        let best = best(group(known));
-        let equal = best + (best / 2).max(EQUAL_WITHIN);
-        let beyond = known.latency.filter(|latency| *latency > equal).unwrap_or_default();
-        (group(known), beyond, known.replica.leads)
+    let rank = |scored: &ScoredReplica| {
+        let best = best(group(scored));
+        let equal_max = best + (best / 2).max(EQUAL_WITHIN);
+        let slow_latency =
+            scored.latency.filter(|latency| *latency > equal_max).unwrap_or_default();
+        (group(scored), slow_latency, scored.replica.is_leader)
     };
-    let ranks: Vec<_> = all.iter().map(rank).collect();
-    let explored = |known: &ScoredReplica| group(known) == first && known.is_unmeasured;
-    let mut indexes: Vec<usize> = (0..all.len()).collect();
+    let ranks: Vec<_> = candidates.iter().map(rank).collect();
+    let can_explore = |scored: &ScoredReplica| group(scored) == best_group && scored.is_unmeasured;
+    let mut indexes: Vec<usize> = (0..candidates.len()).collect();
     indexes.sort_by_key(|index| ranks[*index]);
     // Explore the last one; the others are more likely to get a turn anyway.
-    if chance < EXPLORE_RATE
-        && let Some(at) = indexes.iter().rposition(|index| explored(&all[*index]))
+    if random < EXPLORE_RATE
+        && let Some(at) = indexes.iter().rposition(|index| can_explore(&candidates[*index]))
     {
         let index = indexes.remove(at);
         indexes.insert(0, index);
     }
-    indexes.into_iter().map(|index| all[index].replica.node).collect()
+    indexes.into_iter().map(|index| candidates[index].replica.node).collect()
 }
 
 #[cfg(test)]
@@ -170,10 +171,10 @@ mod tests {
 
     const SHARD: ShardId = ShardId(1);
     const MS: Duration = Duration::from_millis(1);
-    const NEVER: f64 = 0.9;
+    const NO_EXPLORE: f64 = 0.9;
 
-    fn replica(node: u64, is_in_zone: bool, leads: bool) -> ReadableReplica {
-        ReadableReplica { node: NodeId(node), is_in_zone, leads }
+    fn replica(node: u64, is_in_zone: bool, is_leader: bool) -> ReadableReplica {
+        ReadableReplica { node: NodeId(node), is_in_zone, is_leader }
     }
 
     fn three() -> [ReadableReplica; 3] {
@@ -183,17 +184,17 @@ mod tests {
     fn order(
         selector: &ReplicaSelector,
         replicas: &[ReadableReplica],
-        turn: usize,
+        rotation: usize,
         now: Instant,
     ) -> Vec<u64> {
-        let order = selector.order(SHARD, replicas, turn, NEVER, now);
+        let order = selector.order(SHARD, replicas, rotation, NO_EXPLORE, now);
         order.into_iter().map(|node| node.0).collect()
     }
 
-    fn measure(selector: &ReplicaSelector, node: NodeId, took: Duration, now: Instant) {
+    fn measure(selector: &ReplicaSelector, node: NodeId, elapsed: Duration, now: Instant) {
         // The first sample is ignored.
-        selector.record(node, took, now);
-        selector.record(node, took, now);
+        selector.record(node, elapsed, now);
+        selector.record(node, elapsed, now);
     }
 
     #[test]
@@ -227,7 +228,7 @@ mod tests {
         let (selector, now) = (ReplicaSelector::default(), Instant::now());
         selector.penalize(SHARD, NodeId(2), now);
         assert_eq!(order(&selector, &three(), 0, now), [3, 1, 2]);
-        let other = selector.order(ShardId(2), &three(), 0, NEVER, now);
+        let other = selector.order(ShardId(2), &three(), 0, NO_EXPLORE, now);
         assert_eq!(other[0], NodeId(2), "penalties are per shard");
         assert_eq!(order(&selector, &three(), 0, now + PENALTY), [2, 3, 1]);
     }
@@ -238,12 +239,12 @@ mod tests {
         measure(&selector, NodeId(1), MS, now);
         measure(&selector, NodeId(2), MS, now);
         measure(&selector, NodeId(3), 80 * MS, now);
-        let first = |chance, now| selector.order(SHARD, &three(), 0, chance, now)[0];
+        let first = |random, now| selector.order(SHARD, &three(), 0, random, now)[0];
         assert_eq!(first(0.0, now), NodeId(2), "all were measured");
         let later = now + UNMEASURED_AFTER;
         measure(&selector, NodeId(1), MS, later);
         measure(&selector, NodeId(2), MS, later);
-        assert_eq!(first(NEVER, later), NodeId(2));
+        assert_eq!(first(NO_EXPLORE, later), NodeId(2));
         assert_eq!(first(0.0, later), NodeId(3));
         for _ in 0..3 {
             measure(&selector, NodeId(3), MS, later + 10 * DECAY);

@@ -22,7 +22,7 @@ pub type Pending<T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send>>;
 
 /// The client, keyspace and options that a builder uses.
 #[derive(Clone)]
-pub(crate) struct Target {
+pub(crate) struct CallContext {
     pub(crate) driver: Arc<Driver>,
     pub(crate) keyspace: Arc<str>,
     pub(crate) timeout: Option<Duration>,
@@ -30,22 +30,25 @@ pub(crate) struct Target {
     pub(crate) any_replica: bool,
 }
 
-impl Target {
+impl CallContext {
     async fn call(self, key: Bytes, operation: Wire) -> Result<Answer, Error> {
-        let Target { driver, keyspace, timeout, consistency, any_replica } = self;
+        let CallContext { driver, keyspace, timeout, consistency, any_replica } = self;
         let call = Call { keyspace, key, operation, timeout, consistency, any_replica };
         driver.call(call).await
     }
 
-    fn name(&self) -> String {
+    fn keyspace_name(&self) -> String {
         self.keyspace.as_ref().to_owned()
     }
 
     /// Builds the options for a read at `version`. `None` leaves the call's consistency in effect.
-    fn at(&mut self, version: Option<Version>) -> Result<Option<v1::ReadOptions>, Error> {
+    fn read_options_at(
+        &mut self,
+        version: Option<Version>,
+    ) -> Result<Option<v1::ReadOptions>, Error> {
         let Some(Version(at_version)) = version else { return Ok(None) };
         if at_version == 0 {
-            return Err(no_version_0());
+            return Err(version_zero_error());
         }
         self.consistency = Consistency::Linearizable;
         Ok(Some(v1::ReadOptions { at_version, ..Default::default() }))
@@ -53,32 +56,32 @@ impl Target {
 }
 
 /// Returns the error for version 0, which means "latest" on the wire.
-pub(crate) fn no_version_0() -> Error {
+pub(crate) fn version_zero_error() -> Error {
     Error::invalid("there is no version 0: leave it out to read the newest")
 }
 
 /// Builder of a single-key read. Awaiting it yields `Option<Entry>`.
 #[must_use = "a call does nothing unless awaited"]
 pub struct Get {
-    target: Target,
+    context: CallContext,
     key: Bytes,
     at: Option<Version>,
 }
 
 impl Get {
-    pub(crate) fn new(target: Target, key: Bytes) -> Get {
-        Get { target, key, at: None }
+    pub(crate) fn new(context: CallContext, key: Bytes) -> Get {
+        Get { context, key, at: None }
     }
 
     /// Sets the call's timeout, retries included.
     pub fn timeout(mut self, timeout: Duration) -> Get {
-        self.target.timeout = Some(timeout);
+        self.context.timeout = Some(timeout);
         self
     }
 
     /// Overrides the handle's read consistency.
     pub fn consistency(mut self, consistency: Consistency) -> Get {
-        self.target.consistency = consistency;
+        self.context.consistency = consistency;
         self
     }
 
@@ -86,7 +89,7 @@ impl Get {
     /// leader and reads locally. This offloads the leader at the cost of a round trip between
     /// nodes.
     pub fn from_any_replica(mut self) -> Get {
-        self.target.any_replica = true;
+        self.context.any_replica = true;
         self
     }
 
@@ -101,12 +104,12 @@ impl Get {
     pub async fn read(mut self) -> Result<Read, Error> {
         limits::check_key(&self.key)?;
         let request = v1::GetRequest {
-            keyspace: self.target.name(),
+            keyspace: self.context.keyspace_name(),
             key: self.key.clone(),
-            read: self.target.at(self.at)?,
+            read: self.context.read_options_at(self.at)?,
             ..Default::default()
         };
-        match self.target.call(self.key, Wire::Get(request)).await? {
+        match self.context.call(self.key, Wire::Get(request)).await? {
             Answer::Get(response) => Ok(Read {
                 entry: response.entry.map(Entry::from_wire),
                 served: Served::from_wire(response.served.as_ref()),
@@ -136,7 +139,7 @@ pub struct When(v1::condition::Kind);
 /// Builder of a put. Awaiting it yields [`Written`], or [`Cas`] if conditional.
 #[must_use = "a call does nothing unless awaited"]
 pub struct Put<C = Always> {
-    target: Target,
+    context: CallContext,
     key: Bytes,
     value: Bytes,
     ttl: Option<Duration>,
@@ -144,8 +147,8 @@ pub struct Put<C = Always> {
 }
 
 impl Put {
-    pub(crate) fn new(target: Target, key: Bytes, value: Bytes) -> Put {
-        Put { target, key, value, ttl: None, condition: Always(()) }
+    pub(crate) fn new(context: CallContext, key: Bytes, value: Bytes) -> Put {
+        Put { context, key, value, ttl: None, condition: Always(()) }
     }
 
     /// Writes only if the key is absent or expired.
@@ -164,8 +167,8 @@ impl Put {
     }
 
     fn when(self, condition: v1::condition::Kind) -> Put<When> {
-        let Put { target, key, value, ttl, .. } = self;
-        Put { target, key, value, ttl, condition: When(condition) }
+        let Put { context, key, value, ttl, .. } = self;
+        Put { context, key, value, ttl, condition: When(condition) }
     }
 }
 
@@ -178,13 +181,13 @@ impl<C> Put<C> {
 
     /// Sets the call's timeout, retries included.
     pub fn timeout(mut self, timeout: Duration) -> Put<C> {
-        self.target.timeout = Some(timeout);
+        self.context.timeout = Some(timeout);
         self
     }
 
     async fn send(self, condition: Option<v1::condition::Kind>) -> Result<Cas, Error> {
         let request = v1::PutRequest {
-            keyspace: self.target.name(),
+            keyspace: self.context.keyspace_name(),
             key: self.key.clone(),
             value: self.value,
             ttl_ms: ttl_ms(self.ttl)?,
@@ -192,7 +195,7 @@ impl<C> Put<C> {
             ..Default::default()
         };
         limits::check_put(&request)?;
-        match self.target.call(self.key, Wire::Put(request)).await? {
+        match self.context.call(self.key, Wire::Put(request)).await? {
             Answer::Put(v1::PutResponse { applied, version, current, served }) => {
                 Ok(Cas::from_wire(applied, version, current, served))
             }
@@ -224,14 +227,14 @@ impl IntoFuture for Put<When> {
 /// if conditional.
 #[must_use = "a call does nothing unless awaited"]
 pub struct Delete<C = Always> {
-    target: Target,
+    context: CallContext,
     key: Bytes,
     condition: C,
 }
 
 impl Delete {
-    pub(crate) fn new(target: Target, key: Bytes) -> Delete {
-        Delete { target, key, condition: Always(()) }
+    pub(crate) fn new(context: CallContext, key: Bytes) -> Delete {
+        Delete { context, key, condition: Always(()) }
     }
 
     /// Deletes only if the key has this version.
@@ -245,27 +248,27 @@ impl Delete {
     }
 
     fn when(self, condition: v1::condition::Kind) -> Delete<When> {
-        let Delete { target, key, .. } = self;
-        Delete { target, key, condition: When(condition) }
+        let Delete { context, key, .. } = self;
+        Delete { context, key, condition: When(condition) }
     }
 }
 
 impl<C> Delete<C> {
     /// Sets the call's timeout, retries included.
     pub fn timeout(mut self, timeout: Duration) -> Delete<C> {
-        self.target.timeout = Some(timeout);
+        self.context.timeout = Some(timeout);
         self
     }
 
     async fn send(self, condition: Option<v1::condition::Kind>) -> Result<Cas, Error> {
         let request = v1::DeleteRequest {
-            keyspace: self.target.name(),
+            keyspace: self.context.keyspace_name(),
             key: self.key.clone(),
             condition: condition.map(|kind| v1::Condition { kind: Some(kind) }),
             ..Default::default()
         };
         limits::check_delete(&request)?;
-        match self.target.call(self.key, Wire::Delete(request)).await? {
+        match self.context.call(self.key, Wire::Delete(request)).await? {
             Answer::Delete(v1::DeleteResponse { applied, version, current, served }) => {
                 Ok(Cas::from_wire(applied, version, current, served))
             }
@@ -359,18 +362,21 @@ impl Operation {
 /// Builder of an atomic batch within one entity. Awaiting it yields [`BatchOutcome`].
 #[must_use = "a call does nothing unless awaited"]
 pub struct Batch {
-    target: Target,
+    context: CallContext,
     operations: Vec<v1::Operation>,
 }
 
 impl Batch {
-    pub(crate) fn new(target: Target, operations: impl IntoIterator<Item = Operation>) -> Batch {
-        Batch { target, operations: operations.into_iter().map(|operation| operation.0).collect() }
+    pub(crate) fn new(
+        context: CallContext,
+        operations: impl IntoIterator<Item = Operation>,
+    ) -> Batch {
+        Batch { context, operations: operations.into_iter().map(|operation| operation.0).collect() }
     }
 
     /// Sets the call's timeout, retries included.
     pub fn timeout(mut self, timeout: Duration) -> Batch {
-        self.target.timeout = Some(timeout);
+        self.context.timeout = Some(timeout);
         self
     }
 
@@ -378,11 +384,11 @@ impl Batch {
         limits::check_batch(&self.operations)?;
         let key = self.operations[0].key.clone();
         let request = v1::WriteRequest {
-            keyspace: self.target.name(),
+            keyspace: self.context.keyspace_name(),
             operations: self.operations,
             ..Default::default()
         };
-        match self.target.call(key, Wire::Write(request)).await? {
+        match self.context.call(key, Wire::Write(request)).await? {
             Answer::Write(response) => Ok(BatchOutcome::from_wire(response)),
             _ => Err(Error::wrong_response(true)),
         }
@@ -405,13 +411,13 @@ pub struct Increment {
 }
 
 impl Increment {
-    pub(crate) fn new(target: Target, key: Bytes, by: i64) -> Increment {
-        Increment { batch: Batch::new(target, [Operation::increment(key, by)]) }
+    pub(crate) fn new(context: CallContext, key: Bytes, by: i64) -> Increment {
+        Increment { batch: Batch::new(context, [Operation::increment(key, by)]) }
     }
 
     /// Sets the call's timeout, retries included.
     pub fn timeout(mut self, timeout: Duration) -> Increment {
-        self.batch.target.timeout = Some(timeout);
+        self.batch.context.timeout = Some(timeout);
         self
     }
 }
@@ -439,31 +445,31 @@ impl IntoFuture for Increment {
 /// consistent view, scan or name a version.
 #[must_use = "a call does nothing unless awaited"]
 pub struct MultiGet {
-    target: Target,
+    context: CallContext,
     keys: Vec<Bytes>,
     at: Option<Version>,
 }
 
 impl MultiGet {
-    pub(crate) fn new(target: Target, keys: Vec<Bytes>) -> MultiGet {
-        MultiGet { target, keys, at: None }
+    pub(crate) fn new(context: CallContext, keys: Vec<Bytes>) -> MultiGet {
+        MultiGet { context, keys, at: None }
     }
 
     /// Sets the call's timeout, retries included.
     pub fn timeout(mut self, timeout: Duration) -> MultiGet {
-        self.target.timeout = Some(timeout);
+        self.context.timeout = Some(timeout);
         self
     }
 
     /// Overrides the handle's read consistency.
     pub fn consistency(mut self, consistency: Consistency) -> MultiGet {
-        self.target.consistency = consistency;
+        self.context.consistency = consistency;
         self
     }
 
     /// Sends even linearizable reads to the nearest replica. See [`Get::from_any_replica`].
     pub fn from_any_replica(mut self) -> MultiGet {
-        self.target.any_replica = true;
+        self.context.any_replica = true;
         self
     }
 
@@ -475,7 +481,7 @@ impl MultiGet {
 
     /// Reads the keys and returns a separate result for each, in request order.
     pub async fn each(mut self) -> Vec<Result<Option<Entry>, Error>> {
-        let read = match self.target.at(self.at) {
+        let read = match self.context.read_options_at(self.at) {
             Ok(read) => read,
             Err(error) => return vec![Err(error); self.keys.len()],
         };
@@ -484,7 +490,7 @@ impl MultiGet {
         for (index, key) in self.keys.into_iter().enumerate() {
             match limits::check_key(&key) {
                 Ok(()) => {
-                    let shard = self.target.driver.shard_of(&self.target.keyspace, &key);
+                    let shard = self.context.driver.shard_of(&self.context.keyspace, &key);
                     parts.entry(shard).or_default().push((index, key));
                 }
                 Err(limit) => results[index] = Some(Err(limit.into())),
@@ -494,7 +500,7 @@ impl MultiGet {
             let chunks = keys.chunks(limits::BATCH_GET_KEYS_MAX).map(<[_]>::to_vec);
             chunks.collect::<Vec<_>>()
         });
-        let parts = parts.map(|keys| read_part(self.target.clone(), keys, read.clone()));
+        let parts = parts.map(|keys| read_chunk(self.context.clone(), keys, read.clone()));
         for (index, result) in join_all(parts).await.into_iter().flatten() {
             results[index] = Some(result);
         }
@@ -512,15 +518,15 @@ impl IntoFuture for MultiGet {
     }
 }
 
-type Part = Vec<(usize, Result<Option<Entry>, Error>)>;
+type KeyResults = Vec<(usize, Result<Option<Entry>, Error>)>;
 
 /// Reads keys of one shard. Splits the request in half if the response would be too large.
-async fn read_part(
-    target: Target,
+async fn read_chunk(
+    context: CallContext,
     keys: Vec<(usize, Bytes)>,
     read: Option<v1::ReadOptions>,
-) -> Part {
-    let error = match batch_get(target.clone(), &keys, read.clone()).await {
+) -> KeyResults {
+    let error = match batch_get(context.clone(), &keys, read.clone()).await {
         Ok(entries) => {
             let indexes = keys.into_iter().map(|(index, _)| index);
             return indexes.zip(entries.into_iter().map(Ok)).collect();
@@ -529,25 +535,25 @@ async fn read_part(
     };
     if error.kind() == ErrorKind::TooLarge && keys.len() > 1 {
         let (first, second) = keys.split_at(keys.len() / 2);
-        let mut part: Part =
-            Box::pin(read_part(target.clone(), first.to_vec(), read.clone())).await;
-        part.extend(Box::pin(read_part(target, second.to_vec(), read)).await);
+        let mut part: KeyResults =
+            Box::pin(read_chunk(context.clone(), first.to_vec(), read.clone())).await;
+        part.extend(Box::pin(read_chunk(context, second.to_vec(), read)).await);
         return part;
     }
     keys.into_iter().map(|(index, _)| (index, Err(error.clone()))).collect()
 }
 
 async fn batch_get(
-    target: Target,
+    context: CallContext,
     keys: &[(usize, Bytes)],
     read: Option<v1::ReadOptions>,
 ) -> Result<Vec<Option<Entry>>, Error> {
     let request = v1::BatchGetRequest {
-        keyspace: target.name(),
+        keyspace: context.keyspace_name(),
         keys: keys.iter().map(|(_, key)| key.clone()).collect(),
         read,
     };
-    match target.call(keys[0].1.clone(), Wire::BatchGet(request)).await? {
+    match context.call(keys[0].1.clone(), Wire::BatchGet(request)).await? {
         Answer::BatchGet(response) if response.items.len() == keys.len() => {
             Ok(response.items.into_iter().map(|item| item.entry.map(Entry::from_wire)).collect())
         }

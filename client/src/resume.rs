@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Response, Status, Streaming};
 
 use crate::connection::{Connection, fault_of};
-use crate::driver::{DOWN_AFTER, Driver};
+use crate::driver::{Driver, UNREACHABLE_AFTER};
 use crate::pipeline::Pipeline;
 use crate::retry::{AttemptInfo, Decision, decide};
 
@@ -66,27 +66,27 @@ pub(crate) struct ResumingCall<R: Resumable> {
     /// Timeout of each part, retries included.
     timeout: Duration,
     pub(crate) request: R,
-    open: Option<(Arc<Pipeline>, Streaming<R::Part>)>,
+    stream: Option<(Arc<Pipeline>, Streaming<R::Part>)>,
     /// Addresses that failed since the last part, oldest first.
-    failed: Vec<String>,
+    failed_nodes: Vec<String>,
     /// Number of streams opened.
-    pub(crate) streams: u64,
+    pub(crate) streams_opened: u64,
     /// An attempt that failed may have had an effect.
-    pub(crate) unknown: bool,
+    pub(crate) outcome_unknown: bool,
     pub(crate) done: bool,
 }
 
 impl<R: Resumable> ResumingCall<R> {
     pub(crate) fn new(driver: Arc<Driver>, timeout: Duration, request: R) -> ResumingCall<R> {
-        let (open, failed) = (None, Vec::new());
+        let (stream, failed_nodes) = (None, Vec::new());
         ResumingCall {
             driver,
             timeout,
             request,
-            open,
-            failed,
-            streams: 0,
-            unknown: false,
+            stream,
+            failed_nodes,
+            streams_opened: 0,
+            outcome_unknown: false,
             done: false,
         }
     }
@@ -107,7 +107,7 @@ impl<R: Resumable> ResumingCall<R> {
             attempts += 1;
             let time_limit = time_limit(driver.settings.attempt_timeout, self.timeout, attempts);
             // A healthy node accepts a call immediately, however long its first part takes.
-            let accept_by = Instant::now() + DOWN_AFTER.max(time_limit / 2);
+            let accept_by = Instant::now() + UNREACHABLE_AFTER.max(time_limit / 2);
             let until = deadline.min(Instant::now() + time_limit);
             let (failure, fault) = match self.attempt(until.min(accept_by), until).await {
                 Ok(part) => return Ok(Some(part)),
@@ -119,8 +119,8 @@ impl<R: Resumable> ResumingCall<R> {
                     (driver.failure_of(fault.reason, &keyspace, None), fault)
                 }
             };
-            self.open = None;
-            self.unknown |= fault.outcome == Outcome::Unknown;
+            self.stream = None;
+            self.outcome_unknown |= fault.outcome == Outcome::Unknown;
             let retry_after_ms = fault.retry_after_ms;
             let step = decide(&AttemptInfo {
                 failure,
@@ -128,7 +128,7 @@ impl<R: Resumable> ResumingCall<R> {
                 fast_retries: attempts - 1,
                 // The token makes every attempt safe.
                 unresolved: false,
-                budget: true,
+                has_token: true,
                 retry_after: (retry_after_ms > 0).then(|| Duration::from_millis(retry_after_ms)),
                 remaining: deadline.saturating_duration_since(Instant::now()),
                 jitter: driver.watcher.random(),
@@ -150,15 +150,15 @@ impl<R: Resumable> ResumingCall<R> {
         let started = Instant::now();
         // Count the node as failed until it delivers. This also covers a stream that broke while
         // the reader was idle.
-        if let Some((pipeline, _)) = &self.open {
-            note_failed(&mut self.failed, pipeline.connection().address());
+        if let Some((pipeline, _)) = &self.stream {
+            record_failure(&mut self.failed_nodes, pipeline.connection().address());
         } else {
-            let pipeline = self.choose()?;
-            note_failed(&mut self.failed, pipeline.connection().address());
+            let pipeline = self.choose_node()?;
+            record_failure(&mut self.failed_nodes, pipeline.connection().address());
             let opening = self.request.clone().open(pipeline.connection());
             let answer = match timeout_at(accept_by, opening).await {
                 Ok(answer) => answer.map_err(|status| {
-                    let fault = failed(&pipeline, &status);
+                    let fault = status_fault(&pipeline, &status);
                     if matches!(fault.reason, Reason::Unreachable | Reason::WrongCluster) {
                         pipeline.connection().mark_down();
                     }
@@ -166,25 +166,25 @@ impl<R: Resumable> ResumingCall<R> {
                 }),
                 Err(_) => Err(timeout_fault::<R>(&pipeline, started)),
             };
-            self.open = Some((pipeline, answer?.into_inner()));
-            self.streams += 1;
+            self.stream = Some((pipeline, answer?.into_inner()));
+            self.streams_opened += 1;
         }
-        let (pipeline, stream) = self.open.as_mut().expect("the stream was opened above");
+        let (pipeline, stream) = self.stream.as_mut().expect("the stream was opened above");
         let part = match timeout_at(until, stream.message()).await {
             Ok(Ok(Some(part))) => part,
             Ok(Ok(None)) => {
                 let message = format!("the node ended the {} midway", R::NAMES.0);
                 return Err(Fault::new(Reason::Unreachable, message));
             }
-            Ok(Err(status)) => return Err(failed(pipeline, &status)),
+            Ok(Err(status)) => return Err(status_fault(pipeline, &status)),
             Err(_) => return Err(timeout_fault::<R>(pipeline, started)),
         };
         pipeline.connection().record_response();
-        self.failed.clear();
+        self.failed_nodes.clear();
         match self.request.advance(&part) {
             AfterPart::Continue => {}
-            AfterPart::Reopen => self.open = None,
-            AfterPart::End => (self.open, self.done) = (None, true),
+            AfterPart::Reopen => self.stream = None,
+            AfterPart::End => (self.stream, self.done) = (None, true),
             AfterPart::NoToken => {
                 let message = format!("a {} came without a resume token", R::NAMES.1);
                 return Err(Fault::new(Reason::Internal, message));
@@ -195,7 +195,7 @@ impl<R: Resumable> ResumingCall<R> {
 
     /// Picks the leader for a single-entity range, otherwise any node. Nodes that failed this call
     /// come later, oldest failure first; nodes that are down come last.
-    fn choose(&self) -> Result<Arc<Pipeline>, Fault> {
+    fn choose_node(&self) -> Result<Arc<Pipeline>, Fault> {
         let watcher = &self.driver.watcher;
         let table = watcher.routes.table();
         let leader = table.route_of_range(&self.request.range());
@@ -205,7 +205,7 @@ impl<R: Resumable> ResumingCall<R> {
         let mut candidates: Vec<String> = leader.into_iter().collect();
         candidates.extend(watcher.candidates());
         candidates.sort_by_key(|address| {
-            let rank = self.failed.iter().position(|failed| failed == address);
+            let rank = self.failed_nodes.iter().position(|failed| failed == address);
             (!watcher.is_healthy(&table, address), rank)
         });
         candidates.iter().find_map(|address| watcher.pool.get(address)).ok_or_else(|| {
@@ -223,12 +223,12 @@ fn time_limit(attempt_timeout: Duration, timeout: Duration, attempts: u32) -> Du
 }
 
 /// Records `address` as the most recent failure.
-fn note_failed(failed: &mut Vec<String>, address: &str) {
-    failed.retain(|known| known != address);
+fn record_failure(failed: &mut Vec<String>, address: &str) {
+    failed.retain(|other| other != address);
     failed.push(address.to_owned());
 }
 
-fn failed(pipeline: &Pipeline, status: &Status) -> Fault {
+fn status_fault(pipeline: &Pipeline, status: &Status) -> Fault {
     fault_of(status, pipeline.connection().address())
 }
 
@@ -258,7 +258,7 @@ mod tests {
     fn latest_failure_is_retried_last() {
         let mut failed = Vec::new();
         for address in ["a", "b", "a"] {
-            note_failed(&mut failed, address);
+            record_failure(&mut failed, address);
         }
         assert_eq!(failed, ["b", "a"]);
     }

@@ -7,9 +7,9 @@ use coracle_proto::reason::Reason;
 
 use crate::topology::NodeId;
 
-/// Consecutive redirects to follow without backoff. One or two find the leader; more mean that
-/// nodes disagree, as in an election, and faster retries do not help.
-pub(crate) const REDIRECTS_MAX: u32 = 5;
+/// Consecutive retries without backoff. One or two redirects find the leader; more mean that nodes
+/// disagree, as in an election, and faster retries do not help.
+pub(crate) const FAST_RETRIES_MAX: u32 = 5;
 
 /// Maximum first backoff: about one round trip within a zone plus a commit.
 const BACKOFF_FIRST: Duration = Duration::from_millis(10);
@@ -42,9 +42,9 @@ pub(crate) enum Failure {
     /// The leader's clock disagrees with its peers or with the request id's creation time.
     ClockOutOfBound,
     /// The request id is too old for the shard to deduplicate.
-    WindowPassed,
+    RetryWindowPassed,
     /// The write's condition failed on an earlier attempt, and the compared value is gone.
-    ConditionFailed,
+    ComparedValueGone,
     /// A retry would fail the same way.
     Fatal,
 }
@@ -67,7 +67,7 @@ impl Failure {
             Reason::ClockOutOfBound => Failure::ClockOutOfBound,
             // The attempt's deadline passed, not necessarily the call's.
             Reason::DeadlineNotApplied => Failure::TimedOut,
-            Reason::RetryWindowPassed => Failure::WindowPassed,
+            Reason::RetryWindowPassed => Failure::RetryWindowPassed,
             Reason::InvalidArgument
             | Reason::TooLarge
             | Reason::CrossEntity
@@ -99,7 +99,7 @@ pub(crate) struct AttemptInfo {
     /// The call is a write, and this or an earlier attempt may have been applied.
     pub(crate) unresolved: bool,
     /// The retry budget has a token.
-    pub(crate) budget: bool,
+    pub(crate) has_token: bool,
     /// Minimum wait that the server requested.
     pub(crate) retry_after: Option<Duration>,
     /// Time until the call's deadline.
@@ -112,7 +112,7 @@ pub(crate) struct AttemptInfo {
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Decision {
     /// The known leader, usually the same node. If no leader is known, the same node.
-    SameNode,
+    KnownLeader,
     /// Another replica of the shard.
     OtherReplica,
     /// The node that a refreshed map names.
@@ -133,15 +133,15 @@ pub(crate) struct RetryStep {
     /// Delay before the retry; may be zero.
     pub(crate) wait: Duration,
     /// Whether the retry costs a token of the retry budget.
-    pub(crate) paid: bool,
+    pub(crate) costs_token: bool,
 }
 
 impl RetryStep {
     const STOP: RetryStep =
-        RetryStep { decision: Decision::Stop, wait: Duration::ZERO, paid: false };
+        RetryStep { decision: Decision::Stop, wait: Duration::ZERO, costs_token: false };
 
     fn immediate(decision: Decision) -> RetryStep {
-        RetryStep { decision, wait: Duration::ZERO, paid: false }
+        RetryStep { decision, wait: Duration::ZERO, costs_token: false }
     }
 }
 
@@ -150,7 +150,7 @@ impl RetryStep {
 /// - Never retries past the deadline.
 /// - Only retries that worsen an overload cost a token. An empty budget never stops an unresolved
 ///   write, which must learn its outcome.
-/// - After `WindowPassed` the shard may have evicted the result, so an unresolved write cannot
+/// - After `RetryWindowPassed` the shard may have evicted the result, so an unresolved write cannot
 ///   learn its outcome. Any other write was not applied and restarts under a new id.
 pub(crate) fn decide(info: &AttemptInfo) -> RetryStep {
     if info.remaining < ATTEMPT_MIN {
@@ -158,8 +158,8 @@ pub(crate) fn decide(info: &AttemptInfo) -> RetryStep {
     }
     match info.failure {
         Failure::Fatal => RetryStep::STOP,
-        Failure::WindowPassed if info.unresolved => RetryStep::STOP,
-        Failure::WindowPassed | Failure::ConditionFailed => {
+        Failure::RetryWindowPassed if info.unresolved => RetryStep::STOP,
+        Failure::RetryWindowPassed | Failure::ComparedValueGone => {
             fast_retry(info, Decision::FreshRequestId)
         }
         Failure::NotLeader { leader: Some(node) } => fast_retry(info, Decision::Redirect(node)),
@@ -168,18 +168,18 @@ pub(crate) fn decide(info: &AttemptInfo) -> RetryStep {
         Failure::Unavailable => back_off(info, Decision::OtherReplica),
         Failure::ReplicaFailed => fast_retry(info, Decision::OtherReplica),
         // A new id fixes a bad creation time; waiting or a new leader fixes a bad clock.
-        Failure::ClockOutOfBound if info.unresolved => back_off(info, Decision::SameNode),
+        Failure::ClockOutOfBound if info.unresolved => back_off(info, Decision::KnownLeader),
         Failure::ClockOutOfBound => back_off(info, Decision::FreshRequestId),
         Failure::LeaderChanged => fast_retry(info, Decision::OtherReplica),
-        Failure::Overloaded => paid(info, back_off(info, Decision::SameNode)),
+        Failure::Overloaded => charge_budget(info, back_off(info, Decision::KnownLeader)),
         // No backoff: the call has already waited a whole attempt timeout.
-        Failure::TimedOut => paid(info, RetryStep::immediate(Decision::OtherReplica)),
+        Failure::TimedOut => charge_budget(info, RetryStep::immediate(Decision::OtherReplica)),
     }
 }
 
-/// Retries immediately up to `REDIRECTS_MAX` times in a row, then backs off.
+/// Retries immediately up to `FAST_RETRIES_MAX` times in a row, then backs off.
 fn fast_retry(info: &AttemptInfo, decision: Decision) -> RetryStep {
-    if info.retry_after.is_none() && info.fast_retries < REDIRECTS_MAX {
+    if info.retry_after.is_none() && info.fast_retries < FAST_RETRIES_MAX {
         return RetryStep::immediate(decision);
     }
     match decision {
@@ -195,15 +195,15 @@ fn back_off(info: &AttemptInfo, decision: Decision) -> RetryStep {
     if requested >= info.remaining {
         return RetryStep::STOP;
     }
-    let ceiling = BACKOFF_FIRST.saturating_mul(1 << info.backoffs.min(16)).min(BACKOFF_MAX);
+    let cap = BACKOFF_FIRST.saturating_mul(1 << info.backoffs.min(16)).min(BACKOFF_MAX);
     // Leave half of the remaining time for the attempt.
-    let jittered = ceiling.mul_f64(info.jitter).min(info.remaining / 2);
-    RetryStep { decision, wait: requested.max(jittered), paid: false }
+    let jittered = cap.mul_f64(info.jitter).min(info.remaining / 2);
+    RetryStep { decision, wait: requested.max(jittered), costs_token: false }
 }
 
-fn paid(info: &AttemptInfo, step: RetryStep) -> RetryStep {
-    if step.decision == Decision::Stop || info.budget || info.unresolved {
-        return RetryStep { paid: step.decision != Decision::Stop, ..step };
+fn charge_budget(info: &AttemptInfo, step: RetryStep) -> RetryStep {
+    if step.decision == Decision::Stop || info.has_token || info.unresolved {
+        return RetryStep { costs_token: step.decision != Decision::Stop, ..step };
     }
     RetryStep::STOP
 }
@@ -221,15 +221,15 @@ mod tests {
             backoffs: 0,
             fast_retries: 0,
             unresolved: false,
-            budget: true,
+            has_token: true,
             retry_after: None,
             remaining: Duration::from_secs(5),
             jitter: 0.5,
         }
     }
 
-    fn step(decision: Decision, wait: Duration, paid: bool) -> RetryStep {
-        RetryStep { decision, wait, paid }
+    fn step(decision: Decision, wait: Duration, costs_token: bool) -> RetryStep {
+        RetryStep { decision, wait, costs_token }
     }
 
     #[test]
@@ -237,10 +237,10 @@ mod tests {
         use coracle_proto::reason::Retry;
         for reason in Reason::ALL {
             let failure = Failure::of(*reason, None);
-            let is_final = matches!(failure, Failure::Fatal | Failure::WindowPassed);
+            let is_final = matches!(failure, Failure::Fatal | Failure::RetryWindowPassed);
             // The client retries these two, because it has time left and a map.
-            let passes = matches!(reason, Reason::DeadlineNotApplied | Reason::NotInitialized);
-            assert_eq!(is_final, reason.retry() == Retry::Never && !passes, "{reason}");
+            let is_retried = matches!(reason, Reason::DeadlineNotApplied | Reason::NotInitialized);
+            assert_eq!(is_final, reason.retry() == Retry::Never && !is_retried, "{reason}");
         }
     }
 
@@ -271,7 +271,7 @@ mod tests {
             (info(Failure::ReplicaFailed), step(Decision::OtherReplica, zero, false)),
             (in_a_row(5, info(Failure::ReplicaFailed)), other),
             (info(Failure::LeaderChanged), step(Decision::OtherReplica, zero, false)),
-            (info(Failure::Overloaded), step(Decision::SameNode, 5 * MS, true)),
+            (info(Failure::Overloaded), step(Decision::KnownLeader, 5 * MS, true)),
             (info(Failure::TimedOut), step(Decision::OtherReplica, zero, true)),
         ]);
     }
@@ -279,13 +279,13 @@ mod tests {
     #[test]
     fn unresolved_write_keeps_its_request_id() {
         let fresh = |wait| step(Decision::FreshRequestId, wait, false);
-        let open = |failure| AttemptInfo { unresolved: true, ..info(failure) };
+        let unresolved = |failure| AttemptInfo { unresolved: true, ..info(failure) };
         check([
-            (info(Failure::WindowPassed), fresh(Duration::ZERO)),
-            (info(Failure::ConditionFailed), fresh(Duration::ZERO)),
-            (open(Failure::WindowPassed), RetryStep::STOP),
+            (info(Failure::RetryWindowPassed), fresh(Duration::ZERO)),
+            (info(Failure::ComparedValueGone), fresh(Duration::ZERO)),
+            (unresolved(Failure::RetryWindowPassed), RetryStep::STOP),
             (info(Failure::ClockOutOfBound), fresh(5 * MS)),
-            (open(Failure::ClockOutOfBound), step(Decision::SameNode, 5 * MS, false)),
+            (unresolved(Failure::ClockOutOfBound), step(Decision::KnownLeader, 5 * MS, false)),
         ]);
     }
 
@@ -313,7 +313,7 @@ mod tests {
 
     #[test]
     fn retry_after_is_honoured() {
-        let wish = |retry_after, remaining| {
+        let decide_with = |retry_after, remaining| {
             let info = AttemptInfo {
                 retry_after: Some(retry_after),
                 remaining,
@@ -321,9 +321,9 @@ mod tests {
             };
             decide(&info)
         };
-        assert_eq!(wish(300 * MS, 5_000 * MS), step(Decision::SameNode, 300 * MS, true));
-        assert_eq!(wish(2 * MS, 5_000 * MS).wait, 5 * MS, "the longer wait wins");
-        assert_eq!(wish(300 * MS, 300 * MS), RetryStep::STOP, "never past the deadline");
+        assert_eq!(decide_with(300 * MS, 5_000 * MS), step(Decision::KnownLeader, 300 * MS, true));
+        assert_eq!(decide_with(2 * MS, 5_000 * MS).wait, 5 * MS, "the longer wait wins");
+        assert_eq!(decide_with(300 * MS, 300 * MS), RetryStep::STOP, "never past the deadline");
     }
 
     #[test]
@@ -346,9 +346,9 @@ mod tests {
     #[test]
     fn empty_budget_stops_only_resolved_calls() {
         for failure in [Failure::Overloaded, Failure::TimedOut] {
-            let broke = AttemptInfo { budget: false, ..info(failure) };
-            assert_eq!(decide(&broke), RetryStep::STOP, "{failure:?}");
-            let unresolved = AttemptInfo { unresolved: true, ..broke };
+            let no_tokens = AttemptInfo { has_token: false, ..info(failure) };
+            assert_eq!(decide(&no_tokens), RetryStep::STOP, "{failure:?}");
+            let unresolved = AttemptInfo { unresolved: true, ..no_tokens };
             assert_ne!(decide(&unresolved).decision, Decision::Stop, "{failure:?}");
         }
         // Retries that do not worsen an overload are free.
@@ -359,11 +359,11 @@ mod tests {
             Failure::StaleRoute,
             Failure::LeaderChanged,
             Failure::NotLeader { leader: Some(NODE) },
-            Failure::WindowPassed,
+            Failure::RetryWindowPassed,
         ] {
-            let broke = AttemptInfo { budget: false, ..info(failure) };
-            assert_ne!(decide(&broke).decision, Decision::Stop, "{failure:?}");
-            assert!(!decide(&broke).paid, "{failure:?}");
+            let no_tokens = AttemptInfo { has_token: false, ..info(failure) };
+            assert_ne!(decide(&no_tokens).decision, Decision::Stop, "{failure:?}");
+            assert!(!decide(&no_tokens).costs_token, "{failure:?}");
         }
     }
 }

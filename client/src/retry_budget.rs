@@ -35,7 +35,7 @@ impl RetryBudget {
     }
 
     /// Credits a call's first attempt.
-    pub(crate) fn earn(&self, now: Instant) {
+    pub(crate) fn credit_call(&self, now: Instant) {
         let mut state = self.state.lock();
         state.refill(now);
         state.tokens = (state.tokens + TOKENS_PER_CALL).min(CAPACITY);
@@ -94,11 +94,11 @@ mod tests {
             budget.spend(now);
         }
         for _ in 0..4 {
-            budget.earn(now);
+            budget.credit_call(now);
         }
         assert!(!budget.has_token(now));
-        budget.earn(now);
-        budget.earn(now);
+        budget.credit_call(now);
+        budget.credit_call(now);
         assert!(budget.has_token(now));
     }
 }

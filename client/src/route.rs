@@ -18,7 +18,7 @@ use crate::topology::{ClusterMap, NodeId, ShardId};
 pub(crate) struct Routes {
     table: ArcSwap<RouteTable>,
     /// Serializes copy-on-write updates.
-    changing: Mutex<()>,
+    update_lock: Mutex<()>,
     changed: watch::Sender<()>,
 }
 
@@ -38,7 +38,7 @@ pub(crate) struct RouteTable {
     epochs: BTreeMap<ShardId, u64>,
     /// Addresses of the nodes that have not left the cluster.
     addresses: BTreeMap<NodeId, String>,
-    maps: u64,
+    maps_received: u64,
 }
 
 /// The last known leader of a shard.
@@ -65,18 +65,18 @@ pub(crate) struct Route {
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum NoRoute {
     /// There is no map yet.
-    Map,
+    NoMap,
     /// The map has no such keyspace.
-    Keyspace,
+    UnknownKeyspace,
     /// The keyspace needs a newer client.
-    NewerKeyspace,
+    UnsupportedKeyspace,
 }
 
 impl Routes {
     pub(crate) fn new() -> Routes {
         Routes {
             table: ArcSwap::default(),
-            changing: Mutex::default(),
+            update_lock: Mutex::default(),
             changed: watch::Sender::new(()),
         }
     }
@@ -88,14 +88,14 @@ impl Routes {
     /// Installs a node's map. An older map contributes only leader hints; another cluster's map is
     /// rejected.
     pub(crate) fn install(&self, map: &v1::ShardMap) -> Result<(), Status> {
-        self.change(|table| table.install(map))
+        self.update(|table| table.install(map))
     }
 
     /// Records that `node` leads the shard in `term`. `confirmed` means it just responded as leader.
-    pub(crate) fn saw_leader(&self, shard: ShardId, node: NodeId, term: u64, confirmed: bool) {
-        let known = self.table.load().leader(shard);
-        if known.is_older_than(node, term, confirmed) {
-            self.change(|table| {
+    pub(crate) fn observe_leader(&self, shard: ShardId, node: NodeId, term: u64, confirmed: bool) {
+        let cached = self.table.load().leader(shard);
+        if cached.is_older_than(node, term, confirmed) {
+            self.update(|table| {
                 table.learn_leader(shard, node, term, confirmed);
                 Ok(())
             })
@@ -104,9 +104,9 @@ impl Routes {
     }
 
     /// Records that `node` denies leading the shard.
-    pub(crate) fn saw_follower(&self, shard: ShardId, node: NodeId) {
+    pub(crate) fn observe_follower(&self, shard: ShardId, node: NodeId) {
         if self.table.load().leader(shard).node == Some(node) {
-            self.change(|table| {
+            self.update(|table| {
                 let leader = table.leaders.entry(shard).or_default();
                 if leader.node == Some(node) {
                     leader.node = None;
@@ -119,12 +119,12 @@ impl Routes {
 
     /// Records a group's epoch before the map has it. A changed arc is harmless, because the group
     /// checks every key against its own.
-    pub(crate) fn saw_epoch(&self, shard: ShardId, epoch: u64) {
+    pub(crate) fn observe_epoch(&self, shard: ShardId, epoch: u64) {
         let route = self.table.load().route_of(shard);
         if route.is_some_and(|route| route.epoch < epoch) {
-            self.change(|table| {
-                let known = table.epochs.entry(shard).or_default();
-                *known = epoch.max(*known);
+            self.update(|table| {
+                let cached = table.epochs.entry(shard).or_default();
+                *cached = epoch.max(*cached);
                 Ok(())
             })
             .expect("recording an epoch cannot fail");
@@ -132,9 +132,9 @@ impl Routes {
     }
 
     /// Records the address of a node that the map does not have yet.
-    pub(crate) fn saw_address(&self, node: NodeId, address: &str) {
+    pub(crate) fn observe_address(&self, node: NodeId, address: &str) {
         if self.table.load().address(node).is_none() {
-            self.change(|table| {
+            self.update(|table| {
                 table.addresses.entry(node).or_insert_with(|| address.to_owned());
                 Ok(())
             })
@@ -142,33 +142,38 @@ impl Routes {
         }
     }
 
-    /// Waits until the table satisfies `wanted`.
-    pub(crate) async fn wait<T>(&self, wanted: impl Fn(&RouteTable) -> Option<T>) -> T {
+    /// Waits until the table satisfies `condition`.
+    pub(crate) async fn wait<T>(&self, condition: impl Fn(&RouteTable) -> Option<T>) -> T {
         let mut changed = self.changed.subscribe();
         loop {
-            if let Some(found) = wanted(&self.table.load()) {
+            if let Some(found) = condition(&self.table.load()) {
                 return found;
             }
             changed.changed().await.expect("the sender lives as long as the routes");
         }
     }
 
-    /// Waits until the shard is gone, or has a leader newer than `known` other than `asked`.
-    pub(crate) async fn leader_after(&self, shard: ShardId, known: Leader, asked: Option<NodeId>) {
+    /// Waits until the shard is gone, or has a leader newer than `known` other than `except`.
+    pub(crate) async fn wait_for_new_leader(
+        &self,
+        shard: ShardId,
+        cached: Leader,
+        except: Option<NodeId>,
+    ) {
         self.wait(|table| {
             let leader = table.leader(shard);
-            let succeeded =
-                leader.term > known.term && leader.node.is_some() && leader.node != asked;
-            (succeeded || !table.has_shard(shard)).then_some(())
+            let has_new_leader =
+                leader.term > cached.term && leader.node.is_some() && leader.node != except;
+            (has_new_leader || !table.has_shard(shard)).then_some(())
         })
         .await;
     }
 
-    fn change(
+    fn update(
         &self,
         change: impl FnOnce(&mut RouteTable) -> Result<(), Status>,
     ) -> Result<(), Status> {
-        let _changing = self.changing.lock();
+        let _guard = self.update_lock.lock();
         let mut table = RouteTable::clone(&self.table.load());
         change(&mut table)?;
         self.table.store(Arc::new(table));
@@ -179,20 +184,20 @@ impl Routes {
 
 impl RouteTable {
     fn install(&mut self, wire: &v1::ShardMap) -> Result<(), Status> {
-        self.maps += 1;
+        self.maps_received += 1;
         if wire.cluster_id.is_empty() && wire.shards.is_empty() {
             // Not initialized yet; the node sends another map once it is.
             return Ok(());
         }
         let map =
             ShardMap::for_client(wire).map_err(|error| Status::internal(error.to_string()))?;
-        if let Some(known) = &self.map
-            && (known.cluster_id() != map.cluster_id() || known.hash_seed() != map.hash_seed())
+        if let Some(cached) = &self.map
+            && (cached.cluster_id() != map.cluster_id() || cached.hash_seed() != map.hash_seed())
         {
             return Err(Status::failed_precondition(format!(
                 "the node belongs to cluster {}, this client to {}",
                 map.cluster_id(),
-                known.cluster_id()
+                cached.cluster_id()
             )));
         }
         for shard in map.all_shards() {
@@ -200,10 +205,10 @@ impl RouteTable {
                 self.learn_leader(shard.id, node, shard.leader_term, false);
             }
         }
-        if self.map.as_ref().is_none_or(|known| known.epoch() <= map.epoch()) {
+        if self.map.as_ref().is_none_or(|cached| cached.epoch() <= map.epoch()) {
             self.addresses = map
                 .nodes()
-                .filter(|node| !node.address.is_empty() && is_in_use(node.state))
+                .filter(|node| !node.address.is_empty() && is_member(node.state))
                 .map(|node| (node.id, node.address.clone()))
                 .collect();
             self.leaders.retain(|shard, _| map.shard(*shard).is_some());
@@ -216,15 +221,15 @@ impl RouteTable {
     }
 
     fn learn_leader(&mut self, shard: ShardId, node: NodeId, term: u64, confirmed: bool) {
-        let known = self.leaders.entry(shard).or_default();
-        if known.is_older_than(node, term, confirmed) {
-            *known = Leader { node: Some(node), term };
+        let cached = self.leaders.entry(shard).or_default();
+        if cached.is_older_than(node, term, confirmed) {
+            *cached = Leader { node: Some(node), term };
         }
     }
 
     /// Returns the number of maps received.
-    pub(crate) fn maps(&self) -> u64 {
-        self.maps
+    pub(crate) fn maps_received(&self) -> u64 {
+        self.maps_received
     }
 
     /// Returns whether the client has the map of an initialized cluster.
@@ -247,8 +252,8 @@ impl RouteTable {
 
     /// Returns whether the map has this keyspace and it is not deleted.
     pub(crate) fn has_keyspace(&self, name: &str) -> bool {
-        let known = self.map.as_ref().and_then(|map| map.keyspace(name));
-        known.is_some_and(|keyspace| !keyspace.is_deleted())
+        let cached = self.map.as_ref().and_then(|map| map.keyspace(name));
+        cached.is_some_and(|keyspace| !keyspace.is_deleted())
     }
 
     pub(crate) fn address(&self, node: NodeId) -> Option<&str> {
@@ -256,7 +261,7 @@ impl RouteTable {
     }
 
     pub(crate) fn has_address(&self, address: &str) -> bool {
-        self.addresses.values().any(|known| known == address)
+        self.addresses.values().any(|cached| cached == address)
     }
 
     /// Returns all addresses, ordered by node id.
@@ -266,10 +271,10 @@ impl RouteTable {
 
     /// Returns the route to the shard that holds `key`.
     pub(crate) fn route(&self, keyspace: &str, key: &[u8]) -> Result<Route, NoRoute> {
-        let map = self.map.as_ref().ok_or(NoRoute::Map)?;
+        let map = self.map.as_ref().ok_or(NoRoute::NoMap)?;
         let keyspace = map.keyspace(keyspace).ok_or_else(|| match map.is_newer(keyspace) {
-            true => NoRoute::NewerKeyspace,
-            false => NoRoute::Keyspace,
+            true => NoRoute::UnsupportedKeyspace,
+            false => NoRoute::UnknownKeyspace,
         })?;
         Ok(self.route_to(map, map.locate_key(keyspace, key)))
     }
@@ -301,25 +306,29 @@ impl RouteTable {
     }
 
     /// Returns the replicas that may serve reads, excluding joining ones. `zone` is the client's.
-    pub(crate) fn readable(&self, shard: ShardId, zone: Option<&str>) -> Vec<ReadableReplica> {
+    pub(crate) fn readable_replicas(
+        &self,
+        shard: ShardId,
+        zone: Option<&str>,
+    ) -> Vec<ReadableReplica> {
         let Some(map) = &self.map else { return Vec::new() };
         let leader = self.leader(shard).node;
         let replicas = map.shard(shard).into_iter().flat_map(|shard| &shard.replicas);
         let can_be_read =
             |replica: &&shard_map::Replica| !replica.joining && replica.role != ReplicaRole::Newer;
         let readable = replicas.filter(can_be_read).filter_map(|replica| {
-            let node = map.node(replica.node).filter(|node| serves(node.state))?;
+            let node = map.node(replica.node).filter(|node| serves_reads(node.state))?;
             Some(ReadableReplica {
                 node: node.id,
                 is_in_zone: zone.is_none_or(|zone| node.zone == zone),
-                leads: leader == Some(node.id),
+                is_leader: leader == Some(node.id),
             })
         });
         readable.collect()
     }
 
     /// Returns the public form of the map, with the latest known leaders.
-    pub(crate) fn snapshot(&self) -> ClusterMap {
+    pub(crate) fn to_cluster_map(&self) -> ClusterMap {
         let mut map = self.map.as_deref().map(ClusterMap::of).unwrap_or_default();
         for shard in &mut map.shards {
             let leader = self.leader(shard.id);
@@ -335,18 +344,18 @@ impl Leader {
     /// leader, so an equal term wins only if the node just responded as leader: a stored result may
     /// carry an older term than the node's. A guess (term 0) wins only if nothing is known.
     fn is_older_than(self, node: NodeId, term: u64, confirmed: bool) -> bool {
-        let knows_nothing = self.node.is_none() && self.term == 0;
+        let is_unknown = self.node.is_none() && self.term == 0;
         term > self.term
-            || knows_nothing
+            || is_unknown
             || (term == self.term && self.node != Some(node) && confirmed)
     }
 }
 
 impl Route {
     /// Picks the leader, or else the voters in turn. Skips `avoid` and unusable nodes if possible.
-    pub(crate) fn choose(
+    pub(crate) fn choose_node(
         &self,
-        turn: usize,
+        rotation: usize,
         avoid: Option<NodeId>,
         usable: impl Fn(NodeId) -> bool,
     ) -> Option<NodeId> {
@@ -357,22 +366,22 @@ impl Route {
             return Some(leader);
         }
         let count = self.voters.len();
-        let in_turn = || (0..count).map(|offset| self.voters[(turn % count + offset) % count]);
-        in_turn()
+        let rotated = || (0..count).map(|offset| self.voters[(rotation % count + offset) % count]);
+        rotated()
             .find(|node| Some(*node) != avoid && usable(*node))
-            .or_else(|| in_turn().find(|node| Some(*node) != avoid))
-            .or_else(|| in_turn().next())
+            .or_else(|| rotated().find(|node| Some(*node) != avoid))
+            .or_else(|| rotated().next())
             .or(self.leader.node)
     }
 }
 
 /// Returns whether a node in this state can serve reads.
-fn serves(state: v1::NodeState) -> bool {
+fn serves_reads(state: v1::NodeState) -> bool {
     use v1::NodeState::{Active, Decommissioning, Draining, Unspecified};
     matches!(state, Active | Draining | Decommissioning | Unspecified)
 }
 
-fn is_in_use(state: v1::NodeState) -> bool {
+fn is_member(state: v1::NodeState) -> bool {
     !matches!(state, v1::NodeState::Decommissioned | v1::NodeState::Gone)
 }
 
@@ -432,45 +441,45 @@ mod tests {
         let routes = Routes::new();
         routes.install(&map("c", 1, A, 5)).expect("a first map");
         assert_eq!(leader(&routes), Some(A));
-        routes.saw_leader(SHARD, B, 4, true);
+        routes.observe_leader(SHARD, B, 4, true);
         assert_eq!(leader(&routes), Some(A), "an older term changes nothing");
-        routes.saw_leader(SHARD, B, 5, false);
+        routes.observe_leader(SHARD, B, 5, false);
         assert_eq!(leader(&routes), Some(A), "nor does a hint of the same term");
-        routes.saw_leader(SHARD, B, 0, false);
+        routes.observe_leader(SHARD, B, 0, false);
         assert_eq!(leader(&routes), Some(A), "nor a guess");
-        routes.saw_leader(SHARD, B, 6, false);
+        routes.observe_leader(SHARD, B, 6, false);
         assert_eq!(leader(&routes), Some(B));
         routes.install(&map("c", 2, A, 5)).expect("a newer map");
         assert_eq!(leader(&routes), Some(B), "a newer map with an older term loses");
         routes.install(&map("c", 1, C, 7)).expect("an older map");
         assert_eq!(leader(&routes), Some(C), "an older map with a newer term wins");
-        assert_eq!(routes.table().snapshot().epoch, 2, "the newer map is kept");
+        assert_eq!(routes.table().to_cluster_map().epoch, 2, "the newer map is kept");
     }
 
     #[test]
     fn denied_leader_hint_is_dropped() {
         let routes = Routes::new();
         routes.install(&map("c", 1, A, 5)).expect("a first map");
-        routes.saw_follower(SHARD, B);
+        routes.observe_follower(SHARD, B);
         assert_eq!(leader(&routes), Some(A), "B was not the cached leader");
-        routes.saw_follower(SHARD, A);
+        routes.observe_follower(SHARD, A);
         assert_eq!(leader(&routes), None);
         routes.install(&map("c", 1, A, 5)).expect("the same map");
         assert_eq!(leader(&routes), None, "the map repeats the denied hint");
-        routes.saw_leader(SHARD, A, 5, true);
+        routes.observe_leader(SHARD, A, 5, true);
         assert_eq!(leader(&routes), Some(A), "until it answers as the leader");
     }
 
     #[test]
     fn reported_epoch_overrides_an_older_map() {
         let routes = Routes::new();
-        routes.saw_epoch(SHARD, 9);
+        routes.observe_epoch(SHARD, 9);
         routes.install(&map("c", 5, A, 5)).expect("a first map");
         let epoch = || routes.table().route_of(SHARD).expect("a route").epoch;
         assert_eq!(epoch(), 5, "epochs of unknown shards are ignored");
-        routes.saw_epoch(SHARD, 4);
+        routes.observe_epoch(SHARD, 4);
         assert_eq!(epoch(), 5, "an older epoch is ignored");
-        routes.saw_epoch(SHARD, 7);
+        routes.observe_epoch(SHARD, 7);
         assert_eq!(epoch(), 7);
         routes.install(&map("c", 6, A, 5)).expect("a newer map, still behind the group");
         assert_eq!(epoch(), 7);
@@ -489,7 +498,7 @@ mod tests {
         assert_eq!(leader(&routes), Some(A));
         let route = routes.table().route("default", b"key").expect("a route");
         assert_eq!((route.shard, route.epoch), (SHARD, 5));
-        assert_eq!(routes.table().route("none", b"key").err(), Some(NoRoute::Keyspace));
+        assert_eq!(routes.table().route("none", b"key").err(), Some(NoRoute::UnknownKeyspace));
     }
 
     #[test]
@@ -503,15 +512,19 @@ mod tests {
             voters: vec![A, B, C],
         };
         let all = |_| true;
-        assert_eq!(route.choose(0, None, all), Some(A));
-        assert_eq!(route.choose(7, None, all), Some(A), "whatever the turn");
-        assert_eq!(route.choose(0, Some(A), all), Some(B));
-        assert_eq!(route.choose(2, Some(A), all), Some(C));
-        assert_eq!(route.choose(0, None, |node| node == C), Some(C), "only C is usable");
-        assert_eq!(route.choose(0, Some(C), |node| node == C), Some(A), "not twice in a row");
-        assert_eq!(route.choose(1, None, |_| false), Some(B), "picks a node even if all are down");
+        assert_eq!(route.choose_node(0, None, all), Some(A));
+        assert_eq!(route.choose_node(7, None, all), Some(A), "whatever the turn");
+        assert_eq!(route.choose_node(0, Some(A), all), Some(B));
+        assert_eq!(route.choose_node(2, Some(A), all), Some(C));
+        assert_eq!(route.choose_node(0, None, |node| node == C), Some(C), "only C is usable");
+        assert_eq!(route.choose_node(0, Some(C), |node| node == C), Some(A), "not twice in a row");
+        assert_eq!(
+            route.choose_node(1, None, |_| false),
+            Some(B),
+            "picks a node even if all are down"
+        );
         let no_voters = Route { leader: Leader::default(), voters: vec![], ..route };
-        assert_eq!(no_voters.choose(3, None, all), None);
+        assert_eq!(no_voters.choose_node(3, None, all), None);
     }
 
     #[test]
@@ -543,12 +556,12 @@ mod tests {
             })
             .collect();
         routes.install(&wire).expect("a map");
-        let readable = routes.table().readable(SHARD, Some("z2"));
+        let readable = routes.table().readable_replicas(SHARD, Some("z2"));
         let actual: Vec<_> =
-            readable.iter().map(|known| (known.node, known.is_in_zone, known.leads)).collect();
+            readable.iter().map(|entry| (entry.node, entry.is_in_zone, entry.is_leader)).collect();
         assert_eq!(actual, [(A, false, true), (B, true, false)], "voters and learners alike");
-        let anywhere = routes.table().readable(SHARD, None);
-        assert!(anywhere.iter().all(|known| known.is_in_zone), "without a zone all are near");
+        let anywhere = routes.table().readable_replicas(SHARD, None);
+        assert!(anywhere.iter().all(|entry| entry.is_in_zone), "without a zone all are near");
         // A joining replica serves no reads, whatever its node's state.
         wire.epoch += 1;
         for shard in &mut wire.shards {
@@ -556,11 +569,11 @@ mod tests {
         }
         routes.install(&wire).expect("a map");
         let nodes =
-            |known: Vec<ReadableReplica>| known.iter().map(|known| known.node).collect::<Vec<_>>();
-        assert_eq!(nodes(routes.table().readable(SHARD, Some("z2"))), [A]);
-        let shown = routes.table().snapshot();
-        let replicas = &shown.shard(SHARD).expect("the shard is in the map").replicas;
-        let joining = replicas.iter().filter(|replica| replica.joining).map(|known| known.node);
+            |entry: Vec<ReadableReplica>| entry.iter().map(|entry| entry.node).collect::<Vec<_>>();
+        assert_eq!(nodes(routes.table().readable_replicas(SHARD, Some("z2"))), [A]);
+        let public_map = routes.table().to_cluster_map();
+        let replicas = &public_map.shard(SHARD).expect("the shard is in the map").replicas;
+        let joining = replicas.iter().filter(|replica| replica.joining).map(|entry| entry.node);
         assert_eq!(joining.collect::<Vec<_>>(), [B], "the public map marks it as joining");
     }
 
@@ -568,16 +581,16 @@ mod tests {
     async fn new_leader_wakes_waiting_calls() {
         let routes = Arc::new(Routes::new());
         routes.install(&map("c", 1, A, 5)).expect("a first map");
-        let known = routes.table().leader(SHARD);
+        let cached = routes.table().leader(SHARD);
         let waiting = tokio::spawn({
             let routes = routes.clone();
-            async move { routes.leader_after(SHARD, known, Some(A)).await }
+            async move { routes.wait_for_new_leader(SHARD, cached, Some(A)).await }
         });
         tokio::task::yield_now().await;
-        routes.saw_leader(SHARD, A, 6, true);
+        routes.observe_leader(SHARD, A, 6, true);
         tokio::task::yield_now().await;
         assert!(!waiting.is_finished(), "the same node was re-elected");
-        routes.saw_leader(SHARD, C, 7, false);
+        routes.observe_leader(SHARD, C, 7, false);
         waiting.await.expect("the wait ends");
     }
 }

@@ -16,9 +16,9 @@ use tonic::{Response, Status, Streaming};
 
 use crate::answer::{KeyValue, Version};
 use crate::connection::Connection;
-use crate::driver::{TIMEOUT_MAX, closed};
+use crate::driver::{TIMEOUT_MAX, closed_error};
 use crate::error::Error;
-use crate::request::{Target, no_version_0};
+use crate::request::{CallContext, version_zero_error};
 use crate::resume::{AfterPart, Resumable, ResumingCall, StreamError};
 use crate::session::Session;
 
@@ -56,7 +56,7 @@ impl KeyRange for RangeFull {
 /// sees every write acknowledged before it began.
 #[must_use = "a scan begins when its stream is polled"]
 pub struct Scan {
-    target: Target,
+    context: CallContext,
     request: v1::ScanRequest,
     /// The range is empty. Tracked here because an empty end means unbounded on the wire.
     is_empty: bool,
@@ -76,16 +76,16 @@ pub struct Page {
 }
 
 impl Scan {
-    pub(crate) fn new(target: Target, range: impl KeyRange) -> Scan {
+    pub(crate) fn new(context: CallContext, range: impl KeyRange) -> Scan {
         let (start, end) = range.bounds();
         let is_empty = end.as_ref().is_some_and(|end| *end <= start);
         let request = v1::ScanRequest {
-            keyspace: target.keyspace.as_ref().to_owned(),
+            keyspace: context.keyspace.as_ref().to_owned(),
             start,
             end: end.unwrap_or_default(),
             ..Default::default()
         };
-        Scan { target, request, is_empty }
+        Scan { context, request, is_empty }
     }
 
     /// Restricts the range to keys with this prefix.
@@ -128,7 +128,7 @@ impl Scan {
 
     /// Sets the timeout of each page, retries included. A scan has no overall deadline.
     pub fn timeout(mut self, timeout: Duration) -> Scan {
-        self.target.timeout = Some(timeout);
+        self.context.timeout = Some(timeout);
         self
     }
 
@@ -140,13 +140,13 @@ impl Scan {
 
     /// Returns a stream of single entries.
     pub fn stream(self) -> ScanStream {
-        ScanStream { pages: self.pages(), ready: VecDeque::new() }
+        ScanStream { pages: self.pages(), buffered: VecDeque::new() }
     }
 
     /// Returns a stream of pages, each within [`Scan::page_bytes`] (1 MiB) or a single entry.
     pub fn pages(self) -> Pages {
-        let driver = self.target.driver.clone();
-        let timeout = self.target.timeout.unwrap_or(driver.settings.operation_timeout);
+        let driver = self.context.driver.clone();
+        let timeout = self.context.timeout.unwrap_or(driver.settings.operation_timeout);
         let timeout = timeout.min(TIMEOUT_MAX);
         let session = driver.watcher.session.clone();
         let pages = ResumingCall::new(driver, timeout, self.request);
@@ -178,7 +178,7 @@ impl Stream for Pages {
 #[must_use = "a scan begins when its stream is polled"]
 pub struct ScanStream {
     pages: Pages,
-    ready: VecDeque<KeyValue>,
+    buffered: VecDeque<KeyValue>,
 }
 
 impl Stream for ScanStream {
@@ -186,11 +186,11 @@ impl Stream for ScanStream {
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
-            if let Some(pair) = self.ready.pop_front() {
+            if let Some(pair) = self.buffered.pop_front() {
                 return Poll::Ready(Some(Ok(pair)));
             }
             match Pin::new(&mut self.pages).poll_next(context) {
-                Poll::Ready(Some(Ok(page))) => self.ready = page.entries.into(),
+                Poll::Ready(Some(Ok(page))) => self.buffered = page.entries.into(),
                 Poll::Ready(Some(Err(error))) => return Poll::Ready(Some(Err(error))),
                 Poll::Ready(None) => return Poll::Ready(None),
                 Poll::Pending => return Poll::Pending,
@@ -213,17 +213,17 @@ impl Pager {
             limits::check_scan(&self.pages.request)?;
             // On the wire 0 would mean the newest.
             if self.pages.request.read.as_ref().is_some_and(|read| read.at_version == 0) {
-                return Err(no_version_0());
+                return Err(version_zero_error());
             }
             self.checked = true;
         }
-        let page = self.pages.next().await.map_err(|broken| match broken {
-            StreamError::Closed => closed(),
-            StreamError::Fault(fault, attempts) => Error::of_fault(*fault, attempts, false),
+        let page = self.pages.next().await.map_err(|error| match error {
+            StreamError::Closed => closed_error(),
+            StreamError::Fault(fault, attempts) => Error::from_fault(*fault, attempts, false),
         })?;
         if let Some(page) = &page {
-            let seen = page.served.iter().chain(&page.steps);
-            seen.for_each(|served| self.session.observe(served, page.version));
+            let positions = page.served.iter().chain(&page.steps);
+            positions.for_each(|served| self.session.observe(served, page.version));
         }
         Ok(page.map(|page| Page {
             entries: page.entries.into_iter().map(KeyValue::from_wire).collect(),

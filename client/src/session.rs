@@ -77,19 +77,19 @@ const DRIFT_DIVISOR: u32 = 8_192;
 #[derive(Debug)]
 pub(crate) struct Session {
     open: Mutex<Sequences>,
-    began: Instant,
-    /// Cluster time at `began`, derived from the latest response; 0 before the first.
-    began_ms: AtomicU64,
-    seen: Mutex<SessionToken>,
+    started: Instant,
+    /// Cluster time at `started`, derived from the latest response; 0 before the first.
+    started_ms: AtomicU64,
+    token: Mutex<SessionToken>,
 }
 
 impl Session {
     pub(crate) fn new(client: u64) -> Session {
         Session {
             open: Mutex::new(Sequences::new(client)),
-            began: Instant::now(),
-            began_ms: AtomicU64::new(0),
-            seen: Mutex::default(),
+            started: Instant::now(),
+            started_ms: AtomicU64::new(0),
+            token: Mutex::default(),
         }
     }
 
@@ -97,53 +97,53 @@ impl Session {
     pub(crate) fn observe(&self, served: &v1::Served, version: u64) {
         let seen = Seen { epoch: served.shard_epoch, index: served.index };
         let version = version.max(served.judged_at);
-        self.seen.lock().observe(ShardId(served.shard), seen, version);
+        self.token.lock().observe(ShardId(served.shard), seen, version);
     }
 
     /// Returns the token for a session read that `map` routes to `shard`.
     pub(crate) fn token_for(&self, shard: ShardId, map: &ShardMap) -> Bytes {
-        self.seen.lock().for_read(shard, map).encode()
+        self.token.lock().for_read(shard, map).encode()
     }
 
     /// Returns the mark for all shards.
     pub(crate) fn mark(&self) -> SessionMark {
-        SessionMark(self.seen.lock().encode())
+        SessionMark(self.token.lock().encode())
     }
 
     /// Merges another client's mark.
     pub(crate) fn merge(&self, mark: &SessionMark) -> Result<(), TokenError> {
         let other = SessionToken::decode(&mark.0)?;
-        self.seen.lock().merge(&other);
+        self.token.lock().merge(&other);
         Ok(())
     }
 
     /// Updates the estimate of cluster time. The latest response wins, not the highest time, so
     /// that one fast clock cannot spoil the request ids sent to other nodes.
-    pub(crate) fn saw_server_time(&self, server_time_ms: u64) {
+    pub(crate) fn observe_server_time(&self, server_time_ms: u64) {
         if server_time_ms != 0 {
-            let began_ms = server_time_ms.saturating_sub(self.elapsed_ms());
-            self.began_ms.store(began_ms, Ordering::Relaxed);
+            let started_ms = server_time_ms.saturating_sub(self.elapsed_ms());
+            self.started_ms.store(started_ms, Ordering::Relaxed);
         }
     }
 
     /// Returns the estimated cluster time, slightly low. It advances while the client is idle,
     /// because a group rejects old request ids as possibly evicted.
     pub(crate) fn cluster_time_ms(&self) -> u64 {
-        match self.began_ms.load(Ordering::Relaxed) {
+        match self.started_ms.load(Ordering::Relaxed) {
             0 => 0,
-            began_ms => began_ms + self.elapsed_ms(),
+            started_ms => started_ms + self.elapsed_ms(),
         }
     }
 
     fn elapsed_ms(&self) -> u64 {
-        let passed = self.began.elapsed();
-        u64::try_from((passed - passed / DRIFT_DIVISOR).as_millis()).unwrap_or(u64::MAX)
+        let elapsed = self.started.elapsed();
+        u64::try_from((elapsed - elapsed / DRIFT_DIVISOR).as_millis()).unwrap_or(u64::MAX)
     }
 
     /// Opens a logical write that is first sent to `shard`.
     pub(crate) fn open(self: &Arc<Self>, shard: ShardId) -> OpenWrite {
-        let numbered = self.open.lock().open(shard);
-        OpenWrite { session: self.clone(), numbered, created_ms: self.cluster_time_ms() }
+        let sequence = self.open.lock().open(shard);
+        OpenWrite { session: self.clone(), sequence, created_ms: self.cluster_time_ms() }
     }
 }
 
@@ -152,25 +152,25 @@ impl Session {
 #[derive(Debug)]
 pub(crate) struct OpenWrite {
     session: Arc<Session>,
-    numbered: OpenSequence,
+    sequence: OpenSequence,
     created_ms: u64,
 }
 
 impl OpenWrite {
     pub(crate) fn id(&self) -> RequestId {
-        let OpenSequence { client, sequence, .. } = self.numbered;
+        let OpenSequence { client, sequence, .. } = self.sequence;
         RequestId { client, sequence, birth: self.created_ms }
     }
 
     /// Returns the client watermark: the lowest unanswered sequence number of this client id.
     pub(crate) fn lowest_unanswered(&self) -> u64 {
-        self.session.open.lock().lowest_unanswered(&self.numbered)
+        self.session.open.lock().lowest_unanswered(&self.sequence)
     }
 }
 
 impl Drop for OpenWrite {
     fn drop(&mut self) {
-        self.session.open.lock().close(&self.numbered);
+        self.session.open.lock().close(&self.sequence);
     }
 }
 
@@ -253,16 +253,16 @@ mod tests {
     async fn creation_times_follow_cluster_time_while_idle() {
         const NOW_MS: u64 = 1_800_000_000_000;
         let session = Arc::new(Session::new(7));
-        let birth = || session.open(ShardId(1)).id().birth;
-        assert_eq!(birth(), 0, "no server time is known yet");
+        let created_ms = || session.open(ShardId(1)).id().birth;
+        assert_eq!(created_ms(), 0, "no server time is known yet");
         for server_ms in [NOW_MS + 500_000, NOW_MS, 0] {
-            session.saw_server_time(server_ms);
+            session.observe_server_time(server_ms);
         }
-        assert_eq!(birth(), NOW_MS, "the latest response wins");
+        assert_eq!(created_ms(), NOW_MS, "the latest response wins");
         for hours in [1, 24, 24 * 30] {
-            session.saw_server_time(NOW_MS);
+            session.observe_server_time(NOW_MS);
             tokio::time::advance(Duration::from_secs(hours * 3_600)).await;
-            let behind_ms = NOW_MS + hours * 3_600_000 - birth();
+            let behind_ms = NOW_MS + hours * 3_600_000 - created_ms();
             assert!((1..600_000).contains(&behind_ms), "after {hours} h: {behind_ms} ms behind");
         }
     }

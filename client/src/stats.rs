@@ -41,8 +41,8 @@ impl Counters {
     }
 
     /// Adds the total queueing time of a sent batch.
-    pub(crate) fn add_queue_time(&self, waited: Duration) {
-        self.queued_nanos.fetch_add(waited.as_nanos() as u64, Ordering::Relaxed);
+    pub(crate) fn add_queue_time(&self, queue_time: Duration) {
+        self.queued_nanos.fetch_add(queue_time.as_nanos() as u64, Ordering::Relaxed);
     }
 
     pub(crate) fn stats(&self) -> Stats {

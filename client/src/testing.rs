@@ -127,9 +127,9 @@ impl Shape {
     /// # Panics
     /// If the number of nodes, shards, voters or page entries is zero.
     pub fn start(self) -> FakeCluster {
-        let holders = self.nodes.saturating_sub(self.spares);
-        let voters = self.voters.unwrap_or(holders);
-        let counts = [u64::from(holders), u64::from(self.shards), u64::from(voters)];
+        let replica_nodes = self.nodes.saturating_sub(self.spares);
+        let voters = self.voters.unwrap_or(replica_nodes);
+        let counts = [u64::from(replica_nodes), u64::from(self.shards), u64::from(voters)];
         assert!(counts.iter().all(|count| *count > 0), "no nodes, shards or voters: {self:?}");
         assert!(self.page_entries > 0, "page_entries must be positive: {self:?}");
         let model = Model::new(&self);
@@ -204,8 +204,8 @@ impl FakeCluster {
             entity_rule: Some(entity_rule.into()),
             ..Default::default()
         };
-        let made = self.change(|model| model.create_keyspace(&request));
-        made.unwrap_or_else(|fault| panic!("keyspace {name:?}: {fault}"));
+        let created = self.change(|model| model.create_keyspace(&request));
+        created.unwrap_or_else(|fault| panic!("keyspace {name:?}: {fault}"));
     }
 
     // --- time ---
@@ -318,12 +318,12 @@ impl FakeCluster {
     /// Simulates a lost quorum: the shard neither executes nor answers writes and linearizable
     /// reads.
     pub fn silence(&self, shard: ShardId) {
-        self.state.lock().faults.silent.insert(shard);
+        self.state.lock().faults.silent_shards.insert(shard);
     }
 
     /// Ends [`FakeCluster::silence`].
     pub fn unsilence(&self, shard: ShardId) {
-        self.state.lock().faults.silent.remove(&shard);
+        self.state.lock().faults.silent_shards.remove(&shard);
     }
 
     /// Delays every `nth` request, counted across all nodes.
@@ -361,7 +361,7 @@ impl FakeCluster {
     /// Returns the request counters.
     pub fn counts(&self) -> Counts {
         let state = self.state.lock();
-        let (duplicates, forwards) = (state.model.duplicates, state.model.hops);
+        let (duplicates, forwards) = (state.model.duplicates, state.model.forwarded);
         Counts { duplicates, forwards, ..state.log.counts }
     }
 
@@ -377,7 +377,7 @@ impl FakeCluster {
 
     /// Returns the peak number of requests in flight on a node.
     pub fn most_at_once(&self, node: NodeId) -> usize {
-        self.state.lock().log.most_at_once(node)
+        self.state.lock().log.peak_in_flight(node)
     }
 
     /// Returns the number of open client connections.
@@ -388,24 +388,24 @@ impl FakeCluster {
     /// Changes the model and publishes the map, unless updates are withheld.
     fn change<T>(&self, change: impl FnOnce(&mut Model) -> T) -> T {
         let mut state = self.state.lock();
-        let changed = change(&mut state.model);
+        let result = change(&mut state.model);
         if !state.map_is_held {
             let map = state.model.wire_map();
             self.published.send_replace(map);
         }
-        changed
+        result
     }
 
     /// Serves one operation. Returns `None` if no response is to be sent.
     async fn serve(&self, node: NodeId, operation: Operation) -> Option<Answer> {
         self.state.lock().log.begin(node, &operation);
-        let answer = self.act(node, operation).await;
+        let answer = self.serve_with_faults(node, operation).await;
         self.state.lock().log.end(node);
         answer
     }
 
-    async fn act(&self, node: NodeId, operation: Operation) -> Option<Answer> {
-        match self.next(node, &operation).await {
+    async fn serve_with_faults(&self, node: NodeId, operation: Operation) -> Option<Answer> {
+        match self.next_action(node, &operation).await {
             Act::Refuse(refusal) => Some(Answer::Error(refusal.0.to_pipeline())),
             Act::LoseRequest => None,
             Act::LoseAnswer => {
@@ -430,8 +430,8 @@ impl FakeCluster {
     }
 
     /// Picks the action for a request and waits out its delay.
-    async fn next(&self, node: NodeId, operation: &Operation) -> Act {
-        let (delay, act) = self.state.lock().next(node, operation);
+    async fn next_action(&self, node: NodeId, operation: &Operation) -> Act {
+        let (delay, act) = self.state.lock().next_action(node, operation);
         if !delay.is_zero() {
             sleep(delay).await;
         }
@@ -451,15 +451,15 @@ impl FakeCluster {
     }
 
     /// Records a scan or stepwise delete-range and picks its action.
-    async fn next_streamed(&self, node: NodeId, operation: &Operation) -> Act {
+    async fn next_stream_action(&self, node: NodeId, operation: &Operation) -> Act {
         self.state.lock().log.begin(node, operation);
-        let act = self.next(node, operation).await;
+        let act = self.next_action(node, operation).await;
         self.state.lock().log.end(node);
         act
     }
 
     /// Returns the scripted action for an init request.
-    fn next_init(&self, node: NodeId) -> Option<Act> {
+    fn next_init_action(&self, node: NodeId) -> Option<Act> {
         self.state.lock().faults.scripted(node)
     }
 
@@ -470,10 +470,10 @@ impl FakeCluster {
             match served {
                 Ok(answer) => return answer,
                 Err(ReadMiss::Refused(fault)) => return Answer::Error(fault.to_pipeline()),
-                Err(ReadMiss::Behind { at: Some(at), .. }) if at <= deadline => {
+                Err(ReadMiss::Lagging { at: Some(at), .. }) if at <= deadline => {
                     sleep_until(at).await
                 }
-                Err(ReadMiss::Behind { fault, .. }) => {
+                Err(ReadMiss::Lagging { fault, .. }) => {
                     sleep_until(deadline).await;
                     return Answer::Error(fault.to_pipeline());
                 }
@@ -484,10 +484,11 @@ impl FakeCluster {
 
 impl FakeState {
     /// Returns the delay and the action for a request.
-    fn next(&mut self, node: NodeId, operation: &Operation) -> (Duration, Act) {
+    fn next_action(&mut self, node: NodeId, operation: &Operation) -> (Duration, Act) {
         let request = request_log::describe(node, operation);
-        let place = self.model.locate(&request.keyspace, &request.key, None);
-        let is_silent = place.is_ok_and(|place| self.faults.silent.contains(&place.shard));
+        let location = self.model.locate(&request.keyspace, &request.key, None);
+        let is_silent =
+            location.is_ok_and(|location| self.faults.silent_shards.contains(&location.shard));
         if is_silent && matches!(request.consistency, None | Some(Consistency::Linearizable)) {
             return (Duration::ZERO, Act::LoseRequest);
         }
@@ -498,7 +499,7 @@ impl FakeState {
                 | Operation::Write(_)
                 | Operation::DeleteRange(_)
         );
-        self.faults.next(node, is_write)
+        self.faults.next_action(node, is_write)
     }
 }
 

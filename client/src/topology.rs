@@ -145,7 +145,7 @@ impl ClusterMap {
             nodes: map.nodes().map(|node| Node::from_wire(node.to_proto())).collect(),
             keyspaces: map
                 .keyspaces()
-                .filter(|there| !there.is_deleted())
+                .filter(|keyspace| !keyspace.is_deleted())
                 .map(KeyspaceInfo::of)
                 .collect(),
             voters_wanted: map.replicas(),

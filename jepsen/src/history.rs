@@ -216,10 +216,10 @@ impl History {
     /// Returns all operations, sorted by start.
     pub fn operations(&self) -> Vec<Operation> {
         let mut operations: Vec<Operation> = Vec::new();
-        let mut places: BTreeMap<u64, usize> = BTreeMap::new();
+        let mut indexes: BTreeMap<u64, usize> = BTreeMap::new();
         for (at, event) in self.events.iter().enumerate() {
             if event.kind == EventKind::Invoke {
-                let before = places.insert(event.call, operations.len());
+                let before = indexes.insert(event.call, operations.len());
                 assert!(before.is_none(), "call {} begins once", event.call);
                 operations.push(Operation {
                     call: event.call,
@@ -234,10 +234,10 @@ impl History {
                 });
                 continue;
             }
-            let place = places.get(&event.call);
-            let place =
-                *place.unwrap_or_else(|| panic!("call {} ends, but never began", event.call));
-            let operation = &mut operations[place];
+            let index = indexes.get(&event.call);
+            let index =
+                *index.unwrap_or_else(|| panic!("call {} ends, but never began", event.call));
+            let operation = &mut operations[index];
             (operation.end, operation.outcome) = match (event.kind, &event.answer) {
                 (EventKind::Ok, Some(answer)) => {
                     operation.end_us = event.time_us;
@@ -311,8 +311,8 @@ impl Recorder {
         error: Option<String>,
     ) {
         let mut history = self.0.lock();
-        let begun = history.events[call as usize].clone();
-        history.events.push(Event { time_us, kind, answer, error, ..begun });
+        let invocation = history.events[call as usize].clone();
+        history.events.push(Event { time_us, kind, answer, error, ..invocation });
     }
 
     /// Returns the newest event.

@@ -60,7 +60,7 @@ pub struct Sample {
     /// The time of the sample.
     pub now: Instant,
     /// When the replica last passed a leadership check.
-    pub checked: Option<Instant>,
+    pub leadership_checked: Option<Instant>,
     /// The Raft status.
     pub status: GroupStatus,
     /// The applied descriptor.
@@ -68,11 +68,11 @@ pub struct Sample {
     /// The applied group clock.
     pub clock: u64,
     /// Whether its node has a reason to stop.
-    pub node_stops: bool,
+    pub node_may_stop: bool,
     /// Whether the replica is under the vote embargo.
     pub is_under_embargo: bool,
     /// Whether its disk was rolled back and no candidate can get its vote.
-    pub is_fenced: bool,
+    pub cannot_vote: bool,
 }
 
 /// A property that must always hold.
@@ -87,7 +87,7 @@ pub trait Invariant {
 /// The monitor of all invariants during one run.
 pub struct Monitor {
     invariants: Vec<Box<dyn Invariant>>,
-    broken: Vec<String>,
+    violations: Vec<String>,
     elections: OneLeaderPerTerm,
     maps: MapsAgree,
 }
@@ -112,7 +112,7 @@ impl Default for Monitor {
                 Box::<TermsRiseWithTheLog>::default(),
                 Box::<NoDeposedReads>::default(),
             ],
-            broken: Vec::new(),
+            violations: Vec::new(),
             elections: OneLeaderPerTerm::default(),
             maps: MapsAgree::default(),
         }
@@ -128,25 +128,25 @@ impl Monitor {
             let boot = cluster.boots(node);
             // A node may not have noticed its dead disk yet, and a node whose disk was full has
             // lost replicas.
-            let node_stops = cluster.why_stopped(node).is_some()
+            let node_may_stop = cluster.stop_reason(node).is_some()
                 || cluster.files(node).crashed()
-                || cluster.points.was_refused(node);
+                || cluster.failpoints.had_injected_error(node);
             if let Some(map) = running.map() {
-                self.broken.extend(self.maps.sample(node, boot, &map));
+                self.violations.extend(self.maps.sample(node, boot, &map));
             }
             let Some(host) = running.host() else { continue };
-            let is_old = cluster.has_older_disk(node);
+            let is_rolled_back = cluster.has_replaced_disk(node);
             // Only peers that accepted this node request its votes, and their handshake has
             // reported the rollback.
             let is_accepted = || running.status().peers.iter().any(|peer| peer.connected);
-            let is_alone = is_old && !is_accepted();
-            self.broken.extend(log_is_bounded::check(node, &host.log_stats()));
+            let is_isolated = is_rolled_back && !is_accepted();
+            self.violations.extend(log_is_bounded::check(node, &host.log_stats()));
             for group in host.groups() {
                 let (shard, status) = (group.shard().0, group.status());
                 let is_under_embargo = group.is_under_embargo();
                 if status.state == RaftRole::Leader {
-                    let coverage = &cluster.points.coverage;
-                    coverage.leads(shard, status.term, group.replica().0);
+                    let coverage = &cluster.failpoints.coverage;
+                    coverage.record_leader(shard, status.term, group.replica().0);
                 }
                 samples.push(Sample {
                     node,
@@ -154,18 +154,18 @@ impl Monitor {
                     replica: group.replica().0,
                     boot,
                     now: Instant::now(),
-                    checked: cluster.points.coverage.last_check(group.replica().0),
+                    leadership_checked: cluster.failpoints.coverage.last_check(group.replica().0),
                     status,
                     descriptor: group.descriptor(),
                     clock: group.clock(),
-                    node_stops,
+                    node_may_stop,
                     is_under_embargo,
-                    is_fenced: is_alone || (is_old && is_under_embargo),
+                    cannot_vote: is_isolated || (is_rolled_back && is_under_embargo),
                 });
             }
         }
         samples.iter().for_each(|sample| self.check_sample(sample));
-        self.broken.extend(committed_is_on_a_majority::check(&samples));
+        self.violations.extend(committed_is_on_a_majority::check(&samples));
     }
 
     fn check_sample(&mut self, sample: &Sample) {
@@ -174,18 +174,18 @@ impl Monitor {
         for invariant in all {
             if let Some(why) = invariant.sample(sample) {
                 let rule = invariant.rule();
-                let broken = format!("{rule}: shard {}: {why}", sample.shard);
+                let violation = format!("{rule}: shard {}: {why}", sample.shard);
                 // Most violations persist and appear in every sample.
-                if !self.broken.contains(&broken) {
-                    self.broken.push(broken);
+                if !self.violations.contains(&violation) {
+                    self.violations.push(violation);
                 }
             }
         }
     }
 
     /// Returns the violations found.
-    pub fn broken(&self) -> &[String] {
-        &self.broken
+    pub fn violations(&self) -> &[String] {
+        &self.violations
     }
 
     /// Returns the number of elections won so far, over all shards.
@@ -193,7 +193,7 @@ impl Monitor {
         self.elections.leaders()
     }
 
-    /// Returns the machine that led a shard in the latest sample.
+    /// Returns the machine of a shard's leader in the highest term sampled so far.
     pub fn leader(&self, shard: u64) -> Option<usize> {
         self.elections.leader(shard)
     }
@@ -227,7 +227,7 @@ mod tests {
             replica: 11,
             boot: 1,
             now: *NOW,
-            checked: None,
+            leadership_checked: None,
             status: GroupStatus {
                 state: RaftRole::Leader,
                 term: 3,
@@ -243,16 +243,16 @@ mod tests {
             },
             descriptor: Some(Descriptor { shard: 1, arc: Some((0, 0)), epoch: 4 }),
             clock: 100,
-            node_stops: false,
+            node_may_stop: false,
             is_under_embargo: false,
-            is_fenced: false,
+            cannot_vote: false,
         }
     }
 
     fn violations(samples: &[Sample]) -> Vec<String> {
-        let mut watch = Monitor::default();
-        samples.iter().for_each(|sample| watch.check_sample(sample));
-        watch.broken
+        let mut monitor = Monitor::default();
+        samples.iter().for_each(|sample| monitor.check_sample(sample));
+        monitor.violations
     }
 
     #[test]
@@ -325,7 +325,7 @@ mod tests {
             (sample.replica, sample.status.term, sample.status.leader_replica) =
                 (replica, term, Some(replica));
             sample.now = *NOW + Duration::from_millis(now_ms);
-            sample.checked = checked_ms.map(|ms| *NOW + Duration::from_millis(ms));
+            sample.leadership_checked = checked_ms.map(|ms| *NOW + Duration::from_millis(ms));
             sample
         };
         let checked = |ms| {
@@ -367,7 +367,7 @@ mod tests {
         assert_eq!(check(&[good(), follower(12, 11), follower(13, 2)]), [""; 0]);
         assert_eq!(check(&[good(), follower(13, 2)]), [""; 0], "one voter was not sampled");
         assert_eq!(check(&[good(), follower(12, 10), follower(13, 2)]).len(), 1);
-        let old = Sample { is_fenced: true, ..follower(12, 10) };
+        let old = Sample { cannot_vote: true, ..follower(12, 10) };
         assert_eq!(check(&[good(), old, follower(13, 2)]), [""; 0], "the replica cannot vote");
     }
 }

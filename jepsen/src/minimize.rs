@@ -15,30 +15,30 @@ pub struct Minimized {
     pub tries: u32,
 }
 
-/// Minimizes a failed run, stopping at `until`. `run` reruns the same seed.
+/// Minimizes a failed run, stopping at `deadline`. `run` reruns the same seed.
 pub fn minimize(
     params: &RunParams,
     failed: &Report,
-    until: Instant,
+    deadline: Instant,
     run: impl Fn(&RunParams) -> Report,
 ) -> Minimized {
     let mut smallest = Minimized { params: params.clone(), tries: 0 };
-    let Some(wanted) = failed.violations.first().map(|violation| rule_of(violation)) else {
+    let Some(rule) = failed.violations.first().map(|violation| rule_of(violation)) else {
         return smallest;
     };
     loop {
         let before = smallest.params.clone();
-        for change in changes(&before, &failed.mix) {
-            let candidate = change(smallest.params.clone());
+        for reduce in reductions(&before, &failed.mix) {
+            let candidate = reduce(smallest.params.clone());
             if candidate == smallest.params {
                 continue;
             }
-            if Instant::now() >= until {
+            if Instant::now() >= deadline {
                 return smallest;
             }
             smallest.tries += 1;
             let report = run(&candidate);
-            if report.violations.iter().any(|violation| rule_of(violation) == wanted) {
+            if report.violations.iter().any(|violation| rule_of(violation) == rule) {
                 smallest.params = candidate;
             }
         }
@@ -51,30 +51,30 @@ pub fn minimize(
 type Reduction = Box<dyn Fn(RunParams) -> RunParams>;
 
 /// Returns the candidate reductions, largest saving first.
-fn changes(params: &RunParams, mix: &[String]) -> Vec<Reduction> {
-    let mut changes: Vec<Reduction> = Vec::new();
-    for part in [4, 2] {
-        changes.push(Box::new(move |params| RunParams {
-            seconds: (params.seconds / part).max(1),
+fn reductions(params: &RunParams, mix: &[String]) -> Vec<Reduction> {
+    let mut reductions: Vec<Reduction> = Vec::new();
+    for divisor in [4, 2] {
+        reductions.push(Box::new(move |params| RunParams {
+            seconds: (params.seconds / divisor).max(1),
             ..params
         }));
     }
     let faults = mix.iter().filter_map(|name| clap::ValueEnum::from_str(name, false).ok());
     for fault in faults.filter(|fault: &Fault| !params.without.contains(fault)) {
-        changes.push(Box::new(move |mut params| {
+        reductions.push(Box::new(move |mut params| {
             params.without.push(fault);
             params
         }));
     }
-    changes.push(Box::new(|params| RunParams { nodes: Some(3), ..params }));
-    changes.push(Box::new(|params| RunParams { shards: Some(1), ..params }));
+    reductions.push(Box::new(|params| RunParams { nodes: Some(3), ..params }));
+    reductions.push(Box::new(|params| RunParams { shards: Some(1), ..params }));
     for clients in [2, 1] {
-        changes.push(Box::new(move |params| RunParams { clients: Some(clients), ..params }));
+        reductions.push(Box::new(move |params| RunParams { clients: Some(clients), ..params }));
     }
     for keys in [3, 1] {
-        changes.push(Box::new(move |params| RunParams { keys: Some(keys), ..params }));
+        reductions.push(Box::new(move |params| RunParams { keys: Some(keys), ..params }));
     }
-    changes
+    reductions
 }
 
 /// Returns a violation's rule without the details, which differ between runs. For a panic, returns
@@ -102,19 +102,19 @@ mod tests {
         };
         // The failure needs crashes, four seconds and two clients; with moves another rule fails.
         let run = |params: &RunParams| {
-            let is_there = |fault| !params.without.contains(&fault);
-            match is_there(Fault::Crashes) && params.seconds >= 4 && params.clients != Some(1) {
+            let is_enabled = |fault| !params.without.contains(&fault);
+            match is_enabled(Fault::Crashes) && params.seconds >= 4 && params.clients != Some(1) {
                 true => fails("a write is kept: k1 is gone"),
-                false if is_there(Fault::Moves) => fails("something else: k1"),
+                false if is_enabled(Fault::Moves) => fails("something else: k1"),
                 false => Report::default(),
             }
         };
-        let until = Instant::now() + Duration::from_secs(60);
+        let deadline = Instant::now() + Duration::from_secs(60);
         let failed = fails("a write is kept: k7 is gone");
-        let smaller = minimize(&RunParams::seconds(20), &failed, until, run);
-        let args = smaller.params.args().join(" ");
+        let minimized = minimize(&RunParams::seconds(20), &failed, deadline, run);
+        let args = minimized.params.args().join(" ");
         let wanted = "--seconds 5 --nodes 3 --shards 1 --clients 2 --keys 1 --without clocks,moves";
-        assert_eq!(args, wanted, "{} tries", smaller.tries);
+        assert_eq!(args, wanted, "{} tries", minimized.tries);
     }
 
     #[test]

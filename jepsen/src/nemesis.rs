@@ -115,10 +115,10 @@ impl Mix {
 }
 
 /// Clock error after bootstrap above which the clock must have been wrong from the start.
-const FAR_OFF_MS: u64 = 1_000;
+const SKEW_MS_MIN: u64 = 1_000;
 
-fn is_far_off(cluster: &SimCluster, at: usize) -> bool {
-    cluster.clock(at).error_ms().unsigned_abs() > FAR_OFF_MS
+fn is_skewed(cluster: &SimCluster, at: usize) -> bool {
+    cluster.clock(at).error_ms().unsigned_abs() > SKEW_MS_MIN
 }
 
 /// The fault injector of one run.
@@ -131,7 +131,7 @@ pub struct Nemesis<'a> {
     clients: Vec<String>,
     seed: u64,
     /// Faults applied, by kind.
-    applied: RefCell<BTreeMap<&'static str, u64>>,
+    injected: RefCell<BTreeMap<&'static str, u64>>,
     /// Machines that an injector is crashing or restarting.
     claimed: RefCell<BTreeSet<usize>>,
     /// Machines whose disk has been stalled.
@@ -176,10 +176,10 @@ impl<'a> Nemesis<'a> {
             mix,
             clients,
             seed,
-            applied: RefCell::default(),
+            injected: RefCell::default(),
             claimed: RefCell::default(),
             stalled: RefCell::default(),
-            wrong_clock: Cell::new((0..cluster.len()).find(|at| is_far_off(cluster, *at))),
+            wrong_clock: Cell::new((0..cluster.len()).find(|at| is_skewed(cluster, *at))),
             suspended: Cell::new(false),
             unexplained: RefCell::default(),
         }
@@ -190,17 +190,17 @@ impl<'a> Nemesis<'a> {
     }
 
     /// Injects faults for the given time. The kinds run concurrently, so they overlap.
-    pub async fn inject(&'a self, lasts: Duration) {
-        let end = Instant::now() + lasts;
+    pub async fn inject(&'a self, duration: Duration) {
+        let end = Instant::now() + duration;
         let injector = |aspect| self.injector(aspect);
         let (crashes, links, flaky) = (injector("crashes"), injector("links"), injector("shakes"));
         let (clocks, stalls, supervisor) =
             (injector("clocks"), injector("stalls"), injector("keeper"));
         let (replicas, moves, reshapes) =
             (injector("replicas"), injector("moves"), injector("reshapes"));
-        let (points, disks, scenarios) =
+        let (failpoints, disks, scenarios) =
             (injector("points"), injector("disks"), injector("scenes"));
-        let (transfers, first_clock) = (injector("handovers"), injector("first clock"));
+        let (transfers, initial_clock) = (injector("handovers"), injector("first clock"));
         let (slow_nodes, rollbacks, connections) =
             (injector("sluggish"), injector("copies"), injector("crowds"));
         tokio::join!(
@@ -214,11 +214,11 @@ impl<'a> Nemesis<'a> {
             replicas.set_read_replicas(end),
             moves.move_voters(end),
             reshapes.reshape(end),
-            points.trigger_failpoints(end),
+            failpoints.trigger_failpoints(end),
             disks.fill_disks(end),
             scenarios.run_scenarios(end),
             transfers.transfer_leaderships(end),
-            first_clock.correct_initial_clock(end),
+            initial_clock.correct_initial_clock(end),
             slow_nodes.slow_down(end),
             rollbacks.roll_back_disk(end),
             connections.exhaust_connections(end),
@@ -228,22 +228,22 @@ impl<'a> Nemesis<'a> {
     /// Ends all faults and restarts all stopped nodes.
     pub async fn heal_all(&'a self) {
         self.trace.event(format_args!("all faults end"));
-        self.cluster.points.disarm();
+        self.cluster.failpoints.disarm();
         self.cluster.net.heal();
         for at in 0..self.cluster.len() {
             self.cluster.disk(at).stall(false);
             self.cluster.disk(at).slow(1);
             self.cluster.files(at).crash_at(u64::MAX);
             self.cluster.files(at).set_capacity(CAPACITY_BYTES);
-            self.cluster.points.fill(at, false);
+            self.cluster.failpoints.set_disk_full(at, false);
             self.cluster.clock(at).correct();
         }
         let injector = self.injector("end");
         for at in 0..self.cluster.len() {
-            let has_stopped = self.cluster.why_stopped(at).is_some();
+            let has_stopped = self.cluster.stop_reason(at).is_some();
             // A node may not have noticed its dead disk yet.
-            let is_lost = has_stopped || self.cluster.files(at).crashed();
-            if is_lost || self.cluster.node(at).is_none() {
+            let is_dead = has_stopped || self.cluster.files(at).crashed();
+            if is_dead || self.cluster.node(at).is_none() {
                 injector.reap(at);
                 injector.restart(at, false).await;
             }
@@ -251,8 +251,8 @@ impl<'a> Nemesis<'a> {
     }
 
     /// Returns the number of injected faults by kind.
-    pub fn applied(&self) -> BTreeMap<&'static str, u64> {
-        self.applied.borrow().clone()
+    pub fn injected(&self) -> BTreeMap<&'static str, u64> {
+        self.injected.borrow().clone()
     }
 
     /// Returns the failures that no injected fault explains.
@@ -261,10 +261,10 @@ impl<'a> Nemesis<'a> {
     }
 
     fn count(&self, kind: &'static str) {
-        *self.applied.borrow_mut().entry(kind).or_default() += 1;
+        *self.injected.borrow_mut().entry(kind).or_default() += 1;
     }
 
-    /// Returns the shards that a node led in the latest sample.
+    /// Returns the shards whose newest sampled leader is on this machine.
     fn led_by(&self, at: usize) -> Vec<u64> {
         let monitor = self.monitor.borrow();
         (0..TARGET_SHARDS).filter(|shard| monitor.leader(*shard) == Some(at)).collect()
@@ -307,8 +307,8 @@ impl Injector<'_> {
     }
 
     /// Sleeps for a random time, at most until `end`; returns false once `end` is reached.
-    async fn pause(&self, least_ms: u64, most_ms: u64, end: Instant) -> bool {
-        let ms = least_ms + self.below(most_ms - least_ms + 1);
+    async fn pause(&self, min_ms: u64, max_ms: u64, end: Instant) -> bool {
+        let ms = min_ms + self.below(max_ms - min_ms + 1);
         tokio::time::sleep_until(end.min(Instant::now() + Duration::from_millis(ms))).await;
         while self.suspended.get() && Instant::now() < end {
             tokio::time::sleep(Duration::from_millis(10)).await;

@@ -22,9 +22,9 @@ pub fn check(path: &Path, html: Option<&Path>) -> Result<bool, String> {
     let file = File::open(path).map_err(failed)?;
     let history = History::read(&mut BufReader::new(file)).map_err(failed)?;
     let operations = history.operations();
-    let by_order = witness::check(&history);
+    let violations = witness::check(&history);
     println!("{} operations, checked against the order that the servers report:", operations.len());
-    print_violations(by_order.iter());
+    print_violations(violations.iter());
     let unexplained = search::check(&history);
     println!("checked by searching for an order:");
     print_violations(unexplained.iter());
@@ -33,7 +33,7 @@ pub fn check(path: &Path, html: Option<&Path>) -> Result<bool, String> {
         of_key.retain(|one| one.key == first.key);
         draw(first, &of_key, out)?;
     }
-    Ok(by_order.is_empty() && unexplained.is_empty())
+    Ok(violations.is_empty() && unexplained.is_empty())
 }
 
 fn print_violations(found: impl ExactSizeIterator<Item: std::fmt::Display>) {
@@ -48,13 +48,13 @@ fn print_violations(found: impl ExactSizeIterator<Item: std::fmt::Display>) {
 }
 
 fn draw(found: &search::Unexplained, operations: &[Operation], out: &Path) -> Result<(), String> {
-    let small = match found.call {
+    let minimal = match found.call {
         Some(_) => shrink::shrink(operations),
         None => operations.to_vec(),
     };
-    let culprit = search::check_key(found.key.clone(), &small).and_then(|found| found.call);
-    let page = timeline::page(&format!("key {}", found.key), &found.to_string(), &small, culprit);
+    let culprit = search::check_key(found.key.clone(), &minimal).and_then(|found| found.call);
+    let page = timeline::page(&format!("key {}", found.key), &found.to_string(), &minimal, culprit);
     std::fs::write(out, page).map_err(|error| format!("{}: {error}", out.display()))?;
-    println!("a counterexample of {} operations is drawn in {}", small.len(), out.display());
+    println!("a counterexample of {} operations is drawn in {}", minimal.len(), out.display());
     Ok(())
 }

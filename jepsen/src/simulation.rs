@@ -39,7 +39,7 @@ use state::{OPERATION_TIMEOUT, Run, SAMPLE_INTERVAL, client_name};
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Timeout for stopping the clients. Each first finishes its call, which has its own timeout.
-const STOP_DEADLINE: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum pause between forced compactions of a replica, so that versions below the GC threshold
 /// disappear soon.
@@ -123,10 +123,10 @@ impl Run {
     /// Sets the drawn retention on the registers' keyspace, and creates the side workload's
     /// keyspace.
     async fn set_keyspaces(&mut self) {
-        let set = async {
+        let setup = async {
             let client = self.cluster.client("settings").connect_lazy()?;
             let admin = client.admin();
-            if let Some(history_ms) = self.history_ms {
+            if let Some(history_ms) = self.retention_ms {
                 let history = Duration::from_millis(history_ms);
                 admin.set_history("default", history, false).await?;
             }
@@ -134,8 +134,8 @@ impl Run {
             client.close().await;
             Ok::<(), Error>(())
         };
-        let set = tokio::time::timeout(BOOTSTRAP_TIMEOUT, set).await;
-        match set {
+        let setup = tokio::time::timeout(BOOTSTRAP_TIMEOUT, setup).await;
+        match setup {
             Ok(Ok(())) => {}
             Ok(Err(why)) => self.violations.push(format!("keyspace setup failed: {why}")),
             Err(_) => self.violations.push("keyspace setup timed out".to_owned()),
@@ -160,7 +160,7 @@ impl Run {
             Err(why) => self.violations.push(why),
         }
         if let Err(why) =
-            self.side.begin(&self.cluster, self.seed, OPERATION_TIMEOUT, &stopped, &mut workers)
+            self.side.start(&self.cluster, self.seed, OPERATION_TIMEOUT, &stopped, &mut workers)
         {
             self.violations.push(why);
         }
@@ -197,7 +197,7 @@ impl Run {
             stop.send_replace(true);
             nemesis.heal_all().await;
             let finished = async { while workers.join_next().await.is_some() {} };
-            tokio::time::timeout(STOP_DEADLINE, finished).await.is_ok()
+            tokio::time::timeout(STOP_TIMEOUT, finished).await.is_ok()
         };
         let finished = tokio::select! {
             biased;
@@ -208,30 +208,30 @@ impl Run {
         if !finished {
             self.violations.push("every call ends within its timeout: clients hang".to_owned());
         }
-        let applied = nemesis.applied();
+        let injected = nemesis.injected();
         self.violations.extend(nemesis.unexplained());
-        self.faults = applied.into_iter().map(|(kind, times)| (kind.to_owned(), times)).collect();
+        self.faults = injected.into_iter().map(|(kind, times)| (kind.to_owned(), times)).collect();
     }
 
     fn report(mut self) -> Report {
         let history = self.recorder.history();
-        let broken = witness::check(&history);
-        self.violations.extend(broken.iter().map(ToString::to_string));
+        let violations = witness::check(&history);
+        self.violations.extend(violations.iter().map(ToString::to_string));
         let unexplained = search::check(&history).into_iter().map(Violation::from);
         self.violations.extend(unexplained.map(|violation| violation.to_string()));
         self.violations.extend(self.side.check());
-        self.violations.extend(self.monitor.borrow().broken().iter().cloned());
+        self.violations.extend(self.monitor.borrow().violations().iter().cloned());
         if let Some(path) = &self.options.history
             && let Err(error) = write_history(&history, path)
         {
             self.violations.push(format!("{}: {error}", path.display()));
         }
-        let coverage = &self.cluster.points.coverage;
-        coverage.record_times(Situation::UnknownWasApplied, resolved(&history) as u64);
+        let coverage = &self.cluster.failpoints.coverage;
+        coverage.record_times(Situation::UnknownWasApplied, unknown_applied(&history) as u64);
         let half_open = self.cluster.net.stats().half_open;
         coverage.record_times(Situation::HalfOpenConnection, half_open);
-        let tally = self.cluster.points.tally();
-        let of = |kind: EventKind| {
+        let hit_counts = self.cluster.failpoints.hit_counts();
+        let count_of = |kind: EventKind| {
             history.events.iter().filter(|event| event.kind == kind).count() as u64
         };
         Report {
@@ -240,21 +240,21 @@ impl Run {
             trace_hash: format!("{:016x}", self.trace.hash()),
             messages: self.trace.messages(),
             virtual_ms: self.trace.elapsed().as_millis() as u64,
-            ok: of(EventKind::Ok),
-            failed: of(EventKind::Fail),
-            unknown: of(EventKind::Info),
+            ok: count_of(EventKind::Ok),
+            failed: count_of(EventKind::Fail),
+            unknown: count_of(EventKind::Info),
             acknowledged: final_checks::acknowledged(&history).count() as u64,
             elections: self.monitor.borrow().elections(),
             faults: self.faults,
             mix: self.mix.names(),
             situations: coverage.counts(),
-            points: tally.into_iter().map(|(point, times)| (point.name(), times)).collect(),
+            points: hit_counts.into_iter().map(|(point, times)| (point.name(), times)).collect(),
         }
     }
 }
 
 /// Counts the writes with unknown outcome whose value was read. All values are unique.
-fn resolved(history: &History) -> usize {
+fn unknown_applied(history: &History) -> usize {
     let seen = history.events.iter().filter_map(|event| match &event.answer {
         Some(Response::Read { seen: Some(SeenValue { value, .. }), .. }) => Some(value.as_str()),
         _ => None,

@@ -16,7 +16,7 @@ use crate::simulation::{Report, RunParams};
 use crate::situation::Situation;
 
 /// Real-time limit after which a run counts as hung; a normal run takes seconds.
-const SEED_DEADLINE: Duration = Duration::from_secs(600);
+const SEED_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The prefix of the report line in a child's output.
 pub const REPORT_PREFIX: &str = "report: ";
@@ -44,27 +44,27 @@ pub struct Summary {
     /// Reports, by seed.
     pub reports: BTreeMap<u64, Report>,
     /// Elapsed real time.
-    pub took: Duration,
+    pub elapsed: Duration,
 }
 
 impl Sweep {
-    /// Runs all seeds and calls `each` with every report.
-    pub fn run(&self, each: impl Fn(&Report) + Sync) -> Summary {
+    /// Runs all seeds and calls `on_report` with every report.
+    pub fn run(&self, on_report: impl Fn(&Report) + Sync) -> Summary {
         let began = Instant::now();
-        let (next, ends) = (AtomicU64::new(0), AtomicBool::new(false));
+        let (next, stop) = (AtomicU64::new(0), AtomicBool::new(false));
         let reports = Mutex::new(BTreeMap::new());
         thread::scope(|scope| {
             for _ in 0..self.jobs.max(1) {
                 scope.spawn(|| {
                     loop {
                         let at = next.fetch_add(1, Ordering::SeqCst);
-                        if at >= self.seeds || ends.load(Ordering::SeqCst) {
+                        if at >= self.seeds || stop.load(Ordering::SeqCst) {
                             return;
                         }
-                        let report = self.one(self.from + at, &self.params);
-                        each(&report);
+                        let report = self.run_seed(self.from + at, &self.params);
+                        on_report(&report);
                         let failed = !report.violations.is_empty();
-                        ends.fetch_or(self.until_failure && failed, Ordering::SeqCst);
+                        stop.fetch_or(self.until_failure && failed, Ordering::SeqCst);
                         let mut reports = reports.lock().expect("the lock is not poisoned");
                         reports.insert(report.seed, report);
                     }
@@ -72,13 +72,13 @@ impl Sweep {
             }
         });
         let reports = reports.into_inner().expect("the lock is not poisoned");
-        Summary { reports, took: began.elapsed() }
+        Summary { reports, elapsed: began.elapsed() }
     }
 
     /// Runs one seed.
-    pub fn one(&self, seed: u64, params: &RunParams) -> Report {
+    pub fn run_seed(&self, seed: u64, params: &RunParams) -> Report {
         let failed = |why: String| Report { seed, violations: vec![why], ..Report::default() };
-        match self.child(seed, params) {
+        match self.run_child(seed, params) {
             Ok(output) => {
                 let line = output.lines().rev().find_map(|line| line.strip_prefix(REPORT_PREFIX));
                 let report = line.and_then(|line| serde_json::from_str(line).ok());
@@ -89,7 +89,7 @@ impl Sweep {
         }
     }
 
-    fn child(&self, seed: u64, params: &RunParams) -> io::Result<String> {
+    fn run_child(&self, seed: u64, params: &RunParams) -> io::Result<String> {
         let mut child = Command::new(&self.program)
             .args(["sim", "--seed", &seed.to_string(), "--report"])
             .args(params.args())
@@ -107,9 +107,9 @@ impl Sweep {
         });
         match ended? {
             true => Ok(format!("{err}{out}")),
-            false => Err(io::Error::other(format!(
-                "the run did not end within {SEED_DEADLINE:?}\n{err}"
-            ))),
+            false => {
+                Err(io::Error::other(format!("the run did not end within {SEED_TIMEOUT:?}\n{err}")))
+            }
         }
     }
 }
@@ -128,7 +128,7 @@ fn text(pipe: &mut dyn Read) -> String {
 
 /// Waits for the child; returns false if it had to be killed.
 fn wait(child: &mut Child) -> io::Result<bool> {
-    let deadline = Instant::now() + SEED_DEADLINE;
+    let deadline = Instant::now() + SEED_TIMEOUT;
     while child.try_wait()?.is_none() {
         if Instant::now() >= deadline {
             child.kill()?;
@@ -173,8 +173,8 @@ impl Summary {
     }
 
     /// Returns how often a failpoint was reached and triggered.
-    fn passed(&self, point: Failpoint) -> [u64; 2] {
-        let name = point.name();
+    fn hit_counts(&self, failpoint: Failpoint) -> [u64; 2] {
+        let name = failpoint.name();
         let times = self.reports.values().filter_map(|report| report.points.get(&name));
         times.fold([0, 0], |sum, times| [sum[0] + times[0], sum[1] + times[1]])
     }
@@ -182,9 +182,10 @@ impl Summary {
     /// Returns the situations and failpoints that no run reached.
     pub fn missing(&self) -> Vec<String> {
         let situations = Situation::ALL.iter().filter(|it| self.reached(**it).0 == 0);
-        let points = Failpoint::ALL.iter().filter(|point| self.passed(**point)[0] == 0);
+        let failpoints =
+            Failpoint::ALL.iter().filter(|failpoint| self.hit_counts(**failpoint)[0] == 0);
         let situations = situations.map(|it| it.name().to_owned());
-        situations.chain(points.map(|point| point.name())).collect()
+        situations.chain(failpoints.map(|failpoint| failpoint.name())).collect()
     }
 
     /// Formats the situation counts as a table.
@@ -198,10 +199,10 @@ impl Summary {
     }
 
     /// Formats the failpoint counts.
-    pub fn points(&self) -> String {
-        let row = |point: &Failpoint| {
-            let [passed, cut] = self.passed(*point);
-            format!("{} {passed}/{cut}", point.name())
+    pub fn failpoints(&self) -> String {
+        let row = |failpoint: &Failpoint| {
+            let [reached, triggered] = self.hit_counts(*failpoint);
+            format!("{} {reached}/{triggered}", failpoint.name())
         };
         let rows: Vec<String> = Failpoint::ALL.iter().map(row).collect();
         format!("failpoints, reached/triggered: {}", rows.join(", "))
@@ -219,7 +220,7 @@ impl Summary {
             self.reports.len(),
             self.failed().len(),
             sum(|report| report.virtual_ms) / 1_000,
-            self.took.as_secs_f64(),
+            self.elapsed.as_secs_f64(),
             sum(|report| report.ok),
             sum(|report| report.failed),
             sum(|report| report.unknown),

@@ -18,23 +18,24 @@ const STYLE: &str = "body{font:14px system-ui,sans-serif;margin:2em}svg{font:12p
 /// Renders a page with one row per client, highlighting the operation that cannot be linearized.
 pub fn page(title: &str, why: &str, operations: &[Operation], culprit: Option<u64>) -> String {
     // Only the order of starts and ends is drawn.
-    let places = operations.iter().flat_map(|one| [one.begin, one.end]);
-    let mut places: Vec<usize> = places.filter(|place| *place != usize::MAX).collect();
-    places.sort_unstable();
-    places.dedup();
-    let column = |place: usize| places.partition_point(|known| *known < place);
+    let events = operations.iter().flat_map(|op| [op.begin, op.end]);
+    let mut events: Vec<usize> = events.filter(|event| *event != usize::MAX).collect();
+    events.sort_unstable();
+    events.dedup();
+    let column = |event: usize| events.partition_point(|other| *other < event);
     let mut clients: BTreeMap<u32, usize> = BTreeMap::new();
-    for one in operations {
+    for op in operations {
         let row = clients.len();
-        clients.entry(one.client).or_insert(row);
+        clients.entry(op.client).or_insert(row);
     }
-    let (wide, high) = (LEFT + (places.len() + 1) * STEP, TOP + (clients.len() + 1) * ROW);
+    let (svg_width, svg_height) =
+        (LEFT + (events.len() + 1) * STEP, TOP + (clients.len() + 1) * ROW);
     let mut page = format!(
         "<!doctype html><meta \
          charset=utf-8><title>{title}</title><style>{STYLE}</style><h1>{title}</h1><p>{why}</p><p>Starts \
          and ends are ordered from left to right, not to scale. Green succeeded, yellow has \
          an unknown outcome, grey did not happen, red cannot be linearized.</p><svg \
-         width={wide} height={high}>\n",
+         width={svg_width} height={svg_height}>\n",
         title = escape(title),
         why = escape(why),
     );
@@ -42,27 +43,27 @@ pub fn page(title: &str, why: &str, operations: &[Operation], culprit: Option<u6
         let y = TOP + row * ROW;
         line(&mut page, format_args!("<text x=4 y={}>client {client}</text>", y + 18));
         let y = y + ROW - 8;
-        line(&mut page, format_args!("<line class=lane x1={LEFT} x2={wide} y1={y} y2={y} />"));
+        line(&mut page, format_args!("<line class=lane x1={LEFT} x2={svg_width} y1={y} y2={y} />"));
     }
-    for one in operations {
-        let from = column(one.begin);
-        let to = if one.end == usize::MAX { places.len() } else { column(one.end) };
-        let (x, y) = (LEFT + from * STEP, TOP + clients[&one.client] * ROW);
+    for op in operations {
+        let from = column(op.begin);
+        let to = if op.end == usize::MAX { events.len() } else { column(op.end) };
+        let (x, y) = (LEFT + from * STEP, TOP + clients[&op.client] * ROW);
         let width = (to.max(from + 1) - from) * STEP - 6;
-        let class = match (&one.outcome, culprit == Some(one.call)) {
+        let class = match (&op.outcome, culprit == Some(op.call)) {
             (_, true) => "culprit",
             (Outcome::Ok(_), _) => "ok",
             (Outcome::Unknown, _) => "unknown",
             (Outcome::Fail, _) => "fail",
         };
-        let text = escape(&label(one));
+        let text = escape(&label(op));
         line(
             &mut page,
             format_args!(
                 "<g><title>call {}: {text}, from {} us</title><rect class={class} x={x} y={y} width={width} \
              height=28 rx=4 /><text x={} y={}>{text}</text></g>",
-                one.call,
-                one.begin_us,
+                op.call,
+                op.begin_us,
                 x + 6,
                 y + 18,
             ),
@@ -77,8 +78,8 @@ fn line(page: &mut String, what: std::fmt::Arguments<'_>) {
 }
 
 /// Returns a short label for an operation and its response.
-pub fn label(one: &Operation) -> String {
-    let action = match &one.action {
+pub fn label(op: &Operation) -> String {
+    let action = match &op.action {
         Action::Get => "get".to_owned(),
         Action::ReplicaGet => "get from a replica".to_owned(),
         Action::SessionGet => "session get".to_owned(),
@@ -94,14 +95,14 @@ pub fn label(one: &Operation) -> String {
         Some(seen) => format!("{} at {}", short(&seen.value), seen.version),
         None => "absent".to_owned(),
     };
-    let answer = match &one.outcome {
+    let response = match &op.outcome {
         Outcome::Ok(Response::Read { seen: what, .. }) => seen(what),
         Outcome::Ok(Response::Written { version, .. }) => format!("at {version}"),
         Outcome::Ok(Response::Mismatch { seen: what, .. }) => format!("refused: {}", seen(what)),
         Outcome::Fail => "failed".to_owned(),
         Outcome::Unknown => "?".to_owned(),
     };
-    format!("{action} → {answer}")
+    format!("{action} → {response}")
 }
 
 /// Truncates a value. Values are padded, and their prefix identifies them.

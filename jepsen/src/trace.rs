@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use tracing_subscriber::EnvFilter;
 
 /// Prints the logs of simulated nodes if `RUST_LOG` is set, for debugging tests.
-pub fn log_by_env() {
+pub fn init_logging() {
     if let Ok(filter) = EnvFilter::try_from_default_env() {
         let log = tracing_subscriber::fmt().with_env_filter(filter);
         // Another test in this process may have installed the subscriber.
@@ -72,7 +72,7 @@ impl Trace {
         self.line(what, Detail::Messages);
     }
 
-    fn line(&self, what: fmt::Arguments<'_>, from: Detail) {
+    fn line(&self, what: fmt::Arguments<'_>, level: Detail) {
         let now = self.now_us();
         let line = what.to_string();
         let mut state = self.state.lock();
@@ -80,7 +80,7 @@ impl Trace {
         state.fold(&now.to_le_bytes());
         state.fold(line.as_bytes());
         drop(state);
-        if self.detail >= from {
+        if self.detail >= level {
             println!("{:>10.3}  {line}", now as f64 / 1_000.0);
         }
     }

@@ -42,34 +42,34 @@ pub struct Actor {
 impl Actor {
     /// Pauses; returns false if the client should stop.
     pub async fn proceed(&mut self) -> bool {
-        let most_us = 2 * self.pause.as_micros() as u64;
-        tokio::time::sleep(Duration::from_micros(self.rng.below(most_us + 1))).await;
+        let max_us = 2 * self.pause.as_micros() as u64;
+        tokio::time::sleep(Duration::from_micros(self.rng.below(max_us + 1))).await;
         !*self.stop.borrow()
     }
 
-    /// Pauses likewise while polling the calls in `open`. First waits until fewer than `open_max`
+    /// Pauses likewise while polling the calls in `in_flight`. First waits until fewer than `in_flight_max`
     /// are in flight.
     pub async fn proceed_polling<C: Future>(
         &mut self,
-        open: &mut FuturesUnordered<C>,
-        open_max: usize,
+        in_flight: &mut FuturesUnordered<C>,
+        in_flight_max: usize,
     ) -> bool {
-        while open.len() >= open_max {
-            open.next().await;
+        while in_flight.len() >= in_flight_max {
+            in_flight.next().await;
         }
         let mut pause = Box::pin(self.proceed());
         loop {
             tokio::select! {
                 biased;
                 proceed = &mut pause => return proceed,
-                Some(_) = open.next(), if !open.is_empty() => {}
+                Some(_) = in_flight.next(), if !in_flight.is_empty() => {}
             }
         }
     }
 
-    /// Returns this client's `turn`-th number, unique among the workload's clients.
-    fn unique(&self, turn: u64) -> u64 {
-        turn << 8 | u64::from(self.number)
+    /// Returns this client's `sequence`-th number, unique among the workload's clients.
+    fn unique(&self, sequence: u64) -> u64 {
+        sequence << 8 | u64::from(self.number)
     }
 }
 
@@ -103,7 +103,7 @@ pub trait Workload: 'static {
 }
 
 /// Maps a write's error to its outcome.
-fn end_of(error: &Error) -> CallEnd {
+fn outcome_of(error: &Error) -> CallEnd {
     match error.outcome() {
         Outcome::NotApplied => CallEnd::Fail,
         _ => CallEnd::Unknown,

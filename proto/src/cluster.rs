@@ -7,12 +7,12 @@ use crate::reason::{Fault, Reason};
 /// call without it.
 pub const HEADER: &str = "coracle-cluster";
 
-/// Rejects a call addressed to a cluster other than `own`.
-pub fn check(header: Option<&[u8]>, own: &str) -> Result<(), Fault> {
+/// Rejects a call addressed to a cluster other than `cluster_id`.
+pub fn check(header: Option<&[u8]>, cluster_id: &str) -> Result<(), Fault> {
     match header {
-        Some(expected) if expected != own.as_bytes() => {
+        Some(expected) if expected != cluster_id.as_bytes() => {
             let message = format!(
-                "this node belongs to cluster {own}, but the call is for cluster {}: the \
+                "this node belongs to cluster {cluster_id}, but the call is for cluster {}: the \
                  address was reassigned",
                 expected.escape_ascii()
             );

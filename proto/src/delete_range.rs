@@ -36,7 +36,7 @@ pub fn read(
     let entity = keyspace.rule.entity_of_range(&start, end.as_deref().unwrap_or_default());
     check(keyspace, request, entity.is_some())?;
     let position = entity.map(|entity| map.position_of(keyspace, entity));
-    let token = token(keyspace, request)?;
+    let token = decode_token(keyspace, request)?;
     Ok(Some(Asked { start: start.into(), end: end.map(Bytes::from), position, token }))
 }
 
@@ -49,13 +49,13 @@ pub fn arc_of(position: Position) -> Arc {
 fn check(
     keyspace: &Keyspace,
     request: &v1::DeleteRangeRequest,
-    is_of_one_entity: bool,
+    is_one_entity: bool,
 ) -> Result<(), Fault> {
     if keyspace.id == SYSTEM_KEYSPACE {
         let message = "delete-range is not allowed in the system keyspace";
         return Err(Fault::new(Reason::NotAllowed, message));
     }
-    if request.atomic && !is_of_one_entity {
+    if request.atomic && !is_one_entity {
         let message = format!(
             "the range may hold several entities of keyspace {}: use one entity's prefix, or \
              delete in steps, without atomic",
@@ -72,7 +72,7 @@ fn check(
     Ok(())
 }
 
-fn token(
+fn decode_token(
     keyspace: &Keyspace,
     request: &v1::DeleteRangeRequest,
 ) -> Result<Option<DeleteToken>, Fault> {

@@ -69,7 +69,7 @@ impl EntityRule {
         }
         let entity = self.entity_of_prefix(start)?;
         match successor(entity) {
-            Some(behind) => (!end.is_empty() && end <= &behind[..]).then_some(entity),
+            Some(prefix_end) => (!end.is_empty() && end <= &prefix_end[..]).then_some(entity),
             None => Some(entity),
         }
     }
@@ -121,10 +121,10 @@ impl From<EntityRuleError> for Fault {
 /// bounds are unbounded. Returns `None` if the result is empty.
 pub fn bounds(start: &[u8], end: &[u8], prefix: &[u8]) -> Option<(Vec<u8>, Option<Vec<u8>>)> {
     let first = start.max(prefix).to_vec();
-    let behind = successor(prefix);
+    let prefix_end = successor(prefix);
     let end = match (!end.is_empty()).then(|| end.to_vec()) {
-        Some(end) => Some(behind.map_or(end.clone(), |behind| behind.min(end))),
-        None => behind,
+        Some(end) => Some(prefix_end.map_or(end.clone(), |prefix_end| prefix_end.min(end))),
+        None => prefix_end,
     };
     let is_empty = end.as_ref().is_some_and(|end| *end <= first);
     (!is_empty).then_some((first, end))
@@ -133,7 +133,7 @@ pub fn bounds(start: &[u8], end: &[u8], prefix: &[u8]) -> Option<(Vec<u8>, Optio
 /// Returns the exclusive end of a prefix scan, or `None` if it is unbounded.
 pub fn successor(prefix: &[u8]) -> Option<Vec<u8>> {
     let last = prefix.iter().rposition(|byte| *byte != 0xff)?;
-    let mut behind = prefix[..=last].to_vec();
-    behind[last] += 1;
-    Some(behind)
+    let mut prefix_end = prefix[..=last].to_vec();
+    prefix_end[last] += 1;
+    Some(prefix_end)
 }

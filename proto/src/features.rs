@@ -12,12 +12,12 @@ pub const HEADER: &str = "coracle-needs";
 pub const KNOWN: u64 = 0;
 
 /// Rejects a request that requires an unsupported feature.
-pub fn check(needs: u64) -> Result<(), Fault> {
-    match needs & !KNOWN {
+pub fn check(required: u64) -> Result<(), Fault> {
+    match required & !KNOWN {
         0 => Ok(()),
-        lacking => {
+        missing => {
             let message = format!(
-                "this node lacks required features {lacking:#x}: finish the upgrade of the \
+                "this node lacks required features {missing:#x}: finish the upgrade of the \
                  cluster first"
             );
             Err(Fault::new(Reason::Unsupported, message))

@@ -296,8 +296,8 @@ pub fn check_delete(request: &v1::DeleteRequest) -> Result<(), LimitError> {
 pub fn check_batch(operations: &[v1::Operation]) -> Result<(), LimitError> {
     let count = operations.len();
     let limit = if count == 0 { "BATCH_OPERATIONS_MIN" } else { "BATCH_OPERATIONS_MAX" };
-    let (least, most) = (BATCH_OPERATIONS_MIN, BATCH_OPERATIONS_MAX);
-    check(limit, "operations", "operations", count, least, most)?;
+    let (min, max) = (BATCH_OPERATIONS_MIN, BATCH_OPERATIONS_MAX);
+    check(limit, "operations", "operations", count, min, max)?;
     // No overflow: at most 1,000 parts, each checked before it is added.
     let mut bytes = 0;
     for operation in operations {
@@ -329,8 +329,8 @@ pub fn check_scan(request: &v1::ScanRequest) -> Result<(), LimitError> {
     check_bound("start", &request.start)?;
     check_bound("end", &request.end)?;
     check_bound("prefix", &request.prefix)?;
-    let (token, most) = (request.resume_token.len(), SCAN_TOKEN_BYTES_MAX);
-    check("SCAN_TOKEN_BYTES_MAX", "resume_token", "bytes", token, 0, most)
+    let (token_bytes, max) = (request.resume_token.len(), SCAN_TOKEN_BYTES_MAX);
+    check("SCAN_TOKEN_BYTES_MAX", "resume_token", "bytes", token_bytes, 0, max)
 }
 
 /// Checks all limits of a delete-range, except the number of keys in the range.
@@ -338,15 +338,15 @@ pub fn check_delete_range(request: &v1::DeleteRangeRequest) -> Result<(), LimitE
     check_bound("start", &request.start)?;
     check_bound("end", &request.end)?;
     check_bound("prefix", &request.prefix)?;
-    let (token, most) = (request.resume_token.len(), DELETE_TOKEN_BYTES_MAX);
-    check("DELETE_TOKEN_BYTES_MAX", "resume_token", "bytes", token, 0, most)
+    let (token_bytes, max) = (request.resume_token.len(), DELETE_TOKEN_BYTES_MAX);
+    check("DELETE_TOKEN_BYTES_MAX", "resume_token", "bytes", token_bytes, 0, max)
 }
 
 /// Checks the options of a read.
 pub fn check_read(read: Option<&v1::ReadOptions>) -> Result<(), LimitError> {
-    let token = read.map_or(0, |read| read.session.len());
-    let most = SESSION_TOKEN_BYTES_MAX;
-    check("SESSION_TOKEN_BYTES_MAX", "read.session", "bytes", token, 0, most)
+    let token_bytes = read.map_or(0, |read| read.session.len());
+    let max = SESSION_TOKEN_BYTES_MAX;
+    check("SESSION_TOKEN_BYTES_MAX", "read.session", "bytes", token_bytes, 0, max)
 }
 
 /// Checks a keyspace name. Rejects the empty name that requests use for `default`.
@@ -372,8 +372,8 @@ pub fn check_learners(learners: u64) -> Result<(), LimitError> {
 }
 
 /// Returns the server's timeout for a request, given the requested one, if any.
-pub fn deadline(asked: Option<Duration>) -> Duration {
-    asked.map_or(DEADLINE_MAX, |asked| asked.min(DEADLINE_MAX))
+pub fn deadline(requested: Option<Duration>) -> Duration {
+    requested.map_or(DEADLINE_MAX, |requested| requested.min(DEADLINE_MAX))
 }
 
 fn compared_bytes(condition: Option<&v1::Condition>) -> usize {

@@ -292,8 +292,8 @@ impl Fault {
 
     /// Asks the client to wait at least this long, rounded up to milliseconds.
     #[must_use]
-    pub fn with_retry_after(mut self, pause: Duration) -> Fault {
-        let ms = pause.as_nanos().div_ceil(1_000_000);
+    pub fn with_retry_after(mut self, delay: Duration) -> Fault {
+        let ms = delay.as_nanos().div_ceil(1_000_000);
         self.retry_after_ms = u64::try_from(ms).unwrap_or(u64::MAX);
         self
     }
@@ -335,9 +335,9 @@ impl Fault {
     /// Converts to a gRPC status with `ErrorInfo`, plus `RetryInfo` and `BadRequest` if they apply.
     pub fn to_status(&self) -> Status {
         let message = self.clipped_message();
-        let facts: HashMap<_, _> = self.clipped_metadata().into_iter().collect();
+        let entries: HashMap<_, _> = self.clipped_metadata().into_iter().collect();
         let reason = self.sent_as();
-        let mut details = ErrorDetails::with_error_info(reason.as_str(), DOMAIN, facts);
+        let mut details = ErrorDetails::with_error_info(reason.as_str(), DOMAIN, entries);
         if self.retry_after_ms > 0 {
             details.set_retry_info(Some(Duration::from_millis(self.retry_after_ms)));
         }
@@ -350,15 +350,15 @@ impl Fault {
     /// Converts from any status, including one from a transport, a proxy or a newer version.
     pub fn from_status(status: &Status) -> Fault {
         let details = status.get_error_details();
-        let pause = details.retry_info().and_then(|info| info.retry_delay).unwrap_or_default();
+        let delay = details.retry_info().and_then(|info| info.retry_delay).unwrap_or_default();
         let fault = match details.error_info() {
             Some(info) if info.domain == DOMAIN => {
-                let facts = info.metadata.clone().into_iter().collect();
-                Fault::received(&info.reason, status.code(), status.message(), facts)
+                let entries = info.metadata.clone().into_iter().collect();
+                Fault::decode(&info.reason, status.code(), status.message(), entries)
             }
-            _ => Fault::foreign(status.code(), status.message()),
+            _ => Fault::from_code(status.code(), status.message()),
         };
-        fault.with_retry_after(pause)
+        fault.with_retry_after(delay)
     }
 
     /// Converts to a pipeline error.
@@ -376,33 +376,32 @@ impl Fault {
     /// Converts from a pipeline error.
     pub fn from_pipeline(error: &v1::PipelineError) -> Fault {
         let code = Code::from_i32(error.code);
-        let mut fault =
-            Fault::received(&error.reason, code, &error.message, error.metadata.clone());
+        let mut fault = Fault::decode(&error.reason, code, &error.message, error.metadata.clone());
         fault.retry_after_ms = error.retry_after_ms;
         fault
     }
 
     /// Decodes an error sent by any version of Coracle.
-    fn received(
+    fn decode(
         reason: &str,
         code: Code,
         message: &str,
-        mut facts: BTreeMap<String, String>,
+        mut entries: BTreeMap<String, String>,
     ) -> Fault {
-        let reported = facts.remove(metadata::OUTCOME).map(|text| Outcome::parse(&text));
+        let reported = entries.remove(metadata::OUTCOME).map(|text| Outcome::parse(&text));
         let mut fault = match Reason::parse(reason) {
             Some(reason) => Fault::new(reason, message),
-            None => Fault::foreign(code, message).with(metadata::RECEIVED, reason),
+            None => Fault::from_code(code, message).with(metadata::RECEIVED, reason),
         };
         fault.outcome = reported.unwrap_or(fault.outcome);
-        facts.append(&mut fault.metadata);
-        fault.metadata = facts;
+        entries.append(&mut fault.metadata);
+        fault.metadata = entries;
         fault
     }
 
     /// Classifies an error by its code alone. A write's outcome is unknown unless the code means
     /// that no service saw the request.
-    fn foreign(code: Code, message: &str) -> Fault {
+    fn from_code(code: Code, message: &str) -> Fault {
         let (reason, outcome) = match code {
             Code::Unimplemented => (Reason::Unsupported, Outcome::NotApplied),
             Code::PermissionDenied | Code::Unauthenticated => {
@@ -431,15 +430,15 @@ impl Fault {
         let outcome = (metadata::OUTCOME.to_owned(), self.outcome.as_str().to_owned());
         let mut budget = FAULT_METADATA_BYTES_MAX - outcome.0.len() - outcome.1.len();
         let fits = |(name, value): &(&String, &String)| {
-            let left = budget.checked_sub(name.len() + value.len());
-            budget = left.unwrap_or(0);
-            left.is_some()
+            let remaining = budget.checked_sub(name.len() + value.len());
+            budget = remaining.unwrap_or(0);
+            remaining.is_some()
         };
-        let facts = self.metadata.iter().filter(|(name, _)| *name != metadata::OUTCOME);
-        let mut facts: BTreeMap<_, _> =
-            facts.take_while(fits).map(|(name, value)| (name.clone(), value.clone())).collect();
-        facts.extend([outcome]);
-        facts
+        let entries = self.metadata.iter().filter(|(name, _)| *name != metadata::OUTCOME);
+        let mut entries: BTreeMap<_, _> =
+            entries.take_while(fits).map(|(name, value)| (name.clone(), value.clone())).collect();
+        entries.extend([outcome]);
+        entries
     }
 }
 

@@ -119,8 +119,8 @@ pub fn equal_arcs(n: u32) -> Vec<Arc> {
     assert!(n > 0, "the ring needs at least one arc");
     let n = u128::from(n);
     // The last boundary is 2^64, which wraps to its encoding, 0.
-    let cut = |i: u128| ((i << 64) / n) as u64;
-    (0..n).map(|i| Arc { start: cut(i), end: cut(i + 1) }).collect()
+    let boundary = |i: u128| ((i << 64) / n) as u64;
+    (0..n).map(|i| Arc { start: boundary(i), end: boundary(i + 1) }).collect()
 }
 
 /// The arcs do not tile the ring.
@@ -142,7 +142,7 @@ pub fn check_tiling(arcs: impl IntoIterator<Item = Arc>) -> Result<(), TilingErr
             None => 0,
             // Reached 2^64 already.
             Some(Arc { end: 0, .. }) => return Err(TilingError::Overlap(arc.start())),
-            Some(before) => before.end,
+            Some(previous) => previous.end,
         };
         if arc.start > next {
             return Err(TilingError::Gap(Position(next)));

@@ -53,20 +53,20 @@ impl Sequences {
     /// Allocates the shard's next sequence number.
     pub fn open(&mut self, shard: ShardId) -> OpenSequence {
         if !self.by_shard.contains_key(&shard) {
-            self.begin(shard);
+            self.add_shard(shard);
         }
-        let count = self.by_shard.get_mut(&shard).expect("inserted above");
-        let sequence = count.next;
-        count.next += 1;
-        count.unanswered.insert(sequence);
-        OpenSequence { shard, client: count.client, sequence }
+        let counter = self.by_shard.get_mut(&shard).expect("inserted above");
+        let sequence = counter.next;
+        counter.next += 1;
+        counter.unanswered.insert(sequence);
+        OpenSequence { shard, client: counter.client, sequence }
     }
 
     /// Assigns a client id to a new shard. At [`SHARDS_MAX`] shards, evicts those without open
     /// requests: most no longer exist, and the rest get a new id when needed.
-    fn begin(&mut self, shard: ShardId) {
+    fn add_shard(&mut self, shard: ShardId) {
         if self.by_shard.len() >= SHARDS_MAX {
-            self.by_shard.retain(|_, count| !count.unanswered.is_empty());
+            self.by_shard.retain(|_, counter| !counter.unanswered.is_empty());
         }
         let client = self.next_client;
         // Skip 0, which means no client.
@@ -80,7 +80,7 @@ impl Sequences {
 
     /// Returns the client watermark: the lowest open sequence number of this request's client id.
     pub fn lowest_unanswered(&self, open: &OpenSequence) -> u64 {
-        let lowest = self.by_shard.get(&open.shard).and_then(|count| count.unanswered.first());
+        let lowest = self.by_shard.get(&open.shard).and_then(|counter| counter.unanswered.first());
         let lowest = *lowest.expect("this request itself is open");
         assert!(lowest <= open.sequence, "the watermark must not pass an open request");
         lowest
@@ -88,8 +88,8 @@ impl Sequences {
 
     /// Closes a request that will not be sent again, so that groups may evict its result.
     pub fn close(&mut self, open: &OpenSequence) {
-        let count = self.by_shard.get_mut(&open.shard);
-        let was_open = count.is_some_and(|count| count.unanswered.remove(&open.sequence));
+        let counter = self.by_shard.get_mut(&open.shard);
+        let was_open = counter.is_some_and(|counter| counter.unanswered.remove(&open.sequence));
         assert!(was_open, "a request is closed once");
     }
 }

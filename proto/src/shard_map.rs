@@ -58,7 +58,7 @@ pub struct ShardMap {
     keyspaces: BTreeMap<KeyspaceId, Keyspace>,
     names: BTreeMap<String, KeyspaceId>,
     /// Names of keyspaces that need a newer version. Only a client's map has any.
-    newer: BTreeSet<String>,
+    unsupported: BTreeSet<String>,
     read_replicas: Vec<ReadReplicas>,
     replicas: u32,
     new_shards_from: u64,
@@ -67,15 +67,15 @@ pub struct ShardMap {
 impl ShardMap {
     /// Validates an untrusted map, whose lists may be in any order. Never panics.
     pub fn from_proto(map: &v1::ShardMap) -> Result<ShardMap, ShardMapError> {
-        let (map, newer) = ShardMap::read(map, Shard::from_proto)?;
-        newer.into_iter().next().map_or(Ok(map), |(_, error)| Err(error))
+        let (map, unsupported) = ShardMap::parse(map, Shard::from_proto)?;
+        unsupported.into_iter().next().map_or(Ok(map), |(_, error)| Err(error))
     }
 
     /// Validates a map for a client, which may be older than its cluster. A keyspace with an
     /// unsupported name or rule gets no routes, and a replica with an unknown role gets no reads.
     pub fn for_client(map: &v1::ShardMap) -> Result<ShardMap, ShardMapError> {
-        let (mut map, newer) = ShardMap::read(map, Shard::for_client)?;
-        map.newer = newer.into_iter().map(|(name, _)| name).collect();
+        let (mut map, unsupported) = ShardMap::parse(map, Shard::for_client)?;
+        map.unsupported = unsupported.into_iter().map(|(name, _)| name).collect();
         Ok(map)
     }
 
@@ -95,7 +95,7 @@ impl ShardMap {
     }
 
     /// Parses a map and separately returns the keyspaces that this version does not understand.
-    fn read(
+    fn parse(
         map: &v1::ShardMap,
         shard: fn(&v1::Shard) -> Result<Shard, ShardMapError>,
     ) -> Result<(ShardMap, Vec<Unsupported>), ShardMapError> {
@@ -104,7 +104,7 @@ impl ShardMap {
             return Err(ShardMapError::Cluster { wanted, got });
         }
         let (meta, shards) = checked_shards(&map.shards, shard)?;
-        let KeyspaceTable { keyspaces, names, newer } = checked_keyspaces(&map.keyspaces)?;
+        let KeyspaceTable { keyspaces, names, unsupported } = checked_keyspaces(&map.keyspaces)?;
         let starts = shards.iter().filter_map(|shard| shard.arc).map(Arc::start).collect();
         let indexes = shards.iter().enumerate().map(|(at, shard)| (shard.id, at)).collect();
         let checked = ShardMap {
@@ -119,12 +119,12 @@ impl ShardMap {
             nodes: checked_nodes(&map.nodes)?,
             keyspaces,
             names,
-            newer: BTreeSet::new(),
+            unsupported: BTreeSet::new(),
             read_replicas: map.read_replicas.iter().map(rule_from_proto).collect(),
             replicas: map.replicas,
             new_shards_from: map.new_shards_from,
         };
-        Ok((checked, newer))
+        Ok((checked, unsupported))
     }
 
     /// Converts to the wire form: shard 0 first, then ring order.
@@ -165,9 +165,9 @@ impl ShardMap {
 
     /// Returns the shard at a position.
     pub fn locate(&self, position: Position) -> &Shard {
-        let behind = self.starts.partition_point(|start| *start <= position);
+        let next_index = self.starts.partition_point(|start| *start <= position);
         // No underflow: the arcs tile the ring, so the first starts at 0.
-        &self.shards[behind - 1]
+        &self.shards[next_index - 1]
     }
 
     /// Returns the shard of a key.
@@ -222,7 +222,7 @@ impl ShardMap {
 
     /// Returns whether the keyspace exists but needs a newer version.
     pub fn is_newer(&self, keyspace: &str) -> bool {
-        self.newer.contains(keyspace)
+        self.unsupported.contains(keyspace)
     }
 
     /// Looks up a keyspace by id.
@@ -290,20 +290,20 @@ impl ShardMap {
 
 /// Validates the shards. Returns the meta group, and the others in ring order.
 fn checked_shards(
-    given: &[v1::Shard],
-    read: fn(&v1::Shard) -> Result<Shard, ShardMapError>,
+    protos: &[v1::Shard],
+    parse_shard: fn(&v1::Shard) -> Result<Shard, ShardMapError>,
 ) -> Result<(Shard, Vec<Shard>), ShardMapError> {
     let mut meta = None;
-    let mut shards = Vec::with_capacity(given.len());
+    let mut shards = Vec::with_capacity(protos.len());
     let (mut ids, mut replicas) = (BTreeSet::new(), BTreeSet::new());
-    for shard in given {
-        let shard = read(shard)?;
-        let wrong = |why| ShardMapError::Shard { id: shard.id, why };
+    for shard in protos {
+        let shard = parse_shard(shard)?;
+        let invalid = |why| ShardMapError::Shard { id: shard.id, why };
         if !ids.insert(shard.id) {
-            return Err(wrong("duplicate shard id"));
+            return Err(invalid("duplicate shard id"));
         }
         if !shard.replicas.iter().all(|replica| replicas.insert(replica.id)) {
-            return Err(wrong("duplicate replica id"));
+            return Err(invalid("duplicate replica id"));
         }
         match shard.id {
             META_SHARD => meta = Some(shard),
@@ -317,9 +317,9 @@ fn checked_shards(
     Ok((meta, shards))
 }
 
-fn checked_nodes(given: &[v1::Node]) -> Result<BTreeMap<NodeId, Node>, ShardMapError> {
+fn checked_nodes(protos: &[v1::Node]) -> Result<BTreeMap<NodeId, Node>, ShardMapError> {
     let mut nodes = BTreeMap::new();
-    for node in given {
+    for node in protos {
         let node = Node::from_proto(node)?;
         let id = node.id;
         if nodes.insert(id, node).is_some() {
@@ -343,25 +343,25 @@ type Unsupported = (String, ShardMapError);
 struct KeyspaceTable {
     keyspaces: BTreeMap<KeyspaceId, Keyspace>,
     names: BTreeMap<String, KeyspaceId>,
-    newer: Vec<Unsupported>,
+    unsupported: Vec<Unsupported>,
 }
 
-fn checked_keyspaces(given: &[v1::Keyspace]) -> Result<KeyspaceTable, ShardMapError> {
+fn checked_keyspaces(protos: &[v1::Keyspace]) -> Result<KeyspaceTable, ShardMapError> {
     let (mut keyspaces, mut names) = (BTreeMap::new(), BTreeMap::new());
-    let mut newer = Vec::new();
-    for keyspace in given {
+    let mut unsupported = Vec::new();
+    for keyspace in protos {
         let keyspace = match Keyspace::from_proto(keyspace) {
             Ok(keyspace) => keyspace,
             Err(error) => {
-                newer.push((keyspace.name.clone(), error));
+                unsupported.push((keyspace.name.clone(), error));
                 continue;
             }
         };
         let id = keyspace.id;
-        let named_twice = names.insert(keyspace.name.clone(), id).is_some();
-        if keyspaces.insert(id, keyspace).is_some() || named_twice {
+        let duplicate_name = names.insert(keyspace.name.clone(), id).is_some();
+        if keyspaces.insert(id, keyspace).is_some() || duplicate_name {
             return Err(ShardMapError::Keyspace { id, why: "duplicate id or name" });
         }
     }
-    Ok(KeyspaceTable { keyspaces, names, newer })
+    Ok(KeyspaceTable { keyspaces, names, unsupported })
 }

@@ -97,8 +97,8 @@ impl SessionToken {
         if self.overflowed {
             return;
         }
-        let known = self.seen.entry(shard).or_default();
-        *known = seen.max(*known);
+        let current = self.seen.entry(shard).or_default();
+        *current = seen.max(*current);
         if self.seen.len() > SESSION_SHARDS_MAX {
             self.overflowed = true;
             self.seen.clear();
@@ -152,7 +152,7 @@ impl SessionToken {
 
     /// Encodes the token.
     pub fn encode(&self) -> Bytes {
-        let mut out = begin(KIND_SESSION, 9 + 24 * self.seen.len());
+        let mut out = begin_frame(KIND_SESSION, 9 + 24 * self.seen.len());
         out.put_u8(self.overflowed.into());
         out.put_u64(self.version);
         for (shard, seen) in &self.seen {
@@ -160,7 +160,7 @@ impl SessionToken {
             out.put_u64(seen.epoch);
             out.put_u64(seen.index);
         }
-        finish(out, SESSION_TOKEN_BYTES_MAX)
+        finish_frame(out, SESSION_TOKEN_BYTES_MAX)
     }
 
     /// Decodes the output of [`SessionToken::encode`]. Empty input is a new session. Never panics.
@@ -168,7 +168,7 @@ impl SessionToken {
         if token.is_empty() {
             return Ok(SessionToken::default());
         }
-        let mut body = open(KIND_SESSION, token, SESSION_TOKEN_BYTES_MAX)?;
+        let mut body = open_frame(KIND_SESSION, token, SESSION_TOKEN_BYTES_MAX)?;
         let overflowed = body.flag()?;
         let version = body.u64()?;
         let mut seen = BTreeMap::new();
@@ -207,7 +207,7 @@ pub struct ScanToken {
 
 impl ScanToken {
     /// Returns the initial token of a scan.
-    pub fn begin(request: &v1::ScanRequest, keyspace: KeyspaceId, version: u64) -> ScanToken {
+    pub fn begin_frame(request: &v1::ScanRequest, keyspace: KeyspaceId, version: u64) -> ScanToken {
         ScanToken {
             version,
             keyspace,
@@ -246,7 +246,7 @@ impl ScanToken {
     /// If the last key exceeds the key size limit.
     pub fn encode(&self) -> Bytes {
         assert!(self.last_key.len() <= KEY_BYTES_MAX, "last key exceeds KEY_BYTES_MAX");
-        let mut out = begin(KIND_SCAN, 31 + self.last_key.len());
+        let mut out = begin_frame(KIND_SCAN, 31 + self.last_key.len());
         out.put_u8(self.reverse.into());
         out.put_u8(self.remaining.is_some().into());
         out.put_u64(self.remaining.unwrap_or(0));
@@ -254,12 +254,12 @@ impl ScanToken {
         out.put_u32(self.keyspace.0);
         out.put_u64(self.digest);
         out.extend_from_slice(&self.last_key);
-        finish(out, SCAN_TOKEN_BYTES_MAX)
+        finish_frame(out, SCAN_TOKEN_BYTES_MAX)
     }
 
     /// Decodes the output of [`ScanToken::encode`]. Never panics.
     pub fn decode(token: &[u8]) -> Result<ScanToken, TokenError> {
-        let mut body = open(KIND_SCAN, token, SCAN_TOKEN_BYTES_MAX)?;
+        let mut body = open_frame(KIND_SCAN, token, SCAN_TOKEN_BYTES_MAX)?;
         let (reverse, limited) = (body.flag()?, body.flag()?);
         let remaining = body.u64()?;
         if !limited && remaining != 0 {
@@ -288,21 +288,21 @@ pub fn scan_digest(request: &v1::ScanRequest) -> u64 {
     hash.digest()
 }
 
-fn begin(kind: u8, body_bytes: usize) -> BytesMut {
+fn begin_frame(kind: u8, body_bytes: usize) -> BytesMut {
     let mut out = BytesMut::with_capacity(2 + body_bytes + CRC_BYTES);
     out.put_u8(kind);
     out.put_u8(FORMAT);
     out
 }
 
-fn finish(mut out: BytesMut, bytes_max: usize) -> Bytes {
+fn finish_frame(mut out: BytesMut, bytes_max: usize) -> Bytes {
     out.put_u32(crc32fast::hash(&out));
     assert!(out.len() <= bytes_max, "token exceeds the limit derived from its parts");
     out.freeze()
 }
 
 /// Checks the frame. Checks the format before the CRC, which a newer format may change.
-fn open(kind: u8, token: &[u8], bytes_max: usize) -> Result<Body<'_>, TokenError> {
+fn open_frame(kind: u8, token: &[u8], bytes_max: usize) -> Result<Body<'_>, TokenError> {
     let [got, format, ..] = *token else {
         return Err(TokenError::Damaged("too short"));
     };

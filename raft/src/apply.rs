@@ -93,68 +93,70 @@ pub fn apply(
 ) -> Result<Applied, ApplyError> {
     let decoded =
         TimestampedCommand::decode(entry).map_err(|source| ApplyError::Decode { index, source })?;
-    let at = EntryContext { timestamp: decoded.timestamp, term, index };
+    let context = EntryContext { timestamp: decoded.timestamp, term, index };
     let Applied { mut replies, mut child, mut needs_neighbour } = Applied::default();
     let was_frozen = state.is_frozen();
     if was_frozen && !matches!(decoded.command, Command::Thaw(_)) {
-        replies = frozen_replies(state, &at, &decoded.command);
+        replies = frozen_replies(state, &context, &decoded.command);
         return Ok(Applied { replies, child, needs_neighbour });
     }
     match decoded.command {
-        Command::Requests(requests) => {
+        Command::Writes(requests) => {
             replies.reserve(requests.len());
             for request in &requests {
-                replies.push(apply_request(batch, state, &at, request)?);
+                replies.push(apply_write(batch, state, &context, request)?);
             }
             // Advance even if no write got a version. Request ids age by this clock: if it went
             // back under a leader with a slow clock, an evicted id would look recent again.
-            state.clock = state.clock.max(at.timestamp);
+            state.clock = state.clock.max(context.timestamp);
         }
-        Command::Advance => {}
-        Command::Describe(descriptor) => {
+        Command::RaiseCeiling => {}
+        Command::InitDescriptor(descriptor) => {
             state.descriptor.get_or_insert(descriptor);
         }
         Command::Settings(settings) => {
             settings.iter().for_each(|settings| state.history.update_settings(settings));
-            state.clock = state.clock.max(at.timestamp);
+            state.clock = state.clock.max(context.timestamp);
         }
         Command::Pin(pin) => {
-            state.clock = state.clock.max(at.timestamp);
+            state.clock = state.clock.max(context.timestamp);
             let pinned = state.history.pin(&pin, physical_ms(state.clock));
-            replies.push(at.own_reply(Outcome::Pinned(pinned)));
+            replies.push(context.reply(Outcome::Pinned(pinned)));
         }
         Command::Split(plan) => {
-            let done = reshape::split(state, &at, &plan);
-            let done = done.map(|(reshaped, new_child)| {
+            let result = reshape::split(state, &context, &plan);
+            let result = result.map(|(reshaped, new_child)| {
                 // The child's keys are now out of range in this store.
                 batch.delete_raw(key::meta(MetaName::IN_RANGE_SINCE));
                 child = Some(Box::new(new_child));
                 reshaped
             });
-            replies.push(at.own_reply(Outcome::Reshaped(done)));
+            replies.push(context.reply(Outcome::Reshaped(result)));
         }
-        Command::Announce(plan) => {
-            let done = merge::announce(state, &plan);
-            replies.push(at.own_reply(Outcome::Reshaped(done)));
+        Command::AnnounceMerge(plan) => {
+            let result = merge::announce(state, &plan);
+            replies.push(context.reply(Outcome::Reshaped(result)));
         }
         Command::Freeze(plan) => {
-            let done = merge::freeze(state, &at, &plan);
-            replies.push(at.own_reply(Outcome::Reshaped(done)));
+            let result = merge::freeze(state, &context, &plan);
+            replies.push(context.reply(Outcome::Reshaped(result)));
         }
         Command::Thaw(plan) | Command::EndMerge(plan) => {
-            let done = merge::end(state, &plan);
-            replies.push(at.own_reply(Outcome::Reshaped(done)));
+            let result = merge::end(state, &plan);
+            replies.push(context.reply(Outcome::Reshaped(result)));
         }
         Command::Absorb(plan) => {
-            let done = match (merge::may_absorb(state, &plan), neighbour) {
+            let result = match (merge::check_absorb(state, &plan), neighbour) {
                 (Ok(_), None) => {
                     needs_neighbour = Some(Box::new(plan));
                     return Ok(Applied { replies, child, needs_neighbour });
                 }
-                (Ok(_), Some(neighbour)) => merge::absorb(batch, state, &at, &plan, neighbour)?,
+                (Ok(_), Some(neighbour)) => {
+                    merge::absorb(batch, state, &context, &plan, neighbour)?
+                }
                 (Err(refused), _) => Err(refused),
             };
-            replies.push(at.own_reply(Outcome::Reshaped(done)));
+            replies.push(context.reply(Outcome::Reshaped(result)));
         }
     }
     if was_frozen && state.is_frozen() {
@@ -181,52 +183,52 @@ pub fn state_hash(
 }
 
 /// Returns a frozen group's replies to an entry, which has no effect.
-fn frozen_replies(state: &mut GroupState, at: &EntryContext, command: &Command) -> Vec<Reply> {
+fn frozen_replies(state: &mut GroupState, context: &EntryContext, command: &Command) -> Vec<Reply> {
     let stale = Outcome::StaleRoute { descriptor: state.descriptor.clone() };
     match command {
-        Command::Requests(requests) => {
-            requests.iter().map(|_| at.own_reply(stale.clone())).collect()
+        Command::Writes(requests) => {
+            requests.iter().map(|_| context.reply(stale.clone())).collect()
         }
-        // A successful advance has no reply, so a reply signals refusal.
-        Command::Pin(_) | Command::Advance => vec![at.own_reply(stale)],
-        Command::Describe(_) | Command::Settings(_) => Vec::new(),
+        // Raising the version ceiling has no reply on success, so a reply signals refusal.
+        Command::Pin(_) | Command::RaiseCeiling => vec![context.reply(stale)],
+        Command::InitDescriptor(_) | Command::Settings(_) => Vec::new(),
         Command::Freeze(plan) => {
-            vec![at.own_reply(Outcome::Reshaped(merge::freeze(state, at, plan)))]
+            vec![context.reply(Outcome::Reshaped(merge::freeze(state, context, plan)))]
         }
-        Command::Announce(plan) => {
-            vec![at.own_reply(Outcome::Reshaped(merge::announce(state, plan)))]
+        Command::AnnounceMerge(plan) => {
+            vec![context.reply(Outcome::Reshaped(merge::announce(state, plan)))]
         }
         Command::Split(_) | Command::Absorb(_) | Command::EndMerge(_) | Command::Thaw(_) => {
-            vec![at.own_reply(Outcome::Reshaped(Err(ReshapeRefusal::Merging)))]
+            vec![context.reply(Outcome::Reshaped(Err(ReshapeRefusal::Merging)))]
         }
     }
 }
 
-fn apply_request(
+fn apply_write(
     batch: &mut IndexedBatch,
     state: &mut GroupState,
-    at: &EntryContext,
+    context: &EntryContext,
     request: &Write,
 ) -> Result<Reply, ApplyError> {
-    let refused = |outcome| Ok(at.own_reply(outcome));
+    let refused = |outcome| Ok(context.reply(outcome));
     let serves = |descriptor: &Descriptor| {
         descriptor.serves(request.keyspace, request.position, request.epoch)
     };
     if !state.descriptor.as_ref().is_some_and(serves) {
         return refused(Outcome::StaleRoute { descriptor: state.descriptor.clone() });
     }
-    if let Some(why) = malformed(request) {
+    if let Some(why) = invalid_reason(request) {
         return refused(Outcome::Invalid { why });
     }
-    let above = state.clock.checked_add(1);
-    let above = above.ok_or(ApplyError::ClockExhausted { index: at.index })?;
-    let version = at.timestamp.max(above);
-    if delete_range::is_ahead(request, version) {
+    let next_version = state.clock.checked_add(1);
+    let next_version = next_version.ok_or(ApplyError::ClockExhausted { index: context.index })?;
+    let version = context.timestamp.max(next_version);
+    if delete_range::is_fence_ahead(request, version) {
         return refused(Outcome::FenceBeyondClock);
     }
     // Results also age by this time. The group clock alone would not advance within the entry if
     // the dedup table were too full to admit a write.
-    let now_ms = physical_ms(at.timestamp.max(state.clock));
+    let now_ms = physical_ms(context.timestamp.max(state.clock));
     match state.dedup.admit(batch, &request.id, now_ms)? {
         IdStatus::New => {}
         IdStatus::Known(bytes)
@@ -234,9 +236,9 @@ fn apply_request(
         IdStatus::Known(bytes) => {
             let stored = StoredResult::decode(bytes)
                 .map_err(|source| ApplyError::Record { record: "result", source })?;
-            return reply(batch, state, request, &stored, true);
+            return build_reply(batch, state, request, &stored, true);
         }
-        IdStatus::WindowPassed => return refused(Outcome::RetryWindowPassed),
+        IdStatus::Expired => return refused(Outcome::RetryWindowPassed),
         IdStatus::CreatedInFuture => return refused(Outcome::CreatedInFuture),
         IdStatus::Overloaded => {
             return refused(Outcome::Overloaded { retry_after_ms: RETRY_AFTER_MS });
@@ -251,9 +253,9 @@ fn apply_request(
         }
         None => evaluate(batch, request, version)?,
     };
-    let stored = StoredResult { term: at.term, index: at.index, version, verdict };
+    let stored = StoredResult { term: context.term, index: context.index, version, verdict };
     state.dedup.store_result(batch, &request.id, stored.encode())?;
-    reply(batch, state, request, &stored, false)
+    build_reply(batch, state, request, &stored, false)
 }
 
 /// Returns whether a result was stored before the group's last split or merge.
@@ -263,7 +265,7 @@ fn is_inherited(state: &GroupState, result: &Bytes) -> bool {
 }
 
 /// Validates a write independently of the state, before its id is looked up.
-fn malformed(request: &Write) -> Option<&'static str> {
+fn invalid_reason(request: &Write) -> Option<&'static str> {
     if request.operations.is_empty() {
         Some(NO_OPERATIONS)
     } else if request.id.sequence == WATERMARK_SEQUENCE {
@@ -271,7 +273,7 @@ fn malformed(request: &Write) -> Option<&'static str> {
     } else if request.id.lowest_unanswered > request.id.sequence {
         Some(ID_INCONSISTENT)
     } else {
-        delete_range::malformed(request)
+        delete_range::invalid_reason(request)
     }
 }
 
@@ -289,17 +291,17 @@ fn evaluate(
 ) -> Result<Verdict, ApplyError> {
     let keyspace = request.keyspace;
     let mut failed = Vec::new();
-    for (at, operation) in (0u32..).zip(&request.operations) {
+    for (op_index, operation) in (0u32..).zip(&request.operations) {
         let Some(condition) = &operation.condition else {
             continue;
         };
         let found = live_value(batch, keyspace, &operation.key, version)?;
-        if !holds(condition, found.as_ref()) {
-            let met = |found: Versioned| FoundVersion {
+        if !condition_holds(condition, found.as_ref()) {
+            let to_version = |found: Versioned| FoundVersion {
                 version: found.version,
                 expires_at: found.expires_at_version,
             };
-            failed.push((at, found.map(met)));
+            failed.push((op_index, found.map(to_version)));
         }
     }
     let operations = request.operations.len() as u32;
@@ -308,7 +310,7 @@ fn evaluate(
     }
     let mut writes: BTreeMap<&Bytes, KeyWrite> = BTreeMap::new();
     let mut counters = Vec::new();
-    for (at, operation) in (0u32..).zip(&request.operations) {
+    for (op_index, operation) in (0u32..).zip(&request.operations) {
         let write = match &operation.change {
             Change::Put { value, ttl_ms } => {
                 KeyWrite::Value { value: value.clone(), expires_at: expiry(version, *ttl_ms) }
@@ -321,9 +323,9 @@ fn evaluate(
                     None => live_value(batch, keyspace, &operation.key, version)?
                         .map(|found| found.value),
                 };
-                match add(before.as_deref(), *by) {
+                match increment(before.as_deref(), *by) {
                     Ok(number) => {
-                        counters.push((at, number));
+                        counters.push((op_index, number));
                         KeyWrite::Value { value: number.to_string().into(), expires_at: 0 }
                     }
                     Err(invalid) => return Ok(Verdict::Invalid(invalid)),
@@ -354,11 +356,11 @@ fn live_value(
     version: u64,
 ) -> Result<Option<Versioned>, ApplyError> {
     let found = batch.get_at(keyspace, key, version)?;
-    let sees = |found: &Versioned| Mutant::SeesTheExpired.enabled() && !found.tombstone;
-    Ok(found.filter(|found| !found.is_absent_at(version) || sees(found)))
+    let mutant_sees = |found: &Versioned| Mutant::SeesTheExpired.enabled() && !found.tombstone;
+    Ok(found.filter(|found| !found.is_absent_at(version) || mutant_sees(found)))
 }
 
-fn holds(condition: &Condition, found: Option<&Versioned>) -> bool {
+fn condition_holds(condition: &Condition, found: Option<&Versioned>) -> bool {
     match (condition, found) {
         _ if Mutant::IgnoresConditions.enabled() => true,
         (Condition::IfAbsent, found) => found.is_none(),
@@ -377,7 +379,7 @@ fn expiry(version: u64, ttl_ms: u64) -> u64 {
     physical_ms(version).saturating_add(ttl_ms).min(LAST_MS) << COUNTER_BITS
 }
 
-fn add(before: Option<&[u8]>, by: i64) -> Result<i64, Invalid> {
+fn increment(before: Option<&[u8]>, by: i64) -> Result<i64, Invalid> {
     let before = match before {
         None => 0,
         Some(text) => std::str::from_utf8(text)
@@ -420,7 +422,7 @@ fn range_outcome(stored: &StoredResult) -> Option<Outcome> {
 }
 
 /// Builds the reply from a stored result, identically for the first attempt and for retries.
-fn reply(
+fn build_reply(
     batch: &mut IndexedBatch,
     state: &GroupState,
     request: &Write,
@@ -430,8 +432,8 @@ fn reply(
     let outcome = match &stored.verdict {
         Verdict::Applied { operations, counters } => {
             let mut results = vec![OperationResult::default(); *operations as usize];
-            for (at, number) in counters {
-                results[*at as usize].counter = Some(*number);
+            for (op_index, number) in counters {
+                results[*op_index as usize].counter = Some(*number);
             }
             Outcome::Applied { version: stored.version, results }
         }
@@ -440,13 +442,13 @@ fn reply(
             // Below the GC threshold, only some replicas may still have the value.
             let threshold = state.history.threshold(request.keyspace);
             let mut bytes_left = if stored.version >= threshold { CURRENT_BYTES_MAX } else { 0 };
-            for (at, met) in failed {
-                let result = &mut results[*at as usize];
+            for (op_index, current) in failed {
+                let result = &mut results[*op_index as usize];
                 result.condition_failed = true;
-                let Some(FoundVersion { version, expires_at }) = *met else { continue };
+                let Some(FoundVersion { version, expires_at }) = *current else { continue };
                 let mut value = None;
                 if bytes_left > 0
-                    && let Some(operation) = request.operations.get(*at as usize)
+                    && let Some(operation) = request.operations.get(*op_index as usize)
                 {
                     let found =
                         live_value(batch, request.keyspace, &operation.key, stored.version)?;
@@ -476,8 +478,8 @@ fn positioned_reply(
     duplicate: bool,
 ) -> Reply {
     let inherited_at = lineage.inherited_at(stored.version);
-    let decided = Position { term: stored.term, index: stored.index };
-    let Position { term, index } = inherited_at.unwrap_or(decided);
+    let original = Position { term: stored.term, index: stored.index };
+    let Position { term, index } = inherited_at.unwrap_or(original);
     Reply { outcome, term, index, or_earlier: inherited_at.is_some(), duplicate }
 }
 

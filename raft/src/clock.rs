@@ -38,7 +38,7 @@ pub trait Clock: Send + Sync + 'static {
     }
 
     /// Returns whether a clock reading from the node is available to check this clock against.
-    fn knows(&self, _node: NodeId) -> bool {
+    fn has_reading(&self, _node: NodeId) -> bool {
         true
     }
 

@@ -19,9 +19,9 @@ pub use encoding::{DecodeError, FORMAT_VERSION};
 pub use reshape::{AbsorbShard, AnnounceMerge, EndMerge, FreezeShard, PlannedState, SplitShard};
 pub use retention::{Pin, Settings};
 
-const KIND_REQUESTS: u8 = 1;
-const KIND_ADVANCE: u8 = 2;
-const KIND_DESCRIBE: u8 = 3;
+const KIND_WRITES: u8 = 1;
+const KIND_RAISE_CEILING: u8 = 2;
+const KIND_INIT_DESCRIPTOR: u8 = 3;
 const KIND_SETTINGS: u8 = 4;
 const KIND_PIN: u8 = 5;
 const KIND_SPLIT: u8 = 6;
@@ -45,7 +45,7 @@ const CHANGE_DELETE_RANGE: u8 = 5;
 /// Format version, kind, leader timestamp, version ceiling, and the number of writes.
 const ENTRY_OVERHEAD_BYTES: usize = 1 + 1 + 8 + 8 + 4;
 /// Request id, keyspace, position, epoch, and the number of operations.
-const REQUEST_OVERHEAD_BYTES: usize = 4 * 8 + 4 + 8 + 8 + 4;
+const WRITE_OVERHEAD_BYTES: usize = 4 * 8 + 4 + 8 + 8 + 4;
 /// The length of the key, the kinds of condition and change.
 const OPERATION_OVERHEAD_BYTES: usize = 4 + 1 + 1;
 
@@ -130,11 +130,11 @@ pub struct Write {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
     /// Writes, applied in order, each at its own version.
-    Requests(Vec<Write>),
+    Writes(Vec<Write>),
     /// Only raises the version ceiling.
-    Advance,
+    RaiseCeiling,
     /// Sets the group's first descriptor. No effect if it has one.
-    Describe(Descriptor),
+    InitDescriptor(Descriptor),
     /// Updates keyspace settings. Advances the group clock to the leader timestamp, even if the
     /// list is empty.
     Settings(Vec<Settings>),
@@ -143,7 +143,7 @@ pub enum Command {
     /// Moves the arc from a position onward to a new group.
     Split(SplitShard),
     /// Starts a merge, which blocks splits and membership changes.
-    Announce(AnnounceMerge),
+    AnnounceMerge(AnnounceMerge),
     /// Stops the group from serving before it is absorbed.
     Freeze(FreezeShard),
     /// Cancels the merge on the frozen side.
@@ -171,13 +171,13 @@ impl TimestampedCommand {
         let mut out = BytesMut::with_capacity(self.command.size());
         out.put_u8(FORMAT_VERSION);
         out.put_u8(match &self.command {
-            Command::Requests(_) => KIND_REQUESTS,
-            Command::Advance => KIND_ADVANCE,
-            Command::Describe(_) => KIND_DESCRIBE,
+            Command::Writes(_) => KIND_WRITES,
+            Command::RaiseCeiling => KIND_RAISE_CEILING,
+            Command::InitDescriptor(_) => KIND_INIT_DESCRIPTOR,
             Command::Settings(_) => KIND_SETTINGS,
             Command::Pin(_) => KIND_PIN,
             Command::Split(_) => KIND_SPLIT,
-            Command::Announce(_) => KIND_ANNOUNCE,
+            Command::AnnounceMerge(_) => KIND_ANNOUNCE,
             Command::Freeze(_) => KIND_FREEZE,
             Command::Thaw(_) => KIND_THAW,
             Command::Absorb(_) => KIND_ABSORB,
@@ -186,19 +186,19 @@ impl TimestampedCommand {
         out.put_u64(self.timestamp);
         out.put_u64(self.ceiling);
         match &self.command {
-            Command::Requests(requests) => {
-                put_len(&mut out, requests.len());
-                requests.iter().for_each(|request| put_request(&mut out, request));
+            Command::Writes(writes) => {
+                put_len(&mut out, writes.len());
+                writes.iter().for_each(|write| put_write(&mut out, write));
             }
-            Command::Advance => {}
-            Command::Describe(descriptor) => descriptor.put(&mut out),
+            Command::RaiseCeiling => {}
+            Command::InitDescriptor(descriptor) => descriptor.put(&mut out),
             Command::Settings(settings) => {
                 put_len(&mut out, settings.len());
                 settings.iter().for_each(|settings| settings.put(&mut out));
             }
             Command::Pin(pin) => pin.put(&mut out),
             Command::Split(split) => split.put(&mut out),
-            Command::Announce(announced) => announced.put(&mut out),
+            Command::AnnounceMerge(announced) => announced.put(&mut out),
             Command::Freeze(freeze) => freeze.put(&mut out),
             Command::Thaw(end) | Command::EndMerge(end) => end.put(&mut out),
             Command::Absorb(absorb) => absorb.put(&mut out),
@@ -216,16 +216,16 @@ impl TimestampedCommand {
         let kind = reader.u8()?;
         let (timestamp, ceiling) = (reader.u64()?, reader.u64()?);
         let command = match kind {
-            KIND_REQUESTS => {
-                let count = reader.count(REQUEST_OVERHEAD_BYTES)?;
-                let mut requests = Vec::with_capacity(count);
+            KIND_WRITES => {
+                let count = reader.count(WRITE_OVERHEAD_BYTES)?;
+                let mut writes = Vec::with_capacity(count);
                 for _ in 0..count {
-                    requests.push(get_request(&mut reader)?);
+                    writes.push(get_write(&mut reader)?);
                 }
-                Command::Requests(requests)
+                Command::Writes(writes)
             }
-            KIND_ADVANCE => Command::Advance,
-            KIND_DESCRIBE => Command::Describe(Descriptor::get(&mut reader)?),
+            KIND_RAISE_CEILING => Command::RaiseCeiling,
+            KIND_INIT_DESCRIPTOR => Command::InitDescriptor(Descriptor::get(&mut reader)?),
             KIND_SETTINGS => {
                 let count = reader.count(Settings::BYTES)?;
                 let mut settings = Vec::with_capacity(count);
@@ -236,7 +236,7 @@ impl TimestampedCommand {
             }
             KIND_PIN => Command::Pin(Pin::get(&mut reader)?),
             KIND_SPLIT => Command::Split(SplitShard::get(&mut reader)?),
-            KIND_ANNOUNCE => Command::Announce(AnnounceMerge::get(&mut reader)?),
+            KIND_ANNOUNCE => Command::AnnounceMerge(AnnounceMerge::get(&mut reader)?),
             KIND_FREEZE => Command::Freeze(FreezeShard::get(&mut reader)?),
             KIND_THAW => Command::Thaw(EndMerge::get(&mut reader)?),
             KIND_ABSORB => Command::Absorb(AbsorbShard::get(&mut reader)?),
@@ -261,13 +261,13 @@ impl Command {
     pub fn size(&self) -> usize {
         ENTRY_OVERHEAD_BYTES
             + match self {
-                Command::Requests(requests) => requests.iter().map(Write::size).sum(),
-                Command::Advance => 0,
-                Command::Describe(_) => 64,
+                Command::Writes(writes) => writes.iter().map(Write::size).sum(),
+                Command::RaiseCeiling => 0,
+                Command::InitDescriptor(_) => 64,
                 Command::Settings(settings) => settings.len() * Settings::BYTES,
                 Command::Pin(_) => Pin::BYTES,
                 Command::Split(split) => split.size(),
-                Command::Announce(announced) => announced.size(),
+                Command::AnnounceMerge(announced) => announced.size(),
                 Command::Freeze(_) => FreezeShard::BYTES,
                 Command::Thaw(_) | Command::EndMerge(_) => EndMerge::BYTES,
                 Command::Absorb(absorb) => absorb.size(),
@@ -278,17 +278,17 @@ impl Command {
 impl Write {
     /// Returns the exact encoded size, which the proposer uses to fill an entry.
     pub fn size(&self) -> usize {
-        REQUEST_OVERHEAD_BYTES + self.operations.iter().map(Operation::size).sum::<usize>()
+        WRITE_OVERHEAD_BYTES + self.operations.iter().map(Operation::size).sum::<usize>()
     }
 
     /// Returns the write's cost in bytes: its encoded size plus the additional data that apply may
     /// write.
     pub fn weight(&self) -> usize {
-        let beyond = |operation: &Operation| match &operation.change {
+        let extra = |operation: &Operation| match &operation.change {
             Change::DeleteRange(range) => range.weight(),
             _ => 0,
         };
-        self.size() + self.operations.iter().map(beyond).sum::<usize>()
+        self.size() + self.operations.iter().map(extra).sum::<usize>()
     }
 }
 
@@ -309,16 +309,16 @@ impl Operation {
     }
 }
 
-fn put_request(out: &mut BytesMut, request: &Write) {
-    out.put_u64(request.id.client);
-    out.put_u64(request.id.sequence);
-    out.put_u64(request.id.created_ms);
-    out.put_u64(request.id.lowest_unanswered);
-    out.put_u32(request.keyspace);
-    out.put_u64(request.position);
-    out.put_u64(request.epoch);
-    put_len(out, request.operations.len());
-    request.operations.iter().for_each(|operation| put_operation(out, operation));
+fn put_write(out: &mut BytesMut, write: &Write) {
+    out.put_u64(write.id.client);
+    out.put_u64(write.id.sequence);
+    out.put_u64(write.id.created_ms);
+    out.put_u64(write.id.lowest_unanswered);
+    out.put_u32(write.keyspace);
+    out.put_u64(write.position);
+    out.put_u64(write.epoch);
+    put_len(out, write.operations.len());
+    write.operations.iter().for_each(|operation| put_operation(out, operation));
 }
 
 fn put_operation(out: &mut BytesMut, operation: &Operation) {
@@ -354,7 +354,7 @@ fn put_operation(out: &mut BytesMut, operation: &Operation) {
     }
 }
 
-fn get_request(reader: &mut Reader) -> Result<Write, DecodeError> {
+fn get_write(reader: &mut Reader) -> Result<Write, DecodeError> {
     let id = RequestId {
         client: reader.u64()?,
         sequence: reader.u64()?,

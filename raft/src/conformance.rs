@@ -27,7 +27,7 @@ type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
 /// production, building only flushes the state, and files go over the network.
 struct LocalMachine {
     machine: StateMachine,
-    live: std::path::PathBuf,
+    store_path: std::path::PathBuf,
     exec: Arc<dyn Exec>,
 }
 
@@ -58,11 +58,10 @@ impl RaftStateMachine<TypeConfig> for LocalMachine {
 
     async fn get_snapshot_builder(&mut self) -> BuiltSnapshot {
         // The suite expects the current state; a sender would reuse a recent checkpoint.
-        self.machine.recent = None;
+        self.machine.last_checkpoint = None;
         let current = self.machine.get_current_snapshot().await.expect("a checkpoint can be made");
-        let nothing =
-            || Snapshot { meta: SnapshotMeta::default(), snapshot: SnapshotData::Durable };
-        BuiltSnapshot(Some(current.unwrap_or_else(nothing)))
+        let empty = || Snapshot { meta: SnapshotMeta::default(), snapshot: SnapshotData::Durable };
+        BuiltSnapshot(Some(current.unwrap_or_else(empty)))
     }
 
     async fn install_snapshot(
@@ -73,7 +72,7 @@ impl RaftStateMachine<TypeConfig> for LocalMachine {
         let SnapshotData::Checkpoint(from) = snapshot else {
             return Err(io::Error::other("snapshot has no files"));
         };
-        let mut incoming = self.live.as_os_str().to_os_string();
+        let mut incoming = self.store_path.as_os_str().to_os_string();
         incoming.push(".incoming");
         let incoming = std::path::PathBuf::from(incoming);
         RealFs.create_dir_all(&incoming)?;
@@ -120,23 +119,27 @@ impl StoreBuilder<TypeConfig, LogStore, LocalMachine, tempfile::TempDir> for Bui
         );
         created.await.expect("answered").expect("created");
         let engines: Arc<dyn Engines> = Arc::new(MapEngines::new(fs));
-        let live = dir.path().join("1");
-        let store = ReplicaState::open(&*engines, &live, OpenState { create: true });
-        let shared = AppliedState::open(store.expect("a new store")).expect("an empty state");
-        let starting = Arc::new(Startup::default());
-        starting.end();
+        let store_path = dir.path().join("1");
+        let store = ReplicaState::open(&*engines, &store_path, OpenState { create: true });
+        let state = AppliedState::open(store.expect("a new store")).expect("an empty state");
+        let startup = Arc::new(Startup::default());
+        startup.end();
         let machine = StateMachine::new(MachineParts {
-            shared,
+            state,
             exec: exec.clone(),
             engines,
-            live: live.clone(),
-            startup: starting,
+            store_path: store_path.clone(),
+            startup,
             observer: Arc::new(NoopObserver),
             replica,
             local_groups: Arc::default(),
             stop: CancellationToken::new(),
         });
-        Ok((dir, LogStore::new(log, replica, exec.clone()), LocalMachine { machine, live, exec }))
+        Ok((
+            dir,
+            LogStore::new(log, replica, exec.clone()),
+            LocalMachine { machine, store_path, exec },
+        ))
     }
 }
 

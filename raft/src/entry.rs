@@ -19,12 +19,12 @@ const MEMBERSHIP: u8 = 255;
 pub(crate) fn encode_payload(entry: &Entry) -> Bytes {
     match &entry.payload {
         EntryPayload::Blank => Bytes::from_static(&[BLANK]),
-        EntryPayload::Normal(proposal) => {
+        EntryPayload::Normal(command) => {
             assert!(
-                !matches!(proposal.0.first(), None | Some(&BLANK) | Some(&MEMBERSHIP)),
+                !matches!(command.0.first(), None | Some(&BLANK) | Some(&MEMBERSHIP)),
                 "a command's first byte is its format version, between blank and membership"
             );
-            proposal.0.clone()
+            command.0.clone()
         }
         EntryPayload::Membership(membership) => {
             let mut out = BytesMut::new();
@@ -61,9 +61,9 @@ fn put_membership(out: &mut BytesMut, membership: &Membership) {
     }
     let nodes: Vec<_> = membership.nodes().collect();
     out.put_u32(nodes.len() as u32);
-    for (id, place) in nodes {
+    for (id, member) in nodes {
         out.put_u64(*id);
-        out.put_u64(place.node.0);
+        out.put_u64(member.node.0);
     }
 }
 

@@ -41,7 +41,7 @@ use crate::network::snapshot::Snapshots;
 use crate::network::transport::{ResponseFuture, TransportError};
 use crate::proposer::Proposer;
 use crate::raft_status::{GroupStatus, Raft, RaftRole, RaftStatus, RoleWatch};
-use crate::reader::Reads;
+use crate::reader::ReadBatcher;
 use crate::reader::read_index::ReadIndex;
 use crate::state_machine::{AppliedState, ReadView};
 use crate::types::{MemberNode, NodeId, Position, ShardId};
@@ -68,9 +68,9 @@ pub struct Group {
     replica: ReplicaId,
     raft: Raft,
     state: AppliedState,
-    leadership: RaftStatus,
+    raft_status: RaftStatus,
     proposer: Proposer,
-    reads: Reads,
+    reads: ReadBatcher,
     snapshots: Arc<Snapshots>,
     installs: Installs,
     timing: Timing,
@@ -78,9 +78,9 @@ pub struct Group {
     /// Set while an initial follower leaves the first election to the planned leader.
     defers_election: AtomicBool,
     appends: AppendReceiver,
-    toggles: Mutex<()>,
+    toggle_lock: Mutex<()>,
     /// Serializes membership changes and reshapes.
-    changing: tokio::sync::Mutex<()>,
+    change_lock: tokio::sync::Mutex<()>,
     growth: Mutex<LogGrowth>,
     stragglers: Mutex<Stragglers>,
     load: LoadHistogram,
@@ -93,52 +93,52 @@ pub struct Group {
 
 impl Group {
     pub(crate) async fn start(
-        start: GroupSpec,
+        spec: GroupSpec,
         context: Arc<HostContext>,
     ) -> Result<Arc<Self>, Error> {
         let timing = context.timing;
         let stop = context.stop.child_token();
         let embargo =
-            if start.restarted { VoteEmbargo::after_restart(&timing) } else { VoteEmbargo::none() };
-        let sessions = context.next_id_range();
-        let (fs, slots) = (context.engines.fs(), context.slots.clone());
+            if spec.restarted { VoteEmbargo::after_restart(&timing) } else { VoteEmbargo::none() };
+        let first_id = context.next_id_range();
+        let (fs, slots) = (context.engines.fs(), context.snapshot_slots.clone());
         let snapshots =
-            Arc::new(Snapshots::new(fs, context.exec.clone(), slots, &start.live, sessions));
+            Arc::new(Snapshots::new(fs, context.exec.clone(), slots, &spec.store_path, first_id));
         let networks = NetworkFactory {
-            shard: start.shard,
+            shard: spec.shard,
             transport: context.transport.clone(),
             snapshots: snapshots.clone(),
-            sessions: Arc::new(AtomicU64::new(sessions)),
+            sessions: Arc::new(AtomicU64::new(first_id)),
             lease: timing.lease(),
         };
-        let defers = !start.restarted && has_only_bootstrap_entry(&context.log, start.replica)?;
+        let defers = !spec.restarted && has_only_bootstrap_entry(&context.log, spec.replica)?;
         let config = config(&timing, !embargo.is_active() && !defers);
-        let raft = start_core(&start, &context, networks, config, &stop).await?;
-        let leadership = RaftStatus::new(&raft);
+        let raft = start_core(&spec, &context, networks, config, &stop).await?;
+        let raft_status = RaftStatus::new(&raft);
         let (proposer, propose) = Proposer::new(
             raft.clone(),
-            leadership.clone(),
-            start.state.clone(),
+            raft_status.clone(),
+            spec.state.clone(),
             context.clone(),
             stop.clone(),
         );
         let read_index = ReadIndex::new(
-            start.shard,
+            spec.shard,
             raft.clone(),
-            leadership.clone(),
+            raft_status.clone(),
             proposer.clone(),
             context.transport.clone(),
             context.clone(),
         );
-        let (reads, read) = Reads::new(read_index, start.state.clone(), stop.clone());
+        let (reads, read) = ReadBatcher::new(read_index, spec.state.clone(), stop.clone());
         let (log, exec) = (context.log.clone(), context.exec.clone());
         let appends = AppendReceiver::new(raft.clone(), log, exec, stop.clone());
         let group = Arc::new(Self {
-            shard: start.shard,
-            replica: start.replica,
+            shard: spec.shard,
+            replica: spec.replica,
             raft,
-            state: start.state,
-            leadership,
+            state: spec.state,
+            raft_status,
             proposer,
             reads,
             snapshots,
@@ -147,14 +147,14 @@ impl Group {
             embargo,
             defers_election: AtomicBool::new(defers),
             appends,
-            toggles: Mutex::default(),
-            changing: tokio::sync::Mutex::default(),
+            toggle_lock: Mutex::default(),
+            change_lock: tokio::sync::Mutex::default(),
             growth: Mutex::default(),
             stragglers: Mutex::default(),
             load: LoadHistogram::default(),
             damaged: AtomicBool::new(false),
             context: context.clone(),
-            initial: start.initial,
+            initial: spec.initial,
             stop,
         });
         context.exec.spawn("propose", Box::pin(propose));
@@ -176,18 +176,18 @@ impl Group {
 
     /// Returns this replica's view of the group.
     pub fn status(&self) -> GroupStatus {
-        self.leadership.status()
+        self.raft_status.status()
     }
 
     /// Returns whether this replica believes it is the leader.
     pub fn leads(&self) -> bool {
-        self.leadership.leads().is_ok()
+        self.raft_status.leader_term().is_ok()
     }
 
     /// Returns whether this replica believes it is the leader but has had no quorum acknowledgement
     /// for a lease. It can serve nothing and may be the last to learn of its successor.
     pub fn leads_without_quorum(&self) -> bool {
-        self.leads() && self.leadership.has_lost_quorum(self.timing.lease())
+        self.leads() && self.raft_status.has_lost_quorum(self.timing.lease())
     }
 
     /// Returns whether the vote embargo after a restart still prevents voting and campaigning.
@@ -197,8 +197,9 @@ impl Group {
 
     /// Returns counts of queued and in-flight work, in the order of
     /// [`Host::in_flight`](crate::host::Host::in_flight).
-    pub(crate) fn waiting(&self) -> [u64; 4] {
-        let ([bytes, fixes], [reads, fixing]) = (self.proposer.waiting(), self.reads.waiting());
+    pub(crate) fn pending_counts(&self) -> [u64; 4] {
+        let ([bytes, fixes], [reads, fixing]) =
+            (self.proposer.pending_counts(), self.reads.pending_counts());
         [bytes, fixes, reads, fixing]
     }
 
@@ -250,7 +251,7 @@ impl Group {
     /// reply.
     pub async fn write(&self, request: Write, deadline: Instant) -> Result<Written, GroupError> {
         if let Some(arc) = self.descriptor().and_then(|descriptor| descriptor.arc) {
-            self.load.write(arc, request.position);
+            self.load.record_write(arc, request.position);
         }
         self.proposer.write(request, deadline).await
     }
@@ -269,12 +270,12 @@ impl Group {
     /// Like [`Group::read`], but tries a cached read first; for the newest versions of a few keys.
     /// On a cache miss the reader returns an error, which `read` must propagate, and `read` runs
     /// again on a full view. The cached attempt blocks the group's other reads.
-    pub async fn read_keys<T: Send + 'static>(
+    pub async fn read_cached_first<T: Send + 'static>(
         &self,
         deadline: Instant,
         read: impl Fn(&ReadView) -> T + Send + 'static,
     ) -> Result<T, GroupError> {
-        self.reads.linearizable_at_keys(deadline, read).await
+        self.reads.read_cached_first(deadline, read).await
     }
 
     /// Reads a state that includes every write acknowledged more than `bound` ago, and returns its
@@ -304,13 +305,13 @@ impl Group {
     /// leader. `None` fixes the newest version, which covers every write acknowledged before the
     /// call. A non-leader forwards the request to the leader.
     pub async fn fix_version(&self, version: Option<u64>) -> Result<FixedVersion, GroupError> {
-        self.reads.fix(version).await
+        self.reads.fix_version(version).await
     }
 
     /// Fixes the lowest version at or above `version` that covers every write acknowledged before
     /// the call. Leader only.
     pub async fn fix_version_from(&self, version: u64) -> Result<FixedVersion, GroupError> {
-        self.reads.fix_from(version).await
+        self.reads.fix_version_from(version).await
     }
 
     /// Reads a state that includes all writes up to a fixed version; later ones may be missing.
@@ -343,24 +344,24 @@ impl Group {
         }
         let members: BTreeMap<u64, MemberNode> =
             members.into_iter().map(|(replica, node)| (replica, MemberNode { node })).collect();
-        let formed = self.raft.initialize(members).await;
-        formed.map_err(|error| GroupError::Storage(format!("group {}: {error}", self.shard)))
+        let result = self.raft.initialize(members).await;
+        result.map_err(|error| GroupError::Storage(format!("group {}: {error}", self.shard)))
     }
 
     /// Waits until anything in [`Group::status`] changes; false when the replica has stopped.
     pub fn watch(&self) -> impl Future<Output = bool> + Send + 'static {
-        let mut leadership = self.leadership.clone();
-        async move { leadership.changed().await }
+        let mut raft_status = self.raft_status.clone();
+        async move { raft_status.changed().await }
     }
 
     /// Waits until this replica learns of a new leader; never returns if it has stopped. Use only
     /// for short waits, because it wakes on all Raft activity.
     pub async fn next_leader(&self) {
-        let mut leadership = self.leadership.clone();
-        let before = leadership.leader();
-        while leadership.changed().await {
-            let now = leadership.leader();
-            if now.is_some() && now != before {
+        let mut raft_status = self.raft_status.clone();
+        let before = raft_status.leader();
+        while raft_status.changed().await {
+            let current = raft_status.leader();
+            if current.is_some() && current != before {
                 return;
             }
         }
@@ -381,8 +382,8 @@ impl Group {
             other => {
                 let group = self.clone();
                 Box::pin(async move {
-                    let answer = group.handle_unary(other).await;
-                    answer.map(|answer| answer.encode()).map_err(TransportError::Unreachable)
+                    let response = group.handle_unary(other).await;
+                    response.map(|response| response.encode()).map_err(TransportError::Unreachable)
                 })
             }
         }
@@ -394,8 +395,8 @@ impl Group {
             PeerRequest::Append { .. } => unreachable!("appends go through their session"),
             PeerRequest::Heartbeat(request) => {
                 let (previous, last) = (request.prev_log_id, request.prev_log_id);
-                let answer = self.raft.append_entries(request).await.map_err(|e| why(&e))?;
-                Ok(PeerResponse::Append(answer.into_stream_result(previous, last)))
+                let response = self.raft.append_entries(request).await.map_err(|e| why(&e))?;
+                Ok(PeerResponse::Append(response.into_stream_result(previous, last)))
             }
             PeerRequest::Vote { .. }
                 if self.embargo.is_active() && !Mutant::VotesUnderEmbargo.enabled() =>
@@ -412,8 +413,8 @@ impl Group {
                 if !self.may_campaign() {
                     return Ok(PeerResponse::Transfer(false));
                 }
-                let taken = self.raft.handle_transfer_leader(request).await;
-                Ok(PeerResponse::Transfer(taken.map_err(|e| why(&e))?.is_ok()))
+                let accepted = self.raft.handle_transfer_leader(request).await;
+                Ok(PeerResponse::Transfer(accepted.map_err(|e| why(&e))?.is_ok()))
             }
             PeerRequest::SnapshotOffer { vote, bytes } => {
                 if let Some(why) = self.status().failed {
@@ -421,8 +422,8 @@ impl Group {
                     let why = format!("the replica has failed: {why}");
                     return Ok(PeerResponse::SnapshotRefused(why));
                 }
-                let would_take = self.snapshots.check_offer(vote, bytes).await;
-                Ok(would_take.map_or_else(PeerResponse::SnapshotRefused, |()| {
+                let accepted = self.snapshots.check_offer(vote, bytes).await;
+                Ok(accepted.map_or_else(PeerResponse::SnapshotRefused, |()| {
                     PeerResponse::SnapshotAccepted
                 }))
             }
@@ -433,8 +434,8 @@ impl Group {
                 }))
             }
             PeerRequest::SnapshotChunk { transfer, file, chunk, data } => {
-                let taken = self.snapshots.chunk(transfer, file, chunk, data).await;
-                Ok(taken.map_or_else(PeerResponse::SnapshotRefused, |()| {
+                let accepted = self.snapshots.chunk(transfer, file, chunk, data).await;
+                Ok(accepted.map_or_else(PeerResponse::SnapshotRefused, |()| {
                     PeerResponse::SnapshotAccepted
                 }))
             }
@@ -466,8 +467,8 @@ impl Group {
         let campaign = async move {
             let wait = group.timing.lease() + group.timing.heartbeat * rank / 2;
             tokio::time::sleep(wait).await;
-            let now = group.status();
-            let unchanged = now.leader == Some(node) && now.term == status.term;
+            let current = group.status();
+            let unchanged = current.leader == Some(node) && current.term == status.term;
             if unchanged {
                 group.campaign().await;
             }
@@ -496,7 +497,7 @@ impl Group {
     /// Enables or disables heartbeats and elections, under a lock because callers may race. Returns
     /// whether the disk is healthy.
     fn update_toggles(&self) -> bool {
-        let _one = self.toggles.lock();
+        let _guard = self.toggle_lock.lock();
         let healthy = self.context.healthy();
         let config = self.raft.runtime_config();
         config.heartbeat(healthy);
@@ -509,9 +510,10 @@ impl Group {
     pub(crate) async fn on_disk_health(&self) {
         let healthy = self.update_toggles();
         if !healthy && self.status().state == RaftRole::Leader {
-            let (status, fresh) = (self.status(), self.timing.heartbeat * 10);
+            let (status, silence_max) = (self.status(), self.timing.heartbeat * 10);
             // Skip asking the target: this leader can no longer serve anyway.
-            let targets = crate::successor::transfer_targets(&status, self.replica, None, fresh);
+            let targets =
+                crate::successor::transfer_targets(&status, self.replica, None, silence_max);
             if let Some((target, _)) = targets.first().copied() {
                 let _ = self.start_transfer(target).await;
             }
@@ -524,7 +526,7 @@ impl Group {
         self.appends.clear();
         let state = self.state.clone();
         // Skipped if the node is stopping, when nothing waits for it.
-        let _ = blocking(&*self.context.exec, move || state.end_compactions()).await;
+        let _ = blocking(&*self.context.exec, move || state.cancel_compactions()).await;
         if let Err(error) = self.raft.shutdown().await {
             tracing::error!(shard = %self.shard, %error, "the group's Raft core had failed");
         }
@@ -545,19 +547,19 @@ impl Group {
     }
 
     /// Releases the resources of an abandoned snapshot transfer.
-    pub(crate) fn forget_idle_transfer(&self) {
-        self.snapshots.forget_idle();
+    pub(crate) fn expire_idle_transfer(&self) {
+        self.snapshots.expire_idle();
     }
 
     /// Counts won elections and logs a fatal replica error. A failed replica stays down until a
     /// restart, and its entries stay in the log.
     async fn watch_role(&self) {
         let mut role = RoleWatch::new(&self.raft);
-        let mut led = None;
+        let mut last_term = None;
         loop {
-            let leads = role.leader_term();
-            if leads.is_some() && leads != led {
-                led = leads;
+            let term = role.leader_term();
+            if term.is_some() && term != last_term {
+                last_term = term;
                 self.context.observer.elected();
             }
             if !role.changed().await {
@@ -572,30 +574,37 @@ impl Group {
     /// Lifts the vote embargo, proposes the first descriptor when this replica leads, and purges
     /// entries that must no longer be replicated.
     async fn supervise(self: Arc<Self>) {
-        let mut leadership = self.leadership.clone();
+        let mut raft_status = self.raft_status.clone();
         let embargo = self.embargo.end();
-        let lift = async {
+        let lift_embargo = async {
             self.await_planned_leader().await;
             if let Some(end) = embargo {
                 tokio::time::sleep_until(end).await;
                 self.update_toggles();
             }
         };
-        let describe = async {
+        let init_descriptor = async {
             while self.descriptor().is_none() {
                 if self.status().state == RaftRole::Leader {
-                    let described = self.proposer.internal(Command::Describe(self.initial.clone()));
-                    if described.await.is_ok() {
+                    let proposed =
+                        self.proposer.propose(Command::InitDescriptor(self.initial.clone()));
+                    if proposed.await.is_ok() {
                         continue;
                     }
                     tokio::time::sleep(Duration::from_millis(20)).await;
-                } else if !leadership.changed().await {
+                } else if !raft_status.changed().await {
                     return;
                 }
             }
         };
-        let all =
-            async { tokio::join!(lift, describe, self.watch_role(), self.purge_after_merges()) };
+        let all = async {
+            tokio::join!(
+                lift_embargo,
+                init_descriptor,
+                self.watch_role(),
+                self.purge_after_merges()
+            )
+        };
         tokio::select! { () = self.stop.cancelled() => {}, _ = all => {} }
     }
 }

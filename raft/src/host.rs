@@ -53,7 +53,7 @@ use replica_dir::{clear_dir, write_initial};
 pub use log_budget::LogBudget;
 
 /// Interval between checks of the shared log's size.
-const COMPACT_INTERVAL: Duration = Duration::from_secs(1);
+const PURGE_INTERVAL: Duration = Duration::from_secs(1);
 /// Retry delay while another replica's store is being compacted.
 const RECLAIM_RETRY: Duration = Duration::from_secs(5);
 /// Time that a leader with a skewed clock spends on a leadership transfer before rechecking the
@@ -113,7 +113,7 @@ pub enum ReplicaCondition {
 /// All groups of a node.
 pub struct Host {
     context: Arc<HostContext>,
-    shards: PathBuf,
+    shards_dir: PathBuf,
     log_budget: LogBudget,
     groups: RwLock<BTreeMap<ShardId, Arc<Group>>>,
     /// Serializes creation and destruction per shard and per replica, so a slow one blocks no other
@@ -128,7 +128,7 @@ pub struct Host {
     /// Replicas to open once disk space is available.
     awaiting_space: Mutex<BTreeSet<ReplicaId>>,
     /// See [`Host::reclaim`].
-    reclaiming: Arc<tokio::sync::Mutex<()>>,
+    compaction_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// A prepared child store.
@@ -141,7 +141,7 @@ struct PreparedChild {
 impl Host {
     /// Returns the snapshot bytes that other nodes have acknowledged since this node started.
     pub fn snapshot_bytes_sent(&self) -> u64 {
-        self.context.slots.sent_bytes.load(Ordering::Relaxed)
+        self.context.snapshot_slots.sent_bytes.load(Ordering::Relaxed)
     }
 
     /// Creates a host without groups and starts its background tasks.
@@ -155,7 +155,7 @@ impl Host {
             clock: options.clock,
             transport: options.transport,
             observer: options.observer,
-            slots: Arc::default(),
+            snapshot_slots: Arc::default(),
             stop: options.stop,
             healthy: AtomicBool::new(true),
             leaving: AtomicBool::new(false),
@@ -164,7 +164,7 @@ impl Host {
         });
         let host = Arc::new(Self {
             context,
-            shards: options.shards,
+            shards_dir: options.shards,
             log_budget: options.log_budget,
             groups: RwLock::default(),
             locks: KeyedLock::default(),
@@ -173,7 +173,7 @@ impl Host {
             on_hang: options.on_hang,
             failed: Mutex::default(),
             awaiting_space: Mutex::default(),
-            reclaiming: Arc::default(),
+            compaction_lock: Arc::default(),
         });
         let weak: Weak<Self> = Arc::downgrade(&host);
         host.context.local_groups.set_host(weak);
@@ -208,10 +208,10 @@ impl Host {
         initial: Descriptor,
         members: Option<BTreeMap<u64, NodeId>>,
     ) -> Result<Arc<Group>, Error> {
-        let (answer, created) = oneshot::channel();
+        let (sender, created) = oneshot::channel();
         let host = self.clone();
         let create = async move {
-            let _ = answer.send(host.create_replica(replica, initial, members).await);
+            let _ = sender.send(host.create_replica(replica, initial, members).await);
         };
         self.context.exec.spawn("create", Box::pin(create));
         created.await.unwrap_or_else(|_| Err(Error::invalid("the node is stopping")))
@@ -260,16 +260,16 @@ impl Host {
             }
         }
         self.remove_prepared(replica).await?;
-        let live = store_dir(&self.shards, replica.0);
+        let store_path = store_dir(&self.shards_dir, replica.0);
         let (engines, dir, descriptor) =
-            (self.context.engines.clone(), live.clone(), initial.clone());
-        let made = blocking(&*self.context.exec, move || {
+            (self.context.engines.clone(), store_path.clone(), initial.clone());
+        let opened = blocking(&*self.context.exec, move || {
             clear_dir(&*engines, &dir)?;
             let store = ReplicaState::open(&*engines, &dir, OpenState { create: true })?;
             write_initial(&store, &descriptor)?;
             AppliedState::open(store).map_err(|error| Error::io(&dir, error))
         });
-        let state = made.await.map_err(Error::invalid)??;
+        let state = opened.await.map_err(Error::invalid)??;
         // The store was created first, so a crash here leaves only a directory unknown to the log.
         let (done, created) = oneshot::channel();
         self.context.log.create(replica, log_callback(done));
@@ -279,7 +279,7 @@ impl Host {
             self.context.log.append(replica, vec![bootstrap_entry(members)], log_callback(done));
             log_result(appended.await)?;
         }
-        self.start(replica, live, state, initial, false).await
+        self.start(replica, store_path, state, initial, false).await
     }
 
     /// Returns another local shard whose arc overlaps `initial`. An empty child replica would keep
@@ -289,7 +289,7 @@ impl Host {
         let overlaps = |group: &&Arc<Group>| {
             group
                 .descriptor()
-                .is_some_and(|held| held.shard != initial.shard && held.overlaps(initial))
+                .is_some_and(|local| local.shard != initial.shard && local.overlaps(initial))
         };
         self.groups().iter().find(overlaps).map(|group| group.shard())
     }
@@ -297,7 +297,7 @@ impl Host {
     async fn start(
         &self,
         replica: ReplicaId,
-        live: PathBuf,
+        store_path: PathBuf,
         state: AppliedState,
         initial: Descriptor,
         restarted: bool,
@@ -307,8 +307,8 @@ impl Host {
             let other = other.replica().0;
             return Err(Error::invalid(format!("replica {other} of {shard} is already running")));
         }
-        let start = GroupSpec { shard, replica, live, state, initial, restarted };
-        let group = Group::start(start, self.context.clone()).await?;
+        let spec = GroupSpec { shard, replica, store_path, state, initial, restarted };
+        let group = Group::start(spec, self.context.clone()).await?;
         // Update cluster time before it is reported to clients or peers.
         self.context.clock.observe(HybridTime(group.clock()).ms());
         let stopping = {
@@ -380,12 +380,12 @@ impl Host {
     pub fn in_flight(&self) -> Vec<(&'static str, u64)> {
         let mut sums = [0; 4];
         for group in self.groups() {
-            sums.iter_mut().zip(group.waiting()).for_each(|(sum, number)| *sum += number);
+            sums.iter_mut().zip(group.pending_counts()).for_each(|(sum, number)| *sum += number);
         }
         let names = ["bytes of writes", "versions to fix", "reads", "versions being fixed"];
         let slots = ["snapshots being sent", "snapshots being received"];
-        let taken = slots.into_iter().zip(self.context.slots.taken());
-        names.into_iter().zip(sums).chain(taken).collect()
+        let in_use = slots.into_iter().zip(self.context.snapshot_slots.in_use());
+        names.into_iter().zip(sums).chain(in_use).collect()
     }
 
     /// Returns all groups in shard order.
@@ -432,24 +432,24 @@ impl Host {
     pub async fn transfer_all_leaderships(&self, deadline: Instant) -> usize {
         let leading = |group: &Arc<Group>| group.status().state == RaftRole::Leader;
         let led: Vec<_> = self.groups().into_iter().filter(leading).collect();
-        let handed = led.iter().map(|group| group.transfer_leadership(None, deadline));
-        let results = futures_util::future::join_all(handed).await;
+        let transfers = led.iter().map(|group| group.transfer_leadership(None, deadline));
+        let results = futures_util::future::join_all(transfers).await;
         results.iter().filter(|result| result.is_err()).count()
     }
 
     /// Runs [`Group::reclaim`]. Concurrent calls on a node are refused, because each saturates the
     /// disk.
     pub async fn reclaim(&self, group: Arc<Group>) -> Result<Reclaimed, GroupError> {
-        let Ok(guard) = self.reclaiming.clone().try_lock_owned() else {
+        let Ok(guard) = self.compaction_lock.clone().try_lock_owned() else {
             return Err(GroupError::Overloaded { retry_after: RECLAIM_RETRY });
         };
-        let (answer, done) = oneshot::channel();
+        let (sender, done) = oneshot::channel();
         let reclaim = async move {
             let reclaimed = group.reclaim().await;
             // Held until now even if the caller left, and released before replying so that the
             // caller can start another.
             drop(guard);
-            let _ = answer.send(reclaimed);
+            let _ = sender.send(reclaimed);
         };
         self.context.exec.spawn("reclaim", Box::pin(reclaim));
         done.await.unwrap_or(Err(GroupError::Stopped))
@@ -488,12 +488,12 @@ impl Host {
             // Spawned, because this task must keep watching for a hang.
             if changed || !well {
                 let groups = self.groups();
-                let set = async move {
+                let notify = async move {
                     for group in groups {
                         group.on_disk_health().await;
                     }
                 };
-                self.context.exec.spawn("set healthy", Box::pin(set));
+                self.context.exec.spawn("set healthy", Box::pin(notify));
             }
         }
     }
@@ -522,8 +522,8 @@ impl Host {
     /// See [`META_CLOCK_LAG_MS`].
     async fn persist_cluster_time(&self) {
         let Some(meta) = self.group(META_SHARD).filter(|meta| meta.leads()) else { return };
-        let kept_ms = HybridTime(meta.clock()).ms().saturating_add(META_CLOCK_LAG_MS);
-        if self.context.clock.now_ms() > kept_ms {
+        let due_ms = HybridTime(meta.clock()).ms().saturating_add(META_CLOCK_LAG_MS);
+        if self.context.clock.now_ms() > due_ms {
             // On failure, the next check retries.
             let _ = tokio::time::timeout(TRANSFER_TIMEOUT, meta.update_settings(Vec::new())).await;
         }
@@ -535,7 +535,7 @@ impl Host {
         loop {
             tokio::select! {
                 () = self.context.stop.cancelled() => return,
-                () = tokio::time::sleep(COMPACT_INTERVAL) => {}
+                () = tokio::time::sleep(PURGE_INTERVAL) => {}
             }
             self.open_awaiting_space().await;
             for group in self.groups() {

@@ -26,7 +26,7 @@ pub(crate) struct HostContext {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) observer: Arc<dyn Observer>,
-    pub(crate) slots: Arc<SnapshotSlots>,
+    pub(crate) snapshot_slots: Arc<SnapshotSlots>,
     pub(crate) stop: CancellationToken,
     pub(crate) healthy: AtomicBool,
     /// See [`Host::decline_transfers`](crate::host::Host::decline_transfers).

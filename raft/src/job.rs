@@ -23,7 +23,7 @@ async fn run_job<T: Send + 'static>(
     job: impl FnOnce() -> T + Send + 'static,
     run: impl FnOnce(Job),
 ) -> Result<T, String> {
-    let (answer, receiver) = oneshot::channel();
-    run(Box::new(move || drop(answer.send(job()))));
+    let (sender, receiver) = oneshot::channel();
+    run(Box::new(move || drop(sender.send(job()))));
     receiver.await.map_err(|_| "the node is stopping".to_owned())
 }

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 const SAMPLES_MAX: usize = 512;
 
 /// Lag below which a member counts as busy, not as a straggler.
-const BUSY: Duration = Duration::from_secs(10);
+const STRAGGLER_LAG: Duration = Duration::from_secs(10);
 /// Time in which a straggler must reduce its lag by one part in `GAIN_DIVISOR`. Otherwise it gets a
 /// snapshot once the log is far over budget.
 const CATCH_UP_WINDOW: Duration = Duration::from_secs(30);
@@ -46,24 +46,24 @@ impl LogGrowth {
     /// Records the leader's last log index in `term`.
     pub(crate) fn sample(&mut self, now: Instant, term: u64, last_index: u64) {
         if self.term != term {
-            self.forget();
+            self.clear();
             self.term = term;
         }
         if self.samples.back().is_some_and(|(_, index)| *index >= last_index) {
             return;
         }
         if self.samples.len() == SAMPLES_MAX {
-            let mut place = 0;
+            let mut count = 0;
             self.samples.retain(|_| {
-                place += 1;
-                place > SAMPLES_MAX / 2 || place % 2 == 1
+                count += 1;
+                count > SAMPLES_MAX / 2 || count % 2 == 1
             });
         }
         self.samples.push_back((now, last_index));
     }
 
     /// Clears the samples after losing leadership.
-    pub(crate) fn forget(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.samples.clear();
         self.matched.clear();
     }
@@ -91,16 +91,16 @@ impl LogGrowth {
         without: &[u64],
     ) -> Option<u64> {
         let others = self.matched.iter().filter(|(member, _)| !without.contains(member));
-        let reading = others.filter(|(_, (_, since))| now.duration_since(*since) < ACTIVE_WINDOW);
-        reading.map(|(_, (index, _))| *index).filter(|index| *index >= purged).min()
+        let active = others.filter(|(_, (_, since))| now.duration_since(*since) < ACTIVE_WINDOW);
+        active.map(|(_, (index, _))| *index).filter(|index| *index >= purged).min()
     }
 
     /// Returns the lag of a member at `matched`.
     pub(crate) fn lag(&self, now: Instant, last_index: u64, matched: Option<u64>) -> Lag {
         // The first entry has index 0.
-        let (held, all) = (matched.map_or(0, |index| index + 1), last_index + 1);
-        let entries = all.saturating_sub(held);
-        let missing = self.samples.partition_point(|(_, index)| *index < held);
+        let (acked, total) = (matched.map_or(0, |index| index + 1), last_index + 1);
+        let entries = total.saturating_sub(acked);
+        let missing = self.samples.partition_point(|(_, index)| *index < acked);
         let since = self.samples.get(missing).filter(|_| entries > 0);
         Lag { entries, age: since.map_or(Duration::ZERO, |(at, _)| now.duration_since(*at)) }
     }
@@ -113,7 +113,7 @@ pub(crate) struct Stragglers(BTreeMap<u64, Straggler>);
 #[derive(Debug, Clone, Copy)]
 struct Straggler {
     /// The member's lag in entries when it last made enough progress, and that time.
-    lacked: u64,
+    lag_entries: u64,
     since: Instant,
 }
 
@@ -126,22 +126,22 @@ impl Stragglers {
         lags: &BTreeMap<u64, Lag>,
         urgent: bool,
     ) -> Vec<u64> {
-        self.0.retain(|member, _| lags.get(member).is_some_and(|lag| lag.age >= BUSY));
-        let behind = lags.iter().filter(|(_, lag)| lag.age >= BUSY);
-        let given_up = behind.filter(|(member, lag)| {
-            let met = Straggler { lacked: lag.entries, since: now };
-            let known = self.0.entry(**member).or_insert(met);
-            let gain = (known.lacked / GAIN_DIVISOR).max(1);
-            if lag.entries.saturating_add(gain) <= known.lacked {
-                *known = met;
+        self.0.retain(|member, _| lags.get(member).is_some_and(|lag| lag.age >= STRAGGLER_LAG));
+        let lagging = lags.iter().filter(|(_, lag)| lag.age >= STRAGGLER_LAG);
+        let abandoned = lagging.filter(|(member, lag)| {
+            let current = Straggler { lag_entries: lag.entries, since: now };
+            let tracked = self.0.entry(**member).or_insert(current);
+            let gain = (tracked.lag_entries / GAIN_DIVISOR).max(1);
+            if lag.entries.saturating_add(gain) <= tracked.lag_entries {
+                *tracked = current;
             }
-            urgent || now.duration_since(known.since) >= CATCH_UP_WINDOW
+            urgent || now.duration_since(tracked.since) >= CATCH_UP_WINDOW
         });
-        given_up.map(|(member, _)| *member).collect()
+        abandoned.map(|(member, _)| *member).collect()
     }
 
     /// Resets tracking once the log is short enough.
-    pub(crate) fn forget(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.0.clear();
     }
 }
@@ -185,8 +185,8 @@ mod tests {
         let now = at(start, 10_000_000);
         let long_ago = growth.lag(now, 99_999, None).age;
         assert_eq!(long_ago, Duration::from_secs(10_000), "the first sample is kept");
-        let lately = growth.lag(now, 99_999, Some(99_899)).age;
-        assert_eq!(lately, Duration::from_secs(10), "the newest are exact");
+        let recent = growth.lag(now, 99_999, Some(99_899)).age;
+        assert_eq!(recent, Duration::from_secs(10), "the newest are exact");
         growth.sample(now, 4, 99_999);
         let after = growth.lag(at(now, 50), 99_999, None).age;
         assert_eq!(after, Duration::from_millis(50), "a new term resets the samples");
@@ -222,8 +222,8 @@ mod tests {
             // One member is busy, one catches up, one falls further behind, one has constant lag.
             let lags = [lag(900, 9), lag(100_000 - n * 4_000, 60), lag(1_000 + n, 20), lag(5, 20)];
             let lags = (1..).zip(lags).collect();
-            let given_up = stragglers.select(now, &lags, false);
-            assert_eq!(given_up, if n < 6 { vec![] } else { vec![3, 4] }, "after {} s", n * 5);
+            let abandoned = stragglers.select(now, &lags, false);
+            assert_eq!(abandoned, if n < 6 { vec![] } else { vec![3, 4] }, "after {} s", n * 5);
             assert_eq!(stragglers.select(now, &lags, true), [2, 3, 4]);
         }
         // A snapshot receiver is excluded for a while, then lacks the entries written since.
@@ -232,7 +232,7 @@ mod tests {
         let lags = (3..).zip([lag(9_000, 60), lag(5, 20)]).collect();
         assert_eq!(stragglers.select(at(start, 105_000), &lags, false), [4]);
         // The log was short for a while.
-        stragglers.forget();
+        stragglers.clear();
         let lags = [(3, lag(1_000, 20))].into();
         assert_eq!(stragglers.select(at(start, 300_000), &lags, false), [] as [u64; 0]);
         // A leader of many groups checks each one rarely.

@@ -41,12 +41,12 @@ impl Default for LoadHistogram {
 }
 
 impl LoadHistogram {
-    pub(crate) fn read(&self, arc: (u64, u64), position: u64) {
+    pub(crate) fn record_read(&self, arc: (u64, u64), position: u64) {
         let counts = self.counts(arc);
         counts.reads[counts.bucket(position)].fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(crate) fn write(&self, arc: (u64, u64), position: u64) {
+    pub(crate) fn record_write(&self, arc: (u64, u64), position: u64) {
         let counts = self.counts(arc);
         counts.writes[counts.bucket(position)].fetch_add(1, Ordering::Relaxed);
     }
@@ -124,11 +124,11 @@ mod tests {
             let buckets = load.buckets(arc);
             assert_eq!((buckets.len(), buckets[0].start), (BUCKETS, arc.0));
             for bucket in &buckets {
-                load.read(arc, bucket.start);
-                load.write(arc, bucket.start);
+                load.record_read(arc, bucket.start);
+                load.record_write(arc, bucket.start);
             }
             let last = arc.1.wrapping_sub(1);
-            load.write(arc, last);
+            load.record_write(arc, last);
             let counted = load.buckets(arc);
             assert!(counted.iter().all(|bucket| bucket.reads == 1), "{arc:?}");
             assert_eq!(counted[BUCKETS - 1].writes, 2, "{arc:?}");
@@ -141,7 +141,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn counts_decay() {
         let load = LoadHistogram::default();
-        (0..9).for_each(|_| load.read((0, 0), 5));
+        (0..9).for_each(|_| load.record_read((0, 0), 5));
         load.decay();
         assert_eq!(load.buckets((0, 0))[0].reads, 9);
         tokio::time::advance(HALF_LIFE).await;

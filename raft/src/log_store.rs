@@ -51,16 +51,16 @@ impl LogStore {
         Self { reports_committed: false, ..self }
     }
 
-    async fn reach(&self, point: Failpoint) {
-        self.exec.failpoint(point, self.replica.0).await;
+    async fn failpoint(&self, failpoint: Failpoint) {
+        self.exec.failpoint(failpoint, self.replica.0).await;
     }
 
     /// Reads entries. Cache misses go to a blocking thread, because the async threads must stay
     /// free to detect a hung disk.
     async fn read(&self, range: std::ops::Range<u64>, bytes_max: usize) -> io::Result<Vec<Entry>> {
         let (first, replica) = (range.start, self.replica);
-        let held = self.log.read_cached(replica, range.clone(), bytes_max);
-        let entries = match held.map_err(io::Error::other)? {
+        let cached = self.log.read_cached(replica, range.clone(), bytes_max);
+        let entries = match cached.map_err(io::Error::other)? {
             Some(entries) => entries,
             None => {
                 let log = self.log.clone();
@@ -113,7 +113,7 @@ fn completion() -> (Done, oneshot::Receiver<Result<(), Arc<Error>>>) {
     (done, receiver)
 }
 
-async fn durable(receiver: oneshot::Receiver<Result<(), Arc<Error>>>) -> io::Result<()> {
+async fn wait_durable(receiver: oneshot::Receiver<Result<(), Arc<Error>>>) -> io::Result<()> {
     match receiver.await {
         Ok(result) => result.map_err(io::Error::other),
         Err(_) => Err(io::Error::other("the log's writer has stopped")),
@@ -209,11 +209,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let mut bytes = BytesMut::new();
         put_vote(&mut bytes, vote);
-        self.reach(Failpoint::VoteSave).await;
+        self.failpoint(Failpoint::VoteSave).await;
         let (done, receiver) = completion();
         self.log.save_vote(self.replica, bytes.freeze(), done);
-        durable(receiver).await?;
-        self.reach(Failpoint::VoteSaved).await;
+        wait_durable(receiver).await?;
+        self.failpoint(Failpoint::VoteSaved).await;
         Ok(())
     }
 
@@ -262,21 +262,21 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             }
         });
         self.log.append(self.replica, entries.collect(), done);
-        self.reach(Failpoint::EntriesQueued).await;
+        self.failpoint(Failpoint::EntriesQueued).await;
         Ok(())
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
-        self.reach(Failpoint::Truncate).await;
+        self.failpoint(Failpoint::Truncate).await;
         let (done, receiver) = completion();
         self.log.truncate_after(self.replica, last.map(|id| id.index()), done);
-        durable(receiver).await?;
-        self.reach(Failpoint::Truncated).await;
+        wait_durable(receiver).await?;
+        self.failpoint(Failpoint::Truncated).await;
         Ok(())
     }
 
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
-        self.reach(Failpoint::Purge).await;
+        self.failpoint(Failpoint::Purge).await;
         // Not awaited, which would block the Raft core for a sync. The record need only be durable
         // before space is freed, and the log cleaner ensures that.
         let done: Done = Box::new(|result| {

@@ -57,16 +57,16 @@ pub(crate) struct NetworkFactory {
     pub(crate) shard: ShardId,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) snapshots: Arc<Snapshots>,
-    /// Counter of append stream ids, which let a receiver discard late messages of an old stream.
+    /// Counter of append stream ids, which lets a receiver discard late messages of an old stream.
     pub(crate) sessions: Arc<AtomicU64>,
     /// Time during which followers grant no vote to another candidate.
     pub(crate) lease: Duration,
 }
 
 impl NetworkFactory {
-    fn network(&self, replica: u64, place: &MemberNode, heartbeat: bool) -> Network {
+    fn network(&self, replica: u64, member: &MemberNode, heartbeat: bool) -> Network {
         Network {
-            to: Address { node: place.node, shard: self.shard, replica: ReplicaId(replica) },
+            to: Address { node: member.node, shard: self.shard, replica: ReplicaId(replica) },
             transport: self.transport.clone(),
             snapshots: self.snapshots.clone(),
             sessions: self.sessions.clone(),
@@ -79,12 +79,12 @@ impl NetworkFactory {
 impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
     type Network = Network;
 
-    async fn new_client(&mut self, target: u64, place: &MemberNode) -> Network {
-        self.network(target, place, false)
+    async fn new_client(&mut self, target: u64, member: &MemberNode) -> Network {
+        self.network(target, member, false)
     }
 
-    async fn new_heartbeat_client(&mut self, target: u64, place: &MemberNode) -> Network {
-        self.network(target, place, true)
+    async fn new_heartbeat_client(&mut self, target: u64, member: &MemberNode) -> Network {
+        self.network(target, member, true)
     }
 }
 
@@ -99,7 +99,7 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    async fn ask(&self, lane: Lane, message: Bytes, timeout: Duration) -> RpcResult<PeerResponse> {
+    async fn call(&self, lane: Lane, message: Bytes, timeout: Duration) -> RpcResult<PeerResponse> {
         decode(self.transport.ask(self.to, lane, message, timeout).await)
     }
 }
@@ -108,15 +108,15 @@ fn unreachable(why: impl ToString) -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::from_string(why))
 }
 
-fn decode(answer: Result<Bytes, TransportError>) -> RpcResult<PeerResponse> {
-    PeerResponse::decode(answer.map_err(unreachable)?).map_err(unreachable)
+fn decode(response: Result<Bytes, TransportError>) -> RpcResult<PeerResponse> {
+    PeerResponse::decode(response.map_err(unreachable)?).map_err(unreachable)
 }
 
 /// Returns the backoff after a follower that accepts no entries has refused `bytes`. Without it,
 /// every group would resend to a full disk ten times a second for days. Requests that were never
 /// sent need none.
-fn refusal_backoff(answer: &Result<Bytes, TransportError>, bytes: usize) -> Duration {
-    match answer {
+fn refusal_backoff(response: &Result<Bytes, TransportError>, bytes: usize) -> Duration {
+    match response {
         // One second for a full message, negligible for a few entries.
         Err(TransportError::Unreachable(_)) => {
             Duration::from_micros(bytes.min(READ_BYTES_MAX) as u64)
@@ -128,12 +128,12 @@ fn refusal_backoff(answer: &Result<Bytes, TransportError>, bytes: usize) -> Dura
 /// Validates an append response. A follower that acknowledges more than `sent` cannot be the
 /// addressed replica, and openraft would stop the leader on such a response.
 fn append_result(
-    answer: RpcResult<PeerResponse>,
+    response: RpcResult<PeerResponse>,
     sent: Option<LogId>,
 ) -> RpcResult<StreamAppendResult<TypeConfig>> {
-    match answer? {
-        PeerResponse::Append(Ok(has)) if has > sent => Err(unreachable(format!(
-            "follower acknowledged {has:?}, but the last entry sent was {sent:?}"
+    match response? {
+        PeerResponse::Append(Ok(acked)) if acked > sent => Err(unreachable(format!(
+            "follower acknowledged {acked:?}, but the last entry sent was {sent:?}"
         ))),
         PeerResponse::Append(result) => Ok(result),
         other => Err(unreachable(format!("unexpected response to an append: {other:?}"))),
@@ -154,8 +154,8 @@ impl RaftNetworkV2<TypeConfig> for Network {
     ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
         let sent = last_sent(&request);
         let message = PeerRequest::Heartbeat(request).encode();
-        let answer = self.ask(Lane::Heartbeat, message, APPEND_TIMEOUT).await;
-        Ok(match append_result(answer, sent)? {
+        let response = self.call(Lane::Heartbeat, message, APPEND_TIMEOUT).await;
+        Ok(match append_result(response, sent)? {
             Ok(_) => AppendEntriesResponse::Success,
             Err(StreamAppendError::Conflict(_)) => AppendEntriesResponse::Conflict,
             Err(StreamAppendError::HigherVote(vote)) => AppendEntriesResponse::HigherVote(vote),
@@ -178,39 +178,39 @@ impl RaftNetworkV2<TypeConfig> for Network {
         }
         let session = self.sessions.fetch_add(1, Ordering::Relaxed);
         let (transport, to) = (self.transport.clone(), self.to);
-        let (mut first, mut before) = (true, Arc::<AtomicBool>::default());
-        let mut takes_entries = false;
+        let (mut first, mut previous_flag) = (true, Arc::<AtomicBool>::default());
+        let mut accepts_entries = false;
         let ack_age_max = self.lease / ACK_AGE_DIVISOR;
         let snapshots = self.snapshots.clone();
         // `ask` enqueues the request when called, so wire order equals stream order. `buffered`
         // yields responses in that order.
-        let answers = input
+        let responses = input
             .map(move |request| {
                 let has_entries = !request.entries.is_empty();
                 if !has_entries {
-                    before.store(true, Ordering::Relaxed);
+                    previous_flag.store(true, Ordering::Relaxed);
                 }
                 let (acks_later, sent) = (Arc::<AtomicBool>::default(), Instant::now());
-                before = acks_later.clone();
+                previous_flag = acks_later.clone();
                 let last = last_sent(&request);
                 let message = PeerRequest::Append { session, first, request }.encode();
                 first = false;
                 let bytes = message.len();
-                let asked = transport.ask(to, Lane::Appends, message, APPEND_TIMEOUT);
+                let pending = transport.ask(to, Lane::Appends, message, APPEND_TIMEOUT);
                 async move {
-                    let answer = asked.await;
-                    let pause = refusal_backoff(&answer, bytes);
-                    let answer = append_result(decode(answer), last);
-                    (answer, sent, acks_later, has_entries, pause)
+                    let response = pending.await;
+                    let pause = refusal_backoff(&response, bytes);
+                    let response = append_result(decode(response), last);
+                    (response, sent, acks_later, has_entries, pause)
                 }
             })
             .buffered(APPENDS_IN_FLIGHT_MAX)
-            .map(move |(answer, sent, acks_later, has_entries, pause)| {
-                takes_entries |= has_entries && matches!(answer, Ok(Ok(_)));
-                let pause = if takes_entries { Duration::ZERO } else { pause };
+            .map(move |(response, sent, acks_later, has_entries, pause)| {
+                accepts_entries |= has_entries && matches!(response, Ok(Ok(_)));
+                let pause = if accepts_entries { Duration::ZERO } else { pause };
                 // The flag is current, because `buffered` sends pending requests before it yields.
                 let is_old = acks_later.load(Ordering::Relaxed) && sent.elapsed() > ack_age_max;
-                let answer = match answer {
+                let response = match response {
                     Ok(Ok(_)) if is_old => {
                         Err(unreachable("response is too old to renew the lease"))
                     }
@@ -222,19 +222,19 @@ impl RaftNetworkV2<TypeConfig> for Network {
                     {
                         Err(unreachable("follower is too far behind and needs a snapshot"))
                     }
-                    answer => answer,
+                    response => response,
                 };
-                (answer, pause)
+                (response, pause)
             });
         // Stop at the first failure, which invalidates the requests sent after it.
-        let until_failure = stream::unfold(Some(answers), |answers| async move {
-            let mut answers = answers?;
-            let (answer, pause) = answers.next().await?;
+        let until_failure = stream::unfold(Some(responses), |responses| async move {
+            let mut responses = responses?;
+            let (response, pause) = responses.next().await?;
             if !pause.is_zero() {
                 tokio::time::sleep(pause).await;
             }
-            let continues = matches!(answer, Ok(Ok(_)));
-            Some((answer, continues.then_some(answers)))
+            let continues = matches!(response, Ok(Ok(_)));
+            Some((response, continues.then_some(responses)))
         });
         Box::pin(async move { Ok(until_failure.boxed()) })
     }
@@ -244,7 +244,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
         request: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
-        self.ask_vote(false, request).await
+        self.request_vote(false, request).await
     }
 
     async fn pre_vote(
@@ -252,7 +252,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
         request: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
-        self.ask_vote(true, request).await
+        self.request_vote(true, request).await
     }
 
     async fn full_snapshot(
@@ -280,7 +280,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
     ) -> RpcResult<Result<(), TransferLeaderError<TypeConfig>>> {
         let vote = *request.from_leader();
         let message = PeerRequest::Transfer(request).encode();
-        match self.ask(Lane::Control, message, VOTE_TIMEOUT).await? {
+        match self.call(Lane::Control, message, VOTE_TIMEOUT).await? {
             PeerResponse::Transfer(true) => Ok(Ok(())),
             PeerResponse::Transfer(false) => {
                 Ok(Err(TransferLeaderError::VoteChanged { expected: vote, actual: vote }))
@@ -300,13 +300,13 @@ impl RaftNetworkV2<TypeConfig> for Network {
 }
 
 impl Network {
-    async fn ask_vote(
+    async fn request_vote(
         &self,
         pre: bool,
         request: VoteRequest<TypeConfig>,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
         let message = PeerRequest::Vote { pre, request }.encode();
-        match self.ask(Lane::Control, message, VOTE_TIMEOUT).await? {
+        match self.call(Lane::Control, message, VOTE_TIMEOUT).await? {
             PeerResponse::Vote(response) => Ok(response),
             other => Err(unreachable(format!("unexpected response to a vote request: {other:?}"))),
         }

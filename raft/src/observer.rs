@@ -23,9 +23,9 @@ pub enum ReadPath {
     /// A heartbeat round by the leader.
     Quorum,
     /// A non-leader's request to the leader.
-    Asked,
+    FromLeader,
     /// A non-leader's earlier request, recent enough for a bounded read.
-    Known,
+    Bounded,
 }
 
 /// A receiver of group events. Called on the data path, so it must not block.

@@ -35,7 +35,7 @@ use crate::raft_status::{Raft, RaftStatus};
 use crate::state_machine::AppliedState;
 use crate::types::{EncodedCommand, Position, Replies, log_id};
 use queue::{
-    ENTRY_REQUESTS_MAX, FixRequest, ITEM_BYTES, PendingWrite, QUEUE_BYTES_MAX, Queue, QueueItem,
+    ENTRY_WRITES_MAX, FixRequest, ITEM_BYTES, PendingWrite, QUEUE_BYTES_MAX, Queue, QueueItem,
 };
 use replies::{Proposed, refuse, reply_all, wait_applied};
 
@@ -70,7 +70,7 @@ impl Proposer {
     /// Returns the handle and the task to spawn.
     pub(crate) fn new(
         raft: Raft,
-        leadership: RaftStatus,
+        raft_status: RaftStatus,
         state: AppliedState,
         context: Arc<dyn HostServices>,
         stop: CancellationToken,
@@ -79,13 +79,13 @@ impl Proposer {
         let task = ProposerTask {
             handle: handle.clone(),
             raft,
-            leadership,
+            raft_status,
             state,
             clock: context.clock(),
             observer: context.observer(),
             context,
             timestamps: Timestamps::default(),
-            fixes: Vec::new(),
+            fix_requests: Vec::new(),
             raise_ceiling: false,
             waits_since: None,
             batch_deadline: Instant::now(),
@@ -103,9 +103,9 @@ impl Proposer {
         deadline: Instant,
     ) -> Result<Written, GroupError> {
         let bytes = request.weight();
-        let (answer, mut receiver) = oneshot::channel();
-        let waiting = PendingWrite { request, bytes, deadline, queued: Instant::now(), answer };
-        self.push(bytes, |queue| queue.add(QueueItem::Write(waiting)))?;
+        let (sender, mut receiver) = oneshot::channel();
+        let pending = PendingWrite { request, bytes, deadline, queued: Instant::now(), sender };
+        self.push(bytes, |queue| queue.add(QueueItem::Write(pending)))?;
         match tokio::time::timeout_at(deadline, &mut receiver).await {
             Ok(Ok(result)) => result,
             // The task replies to every write that it takes, unless it is dropped with entries in
@@ -123,22 +123,22 @@ impl Proposer {
     }
 
     /// Proposes an internal command and waits until it is applied.
-    pub(crate) async fn internal(&self, command: Command) -> Result<Replies, GroupError> {
-        self.internal_above(0, command).await
+    pub(crate) async fn propose(&self, command: Command) -> Result<Replies, GroupError> {
+        self.propose_above(0, command).await
     }
 
-    /// Like `internal`, but this and all later entries get timestamps above `version`. That holds
-    /// even before the local apply, when another replica may already have applied it.
-    pub(crate) async fn internal_above(
+    /// Proposes an internal command; it and all later entries get timestamps above `version`. That
+    /// holds even before the local apply, when another replica may already have applied it.
+    pub(crate) async fn propose_above(
         &self,
         version: u64,
         command: Command,
     ) -> Result<Replies, GroupError> {
-        let (answer, receiver) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         self.push(ITEM_BYTES, |queue| {
             // Internal commands are not batched.
             queue.batch_target = 0;
-            queue.add(QueueItem::Internal(command, version, answer));
+            queue.add(QueueItem::Internal(command, version, sender));
             true
         })?;
         receiver.await.unwrap_or(Err(GroupError::Stopped))
@@ -147,19 +147,19 @@ impl Proposer {
     /// Fixes a version for reads: every write proposed from now on gets a higher one, under any
     /// leader. Unless the reply has an index, the caller must wait for the current last log entry
     /// to be applied before reading.
-    pub(crate) async fn fix(&self, wanted: FixTarget) -> Result<FixReply, GroupError> {
-        let (answer, receiver) = oneshot::channel();
+    pub(crate) async fn fix_version(&self, target: FixTarget) -> Result<FixReply, GroupError> {
+        let (sender, receiver) = oneshot::channel();
         self.push(ITEM_BYTES, |queue| {
-            queue.fixes.push(FixRequest { wanted, answer });
-            queue.fixes.len() == 1
+            queue.fix_requests.push(FixRequest { target, sender });
+            queue.fix_requests.len() == 1
         })?;
         receiver.await.unwrap_or(Err(GroupError::Stopped))
     }
 
     /// Returns the queued bytes and the number of versions waiting to be fixed.
-    pub(crate) fn waiting(&self) -> [u64; 2] {
+    pub(crate) fn pending_counts(&self) -> [u64; 2] {
         let queue = self.queue.lock();
-        [queue.bytes as u64, queue.fixes.len() as u64]
+        [queue.bytes as u64, queue.fix_requests.len() as u64]
     }
 
     /// Enqueues an item through `add`, which returns whether to wake the task.
@@ -186,13 +186,13 @@ struct Completion {
     is_applied: bool,
     /// Number of writes, whose callers may write again immediately.
     writes: usize,
-    took: Duration,
+    latency: Duration,
 }
 
 impl Completion {
     /// Returns the completion of an entry without writes.
     fn internal(is_applied: bool) -> Completion {
-        Completion { is_applied, writes: 0, took: Duration::ZERO }
+        Completion { is_applied, writes: 0, latency: Duration::ZERO }
     }
 }
 
@@ -202,7 +202,7 @@ struct Timestamps {
     term: u64,
     last: u64,
     /// The highest version that may have been read at, under this leader or another.
-    read: u64,
+    highest_read: u64,
     /// The highest version ceiling known to be committed. Reads may be served up to it.
     committed_ceiling: u64,
     /// The highest proposed version ceiling.
@@ -215,14 +215,14 @@ struct Timestamps {
 struct ProposerTask {
     handle: Proposer,
     raft: Raft,
-    leadership: RaftStatus,
+    raft_status: RaftStatus,
     state: AppliedState,
     clock: Arc<dyn Clock>,
     observer: Arc<dyn Observer>,
     context: Arc<dyn HostServices>,
     timestamps: Timestamps,
     /// Dequeued requests whose versions exceed the committed version ceiling.
-    fixes: Vec<FixRequest>,
+    fix_requests: Vec<FixRequest>,
     /// Whether to raise the version ceiling before readers reach it.
     raise_ceiling: bool,
     /// When readers began waiting for the term's first entry.
@@ -239,30 +239,30 @@ impl ProposerTask {
     async fn run(mut self, stop: CancellationToken) {
         let mut in_flight = FuturesUnordered::<BoxFuture<'static, Completion>>::new();
         loop {
-            self.fix(in_flight.is_empty()).await;
+            self.fix_versions(in_flight.is_empty()).await;
             let (mut needs_space, mut is_batching) = (false, false);
             while in_flight.len() < ENTRIES_IN_FLIGHT_MAX {
                 // Without log space, an entry would block the Raft core, including heartbeats.
                 if !self.context.log_has_space() {
                     self.refuse_unless_leading();
                     // A disk may be full for days, so idle groups do not poll.
-                    needs_space = self.still_waits();
+                    needs_space = self.has_pending();
                     break;
                 }
-                let Some(entry) = self.step(in_flight.is_empty()).await else {
+                let Some(entry) = self.propose_next(in_flight.is_empty()).await else {
                     is_batching = self.handle.queue.lock().is_batching();
                     break;
                 };
                 in_flight.push(entry);
                 if self.last_writes >= BATCH_WRITES_MIN || in_flight.len() > 1 {
-                    self.delay_batch(ENTRY_REQUESTS_MAX, BATCH_DELAY_MAX);
+                    self.delay_batch(ENTRY_WRITES_MAX, BATCH_DELAY_MAX);
                 }
             }
             tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
-                Some(ended) = in_flight.next(), if !in_flight.is_empty() => {
-                    self.ended(&ended, in_flight.is_empty());
+                Some(completion) = in_flight.next(), if !in_flight.is_empty() => {
+                    self.on_completion(&completion, in_flight.is_empty());
                 }
                 () = tokio::time::sleep_until(self.batch_deadline), if is_batching => {}
                 () = self.handle.wake.notified() => {}
@@ -275,36 +275,37 @@ impl ProposerTask {
         let items = {
             let mut queue = self.handle.queue.lock();
             queue.closed = true;
-            self.fixes.append(&mut queue.fixes);
+            self.fix_requests.append(&mut queue.fix_requests);
             std::mem::take(&mut queue.items)
         };
         items.into_iter().for_each(|item| refuse(item, &GroupError::Stopped));
-        self.refuse_fixes(&GroupError::Stopped);
+        self.refuse_fix_requests(&GroupError::Stopped);
     }
 
     /// Handles a completed entry, whose callers may write again. `idle` means that no other entry
     /// is in flight.
-    fn ended(&mut self, ended: &Completion, idle: bool) {
-        if !ended.is_applied {
+    fn on_completion(&mut self, completion: &Completion, idle: bool) {
+        if !completion.is_applied {
             self.timestamps.outcome_unknown = true;
             // The version ceiling that readers wait for may never commit.
-            self.refuse_fixes(&GroupError::NotLeader { leader: None });
+            self.refuse_fix_requests(&GroupError::NotLeader { leader: None });
         }
-        let waiting = self.handle.queue.lock().items.len();
-        let enough = (waiting + ended.writes).min(ENTRY_REQUESTS_MAX);
-        if ended.writes >= BATCH_WRITES_MIN {
-            self.delay_batch(enough, (ended.took / 2).min(LINGER_MAX));
+        let pending = self.handle.queue.lock().items.len();
+        let batch_target = (pending + completion.writes).min(ENTRY_WRITES_MAX);
+        if completion.writes >= BATCH_WRITES_MIN {
+            self.delay_batch(batch_target, (completion.latency / 2).min(LINGER_MAX));
         } else if idle || self.last_writes < BATCH_WRITES_MIN {
             self.delay_batch(0, Duration::ZERO);
         }
     }
 
-    /// Delays the next entry until `batch_target` writes are queued or `at_most` has passed.
-    fn delay_batch(&mut self, enough: usize, at_most: Duration) {
+    /// Delays the next entry until the target number of writes is queued or the maximum delay has
+    /// passed.
+    fn delay_batch(&mut self, batch_target: usize, delay_max: Duration) {
         // Timers have millisecond resolution.
-        let is_worth_it = at_most >= Duration::from_millis(1);
-        self.handle.queue.lock().batch_target = if is_worth_it { enough } else { 0 };
-        self.batch_deadline = Instant::now() + at_most;
+        let is_worth_it = delay_max >= Duration::from_millis(1);
+        self.handle.queue.lock().batch_target = if is_worth_it { batch_target } else { 0 };
+        self.batch_deadline = Instant::now() + delay_max;
     }
 
     /// Returns whether the queued writes should wait for more.
@@ -318,18 +319,18 @@ impl ProposerTask {
 
     /// Proposes the next entry. The returned future replies to its callers and yields its
     /// completion. `idle` means that no entry is in flight.
-    async fn step(&mut self, idle: bool) -> Option<BoxFuture<'static, Completion>> {
-        let highest = self.highest_fix();
+    async fn propose_next(&mut self, idle: bool) -> Option<BoxFuture<'static, Completion>> {
+        let highest = self.highest_requested_version();
         // An entry in flight may already raise the version ceiling enough.
-        let waits = highest > self.timestamps.ceiling || (idle && highest > 0);
-        if !waits && !self.raise_ceiling && self.waits_for_more() {
+        let needs_ceiling = highest > self.timestamps.ceiling || (idle && highest > 0);
+        if !needs_ceiling && !self.raise_ceiling && self.waits_for_more() {
             return None;
         }
         let items = self.handle.queue.lock().take();
-        if items.is_empty() && !waits && !self.raise_ceiling {
+        if items.is_empty() && !needs_ceiling && !self.raise_ceiling {
             return None;
         }
-        let term = match self.ready().await {
+        let term = match self.ready_term().await {
             Ok(term) => term,
             Err(error) => {
                 items.into_iter().for_each(|item| refuse(item, &error));
@@ -339,7 +340,7 @@ impl ProposerTask {
         };
         self.raise_ceiling = false;
         if items.is_empty() {
-            let raised = self.propose(term, Command::Advance, highest).await;
+            let raised = self.propose(term, Command::RaiseCeiling, highest).await;
             // A frozen group commits the entry but refuses it in apply.
             return Some(Box::pin(async move {
                 Completion::internal(
@@ -347,33 +348,33 @@ impl ProposerTask {
                 )
             }));
         }
-        let mut answers = Vec::with_capacity(items.len());
+        let mut senders = Vec::with_capacity(items.len());
         let mut requests = Vec::with_capacity(items.len());
         let mut internal = None;
         let now = Instant::now();
         for item in items {
             match item {
-                QueueItem::Write(waiting) if waiting.deadline <= now => {
-                    let _ = waiting.answer.send(Err(GroupError::Expired));
+                QueueItem::Write(pending) if pending.deadline <= now => {
+                    let _ = pending.sender.send(Err(GroupError::Expired));
                 }
-                QueueItem::Write(waiting) => {
-                    let queued = now.duration_since(waiting.queued);
+                QueueItem::Write(pending) => {
+                    let queued = now.duration_since(pending.queued);
                     self.observer.stage(Stage::Queue, queued);
-                    requests.push(waiting.request);
-                    answers.push((waiting.answer, queued));
+                    requests.push(pending.request);
+                    senders.push((pending.sender, queued));
                 }
-                QueueItem::Internal(command, above, answer) => {
-                    internal = Some((command, above, answer))
+                QueueItem::Internal(command, above, sender) => {
+                    internal = Some((command, above, sender))
                 }
             }
         }
-        if let Some((command, above, answer)) = internal {
+        if let Some((command, above, sender)) = internal {
             self.timestamps.last = self.timestamps.last.max(above);
             let result = self.propose(term, command, highest).await;
             return Some(Box::pin(async move {
                 let result = wait_applied(result).await;
                 let is_applied = result.is_ok();
-                let _ = answer.send(result);
+                let _ = sender.send(result);
                 Completion::internal(is_applied)
             }));
         }
@@ -381,7 +382,7 @@ impl ProposerTask {
             return Some(Box::pin(std::future::ready(Completion::internal(true))));
         }
         self.last_writes = requests.len();
-        let result = self.propose(term, Command::Requests(requests), highest).await;
+        let result = self.propose(term, Command::Writes(requests), highest).await;
         // Each write gets its own version.
         // Counting only the first would let a scan miss a write that a follower has already served.
         self.timestamps.last += self.last_writes as u64 - 1;
@@ -391,30 +392,32 @@ impl ProposerTask {
             let result = wait_applied(result).await;
             let replicated = now.elapsed();
             observer.stage(Stage::Replicate, replicated);
-            let (is_applied, writes) = (result.is_ok(), answers.len());
-            reply_all(answers, result, replicated);
-            Completion { is_applied, writes, took: replicated }
+            let (is_applied, writes) = (result.is_ok(), senders.len());
+            reply_all(senders, result, replicated);
+            Completion { is_applied, writes, latency: replicated }
         }))
     }
 
     /// Returns the highest version that a reader waits for; 0 if there is none.
-    fn highest_fix(&self) -> u64 {
-        let Some(highest) = self.fixes.iter().map(FixRequest::at_least).max() else { return 0 };
+    fn highest_requested_version(&self) -> u64 {
+        let Some(highest) = self.fix_requests.iter().map(FixRequest::min_version).max() else {
+            return 0;
+        };
         // Requests that arrived before the leader was ready are not validated yet.
         highest.min(self.max_fixable(HybridTime::at_ms(self.clock.now_ms()).0))
     }
 
     /// Expires overdue writes and returns whether anything still waits for an entry.
-    fn still_waits(&self) -> bool {
+    fn has_pending(&self) -> bool {
         let mut queue = self.handle.queue.lock();
         queue.expire(Instant::now());
-        !(self.fixes.is_empty() && queue.items.is_empty())
+        !(self.fix_requests.is_empty() && queue.items.is_empty())
     }
 
     /// Refuses everything queued if this replica is not the leader. None of it was proposed.
     fn refuse_unless_leading(&mut self) {
-        let Err(error) = self.leads() else { return };
-        self.refuse_fixes(&error);
+        let Err(error) = self.leader_term() else { return };
+        self.refuse_fix_requests(&error);
         loop {
             let items = self.handle.queue.lock().take();
             if items.is_empty() {
@@ -427,8 +430,8 @@ impl ProposerTask {
     /// Returns the term if this replica leads and may assign timestamps. It must have applied its
     /// term's first entry, so that it knows all earlier versions and ceilings, and its clock must
     /// be verified.
-    async fn ready(&mut self) -> Result<u64, GroupError> {
-        let term = self.leads()?;
+    async fn ready_term(&mut self) -> Result<u64, GroupError> {
+        let term = self.leader_term()?;
         if self.state.applied().term < term {
             // Just elected: the first entry is in flight.
             self.state.wait_for_term(term, FIRST_ENTRY_WAIT).await;
@@ -439,7 +442,7 @@ impl ProposerTask {
         // After a restart of all nodes, the leader may know only its own, possibly wrong, clock. So
         // may a partitioned leader: its entries cannot commit, but its node would spread their
         // timestamps as cluster time.
-        if !self.leadership.has_majority_on(|node| self.clock.knows(node)) {
+        if !self.raft_status.has_majority_on(|node| self.clock.has_reading(node)) {
             return Err(GroupError::NotLeader { leader: None });
         }
         if self.timestamps.term != term {
@@ -451,7 +454,7 @@ impl ProposerTask {
                     true => group.clock,
                     false => group.clock.max(group.ceiling),
                 },
-                read: group.ceiling,
+                highest_read: group.ceiling,
                 committed_ceiling: group.ceiling,
                 ceiling: group.ceiling,
                 outcome_unknown: false,
@@ -461,13 +464,13 @@ impl ProposerTask {
         Ok(term)
     }
 
-    fn leads(&self) -> Result<u64, GroupError> {
+    fn leader_term(&self) -> Result<u64, GroupError> {
         if !self.context.healthy() {
             // Entries would renew the followers' leases and queue up for the stalled disk.
             // Leadership should move to a healthy node.
             return Err(GroupError::NotLeader { leader: None });
         }
-        self.leadership.leads()
+        self.raft_status.leader_term()
     }
 
     /// Returns the highest version that readers may fix. It is relative to this node's clock, so
@@ -487,34 +490,35 @@ impl ProposerTask {
         let ceiling = (now + CEILING_AHEAD).max(timestamp + CEILING_AHEAD_MIN).max(ceiling_min);
         self.timestamps.last = timestamp;
         self.timestamps.ceiling = self.timestamps.ceiling.max(ceiling);
-        let proposal = EncodedCommand(TimestampedCommand { timestamp, ceiling, command }.encode());
+        let encoded = EncodedCommand(TimestampedCommand { timestamp, ceiling, command }.encode());
         let (responder, receiver) = ProgressResponder::complete_only();
         let leader = log_id(Position { term, index: 0 }).leader_id;
         // The timestamps are valid only in this term.
-        let sent = self.raft.write(proposal).with_leader(leader).responder(responder).await;
+        let sent = self.raft.write(encoded).with_leader(leader).responder(responder).await;
         sent.map_err(|fatal| GroupError::Unknown(fatal.to_string()))?;
         let lease = self.context.timing().lease();
-        Ok(Proposed { receiver, leadership: self.leadership.clone(), lease })
+        Ok(Proposed { receiver, raft_status: self.raft_status.clone(), lease })
     }
 
-    /// Handles [`Proposer::fix`] requests. Versions up to the committed ceiling only raise later
+    /// Handles [`Proposer::fix_version`] requests. Versions up to the committed ceiling only raise later
     /// timestamps; higher ones wait for an entry to raise the ceiling. `idle` means that no entry
     /// is in flight.
-    async fn fix(&mut self, idle: bool) {
-        self.fixes.append(&mut self.handle.queue.lock().fixes);
-        if self.fixes.is_empty() {
+    async fn fix_versions(&mut self, idle: bool) {
+        self.fix_requests.append(&mut self.handle.queue.lock().fix_requests);
+        if self.fix_requests.is_empty() {
             return;
         }
-        let term = match self.ready().await {
+        let term = match self.ready_term().await {
             Ok(term) => term,
             Err(error) => {
                 // Readers wait while a new leader applies earlier entries, but at most one lease,
                 // in case it cannot commit.
                 let since = *self.waits_since.get_or_insert_with(Instant::now);
-                let begins = self.leads().is_ok_and(|term| self.state.applied().term < term);
-                match begins && since.elapsed() < self.context.timing().lease() {
+                let just_elected =
+                    self.leader_term().is_ok_and(|term| self.state.applied().term < term);
+                match just_elected && since.elapsed() < self.context.timing().lease() {
                     true => self.handle.wake.notify_one(),
-                    false => self.refuse_fixes(&error),
+                    false => self.refuse_fix_requests(&error),
                 }
                 return;
             }
@@ -523,16 +527,16 @@ impl ProposerTask {
         let (group, now) = (self.state.clock_and_ceiling(), self.now);
         if group.term != term {
             // The ceiling is from another leader, whose timestamps may be below it.
-            return self.refuse_fixes(&GroupError::NotLeader { leader: None });
+            return self.refuse_fix_requests(&GroupError::NotLeader { leader: None });
         }
         self.timestamps.committed_ceiling = self.timestamps.committed_ceiling.max(group.ceiling);
-        let settled =
+        let covering_index =
             (idle && !self.timestamps.outcome_unknown).then(|| self.state.applied().index);
-        let fixes = std::mem::take(&mut self.fixes);
-        let taken = fixes.len();
-        for fix in fixes {
+        let requests = std::mem::take(&mut self.fix_requests);
+        let taken = requests.len();
+        for fix in requests {
             let newest = now.max(self.timestamps.last).max(group.clock);
-            let version = match fix.wanted {
+            let version = match fix.target {
                 FixTarget::At(version) => version,
                 FixTarget::Newest => newest,
                 // A version from a faster clock would need an entry and push all timestamps ahead.
@@ -544,36 +548,38 @@ impl ProposerTask {
                     newest
                 }
                 // Acknowledged writes are applied here, so the group clock covers them.
-                FixTarget::From(version) => version.max(group.clock).max(self.timestamps.read),
+                FixTarget::From(version) => {
+                    version.max(group.clock).max(self.timestamps.highest_read)
+                }
             };
             if version > newest.max(self.max_fixable(now)) {
-                let _ = fix.answer.send(Err(GroupError::ClockOutOfBound));
+                let _ = fix.sender.send(Err(GroupError::ClockOutOfBound));
                 continue;
             }
             if !Mutant::FixesNothing.enabled() {
                 self.timestamps.last = self.timestamps.last.max(version);
             }
             // Raise early, or readers would keep reaching the ceiling and waiting for an entry.
-            let is_near = version.min(now) + CEILING_AHEAD / 2 > self.timestamps.ceiling;
-            self.raise_ceiling |= is_near && !group.frozen;
+            let near_ceiling = version.min(now) + CEILING_AHEAD / 2 > self.timestamps.ceiling;
+            self.raise_ceiling |= near_ceiling && !group.frozen;
             if version <= self.timestamps.committed_ceiling {
-                self.timestamps.read = self.timestamps.read.max(version);
-                let _ = fix.answer.send(Ok(FixReply { version, settled }));
+                self.timestamps.highest_read = self.timestamps.highest_read.max(version);
+                let _ = fix.sender.send(Ok(FixReply { version, covering_index }));
             } else if group.frozen {
                 // A frozen group cannot raise the ceiling that binds the next leader.
-                let _ = fix.answer.send(Err(GroupError::NotLeader { leader: None }));
-            } else if !fix.answer.is_closed() {
-                self.fixes.push(FixRequest { wanted: FixTarget::At(version), ..fix });
+                let _ = fix.sender.send(Err(GroupError::NotLeader { leader: None }));
+            } else if !fix.sender.is_closed() {
+                self.fix_requests.push(FixRequest { target: FixTarget::At(version), ..fix });
             }
         }
-        self.handle.queue.lock().bytes -= ITEM_BYTES * (taken - self.fixes.len());
+        self.handle.queue.lock().bytes -= ITEM_BYTES * (taken - self.fix_requests.len());
     }
 
-    fn refuse_fixes(&mut self, error: &GroupError) {
+    fn refuse_fix_requests(&mut self, error: &GroupError) {
         self.waits_since = None;
-        self.handle.queue.lock().bytes -= ITEM_BYTES * self.fixes.len();
-        for fix in self.fixes.drain(..) {
-            let _ = fix.answer.send(Err(error.clone()));
+        self.handle.queue.lock().bytes -= ITEM_BYTES * self.fix_requests.len();
+        for fix in self.fix_requests.drain(..) {
+            let _ = fix.sender.send(Err(error.clone()));
         }
     }
 }

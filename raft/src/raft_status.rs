@@ -83,7 +83,7 @@ impl RaftStatus {
     }
 
     /// Returns the term if this replica leads, or an error with the known leader.
-    pub(crate) fn leads(&self) -> Result<u64, GroupError> {
+    pub(crate) fn leader_term(&self) -> Result<u64, GroupError> {
         let metrics = self.0.borrow_watched();
         if metrics.running_state.is_err() {
             return Err(GroupError::Stopped);
@@ -93,7 +93,7 @@ impl RaftStatus {
         }
         let membership = metrics.membership_config.membership();
         let leader = metrics.current_leader.and_then(|id| membership.get_node(&id));
-        Err(GroupError::NotLeader { leader: leader.map(|place| place.node) })
+        Err(GroupError::NotLeader { leader: leader.map(|location| location.node) })
     }
 
     /// Returns whether no quorum has acknowledged this replica for a lease. Another leader may then
@@ -101,8 +101,8 @@ impl RaftStatus {
     pub(crate) fn has_lost_quorum(&self, lease: Duration) -> bool {
         let metrics = self.0.borrow_watched();
         let voters = metrics.membership_config.membership().voter_ids().count();
-        let answered = metrics.last_quorum_acked.as_ref();
-        voters > 1 && answered.is_none_or(|answered| answered.elapsed() > lease)
+        let acked = metrics.last_quorum_acked.as_ref();
+        voters > 1 && acked.is_none_or(|acked| acked.elapsed() > lease)
     }
 
     /// Returns whether this replica and the voters on matching nodes form a majority, in both sets
@@ -111,8 +111,8 @@ impl RaftStatus {
         let metrics = self.0.borrow_watched();
         let membership = metrics.membership_config.membership();
         let counts = |voter: &&u64| {
-            let place = membership.get_node(voter);
-            **voter == metrics.id || place.is_some_and(|place| is_counted(place.node))
+            let location = membership.get_node(voter);
+            **voter == metrics.id || location.is_some_and(|location| is_counted(location.node))
         };
         let has_majority =
             |voters: &BTreeSet<u64>| 2 * voters.iter().filter(counts).count() > voters.len();
@@ -141,8 +141,8 @@ impl RaftStatus {
     pub(crate) fn other_leader(&self) -> Option<(u64, NodeId)> {
         let metrics = self.0.borrow_watched();
         let leader = metrics.current_leader.filter(|leader| *leader != metrics.id)?;
-        let place = metrics.membership_config.membership().get_node(&leader)?;
-        Some((leader, place.node))
+        let location = metrics.membership_config.membership().get_node(&leader)?;
+        Some((leader, location.node))
     }
 
     pub(crate) fn status(&self) -> GroupStatus {
@@ -155,12 +155,12 @@ impl RaftStatus {
         };
         let last_contact =
             |id: &u64| Some(metrics.heartbeat.as_ref()?.get(id)?.as_ref()?.elapsed());
-        let member = |(id, place): (&u64, &crate::types::MemberNode)| {
+        let member = |(id, location): (&u64, &crate::types::MemberNode)| {
             let role = if voters.contains(id) { Role::Voter } else { Role::Learner };
             (
                 *id,
                 Member {
-                    node: place.node,
+                    node: location.node,
                     role,
                     matched: matched(id),
                     last_contact: last_contact(id),
@@ -180,7 +180,7 @@ impl RaftStatus {
             leader: metrics
                 .current_leader
                 .and_then(|id| membership.get_node(&id))
-                .map(|place| place.node),
+                .map(|location| location.node),
             last_index: metrics.last_log_index,
             committed: metrics.local_committed.as_ref().map(position),
             applied: metrics.last_applied.as_ref().map(position),

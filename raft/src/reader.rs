@@ -24,12 +24,12 @@ use crate::network::message::PeerResponse;
 use crate::observer::ReadPath;
 use crate::proposer::FixTarget;
 use crate::state_machine::{AppliedState, ReadView};
-use read_index::{FixedVersion, ReadIndex, Staleness, refusal_of};
+use read_index::{FixedVersion, ReadIndex, Staleness, error_to_response};
 use read_pool::{ReadFn, ReadPool};
 
 /// Queued reads and peer requests per group; each holds a closure of about 1 KB. Further ones fail
 /// with `Overloaded`.
-const READS_WAITING_MAX: usize = 8_192;
+const READS_QUEUED_MAX: usize = 8_192;
 /// Concurrent batches, so that a batch need not wait for the previous one's heartbeat round.
 const BATCHES_IN_FLIGHT_MAX: usize = 4;
 /// Time for a non-leader to apply the read index: a few heartbeats, which carry the commit index.
@@ -69,7 +69,7 @@ enum ReadItem {
 
 #[derive(Default)]
 struct Queue {
-    waiting: Vec<ReadItem>,
+    items: Vec<ReadItem>,
     /// Whether a refresh is queued or in flight.
     refreshing: bool,
     closed: bool,
@@ -77,19 +77,19 @@ struct Queue {
 
 /// The handle for submitting reads to the reader task.
 #[derive(Clone)]
-pub(crate) struct Reads {
+pub(crate) struct ReadBatcher {
     queue: Arc<Mutex<Queue>>,
     wake: Arc<Notify>,
     state: AppliedState,
     exec: Arc<dyn Exec>,
     pool: ReadPool,
     read_index: ReadIndex,
-    fixing: Arc<Semaphore>,
+    fix_permits: Arc<Semaphore>,
     /// The index that was not applied in time, and the time until which reads fail fast.
     lag: Arc<Mutex<Option<(u64, Instant)>>>,
 }
 
-impl Reads {
+impl ReadBatcher {
     /// Returns the handle and the task to spawn.
     pub(crate) fn new(
         read_index: ReadIndex,
@@ -97,18 +97,18 @@ impl Reads {
         stop: CancellationToken,
     ) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let exec = read_index.context().exec();
-        let fixing = Arc::new(Semaphore::new(FIXES_IN_FLIGHT_MAX));
+        let fix_permits = Arc::new(Semaphore::new(FIXES_IN_FLIGHT_MAX));
         let (queue, wake) = (Arc::default(), Arc::default());
         let lag = Arc::default();
         let pool = ReadPool::new(state.clone(), exec.clone());
-        let handle = Self { queue, wake, state, exec, pool, read_index, fixing, lag };
+        let handle = Self { queue, wake, state, exec, pool, read_index, fix_permits, lag };
         (handle.clone(), run(handle, stop))
     }
 
     /// Returns the number of queued reads and of versions being fixed.
-    pub(crate) fn waiting(&self) -> [u64; 2] {
-        let fixing = FIXES_IN_FLIGHT_MAX - self.fixing.available_permits();
-        [self.queue.lock().waiting.len() as u64, (fixing + self.read_index.fixing()) as u64]
+    pub(crate) fn pending_counts(&self) -> [u64; 2] {
+        let fixing = FIXES_IN_FLIGHT_MAX - self.fix_permits.available_permits();
+        [self.queue.lock().items.len() as u64, (fixing + self.read_index.fixes_in_flight()) as u64]
     }
 
     /// Reads a state that includes every write acknowledged before the call.
@@ -117,29 +117,29 @@ impl Reads {
         deadline: Instant,
         read_fn: impl FnOnce(&ReadView) -> T + Send + 'static,
     ) -> Result<T, GroupError> {
-        let (answer, receiver) = oneshot::channel();
-        self.submit(deadline, read_pool::read_fn(answer, read_fn), receiver).await
+        let (sender, receiver) = oneshot::channel();
+        self.submit(deadline, read_pool::read_fn(sender, read_fn), receiver).await
     }
 
     /// Like `linearizable`, for point lookups. Tries a cached read and calls the closure again on a
     /// miss.
-    pub(crate) async fn linearizable_at_keys<T: Send + 'static>(
+    pub(crate) async fn read_cached_first<T: Send + 'static>(
         &self,
         deadline: Instant,
         read_fn: impl Fn(&ReadView) -> T + Send + 'static,
     ) -> Result<T, GroupError> {
-        let (answer, receiver) = oneshot::channel();
-        self.submit(deadline, read_pool::cached_read_fn(answer, read_fn), receiver).await
+        let (sender, receiver) = oneshot::channel();
+        self.submit(deadline, read_pool::cached_read_fn(sender, read_fn), receiver).await
     }
 
     async fn submit<T>(
         &self,
         deadline: Instant,
         read_fn: ReadFn,
-        answer: oneshot::Receiver<Result<T, GroupError>>,
+        receiver: oneshot::Receiver<Result<T, GroupError>>,
     ) -> Result<T, GroupError> {
         self.push(ReadItem::Read(PendingRead { deadline, read_fn }))?;
-        match tokio::time::timeout_at(deadline, answer).await {
+        match tokio::time::timeout_at(deadline, receiver).await {
             Ok(Ok(result)) => result,
             Ok(Err(_)) => Err(GroupError::Stopped),
             Err(_) => Err(GroupError::Expired),
@@ -165,8 +165,8 @@ impl Reads {
             Err(read_fn) => read_fn,
         };
         let until = Instant::now().checked_add(bound).map_or(deadline, |end| deadline.min(end));
-        let asked = self.linearizable(until, self.within_bound(bound, read_fn)).await;
-        match asked {
+        let result = self.linearizable(until, self.within_bound(bound, read_fn)).await;
+        match result {
             Ok(Ok(read)) => Ok(read),
             Err(GroupError::Expired) if until == deadline => Err(GroupError::Expired),
             // This replica cannot reach a leader in time.
@@ -188,18 +188,18 @@ impl Reads {
         T: Send + 'static,
         L: FnOnce(&ReadView) -> T + Send + 'static,
     {
-        let age = self.read_index.age(self.state.applied().index);
+        let age = self.read_index.staleness(self.state.applied().index);
         let Some(age) = age.filter(|age| age.is_within(bound)) else {
             return Ok(Err(read_fn));
         };
         if !age.is_within(bound / 2) {
             self.refresh();
         }
-        let (answer, receiver) = oneshot::channel();
-        self.pool.push([read_pool::read_fn(answer, self.within_bound(bound, read_fn))]);
+        let (sender, receiver) = oneshot::channel();
+        self.pool.push([read_pool::read_fn(sender, self.within_bound(bound, read_fn))]);
         let read = receiver.await.unwrap_or(Err(GroupError::Stopped))?;
         if read.is_ok() {
-            self.read_index.context().observer().read_indexes(ReadPath::Known, 1);
+            self.read_index.context().observer().read_indexes(ReadPath::Bounded, 1);
         }
         Ok(read)
     }
@@ -216,10 +216,10 @@ impl Reads {
         L: FnOnce(&ReadView) -> T + Send + 'static,
     {
         let read_index = self.read_index.clone();
-        move |state| {
-            let age = read_index.age(state.position.index).filter(|age| age.is_within(bound));
+        move |view| {
+            let age = read_index.staleness(view.position.index).filter(|age| age.is_within(bound));
             match age.map(Staleness::with_margin) {
-                Some(staleness) => Ok((read_fn(state), staleness)),
+                Some(staleness) => Ok((read_fn(view), staleness)),
                 None => Err(read_fn),
             }
         }
@@ -232,25 +232,25 @@ impl Reads {
         deadline: Instant,
         read_fn: impl FnOnce(&ReadView) -> T + Send + 'static,
     ) -> Result<T, GroupError> {
-        self.reached(index, deadline).await?;
-        let (answer, receiver) = oneshot::channel();
-        self.pool.push([read_pool::read_fn(answer, read_fn)]);
+        self.wait_applied(index, deadline).await?;
+        let (sender, receiver) = oneshot::channel();
+        self.pool.push([read_pool::read_fn(sender, read_fn)]);
         receiver.await.unwrap_or(Err(GroupError::Stopped))
     }
 
-    async fn reached(&self, index: u64, deadline: Instant) -> Result<(), GroupError> {
+    async fn wait_applied(&self, index: u64, deadline: Instant) -> Result<(), GroupError> {
         let applied = self.state.wait_for_index(index);
         let applied = tokio::time::timeout_at(deadline, applied).await;
         applied.map_err(|_| GroupError::TooStale)
     }
 
-    /// Waits until an index from the leader is applied. See [`Reads::read_after`].
+    /// Waits until an index from the leader is applied. See [`ReadBatcher::read_after`].
     pub(crate) async fn wait_for_index(
         &self,
         index: u64,
         deadline: Instant,
     ) -> Result<(), GroupError> {
-        self.reached(index, self.catch_up_deadline(deadline)).await
+        self.wait_applied(index, self.catch_up_deadline(deadline)).await
     }
 
     /// Reads once an index from the leader is applied. A non-leader waits only briefly.
@@ -269,22 +269,27 @@ impl Reads {
 
     /// Fixes a version for reads. `None` fixes the newest, which covers every write acknowledged
     /// before the call.
-    pub(crate) async fn fix(&self, version: Option<u64>) -> Result<FixedVersion, GroupError> {
+    pub(crate) async fn fix_version(
+        &self,
+        version: Option<u64>,
+    ) -> Result<FixedVersion, GroupError> {
         match version {
-            Some(at) if self.read_index.leads() => self.read_index.fix(FixTarget::At(at)).await,
+            Some(at) if self.read_index.leads() => {
+                self.read_index.fix_version(FixTarget::At(at)).await
+            }
             Some(_) => self.read_index.fix_on_leader(version).await,
-            None => self.ask(ReadItem::Fix).await,
+            None => self.request(ReadItem::Fix).await,
         }
     }
 
     /// Fixes the lowest version at or above `version` that covers every write acknowledged before
     /// the call. Leader only.
-    pub(crate) async fn fix_from(&self, version: u64) -> Result<FixedVersion, GroupError> {
-        self.ask(|answer| ReadItem::FixFrom(version, answer)).await
+    pub(crate) async fn fix_version_from(&self, version: u64) -> Result<FixedVersion, GroupError> {
+        self.request(|sender| ReadItem::FixFrom(version, sender)).await
     }
 
     /// Returns whether a read recently timed out on an index that is still not applied.
-    fn lags(&self) -> bool {
+    fn is_lagging(&self) -> bool {
         let lag = *self.lag.lock();
         lag.is_some_and(|(index, until)| {
             self.state.applied().index < index && Instant::now() < until
@@ -293,27 +298,27 @@ impl Reads {
 
     /// Handles a peer's read index request.
     pub(crate) async fn read_index_for_peer(&self) -> PeerResponse {
-        match self.ask(ReadItem::IndexForPeer).await {
+        match self.request(ReadItem::IndexForPeer).await {
             Ok(index) => PeerResponse::ReadIndex { index },
-            Err(error) => refusal_of(&error),
+            Err(error) => error_to_response(&error),
         }
     }
 
     /// Handles a peer's request to fix a version.
     pub(crate) async fn fix_for_peer(&self, version: Option<u64>) -> PeerResponse {
         let fixed = match version {
-            Some(at) => self.read_index.fix(FixTarget::At(at)).await,
-            None => self.ask(ReadItem::FixForPeer).await,
+            Some(at) => self.read_index.fix_version(FixTarget::At(at)).await,
+            None => self.request(ReadItem::FixForPeer).await,
         };
         match fixed {
             Ok(FixedVersion { version, index }) => PeerResponse::Fixed { version, index },
-            Err(error) => refusal_of(&error),
+            Err(error) => error_to_response(&error),
         }
     }
 
-    async fn ask<T>(&self, item: impl FnOnce(Sender<T>) -> ReadItem) -> Result<T, GroupError> {
-        let (answer, receiver) = oneshot::channel();
-        self.push(item(answer))?;
+    async fn request<T>(&self, item: impl FnOnce(Sender<T>) -> ReadItem) -> Result<T, GroupError> {
+        let (sender, receiver) = oneshot::channel();
+        self.push(item(sender))?;
         receiver.await.unwrap_or(Err(GroupError::Stopped))
     }
 
@@ -323,7 +328,7 @@ impl Reads {
         if queue.closed || std::mem::replace(&mut queue.refreshing, true) {
             return;
         }
-        queue.waiting.push(ReadItem::Refresh);
+        queue.items.push(ReadItem::Refresh);
         drop(queue);
         self.wake.notify_one();
     }
@@ -333,17 +338,17 @@ impl Reads {
         if queue.closed {
             return Err(GroupError::Stopped);
         }
-        if queue.waiting.len() >= READS_WAITING_MAX {
+        if queue.items.len() >= READS_QUEUED_MAX {
             return Err(GroupError::Overloaded { retry_after: RETRY_AFTER });
         }
-        queue.waiting.push(item);
+        queue.items.push(item);
         drop(queue);
         self.wake.notify_one();
         Ok(())
     }
 }
 
-async fn run(reads: Reads, stop: CancellationToken) {
+async fn run(reads: ReadBatcher, stop: CancellationToken) {
     let mut in_flight = FuturesUnordered::new();
     loop {
         let has_capacity = in_flight.len() < BATCHES_IN_FLIGHT_MAX;
@@ -354,27 +359,27 @@ async fn run(reads: Reads, stop: CancellationToken) {
             () = reads.wake.notified(), if has_capacity => {}
         }
         if in_flight.len() < BATCHES_IN_FLIGHT_MAX {
-            let items = std::mem::take(&mut reads.queue.lock().waiting);
+            let items = std::mem::take(&mut reads.queue.lock().items);
             if !items.is_empty() {
                 in_flight.push(serve(ReadBatch::of(items), &reads));
             }
         }
     }
-    let waiting = {
+    let pending = {
         let mut queue = reads.queue.lock();
         queue.closed = true;
-        std::mem::take(&mut queue.waiting)
+        std::mem::take(&mut queue.items)
     };
-    ReadBatch::of(waiting).refuse(&GroupError::Stopped);
+    ReadBatch::of(pending).refuse(&GroupError::Stopped);
 }
 
 /// Requests that all arrived before their read index is requested.
 #[derive(Default)]
 struct ReadBatch {
     reads: Vec<PendingRead>,
-    fixes: Vec<Sender<FixedVersion>>,
-    fixes_from: Vec<(u64, Sender<FixedVersion>)>,
-    peer_fixes: Vec<Sender<FixedVersion>>,
+    fix_newest: Vec<Sender<FixedVersion>>,
+    fix_from: Vec<(u64, Sender<FixedVersion>)>,
+    fix_for_peers: Vec<Sender<FixedVersion>>,
     peer_indexes: Vec<Sender<u64>>,
     refreshes: bool,
 }
@@ -384,11 +389,11 @@ impl ReadBatch {
         let mut batch = Self::default();
         for item in items {
             match item {
-                ReadItem::Read(waiting) => batch.reads.push(waiting),
-                ReadItem::Fix(answer) => batch.fixes.push(answer),
-                ReadItem::FixFrom(version, answer) => batch.fixes_from.push((version, answer)),
-                ReadItem::FixForPeer(answer) => batch.peer_fixes.push(answer),
-                ReadItem::IndexForPeer(answer) => batch.peer_indexes.push(answer),
+                ReadItem::Read(pending) => batch.reads.push(pending),
+                ReadItem::Fix(sender) => batch.fix_newest.push(sender),
+                ReadItem::FixFrom(version, sender) => batch.fix_from.push((version, sender)),
+                ReadItem::FixForPeer(sender) => batch.fix_for_peers.push(sender),
+                ReadItem::IndexForPeer(sender) => batch.peer_indexes.push(sender),
                 ReadItem::Refresh => batch.refreshes = true,
             }
         }
@@ -397,16 +402,16 @@ impl ReadBatch {
 
     fn refuse(self, error: &GroupError) {
         let mut batch = self;
-        batch.refuse_for_leader(error);
-        refuse_all(batch.fixes, error);
+        batch.refuse_leader_only(error);
+        refuse_all(batch.fix_newest, error);
         refuse_reads(batch.reads, error);
     }
 
     /// Refuses the requests that only a leader can serve.
-    fn refuse_for_leader(&mut self, error: &GroupError) {
-        refuse_all(std::mem::take(&mut self.peer_fixes), error);
-        let from = std::mem::take(&mut self.fixes_from);
-        refuse_all(from.into_iter().map(|(_, answer)| answer).collect(), error);
+    fn refuse_leader_only(&mut self, error: &GroupError) {
+        refuse_all(std::mem::take(&mut self.fix_for_peers), error);
+        let from = std::mem::take(&mut self.fix_from);
+        refuse_all(from.into_iter().map(|(_, sender)| sender).collect(), error);
         refuse_all(std::mem::take(&mut self.peer_indexes), error);
     }
 }
@@ -417,27 +422,27 @@ fn refuse_reads(reads: Vec<PendingRead>, error: &GroupError) {
     }
 }
 
-fn refuse_all<T>(answers: Vec<Sender<T>>, error: &GroupError) {
+fn refuse_all<T>(senders: Vec<Sender<T>>, error: &GroupError) {
     // The caller may have timed out, here and below.
-    answers.into_iter().for_each(|answer| drop(answer.send(Err(error.clone()))));
+    senders.into_iter().for_each(|sender| drop(sender.send(Err(error.clone()))));
 }
 
-fn answer_all<T: Clone>(answers: Vec<Sender<T>>, result: &Result<T, GroupError>) {
-    answers.into_iter().for_each(|answer| drop(answer.send(result.clone())));
+fn reply_all<T: Clone>(senders: Vec<Sender<T>>, result: &Result<T, GroupError>) {
+    senders.into_iter().for_each(|sender| drop(sender.send(result.clone())));
 }
 
-async fn serve(mut batch: ReadBatch, reads: &Reads) {
+async fn serve(mut batch: ReadBatch, reads: &ReadBatcher) {
     let refreshes = batch.refreshes;
     if !reads.read_index.context().healthy() {
         // Renewing the lease needs heartbeats, which a node with a stalled disk must not send.
         batch.refuse(&GroupError::NotLeader { leader: None });
     } else {
-        match reads.read_index.confirmed().await {
-            Ok((index, path)) => serve_leading(batch, reads, index, path).await,
+        match reads.read_index.confirm_leadership().await {
+            Ok((index, path)) => serve_as_leader(batch, reads, index, path).await,
             Err(error @ GroupError::NotLeader { .. }) => {
                 // Peer requests are never forwarded; the sender retries on the current leader.
-                batch.refuse_for_leader(&error);
-                serve_following(batch, reads).await;
+                batch.refuse_leader_only(&error);
+                serve_as_follower(batch, reads).await;
             }
             Err(error) => batch.refuse(&error),
         }
@@ -448,26 +453,26 @@ async fn serve(mut batch: ReadBatch, reads: &Reads) {
 }
 
 /// Serves a batch on the leader, which confirmed its leadership after all requests arrived.
-async fn serve_leading(mut batch: ReadBatch, reads: &Reads, index: u64, path: ReadPath) {
-    answer_all(batch.peer_indexes, &Ok(index));
-    batch.fixes.append(&mut batch.peer_fixes);
-    let from = batch.fixes_from.into_iter();
-    let from = from.map(|(version, answer)| (FixTarget::From(version), vec![answer]));
-    let newest = (FixTarget::Newest, batch.fixes);
-    fix_all([newest].into_iter().chain(from).collect(), reads, Some(index));
+async fn serve_as_leader(mut batch: ReadBatch, reads: &ReadBatcher, index: u64, path: ReadPath) {
+    reply_all(batch.peer_indexes, &Ok(index));
+    batch.fix_newest.append(&mut batch.fix_for_peers);
+    let from = batch.fix_from.into_iter();
+    let from = from.map(|(version, sender)| (FixTarget::From(version), vec![sender]));
+    let newest = (FixTarget::Newest, batch.fix_newest);
+    fix_versions([newest].into_iter().chain(from).collect(), reads, Some(index));
     run_reads(batch.reads, reads, index, path).await;
 }
 
-async fn serve_following(batch: ReadBatch, reads: &Reads) {
-    fix_all(vec![(FixTarget::Newest, batch.fixes)], reads, None);
+async fn serve_as_follower(batch: ReadBatch, reads: &ReadBatcher) {
+    fix_versions(vec![(FixTarget::Newest, batch.fix_newest)], reads, None);
     if batch.reads.is_empty() && !batch.refreshes {
         return;
     }
-    if reads.lags() {
+    if reads.is_lagging() {
         return refuse_reads(batch.reads, &GroupError::TooStale);
     }
-    match reads.read_index.ask_leader().await {
-        Ok(index) => run_reads(batch.reads, reads, index, ReadPath::Asked).await,
+    match reads.read_index.request_from_leader().await {
+        Ok(index) => run_reads(batch.reads, reads, index, ReadPath::FromLeader).await,
         Err(error) => refuse_reads(batch.reads, &error),
     }
 }
@@ -475,50 +480,50 @@ async fn serve_following(batch: ReadBatch, reads: &Reads) {
 /// Fixes the requested versions. `index` is the leader's read index; a non-leader passes `None` and
 /// fixes the newest version. Runs in its own task, because it may need an entry and must not delay
 /// reads.
-fn fix_all(
-    mut wanted: Vec<(FixTarget, Vec<Sender<FixedVersion>>)>,
-    reads: &Reads,
+fn fix_versions(
+    mut requested: Vec<(FixTarget, Vec<Sender<FixedVersion>>)>,
+    reads: &ReadBatcher,
     index: Option<u64>,
 ) {
-    wanted.retain(|(_, answers)| !answers.is_empty());
-    if wanted.is_empty() {
+    requested.retain(|(_, senders)| !senders.is_empty());
+    if requested.is_empty() {
         return;
     }
-    let Ok(permit) = reads.fixing.clone().try_acquire_owned() else {
-        let answers = wanted.into_iter().flat_map(|(_, answers)| answers).collect();
-        return refuse_all(answers, &GroupError::Overloaded { retry_after: RETRY_AFTER });
+    let Ok(permit) = reads.fix_permits.clone().try_acquire_owned() else {
+        let senders = requested.into_iter().flat_map(|(_, senders)| senders).collect();
+        return refuse_all(senders, &GroupError::Overloaded { retry_after: RETRY_AFTER });
     };
-    let own = reads.clone();
+    let batcher = reads.clone();
     let fix = async move {
-        let reads = &own;
-        let fix = |(wanted, mut answers): (FixTarget, Vec<Sender<FixedVersion>>)| async move {
-            if let (Some(index), FixTarget::From(_)) = (index, wanted) {
+        let reads = &batcher;
+        let fix = |(requested, mut senders): (FixTarget, Vec<Sender<FixedVersion>>)| async move {
+            if let (Some(index), FixTarget::From(_)) = (index, requested) {
                 // Another replica may already have served committed writes that are not applied
                 // here.
-                let given_up = join_all(answers.iter_mut().map(Sender::closed));
+                let cancelled = join_all(senders.iter_mut().map(Sender::closed));
                 tokio::select! {
                     () = reads.state.wait_for_index(index) => {}
-                    _ = given_up => return,
+                    _ = cancelled => return,
                 }
             }
             let fixed = match index {
-                Some(_) => reads.read_index.fix(wanted).await,
+                Some(_) => reads.read_index.fix_version(requested).await,
                 None => reads.read_index.fix_on_leader(None).await,
             };
-            answer_all(answers, &fixed);
+            reply_all(senders, &fixed);
         };
-        join_all(wanted.into_iter().map(fix)).await;
+        join_all(requested.into_iter().map(fix)).await;
         drop(permit);
     };
     reads.exec.spawn("fix", Box::pin(fix));
 }
 
 /// Runs the reads once the read index is applied.
-async fn run_reads(batch: Vec<PendingRead>, reads: &Reads, index: u64, path: ReadPath) {
+async fn run_reads(batch: Vec<PendingRead>, reads: &ReadBatcher, index: u64, path: ReadPath) {
     let Some(last_deadline) = batch.iter().map(|read| read.deadline).max() else { return };
     reads.read_index.context().observer().read_indexes(path, batch.len());
     let deadline = match path {
-        ReadPath::Asked => last_deadline.min(Instant::now() + CATCH_UP_MAX),
+        ReadPath::FromLeader => last_deadline.min(Instant::now() + CATCH_UP_MAX),
         _ => last_deadline,
     };
     let applied = reads.state.wait_for_index(index);

@@ -36,17 +36,17 @@ const TICKS_COALESCED: u32 = 3;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Ticks {
     first: TokioInstant,
-    every: Duration,
+    interval: Duration,
 }
 
 impl Ticks {
     /// Creates a schedule with a random phase, so that nodes do not campaign simultaneously.
     pub(crate) fn new(heartbeat: Duration) -> Ticks {
         // openraft's tick interval. A mismatch would only misalign the ticks.
-        let openrafts = Duration::from_millis((heartbeat.as_millis() as u64 * 13 / 64).max(1));
-        let every = openrafts * TICKS_COALESCED;
-        let phase = Runtime::thread_rng().random_range(Duration::ZERO..every);
-        Ticks { first: TokioInstant::now() + phase, every }
+        let raft_tick = Duration::from_millis((heartbeat.as_millis() as u64 * 13 / 64).max(1));
+        let interval = raft_tick * TICKS_COALESCED;
+        let phase = Runtime::thread_rng().random_range(Duration::ZERO..interval);
+        Ticks { first: TokioInstant::now() + phase, interval }
     }
 
     /// Runs a future that starts a Raft core, which then uses this schedule.
@@ -56,8 +56,8 @@ impl Ticks {
 
     /// Returns the first tick at or after `at`. openraft skips the ticks that it missed.
     fn next(&self, at: TokioInstant) -> TokioInstant {
-        let (since, every) = ((at - self.first).as_nanos(), self.every.as_nanos());
-        at + Duration::from_nanos((since.next_multiple_of(every) - since) as u64)
+        let (since, interval) = ((at - self.first).as_nanos(), self.interval.as_nanos());
+        at + Duration::from_nanos((since.next_multiple_of(interval) - since) as u64)
     }
 }
 
@@ -191,11 +191,11 @@ mod tests {
 
     #[test]
     fn ticks_of_one_node_coincide() {
-        let (first, every) = (TokioInstant::now(), Duration::from_millis(16));
-        let ticks = Ticks { first, every };
+        let (first, interval) = (TokioInstant::now(), Duration::from_millis(16));
+        let ticks = Ticks { first, interval };
         let after = |ms| first + Duration::from_millis(ms);
-        for (at, wanted) in [(0, 0), (1, 16), (15, 16), (16, 16), (17, 32), (40, 48)] {
-            assert!(ticks.next(after(at)) == after(wanted), "{at} ms");
+        for (at, expected) in [(0, 0), (1, 16), (15, 16), (16, 16), (17, 32), (40, 48)] {
+            assert!(ticks.next(after(at)) == after(expected), "{at} ms");
         }
     }
 }

@@ -46,20 +46,20 @@ fn exec() -> Arc<dyn Exec> {
     Arc::new(RealExec::new(tokio::runtime::Handle::current(), 4))
 }
 
-fn machine(engines: &Arc<dyn Engines>, live: &Path, is_serving: bool) -> StateMachine {
-    let create = !engines.fs().exists(live);
-    let store = ReplicaState::open(&**engines, live, OpenState { create });
-    let shared = AppliedState::open(store.expect("a store")).expect("a readable state");
-    let starting = Arc::new(Startup::default());
+fn machine(engines: &Arc<dyn Engines>, store_path: &Path, is_serving: bool) -> StateMachine {
+    let create = !engines.fs().exists(store_path);
+    let store = ReplicaState::open(&**engines, store_path, OpenState { create });
+    let state = AppliedState::open(store.expect("a store")).expect("a readable state");
+    let startup = Arc::new(Startup::default());
     if is_serving {
-        starting.end();
+        startup.end();
     }
     StateMachine::new(MachineParts {
-        shared,
+        state,
         exec: exec(),
         engines: engines.clone(),
-        live: live.into(),
-        startup: starting,
+        store_path: store_path.into(),
+        startup,
         observer: Arc::new(NoopObserver),
         replica: ReplicaId(1),
         local_groups: Arc::default(),
@@ -83,14 +83,14 @@ async fn applied(machine: &mut StateMachine) -> Option<u64> {
 
 #[tokio::test]
 async fn a_position_up_to_which_the_log_may_be_purged_survives_a_crash() {
-    let live = Path::new("/shards/1");
+    let store_path = Path::new("/shards/1");
     let mut fs = FaultyFs::new(1);
     let engines =
         |fs: &FaultyFs| Arc::new(MapEngines::new(Arc::new(fs.clone()))) as Arc<dyn Engines>;
     fs.create_dir_all(Path::new("/shards")).expect("a healthy disk");
     fs.sync_dir(Path::new("/")).expect("a healthy disk");
     {
-        let mut running = machine(&engines(&fs), live, true);
+        let mut running = machine(&engines(&fs), store_path, true);
         apply(&mut running, 1..=5).await;
         let mut builder = running.get_snapshot_builder().await;
         apply(&mut running, 6..=7).await;
@@ -102,16 +102,16 @@ async fn a_position_up_to_which_the_log_may_be_purged_survives_a_crash() {
     {
         // At startup openraft replays committed entries, asks for the current snapshot, and may
         // purge up to it.
-        let mut starting = machine(&engines(&fs), live, false);
+        let mut starting = machine(&engines(&fs), store_path, false);
         assert!(applied(&mut starting).await >= Some(5), "the snapshot's state is durable");
         apply(&mut starting, 8..=9).await;
         let current = starting.get_current_snapshot().await.expect("a healthy disk");
-        let named = current.expect("something was applied").meta.last_log_id;
-        assert!(named.map(|id| id.index()) >= Some(5), "the snapshot's state is durable");
-        purged = named;
+        let reported = current.expect("something was applied").meta.last_log_id;
+        assert!(reported.map(|id| id.index()) >= Some(5), "the snapshot's state is durable");
+        purged = reported;
     }
     fs = fs.crash(Loss::All);
-    let durable = applied(&mut machine(&engines(&fs), live, false)).await;
+    let durable = applied(&mut machine(&engines(&fs), store_path, false)).await;
     assert!(
         durable >= purged.map(|id| id.index()),
         "purged up to {purged:?}, but durable only up to {durable:?}"
@@ -123,7 +123,7 @@ async fn store_swap_waits_for_reads_and_flushes() {
     let dir = tempfile::tempdir().expect("a scratch directory");
     let engines = RocksEngines::on_disk(&StateOptions::test_min(), Arc::new(|_| {}));
     let engines: Arc<dyn Engines> = Arc::new(engines.expect("valid options"));
-    let (source, live) = (dir.path().join("1"), dir.path().join("2"));
+    let (source, store_path) = (dir.path().join("1"), dir.path().join("2"));
     let mut leader = machine(&engines, &source, true);
     apply(&mut leader, 1..=9).await;
     let sent = leader.get_current_snapshot().await.expect("a healthy disk").expect("applied");
@@ -135,9 +135,9 @@ async fn store_swap_waits_for_reads_and_flushes() {
     let received = CheckpointDir::new(Arc::new(RealFs), exec(), incoming.clone(), None);
     let received = SnapshotData::Received(Arc::new(received));
 
-    let mut follower = machine(&engines, &live, true);
+    let mut follower = machine(&engines, &store_path, true);
     apply(&mut follower, 1..=3).await;
-    let view = follower.shared().read().expect("readable");
+    let view = follower.state().read().expect("readable");
     let mut builder = follower.get_snapshot_builder().await;
     {
         let mut install = pin!(follower.install_snapshot(&sent.meta, received));
@@ -154,7 +154,7 @@ async fn store_swap_waits_for_reads_and_flushes() {
         installed.expect("the store was released").expect("a healthy disk");
     }
     assert_eq!(applied(&mut follower).await, Some(9));
-    assert_eq!(follower.shared().read().expect("readable").position.index, 9);
+    assert_eq!(follower.state().read().expect("readable").position.index, 9);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -278,10 +278,10 @@ async fn idle_transfer_releases_its_slot() {
     receiver.begin(1, 1).await.expect("a free slot");
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(29)).await;
-    receiver.snapshots.forget_idle();
+    receiver.snapshots.expire_idle();
     assert_eq!(free(), all - 1, "not timed out yet");
     tokio::time::advance(Duration::from_secs(2)).await;
-    receiver.snapshots.forget_idle();
+    receiver.snapshots.expire_idle();
     assert_eq!(free(), all);
     receiver.chunk(1).await.expect_err("forgotten");
 }
@@ -296,7 +296,7 @@ impl Transport for SlowFollower {
     fn ask(&self, _: Address, _: Lane, request: Bytes, _: Duration) -> ResponseFuture {
         let (request, resume) = (PeerRequest::decode(request), self.resume.clone());
         Box::pin(async move {
-            let answer = match request.expect("a valid request") {
+            let response = match request.expect("a valid request") {
                 PeerRequest::SnapshotChunk { .. } => {
                     resume.notified().await;
                     PeerResponse::SnapshotAccepted
@@ -304,7 +304,7 @@ impl Transport for SlowFollower {
                 PeerRequest::SnapshotEnd { vote, .. } => PeerResponse::SnapshotInstalled(vote),
                 _ => PeerResponse::SnapshotAccepted,
             };
-            Ok(answer.encode())
+            Ok(response.encode())
         })
     }
 }
@@ -331,11 +331,11 @@ async fn log_is_retained_during_and_after_a_snapshot() {
     assert_eq!(sending.await, Ok(vote));
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(9)).await;
-    snapshots.forget_idle();
+    snapshots.expire_idle();
     assert_eq!(snapshots.retained(0), Some(7), "it still needs the later entries");
     assert!(snapshots.is_recipient(2), "its lag must not trigger another snapshot");
     tokio::time::advance(Duration::from_secs(2)).await;
-    snapshots.forget_idle();
+    snapshots.expire_idle();
     assert_eq!(snapshots.retained(0), None);
     assert!(!snapshots.is_recipient(2));
 }
@@ -343,7 +343,7 @@ async fn log_is_retained_during_and_after_a_snapshot() {
 /// A follower that starts offline.
 #[derive(Default)]
 struct OfflineFollower {
-    is_back: AtomicBool,
+    is_online: AtomicBool,
     /// Whether it received anything but snapshot offers and liveness probes.
     got_data: AtomicBool,
 }
@@ -353,14 +353,14 @@ impl Transport for OfflineFollower {
         let request = PeerRequest::decode(request).expect("a valid request");
         let is_small = matches!(request, PeerRequest::SnapshotOffer { .. } | PeerRequest::MayLead);
         self.got_data.fetch_or(!is_small, Ordering::SeqCst);
-        let answer = match (self.is_back.load(Ordering::SeqCst), request) {
+        let response = match (self.is_online.load(Ordering::SeqCst), request) {
             (false, _) => Err(TransportError::Unreachable("away".to_owned())),
             (true, PeerRequest::SnapshotEnd { vote, .. }) => {
                 Ok(PeerResponse::SnapshotInstalled(vote).encode())
             }
             (true, _) => Ok(PeerResponse::SnapshotAccepted.encode()),
         };
-        Box::pin(std::future::ready(answer))
+        Box::pin(std::future::ready(response))
     }
 }
 
@@ -386,7 +386,7 @@ async fn a_snapshot_for_a_dead_follower_is_neither_read_nor_kept_and_takes_no_sl
     assert_eq!(slots.send.available_permits(), all);
     assert!(!fs.exists(Path::new("/source")), "the checkpoint would pin obsolete files");
     assert!(reads.load(Ordering::SeqCst) <= 2, "only the listing and the file length are read");
-    follower.is_back.store(true, Ordering::SeqCst);
+    follower.is_online.store(true, Ordering::SeqCst);
     let again = tokio::time::timeout(Duration::from_secs(20), sending).await.expect("back online");
     assert!(again.is_err(), "openraft asks for a new checkpoint: {again:?}");
     assert!(!follower.got_data.load(Ordering::SeqCst));
@@ -401,7 +401,8 @@ async fn snapshot_is_unthrottled_under_log_pressure() {
     let slots = Arc::new(SnapshotSlots { rate: 1, ..SnapshotSlots::default() });
     slots.unthrottled.store(true, Ordering::SeqCst);
     let snapshots = Snapshots::new(fs.clone(), exec(), slots, Path::new("/shards/1"), 0);
-    let follower = OfflineFollower { is_back: AtomicBool::new(true), ..OfflineFollower::default() };
+    let follower =
+        OfflineFollower { is_online: AtomicBool::new(true), ..OfflineFollower::default() };
     let to = Address { node: NodeId(2), shard: ShardId(1), replica: ReplicaId(2) };
     let dir = CheckpointDir::new(fs, exec(), "/source".into(), None);
     let (meta, vote) = (SnapshotMeta::default(), Vote::new_committed(1, 7));

@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 use crate::apply::{CHILD_START, SplitChild};
 use crate::command::AbsorbShard;
 use crate::job::blocking;
-use crate::network::snapshot::{CHECKPOINT_FRESH, CheckpointDir, SnapshotData};
+use crate::network::snapshot::{CHECKPOINT_TTL, CheckpointDir, SnapshotData};
 use crate::observer::{Observer, Stage};
 use crate::types::{
     Entry, LogId, Membership, Replies, ShardId, SnapshotMeta, StoredMembership, TypeConfig, log_id,
@@ -58,16 +58,16 @@ pub struct StateMachine {
     /// Counter for naming checkpoints.
     checkpoints: u64,
     /// The latest checkpoint. Weak, so that it does not pin obsolete files; senders keep it alive
-    /// briefly (`Snapshots::kept`).
-    pub(crate) recent: Option<(Instant, SnapshotMeta, Weak<CheckpointDir>)>,
+    /// briefly (`Snapshots::last_sent`).
+    pub(crate) last_checkpoint: Option<(Instant, SnapshotMeta, Weak<CheckpointDir>)>,
 }
 
 /// A state machine's dependencies.
 pub(crate) struct MachineParts {
-    pub(crate) shared: AppliedState,
+    pub(crate) state: AppliedState,
     pub(crate) exec: Arc<dyn Exec>,
     pub(crate) engines: Arc<dyn Engines>,
-    pub(crate) live: PathBuf,
+    pub(crate) store_path: PathBuf,
     pub(crate) startup: Arc<Startup>,
     pub(crate) observer: Arc<dyn Observer>,
     pub(crate) replica: ReplicaId,
@@ -89,7 +89,7 @@ pub(crate) struct Startup {
 
 impl Startup {
     /// Returns the state for another attempt on the same store.
-    pub(crate) fn again(&self) -> Self {
+    pub(crate) fn for_retry(&self) -> Self {
         Self { durable: self.durable.clone(), ..Self::default() }
     }
 
@@ -112,29 +112,29 @@ impl Startup {
 
 impl StateMachine {
     pub(crate) fn new(parts: MachineParts) -> Self {
-        let machine = Self { fs: parts.engines.fs(), parts, checkpoints: 0, recent: None };
+        let machine = Self { fs: parts.engines.fs(), parts, checkpoints: 0, last_checkpoint: None };
         machine.parts.startup.durable.get_or_init(|| machine.meta());
         machine
     }
 
     #[cfg(test)]
-    pub(crate) fn shared(&self) -> &AppliedState {
-        &self.parts.shared
+    pub(crate) fn state(&self) -> &AppliedState {
+        &self.parts.state
     }
 
     fn meta(&self) -> SnapshotMeta {
-        let current = self.parts.shared.0.current.read();
+        let current = self.parts.state.0.current.read();
         SnapshotMeta {
             last_log_id: current.last_applied,
             last_membership: (*current.membership).clone(),
         }
     }
 
-    async fn reach(&self, point: Failpoint) {
-        self.parts.exec.failpoint(point, self.parts.replica.0).await;
+    async fn failpoint(&self, failpoint: Failpoint) {
+        self.parts.exec.failpoint(failpoint, self.parts.replica.0).await;
     }
 
-    async fn run<T: Send + 'static>(
+    async fn run_blocking<T: Send + 'static>(
         &self,
         job: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
@@ -147,8 +147,8 @@ impl StateMachine {
         job: impl Fn(&AppliedState) -> io::Result<T> + Clone + Send + 'static,
     ) -> io::Result<T> {
         loop {
-            let (shared, job) = (self.parts.shared.clone(), job.clone());
-            match self.run(move || job(&shared)).await {
+            let (state, job) = (self.parts.state.clone(), job.clone());
+            match self.run_blocking(move || job(&state)).await {
                 Err(error) if is_disk_full(&error) => self.wait_for_space(error).await?,
                 done => return done,
             }
@@ -158,7 +158,7 @@ impl StateMachine {
     /// Pauses before a retry on a full disk. Startup must not block, so there it defers the entry
     /// and fails.
     async fn wait_for_space(&self, error: io::Error) -> io::Result<()> {
-        tracing::warn!(live = %self.parts.live.display(), %error, "waiting for disk space");
+        tracing::warn!(live = %self.parts.store_path.display(), %error, "waiting for disk space");
         if !self.parts.startup.has_ended() {
             self.parts.startup.defer();
             return Err(error);
@@ -172,36 +172,36 @@ impl StateMachine {
     /// Returns a current or recent checkpoint. Called between batches, so files and position agree.
     async fn checkpoint(&mut self) -> io::Result<(SnapshotMeta, Arc<CheckpointDir>)> {
         if Mutant::SnapshotBehindIndex.enabled()
-            && let Some(dir) = self.recent.as_ref().and_then(|(_, _, dir)| dir.upgrade())
+            && let Some(dir) = self.last_checkpoint.as_ref().and_then(|(_, _, dir)| dir.upgrade())
         {
             return Ok((self.meta(), dir));
         }
-        if let Some((made, meta, dir)) = &self.recent
-            && made.elapsed() < CHECKPOINT_FRESH
+        if let Some((created, meta, dir)) = &self.last_checkpoint
+            && created.elapsed() < CHECKPOINT_TTL
             && let Some(dir) = dir.upgrade()
         {
             return Ok((meta.clone(), dir));
         }
-        self.recent = None;
+        self.last_checkpoint = None;
         self.checkpoints += 1;
-        let mut path = self.parts.live.as_os_str().to_os_string();
+        let mut path = self.parts.store_path.as_os_str().to_os_string();
         path.push(format!(".checkpoint-{}", self.checkpoints));
         let path = PathBuf::from(path);
-        let (store, fs, target) = (self.parts.shared.store()?, self.fs.clone(), path.clone());
+        let (store, fs, target) = (self.parts.state.store()?, self.fs.clone(), path.clone());
         // Dropping the handle removes a partial checkpoint.
         let source = Some(Arc::downgrade(store.engine()));
         let dir = CheckpointDir::new(self.fs.clone(), self.parts.exec.clone(), path, source);
         let dir = Arc::new(dir);
         let meta = self.meta();
-        self.run(move || {
+        self.run_blocking(move || {
             if fs.exists(&target) {
                 fs.remove_dir_all(&target)?;
             }
             store.engine().checkpoint(&target).map_err(io::Error::other)
         })
         .await?;
-        self.reach(Failpoint::SnapshotMade).await;
-        self.recent = Some((Instant::now(), meta.clone(), Arc::downgrade(&dir)));
+        self.failpoint(Failpoint::SnapshotMade).await;
+        self.last_checkpoint = Some((Instant::now(), meta.clone(), Arc::downgrade(&dir)));
         Ok((meta, dir))
     }
 
@@ -211,7 +211,7 @@ impl StateMachine {
         entries: Vec<Entry>,
         mut responders: VecDeque<Option<Responder>>,
     ) -> io::Result<()> {
-        let mut answer = |replies: Vec<Replies>| {
+        let mut respond = |replies: Vec<Replies>| {
             for replies in replies {
                 let responder = responders.pop_front().expect("one responder per entry");
                 if let Some(responder) = responder {
@@ -220,21 +220,21 @@ impl StateMachine {
             }
         };
         let (entries, mut applied) = (Arc::new(entries), 0);
-        self.reach(Failpoint::Apply).await;
+        self.failpoint(Failpoint::Apply).await;
         while applied < entries.len() {
-            let (shared, rest) = (self.parts.shared.clone(), entries.clone());
-            let apply = move || shared.apply_batch(&rest[applied..]);
-            let (replies, waiting) = self.run(apply).await?;
+            let (state, rest) = (self.parts.state.clone(), entries.clone());
+            let apply = move || state.apply_batch(&rest[applied..]);
+            let (replies, unwritten) = self.run_blocking(apply).await?;
             if replies.iter().zip(&entries[applied..]).any(repeats_an_earlier_term) {
-                self.reach(Failpoint::RetryKnown).await;
+                self.failpoint(Failpoint::RetryKnown).await;
             }
-            self.reach(Failpoint::Applied).await;
+            self.failpoint(Failpoint::Applied).await;
             applied += replies.len();
-            answer(replies);
-            if let Some(prepared) = waiting {
+            respond(replies);
+            if let Some(prepared) = unwritten {
                 let replies = self.reshape(prepared, &entries[applied]).await?;
                 applied += replies.len();
-                answer(replies);
+                respond(replies);
             }
         }
         Ok(())
@@ -246,9 +246,9 @@ impl StateMachine {
         mut prepared: PreparedBatch,
         entry: &Entry,
     ) -> io::Result<Vec<Replies>> {
-        match prepared.wait.take() {
+        match prepared.extra_step.take() {
             Some(ExtraStep::Child(child)) => {
-                let _busy = BusyGuard::new(&self.parts.shared);
+                let _busy = BusyGuard::new(&self.parts.state);
                 self.split(prepared, *child).await
             }
             Some(ExtraStep::Neighbour(plan)) => {
@@ -259,15 +259,15 @@ impl StateMachine {
                         "absorbing a neighbour is deferred until after startup",
                     ));
                 }
-                let _busy = BusyGuard::new(&self.parts.shared);
+                let _busy = BusyGuard::new(&self.parts.state);
                 self.absorb(&plan, entry.clone()).await
             }
             Some(ExtraStep::Flush) | None => {
-                let shared = self.parts.shared.clone();
-                let replies = self.run(move || shared.commit(prepared)).await?;
-                self.reach(Failpoint::FreezeWritten).await;
+                let state = self.parts.state.clone();
+                let replies = self.run_blocking(move || state.write_and_publish(prepared)).await?;
+                self.failpoint(Failpoint::FreezeWritten).await;
                 self.run_with_space(AppliedState::flush).await?;
-                self.reach(Failpoint::FreezeSealed).await;
+                self.failpoint(Failpoint::FreezeSealed).await;
                 Ok(replies)
             }
         }
@@ -279,9 +279,9 @@ impl StateMachine {
     /// with the log purge ([`crate::group::Group`]).
     async fn absorb(&mut self, plan: &AbsorbShard, entry: Entry) -> io::Result<Vec<Replies>> {
         // Never send an older checkpoint: its receiver would have to apply this entry.
-        self.recent = None;
-        let (local_groups, own) = (&self.parts.local_groups, self.parts.replica);
-        let other = plan.replicas.get(&own.0).copied().map(ReplicaId).ok_or_else(|| {
+        self.last_checkpoint = None;
+        let (local_groups, replica) = (&self.parts.local_groups, self.parts.replica);
+        let other = plan.replicas.get(&replica.0).copied().map(ReplicaId).ok_or_else(|| {
             io::Error::other("this replica is not a member of the absorbing group")
         })?;
         let frozen = tokio::select! {
@@ -290,41 +290,41 @@ impl StateMachine {
             frozen = local_groups.wait_frozen(ShardId(plan.other.shard), other, plan.merge) => frozen,
         };
         let frozen = Arc::new(frozen.map_err(io::Error::other)?);
-        self.reach(Failpoint::NeighbourFound).await;
-        if self.parts.shared.merge_status().clean_epoch.is_none() {
+        self.failpoint(Failpoint::NeighbourFound).await;
+        if self.parts.state.merge_status().clean_epoch.is_none() {
             // Stale keys that an earlier split left in the neighbour's arc would reappear.
             if !self.run_with_space(AppliedState::drop_out_of_range).await? {
                 return Err(io::Error::other("failed to drop out-of-range keys"));
             }
         }
-        self.reach(Failpoint::ForeignDropped).await;
+        self.failpoint(Failpoint::ForeignDropped).await;
         let (from, ingested) = (frozen.clone(), plan.clone());
-        self.run_with_space(move |shared| {
+        self.run_with_space(move |state| {
             // Check before pausing compaction, which frees space.
-            shared.check_space_for(&from)?;
-            shared.pause_compaction()?;
-            shared.ingest(&from, &ingested)
+            state.check_space_for(&from)?;
+            state.pause_compaction()?;
+            state.ingest(&from, &ingested)
         })
         .await?;
-        self.reach(Failpoint::NeighbourIngested).await;
-        let shared = self.parts.shared.clone();
-        let replies = self.run(move || shared.absorb(&entry, &frozen)).await?;
-        self.reach(Failpoint::NeighbourAbsorbed).await;
+        self.failpoint(Failpoint::NeighbourIngested).await;
+        let state = self.parts.state.clone();
+        let replies = self.run_blocking(move || state.absorb(&entry, &frozen)).await?;
+        self.failpoint(Failpoint::NeighbourAbsorbed).await;
         Ok(replies)
     }
 
     /// Creates this replica's child, then writes the split's batch.
     async fn split(&self, prepared: PreparedBatch, child: SplitChild) -> io::Result<Vec<Replies>> {
-        self.reach(Failpoint::SplitJudged).await;
+        self.failpoint(Failpoint::SplitJudged).await;
         // A removed member gets no child: its peers would not know of it.
         let start = match child.replicas.get(&self.parts.replica.0) {
             Some(replica) => self.create_child(&prepared, &child, ReplicaId(*replica)).await?,
             None => None,
         };
-        let shared = self.parts.shared.clone();
-        let replies = self.run(move || shared.commit(prepared)).await;
+        let state = self.parts.state.clone();
+        let replies = self.run_blocking(move || state.write_and_publish(prepared)).await;
         if replies.is_ok() {
-            self.reach(Failpoint::SplitApplied).await;
+            self.failpoint(Failpoint::SplitApplied).await;
         }
         // Start the child even if the parent is stopping and failed to write its batch: the child
         // is already durable.
@@ -360,7 +360,7 @@ impl StateMachine {
 
     /// Closes the live store and waits for the last reader to release it.
     async fn close_store(&self) {
-        let Some(store) = self.parts.shared.take_store() else { return };
+        let Some(store) = self.parts.state.take_store() else { return };
         let open = store.engine().open_marker();
         // Skipped if the node is stopping, when nothing waits for it.
         let _ = blocking(&*self.parts.exec, move || store.engine().cancel_compactions()).await;
@@ -376,7 +376,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotBuilder = DurableBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        let current = self.parts.shared.0.current.read();
+        let current = self.parts.state.0.current.read();
         Ok((current.last_applied, (*current.membership).clone()))
     }
 
@@ -402,9 +402,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             {
                 std::mem::swap(&mut first.payload, &mut second.payload);
             }
-            let began = Instant::now();
+            let started = Instant::now();
             self.apply_all(batch, responders).await?;
-            self.parts.observer.stage(Stage::Apply, began.elapsed());
+            self.parts.observer.stage(Stage::Apply, started.elapsed());
         }
         Ok(())
     }
@@ -417,11 +417,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let exec = self.parts.exec.clone();
         // Senders have their own handle. Reusing this checkpoint would pin obsolete files, and the
         // log is about to be purged beyond it.
-        self.recent = None;
+        self.last_checkpoint = None;
         DurableBuilder {
             meta: self.meta(),
             // Captured between batches; the later flush includes at least this state.
-            pending_flush: self.parts.shared.pending_flush(),
+            pending_flush: self.parts.state.pending_flush(),
             exec,
             replica: self.parts.replica,
         }
@@ -435,25 +435,25 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let SnapshotData::Received(received) = &snapshot else {
             return Err(io::Error::other("only a received snapshot is installed"));
         };
-        self.recent = None;
+        self.last_checkpoint = None;
         self.close_store().await;
-        self.reach(Failpoint::SnapshotSwap).await;
-        let (engines, fs, live) =
-            (self.parts.engines.clone(), self.fs.clone(), self.parts.live.clone());
-        let (received, named) = (received.clone(), meta.last_log_id);
+        self.failpoint(Failpoint::SnapshotSwap).await;
+        let (engines, fs, store_path) =
+            (self.parts.engines.clone(), self.fs.clone(), self.parts.store_path.clone());
+        let (received, expected) = (received.clone(), meta.last_log_id);
         let open = move || {
-            checkpoint::swap_in(&*fs, &received.path, &live).map_err(io::Error::other)?;
-            let store = ReplicaState::open(&*engines, &live, OpenState { create: false });
+            checkpoint::swap_in(&*fs, &received.path, &store_path).map_err(io::Error::other)?;
+            let store = ReplicaState::open(&*engines, &store_path, OpenState { create: false });
             let current = LiveState::load(store.map_err(io::Error::other)?)?;
             assert_eq!(
-                current.last_applied, named,
+                current.last_applied, expected,
                 "a snapshot's files must match its log position"
             );
             Ok(current)
         };
-        let shared = self.parts.shared.clone();
-        self.run(move || shared.swap(open)).await?;
-        self.reach(Failpoint::SnapshotInstalled).await;
+        let state = self.parts.state.clone();
+        self.run_blocking(move || state.swap(open)).await?;
+        self.failpoint(Failpoint::SnapshotInstalled).await;
         Ok(())
     }
 
@@ -477,7 +477,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             Err(error) => {
                 // An error would stop the group because of one follower. A snapshot without files
                 // is not sent, and openraft retries.
-                tracing::warn!(%error, live = %self.parts.live.display(), "failed to create a checkpoint");
+                tracing::warn!(%error, live = %self.parts.store_path.display(), "failed to create a checkpoint");
                 (self.meta(), SnapshotData::Durable)
             }
         };
@@ -493,7 +493,7 @@ fn child_membership(
     let membership = parent.membership();
     let child = |id: &u64| *replicas.get(id).expect("a split names a child for every member");
     let voters = membership.voter_ids().map(|id| child(&id)).collect();
-    let nodes = membership.nodes().map(|(id, place)| (child(id), *place));
+    let nodes = membership.nodes().map(|(id, member)| (child(id), *member));
     let members = Membership::new(vec![voters], nodes.collect::<BTreeMap<_, _>>());
     Ok(StoredMembership::new(Some(log_id(CHILD_START)), members.map_err(io::Error::other)?))
 }
@@ -506,7 +506,7 @@ fn repeats_an_earlier_term((replies, entry): (&Replies, &Entry)) -> bool {
 
 fn entry_bytes(entry: &Entry) -> usize {
     match &entry.payload {
-        EntryPayload::Normal(proposal) => proposal.0.len(),
+        EntryPayload::Normal(command) => command.0.len(),
         _ => 64,
     }
 }
@@ -530,9 +530,9 @@ impl RaftSnapshotBuilder<TypeConfig> for DurableBuilder {
         let closed = || Err(io::Error::other("snapshot already built"));
         let pending_flush = std::mem::replace(&mut self.pending_flush, closed())?;
         self.exec.failpoint(Failpoint::Flush, self.replica.0).await;
-        let ended =
+        let flushed =
             blocking(&*self.exec, move || pending_flush.run()).await.map_err(io::Error::other)?;
-        let absorbed = match ended {
+        let absorbed = match flushed {
             // An error would stop the group. An empty snapshot has no effect, and the flush is
             // retried.
             Err(error) if is_disk_full(&error) => {
@@ -540,7 +540,7 @@ impl RaftSnapshotBuilder<TypeConfig> for DurableBuilder {
                 let (meta, snapshot) = (SnapshotMeta::default(), SnapshotData::Durable);
                 return Ok(openraft::Snapshot { meta, snapshot });
             }
-            ended => ended?,
+            flushed => flushed?,
         };
         self.exec.failpoint(Failpoint::Flushed, self.replica.0).await;
         if absorbed {

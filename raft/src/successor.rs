@@ -10,30 +10,33 @@ use crate::raft_status::GroupStatus;
 use crate::types::{NodeId, Role};
 
 /// Returns whether another voter could take over leadership, now or later.
-pub(crate) fn has_other_voter(status: &GroupStatus, own: ReplicaId, to: Option<NodeId>) -> bool {
-    let wanted = |node| to.is_none_or(|to| node == to);
-    status
-        .members
-        .iter()
-        .any(|(id, member)| *id != own.0 && member.role == Role::Voter && wanted(member.node))
+pub(crate) fn has_other_voter(
+    status: &GroupStatus,
+    self_id: ReplicaId,
+    to: Option<NodeId>,
+) -> bool {
+    let is_target = |node| to.is_none_or(|to| node == to);
+    status.members.iter().any(|(id, member)| {
+        *id != self_id.0 && member.role == Role::Voter && is_target(member.node)
+    })
 }
 
 /// Returns the eligible transfer targets on `to`, or on any node, most recent contact first. Each
-/// has the leader's whole log, so it can take over immediately, and has responded within `fresh`: a
+/// has the leader's whole log, so it can take over immediately, and has responded within `silence_max`: a
 /// transfer to a dead voter leaves the group leaderless until an election timeout.
 pub(crate) fn transfer_targets(
     status: &GroupStatus,
-    own: ReplicaId,
+    self_id: ReplicaId,
     to: Option<NodeId>,
-    fresh: Duration,
+    silence_max: Duration,
 ) -> Vec<(u64, NodeId)> {
     let Some(last) = status.last_index else { return Vec::new() };
     let eligible = status.members.iter().filter(|(id, member)| {
-        **id != own.0
+        **id != self_id.0
             && member.role == Role::Voter
             && to.is_none_or(|node| member.node == node)
             && member.matched.is_some_and(|matched| matched.index >= last)
-            && member.last_contact.is_some_and(|heard| heard <= fresh)
+            && member.last_contact.is_some_and(|elapsed| elapsed <= silence_max)
     });
     let mut eligible: Vec<_> = eligible.collect();
     eligible.sort_by_key(|(_, member)| member.last_contact);
@@ -42,22 +45,22 @@ pub(crate) fn transfer_targets(
 
 /// Returns whether no other voter has responded within `silence_max`. The leader can then neither
 /// transfer nor commit.
-pub(crate) fn is_alone(status: &GroupStatus, own: ReplicaId, silence_max: Duration) -> bool {
+pub(crate) fn is_isolated(status: &GroupStatus, self_id: ReplicaId, silence_max: Duration) -> bool {
     !status.members.iter().any(|(id, member)| {
-        *id != own.0
+        *id != self_id.0
             && member.role == Role::Voter
-            && member.last_contact.is_some_and(|heard| heard <= silence_max)
+            && member.last_contact.is_some_and(|elapsed| elapsed <= silence_max)
     })
 }
 
 /// Returns a voter's rank among the successors of a lost leader; `None` for other replicas.
-pub(crate) fn campaign_rank(status: &GroupStatus, own: ReplicaId) -> Option<u32> {
+pub(crate) fn campaign_rank(status: &GroupStatus, self_id: ReplicaId) -> Option<u32> {
     let voters = status.members.iter().filter(|(_, member)| member.role == Role::Voter);
     let followers = voters.filter(|(id, _)| Some(**id) != status.leader_replica);
     // Rotate by term, so that one node does not inherit every group of a lost node.
     let ids: Vec<u64> = followers.map(|(id, _)| *id).collect();
-    let place = ids.iter().position(|id| *id == own.0)?;
-    let rotated = (place as u64 + status.term) % ids.len() as u64;
+    let rank = ids.iter().position(|id| *id == self_id.0)?;
+    let rotated = (rank as u64 + status.term) % ids.len() as u64;
     Some(rotated as u32)
 }
 
@@ -93,49 +96,57 @@ mod tests {
 
     fn transfer_target(
         status: &GroupStatus,
-        own: ReplicaId,
+        self_id: ReplicaId,
         to: Option<NodeId>,
-        fresh: Duration,
+        silence_max: Duration,
     ) -> Option<u64> {
-        transfer_targets(status, own, to, fresh).first().map(|(id, _)| *id)
+        transfer_targets(status, self_id, to, silence_max).first().map(|(id, _)| *id)
     }
 
     #[test]
     fn only_a_voter_with_the_whole_log_takes_over() {
-        let own = ReplicaId(10);
-        let fresh = Duration::from_millis(300);
-        let behind = status([Some(7), Some(6), Some(7)]);
-        assert_eq!(transfer_target(&behind, own, None, fresh), Some(12));
-        assert_eq!(transfer_target(&behind, own, Some(NodeId(2)), fresh), None);
-        assert_eq!(transfer_target(&behind, own, Some(NodeId(3)), fresh), Some(12));
+        let self_id = ReplicaId(10);
+        let silence_max = Duration::from_millis(300);
+        let lagging = status([Some(7), Some(6), Some(7)]);
+        assert_eq!(transfer_target(&lagging, self_id, None, silence_max), Some(12));
+        assert_eq!(transfer_target(&lagging, self_id, Some(NodeId(2)), silence_max), None);
+        assert_eq!(transfer_target(&lagging, self_id, Some(NodeId(3)), silence_max), Some(12));
         let mut silent = status([Some(7), Some(7), Some(7)]);
         assert_eq!(
-            transfer_targets(&silent, own, None, fresh),
+            transfer_targets(&silent, self_id, None, silence_max),
             [(12, NodeId(3)), (11, NodeId(2))],
             "most recent contact first"
         );
-        assert!(!is_alone(&silent, own, fresh));
+        assert!(!is_isolated(&silent, self_id, silence_max));
         silent.members.get_mut(&12).expect("a member").last_contact = Some(Duration::from_secs(2));
-        assert_eq!(transfer_target(&silent, own, None, fresh), Some(11), "12 may be dead");
-        assert!(!is_alone(&silent, own, fresh), "11 is reachable");
+        assert_eq!(
+            transfer_target(&silent, self_id, None, silence_max),
+            Some(11),
+            "12 may be dead"
+        );
+        assert!(!is_isolated(&silent, self_id, silence_max), "11 is reachable");
         silent.members.get_mut(&11).expect("a member").last_contact = None;
-        assert_eq!(transfer_target(&silent, own, None, fresh), None);
-        assert!(is_alone(&silent, own, fresh));
+        assert_eq!(transfer_target(&silent, self_id, None, silence_max), None);
+        assert!(is_isolated(&silent, self_id, silence_max));
     }
 
     #[test]
     fn learner_is_never_a_successor() {
-        let (own, fresh) = (ReplicaId(10), Duration::from_millis(300));
+        let (self_id, silence_max) = (ReplicaId(10), Duration::from_millis(300));
         let mut status = status([Some(7), None, Some(7)]);
         let learner = status.members.get_mut(&12).expect("a member");
         learner.role = Role::Learner;
-        assert_eq!(transfer_target(&status, own, None, fresh), None, "caught up, but not a voter");
-        assert!(!has_other_voter(&status, own, Some(NodeId(3))));
-        assert!(has_other_voter(&status, own, Some(NodeId(2))));
+        assert_eq!(
+            transfer_target(&status, self_id, None, silence_max),
+            None,
+            "caught up, but not a voter"
+        );
+        assert!(!has_other_voter(&status, self_id, Some(NodeId(3))));
+        assert!(has_other_voter(&status, self_id, Some(NodeId(2))));
         assert_eq!(campaign_rank(&status, ReplicaId(12)), None);
         assert_eq!(campaign_rank(&status, ReplicaId(11)), Some(0));
         status.members.get_mut(&11).expect("a member").last_contact = None;
-        assert!(is_alone(&status, own, fresh), "learners do not count");
+        assert!(is_isolated(&status, self_id, silence_max), "learners do not count");
     }
 
     #[test]

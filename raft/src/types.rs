@@ -42,8 +42,8 @@ impl fmt::Display for MemberNode {
     }
 }
 
-/// An encoded `TimestampedCommand` command: encoded once, by the proposer; the log, the network and
-/// apply share its bytes.
+/// A `TimestampedCommand` that the proposer has encoded. The log, the network and apply share its
+/// bytes.
 #[derive(Clone, PartialEq, Eq)]
 pub struct EncodedCommand(pub Bytes);
 

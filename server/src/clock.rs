@@ -53,7 +53,7 @@ const SAMPLE_AGE_MAX: Duration = Duration::from_secs(10);
 const MEDIAN_AGE_MAX: Duration = Duration::from_millis(100);
 
 /// Divisor for the drift allowed between two unsynchronized clocks: 100 ppm, twice that of quartz.
-const DRIFT: u32 = 10_000;
+const DRIFT_DIVISOR: u32 = 10_000;
 
 /// Lead over this node's time from which a shard's clock advances cluster time. Two leaders differ
 /// by at most two bounds, and a reader can push a shard one bound further; that must not accumulate
@@ -96,7 +96,7 @@ struct ClockState {
     /// own time.
     agreed: Option<(Instant, u64)>,
     /// When this node first needed a leader timestamp.
-    began: Option<Instant>,
+    first_needed_at: Option<Instant>,
     /// Highest leader timestamp observed on any shard, and when it was observed.
     last_timestamp: Option<(Instant, u64)>,
     cluster_time: ClusterTime,
@@ -108,7 +108,7 @@ struct VotingClocks {
     /// Epoch of the shard map that this set comes from.
     epoch: u64,
     /// Whether this node is one of them.
-    own: bool,
+    includes_self: bool,
     others: BTreeSet<NodeId>,
 }
 
@@ -174,13 +174,19 @@ impl PeerClocks {
 
     /// Restricts the median to the nodes that hold a voter in the shard map of `epoch`. Does
     /// nothing for a known epoch.
-    pub fn set_voters(&self, epoch: u64, own: NodeId, voters: impl FnOnce() -> BTreeSet<NodeId>) {
+    pub fn set_voters(
+        &self,
+        epoch: u64,
+        local_node: NodeId,
+        voters: impl FnOnce() -> BTreeSet<NodeId>,
+    ) {
         let mut state = self.state.lock();
         if state.voting.as_ref().is_some_and(|voting| voting.epoch >= epoch) {
             return;
         }
         let mut others = voters();
-        state.voting = Some(VotingClocks { epoch, own: others.remove(&own), others });
+        state.voting =
+            Some(VotingClocks { epoch, includes_self: others.remove(&local_node), others });
         state.median = None;
     }
 
@@ -193,19 +199,20 @@ impl PeerClocks {
 
     fn may_vote_at(&self, now: Instant, node: NodeId) -> bool {
         let (mut state, wall_ms) = (self.state.lock(), self.clock.now_ms());
-        if state.counts(node) {
+        if state.is_voting(node) {
             return true;
         }
-        let own = state.offset(now, wall_ms).0;
-        let agrees = |ahead: i64| within(own.saturating_add(ahead), CLOCK_BOUND).is_ok();
+        let local_offset = state.offset(now, wall_ms).0;
+        let agrees =
+            |offset: i64| check_bound(local_offset.saturating_add(offset), CLOCK_BOUND).is_ok();
         let offsets: BTreeMap<NodeId, i64> = state.offsets(now, wall_ms).collect();
-        if offsets.get(&node).is_none_or(|ahead| agrees(*ahead)) {
+        if offsets.get(&node).is_none_or(|offset| agrees(*offset)) {
             return true;
         }
-        let others = offsets.iter().filter(|(peer, _)| state.counts(**peer));
-        let mut voting: Vec<i64> = others.map(|(_, ahead)| *ahead).collect();
-        voting.extend(state.own_counts().then_some(0));
-        2 * voting.iter().filter(|ahead| agrees(**ahead)).count() > voting.len() + 1
+        let others = offsets.iter().filter(|(peer, _)| state.is_voting(**peer));
+        let mut voting: Vec<i64> = others.map(|(_, offset)| *offset).collect();
+        voting.extend(state.self_is_voting().then_some(0));
+        2 * voting.iter().filter(|offset| agrees(**offset)).count() > voting.len() + 1
     }
 
     /// Drops the samples of a peer that left the cluster.
@@ -216,7 +223,7 @@ impl PeerClocks {
     }
 
     /// Returns whether this peer has a sample that stays valid for some time yet.
-    pub fn knows(&self, peer: NodeId) -> bool {
+    pub fn has_sample(&self, peer: NodeId) -> bool {
         let (now, state) = (Instant::now(), self.state.lock());
         let last = state.peers.get(&peer).and_then(|samples| samples.last());
         last.is_some_and(|last| last.age(now) <= SAMPLE_AGE_MAX / 2)
@@ -231,9 +238,11 @@ impl PeerClocks {
 
     fn awaits_first_sample_at(&self, now: Instant) -> bool {
         let mut state = self.state.lock();
-        let began = *state.began.get_or_insert(now);
+        let first_needed_at = *state.first_needed_at.get_or_insert(now);
         let has_others = state.voting.as_ref().is_none_or(|voting| !voting.others.is_empty());
-        has_others && state.is_alone() && now.saturating_duration_since(began) < SAMPLE_AGE_MAX
+        has_others
+            && state.is_alone()
+            && now.saturating_duration_since(first_needed_at) < SAMPLE_AGE_MAX
     }
 
     /// Returns how many milliseconds each peer's clock is ahead of this node's. Omits peers without
@@ -258,7 +267,7 @@ impl PeerClocks {
 
     /// Fails if this node's clock is more than `bound` from the median.
     pub fn check(&self, bound: Duration) -> Result<(), OutOfBound> {
-        within(self.offset_ms(), bound)
+        check_bound(self.offset_ms(), bound)
     }
 
     /// Returns the best estimate of cluster time, even if the local clock is wrong.
@@ -280,23 +289,23 @@ impl PeerClocks {
 
     fn timestamp_ms_at(&self, now: Instant, bound: Duration) -> Result<u64, OutOfBound> {
         let (mut state, wall_ms) = (self.state.lock(), self.clock.now_ms());
-        within(state.offset(now, wall_ms).0, bound)?;
+        check_bound(state.offset(now, wall_ms).0, bound)?;
         if state.is_alone() {
             state.agreed = Some((now, wall_ms));
         }
-        let clocks_ms = state.clocks_ms(now, wall_ms);
-        state.cluster_time.raise(now, clocks_ms);
+        let best_wall_ms = state.best_wall_ms(now, wall_ms);
+        state.cluster_time.raise(now, best_wall_ms);
         let timestamp_ms = state.cluster_time.ms_at(now);
         state.observe_timestamp(now, timestamp_ms);
         Ok(timestamp_ms)
     }
 
     /// Records that a shard's clock has reached `ms`.
-    pub fn reached(&self, ms: u64) {
-        self.reached_at(Instant::now(), ms);
+    pub fn observe_shard_clock(&self, ms: u64) {
+        self.observe_shard_clock_at(Instant::now(), ms);
     }
 
-    fn reached_at(&self, now: Instant, ms: u64) {
+    fn observe_shard_clock_at(&self, now: Instant, ms: u64) {
         let (mut state, wall_ms) = (self.state.lock(), self.clock.now_ms());
         state.observe_timestamp(now, ms);
         if ms > state.cluster_ms(now, wall_ms).saturating_add(ADOPT_LEAD_MS) {
@@ -309,8 +318,8 @@ impl PeerClocks {
     pub fn ahead_ms(&self) -> u64 {
         let (now, mut state) = (Instant::now(), self.state.lock());
         let (cluster_ms, wall_ms) = (state.cluster_time.ms_at(now), self.clock.now_ms());
-        let clocks_ms = state.clocks_ms(now, wall_ms);
-        if cluster_ms > clocks_ms.saturating_add(millis(CLOCK_BOUND)) { cluster_ms } else { 0 }
+        let best_wall_ms = state.best_wall_ms(now, wall_ms);
+        if cluster_ms > best_wall_ms.saturating_add(millis(CLOCK_BOUND)) { cluster_ms } else { 0 }
     }
 
     /// Records the cluster time that a peer gossiped.
@@ -321,84 +330,86 @@ impl PeerClocks {
 
 impl ClockState {
     /// Whether the clock of this peer counts.
-    fn counts(&self, peer: NodeId) -> bool {
+    fn is_voting(&self, peer: NodeId) -> bool {
         self.voting.as_ref().is_none_or(|voting| voting.others.contains(&peer))
     }
 
-    fn own_counts(&self) -> bool {
-        self.voting.as_ref().is_none_or(|voting| voting.own)
+    fn self_is_voting(&self) -> bool {
+        self.voting.as_ref().is_none_or(|voting| voting.includes_self)
     }
 
     /// Returns whether no peer with a voting clock has ever been sampled.
     fn is_alone(&self) -> bool {
-        !self.peers.keys().any(|peer| self.counts(*peer))
+        !self.peers.keys().any(|peer| self.is_voting(*peer))
     }
 
-    fn offsets(&self, now: Instant, own_ms: u64) -> impl Iterator<Item = (NodeId, i64)> {
+    fn offsets(&self, now: Instant, local_ms: u64) -> impl Iterator<Item = (NodeId, i64)> {
         let offset = move |samples: &[Sample]| {
             let newest = samples.last().filter(|sample| sample.age(now) <= SAMPLE_AGE_MAX)?;
             let best = samples.iter().find(|sample| sample.age(now) <= SAMPLE_WINDOW);
-            Some(difference(best.unwrap_or(newest).estimate_ms(now), own_ms))
+            Some(difference(best.unwrap_or(newest).estimate_ms(now), local_ms))
         };
         self.peers.iter().filter_map(move |(peer, samples)| Some((*peer, offset(samples)?)))
     }
 
     /// Returns this node's offset from the median, and whether the median is conclusive.
-    fn offset(&mut self, now: Instant, own_ms: u64) -> (i64, bool) {
+    fn offset(&mut self, now: Instant, local_ms: u64) -> (i64, bool) {
         let is_fresh = |median: &Median| now.saturating_duration_since(median.at) < MEDIAN_AGE_MAX;
         if !self.median.as_ref().is_some_and(is_fresh) {
-            self.median = self.compute_median(now, own_ms);
+            self.median = self.compute_median(now, local_ms);
         }
         self.median.map_or((0, false), |median| {
-            let passed = millis(now.saturating_duration_since(median.at));
-            (difference(own_ms, median.wall_ms.saturating_add(passed)), median.conclusive)
+            let elapsed = millis(now.saturating_duration_since(median.at));
+            (difference(local_ms, median.wall_ms.saturating_add(elapsed)), median.conclusive)
         })
     }
 
     /// Computes the median of the voting clocks. Returns `None` without a recent peer sample.
-    fn compute_median(&mut self, now: Instant, own_ms: u64) -> Option<Median> {
-        let counted = self.offsets(now, own_ms).filter(|(peer, _)| self.counts(*peer));
+    fn compute_median(&mut self, now: Instant, local_ms: u64) -> Option<Median> {
+        let counted = self.offsets(now, local_ms).filter(|(peer, _)| self.is_voting(*peer));
         let mut offsets: Vec<i64> = counted.map(|(_, offset)| offset).collect();
         if offsets.is_empty() {
             if self.is_alone() && self.agreed.is_some() {
-                self.agreed = Some((now, own_ms));
+                self.agreed = Some((now, local_ms));
             }
             return None;
         }
-        offsets.extend(self.own_counts().then_some(0));
+        offsets.extend(self.self_is_voting().then_some(0));
         let (low, high) = middle(&mut offsets);
-        let apart = low.abs_diff(high);
-        let agree = apart <= 2 * millis(CLOCK_BOUND);
-        let right = match self.agreed {
+        let spread = low.abs_diff(high);
+        let agree = spread <= 2 * millis(CLOCK_BOUND);
+        let winner = match self.agreed {
             Some((since, agreed_ms)) if !agree => {
-                let passed = now.saturating_duration_since(since);
-                let before = difference(agreed_ms.saturating_add(millis(passed)), own_ms);
-                let nearer = if before.abs_diff(low) <= before.abs_diff(high) { low } else { high };
-                let off = before.abs_diff(nearer).saturating_add(millis(passed / DRIFT));
-                (off <= apart / 4).then_some(nearer)
+                let elapsed = now.saturating_duration_since(since);
+                let expected = difference(agreed_ms.saturating_add(millis(elapsed)), local_ms);
+                let nearer =
+                    if expected.abs_diff(low) <= expected.abs_diff(high) { low } else { high };
+                let deviation =
+                    expected.abs_diff(nearer).saturating_add(millis(elapsed / DRIFT_DIVISOR));
+                (deviation <= spread / 4).then_some(nearer)
             }
             _ => None,
         };
-        let wall_ms = own_ms.saturating_add_signed(right.unwrap_or_else(|| midpoint(low, high)));
-        if agree || right.is_some() {
+        let wall_ms = local_ms.saturating_add_signed(winner.unwrap_or_else(|| midpoint(low, high)));
+        if agree || winner.is_some() {
             // Refresh it during a disagreement too, or the drift allowance would eventually make
             // the result inconclusive.
             self.agreed = Some((now, wall_ms));
         }
-        Some(Median { at: now, wall_ms, conclusive: agree || right.is_some() })
+        Some(Median { at: now, wall_ms, conclusive: agree || winner.is_some() })
     }
 
     /// Returns the best estimate of wall time: the local clock, unless it is outvoted or has jumped
     /// during a partition.
-    fn clocks_ms(&mut self, now: Instant, own_ms: u64) -> u64 {
-        let (offset, conclusive) = self.offset(now, own_ms);
+    fn best_wall_ms(&mut self, now: Instant, local_ms: u64) -> u64 {
+        let (offset, conclusive) = self.offset(now, local_ms);
         if self.median.is_none() {
-            return self.partitioned_ms(now, own_ms).unwrap_or(own_ms);
+            return self.partitioned_ms(now, local_ms).unwrap_or(local_ms);
         }
-        if !conclusive || within(offset, CLOCK_BOUND).is_ok() {
-            return own_ms;
+        if !conclusive || check_bound(offset, CLOCK_BOUND).is_ok() {
+            return local_ms;
         }
-        let median_ms = own_ms.saturating_add_signed(offset.saturating_neg());
+        let median_ms = local_ms.saturating_add_signed(offset.saturating_neg());
         if self.is_in_use(now, median_ms) {
             // Other leaders use this time, and their clocks may be corrected before this node
             // notices.
@@ -410,13 +421,13 @@ impl ClockState {
     /// Returns the last agreed time, extrapolated, if this node is partitioned and its clock has
     /// jumped since. It may lead single-voter shards, whose timestamps affect the whole cluster
     /// once it reconnects.
-    fn partitioned_ms(&self, now: Instant, own_ms: u64) -> Option<u64> {
+    fn partitioned_ms(&self, now: Instant, local_ms: u64) -> Option<u64> {
         let (since, agreed_ms) = self.agreed.filter(|_| !self.is_alone())?;
-        let passed = now.saturating_duration_since(since);
-        let agreed_ms = agreed_ms.saturating_add(millis(passed));
-        let differs = agreed_ms.abs_diff(own_ms) > millis(CLOCK_BOUND + passed / DRIFT);
-        let counts = agreed_ms < own_ms || self.is_in_use(now, agreed_ms);
-        (differs && counts).then_some(agreed_ms)
+        let elapsed = now.saturating_duration_since(since);
+        let agreed_ms = agreed_ms.saturating_add(millis(elapsed));
+        let differs = agreed_ms.abs_diff(local_ms) > millis(CLOCK_BOUND + elapsed / DRIFT_DIVISOR);
+        let is_usable = agreed_ms < local_ms || self.is_in_use(now, agreed_ms);
+        (differs && is_usable).then_some(agreed_ms)
     }
 
     fn observe_timestamp(&mut self, now: Instant, ms: u64) {
@@ -427,8 +438,8 @@ impl ClockState {
 
     /// Extrapolates the highest observed leader timestamp to `now`.
     fn last_timestamp_ms(&self, now: Instant) -> u64 {
-        let passed = |since| millis(now.saturating_duration_since(since));
-        self.last_timestamp.map_or(0, |(since, ms)| ms.saturating_add(passed(since)))
+        let elapsed = |since| millis(now.saturating_duration_since(since));
+        self.last_timestamp.map_or(0, |(since, ms)| ms.saturating_add(elapsed(since)))
     }
 
     /// Returns whether shards may already be using the time `ms`. If only new nodes' clocks show
@@ -437,12 +448,12 @@ impl ClockState {
         ms <= self.last_timestamp_ms(now).saturating_add(ADOPT_LEAD_MS)
     }
 
-    fn cluster_ms(&mut self, now: Instant, own_ms: u64) -> u64 {
-        self.clocks_ms(now, own_ms).max(self.cluster_time.ms_at(now))
+    fn cluster_ms(&mut self, now: Instant, local_ms: u64) -> u64 {
+        self.best_wall_ms(now, local_ms).max(self.cluster_time.ms_at(now))
     }
 }
 
-fn within(offset_ms: i64, bound: Duration) -> Result<(), OutOfBound> {
+fn check_bound(offset_ms: i64, bound: Duration) -> Result<(), OutOfBound> {
     if Mutant::TrustsItsClock.enabled() {
         return Ok(());
     }

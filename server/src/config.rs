@@ -17,7 +17,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-pub use fd_usage::{FdUsage, handles};
+pub use fd_usage::{FdUsage, read_fd_usage};
 pub use memory::{memory_bytes, resident_bytes};
 pub use problem::{Code, Excerpt, Origin, Problem};
 pub use source::{Flag, SourceFile, Sources};
@@ -45,7 +45,7 @@ pub struct Config {
     pub observability: Observability,
     /// `[test]`
     pub test: Test,
-    found: BTreeMap<&'static str, Setting>,
+    settings: BTreeMap<&'static str, Setting>,
     memory_bytes: Option<u64>,
 }
 
@@ -180,63 +180,63 @@ impl Config {
         if !layers.problems.is_empty() {
             return Err(layers.problems);
         }
-        let found = layers.into_found();
-        let take = TypedValues(&found);
+        let settings = layers.into_settings();
+        let values = TypedValues(&settings);
         Ok(Config {
             node: Node {
-                data_dir: take.text("node.data_dir").into(),
-                zone: take.text("node.zone"),
-                stop_delay: take.span("node.stop_delay"),
+                data_dir: values.text("node.data_dir").into(),
+                zone: values.text("node.zone"),
+                stop_delay: values.duration("node.stop_delay"),
             },
             listen: Listen {
-                client: take.socket("listen.client"),
-                peer: take.socket("listen.peer"),
-                http: take.socket("listen.http"),
-                advertise_client: take.address("listen.advertise_client"),
-                advertise_peer: take.address("listen.advertise_peer"),
-                insecure: take.bool("listen.insecure"),
+                client: values.socket("listen.client"),
+                peer: values.socket("listen.peer"),
+                http: values.socket("listen.http"),
+                advertise_client: values.address("listen.advertise_client"),
+                advertise_peer: values.address("listen.advertise_peer"),
+                insecure: values.bool("listen.insecure"),
             },
-            cluster: Cluster { join: take.addresses("cluster.join") },
+            cluster: Cluster { join: values.addresses("cluster.join") },
             raft: Raft {
-                heartbeat_interval: take.span("raft.heartbeat_interval"),
-                election_timeout_min: take.span("raft.election_timeout_min"),
-                election_timeout_max: take.span("raft.election_timeout_max"),
+                heartbeat_interval: values.duration("raft.heartbeat_interval"),
+                election_timeout_min: values.duration("raft.election_timeout_min"),
+                election_timeout_max: values.duration("raft.election_timeout_max"),
             },
             storage: Storage {
-                memory_budget: take.number("storage.memory_budget"),
-                log_segment_bytes: take.number("storage.log_segment_bytes"),
-                log_bytes_target: take.number("storage.log_bytes_target"),
+                memory_budget: values.number("storage.memory_budget"),
+                log_segment_bytes: values.number("storage.log_segment_bytes"),
+                log_bytes_target: values.number("storage.log_bytes_target"),
                 // With a smaller reserve the log would run out of space before the node refuses
                 // writes. They would hang, as would the deletes that free space.
-                disk_reserve_bytes: take
+                disk_reserve_bytes: values
                     .number("storage.disk_reserve_bytes")
-                    .max(take.number("storage.log_segment_bytes")),
+                    .max(values.number("storage.log_segment_bytes")),
             },
             limits: Limits {
-                connections: take.number("limits.connections") as usize,
-                connection_age: Some(take.span("limits.connection_age"))
-                    .filter(|span| !span.is_zero()),
-                requests_in_flight: take.number("limits.requests_in_flight") as usize,
-                request_bytes_in_flight: take.number("limits.request_bytes_in_flight"),
+                connections: values.number("limits.connections") as usize,
+                connection_age: Some(values.duration("limits.connection_age"))
+                    .filter(|duration| !duration.is_zero()),
+                requests_in_flight: values.number("limits.requests_in_flight") as usize,
+                request_bytes_in_flight: values.number("limits.request_bytes_in_flight"),
             },
             observability: Observability {
-                log_format: match take.text("observability.log_format").as_str() {
+                log_format: match values.text("observability.log_format").as_str() {
                     "text" => LogFormat::Text,
                     "json" => LogFormat::Json,
                     _ => LogFormat::Auto,
                 },
-                log_filter: take.text("observability.log_filter"),
-                slow_request: Some(take.span("observability.slow_request"))
-                    .filter(|span| !span.is_zero()),
+                log_filter: values.text("observability.log_filter"),
+                slow_request: Some(values.duration("observability.slow_request"))
+                    .filter(|duration| !duration.is_zero()),
             },
             test: Test {
-                fault_injection: take.bool("test.fault_injection"),
-                in_memory: take.bool("test.in_memory"),
-                hold_steps: take.span("test.hold_steps"),
-                skip_drain: take.bool("test.skip_drain"),
-                mutant: take.text("test.mutant"),
+                fault_injection: values.bool("test.fault_injection"),
+                in_memory: values.bool("test.in_memory"),
+                hold_steps: values.duration("test.hold_steps"),
+                skip_drain: values.bool("test.skip_drain"),
+                mutant: values.text("test.mutant"),
             },
-            found,
+            settings,
             memory_bytes: sources.memory_bytes,
         })
     }
@@ -249,7 +249,7 @@ impl Config {
     /// Renders the settings as a loadable file. `origin` appends each value's source;
     /// `diff_default` omits default values.
     pub fn show(&self, origin: bool, diff_default: bool) -> String {
-        show::show(|name| &self.found[name], self.memory_bytes, origin, diff_default)
+        show::show(|name| &self.settings[name], self.memory_bytes, origin, diff_default)
     }
 
     /// Describes one key, or suggests a similar one.
@@ -262,7 +262,7 @@ impl Config {
 
     /// Returns the source of a key's value; `None` for an unknown key.
     pub fn origin(&self, key: &str) -> Option<&Origin> {
-        self.found.get(key).map(|found| &found.origin)
+        self.settings.get(key).map(|setting| &setting.origin)
     }
 
     /// Returns all key names, for shell completion.
@@ -277,7 +277,7 @@ pub fn split_set(text: &str) -> Result<(String, String), Box<Problem>> {
         Some((key, value)) => Ok((key.trim().to_owned(), value.trim().to_owned())),
         None => Err(Box::new(Problem {
             code: Code::Form,
-            what: format!("{text:?} has no '='"),
+            message: format!("{text:?} has no '='"),
             origin: Origin::Flag { flag: "--set".to_owned() },
             excerpt: None,
             allowed: "key=value".to_owned(),
@@ -312,9 +312,9 @@ impl TypedValues<'_> {
         }
     }
 
-    fn span(&self, name: &str) -> Duration {
+    fn duration(&self, name: &str) -> Duration {
         match &self.0[name].value {
-            Value::Span(span) => *span,
+            Value::Duration(duration) => *duration,
             other => panic!("{name}: expected a duration, found {other:?}"),
         }
     }

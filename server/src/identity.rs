@@ -121,7 +121,7 @@ impl Identity {
         // Check before creating any file, to leave an unrelated directory untouched.
         let existing = names.iter().any(|name| name == IDENTITY);
         if !existing {
-            refuse_foreign(dir, &names)?;
+            check_empty(dir, &names)?;
         }
         let lock = match locking {
             Locking::Process => Some(lock(dir)?),
@@ -130,17 +130,17 @@ impl Identity {
         let locked = LockedDir { fs, dir: dir.to_owned(), lock };
         // Check again under the lock: another process may just have written an identity.
         if !exists(&*locked.fs, &dir.join(IDENTITY))? {
-            locked.probe()?;
+            locked.check_writable()?;
             return Ok(OpenedDir::Fresh(FreshDir { locked }));
         }
         locked.check_refused()?;
         let mut identity = Identity::read(locked)?;
-        if identity.starts.is_copy(identity.start_count, identity.locked.origin()) {
+        if identity.starts.is_copy(identity.start_count, identity.locked.fingerprint()) {
             identity.starts.is_unverified = true;
             // Persist this first: rewriting IDENTITY erases the evidence of the copy.
             identity.starts.save(&*identity.locked.fs, dir)?;
         }
-        identity.start_count = identity.start_count.max(identity.starts.own.start_count) + 1;
+        identity.start_count = identity.start_count.max(identity.starts.current.start_count) + 1;
         identity.write()?;
         Ok(OpenedDir::Existing(identity))
     }
@@ -203,7 +203,11 @@ impl Identity {
     }
 
     /// Checks that the directory belongs to the given cluster and node; `None` matches any.
-    pub fn expect(&self, cluster: Option<&ClusterId>, node: Option<NodeId>) -> Result<(), Error> {
+    pub fn check_matches(
+        &self,
+        cluster: Option<&ClusterId>,
+        node: Option<NodeId>,
+    ) -> Result<(), Error> {
         let dir = &self.locked.dir;
         if let Some(wanted) = cluster.filter(|wanted| **wanted != self.cluster_id) {
             let (found, wanted) = (self.cluster_id.clone(), wanted.clone());
@@ -225,9 +229,9 @@ impl Identity {
 
     /// Records that this start opened a log ending at `log_end`. Must be called before contacting
     /// any peer.
-    pub fn begin(&mut self, incarnation: u64, log_end: u64) -> Result<(), Error> {
-        self.starts.begin(self.start_count, incarnation, log_end);
-        self.starts.origin = self.locked.origin();
+    pub fn record_start(&mut self, incarnation: u64, log_end: u64) -> Result<(), Error> {
+        self.starts.record_start(self.start_count, incarnation, log_end);
+        self.starts.fingerprint = self.locked.fingerprint();
         match self.save_starts() {
             // A node must start even on a full disk. The next start treats this one like a run of
             // an older release: only peers can detect a copy made meanwhile.
@@ -241,7 +245,7 @@ impl Identity {
 
     /// Records a clean shutdown.
     pub fn record_stop(&mut self) -> Result<(), Error> {
-        self.starts.stopped = true;
+        self.starts.clean_shutdown = true;
         self.save_starts()
     }
 
@@ -254,23 +258,23 @@ impl Identity {
         self.save_starts()
     }
 
-    /// Records a rollback: `replicas` never run again, and the start count moves past `newest`, the
+    /// Records a rollback: `replicas` never run again, and the start count moves past `highest_start`, the
     /// highest that peers know. `map_epoch` is the epoch of the shard map found at startup.
     pub fn record_rollback(
         &mut self,
-        newest: u64,
+        highest_start: u64,
         replicas: &[ReplicaId],
         map_epoch: u64,
     ) -> Result<(), Error> {
-        self.start_count = self.start_count.max(newest + 1);
+        self.start_count = self.start_count.max(highest_start + 1);
         self.starts.record_rollback(self.start_count, replicas);
         self.starts.lost_epoch = map_epoch;
         // Write STARTS before IDENTITY, so that a crash in between cannot hide the rollback. Omit
         // the fingerprint, or after a crash the new IDENTITY would look like a copy.
-        self.starts.origin = None;
+        self.starts.fingerprint = None;
         self.save_starts()?;
         self.write()?;
-        self.starts.origin = self.locked.origin();
+        self.starts.fingerprint = self.locked.fingerprint();
         self.save_starts()
     }
 
@@ -317,7 +321,7 @@ impl LockedDir {
 
     /// Returns the fingerprint of IDENTITY; `None` in simulation, where files are never copied.
     #[allow(clippy::disallowed_methods, reason = "only the OS knows a file's creation time")]
-    fn origin(&self) -> Option<Fingerprint> {
+    fn fingerprint(&self) -> Option<Fingerprint> {
         self.lock.as_ref()?;
         let file = std::fs::metadata(self.dir.join(IDENTITY)).ok()?;
         let created =
@@ -331,7 +335,7 @@ impl LockedDir {
     }
 
     /// Checks that the directory is writable before the node requests an identity.
-    fn probe(&self) -> Result<(), Error> {
+    fn check_writable(&self) -> Result<(), Error> {
         let path = self.dir.join(PROBE);
         let attempt = || {
             if self.fs.exists(&path) {
@@ -353,28 +357,28 @@ fn make_dir(fs: &dyn Fs, dir: &Path) -> io::Result<()> {
     let missing: Vec<&Path> =
         dir.ancestors().take_while(|dir| !dir.as_os_str().is_empty() && !fs.exists(dir)).collect();
     fs.create_dir_all(dir)?;
-    for made in missing {
-        let parent = made.parent().filter(|parent| !parent.as_os_str().is_empty());
+    for created in missing {
+        let parent = created.parent().filter(|parent| !parent.as_os_str().is_empty());
         fs.sync_dir(parent.unwrap_or(Path::new(".")))?;
     }
     Ok(())
 }
 
-fn refuse_foreign(dir: &Path, names: &[String]) -> Result<(), Error> {
-    let foreign: Vec<&str> = names
+fn check_empty(dir: &Path, names: &[String]) -> Result<(), Error> {
+    let unexpected: Vec<&str> = names
         .iter()
         .map(String::as_str)
         .filter(|name| !PRE_IDENTITY_FILES.contains(name))
         .collect();
     let dir = dir.to_owned();
-    if foreign.is_empty() {
+    if unexpected.is_empty() {
         return Ok(());
     }
-    let found = match foreign.len() {
-        0..=3 => foreign.join(", "),
-        more => format!("{} and {} more", foreign[..3].join(", "), more - 3),
+    let found = match unexpected.len() {
+        0..=3 => unexpected.join(", "),
+        more => format!("{} and {} more", unexpected[..3].join(", "), more - 3),
     };
-    match foreign.iter().all(|name| MEMBER_FILES.contains(name)) {
+    match unexpected.iter().all(|name| MEMBER_FILES.contains(name)) {
         true => Err(Error::MissingIdentity { dir, found }),
         false => Err(Error::NotDataDir { dir, found }),
     }
@@ -400,9 +404,9 @@ fn lock(dir: &Path) -> Result<std::fs::File, Error> {
         }
         Err(std::fs::TryLockError::Error(error)) => return Err(Error::io(&path, error)),
     }
-    let note = format!("{}\n", std::process::id());
+    let pid_line = format!("{}\n", std::process::id());
     file.set_len(0)
-        .and_then(|()| std::os::unix::fs::FileExt::write_all_at(&file, note.as_bytes(), 0))
+        .and_then(|()| std::os::unix::fs::FileExt::write_all_at(&file, pid_line.as_bytes(), 0))
         .map_err(|error| Error::io(&path, error))?;
     Ok(file)
 }

@@ -55,8 +55,9 @@ impl Loads {
 
     /// Counts keys read from and written through the local replica of `shard`.
     pub fn count(&self, shard: ShardId, reads: u64, writes: u64) {
-        let known = self.shards.read().get(&shard).cloned();
-        let load = known.unwrap_or_else(|| self.shards.write().entry(shard).or_default().clone());
+        let existing = self.shards.read().get(&shard).cloned();
+        let load =
+            existing.unwrap_or_else(|| self.shards.write().entry(shard).or_default().clone());
         load.reads.fetch_add(reads, Ordering::Relaxed);
         load.writes.fetch_add(writes, Ordering::Relaxed);
     }
@@ -68,9 +69,9 @@ impl Loads {
     }
 
     /// Drops the counters of shards without a local replica.
-    pub fn retain(&self, here: impl Fn(ShardId) -> bool) {
-        if self.shards.read().keys().any(|shard| !here(*shard)) {
-            self.shards.write().retain(|shard, _| here(*shard));
+    pub fn retain(&self, is_local: impl Fn(ShardId) -> bool) {
+        if self.shards.read().keys().any(|shard| !is_local(*shard)) {
+            self.shards.write().retain(|shard, _| is_local(*shard));
         }
     }
 }
@@ -85,13 +86,13 @@ impl Default for Load {
 impl Load {
     fn rates(&self, now: Instant) -> Rates {
         let mut last = self.last.lock();
-        let since = now.saturating_duration_since(last.at);
-        if since >= UPDATE_INTERVAL {
+        let elapsed = now.saturating_duration_since(last.at);
+        if elapsed >= UPDATE_INTERVAL {
             let reads = self.reads.load(Ordering::Relaxed);
             let writes = self.writes.load(Ordering::Relaxed);
-            let kept = (-since.as_secs_f64() / DECAY.as_secs_f64()).exp();
+            let decay = (-elapsed.as_secs_f64() / DECAY.as_secs_f64()).exp();
             let next = |rate: f64, count: u64| {
-                rate * kept + (1.0 - kept) * count as f64 / since.as_secs_f64()
+                rate * decay + (1.0 - decay) * count as f64 / elapsed.as_secs_f64()
             };
             let (read, written) = last.rates;
             let rates = (next(read, reads - last.reads), next(written, writes - last.writes));
@@ -130,8 +131,8 @@ mod tests {
     async fn rate_sum_is_independent_of_sampling_and_leader_changes() {
         let (old, new, seldom) = (Loads::new(), Loads::new(), Loads::new());
         for second in 0..300_u64 {
-            let leads = if second < 200 { &old } else { &new };
-            leads.count(SHARD, 100, 0);
+            let leader = if second < 200 { &old } else { &new };
+            leader.count(SHARD, 100, 0);
             seldom.count(SHARD, 100, 0);
             tokio::time::advance(Duration::from_secs(1)).await;
             let sum = old.rates(SHARD).reads + new.rates(SHARD).reads;

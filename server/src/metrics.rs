@@ -52,7 +52,7 @@ pub struct Spec {
 }
 
 /// Histogram buckets from 100 µs, faster than any sync, to 10 s, by which requests have timed out.
-const SECONDS: [f64; 16] = [
+const DURATION_BUCKETS: [f64; 16] = [
     0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5,
     5.0, 10.0,
 ];
@@ -100,7 +100,7 @@ impl Metric for Histogram {
     type Labels = Unlabelled;
 
     fn make(_: Unlabelled) -> Histogram {
-        Histogram::new(SECONDS)
+        Histogram::new(DURATION_BUCKETS)
     }
 }
 
@@ -507,24 +507,30 @@ impl Method {
     }
 
     /// Records a successful request.
-    pub fn succeed(&self, consistency: Consistency, took: Duration) {
+    pub fn succeed(&self, consistency: Consistency, elapsed: Duration) {
         self.ok.inc();
-        self.durations[consistency as usize].get().observe(took.as_secs_f64());
+        self.durations[consistency as usize].get().observe(elapsed.as_secs_f64());
     }
 
     /// Records a request that failed with `reason`.
-    pub fn fail(&self, reason: Reason, consistency: Consistency, took: Duration) {
-        self.fail_foreign(code_name(reason.code()), reason.as_str(), consistency, took);
+    pub fn fail(&self, reason: Reason, consistency: Consistency, elapsed: Duration) {
+        self.record_failure(code_name(reason.code()), reason.as_str(), consistency, elapsed);
     }
 
     /// Records a request that its caller cancelled.
-    pub fn cancel(&self, consistency: Consistency, took: Duration) {
-        self.fail_foreign("CANCELLED", "", consistency, took);
+    pub fn cancel(&self, consistency: Consistency, elapsed: Duration) {
+        self.record_failure("CANCELLED", "", consistency, elapsed);
     }
 
-    fn fail_foreign(&self, code: &str, reason: &str, consistency: Consistency, took: Duration) {
+    fn record_failure(
+        &self,
+        code: &str,
+        reason: &str,
+        consistency: Consistency,
+        elapsed: Duration,
+    ) {
         self.requests.with([self.method, code, reason]).inc();
-        self.durations[consistency as usize].get().observe(took.as_secs_f64());
+        self.durations[consistency as usize].get().observe(elapsed.as_secs_f64());
     }
 }
 
@@ -550,12 +556,12 @@ struct StageMetrics {
 
 impl Stages {
     /// Records the duration of a stage.
-    pub fn observe(&self, stage: Stage, took: Duration) {
-        self.0[stage as usize].duration.observe(took.as_secs_f64());
+    pub fn observe(&self, stage: Stage, elapsed: Duration) {
+        self.0[stage as usize].duration.observe(elapsed.as_secs_f64());
     }
 
     /// Records a request that reached `stage` after its deadline.
-    pub fn drop_late(&self, stage: Stage) {
+    pub fn count_expired(&self, stage: Stage) {
         self.0[stage as usize].dropped.inc();
     }
 }

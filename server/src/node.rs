@@ -50,7 +50,7 @@ use crate::rpc::http::Probe;
 use crate::rpc::kv::Kv;
 use crate::rpc::listener::{self, ClientListener, ConnectionLimiter};
 use crate::rpc::{cluster_check, response_bytes};
-use adapters::KeyspacesOfCluster;
+use adapters::ControllerKeyspaces;
 use context::NodeContext;
 use data_dir::DataDir;
 use health::NodeHealth;
@@ -98,8 +98,8 @@ impl Node {
         let common = Routes::new(health_server).add_service(v1).add_service(v1alpha);
         let age = config.limits.connection_age.map(|age| (age, ctx.draw("connection ages")));
         let limiter = ConnectionLimiter::new(config.limits.connections, ctx.parts.fs.clone());
-        let settings = listener::Settings { limiter, age, ending: ctx.ending.clone() };
-        let starting = refusing(common.clone(), still_starting);
+        let settings = listener::Settings { limiter, age, closing: ctx.closing.clone() };
+        let starting = with_fallback_error(common.clone(), still_starting);
         let (listener, accept) = ClientListener::new(client, settings, exec.clone(), starting);
         let listener = Arc::new(listener);
         exec.spawn("client listener", Box::pin(accept));
@@ -107,20 +107,21 @@ impl Node {
         let metrics = crate::rpc::http::serve(http, probe.clone(), exec.clone(), stop);
         exec.spawn("http listener", Box::pin(metrics));
         exec.spawn("health", Box::pin(async move { probe.publish(health).await }));
-        let own = ctx.data_dir.own();
-        let log = own.map(|own| assembly::open_log(own.start_count, &ctx)).transpose();
+        let identity = ctx.data_dir.node_identity();
+        let log =
+            identity.map(|identity| assembly::open_log(identity.start_count, &ctx)).transpose();
         let log = log.inspect_err(|_| ctx.stop.cancel())?;
         // Connect before any replica runs, so that peers can report a rollback before the replicas
         // vote.
-        let answers = Arc::new(PeerHandler(ctx.clone()));
-        ctx.transport.start(peer, answers, ctx.gossip.clone());
+        let handler = Arc::new(PeerHandler(ctx.clone()));
+        ctx.transport.start(peer, handler, ctx.gossip.clone());
         exec.spawn("count on", Box::pin(ctx.clone().publish_start_count()));
-        if ctx.data_dir.is_unverified() && !ctx.data_dir.others().is_empty() {
+        if ctx.data_dir.is_unverified() && !ctx.data_dir.other_members().is_empty() {
             // The peers must verify the copy first.
             *ctx.unverified_log.lock() = log;
         } else if let Some(log) = log {
-            let begun = Member::resume(log, &ctx).await;
-            let member = begun.inspect_err(|_| ctx.stop.cancel())?;
+            let resumed = Member::resume(log, &ctx).await;
+            let member = resumed.inspect_err(|_| ctx.stop.cancel())?;
             ctx.activate(member, &listener, common.clone());
         }
         for seed in &config.cluster.join {
@@ -129,9 +130,9 @@ impl Node {
                 ctx.transport.dial_seed(&seed);
             }
         }
-        let serving = ctx.clone();
-        let to_clients = listener.clone();
-        exec.spawn("node", Box::pin(async move { serving.run(&to_clients, common).await }));
+        let task_ctx = ctx.clone();
+        let client_listener = listener.clone();
+        exec.spawn("node", Box::pin(async move { task_ctx.run(&client_listener, common).await }));
         Ok(Node { ctx, listener, addresses })
     }
 
@@ -211,9 +212,9 @@ fn still_starting() -> Fault {
     )
 }
 
-/// Makes all methods outside `routes` fail with `why` instead of `UNIMPLEMENTED`.
-fn refusing(routes: Routes, why: fn() -> Fault) -> Routes {
-    let refuse = async move || tonic::Status::from(why()).into_http::<axum::body::Body>();
+/// Makes all methods outside `routes` fail with `make_error` instead of `UNIMPLEMENTED`.
+fn with_fallback_error(routes: Routes, make_error: fn() -> Fault) -> Routes {
+    let refuse = async move || tonic::Status::from(make_error()).into_http::<axum::body::Body>();
     Routes::from(routes.into_axum_router().fallback(refuse))
 }
 
@@ -228,16 +229,16 @@ impl NodeContext {
                 None => return,
             },
         };
-        self.metrics.identify(&member.own.node.to_string(), &self.parts.config.node.zone);
-        let keeping = self.clone();
-        self.parts.exec.spawn("keep map", Box::pin(async move { keeping.persist_maps().await }));
+        self.metrics.identify(&member.identity.node.to_string(), &self.parts.config.node.zone);
+        let ctx = self.clone();
+        self.parts.exec.spawn("keep map", Box::pin(async move { ctx.persist_maps().await }));
         self.persist_peer_starts().await;
     }
 
     /// Activates membership. Installs the client routes first, so that any client that learns of
     /// the node is served.
     fn activate(self: &Arc<Self>, member: Arc<Member>, listener: &ClientListener, common: Routes) {
-        let keyspaces = Arc::new(KeyspacesOfCluster(member.controller.clone()));
+        let keyspaces = Arc::new(ControllerKeyspaces(member.controller.clone()));
         let limit = MESSAGE_BYTES_MAX;
         let routes = common
             .add_service(
@@ -250,8 +251,8 @@ impl NodeContext {
                     .max_encoding_message_size(limit),
             )
             .add_service(AdminServiceServer::new(Admin(self.clone())));
-        let routes = cluster_check::only(routes, &member.own.cluster_id);
-        listener.serve(response_bytes::counted(routes, member.router.admission()));
+        let routes = cluster_check::require_cluster(routes, &member.identity.cluster_id);
+        listener.set_routes(response_bytes::counted(routes, member.router.admission()));
         self.member.send_replace(Some(member));
     }
 
@@ -263,32 +264,33 @@ impl NodeContext {
     ) -> Option<Arc<Member>> {
         let admin = AdminServiceServer::new(Admin(self.clone()));
         // A node on a copied directory has a cluster, but waits for the copy to be verified.
-        let why = if self.data_dir.own().is_some() { still_starting } else { not_initialized };
-        listener.serve(refusing(common.clone().add_service(admin), why));
-        let ended = self.stop.child_token();
-        let (joining, stop) = (self.clone(), ended.clone());
+        let make_error =
+            if self.data_dir.node_identity().is_some() { still_starting } else { not_initialized };
+        listener.set_routes(with_fallback_error(common.clone().add_service(admin), make_error));
+        let stop_joining = self.stop.child_token();
+        let (ctx, stop) = (self.clone(), stop_joining.clone());
         let join = async move {
-            let fresh = joining.draw("join nonce") | 1;
-            let (data_dir, (answer, kept)) =
-                (joining.data_dir.clone(), tokio::sync::oneshot::channel());
-            joining.parts.exec.blocking(Box::new(move || {
-                let _ = answer.send(data_dir.join_nonce(fresh));
+            let new_nonce = ctx.draw("join nonce") | 1;
+            let (data_dir, (sender, stored_nonce)) =
+                (ctx.data_dir.clone(), tokio::sync::oneshot::channel());
+            ctx.parts.exec.blocking(Box::new(move || {
+                let _ = sender.send(data_dir.join_nonce(new_nonce));
             }));
-            let commands = joining.commands();
-            match kept.await {
+            let commands = ctx.commands();
+            match stored_nonce.await {
                 Ok(Ok(nonce)) => {
-                    control::join_cluster(&*commands, &*joining.data_dir, nonce, stop).await;
+                    control::join_cluster(&*commands, &*ctx.data_dir, nonce, stop).await;
                 }
                 Ok(Err(error)) => tracing::error!(error, "this node cannot join automatically"),
                 Err(_) => {}
             }
         };
         self.parts.exec.spawn("join", Box::pin(join));
-        let own = tokio::select! {
+        let identity = tokio::select! {
             () = self.stop.cancelled() => return None,
-            own = self.data_dir.joined() => own,
+            identity = self.data_dir.joined() => identity,
         };
-        let member = match Member::begin(own.clone(), &self).await {
+        let member = match Member::begin(identity.clone(), &self).await {
             Ok(member) => member,
             Err(_) if self.stop.is_cancelled() => return None,
             Err(error) => {
@@ -296,9 +298,9 @@ impl NodeContext {
                 return None;
             }
         };
-        self.transport.set_identity(&own.cluster_id, own.node);
+        self.transport.set_identity(&identity.cluster_id, identity.node);
         self.activate(member.clone(), listener, common);
-        ended.cancel();
+        stop_joining.cancel();
         Some(member)
     }
 }

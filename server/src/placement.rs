@@ -51,7 +51,7 @@ pub fn place(candidates: &[Candidate], shards: usize, replicas: usize) -> Vec<Ve
         id: candidate.node,
         zone: candidate.zone.clone(),
         weight: WEIGHT_ONE,
-        role: NodeRole::Serves,
+        role: NodeRole::Serving,
         disk: None,
     };
     let shard = |id: usize| ShardView {
@@ -68,7 +68,7 @@ pub fn place(candidates: &[Candidate], shards: usize, replicas: usize) -> Vec<Ve
         shards: (0..shards).map(shard).collect(),
     };
     let plan = plan(&view, &PlanSettings { replicas, ..PlanSettings::default() });
-    let placed = plan.wanted.into_values().map(|placed| {
+    let placed = plan.placement.into_values().map(|placed| {
         let mut voters = placed.voters;
         voters.sort_by_key(|node| (Some(*node) != placed.leader, *node));
         voters

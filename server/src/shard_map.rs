@@ -37,7 +37,7 @@ pub struct MapCache {
     /// `None` before init.
     map: ArcSwapOption<ShardMap>,
     /// Serializes updates.
-    changing: Mutex<()>,
+    update_lock: Mutex<()>,
     changes: watch::Sender<u64>,
     /// Recent leader changes, newest first.
     recent: Mutex<VecDeque<(Instant, Elected)>>,
@@ -57,15 +57,15 @@ impl MapCache {
     /// Merges a map into the cache: the higher epoch wins, and per shard the leader with the higher
     /// term. Returns whether anything changed.
     pub fn update(&self, map: ShardMap) -> Result<bool, ShardMapError> {
-        let _changing = self.changing.lock();
+        let _guard = self.update_lock.lock();
         let Some(current) = self.map.load_full() else {
-            self.put(map);
+            self.publish(map);
             return Ok(true);
         };
         let mut merged = ShardMap::clone(&current);
         let changed = merged.merge(map)?;
         if changed {
-            self.put(merged);
+            self.publish(merged);
         }
         Ok(changed)
     }
@@ -83,15 +83,15 @@ impl MapCache {
     /// Records leader hints from gossip. Returns whether any was new.
     pub fn observe_leaders(&self, leaders: &[Elected]) -> bool {
         // Nearly all hints are already known; detect that without locking or copying.
-        let is_news = |map: &ShardMap, hint: &Elected| {
+        let is_new = |map: &ShardMap, hint: &Elected| {
             let shard = map.shard(ShardId(hint.shard));
             shard.is_some_and(|shard| shard.is_news(NodeId(hint.node), hint.term))
         };
-        let any = |map: &Arc<ShardMap>| leaders.iter().any(|hint| is_news(map, hint));
+        let any = |map: &Arc<ShardMap>| leaders.iter().any(|hint| is_new(map, hint));
         if !self.map.load().as_ref().is_some_and(any) {
             return false;
         }
-        let _changing = self.changing.lock();
+        let _guard = self.update_lock.lock();
         let Some(current) = self.map.load_full() else {
             return false;
         };
@@ -106,7 +106,7 @@ impl MapCache {
         recent.truncate(GOSSIP_MAX);
         drop(recent);
         if is_changed {
-            self.put(hinted);
+            self.publish(hinted);
         }
         is_changed
     }
@@ -126,13 +126,13 @@ impl MapCache {
         self.map.load().as_ref().map_or(0, |map| map.epoch().0)
     }
 
-    /// Waits up to `at_most` for a map with an epoch above `epoch`.
-    pub async fn wait_for_newer(&self, epoch: u64, at_most: Duration) {
+    /// Waits up to `timeout` for a map with an epoch above `epoch`.
+    pub async fn wait_for_newer(&self, epoch: u64, timeout: Duration) {
         let mut changes = self.watch();
         // The sender lives in `self`.
         let newer = async { while self.epoch() <= epoch && changes.changed().await.is_ok() {} };
         // On timeout the caller uses the cached map.
-        let _ = tokio::time::timeout(at_most, newer).await;
+        let _ = tokio::time::timeout(timeout, newer).await;
     }
 
     /// Subscribes to a counter of changes, including leader hints. Rapid changes are coalesced.
@@ -140,7 +140,7 @@ impl MapCache {
         self.changes.subscribe()
     }
 
-    fn put(&self, map: ShardMap) {
+    fn publish(&self, map: ShardMap) {
         self.map.store(Some(Arc::new(map)));
         self.changes.send_modify(|changes| *changes += 1);
     }

@@ -85,12 +85,12 @@ pub struct Settings {
     pub cluster_id: String,
     /// This node: its id (0 before `init` or `join`), advertised addresses, synced start count, and
     /// a random non-zero incarnation for this process.
-    pub own: KnownNode,
-    /// Nodes reported through [`PeerEvents::known`] before the restart.
-    pub known: Vec<KnownNode>,
+    pub local: KnownNode,
+    /// Nodes reported through [`PeerEvents::on_discovered`] before the restart.
+    pub known_peers: Vec<KnownNode>,
     /// Seed for the reconnect jitter.
     pub seed: u64,
-    /// Whether [`PeerTransport::cut`] does anything.
+    /// Whether [`PeerTransport::partition_from`] does anything.
     pub fault_injection: bool,
 }
 
@@ -112,27 +112,27 @@ pub struct PeerTransport {
 
 impl PeerTransport {
     /// Creates a transport that can be passed to the group host, but is inactive until
-    /// [`start`](Self::start). Its tasks stop when `ended` is cancelled.
+    /// [`start`](Self::start). Its tasks stop when `stop` is cancelled.
     pub fn new(
         settings: Settings,
         net: Arc<dyn Net>,
         exec: Arc<dyn Exec>,
-        ended: CancellationToken,
+        stop: CancellationToken,
     ) -> Self {
-        let Settings { cluster_id, own, known, seed, fault_injection } = settings;
-        let mut directory = Directory::new(cluster_id, own);
-        directory.learn_all(&known, Instant::now(), &mut DirectoryChanges::default());
-        Self { hub: Arc::new(Hub::new(directory, net, exec, seed, ended)), fault_injection }
+        let Settings { cluster_id, local, known_peers, seed, fault_injection } = settings;
+        let mut directory = Directory::new(cluster_id, local);
+        directory.learn_all(&known_peers, Instant::now(), &mut DirectoryChanges::default());
+        Self { hub: Arc::new(Hub::new(directory, net, exec, seed, stop)), fault_injection }
     }
 
     /// Restores the result of [`starts`](Self::starts) from before the restart. Call it before
     /// starting the transport.
-    pub fn restore_starts(&self, seen: Vec<(NodeId, Start)>) {
-        *self.hub.seen.lock() = seen;
+    pub fn restore_starts(&self, starts: Vec<(NodeId, Start)>) {
+        *self.hub.restored_starts.lock() = starts;
     }
 
     /// Returns the peers' recent start histories.
-    pub fn starts(&self) -> Vec<(NodeId, Start)> {
+    pub fn peer_starts(&self) -> Vec<(NodeId, Start)> {
         let peers = self.hub.peers();
         let starts = |(node, peer): (&NodeId, &Arc<peer::Peer>)| {
             let node = *node;
@@ -156,7 +156,7 @@ impl PeerTransport {
     /// Gives the node its identity, once. Call it when the identity is durable.
     pub fn set_identity(&self, cluster_id: &str, node: NodeId) {
         let changes = self.hub.directory(|directory| directory.set_identity(cluster_id, node));
-        self.hub.identity_given.notify_waiters();
+        self.hub.identity_set.notify_waiters();
         self.hub.apply_changes(&changes);
     }
 
@@ -179,7 +179,7 @@ impl PeerTransport {
     }
 
     /// Records a node learned from another source, if it is new or has a higher start count.
-    pub fn set_known(&self, known: &KnownNode) {
+    pub fn learn_node(&self, known: &KnownNode) {
         let mut changes = DirectoryChanges::default();
         let gossip = std::slice::from_ref(known);
         self.hub.directory(|directory| directory.learn_all(gossip, Instant::now(), &mut changes));
@@ -217,22 +217,22 @@ impl PeerTransport {
     }
 
     /// Returns this node's advertised identity and addresses.
-    pub fn own(&self) -> KnownNode {
-        self.hub.directory(|directory| directory.own().clone())
+    pub fn local_node(&self) -> KnownNode {
+        self.hub.directory(|directory| directory.local().clone())
     }
 
     /// Returns the time since the last contact with `node`; `None` if there was none since startup.
-    pub fn silence(&self, node: NodeId) -> Option<Duration> {
-        self.hub.peers().get(&node)?.silence()
+    pub fn since_contact(&self, node: NodeId) -> Option<Duration> {
+        self.hub.peers().get(&node)?.since_contact()
     }
 
     /// Returns the number and bytes of unanswered requests to other nodes.
     pub fn in_flight(&self) -> [u64; 2] {
         let peers = self.hub.peers();
         let lanes = peers.values().flat_map(|peer| peer.lanes());
-        lanes.fold([0, 0], |[questions, bytes], lane| {
+        lanes.fold([0, 0], |[requests, bytes], lane| {
             let [more, more_bytes] = lane.in_flight();
-            [questions + more, bytes + more_bytes]
+            [requests + more, bytes + more_bytes]
         })
     }
 
@@ -244,8 +244,8 @@ impl PeerTransport {
             let up = peer.lanes().iter().filter(|lane| lane.is_up());
             Some(PeerStatus {
                 dialled: up.map(|lane| lane.connection()).collect(),
-                accepted: self.hub.gates.of(peer.node),
-                silence: peer.silence(),
+                accepted: self.hub.gates.lanes_of(peer.node),
+                since_contact: peer.since_contact(),
                 known,
             })
         };
@@ -255,7 +255,7 @@ impl PeerTransport {
     /// Forwards a client request to `node`.
     pub fn forward(&self, node: NodeId, body: Bytes, timeout: Duration) -> ResponseFuture {
         match self.enqueue(node, Connection::Forward, PeerRequest::Forward(body), timeout) {
-            Ok(asked) => Box::pin(bytes_of(asked)),
+            Ok(handle) => Box::pin(bytes_of(handle)),
             Err(error) => Box::pin(ready(Err(error))),
         }
     }
@@ -277,8 +277,8 @@ impl PeerTransport {
             }
         };
         match self.enqueue(node, Connection::Control, PeerRequest::Command(command), timeout) {
-            Ok(asked) => Box::pin(async move {
-                match asked.answer().await? {
+            Ok(handle) => Box::pin(async move {
+                match handle.response().await? {
                     PeerResponse::Command(kind) => Ok(kind),
                     PeerResponse::Bytes(_) => Err(mismatched()),
                 }
@@ -289,9 +289,9 @@ impl PeerTransport {
 
     /// Partitions this node from exactly `nodes`, in both directions, until the next call. Returns
     /// false if fault injection is disabled.
-    pub fn cut(&self, nodes: BTreeSet<NodeId>) -> bool {
+    pub fn partition_from(&self, nodes: BTreeSet<NodeId>) -> bool {
         if self.fault_injection {
-            self.hub.cut(nodes);
+            self.hub.partition(nodes);
         }
         self.fault_injection
     }
@@ -305,11 +305,11 @@ impl PeerTransport {
         &self,
         node: NodeId,
         connection: Connection,
-        question: PeerRequest,
+        request: PeerRequest,
         timeout: Duration,
     ) -> Result<ResponseHandle, TransportError> {
         match self.hub.peer(node) {
-            Some(peer) => peer.lane(connection).ask(question, timeout),
+            Some(peer) => peer.lane(connection).enqueue(request, timeout),
             None => Err(TransportError::NotSent(format!("node {node} is not known here"))),
         }
     }
@@ -320,7 +320,7 @@ impl Transport for PeerTransport {
         &self,
         to: Address,
         lane: coracle_raft::network::transport::Lane,
-        question: Bytes,
+        request: Bytes,
         timeout: Duration,
     ) -> ResponseFuture {
         use coracle_raft::network::transport::Lane;
@@ -330,16 +330,16 @@ impl Transport for PeerTransport {
             Lane::Appends => (Connection::Appends, false),
             Lane::Bulk => (Connection::Bulk, false),
         };
-        let question = PeerRequest::Group { to, body: question, lingers };
-        match self.enqueue(to.node, connection, question, timeout) {
-            Ok(asked) => Box::pin(bytes_of(asked)),
+        let request = PeerRequest::Group { to, body: request, lingers };
+        match self.enqueue(to.node, connection, request, timeout) {
+            Ok(handle) => Box::pin(bytes_of(handle)),
             Err(error) => Box::pin(ready(Err(error))),
         }
     }
 }
 
-async fn bytes_of(asked: ResponseHandle) -> Result<Bytes, TransportError> {
-    match asked.answer().await? {
+async fn bytes_of(handle: ResponseHandle) -> Result<Bytes, TransportError> {
+    match handle.response().await? {
         PeerResponse::Bytes(bytes) => Ok(bytes),
         PeerResponse::Command(_) => Err(mismatched()),
     }

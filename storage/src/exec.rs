@@ -269,7 +269,7 @@ impl Exec for RealExec {
 struct ThreadPool {
     /// Thread name.
     name: &'static str,
-    max: usize,
+    threads_max: usize,
     /// Nice value of the threads; `None` keeps the normal priority.
     niceness: Option<i32>,
     state: Mutex<PoolState>,
@@ -289,8 +289,14 @@ struct PoolState {
 }
 
 impl ThreadPool {
-    fn new(name: &'static str, max: usize, niceness: Option<i32>) -> ThreadPool {
-        ThreadPool { name, max, niceness, state: Mutex::default(), job_ready: Condvar::new() }
+    fn new(name: &'static str, threads_max: usize, niceness: Option<i32>) -> ThreadPool {
+        ThreadPool {
+            name,
+            threads_max,
+            niceness,
+            state: Mutex::default(),
+            job_ready: Condvar::new(),
+        }
     }
 
     fn push(self: &Arc<Self>, job: Job, runtime: &Handle) {
@@ -312,7 +318,7 @@ impl ThreadPool {
         if state.idle > 0 {
             (state.idle, state.waking) = (state.idle - 1, true);
             self.job_ready.notify_one();
-        } else if state.threads.len() < self.max {
+        } else if state.threads.len() < self.threads_max {
             state.waking = true;
             let (pool, runtime) = (self.clone(), runtime.clone());
             #[allow(clippy::disallowed_methods, reason = "this implements the env")]
@@ -358,14 +364,14 @@ impl ThreadPool {
 
     /// Rejects new jobs, drops queued ones, and returns the exiting threads.
     fn close(&self) -> Vec<thread::JoinHandle<()>> {
-        let (waiting, threads) = {
+        let (queued, threads) = {
             let mut state = self.state.lock();
             state.closed = true;
             (std::mem::take(&mut state.queue), std::mem::take(&mut state.threads))
         };
         self.job_ready.notify_all();
         // Outside the lock: dropping a job may submit another.
-        drop(waiting);
+        drop(queued);
         threads
     }
 }
@@ -419,10 +425,10 @@ mod tests {
         let runtime = runtime();
         let exec = RealExec::new(runtime.handle().clone(), 1);
         let steps = Arc::new(AtomicUsize::new(0));
-        let counted = steps.clone();
+        let counter = steps.clone();
         let wake = exec.worker(
             "test",
-            Box::new(move || match counted.fetch_add(1, Ordering::SeqCst) {
+            Box::new(move || match counter.fetch_add(1, Ordering::SeqCst) {
                 0 => NextStep::Immediately,
                 _ => NextStep::AfterWake,
             }),
@@ -459,9 +465,9 @@ mod tests {
         }
         drop(release);
         runtime.block_on(exec.shutdown());
-        let (late, lost) = mpsc::channel::<()>();
-        exec.blocking(Box::new(move || drop(late)));
-        assert!(lost.recv().is_err(), "jobs are dropped after shutdown");
+        let (sender, receiver) = mpsc::channel::<()>();
+        exec.blocking(Box::new(move || drop(sender)));
+        assert!(receiver.recv().is_err(), "jobs are dropped after shutdown");
     }
 
     #[test]
@@ -475,21 +481,21 @@ mod tests {
             report.send(niceness).expect("the test listens");
         };
         exec.blocking(Box::new(niceness.clone()));
-        let usual = reports.recv().expect("the job runs");
+        let normal = reports.recv().expect("the job runs");
         // Each thread spawns the next; their nice values must not add up.
-        let together = Arc::new(std::sync::Barrier::new(4));
+        let barrier = Arc::new(std::sync::Barrier::new(4));
         for _ in 0..4 {
-            let (together, niceness) = (together.clone(), niceness.clone());
+            let (barrier, niceness) = (barrier.clone(), niceness.clone());
             exec.background(Box::new(move || {
-                together.wait();
+                barrier.wait();
                 niceness();
             }));
         }
         for _ in 0..4 {
-            assert_eq!(reports.recv().expect("the job runs"), usual + BACKGROUND_NICENESS);
+            assert_eq!(reports.recv().expect("the job runs"), normal + BACKGROUND_NICENESS);
         }
         start_in_background(|| thread::spawn(niceness)).join().expect("the thread runs");
-        assert_eq!(reports.recv().expect("the thread runs"), usual + BACKGROUND_NICENESS);
+        assert_eq!(reports.recv().expect("the thread runs"), normal + BACKGROUND_NICENESS);
         runtime.block_on(exec.shutdown());
     }
 
@@ -503,16 +509,16 @@ mod tests {
             let running = running.clone();
             let report = report.clone();
             exec.blocking(Box::new(move || {
-                let now = running.fetch_add(1, Ordering::SeqCst) + 1;
+                let concurrent = running.fetch_add(1, Ordering::SeqCst) + 1;
                 std::thread::yield_now();
                 running.fetch_sub(1, Ordering::SeqCst);
-                report.send(now).expect("the test listens");
+                report.send(concurrent).expect("the test listens");
             }));
         }
         drop(report);
         let seen: Vec<usize> = reports.iter().collect();
         assert_eq!(seen.len(), 32);
-        assert!(seen.iter().all(|&now| now <= 2), "{seen:?}");
+        assert!(seen.iter().all(|&concurrent| concurrent <= 2), "{seen:?}");
         runtime.block_on(exec.shutdown());
     }
 }

@@ -352,12 +352,13 @@ mod tests {
 
     #[test]
     fn failpoints_are_listed_once_with_unique_names() {
-        let names: BTreeSet<String> = Failpoint::ALL.iter().map(|point| point.name()).collect();
+        let names: BTreeSet<String> =
+            Failpoint::ALL.iter().map(|failpoint| failpoint.name()).collect();
         assert_eq!(names.len(), Failpoint::ALL.len());
         assert_eq!(Failpoint::VotersRecorded.name(), "voters-recorded");
-        assert!(Failpoint::ALL.iter().all(|point| point.description().ends_with('.')));
-        for part in [&Failpoint::SPLIT[..], &Failpoint::MERGE, &Failpoint::CONTROLLER] {
-            assert!(part.is_sorted_by(|a, b| *b as u8 == *a as u8 + 1), "{part:?}");
+        assert!(Failpoint::ALL.iter().all(|failpoint| failpoint.description().ends_with('.')));
+        for list in [&Failpoint::SPLIT[..], &Failpoint::MERGE, &Failpoint::CONTROLLER] {
+            assert!(list.is_sorted_by(|a, b| *b as u8 == *a as u8 + 1), "{list:?}");
         }
         // A failpoint appended to the enum must also be added to the list.
         assert_eq!(Failpoint::CONTROLLER.last(), Failpoint::ALL.last());

@@ -84,14 +84,14 @@ pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Fails with `StorageFull` if using `bytes` would leave less than `left` free. Call it before a
+/// Fails with `StorageFull` if using `bytes` would leave less than `headroom` free. Call it before a
 /// large preallocation: one that fails briefly takes all free space, which fails concurrent writes.
-pub fn check_space(fs: &dyn Fs, path: &Path, bytes: u64, left: u64) -> io::Result<()> {
+pub fn check_space(fs: &dyn Fs, path: &Path, bytes: u64, headroom: u64) -> io::Result<()> {
     let free = fs.space(path)?.free_bytes;
-    if free >= bytes.saturating_add(left) {
+    if free >= bytes.saturating_add(headroom) {
         return Ok(());
     }
-    let why = format!("{free} bytes are free, {bytes} are needed, and {left} must stay free");
+    let why = format!("{free} bytes are free, {bytes} are needed, and {headroom} must stay free");
     Err(io::Error::new(io::ErrorKind::StorageFull, why))
 }
 
@@ -268,18 +268,18 @@ impl File for RealFile {
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
-        let before = self.0.metadata()?.len();
+        let old_len = self.0.metadata()?.len();
         let reserved =
             match rustix::fs::fallocate(&self.0, rustix::fs::FallocateFlags::empty(), 0, len) {
                 // Some network file systems lack `fallocate`; only writing reserves space there.
                 Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => {
-                    self.write_zeros(before, len)
+                    self.write_zeros(old_len, len)
                 }
                 reserved => reserved.map_err(io::Error::from),
             };
         if reserved.is_err() {
             // ext4 keeps a partial allocation, up to the last free block.
-            self.0.set_len(before)?;
+            self.0.set_len(old_len)?;
         }
         reserved
     }

@@ -43,7 +43,7 @@ use crate::error::Error;
 use crate::exec::{Exec, Wake};
 use crate::fs::Fs;
 use crate::options::LogOptions;
-use index::{Location, ReplicaLog, SLOT_BYTES, Ticket};
+use index::{Location, OpSeq, ReplicaLog, SLOT_BYTES};
 use queue::{Change, LogOp, LogShared, LogState};
 use segment::Segment;
 use spare::Spare;
@@ -53,6 +53,11 @@ pub use index::Damage;
 pub use queue::Done;
 pub use record::LogEntry;
 pub use recovery::Recovery;
+
+/// Quarters of the last segment that entries may fill on a full disk.
+const ENTRY_QUARTERS: u64 = 2;
+/// The same limit for the first entries of a new leader, without which its group cannot read.
+const FIRST_ENTRY_QUARTERS: u64 = 3;
 
 /// Per-operation overhead charged against the queue limit.
 const OP_BYTES: u64 = 64;
@@ -150,7 +155,7 @@ impl Log {
         dir: &Path,
         options: LogOptions,
     ) -> Result<(Log, Recovery), Error> {
-        check(&options)?;
+        check_options(&options)?;
         let (mut writer, recovery) = recovery::open(fs, &exec, dir, options)?;
         let shared = writer.shared.clone();
         let wake = exec.worker("raft-log", Box::new(move || writer.step()));
@@ -167,14 +172,14 @@ impl Log {
 
     /// Creates a replica. Fails with `Invalid` if it exists or existed: ids are never reused.
     pub fn create(&self, replica: ReplicaId, done: Done) {
-        self.submit(replica, OP_BYTES, done, OpClass::Control, |state, ticket| {
+        self.submit(replica, OP_BYTES, done, OpClass::Control, |state, seq| {
             if state.index.destroyed.contains_key(&replica) {
                 return Err(Error::invalid(format!("replica {replica} was destroyed")));
             }
             if state.index.replicas.contains_key(&replica) {
                 return Err(Error::invalid(format!("replica {replica} exists")));
             }
-            state.index.create(replica, ticket);
+            state.index.create(replica, seq);
             Ok(Change::Create)
         });
     }
@@ -182,11 +187,11 @@ impl Log {
     /// Permanently removes a replica, even a recovering one. A tombstone stays until
     /// [`Log::forget`], so that a late message cannot revive it.
     pub fn destroy(&self, replica: ReplicaId, done: Done) {
-        self.submit(replica, OP_BYTES, done, OpClass::Control, |state, ticket| {
+        self.submit(replica, OP_BYTES, done, OpClass::Control, |state, seq| {
             if !state.index.replicas.contains_key(&replica) {
                 return Err(Error::UnknownReplica(replica));
             }
-            state.index.destroy(replica, ticket);
+            state.index.destroy(replica, seq);
             Ok(Change::Destroy)
         });
     }
@@ -224,11 +229,12 @@ impl Log {
         let entry_bytes = |entry: &LogEntry| entry.payload.len() as u64 + OP_BYTES;
         let bytes = OP_BYTES + entries.iter().map(entry_bytes).sum::<u64>();
         let options = &self.shared.options;
-        self.submit(replica, bytes, done, OpClass::Append, |state, ticket| {
-            if let Some(large) =
+        self.submit(replica, bytes, done, OpClass::Append, |state, seq| {
+            if let Some(oversized) =
                 entries.iter().find(|entry| entry.payload.len() as u64 > options.entry_bytes)
             {
-                let (index, len, max) = (large.index, large.payload.len(), options.entry_bytes);
+                let (index, len, max) =
+                    (oversized.index, oversized.payload.len(), options.entry_bytes);
                 return Err(Error::invalid(format!(
                     "entry {index} of replica {replica} has {len} bytes, more than {max}"
                 )));
@@ -240,7 +246,7 @@ impl Log {
                 )));
             }
             check_contiguous(state.replica(replica)?, replica, &entries)?;
-            state.index.append(replica, &entries, ticket);
+            state.index.append(replica, &entries, seq);
             Ok(if entries.is_empty() { Change::Barrier } else { Change::Append(entries) })
         });
     }
@@ -261,7 +267,7 @@ impl Log {
         // it again, segment after segment, and use up the space that a restart needs.
         let capacity = state.segments.last_key_value().map_or(0, |(_, last)| last.segment.capacity);
         let is_overflow = state.full && capacity < self.shared.options.segment_bytes;
-        state.accepts_entries(2) && !is_overflow || state.check_open().is_err()
+        state.accepts_entries(ENTRY_QUARTERS) && !is_overflow || state.check_open().is_err()
     }
 
     /// Returns whether to append a new leader's first entries, which reads depend on. On a full
@@ -270,19 +276,19 @@ impl Log {
     pub fn accepts_first_entries(&self, bytes: u64) -> bool {
         let state = self.shared.state.lock();
         let fits = !state.full || state.pending_bytes() + bytes <= state.space_in_last();
-        state.accepts_entries(3) && fits || state.check_open().is_err()
+        state.accepts_entries(FIRST_ENTRY_QUARTERS) && fits || state.check_open().is_err()
     }
 
     /// Replaces the replica's vote.
     pub fn save_vote(&self, replica: ReplicaId, vote: Bytes, done: Done) {
         let bytes = OP_BYTES + vote.len() as u64;
         let max = self.shared.options.entry_bytes;
-        self.submit(replica, bytes, done, OpClass::Control, |state, ticket| {
+        self.submit(replica, bytes, done, OpClass::Control, |state, seq| {
             state.replica(replica)?;
             if vote.len() as u64 > max {
                 return Err(Error::invalid(format!("the vote exceeds {max} bytes")));
             }
-            state.index.set_vote(replica, vote.clone(), ticket);
+            state.index.set_vote(replica, vote.clone(), seq);
             Ok(Change::Vote(vote))
         });
     }
@@ -290,9 +296,9 @@ impl Log {
     /// Removes all entries after `last_kept`; None removes all entries. The purge position stays.
     pub fn truncate_after(&self, replica: ReplicaId, last_kept: Option<u64>, done: Done) {
         self.submit(replica, OP_BYTES, done, OpClass::Control, |state, _| {
-            let known = state.replica(replica)?;
+            let log = state.replica(replica)?;
             let from = last_kept.map_or(0, |last| last.saturating_add(1));
-            if known.entries.is_empty() || known.end() <= from {
+            if log.entries.is_empty() || log.end() <= from {
                 return Ok(Change::Barrier);
             }
             state.index.truncate(replica, from);
@@ -304,18 +310,18 @@ impl Log {
     /// past the last entry; the next append then follows it. Has no effect at or before an earlier
     /// purge. Disk space is reclaimed later.
     pub fn purge(&self, replica: ReplicaId, upto_index: u64, upto_id: [u8; 16], done: Done) {
-        self.submit(replica, OP_BYTES, done, OpClass::Control, |state, ticket| {
-            let known = state.replica(replica)?;
-            if known.purged().is_some_and(|(purged, _)| upto_index <= purged) {
+        self.submit(replica, OP_BYTES, done, OpClass::Control, |state, seq| {
+            let log = state.replica(replica)?;
+            if log.purged().is_some_and(|(purged, _)| upto_index <= purged) {
                 return Ok(Change::Barrier);
             }
-            if upto_index == u64::MAX || !known.entries.is_empty() && upto_index + 1 < known.first {
-                let first = known.first;
+            if upto_index == u64::MAX || !log.entries.is_empty() && upto_index + 1 < log.first {
+                let first = log.first;
                 return Err(Error::invalid(format!(
                     "a purge of replica {replica} up to {upto_index} leaves a gap before {first}"
                 )));
             }
-            state.index.purge(replica, (upto_index, upto_id), ticket);
+            state.index.purge(replica, (upto_index, upto_id), seq);
             Ok(Change::Purge(upto_index, upto_id))
         });
     }
@@ -326,8 +332,8 @@ impl Log {
         let mut state = self.shared.state.lock();
         let fits = committed.len() as u64 <= self.shared.options.entry_bytes;
         if state.check_open().is_ok() && state.replica(replica).is_ok() && fits {
-            let ticket = state.next_ticket();
-            state.index.set_committed(replica, committed, ticket);
+            let seq = state.next_seq();
+            state.index.set_committed(replica, committed, seq);
             state.committed_dirty.insert(replica);
         }
     }
@@ -336,19 +342,19 @@ impl Log {
     pub fn state(&self, replica: ReplicaId) -> Result<ReplicaLogState, Error> {
         let state = self.shared.state.lock();
         state.check_open()?;
-        let known = state.replica(replica)?;
-        let first_index = match (known.entries.is_empty(), known.purged()) {
-            (false, _) => known.first,
+        let log = state.replica(replica)?;
+        let first_index = match (log.entries.is_empty(), log.purged()) {
+            (false, _) => log.first,
             (true, Some((purged, _))) => purged + 1,
             (true, None) => 0,
         };
         Ok(ReplicaLogState {
-            vote: known.vote.as_ref().map(|stored| stored.value.clone()),
-            committed: known.committed.as_ref().map(|stored| stored.value.clone()),
-            purged: known.purged(),
-            last: known.last(),
+            vote: log.vote.as_ref().map(|stored| stored.value.clone()),
+            committed: log.committed.as_ref().map(|stored| stored.value.clone()),
+            purged: log.purged(),
+            last: log.last(),
             first_index,
-            bytes: known.payload_bytes,
+            bytes: log.payload_bytes,
         })
     }
 
@@ -374,11 +380,11 @@ impl Log {
         range: Range<u64>,
         bytes_max: usize,
     ) -> Result<Option<Vec<LogEntry>>, Error> {
-        let held = |source| match source {
+        let cached = |source| match source {
             EntrySource::Cached(entry) => Some(entry),
             EntrySource::OnDisk(..) => None,
         };
-        Ok(self.sources(replica, range, bytes_max)?.into_iter().map(held).collect())
+        Ok(self.sources(replica, range, bytes_max)?.into_iter().map(cached).collect())
     }
 
     fn sources(
@@ -391,10 +397,10 @@ impl Log {
         {
             let state = self.shared.state.lock();
             state.check_open()?;
-            let known = state.replica(replica)?;
+            let log = state.replica(replica)?;
             let mut bytes = 0;
-            for index in range.start.max(known.first)..range.end.min(known.end()) {
-                let slot = known.slot(index).expect("the range is clipped to existing entries");
+            for index in range.start.max(log.first)..range.end.min(log.end()) {
+                let slot = log.slot(index).expect("the range is clipped to existing entries");
                 bytes += slot.payload_len as usize;
                 if bytes > bytes_max && !sources.is_empty() {
                     break;
@@ -407,9 +413,9 @@ impl Log {
                     }),
                     (None, location) => {
                         let location = location.expect("an unwritten entry is cached");
-                        let filled = state.segments.get(&location.segment);
-                        let filled = filled.expect("a segment with live records is kept");
-                        EntrySource::OnDisk(index, filled.segment.clone(), location)
+                        let used = state.segments.get(&location.segment);
+                        let used = used.expect("a segment with live records is kept");
+                        EntrySource::OnDisk(index, used.segment.clone(), location)
                     }
                 });
             }
@@ -436,9 +442,9 @@ impl Log {
     pub fn id_at(&self, replica: ReplicaId, index: u64) -> Result<Option<[u8; 16]>, Error> {
         let state = self.shared.state.lock();
         state.check_open()?;
-        let known = state.replica(replica)?;
-        let purged = known.purged().filter(|(purged, _)| *purged == index);
-        Ok(known.slot(index).map(|slot| slot.id).or(purged.map(|(_, id)| id)))
+        let log = state.replica(replica)?;
+        let purged = log.purged().filter(|(purged, _)| *purged == index);
+        Ok(log.slot(index).map(|slot| slot.id).or(purged.map(|(_, id)| id)))
     }
 
     /// Returns statistics of the whole log.
@@ -454,7 +460,7 @@ impl Log {
             queue_bytes: state.queue_bytes,
             last_sync: state.last_sync,
             full: state.full,
-            waits_for_space: state.lacks_space(),
+            waits_for_space: state.is_out_of_space(),
             pins: state.pins().collect(),
         }
     }
@@ -500,24 +506,25 @@ impl Log {
         replica: ReplicaId,
         bytes: u64,
         done: Done,
-        urgency: OpClass,
-        apply: impl FnOnce(&mut LogState, Ticket) -> Result<Change, Error>,
+        class: OpClass,
+        apply: impl FnOnce(&mut LogState, OpSeq) -> Result<Change, Error>,
     ) {
         let queue_bytes = self.shared.options.queue_bytes;
-        let bytes_max = match urgency {
+        let bytes_max = match class {
             OpClass::Append => (16 * queue_bytes).saturating_sub(bytes),
             OpClass::Control => 24 * queue_bytes,
         };
-        let refused = {
+        let rejected = {
             let mut state = self.shared.state.lock();
             match state.admit(bytes_max, &self.shared.dir) {
                 Err(error) => Some((done, error)),
                 Ok(()) => {
-                    // A rejection skips a ticket, which is harmless: tickets only have to increase.
-                    let ticket = state.next_ticket();
-                    match apply(&mut state, ticket) {
+                    // A rejection skips a sequence number, which is harmless: they only have to
+                    // increase.
+                    let seq = state.next_seq();
+                    match apply(&mut state, seq) {
                         Ok(change) => {
-                            state.push(LogOp { ticket, replica, change, bytes, done: Some(done) });
+                            state.push(LogOp { seq, replica, change, bytes, done: Some(done) });
                             None
                         }
                         Err(error) => Some((done, error)),
@@ -525,7 +532,7 @@ impl Log {
                 }
             }
         };
-        match refused {
+        match rejected {
             Some((done, error)) => done(Err(Arc::new(error))),
             None => self.wake.wake(),
         }
@@ -556,29 +563,29 @@ impl LogState {
 
     /// Returns the replica unless it is unknown or recovering.
     fn replica(&self, replica: ReplicaId) -> Result<&ReplicaLog, Error> {
-        let known = self.index.replicas.get(&replica).ok_or(Error::UnknownReplica(replica))?;
-        match &known.damage {
+        let log = self.index.replicas.get(&replica).ok_or(Error::UnknownReplica(replica))?;
+        match &log.damage {
             Some(damage) => Err(damage.value.error()),
-            None => Ok(known),
+            None => Ok(log),
         }
     }
 
     fn pins(&self) -> impl Iterator<Item = SegmentPin> + '_ {
-        self.index.replicas.iter().filter_map(|(&replica, known)| {
-            let oldest_segment = known.entries_live.oldest()?;
-            Some(SegmentPin { replica, oldest_segment, live_bytes: known.entries_live.total() })
+        self.index.replicas.iter().filter_map(|(&replica, log)| {
+            let oldest_segment = log.entries_live.oldest()?;
+            Some(SegmentPin { replica, oldest_segment, live_bytes: log.entries_live.total() })
         })
     }
 }
 
 /// Checks that `entries` continue the replica's log without a gap.
 fn check_contiguous(
-    known: &ReplicaLog,
+    log: &ReplicaLog,
     replica: ReplicaId,
     entries: &[LogEntry],
 ) -> Result<(), Error> {
-    let mut expected = match (known.entries.is_empty(), known.purged()) {
-        (false, _) => Some(known.end()),
+    let mut expected = match (log.entries.is_empty(), log.purged()) {
+        (false, _) => Some(log.end()),
         (true, Some((purged, _))) => Some(purged + 1),
         (true, None) => None,
     };
@@ -596,7 +603,7 @@ fn check_contiguous(
     Ok(())
 }
 
-fn check(options: &LogOptions) -> Result<(), Error> {
+fn check_options(options: &LogOptions) -> Result<(), Error> {
     let rules = [
         (options.segment_bytes >= 2 * record::BLOCK, "segment_bytes must be at least 8 KiB"),
         (options.segment_bytes <= BATCH_BYTES_MAX, "segment_bytes must be at most 1 GiB"),
@@ -608,7 +615,7 @@ fn check(options: &LogOptions) -> Result<(), Error> {
             "rewrite_step_bytes must be at most batch_bytes",
         ),
     ];
-    match rules.iter().find(|(holds, _)| !holds) {
+    match rules.iter().find(|(is_valid, _)| !is_valid) {
         Some((_, why)) => Err(Error::invalid(*why)),
         None => Ok(()),
     }

@@ -45,7 +45,7 @@ pub struct LogOptions {
     pub on_sync: OnSync,
     /// A mutant for this log only, to prove that the crash tests can fail.
     #[doc(hidden)]
-    pub sabotage: Option<Mutant>,
+    pub mutant: Option<Mutant>,
 }
 
 impl Default for LogOptions {
@@ -62,7 +62,7 @@ impl Default for LogOptions {
             salt: 0,
             on_fatal: Arc::new(|error| tracing::error!(%error, "the log has stopped")),
             on_sync: Arc::new(|_| {}),
-            sabotage: None,
+            mutant: None,
         }
     }
 }
@@ -95,7 +95,7 @@ impl fmt::Debug for LogOptions {
             .field("queue_bytes", &self.queue_bytes)
             .field("batch_bytes", &self.batch_bytes)
             .field("entry_bytes", &self.entry_bytes)
-            .field("sabotage", &self.sabotage)
+            .field("mutant", &self.mutant)
             .finish_non_exhaustive()
     }
 }

@@ -18,7 +18,7 @@ use super::operation::{OperationView, view as operation_view};
 use super::progress::{now_ms, progress};
 
 /// Delay between attempts to reach a server that is starting.
-const STARTING_PAUSE: Duration = Duration::from_millis(200);
+const CONNECT_BACKOFF: Duration = Duration::from_millis(200);
 
 /// Delay before `init` reports what it is waiting for. If all nodes are up, it finishes sooner.
 const NOTICE_DELAY: Duration = Duration::from_secs(1);
@@ -37,14 +37,14 @@ pub async fn init(init: args::Init, global: &Global, output: &Output) -> Result<
     let target = resolve(global, &EnvVars::read())?;
     let client = target.client_lazy(global)?;
     let args::Init { nodes, shards, replicas } = init;
-    let began = Instant::now();
-    let until = began + global.timeout.unwrap_or(TIMEOUT_DEFAULT);
+    let started = Instant::now();
+    let deadline = started + global.timeout.unwrap_or(TIMEOUT_DEFAULT);
     let attempt = async {
         loop {
             let result = client.admin().init(Init { shards, replicas, nodes }).await;
             match &result {
-                Err(error) if is_starting(error) && Instant::now() < until => {
-                    tokio::time::sleep(STARTING_PAUSE).await;
+                Err(error) if is_starting(error) && Instant::now() < deadline => {
+                    tokio::time::sleep(CONNECT_BACKOFF).await;
                 }
                 _ => break result,
             }
@@ -61,7 +61,7 @@ pub async fn init(init: args::Init, global: &Global, output: &Output) -> Result<
         result = attempt => result,
         result = notice => result,
         () = tokio::time::sleep(timeout) => {
-            return Err(InitBlocker::find(&client, &target, nodes).await.failure(None, began.elapsed()));
+            return Err(InitBlocker::find(&client, &target, nodes).await.failure(None, started.elapsed()));
         }
     };
     let result = match result {
@@ -71,8 +71,8 @@ pub async fn init(init: args::Init, global: &Global, output: &Output) -> Result<
             return Err(failure.next("nothing to do: coracle status"));
         }
         Err(error) if error.outcome() == Outcome::Unknown => {
-            let delay = InitBlocker::find(&client, &target, nodes).await;
-            return Err(delay.failure(Some(&error), began.elapsed()));
+            let blocker = InitBlocker::find(&client, &target, nodes).await;
+            return Err(blocker.failure(Some(&error), started.elapsed()));
         }
         Err(error) if is_starting(&error) => {
             let failure = Failure::call("initialize the cluster", &error);
@@ -106,9 +106,9 @@ fn is_starting(error: &Error) -> bool {
 #[derive(Debug, Eq, PartialEq)]
 enum InitBlocker {
     /// No node responds.
-    Silent { endpoints: String },
+    Unreachable { endpoints: String },
     /// The contacted node has discovered too few peers.
-    Nodes {
+    TooFewNodes {
         wanted: u32,
         endpoint: String,
         peer_address: String,
@@ -116,7 +116,7 @@ enum InitBlocker {
         others: Vec<String>,
     },
     /// All nodes are discovered, but some shards have no leader yet.
-    Leaders { endpoint: String },
+    NoLeaders { endpoint: String },
 }
 
 impl InitBlocker {
@@ -129,25 +129,25 @@ impl InitBlocker {
             };
             let endpoint = endpoint.clone();
             return match status.cluster_id.is_empty() && wanted > 1 {
-                true => InitBlocker::Nodes {
+                true => InitBlocker::TooFewNodes {
                     wanted,
                     endpoint,
                     peer_address: status.node.peer_address,
                     others: status.peers.into_iter().map(|peer| peer.address).collect(),
                 },
-                false => InitBlocker::Leaders { endpoint },
+                false => InitBlocker::NoLeaders { endpoint },
             };
         }
-        InitBlocker::Silent { endpoints: target.describe() }
+        InitBlocker::Unreachable { endpoints: target.describe() }
     }
 
     fn message(&self) -> String {
         match self {
-            InitBlocker::Silent { endpoints } => {
+            InitBlocker::Unreachable { endpoints } => {
                 format!("waiting for a node to respond at {endpoints}")
             }
-            InitBlocker::Nodes { wanted, endpoint, peer_address, others } => {
-                let known = match others.len() {
+            InitBlocker::TooFewNodes { wanted, endpoint, peer_address, others } => {
+                let discovered = match others.len() {
                     0 => format!(
                         "waiting for {endpoint} to discover {wanted} nodes, including itself"
                     ),
@@ -157,9 +157,9 @@ impl InitBlocker {
                         others.join(", ")
                     ),
                 };
-                format!("{known}. Start the others with: coracle server --join {peer_address}")
+                format!("{discovered}. Start the others with: coracle server --join {peer_address}")
             }
-            InitBlocker::Leaders { endpoint } => {
+            InitBlocker::NoLeaders { endpoint } => {
                 format!(
                     "{endpoint} is initializing the cluster: waiting for all shards to elect \
                      a leader"
@@ -178,24 +178,25 @@ impl InitBlocker {
             ),
         };
         match self {
-            InitBlocker::Nodes { wanted, endpoint, peer_address, others } => {
-                let known = match others.len() {
+            InitBlocker::TooFewNodes { wanted, endpoint, peer_address, others } => {
+                let discovered = match others.len() {
                     0 => format!("fewer than {wanted} nodes"),
                     count => format!("{} of {wanted} nodes", count + 1),
                 };
                 let seconds = waited.as_secs();
-                let what =
-                    format!("there is no cluster yet: after {seconds} s {endpoint} found {known}");
+                let what = format!(
+                    "there is no cluster yet: after {seconds} s {endpoint} found {discovered}"
+                );
                 Failure::new(Exit::Unreachable, what).next(format!(
                     "start the other nodes with --join {peer_address} and rerun the command; \
                      to use only the running nodes: {}",
                     init_command(&(others.len() + 1).to_string(), endpoint)
                 ))
             }
-            InitBlocker::Leaders { endpoint } => call().next(format!(
+            InitBlocker::NoLeaders { endpoint } => call().next(format!(
                 "rerun the command against the same node to resume: --endpoints {endpoint}"
             )),
-            InitBlocker::Silent { .. } => {
+            InitBlocker::Unreachable { .. } => {
                 call().next("check that the node is running, then rerun the command to resume")
             }
         }
@@ -238,13 +239,14 @@ pub async fn status(global: &Global, output: &Output) -> Result<(), Failure> {
     let list = tokio::time::timeout(STATUS_TIMEOUT, client.admin().operations()).await;
     let list = list.ok().and_then(Result::ok);
     let balancing = list.as_ref().map(|list| list.balancing.clone());
-    let outlook = balancing.as_ref().filter(|_| health.is_available());
-    let outlook = outlook.map(|balancing| silent::outlook(&cluster, balancing.down_after));
-    let mut outlook = outlook.unwrap_or_default();
-    let returned = silent::returned(&cluster);
-    outlook.extend(returned.iter().cloned());
+    let notices = balancing.as_ref().filter(|_| health.is_available());
+    let notices =
+        notices.map(|balancing| silent::replacement_notices(&cluster, balancing.down_after));
+    let mut notices = notices.unwrap_or_default();
+    let returned = silent::running_gone_nodes(&cluster);
+    notices.extend(returned.iter().cloned());
     let ClusterState { map, nodes, .. } = cluster;
-    let open: Option<Vec<ClusterOperation>> = list.map(|list| {
+    let active: Option<Vec<ClusterOperation>> = list.map(|list| {
         list.operations.into_iter().filter(|operation| !operation.has_ended()).collect()
     });
     let now = now_ms();
@@ -262,15 +264,16 @@ pub async fn status(global: &Global, output: &Output) -> Result<(), Failure> {
         keyspaces: map.keyspaces.len(),
         state_bytes: groups.map(|group| group.state_bytes).sum(),
         log_bytes: nodes.values().map(|status| status.log_bytes).sum(),
-        moving: open.iter().flatten().map(|open| moving(open, now)).collect(),
-        operations: open.map(|open| open.iter().map(|open| operation_view(open, now)).collect()),
-        outlook,
+        moving: active.iter().flatten().map(|active| operation_line(active, now)).collect(),
+        operations: active
+            .map(|active| active.iter().map(|active| operation_view(active, now)).collect()),
+        outlook: notices,
         is_manual: balancing.is_some_and(|balancing| !balancing.automatic),
         cluster_id: map.cluster_id,
         map_epoch: map.epoch,
         health,
     };
-    output.item("ClusterStatus", &view, || text(&view))?;
+    output.item("ClusterStatus", &view, || status_text(&view))?;
     match view.health.verdict() {
         None if !returned.is_empty() => {
             let what = "all keys are available, but a node marked as gone is running";
@@ -282,12 +285,12 @@ pub async fn status(global: &Global, output: &Output) -> Result<(), Failure> {
     }
 }
 
-fn moving(open: &ClusterOperation, now: u64) -> String {
-    let node = open.node.map_or_else(String::new, |node| format!(" of n{node}"));
-    format!("operation {} ({}{node}): {}", open.id, open.kind, progress(open, now))
+fn operation_line(active: &ClusterOperation, now: u64) -> String {
+    let node = active.node.map_or_else(String::new, |node| format!(" of n{node}"));
+    format!("operation {} ({}{node}): {}", active.id, active.kind, progress(active, now))
 }
 
-fn text(view: &StatusView) -> String {
+fn status_text(view: &StatusView) -> String {
     let mut lines = vec![
         view.health.summary(),
         String::new(),
@@ -310,8 +313,8 @@ fn text(view: &StatusView) -> String {
     }
     match view.health.joining_replicas {
         0 => {}
-        many => lines
-            .push(format!("moving     {}", plural(many, "replica joining", "replicas joining"))),
+        count => lines
+            .push(format!("moving     {}", plural(count, "replica joining", "replicas joining"))),
     }
     lines.extend(view.moving.iter().map(|text| format!("moving     {text}")));
     if view.is_manual {
@@ -334,7 +337,7 @@ mod tests {
     fn init_reports_its_blocker_and_a_remedy() {
         let (endpoint, peer_address) = ("n1:7400".to_owned(), "n1:7500".to_owned());
         let others = vec!["n2:7500".to_owned()];
-        let two = InitBlocker::Nodes {
+        let two = InitBlocker::TooFewNodes {
             wanted: 3,
             endpoint: endpoint.clone(),
             peer_address: peer_address.clone(),
@@ -347,11 +350,12 @@ mod tests {
         );
         let next = two.failure(None, Duration::from_secs(3)).next.unwrap_or_default();
         assert!(next.contains("coracle init --nodes 2"), "{next}");
-        let delay = InitBlocker::Nodes { wanted: 3, endpoint, peer_address, others: Vec::new() };
-        let message = delay.message();
+        let blocker =
+            InitBlocker::TooFewNodes { wanted: 3, endpoint, peer_address, others: Vec::new() };
+        let message = blocker.message();
         assert!(message.contains("3 nodes") && message.contains("--join n1:7500"), "{message}");
         let error = Client::builder().connect_lazy().err().expect("there are no seeds");
-        let failure = delay.failure(Some(&error), Duration::from_secs(30));
+        let failure = blocker.failure(Some(&error), Duration::from_secs(30));
         assert_eq!(failure.exit, Exit::Unreachable, "nothing was written: the outcome is known");
         assert!(failure.what.contains("no cluster yet") && failure.what.contains("30 s"));
         let next = failure.next.unwrap_or_default();
@@ -359,7 +363,7 @@ mod tests {
             next.contains("--join n1:7500") && next.contains("coracle init --nodes 1"),
             "{next}"
         );
-        let leaders = InitBlocker::Leaders { endpoint: "n1:7400".to_owned() };
+        let leaders = InitBlocker::NoLeaders { endpoint: "n1:7400".to_owned() };
         assert!(leaders.message().contains("leader"), "{}", leaders.message());
     }
 
@@ -381,9 +385,9 @@ mod tests {
             is_manual: false,
             health: Health::default(),
         };
-        let on = text(&view);
+        let on = status_text(&view);
         assert!(!on.contains("balancing") && on.ends_with("! n2 is silent"), "{on}");
         view.is_manual = true;
-        assert!(text(&view).contains("coracle rebalance auto on"));
+        assert!(status_text(&view).contains("coracle rebalance auto on"));
     }
 }

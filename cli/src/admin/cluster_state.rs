@@ -31,7 +31,7 @@ impl ClusterState {
     pub async fn fetch(client: &Client) -> Result<ClusterState, Failure> {
         let admin = client.admin();
         let map = admin.map().await.map_err(|error| Failure::call("read the shard map", &error))?;
-        let asked = map.nodes.iter().map(|node| {
+        let requests = map.nodes.iter().map(|node| {
             let admin = admin.clone();
             async move {
                 let report = admin.node_report(&node.address);
@@ -40,7 +40,7 @@ impl ClusterState {
                 (report.status.node.id == node.id).then_some((node.id, report))
             }
         });
-        let reports = join_all(asked).await.into_iter().flatten();
+        let reports = join_all(requests).await.into_iter().flatten();
         let (mut nodes, mut problems) = (BTreeMap::new(), Vec::new());
         for (node, report) in reports {
             nodes.insert(node, report.status);

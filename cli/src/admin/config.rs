@@ -26,9 +26,11 @@ pub fn run(command: Config, output: &Output) -> Result<(), Failure> {
         Config::Explain { key } => match ServerConfig::explain(&key) {
             Ok(text) => output.data(text.as_bytes()),
             Err(mut problem) => {
-                let meant = closest_setting(&key, ServerConfig::keys());
-                if let Some(meant) = meant.filter(|_| !problem.fix.starts_with("did you mean")) {
-                    problem.fix = format!("did you mean {meant}?");
+                let suggestion = closest_setting(&key, ServerConfig::keys());
+                if let Some(suggestion) =
+                    suggestion.filter(|_| !problem.fix.starts_with("did you mean"))
+                {
+                    problem.fix = format!("did you mean {suggestion}?");
                 }
                 Err(Failure::usage(problem.to_string()))
             }
@@ -41,8 +43,8 @@ pub fn run(command: Config, output: &Output) -> Result<(), Failure> {
 fn closest_setting<'a>(typed: &str, keys: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     // A bare section name would match all of its settings.
     typed.split_once('.').filter(|(_, name)| !name.is_empty())?;
-    let near = keys.map(|key| (prefix_distance(typed, key), key));
-    let nearest = near.min_by_key(|(distance, _)| *distance);
+    let distances = keys.map(|key| (prefix_distance(typed, key), key));
+    let nearest = distances.min_by_key(|(distance, _)| *distance);
     nearest.filter(|(distance, _)| *distance <= typed.len() / 6).map(|(_, key)| key)
 }
 
@@ -53,8 +55,8 @@ fn prefix_distance(typed: &str, key: &str) -> usize {
     for typed in typed.bytes() {
         let mut diagonal = row[0];
         row[0] += 1;
-        for (at, known) in key.bytes().enumerate() {
-            let replaced = diagonal + usize::from(typed != known);
+        for (at, key_byte) in key.bytes().enumerate() {
+            let replaced = diagonal + usize::from(typed != key_byte);
             diagonal = row[at + 1];
             row[at + 1] = replaced.min(diagonal + 1).min(row[at] + 1);
         }

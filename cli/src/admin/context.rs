@@ -18,7 +18,7 @@ struct ContextView {
 }
 
 #[derive(Serialize)]
-struct ShownView {
+struct TargetView {
     #[serde(skip_serializing_if = "Option::is_none")]
     context: Option<String>,
     endpoints: Vec<String>,
@@ -38,8 +38,8 @@ const COLUMNS: &[Column<ContextView>] = &[
 
 /// Runs a `context` subcommand.
 pub fn run(command: Context, global: &Global, output: &Output) -> Result<(), Failure> {
-    let environment = EnvVars::read();
-    let path = environment.path()?;
+    let env = EnvVars::read();
+    let path = env.path()?;
     let mut contexts = Contexts::load(&path)?;
     match command {
         Context::Ls => {
@@ -47,10 +47,10 @@ pub fn run(command: Context, global: &Global, output: &Output) -> Result<(), Fai
             output.list("ContextList", COLUMNS, &views)
         }
         Context::Show => {
-            let target = resolve(global, &environment)?;
+            let target = resolve(global, &env)?;
             let text = target.describe();
             let origin = target.origin.clone();
-            let view = ShownView {
+            let view = TargetView {
                 context: target.context,
                 endpoints: target.endpoints,
                 keyspace: target.keyspace,
@@ -69,7 +69,7 @@ pub fn run(command: Context, global: &Global, output: &Output) -> Result<(), Fai
                 _ => name,
             };
             check_exists(&contexts, &name)?;
-            contexts.choose(&name);
+            contexts.set_current(&name);
             contexts.save(&path)?;
             output.line(&format!("switched to context {name}"))
         }
@@ -78,7 +78,7 @@ pub fn run(command: Context, global: &Global, output: &Output) -> Result<(), Fai
             contexts.contexts.insert(name.clone(), ContextEntry { endpoints, keyspace });
             let is_first = contexts.current.is_none();
             if is_first {
-                contexts.choose(&name);
+                contexts.set_current(&name);
             }
             contexts.save(&path)?;
             output.line(&match is_first {

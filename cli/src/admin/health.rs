@@ -52,26 +52,26 @@ impl Health {
     /// Evaluates the cluster's health.
     pub fn of(cluster: &ClusterState) -> Health {
         let ClusterState { map, nodes, .. } = cluster;
-        let answers = |node: NodeId| nodes.contains_key(&node);
+        let is_reachable = |node: NodeId| nodes.contains_key(&node);
         // Removed nodes do not count as missing.
         let members = || map.nodes.iter().filter(|node| !node.state.has_left());
-        let silent = members().filter(|node| !answers(node.id));
-        let is = |state: NodeState| {
+        let unreachable = members().filter(|node| !is_reachable(node.id));
+        let ids_in_state = |state: NodeState| {
             members().filter(move |node| node.state == state).map(|node| node.id.0).collect()
         };
-        let decommissioning: Vec<u64> = is(NodeState::Decommissioning);
+        let decommissioning: Vec<u64> = ids_in_state(NodeState::Decommissioning);
         let hosts = members().count() - decommissioning.len();
-        let wanted = map.voters_wanted.min(hosts);
+        let voters_wanted = map.voters_wanted.min(hosts);
         let replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
         let sick_nodes = sick::find(cluster);
-        let helps =
+        let can_write =
             |node: &NodeId| !sick_nodes.iter().any(|sick| sick.node == node.0 && !sick.can_write());
         let mut health = Health {
             nodes_to_lose: usize::MAX,
             zone_to_lose: true,
-            silent_nodes: silent.map(|node| node.id.0).collect(),
+            silent_nodes: unreachable.map(|node| node.id.0).collect(),
             recovering: sick::recovering(cluster),
-            draining_nodes: is(NodeState::Draining),
+            draining_nodes: ids_in_state(NodeState::Draining),
             decommissioning_nodes: decommissioning,
             joining_replicas: replicas.filter(|it| it.joining || it.becomes_voter).count(),
             nodes_missing: map.voters_wanted.saturating_sub(hosts),
@@ -81,21 +81,21 @@ impl Health {
         for shard in &map.shards {
             let voters: Vec<NodeId> = voters(shard).collect();
             let majority = voters.len() / 2 + 1;
-            let votes = |node: &NodeId| {
+            let can_vote = |node: &NodeId| {
                 nodes.get(node).is_some_and(|status| !replica_is_down(status, shard.id))
             };
-            let live: Vec<NodeId> = voters.iter().copied().filter(votes).collect();
+            let live: Vec<NodeId> = voters.iter().copied().filter(can_vote).collect();
             let id = shard.id.0;
             if live.len() < majority {
                 health.without_quorum.push(id);
             } else if leader(shard, nodes).is_none() {
                 health.without_leader.push(id);
             }
-            if live.len() < voters.len().max(wanted) {
+            if live.len() < voters.len().max(voters_wanted) {
                 health.under_replicated.push(id);
             }
             // Exclude unhealthy voters: after another failure, writes would depend on them.
-            let live: Vec<NodeId> = live.into_iter().filter(helps).collect();
+            let live: Vec<NodeId> = live.into_iter().filter(can_write).collect();
             health.nodes_to_lose = health.nodes_to_lose.min(live.len().saturating_sub(majority));
             health.zone_to_lose &= zones.iter().all(|zone| {
                 let elsewhere =
@@ -106,7 +106,7 @@ impl Health {
         if map.shards.is_empty() {
             (health.nodes_to_lose, health.zone_to_lose) = (0, false);
         }
-        let refusing: BTreeSet<u64> = sick::refusing(cluster).collect();
+        let refusing: BTreeSet<u64> = sick::shards_rejecting_writes(cluster).collect();
         health.refusing_writes = refusing.into_iter().collect();
         health.sick_nodes = sick_nodes;
         health
@@ -129,7 +129,7 @@ impl Health {
 
     /// Returns the most severe problem and its remedy, or `None` if the cluster is healthy.
     pub fn verdict(&self) -> Option<(&'static str, String)> {
-        let look = || "see coracle node ls and coracle shard ls for details".to_owned();
+        let default_hint = || "see coracle node ls and coracle shard ls for details".to_owned();
         if !self.is_available() {
             let next = "start the nodes that are down; see coracle node ls and coracle shard ls";
             return Some(("some keys are unavailable", next.to_owned()));
@@ -148,7 +148,7 @@ impl Health {
             (None, None) if self.nodes_missing > 0 && !self.under_replicated.is_empty() => {
                 "start another node with --join to host the missing replicas".to_owned()
             }
-            (None, None) => look(),
+            (None, None) => default_hint(),
         };
         Some((what, next))
     }
@@ -175,7 +175,7 @@ impl Health {
                     .to_owned();
             }
             1 => "any 1 node".to_owned(),
-            many => format!("any {many} nodes"),
+            count => format!("any {count} nodes"),
         };
         let zone = if self.zone_to_lose { ", or any 1 zone," } else { "" };
         format!("Fault tolerance: can lose {nodes}{zone} without losing data or availability")
@@ -188,9 +188,9 @@ impl Health {
             (!ids.is_empty()).then(|| format!("{what}: shards {}", names.join(", ")))
         };
         let nodes: Vec<String> = self.silent_nodes.iter().map(|id| format!("n{id}")).collect();
-        let silent = (!nodes.is_empty()).then(|| format!("unreachable: {}", nodes.join(", ")));
+        let unreachable = (!nodes.is_empty()).then(|| format!("unreachable: {}", nodes.join(", ")));
         let lists = [
-            silent,
+            unreachable,
             shards(&self.without_quorum, "no quorum"),
             shards(&self.without_leader, "no leader"),
             shards(&self.refusing_writes, "rejecting writes"),
@@ -205,12 +205,12 @@ impl Health {
 /// Returns whether a node reports that its replica of `shard` is not running. A replica with
 /// damaged files still votes if it knows its term.
 fn replica_is_down(status: &NodeStatus, shard: ShardId) -> bool {
-    let mut its = status.groups.iter().filter(|group| group.shard == shard).peekable();
-    let is_out = |group: &GroupStatus| match group.role.as_str() {
+    let mut groups = status.groups.iter().filter(|group| group.shard == shard).peekable();
+    let is_down = |group: &GroupStatus| match group.role.as_str() {
         "absent" | "stopped" => true,
         role => role == "recovering" && group.term == 0,
     };
-    its.peek().is_some() && its.all(is_out)
+    groups.peek().is_some() && groups.all(is_down)
 }
 
 #[cfg(test)]
@@ -336,9 +336,10 @@ pub(super) mod tests {
                 of(map, &statuses(map, &[1, 2], 1)).verdict().expect("a voter is missing");
             next
         };
-        let silent = next(&map);
-        let places = ["start n3 again", "--join", "node gone n3"].map(|words| silent.find(words));
-        assert!(places[0].is_some() && places.is_sorted(), "{silent}");
+        let unreachable = next(&map);
+        let offsets =
+            ["start n3 again", "--join", "node gone n3"].map(|words| unreachable.find(words));
+        assert!(offsets[0].is_some() && offsets.is_sorted(), "{unreachable}");
         map.nodes[2].state = NodeState::Gone;
         assert!(next(&map).starts_with("start another node with --join"), "{}", next(&map));
     }
@@ -346,8 +347,8 @@ pub(super) mod tests {
     #[test]
     fn no_leader_differs_from_no_quorum() {
         let map = map();
-        let headless = of(&map, &statuses(&map, &[2, 3, 4, 5], 1));
-        assert_eq!((headless.without_leader, headless.without_quorum), (vec![1], vec![]));
+        let leaderless = of(&map, &statuses(&map, &[2, 3, 4, 5], 1));
+        assert_eq!((leaderless.without_leader, leaderless.without_quorum), (vec![1], vec![]));
         let lost = of(&map, &statuses(&map, &[3, 4, 5], 1));
         assert!(lost.summary().contains("1 shard has no quorum"), "{}", lost.summary());
         assert_eq!((lost.without_leader, lost.without_quorum), (vec![], vec![1]));

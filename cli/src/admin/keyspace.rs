@@ -25,7 +25,7 @@ struct KeyspaceView {
 const COLUMNS: &[Column<KeyspaceView>] = &[
     Column::text("NAME", |keyspace| keyspace.name.clone()),
     Column::text("ENTITY", |keyspace| keyspace.entity.clone()),
-    Column::number("HISTORY", |keyspace| history(keyspace.history_ms)),
+    Column::number("HISTORY", |keyspace| format_retention(keyspace.history_ms)),
     Column::number("ID", |keyspace: &KeyspaceView| keyspace.id.to_string()).wide(),
 ];
 
@@ -39,7 +39,7 @@ pub async fn run(command: Keyspace, global: &Global, output: &Output) -> Result<
             let changed = admin.set_history(&name, history, dry_run).await;
             let view = view(changed.map_err(|error| Failure::call(what, &error))?);
             output.item("Keyspace", &view, || {
-                let history = self::history(view.history_ms);
+                let history = self::format_retention(view.history_ms);
                 let verb = if dry_run { "would keep" } else { "keeps" };
                 format!("keyspace {} {verb} a history of {history}", view.name)
             })
@@ -48,7 +48,7 @@ pub async fn run(command: Keyspace, global: &Global, output: &Output) -> Result<
             let keyspaces = admin.keyspaces().await;
             let keyspaces =
                 keyspaces.map_err(|error| Failure::call("list the keyspaces", &error))?;
-            let Some(keyspace) = keyspaces.into_iter().find(|there| there.name == name) else {
+            let Some(keyspace) = keyspaces.into_iter().find(|info| info.name == name) else {
                 let failure = Failure::failed(format!("keyspace {name:?} does not exist"));
                 return Err(failure.next("coracle keyspace ls"));
             };
@@ -81,12 +81,13 @@ pub async fn run(command: Keyspace, global: &Global, output: &Output) -> Result<
             let new = NewKeyspace { name, entity_rule: entity, history, validate_only: dry_run };
             let what = format!("create keyspace {:?}", new.name);
             // Creating it again with the same settings succeeds and changes nothing.
-            let known = admin.keyspaces().await;
-            let known = known.is_ok_and(|all| all.iter().any(|known| known.name == new.name));
-            let made = admin.create_keyspace(new).await;
-            let view = view(made.map_err(|error| create_failure(what, &error))?);
+            let existing = admin.keyspaces().await;
+            let existing =
+                existing.is_ok_and(|all| all.iter().any(|existing| existing.name == new.name));
+            let created = admin.create_keyspace(new).await;
+            let view = view(created.map_err(|error| create_failure(what, &error))?);
             output.item("Keyspace", &view, || match dry_run {
-                _ if known => {
+                _ if existing => {
                     format!("keyspace {} already exists (entity {})", view.name, view.entity)
                 }
                 true => format!("keyspace {} can be created", view.name),
@@ -128,11 +129,11 @@ fn view(keyspace: KeyspaceInfo) -> KeyspaceView {
     }
 }
 
-/// Formats a history duration exactly, in a form that parses again: `90s`, `2h`.
-fn history(ms: u64) -> String {
+/// Formats a retention exactly, in a form that parses again: `90s`, `2h`.
+fn format_retention(ms: u64) -> String {
     let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s"), (1, "ms")];
-    let fits = units.into_iter().find(|(unit_ms, _)| ms > 0 && ms.is_multiple_of(*unit_ms));
-    fits.map_or_else(|| "0s".to_owned(), |(unit_ms, unit)| format!("{}{unit}", ms / unit_ms))
+    let exact_unit = units.into_iter().find(|(unit_ms, _)| ms > 0 && ms.is_multiple_of(*unit_ms));
+    exact_unit.map_or_else(|| "0s".to_owned(), |(unit_ms, unit)| format!("{}{unit}", ms / unit_ms))
 }
 
 #[cfg(test)]
@@ -144,7 +145,7 @@ mod tests {
     fn history_format_round_trips() {
         for text in ["0s", "1ms", "90s", "2m", "61m", "2h", "25h", "7d"] {
             let ms = parse_duration(text).expect("a duration").as_millis() as u64;
-            assert_eq!(history(ms), text);
+            assert_eq!(format_retention(ms), text);
         }
     }
 }

@@ -57,21 +57,18 @@ const COLUMNS: &[Column<NodeView>] = &[
     Column::text("ZONE", |node| node.zone.clone()),
     Column::text("ADDR", |node| node.address.clone()),
     Column::text("VERSION", |node| node.version.clone()),
-    Column::number("LEADERS", |node| stat(node, |answer| answer.leaders.to_string())),
-    Column::number("REPLICAS", |node| stat(node, |answer| answer.replicas.to_string())),
-    Column::number("DATA", |node| stat(node, |answer| bytes(answer.state_bytes))),
+    Column::number("LEADERS", |node| stat(node, |stats| stats.leaders.to_string())),
+    Column::number("REPLICAS", |node| stat(node, |stats| stats.replicas.to_string())),
+    Column::number("DATA", |node| stat(node, |stats| bytes(stats.state_bytes))),
     Column::number("UPTIME", |node| {
-        stat(node, |answer| duration(std::time::Duration::from_millis(answer.uptime_ms)))
+        stat(node, |stats| duration(std::time::Duration::from_millis(stats.uptime_ms)))
     }),
-    Column::number("LOG", |node: &NodeView| stat(node, |answer| bytes(answer.log_bytes))).wide(),
-    Column::number("DISK-FREE", |node: &NodeView| {
-        stat(node, |answer| bytes(answer.disk_free_bytes))
-    })
-    .wide(),
-    Column::number("STARTS", |node: &NodeView| stat(node, |answer| answer.starts.to_string()))
+    Column::number("LOG", |node: &NodeView| stat(node, |stats| bytes(stats.log_bytes))).wide(),
+    Column::number("DISK-FREE", |node: &NodeView| stat(node, |stats| bytes(stats.disk_free_bytes)))
         .wide(),
+    Column::number("STARTS", |node: &NodeView| stat(node, |stats| stats.starts.to_string())).wide(),
     Column::number("PEERS", |node| {
-        stat(node, |answer| format!("{}/{}", answer.peers_connected, answer.peers))
+        stat(node, |stats| format!("{}/{}", stats.peers_connected, stats.peers))
     })
     .wide(),
     Column::number("WEIGHT", |node: &NodeView| node.weight.to_string()).wide(),
@@ -106,7 +103,7 @@ fn has_left(cluster: &ClusterState, node: NodeId) -> bool {
 }
 
 fn views(cluster: &ClusterState) -> Vec<NodeView> {
-    let stays = |peer: &&PeerStatus| !has_left(cluster, peer.node);
+    let is_member = |peer: &&PeerStatus| !has_left(cluster, peer.node);
     let view = |node: &coracle_client::topology::Node| {
         let status = cluster.nodes.get(&node.id);
         let state = match status {
@@ -136,10 +133,10 @@ fn views(cluster: &ClusterState) -> Vec<NodeView> {
                 peers_connected: status
                     .peers
                     .iter()
-                    .filter(stays)
+                    .filter(is_member)
                     .filter(|peer| peer.connected)
                     .count(),
-                peers: status.peers.iter().filter(stays).count(),
+                peers: status.peers.iter().filter(is_member).count(),
             }),
         }
     };
@@ -167,28 +164,28 @@ mod tests {
         for (node, state) in map.nodes.iter_mut().zip(states) {
             node.state = state;
         }
-        let table = |answering: &[u64]| {
+        let table = |reachable: &[u64]| {
             let cluster = ClusterState {
                 map: map.clone(),
-                nodes: statuses(&map, answering, 1),
+                nodes: statuses(&map, reachable, 1),
                 problems: Vec::new(),
             };
             let views = views(&cluster);
             let rows = render(&COLUMNS[..2], &views, false, false);
-            let words: Vec<String> = views.into_iter().map(|view| view.state).collect();
-            (rows, words.join(" "))
+            let state_names: Vec<String> = views.into_iter().map(|view| view.state).collect();
+            (rows, state_names.join(" "))
         };
-        let (rows, words) = table(&[1, 2, 3, 4]);
+        let (rows, state_names) = table(&[1, 2, 3, 4]);
         assert_eq!(
             rows,
             "n1  active\nn2  draining\nn3  decommissioning\nn4  decommissioned\nn5  gone\n"
         );
-        assert_eq!(words, "active draining decommissioning decommissioned gone");
+        assert_eq!(state_names, "active draining decommissioning decommissioned gone");
         // A removed node is not shown as down.
-        let (rows, words) = table(&[]);
+        let (rows, state_names) = table(&[]);
         let expected = "n1  down\nn2  draining, down\nn3  decommissioning, down\nn4  decommissioned\nn5  gone\n";
         assert_eq!(rows, expected);
-        assert_eq!(words, "down down down decommissioned gone");
+        assert_eq!(state_names, "down down down decommissioned gone");
     }
 
     #[test]
@@ -209,8 +206,8 @@ mod tests {
         // are listed.
         let listed = views.iter().filter(|node| !is_retired(&cluster, node)).map(|node| node.id);
         assert_eq!(listed.collect::<Vec<_>>(), [1, 2, 3, 4]);
-        let answer = views[0].answer.as_ref().expect("n1 responds");
-        assert_eq!((answer.peers_connected, answer.peers), (1, 2));
+        let stats = views[0].answer.as_ref().expect("n1 responds");
+        assert_eq!((stats.peers_connected, stats.peers), (1, 2));
     }
 
     #[test]

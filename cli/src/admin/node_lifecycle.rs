@@ -64,34 +64,36 @@ pub(super) async fn run(command: Node, global: &Global, output: &Output) -> Resu
             })
         }
         Node::Weight { node, weight } => {
-            let set = client.admin().set_node_weight(node, weight).await;
+            let updated = client.admin().set_node_weight(node, weight).await;
             let what = format!("set the weight of n{node}");
-            let set = set.map_err(|error| start_failure(what, &error))?;
-            let view = WeightView { node: node.0, weight: f64::from(set.weight) / 1_000.0 };
+            let updated = updated.map_err(|error| start_failure(what, &error))?;
+            let view = WeightView { node: node.0, weight: f64::from(updated.weight) / 1_000.0 };
             output.item("NodeWeight", &view, || {
                 format!("n{node} now has weight {}. Next: coracle rebalance plan", view.weight)
             })
         }
         Node::Drain { node, wait } => drain(&client, node, wait, global, output).await,
         Node::Undrain { node } => {
-            let set = client.admin().undrain(node).await;
-            let set = set.map_err(|error| start_failure(format!("undrain n{node}"), &error))?;
-            output.item("Node", &node_view(node, set.state, None), || {
-                format!("n{node} is {} again. Next: coracle rebalance plan", set.state)
+            let updated = client.admin().undrain(node).await;
+            let updated =
+                updated.map_err(|error| start_failure(format!("undrain n{node}"), &error))?;
+            output.item("Node", &node_view(node, updated.state, None), || {
+                format!("n{node} is {} again. Next: coracle rebalance plan", updated.state)
             })
         }
         Node::Decommission { node, dry_run: true, .. } => {
             preview_decommission(&ClusterState::fetch(&client).await?, node, output)
         }
         Node::Decommission { node, wait, .. } => {
-            let begun = client.admin().decommission(node).await;
+            let started = client.admin().decommission(node).await;
             let what = format!("decommission n{node}");
-            let (set, operation) = begun.map_err(|error| start_failure(what, &error))?;
-            leave(&client, (node, set.state, operation), wait, global, output).await
+            let (updated, operation) = started.map_err(|error| start_failure(what, &error))?;
+            follow_decommission(&client, (node, updated.state, operation), wait, global, output)
+                .await
         }
         Node::Gone { node, yes_i_mean, wait } => {
             let confirmed = yes_i_mean.as_deref();
-            gone(&target, &client, node, confirmed, wait, global, output).await
+            mark_gone(&target, &client, node, confirmed, wait, global, output).await
         }
     }
 }
@@ -118,8 +120,8 @@ async fn add_failure(client: &Client, address: &str, error: &Error) -> Failure {
     })
 }
 
-fn node_view(node: NodeId, state: NodeState, begun: Option<&ClusterOperation>) -> LifecycleView {
-    let operation = begun.map(|begun| view(begun, now_ms()));
+fn node_view(node: NodeId, state: NodeState, started: Option<&ClusterOperation>) -> LifecycleView {
+    let operation = started.map(|started| view(started, now_ms()));
     LifecycleView { node: node.0, state: state.to_string(), operation }
 }
 
@@ -130,14 +132,14 @@ async fn drain(
     global: &Global,
     output: &Output,
 ) -> Result<(), Failure> {
-    let began = Instant::now();
+    let start = Instant::now();
     let before = match wait {
         true => leader_count(&ClusterState::fetch(client).await?, node),
         false => 0,
     };
-    let set = client.admin().drain(node).await;
-    let set = set.map_err(|error| start_failure(format!("drain n{node}"), &error))?;
-    let view = node_view(node, set.state, None);
+    let updated = client.admin().drain(node).await;
+    let updated = updated.map_err(|error| start_failure(format!("drain n{node}"), &error))?;
+    let view = node_view(node, updated.state, None);
     if !wait {
         return output.item("Node", &view, || {
             format!(
@@ -146,23 +148,23 @@ async fn drain(
             )
         });
     }
-    let words = WaitMessages {
+    let messages = WaitMessages {
         what: format!("draining n{node}"),
         hint: format!(
             "keep waiting with coracle node drain n{node} --wait, or cancel with coracle \
              node undrain n{node}"
         ),
     };
-    wait::until(&words, global, output, async || {
+    wait::until(&messages, global, output, async || {
         let cluster = ClusterState::fetch(client).await?;
         Ok(match leader_count(&cluster, node) {
             0 => WaitState::Done(()),
-            left => WaitState::Pending(plural(left, "leader left", "leaders left")),
+            remaining => WaitState::Pending(plural(remaining, "leader left", "leaders left")),
         })
     })
     .await?;
     output.item("Node", &view, || {
-        let (moved, took) = (plural(before, "leader", "leaders"), duration(began.elapsed()));
+        let (moved, took) = (plural(before, "leader", "leaders"), duration(start.elapsed()));
         format!("Draining n{node}: {moved} moved, 0 left ({took}). Next: coracle node decommission n{node}, or coracle node undrain n{node}")
     })
 }
@@ -180,15 +182,16 @@ fn preview_decommission(
     node: NodeId,
     output: &Output,
 ) -> Result<(), Failure> {
-    let known = cluster.map.node(node).ok_or_else(|| unknown(node))?;
+    let member = cluster.map.node(node).ok_or_else(|| unknown_node(node))?;
     let replicas = cluster.map.shards.iter().flat_map(|shard| &shard.replicas);
-    let here = replicas.filter(|replica| replica.node == node).copied();
-    let (voters, learners): (Vec<Replica>, Vec<Replica>) = here.partition(|replica| replica.voter);
+    let hosted = replicas.filter(|replica| replica.node == node).copied();
+    let (voters, learners): (Vec<Replica>, Vec<Replica>) =
+        hosted.partition(|replica| replica.voter);
     let status = cluster.nodes.get(&node);
     let groups = status.map(|status| status.groups.as_slice()).unwrap_or_default();
     let view = DryRunView {
         node: node.0,
-        state: known.state.to_string(),
+        state: member.state.to_string(),
         leaders: leader_count(cluster, node),
         voters: voters.len(),
         learners: learners.len(),
@@ -204,52 +207,52 @@ fn preview_decommission(
     })
 }
 
-fn unknown(node: NodeId) -> Failure {
+fn unknown_node(node: NodeId) -> Failure {
     Failure::failed(format!("node n{node} does not exist")).next("coracle node ls")
 }
 
 /// Reports the started decommission. With `wait`, waits until the node holds no replicas.
-async fn leave(
+async fn follow_decommission(
     client: &Client,
-    (node, state, begun): (NodeId, NodeState, Option<ClusterOperation>),
+    (node, state, started): (NodeId, NodeState, Option<ClusterOperation>),
     wait: bool,
     global: &Global,
     output: &Output,
 ) -> Result<(), Failure> {
-    let view = node_view(node, state, begun.as_ref());
+    let view = node_view(node, state, started.as_ref());
     if !wait {
-        return output.item("Node", &view, || match &begun {
+        return output.item("Node", &view, || match &started {
             _ if state == NodeState::Decommissioned => safe_to_stop(node),
-            Some(begun) => format!(
+            Some(started) => format!(
                 "n{node} is {state}: operation {} has {}. Next: coracle operation watch {}, and wait for it before you stop n{node}",
-                begun.id,
-                plural(begun.moves_all, "move", "moves"),
-                begun.id
+                started.id,
+                plural(started.moves_all, "move", "moves"),
+                started.id
             ),
             None => format!("n{node} is {state}. Next: coracle node ls"),
         });
     }
-    if let Some(begun) = &begun {
-        wait::operation(client, begun.id, global, output, |_| Ok(())).await?;
+    if let Some(started) = &started {
+        wait::operation(client, started.id, global, output, |_| Ok(())).await?;
     }
-    let words = WaitMessages {
+    let messages = WaitMessages {
         what: format!("decommissioning n{node}"),
         hint: format!(
             "keep waiting with coracle node decommission n{node} --wait, or cancel with \
              coracle node undrain n{node}"
         ),
     };
-    wait::until(&words, global, output, async || {
+    wait::until(&messages, global, output, async || {
         let cluster = ClusterState::fetch(client).await?;
-        let known = cluster.map.node(node).ok_or_else(|| unknown(node))?;
-        if known.state == NodeState::Active {
+        let member = cluster.map.node(node).ok_or_else(|| unknown_node(node))?;
+        if member.state == NodeState::Active {
             let failure = Failure::new(Exit::Precondition, format!("n{node} is active again"));
             return Err(failure.next("the decommission was cancelled: coracle node ls"));
         }
         Ok(match replica_count(&cluster, node) {
-            0 if known.state == NodeState::Decommissioned => WaitState::Done(()),
-            0 => WaitState::Pending(format!("no replicas left, still {}", known.state)),
-            left => WaitState::Pending(plural(left, "replica left", "replicas left")),
+            0 if member.state == NodeState::Decommissioned => WaitState::Done(()),
+            0 => WaitState::Pending(format!("no replicas left, still {}", member.state)),
+            remaining => WaitState::Pending(plural(remaining, "replica left", "replicas left")),
         })
     })
     .await?;
@@ -268,7 +271,7 @@ fn replica_count(cluster: &ClusterState, node: NodeId) -> usize {
     mapped.max(cluster.nodes.get(&node).map_or(0, |status| status.groups.len()))
 }
 
-async fn gone(
+async fn mark_gone(
     target: &Target,
     client: &Client,
     node: NodeId,
@@ -279,13 +282,13 @@ async fn gone(
 ) -> Result<(), Failure> {
     let cluster = ClusterState::fetch(client).await?;
     if cluster.map.node(node).is_none() {
-        return Err(unknown(node));
+        return Err(unknown_node(node));
     }
     if cluster.nodes.contains_key(&node) {
         let failure = Failure::new(Exit::Precondition, format!("n{node} is still reachable"));
         return Err(failure.next(format!("to remove it: coracle node decommission n{node}")));
     }
-    let lost = lost_without(&cluster.map, &cluster, node);
+    let lost = shards_without_quorum(&cluster.map, &cluster, node);
     if !lost.is_empty() {
         output.note(&format!(
             "warning: without n{node} these shards have no quorum: {}",
@@ -293,12 +296,12 @@ async fn gone(
         ));
     }
     confirm(target, &cluster.map.cluster_id, node, confirmed, output).await?;
-    let set = client.admin().mark_gone(node).await;
+    let updated = client.admin().mark_gone(node).await;
     let what = format!("mark n{node} as gone");
-    let (set, operation) = set.map_err(|error| start_failure(what, &error))?;
-    if let Some(begun) = operation.as_ref().filter(|_| wait) {
-        let ended = wait::operation(client, begun.id, global, output, |_| Ok(())).await?;
-        let view = node_view(node, set.state, Some(&ended));
+    let (updated, operation) = updated.map_err(|error| start_failure(what, &error))?;
+    if let Some(started) = operation.as_ref().filter(|_| wait) {
+        let ended = wait::operation(client, started.id, global, output, |_| Ok(())).await?;
+        let view = node_view(node, updated.state, Some(&ended));
         return output.item("Node", &view, || {
             format!(
                 "n{node} is gone; its {} replicas were rebuilt on other nodes",
@@ -306,11 +309,11 @@ async fn gone(
             )
         });
     }
-    output.item("Node", &node_view(node, set.state, operation.as_ref()), || match &operation {
-        Some(begun) => format!(
+    output.item("Node", &node_view(node, updated.state, operation.as_ref()), || match &operation {
+        Some(started) => format!(
             "n{node} is gone: operation {} rebuilds its replicas on other nodes. Next: \
              coracle operation watch {}",
-            begun.id, begun.id
+            started.id, started.id
         ),
         None if replica_count(&cluster, node) > 0 => format!(
             "n{node} is gone; no other node can take its replicas yet. Next: start another node with --join"
@@ -320,7 +323,7 @@ async fn gone(
 }
 
 /// Returns the node's shards that have no quorum among the reachable nodes.
-fn lost_without(map: &ClusterMap, cluster: &ClusterState, node: NodeId) -> Vec<String> {
+fn shards_without_quorum(map: &ClusterMap, cluster: &ClusterState, node: NodeId) -> Vec<String> {
     let lost = map.shards.iter().filter(|shard| {
         let voters: Vec<NodeId> = cluster_state::voters(shard).collect();
         let live = voters.iter().filter(|voter| cluster.nodes.contains_key(voter)).count();
@@ -339,18 +342,18 @@ async fn confirm(
     output: &Output,
 ) -> Result<(), Failure> {
     let name = target.context.as_deref().unwrap_or(cluster_id);
-    let is_it = |text: &str| text == name || text == cluster_id;
-    let nothing = |what: &str| {
+    let is_match = |text: &str| text == name || text == cluster_id;
+    let mismatch = |what: &str| {
         Failure::usage(format!("nothing was done: {what} is not the cluster's name"))
             .next(format!("this cluster is {name}: {}", target.describe()))
     };
     if let Some(confirmed) = confirmed {
-        return if is_it(confirmed) { Ok(()) } else { Err(nothing(confirmed)) };
+        return if is_match(confirmed) { Ok(()) } else { Err(mismatch(confirmed)) };
     }
     let what = format!("this removes n{node} permanently: data stored only there is lost");
     if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
         return Err(Failure::usage(what).next(format!("pass --yes-i-mean {name}")));
     }
-    let answer = prompt::answer(&format!("{what}. Type {name} to continue:"), output).await?;
-    if is_it(&answer) { Ok(()) } else { Err(nothing(&answer)) }
+    let answer = prompt::read_answer(&format!("{what}. Type {name} to continue:"), output).await?;
+    if is_match(&answer) { Ok(()) } else { Err(mismatch(&answer)) }
 }

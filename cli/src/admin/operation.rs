@@ -127,8 +127,8 @@ pub const COLUMNS: &[Column<OperationView>] = &[
         ended.map_or_else(|| "-".to_owned(), |ms| duration(Duration::from_millis(ms)))
     }),
     Column::number("LEFT", |operation| {
-        let left = operation.estimate_ms.map(|ms| duration(Duration::from_millis(ms)));
-        left.map_or_else(|| "-".to_owned(), |left| format!("about {left}"))
+        let remaining = operation.estimate_ms.map(|ms| duration(Duration::from_millis(ms)));
+        remaining.map_or_else(|| "-".to_owned(), |remaining| format!("about {remaining}"))
     }),
     Column::text("MESSAGE", |operation| operation.message.clone()),
 ];
@@ -144,8 +144,8 @@ pub async fn run(command: Operation, global: &Global, output: &Output) -> Result
             let views: Vec<_> = list.operations.iter().map(|it| view(it, now)).collect();
             output.list("OperationList", COLUMNS, &views)
         }
-        Operation::Watch(which) => watch(&client, which, global, output).await,
-        Operation::Cancel(which) => control(&client, which, Control::Cancel, output).await,
+        Operation::Watch(selector) => watch(&client, selector, global, output).await,
+        Operation::Cancel(selector) => control(&client, selector, Control::Cancel, output).await,
     }
 }
 
@@ -157,11 +157,11 @@ pub const AUTOMATIC_OFF: &str = "automatic balancing is now off, so that it does
 /// Pauses, resumes or cancels an operation and prints the result.
 pub async fn control(
     client: &Client,
-    which: OperationArg,
+    selector: OperationArg,
     control: Control,
     output: &Output,
 ) -> Result<(), Failure> {
-    let operation = send_control(client, which, control).await?;
+    let operation = send_control(client, selector, control).await?;
     if control == Control::Cancel && operation.kind == OperationKind::Balance {
         output.note(AUTOMATIC_OFF);
     }
@@ -188,7 +188,7 @@ pub async fn control(
 /// Sends the control request and returns the resulting operation.
 pub async fn send_control(
     client: &Client,
-    which: OperationArg,
+    selector: OperationArg,
     control: Control,
 ) -> Result<ClusterOperation, Failure> {
     let verb = match control {
@@ -197,21 +197,21 @@ pub async fn send_control(
         Control::Cancel => "cancel",
         Control::Undo => "undo",
     };
-    let what = match which.operation {
+    let what = match selector.operation {
         Some(id) => format!("{verb} operation {id}"),
         None => format!("{verb} an operation"),
     };
-    let done = client.admin().control(which.operation, control).await;
-    done.map_err(|error| start_failure(what, &error))
+    let result = client.admin().control(selector.operation, control).await;
+    result.map_err(|error| start_failure(what, &error))
 }
 
 async fn watch(
     client: &Client,
-    which: OperationArg,
+    selector: OperationArg,
     global: &Global,
     output: &Output,
 ) -> Result<(), Failure> {
-    let id = match which.operation {
+    let id = match selector.operation {
         Some(id) => id,
         None => sole_operation(client).await?,
     };
@@ -224,15 +224,15 @@ async fn watch(
     let ended = ended.await?;
     match output.format() {
         crate::args::Format::Jsonl => Ok(()),
-        _ => output.item("Operation", &view(&ended, now_ms()), || done(&ended)),
+        _ => output.item("Operation", &view(&ended, now_ms()), || finished_text(&ended)),
     }
 }
 
 async fn sole_operation(client: &Client) -> Result<OperationId, Failure> {
     let list = client.admin().operations().await;
     let list = list.map_err(|error| Failure::call("list the operations", &error))?.operations;
-    let mut open = list.iter().filter(|operation| !operation.has_ended());
-    match (open.next(), open.next()) {
+    let mut active = list.iter().filter(|operation| !operation.has_ended());
+    match (active.next(), active.next()) {
         (Some(one), None) => Ok(one.id),
         (None, _) => {
             Err(Failure::failed("no operation is in progress").next("coracle operation ls"))
@@ -266,10 +266,10 @@ pub fn started_text(operation: &ClusterOperation) -> String {
 }
 
 /// Formats the message for a finished operation.
-pub fn done(operation: &ClusterOperation) -> String {
-    let took = operation.ended_ms.map(|ended| ended.saturating_sub(operation.began_ms));
-    let took =
-        took.map_or_else(String::new, |ms| format!(" in {}", duration(Duration::from_millis(ms))));
+pub fn finished_text(operation: &ClusterOperation) -> String {
+    let elapsed = operation.ended_ms.map(|ended| ended.saturating_sub(operation.began_ms));
+    let elapsed = elapsed
+        .map_or_else(String::new, |ms| format!(" in {}", duration(Duration::from_millis(ms))));
     let what = match (&operation.split, &operation.merge) {
         (Some(split), _) => match split.child {
             Some(child) => {
@@ -283,7 +283,7 @@ pub fn done(operation: &ClusterOperation) -> String {
         (_, Some(merge)) => format!("shards {} and {}", merge.left, merge.right),
         _ => plural(operation.moves_done, "move", "moves"),
     };
-    format!("operation {} is {}: {what}{took}", operation.id, operation.state)
+    format!("operation {} is {}: {what}{elapsed}", operation.id, operation.state)
 }
 
 /// Converts an operation to its JSON form.
@@ -300,7 +300,7 @@ pub fn view(operation: &ClusterOperation, now_ms: u64) -> OperationView {
         bytes_all,
         began_ms: operation.began_ms,
         ended_ms: operation.ended_ms,
-        estimate_ms: estimate(operation, now_ms).map(|left| left.as_millis() as u64),
+        estimate_ms: estimate(operation, now_ms).map(|remaining| remaining.as_millis() as u64),
         node: operation.node.map(|node| node.0),
         message: operation.message.clone(),
         undoes: operation.undoes.map(|id| id.0),
@@ -322,16 +322,16 @@ pub fn view(operation: &ClusterOperation, now_ms: u64) -> OperationView {
     }
 }
 
-fn move_view(step: &OperationMove) -> MoveView {
+fn move_view(replica_move: &OperationMove) -> MoveView {
     MoveView {
-        shard: step.shard.0,
-        from_node: step.from.map(|node| node.0),
-        from_replica: step.from_replica.map(|replica| replica.0),
-        to_node: step.to.map(|node| node.0),
-        to_replica: step.to_replica.map(|replica| replica.0),
-        bytes: step.bytes,
-        state: step.state.to_string(),
-        message: step.message.clone(),
-        attempts: step.attempts,
+        shard: replica_move.shard.0,
+        from_node: replica_move.from.map(|node| node.0),
+        from_replica: replica_move.from_replica.map(|replica| replica.0),
+        to_node: replica_move.to.map(|node| node.0),
+        to_replica: replica_move.to_replica.map(|replica| replica.0),
+        bytes: replica_move.bytes,
+        state: replica_move.state.to_string(),
+        message: replica_move.message.clone(),
+        attempts: replica_move.attempts,
     }
 }

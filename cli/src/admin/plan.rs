@@ -96,11 +96,11 @@ impl PlanView {
     /// Converts a plan to its JSON form.
     pub fn of(plan: &Plan) -> PlanView {
         let id = |node: Option<NodeId>| node.map(|node| node.0);
-        let step = |step: &PlannedMove| MoveView {
-            shard: step.shard.0,
-            from_node: id(step.from),
-            to_node: id(step.to),
-            bytes: step.bytes,
+        let planned = |planned: &PlannedMove| MoveView {
+            shard: planned.shard.0,
+            from_node: id(planned.from),
+            to_node: id(planned.to),
+            bytes: planned.bytes,
         };
         let node = |node: &PlannedNode| NodeView {
             node: node.node.0,
@@ -116,7 +116,7 @@ impl PlanView {
         PlanView {
             cluster_id: plan.cluster_id.clone(),
             epoch: plan.epoch,
-            moves: plan.moves.iter().map(step).collect(),
+            moves: plan.moves.iter().map(planned).collect(),
             transfers: plan.transfers.iter().map(TransferView::of).collect(),
             nodes: plan.nodes.iter().map(node).collect(),
             moves_min: plan.moves_min,
@@ -127,28 +127,28 @@ impl PlanView {
     }
 
     /// Parses a plan's JSON document.
-    pub fn read(text: &[u8]) -> Result<PlanView, Failure> {
-        let wrong = |why: String| {
+    pub fn parse(text: &[u8]) -> Result<PlanView, Failure> {
+        let invalid = |why: String| {
             Failure::usage(format!("invalid plan: {why}"))
                 .next("create one with: coracle rebalance plan -o json >plan.json")
         };
         let read = serde_json::from_slice::<Document>(text);
-        let document = read.map_err(|error| wrong(error.to_string()))?;
+        let document = read.map_err(|error| invalid(error.to_string()))?;
         if document.kind != KIND {
-            return Err(wrong(format!("it is a {}", document.kind)));
+            return Err(invalid(format!("it is a {}", document.kind)));
         }
         let content = serde_json::Value::Object(document.content);
-        serde_json::from_value(content).map_err(|error| wrong(error.to_string()))
+        serde_json::from_value(content).map_err(|error| invalid(error.to_string()))
     }
 
     /// Converts the JSON form back to a plan.
-    pub fn plan(self) -> Plan {
+    pub fn into_plan(self) -> Plan {
         let id = |node: Option<u64>| node.map(NodeId);
-        let step = |step: MoveView| PlannedMove {
-            shard: ShardId(step.shard),
-            from: id(step.from_node),
-            to: id(step.to_node),
-            bytes: step.bytes,
+        let planned = |planned: MoveView| PlannedMove {
+            shard: ShardId(planned.shard),
+            from: id(planned.from_node),
+            to: id(planned.to_node),
+            bytes: planned.bytes,
         };
         let transfer = |transfer: TransferView| PlannedTransfer {
             shard: ShardId(transfer.shard),
@@ -169,7 +169,7 @@ impl PlanView {
         Plan {
             cluster_id: self.cluster_id,
             epoch: self.epoch,
-            moves: self.moves.into_iter().map(step).collect(),
+            moves: self.moves.into_iter().map(planned).collect(),
             transfers: self.transfers.into_iter().map(transfer).collect(),
             nodes: self.nodes.into_iter().map(node).collect(),
             moves_min: self.moves_min,
@@ -181,7 +181,7 @@ impl PlanView {
 }
 
 /// Returns the plan without removed nodes that hold no replicas.
-pub fn without_departed(plan: &Plan, map: &ClusterMap) -> Plan {
+pub fn without_removed_nodes(plan: &Plan, map: &ClusterMap) -> Plan {
     let mut plan = plan.clone();
     plan.nodes.retain(|planned| {
         planned.replicas_before + planned.replicas_after > 0
@@ -194,9 +194,9 @@ pub fn without_departed(plan: &Plan, map: &ClusterMap) -> Plan {
 pub fn text(plan: &Plan, wide: bool) -> String {
     let mut lines = vec![heading(plan)];
     if wide || plan.moves.len() <= MOVES_SHOWN {
-        lines.extend(plan.moves.iter().map(one_move));
+        lines.extend(plan.moves.iter().map(move_line));
     } else {
-        lines.extend(pairs(plan));
+        lines.extend(moves_by_node_pair(plan));
     }
     let transfers = plan.transfers.iter().take(if wide { usize::MAX } else { MOVES_SHOWN });
     lines.extend(transfers.map(|transfer| {
@@ -238,8 +238,13 @@ fn heading(plan: &Plan) -> String {
     format!("Plan for map epoch {epoch}: {moves}{min}, {leaders}, {size}, about {time}{spread}")
 }
 
-fn one_move(step: &PlannedMove) -> String {
-    format!("  shard {:<5} {}  {}", step.shard.0, route(step.from, step.to), bytes(step.bytes))
+fn move_line(planned: &PlannedMove) -> String {
+    format!(
+        "  shard {:<5} {}  {}",
+        planned.shard.0,
+        route(planned.from, planned.to),
+        bytes(planned.bytes)
+    )
 }
 
 fn route(from: Option<NodeId>, to: Option<NodeId>) -> String {
@@ -252,11 +257,11 @@ fn route(from: Option<NodeId>, to: Option<NodeId>) -> String {
 }
 
 /// Summarizes the moves by source and target node.
-fn pairs(plan: &Plan) -> Vec<String> {
+fn moves_by_node_pair(plan: &Plan) -> Vec<String> {
     let mut pairs: BTreeMap<(Option<NodeId>, Option<NodeId>), (usize, u64)> = BTreeMap::new();
-    for step in &plan.moves {
-        let pair = pairs.entry((step.from, step.to)).or_default();
-        *pair = (pair.0 + 1, pair.1 + step.bytes);
+    for planned in &plan.moves {
+        let pair = pairs.entry((planned.from, planned.to)).or_default();
+        *pair = (pair.0 + 1, pair.1 + planned.bytes);
     }
     let mut lines = Vec::new();
     for ((from, to), (count, size)) in pairs {
@@ -270,9 +275,9 @@ fn pairs(plan: &Plan) -> Vec<String> {
 /// Returns the difference between the largest and smallest count, as a percentage of the mean.
 fn spread(plan: &Plan, count: impl Fn(&PlannedNode) -> u32) -> Option<u64> {
     let counts: Vec<u64> = plan.nodes.iter().map(|node| u64::from(count(node))).collect();
-    let (least, most) = (*counts.iter().min()?, *counts.iter().max()?);
-    let all: u64 = counts.iter().sum();
-    (all > 0).then(|| (100 * (most - least) * counts.len() as u64).div_ceil(all))
+    let (min, max) = (*counts.iter().min()?, *counts.iter().max()?);
+    let total: u64 = counts.iter().sum();
+    (total > 0).then(|| (100 * (max - min) * counts.len() as u64).div_ceil(total))
 }
 
 #[cfg(test)]
@@ -308,7 +313,7 @@ mod tests {
             estimate: Duration::ZERO,
             stalled: Vec::new(),
         };
-        let left = without_departed(&plan, &map).nodes;
+        let left = without_removed_nodes(&plan, &map).nodes;
         assert_eq!(left.iter().map(|node| node.node.0).collect::<Vec<_>>(), [1, 2, 5]);
     }
 }

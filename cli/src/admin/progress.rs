@@ -14,12 +14,12 @@ pub fn progress(operation: &ClusterOperation, now_ms: u64) -> String {
     if parts.is_empty() || operation.moves_all > 0 {
         parts.push(format!("{} of {} moves", operation.moves_done, operation.moves_all));
     }
-    let (done, all) = operation.bytes();
-    if all > 0 {
-        parts.push(format!("{} of {}", bytes(done), bytes(all)));
+    let (done, total) = operation.bytes();
+    if total > 0 {
+        parts.push(format!("{} of {}", bytes(done), bytes(total)));
     }
-    if let Some(left) = estimate(operation, now_ms) {
-        parts.push(format!("about {} left", duration(left)));
+    if let Some(remaining) = estimate(operation, now_ms) {
+        parts.push(format!("about {} left", duration(remaining)));
     }
     match operation.state {
         OperationState::Paused => parts.push("paused".to_owned()),
@@ -40,13 +40,13 @@ pub fn estimate(operation: &ClusterOperation, now_ms: u64) -> Option<Duration> {
         return None;
     }
     let (bytes_done, bytes_all) = operation.bytes();
-    let (done, all) = match bytes_done {
+    let (done, total) = match bytes_done {
         0 => (operation.moves_done as u64, operation.moves_all as u64),
         _ => (bytes_done, bytes_all),
     };
-    let took = now_ms.checked_sub(operation.began_ms)?;
-    let left = all.saturating_sub(done) as f64 / (done > 0).then_some(done)? as f64;
-    Some(Duration::from_millis((took as f64 * left) as u64))
+    let elapsed = now_ms.checked_sub(operation.began_ms)?;
+    let remaining = total.saturating_sub(done) as f64 / (done > 0).then_some(done)? as f64;
+    Some(Duration::from_millis((elapsed as f64 * remaining) as u64))
 }
 
 /// Returns the wall clock in the unit of operation timestamps.

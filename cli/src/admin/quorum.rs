@@ -22,12 +22,12 @@ pub async fn with_diagnosis(
     global: &Global,
     output: &Output,
 ) -> Result<(), Failure> {
-    let seen = OnceLock::new();
+    let cached_state = OnceLock::new();
     let notice = async {
         tokio::time::sleep(NOTICE_DELAY).await;
         if let Ok(cluster) = ClusterState::of(global).await {
-            let cluster = seen.get_or_init(|| cluster);
-            lost(cluster, None)
+            let cluster = cached_state.get_or_init(|| cluster);
+            quorum_loss(cluster, None)
                 .iter()
                 .for_each(|lost| output.note(&format!("still trying: {lost}")));
         }
@@ -40,7 +40,7 @@ pub async fn with_diagnosis(
     match result {
         Err(failure) if matches!(failure.exit, Exit::Unreachable | Exit::Unknown) => {
             let Some(shard) = failure.shard else { return Err(failure) };
-            let lost = seen.get().and_then(|cluster| lost(cluster, Some(shard)));
+            let lost = cached_state.get().and_then(|cluster| quorum_loss(cluster, Some(shard)));
             let lost = lost.map(|lost| format!("{lost}; ")).unwrap_or_default();
             Err(Failure { what: format!("{lost}{}", failure.what), ..failure })
         }
@@ -50,12 +50,13 @@ pub async fn with_diagnosis(
 
 /// Describes the shards without a quorum, optionally restricted to `only`, and their unreachable
 /// voters.
-fn lost(cluster: &ClusterState, only: Option<ShardId>) -> Option<String> {
+fn quorum_loss(cluster: &ClusterState, only: Option<ShardId>) -> Option<String> {
     let lost = Health::of(cluster).without_quorum;
     let is_lost = |id: ShardId| lost.contains(&id.0) && only.is_none_or(|only| only == id);
     let shards: Vec<_> = cluster.map.shards.iter().filter(|shard| is_lost(shard.id)).collect();
-    let silent = |node: &coracle_client::NodeId| !cluster.nodes.contains_key(node);
-    let mut nodes: Vec<_> = shards.iter().flat_map(|shard| voters(shard)).filter(silent).collect();
+    let is_unreachable = |node: &coracle_client::NodeId| !cluster.nodes.contains_key(node);
+    let mut nodes: Vec<_> =
+        shards.iter().flat_map(|shard| voters(shard)).filter(is_unreachable).collect();
     nodes.sort_unstable();
     nodes.dedup();
     let names: Vec<String> = nodes.iter().map(|node| format!("n{node}")).collect();
@@ -75,9 +76,9 @@ mod tests {
     #[test]
     fn lost_quorum_names_the_unreachable_voters() {
         let map = map();
-        let of = |answering: &[u64], only| {
-            let nodes = statuses(&map, answering, 1);
-            lost(&ClusterState { map: map.clone(), nodes, problems: Vec::new() }, only)
+        let of = |reachable: &[u64], only| {
+            let nodes = statuses(&map, reachable, 1);
+            quorum_loss(&ClusterState { map: map.clone(), nodes, problems: Vec::new() }, only)
         };
         let expected = "shard 1 has no quorum: cannot reach n2, n3";
         assert_eq!(of(&[1, 4, 5], None).as_deref(), Some(expected));

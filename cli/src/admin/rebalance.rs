@@ -84,7 +84,7 @@ pub async fn run(command: Rebalance, global: &Global, output: &Output) -> Result
             let change = BalancerArgs { automatic: Some(switch), ..BalancerArgs::default() };
             set(&client, change, output).await
         }
-        Rebalance::Set(setting) => set(&client, setting, output).await,
+        Rebalance::Set(args) => set(&client, args, output).await,
     }
 }
 
@@ -95,31 +95,31 @@ async fn create_plan(client: &Client, options: &PlanOptions) -> Result<Plan, Fai
 
 async fn show(plan: &Plan, client: &Client, output: &Output) -> Result<(), Failure> {
     let wide = output.format() == Format::Wide;
-    let members = members(plan, client).await?;
-    output.item(plan::KIND, &PlanView::of(plan), || plan::text(&members, wide))
+    let displayed = plan_for_display(plan, client).await?;
+    output.item(plan::KIND, &PlanView::of(plan), || plan::text(&displayed, wide))
 }
 
 /// Returns the plan without removed nodes, for display.
-async fn members(plan: &Plan, client: &Client) -> Result<Plan, Failure> {
+async fn plan_for_display(plan: &Plan, client: &Client) -> Result<Plan, Failure> {
     let map = client.admin().map().await;
     let map = map.map_err(|error| Failure::call("read the shard map", &error))?;
-    Ok(plan::without_departed(plan, &map))
+    Ok(plan::without_removed_nodes(plan, &map))
 }
 
 async fn apply(apply: Apply, global: &Global, output: &Output) -> Result<(), Failure> {
     // Reject an invalid file before contacting the cluster.
-    let given = apply.file.as_deref().map(read).transpose()?;
+    let from_file = apply.file.as_deref().map(read_plan).transpose()?;
     let (target, client) = client(global).await?;
-    let plan = match given {
+    let plan = match from_file {
         Some(plan) => plan,
         None => create_plan(&client, &PlanOptions::default()).await?,
     };
     let wide = output.format() == Format::Wide;
     if apply.dry_run {
-        check(&client, &plan).await?;
+        check_current(&client, &plan).await?;
         return show(&plan, &client, output).await;
     }
-    let text = plan::text(&members(&plan, &client).await?, wide);
+    let text = plan::text(&plan_for_display(&plan, &client).await?, wide);
     if plan.is_empty() {
         output.note(&text);
         return Ok(());
@@ -128,35 +128,36 @@ async fn apply(apply: Apply, global: &Global, output: &Output) -> Result<(), Fai
         output.note(&text);
         confirm(&format!("Apply it to {}? [y/N]", target.describe()), &apply, output).await?;
     }
-    let begun = client.admin().start_rebalance(&plan).await;
-    let begun = begun.map_err(|error| apply_failure(&error))?;
-    follow(&client, begun, apply.wait, global, output).await
+    let started = client.admin().start_rebalance(&plan).await;
+    let started = started.map_err(|error| apply_failure(&error))?;
+    follow(&client, started, apply.wait, global, output).await
 }
 
 /// Reports a started operation. With `wait`, waits for it to finish.
 pub async fn follow(
     client: &Client,
-    begun: ClusterOperation,
+    started: ClusterOperation,
     wait: bool,
     global: &Global,
     output: &Output,
 ) -> Result<(), Failure> {
     let now = now_ms();
     if !wait {
-        return output.item("Operation", &operation::view(&begun, now), || {
-            match begun.has_ended() {
-                true => operation::done(&begun),
-                false => operation::started_text(&begun),
+        return output.item("Operation", &operation::view(&started, now), || {
+            match started.has_ended() {
+                true => operation::finished_text(&started),
+                false => operation::started_text(&started),
             }
         });
     }
-    output.note(&operation::started_text(&begun));
-    let ended = wait::operation(client, begun.id, global, output, |_| Ok(())).await?;
-    output.item("Operation", &operation::view(&ended, now_ms()), || operation::done(&ended))
+    output.note(&operation::started_text(&started));
+    let ended = wait::operation(client, started.id, global, output, |_| Ok(())).await?;
+    output
+        .item("Operation", &operation::view(&ended, now_ms()), || operation::finished_text(&ended))
 }
 
 /// Checks that a plan is still current. It may still become stale before it is applied.
-async fn check(client: &Client, plan: &Plan) -> Result<(), Failure> {
+async fn check_current(client: &Client, plan: &Plan) -> Result<(), Failure> {
     let map = client.admin().map().await;
     let map = map.map_err(|error| Failure::call("read the shard map", &error))?;
     let failure = match () {
@@ -183,7 +184,7 @@ fn apply_failure(error: &Error) -> Failure {
 }
 
 /// Reads a plan from a file or standard input.
-fn read(path: &Path) -> Result<Plan, Failure> {
+fn read_plan(path: &Path) -> Result<Plan, Failure> {
     let mut text = Vec::new();
     let read = match path.as_os_str() == "-" {
         true => io::stdin().lock().take(PLAN_BYTES_MAX).read_to_end(&mut text),
@@ -191,7 +192,7 @@ fn read(path: &Path) -> Result<Plan, Failure> {
             .and_then(|file| file.take(PLAN_BYTES_MAX).read_to_end(&mut text)),
     };
     read.map_err(|error| Failure::io("read", path, &error))?;
-    PlanView::read(&text).map(PlanView::plan)
+    PlanView::parse(&text).map(PlanView::into_plan)
 }
 
 /// Asks for confirmation on the terminal. Scripts must pass `--yes`.
@@ -201,7 +202,7 @@ async fn confirm(question: &str, apply: &Apply, output: &Output) -> Result<(), F
         let failure = Failure::usage("this moves data and needs confirmation, but cannot prompt");
         return Err(failure.next("pass --yes, or preview with --dry-run"));
     }
-    let answer = prompt::answer(question, output).await?;
+    let answer = prompt::read_answer(question, output).await?;
     match ["y", "yes"].contains(&answer.to_lowercase().as_str()) {
         true => Ok(()),
         false => Err(Failure::usage("nothing was moved")),
@@ -215,25 +216,25 @@ async fn undo(
     global: &Global,
     output: &Output,
 ) -> Result<(), Failure> {
-    let begun = operation::send_control(client, which, Control::Undo).await?;
+    let started = operation::send_control(client, which, Control::Undo).await?;
     output.note(operation::AUTOMATIC_OFF);
-    follow(client, begun, wait, global, output).await
+    follow(client, started, wait, global, output).await
 }
 
-async fn set(client: &Client, setting: BalancerArgs, output: &Output) -> Result<(), Failure> {
+async fn set(client: &Client, args: BalancerArgs, output: &Output) -> Result<(), Failure> {
     let change = BalancingChange {
-        automatic: setting.automatic.map(|switch| switch == Switch::On),
-        moves_at_a_time: setting.moves_at_a_time,
-        down_after: setting.down_after,
-        disk_fill_max: setting.disk_max,
-        threshold: setting.threshold,
-        split_bytes: setting.split_size,
-        split_load: setting.split_load,
-        split_pause: setting.split_pause,
+        automatic: args.automatic.map(|switch| switch == Switch::On),
+        moves_at_a_time: args.moves_at_a_time,
+        down_after: args.down_after,
+        disk_fill_max: args.disk_max,
+        threshold: args.threshold,
+        split_bytes: args.split_size,
+        split_load: args.split_load,
+        split_pause: args.split_pause,
     };
-    let set = client.admin().set_balancing(change).await;
-    let set = set.map_err(|error| Failure::call("configure the balancer", &error))?;
-    output.item("Balancing", &balancing_view(&set), || balancing_text(&set))
+    let balancing = client.admin().set_balancing(change).await;
+    let balancing = balancing.map_err(|error| Failure::call("configure the balancer", &error))?;
+    output.item("Balancing", &balancing_view(&balancing), || balancing_text(&balancing))
 }
 
 fn balancing_view(balancing: &Balancing) -> BalancingView {
@@ -252,10 +253,10 @@ fn balancing_view(balancing: &Balancing) -> BalancingView {
 }
 
 fn status_view(list: &Operations, now_ms: u64) -> StatusView {
-    let open = list.operations.iter().filter(|operation| !operation.has_ended());
+    let active = list.operations.iter().filter(|operation| !operation.has_ended());
     StatusView {
         balancer: balancing_view(&list.balancing),
-        operations: open.map(|open| operation::view(open, now_ms)).collect(),
+        operations: active.map(|active| operation::view(active, now_ms)).collect(),
     }
 }
 
@@ -264,10 +265,10 @@ fn balancing_text(balancing: &Balancing) -> String {
         true => "moves replicas automatically",
         false => "moves replicas only on request (see coracle rebalance auto on)",
     };
-    let percent = |part: u32| format!("{} %", f64::from(part) / 10.0);
+    let percent = |permille: u32| format!("{} %", f64::from(permille) / 10.0);
     let threshold = match balancing.threshold {
         0 => String::new(),
-        part => format!(", beyond {}", percent(part)),
+        permille => format!(", beyond {}", percent(permille)),
     };
     let splits = match balancing.automatic {
         true => format!(
@@ -292,17 +293,18 @@ fn balancing_text(balancing: &Balancing) -> String {
 pub fn status_text(list: &Operations, now_ms: u64) -> String {
     let mut lines = vec![balancing_text(&list.balancing)];
     lines.extend(list.balancing.reasons.iter().map(|reason| format!("! {reason}")));
-    let open: Vec<&ClusterOperation> =
+    let active: Vec<&ClusterOperation> =
         list.operations.iter().filter(|operation| !operation.has_ended()).collect();
-    if open.is_empty() {
+    if active.is_empty() {
         lines.push("no operation is in progress".to_owned());
         return lines.join("\n");
     }
     lines.push(String::new());
-    let views: Vec<OperationView> = open.iter().map(|open| operation::view(open, now_ms)).collect();
+    let views: Vec<OperationView> =
+        active.iter().map(|active| operation::view(active, now_ms)).collect();
     lines.push(render(operation::COLUMNS, &views, false, true).trim_end().to_owned());
-    for open in open {
-        let running = open
+    for active in active {
+        let running = active
             .moves
             .iter()
             .filter(|step| step.state == coracle_client::admin::OperationState::Running);
@@ -310,12 +312,12 @@ pub fn status_text(list: &Operations, now_ms: u64) -> String {
             let name = |node: Option<coracle_client::NodeId>| {
                 node.map_or_else(|| "none".to_owned(), |node| format!("n{node}"))
             };
-            let because = match step.message.as_str() {
+            let reason = match step.message.as_str() {
                 "" => String::new(),
                 message => format!(": {message}"),
             };
             let (from, to) = (name(step.from), name(step.to));
-            format!("  shard {} {from} → {to}{because}", step.shard)
+            format!("  shard {} {from} → {to}{reason}", step.shard)
         }));
     }
     lines.join("\n")

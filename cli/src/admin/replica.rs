@@ -104,19 +104,21 @@ pub async fn run(command: Replica, global: &Global, output: &Output) -> Result<(
             if learners > 0 {
                 check_zone(&client, &zone).await?;
             }
-            let asked = (&*zone, learners, dry_run);
+            let request = (&*zone, learners, dry_run);
             if !wait {
-                return set(&client, asked, output).await;
+                return set(&client, request, output).await;
             }
-            let until = global.timeout.map(|timeout| Instant::now() + timeout);
+            let deadline = global.timeout.map(|timeout| Instant::now() + timeout);
             // An election may be in progress. With --wait, retry until it is over.
-            while let Err(failure) = set(&client, asked, output).await {
-                if !is_transient(&failure) || until.is_some_and(|until| Instant::now() >= until) {
+            while let Err(failure) = set(&client, request, output).await {
+                if !is_transient(&failure)
+                    || deadline.is_some_and(|deadline| Instant::now() >= deadline)
+                {
                     return Err(failure);
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
-            wait_for(&client, &zone, learners, until, output).await
+            wait_for(&client, &zone, learners, deadline, output).await
         }
     }
 }
@@ -127,8 +129,9 @@ async fn list(client: &Client, shard: Option<ShardId>, output: &Output) -> Resul
         return Err(Failure::usage(format!("shard {shard} does not exist"))
             .next("coracle shard ls lists the shards"));
     }
-    let places = replicas.places.iter().filter(|place| shard.is_none_or(|id| place.shard == id));
-    let views: Vec<ReplicaView> = places.map(|place| view(place, &cluster)).collect();
+    let selected =
+        replicas.places.iter().filter(|placed| shard.is_none_or(|id| placed.shard == id));
+    let views: Vec<ReplicaView> = selected.map(|placed| view(placed, &cluster)).collect();
     output.list("ReplicaList", COLUMNS, &views)
 }
 
@@ -141,33 +144,33 @@ pub async fn fetch(client: &Client) -> Result<(ClusterState, Replicas), Failure>
 }
 
 /// Derives a replica's role, state and lag.
-pub fn view(place: &ReplicaPlace, cluster: &ClusterState) -> ReplicaView {
-    let shard = cluster.map.shard(place.shard);
+pub fn view(placed: &ReplicaPlace, cluster: &ClusterState) -> ReplicaView {
+    let shard = cluster.map.shard(placed.shard);
     let leader = shard.and_then(|shard| cluster_state::leader(shard, &cluster.nodes));
     let group = |node: NodeId| {
-        cluster.nodes.get(&node)?.groups.iter().find(|group| group.shard == place.shard)
+        cluster.nodes.get(&node)?.groups.iter().find(|group| group.shard == placed.shard)
     };
     let members = leader.and_then(group).map(|group| group.members.as_slice()).unwrap_or_default();
     let member: Option<&MemberStatus> =
-        members.iter().find(|member| member.replica == place.replica);
-    let own = group(place.node).filter(|group| group.replica == place.replica);
-    let (is_there, role) = (own.is_some(), own.map_or("", |group| group.role.as_str()));
+        members.iter().find(|member| member.replica == placed.replica);
+    let reported = group(placed.node).filter(|group| group.replica == placed.replica);
+    let (exists, role) = (reported.is_some(), reported.map_or("", |group| group.role.as_str()));
     ReplicaView {
-        shard: place.shard.0,
-        replica: place.replica.0,
-        node: place.node.0,
-        zone: cluster.map.node(place.node).map(|node| node.zone.clone()).unwrap_or_default(),
-        role: match (place.voter, place.becomes_voter) {
+        shard: placed.shard.0,
+        replica: placed.replica.0,
+        node: placed.node.0,
+        zone: cluster.map.node(placed.node).map(|node| node.zone.clone()).unwrap_or_default(),
+        role: match (placed.voter, placed.becomes_voter) {
             (true, _) => "voter",
             (false, true) => "joining",
             (false, false) => "learner",
         },
         state: match () {
-            () if !cluster.nodes.contains_key(&place.node) => "down",
+            () if !cluster.nodes.contains_key(&placed.node) => "down",
             () if role == "recovering" || role == "stopped" => "damaged",
-            () if place.joining => "joining",
-            () if !is_there => "missing",
-            () if leader == Some(place.node) => "leader",
+            () if placed.joining => "joining",
+            () if !exists => "missing",
+            () if leader == Some(placed.node) => "leader",
             () => "following",
         },
         lag_entries: member.map(|member| member.lag_entries),
@@ -179,8 +182,8 @@ pub fn view(place: &ReplicaPlace, cluster: &ClusterState) -> ReplicaView {
 async fn rules(client: &Client) -> Result<Vec<RuleView>, Failure> {
     let replicas = client.admin().replicas().await;
     let replicas = replicas.map_err(|error| Failure::call("read the shard map", &error))?;
-    let asked = replicas.read_replicas.into_iter().filter(|rule| rule.learners > 0);
-    Ok(asked.map(|rule| RuleView { zone: rule.zone, learners: rule.learners }).collect())
+    let nonzero = replicas.read_replicas.into_iter().filter(|rule| rule.learners > 0);
+    Ok(nonzero.map(|rule| RuleView { zone: rule.zone, learners: rule.learners }).collect())
 }
 
 /// Rejects an unknown zone. A mistyped one would get no replicas and cause a permanent warning.
@@ -214,9 +217,9 @@ async fn set(
     (zone, learners, dry_run): (&str, u32, bool),
     output: &Output,
 ) -> Result<(), Failure> {
-    let set = client.admin().set_read_replicas(zone, learners, dry_run).await;
-    let set = set.map_err(|error| Failure::call("set the read replicas", &error))?;
-    for warning in &set.warnings {
+    let response = client.admin().set_read_replicas(zone, learners, dry_run).await;
+    let response = response.map_err(|error| Failure::call("set the read replicas", &error))?;
+    for warning in &response.warnings {
         output.note(&format!("warning: {warning}"));
     }
     let change = |change: &ReplicaChange| ChangeView {
@@ -228,21 +231,21 @@ async fn set(
         zone: zone.to_owned(),
         learners,
         dry_run,
-        made: set.made.iter().map(change).collect(),
-        removed: set.removed.iter().map(change).collect(),
-        warnings: set.warnings,
+        made: response.made.iter().map(change).collect(),
+        removed: response.removed.iter().map(change).collect(),
+        warnings: response.warnings,
     };
     // Each zone has a separate setting.
-    let kept = match learners == 0 && zone.is_empty() && !output.is_json() {
+    let zone_rules = match learners == 0 && zone.is_empty() && !output.is_json() {
         true => rules(client).await?,
         false => Vec::new(),
     };
     output.item("ReadReplicas", &view, || {
-        let place = if zone.is_empty() { "any zone".to_owned() } else { format!("zone {zone}") };
-        let (made, removed) = (view.made.len(), view.removed.len());
-        let will = if dry_run { "would be" } else { "will be" };
+        let location = if zone.is_empty() { "any zone".to_owned() } else { format!("zone {zone}") };
+        let (created, removed) = (view.made.len(), view.removed.len());
+        let verb = if dry_run { "would be" } else { "will be" };
         let mut lines = vec![format!(
-            "{learners} read replicas per shard in {place}: {made} {will} created, {removed} \
+            "{learners} read replicas per shard in {location}: {created} {verb} created, {removed} \
              removed"
         )];
         let name = |sign: char, change: &ChangeView| {
@@ -251,10 +254,10 @@ async fn set(
         if dry_run {
             lines.extend(view.made.iter().map(|change| name('+', change)));
             lines.extend(view.removed.iter().map(|change| name('-', change)));
-        } else if made + removed > 0 {
+        } else if created + removed > 0 {
             lines.push("Next: coracle replica ls".to_owned());
         }
-        lines.extend(kept.iter().filter(|rule| !rule.zone.is_empty()).map(|rule| {
+        lines.extend(zone_rules.iter().filter(|rule| !rule.zone.is_empty()).map(|rule| {
             let RuleView { zone, learners } = rule;
             format!("zone {zone} keeps {learners}: coracle replica set --learners 0 --zone {zone}")
         }));
@@ -268,24 +271,24 @@ async fn wait_for(
     client: &Client,
     zone: &str,
     learners: u32,
-    until: Option<Instant>,
+    deadline: Option<Instant>,
     output: &Output,
 ) -> Result<(), Failure> {
     let mut progress = output.progress();
     loop {
-        let left = match pending_changes(client, zone, learners).await {
-            Ok(left) if left.is_empty() => return Ok(()),
-            Ok(left) => left,
+        let pending = match pending_changes(client, zone, learners).await {
+            Ok(pending) if pending.is_empty() => return Ok(()),
+            Ok(pending) => pending,
             // An election or a node restart is in progress.
             Err(failure) if is_transient(&failure) => failure.what,
             Err(failure) => return Err(failure),
         };
-        if until.is_some_and(|until| Instant::now() >= until) {
-            let what = format!("the read replica change has not finished: {left}");
+        if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+            let what = format!("the read replica change has not finished: {pending}");
             return Err(Failure::new(Exit::Unhealthy, what)
                 .next("it continues in the background; coracle replica ls shows the progress"));
         }
-        progress.update(|| format!("read replicas: {left}"));
+        progress.update(|| format!("read replicas: {pending}"));
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -295,10 +298,10 @@ async fn pending_changes(client: &Client, zone: &str, learners: u32) -> Result<S
     let planned = planned.map_err(|error| Failure::call("check the read replicas", &error))?;
     let (cluster, replicas) = fetch(client).await?;
     // Future voters are added by operations, not by this setting.
-    let joining = replicas.places.iter().filter(|place| place.joining && !place.becomes_voter);
+    let joining = replicas.places.iter().filter(|placed| placed.joining && !placed.becomes_voter);
     let groups = cluster.nodes.values().flat_map(|status| &status.groups);
-    let leaving =
-        groups.filter(|group| !replicas.places.iter().any(|place| place.replica == group.replica));
+    let leaving = groups
+        .filter(|group| !replicas.places.iter().any(|placed| placed.replica == group.replica));
     let counts = [
         (planned.made.len(), "to be created"),
         (joining.count(), "joining"),

@@ -64,49 +64,49 @@ struct MoveView {
 
 /// Runs `coracle shard split`.
 pub(super) async fn split(
-    request: SplitArgs,
+    args: SplitArgs,
     global: &Global,
     output: &Output,
 ) -> Result<(), Failure> {
     let (target, client) = client(global).await?;
-    let at = split_point(&client, &target, &request).await?;
-    let shard = request.shard;
-    let begun = client.admin().split_shard(shard, at, request.dry_run).await;
+    let at = split_point(&client, &target, &args).await?;
+    let shard = args.shard;
+    let response = client.admin().split_shard(shard, at, args.dry_run).await;
     let what = format!("split shard {shard}");
-    let begun = begun.map_err(|error| {
+    let response = response.map_err(|error| {
         let failure = operation::start_failure(what, &error);
-        match (&request.key, failure.exit) {
+        match (&args.key, failure.exit) {
             (Some(_), Exit::Usage) => {
                 failure.next("coracle shard of KEY shows which shard holds it")
             }
             _ => failure,
         }
     })?;
-    let Some(operation) = begun.operation else {
+    let Some(operation) = response.operation else {
         let view = SplitView {
             shard: shard.0,
-            start: format!("{:016x}", begun.start),
-            at: format!("{:016x}", begun.at),
-            end: format!("{:016x}", begun.end),
-            state_bytes: begun.bytes,
+            start: format!("{:016x}", response.start),
+            at: format!("{:016x}", response.at),
+            end: format!("{:016x}", response.end),
+            state_bytes: response.bytes,
         };
         return output.item("ShardSplit", &view, || {
             let SplitView { start, at, end, .. } = &view;
             format!(
                 "shard {shard}, {start} up to {end}, {}, would be split at {at}; nothing was done",
-                bytes(begun.bytes)
+                bytes(response.bytes)
             )
         });
     };
-    rebalance::follow(&client, operation, request.wait, global, output).await
+    rebalance::follow(&client, operation, args.wait, global, output).await
 }
 
 async fn split_point(
     client: &Client,
     target: &Target,
-    request: &SplitArgs,
+    args: &SplitArgs,
 ) -> Result<SplitAt, Failure> {
-    if let Some((key, keyspace)) = &request.key {
+    if let Some((key, keyspace)) = &args.key {
         let keyspace = keyspace_name(target, keyspace.as_deref());
         let position = client.admin().position(&keyspace, key.as_bytes()).await;
         let position =
@@ -117,7 +117,7 @@ async fn split_point(
         };
         return position.map(SplitAt::Position).ok_or_else(unknown);
     }
-    Ok(match (request.at, request.by) {
+    Ok(match (args.at, args.by) {
         (Some(at), _) => SplitAt::Position(at),
         (None, Some(SplitBy::Load)) => SplitAt::Load,
         (None, _) => SplitAt::Size,
@@ -132,26 +132,26 @@ pub(super) async fn merge(
     output: &Output,
 ) -> Result<(), Failure> {
     let (_, client) = client(global).await?;
-    let begun = client.admin().merge_shards(left, right, dry_run).await;
+    let response = client.admin().merge_shards(left, right, dry_run).await;
     let what = format!("merge shards {left} and {right}");
-    let begun = begun.map_err(|error| operation::start_failure(what, &error))?;
-    let Some(operation) = begun.operation else {
-        let moves = begun.moves.iter().map(|step| MoveView {
-            shard: step.shard.0,
-            from_node: step.from.map(|node| node.0),
-            to_node: step.to.map(|node| node.0),
-            bytes: step.bytes,
+    let response = response.map_err(|error| operation::start_failure(what, &error))?;
+    let Some(operation) = response.operation else {
+        let moves = response.moves.iter().map(|planned| MoveView {
+            shard: planned.shard.0,
+            from_node: planned.from.map(|node| node.0),
+            to_node: planned.to.map(|node| node.0),
+            bytes: planned.bytes,
         });
         let view = MergeView {
             left: left.0,
             right: right.0,
-            start: format!("{:016x}", begun.start),
-            end: format!("{:016x}", begun.end),
+            start: format!("{:016x}", response.start),
+            end: format!("{:016x}", response.end),
             moves: moves.collect(),
         };
         return output.item("ShardMerge", &view, || {
             let moves = plural(view.moves.len(), "replica", "replicas");
-            let size: u64 = view.moves.iter().map(|step| step.bytes).sum();
+            let size: u64 = view.moves.iter().map(|planned| planned.bytes).sum();
             format!(
                 "shard {left} would hold {} up to {}; {moves} of shard {right} would move first ({}); nothing was done",
                 view.start,

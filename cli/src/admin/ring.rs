@@ -30,7 +30,7 @@ pub struct RingDiagram<'a> {
     /// The leader of each shard that has one.
     pub leaders: &'a BTreeMap<ShardId, NodeId>,
     /// The reachable nodes.
-    pub answering: &'a BTreeSet<NodeId>,
+    pub reachable: &'a BTreeSet<NodeId>,
 }
 
 /// Draws the ring in `width` columns (at least 48), without a trailing newline.
@@ -60,17 +60,17 @@ fn arcs(map: &ClusterMap) -> Vec<&Shard> {
 }
 
 /// Converts a position to a fraction of the ring, whose size is 2^64.
-fn share(position: u64) -> f64 {
+fn ring_fraction(position: u64) -> f64 {
     position as f64 / (u64::MAX as f64 + 1.0)
 }
 
 /// Returns the nodes to list, omitting removed nodes that hold no replicas.
-fn listed(map: &ClusterMap) -> Vec<&Node> {
-    let holds = |node: &Node| {
+fn listed_nodes(map: &ClusterMap) -> Vec<&Node> {
+    let has_replicas = |node: &Node| {
         map.shards.iter().any(|shard| shard.replicas.iter().any(|replica| replica.node == node.id))
     };
     let mut nodes: Vec<&Node> =
-        map.nodes.iter().filter(|node| !node.state.has_left() || holds(node)).collect();
+        map.nodes.iter().filter(|node| !node.state.has_left() || has_replicas(node)).collect();
     nodes.sort_by_key(|node| node.id);
     nodes
 }
@@ -117,36 +117,36 @@ impl Canvas {
 
 fn circle(ring: &RingDiagram<'_>, width: usize) -> Vec<String> {
     let arcs = arcs(ring.map);
-    let labels = arcs.iter().map(|shard| shard.id.to_string().len()).max().unwrap_or(1) + 2;
+    let label_width = arcs.iter().map(|shard| shard.id.to_string().len()).max().unwrap_or(1) + 2;
     // Leave space for a shard id on both sides.
-    let across = (width.saturating_sub(2 * labels + 1) / 2) as f64;
-    let up = (across * ASPECT).round();
-    let (middle, centre) = (across + labels as f64, up + 1.0);
-    let rows = 2 * (centre as usize) + 1;
+    let radius_x = (width.saturating_sub(2 * label_width + 1) / 2) as f64;
+    let radius_y = (radius_x * ASPECT).round();
+    let (centre_x, centre_y) = (radius_x + label_width as f64, radius_y + 1.0);
+    let rows = 2 * (centre_y as usize) + 1;
     let mut canvas = Canvas { cells: vec![vec![' '; width]; rows] };
-    let place = |turn: f64, by: f64| {
+    let cell_at = |turn: f64, offset: f64| {
         let (sin, cos) = (turn * TAU).sin_cos();
-        let column = middle + (across + 2.0 * by) * sin;
-        let row = centre - (up + by) * cos;
+        let column = centre_x + (radius_x + 2.0 * offset) * sin;
+        let row = centre_y - (radius_y + offset) * cos;
         (column.round() as i64, row.round() as i64)
     };
     // Use more steps than cells so that no cell is skipped.
     let steps = 16 * width;
     for step in 0..steps {
         let turn = step as f64 / steps as f64;
-        let at = arcs.partition_point(|shard| share(shard.start) <= turn).max(1) - 1;
+        let at = arcs.partition_point(|shard| ring_fraction(shard.start) <= turn).max(1) - 1;
         let leader = ring.leaders.get(&arcs[at].id);
-        let (column, row) = place(turn, 0.0);
+        let (column, row) = cell_at(turn, 0.0);
         canvas.put(column, row, leader.map_or('?', |node| letter(ring.map, *node)));
     }
     for shard in &arcs {
-        let (column, row) = place(share(shard.start), 0.0);
+        let (column, row) = cell_at(ring_fraction(shard.start), 0.0);
         canvas.put(column, row, '+');
     }
     for (at, shard) in arcs.iter().enumerate() {
-        let end = arcs.get(at + 1).map_or(1.0, |next| share(next.start));
-        let turn = (share(shard.start) + end) / 2.0;
-        let (column, row) = place(turn, 1.0);
+        let end = arcs.get(at + 1).map_or(1.0, |next| ring_fraction(next.start));
+        let turn = (ring_fraction(shard.start) + end) / 2.0;
+        let (column, row) = cell_at(turn, 1.0);
         let text = shard.id.to_string();
         // Labels are right-aligned on the left side and left-aligned on the right side.
         let length = text.len() as f64;
@@ -154,7 +154,7 @@ fn circle(ring: &RingDiagram<'_>, width: usize) -> Vec<String> {
         canvas.write(column.floor() as i64, row, &text);
     }
     let moving = moves(ring.map).len();
-    let words = [
+    let captions = [
         format!("{} shards", arcs.len()),
         format!("map epoch {}", ring.map.epoch),
         match moving {
@@ -163,9 +163,9 @@ fn circle(ring: &RingDiagram<'_>, width: usize) -> Vec<String> {
             many => format!("{many} replicas moving"),
         },
     ];
-    for (line, text) in words.iter().enumerate() {
-        let column = middle - text.len() as f64 / 2.0 + 0.5;
-        canvas.write(column as i64, centre as i64 - 1 + line as i64, text);
+    for (line, text) in captions.iter().enumerate() {
+        let column = centre_x - text.len() as f64 / 2.0 + 0.5;
+        canvas.write(column as i64, centre_y as i64 - 1 + line as i64, text);
     }
     canvas.cells.iter().map(|cells| cells.iter().collect()).collect()
 }
@@ -179,7 +179,7 @@ fn legend(ring: &RingDiagram<'_>, width: usize) -> Vec<String> {
             "" => String::new(),
             zone => format!(" zone {zone}"),
         };
-        let state = match (ring.answering.contains(&node.id), node.state) {
+        let state = match (ring.reachable.contains(&node.id), node.state) {
             (true, NodeState::Active) => String::new(),
             (true, state) => format!(", {state}"),
             (false, state) if state.has_left() => format!(", {state}"),
@@ -187,20 +187,20 @@ fn legend(ring: &RingDiagram<'_>, width: usize) -> Vec<String> {
         };
         format!("{} n{}{zone} leads {led}{state}", letter(ring.map, node.id), node.id)
     };
-    flow(&listed(ring.map).iter().map(text).collect::<Vec<_>>(), width)
+    pack_lines(&listed_nodes(ring.map).iter().map(text).collect::<Vec<_>>(), width)
 }
 
 /// Packs as many texts into each line as fit.
-fn flow(texts: &[String], width: usize) -> Vec<String> {
+fn pack_lines(texts: &[String], width: usize) -> Vec<String> {
     let column = texts.iter().map(|text| text.chars().count()).max().unwrap_or(0) + 3;
-    let in_a_line = (width / column).max(1);
+    let per_line = (width / column).max(1);
     let line = |texts: &[String]| texts.iter().map(|text| format!("{text:<column$}")).collect();
-    texts.chunks(in_a_line).map(line).collect()
+    texts.chunks(per_line).map(line).collect()
 }
 
 /// Renders replica placement: one column per node if that fits, otherwise a list of names.
 fn table(ring: &RingDiagram<'_>, width: usize) -> Vec<String> {
-    let nodes: Vec<NodeId> = listed(ring.map).iter().map(|node| node.id).collect();
+    let nodes: Vec<NodeId> = listed_nodes(ring.map).iter().map(|node| node.id).collect();
     let cell = nodes.last().map_or(0, |node| node.to_string().len()) + 3;
     let mut shards = vec![];
     shards.extend(ring.map.shards.iter().filter(|shard| shard.id == ShardId(0)));
@@ -220,32 +220,32 @@ fn table(ring: &RingDiagram<'_>, width: usize) -> Vec<String> {
             ShardId(0) => "-".to_owned(),
             _ => format!("{:016x}", shard.start),
         };
-        let mark = |node: NodeId| {
+        let symbol = |node: NodeId| {
             let replica = shard.replicas.iter().find(|replica| replica.node == node);
-            replica.map_or('.', |replica| mark(ring, shard, replica))
+            replica.map_or('.', |replica| replica_symbol(ring, shard, replica))
         };
         lines.push(match is_wide {
             true => {
-                let marks = nodes.iter().map(|node| format!("{:<cell$}", mark(*node)));
-                format!("{name:<6}  {from:<16}  {}", marks.collect::<String>())
+                let symbols = nodes.iter().map(|node| format!("{:<cell$}", symbol(*node)));
+                format!("{name:<6}  {from:<16}  {}", symbols.collect::<String>())
             }
             false => {
-                let held = nodes.iter().filter(|node| mark(**node) != '.');
-                let held: Vec<String> =
-                    held.map(|node| format!("{}n{node}", mark(*node))).collect();
-                format!("{name:<6}  {}", held.join(" "))
+                let holders = nodes.iter().filter(|node| symbol(**node) != '.');
+                let holders: Vec<String> =
+                    holders.map(|node| format!("{}n{node}", symbol(*node))).collect();
+                format!("{name:<6}  {}", holders.join(" "))
             }
         });
     }
-    let marks = ["L leads", "v votes", "r reads", "+ joining", "- leaving", "! unreachable"];
+    let symbols = ["L leads", "v votes", "r reads", "+ joining", "- leaving", "! unreachable"];
     lines.push(String::new());
-    lines.extend(flow(&marks.map(str::to_owned), width));
+    lines.extend(pack_lines(&symbols.map(str::to_owned), width));
     lines
 }
 
-fn mark(ring: &RingDiagram<'_>, shard: &Shard, replica: &Replica) -> char {
+fn replica_symbol(ring: &RingDiagram<'_>, shard: &Shard, replica: &Replica) -> char {
     match () {
-        () if !ring.answering.contains(&replica.node) => '!',
+        () if !ring.reachable.contains(&replica.node) => '!',
         () if replica.joining || replica.becomes_voter => '+',
         () if is_leaving(shard, replica) => '-',
         () if ring.leaders.get(&shard.id) == Some(&replica.node) => 'L',
@@ -272,8 +272,8 @@ fn moves(map: &ClusterMap) -> Vec<String> {
                 (None, true) => format!("new voter on n{}", replica.node),
                 (None, false) => format!("new read replica on n{}", replica.node),
             };
-            let far = if replica.joining { "copying" } else { "promoting" };
-            lines.push(format!("shard {}: {what}, {far}", shard.id));
+            let phase = if replica.joining { "copying" } else { "promoting" };
+            lines.push(format!("shard {}: {what}, {phase}", shard.id));
         }
         for replica in shard.replicas.iter().filter(|replica| replica.goes) {
             lines.push(format!("shard {}: removing the voter on n{}", shard.id, replica.node));

@@ -100,15 +100,15 @@ pub async fn run(command: Shard, global: &Global, output: &Output) -> Result<(),
         Shard::Ring { width } => ring(width, global, output).await,
         Shard::Move { shard, from, to, wait } => {
             let (_, client) = client(global).await?;
-            let begun = client.admin().move_replica(shard, from, to).await;
+            let started = client.admin().move_replica(shard, from, to).await;
             let what = format!("move shard {shard} from n{from} to n{to}");
-            let begun = begun.map_err(|error| operation::start_failure(what, &error))?;
-            rebalance::follow(&client, begun, wait, global, output).await
+            let started = started.map_err(|error| operation::start_failure(what, &error))?;
+            rebalance::follow(&client, started, wait, global, output).await
         }
         Shard::Split { shard, at, key, keyspace, by, dry_run, wait } => {
             let key = key.map(|key| (key, keyspace));
-            let asked = reshape::SplitArgs { shard, at, key, by, dry_run, wait };
-            reshape::split(asked, global, output).await
+            let args = reshape::SplitArgs { shard, at, key, by, dry_run, wait };
+            reshape::split(args, global, output).await
         }
         Shard::Merge { left, right, dry_run, wait } => {
             reshape::merge((left, right), (dry_run, wait), global, output).await
@@ -129,12 +129,12 @@ struct ShowView {
 async fn show(shard: ShardId, global: &Global, output: &Output) -> Result<(), Failure> {
     let (_, client) = client(global).await?;
     let (cluster, replicas) = replica::fetch(&client).await?;
-    let known = views(&cluster).into_iter().find(|view| view.id == shard.0);
+    let shard_view = views(&cluster).into_iter().find(|view| view.id == shard.0);
     let unknown = || Failure::failed(format!("no shard {shard}")).next("coracle shard ls");
-    let known = known.ok_or_else(unknown)?;
-    let here = replicas.places.iter().filter(|place| place.shard == shard);
-    let replicas = here.map(|place| replica::view(place, &cluster)).collect();
-    let view = ShowView { shard: known, replicas };
+    let shard_view = shard_view.ok_or_else(unknown)?;
+    let of_shard = replicas.places.iter().filter(|placed| placed.shard == shard);
+    let replicas = of_shard.map(|placed| replica::view(placed, &cluster)).collect();
+    let view = ShowView { shard: shard_view, replicas };
     output.item("Shard", &view, || {
         let ShardView { id, start, end, epoch, term, state_bytes, joint, .. } = &view.shard;
         let leader = view.shard.leader.map_or_else(|| "none".to_owned(), |node| format!("n{node}"));
@@ -182,12 +182,12 @@ async fn locate_key(
     let position = client.admin().position(&keyspace, &key).await;
     let position = position.map_err(|error| Failure::call("find the key's shard", &error))?;
     let cluster = ClusterState::fetch(&client).await?;
-    let known = cluster.map.keyspaces.iter().find(|known| known.name == keyspace);
-    let (Some(position), Some(known)) = (position, known) else {
+    let info = cluster.map.keyspaces.iter().find(|info| info.name == keyspace);
+    let (Some(position), Some(info)) = (position, info) else {
         let what = format!("there is no keyspace {keyspace:?}");
         return Err(Failure::failed(what).next("coracle keyspace ls"));
     };
-    let entity = known.entity_rule.entity(&key);
+    let entity = info.entity_rule.entity(&key);
     let shard = shard_at(&cluster.map, position).map(|shard| shard.id.0);
     let shard = views(&cluster).into_iter().find(|view| Some(view.id) == shard);
     let shard = shard.ok_or_else(|| {
@@ -208,11 +208,11 @@ async fn locate_key(
 
 /// Returns the shard whose arc contains `position`. The meta group has no arc.
 fn shard_at(map: &ClusterMap, position: u64) -> Option<&topology::Shard> {
-    let holds = |shard: &&topology::Shard| {
+    let contains = |shard: &&topology::Shard| {
         let is_before_end = shard.end == 0 || position < shard.end;
         shard.id != ShardId(0) && shard.start <= position && is_before_end
     };
-    map.shards.iter().find(holds)
+    map.shards.iter().find(contains)
 }
 
 fn location_text(view: &KeyView, key: &[u8], entity: &[u8]) -> String {
@@ -222,13 +222,13 @@ fn location_text(view: &KeyView, key: &[u8], entity: &[u8]) -> String {
         true => String::new(),
         false => format!(", read replicas {}", names(&view.learners)),
     };
-    let together = match key == entity {
+    let entity_note = match key == entity {
         true => String::new(),
         false => format!("\nall keys of entity \"{}\" are on this shard", escape(entity)),
     };
     format!(
         "shard {shard} holds \"{}\" of keyspace {keyspace}, at position {position}\n\
-         leader {leader}, voters {}{learners}{together}",
+         leader {leader}, voters {}{learners}{entity_note}",
         escape(key),
         names(&view.voters)
     )
@@ -245,8 +245,8 @@ async fn ring(width: Option<usize>, global: &Global, output: &Output) -> Result<
     let cluster = ClusterState::of(global).await?;
     let view = RingView { map_epoch: cluster.map.epoch, shards: views(&cluster) };
     output.item("ShardRing", &view, || {
-        let (leaders, answering) = (cluster.leaders(), cluster.nodes.keys().copied().collect());
-        let ring = RingDiagram { map: &cluster.map, leaders: &leaders, answering: &answering };
+        let (leaders, reachable) = (cluster.leaders(), cluster.nodes.keys().copied().collect());
+        let ring = RingDiagram { map: &cluster.map, leaders: &leaders, reachable: &reachable };
         draw(&ring, width.unwrap_or_else(|| output.width()))
     })
 }
@@ -261,32 +261,32 @@ struct CompactView {
 }
 
 const COMPACT_COLUMNS: &[Column<CompactView>] = &[
-    Column::text("SHARD", |done| done.shard.to_string()),
-    Column::text("NODE", |done| format!("n{}", done.node)),
-    Column::number("BEFORE", |done| bytes(done.bytes_before)),
-    Column::number("AFTER", |done| bytes(done.bytes_after)),
+    Column::text("SHARD", |result| result.shard.to_string()),
+    Column::text("NODE", |result| format!("n{}", result.node)),
+    Column::number("BEFORE", |result| bytes(result.bytes_before)),
+    Column::number("AFTER", |result| bytes(result.bytes_after)),
 ];
 
 /// Compacts one replica at a time. The leader goes first because the others follow its clock.
 async fn compact(shard: ShardId, global: &Global, output: &Output) -> Result<(), Failure> {
     let cluster = ClusterState::of(global).await?;
     let unknown = || Failure::failed(format!("no shard {shard}")).next("coracle shard ls");
-    let known = cluster.map.shard(shard).ok_or_else(unknown)?;
-    let leader = cluster_state::leader(known, &cluster.nodes);
-    let mut nodes: Vec<NodeId> = known.replicas.iter().map(|replica| replica.node).collect();
+    let info = cluster.map.shard(shard).ok_or_else(unknown)?;
+    let leader = cluster_state::leader(info, &cluster.nodes);
+    let mut nodes: Vec<NodeId> = info.replicas.iter().map(|replica| replica.node).collect();
     nodes.sort_by_key(|node| (Some(*node) != leader, *node));
     let (_, client) = client(global).await?;
     let mut views = Vec::new();
     for node in nodes {
         let what = format!("compact shard {shard} on n{node}");
         let address = cluster.map.node(node).map(|node| node.address.as_str());
-        let done = client.admin().compact_shard(address.unwrap_or_default(), shard).await;
-        let done = done.map_err(|error| Failure::call(what, &error))?;
+        let result = client.admin().compact_shard(address.unwrap_or_default(), shard).await;
+        let result = result.map_err(|error| Failure::call(what, &error))?;
         views.push(CompactView {
             shard: shard.0,
             node: node.0,
-            bytes_before: done.bytes_before,
-            bytes_after: done.bytes_after,
+            bytes_before: result.bytes_before,
+            bytes_after: result.bytes_after,
         });
     }
     output.list("CompactionList", COMPACT_COLUMNS, &views)
@@ -329,7 +329,8 @@ fn views(cluster: &ClusterState) -> Vec<ShardView> {
             .filter_map(|status| status.groups.iter().find(|group| group.shard == shard.id))
             .collect();
         let applied = groups.iter().map(|group| group.applied_index);
-        let (least, most) = (applied.clone().min().unwrap_or(0), applied.max().unwrap_or(0));
+        let (applied_min, applied_max) =
+            (applied.clone().min().unwrap_or(0), applied.max().unwrap_or(0));
         let is_live = |node: &&u64| cluster.nodes.contains_key(&NodeId(**node));
         ShardView {
             id: shard.id.0,
@@ -347,8 +348,8 @@ fn views(cluster: &ClusterState) -> Vec<ShardView> {
             state_bytes: groups.iter().map(|group| group.state_bytes).max().unwrap_or(0),
             reads_per_second: groups.iter().map(|group| group.reads_per_second).sum(),
             writes_per_second: groups.iter().map(|group| group.writes_per_second).sum(),
-            applied_index: most,
-            lag: most - least,
+            applied_index: applied_max,
+            lag: applied_max - applied_min,
             is_meta: shard.id == ShardId(0),
         }
     };

@@ -37,12 +37,12 @@ pub(super) struct WaitMessages {
 
 /// Polls until the work is done. Retries while the cluster is unreachable.
 pub(super) async fn until<T>(
-    words: &WaitMessages,
+    messages: &WaitMessages,
     global: &Global,
     output: &Output,
     mut poll: impl AsyncFnMut() -> Result<WaitState<T>, Failure>,
 ) -> Result<T, Failure> {
-    let ends = global.timeout.map(|timeout| Instant::now() + timeout);
+    let deadline = global.timeout.map(|timeout| Instant::now() + timeout);
     let mut progress = output.progress();
     let mut pause = POLL_INTERVAL;
     // Use one listener for the whole wait so that no Ctrl-C is lost between polls.
@@ -51,10 +51,10 @@ pub(super) async fn until<T>(
     loop {
         let polled = tokio::select! {
             polled = poll() => polled,
-            _ = &mut interrupt => return Err(detached(words)),
+            _ = &mut interrupt => return Err(detached(messages)),
         };
         let text = match polled {
-            Ok(WaitState::Done(found)) => return Ok(found),
+            Ok(WaitState::Done(value)) => return Ok(value),
             Ok(WaitState::Pending(text)) => {
                 pause = POLL_INTERVAL;
                 text
@@ -65,22 +65,22 @@ pub(super) async fn until<T>(
             }
             Err(failure) => return Err(failure),
         };
-        if ends.is_some_and(|ends| Instant::now() >= ends) {
-            let what = format!("{} is not done yet: {text}", words.what);
-            let next = format!("it continues in the background; {}", words.hint);
+        if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+            let what = format!("{} is not done yet: {text}", messages.what);
+            let next = format!("it continues in the background; {}", messages.hint);
             return Err(Failure::new(Exit::Unhealthy, what).next(next));
         }
-        progress.update(|| format!("{}: {text}", words.what));
+        progress.update(|| format!("{}: {text}", messages.what));
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
-            _ = &mut interrupt => return Err(detached(words)),
+            _ = &mut interrupt => return Err(detached(messages)),
         }
     }
 }
 
-fn detached(words: &WaitMessages) -> Failure {
-    let what = format!("detached: {} continues in the background", words.what);
-    Failure::new(Exit::Interrupted, what).next(words.hint.clone())
+fn detached(messages: &WaitMessages) -> Failure {
+    let what = format!("detached: {} continues in the background", messages.what);
+    Failure::new(Exit::Interrupted, what).next(messages.hint.clone())
 }
 
 /// Waits for an operation to end, and fails if it did not complete. Calls `seen` whenever the
@@ -90,9 +90,9 @@ pub(super) async fn operation(
     id: OperationId,
     global: &Global,
     output: &Output,
-    mut seen: impl FnMut(&ClusterOperation) -> Result<(), Failure>,
+    mut on_change: impl FnMut(&ClusterOperation) -> Result<(), Failure>,
 ) -> Result<ClusterOperation, Failure> {
-    let words = WaitMessages {
+    let messages = WaitMessages {
         what: format!("operation {id}"),
         hint: format!(
             "follow it with coracle operation watch {id}, or stop it with coracle operation \
@@ -101,32 +101,32 @@ pub(super) async fn operation(
     };
     let admin = client.admin();
     let mut last: Option<ClusterOperation> = None;
-    let ended = until(&words, global, output, async || {
-        let found = admin.operation(id).await;
-        let found = found
+    let ended = until(&messages, global, output, async || {
+        let current = admin.operation(id).await;
+        let current = current
             .map_err(|error| Failure::call(format!("query operation {id}"), &error))?
             .ok_or_else(|| {
                 Failure::failed(format!("there is no operation {id}"))
                     .next("coracle operation ls lists recent operations")
             })?;
-        if last.as_ref() != Some(&found) {
-            seen(&found)?;
-            last = Some(found.clone());
+        if last.as_ref() != Some(&current) {
+            on_change(&current)?;
+            last = Some(current.clone());
         }
-        match found.has_ended() {
-            true => Ok(WaitState::Done(found)),
-            false => Ok(WaitState::Pending(progress(&found, now_ms()))),
+        match current.has_ended() {
+            true => Ok(WaitState::Done(current)),
+            false => Ok(WaitState::Pending(progress(&current, now_ms()))),
         }
     })
     .await?;
     match ended.state {
         OperationState::Done => Ok(ended),
         state => {
-            let because = match ended.message.as_str() {
+            let reason = match ended.message.as_str() {
                 "" => String::new(),
                 message => format!(": {message}"),
             };
-            let failure = Failure::failed(format!("operation {id} is {state}{because}"));
+            let failure = Failure::failed(format!("operation {id} is {state}{reason}"));
             Err(failure.next("completed moves are kept; coracle rebalance plan shows the rest"))
         }
     }
@@ -147,15 +147,15 @@ mod tests {
         (cli.global, output)
     }
 
-    fn words() -> WaitMessages {
+    fn messages() -> WaitMessages {
         WaitMessages { what: "it".to_owned(), hint: "come back".to_owned() }
     }
 
     #[tokio::test]
     async fn wait_retries_only_when_unreachable() {
         let (global, output) = global(&[]);
-        let (mut polls, words) = (0, words());
-        let found = until(&words, &global, &output, async || {
+        let (mut polls, messages) = (0, messages());
+        let found = until(&messages, &global, &output, async || {
             polls += 1;
             match polls {
                 1 => Err(Failure::new(Exit::Unreachable, "no node responds")),
@@ -165,7 +165,7 @@ mod tests {
         });
         assert_eq!(found.await, Ok(3));
         let denied = async || Err::<WaitState<()>, _>(Failure::new(Exit::Denied, "no"));
-        let failed = until(&words, &global, &output, denied).await.unwrap_err();
+        let failed = until(&messages, &global, &output, denied).await.unwrap_err();
         assert_eq!(failed.exit, Exit::Denied);
     }
 
@@ -176,9 +176,9 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(2)).await;
             Ok(WaitState::<()>::Pending("half".to_owned()))
         };
-        let late = until(&words(), &global, &output, poll).await.unwrap_err();
-        assert_eq!(late.exit, Exit::Unhealthy);
-        assert!(late.what.contains("half") && late.next.unwrap().contains("come back"));
+        let timed_out = until(&messages(), &global, &output, poll).await.unwrap_err();
+        assert_eq!(timed_out.exit, Exit::Unhealthy);
+        assert!(timed_out.what.contains("half") && timed_out.next.unwrap().contains("come back"));
     }
 
     #[tokio::test]

@@ -422,7 +422,7 @@ fn parse_position(text: &str) -> Result<u64, String> {
 
 /// Parses a size: `64GiB`, `500MiB`, `1048576`.
 fn parse_size(text: &str) -> Result<u64, String> {
-    let wrong = || format!("invalid size {text:?}: use 64GiB, 500MiB or a number of bytes");
+    let invalid = || format!("invalid size {text:?}: use 64GiB, 500MiB or a number of bytes");
     let at = text.find(|digit: char| !digit.is_ascii_digit()).unwrap_or(text.len());
     let (number, unit) = text.split_at(at);
     let shift = match unit.trim() {
@@ -431,10 +431,10 @@ fn parse_size(text: &str) -> Result<u64, String> {
         "MiB" => 20,
         "GiB" => 30,
         "TiB" => 40,
-        _ => return Err(wrong()),
+        _ => return Err(invalid()),
     };
     let bytes = number.parse::<u64>().ok().and_then(|number| number.checked_mul(1 << shift));
-    bytes.filter(|bytes| *bytes > 0).ok_or_else(wrong)
+    bytes.filter(|bytes| *bytes > 0).ok_or_else(invalid)
 }
 
 /// Parses a percentage (`5%`, `12.5`) into thousandths.
@@ -449,9 +449,9 @@ fn parse_weight(text: &str) -> Result<u32, String> {
     weight.ok_or_else(|| format!("invalid weight {text:?}: use a number between 0.001 and 65.535"))
 }
 
-fn thousandths(text: &str, by: f64) -> Option<u32> {
+fn thousandths(text: &str, scale: f64) -> Option<u32> {
     let number = text.parse::<f64>().ok().filter(|number| (0.0..=1e6).contains(number))?;
-    Some((number * by).round() as u32)
+    Some((number * scale).round() as u32)
 }
 
 fn parse_node_weight(text: &str) -> Result<(NodeId, u32), String> {

@@ -142,8 +142,8 @@ pub struct Batch {
 
 /// Parses an integer: `5`, `+5`, `-5`.
 pub fn parse_increment(text: &str) -> Result<i64, String> {
-    let wrong = |_| format!("{text:?} is not a 64-bit integer: write 5 or -5");
-    text.parse().map_err(wrong)
+    let invalid = |_| format!("{text:?} is not a 64-bit integer: write 5 or -5");
+    text.parse().map_err(invalid)
 }
 
 /// See [`super::Command::DeleteRange`].

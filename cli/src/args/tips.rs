@@ -5,11 +5,11 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 /// Adds a tip if one applies. It replaces clap's suggestion, which is based only on spelling.
 pub fn add(mut error: clap::Error) -> clap::Error {
     let text = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
-    let wrong = match error.kind() {
+    let unknown = match error.kind() {
         ErrorKind::InvalidSubcommand => text(ContextKind::InvalidSubcommand),
         _ => text(ContextKind::InvalidArg),
     };
-    if let Some(tip) = tip(error.kind(), &text(ContextKind::Usage), &wrong) {
+    if let Some(tip) = tip(error.kind(), &text(ContextKind::Usage), &unknown) {
         error.remove(ContextKind::SuggestedArg);
         error.remove(ContextKind::SuggestedSubcommand);
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
@@ -19,20 +19,20 @@ pub fn add(mut error: clap::Error) -> clap::Error {
 
 /// Selects a tip. `usage` is the rejected command's usage line, and `wrong` is the unrecognised
 /// word.
-fn tip(kind: ErrorKind, usage: &str, wrong: &str) -> Option<String> {
+fn tip(kind: ErrorKind, usage: &str, unknown: &str) -> Option<String> {
     let is = |command: &str| usage.contains(&format!("coracle {command} "));
-    Some(match (kind, wrong) {
+    Some(match (kind, unknown) {
         (ErrorKind::UnknownArgument, "--entity") if is("keyspace set") => {
             "an entity rule cannot be changed: create another keyspace and copy the keys \
              (docs/keys.md)"
                 .to_owned()
         }
-        (ErrorKind::UnknownArgument, _) if wrong.starts_with('-') => return None,
+        (ErrorKind::UnknownArgument, _) if unknown.starts_with('-') => return None,
         (ErrorKind::UnknownArgument, _) if is("put") => {
             "quote arguments that contain spaces: coracle put hello 'big world'".to_owned()
         }
         (ErrorKind::UnknownArgument, _) if is("scan") => {
-            format!("to scan by prefix: coracle scan --prefix {wrong}")
+            format!("to scan by prefix: coracle scan --prefix {unknown}")
         }
         (ErrorKind::InvalidSubcommand, "keys" | "ls" | "list") if is("[OPTIONS]") => {
             "coracle scan --keys-only lists keys, coracle keyspace ls lists keyspaces".to_owned()
@@ -51,27 +51,30 @@ mod tests {
 
     #[test]
     fn common_mistakes_get_a_tip() {
-        for (line, meant) in [
+        for (line, expected) in [
             ("put greeting hello world", "quote arguments"),
             ("scan user/", "--prefix user/"),
             ("keyspace set orders --entity delimiter:/", "cannot be changed"),
             ("keys", "coracle scan --keys-only"),
             ("ttl a", "coracle get KEY -o json"),
         ] {
-            let message = refused(line);
-            assert!(message.contains(meant) && message.matches("tip:").count() == 1, "{message}");
+            let message = error_text(line);
+            assert!(
+                message.contains(expected) && message.matches("tip:").count() == 1,
+                "{message}"
+            );
         }
     }
 
     #[test]
     fn spelling_suggestions_are_kept() {
-        assert!(refused("staus").contains("'status'"));
-        assert!(refused("node list").contains("'ls'"));
-        assert!(refused("put a b --if-absnt").contains("'--if-absent'"));
-        assert!(refused("put -x 1").contains("-- -x"));
+        assert!(error_text("staus").contains("'status'"));
+        assert!(error_text("node list").contains("'ls'"));
+        assert!(error_text("put a b --if-absnt").contains("'--if-absent'"));
+        assert!(error_text("put -x 1").contains("-- -x"));
     }
 
-    fn refused(line: &str) -> String {
+    fn error_text(line: &str) -> String {
         let words = ["coracle"].into_iter().chain(line.split(' '));
         add(command().try_get_matches_from(words).expect_err("invalid arguments")).to_string()
     }

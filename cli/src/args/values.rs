@@ -20,23 +20,23 @@ pub enum Encoding {
 
 /// Parses a number with its unit: `250ms`, `30s`, `5m`, `12h`, `7d`.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    let wrong = || {
+    let invalid = || {
         format!(
             "invalid duration {text:?}: use a number and a unit, such as 250ms, 30s, 5m, 12h \
              or 7d"
         )
     };
-    let at = text.find(|char: char| !char.is_ascii_digit()).ok_or_else(wrong)?;
-    let number: u64 = text[..at].parse().map_err(|_| wrong())?;
+    let at = text.find(|char: char| !char.is_ascii_digit()).ok_or_else(invalid)?;
+    let number: u64 = text[..at].parse().map_err(|_| invalid())?;
     let unit_ms: u64 = match &text[at..] {
         "ms" => 1,
         "s" => 1_000,
         "m" => 60_000,
         "h" => 3_600_000,
         "d" => 86_400_000,
-        _ => return Err(wrong()),
+        _ => return Err(invalid()),
     };
-    number.checked_mul(unit_ms).map(Duration::from_millis).ok_or_else(wrong)
+    number.checked_mul(unit_ms).map(Duration::from_millis).ok_or_else(invalid)
 }
 
 /// Parses a node id: `n3` or `3`.
@@ -53,7 +53,7 @@ pub fn parse_shard(text: &str) -> Result<ShardId, String> {
 
 /// Parses an entity rule: `whole`, `delimiter:/`, `delimiter:0x00`, `prefix:8`.
 pub fn parse_entity(text: &str) -> Result<EntityRule, String> {
-    let wrong = || {
+    let invalid = || {
         format!("invalid entity rule {text:?}: use whole, delimiter:/, delimiter:0x00 or prefix:8")
     };
     match text.split_once(':') {
@@ -64,9 +64,9 @@ pub fn parse_entity(text: &str) -> Result<EntityRule, String> {
                 .strip_prefix("0x")
                 .and_then(|hex| u8::from_str_radix(hex, 16).ok())
                 .map(EntityRule::Delimiter)
-                .ok_or_else(wrong),
+                .ok_or_else(invalid),
         },
-        Some(("prefix", bytes)) => bytes.parse().map(EntityRule::Prefix).map_err(|_| wrong()),
-        _ => Err(wrong()),
+        Some(("prefix", bytes)) => bytes.parse().map(EntityRule::Prefix).map_err(|_| invalid()),
+        _ => Err(invalid()),
     }
 }

@@ -18,7 +18,7 @@ use crate::output::Output;
 const INPUT_BYTES_MAX: u64 = 64 << 20;
 
 /// Syntax of an operation, for messages.
-const FORMS: &str = "put KEY VALUE, delete KEY, increment KEY [BY] or check KEY";
+const SYNTAX: &str = "put KEY VALUE, delete KEY, increment KEY [BY] or check KEY";
 
 #[derive(Serialize)]
 struct BatchView {
@@ -51,19 +51,19 @@ struct ParsedOp {
 pub async fn batch(batch: Batch, global: &Global, output: &Output) -> Result<(), Failure> {
     // Parse before connecting, so that a malformed batch writes nothing.
     let encoding = batch.addressing.encoding.unwrap_or(Encoding::Utf8);
-    let changes = match &*batch.operations {
+    let ops = match &*batch.operations {
         [one] if one == "-" => from_lines(&standard_input()?, encoding)?,
         all => {
             let numbered = all.iter().enumerate();
-            let changes = numbered.map(|(at, text)| {
-                let wrong = |error| Failure::usage(format!("operation {}: {error}", at + 1));
-                change(text, encoding).map_err(wrong)
+            let ops = numbered.map(|(at, text)| {
+                let invalid = |error| Failure::usage(format!("operation {}: {error}", at + 1));
+                parse_op(text, encoding).map_err(invalid)
             });
-            changes.collect::<Result<Vec<_>, _>>()?
+            ops.collect::<Result<Vec<_>, _>>()?
         }
     };
     let kv = KvContext::new(global, &batch.addressing, batch.session.file.as_deref()).await?;
-    let operations = changes.iter().map(|change| change.operation.clone());
+    let operations = ops.iter().map(|op| op.operation.clone());
     let outcome = kv.keyspace.batch(operations).await;
     kv.save_session()?;
     let outcome = outcome.map_err(|error| {
@@ -77,9 +77,9 @@ pub async fn batch(batch: Batch, global: &Global, output: &Output) -> Result<(),
             _ => failure,
         }
     })?;
-    let Some(version) = outcome.applied else { return Err(condition_failure(&changes, &outcome)) };
-    let view = view(&changes, &outcome, version);
-    output.item("Batch", &view, || text(&changes, &outcome, version))
+    let Some(version) = outcome.applied else { return Err(condition_failure(&ops, &outcome)) };
+    let view = view(&ops, &outcome, version);
+    output.item("Batch", &view, || text(&ops, &outcome, version))
 }
 
 fn standard_input() -> Result<String, Failure> {
@@ -103,49 +103,49 @@ fn standard_input() -> Result<String, Failure> {
 fn from_lines(text: &str, encoding: Encoding) -> Result<Vec<ParsedOp>, Failure> {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let lines = text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty());
-    let changes = lines.map(|(at, line)| {
-        let wrong = |error| Failure::usage(format!("standard input, line {}: {error}", at + 1));
-        change(line, encoding).map_err(wrong)
+    let ops = lines.map(|(at, line)| {
+        let invalid = |error| Failure::usage(format!("standard input, line {}: {error}", at + 1));
+        parse_op(line, encoding).map_err(invalid)
     });
-    let changes: Vec<ParsedOp> = changes.collect::<Result<_, _>>()?;
-    if changes.is_empty() {
-        let what = format!("no operations on standard input: expected one per line, {FORMS}");
+    let ops: Vec<ParsedOp> = ops.collect::<Result<_, _>>()?;
+    if ops.is_empty() {
+        let what = format!("no operations on standard input: expected one per line, {SYNTAX}");
         return Err(Failure::usage(what));
     }
-    Ok(changes)
+    Ok(ops)
 }
 
 /// A token of an operation. Only an unquoted token can be a flag.
 #[derive(Debug, Eq, PartialEq)]
-struct Word<'a> {
+struct Token<'a> {
     text: &'a str,
     is_quoted: bool,
 }
 
 /// Splits an operation at whitespace. A token that starts with a quote extends to the matching
 /// quote and is taken literally. Quotes elsewhere are ordinary characters.
-fn words(text: &str) -> Result<Vec<Word<'_>>, String> {
-    let mut words = Vec::new();
+fn tokenize(text: &str) -> Result<Vec<Token<'_>>, String> {
+    let mut tokens = Vec::new();
     let mut rest = text.trim();
     while let Some(first) = rest.chars().next() {
         let is_quoted = matches!(first, '\'' | '"');
-        let (word, behind) = if is_quoted {
+        let (token, after) = if is_quoted {
             let unclosed = || format!("the quote {first} before {:?} is not closed", &rest[1..]);
-            let (word, behind) = rest[1..].split_once(first).ok_or_else(unclosed)?;
-            if behind.starts_with(|next: char| !next.is_whitespace()) {
+            let (token, after) = rest[1..].split_once(first).ok_or_else(unclosed)?;
+            if after.starts_with(|next: char| !next.is_whitespace()) {
                 return Err(format!(
-                    "unexpected {behind:?} after a closing {first}: add a space, or enclose \
+                    "unexpected {after:?} after a closing {first}: add a space, or enclose \
                      the whole argument in the other kind of quotes"
                 ));
             }
-            (word, behind)
+            (token, after)
         } else {
             rest.split_at(rest.find(char::is_whitespace).unwrap_or(rest.len()))
         };
-        words.push(Word { text: word, is_quoted });
-        rest = behind.trim_start();
+        tokens.push(Token { text: token, is_quoted });
+        rest = after.trim_start();
     }
-    Ok(words)
+    Ok(tokens)
 }
 
 /// Flags of an operation.
@@ -163,17 +163,17 @@ enum Condition<'a> {
 
 impl<'a> Flags<'a> {
     /// Consumes a flag and its value.
-    fn take(
+    fn consume(
         &mut self,
         flag: &'a str,
-        words: &mut impl Iterator<Item = Word<'a>>,
+        tokens: &mut impl Iterator<Item = Token<'a>>,
     ) -> Result<(), String> {
-        let (name, joined) = match flag.split_once('=') {
+        let (name, inline_value) = match flag.split_once('=') {
             Some((name, value)) => (name, Some(value)),
             None => (flag, None),
         };
         let mut value = || {
-            let value = joined.or_else(|| words.next().map(|word| word.text));
+            let value = inline_value.or_else(|| tokens.next().map(|token| token.text));
             value.ok_or_else(|| format!("{name} needs a value"))
         };
         let condition = match name {
@@ -185,11 +185,11 @@ impl<'a> Flags<'a> {
                 self.ttl = Some(ttl);
                 return Ok(());
             }
-            "--if-absent" if joined.is_none() => Condition::Absent,
+            "--if-absent" if inline_value.is_none() => Condition::Absent,
             "--if-version" => {
                 let text = value()?;
-                let wrong = |_| format!("--if-version: {text:?} is not a version");
-                Condition::Version(Version(text.parse().map_err(wrong)?))
+                let invalid = |_| format!("--if-version: {text:?} is not a version");
+                Condition::Version(Version(text.parse().map_err(invalid)?))
             }
             "--if-value" => Condition::Value(value()?),
             _ => {
@@ -207,18 +207,18 @@ impl<'a> Flags<'a> {
 }
 
 /// Parses one operation.
-fn change(text: &str, encoding: Encoding) -> Result<ParsedOp, String> {
-    let mut words = words(text)?.into_iter();
-    let verb = words.next().map_or("", |word| word.text);
-    let (mut plain, mut flags) = (Vec::new(), Flags::default());
-    while let Some(word) = words.next() {
-        match !word.is_quoted && word.text.starts_with("--") {
-            true => flags.take(word.text, &mut words)?,
-            false => plain.push(word.text),
+fn parse_op(text: &str, encoding: Encoding) -> Result<ParsedOp, String> {
+    let mut tokens = tokenize(text)?.into_iter();
+    let verb = tokens.next().map_or("", |token| token.text);
+    let (mut positional, mut flags) = (Vec::new(), Flags::default());
+    while let Some(token) = tokens.next() {
+        match !token.is_quoted && token.text.starts_with("--") {
+            true => flags.consume(token.text, &mut tokens)?,
+            false => positional.push(token.text),
         }
     }
     let bytes = |text: &str| encoding::decode(encoding, text).map(Bytes::from);
-    let (verb, key, mut operation) = match (verb, &*plain) {
+    let (verb, key, mut operation) = match (verb, &*positional) {
         ("put" | "set", [key, value]) => {
             let key = bytes(key)?;
             ("put", key.clone(), Operation::put(key, bytes(value)?))
@@ -241,7 +241,7 @@ fn change(text: &str, encoding: Encoding) -> Result<ParsedOp, String> {
         }
         _ => {
             return Err(format!(
-                "{:?} is not an operation: expected {FORMS}; put arguments with spaces in quotes",
+                "{:?} is not an operation: expected {SYNTAX}; put arguments with spaces in quotes",
                 text.trim()
             ));
         }
@@ -261,11 +261,11 @@ fn change(text: &str, encoding: Encoding) -> Result<ParsedOp, String> {
     Ok(ParsedOp { verb, key, operation })
 }
 
-fn view(changes: &[ParsedOp], outcome: &BatchOutcome, version: Version) -> BatchView {
-    let operations = changes.iter().zip(&outcome.results).map(|(change, result)| OperationView {
-        operation: change.verb,
-        key: Text::of(&change.key),
-        value: (change.verb == "increment").then(|| Text::Utf8(result.counter.to_string())),
+fn view(ops: &[ParsedOp], outcome: &BatchOutcome, version: Version) -> BatchView {
+    let operations = ops.iter().zip(&outcome.results).map(|(op, result)| OperationView {
+        operation: op.verb,
+        key: Text::of(&op.key),
+        value: (op.verb == "increment").then(|| Text::Utf8(result.counter.to_string())),
     });
     BatchView {
         version: version.to_string(),
@@ -277,32 +277,28 @@ fn view(changes: &[ParsedOp], outcome: &BatchOutcome, version: Version) -> Batch
     }
 }
 
-fn text(changes: &[ParsedOp], outcome: &BatchOutcome, version: Version) -> String {
-    let plural = if changes.len() == 1 { "" } else { "s" };
-    let mut text = format!("{} operation{plural} applied, version {version}", changes.len());
-    for (change, result) in changes.iter().zip(&outcome.results) {
-        if change.verb == "increment" {
-            text.push_str(&format!(
-                "\n{} is {} now",
-                encoding::escape(&change.key),
-                result.counter
-            ));
+fn text(ops: &[ParsedOp], outcome: &BatchOutcome, version: Version) -> String {
+    let plural = if ops.len() == 1 { "" } else { "s" };
+    let mut text = format!("{} operation{plural} applied, version {version}", ops.len());
+    for (op, result) in ops.iter().zip(&outcome.results) {
+        if op.verb == "increment" {
+            text.push_str(&format!("\n{} is {} now", encoding::escape(&op.key), result.counter));
         }
     }
     text
 }
 
 /// Builds the error that lists the failed conditions.
-fn condition_failure(changes: &[ParsedOp], outcome: &BatchOutcome) -> Failure {
-    let numbered = changes.iter().zip(&outcome.results).enumerate();
+fn condition_failure(ops: &[ParsedOp], outcome: &BatchOutcome) -> Failure {
+    let numbered = ops.iter().zip(&outcome.results).enumerate();
     let failed = numbered.filter(|(_, (_, result))| result.condition_failed);
-    let failed = failed.map(|(at, (change, result))| {
+    let failed = failed.map(|(at, (op, result))| {
         let current = match &result.current {
             Some(entry) => format!("its version is {}", entry.version),
             None => "it does not exist".to_owned(),
         };
-        let key = encoding::escape(&change.key);
-        format!("operation {}, {} \"{key}\": {current}", at + 1, change.verb)
+        let key = encoding::escape(&op.key);
+        format!("operation {}, {} \"{key}\": {current}", at + 1, op.verb)
     });
     let failed: Vec<String> = failed.collect();
     let what = format!("nothing was changed: a condition failed ({})", failed.join("; "));
@@ -322,13 +318,13 @@ mod tests {
 
     #[test]
     fn tokens_split_at_unquoted_whitespace() {
-        let plain = |text| words(text).map(|all| all.iter().map(|word| word.text).collect());
+        let plain = |text| tokenize(text).map(|all| all.iter().map(|token| token.text).collect());
         let is = |text, expected: &[&str]| assert_eq!(plain(text), Ok(expected.to_vec()), "{text}");
         is(" put  a\tb ", &["put", "a", "b"]);
         is("put a 'b c' \"it's\" ''", &["put", "a", "b c", "it's", ""]);
         is("put a {\"b\":1} it's C:\\new", &["put", "a", "{\"b\":1}", "it's", "C:\\new"]);
-        for wrong in ["put a 'b", "put 'a'b"] {
-            assert!(words(wrong).is_err(), "{wrong}");
+        for invalid in ["put a 'b", "put 'a'b"] {
+            assert!(tokenize(invalid).is_err(), "{invalid}");
         }
     }
 
@@ -363,17 +359,17 @@ mod tests {
         cluster.create_keyspace("orders", EntityRule::Delimiter(b'/'));
         let orders = cluster.client().await.keyspace("orders");
         let apply = async |text| {
-            let changes = read(text);
-            let operations = changes.iter().map(|change| change.operation.clone());
+            let ops = read(text);
+            let operations = ops.iter().map(|op| op.operation.clone());
             let outcome = orders.batch(operations).await.expect("the batch is evaluated");
-            (changes, outcome)
+            (ops, outcome)
         };
         let first =
             "\u{feff}put 7/state 'to pay' --if-absent --ttl=1h\r\nincrement 7/events 41\r\n";
-        let (changes, outcome) = apply(first).await;
+        let (ops, outcome) = apply(first).await;
         let version = outcome.applied.expect("the key was absent");
         let expected = format!("2 operations applied, version {version}\n7/events is 41 now");
-        assert_eq!(text(&changes, &outcome, version), expected);
+        assert_eq!(text(&ops, &outcome, version), expected);
 
         let second =
             "incr 7/events\nput 7/state \"--if-absent\" --if-value 'to pay'\ncheck 7/x --if-absent";
@@ -382,8 +378,8 @@ mod tests {
         assert_eq!(state.value, "--if-absent", "a quoted token is not a flag");
 
         let third = format!("del 7/events\nput 7/state new --if-version {version}");
-        let (changes, outcome) = apply(&third).await;
-        let failure = condition_failure(&changes, &outcome);
+        let (ops, outcome) = apply(&third).await;
+        let failure = condition_failure(&ops, &outcome);
         let named = format!("operation 2, put \"7/state\": its version is {}", state.version);
         assert!(failure.what.contains(&named), "{}", failure.what);
         assert_eq!(failure.exit, Exit::Precondition);

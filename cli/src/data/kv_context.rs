@@ -31,8 +31,8 @@ impl<'a> KvContext<'a> {
         let client = target.client(global).await?;
         if let (Some(mark), Some(path)) = (mark, session) {
             let mark = mark.into_bytes().map(SessionMark::from_bytes);
-            let taken = mark.and_then(|mark| client.take_in(&mark).map_err(|e| e.to_string()));
-            taken.map_err(|error| {
+            let merged = mark.and_then(|mark| client.take_in(&mark).map_err(|e| e.to_string()));
+            merged.map_err(|error| {
                 Failure::failed(format!("{} is not a session file: {error}", path.display()))
                     .next("use another file, or remove it to start over")
             })?;
@@ -57,7 +57,7 @@ impl<'a> KvContext<'a> {
     }
 
     /// Builds the error for keys that do not exist.
-    pub(super) fn absent(&self, keys: &[Bytes]) -> Failure {
+    pub(super) fn not_found(&self, keys: &[Bytes]) -> Failure {
         let names: Vec<String> = keys.iter().map(|key| self.quoted(key)).collect();
         let what = format!("no key {} in keyspace {}", names.join(", "), self.keyspace.name());
         Failure::new(Exit::NotFound, what)

@@ -16,7 +16,7 @@ use super::ports::{self, Ports};
 use super::process::{NodeProcess, NodeSpec};
 
 /// Startup timeout, sized for a slow machine with slow disks.
-const START_DEADLINE: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Timeout of a graceful stop when data is kept. All nodes stop together, so the last ones have no
 /// target for leadership transfers. Killing them loses nothing.
@@ -65,10 +65,10 @@ pub struct ClusterSpec {
 pub struct LocalCluster {
     nodes: Vec<Node>,
     client: Client,
-    keep: bool,
-    is_preferred: bool,
+    keep_data: bool,
+    has_preferred_ports: bool,
     // Declared last so that the processes are killed before their directory is removed.
-    scratch: Option<TempDir>,
+    temp_dir: Option<TempDir>,
 }
 
 /// One node.
@@ -86,12 +86,12 @@ impl Node {
 
     /// Returns the client address.
     pub fn address(&self) -> String {
-        self.process.plan().ports.client.to_string()
+        self.process.spec().ports.client.to_string()
     }
 
     /// Returns the node's zone.
     pub fn zone(&self) -> &str {
-        &self.process.plan().zone
+        &self.process.spec().zone
     }
 
     /// Returns whether the node is expected to be running.
@@ -102,43 +102,49 @@ impl Node {
 
 impl LocalCluster {
     /// Chooses directories and ports without starting any node.
-    pub fn prepare(plan: &ClusterSpec) -> Result<LocalCluster, Failure> {
-        let (dir, scratch) = match &plan.data_dir {
-            Some(dir) => (kept_dir(dir, plan.nodes)?, None),
+    pub fn prepare(spec: &ClusterSpec) -> Result<LocalCluster, Failure> {
+        let (dir, temp_dir) = match &spec.data_dir {
+            Some(dir) => (prepare_data_dir(dir, spec.nodes)?, None),
             None => {
-                let scratch = tempfile::Builder::new().prefix("coracle-demo-").tempdir();
-                let scratch = scratch.map_err(|error| {
+                let temp_dir = tempfile::Builder::new().prefix("coracle-demo-").tempdir();
+                let temp_dir = temp_dir.map_err(|error| {
                     Failure::io("create a directory in", std::env::temp_dir(), &error)
                 })?;
-                (scratch.path().to_owned(), Some(scratch))
+                (temp_dir.path().to_owned(), Some(temp_dir))
             }
         };
         let mut rng = rand::rng();
-        let chosen = match plan.ports.clone() {
-            Some(range) => ports::free(plan.nodes, range, &mut rng).map(|ports| (ports, true)),
-            None => ports::preferred_or_free(plan.nodes, &mut rng),
+        let chosen = match spec.ports.clone() {
+            Some(range) => ports::free(spec.nodes, range, &mut rng).map(|ports| (ports, true)),
+            None => ports::preferred_or_free(spec.nodes, &mut rng),
         };
-        let (ports, is_preferred) =
+        let (ports, has_preferred_ports) =
             chosen.map_err(|error| Failure::failed(format!("cannot choose ports: {error}")))?;
-        let nodes = plans(plan, &dir, &ports).into_iter();
-        let nodes = nodes.map(|plan| Node { id: NodeId(0), process: NodeProcess::new(plan) });
+        let nodes = node_specs(spec, &dir, &ports).into_iter();
+        let nodes = nodes.map(|spec| Node { id: NodeId(0), process: NodeProcess::new(spec) });
         let client = Client::builder()
             .seeds(ports.iter().map(|ports| ports.client.to_string()))
             .name("coracle-demo")
             .connect_lazy()
             .map_err(|error| Failure::call("create a client", &error))?;
-        let keep = plan.data_dir.is_some();
-        Ok(LocalCluster { nodes: nodes.collect(), client, keep, is_preferred, scratch })
+        let keep_data = spec.data_dir.is_some();
+        Ok(LocalCluster {
+            nodes: nodes.collect(),
+            client,
+            keep_data,
+            has_preferred_ports,
+            temp_dir,
+        })
     }
 
     /// Returns whether the cluster got its preferred ports.
     pub fn has_preferred_ports(&self) -> bool {
-        self.is_preferred
+        self.has_preferred_ports
     }
 
     /// Returns the directory that contains the nodes' data and logs.
     pub fn dir(&self) -> &Path {
-        let data_dir = &self.nodes[0].process.plan().data_dir;
+        let data_dir = &self.nodes[0].process.spec().data_dir;
         data_dir.parent().unwrap_or(data_dir)
     }
 
@@ -153,36 +159,36 @@ impl LocalCluster {
     }
 
     /// Starts all nodes, bootstraps the cluster if needed, and waits until every shard has a
-    /// leader. Calls `ready` with each node and its startup time.
+    /// leader. Calls `on_ready` with each node and its startup time.
     pub async fn start(
         &mut self,
-        mut ready: impl FnMut(&Node, Duration),
+        mut on_ready: impl FnMut(&Node, Duration),
     ) -> Result<Duration, Failure> {
         let started = Instant::now();
-        let deadline = started + START_DEADLINE;
+        let deadline = started + START_TIMEOUT;
         for node in &mut self.nodes {
             node.process.start()?;
         }
         let mut initialized = true;
-        for at in 0..self.nodes.len() {
-            let status = self.wait_for_status(at, deadline).await?;
+        for index in 0..self.nodes.len() {
+            let status = self.wait_for_status(index, deadline).await?;
             initialized &= !status.cluster_id.is_empty();
-            self.nodes[at].id = match status.node.id {
+            self.nodes[index].id = match status.node.id {
                 // Bootstrap assigns ids in address order, which matches this order.
-                NodeId(0) => NodeId(at as u64 + 1),
+                NodeId(0) => NodeId(index as u64 + 1),
                 id => id,
             };
-            ready(&self.nodes[at], started.elapsed());
+            on_ready(&self.nodes[index], started.elapsed());
         }
         if !initialized {
             let nodes = self.nodes.len() as u32;
             let init = Init { nodes, shards: SHARDS, replicas: 3.min(nodes) };
-            let made = self.client.admin().init(init).await;
-            made.map_err(|error| self.call_failure("initialize the cluster", &error))?;
+            let result = self.client.admin().init(init).await;
+            result.map_err(|error| self.call_failure("initialize the cluster", &error))?;
         }
         self.wait_for_leaders(deadline).await?;
-        for at in 0..self.nodes.len() {
-            self.nodes[at].id = self.wait_for_status(at, deadline).await?.node.id;
+        for index in 0..self.nodes.len() {
+            self.nodes[index].id = self.wait_for_status(index, deadline).await?.node.id;
         }
         self.nodes.sort_by_key(|node| node.id);
         Ok(started.elapsed())
@@ -197,41 +203,41 @@ impl LocalCluster {
     }
 
     /// Sends SIGKILL to a node and returns the time of the signal.
-    pub fn kill(&mut self, at: usize) -> Instant {
-        self.nodes[at].process.kill();
+    pub fn kill(&mut self, index: usize) -> Instant {
+        self.nodes[index].process.kill();
         Instant::now()
     }
 
     /// Waits for a killed node to exit.
-    pub async fn reap(&mut self, at: usize) {
-        self.nodes[at].process.reap().await;
+    pub async fn reap(&mut self, index: usize) {
+        self.nodes[index].process.reap().await;
     }
 
     /// Restarts killed nodes concurrently and waits until each responds.
     pub async fn restart(&mut self, indexes: &[usize]) -> Result<(), Failure> {
-        let deadline = Instant::now() + START_DEADLINE;
-        for at in indexes {
-            self.nodes[*at].process.start()?;
+        let deadline = Instant::now() + START_TIMEOUT;
+        for index in indexes {
+            self.nodes[*index].process.start()?;
         }
-        for at in indexes {
-            self.wait_for_status(*at, deadline).await?;
+        for index in indexes {
+            self.wait_for_status(*index, deadline).await?;
         }
         Ok(())
     }
 
     /// Adds a `key=value` setting that applies from the node's next start.
-    pub fn set(&mut self, at: usize, setting: &str) {
-        self.nodes[at].process.set(setting);
+    pub fn set(&mut self, index: usize, setting: &str) {
+        self.nodes[index].process.set(setting);
     }
 
     /// Returns a node's process, to stop or inspect it.
-    pub fn process(&mut self, at: usize) -> &mut NodeProcess {
-        &mut self.nodes[at].process
+    pub fn process(&mut self, index: usize) -> &mut NodeProcess {
+        &mut self.nodes[index].process
     }
 
     /// Isolates a node from all its peers.
-    pub async fn partition(&self, at: usize) -> Result<(), Failure> {
-        let node = &self.nodes[at];
+    pub async fn partition(&self, index: usize) -> Result<(), Failure> {
+        let node = &self.nodes[index];
         let others = self.nodes.iter().map(|node| node.id).filter(|id| *id != node.id);
         let cut_from: Vec<NodeId> = others.collect();
         let cut = self.client.admin().inject_fault(&node.address(), &cut_from).await;
@@ -255,44 +261,45 @@ impl LocalCluster {
 
     /// Waits until each of a node's replicas reaches the index that its leader had applied at the
     /// time of the call.
-    pub async fn wait_caught_up(&self, at: usize, deadline: Instant) -> Result<(), Failure> {
+    pub async fn wait_caught_up(&self, index: usize, deadline: Instant) -> Result<(), Failure> {
         let others = self.statuses().await;
-        let wanted = |own: &GroupStatus| {
+        let target = |replica: &GroupStatus| {
             let groups = others.iter().flatten().flat_map(|status| &status.groups);
-            let applied = groups.filter(|group| group.shard == own.shard && group.role == "leader");
+            let applied =
+                groups.filter(|group| group.shard == replica.shard && group.role == "leader");
             applied.map(|group| group.applied_index).max()
         };
         let admin = self.client.admin();
         loop {
-            let status = status(&admin, self.nodes[at].address()).await;
+            let status = status(&admin, self.nodes[index].address()).await;
             // A leaderless group has no target index, so wait until it has a leader.
             let caught_up = status.is_some_and(|status| {
                 !status.groups.is_empty()
                     && status.groups.iter().all(|group| {
-                        wanted(group).is_none_or(|wanted| group.applied_index >= wanted)
+                        target(group).is_none_or(|target| group.applied_index >= target)
                             && (group.role == "leader" || group.leader.is_some())
                     })
             });
             if caught_up {
                 return Ok(());
             }
-            let what = || format!("{} did not catch up in time", self.nodes[at].name());
+            let what = || format!("{} did not catch up in time", self.nodes[index].name());
             self.pause(deadline, what).await?;
         }
     }
 
     /// Keeps the temporary directory so that its logs can be inspected.
     pub fn keep_logs(&mut self) {
-        if let Some(scratch) = self.scratch.take() {
+        if let Some(temp_dir) = self.temp_dir.take() {
             // The nodes' configurations already hold the path.
-            let _ = scratch.keep();
+            let _ = temp_dir.keep();
         }
     }
 
     /// Stops all nodes: gracefully if their data is kept, otherwise with SIGKILL.
     pub async fn stop(mut self) {
         let stops = self.nodes.iter_mut().map(|node| async {
-            if self.keep {
+            if self.keep_data {
                 node.process.stop(STOP_TIMEOUT).await;
             } else {
                 node.process.kill();
@@ -301,30 +308,30 @@ impl LocalCluster {
         });
         join_all(stops).await;
         self.client.close().await;
-        if let Some(scratch) = self.scratch {
+        if let Some(temp_dir) = self.temp_dir {
             // Any leftovers are in the system's temporary directory, which the system cleans.
-            let _ = scratch.close();
+            let _ = temp_dir.close();
         }
     }
 
     /// Waits until a node responds. Fails immediately if its process exits.
     async fn wait_for_status(
         &mut self,
-        at: usize,
+        index: usize,
         deadline: Instant,
     ) -> Result<NodeStatus, Failure> {
         let admin = self.client.admin();
         loop {
-            let node = &mut self.nodes[at];
+            let node = &mut self.nodes[index];
             if let Some(status) = status(&admin, node.address()).await {
                 return Ok(status);
             }
-            if let Some(why) = node.process.ended() {
+            if let Some(why) = node.process.exit_report() {
                 let text = format!("node {} failed to start: {why}", node.address());
                 return Err(Failure::failed(text));
             }
             let address = node.address();
-            let log = node.process.plan().log();
+            let log = node.process.spec().log();
             let what =
                 || format!("{address} did not respond in time; see its log: {}", log.display());
             self.pause(deadline, what).await?;
@@ -337,8 +344,9 @@ impl LocalCluster {
             if let Ok(map) = self.client.admin().map().await {
                 let nodes = self.statuses().await.into_iter().flatten();
                 let nodes = nodes.map(|status| (status.node.id, status)).collect();
-                let led = |shard| crate::admin::cluster_state::leader(shard, &nodes).is_some();
-                if map.shards.len() > 1 && map.shards.iter().all(led) {
+                let has_leader =
+                    |shard| crate::admin::cluster_state::leader(shard, &nodes).is_some();
+                if map.shards.len() > 1 && map.shards.iter().all(has_leader) {
                     return Ok(());
                 }
             }
@@ -367,16 +375,16 @@ async fn status(admin: &Admin, address: String) -> Option<NodeStatus> {
     tokio::time::timeout(STATUS_TIMEOUT, admin.node_status(&address)).await.ok()?.ok()
 }
 
-fn plans(plan: &ClusterSpec, dir: &Path, ports: &[Ports]) -> Vec<NodeSpec> {
+fn node_specs(spec: &ClusterSpec, dir: &Path, ports: &[Ports]) -> Vec<NodeSpec> {
     let join: Vec<String> = ports.iter().map(|ports| ports.peer.to_string()).collect();
     let mut settings: Vec<String> = SETTINGS.iter().map(|text| (*text).to_owned()).collect();
-    settings.push(format!("test.in_memory={}", plan.in_memory));
-    settings.extend(plan.settings.iter().cloned());
-    let node = |(at, ports): (usize, &Ports)| NodeSpec {
-        program: plan.program.clone(),
-        data_dir: dir.join(format!("node{}", at + 1)),
+    settings.push(format!("test.in_memory={}", spec.in_memory));
+    settings.extend(spec.settings.iter().cloned());
+    let node = |(index, ports): (usize, &Ports)| NodeSpec {
+        program: spec.program.clone(),
+        data_dir: dir.join(format!("node{}", index + 1)),
         ports: *ports,
-        zone: plan.zones[at % plan.zones.len()].clone(),
+        zone: spec.zones[index % spec.zones.len()].clone(),
         join: join.clone(),
         settings: settings.clone(),
     };
@@ -385,11 +393,11 @@ fn plans(plan: &ClusterSpec, dir: &Path, ports: &[Ports]) -> Vec<NodeSpec> {
 
 /// Creates the data directory and returns its absolute path. Fails if it holds a cluster with a
 /// different number of nodes.
-fn kept_dir(dir: &Path, nodes: usize) -> Result<PathBuf, Failure> {
+fn prepare_data_dir(dir: &Path, nodes: usize) -> Result<PathBuf, Failure> {
     let failed = |error: std::io::Error| Failure::io("use", dir, &error);
     fs::create_dir_all(dir).map_err(failed)?;
     let dir = dir.canonicalize().map_err(failed)?;
-    let found = (1..).take_while(|at| dir.join(format!("node{at}")).is_dir()).count();
+    let found = (1..).take_while(|index| dir.join(format!("node{index}")).is_dir()).count();
     if found != 0 && found != nodes {
         let text = format!("{} holds a cluster of {found} nodes, not {nodes}", dir.display());
         return Err(
@@ -403,7 +411,7 @@ fn kept_dir(dir: &Path, nodes: usize) -> Result<PathBuf, Failure> {
 mod tests {
     use super::*;
 
-    fn plan(nodes: usize, data_dir: Option<PathBuf>) -> ClusterSpec {
+    fn spec(nodes: usize, data_dir: Option<PathBuf>) -> ClusterSpec {
         ClusterSpec {
             program: "coracle".into(),
             nodes,
@@ -419,8 +427,8 @@ mod tests {
     #[test]
     fn each_node_gets_all_seeds_and_its_own_directory() {
         let ports = ports::free(3, 31_000..32_000, &mut rand::rng()).unwrap();
-        let plans = plans(&plan(3, None), Path::new("/d"), &ports);
-        let args = plans[2].args();
+        let specs = node_specs(&spec(3, None), Path::new("/d"), &ports);
+        let args = specs[2].args();
         let join: Vec<String> = ports.iter().map(|ports| ports.peer.to_string()).collect();
         for wanted in [
             "--data-dir=/d/node3".to_owned(),
@@ -432,7 +440,7 @@ mod tests {
         ] {
             assert!(args.contains(&wanted), "{wanted} in {args:?}");
         }
-        assert_eq!(plans[1].zone, "b");
+        assert_eq!(specs[1].zone, "b");
     }
 
     #[tokio::test]
@@ -441,8 +449,8 @@ mod tests {
         for name in ["node1", "node2"] {
             fs::create_dir(dir.path().join(name)).unwrap();
         }
-        assert!(LocalCluster::prepare(&plan(2, Some(dir.path().to_owned()))).is_ok());
-        let Err(failure) = LocalCluster::prepare(&plan(3, Some(dir.path().to_owned()))) else {
+        assert!(LocalCluster::prepare(&spec(2, Some(dir.path().to_owned()))).is_ok());
+        let Err(failure) = LocalCluster::prepare(&spec(3, Some(dir.path().to_owned()))) else {
             panic!("a directory of two nodes was accepted for three");
         };
         assert!(failure.what.contains("2 nodes"), "{failure:?}");
@@ -451,7 +459,7 @@ mod tests {
     #[tokio::test]
     async fn a_node_that_does_not_start_says_why() {
         let dir = tempfile::tempdir().unwrap();
-        let mut wrong = plan(1, Some(dir.path().to_owned()));
+        let mut wrong = spec(1, Some(dir.path().to_owned()));
         wrong.program = "/bin/false".into();
         let mut cluster = LocalCluster::prepare(&wrong).unwrap();
         let failure = cluster.start(|_, _| {}).await.unwrap_err();

@@ -17,10 +17,10 @@ use crate::failure::Failure;
 use crate::import::record::{Position, Records};
 
 /// Environment variable that selects another file of control records.
-const OVERRIDE: &str = "CORACLE_TOUR_DATA";
+const DATA_ENV_VAR: &str = "CORACLE_TOUR_DATA";
 
 /// The package manager's database of installed packages.
-const STATUS: &str = "/var/lib/dpkg/status";
+const DPKG_STATUS: &str = "/var/lib/dpkg/status";
 
 /// Maximum number of records in a tour. More would take minutes on a small machine.
 pub const RECORDS_MAX: usize = 20_000;
@@ -52,14 +52,14 @@ pub struct Comparison {
     /// Descriptions of the first mismatches.
     pub wrong: Vec<String>,
     /// Total number of mismatches.
-    pub wrong_count: u64,
+    pub mismatch_count: u64,
 }
 
 impl Dataset {
     /// Loads this machine's package data. If it comes from a command, saves a copy in `dir`.
     pub async fn find(dir: &Path) -> Result<Dataset, Failure> {
-        if let Some(path) = std::env::var_os(OVERRIDE).map(PathBuf::from) {
-            return Dataset::read(&path, format!("{} ({OVERRIDE})", path.display()));
+        if let Some(path) = std::env::var_os(DATA_ENV_VAR).map(PathBuf::from) {
+            return Dataset::read(&path, format!("{} ({DATA_ENV_VAR})", path.display()));
         }
         if let Some(file) = dumpavail(dir).await {
             let dataset = Dataset::read(&file, "apt-cache dumpavail".to_owned())?;
@@ -67,20 +67,20 @@ impl Dataset {
                 return Ok(dataset);
             }
         }
-        Dataset::read(Path::new(STATUS), STATUS.to_owned()).map_err(|failure| {
-            failure.next(format!("set {OVERRIDE} to a file of Debian control records"))
+        Dataset::read(Path::new(DPKG_STATUS), DPKG_STATUS.to_owned()).map_err(|failure| {
+            failure.next(format!("set {DATA_ENV_VAR} to a file of Debian control records"))
         })
     }
 
     fn read(file: &Path, origin: String) -> Result<Dataset, Failure> {
         let unreadable = |error: std::io::Error| Failure::io("read", file, &error);
         let reader = BufReader::with_capacity(256 << 10, File::open(file).map_err(unreadable)?);
-        let steps = Records::new(reader, RecordFormat::Packages, Position::default());
+        let parser = Records::new(reader, RecordFormat::Packages, Position::default());
         let mut records = BTreeMap::new();
         let mut count = 0;
         // Skip malformed records without counting them, as the import does.
-        for step in steps {
-            if let Ok(record) = step.map_err(unreadable)?.record {
+        for parsed in parser {
+            if let Ok(record) = parsed.map_err(unreadable)?.record {
                 records.insert(record.key, record.value);
                 count += 1;
                 if count == RECORDS_MAX {
@@ -93,29 +93,29 @@ impl Dataset {
 
     /// Reads all records back and compares them byte for byte.
     pub async fn compare(&self, keyspace: &Keyspace) -> Result<Comparison, Failure> {
-        let mut compared = Comparison::default();
+        let mut comparison = Comparison::default();
         let mut missing = self.records.clone();
-        let mut found = keyspace.scan(..).stream();
+        let mut entries = keyspace.scan(..).stream();
         let failed = |error| Failure::call("read the records back", &error);
-        while let Some(pair) = found.try_next().await.map_err(failed)? {
+        while let Some(pair) = entries.try_next().await.map_err(failed)? {
             // Any other keys come from an earlier tour in the same data directory.
             if let Some(value) = missing.remove(&pair.key) {
                 match value == pair.value {
-                    true => compared.equal += 1,
-                    false => compared.wrong(&pair.key, "differs"),
+                    true => comparison.equal += 1,
+                    false => comparison.wrong(&pair.key, "differs"),
                 }
             }
         }
         for key in missing.keys() {
-            compared.wrong(key, "is missing");
+            comparison.wrong(key, "is missing");
         }
-        Ok(compared)
+        Ok(comparison)
     }
 }
 
 impl Comparison {
     fn wrong(&mut self, key: &[u8], how: &str) {
-        self.wrong_count += 1;
+        self.mismatch_count += 1;
         if self.wrong.len() < LISTED_MAX {
             self.wrong.push(format!("{} {how}", String::from_utf8_lossy(key)));
         }

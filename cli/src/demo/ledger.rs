@@ -73,7 +73,7 @@ pub struct Failover {
     /// The killed node.
     pub victim: NodeId,
     /// Time of the kill.
-    pub at: Instant,
+    pub killed_at: Instant,
     /// The shards that it led.
     pub led: BTreeSet<ShardId>,
     /// Per shard, the time from the kill to the first write acknowledged by another node.
@@ -140,13 +140,13 @@ impl Ledger {
         key.acknowledgements += 1;
         state.acknowledged += 1;
         state.shard_of.insert(attempt.id, shard);
-        let seen = state.shards.entry(shard).or_insert(ShardWrites { node, writes: 0 });
-        seen.node = node;
-        seen.writes += 1;
+        let stats = state.shards.entry(shard).or_insert(ShardWrites { node, writes: 0 });
+        stats.node = node;
+        stats.writes += 1;
         if let Some(failover) = &mut state.failover {
             // A response from the killed node may still have been in flight.
             if node != failover.victim && failover.led.contains(&shard) {
-                let after = at.saturating_duration_since(failover.at);
+                let after = at.saturating_duration_since(failover.killed_at);
                 failover.first_writes.entry(shard).or_insert(after);
             }
         }
@@ -195,9 +195,9 @@ impl Ledger {
     }
 
     /// Starts recording the first write on each shard that a killed node led.
-    pub fn watch_failover(&self, victim: NodeId, led: BTreeSet<ShardId>, at: Instant) {
+    pub fn watch_failover(&self, victim: NodeId, led: BTreeSet<ShardId>, killed_at: Instant) {
         let first_writes = BTreeMap::new();
-        self.state().failover = Some(Failover { victim, at, led, first_writes });
+        self.state().failover = Some(Failover { victim, killed_at, led, first_writes });
     }
 
     /// Returns the failover measurements so far.

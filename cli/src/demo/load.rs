@@ -19,16 +19,16 @@ use super::ledger::{KeyId, Ledger, Verdict};
 const KEYS_PER_WRITER: usize = 16;
 
 /// On average, one in this many operations is a checked read.
-const READ_ONE_OF: u32 = 4;
+const READ_ONE_IN: u32 = 4;
 
 /// Backoff after a failure, so that an unhealthy cluster does not flood the statistics with errors.
-const PAUSE: Duration = Duration::from_millis(50);
+const BACKOFF: Duration = Duration::from_millis(50);
 
 /// Keys per request during verification.
 const VERIFY_CHUNK: usize = 256;
 
 /// Timeout of the verification.
-const VERIFY_DEADLINE: Duration = Duration::from_secs(60);
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Upper bound of the latency histogram in microseconds. Exceeds every timeout.
 const LATENCY_MAX_US: u64 = 120_000_000;
@@ -36,7 +36,7 @@ const LATENCY_MAX_US: u64 = 120_000_000;
 /// A running load. Dropping it aborts the writers.
 pub struct Load {
     ledger: Arc<Ledger>,
-    window: Arc<Mutex<LoadStats>>,
+    stats: Arc<Mutex<LoadStats>>,
     stop: watch::Sender<bool>,
     writers: JoinSet<()>,
 }
@@ -82,7 +82,7 @@ impl LoadStats {
     }
 
     /// Returns the success rate in percent, or 100 if there were no operations.
-    pub fn success(&self) -> f64 {
+    pub fn success_percent(&self) -> f64 {
         let all = self.ok + self.failed;
         if all == 0 { 100.0 } else { self.ok as f64 * 100.0 / all as f64 }
     }
@@ -93,7 +93,7 @@ impl Load {
     /// 0 means unlimited.
     pub fn start(writers: Vec<Keyspace>, ledger: Arc<Ledger>, rate: u32) -> Load {
         let (stop, stopped) = watch::channel(false);
-        let window = Arc::new(Mutex::new(LoadStats::new()));
+        let stats = Arc::new(Mutex::new(LoadStats::new()));
         let mut tasks = JoinSet::new();
         let interval =
             (rate > 0).then(|| Duration::from_secs_f64(writers.len() as f64 / f64::from(rate)));
@@ -101,18 +101,18 @@ impl Load {
             let writer = Writer {
                 keyspace,
                 ledger: ledger.clone(),
-                window: window.clone(),
+                stats: stats.clone(),
                 keys: (0..KEYS_PER_WRITER).map(|_| ledger.new_key()).collect(),
             };
             tasks.spawn(writer.run(interval, stopped.clone()));
         }
-        Load { ledger, window, stop, writers: tasks }
+        Load { ledger, stats, stop, writers: tasks }
     }
 
     /// Returns the statistics since the previous call.
     pub fn take_stats(&self) -> LoadStats {
-        let mut window = self.window.lock().unwrap_or_else(PoisonError::into_inner);
-        std::mem::replace(&mut window, LoadStats::new())
+        let mut stats = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
+        std::mem::replace(&mut stats, LoadStats::new())
     }
 
     /// Returns the load's ledger.
@@ -132,7 +132,7 @@ impl Load {
 struct Writer {
     keyspace: Keyspace,
     ledger: Arc<Ledger>,
-    window: Arc<Mutex<LoadStats>>,
+    stats: Arc<Mutex<LoadStats>>,
     keys: Vec<KeyId>,
 }
 
@@ -157,14 +157,14 @@ impl Writer {
             }
             let (index, read) = {
                 let mut rng = rand::rng();
-                (rng.random_range(0..self.keys.len()), rng.random_ratio(1, READ_ONE_OF))
+                (rng.random_range(0..self.keys.len()), rng.random_ratio(1, READ_ONE_IN))
             };
             let succeeded = match read {
                 true => self.read(self.keys[index]).await,
                 false => self.write(index).await,
             };
             if !succeeded {
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(BACKOFF).await;
             }
         }
     }
@@ -199,14 +199,14 @@ impl Writer {
     }
 
     fn observe(&self, started: Instant, error: Option<&Error>, lost: bool) -> bool {
-        let mut window = self.window.lock().unwrap_or_else(PoisonError::into_inner);
-        window.latencies.saturating_record(started.elapsed().as_micros() as u64);
-        window.lost += u64::from(lost);
+        let mut stats = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
+        stats.latencies.saturating_record(started.elapsed().as_micros() as u64);
+        stats.lost += u64::from(lost);
         match error {
-            None => window.ok += 1,
+            None => stats.ok += 1,
             Some(error) => {
-                window.failed += 1;
-                window.last_failure = Some(error.to_string());
+                stats.failed += 1;
+                stats.last_failure = Some(error.to_string());
             }
         }
         error.is_none()
@@ -231,7 +231,7 @@ pub struct Verified {
 /// Checks every key in the ledger with a linearizable read. All writers must have stopped.
 pub async fn verify(client: &Client, keyspace: &str, ledger: &Ledger) -> Result<Verified, Failure> {
     let keyspace = client.keyspace(keyspace);
-    let deadline = Instant::now() + VERIFY_DEADLINE;
+    let deadline = Instant::now() + VERIFY_TIMEOUT;
     let mut verified = Verified::default();
     for chunk in ledger.all().chunks(VERIFY_CHUNK) {
         let keys: Vec<_> = chunk.iter().map(|(id, _)| ledger.key(*id)).collect();
@@ -239,7 +239,7 @@ pub async fn verify(client: &Client, keyspace: &str, ledger: &Ledger) -> Result<
             match keyspace.multi_get(keys.clone()).await {
                 Ok(found) => break found,
                 Err(error) if error.is_retryable() && Instant::now() < deadline => {
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(BACKOFF).await;
                 }
                 Err(error) => {
                     let failure = Failure::call("read the acknowledged writes back", &error);
@@ -254,14 +254,14 @@ pub async fn verify(client: &Client, keyspace: &str, ledger: &Ledger) -> Result<
             match ledger.check_read(*id, entry.as_ref().map(|entry| &entry.value[..])) {
                 Verdict::Kept => {}
                 Verdict::UnknownApplied => verified.unknown_applied += 1,
-                Verdict::Lost => verified.lost.push(loss(ledger, *id, entry.as_ref())),
+                Verdict::Lost => verified.lost.push(describe_loss(ledger, *id, entry.as_ref())),
             }
         }
     }
     Ok(verified)
 }
 
-fn loss(ledger: &Ledger, id: KeyId, entry: Option<&coracle_client::Entry>) -> String {
+fn describe_loss(ledger: &Ledger, id: KeyId, entry: Option<&coracle_client::Entry>) -> String {
     let key = String::from_utf8_lossy(&ledger.key(id)).into_owned();
     let expected = ledger.expected(id);
     let found = match entry {
@@ -280,15 +280,15 @@ mod tests {
 
     #[test]
     fn stats_report_success_rate_and_quantiles() {
-        let mut window = LoadStats::new();
-        assert_eq!(window.success(), 100.0);
-        window.ok = 3;
-        window.failed = 1;
+        let mut stats = LoadStats::new();
+        assert_eq!(stats.success_percent(), 100.0);
+        stats.ok = 3;
+        stats.failed = 1;
         for us in [1_000, 2_000, 3_000, 100_000] {
-            window.latencies.record(us).unwrap();
+            stats.latencies.record(us).unwrap();
         }
-        assert_eq!(window.success(), 75.0);
-        assert_eq!(window.quantile(0.5).as_millis(), 2);
-        assert!(window.quantile(0.99) >= Duration::from_millis(99));
+        assert_eq!(stats.success_percent(), 75.0);
+        assert_eq!(stats.quantile(0.5).as_millis(), 2);
+        assert!(stats.quantile(0.99) >= Duration::from_millis(99));
     }
 }

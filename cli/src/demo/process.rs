@@ -61,40 +61,40 @@ impl NodeSpec {
 /// A node's process, running or not. Killed on drop.
 #[derive(Debug)]
 pub struct NodeProcess {
-    plan: NodeSpec,
+    spec: NodeSpec,
     child: Option<Child>,
 }
 
 impl NodeProcess {
     /// Creates the handle without starting the process.
-    pub fn new(plan: NodeSpec) -> NodeProcess {
-        NodeProcess { plan, child: None }
+    pub fn new(spec: NodeSpec) -> NodeProcess {
+        NodeProcess { spec, child: None }
     }
 
     /// Returns the launch configuration.
-    pub fn plan(&self) -> &NodeSpec {
-        &self.plan
+    pub fn spec(&self) -> &NodeSpec {
+        &self.spec
     }
 
     /// Adds a `key=value` setting that applies from the next start.
     pub fn set(&mut self, setting: &str) {
-        self.plan.settings.push(setting.to_owned());
+        self.spec.settings.push(setting.to_owned());
     }
 
     /// Spawns the process without waiting for it to serve.
     pub fn start(&mut self) -> Result<(), Failure> {
         assert!(self.child.is_none(), "the node is already running");
-        let path = self.plan.log();
-        let opened = || -> std::io::Result<[fs::File; 2]> {
+        let path = self.spec.log();
+        let open_log = || -> std::io::Result<[fs::File; 2]> {
             if let Some(dir) = path.parent() {
                 fs::create_dir_all(dir)?;
             }
             let log = OpenOptions::new().create(true).append(true).open(&path)?;
             Ok([log.try_clone()?, log])
         };
-        let [out, err] = opened().map_err(|error| Failure::io("write", &path, &error))?;
-        let mut command = Command::new(&self.plan.program);
-        command.args(self.plan.args()).stdin(Stdio::null()).stdout(out).stderr(err);
+        let [out, err] = open_log().map_err(|error| Failure::io("write", &path, &error))?;
+        let mut command = Command::new(&self.spec.program);
+        command.args(self.spec.args()).stdin(Stdio::null()).stdout(out).stderr(err);
         // Use a separate process group so that Ctrl-C reaches only the parent, which stops the
         // node.
         command.process_group(0).kill_on_drop(true);
@@ -105,7 +105,7 @@ impl NodeProcess {
             }
         }
         let child = command.spawn();
-        let program = &self.plan.program;
+        let program = &self.spec.program;
         self.child = Some(child.map_err(|error| Failure::io("start", program, &error))?);
         Ok(())
     }
@@ -116,7 +116,7 @@ impl NodeProcess {
     }
 
     /// Returns the exit status and log tail if the process has exited, or `None` while it runs.
-    pub fn ended(&mut self) -> Option<String> {
+    pub fn exit_report(&mut self) -> Option<String> {
         let status = self.child.as_mut()?.try_wait().ok()??;
         self.child = None;
         Some(format!("process exited ({status}); its log ends with:\n{}", self.log_tail()))
@@ -159,14 +159,14 @@ impl NodeProcess {
     /// Returns the last lines of the log.
     pub fn log_tail(&self) -> String {
         let read = || -> std::io::Result<String> {
-            let mut log = fs::File::open(self.plan.log())?;
+            let mut log = fs::File::open(self.spec.log())?;
             let len = log.metadata()?.len();
             log.seek(SeekFrom::Start(len.saturating_sub(LOG_TAIL_BYTES)))?;
             let mut tail = Vec::new();
             log.take(LOG_TAIL_BYTES).read_to_end(&mut tail)?;
             Ok(String::from_utf8_lossy(&tail).into_owned())
         };
-        read().unwrap_or_else(|error| format!("{}: {error}", self.plan.log().display()))
+        read().unwrap_or_else(|error| format!("{}: {error}", self.spec.log().display()))
     }
 
     fn signal(&self, child: &Child, signal: Signal) {

@@ -138,18 +138,18 @@ impl<'a> Screen<'a> {
 }
 
 /// Formats a window's statistics as one line.
-pub fn stats_line(window: &LoadStats) -> String {
+pub fn stats_line(stats: &LoadStats) -> String {
     let mut line = format!(
         "  load {} op/s   ok {:.2} %   p50 {}   p99 {}",
-        count(window.rate().round() as u64),
-        window.success(),
-        latency(window.quantile(0.5)),
-        latency(window.quantile(0.99)),
+        count(stats.rate().round() as u64),
+        stats.success_percent(),
+        latency(stats.quantile(0.5)),
+        latency(stats.quantile(0.99)),
     );
-    if window.lost > 0 {
-        line.push_str(&format!("   LOST {}", window.lost));
+    if stats.lost > 0 {
+        line.push_str(&format!("   LOST {}", stats.lost));
     }
-    if let Some(failure) = &window.last_failure {
+    if let Some(failure) = &stats.last_failure {
         line.push_str(&format!("   last failure: {failure}"));
     }
     line

@@ -33,16 +33,16 @@ const BEFORE_KILL: Duration = Duration::from_secs(4);
 const WRITES_TARGET: u64 = WRITES_MIN + WRITES_MIN / 5;
 
 /// Timeout for all shards of the killed node to accept a write again.
-const FAILOVER_DEADLINE: Duration = Duration::from_secs(20);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Timeout for the restarted node to catch up.
-const CATCH_UP_DEADLINE: Duration = Duration::from_secs(60);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Timeout for the load to reach its target.
-const LOAD_DEADLINE: Duration = Duration::from_secs(60);
+const LOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum wait for a write to be in flight on the busiest leader.
-const KILL_DEADLINE: Duration = Duration::from_secs(10);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Polling interval.
 const POLL: Duration = Duration::from_millis(5);
@@ -67,29 +67,29 @@ pub async fn run(
     let ledger = Arc::new(Ledger::new(format!("{:08x}", rand::random::<u32>())));
     let keyspace = cluster.client().keyspace("default");
     let load = Load::start(vec![keyspace; WRITERS], ledger.clone(), rate);
-    let mut watch = LoadMonitor::new(&load, screen);
-    let acknowledged = watch.until(BEFORE_KILL, |_| false).await;
+    let mut monitor = LoadMonitor::new(&load, screen);
+    let acknowledged = monitor.until(BEFORE_KILL, |_| false).await;
     screen.event(&format!("{} writes acknowledged", count(acknowledged)));
 
     screen.caption("kill -9 the node that leads the busiest shard, with writes in flight");
     let (victim, in_flight) = kill(cluster, &ledger, screen).await?;
     results.in_flight_at_kill = in_flight;
-    let failover = watch_failover(&mut watch, &ledger, screen).await;
+    let failover = watch_failover(&mut monitor, &ledger, screen).await;
     results.shards_led = failover.led.len();
     results.failover_first = failover.first_writes.values().min().copied();
-    let all = failover.first_writes.len() == failover.led.len();
-    results.failover_last = failover.first_writes.values().max().copied().filter(|_| all);
+    let all_recovered = failover.first_writes.len() == failover.led.len();
+    results.failover_last = failover.first_writes.values().max().copied().filter(|_| all_recovered);
 
     screen.caption("Restart the node and wait until it has caught up");
     let restarted = Instant::now();
     cluster.restart(&[victim]).await?;
-    cluster.wait_caught_up(victim, restarted + CATCH_UP_DEADLINE).await?;
+    cluster.wait_caught_up(victim, restarted + CATCH_UP_TIMEOUT).await?;
     results.caught_up = restarted.elapsed();
     let name = cluster.nodes()[victim].name();
     screen.event(&format!("{name} is back, caught up after {}", duration(results.caught_up)));
 
-    watch.until(LOAD_DEADLINE, |ledger| ledger.acknowledgements() >= WRITES_TARGET).await;
-    results.lost_under_load = watch.lost;
+    monitor.until(LOAD_TIMEOUT, |ledger| ledger.acknowledgements() >= WRITES_TARGET).await;
+    results.lost_under_load = monitor.lost;
     load.finish().await;
 
     screen.caption("Read every acknowledged write back, linearizably, and compare with the ledger");
@@ -119,9 +119,9 @@ async fn import(
 ) -> Result<Comparison, Failure> {
     screen.caption("Import a real data set, one record per package");
     let writer = client(cluster, 0)?;
-    let made = writer.admin().create_keyspace(NewKeyspace::new(KEYSPACE)).await;
-    made.map_err(|error| Failure::call("create the keyspace", &error))?;
-    let plan = ImportOptions {
+    let created = writer.admin().create_keyspace(NewKeyspace::new(KEYSPACE)).await;
+    created.map_err(|error| Failure::call("create the keyspace", &error))?;
+    let options = ImportOptions {
         file: dataset.file.clone(),
         format: Some(RecordFormat::Packages),
         table: Table::default(),
@@ -132,25 +132,25 @@ async fn import(
         concurrency: 256,
     };
     let started = Instant::now();
-    let done = import_all(&plan, &writer.keyspace(KEYSPACE), output).await?;
+    let imported = import_all(&options, &writer.keyspace(KEYSPACE), output).await?;
     screen.event(&format!(
         "{} from {} imported through {} in {}",
-        count_of(done.records, "record"),
+        count_of(imported.records, "record"),
         dataset.origin,
         cluster.nodes()[0].name(),
         duration(started.elapsed())
     ));
     let other = cluster.nodes().len() - 1;
     let started = Instant::now();
-    let compared = dataset.compare(&client(cluster, other)?.keyspace(KEYSPACE)).await?;
+    let comparison = dataset.compare(&client(cluster, other)?.keyspace(KEYSPACE)).await?;
     screen.event(&format!(
         "{} read back through {} in {}, all identical byte for byte: {}",
-        count(compared.equal),
+        count(comparison.equal),
         cluster.nodes()[other].name(),
         duration(started.elapsed()),
-        if compared.wrong_count == 0 { "yes" } else { "NO" }
+        if comparison.mismatch_count == 0 { "yes" } else { "NO" }
     ));
-    Ok(compared)
+    Ok(comparison)
 }
 
 /// Creates a client seeded with a single node.
@@ -166,8 +166,8 @@ fn client(cluster: &LocalCluster, at: usize) -> Result<Client, Failure> {
 /// Returns the leader of the shard with the most writes, and all shards that it leads.
 pub fn busiest(ledger: &Ledger) -> Option<(NodeId, BTreeSet<coracle_client::ShardId>)> {
     let shards = ledger.shards();
-    let node = shards.values().max_by_key(|seen: &&ShardWrites| seen.writes)?.node;
-    let led = shards.iter().filter(|(_, seen)| seen.node == node).map(|(shard, _)| *shard);
+    let node = shards.values().max_by_key(|stats: &&ShardWrites| stats.writes)?.node;
+    let led = shards.iter().filter(|(_, stats)| stats.node == node).map(|(shard, _)| *shard);
     Some((node, led.collect()))
 }
 
@@ -178,7 +178,7 @@ async fn kill(
     ledger: &Ledger,
     screen: &Screen<'_>,
 ) -> Result<(usize, usize), Failure> {
-    let deadline = Instant::now() + KILL_DEADLINE;
+    let deadline = Instant::now() + KILL_TIMEOUT;
     loop {
         if let Some((node, led)) = busiest(ledger) {
             let at = cluster.find(node)?;
@@ -207,14 +207,14 @@ async fn kill(
 
 /// Waits until every shard that the killed node led accepts a write again.
 async fn watch_failover(
-    watch: &mut LoadMonitor<'_>,
+    monitor: &mut LoadMonitor<'_>,
     ledger: &Ledger,
     screen: &Screen<'_>,
 ) -> Failover {
     let done = |ledger: &Ledger| {
         ledger.failover().is_some_and(|failover| failover.first_writes.len() == failover.led.len())
     };
-    watch.until(FAILOVER_DEADLINE, done).await;
+    monitor.until(FAILOVER_TIMEOUT, done).await;
     let failover = ledger.failover().expect("the kill started failover tracking");
     let (first, last) =
         (failover.first_writes.values().min(), failover.first_writes.values().max());
@@ -234,14 +234,14 @@ async fn watch_failover(
 struct LoadMonitor<'a> {
     load: &'a Load,
     screen: &'a Screen<'a>,
-    shown: Instant,
+    shown_at: Instant,
     /// Reads that found an acknowledged write missing, so far.
     lost: u64,
 }
 
 impl<'a> LoadMonitor<'a> {
     fn new(load: &'a Load, screen: &'a Screen<'a>) -> LoadMonitor<'a> {
-        LoadMonitor { load, screen, shown: Instant::now(), lost: 0 }
+        LoadMonitor { load, screen, shown_at: Instant::now(), lost: 0 }
     }
 
     /// Waits until `done` or for at most `limit`. Returns the number of acknowledged writes.
@@ -249,7 +249,7 @@ impl<'a> LoadMonitor<'a> {
         let deadline = Instant::now() + limit;
         let ledger = self.load.ledger();
         while Instant::now() < deadline && !done(ledger) {
-            if self.shown.elapsed() >= STATS_INTERVAL {
+            if self.shown_at.elapsed() >= STATS_INTERVAL {
                 self.show();
             }
             tokio::time::sleep(POLL).await;
@@ -259,9 +259,9 @@ impl<'a> LoadMonitor<'a> {
     }
 
     fn show(&mut self) {
-        self.shown = Instant::now();
-        let window = self.load.take_stats();
-        self.lost += window.lost;
-        self.screen.line(&stats_line(&window));
+        self.shown_at = Instant::now();
+        let stats = self.load.take_stats();
+        self.lost += stats.lost;
+        self.screen.line(&stats_line(&stats));
     }
 }

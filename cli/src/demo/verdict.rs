@@ -36,20 +36,23 @@ pub struct TourResults {
 impl TourResults {
     /// Returns the number of lost acknowledged writes.
     pub fn lost(&self) -> u64 {
-        self.verified.lost.len() as u64 + self.lost_under_load + self.imported_after.wrong_count
+        self.verified.lost.len() as u64 + self.lost_under_load + self.imported_after.mismatch_count
     }
 
     /// Returns the unmet criteria. The tour passes if there are none.
     pub fn failures(&self) -> Vec<String> {
-        let mut wrong = Vec::new();
+        let mut failures = Vec::new();
         let mut expect = |holds: bool, text: String| {
             if !holds {
-                wrong.push(text);
+                failures.push(text);
             }
         };
         expect(self.lost() == 0, format!("{} acknowledged writes were lost", count(self.lost())));
-        let differ = self.imported.wrong_count;
-        expect(differ == 0, format!("{} not read back as written", count_of(differ, "record")));
+        let mismatches = self.imported.mismatch_count;
+        expect(
+            mismatches == 0,
+            format!("{} not read back as written", count_of(mismatches, "record")),
+        );
         expect(
             self.imported.equal >= RECORDS_MIN as u64,
             format!(
@@ -69,7 +72,7 @@ impl TourResults {
             self.failover_last.is_some(),
             "some shards of the killed node did not recover".to_owned(),
         );
-        wrong
+        failures
     }
 
     /// Formats the final report.
@@ -97,8 +100,8 @@ impl TourResults {
             format!("caught up after the restart     {}", duration(self.caught_up)),
         ];
         lines.extend(self.verified.lost.iter().take(10).map(|loss| format!("LOST  {loss}")));
-        let wrong = self.imported.wrong.iter().chain(&self.imported_after.wrong);
-        lines.extend(wrong.map(|wrong| format!("WRONG {wrong}")));
+        let mismatch = self.imported.wrong.iter().chain(&self.imported_after.wrong);
+        lines.extend(mismatch.map(|mismatch| format!("WRONG {mismatch}")));
         let failures = self.failures();
         lines.push(match failures.is_empty() {
             true => "PASS".to_owned(),
@@ -132,21 +135,21 @@ mod tests {
 
     #[test]
     fn each_unmet_criterion_fails_the_tour() {
-        type Spoil = fn(&mut TourResults);
-        let cases: [(&str, Spoil); 9] = [
+        type Mutation = fn(&mut TourResults);
+        let cases: [(&str, Mutation); 9] = [
             ("1 acknowledged writes were lost", |results| results.lost_under_load = 1),
             ("were lost", |results| results.verified.lost.push("key".to_owned())),
-            ("were lost", |results| results.imported_after.wrong_count = 1),
-            ("read back", |results| results.imported.wrong_count = 1),
+            ("were lost", |results| results.imported_after.mismatch_count = 1),
+            ("read back", |results| results.imported.mismatch_count = 1),
             ("only 999 records", |results| results.imported.equal = 999),
             ("only 9999 acknowledged", |results| results.verified.acknowledged = 9_999),
             ("in flight", |results| results.in_flight_at_kill = 0),
             ("did not recover", |results| results.failover_last = None),
             ("were lost", |results| results.lost_under_load = u64::from(u32::MAX)),
         ];
-        for (what, spoil) in cases {
+        for (what, mutate) in cases {
             let mut results = good();
-            spoil(&mut results);
+            mutate(&mut results);
             let failures = results.failures();
             assert!(failures.len() == 1 && failures[0].contains(what), "{failures:?}");
             assert!(results.report().contains("FAIL"));

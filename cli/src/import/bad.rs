@@ -74,11 +74,11 @@ impl<R: BufRead> BufRead for Spool<R> {
 
 /// Writer of one source's bad records.
 pub(super) struct BadRecords {
-    from: File,
-    /// If `from` is a spool file, the offset up to which it has been freed.
+    input: File,
+    /// If `input` is a spool file, the offset up to which it has been freed.
     freed: Option<u64>,
     header_lines: u64,
-    to: BadFile,
+    output: BadFile,
 }
 
 enum BadFile {
@@ -105,12 +105,12 @@ impl Candidates {
             true => (text(source.file_stem()), text(source.extension())),
             false => ("import".to_owned(), format!("{format:?}").to_lowercase()),
         };
-        let beside = source.parent().filter(|_| is_file).unwrap_or(Path::new(""));
-        let dirs = [beside.to_owned(), std::env::temp_dir()];
+        let source_dir = source.parent().filter(|_| is_file).unwrap_or(Path::new(""));
+        let dirs = [source_dir.to_owned(), std::env::temp_dir()];
         dirs.map(|dir| Candidates { dir, stem: stem.clone(), extension: extension.clone() }).into()
     }
 
-    fn make(&self) -> io::Result<(File, PathBuf)> {
+    fn create(&self) -> io::Result<(File, PathBuf)> {
         let Candidates { dir, stem, extension } = self;
         let mut options = OpenOptions::new();
         // The records may be private to the source's owner.
@@ -121,7 +121,7 @@ impl Candidates {
             let path = dir.join(format!("{stem}.bad{number}{extension}"));
             match options.open(&path) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-                made => return made.map(|file| (file, path)),
+                created => return created.map(|file| (file, path)),
             }
         }
         Err(io::ErrorKind::AlreadyExists.into())
@@ -138,10 +138,10 @@ impl BadRecords {
         header_lines: u64,
     ) -> Result<BadRecords, Failure> {
         let freed = spool.is_some().then_some(HEADER_BYTES);
-        let to = BadFile::Pending(Candidates::of(source, spool.is_none(), format));
-        let from = spool.map_or_else(|| File::open(source), Ok);
-        let from = from.map_err(|error| Failure::io("read", source, &error))?;
-        Ok(BadRecords { from, freed, header_lines, to })
+        let output = BadFile::Pending(Candidates::of(source, spool.is_none(), format));
+        let input = spool.map_or_else(|| File::open(source), Ok);
+        let input = input.map_err(|error| Failure::io("read", source, &error))?;
+        Ok(BadRecords { input, freed, header_lines, output })
     }
 
     /// Sets the output file, either appending to it or truncating it.
@@ -164,33 +164,33 @@ impl BadRecords {
         if !append {
             self.copy_header(&file).map_err(unwritable)?;
         }
-        self.to = BadFile::File(file, path.to_owned());
+        self.output = BadFile::File(file, path.to_owned());
         Ok(())
     }
 
     /// Returns the output file's path, once it exists.
     pub(super) fn path(&self) -> Option<&Path> {
-        match &self.to {
+        match &self.output {
             BadFile::Pending(_) => None,
             BadFile::File(_, path) => Some(path),
         }
     }
 
     /// Copies a byte range of the source, adding a final newline if needed.
-    pub(super) fn keep(&mut self, bytes: Range<u64>) -> Result<(), Failure> {
-        if let BadFile::Pending(names) = &self.to {
-            let made = names.iter().find_map(|names| names.make().ok());
-            let Some((file, path)) = made else {
+    pub(super) fn save(&mut self, bytes: Range<u64>) -> Result<(), Failure> {
+        if let BadFile::Pending(names) = &self.output {
+            let created = names.iter().find_map(|names| names.create().ok());
+            let Some((file, path)) = created else {
                 let dirs = names.iter().map(|names| Path::new(".").join(&names.dir));
                 let dirs: Vec<String> = dirs.map(|dir| dir.display().to_string()).collect();
                 let what = format!("cannot save bad records in {}", dirs.join(", or "));
                 return Err(Failure::failed(what).next("specify a file with --bad-file FILE"));
             };
             self.copy_header(&file).map_err(|error| Failure::io("write", &path, &error))?;
-            self.to = BadFile::File(file, path);
+            self.output = BadFile::File(file, path);
         }
-        let BadFile::File(to, path) = &self.to else { unreachable!("created above") };
-        self.copy(bytes, to).map_err(|error| Failure::io("write", path, &error))
+        let BadFile::File(output, path) = &self.output else { unreachable!("created above") };
+        self.copy(bytes, output).map_err(|error| Failure::io("write", path, &error))
     }
 
     /// Frees spooled input before `offset`, because piped input may be larger than the disk.
@@ -200,30 +200,30 @@ impl BadRecords {
         };
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         // A file system without hole punching keeps the whole spool.
-        let _ = fallocate(&self.from, flags, freed, offset - freed);
+        let _ = fallocate(&self.input, flags, freed, offset - freed);
         self.freed = Some(offset);
     }
 
-    fn copy_header(&self, to: &File) -> io::Result<()> {
-        let mut lines = BufReader::new(OffsetReader { file: &self.from, offset: 0 });
+    fn copy_header(&self, output: &File) -> io::Result<()> {
+        let mut lines = BufReader::new(OffsetReader { file: &self.input, offset: 0 });
         let mut header = Vec::new();
         for _ in 0..self.header_lines {
             lines.read_until(b'\n', &mut header)?;
         }
-        io::Write::write_all(&mut &*to, &header)
+        io::Write::write_all(&mut &*output, &header)
     }
 
-    fn copy(&self, bytes: Range<u64>, mut to: &File) -> io::Result<()> {
-        let mut from =
-            OffsetReader { file: &self.from, offset: bytes.start }.take(bytes.end - bytes.start);
+    fn copy(&self, bytes: Range<u64>, mut output: &File) -> io::Result<()> {
+        let mut input =
+            OffsetReader { file: &self.input, offset: bytes.start }.take(bytes.end - bytes.start);
         let mut text = Vec::new();
         let mut last = b'\n';
-        while (&mut from).take(COPY_BYTES).read_to_end(&mut text)? > 0 {
+        while (&mut input).take(COPY_BYTES).read_to_end(&mut text)? > 0 {
             last = *text.last().unwrap_or(&last);
-            io::Write::write_all(&mut to, &text)?;
+            io::Write::write_all(&mut output, &text)?;
             text.clear();
         }
-        if last == b'\n' { Ok(()) } else { io::Write::write_all(&mut to, b"\n") }
+        if last == b'\n' { Ok(()) } else { io::Write::write_all(&mut output, b"\n") }
     }
 }
 
@@ -256,8 +256,8 @@ mod tests {
             bad.set_output(&source, &path, append).unwrap();
             bad
         };
-        named(false).keep(10..12).unwrap();
-        named(true).keep(16..17).unwrap();
+        named(false).save(10..12).unwrap();
+        named(true).save(16..17).unwrap();
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "key,value\na\nc\n");
         assert!(open().set_output(&source, &source, false).is_err());
         assert_eq!(std::fs::read_to_string(&source).unwrap(), "key,value\na\nb,2\nc");
@@ -271,7 +271,7 @@ mod tests {
         for name in ["a.bad.csv", "a.bad-2.csv"] {
             let mut bad = BadRecords::new(&source, None, RecordFormat::Csv, 1).unwrap();
             assert!(bad.path().is_none() && !dir.path().join(name).exists());
-            bad.keep(10..12).unwrap();
+            bad.save(10..12).unwrap();
             assert_eq!(bad.path(), Some(&*dir.path().join(name)));
             assert_eq!(std::fs::read_to_string(dir.path().join(name)).unwrap(), "key,value\na\n");
         }
@@ -290,7 +290,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("bad");
         bad.set_output(Path::new("-"), &path, false).unwrap();
-        bad.keep(at..at + 5).unwrap();
+        bad.save(at..at + 5).unwrap();
         assert_eq!(std::fs::read(&path).unwrap()[..5], text[at as usize..at as usize + 5]);
     }
 }

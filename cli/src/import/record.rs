@@ -108,13 +108,13 @@ pub struct Records<R> {
     /// Whether an ambiguity has been reported.
     has_warned: bool,
     /// Lines consumed by an unterminated quote. They are parsed again before reading continues.
-    again: io::Cursor<Vec<u8>>,
+    pushback: io::Cursor<Vec<u8>>,
 }
 
 /// The result of reading a line.
 enum Line {
     /// The line is in the buffer, without its terminator.
-    Whole,
+    Complete,
     /// The line is too long to buffer.
     TooLong,
     /// End of input.
@@ -124,7 +124,7 @@ enum Line {
 impl<R: BufRead> Records<R> {
     /// Creates the iterator. `reader` must be at `position`.
     pub fn new(reader: R, layout: impl Into<Layout>, position: Position) -> Records<R> {
-        let (layout, again) = (layout.into(), io::Cursor::default());
+        let (layout, pushback) = (layout.into(), io::Cursor::default());
         Records {
             reader,
             layout,
@@ -132,24 +132,24 @@ impl<R: BufRead> Records<R> {
             line: Vec::new(),
             continued: None,
             has_warned: false,
-            again,
+            pushback,
         }
     }
 
     /// Reads the next line into the buffer.
     fn read_line(&mut self) -> io::Result<Line> {
         self.line.clear();
-        let mut any = false;
+        let mut has_input = false;
         let mut too_long = false;
         let is_first = self.position.offset == 0;
         loop {
-            let is_again = !self.again.fill_buf()?.is_empty();
+            let from_pushback = !self.pushback.fill_buf()?.is_empty();
             let available =
-                if is_again { self.again.fill_buf()? } else { self.reader.fill_buf()? };
+                if from_pushback { self.pushback.fill_buf()? } else { self.reader.fill_buf()? };
             if available.is_empty() {
                 break;
             }
-            any = true;
+            has_input = true;
             let end = available.iter().position(|byte| *byte == b'\n');
             let used = end.map_or(available.len(), |at| at + 1);
             let text = &available[..end.unwrap_or(used)];
@@ -158,12 +158,12 @@ impl<R: BufRead> Records<R> {
                 false => too_long = true,
             }
             self.position.advance(&available[..used]);
-            if let Some(passed) = &mut self.continued {
-                passed.extend_from_slice(&available[..used]);
-                too_long |= passed.len() > RECORD_BYTES_MAX;
+            if let Some(consumed) = &mut self.continued {
+                consumed.extend_from_slice(&available[..used]);
+                too_long |= consumed.len() > RECORD_BYTES_MAX;
             }
-            if is_again {
-                self.again.consume(used);
+            if from_pushback {
+                self.pushback.consume(used);
             } else {
                 self.reader.consume(used);
             }
@@ -172,7 +172,7 @@ impl<R: BufRead> Records<R> {
                 break;
             }
         }
-        if !any {
+        if !has_input {
             return Ok(Line::End);
         }
         self.position.lines += 1;
@@ -182,7 +182,7 @@ impl<R: BufRead> Records<R> {
         if is_first && self.line.starts_with(BYTE_ORDER_MARK) {
             self.line.drain(..BYTE_ORDER_MARK.len());
         }
-        Ok(if too_long { Line::TooLong } else { Line::Whole })
+        Ok(if too_long { Line::TooLong } else { Line::Complete })
     }
 
     fn next_line_record(&mut self) -> io::Result<Option<Parsed>> {
@@ -191,8 +191,8 @@ impl<R: BufRead> Records<R> {
             let record = match self.read_line()? {
                 Line::End => return Ok(None),
                 Line::TooLong => Err(too_long()),
-                Line::Whole if self.line.iter().all(u8::is_ascii_whitespace) => continue,
-                Line::Whole => ndjson(&self.line),
+                Line::Complete if self.line.iter().all(u8::is_ascii_whitespace) => continue,
+                Line::Complete => parse_ndjson(&self.line),
             };
             return Ok(Some(Parsed { line, start, end: self.position, record, warning: None }));
         }
@@ -206,14 +206,14 @@ impl<R: BufRead> Records<R> {
             let record = match self.read_line()? {
                 Line::End => return Ok(None),
                 Line::TooLong => Err(too_long()),
-                Line::Whole if line <= self.layout.lines_before => continue,
-                Line::Whole if !row.take(&self.line) && !self.read_rest(&mut row)? => {
+                Line::Complete if line <= self.layout.lines_before => continue,
+                Line::Complete if !row.parse_line(&self.line) && !self.read_rest(&mut row)? => {
                     Err("unterminated quote in a field".to_owned())
                 }
-                Line::Whole if row.is_empty() => continue,
-                Line::Whole => row.fields().and_then(|fields| {
+                Line::Complete if row.is_empty() => continue,
+                Line::Complete => row.fields().and_then(|fields| {
                     warning = self.warning(&fields)?;
-                    table(&self.layout, &fields)
+                    parse_fields(&self.layout, &fields)
                 }),
             };
             return Ok(Some(Parsed { line, start, end: self.position, record, warning }));
@@ -223,15 +223,15 @@ impl<R: BufRead> Records<R> {
     /// Returns a warning for an ambiguous TSV row. Rejects a row that no export could have written,
     /// unless the format was explicit.
     fn warning(&mut self, fields: &[Vec<u8>]) -> Result<Option<String>, String> {
-        let Layout { format, is_certain, is_from_windows, .. } = self.layout;
-        if format != RecordFormat::Tsv || (self.has_warned && is_certain) {
+        let Layout { format, explicit_format, is_from_windows, .. } = self.layout;
+        if format != RecordFormat::Tsv || (self.has_warned && explicit_format) {
             return Ok(None);
         }
-        let foreign = fields.iter().find(|field| std::str::from_utf8(field).is_err());
-        let (what, is_sure) = match (foreign, table::find_ambiguity(fields)) {
+        let non_utf8 = fields.iter().find(|field| std::str::from_utf8(field).is_err());
+        let (what, is_sure) = match (non_utf8, table::find_ambiguity(fields)) {
             (Some(field), _) => {
-                let shown = escape(&field[..field.len().min(40)]);
-                (format!("{shown} is not UTF-8: save the file as UTF-8"), true)
+                let excerpt = escape(&field[..field.len().min(40)]);
+                (format!("{excerpt} is not UTF-8: save the file as UTF-8"), true)
             }
             // An export writes quotes unescaped, so they alone never refuse a record.
             (None, Some(warning)) => {
@@ -239,7 +239,7 @@ impl<R: BufRead> Records<R> {
             }
             (None, None) => return Ok(None),
         };
-        if is_sure && !is_certain {
+        if is_sure && !explicit_format {
             return Err(format!("{what}; to import it unchanged use --format tsv"));
         }
         Ok((!std::mem::replace(&mut self.has_warned, true)).then_some(what))
@@ -250,21 +250,21 @@ impl<R: BufRead> Records<R> {
     fn read_rest(&mut self, row: &mut Row) -> io::Result<bool> {
         let first = self.position;
         self.continued = Some(Vec::new());
-        let is_whole = loop {
+        let is_complete = loop {
             match self.read_line()? {
-                Line::Whole if row.take(&self.line) => break true,
-                Line::Whole => {}
+                Line::Complete if row.parse_line(&self.line) => break true,
+                Line::Complete => {}
                 Line::TooLong | Line::End => break false,
             }
         };
-        let mut passed = self.continued.take().unwrap_or_default();
-        if !is_whole {
+        let mut consumed = self.continued.take().unwrap_or_default();
+        if !is_complete {
             self.position = first;
-            let rest = self.again.fill_buf()?;
-            passed.extend_from_slice(rest);
-            self.again = io::Cursor::new(passed);
+            let rest = self.pushback.fill_buf()?;
+            consumed.extend_from_slice(rest);
+            self.pushback = io::Cursor::new(consumed);
         }
-        Ok(is_whole)
+        Ok(is_complete)
     }
 
     /// Reads a control record, which ends at the next empty line.
@@ -277,21 +277,21 @@ impl<R: BufRead> Records<R> {
             match self.read_line()? {
                 Line::End if first.is_none() => return Ok(None),
                 Line::End => break,
-                Line::Whole if self.line.iter().all(u8::is_ascii_whitespace) => {
+                Line::Complete if self.line.iter().all(u8::is_ascii_whitespace) => {
                     if first.is_some() {
                         break;
                     }
                     continue;
                 }
-                Line::Whole if text.len() + self.line.len() < RECORD_BYTES_MAX => {
+                Line::Complete if text.len() + self.line.len() < RECORD_BYTES_MAX => {
                     text.extend_from_slice(&self.line);
                     text.push(b'\n');
                 }
-                Line::Whole | Line::TooLong => is_too_long = true,
+                Line::Complete | Line::TooLong => is_too_long = true,
             }
             first.get_or_insert((line, start));
         }
-        let record = if is_too_long { Err(too_long()) } else { package(text) };
+        let record = if is_too_long { Err(too_long()) } else { parse_package(text) };
         Ok(first.map(|(line, start)| Parsed {
             line,
             start,
@@ -345,7 +345,7 @@ struct NdjsonLine {
     expires_at_ms: Option<u64>,
 }
 
-fn ndjson(line: &[u8]) -> Result<Record, String> {
+fn parse_ndjson(line: &[u8]) -> Result<Record, String> {
     if line.trim_ascii_start().starts_with(b"[") {
         return Err(
             "found an array, expected one record per line: jq -c '.[]' FILE | coracle import -"
@@ -353,8 +353,8 @@ fn ndjson(line: &[u8]) -> Result<Record, String> {
         );
     }
     if !line.trim_ascii_start().starts_with(b"{") {
-        let begin = escape(&line[..line.len().min(20)]);
-        return Err(format!("not a record: it starts with {begin:?} instead of {{"));
+        let prefix = escape(&line[..line.len().min(20)]);
+        return Err(format!("not a record: it starts with {prefix:?} instead of {{"));
     }
     let parsed: NdjsonLine = serde_json::from_slice(line).map_err(|error| {
         let why = error.to_string();
@@ -370,10 +370,10 @@ fn ndjson(line: &[u8]) -> Result<Record, String> {
     })?;
     let bytes = |name: &str, value: serde_json::Value| -> Result<Bytes, String> {
         // The untagged enum's own message names neither the field nor what is allowed.
-        let written: JsonBytes = serde_json::from_value(value).map_err(|_| {
+        let encoded: JsonBytes = serde_json::from_value(value).map_err(|_| {
             format!("{name} must be a string, {{\"utf8\":\"…\"}} or {{\"base64\":\"…\"}}")
         })?;
-        written.into_bytes().map_err(|error| format!("{name}: {error}"))
+        encoded.into_bytes().map_err(|error| format!("{name}: {error}"))
     };
     let lifetime = match (parsed.ttl_ms, parsed.expires_at_ms) {
         (None, None) => Lifetime::Forever,
@@ -385,11 +385,13 @@ fn ndjson(line: &[u8]) -> Result<Record, String> {
     Ok(Record { key: bytes("key", parsed.key)?, value: bytes("value", parsed.value)?, lifetime })
 }
 
-fn table(layout: &Layout, fields: &[Vec<u8>]) -> Result<Record, String> {
+fn parse_fields(layout: &Layout, fields: &[Vec<u8>]) -> Result<Record, String> {
     let Layout { key, value, expires, .. } = *layout;
     let is_known = |at: usize| at == key || at == value || Some(at) == expires;
     let unknown = |(at, field): (usize, &Vec<u8>)| !is_known(at) && !field.trim_ascii().is_empty();
-    if let Some(at) = fields.iter().enumerate().position(unknown).filter(|_| !layout.is_chosen) {
+    if let Some(at) =
+        fields.iter().enumerate().position(unknown).filter(|_| !layout.explicit_columns)
+    {
         let column = at + 1;
         return Err(format!(
             "column {column} is neither key nor value: use --expires-column {column} if it \
@@ -429,7 +431,7 @@ fn table(layout: &Layout, fields: &[Vec<u8>]) -> Result<Record, String> {
     Ok(Record { key: bytes("key", key)?, value: bytes("value", value)?, lifetime })
 }
 
-fn package(text: Vec<u8>) -> Result<Record, String> {
+fn parse_package(text: Vec<u8>) -> Result<Record, String> {
     let field = |name: &str| -> Result<String, String> {
         let line = text.split(|byte| *byte == b'\n').find_map(|line| {
             let (field, value) = line.split_at(line.iter().position(|byte| *byte == b':')?);
@@ -486,13 +488,13 @@ mod tests {
         let text = b"{\"key\":\"a\",\"value\":\"b\\n\"}\r\n\n\
             {\"key\":{\"utf8\":\"\xc3\xa4\"},\"value\":{\"base64\":\"/wA=\"}}\n\
             {\"key\":\"t\",\"value\":\"\",\"ttl_ms\":5}";
-        let steps = read(RecordFormat::Ndjson, text);
-        assert_eq!(steps[0].record, Ok(record(b"a", b"b\n")));
-        assert_eq!(steps[1].record, Ok(record("ä".as_bytes(), b"\xff\0")));
-        let third = steps[2].record.as_ref().unwrap();
+        let parsed = read(RecordFormat::Ndjson, text);
+        assert_eq!(parsed[0].record, Ok(record(b"a", b"b\n")));
+        assert_eq!(parsed[1].record, Ok(record("ä".as_bytes(), b"\xff\0")));
+        let third = parsed[2].record.as_ref().unwrap();
         assert_eq!(third.lifetime, Lifetime::For(Duration::from_millis(5)));
-        assert_eq!(steps.iter().map(|step| step.line).collect::<Vec<_>>(), [1, 3, 4]);
-        let end = steps[2].end;
+        assert_eq!(parsed.iter().map(|item| item.line).collect::<Vec<_>>(), [1, 3, 4]);
+        let end = parsed[2].end;
         assert_eq!((end.offset, end.lines), (text.len() as u64, 4));
         assert_eq!(end.crc, crc32fast::hash(text));
     }
@@ -508,19 +510,19 @@ mod tests {
             ("{\"key\":\"a\",\"value\":\"b\",\"ttl_ms\":0}", "ttl_ms"),
             ("{\"key\":\"a\",\"value\":\"b\",\"ttl_ms\":1,\"expires_at_ms\":1}", "exclude"),
         ] {
-            let steps = read(
+            let parsed = read(
                 RecordFormat::Ndjson,
                 format!("{line}\n{{\"key\":\"a\",\"value\":\"b\"}}\n").as_bytes(),
             );
-            let error = steps[0].record.as_ref().unwrap_err();
+            let error = parsed[0].record.as_ref().unwrap_err();
             assert!(error.contains(why), "{line}: {error}");
-            assert_eq!((steps.len(), &steps[1].record), (2, &Ok(record(b"a", b"b"))));
+            assert_eq!((parsed.len(), &parsed[1].record), (2, &Ok(record(b"a", b"b"))));
         }
         for (line, why) in
             [("a", "no value"), ("a\tb\t42", "--expires-column 3"), ("\\q\tb", "--format csv")]
         {
-            let steps = read(RecordFormat::Tsv, line.as_bytes());
-            let error = steps[0].record.as_ref().unwrap_err();
+            let parsed = read(RecordFormat::Tsv, line.as_bytes());
+            let error = parsed[0].record.as_ref().unwrap_err();
             assert!(error.contains(why), "{line}: {error}");
         }
     }
@@ -530,29 +532,29 @@ mod tests {
         let mut text = vec![b'x'; RECORD_BYTES_MAX + 1];
         text.extend(b"\na\tb\n");
         let reader = io::BufReader::new(&text[..]);
-        let steps: Vec<Parsed> = Records::new(reader, RecordFormat::Tsv, Position::default())
+        let parsed: Vec<Parsed> = Records::new(reader, RecordFormat::Tsv, Position::default())
             .map(Result::unwrap)
             .collect();
-        assert!(steps[0].record.as_ref().unwrap_err().contains("longer"));
-        assert_eq!(steps[1].record, Ok(record(b"a", b"b")));
+        assert!(parsed[0].record.as_ref().unwrap_err().contains("longer"));
+        assert_eq!(parsed[1].record, Ok(record(b"a", b"b")));
     }
 
     #[test]
     fn packages_are_control_records() {
         let text = b"\nPackage: bash\nVersion: 5.2-1\nArchitecture: amd64\nDescription: shell\n \
             Package: no\n\n\nPackage: x\nVersion: 1\n\nPackage: y\nVersion: 2\nArchitecture: all";
-        let steps = read(RecordFormat::Packages, text);
-        assert_eq!(steps.len(), 3);
-        let bash = steps[0].record.as_ref().unwrap();
+        let parsed = read(RecordFormat::Packages, text);
+        assert_eq!(parsed.len(), 3);
+        let bash = parsed[0].record.as_ref().unwrap();
         assert_eq!(bash.key, "bash/5.2-1/amd64");
         assert_eq!(
             bash.value,
             "Package: bash\nVersion: 5.2-1\nArchitecture: amd64\nDescription: shell\n Package: no\n"
         );
-        assert_eq!(steps[1].record, Err("the record has no field Architecture".to_owned()));
-        assert_eq!(steps[1].line, 9);
-        assert_eq!(steps[2].record.as_ref().unwrap().key, "y/2/all");
-        assert_eq!(steps[2].end.offset, text.len() as u64);
+        assert_eq!(parsed[1].record, Err("the record has no field Architecture".to_owned()));
+        assert_eq!(parsed[1].line, 9);
+        assert_eq!(parsed[2].record.as_ref().unwrap().key, "y/2/all");
+        assert_eq!(parsed[2].end.offset, text.len() as u64);
     }
 
     #[test]
@@ -562,11 +564,11 @@ mod tests {
             let mut text = write(format, &all, b"", None);
             text.push_str(&write(format, "ä\t".as_bytes(), &all, Some(7)));
             let layout = Layout { expires: Some(2), ..format.into() };
-            let steps = read(layout, text.as_bytes());
-            assert_eq!(steps[0].record, Ok(record(&all, b"")));
+            let parsed = read(layout, text.as_bytes());
+            assert_eq!(parsed[0].record, Ok(record(&all, b"")));
             let expected =
                 Record { lifetime: Lifetime::UntilMs(7), ..record("ä\t".as_bytes(), &all) };
-            assert_eq!(steps[1].record, Ok(expected));
+            assert_eq!(parsed[1].record, Ok(expected));
         }
     }
 
@@ -574,10 +576,10 @@ mod tests {
     fn reading_resumes_after_any_record() {
         let text = b"a\t1\n\nb\t2\nc\t3\n";
         let whole = read(RecordFormat::Tsv, text);
-        for (at, step) in whole.iter().enumerate() {
-            let rest = &text[step.end.offset as usize..];
+        for (at, item) in whole.iter().enumerate() {
+            let rest = &text[item.end.offset as usize..];
             let again: Vec<Parsed> =
-                Records::new(rest, RecordFormat::Tsv, step.end).map(Result::unwrap).collect();
+                Records::new(rest, RecordFormat::Tsv, item.end).map(Result::unwrap).collect();
             assert_eq!(again, whole[at + 1..]);
         }
     }
@@ -586,12 +588,12 @@ mod tests {
     fn quoted_rows_span_lines_and_an_open_quote_fails_one_line() {
         let text = b"\xef\xbb\xbfa,\"1,\r\n\"\"2\"\"\"\r\n,\r\nb,\"3\r\nc,4\r\n";
         let layout = Layout { delimiter: b',', ..RecordFormat::Csv.into() };
-        let steps = read(layout, text);
-        assert_eq!(steps[0].record, Ok(record(b"a", b"1,\n\"2\"")));
-        assert!(steps[1].record.as_ref().unwrap_err().contains("quote"), "{:?}", steps[1]);
-        assert_eq!(steps[2].record, Ok(record(b"c", b"4")));
-        assert_eq!(steps.iter().map(|step| step.line).collect::<Vec<_>>(), [1, 4, 5]);
-        assert_eq!(steps[2].end.crc, crc32fast::hash(text));
+        let parsed = read(layout, text);
+        assert_eq!(parsed[0].record, Ok(record(b"a", b"1,\n\"2\"")));
+        assert!(parsed[1].record.as_ref().unwrap_err().contains("quote"), "{:?}", parsed[1]);
+        assert_eq!(parsed[2].record, Ok(record(b"c", b"4")));
+        assert_eq!(parsed.iter().map(|item| item.line).collect::<Vec<_>>(), [1, 4, 5]);
+        assert_eq!(parsed[2].end.crc, crc32fast::hash(text));
     }
 
     #[test]

@@ -35,7 +35,7 @@ pub(super) struct Source {
     pub(super) reader: Reader,
     pub(super) layout: Layout,
     /// A warning if the first record looks like a title or header.
-    pub(super) title: Option<String>,
+    pub(super) title_warning: Option<String>,
     /// The spool file, if the input is a pipe and bad records are saved.
     pub(super) spool: Option<File>,
 }
@@ -52,7 +52,7 @@ pub(super) fn open_source(options: &ImportOptions) -> Result<Source, Failure> {
     }
     // A pipe may deliver less than a line per read.
     let mut head = Vec::new();
-    while head.len() < HEAD_BYTES && !is_enough(&head, options) {
+    while head.len() < HEAD_BYTES && !can_detect_layout(&head, options) {
         let available = reader.fill_buf().map_err(|error| Failure::io("read", path, &error))?;
         let used = available.len();
         if used == 0 {
@@ -61,17 +61,17 @@ pub(super) fn open_source(options: &ImportOptions) -> Result<Source, Failure> {
         head.extend_from_slice(available);
         reader.consume(used);
     }
-    let layout = table::recognise(&head, path, options.format, &options.table)
+    let layout = table::detect_layout(&head, path, options.format, &options.table)
         .map_err(|why| Failure::failed(format!("cannot import {}: {why}", path.display())))?;
-    let is_tsv = layout.format == RecordFormat::Tsv && !layout.is_chosen;
-    let title = is_tsv.then(|| table::title(&head)).flatten();
+    let is_tsv = layout.format == RecordFormat::Tsv && !layout.explicit_columns;
+    let title_warning = is_tsv.then(|| table::title_warning(&head)).flatten();
     let reader = Box::new(io::Cursor::new(head).chain(reader));
-    Ok(Source { reader, layout, title, spool })
+    Ok(Source { reader, layout, title_warning, spool })
 }
 
 /// Returns whether `head` suffices to detect the layout. A header may follow several rows, but
 /// records may also trickle in over hours, so read no more than needed.
-fn is_enough(head: &[u8], options: &ImportOptions) -> bool {
+fn can_detect_layout(head: &[u8], options: &ImportOptions) -> bool {
     let text = head.strip_prefix(table::BYTE_ORDER_MARK).unwrap_or(head).trim_ascii_start();
     let is_plain = match options.format {
         Some(RecordFormat::Csv) => false,
@@ -88,23 +88,23 @@ fn is_enough(head: &[u8], options: &ImportOptions) -> bool {
 pub(super) fn skip_imported(
     mut reader: Reader,
     path: &Path,
-    to: Position,
+    target: Position,
 ) -> Result<(Reader, bool), Failure> {
-    let mut passed = Position::default();
+    let mut skipped = Position::default();
     let mut last = b'\n';
     let unreadable = |error: io::Error| Failure::io("read", path, &error);
-    while passed.offset < to.offset {
+    while skipped.offset < target.offset {
         let available = reader.fill_buf().map_err(unreadable)?;
-        let wanted = usize::try_from(to.offset - passed.offset).unwrap_or(usize::MAX);
-        let used = available.len().min(wanted);
+        let remaining = usize::try_from(target.offset - skipped.offset).unwrap_or(usize::MAX);
+        let used = available.len().min(remaining);
         let Some(byte) = available[..used].last() else { break };
         last = *byte;
-        passed.advance(&available[..used]);
+        skipped.advance(&available[..used]);
         reader.consume(used);
     }
     // An unterminated last line may have grown since.
     let has_grown = last != b'\n' && !reader.fill_buf().map_err(unreadable)?.is_empty();
-    if (passed.offset, passed.crc) == (to.offset, to.crc) && !has_grown {
+    if (skipped.offset, skipped.crc) == (target.offset, target.crc) && !has_grown {
         return Ok((reader, true));
     }
     if !is_file(path) {
@@ -139,7 +139,11 @@ mod tests {
             (Some(RecordFormat::Csv), "a title\n", false),
             (Some(RecordFormat::Tsv), "a\tb\n", true),
         ] {
-            assert_eq!(is_enough(head.as_bytes(), &options(format)), enough, "{format:?} {head}");
+            assert_eq!(
+                can_detect_layout(head.as_bytes(), &options(format)),
+                enough,
+                "{format:?} {head}"
+            );
         }
     }
 
@@ -147,14 +151,15 @@ mod tests {
     fn resume_detects_a_changed_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.tsv");
-        let rest = |now: &str, passed: &[u8]| {
+        let rest = |now: &str, skipped: &[u8]| {
             std::fs::write(&path, now).unwrap();
-            let mut to = Position::default();
-            to.advance(passed);
-            let (mut reader, is_same) = skip_imported(open(&path).unwrap(), &path, to).unwrap();
+            let mut target = Position::default();
+            target.advance(skipped);
+            let (mut reader, is_unchanged) =
+                skip_imported(open(&path).unwrap(), &path, target).unwrap();
             let mut rest = String::new();
             reader.read_to_string(&mut rest).unwrap();
-            (rest, is_same)
+            (rest, is_unchanged)
         };
         assert_eq!(rest("a\t1\nb\t2\n", b"a\t1\n"), ("b\t2\n".to_owned(), true));
         assert_eq!(rest("a\t1\n", b"a\t1\n"), (String::new(), true));

@@ -32,10 +32,10 @@ pub struct Layout {
     pub expires: Option<usize>,
     /// Whether columns were selected explicitly. If so, other columns are ignored; otherwise they
     /// must be empty.
-    pub is_chosen: bool,
+    pub explicit_columns: bool,
     /// Whether the user specified the format. If so, fields that look like spreadsheet syntax are
     /// accepted.
-    pub is_certain: bool,
+    pub explicit_format: bool,
     /// The file has a byte order mark or Windows line ends, so it is not an export.
     pub is_from_windows: bool,
 }
@@ -49,8 +49,8 @@ impl From<RecordFormat> for Layout {
             key: 0,
             value: 1,
             expires: None,
-            is_chosen: false,
-            is_certain: true,
+            explicit_columns: false,
+            explicit_format: true,
             is_from_windows: false,
         }
     }
@@ -71,7 +71,7 @@ impl Layout {
 }
 
 /// Detects the layout from the file's first bytes, its name and the flags.
-pub fn recognise(
+pub fn detect_layout(
     head: &[u8],
     name: &Path,
     format: Option<RecordFormat>,
@@ -79,7 +79,7 @@ pub fn recognise(
 ) -> Result<Layout, String> {
     reject_unsupported(head)?;
     let text = head.strip_prefix(BYTE_ORDER_MARK).unwrap_or(head);
-    let is_certain = format.is_some();
+    let explicit_format = format.is_some();
     let format = match format {
         Some(format) => format,
         None => format_of(name, text)?,
@@ -89,7 +89,7 @@ pub fn recognise(
             Err("tsv is always tab-separated: --delimiter requires --format csv".to_owned())
         }
         RecordFormat::Csv => layout(text, format, true, table),
-        RecordFormat::Tsv => layout(text, format, is_sheet(table, is_certain), table),
+        RecordFormat::Tsv => layout(text, format, is_sheet(table, explicit_format), table),
         _ if *table == Table::default() => Ok(format.into()),
         _ => Err(format!(
             "column options require csv or tsv, but the file is read as {}; use --format csv \
@@ -98,16 +98,16 @@ pub fn recognise(
         )),
     };
     let is_from_windows = head.starts_with(BYTE_ORDER_MARK) || head.contains(&b'\r');
-    layout.map(|layout| Layout { is_certain, is_from_windows, ..layout })
+    layout.map(|layout| Layout { explicit_format, is_from_windows, ..layout })
 }
 
 /// Returns whether to read TSV in spreadsheet style, with quoting and without escapes. Selecting
 /// columns implies this, because an export has only a key and a value.
-fn is_sheet(table: &Table, is_certain: bool) -> bool {
+fn is_sheet(table: &Table, explicit_format: bool) -> bool {
     let columns = [&table.key_column, &table.value_column, &table.expires_column];
     let has_names = columns.iter().any(|column| matches!(column, Some(Column::Name(_))));
-    let is_chosen = table.skip_header || columns[..2].iter().any(|column| column.is_some());
-    has_names || (is_chosen && !is_certain)
+    let explicit_columns = table.skip_header || columns[..2].iter().any(|column| column.is_some());
+    has_names || (explicit_columns && !explicit_format)
 }
 
 /// Rejects known kinds of unsupported input with a specific message.
@@ -158,7 +158,7 @@ pub struct Ambiguity {
 /// Finds the first ambiguous field in a row.
 pub fn find_ambiguity(fields: &[Vec<u8>]) -> Option<Ambiguity> {
     fields.iter().enumerate().find_map(|(column, field)| {
-        let shown = || escape(&field[..field.len().min(40)]);
+        let excerpt = || escape(&field[..field.len().min(40)]);
         if let [drive, b':', b'\\', b'n' | b'r' | b't' | b'x', next, ..] = &**field
             && drive.is_ascii_alphabetic()
             && next.is_ascii_alphanumeric()
@@ -168,15 +168,15 @@ pub fn find_ambiguity(fields: &[Vec<u8>]) -> Option<Ambiguity> {
             return Some(Ambiguity { what, is_sure: false });
         }
         let inside = field.strip_prefix(b"\"")?;
-        let has_no_end = inside.iter().filter(|byte| **byte == b'"').count() % 2 == 0;
-        if has_no_end {
-            let what = format!("the opening quote of {} is not closed on this line", shown());
+        let is_unclosed = inside.iter().filter(|byte| **byte == b'"').count() % 2 == 0;
+        if is_unclosed {
+            let what = format!("the opening quote of {} is not closed on this line", excerpt());
             return Some(Ambiguity { what, is_sure: true });
         }
         let inside = inside.strip_suffix(b"\"")?;
         let is_doubled = inside.windows(2).any(|two| two == b"\"\"");
         let is_sure = !inside.is_empty() && (column == 0 || is_doubled);
-        let what = || format!("in tsv the quotes in {} are part of the data", shown());
+        let what = || format!("in tsv the quotes in {} are part of the data", excerpt());
         // Spreadsheets also quote fields with a comma, but the field could be a JSON string.
         (is_sure || inside.contains(&b',')).then(|| Ambiguity { what: what(), is_sure })
     })
@@ -184,7 +184,7 @@ pub fn find_ambiguity(fields: &[Vec<u8>]) -> Option<Ambiguity> {
 
 /// Returns a warning if the first TSV line, which is imported as a record, looks like a header or
 /// title.
-pub fn title(head: &[u8]) -> Option<String> {
+pub fn title_warning(head: &[u8]) -> Option<String> {
     let text = head.strip_prefix(BYTE_ORDER_MARK).unwrap_or(head);
     let rows = rows(text, false, b'\t');
     let ((line, first), rest) = rows.split_first()?;
@@ -209,9 +209,9 @@ fn layout(
     table: &Table,
 ) -> Result<Layout, String> {
     let is_csv = format == RecordFormat::Csv;
-    let column = |asked: &Option<Column>, name: &str, number: usize| {
-        let usual = if is_csv { Column::Name(name.to_owned()) } else { Column::Number(number) };
-        asked.clone().unwrap_or(usual)
+    let column = |selected: &Option<Column>, name: &str, number: usize| {
+        let fallback = if is_csv { Column::Name(name.to_owned()) } else { Column::Number(number) };
+        selected.clone().unwrap_or(fallback)
     };
     let key = column(&table.key_column, "key", 1);
     let value = column(&table.value_column, "value", 2);
@@ -234,26 +234,26 @@ fn layout(
     };
     let tables: Vec<(u8, Vec<HeadRow>)> = delimiters.iter().map(|at| (*at, rows_of(*at))).collect();
     let format = if has_quotes { RecordFormat::Csv } else { format };
-    let usual = Layout { delimiter: delimiters[0], lines_before, ..format.into() };
+    let fallback = Layout { delimiter: delimiters[0], lines_before, ..format.into() };
     if tables.iter().all(|(_, rows)| rows.is_empty()) {
-        return Ok(usual);
+        return Ok(fallback);
     }
     let (delimiter, lines_before, indexes) = match has_names {
-        true => by_name(&tables, &columns)?,
+        true => find_header(&tables, &columns)?,
         false => {
-            let (delimiter, rows) = by_number(&tables, &columns)?;
+            let (delimiter, rows) = find_delimiter(&tables, &columns)?;
             let header = rows.first().filter(|_| table.skip_header).map(|(line, _)| *line);
             let indexes = columns.iter().filter_map(|column| column_index(column, &[])).collect();
             (delimiter, header.unwrap_or(lines_before), indexes)
         }
     };
-    let is_chosen = table.key_column.is_some() || table.value_column.is_some();
+    let explicit_columns = table.key_column.is_some() || table.value_column.is_some();
     let (key, value, expires) = (indexes[0], indexes[1], indexes.get(2).copied());
-    Ok(Layout { delimiter, lines_before, key, value, expires, is_chosen, ..usual })
+    Ok(Layout { delimiter, lines_before, key, value, expires, explicit_columns, ..fallback })
 }
 
 /// Finds the header: the first row that has each name once.
-fn by_name(
+fn find_header(
     tables: &[(u8, Vec<HeadRow>)],
     columns: &[Column],
 ) -> Result<(u8, u64, Vec<usize>), String> {
@@ -295,7 +295,7 @@ fn is_name_in(column: &Column, header: &[Vec<u8>]) -> bool {
 }
 
 /// Finds the delimiter with which the most rows have enough columns.
-fn by_number<'a>(
+fn find_delimiter<'a>(
     tables: &'a [(u8, Vec<HeadRow>)],
     columns: &[Column],
 ) -> Result<(u8, &'a [HeadRow]), String> {
@@ -321,8 +321,8 @@ fn column_index(column: &Column, header: &[Vec<u8>]) -> Option<usize> {
         Column::Name(name) => {
             let header: Vec<_> =
                 header.iter().map(|field| String::from_utf8_lossy(field)).collect();
-            let only = |is_it: &dyn Fn(&str) -> bool| {
-                let mut indexes = (0..header.len()).filter(|at| is_it(header[*at].trim()));
+            let only = |is_match: &dyn Fn(&str) -> bool| {
+                let mut indexes = (0..header.len()).filter(|at| is_match(header[*at].trim()));
                 indexes.next().filter(|_| indexes.next().is_none())
             };
             let lower = name.trim().to_lowercase();
@@ -337,12 +337,12 @@ fn rows(text: &[u8], has_quotes: bool, delimiter: u8) -> Vec<HeadRow> {
     let mut rows = Vec::new();
     let mut row = Row::new(delimiter, has_quotes);
     for (line, text) in (1..).zip(text.split(|byte| *byte == b'\n')) {
-        if !row.take(text.strip_suffix(b"\r").unwrap_or(text)) {
+        if !row.parse_line(text.strip_suffix(b"\r").unwrap_or(text)) {
             continue;
         }
-        let whole = std::mem::replace(&mut row, Row::new(delimiter, has_quotes));
-        if !whole.is_empty() {
-            rows.push((line, whole.fields));
+        let complete = std::mem::replace(&mut row, Row::new(delimiter, has_quotes));
+        if !complete.is_empty() {
+            rows.push((line, complete.fields));
         }
         if rows.len() > HEADER_ROWS_MAX {
             break;
@@ -356,7 +356,7 @@ fn rows(text: &[u8], has_quotes: bool, delimiter: u8) -> Vec<HeadRow> {
 pub struct Row {
     delimiter: u8,
     has_quotes: bool,
-    at: FieldState,
+    state: FieldState,
     /// A field has text outside its quotes.
     is_malformed: bool,
     fields: Vec<Vec<u8>>,
@@ -377,17 +377,17 @@ impl Row {
     /// Creates an empty row.
     pub fn new(delimiter: u8, has_quotes: bool) -> Row {
         let fields = vec![Vec::new()];
-        Row { delimiter, has_quotes, at: FieldState::Begin, is_malformed: false, fields }
+        Row { delimiter, has_quotes, state: FieldState::Begin, is_malformed: false, fields }
     }
 
     /// Parses a line without its terminator. Returns `false` if the row continues on the next line.
-    pub fn take(&mut self, line: &[u8]) -> bool {
+    pub fn parse_line(&mut self, line: &[u8]) -> bool {
         let mut field = self.fields.pop().unwrap_or_default();
-        if self.at == FieldState::Quoted {
+        if self.state == FieldState::Quoted {
             field.push(b'\n');
         }
         for &byte in line {
-            self.at = match (self.at, byte) {
+            self.state = match (self.state, byte) {
                 (FieldState::Begin, b'"') if self.has_quotes => FieldState::Quoted,
                 (FieldState::Begin, b' ') if self.has_quotes => FieldState::Begin,
                 (FieldState::Quoted, b'"') => FieldState::Quote,
@@ -396,24 +396,24 @@ impl Row {
                     FieldState::Quoted
                 }
                 _ if byte == self.delimiter => {
-                    self.end(std::mem::take(&mut field));
+                    self.end_field(std::mem::take(&mut field));
                     FieldState::Begin
                 }
                 (FieldState::Quote | FieldState::Closed, b' ') => FieldState::Closed,
-                (at, _) => {
-                    self.is_malformed |= matches!(at, FieldState::Quote | FieldState::Closed);
+                (state, _) => {
+                    self.is_malformed |= matches!(state, FieldState::Quote | FieldState::Closed);
                     field.push(byte);
                     FieldState::Plain
                 }
             };
         }
-        self.end(field);
-        self.at != FieldState::Quoted
+        self.end_field(field);
+        self.state != FieldState::Quoted
     }
 
     /// Finishes a field. In formats with quoting, trims unquoted spaces.
-    fn end(&mut self, mut field: Vec<u8>) {
-        while self.has_quotes && self.at == FieldState::Plain && field.last() == Some(&b' ') {
+    fn end_field(&mut self, mut field: Vec<u8>) {
+        while self.has_quotes && self.state == FieldState::Plain && field.last() == Some(&b' ') {
             field.pop();
         }
         self.fields.push(field);

@@ -5,22 +5,22 @@ use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
 /// Update interval on a terminal. Looks smooth and is cheap.
-const REDRAW: Duration = Duration::from_millis(200);
+const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Update interval for logs and pipes. Frequent enough to show progress.
-const LINE: Duration = Duration::from_secs(5);
+const LINE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A progress line. Erased on drop.
 pub struct Progress {
     terminal: bool,
     /// Whether there is an input prompt below the progress line. The prompt is never redrawn.
     has_prompt: bool,
-    last: Instant,
+    updated_at: Instant,
     drawn: bool,
 }
 
 /// Returns the terminal sequence that replaces the previous text.
-fn redrawn(text: &str, has_prompt: bool, drawn: bool) -> String {
+fn redraw_sequence(text: &str, has_prompt: bool, drawn: bool) -> String {
     match (has_prompt, drawn) {
         (false, _) => format!("\r\x1b[K{text}"),
         (true, false) => format!("\r\x1b[K{text}\n> "),
@@ -31,7 +31,7 @@ fn redrawn(text: &str, has_prompt: bool, drawn: bool) -> String {
 
 impl Progress {
     pub(super) fn new(terminal: bool) -> Progress {
-        Progress { terminal, has_prompt: false, last: Instant::now(), drawn: false }
+        Progress { terminal, has_prompt: false, updated_at: Instant::now(), drawn: false }
     }
 
     /// Adds an input prompt below the progress line. Progress texts must then fit on one line.
@@ -47,15 +47,15 @@ impl Progress {
 
     /// Shows the text if an update is due.
     pub fn update(&mut self, text: impl FnOnce() -> String) {
-        let interval = if self.terminal { REDRAW } else { LINE };
-        if self.last.elapsed() < interval {
+        let interval = if self.terminal { REDRAW_INTERVAL } else { LINE_INTERVAL };
+        if self.updated_at.elapsed() < interval {
             return;
         }
-        self.last = Instant::now();
+        self.updated_at = Instant::now();
         let mut stderr = io::stderr().lock();
         // There is nowhere to report a failed write to standard error.
         let _ = match self.terminal {
-            true => write!(stderr, "{}", redrawn(&text(), self.has_prompt, self.drawn))
+            true => write!(stderr, "{}", redraw_sequence(&text(), self.has_prompt, self.drawn))
                 .and_then(|()| stderr.flush()),
             false => writeln!(stderr, "{}", text()),
         };
@@ -85,8 +85,8 @@ mod tests {
 
     #[test]
     fn redraw_preserves_the_prompt() {
-        assert!(redrawn("p99 174 ms", true, false).ends_with("p99 174 ms\n> "));
-        let again = redrawn("p99 175 ms", true, true);
+        assert!(redraw_sequence("p99 174 ms", true, false).ends_with("p99 174 ms\n> "));
+        let again = redraw_sequence("p99 175 ms", true, true);
         assert!(
             again.starts_with("\x1b7\x1b[A") && again.ends_with("p99 175 ms\x1b8"),
             "{again:?}"

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use clap::Parser;
 use coracle_cli::args::{Cli, Command};
-use coracle_cli::server::DRAIN_DEADLINE;
+use coracle_cli::server::DRAIN_TIMEOUT;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::offline::coracle;
@@ -48,7 +48,7 @@ fn the_unit_starts_a_server_that_drains_before_it_is_killed() {
     assert_eq!(get("KillSignal"), "SIGTERM");
     let stop: u64 = get("TimeoutStopSec").parse().unwrap();
     // Allow the process a few more seconds to exit.
-    assert!(stop >= DRAIN_DEADLINE.as_secs() + 5, "{stop} s is shorter than a drain");
+    assert!(stop >= DRAIN_TIMEOUT.as_secs() + 5, "{stop} s is shorter than a drain");
     assert_eq!(get("User"), "coracle");
     let start = get("ExecStart");
     let parsed = Cli::try_parse_from(start.split_whitespace()).unwrap();

@@ -76,7 +76,7 @@ fn ring(map: &ClusterMap, answering: &[u64], width: usize) -> String {
     let leaders: BTreeMap<ShardId, NodeId> =
         map.shards.iter().filter_map(|shard| Some((shard.id, shard.leader?))).collect();
     let answering: BTreeSet<NodeId> = answering.iter().map(|id| NodeId(*id)).collect();
-    draw(&RingDiagram { map, leaders: &leaders, answering: &answering }, width)
+    draw(&RingDiagram { map, leaders: &leaders, reachable: &answering }, width)
 }
 
 #[test]
@@ -188,13 +188,13 @@ fn plan_round_trips_through_json() {
     document["kind"] = "RebalancePlan".into();
     // Fields from a newer version are ignored.
     document["another"] = 7.into();
-    let read = PlanView::read(document.to_string().as_bytes()).unwrap();
-    assert_eq!(read.plan(), plan);
+    let read = PlanView::parse(document.to_string().as_bytes()).unwrap();
+    assert_eq!(read.into_plan(), plan);
     document["kind"] = "NodeList".into();
-    let wrong = PlanView::read(document.to_string().as_bytes()).unwrap_err();
+    let wrong = PlanView::parse(document.to_string().as_bytes()).unwrap_err();
     assert!(wrong.what.contains("it is a NodeList"), "{wrong:?}");
     for text in ["", "{}", "[]", r#"{"kind":"RebalancePlan","epoch":"x"}"#] {
-        let wrong = PlanView::read(text.as_bytes()).unwrap_err();
+        let wrong = PlanView::parse(text.as_bytes()).unwrap_err();
         assert!(wrong.what.contains("invalid plan") && wrong.next.is_some(), "{text}: {wrong:?}");
     }
 }
@@ -281,7 +281,7 @@ fn the_balancer_and_its_operations() {
         texts.push(status_text(&Operations { operations, balancing: balancing(state) }, now));
     }
     texts.push(progress(&in_progress(), now));
-    texts.push(operation::done(&done));
+    texts.push(operation::finished_text(&done));
     golden("balancer.txt", &texts.join("\n----\n"));
 }
 

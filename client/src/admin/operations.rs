@@ -221,11 +221,11 @@ pub struct Operations {
 impl Admin {
     /// Starts executing a plan. Returns once the operation is recorded; it runs in the background.
     pub async fn start_rebalance(&self, plan: &Plan) -> Result<ClusterOperation, Error> {
-        let begun = self.on_any(self.timeout(), true, |node: Arc<Pipeline>| {
+        let response = self.call_any(self.timeout(), true, |node: Arc<Pipeline>| {
             let request = v1::StartRebalanceRequest { plan: Some(plan.to_wire()) };
             async move { node.connection().admin().start_rebalance(request).await }
         });
-        Ok(ClusterOperation::from_wire(begun.await?.operation.unwrap_or_default()))
+        Ok(ClusterOperation::from_wire(response.await?.operation.unwrap_or_default()))
     }
 
     /// Starts moving one voter of a shard to another node.
@@ -236,10 +236,10 @@ impl Admin {
         to: NodeId,
     ) -> Result<ClusterOperation, Error> {
         let request = v1::MoveReplicaRequest { shard: shard.0, from_node: from.0, to_node: to.0 };
-        let begun = self.on_any(self.timeout(), true, |node: Arc<Pipeline>| async move {
+        let response = self.call_any(self.timeout(), true, |node: Arc<Pipeline>| async move {
             node.connection().admin().move_replica(request).await
         });
-        Ok(ClusterOperation::from_wire(begun.await?.operation.unwrap_or_default()))
+        Ok(ClusterOperation::from_wire(response.await?.operation.unwrap_or_default()))
     }
 
     /// Lists running and recently ended operations, and the balancer's state.
@@ -255,7 +255,7 @@ impl Admin {
 
     async fn list_operations(&self, id: u64) -> Result<Operations, Error> {
         let request = v1::ListOperationsRequest { id };
-        let list = self.on_any(self.timeout(), false, |node: Arc<Pipeline>| async move {
+        let list = self.call_any(self.timeout(), false, |node: Arc<Pipeline>| async move {
             node.connection().admin().list_operations(request).await
         });
         let list = list.await?;
@@ -280,10 +280,10 @@ impl Admin {
         };
         let id = id.map_or(0, |id| id.0);
         let request = v1::ControlOperationRequest { id, control: control.into() };
-        let done = self.on_any(self.timeout(), true, |node: Arc<Pipeline>| async move {
+        let response = self.call_any(self.timeout(), true, |node: Arc<Pipeline>| async move {
             node.connection().admin().control_operation(request).await
         });
-        Ok(ClusterOperation::from_wire(done.await?.operation.unwrap_or_default()))
+        Ok(ClusterOperation::from_wire(response.await?.operation.unwrap_or_default()))
     }
 
     /// Changes the balancer's settings and returns the result.
@@ -299,10 +299,10 @@ impl Admin {
             split_load: change.split_load,
             split_pause_ms: change.split_pause.map(ms),
         };
-        let set = self.on_any(self.timeout(), true, |node: Arc<Pipeline>| async move {
+        let response = self.call_any(self.timeout(), true, |node: Arc<Pipeline>| async move {
             node.connection().admin().set_balancing(request).await
         });
-        Ok(Balancing::from_wire(set.await?.balancing.unwrap_or_default()))
+        Ok(Balancing::from_wire(response.await?.balancing.unwrap_or_default()))
     }
 
     /// Sets a node's state to active, draining, decommissioning or gone. Returns the updated node
@@ -315,11 +315,11 @@ impl Admin {
         let request = v1::SetNodeStateRequest { node: node.0, state: state.to_wire().into() };
         // The call is idempotent, but only the first response names the operation, which the caller
         // may want to wait for.
-        let once = state == NodeState::Decommissioning;
-        let set = self.on_any(self.timeout(), once, |node: Arc<Pipeline>| async move {
+        let is_write = state == NodeState::Decommissioning;
+        let response = self.call_any(self.timeout(), is_write, |node: Arc<Pipeline>| async move {
             node.connection().admin().set_node_state(request).await
         });
-        let v1::SetNodeStateResponse { node, operation } = set.await?;
+        let v1::SetNodeStateResponse { node, operation } = response.await?;
         let operation = operation.map(ClusterOperation::from_wire);
         Ok((Node::from_wire(node.unwrap_or_default()), operation))
     }
@@ -329,8 +329,8 @@ impl Admin {
     /// without this call.
     pub async fn add_node(&self, peer_address: &str) -> Result<Node, Error> {
         // The serving node waits for the new one, so the attempt timeout would retry too early.
-        let patient = true;
-        let added = self.on_any(self.timeout(), patient, |node: Arc<Pipeline>| async move {
+        let full_timeout = true;
+        let added = self.call_any(self.timeout(), full_timeout, |node: Arc<Pipeline>| async move {
             let request = v1::AddNodeRequest { peer_address: peer_address.to_owned() };
             node.connection().admin().add_node(request).await
         });
@@ -341,10 +341,10 @@ impl Admin {
     /// updated node.
     pub async fn set_node_weight(&self, node: NodeId, weight: u32) -> Result<Node, Error> {
         let weight = Some(v1::NodeWeight { node: node.0, weight });
-        let set = self.on_any(self.timeout(), false, |node: Arc<Pipeline>| async move {
+        let response = self.call_any(self.timeout(), false, |node: Arc<Pipeline>| async move {
             node.connection().admin().set_node_weight(v1::SetNodeWeightRequest { weight }).await
         });
-        Ok(Node::from_wire(set.await?.node.unwrap_or_default()))
+        Ok(Node::from_wire(response.await?.node.unwrap_or_default()))
     }
 
     /// Moves all leaderships off a node and keeps new ones away.
@@ -382,8 +382,8 @@ impl ClusterOperation {
 
     /// Returns the bytes of the completed moves and of all moves that are still retained.
     pub fn bytes(&self) -> (u64, u64) {
-        let done = self.moves.iter().filter(|step| step.state == OperationState::Done);
-        let sum = |bytes: u64, step: &OperationMove| bytes.saturating_add(step.bytes);
+        let done = self.moves.iter().filter(|item| item.state == OperationState::Done);
+        let sum = |bytes: u64, item: &OperationMove| bytes.saturating_add(item.bytes);
         (done.fold(0, sum), self.moves.iter().fold(0, sum))
     }
 
@@ -409,7 +409,7 @@ impl ClusterOperation {
             transfers: operation.transfers.iter().map(PlannedTransfer::from_wire).collect(),
             began_ms: operation.began_ms,
             ended_ms: (operation.ended_ms != 0).then_some(operation.ended_ms),
-            node: plan::node(operation.node),
+            node: plan::node_from_wire(operation.node),
             message: operation.message,
             undoes: (operation.undoes != 0).then_some(OperationId(operation.undoes)),
             split: operation.split.map(ShardSplit::from_wire),
@@ -433,18 +433,18 @@ impl OperationState {
 }
 
 impl OperationMove {
-    fn from_wire(step: v1::OperationMove) -> OperationMove {
+    fn from_wire(item: v1::OperationMove) -> OperationMove {
         let replica = |id: u64| (id != 0).then_some(ReplicaId(id));
         OperationMove {
-            state: OperationState::from_wire(step.state()),
-            shard: ShardId(step.shard),
-            from: plan::node(step.from_node),
-            from_replica: replica(step.from_replica),
-            to: plan::node(step.to_node),
-            to_replica: replica(step.to_replica),
-            bytes: step.bytes,
-            message: step.message,
-            attempts: step.attempts,
+            state: OperationState::from_wire(item.state()),
+            shard: ShardId(item.shard),
+            from: plan::node_from_wire(item.from_node),
+            from_replica: replica(item.from_replica),
+            to: plan::node_from_wire(item.to_node),
+            to_replica: replica(item.to_replica),
+            bytes: item.bytes,
+            message: item.message,
+            attempts: item.attempts,
         }
     }
 }

@@ -103,12 +103,13 @@ impl Admin {
             weights: options.weights.iter().map(weight).collect(),
         };
         // The controller polls all nodes first and waits for unresponsive ones.
-        let each = self.timeout() / 2;
-        let made = self.on_any_with(self.timeout(), each, false, |node: Arc<Pipeline>| {
-            let request = request.clone();
-            async move { node.connection().admin().plan_rebalance(request).await }
-        });
-        Ok(Plan::from_wire(made.await?.plan.unwrap_or_default()))
+        let node_timeout = self.timeout() / 2;
+        let response =
+            self.call_any_within(self.timeout(), node_timeout, false, |node: Arc<Pipeline>| {
+                let request = request.clone();
+                async move { node.connection().admin().plan_rebalance(request).await }
+            });
+        Ok(Plan::from_wire(response.await?.plan.unwrap_or_default()))
     }
 }
 
@@ -151,8 +152,8 @@ impl PlannedMove {
     pub(super) fn from_wire(planned: &v1::PlannedMove) -> PlannedMove {
         PlannedMove {
             shard: ShardId(planned.shard),
-            from: node(planned.from_node),
-            to: node(planned.to_node),
+            from: node_from_wire(planned.from_node),
+            to: node_from_wire(planned.to_node),
             bytes: planned.bytes,
         }
     }
@@ -160,8 +161,8 @@ impl PlannedMove {
     fn to_wire(self) -> v1::PlannedMove {
         v1::PlannedMove {
             shard: self.shard.0,
-            from_node: number(self.from),
-            to_node: number(self.to),
+            from_node: node_to_wire(self.from),
+            to_node: node_to_wire(self.to),
             bytes: self.bytes,
         }
     }
@@ -171,16 +172,16 @@ impl PlannedTransfer {
     pub(super) fn from_wire(planned: &v1::PlannedTransfer) -> PlannedTransfer {
         PlannedTransfer {
             shard: ShardId(planned.shard),
-            from: node(planned.from_node),
-            to: node(planned.to_node),
+            from: node_from_wire(planned.from_node),
+            to: node_from_wire(planned.to_node),
         }
     }
 
     fn to_wire(self) -> v1::PlannedTransfer {
         v1::PlannedTransfer {
             shard: self.shard.0,
-            from_node: number(self.from),
-            to_node: number(self.to),
+            from_node: node_to_wire(self.from),
+            to_node: node_to_wire(self.to),
         }
     }
 }
@@ -216,10 +217,10 @@ impl PlannedNode {
 }
 
 /// Decodes a node id from the wire, where 0 means none.
-pub(super) fn node(id: u64) -> Option<NodeId> {
+pub(super) fn node_from_wire(id: u64) -> Option<NodeId> {
     (id != 0).then_some(NodeId(id))
 }
 
-fn number(node: Option<NodeId>) -> u64 {
+fn node_to_wire(node: Option<NodeId>) -> u64 {
     node.map_or(0, |node| node.0)
 }

@@ -69,7 +69,7 @@ pub struct ReadReplicasSet {
 impl Admin {
     /// Fetches all replicas and the read replica settings from any node.
     pub async fn replicas(&self) -> Result<Replicas, Error> {
-        let map = self.on_any(self.timeout(), false, |node: Arc<Pipeline>| async move {
+        let map = self.call_any(self.timeout(), false, |node: Arc<Pipeline>| async move {
             node.connection().cluster().get_map(v1::GetMapRequest {}).await
         });
         let map = map.await?.map.unwrap_or_default();
@@ -103,16 +103,16 @@ impl Admin {
     ) -> Result<ReadReplicasSet, Error> {
         coracle_proto::limits::check_learners(learners.into())?;
         // The call is idempotent, so it may be retried on another node.
-        let set = self.on_any(self.timeout(), false, |node: Arc<Pipeline>| {
+        let response = self.call_any(self.timeout(), false, |node: Arc<Pipeline>| {
             let zone = zone.to_owned();
             let request = v1::SetReadReplicasRequest { zone, learners, validate_only };
             async move { node.connection().admin().set_read_replicas(request).await }
         });
-        let set = set.await?;
+        let response = response.await?;
         Ok(ReadReplicasSet {
-            made: set.made.iter().map(ReplicaChange::from_wire).collect(),
-            removed: set.removed.iter().map(ReplicaChange::from_wire).collect(),
-            warnings: set.warnings,
+            made: response.made.iter().map(ReplicaChange::from_wire).collect(),
+            removed: response.removed.iter().map(ReplicaChange::from_wire).collect(),
+            warnings: response.warnings,
         })
     }
 }

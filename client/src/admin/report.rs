@@ -46,7 +46,7 @@ impl Admin {
     /// Returns a node's own status and problems. Needs no quorum.
     pub async fn node_report(&self, address: &str) -> Result<NodeReport, Error> {
         let status =
-            self.on_node(address, self.timeout(), false, |node: Arc<Pipeline>| async move {
+            self.call_node(address, self.timeout(), false, |node: Arc<Pipeline>| async move {
                 node.connection().admin().node_status(v1::NodeStatusRequest {}).await
             });
         let mut status = status.await?;

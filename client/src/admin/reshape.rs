@@ -67,16 +67,16 @@ impl Admin {
         };
         let (shard, by, validate_only) = (shard.0, by.into(), dry_run);
         let request = v1::SplitShardRequest { shard, at, by, validate_only };
-        let begun = self.on_any(self.timeout(), !dry_run, |node: Arc<Pipeline>| async move {
+        let response = self.call_any(self.timeout(), !dry_run, |node: Arc<Pipeline>| async move {
             node.connection().admin().split_shard(request).await
         });
-        let begun = begun.await?;
+        let response = response.await?;
         Ok(Split {
-            operation: begun.operation.map(ClusterOperation::from_wire),
-            at: begun.at,
-            start: begun.start,
-            end: begun.end,
-            bytes: begun.bytes,
+            operation: response.operation.map(ClusterOperation::from_wire),
+            at: response.at,
+            start: response.start,
+            end: response.end,
+            bytes: response.bytes,
         })
     }
 
@@ -90,21 +90,21 @@ impl Admin {
     ) -> Result<Merge, Error> {
         let (left, right, validate_only) = (left.0, right.0, dry_run);
         let request = v1::MergeShardsRequest { left, right, validate_only };
-        let begun = self.on_any(self.timeout(), !dry_run, |node: Arc<Pipeline>| async move {
+        let response = self.call_any(self.timeout(), !dry_run, |node: Arc<Pipeline>| async move {
             node.connection().admin().merge_shards(request).await
         });
-        let begun = begun.await?;
+        let response = response.await?;
         Ok(Merge {
-            operation: begun.operation.map(ClusterOperation::from_wire),
-            moves: begun.moves.iter().map(PlannedMove::from_wire).collect(),
-            start: begun.start,
-            end: begun.end,
+            operation: response.operation.map(ClusterOperation::from_wire),
+            moves: response.moves.iter().map(PlannedMove::from_wire).collect(),
+            start: response.start,
+            end: response.end,
         })
     }
 
     /// Returns the ring position of a key's entity, or `None` if the keyspace does not exist.
     pub async fn position(&self, keyspace: &str, key: &[u8]) -> Result<Option<u64>, Error> {
-        let map = self.on_any(self.timeout(), false, |node: Arc<Pipeline>| async move {
+        let map = self.call_any(self.timeout(), false, |node: Arc<Pipeline>| async move {
             node.connection().cluster().get_map(v1::GetMapRequest {}).await
         });
         let map = ShardMap::for_client(&map.await?.map.unwrap_or_default());

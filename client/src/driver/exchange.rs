@@ -9,7 +9,7 @@ use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::{DOWN_AFTER, RetryLoop};
+use super::{RetryLoop, UNREACHABLE_AFTER};
 use crate::node_limiter::Slot;
 use crate::pipeline::{Completion, Pipeline, WhenFull};
 use crate::retry::Failure;
@@ -28,8 +28,8 @@ impl RetryLoop<'_> {
         node: NodeId,
         pipeline: &Arc<Pipeline>,
     ) -> Result<(Slot, Option<Route>), (Failure, Fault)> {
-        if let Some(place) = pipeline.limiter().try_acquire(shard) {
-            return Ok((place, None));
+        if let Some(slot) = pipeline.limiter().try_acquire(shard) {
+            return Ok((slot, None));
         }
         // An unresolved write always waits, because it must learn its outcome.
         if self.driver.settings.when_full == WhenFull::Refuse
@@ -41,8 +41,8 @@ impl RetryLoop<'_> {
         }
         // Box the rare paths to keep the future small.
         match route {
-            Some(route) => Box::pin(self.wait_for_leader(shard, route, node, pipeline)).await,
-            None => Box::pin(self.wait_for_replica(shard, node, pipeline)).await,
+            Some(route) => Box::pin(self.wait_for_leader_slot(shard, route, node, pipeline)).await,
+            None => Box::pin(self.wait_for_replica_slot(shard, node, pipeline)).await,
         }
     }
 
@@ -51,7 +51,7 @@ impl RetryLoop<'_> {
     ///
     /// If the node loses leadership or goes down, each waiter releases its slot immediately, so the
     /// queue drains quickly.
-    async fn wait_for_leader(
+    async fn wait_for_leader_slot(
         &self,
         shard: Option<ShardId>,
         route: &Route,
@@ -59,15 +59,15 @@ impl RetryLoop<'_> {
         pipeline: &Arc<Pipeline>,
     ) -> Result<(Slot, Option<Route>), (Failure, Fault)> {
         // Reserve time for the response. An unresolved write uses all the time it has.
-        let left = self.deadline.saturating_duration_since(Instant::now());
-        let for_answer = match self.unresolved {
+        let remaining = self.deadline.saturating_duration_since(Instant::now());
+        let reserved = match self.unresolved {
             true => Duration::ZERO,
-            false => self.driver.settings.attempt_timeout.min(left / 4),
+            false => self.driver.settings.attempt_timeout.min(remaining / 4),
         };
         let limiter = pipeline.limiter();
-        let acquired = timeout_at(self.deadline - for_answer, limiter.acquire(shard)).await;
+        let acquired = timeout_at(self.deadline - reserved, limiter.acquire(shard)).await;
         let table = self.driver.watcher.routes.table();
-        let newest =
+        let current_route =
             table.route(&self.call.keyspace, &self.call.key).unwrap_or_else(|_| route.clone());
         let (failure, reason, why) = match acquired {
             Err(_) if self.unresolved => {
@@ -80,20 +80,20 @@ impl RetryLoop<'_> {
                 };
                 (Failure::Fatal, Reason::DeadlineNotApplied, why)
             }
-            Ok(_) if newest.leader.node.is_some_and(|leader| leader != node) => {
+            Ok(_) if current_route.leader.node.is_some_and(|leader| leader != node) => {
                 (Failure::LeaderChanged, Reason::NotLeader, "the leader changed")
             }
             Ok(_) if !pipeline.connection().is_usable() => {
                 (Failure::Unavailable, Reason::Unreachable, "the node is unreachable")
             }
-            Ok(place) => return Ok((place, Some(newest))),
+            Ok(slot) => return Ok((slot, Some(current_route))),
         };
         let message = format!("no slot on the pipeline to node {node}: {why}");
         Err((failure, Fault::new(reason, message).with_outcome(Outcome::NotApplied)))
     }
 
     /// Waits up to the attempt timeout for a slot on one of several eligible replicas.
-    async fn wait_for_replica(
+    async fn wait_for_replica_slot(
         &self,
         shard: Option<ShardId>,
         node: NodeId,
@@ -101,7 +101,7 @@ impl RetryLoop<'_> {
     ) -> Result<(Slot, Option<Route>), (Failure, Fault)> {
         let until = self.deadline.min(Instant::now() + self.driver.settings.attempt_timeout);
         let limiter = pipeline.limiter();
-        let place = timeout_at(until, limiter.acquire(shard)).await.map_err(|_| {
+        let slot = timeout_at(until, limiter.acquire(shard)).await.map_err(|_| {
             // Nothing was sent, so do not mark the node down.
             match shard.filter(|shard| limiter.is_unresponsive(*shard)) {
                 Some(shard) => {
@@ -115,7 +115,7 @@ impl RetryLoop<'_> {
                 }
             }
         })?;
-        Ok((place, None))
+        Ok((slot, None))
     }
 
     /// Sends one operation and waits for its response or the attempt timeout. With a `route`, also
@@ -125,7 +125,7 @@ impl RetryLoop<'_> {
         route: Option<&Route>,
         node: NodeId,
         pipeline: &Arc<Pipeline>,
-        place: Slot,
+        slot: Slot,
         operation: Operation,
     ) -> Result<Answer, (Failure, Fault)> {
         let settings = &self.driver.settings;
@@ -133,58 +133,61 @@ impl RetryLoop<'_> {
         // Time spent queueing does not count against the attempt timeout.
         let started = Instant::now();
         let until = self.deadline.min(started + settings.attempt_timeout);
-        let mut ticket = pipeline.submit(place, operation, until - started);
+        let mut in_flight = pipeline.submit(slot, operation, until - started);
         let routes = &self.driver.watcher.routes;
-        let superseded = async {
+        let leader_changed = async {
             match route {
-                Some(route) => routes.leader_after(route.shard, route.leader, Some(node)).await,
+                Some(route) => {
+                    routes.wait_for_new_leader(route.shard, route.leader, Some(node)).await
+                }
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
             biased;
-            reply = ticket.answer() => match reply {
+            completion = in_flight.answer() => match completion {
                 Completion::Answer(answer) => Ok(answer),
-                Completion::Broken { was_sent: left, why } => {
+                Completion::Broken { was_sent, why } => {
                     let message = format!("no answer from {}: {}",
                         pipeline.connection().address(), why.message());
                     let fault = Fault::new(Reason::Unreachable, message)
-                        .with_outcome(outcome_of(left));
+                        .with_outcome(outcome_of(was_sent));
                     Err((Failure::Unavailable, fault))
                 }
             },
-            () = superseded => {
-                let left = ticket.withdraw();
+            () = leader_changed => {
+                let was_sent = in_flight.withdraw();
                 let fault = Fault::new(Reason::NotLeader, format!("node {node} no longer leads"))
-                    .with_outcome(outcome_of(left));
+                    .with_outcome(outcome_of(was_sent));
                 Err((Failure::LeaderChanged, fault))
             }
             () = sleep_until(until) => {
-                let left = ticket.withdraw();
-                Err((Failure::TimedOut, self.timeout_fault(pipeline, started, left)))
+                let was_sent = in_flight.withdraw();
+                Err((Failure::TimedOut, self.timeout_fault(pipeline, started, was_sent)))
             }
         }
     }
 
     /// Builds the error of a timed-out attempt. Marks the node down if it sent nothing in that
     /// time, so that other calls avoid it.
-    fn timeout_fault(&self, pipeline: &Pipeline, started: Instant, left: bool) -> Fault {
+    fn timeout_fault(&self, pipeline: &Pipeline, started: Instant, was_sent: bool) -> Fault {
         let connection = pipeline.connection();
         // A short caller deadline is no evidence against the node.
-        let is_long = started.elapsed() >= DOWN_AFTER.min(self.driver.settings.attempt_timeout);
-        if is_long && connection.is_silent_since(started) {
+        let waited_enough =
+            started.elapsed() >= UNREACHABLE_AFTER.min(self.driver.settings.attempt_timeout);
+        if waited_enough && connection.is_silent_since(started) {
             connection.mark_down();
         }
         let message = format!("no answer from {} in time", connection.address());
-        match left {
+        match was_sent {
             true => Fault::new(Reason::OutcomeUnknown, message),
             false => Fault::new(Reason::DeadlineNotApplied, message),
         }
     }
 }
 
-fn outcome_of(left: bool) -> Outcome {
-    match left {
+fn outcome_of(was_sent: bool) -> Outcome {
+    match was_sent {
         true => Outcome::Unknown,
         false => Outcome::NotApplied,
     }

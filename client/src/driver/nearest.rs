@@ -1,6 +1,6 @@
-//! Runs one attempt of a read that any replica may serve: asks the nearest (see `selector`) and hedges
-//! to a second one if it is slow (see `hedge`). The first response wins. Both requests carry the
-//! session token, so either keeps the session guarantee.
+//! Runs one attempt of a read that any replica may serve: asks the nearest (see `replica_selector`)
+//! and hedges to a second one if it is slow (see `hedge`). The first response wins. Both requests
+//! carry the session token, so either keeps the session guarantee.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::topology::{NodeId, ShardId};
 /// A candidate replica.
 struct Candidate {
     /// Set if the read needs the shard's quorum.
-    shard: Option<ShardId>,
+    quorum_shard: Option<ShardId>,
     node: NodeId,
     pipeline: Arc<Pipeline>,
 }
@@ -34,30 +34,31 @@ impl RetryLoop<'_> {
         &mut self,
         route: &Route,
     ) -> Option<Result<Answer, AttemptError>> {
-        let (driver, shard, needs) = (self.driver, route.shard, self.quorum_of(route.shard));
+        let (driver, shard, quorum_shard) =
+            (self.driver, route.shard, self.quorum_shard(route.shard));
         let watcher = &driver.watcher;
         let table = watcher.routes.table();
         let usable =
             |node| table.address(node).is_some_and(|address| watcher.pool.is_usable(address));
         let tried = self.tried.as_mut()?;
-        let mut replicas = table.readable(shard, driver.settings.zone.as_deref());
+        let mut replicas = table.readable_replicas(shard, driver.settings.zone.as_deref());
         replicas.retain(|replica| !tried.contains(&replica.node) && usable(replica.node));
-        let chance = watcher.random();
-        let order = driver.selector.order(shard, &replicas, self.turn, chance, Instant::now());
-        let mut asked = order.into_iter().filter_map(|node| {
+        let random = watcher.random();
+        let order = driver.selector.order(shard, &replicas, self.rotation, random, Instant::now());
+        let mut candidates = order.into_iter().filter_map(|node| {
             let pipeline = watcher.pool.get(table.address(node)?)?;
-            Some(Candidate { shard: needs, node, pipeline })
+            Some(Candidate { quorum_shard, node, pipeline })
         });
-        let (first, second) = (asked.next()?, asked.next());
+        let (first, second) = (candidates.next()?, candidates.next());
         tried.push(first.node);
         let counters = &driver.counters;
         if self.attempts == 0 {
             Counters::add(&counters.nearest);
         }
         self.attempts = self.attempts.saturating_add(1);
-        let operation = self.operation(route);
-        let (node, ended) = self.ask_hedged(first, second, operation).await;
-        Some(match ended {
+        let operation = self.build_operation(route);
+        let (node, result) = self.read_hedged(first, second, operation).await;
+        Some(match result {
             Ok(Answer::Error(error)) => {
                 let failed = self.classify(route, node, Fault::from_pipeline(&error));
                 Err(self.fall_back(route, node, failed))
@@ -93,7 +94,7 @@ impl RetryLoop<'_> {
         AttemptError { failure, ..failed }
     }
 
-    async fn ask_hedged(
+    async fn read_hedged(
         &self,
         first: Candidate,
         second: Option<Candidate>,
@@ -105,69 +106,70 @@ impl RetryLoop<'_> {
             _ => &self.driver.hedging[0],
         };
         let delay = match self.driver.settings.hedge_reads {
-            true => hedging.begin(),
+            true => hedging.start_read(),
             false => None,
         };
         let hedge = delay.zip(second);
-        let mut one = pin!(self.ask_measured(&first, operation.clone(), hedging));
-        let Some((delay, second)) = hedge else { return (first.node, one.await) };
+        let mut first_read = pin!(self.read_timed(&first, operation.clone(), hedging));
+        let Some((delay, second)) = hedge else { return (first.node, first_read.await) };
         tokio::select! {
             biased;
-            ended = &mut one => return (first.node, ended),
+            result = &mut first_read => return (first.node, result),
             () = sleep_until(started + delay) => {}
         }
         if !hedging.try_spend() {
-            return (first.node, one.await);
+            return (first.node, first_read.await);
         }
         let counters = &self.driver.counters;
         Counters::add(&counters.hedges);
-        let mut two = pin!(self.ask_measured(&second, operation, hedging));
-        let (ended, second_ended) = tokio::select! {
+        let mut second_read = pin!(self.read_timed(&second, operation, hedging));
+        let (result, hedge_finished) = tokio::select! {
             biased;
-            ended = &mut one => (ended, false),
-            ended = &mut two => (ended, true),
+            result = &mut first_read => (result, false),
+            result = &mut second_read => (result, true),
         };
-        if is_final(&ended) {
-            if second_ended {
+        if is_final(&result) {
+            if hedge_finished {
                 // Record a lower bound for the loser, or slow replicas would go unmeasured.
                 Counters::add(&counters.hedges_won);
-                let took = started.elapsed();
-                hedging.record(took);
-                self.driver.selector.record(first.node, took, Instant::now());
+                let latency = started.elapsed();
+                hedging.record(latency);
+                self.driver.selector.record(first.node, latency, Instant::now());
             }
-            return (if second_ended { second.node } else { first.node }, ended);
+            return (if hedge_finished { second.node } else { first.node }, result);
         }
         // One replica failed; the other may still succeed.
-        match second_ended {
-            true => (first.node, one.await),
-            false => (second.node, two.await),
+        match hedge_finished {
+            true => (first.node, first_read.await),
+            false => (second.node, second_read.await),
         }
     }
 
-    async fn ask_measured(
+    async fn read_timed(
         &self,
-        asked: &Candidate,
+        replica: &Candidate,
         operation: Operation,
         hedging: &HedgePolicy,
     ) -> ReadResult {
         let started = Instant::now();
         let is_get = matches!(operation, Operation::Get(_));
-        let (slot, _) = self.acquire_slot(asked.shard, None, asked.node, &asked.pipeline).await?;
-        let ended = self.exchange(None, asked.node, &asked.pipeline, slot, operation).await;
-        if ended.as_ref().is_ok_and(|answer| !matches!(answer, Answer::Error(_))) {
-            let took = started.elapsed();
-            hedging.record(took);
+        let (slot, _) =
+            self.acquire_slot(replica.quorum_shard, None, replica.node, &replica.pipeline).await?;
+        let result = self.exchange(None, replica.node, &replica.pipeline, slot, operation).await;
+        if result.as_ref().is_ok_and(|answer| !matches!(answer, Answer::Error(_))) {
+            let latency = started.elapsed();
+            hedging.record(latency);
             if is_get {
-                self.driver.selector.record(asked.node, took, Instant::now());
+                self.driver.selector.record(replica.node, latency, Instant::now());
             }
         }
-        ended
+        result
     }
 }
 
 /// Returns whether asking another replica would be pointless.
-fn is_final(ended: &ReadResult) -> bool {
-    match ended {
+fn is_final(result: &ReadResult) -> bool {
+    match result {
         Ok(Answer::Error(error)) => {
             let fault = Fault::from_pipeline(error);
             Failure::of(fault.reason, None) == Failure::Fatal

@@ -20,7 +20,7 @@ impl Model {
             return Err(Fault::new(Reason::AlreadyInitialized, message));
         }
         let mut shape = self.shape.clone();
-        let or = |asked: u32, default: u32| if asked == 0 { default } else { asked };
+        let or = |value: u32, default: u32| if value == 0 { default } else { value };
         shape.shards = or(request.shards, SHARDS_DEFAULT);
         shape.voters = Some(or(request.replicas, REPLICAS_DEFAULT).min(shape.nodes));
         shape.initialized = true;
@@ -41,22 +41,22 @@ impl Model {
     /// Transfers a shard's leadership. `asked` must be the current leader.
     pub(super) fn transfer_leader(
         &mut self,
-        asked: NodeId,
+        receiver: NodeId,
         request: v1::TransferLeaderRequest,
     ) -> Result<NodeId, Fault> {
         let shard = ShardId(request.shard);
-        let Some(known) = self.map.shard(shard) else {
+        let Some(descriptor) = self.map.shard(shard) else {
             return Err(Fault::new(Reason::UnknownShard, "no shard has this id"));
         };
-        if known.leader != Some(asked) {
+        if descriptor.leader != Some(receiver) {
             let fault = Fault::new(Reason::NotLeader, "this node does not lead the shard");
             return Err(self.with_leader_hint(fault, shard));
         }
-        let fits = |node: NodeId| match request.to_node {
-            0 => node != asked && !self.down.contains(&node),
+        let is_target = |node: NodeId| match request.to_node {
+            0 => node != receiver && !self.down.contains(&node),
             wanted => node.0 == wanted,
         };
-        let to = known.voters().map(|voter| voter.node).find(|node| fits(*node));
+        let to = descriptor.voters().map(|voter| voter.node).find(|node| is_target(*node));
         let Some(to) = to else {
             return Err(Fault::new(Reason::UnknownNode, "no voter can take over the leadership"));
         };
@@ -72,13 +72,13 @@ impl Model {
             .filter(|shard| shard.leader == Some(node))
             .map(|shard| shard.id)
             .collect();
-        for (turn, shard) in led.into_iter().enumerate() {
-            let known = self.map.shard(shard).expect("the shard was listed above");
-            let others = known.voters().map(|voter| voter.node);
+        for (index, shard) in led.into_iter().enumerate() {
+            let descriptor = self.map.shard(shard).expect("the shard was listed above");
+            let others = descriptor.voters().map(|voter| voter.node);
             let others: Vec<NodeId> =
                 others.filter(|other| *other != node && !self.down.contains(other)).collect();
             assert!(!others.is_empty(), "no voter of shard {shard} is left to lead it");
-            let next = others[turn % others.len()];
+            let next = others[index % others.len()];
             self.elect(shard, Some(next));
         }
     }

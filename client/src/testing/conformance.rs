@@ -35,13 +35,13 @@ pub async fn run(kv: &Client, mut started: impl FnMut(&str)) {
     started("versions rise with every write of a key");
     versions_rise(kv).await;
     started("a failed condition returns the current entry");
-    conditions_decide(kv).await;
+    conditional_writes(kv).await;
     started("a batch is atomic");
     batches_are_atomic(kv).await;
     started("a cross-entity batch is rejected, naming both keys");
     entities_are_not_crossed(kv).await;
     started("counters are decimal and reject other values");
-    counters_count(kv).await;
+    decimal_counters(kv).await;
     started("increments from many tasks add up");
     increments_add_up(kv).await;
     started("expired keys are absent for reads, conditions and scans");
@@ -49,9 +49,9 @@ pub async fn run(kv: &Client, mut started: impl FnMut(&str)) {
     started("a multi-get returns keys in request order");
     multi_get_keeps_order(kv).await;
     started("a scan shows a range in key order, in both directions");
-    scans_show_ranges(kv).await;
+    range_scans(kv).await;
     started("a scan reads one version despite concurrent writes");
-    scans_show_one_version(kv).await;
+    scans_read_one_version(kv).await;
     started("a scan continues after its resume token");
     scans_resume(kv).await;
     started("a stepwise delete-range deletes exactly its range");
@@ -67,9 +67,9 @@ pub async fn run(kv: &Client, mut started: impl FnMut(&str)) {
     started("a longer history does not restore dropped versions");
     history::history_is_set(kv).await;
     started("a session reads its own writes and exports its mark");
-    sessions_hold(kv).await;
+    session_reads(kv).await;
     started("a request that exceeds a limit is not applied");
-    limits_hold(kv).await;
+    limits_are_enforced(kv).await;
     started("keyspaces are isolated and keep their entity rule");
     keyspaces_are_isolated(kv).await;
 }
@@ -93,7 +93,7 @@ async fn versions_rise(kv: &Client) {
     assert!(again.version > last, "deleting an absent key is a write too");
 }
 
-async fn conditions_decide(kv: &Client) {
+async fn conditional_writes(kv: &Client) {
     let kv = default(kv);
     let key = "conformance-condition";
     ok(kv.delete(key).await);
@@ -168,7 +168,7 @@ async fn entities_are_not_crossed(kv: &Client) {
     }
 }
 
-async fn counters_count(kv: &Client) {
+async fn decimal_counters(kv: &Client) {
     let kv = default(kv);
     let key = "conformance-counter";
     ok(kv.delete(key).await);
@@ -246,7 +246,7 @@ async fn multi_get_keeps_order(kv: &Client) {
     assert_eq!(got, expected.map(|value| value.map(Bytes::from)));
 }
 
-async fn scans_show_ranges(kv: &Client) {
+async fn range_scans(kv: &Client) {
     let kv = kv.keyspace(KEYSPACE);
     // Several entities, so that the keys span shards.
     let all: Vec<String> = (0..30).map(|number| format!("s{number:02}/k")).collect();
@@ -268,7 +268,7 @@ async fn scans_show_ranges(kv: &Client) {
     assert!(pairs.iter().all(|pair| pair.value.is_empty() && pair.version > Version(0)));
 }
 
-async fn scans_show_one_version(kv: &Client) {
+async fn scans_read_one_version(kv: &Client) {
     let kv = kv.keyspace(KEYSPACE);
     // Several entities, with values large enough for several pages.
     let key = |number: u32| format!("v{number}/k");
@@ -278,8 +278,8 @@ async fn scans_show_one_version(kv: &Client) {
     }
     let mut pages = kv.scan("v".."w").pages();
     let first = ok(pages.try_next().await).expect("a page");
-    let mut shown = first.entries;
-    assert!(shown.len() < 10, "a page holds 1 MiB at most");
+    let mut entries = first.entries;
+    assert!(entries.len() < 10, "a page holds 1 MiB at most");
     for number in 0..10 {
         let written = ok(kv.put(key(number), "after").await);
         assert!(written.version > first.version, "later writes get higher versions");
@@ -287,10 +287,10 @@ async fn scans_show_one_version(kv: &Client) {
     ok(kv.put("v99/k", "after").await);
     while let Some(page) = ok(pages.try_next().await) {
         assert_eq!(page.version, first.version, "one version throughout");
-        shown.extend(page.entries);
+        entries.extend(page.entries);
     }
-    assert_eq!(shown.len(), 10, "later inserts are invisible");
-    assert!(shown.iter().all(|pair| pair.value.starts_with(b"before")), "so are later updates");
+    assert_eq!(entries.len(), 10, "later inserts are invisible");
+    assert!(entries.iter().all(|pair| pair.value.starts_with(b"before")), "so are later updates");
     let now: Vec<KeyValue> = ok(kv.scan("v".."w").stream().try_collect().await);
     assert_eq!(now.len(), 11, "a new scan sees the new state");
     assert!(now.iter().all(|pair| pair.value == "after"));
@@ -328,7 +328,7 @@ async fn scans_resume(kv: &Client) {
     }
 }
 
-async fn sessions_hold(kv: &Client) {
+async fn session_reads(kv: &Client) {
     let session = kv.with_consistency(Consistency::Session);
     let run_id = run_id();
     for round in 0..50u32 {
@@ -347,7 +347,7 @@ async fn sessions_hold(kv: &Client) {
     refused(damaged, ErrorKind::InvalidArgument);
 }
 
-async fn limits_hold(kv: &Client) {
+async fn limits_are_enforced(kv: &Client) {
     let kv = default(kv);
     refused(kv.put("", "v").await, ErrorKind::InvalidArgument);
     refused(kv.put(vec![b'k'; 4_097], "v").await, ErrorKind::TooLarge);

@@ -68,8 +68,8 @@ impl Refusal {
     /// # Panics
     /// If the reason is unknown.
     pub fn new(reason: &str) -> Refusal {
-        let known = Reason::parse(reason);
-        let reason = known.unwrap_or_else(|| panic!("unknown reason {reason:?}"));
+        let parsed = Reason::parse(reason);
+        let reason = parsed.unwrap_or_else(|| panic!("unknown reason {reason:?}"));
         Refusal(Fault::new(reason, "injected by the test"))
     }
 
@@ -104,7 +104,7 @@ pub(super) struct Faults {
     pub(super) requests_to_lose: u64,
     /// Number of requests to reject, and the error to return.
     pub(super) refusals: Option<(u64, Refusal)>,
-    pub(super) silent: BTreeSet<ShardId>,
+    pub(super) silent_shards: BTreeSet<ShardId>,
     pub(super) delay: Duration,
     pub(super) node_delays: BTreeMap<NodeId, Duration>,
     /// Period and length of a periodic delay.
@@ -123,20 +123,20 @@ impl Faults {
     }
 
     /// Returns the delay and the action for a new request.
-    pub(super) fn next(&mut self, node: NodeId, is_write: bool) -> (Duration, Act) {
+    pub(super) fn next_action(&mut self, node: NodeId, is_write: bool) -> (Duration, Act) {
         self.calls += 1;
         let nth = self.nth_delay.filter(|(every, _)| self.calls.is_multiple_of(*every));
         let nth = nth.map_or(Duration::ZERO, |(_, delay)| delay);
-        let own = self.node_delays.get(&node).copied().unwrap_or_default();
-        let delay = self.delay + own + nth;
+        let node_delay = self.node_delays.get(&node).copied().unwrap_or_default();
+        let delay = self.delay + node_delay + nth;
         if let Some(act) = self.scripted(node) {
             return (delay, act);
         }
         if take_one(&mut self.requests_to_lose) {
             return (delay, Act::LoseRequest);
         }
-        if let Some((left, refusal)) = &mut self.refusals
-            && take_one(left)
+        if let Some((remaining, refusal)) = &mut self.refusals
+            && take_one(remaining)
         {
             return (delay, Act::Refuse(refusal.clone()));
         }
@@ -147,8 +147,8 @@ impl Faults {
     }
 }
 
-fn take_one(left: &mut u64) -> bool {
-    let taken = *left > 0;
-    *left = left.saturating_sub(1);
+fn take_one(remaining: &mut u64) -> bool {
+    let taken = *remaining > 0;
+    *remaining = remaining.saturating_sub(1);
     taken
 }

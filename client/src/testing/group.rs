@@ -14,7 +14,7 @@ use tokio::time::Instant;
 const POSITIONS_MAX: usize = 10_000;
 
 /// Retention of results, as on servers. Older ids get `RETRY_WINDOW_PASSED`.
-const RESULT_AGE_MS: u64 = 600_000;
+const RESULT_RETENTION_MS: u64 = 600_000;
 
 /// Maximum results per shard, as on servers. Further writes get `OVERLOADED`.
 const RESULTS_MAX: usize = 200_000;
@@ -57,8 +57,8 @@ pub(super) struct DedupTable {
 #[derive(Clone)]
 pub(super) struct StoredResult {
     /// Whether an earlier attempt produced the result.
-    pub(super) decided_before: bool,
-    pub(super) step: LogPosition,
+    pub(super) is_duplicate: bool,
+    pub(super) position: LogPosition,
     pub(super) version: u64,
     pub(super) verdict: Verdict,
 }
@@ -79,7 +79,7 @@ pub(super) enum Verdict {
 pub(super) struct Deleted {
     pub(super) keys: u64,
     /// Key to resume from; empty at the end of the keyspace.
-    pub(super) next: Bytes,
+    pub(super) resume_key: Bytes,
     /// The arc that the step covered.
     pub(super) arc: Arc,
 }
@@ -87,13 +87,13 @@ pub(super) struct Deleted {
 impl FakeGroup {
     /// Appends a position to the shard's log.
     pub(super) fn append(&mut self, now: Instant, term: u64, version: u64) -> LogPosition {
-        let step = LogPosition { term, index: self.last.index + 1, version };
+        let position = LogPosition { term, index: self.last.index + 1, version };
         self.positions.push_back((now, self.last));
-        self.last = step;
+        self.last = position;
         while self.positions.len() > POSITIONS_MAX {
             self.positions.pop_front();
         }
-        step
+        position
     }
 
     /// Returns the initial state of a shard split off from this one.
@@ -111,8 +111,8 @@ impl FakeGroup {
     /// Returns the position of a replica that lags by `lag`.
     pub(super) fn applied_with_lag(&self, lag: Duration, now: Instant) -> LogPosition {
         // Each entry holds the position before its timestamp.
-        let unseen = self.positions.iter().find(|(at, _)| *at + lag > now);
-        unseen.map_or(self.last, |(_, before)| *before)
+        let unapplied = self.positions.iter().find(|(at, _)| *at + lag > now);
+        unapplied.map_or(self.last, |(_, before)| *before)
     }
 
     /// Returns when a replica that lags by `lag` reaches `index`.
@@ -126,9 +126,9 @@ impl DedupTable {
     /// Merges another shard's state into this one.
     pub(super) fn merge(&mut self, other: DedupTable) {
         self.results.extend(other.results);
-        for (client, mark) in other.watermarks {
-            let known = self.watermarks.entry(client).or_default();
-            *known = mark.max(*known);
+        for (client, watermark) in other.watermarks {
+            let current = self.watermarks.entry(client).or_default();
+            *current = watermark.max(*current);
         }
         self.evicted_ms = self.evicted_ms.max(other.evicted_ms);
     }
@@ -143,17 +143,17 @@ impl DedupTable {
             let message = "the request id's lowest unanswered sequence exceeds its sequence";
             return Err(Fault::new(Reason::InvalidArgument, message));
         }
-        let passed = || {
+        let expired = || {
             let message = "the request id is too old to tell whether it was applied before";
             Err(Fault::new(Reason::RetryWindowPassed, message))
         };
-        if let Some(mark) = self.watermarks.get_mut(&id.client) {
-            *mark = id.lowest_unanswered.max(*mark);
-            let mark = *mark;
-            if id.sequence < mark {
-                return passed();
+        if let Some(watermark) = self.watermarks.get_mut(&id.client) {
+            *watermark = id.lowest_unanswered.max(*watermark);
+            let watermark = *watermark;
+            if id.sequence < watermark {
+                return expired();
             }
-            let answered = (id.client, 0, 0)..(id.client, mark, 0);
+            let answered = (id.client, 0, 0)..(id.client, watermark, 0);
             let answered: Vec<_> = self.results.range(answered).map(|(id, _)| *id).collect();
             answered.iter().for_each(|id| drop(self.results.remove(id)));
         }
@@ -164,9 +164,9 @@ impl DedupTable {
             let message = "the request id's creation time is ahead of the shard's clock";
             return Err(Fault::new(Reason::ClockOutOfBound, message));
         }
-        self.evict_before(now_ms.saturating_sub(RESULT_AGE_MS));
+        self.evict_before(now_ms.saturating_sub(RESULT_RETENTION_MS));
         if id.birth <= self.evicted_ms {
-            return passed();
+            return expired();
         }
         if self.results.len() >= RESULTS_MAX {
             let message = "the shard's table of recent request ids is full";
@@ -182,14 +182,14 @@ impl DedupTable {
     }
 
     /// Evicts old results and raises the eviction watermark.
-    fn evict_before(&mut self, horizon_ms: u64) {
+    fn evict_before(&mut self, cutoff_ms: u64) {
         let mut evicted_ms = self.evicted_ms;
-        self.results.retain(|(_, _, birth), _| {
-            let young = *birth >= horizon_ms;
-            if !young {
-                evicted_ms = evicted_ms.max(*birth);
+        self.results.retain(|(_, _, created_ms), _| {
+            let keep = *created_ms >= cutoff_ms;
+            if !keep {
+                evicted_ms = evicted_ms.max(*created_ms);
             }
-            young
+            keep
         });
         self.evicted_ms = evicted_ms;
     }

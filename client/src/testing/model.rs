@@ -21,7 +21,7 @@ use super::shape::Shape;
 use crate::topology::{NodeId, ShardId};
 
 /// Initial clock in milliseconds since 1970. Constant, so that test runs are reproducible.
-const FIRST_MS: u64 = 1_700_000_000_000;
+const START_MS: u64 = 1_700_000_000_000;
 
 /// Bits of a version below the millisecond.
 const COUNTER_BITS: u32 = 16;
@@ -52,10 +52,10 @@ pub(super) struct Model {
     pub(super) page_entries: usize,
     started: Instant,
     advanced: Duration,
-    pub(super) hops: u64,
+    pub(super) forwarded: u64,
     pub(super) duplicates: u64,
     /// Admin operations and balancer settings.
-    pub(super) ledger: AdminState,
+    pub(super) admin: AdminState,
 }
 
 /// One version of a key.
@@ -122,7 +122,7 @@ impl KeyVersion {
 
 impl Model {
     pub(super) fn new(shape: &Shape) -> Model {
-        let wire = map_of(shape);
+        let wire = initial_map(shape);
         let map = ShardMap::from_proto(&wire).expect("the shape was checked");
         let groups = map.all_shards().map(|shard| (shard.id, FakeGroup::default())).collect();
         Model {
@@ -140,16 +140,16 @@ impl Model {
             page_entries: shape.page_entries.min(limits::SCAN_PAGE_ENTRIES),
             started: Instant::now(),
             advanced: Duration::ZERO,
-            hops: 0,
+            forwarded: 0,
             duplicates: 0,
-            ledger: AdminState::default(),
+            admin: AdminState::default(),
         }
     }
 
     /// Returns the cluster time, including the test's manual advances.
     pub(super) fn now_ms(&self) -> u64 {
-        let passed = Instant::now().saturating_duration_since(self.started) + self.advanced;
-        FIRST_MS + passed.as_millis() as u64
+        let elapsed = Instant::now().saturating_duration_since(self.started) + self.advanced;
+        START_MS + elapsed.as_millis() as u64
     }
 
     /// Returns the cluster time as a version.
@@ -163,7 +163,7 @@ impl Model {
 
     /// Returns the cluster's uptime.
     pub(super) fn uptime_ms(&self) -> u64 {
-        self.now_ms() - FIRST_MS
+        self.now_ms() - START_MS
     }
 
     /// Returns the map as a node serves it; empty before init.
@@ -189,9 +189,10 @@ impl Model {
 
     /// Starts a new term with the given leader, or with none.
     pub(super) fn elect(&mut self, shard: ShardId, node: Option<NodeId>) {
-        let known = self.map.shard(shard).unwrap_or_else(|| panic!("there is no shard s{shard}"));
-        let votes = |node: NodeId| known.voters().any(|voter| voter.node == node);
-        assert!(node.is_none_or(votes), "{node:?} is not a voter of shard {shard}");
+        let descriptor =
+            self.map.shard(shard).unwrap_or_else(|| panic!("there is no shard s{shard}"));
+        let is_voter = |node: NodeId| descriptor.voters().any(|voter| voter.node == node);
+        assert!(node.is_none_or(is_voter), "{node:?} is not a voter of shard {shard}");
         self.change_map(|map| {
             let shards = map.shards.iter_mut().filter(|other| other.id == shard.0);
             for shard in shards {
@@ -234,13 +235,13 @@ impl Model {
             true => request.history_ms,
             false => limits::HISTORY_DEFAULT.as_millis() as u64,
         };
-        if let Some(known) = self.map.keyspace(&request.name) {
-            let same = known.rule == rule && known.history_ms == history_ms;
+        if let Some(existing) = self.map.keyspace(&request.name) {
+            let same = existing.rule == rule && existing.history_ms == history_ms;
             let message = "a keyspace of this name exists with other settings";
             let exists = Fault::new(Reason::KeyspaceExists, message);
-            return if same { Ok(known.to_proto()) } else { Err(exists) };
+            return if same { Ok(existing.to_proto()) } else { Err(exists) };
         }
-        let made = v1::Keyspace {
+        let created = v1::Keyspace {
             id: self.next_keyspace,
             name: request.name.clone(),
             entity_rule: Some(rule.into()),
@@ -251,10 +252,10 @@ impl Model {
             self.next_keyspace += 1;
             self.change_map(|map| {
                 map.epoch += 1;
-                map.keyspaces.push(made.clone());
+                map.keyspaces.push(created.clone());
             });
         }
-        Ok(made)
+        Ok(created)
     }
 
     pub(super) fn update_keyspace(
@@ -263,8 +264,8 @@ impl Model {
     ) -> Result<v1::Keyspace, Fault> {
         limits::check_history(request.history_ms)?;
         let mut changed = self.keyspace(&request.name)?.to_proto();
-        let asked = request.has_history || request.history_ms > 0;
-        if !asked || changed.history_ms == request.history_ms {
+        let sets_history = request.has_history || request.history_ms > 0;
+        if !sets_history || changed.history_ms == request.history_ms {
             return Ok(changed);
         }
         (changed.history_ms, changed.revision) = (request.history_ms, changed.revision + 1);
@@ -273,8 +274,8 @@ impl Model {
             self.gc_thresholds.insert(id, self.gc_threshold(id));
             self.change_map(|map| {
                 map.epoch += 1;
-                let known = map.keyspaces.iter_mut().find(|known| known.id == changed.id);
-                *known.expect("found above") = changed.clone();
+                let existing = map.keyspaces.iter_mut().find(|existing| existing.id == changed.id);
+                *existing.expect("found above") = changed.clone();
             });
         }
         Ok(changed)
@@ -285,7 +286,7 @@ impl Model {
         request: &v1::DeleteKeyspaceRequest,
     ) -> Result<v1::Keyspace, Fault> {
         let deleted = match self.keyspace(&request.name) {
-            Ok(there) if [0, there.id.0].contains(&request.id) => there.to_proto(),
+            Ok(existing) if [0, existing.id.0].contains(&request.id) => existing.to_proto(),
             _ if request.id != 0 && request.id < self.next_keyspace => {
                 return Ok(v1::Keyspace { id: request.id, ..v1::Keyspace::default() });
             }
@@ -302,7 +303,7 @@ impl Model {
             self.keys.retain(|(keyspace, _), _| keyspace.0 != deleted.id);
             self.change_map(|map| {
                 map.epoch += 1;
-                map.keyspaces.retain(|there| there.id != deleted.id);
+                map.keyspaces.retain(|existing| existing.id != deleted.id);
             });
         }
         Ok(deleted)
@@ -336,11 +337,11 @@ impl Model {
         shard: &Shard,
         route: Option<&v1::Route>,
     ) -> Result<(), Fault> {
-        let fits = |route: &v1::Route| {
+        let is_current = |route: &v1::Route| {
             let epoch = route.shard_epoch;
             route.shard == shard.id.0 && (epoch == 0 || epoch == shard.epoch.0)
         };
-        if !route.filter(|route| route.shard != 0).is_none_or(fits) {
+        if !route.filter(|route| route.shard != 0).is_none_or(is_current) {
             let message = "the route's epoch does not match, or the shard does not own the key";
             return Err(Fault::new(Reason::StaleRoute, message)
                 .with(metadata::SHARD, shard.id)
@@ -350,12 +351,16 @@ impl Model {
     }
 
     /// Returns the shard's leader if `asked` is the leader or can forward to it.
-    pub(super) fn leader_from(&mut self, asked: NodeId, shard: ShardId) -> Result<NodeId, Fault> {
-        let known = self.map.shard(shard).expect("the shard exists");
-        match known.leader {
-            Some(leader) if leader == asked => Ok(leader),
+    pub(super) fn reach_leader(
+        &mut self,
+        receiver: NodeId,
+        shard: ShardId,
+    ) -> Result<NodeId, Fault> {
+        let descriptor = self.map.shard(shard).expect("the shard exists");
+        match descriptor.leader {
+            Some(leader) if leader == receiver => Ok(leader),
             Some(leader) if self.forwards && !self.down.contains(&leader) => {
-                self.hops += 1;
+                self.forwarded += 1;
                 Ok(leader)
             }
             _ if self.forwards => {
@@ -364,14 +369,14 @@ impl Model {
                     .with(metadata::SHARD, shard)
                     .with_retry_after(NO_QUORUM_RETRY))
             }
-            _ => Err(not_leader(known)),
+            _ => Err(not_leader(descriptor)),
         }
     }
 
     /// Adds the shard's leader hint to an error.
     pub(super) fn with_leader_hint(&self, fault: Fault, shard: ShardId) -> Fault {
         match self.map.shard(shard) {
-            Some(shard) => name_leader(fault.with(metadata::SHARD, shard.id), shard),
+            Some(shard) => add_leader_hint(fault.with(metadata::SHARD, shard.id), shard),
             None => fault,
         }
     }
@@ -406,14 +411,19 @@ impl Model {
         version: u64,
     ) -> Option<&KeyVersion> {
         let versions = self.keys.get(&(keyspace, key.clone()))?;
-        versions.iter().rev().find(|held| held.version <= version)
+        versions.iter().rev().find(|stored| stored.version <= version)
     }
 
-    pub(super) fn served(&self, place: KeyLocation, step: LogPosition, node: NodeId) -> v1::Served {
+    pub(super) fn served(
+        &self,
+        location: KeyLocation,
+        position: LogPosition,
+        node: NodeId,
+    ) -> v1::Served {
         v1::Served {
-            shard: place.shard.0,
-            term: step.term,
-            index: step.index,
+            shard: location.shard.0,
+            term: position.term,
+            index: position.index,
             node: node.0,
             leader: true,
             staleness_ms: 0,
@@ -421,16 +431,17 @@ impl Model {
             judged_at: 0,
             decided_before: false,
             or_earlier: false,
-            shard_epoch: self.map.shard(place.shard).map_or(0, |shard| shard.epoch.0),
+            shard_epoch: self.map.shard(location.shard).map_or(0, |shard| shard.epoch.0),
         }
     }
 
     /// Returns the keyspace's GC threshold.
     pub(super) fn gc_threshold(&self, keyspace: KeyspaceId) -> u64 {
-        let history_ms = self.map.keyspace_by_id(keyspace).map_or(0, |known| known.history_ms);
-        let kept_ms = history_ms.max(HISTORY_MS_MIN);
-        let gone = self.gc_thresholds.get(&keyspace).copied().unwrap_or_default();
-        version_at(self.now_ms().saturating_sub(kept_ms)).max(gone)
+        let history_ms =
+            self.map.keyspace_by_id(keyspace).map_or(0, |existing| existing.history_ms);
+        let retention_ms = history_ms.max(HISTORY_MS_MIN);
+        let previous = self.gc_thresholds.get(&keyspace).copied().unwrap_or_default();
+        version_at(self.now_ms().saturating_sub(retention_ms)).max(previous)
     }
 
     /// Writes new versions of keys and drops versions that are no longer readable.
@@ -439,12 +450,12 @@ impl Model {
         keyspace: KeyspaceId,
         writes: impl IntoIterator<Item = (Bytes, KeyVersion)>,
     ) {
-        let oldest = self.gc_threshold(keyspace);
-        for (key, held) in writes {
+        let gc_threshold = self.gc_threshold(keyspace);
+        for (key, stored) in writes {
             let versions = self.keys.entry((keyspace, key)).or_default();
-            versions.push(held);
+            versions.push(stored);
             // Keep the version that a read at the GC threshold sees.
-            let reachable = versions.iter().rposition(|held| held.version <= oldest);
+            let reachable = versions.iter().rposition(|stored| stored.version <= gc_threshold);
             versions.drain(..reachable.unwrap_or(0));
         }
     }
@@ -462,10 +473,10 @@ pub(super) fn ms_of(version: u64) -> u64 {
 
 fn not_leader(shard: &Shard) -> Fault {
     let fault = Fault::new(Reason::NotLeader, "this node does not lead the shard");
-    name_leader(fault.with(metadata::SHARD, shard.id), shard)
+    add_leader_hint(fault.with(metadata::SHARD, shard.id), shard)
 }
 
-fn name_leader(fault: Fault, shard: &Shard) -> Fault {
+fn add_leader_hint(fault: Fault, shard: &Shard) -> Fault {
     match shard.leader {
         Some(leader) => fault
             .with(metadata::LEADER_NODE, leader)
@@ -476,9 +487,9 @@ fn name_leader(fault: Fault, shard: &Shard) -> Fault {
 }
 
 /// Builds the initial map: equal arcs, with a replica of each shard on every node but the spares.
-fn map_of(shape: &Shape) -> v1::ShardMap {
-    let holders = shape.nodes - shape.spares;
-    let voters = shape.voters.unwrap_or(holders).min(holders);
+fn initial_map(shape: &Shape) -> v1::ShardMap {
+    let replica_nodes = shape.nodes - shape.spares;
+    let voters = shape.voters.unwrap_or(replica_nodes).min(replica_nodes);
     let replica = |shard: u64, node: u64| v1::Replica {
         id: shard * limits::NODES_MAX as u64 + node,
         node,
@@ -493,7 +504,7 @@ fn map_of(shape: &Shape) -> v1::ShardMap {
         start,
         end,
         epoch: 1,
-        replicas: (1..=u64::from(holders)).map(|node| replica(id, node)).collect(),
+        replicas: (1..=u64::from(replica_nodes)).map(|node| replica(id, node)).collect(),
         leader_node: match shape.leader {
             Some(leader) => leader.0,
             None => 1 + id % u64::from(voters),

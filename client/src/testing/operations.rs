@@ -36,8 +36,8 @@ impl Model {
         let (mut steps, mut stalled) = (Vec::new(), Vec::new());
         let leaving = map.nodes.iter().filter(is_leaving);
         for node in leaving.map(|node| node.id) {
-            for shard in voters_of(&map, node) {
-                match target(&after, shard, node) {
+            for shard in voter_shards(&map, node) {
+                match pick_target(&after, shard, node) {
                     Some(to) => {
                         steps.push(apply_move(&mut after, VoterMove { shard, from: node, to }))
                     }
@@ -113,8 +113,8 @@ impl Model {
     ) -> Result<v1::SetNodeStateResponse, Fault> {
         self.check_initialized()?;
         let (node, state) = (NodeId(request.node), request.state());
-        let known = self.map.node(node).ok_or_else(|| unknown_node(node.0))?.to_proto();
-        if known.state() == v1::NodeState::Gone {
+        let entry = self.map.node(node).ok_or_else(|| unknown_node(node.0))?.to_proto();
+        if entry.state() == v1::NodeState::Gone {
             return Err(Fault::new(
                 Reason::Conflict,
                 "the node is gone for good: restart it with an empty data directory",
@@ -200,16 +200,16 @@ impl Model {
         request: &v1::SetNodeWeightRequest,
     ) -> Result<v1::Node, Fault> {
         self.check_initialized()?;
-        let asked = request.weight.unwrap_or_default();
-        if !(1..=0xffff).contains(&asked.weight) {
+        let requested = request.weight.unwrap_or_default();
+        if !(1..=0xffff).contains(&requested.weight) {
             return Err(Fault::invalid("weight", "weight must be between 0.001 and 65.535"));
         }
-        let node = NodeId(asked.node);
+        let node = NodeId(requested.node);
         self.map.node(node).ok_or_else(|| unknown_node(node.0))?;
         self.change_map(|map| {
             let mut nodes = map.nodes.iter_mut();
-            nodes.find(|known| known.id == asked.node).into_iter().for_each(|known| {
-                known.weight = asked.weight;
+            nodes.find(|entry| entry.id == requested.node).into_iter().for_each(|entry| {
+                entry.weight = requested.weight;
             });
         });
         let node = self.map.node(node).ok_or_else(|| unknown_node(node.0))?;
@@ -224,8 +224,8 @@ impl Model {
     ) -> Result<Option<v1::ClusterOperation>, Fault> {
         let mut after = self.wire_map();
         let mut steps = Vec::new();
-        for shard in voters_of(&after, node.0) {
-            let Some(to) = target(&after, shard, node.0) else {
+        for shard in voter_shards(&after, node.0) {
+            let Some(to) = pick_target(&after, shard, node.0) else {
                 let message = format!(
                     "no node can take n{node}'s voter of shard {shard}, and a fake cluster does not wait for one"
                 );
@@ -242,15 +242,15 @@ impl Model {
                 shard.replicas.retain(|replica| replica.node != node.0);
             }
         });
-        Ok(operation.map(|operation| self.note(operation.id, |it| it.node = node.0)))
+        Ok(operation.map(|operation| self.update_operation(operation.id, |it| it.node = node.0)))
     }
 
     pub(super) fn list_operations(&self, id: u64) -> Result<v1::ListOperationsResponse, Fault> {
         self.check_initialized()?;
-        let newest_first = self.ledger.operations.iter().rev();
-        let asked = newest_first.filter(|operation| id == 0 || operation.id == id);
+        let newest_first = self.admin.operations.iter().rev();
+        let matching = newest_first.filter(|operation| id == 0 || operation.id == id);
         Ok(v1::ListOperationsResponse {
-            operations: asked.cloned().collect(),
+            operations: matching.cloned().collect(),
             balancing: Some(self.balancing()),
         })
     }
@@ -260,13 +260,13 @@ impl Model {
         request: &v1::ControlOperationRequest,
     ) -> Result<v1::ClusterOperation, Fault> {
         self.check_initialized()?;
-        let operations = &self.ledger.operations;
+        let operations = &self.admin.operations;
         let undone = |id: u64| operations.iter().any(|operation| operation.undoes == id);
         let can_be_undone = |operation: &v1::ClusterOperation| {
             use v1::OperationKind::{Merge, Move, Rebalance, Split};
             matches!(operation.kind(), Move | Rebalance | Split | Merge) && !undone(operation.id)
         };
-        if request.id != 0 && !operations.iter().any(|known| known.id == request.id) {
+        if request.id != 0 && !operations.iter().any(|entry| entry.id == request.id) {
             let message =
                 format!("there is no operation {}, or it has left the history", request.id);
             return Err(Fault::invalid("id", message));
@@ -276,11 +276,11 @@ impl Model {
                 Err(Fault::invalid("control", "no control action given"))
             }
             v1::OperationControl::Undo => {
-                let fits = |known: &&v1::ClusterOperation| match request.id {
-                    0 => can_be_undone(known),
-                    id => known.id == id && can_be_undone(known),
+                let is_target = |entry: &&v1::ClusterOperation| match request.id {
+                    0 => can_be_undone(entry),
+                    id => entry.id == id && can_be_undone(entry),
                 };
-                let found = operations.iter().rev().find(fits).cloned();
+                let found = operations.iter().rev().find(is_target).cloned();
                 let none = || Fault::new(Reason::Conflict, "there is nothing to undo");
                 self.undo(&found.ok_or_else(none)?)
             }
@@ -292,23 +292,23 @@ impl Model {
         if let Some(split) = &operation.split {
             let (left, right) = (split.shard, split.child);
             let request = v1::MergeShardsRequest { left, right, validate_only: false };
-            let made = self.merge_shards(&request)?.operation.unwrap_or_default();
-            return Ok(self.note(made.id, |it| it.undoes = operation.id));
+            let inverse = self.merge_shards(&request)?.operation.unwrap_or_default();
+            return Ok(self.update_operation(inverse.id, |it| it.undoes = operation.id));
         }
         if let Some(merge) = &operation.merge {
             let (shard, at) = (merge.left, Some(merge.boundary));
             let request = v1::SplitShardRequest { shard, at, ..Default::default() };
-            let made = self.split_shard(&request)?.operation.unwrap_or_default();
-            return Ok(self.note(made.id, |it| it.undoes = operation.id));
+            let inverse = self.split_shard(&request)?.operation.unwrap_or_default();
+            return Ok(self.update_operation(inverse.id, |it| it.undoes = operation.id));
         }
-        let back = |step: &v1::OperationMove| VoterMove {
+        let reverse = |step: &v1::OperationMove| VoterMove {
             shard: step.shard,
             from: step.to_node,
             to: step.from_node,
         };
-        let steps: Vec<VoterMove> = operation.moves.iter().rev().map(back).collect();
-        let made = self.apply_moves(v1::OperationKind::Undo, &steps)?;
-        Ok(self.note(made.id, |it| it.undoes = operation.id))
+        let steps: Vec<VoterMove> = operation.moves.iter().rev().map(reverse).collect();
+        let inverse = self.apply_moves(v1::OperationKind::Undo, &steps)?;
+        Ok(self.update_operation(inverse.id, |it| it.undoes = operation.id))
     }
 
     pub(super) fn set_balancing(
@@ -324,14 +324,14 @@ impl Model {
             let message = "moves_at_a_time must be positive: pause operations instead";
             return Err(Fault::invalid("moves_at_a_time", message));
         }
-        let ledger = &mut self.ledger;
-        ledger.moves_at_a_time = request.moves_at_a_time.unwrap_or(ledger.moves_at_a_time);
-        ledger.down_after_ms = request.down_after_ms.unwrap_or(ledger.down_after_ms);
-        ledger.disk_fill_max = request.disk_fill_max.unwrap_or(ledger.disk_fill_max);
-        ledger.threshold = request.threshold.unwrap_or(ledger.threshold);
-        ledger.split_bytes = request.split_bytes.unwrap_or(ledger.split_bytes);
-        ledger.split_load = request.split_load.unwrap_or(ledger.split_load);
-        ledger.split_pause_ms = request.split_pause_ms.unwrap_or(ledger.split_pause_ms);
+        let admin = &mut self.admin;
+        admin.moves_at_a_time = request.moves_at_a_time.unwrap_or(admin.moves_at_a_time);
+        admin.down_after_ms = request.down_after_ms.unwrap_or(admin.down_after_ms);
+        admin.disk_fill_max = request.disk_fill_max.unwrap_or(admin.disk_fill_max);
+        admin.threshold = request.threshold.unwrap_or(admin.threshold);
+        admin.split_bytes = request.split_bytes.unwrap_or(admin.split_bytes);
+        admin.split_load = request.split_load.unwrap_or(admin.split_load);
+        admin.split_pause_ms = request.split_pause_ms.unwrap_or(admin.split_pause_ms);
         Ok(self.balancing())
     }
 
@@ -340,13 +340,13 @@ impl Model {
             state: v1::BalancerState::Off.into(),
             reasons: Vec::new(),
             automatic: false,
-            moves_at_a_time: self.ledger.moves_at_a_time,
-            down_after_ms: self.ledger.down_after_ms,
-            disk_fill_max: self.ledger.disk_fill_max,
-            threshold: self.ledger.threshold,
-            split_bytes: self.ledger.split_bytes,
-            split_load: self.ledger.split_load,
-            split_pause_ms: self.ledger.split_pause_ms,
+            moves_at_a_time: self.admin.moves_at_a_time,
+            down_after_ms: self.admin.down_after_ms,
+            disk_fill_max: self.admin.disk_fill_max,
+            threshold: self.admin.threshold,
+            split_bytes: self.admin.split_bytes,
+            split_load: self.admin.split_load,
+            split_pause_ms: self.admin.split_pause_ms,
         }
     }
 
@@ -359,7 +359,7 @@ impl Model {
         let mut after = self.wire_map();
         let mut moves = Vec::new();
         for step in steps {
-            check(&after, *step)?;
+            check_move(&after, *step)?;
             let from_replica = replica_on(&after, step.shard, step.from);
             apply_move(&mut after, *step);
             moves.push(v1::OperationMove {
@@ -386,29 +386,29 @@ impl Model {
 
     /// Records a completed operation under a new id.
     pub(super) fn record(&mut self, operation: v1::ClusterOperation) -> v1::ClusterOperation {
-        self.ledger.last_id += 1;
+        self.admin.last_id += 1;
         let now = self.now_ms();
         let operation = v1::ClusterOperation {
-            id: self.ledger.last_id,
+            id: self.admin.last_id,
             state: v1::OperationState::Done.into(),
             began_ms: now,
             ended_ms: now,
             ..operation
         };
-        self.ledger.operations.push(operation.clone());
-        let oldest = self.ledger.operations.len().saturating_sub(RETAINED_MAX);
-        self.ledger.operations.drain(..oldest);
+        self.admin.operations.push(operation.clone());
+        let excess = self.admin.operations.len().saturating_sub(RETAINED_MAX);
+        self.admin.operations.drain(..excess);
         operation
     }
 
-    fn note(
+    fn update_operation(
         &mut self,
         id: u64,
-        what: impl FnOnce(&mut v1::ClusterOperation),
+        update: impl FnOnce(&mut v1::ClusterOperation),
     ) -> v1::ClusterOperation {
-        let mut all = self.ledger.operations.iter_mut();
-        let operation = all.find(|known| known.id == id).expect("just recorded");
-        what(operation);
+        let mut all = self.admin.operations.iter_mut();
+        let operation = all.find(|entry| entry.id == id).expect("just recorded");
+        update(operation);
         operation.clone()
     }
 }
@@ -419,27 +419,27 @@ fn unknown_node(node: u64) -> Fault {
 }
 
 /// Validates a move.
-fn check(map: &v1::ShardMap, step: VoterMove) -> Result<(), Fault> {
+fn check_move(map: &v1::ShardMap, step: VoterMove) -> Result<(), Fault> {
     let VoterMove { shard, from, to } = step;
-    let Some(known) = map.shards.iter().find(|known| known.id == shard) else {
+    let Some(entry) = map.shards.iter().find(|entry| entry.id == shard) else {
         let message = format!("there is no shard s{shard}");
         return Err(Fault::new(Reason::UnknownShard, message).with(metadata::SHARD, shard));
     };
     for node in [from, to] {
-        if !map.nodes.iter().any(|known| known.id == node) {
+        if !map.nodes.iter().any(|entry| entry.id == node) {
             return Err(unknown_node(node));
         }
     }
     let is_voter = |replica: &v1::Replica| replica.role() == v1::ReplicaRole::Voter;
-    if !known.replicas.iter().any(|replica| replica.node == from && is_voter(replica)) {
+    if !entry.replicas.iter().any(|replica| replica.node == from && is_voter(replica)) {
         let message = format!("no voter of s{shard} is on n{from}");
         return Err(Fault::new(Reason::Conflict, message));
     }
-    if known.replicas.iter().any(|replica| replica.node == to) {
+    if entry.replicas.iter().any(|replica| replica.node == to) {
         let message = format!("n{to} already holds a replica of s{shard}");
         return Err(Fault::new(Reason::Conflict, message));
     }
-    if !map.nodes.iter().any(|known| known.id == to && accepts_replicas(known)) {
+    if !map.nodes.iter().any(|entry| entry.id == to && accepts_replicas(entry)) {
         let message = format!("n{to} takes no replicas: it is leaving");
         return Err(Fault::new(Reason::Conflict, message));
     }
@@ -452,20 +452,20 @@ fn apply_move(map: &mut v1::ShardMap, step: VoterMove) -> VoterMove {
     let ids = map.shards.iter().flat_map(|shard| &shard.replicas).map(|replica| replica.id);
     let id = 1 + ids.max().unwrap_or(0);
     map.epoch += 1;
-    for known in map.shards.iter_mut().filter(|known| known.id == shard) {
-        known.epoch += 1;
-        for replica in known.replicas.iter_mut().filter(|replica| replica.node == from) {
+    for entry in map.shards.iter_mut().filter(|entry| entry.id == shard) {
+        entry.epoch += 1;
+        for replica in entry.replicas.iter_mut().filter(|replica| replica.node == from) {
             (replica.id, replica.node) = (id, to);
         }
-        if known.leader_node == from {
-            (known.leader_node, known.leader_term) = (to, known.leader_term + 1);
+        if entry.leader_node == from {
+            (entry.leader_node, entry.leader_term) = (to, entry.leader_term + 1);
         }
     }
     step
 }
 
 fn replica_on(map: &v1::ShardMap, shard: u64, node: u64) -> u64 {
-    let shard = map.shards.iter().find(|known| known.id == shard);
+    let shard = map.shards.iter().find(|entry| entry.id == shard);
     let mut replicas = shard.into_iter().flat_map(|shard| &shard.replicas);
     replicas.find(|replica| replica.node == node).map_or(0, |replica| replica.id)
 }
@@ -480,42 +480,44 @@ fn is_leaving(node: &&v1::Node) -> bool {
 }
 
 /// Returns the shards that have a voter on `node`.
-fn voters_of(map: &v1::ShardMap, node: u64) -> Vec<u64> {
-    let votes = |shard: &&v1::Shard| {
+fn voter_shards(map: &v1::ShardMap, node: u64) -> Vec<u64> {
+    let has_voter = |shard: &&v1::Shard| {
         let mut replicas = shard.replicas.iter();
-        replicas.any(|held| held.node == node && held.role() == v1::ReplicaRole::Voter)
+        replicas.any(|replica| replica.node == node && replica.role() == v1::ReplicaRole::Voter)
     };
-    map.shards.iter().filter(votes).map(|shard| shard.id).collect()
+    map.shards.iter().filter(has_voter).map(|shard| shard.id).collect()
 }
 
 /// Counts the voters on each node that accepts replicas.
-fn counts(map: &v1::ShardMap) -> BTreeMap<u64, usize> {
-    let taking = map.nodes.iter().filter(|node| accepts_replicas(node));
-    taking.map(|node| (node.id, voters_of(map, node.id).len())).collect()
+fn voter_counts(map: &v1::ShardMap) -> BTreeMap<u64, usize> {
+    let eligible = map.nodes.iter().filter(|node| accepts_replicas(node));
+    eligible.map(|node| (node.id, voter_shards(map, node.id).len())).collect()
 }
 
-fn holds(map: &v1::ShardMap, shard: u64, node: u64) -> bool {
+fn has_replica(map: &v1::ShardMap, shard: u64, node: u64) -> bool {
     replica_on(map, shard, node) != 0
 }
 
 /// Returns the eligible node with the fewest voters.
-fn target(map: &v1::ShardMap, shard: u64, from: u64) -> Option<u64> {
-    let counts = counts(map);
-    let free = counts.iter().filter(|(node, _)| **node != from && !holds(map, shard, **node));
-    free.min_by_key(|(node, count)| (**count, **node)).map(|(node, _)| *node)
+fn pick_target(map: &v1::ShardMap, shard: u64, from: u64) -> Option<u64> {
+    let counts = voter_counts(map);
+    let eligible =
+        counts.iter().filter(|(node, _)| **node != from && !has_replica(map, shard, **node));
+    eligible.min_by_key(|(node, count)| (**count, **node)).map(|(node, _)| *node)
 }
 
 /// Finds a move to a node with at least two fewer voters.
 fn balancing_move(map: &v1::ShardMap) -> Option<VoterMove> {
-    let counts = counts(map);
+    let counts = voter_counts(map);
     let mut pairs: Vec<(u64, u64, usize)> = Vec::new();
     for (from, many) in &counts {
         let fewer = counts.iter().filter(|(_, few)| **few + 2 <= *many);
         pairs.extend(fewer.map(|(to, few)| (*from, *to, many - few)));
     }
-    pairs.sort_by_key(|(from, to, apart)| (usize::MAX - apart, *from, *to));
+    pairs.sort_by_key(|(from, to, gap)| (usize::MAX - gap, *from, *to));
     pairs.into_iter().find_map(|(from, to, _)| {
-        let shard = voters_of(map, from).into_iter().find(|shard| !holds(map, *shard, to))?;
+        let shard =
+            voter_shards(map, from).into_iter().find(|shard| !has_replica(map, *shard, to))?;
         Some(VoterMove { shard, from, to })
     })
 }
@@ -523,13 +525,13 @@ fn balancing_move(map: &v1::ShardMap) -> Option<VoterMove> {
 /// Returns a lower bound on moves: voters on leaving nodes or above an even share must move. Capped
 /// at `planned`, which is lower if no node can take them.
 fn moves_min(map: &v1::ShardMap, planned: usize) -> u32 {
-    let all: usize = map.nodes.iter().map(|node| voters_of(map, node.id).len()).sum();
-    let counts = counts(map);
+    let all: usize = map.nodes.iter().map(|node| voter_shards(map, node.id).len()).sum();
+    let counts = voter_counts(map);
     let leaving = all - counts.values().sum::<usize>();
-    let share = all.div_ceil(counts.len().max(1));
-    let above: usize = counts.values().map(|count| count.saturating_sub(share)).sum();
-    let floor = all / counts.len().max(1);
-    let below: usize = counts.values().map(|count| floor.saturating_sub(*count)).sum();
+    let share_max = all.div_ceil(counts.len().max(1));
+    let above: usize = counts.values().map(|count| count.saturating_sub(share_max)).sum();
+    let share_min = all / counts.len().max(1);
+    let below: usize = counts.values().map(|count| share_min.saturating_sub(*count)).sum();
     (leaving + above).max(below).min(planned) as u32
 }
 
@@ -539,8 +541,8 @@ fn planned_node(node: u64, before: &v1::ShardMap, after: &v1::ShardMap) -> v1::P
     };
     v1::PlannedNode {
         node,
-        replicas_before: voters_of(before, node).len() as u32,
-        replicas_after: voters_of(after, node).len() as u32,
+        replicas_before: voter_shards(before, node).len() as u32,
+        replicas_after: voter_shards(after, node).len() as u32,
         leaders_before: leaders(before),
         leaders_after: leaders(after),
         ..Default::default()

@@ -18,11 +18,11 @@ use super::model::{KeyLocation, KeyVersion, Model};
 use crate::topology::{NodeId, ShardId};
 
 /// Arcs that a delete-range processes concurrently, as on servers.
-const LANES_AT_A_TIME: usize = 16;
+const ACTIVE_LANES_MAX: usize = 16;
 
 /// A delete-range in progress.
 pub(super) struct DeleteCursor {
-    asked: NodeId,
+    receiver: NodeId,
     /// The request without its token.
     request: v1::DeleteRangeRequest,
     token: DeleteToken,
@@ -35,7 +35,7 @@ pub(super) struct DeleteCursor {
 
 /// One step on one shard.
 struct DeleteStep {
-    place: KeyLocation,
+    location: KeyLocation,
     /// Start of the remaining range.
     start: Bytes,
     end: Option<Bytes>,
@@ -53,7 +53,7 @@ impl Model {
     /// Accepts a delete-range on node `asked` without deleting anything yet.
     pub(super) fn begin_delete_range(
         &mut self,
-        asked: NodeId,
+        receiver: NodeId,
         request: v1::DeleteRangeRequest,
     ) -> Result<DeleteCursor, Fault> {
         self.check_initialized()?;
@@ -64,7 +64,7 @@ impl Model {
         }
         let token = self.initial_token(&request)?;
         Ok(DeleteCursor {
-            asked,
+            receiver,
             request: v1::DeleteRangeRequest { resume_token: Bytes::new(), ..request },
             token,
             deleted: 0,
@@ -78,15 +78,15 @@ impl Model {
     /// Returns the request's token, or an initial one.
     fn initial_token(&self, request: &v1::DeleteRangeRequest) -> Result<DeleteToken, Fault> {
         let keyspace = self.keyspace(&request.keyspace)?;
-        let Some(asked) = delete_range::read(&self.map, keyspace, request)? else {
+        let Some(requested) = delete_range::read(&self.map, keyspace, request)? else {
             return Ok(DeleteToken { rest: None, ..DeleteToken::begin(request, keyspace.id) });
         };
-        asked.begun(keyspace, request, |route| self.arc_of_shard(route))
+        requested.begun(keyspace, request, |route| self.arc_of_shard(route))
     }
 
     /// Fixes the delete-range's version on every shard that it may touch, so that later writes get
     /// higher versions.
-    fn fix_fence(&mut self, asked: NodeId, token: &DeleteToken) -> Result<u64, Fault> {
+    fn fix_fence(&mut self, receiver: NodeId, token: &DeleteToken) -> Result<u64, Fault> {
         let shards: Vec<ShardId> = match token.lanes.first() {
             Some(lane) => vec![self.map.locate(lane.arc.start()).id],
             None => self.map.shards().iter().map(|shard| shard.id).collect(),
@@ -94,8 +94,8 @@ impl Model {
         let mut version = self.now_version();
         for shard in &shards {
             // A multi-shard request reaches the leaders even if forwarding is off.
-            let asked = self.leader(*shard).filter(|_| shards.len() > 1).unwrap_or(asked);
-            self.leader_from(asked, *shard)?;
+            let receiver = self.leader(*shard).filter(|_| shards.len() > 1).unwrap_or(receiver);
+            self.reach_leader(receiver, *shard)?;
             version = version.max(self.groups[shard].clock);
         }
         for shard in &shards {
@@ -108,95 +108,98 @@ impl Model {
     /// Runs one step on each active arc and returns the progress.
     pub(super) fn next_progress(
         &mut self,
-        deleting: &mut DeleteCursor,
+        cursor: &mut DeleteCursor,
     ) -> Result<v1::DeleteRangeResponse, Fault> {
-        if deleting.request.atomic && !deleting.token.is_done() {
-            deleting.done = true;
-            return self.delete_step(deleting.asked, &deleting.request);
+        if cursor.request.atomic && !cursor.token.is_done() {
+            cursor.done = true;
+            return self.delete_step(cursor.receiver, &cursor.request);
         }
-        if deleting.token.version == 0 && !deleting.token.is_done() {
-            deleting.token.version = self.fix_fence(deleting.asked, &deleting.token)?;
-            let first = deleting.progress(Vec::new());
+        if cursor.token.version == 0 && !cursor.token.is_done() {
+            cursor.token.version = self.fix_fence(cursor.receiver, &cursor.token)?;
+            let first = cursor.progress(Vec::new());
             // The caller must receive the token before anything is deleted.
-            deleting.done = true;
+            cursor.done = true;
             return Ok(first);
         }
-        while deleting.token.lanes.len() < LANES_AT_A_TIME
-            && let Some(rest) = deleting.token.rest
+        while cursor.token.lanes.len() < ACTIVE_LANES_MAX
+            && let Some(rest) = cursor.token.rest
         {
             let arc = self.map.locate(Position(rest)).arc;
-            deleting.token.open_lane(arc.expect("a shard of the ring has an arc"));
+            cursor.token.open_lane(arc.expect("a shard of the ring has an arc"));
         }
         let (mut steps, mut failed) = (Vec::new(), None);
-        for lane in deleting.token.lanes.clone() {
+        for lane in cursor.token.lanes.clone() {
             let at = lane.arc.start();
             let shard = self.map.locate(at).id;
             // A multi-shard request reaches the leaders even if forwarding is off.
-            let only = delete_range::arc_of(at) == lane.arc;
-            let asked = self.leader(shard).filter(|_| !only).unwrap_or(deleting.asked);
-            let token = DeleteToken { lanes: vec![lane], rest: None, ..deleting.token.clone() };
+            let is_one_entity = delete_range::arc_of(at) == lane.arc;
+            let receiver = self.leader(shard).filter(|_| !is_one_entity).unwrap_or(cursor.receiver);
+            let token = DeleteToken { lanes: vec![lane], rest: None, ..cursor.token.clone() };
             let request = v1::DeleteRangeRequest {
                 resume_token: token.encode(),
                 only_shard: None,
-                ..deleting.request.clone()
+                ..cursor.request.clone()
             };
-            match self.delete_step(asked, &request) {
-                Ok(step) => steps.extend(deleting.take(at, step)?),
-                Err(fault) if fault.retry() == Retry::Never => return Err(deleting.failed(fault)),
+            match self.delete_step(receiver, &request) {
+                Ok(step) => steps.extend(cursor.advance_lane(at, step)?),
+                Err(fault) if fault.retry() == Retry::Never => {
+                    return Err(cursor.with_outcome(fault));
+                }
                 Err(fault) => failed = Some(fault),
             }
         }
         match failed.filter(|_| steps.is_empty()) {
-            Some(fault) => Err(deleting.failed(fault)),
-            None => Ok(deleting.progress(steps)),
+            Some(fault) => Err(cursor.with_outcome(fault)),
+            None => Ok(cursor.progress(steps)),
         }
     }
 
     /// Executes an atomic delete-range or a single step received by `asked`.
     pub(super) fn delete_range(
         &mut self,
-        asked: NodeId,
+        receiver: NodeId,
         request: &v1::DeleteRangeRequest,
     ) -> Result<Answer, Fault> {
-        self.delete_step(asked, request).map(Answer::DeleteRange)
+        self.delete_step(receiver, request).map(Answer::DeleteRange)
     }
 
     fn delete_step(
         &mut self,
-        asked: NodeId,
+        receiver: NodeId,
         request: &v1::DeleteRangeRequest,
     ) -> Result<v1::DeleteRangeResponse, Fault> {
-        let step = self.step_of(request)?;
-        let node = self.leader_from(asked, step.place.shard)?;
+        let step = self.resolve_step(request)?;
+        let node = self.reach_leader(receiver, step.location.shard)?;
         let id = request.request_id.as_ref();
-        let stored = self.decide(step.place, id, |model, version| model.delete(&step, version))?;
-        self.step_answer(&step, node, &stored)
+        let stored =
+            self.apply_once(step.location, id, |model, version| model.delete(&step, version))?;
+        self.step_response(&step, node, &stored)
     }
 
     /// Resolves a request into a step on one shard.
-    fn step_of(&self, request: &v1::DeleteRangeRequest) -> Result<DeleteStep, Fault> {
+    fn resolve_step(&self, request: &v1::DeleteRangeRequest) -> Result<DeleteStep, Fault> {
         let keyspace = self.keyspace(&request.keyspace)?;
-        let Some(asked) = delete_range::read(&self.map, keyspace, request)? else {
+        let Some(requested) = delete_range::read(&self.map, keyspace, request)? else {
             return Err(Fault::invalid("end", "the range is empty"));
         };
-        let lane = asked.lane(request)?;
-        let begins = lane.as_ref().map(|token| token.lanes[0].arc.start()).or(asked.position);
-        let shard = self.map.locate(begins.expect("an atomic delete has an entity"));
+        let lane = requested.lane(request)?;
+        let position = lane.as_ref().map(|token| token.lanes[0].arc.start()).or(requested.position);
+        let shard = self.map.locate(position.expect("an atomic delete has an entity"));
         let route = request.only_shard.filter(|route| route.shard != 0);
         self.check_route(shard, route.as_ref())?;
         let from = lane.as_ref().map_or_else(Bytes::new, |token| token.lanes[0].from.clone());
         let limit = match request.step_keys as usize {
             _ if request.atomic => DELETE_RANGE_KEYS_MAX,
             0 => DELETE_RANGE_STEP_KEYS.min(self.shape.page_entries),
-            asked => asked.min(DELETE_RANGE_KEYS_MAX).min(self.shape.page_entries),
+            requested => requested.min(DELETE_RANGE_KEYS_MAX).min(self.shape.page_entries),
         };
         Ok(DeleteStep {
-            place: KeyLocation { keyspace: keyspace.id, shard: shard.id },
-            start: from.max(asked.start),
-            end: asked.end,
+            location: KeyLocation { keyspace: keyspace.id, shard: shard.id },
+            start: from.max(requested.start),
+            end: requested.end,
             limit,
             atomic: request.atomic,
-            arc: shard.arc.filter(|_| asked.position.is_none()),
+            arc: shard.arc.filter(|_| requested.position.is_none()),
             fence: lane.as_ref().map_or(u64::MAX, |token| token.version),
             lane,
         })
@@ -204,31 +207,31 @@ impl Model {
 
     /// Deletes a step's keys and returns its result.
     fn delete(&mut self, step: &DeleteStep, version: u64) -> Verdict {
-        let keyspace = step.place.keyspace;
+        let keyspace = step.location.keyspace;
         // An atomic delete looks for one extra key to detect that it exceeds the limit.
-        let wanted = step.limit + usize::from(step.atomic);
-        let keys = self.live(step, version, wanted);
+        let keys_max = step.limit + usize::from(step.atomic);
+        let keys = self.live_keys(step, version, keys_max);
         if step.atomic && keys.len() > step.limit {
             return Verdict::RangeTooLarge;
         }
-        let next = match keys.last() {
+        let resume_key = match keys.last() {
             Some(last) if !step.atomic && keys.len() == step.limit => next_key(last),
             _ => step.end.clone().unwrap_or_default(),
         };
         let count = keys.len() as u64;
-        let marker = KeyVersion { version, value: None, expires_at: 0 };
-        self.put_all(keyspace, keys.into_iter().map(|key| (key, marker.clone())));
-        let arc = self.map.shard(step.place.shard).and_then(|shard| shard.arc);
+        let tombstone = KeyVersion { version, value: None, expires_at: 0 };
+        self.put_all(keyspace, keys.into_iter().map(|key| (key, tombstone.clone())));
+        let arc = self.map.shard(step.location.shard).and_then(|shard| shard.arc);
         let arc = arc.expect("a shard of the ring has an arc");
-        Verdict::RangeDeleted(Deleted { keys: count, next, arc })
+        Verdict::RangeDeleted(Deleted { keys: count, resume_key, arc })
     }
 
-    /// Returns up to `wanted` of the step's keys that are live at `version`.
-    fn live(&self, step: &DeleteStep, version: u64, wanted: usize) -> Vec<Bytes> {
+    /// Returns up to `keys_max` of the step's keys that are live at `version`.
+    fn live_keys(&self, step: &DeleteStep, version: u64, keys_max: usize) -> Vec<Bytes> {
         if step.end.as_ref().is_some_and(|end| *end <= step.start) {
             return Vec::new();
         }
-        let id = step.place.keyspace;
+        let id = step.location.keyspace;
         let keyspace = self.map.keyspace_by_id(id).expect("the keyspace exists");
         let end = match &step.end {
             Some(end) => (id, end.clone()),
@@ -236,17 +239,18 @@ impl Model {
         };
         let start = Bound::Included((id, step.start.clone()));
         let keys = self.keys.range((start, Bound::Excluded(end))).map(|((_, key), _)| key);
-        let is_there = |key: &&Bytes| {
-            let held = self.lookup(id, key, version);
-            held.is_some_and(|held| held.version <= step.fence && !held.is_absent_at(version))
+        let is_live = |key: &&Bytes| {
+            let stored = self.lookup(id, key, version);
+            stored
+                .is_some_and(|stored| stored.version <= step.fence && !stored.is_absent_at(version))
         };
         let is_owned = |key: &&Bytes| {
             step.arc.is_none_or(|arc| arc.contains(self.map.position_of(keyspace, key)))
         };
-        keys.filter(is_there).filter(is_owned).take(wanted).cloned().collect()
+        keys.filter(is_live).filter(is_owned).take(keys_max).cloned().collect()
     }
 
-    fn step_answer(
+    fn step_response(
         &self,
         step: &DeleteStep,
         node: NodeId,
@@ -254,24 +258,25 @@ impl Model {
     ) -> Result<v1::DeleteRangeResponse, Fault> {
         let deleted = match &stored.verdict {
             Verdict::RangeDeleted(deleted) => deleted,
-            Verdict::RangeTooLarge => return Err(too_large(step.place.shard)),
+            Verdict::RangeTooLarge => return Err(too_large(step.location.shard)),
             _ => return Err(reused_id_fault()),
         };
-        let mut left = step.lane.clone();
-        if let Some(token) = &mut left {
-            let next = &deleted.next;
-            let is_over = next.is_empty() || step.end.as_ref().is_some_and(|end| next >= end);
-            let begun = token.lanes[0].arc.start().0;
-            if !token.settle(begun, deleted.arc, (!is_over).then(|| next.clone())) {
+        let mut remaining = step.lane.clone();
+        if let Some(token) = &mut remaining {
+            let resume_key = &deleted.resume_key;
+            let is_done =
+                resume_key.is_empty() || step.end.as_ref().is_some_and(|end| resume_key >= end);
+            let lane_start = token.lanes[0].arc.start().0;
+            if !token.settle(lane_start, deleted.arc, (!is_done).then(|| resume_key.clone())) {
                 let message = "a step covered a different arc than requested";
                 return Err(Fault::new(Reason::Internal, message));
             }
         }
-        let served = Some(self.served(step.place, stored.step, node));
+        let served = Some(self.served(step.location, stored.position, node));
         Ok(v1::DeleteRangeResponse {
             deleted: deleted.keys,
-            done: left.as_ref().is_none_or(DeleteToken::is_done),
-            resume_token: left.map_or_else(Bytes::new, |left| left.encode()),
+            done: remaining.as_ref().is_none_or(DeleteToken::is_done),
+            resume_token: remaining.map_or_else(Bytes::new, |remaining| remaining.encode()),
             version: stored.version,
             served,
             steps: served.into_iter().collect(),
@@ -293,16 +298,16 @@ impl Model {
 
 impl DeleteCursor {
     /// Advances a lane past a completed step.
-    fn take(
+    fn advance_lane(
         &mut self,
         at: Position,
         step: v1::DeleteRangeResponse,
     ) -> Result<Option<v1::Served>, Fault> {
-        let left = DeleteToken::decode(&step.resume_token)?;
+        let remaining = DeleteToken::decode(&step.resume_token)?;
         self.deleted += step.deleted;
         (self.version, self.served) = (step.version, step.served);
         self.may_have_deleted = true;
-        self.token.replace(at.0, left.lanes);
+        self.token.replace(at.0, remaining.lanes);
         Ok(step.served)
     }
 
@@ -321,7 +326,7 @@ impl DeleteCursor {
     }
 
     /// Marks the error's outcome as unknown if a step has already run.
-    pub(super) fn failed(&self, fault: Fault) -> Fault {
+    pub(super) fn with_outcome(&self, fault: Fault) -> Fault {
         match self.may_have_deleted {
             true => fault.with_outcome(Outcome::Unknown),
             false => fault,

@@ -17,7 +17,7 @@ pub(super) enum ReadMiss {
     /// The read is rejected.
     Refused(Fault),
     /// The replica must catch up, which it will at `at`, if known.
-    Behind { at: Option<Instant>, fault: Fault },
+    Lagging { at: Option<Instant>, fault: Fault },
 }
 
 impl From<Fault> for ReadMiss {
@@ -36,9 +36,9 @@ impl From<limits::LimitError> for ReadMiss {
 #[derive(Clone, Copy)]
 enum ReadLevel {
     Any,
-    Session { index: u64, judged_from: u64 },
+    Session { index: u64, expiry_version_min: u64 },
     Bounded { lag_ms: u64 },
-    Newest { judged_from: u64 },
+    Linearizable { expiry_version_min: u64 },
     At(u64),
 }
 
@@ -48,30 +48,34 @@ struct ReplicaView {
     /// Highest visible version.
     version: u64,
     /// Version at which expiry is evaluated.
-    judged_at: u64,
+    expiry_version: u64,
     served: v1::Served,
 }
 
 impl Model {
     /// Reads one key.
-    pub(super) fn get(&mut self, asked: NodeId, get: &v1::GetRequest) -> Result<Answer, ReadMiss> {
+    pub(super) fn get(
+        &mut self,
+        receiver: NodeId,
+        get: &v1::GetRequest,
+    ) -> Result<Answer, ReadMiss> {
         limits::check_key(&get.key)?;
-        let place = self.locate(&get.keyspace, &get.key, get.route.as_ref())?;
-        let (entry, served) = self.read_key(asked, place, &get.key, get.read.as_ref())?;
+        let location = self.locate(&get.keyspace, &get.key, get.route.as_ref())?;
+        let (entry, served) = self.read_key(receiver, location, &get.key, get.read.as_ref())?;
         Ok(Answer::Get(v1::GetResponse { entry, served: Some(served) }))
     }
 
     /// Reads many keys.
     pub(super) fn batch_get(
         &mut self,
-        asked: NodeId,
+        receiver: NodeId,
         batch: &v1::BatchGetRequest,
     ) -> Result<Answer, ReadMiss> {
         limits::check_batch_get(&batch.keys)?;
         let (mut items, mut bytes) = (Vec::with_capacity(batch.keys.len()), 0);
         for key in &batch.keys {
-            let place = self.locate(&batch.keyspace, key, None)?;
-            let (entry, served) = self.read_key(asked, place, key, batch.read.as_ref())?;
+            let location = self.locate(&batch.keyspace, key, None)?;
+            let (entry, served) = self.read_key(receiver, location, key, batch.read.as_ref())?;
             bytes += entry.as_ref().map_or(0, |entry| entry.value.len());
             limits::check_batch_get_answer(bytes)?;
             items.push(v1::BatchGetItem { entry, served: Some(served) });
@@ -81,141 +85,148 @@ impl Model {
 
     fn read_key(
         &mut self,
-        asked: NodeId,
-        place: KeyLocation,
+        receiver: NodeId,
+        location: KeyLocation,
         key: &Bytes,
         read: Option<&v1::ReadOptions>,
     ) -> Result<(Option<v1::Entry>, v1::Served), ReadMiss> {
-        let fresh = fresh(read, place.shard)?;
-        let view = self.view(asked, place, fresh)?;
-        let held = self.lookup(place.keyspace, key, view.version).cloned();
-        let can_expire = held.as_ref().is_some_and(|held| held.expires_at != 0);
+        let level = read_level(read, location.shard)?;
+        let view = self.view(receiver, location, level)?;
+        let stored = self.lookup(location.keyspace, key, view.version).cloned();
+        let can_expire = stored.as_ref().is_some_and(|stored| stored.expires_at != 0);
         let mut served = view.served;
-        if can_expire || matches!(fresh, ReadLevel::Session { .. } | ReadLevel::At(_)) {
-            served.judged_at = view.judged_at;
+        if can_expire || matches!(level, ReadLevel::Session { .. } | ReadLevel::At(_)) {
+            served.judged_at = view.expiry_version;
             // Later writes must also see the key as expired. Cap the version: tokens are untrusted.
-            let ahead = limits::CLOCK_BOUND.as_millis() as u64;
-            let promised = view.judged_at.min(version_at(self.now_ms() + ahead));
-            let group = self.groups.get_mut(&place.shard).expect("the shard exists");
-            group.clock = group.clock.max(promised);
+            let bound_ms = limits::CLOCK_BOUND.as_millis() as u64;
+            let fixed_version = view.expiry_version.min(version_at(self.now_ms() + bound_ms));
+            let group = self.groups.get_mut(&location.shard).expect("the shard exists");
+            group.clock = group.clock.max(fixed_version);
         }
-        let held = held.filter(|held| !held.is_absent_at(view.judged_at));
+        let stored = stored.filter(|stored| !stored.is_absent_at(view.expiry_version));
         served.node = view.node.0;
-        Ok((held.as_ref().map(KeyVersion::entry), served))
+        Ok((stored.as_ref().map(KeyVersion::entry), served))
     }
 
     fn view(
         &mut self,
-        asked: NodeId,
-        place: KeyLocation,
-        fresh: ReadLevel,
+        receiver: NodeId,
+        location: KeyLocation,
+        level: ReadLevel,
     ) -> Result<ReplicaView, ReadMiss> {
         let now = self.now_version();
-        let newest = |judged_at| (u64::MAX, judged_at);
-        let node = match self.has_replica(asked, place.shard) {
-            true => asked,
-            false => self.leader_from(asked, place.shard)?,
+        let newest = |expiry_version| (u64::MAX, expiry_version);
+        let node = match self.has_replica(receiver, location.shard) {
+            true => receiver,
+            false => self.reach_leader(receiver, location.shard)?,
         };
-        if matches!(fresh, ReadLevel::Newest { .. } | ReadLevel::At(_)) {
+        if matches!(level, ReadLevel::Linearizable { .. } | ReadLevel::At(_)) {
             // A follower's read index request does not count as a forward.
-            let hops = self.hops;
-            self.leader_from(node, place.shard)?;
-            self.hops = hops;
+            let forwarded = self.forwarded;
+            self.reach_leader(node, location.shard)?;
+            self.forwarded = forwarded;
         }
-        let leads = self.leader(place.shard) == Some(node);
-        let clock = self.groups[&place.shard].clock;
-        let step = self.applied(node, place.shard);
-        let (version, judged_at) = match fresh {
-            ReadLevel::Newest { judged_from } => {
-                let wanted = self.groups[&place.shard].last;
-                if step.index < wanted.index {
-                    let lag = self.lag(node, place.shard);
-                    let at = self.groups[&place.shard].reached_at(wanted.index, lag);
-                    return Err(ReadMiss::Behind { at, fault: self.too_stale(node, place) });
+        let is_leader = self.leader(location.shard) == Some(node);
+        let clock = self.groups[&location.shard].clock;
+        let applied = self.applied(node, location.shard);
+        let (version, expiry_version) = match level {
+            ReadLevel::Linearizable { expiry_version_min } => {
+                let committed = self.groups[&location.shard].last;
+                if applied.index < committed.index {
+                    let lag = self.lag(node, location.shard);
+                    let at = self.groups[&location.shard].reached_at(committed.index, lag);
+                    return Err(ReadMiss::Lagging { at, fault: self.too_stale(node, location) });
                 }
-                newest(now.max(judged_from).max(clock))
+                newest(now.max(expiry_version_min).max(clock))
             }
             ReadLevel::At(version) => {
-                self.check_readable(place, version)?;
+                self.check_readable(location, version)?;
                 (version, version)
             }
-            ReadLevel::Any if leads => newest(now.max(clock)),
-            ReadLevel::Any => (step.version, now.max(step.version)),
+            ReadLevel::Any if is_leader => newest(now.max(clock)),
+            ReadLevel::Any => (applied.version, now.max(applied.version)),
             ReadLevel::Bounded { lag_ms } => {
-                let lag = self.lag(node, place.shard);
+                let lag = self.lag(node, location.shard);
                 if lag.as_millis() as u64 > lag_ms {
-                    return Err(ReadMiss::Behind { at: None, fault: self.too_stale(node, place) });
+                    return Err(ReadMiss::Lagging {
+                        at: None,
+                        fault: self.too_stale(node, location),
+                    });
                 }
-                if leads { newest(now.max(clock)) } else { (step.version, now.max(step.version)) }
+                if is_leader {
+                    newest(now.max(clock))
+                } else {
+                    (applied.version, now.max(applied.version))
+                }
             }
-            ReadLevel::Session { index, judged_from } => {
-                if step.index < index {
-                    let lag = self.lag(node, place.shard);
-                    let at = self.groups[&place.shard].reached_at(index, lag);
-                    return Err(ReadMiss::Behind { at, fault: self.too_stale(node, place) });
+            ReadLevel::Session { index, expiry_version_min } => {
+                if applied.index < index {
+                    let lag = self.lag(node, location.shard);
+                    let at = self.groups[&location.shard].reached_at(index, lag);
+                    return Err(ReadMiss::Lagging { at, fault: self.too_stale(node, location) });
                 }
-                let version = if leads { u64::MAX } else { step.version };
-                (version, now.max(judged_from).max(step.version))
+                let version = if is_leader { u64::MAX } else { applied.version };
+                (version, now.max(expiry_version_min).max(applied.version))
             }
         };
-        let mut served = self.served(place, step, node);
-        served.leader = leads;
-        if !matches!(fresh, ReadLevel::Newest { .. } | ReadLevel::At(_)) {
-            served.staleness_ms = self.lag(node, place.shard).as_millis() as u64;
+        let mut served = self.served(location, applied, node);
+        served.leader = is_leader;
+        if !matches!(level, ReadLevel::Linearizable { .. } | ReadLevel::At(_)) {
+            served.staleness_ms = self.lag(node, location.shard).as_millis() as u64;
         }
-        Ok(ReplicaView { node, version, judged_at, served })
+        Ok(ReplicaView { node, version, expiry_version, served })
     }
 
     /// Checks that a version is neither below the GC threshold nor in the future.
-    pub(super) fn check_readable(&self, place: KeyLocation, version: u64) -> Result<(), Fault> {
-        let oldest = self.gc_threshold(place.keyspace);
-        if version < oldest {
+    pub(super) fn check_readable(&self, location: KeyLocation, version: u64) -> Result<(), Fault> {
+        let gc_threshold = self.gc_threshold(location.keyspace);
+        if version < gc_threshold {
             let message = "the version is older than the keyspace's history";
             return Err(Fault::new(Reason::VersionGone, message)
-                .with(metadata::SHARD, place.shard)
-                .with(metadata::OLDEST_VERSION, oldest));
+                .with(metadata::SHARD, location.shard)
+                .with(metadata::OLDEST_VERSION, gc_threshold));
         }
-        let ahead = limits::CLOCK_BOUND.as_millis() as u64;
-        if version > version_at(self.now_ms() + 4 * ahead) {
+        let bound_ms = limits::CLOCK_BOUND.as_millis() as u64;
+        if version > version_at(self.now_ms() + 4 * bound_ms) {
             let message = format!("version {version} is in the future");
             return Err(Fault::invalid("read.at_version", message));
         }
-        if version > version_at(self.now_ms() + ahead) {
+        if version > version_at(self.now_ms() + bound_ms) {
             let message = "the version is ahead of the shard's clock";
             return Err(
-                Fault::new(Reason::ClockOutOfBound, message).with(metadata::SHARD, place.shard)
+                Fault::new(Reason::ClockOutOfBound, message).with(metadata::SHARD, location.shard)
             );
         }
         Ok(())
     }
 
-    fn too_stale(&self, node: NodeId, place: KeyLocation) -> Fault {
-        let lag = self.lag(node, place.shard);
+    fn too_stale(&self, node: NodeId, location: KeyLocation) -> Fault {
+        let lag = self.lag(node, location.shard);
         let fault = Fault::new(Reason::TooStale, "the replica is staler than the read allows");
-        self.with_leader_hint(fault.with(metadata::LAG_MS, lag.as_millis()), place.shard)
+        self.with_leader_hint(fault.with(metadata::LAG_MS, lag.as_millis()), location.shard)
     }
 }
 
-fn fresh(read: Option<&v1::ReadOptions>, shard: ShardId) -> Result<ReadLevel, Fault> {
+fn read_level(read: Option<&v1::ReadOptions>, shard: ShardId) -> Result<ReadLevel, Fault> {
     limits::check_read(read)?;
-    let Some(read) = read else { return Ok(ReadLevel::Newest { judged_from: 0 }) };
+    let Some(read) = read else { return Ok(ReadLevel::Linearizable { expiry_version_min: 0 }) };
     if read.at_version > 0 {
         return Ok(ReadLevel::At(read.at_version));
     }
     Ok(match read.consistency() {
         v1::Consistency::Unspecified | v1::Consistency::Linearizable => {
-            ReadLevel::Newest { judged_from: 0 }
+            ReadLevel::Linearizable { expiry_version_min: 0 }
         }
         v1::Consistency::Any => ReadLevel::Any,
         v1::Consistency::Bounded => ReadLevel::Bounded { lag_ms: read.max_staleness_ms },
         v1::Consistency::Session => {
             let token = SessionToken::decode(&read.session)
                 .map_err(|error| Fault::invalid("read.session", error.to_string()))?;
-            let judged_from = token.version();
+            let expiry_version_min = token.version();
             match token.need(shard) {
-                Need::Nothing => ReadLevel::Session { index: 0, judged_from },
-                Need::Applied(seen) => ReadLevel::Session { index: seen.index, judged_from },
-                Need::Linearizable => ReadLevel::Newest { judged_from },
+                Need::Nothing => ReadLevel::Session { index: 0, expiry_version_min },
+                Need::Applied(seen) => ReadLevel::Session { index: seen.index, expiry_version_min },
+                Need::Linearizable => ReadLevel::Linearizable { expiry_version_min },
             }
         }
     })

@@ -75,17 +75,17 @@ impl RequestLog {
             self.requests.pop_front();
         }
         self.requests.push_back(request);
-        let (now, most) = self.in_flight.entry(node).or_default();
-        *now += 1;
-        *most = (*most).max(*now);
+        let (current, peak) = self.in_flight.entry(node).or_default();
+        *current += 1;
+        *peak = (*peak).max(*current);
     }
 
     pub(super) fn end(&mut self, node: NodeId) {
         self.in_flight.entry(node).or_default().0 -= 1;
     }
 
-    pub(super) fn most_at_once(&self, node: NodeId) -> usize {
-        self.in_flight.get(&node).map_or(0, |(_, most)| *most)
+    pub(super) fn peak_in_flight(&self, node: NodeId) -> usize {
+        self.in_flight.get(&node).map_or(0, |(_, peak)| *peak)
     }
 
     pub(super) fn take(&mut self) -> Vec<Request> {

@@ -97,8 +97,8 @@ impl Model {
             (map.shards[index].end, map.shards[index].epoch) = (right.end, epoch);
             map.shards.remove(index + 1);
         });
-        if let Some(taken) = self.groups.remove(&ShardId(right.id)) {
-            self.groups.entry(ShardId(left.id)).or_default().absorb(taken);
+        if let Some(absorbed) = self.groups.remove(&ShardId(right.id)) {
+            self.groups.entry(ShardId(left.id)).or_default().absorb(absorbed);
         }
         let merge = v1::ShardMerge {
             left: left.id,

@@ -31,7 +31,7 @@ impl Model {
     /// writes get higher versions.
     pub(super) fn begin_scan(
         &mut self,
-        asked: NodeId,
+        receiver: NodeId,
         request: v1::ScanRequest,
     ) -> Result<ScanCursor, Fault> {
         self.check_initialized()?;
@@ -44,7 +44,7 @@ impl Model {
         let keyspace = self.keyspace(&request.keyspace)?.clone();
         let at_version = request.read.as_ref().map_or(0, |read| read.at_version);
         let mut token = match request.resume_token.is_empty() {
-            true => ScanToken::begin(&request, keyspace.id, at_version),
+            true => ScanToken::begin_frame(&request, keyspace.id, at_version),
             false => {
                 let token = ScanToken::decode(&request.resume_token)?;
                 token.check(&request, keyspace.id)?;
@@ -61,9 +61,9 @@ impl Model {
         let mut highest = self.now_version();
         for shard in &shards {
             // A multi-shard scan reaches the leaders even if forwarding is off.
-            let merges = entity.is_none() && self.leader(*shard).is_some();
-            let asked = self.leader(*shard).filter(|_| merges).unwrap_or(asked);
-            self.leader_from(asked, *shard)?;
+            let is_multi_shard = entity.is_none() && self.leader(*shard).is_some();
+            let receiver = self.leader(*shard).filter(|_| is_multi_shard).unwrap_or(receiver);
+            self.reach_leader(receiver, *shard)?;
             highest = highest.max(self.groups[shard].clock);
         }
         if token.version == 0 {
@@ -82,55 +82,55 @@ impl Model {
     }
 
     /// Returns the next page at the scan's version.
-    pub(super) fn next_page(&self, scanning: &mut ScanCursor) -> v1::ScanResponse {
-        let ScanCursor { request, keyspace, shards, token, .. } = &*scanning;
-        let most = token.remaining.and_then(|left| usize::try_from(left).ok());
+    pub(super) fn next_page(&self, cursor: &mut ScanCursor) -> v1::ScanResponse {
+        let ScanCursor { request, keyspace, shards, token, .. } = &*cursor;
+        let entries_max = token.remaining.and_then(|count| usize::try_from(count).ok());
         let bytes_max = match request.page_bytes as usize {
             0 => limits::SCAN_PAGE_BYTES,
-            asked => asked.clamp(PAGE_BYTES_MIN, limits::SCAN_PAGE_BYTES),
+            requested => requested.clamp(PAGE_BYTES_MIN, limits::SCAN_PAGE_BYTES),
         };
-        let (mut entries, mut bytes, mut more) = (Vec::new(), 0, false);
+        let (mut entries, mut bytes, mut has_more) = (Vec::new(), 0, false);
         let mut last = token.last_key.clone();
         let keys = self.keys_after(request, *keyspace, &token.last_key);
         for (examined, key) in keys.enumerate() {
             // As on servers, skipped keys count against the page limit, so a page may be empty.
-            if examined == self.page_entries || Some(entries.len()) == most {
-                more = true;
+            if examined == self.page_entries || Some(entries.len()) == entries_max {
+                has_more = true;
                 break;
             }
-            let held = self.lookup(*keyspace, key, token.version);
-            let Some(held) = held.filter(|held| !held.is_absent_at(token.version)) else {
+            let stored = self.lookup(*keyspace, key, token.version);
+            let Some(stored) = stored.filter(|stored| !stored.is_absent_at(token.version)) else {
                 last = key.clone();
                 continue;
             };
-            let mut entry = held.entry();
+            let mut entry = stored.entry();
             if request.keys_only {
                 entry.value = Bytes::new();
             }
             bytes += key.len() + entry.value.len();
             if bytes > bytes_max && !entries.is_empty() {
-                more = true;
+                has_more = true;
                 break;
             }
             last = key.clone();
             entries.push(v1::KeyValue { key: key.clone(), entry: Some(entry) });
         }
         let step = |shard: &ShardId| {
-            let place = KeyLocation { keyspace: *keyspace, shard: *shard };
-            self.served(place, self.groups[shard].last, self.leader(*shard).unwrap_or(NodeId(0)))
+            let location = KeyLocation { keyspace: *keyspace, shard: *shard };
+            self.served(location, self.groups[shard].last, self.leader(*shard).unwrap_or(NodeId(0)))
         };
         let steps = shards.iter().map(step).collect();
         let token = token.advance(last, entries.len() as u64);
-        scanning.done = !more || token.remaining == Some(0);
+        cursor.done = !has_more || token.remaining == Some(0);
         let page = v1::ScanResponse {
-            done: scanning.done,
+            done: cursor.done,
             entries,
             version: token.version,
             resume_token: token.encode(),
             served: None,
             steps,
         };
-        scanning.token = token;
+        cursor.token = token;
         page
     }
 
@@ -142,8 +142,8 @@ impl Model {
         last: &Bytes,
     ) -> Box<dyn Iterator<Item = &'a Bytes> + 'a> {
         let mut start = Bound::Included(request.start.clone().max(request.prefix.clone()));
-        let behind = successor(&request.prefix).filter(|_| !request.prefix.is_empty());
-        let ends = [Some(request.end.clone()), behind.map(Bytes::from)];
+        let prefix_end = successor(&request.prefix).filter(|_| !request.prefix.is_empty());
+        let ends = [Some(request.end.clone()), prefix_end.map(Bytes::from)];
         let mut end = ends.into_iter().flatten().filter(|end| !end.is_empty()).min();
         match (last.is_empty(), request.reverse) {
             (true, _) => {}

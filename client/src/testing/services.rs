@@ -29,7 +29,7 @@ pub(super) struct FakeNode {
     pub(super) cluster: FakeCluster,
 }
 
-type Boxed<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// A call with a streamed response.
 trait Cursor: Send + 'static {
@@ -40,7 +40,7 @@ trait Cursor: Send + 'static {
     fn next(&mut self, model: &mut Model) -> Result<Self::Answer, Fault>;
 
     /// Sets the outcome of an error that ends the stream at this point.
-    fn failed(&self, fault: Fault) -> Fault;
+    fn with_outcome(&self, fault: Fault) -> Fault;
 }
 
 impl Cursor for ScanCursor {
@@ -54,7 +54,7 @@ impl Cursor for ScanCursor {
         Ok(model.next_page(self))
     }
 
-    fn failed(&self, fault: Fault) -> Fault {
+    fn with_outcome(&self, fault: Fault) -> Fault {
         fault
     }
 }
@@ -70,8 +70,8 @@ impl Cursor for DeleteCursor {
         model.next_progress(self)
     }
 
-    fn failed(&self, fault: Fault) -> Fault {
-        DeleteCursor::failed(self, fault)
+    fn with_outcome(&self, fault: Fault) -> Fault {
+        DeleteCursor::with_outcome(self, fault)
     }
 }
 
@@ -93,8 +93,8 @@ impl StreamEnd {
     fn count_down(self) -> Result<StreamEnd, StreamFault> {
         match self {
             StreamEnd::Natural => Ok(StreamEnd::Natural),
-            StreamEnd::After(0, ended) => Err(ended),
-            StreamEnd::After(left, ended) => Ok(StreamEnd::After(left - 1, ended)),
+            StreamEnd::After(0, fault) => Err(fault),
+            StreamEnd::After(remaining, fault) => Ok(StreamEnd::After(remaining - 1, fault)),
         }
     }
 }
@@ -104,7 +104,7 @@ impl FakeNode {
     async fn unary<T>(
         &self,
         operation: Operation,
-        take: impl FnOnce(Answer) -> Option<T>,
+        extract: impl FnOnce(Answer) -> Option<T>,
     ) -> Result<Response<T>, Status> {
         let answer = match self.cluster.serve(self.id, operation).await {
             Some(Answer::Error(error)) => return Err(Fault::from_pipeline(&error).to_status()),
@@ -115,7 +115,7 @@ impl FakeNode {
             let fault = Fault::new(Reason::Internal, "the response does not match the request");
             fault.with_outcome(Outcome::Unknown).to_status()
         };
-        take(answer).map(Response::new).ok_or_else(mismatched)
+        extract(answer).map(Response::new).ok_or_else(mismatched)
     }
 
     /// Serves one pipelined operation. Returns `None` if no response is to be sent.
@@ -132,10 +132,10 @@ impl FakeNode {
     }
 
     /// Streams the responses of a scan or delete-range, producing each on demand.
-    fn responses<W: Cursor>(&self, walk: W, end: StreamEnd) -> Boxed<W::Answer> {
-        let start = (self.clone(), Some(walk), end);
-        let answers = stream::unfold(start, |(node, walk, end)| async move {
-            let mut walk = walk.filter(|walk| !walk.is_done())?;
+    fn responses<W: Cursor>(&self, cursor: W, end: StreamEnd) -> ResponseStream<W::Answer> {
+        let start = (self.clone(), Some(cursor), end);
+        let answers = stream::unfold(start, |(node, cursor, end)| async move {
+            let mut cursor = cursor.filter(|cursor| !cursor.is_done())?;
             let end = match end.count_down() {
                 Ok(end) => end,
                 Err(StreamFault::Cut) => {
@@ -146,24 +146,24 @@ impl FakeNode {
                 }
                 Err(StreamFault::Refused(refusal)) => {
                     node.cluster.state.lock().log.counts.refused += 1;
-                    let status = walk.failed(refusal.0).to_status();
+                    let status = cursor.with_outcome(refusal.0).to_status();
                     return Some((Err(status), (node, None, StreamEnd::Natural)));
                 }
             };
-            let answer = walk.next(&mut node.cluster.state.lock().model);
-            let walk = answer.is_ok().then_some(walk);
-            Some((answer.map_err(Status::from), (node, walk, end)))
+            let answer = cursor.next(&mut node.cluster.state.lock().model);
+            let cursor = answer.is_ok().then_some(cursor);
+            Some((answer.map_err(Status::from), (node, cursor, end)))
         });
         Box::pin(answers)
     }
 
     /// Starts a scan or delete-range under the test's scripted action.
-    async fn begin<W: Cursor>(
+    async fn start_stream<W: Cursor>(
         &self,
         operation: Operation,
         begin: impl FnOnce(&mut Model) -> Result<W, Fault>,
-    ) -> Result<Response<Boxed<W::Answer>>, Status> {
-        let act = self.cluster.next_streamed(self.id, &operation).await;
+    ) -> Result<Response<ResponseStream<W::Answer>>, Status> {
+        let act = self.cluster.next_stream_action(self.id, &operation).await;
         let end = match act {
             Act::Refuse(refusal) => return Err(refusal.0.to_status()),
             Act::LoseRequest => return std::future::pending().await,
@@ -176,24 +176,24 @@ impl FakeNode {
                 StreamEnd::Natural
             }
         };
-        let mut walk = begin(&mut self.cluster.state.lock().model).map_err(Status::from)?;
+        let mut cursor = begin(&mut self.cluster.state.lock().model).map_err(Status::from)?;
         if matches!(act, Act::LoseAnswer | Act::ApplyAndCut) {
             // Produce the first response and drop it.
-            drop(walk.next(&mut self.cluster.state.lock().model));
+            drop(cursor.next(&mut self.cluster.state.lock().model));
             if matches!(act, Act::ApplyAndCut) {
                 self.cluster.cut(self.id);
             }
             return std::future::pending().await;
         }
-        Ok(Response::new(self.responses(walk, end)))
+        Ok(Response::new(self.responses(cursor, end)))
     }
 }
 
 #[async_trait]
 impl KvService for FakeNode {
-    type ScanStream = Boxed<v1::ScanResponse>;
-    type DeleteRangeStream = Boxed<v1::DeleteRangeResponse>;
-    type PipelineStream = Boxed<v1::PipelineResponses>;
+    type ScanStream = ResponseStream<v1::ScanResponse>;
+    type DeleteRangeStream = ResponseStream<v1::DeleteRangeResponse>;
+    type PipelineStream = ResponseStream<v1::PipelineResponses>;
 
     async fn get(
         &self,
@@ -256,7 +256,7 @@ impl KvService for FakeNode {
     ) -> Result<Response<Self::ScanStream>, Status> {
         let scan = request.into_inner();
         let operation = Operation::Scan(scan.clone());
-        self.begin(operation, |model| model.begin_scan(self.id, scan)).await
+        self.start_stream(operation, |model| model.begin_scan(self.id, scan)).await
     }
 
     async fn delete_range(
@@ -265,7 +265,7 @@ impl KvService for FakeNode {
     ) -> Result<Response<Self::DeleteRangeStream>, Status> {
         let range = request.into_inner();
         let operation = Operation::DeleteRange(range.clone());
-        self.begin(operation, |model| model.begin_delete_range(self.id, range)).await
+        self.start_stream(operation, |model| model.begin_delete_range(self.id, range)).await
     }
 
     async fn pipeline(
@@ -288,7 +288,7 @@ impl KvService for FakeNode {
 
 #[async_trait]
 impl ClusterService for FakeNode {
-    type WatchMapStream = Boxed<v1::WatchMapResponse>;
+    type WatchMapStream = ResponseStream<v1::WatchMapResponse>;
 
     async fn watch_map(
         &self,
@@ -320,8 +320,8 @@ impl ClusterService for FakeNode {
         &self,
         request: Request<v1::CreateKeyspaceRequest>,
     ) -> Result<Response<v1::CreateKeyspaceResponse>, Status> {
-        let made = self.cluster.change(|model| model.create_keyspace(&request.into_inner()));
-        Ok(Response::new(v1::CreateKeyspaceResponse { keyspace: Some(made?) }))
+        let result = self.cluster.change(|model| model.create_keyspace(&request.into_inner()));
+        Ok(Response::new(v1::CreateKeyspaceResponse { keyspace: Some(result?) }))
     }
 
     async fn update_keyspace(
@@ -347,7 +347,7 @@ impl AdminService for FakeNode {
         &self,
         request: Request<v1::InitRequest>,
     ) -> Result<Response<v1::InitResponse>, Status> {
-        match self.cluster.next_init(self.id) {
+        match self.cluster.next_init_action(self.id) {
             Some(Act::Refuse(refusal)) => return Err(refusal.0.to_status()),
             Some(Act::Cut) => {
                 self.cluster.cut(self.id);
@@ -355,8 +355,8 @@ impl AdminService for FakeNode {
             }
             _ => {}
         }
-        let made = self.cluster.change(|model| model.init(request.into_inner()));
-        Ok(Response::new(made?))
+        let result = self.cluster.change(|model| model.init(request.into_inner()));
+        Ok(Response::new(result?))
     }
 
     async fn node_status(
@@ -376,8 +376,8 @@ impl AdminService for FakeNode {
         request: Request<v1::TransferLeaderRequest>,
     ) -> Result<Response<v1::TransferLeaderResponse>, Status> {
         let request = request.into_inner();
-        let leads = self.cluster.change(|model| model.transfer_leader(self.id, request))?;
-        Ok(Response::new(v1::TransferLeaderResponse { leader_node: leads.0 }))
+        let leader = self.cluster.change(|model| model.transfer_leader(self.id, request))?;
+        Ok(Response::new(v1::TransferLeaderResponse { leader_node: leader.0 }))
     }
 
     async fn compact_shard(
@@ -431,8 +431,8 @@ impl AdminService for FakeNode {
         request: Request<v1::SetNodeStateRequest>,
     ) -> Result<Response<v1::SetNodeStateResponse>, Status> {
         let request = request.into_inner();
-        let set = self.cluster.change(|model| model.set_node_state(&request));
-        Ok(Response::new(set?))
+        let result = self.cluster.change(|model| model.set_node_state(&request));
+        Ok(Response::new(result?))
     }
 
     async fn list_operations(

@@ -36,27 +36,27 @@ impl Net for FakeCluster {
             if !link.is_up {
                 return Err(io::Error::from(io::ErrorKind::ConnectionRefused));
             }
-            let (client, mut near) = duplex(BUFFER_BYTES);
-            let (mut far, server) = duplex(BUFFER_BYTES);
+            let (client, mut client_side) = duplex(BUFFER_BYTES);
+            let (mut server_side, server) = duplex(BUFFER_BYTES);
             let mut is_frozen = link.is_frozen.subscribe();
-            let passing = tokio::spawn(async move {
+            let relay = tokio::spawn(async move {
                 // A frozen connection never resumes: thawing breaks it, and the client reconnects.
                 let frozen = tokio::select! {
                     biased;
                     frozen = is_frozen.wait_for(|frozen| *frozen) => frozen.is_ok(),
-                    _ = copy_bidirectional(&mut near, &mut far) => false,
+                    _ = copy_bidirectional(&mut client_side, &mut server_side) => false,
                 };
                 if frozen {
                     std::future::pending().await
                 }
             });
             link.connections.retain(|connection| !connection.is_finished());
-            link.connections.push(passing.abort_handle());
+            link.connections.push(relay.abort_handle());
             drop(state);
-            let own = cluster.state.lock().model.map.cluster_id().to_owned();
-            let only_own = move |request: Request<()>| {
+            let cluster_id = cluster.state.lock().model.map.cluster_id().to_owned();
+            let check_cluster = move |request: Request<()>| {
                 let header = request.metadata().get(HEADER);
-                check(header.map(AsciiMetadataValue::as_encoded_bytes), &own)?;
+                check(header.map(AsciiMetadataValue::as_encoded_bytes), &cluster_id)?;
                 Ok::<_, Status>(request)
             };
             let node = FakeNode { id: node, cluster: cluster.clone() };
@@ -65,7 +65,7 @@ impl Net for FakeCluster {
                 .max_encoding_message_size(MESSAGE_BYTES_MAX);
             let server_end = tokio_stream::once(Ok::<_, io::Error>(server));
             let serving = Server::builder()
-                .layer(InterceptorLayer::new(only_own))
+                .layer(InterceptorLayer::new(check_cluster))
                 .add_service(kv)
                 .add_service(ClusterServiceServer::new(node.clone()))
                 .add_service(AdminServiceServer::new(node))

@@ -26,11 +26,11 @@ pub(super) struct Write {
     operations: Vec<v1::Operation>,
     id: Option<v1::RequestId>,
     route: Option<v1::Route>,
-    answer: AnswerAs,
+    answer: WriteKind,
 }
 
 #[derive(Clone, Copy)]
-enum AnswerAs {
+enum WriteKind {
     Put,
     Delete,
     Write,
@@ -47,7 +47,7 @@ impl Write {
             operations: vec![v1::Operation { key, condition, kind: Some(Kind::Put(put)) }],
             id: request.request_id,
             route: request.route,
-            answer: AnswerAs::Put,
+            answer: WriteKind::Put,
         })
     }
 
@@ -61,7 +61,7 @@ impl Write {
             operations: vec![v1::Operation { key, condition, kind }],
             id: request.request_id,
             route: request.route,
-            answer: AnswerAs::Delete,
+            answer: WriteKind::Delete,
         })
     }
 
@@ -73,56 +73,56 @@ impl Write {
             operations: request.operations,
             id: request.request_id,
             route: request.route,
-            answer: AnswerAs::Write,
+            answer: WriteKind::Write,
         })
     }
 }
 
 impl Model {
-    /// Executes a write received by `asked`.
-    pub(super) fn write(&mut self, asked: NodeId, write: &Write) -> Result<Answer, Fault> {
+    /// Executes a write received by `receiver`.
+    pub(super) fn write(&mut self, receiver: NodeId, write: &Write) -> Result<Answer, Fault> {
         let keyspace = self.keyspace(&write.keyspace)?;
-        one_entity(keyspace, &write.operations)?;
+        check_one_entity(keyspace, &write.operations)?;
         write.operations.iter().try_for_each(check_operation)?;
         let first = &write.operations[0].key;
-        let place = self.locate(&write.keyspace, first, write.route.as_ref())?;
-        let node = self.leader_from(asked, place.shard)?;
-        let stored = self.decide(place, write.id.as_ref(), |model, version| {
-            model.evaluate(place.keyspace, &write.operations, version)
+        let location = self.locate(&write.keyspace, first, write.route.as_ref())?;
+        let node = self.reach_leader(receiver, location.shard)?;
+        let stored = self.apply_once(location, write.id.as_ref(), |model, version| {
+            model.evaluate(location.keyspace, &write.operations, version)
         })?;
-        self.answer(place, node, write.answer, &stored)
+        self.write_response(location, node, write.answer, &stored)
     }
 
     /// Returns the write's stored result, or runs `evaluate` and stores its result.
-    pub(super) fn decide(
+    pub(super) fn apply_once(
         &mut self,
-        place: KeyLocation,
+        location: KeyLocation,
         id: Option<&v1::RequestId>,
         evaluate: impl FnOnce(&mut Model, u64) -> Verdict,
     ) -> Result<StoredResult, Fault> {
         let now_ms = self.now_ms();
-        let group = self.groups.get_mut(&place.shard).expect("the shard exists");
+        let group = self.groups.get_mut(&location.shard).expect("the shard exists");
         if let Some(id) = id {
             match group.dedup.admit(id, now_ms) {
                 Ok(None) => {}
                 Ok(Some(stored)) => {
                     self.duplicates += 1;
-                    return Ok(StoredResult { decided_before: true, ..stored });
+                    return Ok(StoredResult { is_duplicate: true, ..stored });
                 }
                 Err(fault) => {
-                    let fault = fault.with(metadata::SHARD, place.shard);
+                    let fault = fault.with(metadata::SHARD, location.shard);
                     return Err(fault.with(metadata::SERVER_TIME_MS, now_ms));
                 }
             }
         }
         let version = version_at(now_ms).max(group.clock + 1);
         group.clock = version;
-        let term = self.map.shard(place.shard).map_or(0, |shard| shard.leader_term);
-        let step = group.append(Instant::now(), term, version);
+        let term = self.map.shard(location.shard).map_or(0, |shard| shard.leader_term);
+        let position = group.append(Instant::now(), term, version);
         let verdict = evaluate(self, version);
-        let stored = StoredResult { decided_before: false, step, version, verdict };
+        let stored = StoredResult { is_duplicate: false, position, version, verdict };
         if let Some(id) = id {
-            let group = self.groups.get_mut(&place.shard).expect("the shard exists");
+            let group = self.groups.get_mut(&location.shard).expect("the shard exists");
             group.dedup.store(id, stored.clone());
         }
         Ok(stored)
@@ -136,15 +136,15 @@ impl Model {
         version: u64,
     ) -> Verdict {
         let present = |model: &Model, key: &Bytes| -> Option<KeyVersion> {
-            let held = model.lookup(keyspace, key, version)?;
-            (!held.is_absent_at(version)).then(|| held.clone())
+            let stored = model.lookup(keyspace, key, version)?;
+            (!stored.is_absent_at(version)).then(|| stored.clone())
         };
         let mut results = vec![v1::OperationResult::default(); operations.len()];
         for (operation, result) in operations.iter().zip(&mut results) {
             let current = present(self, &operation.key);
-            if !holds(operation.condition.as_ref(), current.as_ref()) {
+            if !condition_holds(operation.condition.as_ref(), current.as_ref()) {
                 result.condition_failed = true;
-                result.current = current.map(|held| held.entry());
+                result.current = current.map(|stored| stored.entry());
             }
         }
         if results.iter().any(|result| result.condition_failed) {
@@ -153,7 +153,7 @@ impl Model {
         }
         let mut writes: BTreeMap<Bytes, KeyVersion> = BTreeMap::new();
         for (operation, result) in operations.iter().zip(&mut results) {
-            let held = match operation.kind.as_ref() {
+            let stored = match operation.kind.as_ref() {
                 Some(Kind::Put(put)) => KeyVersion {
                     version,
                     value: Some(put.value.clone()),
@@ -162,8 +162,8 @@ impl Model {
                 Some(Kind::Delete(_)) => KeyVersion { version, value: None, expires_at: 0 },
                 Some(Kind::Increment(increment)) => {
                     let before = match writes.get(&operation.key) {
-                        Some(held) => held.value.clone(),
-                        None => present(self, &operation.key).and_then(|held| held.value),
+                        Some(stored) => stored.value.clone(),
+                        None => present(self, &operation.key).and_then(|stored| stored.value),
                     };
                     match add(before.as_deref(), increment.by) {
                         Ok(counter) => {
@@ -176,21 +176,22 @@ impl Model {
                 }
                 Some(Kind::Check(_)) | None => continue,
             };
-            writes.insert(operation.key.clone(), held);
+            writes.insert(operation.key.clone(), stored);
         }
         self.put_all(keyspace, writes);
         Verdict::Applied(results)
     }
 
-    fn answer(
+    fn write_response(
         &self,
-        place: KeyLocation,
+        location: KeyLocation,
         node: NodeId,
-        answer: AnswerAs,
+        answer: WriteKind,
         stored: &StoredResult,
     ) -> Result<Answer, Fault> {
-        let decided_before = stored.decided_before;
-        let served = Some(v1::Served { decided_before, ..self.served(place, stored.step, node) });
+        let decided_before = stored.is_duplicate;
+        let served =
+            Some(v1::Served { decided_before, ..self.served(location, stored.position, node) });
         let (applied, version, results) = match &stored.verdict {
             Verdict::Applied(results) => (true, stored.version, results.clone()),
             Verdict::ConditionFailed(results) => (false, 0, results.clone()),
@@ -199,13 +200,13 @@ impl Model {
         };
         let first = || results.first().and_then(|result| result.current.clone());
         Ok(match answer {
-            AnswerAs::Put => {
+            WriteKind::Put => {
                 Answer::Put(v1::PutResponse { applied, version, current: first(), served })
             }
-            AnswerAs::Delete => {
+            WriteKind::Delete => {
                 Answer::Delete(v1::DeleteResponse { applied, version, current: first(), served })
             }
-            AnswerAs::Write => {
+            WriteKind::Write => {
                 Answer::Write(v1::WriteResponse { applied, version, results, served })
             }
         })
@@ -232,7 +233,7 @@ fn check_operation(operation: &v1::Operation) -> Result<(), Fault> {
 }
 
 /// Checks that all operations of a batch belong to one entity.
-fn one_entity(keyspace: &Keyspace, operations: &[v1::Operation]) -> Result<(), Fault> {
+fn check_one_entity(keyspace: &Keyspace, operations: &[v1::Operation]) -> Result<(), Fault> {
     let Some(first) = operations.first() else { return Ok(()) };
     let entity = keyspace.rule.entity(&first.key);
     let other = operations.iter().find(|other| keyspace.rule.entity(&other.key) != entity);
@@ -249,15 +250,15 @@ fn one_entity(keyspace: &Keyspace, operations: &[v1::Operation]) -> Result<(), F
         .with(metadata::FIELD, "operations"))
 }
 
-fn holds(condition: Option<&v1::Condition>, current: Option<&KeyVersion>) -> bool {
+fn condition_holds(condition: Option<&v1::Condition>, current: Option<&KeyVersion>) -> bool {
     match condition.and_then(|condition| condition.kind.as_ref()) {
         None => true,
         Some(condition::Kind::IfAbsent(_)) => current.is_none(),
         Some(condition::Kind::IfVersion(version)) => {
-            current.is_some_and(|held| held.version == *version)
+            current.is_some_and(|stored| stored.version == *version)
         }
         Some(condition::Kind::IfValue(value)) => {
-            current.is_some_and(|held| held.value.as_ref() == Some(value))
+            current.is_some_and(|stored| stored.value.as_ref() == Some(value))
         }
     }
 }
@@ -268,7 +269,7 @@ fn omit_values(results: &mut [v1::OperationResult]) {
     for result in results {
         let Some(current) = &mut result.current else { continue };
         match budget.checked_sub(current.value.len()) {
-            Some(left) => budget = left,
+            Some(remaining) => budget = remaining,
             None => (current.value, result.value_left_out) = (Bytes::new(), true),
         }
     }

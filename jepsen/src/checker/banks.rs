@@ -36,19 +36,19 @@ pub enum BankOp {
 
 /// Returns the violations in a history; their `calls` are indexes into it.
 pub fn check(calls: &[Call<BankOp>]) -> Vec<Violation> {
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
     let mut add = |rule, bank: u64, why: String, at: &[usize]| {
         let calls = at.iter().map(|at| *at as u64).collect();
-        found.push(Violation { rule, key: format!("bank {bank}"), why, calls });
+        violations.push(Violation { rule, key: format!("bank {bank}"), why, calls });
     };
     let mut last: BTreeMap<u64, (usize, &[i64])> = BTreeMap::new();
-    let mut sent: BTreeMap<(u64, usize), Account> = BTreeMap::new();
+    let mut totals: BTreeMap<(u64, usize), Account> = BTreeMap::new();
     for (at, call) in calls.iter().enumerate() {
         match &call.act {
             BankOp::Transfer { bank, from, to, amount } => {
                 last.entry(*bank).or_insert((at, &[]));
                 for (account, amount) in [(from, -amount), (to, *amount)] {
-                    sent.entry((*bank, *account)).or_default().count(call, amount);
+                    totals.entry((*bank, *account)).or_default().count(call, amount);
                 }
             }
             BankOp::Read { bank, balances } if call.is_ok() => {
@@ -61,20 +61,21 @@ pub fn check(calls: &[Call<BankOp>]) -> Vec<Violation> {
             BankOp::Read { .. } => {}
         }
     }
-    for ((bank, account), sent) in &sent {
+    for ((bank, account), totals) in &totals {
         let (at, balances) = last[bank];
-        if balances.is_empty() || sent.last_us >= calls[at].began_us {
+        if balances.is_empty() || totals.last_ack_us >= calls[at].began_us {
             add(FINAL_READ, *bank, "no read began after the last transfer".to_owned(), &[]);
             continue;
         }
         let balance = balances.get(*account).copied().unwrap_or_default();
-        let (least, most) = (sent.balance + sent.out, sent.balance + sent.into);
-        if !(least..=most).contains(&balance) {
-            let why = format!("account {account} holds {balance}, not {least} to {most}");
+        let (min, max) =
+            (totals.balance + totals.unknown_debits, totals.balance + totals.unknown_credits);
+        if !(min..=max).contains(&balance) {
+            let why = format!("account {account} holds {balance}, not {min} to {max}");
             add(LOST, *bank, why, &[at]);
         }
     }
-    found
+    violations
 }
 
 /// Totals of the transfers to and from an account.
@@ -83,11 +84,11 @@ struct Account {
     /// Sum of the acknowledged transfers.
     balance: i64,
     /// Sum of the credits with unknown outcome.
-    into: i64,
+    unknown_credits: i64,
     /// Sum of the debits with unknown outcome; never positive.
-    out: i64,
+    unknown_debits: i64,
     /// Time of the last acknowledgement.
-    last_us: u64,
+    last_ack_us: u64,
 }
 
 impl Account {
@@ -95,10 +96,10 @@ impl Account {
         match call.end {
             CallEnd::Ok => {
                 self.balance += amount;
-                self.last_us = self.last_us.max(call.ended_us);
+                self.last_ack_us = self.last_ack_us.max(call.ended_us);
             }
-            CallEnd::Unknown if amount > 0 => self.into += amount,
-            CallEnd::Unknown => self.out += amount,
+            CallEnd::Unknown if amount > 0 => self.unknown_credits += amount,
+            CallEnd::Unknown => self.unknown_debits += amount,
             CallEnd::Fail => {}
         }
     }
@@ -109,7 +110,7 @@ mod tests {
     use super::*;
     use crate::history::calls::call;
 
-    fn broken(balances: &[i64]) -> Vec<&'static str> {
+    fn violated_rules(balances: &[i64]) -> Vec<&'static str> {
         let transfer = |from, to, amount| BankOp::Transfer { bank: 1, from, to, amount };
         let calls = [
             call(1, [1, 5], CallEnd::Ok, transfer(0, 1, 10)),
@@ -122,11 +123,23 @@ mod tests {
 
     #[test]
     fn half_transfers_and_lost_ones_are_found() {
-        assert_eq!(broken(&[-10, 10, 0]), Vec::<&str>::new());
-        assert_eq!(broken(&[-10, 6, 4]), Vec::<&str>::new(), "the unknown write was applied");
-        assert_eq!(broken(&[-10, 6, 0]), [ATOMIC]);
-        assert_eq!(broken(&[0, 0, 0]), [LOST, LOST], "both sides are lost, so the sum is right");
-        assert_eq!(broken(&[-110, 10, 100]), [LOST, LOST], "a refused transfer was applied");
-        assert_eq!(broken(&[]), [FINAL_READ, FINAL_READ, FINAL_READ]);
+        assert_eq!(violated_rules(&[-10, 10, 0]), Vec::<&str>::new());
+        assert_eq!(
+            violated_rules(&[-10, 6, 4]),
+            Vec::<&str>::new(),
+            "the unknown write was applied"
+        );
+        assert_eq!(violated_rules(&[-10, 6, 0]), [ATOMIC]);
+        assert_eq!(
+            violated_rules(&[0, 0, 0]),
+            [LOST, LOST],
+            "both sides are lost, so the sum is right"
+        );
+        assert_eq!(
+            violated_rules(&[-110, 10, 100]),
+            [LOST, LOST],
+            "a refused transfer was applied"
+        );
+        assert_eq!(violated_rules(&[]), [FINAL_READ, FINAL_READ, FINAL_READ]);
     }
 }

@@ -48,9 +48,9 @@ pub fn check(calls: &[Call<CounterOp>]) -> Vec<Violation> {
 }
 
 fn check_one(key: u64, calls: &[(u64, &Call<CounterOp>)]) -> Vec<Violation> {
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
     let mut add = |rule, why: String, calls: Vec<u64>| {
-        found.push(Violation { rule, key: key.to_string(), why, calls });
+        violations.push(Violation { rule, key: key.to_string(), why, calls });
     };
     let count = |end: CallEnd| {
         let adds = calls.iter().filter(|(_, call)| matches!(call.act, CounterOp::Add { .. }));
@@ -59,22 +59,22 @@ fn check_one(key: u64, calls: &[(u64, &Call<CounterOp>)]) -> Vec<Violation> {
     let (acknowledged, unknown) = (count(CallEnd::Ok), count(CallEnd::Unknown));
     // Walk responses by end time and calls by start time, to find the highest value returned before
     // each call.
-    let mut answered: Vec<_> = calls.iter().filter(|(_, call)| call.is_ok()).collect();
-    let mut begun = answered.clone();
-    answered.sort_by_key(|(_, call)| call.ended_us);
-    begun.sort_by_key(|(_, call)| call.began_us);
-    let (mut answered, mut highest) = (answered.into_iter().peekable(), (0, 0));
+    let mut by_end: Vec<_> = calls.iter().filter(|(_, call)| call.is_ok()).collect();
+    let mut by_start = by_end.clone();
+    by_end.sort_by_key(|(_, call)| call.ended_us);
+    by_start.sort_by_key(|(_, call)| call.began_us);
+    let (mut by_end, mut highest) = (by_end.into_iter().peekable(), (0, 0));
     let mut returned: BTreeMap<u64, u64> = BTreeMap::new();
-    for (at, call) in begun {
-        while let Some((by, before)) = answered.next_if(|(_, before)| before.is_before(call)) {
+    for (at, call) in by_start {
+        while let Some((by, before)) = by_end.next_if(|(_, before)| before.is_before(call)) {
             let (CounterOp::Add { value, .. } | CounterOp::Read { value, .. }) = before.act;
             highest = highest.max((value, *by));
         }
-        let (value, least) = match call.act {
+        let (value, min) = match call.act {
             CounterOp::Add { value, .. } => (value, highest.0 + 1),
             CounterOp::Read { value, .. } => (value, highest.0),
         };
-        if value < least {
+        if value < min {
             let why = format!("returned {value} after {} had been returned", highest.0);
             add(MONOTONIC, why, vec![highest.1, *at]);
         }
@@ -100,7 +100,7 @@ fn check_one(key: u64, calls: &[(u64, &Call<CounterOp>)]) -> Vec<Violation> {
         }
         _ => add(FINAL_READ, "no read began after the last increment".to_owned(), Vec::new()),
     }
-    found
+    violations
 }
 
 #[cfg(test)]
@@ -109,7 +109,7 @@ mod tests {
     use crate::history::calls::call;
 
     /// Checks two acknowledged increments, one with unknown outcome, and a final read.
-    fn broken(second: u64, last: u64) -> Vec<&'static str> {
+    fn violated_rules(second: u64, last: u64) -> Vec<&'static str> {
         let add = |value| CounterOp::Add { key: 7, value };
         let calls = [
             call(1, [1, 5], CallEnd::Ok, add(1)),
@@ -124,12 +124,12 @@ mod tests {
     #[test]
     fn the_sum_is_exact() {
         let fine = Vec::<&str>::new();
-        assert_eq!(broken(2, 2), fine);
-        assert_eq!(broken(3, 3), fine, "the unknown write was applied");
-        assert_eq!(broken(2, 3), fine, "the unknown write was applied later");
-        assert_eq!(broken(2, 4), [ONCE]);
-        assert_eq!(broken(2, 1), [MONOTONIC, LOST]);
-        assert_eq!(broken(1, 2), [MONOTONIC, ONCE]);
+        assert_eq!(violated_rules(2, 2), fine);
+        assert_eq!(violated_rules(3, 3), fine, "the unknown write was applied");
+        assert_eq!(violated_rules(2, 3), fine, "the unknown write was applied later");
+        assert_eq!(violated_rules(2, 4), [ONCE]);
+        assert_eq!(violated_rules(2, 1), [MONOTONIC, LOST]);
+        assert_eq!(violated_rules(1, 2), [MONOTONIC, ONCE]);
     }
 
     #[test]

@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 use super::{FINAL_READ, LOST, Violation};
 use crate::history::calls::{Call, CallEnd};
 
-const GONE: &str = "an expired key is absent";
+const EXPIRED: &str = "an expired key is absent";
 const UNWRITTEN: &str = "only written data is read";
 const REFUSED: &str = "a write that was refused is never seen";
-const TIME: &str = "keys expire on time";
+const ON_TIME: &str = "keys expire on time";
 
 /// A version's upper bits are milliseconds.
 const COUNTER_BITS: u32 = 16;
@@ -25,7 +25,7 @@ const SLACK_US: u64 = 2_000_000;
 #[serde(rename_all = "snake_case")]
 pub enum ExpiryOp {
     /// Writes a key that no other operation writes.
-    TtlWrite {
+    Write {
         /// The key's number.
         key: u64,
         /// Its time to live.
@@ -51,10 +51,10 @@ pub enum ExpiryOp {
 
 /// Returns the violations in a history; their `calls` are indexes into it.
 pub fn check(calls: &[Call<ExpiryOp>]) -> Vec<Violation> {
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
     let mut writes: BTreeMap<u64, TtlWrite> = BTreeMap::new();
     for (at, call) in calls.iter().enumerate() {
-        if let ExpiryOp::TtlWrite { key, ttl_ms, version } = call.act {
+        if let ExpiryOp::Write { key, ttl_ms, version } = call.act {
             writes.insert(key, TtlWrite { at: at as u64, call, ttl_ms, version });
         }
     }
@@ -63,7 +63,7 @@ pub fn check(calls: &[Call<ExpiryOp>]) -> Vec<Violation> {
         let Some(write) = writes.get(&key).filter(|write| write.call.is_ok()) else { continue };
         if let Some((rule, why)) = write.check_absence(call, free_at) {
             let (key, calls) = (format!("key {key}"), vec![write.at, at as u64]);
-            found.push(Violation { rule, key, why, calls });
+            violations.push(Violation { rule, key, why, calls });
         }
     }
     let mut scans = 0;
@@ -74,19 +74,24 @@ pub fn check(calls: &[Call<ExpiryOp>]) -> Vec<Violation> {
         for (key, write) in &writes {
             if let Some((rule, why)) = write.check_scan(scan, *version, shown.get(key).copied()) {
                 let (key, calls) = (format!("key {key}"), vec![write.at, at as u64]);
-                found.push(Violation { rule, key, why, calls });
+                violations.push(Violation { rule, key, why, calls });
             }
         }
         for key in shown.keys().filter(|key| !writes.contains_key(key)) {
             let (key, calls) = (format!("key {key}"), vec![at as u64]);
-            found.push(Violation { rule: UNWRITTEN, key, why: String::new(), calls });
+            violations.push(Violation { rule: UNWRITTEN, key, why: String::new(), calls });
         }
     }
     if scans == 0 {
         let why = "there are no scans".to_owned();
-        found.push(Violation { rule: FINAL_READ, key: "all".to_owned(), why, calls: Vec::new() });
+        violations.push(Violation {
+            rule: FINAL_READ,
+            key: "all".to_owned(),
+            why,
+            calls: Vec::new(),
+        });
     }
-    found
+    violations
 }
 
 struct TtlWrite<'a> {
@@ -97,23 +102,23 @@ struct TtlWrite<'a> {
 }
 
 impl TtlWrite<'_> {
-    fn expires(&self, version: u64) -> u64 {
+    fn expiry_version(&self, version: u64) -> u64 {
         ((version >> COUNTER_BITS) + self.ttl_ms) << COUNTER_BITS
     }
 
     /// Checks a later absence check against this acknowledged write.
     fn check_absence(
         &self,
-        asked: &Call<ExpiryOp>,
+        probe: &Call<ExpiryOp>,
         free_at: Option<u64>,
     ) -> Option<(&'static str, String)> {
-        let gone_us = self.call.ended_us + self.ttl_ms * 1_000 + SLACK_US;
+        let expired_us = self.call.ended_us + self.ttl_ms * 1_000 + SLACK_US;
         match free_at {
-            Some(at) if self.version <= at && at < self.expires(self.version) => {
+            Some(at) if self.version <= at && at < self.expiry_version(self.version) => {
                 Some((LOST, format!("written at version {}, absent at {at}", self.version)))
             }
-            None if asked.began_us > gone_us => {
-                Some((TIME, "the key is not free long after its TTL".to_owned()))
+            None if probe.began_us > expired_us => {
+                Some((ON_TIME, "the key is not free long after its TTL".to_owned()))
             }
             _ => None,
         }
@@ -123,20 +128,22 @@ impl TtlWrite<'_> {
     fn check_scan(
         &self,
         scan: &Call<ExpiryOp>,
-        at: u64,
-        shown: Option<u64>,
+        scan_version: u64,
+        returned: Option<u64>,
     ) -> Option<(&'static str, String)> {
         let ttl_us = self.ttl_ms * 1_000;
         let (began, ended) = (self.call.began_us, self.call.ended_us);
-        let Some(version) = shown else {
-            let is_live = self.version <= at && at < self.expires(self.version);
+        let Some(version) = returned else {
+            let is_live =
+                self.version <= scan_version && scan_version < self.expiry_version(self.version);
             let early = ended < scan.began_us && scan.ended_us + SLACK_US < began + ttl_us;
             return match self.call.is_ok() {
-                true if is_live => {
-                    Some((LOST, format!("written at version {}, missing at {at}", self.version)))
-                }
+                true if is_live => Some((
+                    LOST,
+                    format!("written at version {}, missing at {scan_version}", self.version),
+                )),
                 true if early => {
-                    Some((TIME, "the key is absent long before its TTL ends".to_owned()))
+                    Some((ON_TIME, "the key is absent long before its TTL ends".to_owned()))
                 }
                 _ => None,
             };
@@ -147,11 +154,15 @@ impl TtlWrite<'_> {
         if self.call.is_ok() && version != self.version {
             return Some((UNWRITTEN, format!("version {version}, not {}", self.version)));
         }
-        if at >= self.expires(version) {
-            return Some((GONE, format!("written at version {version}, returned at {at}")));
+        if scan_version >= self.expiry_version(version) {
+            return Some((
+                EXPIRED,
+                format!("written at version {version}, returned at {scan_version}"),
+            ));
         }
         let late = scan.began_us > ended.saturating_add(ttl_us + SLACK_US);
-        (self.call.is_ok() && late).then(|| (TIME, "the key exists long after its TTL".to_owned()))
+        (self.call.is_ok() && late)
+            .then(|| (ON_TIME, "the key exists long after its TTL".to_owned()))
     }
 }
 
@@ -166,8 +177,8 @@ mod tests {
 
     /// Checks a scan at the given time and version against a key written at 1,000 ms with a TTL of
     /// 5 s.
-    fn broken(scan_ms: u64, version_ms: u64, shown: Option<u64>) -> Vec<&'static str> {
-        let write = ExpiryOp::TtlWrite { key: 1, ttl_ms: 5_000, version: at_ms(1_000) + 7 };
+    fn violated_rules(scan_ms: u64, version_ms: u64, shown: Option<u64>) -> Vec<&'static str> {
+        let write = ExpiryOp::Write { key: 1, ttl_ms: 5_000, version: at_ms(1_000) + 7 };
         let shown = shown.map(|ms| (1, at_ms(ms) + 7)).into_iter().collect();
         let scan = ExpiryOp::Scan { version: at_ms(version_ms), shown };
         let scanned = [scan_ms * 1_000, scan_ms * 1_000 + 500];
@@ -180,36 +191,40 @@ mod tests {
 
     #[test]
     fn a_key_is_free_when_it_has_expired_and_not_before() {
-        let asked = |asked_ms: u64, free_ms: Option<u64>| {
-            let write = ExpiryOp::TtlWrite { key: 1, ttl_ms: 5_000, version: at_ms(1_000) + 7 };
+        let probe = |probe_ms: u64, free_ms: Option<u64>| {
+            let write = ExpiryOp::Write { key: 1, ttl_ms: 5_000, version: at_ms(1_000) + 7 };
             let ask = ExpiryOp::Ask { key: 1, free_at: free_ms.map(at_ms) };
             let scan = ExpiryOp::Scan { version: at_ms(9_000), shown: Vec::new() };
-            let asked = [asked_ms * 1_000, asked_ms * 1_000 + 500];
+            let probe = [probe_ms * 1_000, probe_ms * 1_000 + 500];
             let calls = [
                 call(1, [1_000_000, 1_002_000], CallEnd::Ok, write),
-                call(1, asked, CallEnd::Ok, ask),
+                call(1, probe, CallEnd::Ok, ask),
                 call(2, [9_000_000, 9_000_500], CallEnd::Ok, scan),
             ];
             check(&calls).iter().map(|violation| violation.rule).collect::<Vec<_>>()
         };
-        assert_eq!(asked(6_000, Some(6_000)), [""; 0]);
-        assert_eq!(asked(7_000, None), [""; 0], "clocks may differ");
-        assert_eq!(asked(5_999, Some(5_999)), [LOST]);
-        assert_eq!(asked(8_100, None), [TIME]);
+        assert_eq!(probe(6_000, Some(6_000)), [""; 0]);
+        assert_eq!(probe(7_000, None), [""; 0], "clocks may differ");
+        assert_eq!(probe(5_999, Some(5_999)), [LOST]);
+        assert_eq!(probe(8_100, None), [ON_TIME]);
     }
 
     #[test]
     fn early_and_late_expiry_are_found() {
         let fine = Vec::<&str>::new();
-        assert_eq!(broken(2_000, 2_000, Some(1_000)), fine);
-        assert_eq!(broken(5_999, 5_999, Some(1_000)), fine);
-        assert_eq!(broken(6_000, 6_000, None), fine);
-        assert_eq!(broken(2_000, 2_000, None), [LOST]);
-        assert_eq!(broken(5_999, 5_999, None), [LOST]);
-        assert_eq!(broken(6_000, 6_000, Some(1_000)), [GONE]);
-        assert_eq!(broken(2_000, 2_000, Some(1_001)), [UNWRITTEN]);
-        assert_eq!(broken(2_000, 9_000, None), [TIME], "cluster time has run ahead");
-        assert_eq!(broken(9_000, 2_000, Some(1_000)), [TIME], "cluster time has stopped");
+        assert_eq!(violated_rules(2_000, 2_000, Some(1_000)), fine);
+        assert_eq!(violated_rules(5_999, 5_999, Some(1_000)), fine);
+        assert_eq!(violated_rules(6_000, 6_000, None), fine);
+        assert_eq!(violated_rules(2_000, 2_000, None), [LOST]);
+        assert_eq!(violated_rules(5_999, 5_999, None), [LOST]);
+        assert_eq!(violated_rules(6_000, 6_000, Some(1_000)), [EXPIRED]);
+        assert_eq!(violated_rules(2_000, 2_000, Some(1_001)), [UNWRITTEN]);
+        assert_eq!(violated_rules(2_000, 9_000, None), [ON_TIME], "cluster time has run ahead");
+        assert_eq!(
+            violated_rules(9_000, 2_000, Some(1_000)),
+            [ON_TIME],
+            "cluster time has stopped"
+        );
         assert_eq!(check(&[])[0].rule, FINAL_READ);
     }
 }

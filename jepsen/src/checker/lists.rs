@@ -50,9 +50,9 @@ pub fn check(calls: &[Call<ListOp>]) -> Vec<Violation> {
 }
 
 fn check_one(list: u64, calls: &[(u64, &Call<ListOp>)]) -> Vec<Violation> {
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
     let mut add = |rule, why: String, calls: Vec<u64>| {
-        found.push(Violation { rule, key: format!("list {list}"), why, calls });
+        violations.push(Violation { rule, key: format!("list {list}"), why, calls });
     };
     let reads: Vec<(u64, &Call<ListOp>, &[u64])> = calls
         .iter()
@@ -64,11 +64,11 @@ fn check_one(list: u64, calls: &[(u64, &Call<ListOp>)]) -> Vec<Violation> {
     let Some((longest_at, _, longest)) = reads.iter().max_by_key(|(.., elements)| elements.len())
     else {
         add(FINAL_READ, "the list was never read".to_owned(), Vec::new());
-        return found;
+        return violations;
     };
-    let mut places = BTreeMap::new();
-    for (place, element) in longest.iter().enumerate() {
-        if *places.entry(*element).or_insert(place) != place {
+    let mut indexes = BTreeMap::new();
+    for (index, element) in longest.iter().enumerate() {
+        if *indexes.entry(*element).or_insert(index) != index {
             add(ONCE, format!("{element} appears twice"), vec![*longest_at]);
         }
     }
@@ -87,8 +87,8 @@ fn check_one(list: u64, calls: &[(u64, &Call<ListOp>)]) -> Vec<Violation> {
     for (at, call) in calls {
         let ListOp::Append { element, .. } = &call.act else { continue };
         sent.insert(*element);
-        match (call.end, places.get(element)) {
-            (CallEnd::Ok, Some(place)) => lengths.push((call.ended_us, place + 1, *at)),
+        match (call.end, indexes.get(element)) {
+            (CallEnd::Ok, Some(index)) => lengths.push((call.ended_us, index + 1, *at)),
             (CallEnd::Ok, None) => {
                 add(LOST, format!("{element} is missing"), vec![*at, *longest_at])
             }
@@ -96,21 +96,21 @@ fn check_one(list: u64, calls: &[(u64, &Call<ListOp>)]) -> Vec<Violation> {
             _ => {}
         }
     }
-    for element in places.keys().filter(|element| !sent.contains(element)) {
+    for element in indexes.keys().filter(|element| !sent.contains(element)) {
         add(ORDER, format!("{element} was never appended"), vec![*longest_at]);
     }
     lengths.extend(reads.iter().map(|(at, read, seen)| (read.ended_us, seen.len(), *at)));
     lengths.sort_unstable();
-    let mut by_begin = reads.clone();
-    by_begin.sort_by_key(|(_, read, _)| read.began_us);
-    let (mut before, mut least) = (lengths.iter().peekable(), (0, 0));
-    for (at, read, elements) in by_begin {
+    let mut by_start = reads.clone();
+    by_start.sort_by_key(|(_, read, _)| read.began_us);
+    let (mut before, mut min_len) = (lengths.iter().peekable(), (0, 0));
+    for (at, read, elements) in by_start {
         while let Some((_, length, by)) = before.next_if(|(ended, ..)| *ended < read.began_us) {
-            least = least.max((*length, *by));
+            min_len = min_len.max((*length, *by));
         }
-        if elements.len() < least.0 {
-            let why = format!("{} elements, previously {}", elements.len(), least.0);
-            add(MONOTONIC, why, vec![least.1, at]);
+        if elements.len() < min_len.0 {
+            let why = format!("{} elements, previously {}", elements.len(), min_len.0);
+            add(MONOTONIC, why, vec![min_len.1, at]);
         }
     }
     let last = reads.iter().map(|(_, read, _)| read.began_us).max().unwrap_or_default();
@@ -119,7 +119,7 @@ fn check_one(list: u64, calls: &[(u64, &Call<ListOp>)]) -> Vec<Violation> {
     }) {
         add(FINAL_READ, "no read began after the last append".to_owned(), Vec::new());
     }
-    found
+    violations
 }
 
 #[cfg(test)]
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
     use crate::history::calls::call;
 
-    fn broken(first: &[u64], last: &[u64]) -> Vec<&'static str> {
+    fn violated_rules(first: &[u64], last: &[u64]) -> Vec<&'static str> {
         let append = |element| ListOp::Append { list: 1, element };
         let read = |elements: &[u64]| ListOp::Read { list: 1, elements: elements.to_vec() };
         let calls = [
@@ -144,14 +144,18 @@ mod tests {
     #[test]
     fn lost_reordered_and_doubled_elements_are_found() {
         let fine = Vec::<&str>::new();
-        assert_eq!(broken(&[1, 4], &[1, 4]), fine);
-        assert_eq!(broken(&[1, 4], &[1, 4, 2]), fine, "the unknown append was applied late");
-        assert_eq!(broken(&[1], &[1, 4]), [MONOTONIC]);
-        assert_eq!(broken(&[1, 4], &[4, 1, 2]), [ORDER]);
-        assert_eq!(broken(&[1], &[1]), [LOST]);
-        assert_eq!(broken(&[1, 4], &[1, 4, 3]), [REFUSED]);
-        assert_eq!(broken(&[1, 4], &[1, 4, 1]), [ONCE]);
-        assert_eq!(broken(&[1, 4], &[1, 4, 9]), [ORDER]);
+        assert_eq!(violated_rules(&[1, 4], &[1, 4]), fine);
+        assert_eq!(
+            violated_rules(&[1, 4], &[1, 4, 2]),
+            fine,
+            "the unknown append was applied late"
+        );
+        assert_eq!(violated_rules(&[1], &[1, 4]), [MONOTONIC]);
+        assert_eq!(violated_rules(&[1, 4], &[4, 1, 2]), [ORDER]);
+        assert_eq!(violated_rules(&[1], &[1]), [LOST]);
+        assert_eq!(violated_rules(&[1, 4], &[1, 4, 3]), [REFUSED]);
+        assert_eq!(violated_rules(&[1, 4], &[1, 4, 1]), [ONCE]);
+        assert_eq!(violated_rules(&[1, 4], &[1, 4, 9]), [ORDER]);
     }
 
     #[test]

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::{FINAL_READ, LOST, Violation};
 use crate::history::calls::{Call, CallEnd};
 
-const GONE: &str = "a delete-range removes all earlier writes";
+const DELETED: &str = "a delete-range removes all earlier writes";
 const UNWRITTEN: &str = "only written data is read";
 
 /// An operation on a range.
@@ -26,8 +26,8 @@ pub enum RangeOp {
     Clear {
         /// The range's number.
         range: u64,
-        /// When the client learned that the fence was fixed: later writes survive. The call's end
-        /// if it never did.
+        /// When the client learned that the fence was fixed: later writes survive. If it never did,
+        /// the time at which the call ended.
         fixed_us: u64,
     },
     /// Reads a range.
@@ -41,7 +41,7 @@ pub enum RangeOp {
 
 /// Returns the violations in a history; their `calls` are indexes into it.
 pub fn check(calls: &[Call<RangeOp>]) -> Vec<Violation> {
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
     let mut writes: BTreeMap<(u64, u64), (u64, &Call<RangeOp>)> = BTreeMap::new();
     let mut clears: Vec<Clear<'_>> = Vec::new();
     for (at, call) in (0..).zip(calls) {
@@ -57,7 +57,7 @@ pub fn check(calls: &[Call<RangeOp>]) -> Vec<Violation> {
         scans += 1;
         let mut add = |rule, key: u64, why: &str, calls| {
             let key = format!("key {range}/{key}");
-            found.push(Violation { rule, key, why: why.to_owned(), calls });
+            violations.push(Violation { rule, key, why: why.to_owned(), calls });
         };
         let of_range = || clears.iter().filter(|clear| clear.range == *range);
         for key in keys {
@@ -69,31 +69,36 @@ pub fn check(calls: &[Call<RangeOp>]) -> Vec<Violation> {
                 continue;
             };
             // A write with unknown outcome may have been applied later.
-            let mut gone = of_range().filter(|clear| {
+            let mut covering = of_range().filter(|clear| {
                 write.is_ok()
                     && clear.call.is_ok()
                     && write.is_before(clear.call)
                     && clear.call.is_before(scan)
             });
-            if let Some(clear) = gone.next() {
-                add(GONE, *key, "the key still exists", vec![*by, clear.at, at]);
+            if let Some(clear) = covering.next() {
+                add(DELETED, *key, "the key still exists", vec![*by, clear.at, at]);
             }
         }
         for ((_, key), (by, write)) in writes.range((*range, 0)..=(*range, u64::MAX)) {
-            let is_due = write.is_ok() && write.is_before(scan) && !keys.contains(key);
+            let is_missing = write.is_ok() && write.is_before(scan) && !keys.contains(key);
             let may_be_deleted = |clear: &Clear<'_>| {
                 clear.call.began_us <= scan.ended_us && write.began_us <= clear.fixed_us
             };
-            if is_due && !of_range().any(may_be_deleted) {
+            if is_missing && !of_range().any(may_be_deleted) {
                 add(LOST, *key, "no delete-range explains the missing key", vec![*by, at]);
             }
         }
     }
     if scans == 0 {
         let why = "there are no scans".to_owned();
-        found.push(Violation { rule: FINAL_READ, key: "all".to_owned(), why, calls: Vec::new() });
+        violations.push(Violation {
+            rule: FINAL_READ,
+            key: "all".to_owned(),
+            why,
+            calls: Vec::new(),
+        });
     }
-    found
+    violations
 }
 
 struct Clear<'a> {
@@ -109,7 +114,7 @@ mod tests {
     use crate::history::calls::call;
 
     /// Writes key 1, deletes its range, writes key 2 during the delete, then scans.
-    fn broken(deleted: CallEnd, keys: &[u64]) -> Vec<&'static str> {
+    fn violated_rules(deleted: CallEnd, keys: &[u64]) -> Vec<&'static str> {
         let write = |key| RangeOp::Write { range: 7, key };
         let calls = [
             call(2, [1, 2], CallEnd::Ok, write(1)),
@@ -124,12 +129,16 @@ mod tests {
     #[test]
     fn surviving_and_wrongly_deleted_keys_are_found() {
         let fine = Vec::<&str>::new();
-        assert_eq!(broken(CallEnd::Ok, &[2]), fine);
-        assert_eq!(broken(CallEnd::Ok, &[1, 2]), [GONE]);
-        assert_eq!(broken(CallEnd::Ok, &[]), [LOST], "key 2 was written after the fence");
-        assert_eq!(broken(CallEnd::Unknown, &[1, 2]), fine, "the delete-range did not finish");
-        assert_eq!(broken(CallEnd::Unknown, &[2]), fine);
-        assert_eq!(broken(CallEnd::Ok, &[2, 3]), [UNWRITTEN], "the write was refused");
+        assert_eq!(violated_rules(CallEnd::Ok, &[2]), fine);
+        assert_eq!(violated_rules(CallEnd::Ok, &[1, 2]), [DELETED]);
+        assert_eq!(violated_rules(CallEnd::Ok, &[]), [LOST], "key 2 was written after the fence");
+        assert_eq!(
+            violated_rules(CallEnd::Unknown, &[1, 2]),
+            fine,
+            "the delete-range did not finish"
+        );
+        assert_eq!(violated_rules(CallEnd::Unknown, &[2]), fine);
+        assert_eq!(violated_rules(CallEnd::Ok, &[2, 3]), [UNWRITTEN], "the write was refused");
         assert_eq!(check(&[])[0].rule, FINAL_READ);
     }
 }

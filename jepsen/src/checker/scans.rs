@@ -22,7 +22,7 @@ pub type Effect = Option<u64>;
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 struct Acknowledged {
     version: u64,
-    left: Effect,
+    effect: Effect,
     /// Time of the acknowledgement, on the caller's clock.
     at_us: u64,
 }
@@ -76,19 +76,19 @@ pub struct ScanVerdict {
     /// Number of keys that must exist according to the ledger.
     pub expected: usize,
     /// Number of violations per rule.
-    pub broken: BTreeMap<&'static str, usize>,
+    pub violations: BTreeMap<&'static str, usize>,
     /// Descriptions of the first violations.
     pub reported: Vec<String>,
 }
 
 impl ScanVerdict {
     /// Returns whether the scan is correct.
-    pub fn holds(&self) -> bool {
-        self.broken.is_empty()
+    pub fn is_valid(&self) -> bool {
+        self.violations.is_empty()
     }
 
     fn add(&mut self, rule: &'static str, key: u64, why: String) {
-        *self.broken.entry(rule).or_default() += 1;
+        *self.violations.entry(rule).or_default() += 1;
         if self.reported.len() < REPORTED_MAX {
             self.reported.push(format!("{rule}: key {key}: {why}"));
         }
@@ -122,11 +122,11 @@ pub fn check(calls: &[Call<ScanOp>]) -> Vec<Violation> {
     let (mut ledger, mut scans) = (Ledger::default(), Vec::new());
     for (at, call) in calls.iter().enumerate() {
         match (&call.act, call.end) {
-            (ScanOp::Write { key, left, version }, CallEnd::Ok) => {
-                ledger.acknowledge(*key, *version, *left, call.ended_us);
+            (ScanOp::Write { key, left: effect, version }, CallEnd::Ok) => {
+                ledger.acknowledge(*key, *version, *effect, call.ended_us);
             }
-            (ScanOp::Write { key, left, .. }, CallEnd::Unknown) => {
-                ledger.record_unknown(*key, *left)
+            (ScanOp::Write { key, left: effect, .. }, CallEnd::Unknown) => {
+                ledger.record_unknown(*key, *effect)
             }
             (ScanOp::Scan { version, entries }, CallEnd::Ok) => {
                 let (version, began_us, entries) = (*version, call.began_us, entries.clone());
@@ -136,38 +136,46 @@ pub fn check(calls: &[Call<ScanOp>]) -> Vec<Violation> {
         }
     }
     scans.sort_by_key(|(_, scan)| scan.version);
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
     for (at, scan) in &scans {
         let verdict = ledger.check_scan(scan);
-        for rule in verdict.broken.keys() {
+        for rule in verdict.violations.keys() {
             let why = verdict.reported.iter().find(|reported| reported.starts_with(rule));
-            let why =
-                format!("{}; {} in total", why.map_or("", String::as_str), verdict.broken[rule]);
+            let why = format!(
+                "{}; {} in total",
+                why.map_or("", String::as_str),
+                verdict.violations[rule]
+            );
             let rule = if ["missing", "stale"].contains(rule) { LOST } else { *rule };
             let key = format!("scan at {}", scan.version);
-            found.push(Violation { rule, key, why, calls: vec![*at] });
+            violations.push(Violation { rule, key, why, calls: vec![*at] });
         }
     }
     if scans.is_empty() {
         let why = "there are no scans".to_owned();
-        found.push(Violation { rule: FINAL_READ, key: "all".to_owned(), why, calls: Vec::new() });
+        violations.push(Violation {
+            rule: FINAL_READ,
+            key: "all".to_owned(),
+            why,
+            calls: Vec::new(),
+        });
     }
-    found
+    violations
 }
 
 impl Ledger {
     /// Records an acknowledged write.
-    pub fn acknowledge(&mut self, key: u64, version: u64, left: Effect, at_us: u64) {
+    pub fn acknowledge(&mut self, key: u64, version: u64, effect: Effect, at_us: u64) {
         let history = self.keys.entry(key).or_insert_with(|| KeyHistory {
             acknowledged: Vec::with_capacity(1),
             ..KeyHistory::default()
         });
-        history.acknowledged.push(Acknowledged { version, left, at_us });
+        history.acknowledged.push(Acknowledged { version, effect, at_us });
     }
 
     /// Records a write with unknown outcome.
-    pub fn record_unknown(&mut self, key: u64, left: Effect) {
-        self.keys.entry(key).or_default().unknown = Some(left);
+    pub fn record_unknown(&mut self, key: u64, effect: Effect) {
+        self.keys.entry(key).or_default().unknown = Some(effect);
     }
 
     /// Returns whether another write may be sent for the key.
@@ -178,7 +186,7 @@ impl Ledger {
     /// Returns whether the key exists after its last acknowledged write.
     pub fn exists(&self, key: u64) -> bool {
         let last = self.keys.get(&key).and_then(|history| history.acknowledged.last());
-        last.is_some_and(|last| last.left.is_some())
+        last.is_some_and(|last| last.effect.is_some())
     }
 
     /// Counts the keys that exist after their last acknowledged write.
@@ -206,15 +214,15 @@ impl Ledger {
                 }
             }
         }
-        let mut shown = BTreeMap::new();
+        let mut returned = BTreeMap::new();
         for entry in &scan.entries {
-            if shown.insert(entry.key, *entry).is_some_and(|_| verdict.holds()) {
+            if returned.insert(entry.key, *entry).is_some_and(|_| verdict.is_valid()) {
                 verdict.add("shown twice", entry.key, "not in a row".to_owned());
             }
         }
         for (key, history) in &mut self.keys {
-            let reported = |write: &&Acknowledged| write.at_us < scan.began_us;
-            let missed = history.acknowledged.iter().rev().find(reported);
+            let precedes_scan = |write: &&Acknowledged| write.at_us < scan.began_us;
+            let missed = history.acknowledged.iter().rev().find(precedes_scan);
             if let Some(missed) = missed.filter(|missed| missed.version > scan.version) {
                 let why = format!(
                     "version {} was acknowledged before the scan at version {} began",
@@ -222,12 +230,13 @@ impl Ledger {
                 );
                 verdict.add("begins too early", *key, why);
             }
-            let shown = shown.remove(key);
-            if let Some((rule, why)) = history.check(scan.version, shown, &mut verdict.expected) {
+            let returned = returned.remove(key);
+            if let Some((rule, why)) = history.check(scan.version, returned, &mut verdict.expected)
+            {
                 verdict.add(rule, *key, why);
             }
         }
-        for (key, entry) in shown {
+        for (key, entry) in returned {
             verdict.add("never written", key, format!("returned version {}", entry.version));
         }
         verdict
@@ -239,54 +248,54 @@ impl KeyHistory {
     fn check(
         &mut self,
         at: u64,
-        shown: Option<ScanEntry>,
+        returned: Option<ScanEntry>,
         expected: &mut usize,
     ) -> Option<(&'static str, String)> {
         let newest = self.acknowledged.iter().rev().find(|write| write.version <= at).copied();
-        let there = newest.and_then(|newest| Some((newest.version, newest.left?)));
-        *expected += usize::from(there.is_some());
-        let wrong = match (there, shown) {
+        let live = newest.and_then(|newest| Some((newest.version, newest.effect?)));
+        *expected += usize::from(live.is_some());
+        let violation = match (live, returned) {
             (None, None) => None,
-            (Some((version, value)), Some(shown)) if shown.version == version => {
-                (shown.value != value).then(|| ("wrong value", format!("at version {version}")))
+            (Some((version, value)), Some(returned)) if returned.version == version => {
+                (returned.value != value).then(|| ("wrong value", format!("at version {version}")))
             }
-            (_, Some(shown)) if self.resolves(at, newest, shown) => {
-                let (version, left) = (shown.version, Some(shown.value));
+            (_, Some(returned)) if self.matches_unknown(at, newest, returned) => {
+                let (version, effect) = (returned.version, Some(returned.value));
                 // The write was never acknowledged, so it precedes no scan's start.
-                self.acknowledged.push(Acknowledged { version, left, at_us: u64::MAX });
+                self.acknowledged.push(Acknowledged { version, effect, at_us: u64::MAX });
                 self.unknown = None;
                 return None;
             }
             (Some(_), None) if self.unknown == Some(None) => None,
             (Some((version, _)), None) => Some(("missing", format!("expected version {version}"))),
-            (Some((version, _)), Some(shown)) if shown.version < version => {
-                Some(("stale", format!("version {}, newest is {version}", shown.version)))
+            (Some((version, _)), Some(returned)) if returned.version < version => {
+                Some(("stale", format!("version {}, newest is {version}", returned.version)))
             }
-            (Some((version, _)), Some(shown)) => {
-                Some(("unknown version", format!("{}, newest is {version}", shown.version)))
+            (Some((version, _)), Some(returned)) => {
+                Some(("unknown version", format!("{}, newest is {version}", returned.version)))
             }
-            (None, Some(shown)) => {
+            (None, Some(returned)) => {
                 let gone = newest
                     .map_or("not written up to the scan's version".to_owned(), |newest| {
                         format!("deleted at version {}", newest.version)
                     });
-                Some(("not there", format!("returned version {}; {gone}", shown.version)))
+                Some(("not there", format!("returned version {}; {gone}", returned.version)))
             }
         };
-        let shows_delete = self.unknown == Some(None) && shown.is_none();
+        let shows_delete = self.unknown == Some(None) && returned.is_none();
         if self.unknown.is_some() && !shows_delete {
             self.unseen_until = at.max(self.unseen_until);
         }
-        wrong
+        violation
     }
 
     /// Returns whether the entry can be the write with unknown outcome.
-    fn resolves(&self, at: u64, newest: Option<Acknowledged>, shown: ScanEntry) -> bool {
+    fn matches_unknown(&self, at: u64, newest: Option<Acknowledged>, returned: ScanEntry) -> bool {
         let last = self.acknowledged.last().map_or(0, |last| last.version);
         let is_last = newest.map_or(0, |newest| newest.version) == last;
         let after = last.max(self.unseen_until);
-        let fits = is_last && shown.version > after && shown.version <= at;
-        fits && self.unknown == Some(Some(shown.value))
+        let in_range = is_last && returned.version > after && returned.version <= at;
+        in_range && self.unknown == Some(Some(returned.value))
     }
 }
 
@@ -307,44 +316,44 @@ mod tests {
         ledger
     }
 
-    fn right() -> ObservedScan {
-        let shown = |key: u64| match key {
+    fn valid_scan() -> ObservedScan {
+        let returned = |key: u64| match key {
             3 => Some(ScanEntry { key, version: 120, value: 33 }),
             4 => None,
             5 => Some(ScanEntry { key, version: 123, value: 55 }),
             _ => Some(ScanEntry { key, version: 100 + key, value: key }),
         };
-        ObservedScan { version: 200, began_us: 5, entries: (0..10).filter_map(shown).collect() }
+        ObservedScan { version: 200, began_us: 5, entries: (0..10).filter_map(returned).collect() }
     }
 
-    /// Returns the rules that a correct scan violates after `plant` has modified it.
-    fn found(plant: impl FnOnce(&mut ObservedScan)) -> Vec<&'static str> {
-        let mut scan = right();
-        plant(&mut scan);
-        ledger().check_scan(&scan).broken.into_keys().collect()
+    /// Returns the rules that a correct scan violates after `mutate` has modified it.
+    fn violated_rules(mutate: impl FnOnce(&mut ObservedScan)) -> Vec<&'static str> {
+        let mut scan = valid_scan();
+        mutate(&mut scan);
+        ledger().check_scan(&scan).violations.into_keys().collect()
     }
 
     #[test]
     fn right_scan_holds_and_planted_faults_are_found() {
-        let verdict = ledger().check_scan(&right());
-        assert!(verdict.holds(), "{verdict:?}");
+        let verdict = ledger().check_scan(&valid_scan());
+        assert!(verdict.is_valid(), "{verdict:?}");
         assert_eq!(verdict.expected, 9);
-        assert_eq!(found(|scan| scan.entries.retain(|entry| entry.key != 7)), ["missing"]);
-        assert_eq!(found(|scan| scan.entries.truncate(4)), ["missing"]);
-        assert_eq!(found(|scan| scan.entries.insert(2, scan.entries[2])), ["shown twice"]);
-        assert_eq!(found(|scan| scan.entries.swap(2, 3)), ["out of order"]);
+        assert_eq!(violated_rules(|scan| scan.entries.retain(|entry| entry.key != 7)), ["missing"]);
+        assert_eq!(violated_rules(|scan| scan.entries.truncate(4)), ["missing"]);
+        assert_eq!(violated_rules(|scan| scan.entries.insert(2, scan.entries[2])), ["shown twice"]);
+        assert_eq!(violated_rules(|scan| scan.entries.swap(2, 3)), ["out of order"]);
         let again = |scan: &mut ObservedScan| scan.entries.push(scan.entries[1]);
-        assert_eq!(found(again), ["out of order"]);
+        assert_eq!(violated_rules(again), ["out of order"]);
         let stale = ScanEntry { key: 3, version: 103, value: 3 };
-        assert_eq!(found(|scan| scan.entries[3] = stale), ["stale"]);
-        assert_eq!(found(|scan| scan.entries[3].value = 3), ["wrong value"]);
+        assert_eq!(violated_rules(|scan| scan.entries[3] = stale), ["stale"]);
+        assert_eq!(violated_rules(|scan| scan.entries[3].value = 3), ["wrong value"]);
         let gone = ScanEntry { key: 4, version: 104, value: 4 };
-        assert_eq!(found(|scan| scan.entries.insert(4, gone)), ["not there"]);
+        assert_eq!(violated_rules(|scan| scan.entries.insert(4, gone)), ["not there"]);
         let later = ScanEntry { key: 6, version: 300, value: 66 };
-        assert_eq!(found(|scan| scan.entries[5] = later), ["unknown version"]);
-        let foreign = ScanEntry { key: 77, version: 150, value: 1 };
-        assert_eq!(found(|scan| scan.entries.push(foreign)), ["never written"]);
-        assert_eq!(found(|scan| scan.began_us = 10), ["begins too early"]);
+        assert_eq!(violated_rules(|scan| scan.entries[5] = later), ["unknown version"]);
+        let unwritten = ScanEntry { key: 77, version: 150, value: 1 };
+        assert_eq!(violated_rules(|scan| scan.entries.push(unwritten)), ["never written"]);
+        assert_eq!(violated_rules(|scan| scan.began_us = 10), ["begins too early"]);
     }
 
     #[test]
@@ -352,8 +361,8 @@ mod tests {
         use crate::history::calls::call;
         let write = |key, version| ScanOp::Write { key, left: Some(key), version };
         let scan = |keys: &[u64]| {
-            let shown = |key: &u64| ScanEntry { key: *key, version: 10 + *key, value: *key };
-            ScanOp::Scan { version: 20, entries: keys.iter().map(shown).collect() }
+            let returned = |key: &u64| ScanEntry { key: *key, version: 10 + *key, value: *key };
+            ScanOp::Scan { version: 20, entries: keys.iter().map(returned).collect() }
         };
         let broken = |keys: &[u64]| {
             let calls = [
@@ -374,40 +383,45 @@ mod tests {
     #[test]
     fn unknown_write_may_be_there_or_not_but_only_at_one_version() {
         let with = |version, value| {
-            let mut scan = right();
+            let mut scan = valid_scan();
             scan.entries[2] = ScanEntry { key: 2, version, value };
             scan
         };
         let mut ledger = ledger();
         ledger.record_unknown(2, Some(22));
         assert!(
-            !ledger.is_writable(2) && ledger.check_scan(&right()).holds(),
+            !ledger.is_writable(2) && ledger.check_scan(&valid_scan()).is_valid(),
             "not applied so far"
         );
-        assert!(!ledger.check_scan(&with(150, 22)).holds(), "a scan at 200 did not show it");
+        assert!(!ledger.check_scan(&with(150, 22)).is_valid(), "a scan at 200 did not show it");
         let later = |version, value| ObservedScan { version: 220, ..with(version, value) };
-        assert!(!ledger.check_scan(&later(210, 23)).holds(), "another value");
+        assert!(!ledger.check_scan(&later(210, 23)).is_valid(), "another value");
         let mut ledger = self::tests::ledger();
         ledger.record_unknown(2, Some(22));
-        ledger.check_scan(&right());
+        ledger.check_scan(&valid_scan());
         assert!(
-            !ledger.check_scan(&ObservedScan { version: 205, ..with(210, 22) }).holds(),
+            !ledger.check_scan(&ObservedScan { version: 205, ..with(210, 22) }).is_valid(),
             "above the scan's version"
         );
-        assert!(ledger.check_scan(&later(210, 22)).holds(), "applied");
-        assert!(ledger.check_scan(&later(210, 22)).holds());
-        assert!(!ledger.check_scan(&later(211, 22)).holds(), "applied at one version only");
-        let without = ObservedScan { version: 230, ..right() };
-        assert_eq!(ledger.check_scan(&without).broken.into_keys().collect::<Vec<_>>(), ["stale"]);
+        assert!(ledger.check_scan(&later(210, 22)).is_valid(), "applied");
+        assert!(ledger.check_scan(&later(210, 22)).is_valid());
+        assert!(!ledger.check_scan(&later(211, 22)).is_valid(), "applied at one version only");
+        let without = ObservedScan { version: 230, ..valid_scan() };
+        assert_eq!(
+            ledger.check_scan(&without).violations.into_keys().collect::<Vec<_>>(),
+            ["stale"]
+        );
     }
 
     #[test]
     fn unknown_delete_may_have_deleted() {
         let mut ledger = ledger();
         ledger.record_unknown(2, None);
-        let mut without = right();
+        let mut without = valid_scan();
         without.entries.remove(2);
-        assert!(ledger.check_scan(&right()).holds() && ledger.check_scan(&without).holds());
+        assert!(
+            ledger.check_scan(&valid_scan()).is_valid() && ledger.check_scan(&without).is_valid()
+        );
         assert_eq!(ledger.counts(), (15, 1));
         assert!(ledger.exists(3) && !ledger.exists(4));
     }

@@ -32,7 +32,7 @@ const DECIDED: &str = "the search completes";
 /// check.
 const CONFIGURATIONS_MAX: usize = 1 << 18;
 /// Maximum number of concurrent operations on one key. Beyond it the result is undecided.
-const OPEN_MAX: usize = 64;
+const PENDING_MAX: usize = 64;
 
 /// A key's value as a number; 0 means absent.
 type Value = u32;
@@ -68,7 +68,7 @@ struct SearchOp {
     begin: usize,
     /// The event index by which the operation has taken effect.
     end: usize,
-    step: Transition,
+    transition: Transition,
 }
 
 /// A key for which the search found no linearization.
@@ -108,8 +108,8 @@ pub fn check(history: &History) -> Vec<Unexplained> {
 
 /// Checks the operations of one key, which must be sorted by start.
 pub fn check_key(key: String, operations: &[Operation]) -> Option<Unexplained> {
-    let (moves, open_deletes) = prepare(operations);
-    let call = match search(&moves, &open_deletes) {
+    let (ops, unknown_deletes) = prepare(operations);
+    let call = match search(&ops, &unknown_deletes) {
         Ok(()) => return None,
         Err(call) => call,
     };
@@ -125,32 +125,32 @@ struct ValueIds<'a> {
 
 impl<'a> ValueIds<'a> {
     fn of(operations: &'a [Operation]) -> ValueIds<'a> {
-        let mut names = ValueIds::default();
+        let mut ids = ValueIds::default();
         for operation in operations {
             let written = operation.action.value();
-            let written = written.map(|value| names.value(value));
+            let written = written.map(|value| ids.intern(value));
             match &operation.outcome {
                 Outcome::Ok(Response::Written { version, .. }) => {
-                    names.versions.extend(written.map(|value| (*version, value)));
+                    ids.versions.extend(written.map(|value| (*version, value)));
                 }
                 Outcome::Ok(Response::Read { seen, .. } | Response::Mismatch { seen, .. }) => {
                     if let Some(seen) = seen {
-                        let value = names.value(&seen.value);
-                        names.versions.insert(seen.version, value);
+                        let value = ids.intern(&seen.value);
+                        ids.versions.insert(seen.version, value);
                     }
                 }
                 Outcome::Fail | Outcome::Unknown => {}
             }
         }
-        names
+        ids
     }
 
-    fn value(&mut self, value: &'a str) -> Value {
+    fn intern(&mut self, value: &'a str) -> Value {
         let next = self.values.len() as Value + 1;
         *self.values.entry(value).or_insert(next)
     }
 
-    fn known(&self, value: &str) -> Value {
+    fn id_of(&self, value: &str) -> Value {
         self.values.get(value).copied().expect("every value of the key has a number")
     }
 
@@ -167,11 +167,11 @@ impl<'a> ValueIds<'a> {
 
     /// Returns an operation's effect if it happened; `None` for operations that this checker
     /// ignores.
-    fn step(&self, operation: &Operation) -> Option<Transition> {
+    fn transition(&self, operation: &Operation) -> Option<Transition> {
         let action = &operation.action;
-        let seen = |answer: &Response| match answer {
+        let seen = |response: &Response| match response {
             Response::Read { seen, .. } | Response::Mismatch { seen, .. } => {
-                seen.as_ref().map_or(ABSENT, |seen| self.known(&seen.value))
+                seen.as_ref().map_or(ABSENT, |seen| self.id_of(&seen.value))
             }
             Response::Written { .. } => ABSENT,
         };
@@ -179,22 +179,22 @@ impl<'a> ValueIds<'a> {
             (_, Action::SessionGet | Action::BoundedGet { .. } | Action::GetAt { .. })
             | (Outcome::Fail, _)
             | (Outcome::Unknown, Action::Get | Action::ReplicaGet) => None,
-            (Outcome::Ok(answer @ Response::Mismatch { .. }), _) => {
+            (Outcome::Ok(response @ Response::Mismatch { .. }), _) => {
                 // The condition failed against the returned value, so that value cannot be the
                 // expected one.
-                match (seen(answer), self.expected(action)) {
+                match (seen(response), self.expected(action)) {
                     (seen, Some(expected)) if seen == expected => {
                         Some(Transition::Read(UNREPORTED))
                     }
                     (seen, _) => Some(Transition::Read(seen)),
                 }
             }
-            (Outcome::Ok(answer), Action::Get | Action::ReplicaGet) => {
-                Some(Transition::Read(seen(answer)))
+            (Outcome::Ok(response), Action::Get | Action::ReplicaGet) => {
+                Some(Transition::Read(seen(response)))
             }
             (_, Action::Delete | Action::DeleteRange) => Some(Transition::Write(ABSENT)),
             (_, action) => {
-                let new = self.known(action.value()?);
+                let new = self.id_of(action.value()?);
                 Some(match self.expected(action) {
                     Some(UNREPORTED) | None => Transition::Write(new),
                     Some(expected) => Transition::Cas(expected, new),
@@ -207,44 +207,45 @@ impl<'a> ValueIds<'a> {
 /// Returns the operations to search, without those that need not have happened, and the starts of
 /// the deletes with unknown outcome.
 fn prepare(operations: &[Operation]) -> (Vec<SearchOp>, Vec<usize>) {
-    let names = ValueIds::of(operations);
+    let ids = ValueIds::of(operations);
     // For each value, the first response that revealed it.
-    let mut shown: HashMap<Value, usize> = HashMap::new();
+    let mut revealed_at: HashMap<Value, usize> = HashMap::new();
     for operation in operations {
         if let Outcome::Ok(_) = operation.outcome
-            && let Some(Transition::Read(value) | Transition::Cas(value, _)) = names.step(operation)
+            && let Some(Transition::Read(value) | Transition::Cas(value, _)) =
+                ids.transition(operation)
         {
-            let first = shown.entry(value).or_insert(operation.end);
+            let first = revealed_at.entry(value).or_insert(operation.end);
             *first = (*first).min(operation.end);
         }
     }
     // An unknown compare-and-set reveals the replaced value when its own value is revealed.
     loop {
-        let mut more = false;
-        for operation in operations.iter().filter(|one| one.outcome == Outcome::Unknown) {
-            if let Some(Transition::Cas(old, new)) = names.step(operation)
-                && let Some(&end) = shown.get(&new)
-                && shown.get(&old).is_none_or(|known| *known > end)
+        let mut changed = false;
+        for operation in operations.iter().filter(|op| op.outcome == Outcome::Unknown) {
+            if let Some(Transition::Cas(old, new)) = ids.transition(operation)
+                && let Some(&end) = revealed_at.get(&new)
+                && revealed_at.get(&old).is_none_or(|best| *best > end)
             {
-                shown.insert(old, end);
-                more = true;
+                revealed_at.insert(old, end);
+                changed = true;
             }
         }
-        if !more {
+        if !changed {
             break;
         }
     }
-    let (mut moves, mut open_deletes) = (Vec::new(), Vec::new());
+    let (mut ops, mut unknown_deletes) = (Vec::new(), Vec::new());
     for operation in operations {
-        let Some(step) = names.step(operation) else { continue };
+        let Some(transition) = ids.transition(operation) else { continue };
         let mut end = operation.end;
         if operation.outcome == Outcome::Unknown {
-            end = match step {
+            end = match transition {
                 Transition::Write(ABSENT) => {
-                    open_deletes.push(operation.begin);
+                    unknown_deletes.push(operation.begin);
                     continue;
                 }
-                Transition::Write(new) | Transition::Cas(_, new) => match shown.get(&new) {
+                Transition::Write(new) | Transition::Cas(_, new) => match revealed_at.get(&new) {
                     // The write takes effect before the response that shows it. It cannot explain a
                     // response that precedes its start.
                     Some(end) => (*end).max(operation.begin),
@@ -253,9 +254,9 @@ fn prepare(operations: &[Operation]) -> (Vec<SearchOp>, Vec<usize>) {
                 Transition::Read(_) => continue,
             };
         }
-        moves.push(SearchOp { call: operation.call, begin: operation.begin, end, step });
+        ops.push(SearchOp { call: operation.call, begin: operation.begin, end, transition });
     }
-    (moves, open_deletes)
+    (ops, unknown_deletes)
 }
 
 /// One possible state: the set of pending operations that took effect, and the key's value.
@@ -266,69 +267,69 @@ type Configurations = HashMap<Configuration, usize>;
 
 /// Runs the search. `Err` holds the operation that leaves no configuration, or `None` if the search
 /// gave up.
-fn search(moves: &[SearchOp], open_deletes: &[usize]) -> Result<(), Option<u64>> {
+fn search(ops: &[SearchOp], unknown_deletes: &[usize]) -> Result<(), Option<u64>> {
     // At the same index, starts sort before ends.
     let mut events: BTreeSet<(usize, bool, usize)> = BTreeSet::new();
-    for (at, one) in moves.iter().enumerate() {
-        events.insert((one.begin, false, at));
-        if one.end < usize::MAX {
-            events.insert((one.end, true, at));
+    for (at, op) in ops.iter().enumerate() {
+        events.insert((op.begin, false, at));
+        if op.end < usize::MAX {
+            events.insert((op.end, true, at));
         }
     }
-    let mut open: [Option<usize>; OPEN_MAX] = [None; OPEN_MAX];
-    let mut all = Configurations::from([((0, ABSENT), 0)]);
-    for (place, is_end, at) in events {
-        let slot = |wanted| open.iter().position(|held| *held == wanted);
+    let mut pending: [Option<usize>; PENDING_MAX] = [None; PENDING_MAX];
+    let mut configs = Configurations::from([((0, ABSENT), 0)]);
+    for (event_index, is_end, at) in events {
+        let slot = |wanted| pending.iter().position(|occupant| *occupant == wanted);
         if !is_end {
             let free = slot(None).ok_or(None)?;
-            open[free] = Some(at);
+            pending[free] = Some(at);
             continue;
         }
         let slot = slot(Some(at)).expect("a completing operation is pending");
-        let deletes = open_deletes.partition_point(|begin| *begin < place);
-        all = end(all, slot, moves, &open, deletes)?;
-        if all.is_empty() {
-            return Err(Some(moves[at].call));
+        let deletes = unknown_deletes.partition_point(|begin| *begin < event_index);
+        configs = complete(configs, slot, ops, &pending, deletes)?;
+        if configs.is_empty() {
+            return Err(Some(ops[at].call));
         }
-        open[slot] = None;
+        pending[slot] = None;
     }
     Ok(())
 }
 
 /// Returns the configurations in which the operation in `slot` took effect.
-fn end(
-    all: Configurations,
+fn complete(
+    configs: Configurations,
     slot: usize,
-    moves: &[SearchOp],
-    open: &[Option<usize>; OPEN_MAX],
+    ops: &[SearchOp],
+    pending: &[Option<usize>; PENDING_MAX],
     deletes: usize,
 ) -> Result<Configurations, Option<u64>> {
-    let own = 1_u64 << slot;
-    let (mut ended, mut seen) = (Configurations::new(), Configurations::new());
-    let mut left: Vec<(Configuration, usize)> = all.into_iter().collect();
-    while let Some((configuration, used)) = left.pop() {
-        if seen.get(&configuration).is_some_and(|known| *known <= used) {
+    let slot_bit = 1_u64 << slot;
+    let (mut completed, mut visited) = (Configurations::new(), Configurations::new());
+    let mut stack: Vec<(Configuration, usize)> = configs.into_iter().collect();
+    while let Some((configuration, used)) = stack.pop() {
+        if visited.get(&configuration).is_some_and(|best| *best <= used) {
             continue;
         }
-        seen.insert(configuration, used);
-        if seen.len() > CONFIGURATIONS_MAX {
+        visited.insert(configuration, used);
+        if visited.len() > CONFIGURATIONS_MAX {
             return Err(None);
         }
-        let (done, value) = configuration;
-        if done & own != 0 {
-            let known = ended.entry((done & !own, value)).or_insert(used);
-            *known = (*known).min(used);
+        let (applied, value) = configuration;
+        if applied & slot_bit != 0 {
+            let best = completed.entry((applied & !slot_bit, value)).or_insert(used);
+            *best = (*best).min(used);
             continue;
         }
-        for (bit, at) in open.iter().enumerate() {
-            let Some(at) = at.filter(|_| done & (1 << bit) == 0) else { continue };
-            if let Some(value) = moves[at].step.apply(value) {
-                left.push(((done | 1 << bit, value), used));
+        for (bit, at) in pending.iter().enumerate() {
+            let Some(at) = at.filter(|_| applied & (1 << bit) == 0) else { continue };
+            if let Some(value) = ops[at].transition.apply(value) {
+                stack.push(((applied | 1 << bit, value), used));
             }
         }
         if used < deletes && value != ABSENT {
-            left.push(((done, ABSENT), used + 1));
+            stack.push(((applied, ABSENT), used + 1));
         }
     }
-    Ok(ended)
+    Ok(completed)
 }

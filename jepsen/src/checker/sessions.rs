@@ -9,7 +9,7 @@ use super::{FINAL_READ, Violation};
 use crate::history::calls::{Call, CallEnd};
 
 const MONOTONIC: &str = "session reads are monotonic";
-const OWN: &str = "a session reads its own writes";
+const READ_YOUR_WRITES: &str = "a session reads its own writes";
 const UNWRITTEN: &str = "only written data is read";
 
 /// An operation in a session.
@@ -35,7 +35,7 @@ pub enum SessionOp {
 /// Returns the violations in a history; their `calls` are indexes into it. Each client's calls must
 /// be sequential.
 pub fn check(calls: &[Call<SessionOp>]) -> Vec<Violation> {
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
     let mut writes: BTreeMap<(u64, u64), &Call<SessionOp>> = BTreeMap::new();
     for call in calls {
         if let SessionOp::Write { key, number } = call.act {
@@ -44,21 +44,21 @@ pub fn check(calls: &[Call<SessionOp>]) -> Vec<Violation> {
     }
     let mut reads = 0;
     // By client and key: the newest value seen, and whether the client wrote it itself.
-    let mut known: BTreeMap<(u32, u64), (u64, bool, u64)> = BTreeMap::new();
+    let mut newest_seen: BTreeMap<(u32, u64), (u64, bool, u64)> = BTreeMap::new();
     for (at, call) in calls.iter().enumerate().filter(|(_, call)| call.is_ok()) {
         let at = at as u64;
         let (key, number, wrote) = match call.act {
             SessionOp::Write { key, number } => (key, number, true),
             SessionOp::Read { key, number } => (key, number, false),
         };
-        let newest = known.entry((call.client, key)).or_default();
+        let newest = newest_seen.entry((call.client, key)).or_default();
         if !wrote {
             reads += 1;
             let mut add = |rule, why, calls| {
-                found.push(Violation { rule, key: format!("key {key}"), why, calls });
+                violations.push(Violation { rule, key: format!("key {key}"), why, calls });
             };
             if number < newest.0 {
-                let rule = if newest.1 { OWN } else { MONOTONIC };
+                let rule = if newest.1 { READ_YOUR_WRITES } else { MONOTONIC };
                 add(rule, format!("read {number} after seeing {}", newest.0), vec![newest.2, at]);
             }
             let write = writes.get(&(key, number));
@@ -75,9 +75,14 @@ pub fn check(calls: &[Call<SessionOp>]) -> Vec<Violation> {
     }
     if reads == 0 {
         let why = "there are no reads".to_owned();
-        found.push(Violation { rule: FINAL_READ, key: "all".to_owned(), why, calls: Vec::new() });
+        violations.push(Violation {
+            rule: FINAL_READ,
+            key: "all".to_owned(),
+            why,
+            calls: Vec::new(),
+        });
     }
-    found
+    violations
 }
 
 #[cfg(test)]
@@ -85,7 +90,7 @@ mod tests {
     use super::*;
     use crate::history::calls::call;
 
-    fn broken(reads: [u64; 3]) -> Vec<&'static str> {
+    fn violated_rules(reads: [u64; 3]) -> Vec<&'static str> {
         let read = |number| SessionOp::Read { key: 7, number };
         let write = |number| SessionOp::Write { key: 7, number };
         let calls = [
@@ -102,11 +107,11 @@ mod tests {
     #[test]
     fn non_monotonic_sessions_are_found() {
         let fine = Vec::<&str>::new();
-        assert_eq!(broken([2, 0, 1]), fine, "another session may be behind");
-        assert_eq!(broken([1, 0, 1]), [OWN]);
-        assert_eq!(broken([2, 2, 1]), [MONOTONIC]);
-        assert_eq!(broken([2, 2, 3]), [UNWRITTEN], "the write was refused");
-        assert_eq!(broken([2, 2, 9]), [UNWRITTEN]);
+        assert_eq!(violated_rules([2, 0, 1]), fine, "another session may be behind");
+        assert_eq!(violated_rules([1, 0, 1]), [READ_YOUR_WRITES]);
+        assert_eq!(violated_rules([2, 2, 1]), [MONOTONIC]);
+        assert_eq!(violated_rules([2, 2, 3]), [UNWRITTEN], "the write was refused");
+        assert_eq!(violated_rules([2, 2, 9]), [UNWRITTEN]);
         assert_eq!(check(&[])[0].rule, FINAL_READ);
     }
 }

@@ -24,22 +24,22 @@ pub enum SetOp {
 
 /// Returns the violations in a history; their `calls` are indexes into it.
 pub fn check(calls: &[Call<SetOp>]) -> Vec<Violation> {
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
     let mut adds: BTreeMap<u64, usize> = BTreeMap::new();
     // By element: the time from which every read must return it, and the call that proves this.
-    let mut there: BTreeMap<u64, (u64, usize)> = BTreeMap::new();
+    let mut present_since: BTreeMap<u64, (u64, usize)> = BTreeMap::new();
     for (at, call) in calls.iter().enumerate() {
         match &call.act {
             SetOp::Add(element) => {
                 adds.insert(*element, at);
                 if call.is_ok() {
-                    there.entry(*element).or_insert((call.ended_us, at));
+                    present_since.entry(*element).or_insert((call.ended_us, at));
                 }
             }
             SetOp::Read(elements) if call.is_ok() => {
                 for element in elements {
-                    let known = there.entry(*element).or_insert((call.ended_us, at));
-                    *known = (*known).min((call.ended_us, at));
+                    let earliest = present_since.entry(*element).or_insert((call.ended_us, at));
+                    *earliest = (*earliest).min((call.ended_us, at));
                 }
             }
             SetOp::Read(_) => {}
@@ -48,20 +48,20 @@ pub fn check(calls: &[Call<SetOp>]) -> Vec<Violation> {
     let mut reported = BTreeSet::new();
     let mut add = |rule, element: u64, why: String, calls: Vec<u64>| {
         if reported.insert((rule, element)) {
-            found.push(Violation { rule, key: element.to_string(), why, calls });
+            violations.push(Violation { rule, key: element.to_string(), why, calls });
         }
     };
     for (at, read) in calls.iter().enumerate().filter(|(_, call)| call.is_ok()) {
         let SetOp::Read(elements) = &read.act else { continue };
-        let shown: BTreeSet<u64> = elements.iter().copied().collect();
-        for (element, (since, by)) in &there {
-            if *since < read.began_us && !shown.contains(element) {
+        let returned: BTreeSet<u64> = elements.iter().copied().collect();
+        for (element, (since, by)) in &present_since {
+            if *since < read.began_us && !returned.contains(element) {
                 let rule = if matches!(calls[*by].act, SetOp::Add(_)) { LOST } else { STAYS };
                 let why = "a later read does not return the element".to_owned();
                 add(rule, *element, why, vec![*by as u64, at as u64]);
             }
         }
-        for element in shown {
+        for element in returned {
             match adds.get(&element).map(|add| (*add, &calls[*add])) {
                 Some((by, call)) if call.end == CallEnd::Fail => {
                     add(REFUSED, element, String::new(), vec![by as u64, at as u64]);
@@ -78,12 +78,18 @@ pub fn check(calls: &[Call<SetOp>]) -> Vec<Violation> {
     }
     let last = calls.iter().rfind(|call| call.is_ok() && matches!(call.act, SetOp::Read(_)));
     let is_add = |call: &&Call<SetOp>| call.is_ok() && matches!(call.act, SetOp::Add(_));
-    let seen = last.is_some_and(|last| calls.iter().filter(is_add).all(|add| add.is_before(last)));
-    if !seen {
+    let has_final_read =
+        last.is_some_and(|last| calls.iter().filter(is_add).all(|add| add.is_before(last)));
+    if !has_final_read {
         let why = "no read began after the last element had been added".to_owned();
-        found.push(Violation { rule: FINAL_READ, key: "all".to_owned(), why, calls: Vec::new() });
+        violations.push(Violation {
+            rule: FINAL_READ,
+            key: "all".to_owned(),
+            why,
+            calls: Vec::new(),
+        });
     }
-    found
+    violations
 }
 
 #[cfg(test)]
@@ -103,7 +109,7 @@ mod tests {
     }
 
     /// Returns the rules that a valid history violates if its final read returns `elements`.
-    fn broken(elements: &[u64]) -> Vec<&'static str> {
+    fn violated_rules(elements: &[u64]) -> Vec<&'static str> {
         let mut calls = good();
         calls[5].act = SetOp::Read(elements.to_vec());
         check(&calls).iter().map(|violation| violation.rule).collect()
@@ -112,10 +118,14 @@ mod tests {
     #[test]
     fn lost_refused_and_unwritten_elements_are_found() {
         assert_eq!(check(&good()), []);
-        assert_eq!(broken(&[1, 4]), Vec::<&str>::new(), "the unknown write need not be applied");
-        assert_eq!(broken(&[1, 2]), [LOST]);
-        assert_eq!(broken(&[1, 3, 4]), [REFUSED]);
-        assert_eq!(broken(&[1, 4, 9]), [UNWRITTEN]);
+        assert_eq!(
+            violated_rules(&[1, 4]),
+            Vec::<&str>::new(),
+            "the unknown write need not be applied"
+        );
+        assert_eq!(violated_rules(&[1, 2]), [LOST]);
+        assert_eq!(violated_rules(&[1, 3, 4]), [REFUSED]);
+        assert_eq!(violated_rules(&[1, 4, 9]), [UNWRITTEN]);
         assert_eq!(check(&good()[..5])[0].rule, FINAL_READ);
     }
 

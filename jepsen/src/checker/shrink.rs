@@ -18,42 +18,42 @@ pub fn shrink(operations: &[Operation]) -> Vec<Operation> {
     cut_tail(&mut kept);
     let (mut size, mut trials) = (kept.len() / 2, 0);
     while size > 0 {
-        let (mut from, mut smaller) = (0, false);
+        let (mut from, mut shrunk) = (0, false);
         while from < kept.len() && trials < TRIALS_MAX {
             trials += 1;
-            let out: BTreeSet<usize> = (from..(from + size).min(kept.len())).collect();
-            let trial = without(&kept, out);
-            if is_wrong(&trial) {
-                (kept, smaller) = (trial, true);
+            let removed: BTreeSet<usize> = (from..(from + size).min(kept.len())).collect();
+            let trial = without(&kept, removed);
+            if is_counterexample(&trial) {
+                (kept, shrunk) = (trial, true);
             } else {
                 from += size;
             }
         }
         // One removal may enable another.
-        if !smaller || size > 1 {
+        if !shrunk || size > 1 {
             size /= 2;
         }
     }
     kept
 }
 
-fn is_wrong(operations: &[Operation]) -> bool {
+fn is_counterexample(operations: &[Operation]) -> bool {
     check_key(String::new(), operations).is_some_and(|found| found.call.is_some())
 }
 
 /// Drops the operations that started after the offending response.
 fn cut_tail(operations: &mut Vec<Operation>) {
     let culprit = check_key(String::new(), operations).and_then(|found| found.call);
-    let end = operations.iter().find(|one| Some(one.call) == culprit).map(|one| one.end);
+    let end = operations.iter().find(|op| Some(op.call) == culprit).map(|op| op.end);
     if let Some(end) = end {
-        operations.retain(|one| one.begin < end);
+        operations.retain(|op| op.begin < end);
         // Operations that complete later are still pending at that point.
-        for one in operations.iter_mut().filter(|one| one.end > end) {
-            if one.action.value().is_some() || one.action.is_delete() {
-                (one.outcome, one.end) = (unless_failed(&one.outcome), usize::MAX);
+        for op in operations.iter_mut().filter(|op| op.end > end) {
+            if op.action.value().is_some() || op.action.is_delete() {
+                (op.outcome, op.end) = (unless_failed(&op.outcome), usize::MAX);
             }
         }
-        operations.retain(|one| one.end <= end || one.outcome == Outcome::Unknown);
+        operations.retain(|op| op.end <= end || op.outcome == Outcome::Unknown);
     }
 }
 
@@ -64,39 +64,39 @@ fn unless_failed(outcome: &Outcome) -> Outcome {
 /// Removes some operations and the reads that depend on them: reads of a removed write's value,
 /// and, with a removed delete, reads of an absent key. A dependent write stays but loses its
 /// condition.
-fn without(operations: &[Operation], mut out: BTreeSet<usize>) -> Vec<Operation> {
+fn without(operations: &[Operation], mut removed: BTreeSet<usize>) -> Vec<Operation> {
     let mut values = BTreeSet::new();
     let mut versions = BTreeSet::new();
     let mut deletes = false;
-    for one in out.iter().map(|at| &operations[*at]) {
-        values.extend(one.action.value());
-        deletes |= one.action.is_delete();
-        if let Outcome::Ok(Response::Written { version, .. }) = one.outcome {
+    for op in removed.iter().map(|at| &operations[*at]) {
+        values.extend(op.action.value());
+        deletes |= op.action.is_delete();
+        if let Outcome::Ok(Response::Written { version, .. }) = op.outcome {
             versions.insert(version);
         }
     }
-    for (at, one) in operations.iter().enumerate() {
+    for (at, op) in operations.iter().enumerate() {
         if let Outcome::Ok(Response::Read { seen, .. } | Response::Mismatch { seen, .. }) =
-            &one.outcome
+            &op.outcome
             && seen.as_ref().map_or(deletes, |seen| {
                 values.contains(seen.value.as_str()) || versions.contains(&seen.version)
             })
         {
-            out.insert(at);
+            removed.insert(at);
         }
     }
-    let kept = operations.iter().enumerate().filter(|(at, _)| !out.contains(at));
-    let mut kept: Vec<Operation> = kept.map(|(_, one)| one.clone()).collect();
-    for one in &mut kept {
-        let is_refused = matches!(one.outcome, Outcome::Ok(Response::Mismatch { .. }));
-        let loses_its_condition = match &one.action {
+    let kept = operations.iter().enumerate().filter(|(at, _)| !removed.contains(at));
+    let mut kept: Vec<Operation> = kept.map(|(_, op)| op.clone()).collect();
+    for op in &mut kept {
+        let is_refused = matches!(op.outcome, Outcome::Ok(Response::Mismatch { .. }));
+        let drops_condition = match &op.action {
             Action::PutIfVersion { version, .. } => versions.contains(version),
             Action::PutIfAbsent { .. } => deletes,
             _ => false,
         };
-        if loses_its_condition && !is_refused {
-            let value = one.action.value().unwrap_or_default().to_owned();
-            one.action = Action::Put { value };
+        if drops_condition && !is_refused {
+            let value = op.action.value().unwrap_or_default().to_owned();
+            op.action = Action::Put { value };
         }
     }
     kept

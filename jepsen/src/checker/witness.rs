@@ -28,15 +28,15 @@ use crate::history::{Action, History, Operation, Outcome, Position, Response, Se
 const NEVER_WRITTEN: &str = "a read returns a value that was written";
 const REFUSED_IS_SEEN: &str = "a write that was refused is never seen";
 const APPLIED_ONCE: &str = "a write is applied once";
-const RISES: &str = "versions rise with the log";
+const MONOTONIC: &str = "versions rise with the log";
 const REAL_TIME: &str = "the order of operations respects real time";
 const NEWEST: &str = "a read returns the newest write up to its log position";
 const FUTURE: &str = "no read returns what was not yet written";
 const CONDITION: &str = "a condition is evaluated against the preceding version";
 const SESSION: &str = "a session read is not behind what its client has seen";
 const BOUND: &str = "a bounded read misses nothing older than its bound";
-const AGE: &str = "a read misses nothing older than its reported staleness";
-const AT: &str = "a read at a version returns the newest write up to it";
+const STALENESS: &str = "a read misses nothing older than its reported staleness";
+const AT_VERSION: &str = "a read at a version returns the newest write up to it";
 const ABSENT: &str = "an absent key was deleted, or never written";
 
 /// Returns the violations in a register history, grouped by key.
@@ -45,31 +45,31 @@ pub fn check(history: &History) -> Vec<Violation> {
     for operation in history.operations() {
         keys.entry(operation.key.clone()).or_default().push(operation);
     }
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
     for (key, operations) in keys {
-        found.extend(Register::of(&key, &operations).check());
+        violations.extend(Register::of(&key, &operations).check());
     }
-    found.extend(check_sessions(&history.operations()));
-    found
+    violations.extend(check_sessions(&history.operations()));
+    violations
 }
 
 /// Checks that a session read reflects every log position and version that its client received
 /// before the read started. Responses received during the read carry no guarantee.
 fn check_sessions(operations: &[Operation]) -> Vec<Violation> {
-    let mut places: Vec<(usize, &Operation)> = Vec::new();
+    let mut events: Vec<(usize, &Operation)> = Vec::new();
     for operation in operations {
-        places.push((operation.begin, operation));
+        events.push((operation.begin, operation));
         if operation.end != usize::MAX {
-            places.push((operation.end, operation));
+            events.push((operation.end, operation));
         }
     }
-    places.sort_unstable_by_key(|(place, _)| *place);
-    let mut found = Vec::new();
+    events.sort_unstable_by_key(|(event_index, _)| *event_index);
+    let mut violations = Vec::new();
     // The newest entry per shard and the newest version per key that each client received, each
     // with its call.
     let mut entries: BTreeMap<(u32, u64), (u64, u64)> = BTreeMap::new();
     let mut versions: BTreeMap<(u32, &str), (u64, u64)> = BTreeMap::new();
-    for (place, operation) in places {
+    for (event_index, operation) in events {
         let (at, version) = match &operation.outcome {
             Outcome::Ok(Response::Read { at, seen, .. } | Response::Mismatch { at, seen }) => {
                 (at, seen.as_ref().map(|seen| seen.version))
@@ -79,7 +79,7 @@ fn check_sessions(operations: &[Operation]) -> Vec<Violation> {
         };
         let entry = entries.entry((operation.client, at.shard)).or_default();
         let newest = versions.entry((operation.client, &operation.key)).or_default();
-        if place == operation.end {
+        if event_index == operation.end {
             *entry = (*entry).max((at.index, operation.call));
             *newest = (*newest).max((version.unwrap_or(0), operation.call));
             continue;
@@ -89,7 +89,7 @@ fn check_sessions(operations: &[Operation]) -> Vec<Violation> {
         }
         let mut add = |why, by| {
             let (key, calls) = (operation.key.clone(), vec![by, operation.call]);
-            found.push(Violation { rule: SESSION, key, why, calls });
+            violations.push(Violation { rule: SESSION, key, why, calls });
         };
         if let Some(version) = version.filter(|version| *version < newest.0) {
             add(format!("read version {version} after seeing {}", newest.0), newest.1);
@@ -102,7 +102,7 @@ fn check_sessions(operations: &[Operation]) -> Vec<Violation> {
             add(why, entry.1);
         }
     }
-    found
+    violations
 }
 
 /// The known facts about a write.
@@ -151,11 +151,11 @@ impl<'a> Observation<'a> {
         if let Action::GetAt { .. } = operation.action {
             return None;
         }
-        Observation::at_any(operation)
+        Observation::of_any_read(operation)
     }
 
     /// Also accepts reads at a version, whose log position says nothing about the state they show.
-    fn at_any(operation: &'a Operation) -> Option<Observation<'a>> {
+    fn of_any_read(operation: &'a Operation) -> Option<Observation<'a>> {
         let (seen, at, upto) = match &operation.outcome {
             Outcome::Ok(Response::Read { seen, at, .. }) => (seen, at, at.index),
             // The exact position of the evaluation is no longer known.
@@ -170,8 +170,8 @@ impl<'a> Observation<'a> {
 /// The range of versions at which a completed operation can be ordered.
 #[derive(Clone, Copy)]
 struct VersionRange {
-    least: u64,
-    most: u64,
+    min: u64,
+    max: u64,
     is_write: bool,
 }
 
@@ -183,10 +183,10 @@ struct Register<'a> {
     writes: Vec<KnownWrite<'a>>,
     /// By shard: for each write, the lowest index of it and all later writes. Monotonic, for binary
     /// search.
-    least_index: BTreeMap<u64, Vec<u64>>,
+    min_index: BTreeMap<u64, Vec<u64>>,
     /// Starts of the deletes with unknown outcome. They leave no value that a read could confirm.
     unknown_deletes: Vec<usize>,
-    found: Vec<Violation>,
+    violations: Vec<Violation>,
 }
 
 impl<'a> Register<'a> {
@@ -199,9 +199,9 @@ impl<'a> Register<'a> {
             operations,
             observations: operations.iter().filter_map(Observation::of).collect(),
             writes: Vec::new(),
-            least_index: BTreeMap::new(),
+            min_index: BTreeMap::new(),
             unknown_deletes: operations.iter().filter(unknown_delete).map(|o| o.begin).collect(),
-            found: Vec::new(),
+            violations: Vec::new(),
         }
     }
 
@@ -210,16 +210,16 @@ impl<'a> Register<'a> {
         let shards: BTreeSet<u64> =
             self.writes.iter().flat_map(|write| write.indexes.keys().copied()).collect();
         for shard in shards {
-            let mut least = u64::MAX;
-            let from_behind = self.writes.iter().rev().map(|write| {
-                least = least.min(write.index_in(shard));
-                least
+            let mut min = u64::MAX;
+            let reversed = self.writes.iter().rev().map(|write| {
+                min = min.min(write.index_in(shard));
+                min
             });
-            let mut rising: Vec<u64> = from_behind.collect();
-            rising.reverse();
-            self.least_index.insert(shard, rising);
+            let mut suffix_min: Vec<u64> = reversed.collect();
+            suffix_min.reverse();
+            self.min_index.insert(shard, suffix_min);
         }
-        self.check_rising();
+        self.check_monotonic();
         for obs in std::mem::take(&mut self.observations) {
             match obs.seen {
                 Some(seen) => self.check_seen(&obs, seen),
@@ -230,7 +230,7 @@ impl<'a> Register<'a> {
         self.check_conditions();
         self.check_real_time();
         self.check_bounds();
-        self.found
+        self.violations
     }
 
     /// Checks reads at a version. No later write gets that version or a lower one, so the read must
@@ -239,7 +239,7 @@ impl<'a> Register<'a> {
         let mut problems = Vec::new();
         for operation in self.operations {
             let (Action::GetAt { version }, Some(obs)) =
-                (&operation.action, Observation::at_any(operation))
+                (&operation.action, Observation::of_any_read(operation))
             else {
                 continue;
             };
@@ -271,13 +271,13 @@ impl<'a> Register<'a> {
             }
         }
         for (why, calls) in problems {
-            self.violation(AT, why, &calls);
+            self.violation(AT_VERSION, why, &calls);
         }
     }
 
     fn violation(&mut self, rule: &'static str, why: String, calls: &[u64]) {
         let (key, calls) = (self.key.to_owned(), calls.to_vec());
-        self.found.push(Violation { rule, key, why, calls });
+        self.violations.push(Violation { rule, key, why, calls });
     }
 
     /// Returns all writes whose version is known from their response or from a read, sorted by
@@ -312,7 +312,7 @@ impl<'a> Register<'a> {
             .iter()
             .filter(|operation| matches!(operation.action, Action::GetAt { .. }));
         let at_versions: Vec<Observation<'_>> =
-            at_versions.filter_map(Observation::at_any).collect();
+            at_versions.filter_map(Observation::of_any_read).collect();
         for obs in self.observations.iter().chain(&at_versions) {
             // A retry's response may omit the value; its version is still checked.
             let Some(seen) = obs.seen.filter(|seen| !seen.value.is_empty()) else {
@@ -330,9 +330,9 @@ impl<'a> Register<'a> {
             if write.operation.begin > by.end {
                 problems.push((FUTURE, format!("{value:?}"), calls.clone()));
             }
-            let known = *write.version.get_or_insert(seen.version);
-            if known != seen.version {
-                let why = format!("{value:?} appears at versions {known} and {}", seen.version);
+            let first = *write.version.get_or_insert(seen.version);
+            if first != seen.version {
+                let why = format!("{value:?} appears at versions {first} and {}", seen.version);
                 problems.push((APPLIED_ONCE, why, calls));
             }
             write.seen_at(obs.at);
@@ -345,7 +345,7 @@ impl<'a> Register<'a> {
         writes
     }
 
-    fn check_rising(&mut self) {
+    fn check_monotonic(&mut self) {
         let mut problems = Vec::new();
         for pair in self.writes.windows(2) {
             let calls = [pair[0].operation.call, pair[1].operation.call];
@@ -367,16 +367,16 @@ impl<'a> Register<'a> {
             }
         }
         for (why, calls) in problems {
-            self.violation(RISES, why, &calls);
+            self.violation(MONOTONIC, why, &calls);
         }
     }
 
     /// Returns the newest write that is certainly at or before the observation's log position.
     fn newest_at(&self, obs: &Observation<'_>) -> Option<&KnownWrite<'a>> {
-        let least_index = self.least_index.get(&obs.at.shard)?;
-        let behind = least_index.partition_point(|least| *least <= obs.upto);
+        let min_index = self.min_index.get(&obs.at.shard)?;
+        let count = min_index.partition_point(|min| *min <= obs.upto);
         // The last write whose suffix minimum is within the bound is itself that minimum.
-        behind.checked_sub(1).map(|at| &self.writes[at])
+        count.checked_sub(1).map(|at| &self.writes[at])
     }
 
     fn check_seen(&mut self, obs: &Observation<'_>, seen: &SeenValue) {
@@ -395,17 +395,17 @@ impl<'a> Register<'a> {
             let calls = [newer.operation.call, obs.operation.call];
             self.violation(NEWEST, why, &calls);
         }
-        let own = self.writes.binary_search_by_key(&Some(seen.version), |write| write.version);
-        let own = own.ok().map(|at| &self.writes[at]);
-        let exact = own.and_then(|own| Some((own, own.exact?)));
-        if let Some((own, exact)) =
+        let source = self.writes.binary_search_by_key(&Some(seen.version), |write| write.version);
+        let source = source.ok().map(|at| &self.writes[at]);
+        let exact = source.and_then(|source| Some((source, source.exact?)));
+        if let Some((source, exact)) =
             exact.filter(|(_, at)| at.shard == obs.at.shard && at.index > obs.at.index)
         {
             let why = format!(
                 "{:?} was written by entry {} and read up to entry {}",
                 seen.value, exact.index, obs.at.index
             );
-            let calls = [own.operation.call, obs.operation.call];
+            let calls = [source.operation.call, obs.operation.call];
             self.violation(FUTURE, why, &calls);
         }
     }
@@ -487,14 +487,14 @@ impl<'a> Register<'a> {
             let Outcome::Ok(Response::Mismatch { seen, .. }) = &operation.outcome else {
                 continue;
             };
-            let held = match &operation.action {
+            let condition_held = match &operation.action {
                 Action::PutIfVersion { version, .. } => {
                     seen.as_ref().is_some_and(|seen| seen.version == *version)
                 }
                 Action::PutIfAbsent { .. } => seen.is_none(),
                 _ => true,
             };
-            if held {
+            if condition_held {
                 let why = "the write was refused although its condition held".to_owned();
                 problems.push((why, vec![operation.call]));
             }
@@ -510,45 +510,45 @@ impl<'a> Register<'a> {
     fn ranges(&self) -> BTreeMap<u64, VersionRange> {
         let mut ranges = BTreeMap::new();
         for write in &self.writes {
-            let wrote = |version| VersionRange { least: version, most: version, is_write: true };
+            let wrote = |version| VersionRange { min: version, max: version, is_write: true };
             ranges.extend(write.version.map(|version| (write.operation.call, wrote(version))));
         }
         for obs in self.operations.iter().filter_map(Observation::of) {
-            let (least, most) = match obs.seen {
+            let (min, max) = match obs.seen {
                 Some(seen) => (seen.version, seen.version),
                 None => {
-                    let least = self.newest_at(&obs).and_then(|write| write.version).unwrap_or(0);
-                    let changes_shard = self.least_index.keys().any(|shard| *shard != obs.at.shard);
-                    let is_open = changes_shard && self.may_be_deleted(obs.operation.end);
+                    let min = self.newest_at(&obs).and_then(|write| write.version).unwrap_or(0);
+                    let changes_shard = self.min_index.keys().any(|shard| *shard != obs.at.shard);
+                    let is_unbounded = changes_shard && self.may_be_deleted(obs.operation.end);
                     let elsewhere = self.deleted_elsewhere(&obs).max(self.deleted_in_entry(&obs));
-                    (least, if is_open { u64::MAX } else { least.max(elsewhere.unwrap_or(0)) })
+                    (min, if is_unbounded { u64::MAX } else { min.max(elsewhere.unwrap_or(0)) })
                 }
             };
-            ranges.insert(obs.operation.call, VersionRange { least, most, is_write: false });
+            ranges.insert(obs.operation.call, VersionRange { min, max, is_write: false });
         }
         ranges
     }
 
     fn check_real_time(&mut self) {
         // Starts and ends in order; each index has only one of them.
-        let mut places: BTreeSet<(usize, bool, usize)> = BTreeSet::new();
+        let mut events: BTreeSet<(usize, bool, usize)> = BTreeSet::new();
         for (at, operation) in self.operations.iter().enumerate() {
-            places.insert((operation.begin, false, at));
+            events.insert((operation.begin, false, at));
             if operation.end != usize::MAX {
-                places.insert((operation.end, true, at));
+                events.insert((operation.end, true, at));
             }
         }
         let ranges = self.ranges();
         let mut completed: (u64, u64) = (0, 0);
         let mut problems = Vec::new();
-        for (_, is_end, at) in places {
+        for (_, is_end, at) in events {
             let operation = &self.operations[at];
-            let Some(&VersionRange { least, most, is_write }) = ranges.get(&operation.call) else {
+            let Some(&VersionRange { min, max, is_write }) = ranges.get(&operation.call) else {
                 continue;
             };
             if is_end {
                 if matches!(operation.outcome, Outcome::Ok(_)) {
-                    completed = completed.max((least, operation.call));
+                    completed = completed.max((min, operation.call));
                 }
                 continue;
             }
@@ -558,9 +558,9 @@ impl<'a> Register<'a> {
             if matches!(operation.action, Action::SessionGet | Action::BoundedGet { .. }) {
                 continue;
             }
-            if most < newest || (is_write && most == newest) {
+            if max < newest || (is_write && max == newest) {
                 let verb = if is_write { "wrote" } else { "saw" };
-                let why = format!("{verb} version {most} after {newest} had been returned");
+                let why = format!("{verb} version {max} after {newest} had been returned");
                 problems.push((why, vec![by, operation.call]));
             }
         }
@@ -575,17 +575,17 @@ impl Register<'_> {
     /// its reported staleness.
     fn check_bounds(&mut self) {
         let ranges = self.ranges();
-        let mut answered: Vec<(u64, (u64, u64))> = Vec::new();
+        let mut responses: Vec<(u64, (u64, u64))> = Vec::new();
         for operation in self.operations {
             if let (Outcome::Ok(_), Some(range)) = (&operation.outcome, ranges.get(&operation.call))
             {
-                answered.push((operation.end_us, (range.least, operation.call)));
+                responses.push((operation.end_us, (range.min, operation.call)));
             }
         }
-        answered.sort_unstable();
+        responses.sort_unstable();
         // Running maximum of the version, with its call.
         let mut newest = (0, 0);
-        for (_, highest) in &mut answered {
+        for (_, highest) in &mut responses {
             newest = newest.max(*highest);
             *highest = newest;
         }
@@ -598,12 +598,12 @@ impl Register<'_> {
                 // Other reads are checked by their order only.
                 _ => continue,
             };
-            let bounds = [(BOUND, bound_ms), (AGE, *age_ms)];
+            let bounds = [(BOUND, bound_ms), (STALENESS, *age_ms)];
             for (rule, ms) in bounds.iter().filter_map(|(rule, ms)| Some((*rule, (*ms)?))) {
                 let since = operation.begin_us.saturating_sub(ms * 1_000);
-                let before = answered.partition_point(|(end_us, _)| *end_us < since);
-                let newest = before.checked_sub(1).map(|at| answered[at].1);
-                let seen = ranges.get(&operation.call).map_or(0, |range| range.most);
+                let before = responses.partition_point(|(end_us, _)| *end_us < since);
+                let newest = before.checked_sub(1).map(|at| responses[at].1);
+                let seen = ranges.get(&operation.call).map_or(0, |range| range.max);
                 if let Some((version, by)) = newest.filter(|(version, _)| *version > seen) {
                     let why = format!(
                         "read version {seen}, but {version} had been returned more than {ms} \

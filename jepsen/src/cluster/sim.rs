@@ -79,30 +79,30 @@ pub struct SimCluster {
     /// The network.
     pub net: SimNet,
     /// The failpoints of all nodes.
-    pub points: Failpoints,
+    pub failpoints: Failpoints,
     /// Time of each machine's last power loss.
     power_losses: RefCell<BTreeMap<usize, Instant>>,
     trace: Trace,
     seed: u64,
-    slots: Vec<RefCell<Slot>>,
+    machines: Vec<RefCell<MachineState>>,
 }
 
 /// A machine's state that outlives its node's process.
-struct Slot {
+struct MachineState {
     name: String,
     files: FaultyFs,
     disk: SimDisk,
     clock: SimClock,
     boots: u64,
     /// Number of the first boot after the last disk replacement; 0 for the original disk.
-    replaced_before: u64,
+    boot_after_swap: u64,
     running: Option<Running>,
 }
 
 struct Running {
     node: Arc<Node>,
     exec: Arc<SimExec>,
-    why_stopped: Arc<Mutex<Option<String>>>,
+    stop_reason: Arc<Mutex<Option<String>>>,
 }
 
 impl SimCluster {
@@ -110,10 +110,11 @@ impl SimCluster {
     pub fn new(settings: Settings, seed: u64, trace: Trace) -> SimCluster {
         let mut rng = SeededRng::new(seed);
         let net = SimNet::new(rng.next_u64(), settings.link, trace.clone());
-        let slots = (0..settings.nodes).map(|at| RefCell::new(Slot::new(at, &settings, &mut rng)));
-        let slots = slots.collect();
-        let (points, power_losses) = (Failpoints::default(), RefCell::default());
-        SimCluster { settings, net, points, power_losses, trace, slots, seed }
+        let machines =
+            (0..settings.nodes).map(|at| RefCell::new(MachineState::new(at, &settings, &mut rng)));
+        let machines = machines.collect();
+        let (failpoints, power_losses) = (Failpoints::default(), RefCell::default());
+        SimCluster { settings, net, failpoints, power_losses, trace, machines, seed }
     }
 
     /// Boots all nodes and bootstraps the cluster.
@@ -124,64 +125,64 @@ impl SimCluster {
         let client = self.client("init").connect_lazy().map_err(|error| error.to_string())?;
         let nodes = self.len() as u32;
         let init = Init { shards: self.settings.shards, replicas: nodes.min(3), nodes };
-        let made = client.admin().init(init).await;
+        let result = client.admin().init(init).await;
         client.close().await;
-        made.map(drop).map_err(|error| format!("init: {error}"))
+        result.map(drop).map_err(|error| format!("init: {error}"))
     }
 
     /// Returns the number of machines.
     pub fn len(&self) -> usize {
-        self.slots.len()
+        self.machines.len()
     }
 
     /// Returns whether there are no machines.
     pub fn is_empty(&self) -> bool {
-        self.slots.is_empty()
+        self.machines.is_empty()
     }
 
     /// Returns a machine's host name.
     pub fn name(&self, at: usize) -> String {
-        self.slots[at].borrow().name.clone()
+        self.machines[at].borrow().name.clone()
     }
 
     /// Returns a machine's client address.
     pub fn client_address(&self, at: usize) -> String {
-        listen(at, 7400)
+        listen_address(at, 7400)
     }
 
     /// Returns the node on a machine, if it is running.
     pub fn node(&self, at: usize) -> Option<Arc<Node>> {
-        self.slots[at].borrow().running.as_ref().map(|running| running.node.clone())
+        self.machines[at].borrow().running.as_ref().map(|running| running.node.clone())
     }
 
     /// Returns a machine's boot count.
     pub fn boots(&self, at: usize) -> u64 {
-        self.slots[at].borrow().boots
+        self.machines[at].borrow().boots
     }
 
     /// Returns the reason if the node on a machine has stopped itself.
-    pub fn why_stopped(&self, at: usize) -> Option<String> {
-        self.slots[at].borrow().running.as_ref()?.why_stopped.lock().clone()
+    pub fn stop_reason(&self, at: usize) -> Option<String> {
+        self.machines[at].borrow().running.as_ref()?.stop_reason.lock().clone()
     }
 
     /// Returns a machine's file system.
     pub fn files(&self, at: usize) -> FaultyFs {
-        self.slots[at].borrow().files.clone()
+        self.machines[at].borrow().files.clone()
     }
 
     /// Returns a machine's disk latency model.
     pub fn disk(&self, at: usize) -> SimDisk {
-        self.slots[at].borrow().disk.clone()
+        self.machines[at].borrow().disk.clone()
     }
 
     /// Returns a machine's wall clock.
     pub fn clock(&self, at: usize) -> SimClock {
-        self.slots[at].borrow().clock.clone()
+        self.machines[at].borrow().clock.clone()
     }
 
     /// Returns a builder for a client with its own host and random seed.
     pub fn client(&self, name: &str) -> Builder {
-        let seeds = (0..self.len()).map(|at| listen(at, 7400));
+        let seeds = (0..self.len()).map(|at| listen_address(at, 7400));
         let builder = Client::builder()
             .seeds(seeds)
             .name(name)
@@ -195,7 +196,7 @@ impl SimCluster {
 
     /// Starts a node from its machine's disk.
     pub async fn boot(&self, at: usize) -> Result<(), String> {
-        let (parts, exec, why_stopped) = self.prepare(at);
+        let (parts, exec, stop_reason) = self.prepare(at);
         let name = self.name(at);
         self.net.bring_up(&name);
         self.trace.event(format_args!("{name} boots"));
@@ -203,15 +204,15 @@ impl SimCluster {
         let mut guard = BootGuard(Some(exec.clone()));
         let started = tokio::select! {
             biased;
-            () = exec.ended() => Err("the node was killed".to_owned()),
+            () = exec.killed() => Err("the node was killed".to_owned()),
             started = Node::start(parts) => started,
         };
         match started {
             Ok(node) => {
                 guard.0 = None;
                 let node = Arc::new(node);
-                let running = Running { node, exec, why_stopped };
-                let before = self.slots[at].borrow_mut().running.replace(running);
+                let running = Running { node, exec, stop_reason };
+                let before = self.machines[at].borrow_mut().running.replace(running);
                 assert!(before.is_none(), "a machine runs one node at a time");
                 Ok(())
             }
@@ -223,23 +224,23 @@ impl SimCluster {
     }
 
     fn prepare(&self, at: usize) -> (NodeParts, Arc<SimExec>, Arc<Mutex<Option<String>>>) {
-        let mut slot = self.slots[at].borrow_mut();
-        slot.boots += 1;
-        slot.files.lie_about_sync(self.settings.lying_disks);
-        let fs = Arc::new(slot.files.clone());
-        self.points.forget_refusals(at);
-        let why_stopped: Arc<Mutex<Option<String>>> = Arc::default();
-        let (fatal, ended) = (why_stopped.clone(), why_stopped.clone());
-        let (net, files, name) = (self.net.clone(), slot.files.clone(), slot.name.clone());
+        let mut machine = self.machines[at].borrow_mut();
+        machine.boots += 1;
+        machine.files.lie_about_sync(self.settings.lying_disks);
+        let fs = Arc::new(machine.files.clone());
+        self.failpoints.clear_injected_errors(at);
+        let stop_reason: Arc<Mutex<Option<String>>> = Arc::default();
+        let (fatal, ended) = (stop_reason.clone(), stop_reason.clone());
+        let (net, files, name) = (self.net.clone(), machine.files.clone(), machine.name.clone());
         let exec = Arc::new(SimExec::new(Machine {
-            at,
-            name: slot.name.clone(),
-            disk: slot.disk.clone(),
-            points: self.points.clone(),
-            unplug: Box::new(move |point| {
+            index: at,
+            name: machine.name.clone(),
+            disk: machine.disk.clone(),
+            failpoints: self.failpoints.clone(),
+            unplug: Box::new(move |failpoint| {
                 files.halt();
                 net.take_down(&name, Down::Power);
-                ended.lock().get_or_insert(format!("killed at failpoint {}", point.name()));
+                ended.lock().get_or_insert(format!("killed at failpoint {}", failpoint.name()));
             }),
         }));
         let on_fatal: Arc<dyn Fn(String) + Send + Sync> = Arc::new(move |why| {
@@ -248,34 +249,34 @@ impl SimCluster {
         let store_fatal = on_fatal.clone();
         let engines = MapEngines::new(fs.clone())
             .with_on_fatal(Arc::new(move |error| store_fatal(error.to_string())));
-        let engines = SlowStores { engines, coverage: self.points.coverage.clone() };
+        let engines = SlowStores { engines, coverage: self.failpoints.coverage.clone() };
         let parts = NodeParts {
             config: config(at, &self.settings),
-            net: self.net.host(&slot.name),
+            net: self.net.host(&machine.name),
             fs: fs.clone(),
             engines: Arc::new(engines),
             exec: exec.clone(),
-            clock: Arc::new(slot.clock.clone()),
+            clock: Arc::new(machine.clock.clone()),
             locking: Locking::None,
-            seed: rng::of(self.seed, &format!("{} {}", slot.name, slot.boots)).next_u64(),
+            seed: rng::of(self.seed, &format!("{} {}", machine.name, machine.boots)).next_u64(),
             on_fatal,
         };
-        (parts, exec, why_stopped)
+        (parts, exec, stop_reason)
     }
 
     /// Kills the node on a machine, even if it is starting or already down. `loss` decides which
     /// unsynced writes are lost.
     pub fn crash(&self, at: usize, how: Down, loss: Loss) {
         self.record_crash(at, loss);
-        let mut slot = self.slots[at].borrow_mut();
-        self.trace.event(format_args!("{} crashes: {how:?}, lost {loss:?}", slot.name));
-        self.net.take_down(&slot.name, how);
-        slot.files = slot.files.crash(loss);
-        let Some(running) = slot.running.take() else {
+        let mut machine = self.machines[at].borrow_mut();
+        self.trace.event(format_args!("{} crashes: {how:?}, lost {loss:?}", machine.name));
+        self.net.take_down(&machine.name, how);
+        machine.files = machine.files.crash(loss);
+        let Some(running) = machine.running.take() else {
             return;
         };
         running.exec.kill();
-        drop(slot);
+        drop(machine);
         // The node has no disk or network now. Stop openraft's own tasks gracefully, or their
         // timers would tick for the rest of the run.
         let node = running.node;
@@ -286,24 +287,24 @@ impl SimCluster {
 
     /// Replaces the disk of a machine whose node is down, for example with an earlier copy.
     pub fn replace_files(&self, at: usize, files: FaultyFs) {
-        let mut slot = self.slots[at].borrow_mut();
-        assert!(slot.running.is_none(), "{} runs", slot.name);
-        slot.files = files;
-        slot.replaced_before = slot.boots + 1;
+        let mut machine = self.machines[at].borrow_mut();
+        assert!(machine.running.is_none(), "{} runs", machine.name);
+        machine.files = files;
+        machine.boot_after_swap = machine.boots + 1;
     }
 
     /// Returns whether the machine's latest boot is the first on a replaced disk.
-    pub fn has_older_disk(&self, at: usize) -> bool {
-        let slot = self.slots[at].borrow();
-        slot.boots == slot.replaced_before
+    pub fn has_replaced_disk(&self, at: usize) -> bool {
+        let machine = self.machines[at].borrow();
+        machine.boots == machine.boot_after_swap
     }
 
     /// Stops a node gracefully: transfers leaderships and finishes requests.
-    pub async fn stop(&self, at: usize, within: Duration) {
+    pub async fn stop(&self, at: usize, timeout: Duration) {
         let Some(node) = self.node(at) else { return };
         self.trace.event(format_args!("{} is stopped", self.name(at)));
-        let deadline = Instant::now() + within;
-        let _ = tokio::time::timeout(within * 2, node.drain_and_stop(deadline)).await;
+        let deadline = Instant::now() + timeout;
+        let _ = tokio::time::timeout(timeout * 2, node.drain_and_stop(deadline)).await;
         self.crash(at, Down::Process, Loss::Nothing);
     }
 }
@@ -319,18 +320,18 @@ impl Drop for BootGuard {
     }
 }
 
-impl Slot {
-    fn new(at: usize, settings: &Settings, rng: &mut SeededRng) -> Slot {
-        let mut either = |most: u64| rng.below(2 * most + 1) as i64 - most as i64;
-        let offset_ms = either(settings.clock_offset_ms_max);
-        let drift_ppm = either(settings.clock_drift_ppm_max);
-        Slot {
+impl MachineState {
+    fn new(at: usize, settings: &Settings, rng: &mut SeededRng) -> MachineState {
+        let mut draw_signed = |max: u64| rng.below(2 * max + 1) as i64 - max as i64;
+        let offset_ms = draw_signed(settings.clock_offset_ms_max);
+        let drift_ppm = draw_signed(settings.clock_drift_ppm_max);
+        MachineState {
             name: format!("n{}", at + 1),
             files: FaultyFs::new(rng.next_u64()),
             disk: SimDisk::new(settings.disk, rng.next_u64()),
             clock: SimClock::new(offset_ms, drift_ppm),
             boots: 0,
-            replaced_before: 0,
+            boot_after_swap: 0,
             running: None,
         }
     }
@@ -338,19 +339,19 @@ impl Slot {
 
 /// Returns a machine's listen address. Uses loopback because the config refuses other addresses
 /// without encryption.
-fn listen(at: usize, port: u16) -> String {
+fn listen_address(at: usize, port: u16) -> String {
     format!("{}:{port}", Ipv4Addr::new(127, 0, 0, at as u8 + 1))
 }
 
 fn config(at: usize, settings: &Settings) -> Config {
     let [heartbeat, election_min, election_max] = settings.raft_ms;
-    let join: Vec<String> = (0..settings.nodes).map(|at| listen(at, 7500)).collect();
+    let join: Vec<String> = (0..settings.nodes).map(|at| listen_address(at, 7500)).collect();
     let set = [
         ("node.data_dir", "/data".to_owned()),
         ("node.zone", format!("z{}", at % 3)),
-        ("listen.client", listen(at, 7400)),
-        ("listen.peer", listen(at, 7500)),
-        ("listen.http", listen(at, 7600)),
+        ("listen.client", listen_address(at, 7400)),
+        ("listen.peer", listen_address(at, 7500)),
+        ("listen.http", listen_address(at, 7600)),
         ("cluster.join", join.join(",")),
         ("raft.heartbeat_interval", format!("{heartbeat}ms")),
         ("raft.election_timeout_min", format!("{election_min}ms")),

@@ -74,7 +74,7 @@ pub(super) fn run(cmd: &Mutants) -> Result<bool, String> {
     let (mut missed, mut needed) = (Vec::new(), 0);
     for mutant in mutants.iter().copied() {
         let summary = sweep(cmd, cmd.seeds, Some(mutant))?.run(|_| ());
-        let (seeds, took) = (summary.reports.len(), format_secs(summary.took));
+        let (seeds, took) = (summary.reports.len(), format_secs(summary.elapsed));
         match found(&summary) {
             Some(Detection { seed, by }) => {
                 needed = needed.max(summary.reports.len() as u64);

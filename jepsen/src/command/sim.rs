@@ -124,7 +124,7 @@ fn sweep_of(sim: &Sim) -> Result<Sweep, String> {
 
 fn shrink(seed: u64, sim: &Sim) -> Result<bool, String> {
     let sweep = sweep_of(sim)?;
-    let report = sweep.one(seed, &sim.params);
+    let report = sweep.run_seed(seed, &sim.params);
     println!("{}", sweep::line(&report));
     if report.violations.is_empty() {
         return Ok(true);
@@ -137,7 +137,7 @@ fn minimize_failure(sweep: &Sweep, failed: &Report, within: Duration) {
     let seed = failed.seed;
     let until = Instant::now() + within;
     let smaller =
-        minimize::minimize(&sweep.params, failed, until, |params| sweep.one(seed, params));
+        minimize::minimize(&sweep.params, failed, until, |params| sweep.run_seed(seed, params));
     println!("seed {seed} violates: {}", minimize::rule_of(&failed.violations[0]));
     println!("smallest failing run of {} tried:", smaller.tries + 1);
     println!("  {}", sweep::reproduction(seed, &smaller.params));
@@ -155,7 +155,7 @@ fn many_seeds(sim: &Sim) -> Result<bool, String> {
         }
     });
     println!("{}", summary.situations());
-    println!("{}", summary.points());
+    println!("{}", summary.failpoints());
     println!("{}", summary.text());
     let failed = summary.reports.values().find(|report| !report.violations.is_empty());
     if let Some(failed) = failed.filter(|_| sim.params.mutant.is_none() && !sim.params.lying_disks)

@@ -11,7 +11,7 @@ pub fn check(cluster: &SimCluster) -> Option<String> {
     for node in 0..cluster.len() {
         let host = cluster.node(node).and_then(|node| node.host());
         for group in host.iter().flat_map(|host| host.groups()) {
-            let arc = group.descriptor().and_then(|held| held.arc);
+            let arc = group.descriptor().and_then(|descriptor| descriptor.arc);
             if group.status().state == RaftRole::Leader {
                 arcs.extend(arc.map(|arc| (arc, group.shard())));
             }
@@ -20,9 +20,9 @@ pub fn check(cluster: &SimCluster) -> Option<String> {
     arcs.sort_unstable();
     let mut next = 0;
     let tiles = arcs.iter().enumerate().all(|(at, ((start, end), _))| {
-        let fits = *start == next && (*end != 0 || at + 1 == arcs.len());
+        let is_adjacent = *start == next && (*end != 0 || at + 1 == arcs.len());
         next = *end;
-        fits
+        is_adjacent
     });
     (!tiles || next != 0 || arcs.is_empty()).then(|| format!("the arcs tile the ring: {arcs:?}"))
 }

@@ -14,26 +14,27 @@ use super::Sample;
 
 /// Returns the violations. Voters without a sample are assumed to have the entries.
 pub(super) fn check(samples: &[Sample]) -> Vec<String> {
-    let leads = |sample: &&Sample| sample.status.state == RaftRole::Leader && !sample.status.joint;
-    samples.iter().filter(leads).filter_map(|leader| lacking(leader, samples)).collect()
+    let is_leader =
+        |sample: &&Sample| sample.status.state == RaftRole::Leader && !sample.status.joint;
+    samples.iter().filter(is_leader).filter_map(|leader| check_leader(leader, samples)).collect()
 }
 
-fn lacking(leader: &Sample, samples: &[Sample]) -> Option<String> {
+fn check_leader(leader: &Sample, samples: &[Sample]) -> Option<String> {
     let committed = leader.status.committed?.index;
     let members = leader.status.members.iter();
     let voters = members.filter(|(_, member)| member.role == Role::Voter);
     let voters: Vec<u64> = voters.map(|(replica, _)| *replica).collect();
-    let lacks = |voter: &&u64| {
-        let seen = samples.iter().find(|sample| sample.replica == **voter);
-        seen.is_some_and(|sample| {
-            !sample.is_fenced && sample.status.last_index.unwrap_or(0) < committed
+    let misses_entry = |voter: &&u64| {
+        let sampled = samples.iter().find(|sample| sample.replica == **voter);
+        sampled.is_some_and(|sample| {
+            !sample.cannot_vote && sample.status.last_index.unwrap_or(0) < committed
         })
     };
-    let without: Vec<u64> = voters.iter().filter(lacks).copied().collect();
-    (2 * (voters.len() - without.len()) <= voters.len()).then(|| {
+    let lagging: Vec<u64> = voters.iter().filter(misses_entry).copied().collect();
+    (2 * (voters.len() - lagging.len()) <= voters.len()).then(|| {
         format!(
             "committed entries are in the logs of a majority: shard {}: {committed} is \
-             missing on {without:?}",
+             missing on {lagging:?}",
             leader.shard
         )
     })

@@ -18,10 +18,10 @@ impl Invariant for LeaderAgreement {
 
     fn sample(&mut self, sample: &Sample) -> Option<String> {
         let leader = sample.status.leader_replica?;
-        let known = *self.leaders.entry((sample.shard, sample.status.term)).or_insert(leader);
-        (known != leader).then(|| {
+        let first = *self.leaders.entry((sample.shard, sample.status.term)).or_insert(leader);
+        (first != leader).then(|| {
             let (node, term) = (sample.node + 1, sample.status.term);
-            format!("n{node} considers replica {leader} the leader of term {term}, not {known}")
+            format!("n{node} considers replica {leader} the leader of term {term}, not {first}")
         })
     }
 }

@@ -20,19 +20,20 @@ impl Invariant for LeaderCompleteness {
     }
 
     fn sample(&mut self, sample: &Sample) -> Option<String> {
-        let known = self.committed.entry(sample.shard).or_default();
+        let highest = self.committed.entry(sample.shard).or_default();
         if let Some(committed) = sample.status.committed
-            && committed.index > known.index
+            && committed.index > highest.index
         {
-            *known = committed;
+            *highest = committed;
         }
         // A leader of an older term may be partitioned and lack newer commits.
-        let leads = sample.status.state == RaftRole::Leader && sample.status.term >= known.term;
+        let is_leader =
+            sample.status.state == RaftRole::Leader && sample.status.term >= highest.term;
         let last = sample.status.last_index.unwrap_or(0);
-        (leads && last < known.index).then(|| {
-            let (term, known) = (sample.status.term, known.index);
+        (is_leader && last < highest.index).then(|| {
+            let (term, highest) = (sample.status.term, highest.index);
             format!(
-                "n{} leads term {term} up to index {last}, {known} is committed",
+                "n{} leads term {term} up to index {last}, {highest} is committed",
                 sample.node + 1
             )
         })

@@ -15,10 +15,11 @@ impl Invariant for LearnersNeverVote {
     }
 
     fn sample(&mut self, sample: &Sample) -> Option<String> {
-        let wants = matches!(sample.status.state, RaftRole::Leader | RaftRole::Candidate);
+        let campaigns_or_leads =
+            matches!(sample.status.state, RaftRole::Leader | RaftRole::Candidate);
         let member = sample.status.members.get(&sample.replica);
-        let learns = member.is_some_and(|member| member.role == Role::Learner);
-        (wants && learns)
+        let is_learner = member.is_some_and(|member| member.role == Role::Learner);
+        (campaigns_or_leads && is_learner)
             .then(|| format!("replica {} is {:?}", sample.replica, sample.status.state))
     }
 }

@@ -20,7 +20,7 @@ impl MapsAgree {
         let epoch = map.epoch().0;
         // Leaders are only hints and differ between nodes.
         let arcs: Vec<_> = map.shards().iter().map(|one| (one.id, one.arc, one.epoch)).collect();
-        let shown = format!("{arcs:?}");
+        let current = format!("{arcs:?}");
         let before = self.epochs.insert((node, boot), epoch).unwrap_or(0);
         if epoch < before {
             return Some(format!(
@@ -28,9 +28,9 @@ impl MapsAgree {
                 node + 1
             ));
         }
-        let known = self.maps.entry(epoch).or_insert_with(|| shown.clone());
-        (*known != shown).then(|| {
-            format!("maps of epoch {epoch} are equal: {known}, but {shown} on n{}", node + 1)
+        let first = self.maps.entry(epoch).or_insert_with(|| current.clone());
+        (*first != current).then(|| {
+            format!("maps of epoch {epoch} are equal: {first}, but {current} on n{}", node + 1)
         })
     }
 }

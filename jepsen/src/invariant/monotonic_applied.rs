@@ -8,7 +8,7 @@ use super::{Invariant, Sample};
 #[derive(Default)]
 pub(super) struct MonotonicApplied {
     /// Index and clock, by replica and boot.
-    seen: BTreeMap<(u64, u64), (u64, u64)>,
+    last: BTreeMap<(u64, u64), (u64, u64)>,
 }
 
 impl Invariant for MonotonicApplied {
@@ -17,10 +17,10 @@ impl Invariant for MonotonicApplied {
     }
 
     fn sample(&mut self, sample: &Sample) -> Option<String> {
-        let now = (sample.status.applied.map_or(0, |at| at.index), sample.clock);
-        let before = self.seen.insert((sample.replica, sample.boot), now).unwrap_or_default();
-        (now.0 < before.0 || now.1 < before.1).then(|| {
-            format!("replica {} had (index, clock) {before:?}, and has {now:?}", sample.replica)
+        let current = (sample.status.applied.map_or(0, |at| at.index), sample.clock);
+        let before = self.last.insert((sample.replica, sample.boot), current).unwrap_or_default();
+        (current.0 < before.0 || current.1 < before.1).then(|| {
+            format!("replica {} had (index, clock) {before:?}, and has {current:?}", sample.replica)
         })
     }
 }

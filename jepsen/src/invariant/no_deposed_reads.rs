@@ -31,7 +31,7 @@ impl Invariant for NoDeposedReads {
         }
         // The replica still leads an earlier term, so its check was made in that term.
         let is_deposed = term < newest.0;
-        let has_checked = sample.checked.is_some_and(|checked| checked > newest.1);
+        let has_checked = sample.leadership_checked.is_some_and(|checked| checked > newest.1);
         (is_deposed && has_checked).then(|| {
             format!("replica {} of term {term} passed one during term {}", sample.replica, newest.0)
         })

@@ -12,7 +12,7 @@ impl Invariant for NoReplicaFails {
     }
 
     fn sample(&mut self, sample: &Sample) -> Option<String> {
-        let why = sample.status.failed.as_ref().filter(|_| !sample.node_stops)?;
+        let why = sample.status.failed.as_ref().filter(|_| !sample.node_may_stop)?;
         Some(format!("replica {} on n{}: {why}", sample.replica, sample.node + 1))
     }
 }

@@ -17,17 +17,17 @@ impl Invariant for OneArcPerEpoch {
     }
 
     fn sample(&mut self, sample: &Sample) -> Option<String> {
-        let held = sample.descriptor.as_ref()?;
-        if held.shard != sample.shard {
+        let descriptor = sample.descriptor.as_ref()?;
+        if descriptor.shard != sample.shard {
             return Some(format!(
                 "replica {} has the descriptor of shard {}",
-                sample.replica, held.shard
+                sample.replica, descriptor.shard
             ));
         }
-        let known = *self.arcs.entry((sample.shard, held.epoch)).or_insert(held.arc);
-        (known != held.arc).then(|| {
-            let (node, epoch, arc) = (sample.node + 1, held.epoch, held.arc);
-            format!("the arc at epoch {epoch} is {known:?}, but {arc:?} on n{node}")
+        let first = *self.arcs.entry((sample.shard, descriptor.epoch)).or_insert(descriptor.arc);
+        (first != descriptor.arc).then(|| {
+            let (node, epoch, arc) = (sample.node + 1, descriptor.epoch, descriptor.arc);
+            format!("the arc at epoch {epoch} is {first:?}, but {arc:?} on n{node}")
         })
     }
 }

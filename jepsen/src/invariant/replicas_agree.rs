@@ -18,20 +18,20 @@ const DIGEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// A digest of a replica's state.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 struct Digest {
-    at: Position,
+    position: Position,
     clock: u64,
     hash: u64,
 }
 
 /// Waits until the replicas of every group agree; returns the differences left at the timeout.
-pub async fn check(cluster: &SimCluster, within: Duration) -> Vec<String> {
-    let deadline = Instant::now() + within;
+pub async fn check(cluster: &SimCluster, timeout: Duration) -> Vec<String> {
+    let deadline = Instant::now() + timeout;
     loop {
-        let different = differences(cluster).await;
+        let diffs = differences(cluster).await;
         // Different states at the same index never converge; different indexes may.
-        let is_final = different.iter().any(|(is_final, _)| *is_final);
-        if different.is_empty() || is_final || Instant::now() >= deadline {
-            return different.into_iter().map(|(_, why)| why).collect();
+        let is_final = diffs.iter().any(|(is_final, _)| *is_final);
+        if diffs.is_empty() || is_final || Instant::now() >= deadline {
+            return diffs.into_iter().map(|(_, why)| why).collect();
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
@@ -47,14 +47,14 @@ async fn differences(cluster: &SimCluster) -> Vec<(bool, String)> {
     let Some(map) = (0..cluster.len()).find_map(|at| cluster.node(at)?.map()) else {
         return vec![(false, "no node has a map".to_owned())];
     };
-    let mut different = Vec::new();
+    let mut diffs = Vec::new();
     for replicas in groups.chunk_by(|(_, one), (_, other)| one.shard() == other.shard()) {
         let shard = replicas[0].1.shard();
         let mut digests: Vec<(usize, Digest)> = Vec::new();
         for (node, group) in replicas {
             match digest(group, map.clone()).await {
                 Ok(digest) => digests.push((*node, digest)),
-                Err(why) => different.push((false, format!("{shard} on n{}: {why}", node + 1))),
+                Err(why) => diffs.push((false, format!("{shard} on n{}: {why}", node + 1))),
             }
         }
         for pair in digests.windows(2) {
@@ -62,26 +62,29 @@ async fn differences(cluster: &SimCluster) -> Vec<(bool, String)> {
             if one != other {
                 let (left, right) = (left + 1, right + 1);
                 let why = format!("{shard}: n{left} shows {one:?}, n{right} shows {other:?}");
-                different.push((one.at == other.at, format!("equal index, equal state: {why}")));
+                diffs.push((
+                    one.position == other.position,
+                    format!("equal index, equal state: {why}"),
+                ));
             }
         }
     }
-    different
+    diffs
 }
 
 /// Hashes only keys in the group's arc: replicas drop out-of-range keys at different times.
 async fn digest(group: &Group, map: Arc<ShardMap>) -> Result<Digest, String> {
     let compute = move |state: &coracle_raft::state_machine::ReadView| {
-        let held = state.descriptor.clone();
+        let descriptor = state.descriptor.clone();
         let owns: ArcFilter = Arc::new(move |keyspace, key| {
             let position = match map.keyspace_by_id(KeyspaceId(keyspace)) {
                 Some(keyspace) => map.position_of(keyspace, key).0,
                 None => 0,
             };
-            held.as_ref().is_some_and(|held| held.owns(keyspace, position))
+            descriptor.as_ref().is_some_and(|descriptor| descriptor.owns(keyspace, position))
         });
         let hash = state.reader.state_hash(Some(&owns), state.clock);
-        hash.map(|hash| Digest { at: state.position, clock: state.clock, hash })
+        hash.map(|hash| Digest { position: state.position, clock: state.clock, hash })
     };
     let read = group.read_local(0, Instant::now() + DIGEST_TIMEOUT, compute).await;
     read.map_err(|error| error.to_string())?.map_err(|error| error.to_string())

@@ -25,9 +25,9 @@ impl Invariant for TermsRiseWithTheLog {
             let higher_before = before.filter(|(_, before)| **before > term);
             let lower_after = after.filter(|(_, after)| **after < term);
             if let Some(((_, index), other)) = higher_before.or(lower_after) {
-                let own = position.index;
+                let sampled = position.index;
                 return Some(format!(
-                    "index {own} has term {term}, index {index} has term {other}"
+                    "index {sampled} has term {term}, index {index} has term {other}"
                 ));
             }
         }

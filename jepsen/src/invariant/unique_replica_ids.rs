@@ -8,7 +8,7 @@ use super::{Invariant, Sample};
 #[derive(Default)]
 pub(super) struct UniqueReplicaIds {
     /// By replica: shard and machine.
-    places: BTreeMap<u64, (u64, usize)>,
+    locations: BTreeMap<u64, (u64, usize)>,
 }
 
 impl Invariant for UniqueReplicaIds {
@@ -17,12 +17,12 @@ impl Invariant for UniqueReplicaIds {
     }
 
     fn sample(&mut self, sample: &Sample) -> Option<String> {
-        let here = (sample.shard, sample.node);
-        let (shard, node) = *self.places.entry(sample.replica).or_insert(here);
-        ((shard, node) != here).then(|| {
-            let (replica, now) = (sample.replica, sample.node + 1);
+        let location = (sample.shard, sample.node);
+        let (shard, node) = *self.locations.entry(sample.replica).or_insert(location);
+        ((shard, node) != location).then(|| {
+            let (replica, current) = (sample.replica, sample.node + 1);
             format!(
-                "replica {replica} belonged to shard {shard} on n{}, and is now on n{now}",
+                "replica {replica} belonged to shard {shard} on n{}, and is now on n{current}",
                 node + 1
             )
         })

@@ -8,7 +8,7 @@ use super::{Invariant, Sample};
 /// The term in which each replica restarted or last followed a leader.
 #[derive(Default)]
 pub(super) struct VoteEmbargo {
-    /// By boot and replica.
+    /// By machine, boot and replica.
     terms: BTreeMap<(usize, u64, u64), u64>,
 }
 
@@ -21,8 +21,8 @@ impl Invariant for VoteEmbargo {
         if !sample.is_under_embargo {
             return None;
         }
-        let (term, of) = (sample.status.term, (sample.node, sample.boot, sample.replica));
-        let before = self.terms.entry(of).or_insert(term);
+        let (term, key) = (sample.status.term, (sample.node, sample.boot, sample.replica));
+        let before = self.terms.entry(key).or_insert(term);
         // A follower learns a new term from its leader. A new term without a leader means that it
         // voted.
         let voted = term > *before && sample.status.leader_replica.is_none();

@@ -225,9 +225,9 @@ impl ScanRun {
         if let Some(why) = &result.error {
             println!("  the scan ended early: {why}");
         }
-        let holds = verdict.holds() && result.unknown.is_empty() && result.error.is_none();
+        let holds = verdict.is_valid() && result.unknown.is_empty() && result.error.is_none();
         let broken: Vec<String> =
-            verdict.broken.iter().map(|(rule, times)| format!("{rule} {times}")).collect();
+            verdict.violations.iter().map(|(rule, times)| format!("{rule} {times}")).collect();
         let found = match (holds, broken.is_empty()) {
             (true, _) => "exactly the keys of its version, in order".to_owned(),
             (false, false) => broken.join(", "),

@@ -12,7 +12,7 @@ use crate::cluster::sim::CONNECTIONS_MAX;
 use crate::situation::Situation;
 
 /// Connect timeout; beyond it the node is unreachable.
-const CONNECT_WITHIN: Duration = Duration::from_millis(500);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Injector<'_> {
     /// Exhausts the connections of one node at a time until `end`.
@@ -23,14 +23,14 @@ impl Injector<'_> {
         while self.pause(2_000, 9_000, end).await {
             let at = if self.one_in(2) { self.some_leader() } else { self.any_node() };
             let (host, address) = (self.cluster.net.host("crowd"), self.cluster.client_address(at));
-            let connect = || tokio::time::timeout(CONNECT_WITHIN, Net::connect(&*host, &address));
+            let connect = || tokio::time::timeout(CONNECT_TIMEOUT, Net::connect(&*host, &address));
             let idle = join_all((0..CONNECTIONS_MAX).map(|_| connect())).await;
             // Connections beyond the limit were closed immediately.
             let connected = idle.iter().filter(|one| matches!(one, Ok(Ok(_)))).count();
             self.trace.event(format_args!("{connected} idle clients connect to n{}", at + 1));
             if connected == CONNECTIONS_MAX {
                 self.count("connections exhausted");
-                self.cluster.points.coverage.record(Situation::ConnectionsRunOut);
+                self.cluster.failpoints.coverage.record(Situation::ConnectionsRunOut);
             }
             self.pause(1_000, 6_000, end).await;
             drop(idle);

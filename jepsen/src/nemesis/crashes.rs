@@ -11,10 +11,10 @@ use crate::cluster::sim::net::Down;
 use crate::situation::Situation;
 
 /// Timeout for leadership transfers in a graceful stop.
-const STOP_WITHIN: Duration = Duration::from_secs(2);
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum wait for a crash point; then the node is crashed immediately.
-const POINT_WAIT: Duration = Duration::from_secs(1);
+const CRASH_POINT_WAIT: Duration = Duration::from_secs(1);
 
 /// Number of boots after which a recovery is no longer crashed.
 const BOOTS_MAX: u32 = 5;
@@ -32,7 +32,7 @@ impl Injector<'_> {
                 && self.one_in(4)
             {
                 self.count("graceful stop");
-                self.cluster.stop(at, STOP_WITHIN).await;
+                self.cluster.stop(at, STOP_TIMEOUT).await;
             }
             if self.mix.has(Fault::CrashPoints) && self.one_in(2) {
                 self.reach_crash_point(&victims).await;
@@ -80,7 +80,7 @@ impl Injector<'_> {
             let files = self.cluster.files(*at);
             files.crash_at(files.ops() + 1 + self.below(12));
         }
-        let deadline = Instant::now() + POINT_WAIT;
+        let deadline = Instant::now() + CRASH_POINT_WAIT;
         let reached = || victims.iter().all(|at| self.cluster.files(*at).crashed());
         while !reached() && Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -129,12 +129,12 @@ impl Injector<'_> {
                 let booted = tokio::time::timeout(limit, boot).await;
                 booted.unwrap_or_else(|_| Err("crashed while it was starting".to_owned()))
             } else {
-                boot.await.map_err(|why| self.explain_boot(at, why))
+                boot.await.map_err(|why| self.check_boot_failure(at, why))
             };
             let Err(why) = booted else { return };
             self.trace.event(format_args!("{why}"));
             self.count("crash in recovery");
-            self.cluster.points.coverage.record(Situation::DiesInRecovery);
+            self.cluster.failpoints.coverage.record(Situation::DiesInRecovery);
             self.kill(at);
             if boots > 2 * BOOTS_MAX {
                 self.unexplained.borrow_mut().push(format!("a node fails to restart: {why}"));
@@ -143,7 +143,7 @@ impl Injector<'_> {
         }
     }
 
-    fn explain_boot(&self, at: usize, why: String) -> String {
+    fn check_boot_failure(&self, at: usize, why: String) -> String {
         if !self.cluster.files(at).crashed() && !self.may_stop(at) {
             self.unexplained.borrow_mut().push(why.clone());
         }
@@ -152,7 +152,7 @@ impl Injector<'_> {
 
     /// Returns whether a disk stall or an injected error permits the node to stop itself.
     fn may_stop(&self, at: usize) -> bool {
-        self.stalled.borrow().contains(&at) || self.cluster.points.was_refused(at)
+        self.stalled.borrow().contains(&at) || self.cluster.failpoints.had_injected_error(at)
     }
 
     /// Restarts nodes that stopped themselves, as a process supervisor would.
@@ -160,7 +160,7 @@ impl Injector<'_> {
         while Instant::now() < end {
             tokio::time::sleep(Duration::from_millis(50)).await;
             for at in 0..self.cluster.len() {
-                let Some(why) = self.cluster.why_stopped(at) else {
+                let Some(why) = self.cluster.stop_reason(at) else {
                     continue;
                 };
                 if !self.claimed.borrow_mut().insert(at) {

@@ -22,9 +22,9 @@ impl Injector<'_> {
             if self.one_in(2) {
                 self.count("disk below its reserve");
                 self.trace.event(format_args!("the disk of n{} is below its reserve", at + 1));
-                let left = LOW_BYTES.start + self.below(LOW_BYTES.end - LOW_BYTES.start);
+                let free_bytes = LOW_BYTES.start + self.below(LOW_BYTES.end - LOW_BYTES.start);
                 let files = self.cluster.files(at);
-                files.set_capacity(files.used_bytes() + left);
+                files.set_capacity(files.used_bytes() + free_bytes);
                 self.pause(1_000, 8_000, end).await;
                 // The disk may have been replaced meanwhile.
                 self.cluster.files(at).set_capacity(CAPACITY_BYTES);
@@ -32,7 +32,7 @@ impl Injector<'_> {
             }
             self.count("full disk");
             self.trace.event(format_args!("the disk of n{} is full", at + 1));
-            self.cluster.points.fill(at, true);
+            self.cluster.failpoints.set_disk_full(at, true);
             let files = self.cluster.files(at);
             files.set_capacity(files.used_bytes() + self.below(FREE_BYTES_MAX));
             self.pause(200, 3_000, end).await;
@@ -44,6 +44,6 @@ impl Injector<'_> {
     pub(super) fn free_space(&self, at: usize) {
         self.trace.event(format_args!("the disk of n{} has free space", at + 1));
         self.cluster.files(at).set_capacity(CAPACITY_BYTES);
-        self.cluster.points.fill(at, false);
+        self.cluster.failpoints.set_disk_full(at, false);
     }
 }

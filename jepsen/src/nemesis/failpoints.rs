@@ -49,19 +49,19 @@ impl Injector<'_> {
             return;
         }
         while self.pause(100, 1_500, end).await {
-            let (trigger, lasts) = match self.one_in(6) {
+            let (trigger, timeout) = match self.one_in(6) {
                 true => (self.draw_rare_trigger(), RARE_TRIGGER_TIMEOUT),
                 false => (self.draw_trigger(), TRIGGER_TIMEOUT),
             };
             let action = trigger.action;
-            self.cluster.points.trigger(trigger);
-            let until = end.min(Instant::now() + lasts);
-            while self.cluster.points.fired().is_none() && Instant::now() < until {
+            self.cluster.failpoints.arm(trigger);
+            let deadline = end.min(Instant::now() + timeout);
+            while self.cluster.failpoints.fired().is_none() && Instant::now() < deadline {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
-            self.cluster.points.disarm();
-            if let Some((at, point)) = self.cluster.points.fired() {
-                let name = point.name();
+            self.cluster.failpoints.disarm();
+            if let Some((at, failpoint)) = self.cluster.failpoints.fired() {
+                let name = failpoint.name();
                 self.trace.event(format_args!("n{} hits failpoint {name}: {action:?}", at + 1));
                 self.count("failpoint triggered");
             }
@@ -69,32 +69,35 @@ impl Injector<'_> {
     }
 
     fn draw_rare_trigger(&self) -> Trigger {
-        let point = RARE[self.below(RARE.len() as u64) as usize];
-        Trigger { points: [point].into(), node: None, skips: 0, action: FailAction::End }
+        let failpoint = RARE[self.below(RARE.len() as u64) as usize];
+        Trigger { failpoints: [failpoint].into(), node: None, skips: 0, action: FailAction::End }
     }
 
     /// Draws a trigger for one common failpoint, or for the first reached of several uncommon ones.
     fn draw_trigger(&self) -> Trigger {
-        let of = |points: &[Failpoint]| points[self.below(points.len() as u64) as usize];
-        let (points, skips): (BTreeSet<Failpoint>, u64) = if self.one_in(3) {
-            ([of(&COMMON)].into(), self.below(20))
+        let pick =
+            |failpoints: &[Failpoint]| failpoints[self.below(failpoints.len() as u64) as usize];
+        let (failpoints, skips): (BTreeSet<Failpoint>, u64) = if self.one_in(3) {
+            ([pick(&COMMON)].into(), self.below(20))
         } else {
-            let others = Failpoint::ALL.iter().copied().filter(|point| !COMMON.contains(point));
+            let others =
+                Failpoint::ALL.iter().copied().filter(|failpoint| !COMMON.contains(failpoint));
             let others: Vec<Failpoint> = others.collect();
-            ((0..others.len() / 2).map(|_| of(&others)).collect(), self.below(3))
+            ((0..others.len() / 2).map(|_| pick(&others)).collect(), self.below(3))
         };
         let action = match self.below(5) {
             0 => FailAction::Wait(Duration::from_millis(1 + self.below(1_500))),
             1 => FailAction::Fail,
             _ => FailAction::End,
         };
-        let points = match action {
+        let failpoints = match action {
             FailAction::Fail => {
-                let fallible = Failpoint::ALL.iter().copied().filter(|point| point.can_fail());
-                [of(&fallible.collect::<Vec<_>>())].into()
+                let fallible =
+                    Failpoint::ALL.iter().copied().filter(|failpoint| failpoint.can_fail());
+                [pick(&fallible.collect::<Vec<_>>())].into()
             }
-            _ => points,
+            _ => failpoints,
         };
-        Trigger { points, node: None, skips, action }
+        Trigger { failpoints, node: None, skips, action }
     }
 }

@@ -10,7 +10,7 @@ use super::{Fault, Injector};
 use crate::situation::Situation;
 
 /// Maximum clock lag; below the offset that nodes detect.
-const BEHIND_MS_MAX: u64 = 450;
+const CLOCK_LAG_MS_MAX: u64 = 450;
 /// Transfer timeout; a transfer waits for the target to catch up.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -24,21 +24,22 @@ impl Injector<'_> {
         if voters.is_empty() {
             return;
         }
-        let next = voters[self.below(voters.len() as u64) as usize];
-        let (from, to) = (self.cluster.name(leader), self.cluster.name(next));
+        let successor = voters[self.below(voters.len() as u64) as usize];
+        let (from, to) = (self.cluster.name(leader), self.cluster.name(successor));
         self.count("transfer to a lagging follower");
         // Leave a clock alone if it is already wrong.
-        let is_right = self.cluster.clock(next).error_ms().unsigned_abs() <= BEHIND_MS_MAX / 2;
-        if self.mix.has(Fault::Clocks) && is_right {
-            let behind_ms = 1 + self.below(BEHIND_MS_MAX / 2) as i64;
-            self.trace.event(format_args!("the clock of {to} goes back by {behind_ms} ms"));
-            self.cluster.clock(next).jump(-behind_ms);
+        let is_accurate =
+            self.cluster.clock(successor).error_ms().unsigned_abs() <= CLOCK_LAG_MS_MAX / 2;
+        if self.mix.has(Fault::Clocks) && is_accurate {
+            let lag_ms = 1 + self.below(CLOCK_LAG_MS_MAX / 2) as i64;
+            self.trace.event(format_args!("the clock of {to} goes back by {lag_ms} ms"));
+            self.cluster.clock(successor).jump(-lag_ms);
         }
         self.trace.event(format_args!("{to} lags behind {from}"));
         self.cluster.net.slow(&from, &to, 20);
         self.pause(50, 600, end).await;
         self.cluster.net.slow(&from, &to, 1);
-        for (at, to) in [(leader, Some(next)), (next, None)] {
+        for (at, to) in [(leader, Some(successor)), (successor, None)] {
             let id = |at: usize| Some(NodeId(self.cluster.node(at)?.status().node?.id));
             let host = self.cluster.node(at).and_then(|node| node.host());
             let Some(group) = host.and_then(|host| host.group(ShardId(shard))) else { return };
@@ -48,14 +49,14 @@ impl Injector<'_> {
                 at + 1,
                 group.shard()
             ));
-            let within = Instant::now() + TRANSFER_TIMEOUT;
+            let deadline = Instant::now() + TRANSFER_TIMEOUT;
             let result =
-                tokio::time::timeout_at(within, group.transfer_leadership(to, within)).await;
+                tokio::time::timeout_at(deadline, group.transfer_leadership(to, deadline)).await;
             if !matches!(result, Ok(Ok(_))) {
                 return;
             }
             self.pause(0, 30, end).await;
         }
-        self.cluster.points.coverage.record(Situation::LedForAMoment);
+        self.cluster.failpoints.coverage.record(Situation::LedForAMoment);
     }
 }

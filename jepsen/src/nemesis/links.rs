@@ -13,12 +13,12 @@ impl Injector<'_> {
         }
         while self.pause(500, 4_000, end).await {
             let nodes = self.names();
-            let mut reached = None;
+            let mut isolated_leader = None;
             match self.below(8) {
                 0..=2 => {
                     let at = self.some_leader();
                     let led = self.led_by(at);
-                    reached = self.isolate(at, "leader isolated").then_some((at, led));
+                    isolated_leader = self.isolate(at, "leader isolated").then_some((at, led));
                 }
                 3 => {
                     self.isolate(self.any_node(), "node isolated");
@@ -41,8 +41,8 @@ impl Injector<'_> {
                 }
             }
             self.pause(200, 5_000, end).await;
-            if reached.is_some_and(|(at, led)| self.is_replaced(at, &led)) {
-                self.cluster.points.coverage.record(Situation::CutOffLeaderIsReplaced);
+            if isolated_leader.is_some_and(|(at, led)| self.is_replaced(at, &led)) {
+                self.cluster.failpoints.coverage.record(Situation::CutOffLeaderIsReplaced);
             }
             self.trace.event(format_args!("links are healed"));
             self.cluster.net.heal();
@@ -61,14 +61,14 @@ impl Injector<'_> {
         self.count(kind);
         let nodes = self.names();
         let mut others: Vec<String> = nodes.clone();
-        let is_read = !self.one_in(2);
-        if !is_read {
+        let clients_reach = !self.one_in(2);
+        if !clients_reach {
             others.extend(self.clients.iter().cloned());
         }
         for other in others.iter().filter(|other| **other != nodes[at]) {
             self.cut(&nodes[at], other);
         }
-        is_read
+        clients_reach
     }
 
     /// Partitions nodes and clients into two random sides.
@@ -102,11 +102,11 @@ impl Injector<'_> {
                 self.cluster.net.reset(&one, &other);
                 continue;
             }
-            let times = [3, 10, 40][self.below(3) as usize];
+            let slowdown = [3, 10, 40][self.below(3) as usize];
             self.count("slow link");
             self.trace
-                .event(format_args!("the link from {one} to {other} is {times} times slower"));
-            self.cluster.net.slow(&one, &other, times);
+                .event(format_args!("the link from {one} to {other} is {slowdown} times slower"));
+            self.cluster.net.slow(&one, &other, slowdown);
             self.pause(200, 3_000, end).await;
             self.cluster.net.slow(&one, &other, 1);
         }

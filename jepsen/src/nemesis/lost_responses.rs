@@ -12,27 +12,28 @@ use crate::situation::Situation;
 /// Maximum wait for a split or merge to start.
 const RESHAPE_WAIT: Duration = Duration::from_secs(4);
 /// Delay of the reshape, during which writes are applied but not acknowledged.
-const LOST_FOR: Duration = Duration::from_millis(300);
+const RESHAPE_DELAY: Duration = Duration::from_millis(300);
 /// Maximum wait for the reshape to complete.
-const DONE_WITHIN: Duration = Duration::from_millis(1_500);
+const RESHAPE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 impl Injector<'_> {
     /// Lets writes through but drops all responses, from the split or freeze command until the keys
     /// have moved.
     pub(super) async fn drop_responses_in_reshape(&self, end: Instant) {
-        let passed_since = |since: Instant, points: &[Failpoint]| {
-            let last = points.iter().filter_map(|point| self.cluster.points.last_hit(*point));
+        let hit_since = |since: Instant, failpoints: &[Failpoint]| {
+            let last =
+                failpoints.iter().filter_map(|point| self.cluster.failpoints.last_hit(*point));
             last.max().is_some_and(|last| last >= since)
         };
-        let (began, orders) = (Instant::now(), [Failpoint::Split, Failpoint::Freeze]);
-        self.cluster.points.delay(&orders, LOST_FOR);
-        let is_due = self.wait(RESHAPE_WAIT, end, || passed_since(began, &orders)).await;
-        self.cluster.points.delay(&[], LOST_FOR);
-        if !is_due {
+        let (began, commands) = (Instant::now(), [Failpoint::Split, Failpoint::Freeze]);
+        self.cluster.failpoints.delay(&commands, RESHAPE_DELAY);
+        let has_started = self.wait(RESHAPE_WAIT, end, || hit_since(began, &commands)).await;
+        self.cluster.failpoints.delay(&[], RESHAPE_DELAY);
+        if !has_started {
             return;
         }
         // Earlier completions belong to an earlier command.
-        let ordered = Instant::now();
+        let commanded_at = Instant::now();
         self.count("responses lost before a reshape");
         let (nodes, clients) = (self.names(), &self.clients);
         self.trace.event(format_args!("responses to clients are blocked"));
@@ -40,8 +41,8 @@ impl Injector<'_> {
             clients.iter().for_each(|client| self.cluster.net.block(node, client));
         }
         let done = [Failpoint::SplitDone, Failpoint::Absorbed];
-        if self.wait(DONE_WITHIN, end, || passed_since(ordered, &done)).await {
-            self.cluster.points.coverage.record(Situation::AnswersLostBeforeAReshape);
+        if self.wait(RESHAPE_TIMEOUT, end, || hit_since(commanded_at, &done)).await {
+            self.cluster.failpoints.coverage.record(Situation::AnswersLostBeforeAReshape);
         }
         // Reset the connections, or the held responses would only be delayed.
         for node in &nodes {
@@ -56,13 +57,13 @@ impl Injector<'_> {
     /// Polls the condition every millisecond; returns false on timeout.
     pub(super) async fn wait(
         &self,
-        within: Duration,
+        timeout: Duration,
         end: Instant,
-        holds: impl Fn() -> bool,
+        condition: impl Fn() -> bool,
     ) -> bool {
-        let until = end.min(Instant::now() + within);
-        while !holds() {
-            if Instant::now() >= until {
+        let deadline = end.min(Instant::now() + timeout);
+        while !condition() {
+            if Instant::now() >= deadline {
                 return false;
             }
             tokio::time::sleep(Duration::from_millis(1)).await;

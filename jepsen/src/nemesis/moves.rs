@@ -33,7 +33,7 @@ impl Injector<'_> {
                 continue;
             };
             match self.below(6) {
-                0 => self.interfere(&client).await,
+                0 => self.control_operation(&client).await,
                 1 => self.drain(&client, &map).await,
                 _ => self.move_one(&client, &map).await,
             }
@@ -60,7 +60,7 @@ impl Injector<'_> {
         }
     }
 
-    async fn interfere(&self, client: &Client) {
+    async fn control_operation(&self, client: &Client) {
         let control = match self.below(4) {
             0 => Control::Pause,
             1 => Control::Resume,

@@ -28,10 +28,10 @@ impl Injector<'_> {
             let learners = self.below(3) as u32;
             self.count("read replicas set");
             self.trace.event(format_args!("{learners} read replicas in zone {zone:?}"));
-            let asked = client.admin();
-            let asked = asked.set_read_replicas(zone, learners, false);
+            let request = client.admin();
+            let request = request.set_read_replicas(zone, learners, false);
             // The outcome does not matter: the next round picks a new setting.
-            let _ = tokio::time::timeout(ADMIN_TIMEOUT, asked).await;
+            let _ = tokio::time::timeout(ADMIN_TIMEOUT, request).await;
         }
         client.close().await;
     }

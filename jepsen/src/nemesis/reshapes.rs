@@ -47,7 +47,7 @@ impl Injector<'_> {
             let Ok(Ok(map)) = tokio::time::timeout(ADMIN_TIMEOUT, admin.map()).await else {
                 continue;
             };
-            let ring = on_the_ring(&map);
+            let ring = data_shards(&map);
             if ring.len() < SHARDS_MAX && (ring.len() < 2 || self.one_in(2)) {
                 self.split_one(&client, &ring).await;
             } else {
@@ -75,20 +75,20 @@ impl Injector<'_> {
         if is_cancelled && self.mix.has(Fault::Points) {
             // Kill the controller just before the split command, so that its successor sees the
             // cancellation first.
-            let points = [Failpoint::Split].into();
-            self.cluster.points.trigger(Trigger {
-                points,
+            let failpoints = [Failpoint::Split].into();
+            self.cluster.failpoints.arm(Trigger {
+                failpoints,
                 node: None,
                 skips: 0,
                 action: FailAction::End,
             });
         }
         let admin = client.admin();
-        let asked =
+        let result =
             tokio::time::timeout(ADMIN_TIMEOUT, admin.split_shard(shard.id, at, false)).await;
-        let Ok(Ok(begun)) = asked else { return };
+        let Ok(Ok(started)) = result else { return };
         self.count("shard split");
-        if let Some(operation) = begun.operation.filter(|_| is_cancelled) {
+        if let Some(operation) = started.operation.filter(|_| is_cancelled) {
             tokio::time::sleep(Duration::from_millis(self.below(300))).await;
             let cancelled = admin.control(Some(operation.id), Control::Cancel);
             if let Ok(Ok(_)) = tokio::time::timeout(ADMIN_TIMEOUT, cancelled).await {
@@ -102,15 +102,15 @@ impl Injector<'_> {
         let (left, right) = (ring[at].id, ring[at + 1].id);
         self.trace.event(format_args!("{left} and {right} are merged"));
         let admin = client.admin();
-        let asked =
+        let result =
             tokio::time::timeout(ADMIN_TIMEOUT, admin.merge_shards(left, right, false)).await;
-        if matches!(asked, Ok(Ok(_))) {
+        if matches!(result, Ok(Ok(_))) {
             self.count("shards merged");
         }
     }
 }
 
 /// Returns the shards in ring order, without the meta group, which has no arc.
-fn on_the_ring(map: &ClusterMap) -> Vec<&Shard> {
+fn data_shards(map: &ClusterMap) -> Vec<&Shard> {
     map.shards.iter().filter(|shard| shard.id.0 != 0).collect()
 }

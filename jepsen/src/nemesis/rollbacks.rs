@@ -41,7 +41,7 @@ impl Injector<'_> {
         self.claimed.borrow_mut().insert(at);
         sleep(GOSSIP_WAIT).await;
         self.count("disk rollback");
-        self.cluster.points.coverage.record(Situation::DiskWentBack);
+        self.cluster.failpoints.coverage.record(Situation::DiskWentBack);
         self.cluster.crash(at, Down::Power, Loss::Nothing);
         copy.set_capacity(self.cluster.files(at).capacity());
         self.cluster.replace_files(at, copy);
@@ -54,14 +54,14 @@ impl Injector<'_> {
 
     /// Returns whether every node is running, reaches all peers and has all its replicas.
     fn is_healthy(&self) -> bool {
-        let runs = |at: usize| {
+        let is_running = |at: usize| {
             let (files, disk) = (self.cluster.files(at), self.cluster.disk(at));
-            let is_up = self.cluster.node(at).is_some() && self.cluster.why_stopped(at).is_none();
+            let is_up = self.cluster.node(at).is_some() && self.cluster.stop_reason(at).is_none();
             is_up && !files.crashed() && files.capacity() == CAPACITY_BYTES && !disk.is_stalled()
         };
         self.claimed.borrow().is_empty()
             && self.cluster.net.is_healthy()
-            && (0..self.cluster.len()).all(runs)
+            && (0..self.cluster.len()).all(is_running)
             && self.has_all_replicas()
     }
 
@@ -70,21 +70,21 @@ impl Injector<'_> {
     fn has_all_replicas(&self) -> bool {
         let nodes: Vec<_> =
             (0..self.cluster.len()).filter_map(|at| self.cluster.node(at)).collect();
-        let mut there = BTreeSet::new();
+        let mut existing = BTreeSet::new();
         for host in nodes.iter().filter_map(|node| node.host()) {
-            there.extend(host.groups().iter().map(|group| group.replica().0));
+            existing.extend(host.groups().iter().map(|group| group.replica().0));
         }
         let maps = nodes.iter().filter_map(|node| node.map());
         { maps }.all(|map| {
             let replicas = map.all_shards().flat_map(|shard| &shard.replicas);
-            { replicas }.all(|replica| there.contains(&replica.id.0))
+            { replicas }.all(|replica| existing.contains(&replica.id.0))
         })
     }
 
     /// Suspends all other injectors and disarms pending faults.
     fn suspend_faults(&self) {
         self.suspended.set(true);
-        self.cluster.points.disarm();
+        self.cluster.failpoints.disarm();
         (0..self.cluster.len()).for_each(|at| self.cluster.files(at).crash_at(u64::MAX));
     }
 }

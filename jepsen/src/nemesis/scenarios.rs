@@ -14,7 +14,7 @@ use crate::cluster::sim::net::Down;
 /// Maximum wait for an acknowledged write to trigger the power loss.
 const ACK_WAIT: Duration = Duration::from_millis(500);
 /// Maximum wait for a joint configuration.
-const CHANGE_WAIT: Duration = Duration::from_secs(3);
+const JOINT_WAIT: Duration = Duration::from_secs(3);
 
 impl Injector<'_> {
     /// Runs scenarios until `end`.
@@ -40,8 +40,8 @@ impl Injector<'_> {
     async fn lose_power_after_ack(&self, end: Instant) {
         let shard = 1 + self.below(4);
         let began = Instant::now();
-        let coverage = &self.cluster.points.coverage;
-        while coverage.last_ack(shard).is_none_or(|answered| answered < began) {
+        let coverage = &self.cluster.failpoints.coverage;
+        while coverage.last_ack(shard).is_none_or(|acked_at| acked_at < began) {
             if began.elapsed() > ACK_WAIT || Instant::now() >= end {
                 return;
             }
@@ -75,8 +75,8 @@ impl Injector<'_> {
 
     /// Kills a leader while its group is in a joint configuration.
     async fn crash_in_joint_config(&self, end: Instant) {
-        let until = end.min(Instant::now() + CHANGE_WAIT);
-        while Instant::now() < until {
+        let deadline = end.min(Instant::now() + JOINT_WAIT);
+        while Instant::now() < deadline {
             let is_joint = |(shard, leader): &(u64, usize)| {
                 let host = self.cluster.node(*leader).and_then(|node| node.host());
                 let group = host.and_then(|host| host.group(ShardId(*shard)));
@@ -110,16 +110,17 @@ impl Injector<'_> {
         if voters.is_empty() {
             return;
         }
-        let kept = voters[self.below(voters.len() as u64) as usize];
-        if !self.claim(kept) {
+        let last_voter = voters[self.below(voters.len() as u64) as usize];
+        if !self.claim(last_voter) {
             return;
         }
         self.count("deposed leader read");
         let names = self.names();
-        let others = names.iter().filter(|name| **name != names[leader] && **name != names[kept]);
+        let others =
+            names.iter().filter(|name| **name != names[leader] && **name != names[last_voter]);
         others.for_each(|other| self.cut(&names[leader], other));
         self.pause(800, 3_000, end).await;
-        self.cut(&names[leader], &names[kept]);
+        self.cut(&names[leader], &names[last_voter]);
         for (number, client) in (1..).zip(&self.clients) {
             let only_reads = number == self.clients.len();
             if !only_reads && self.one_in(2) {
@@ -129,9 +130,9 @@ impl Injector<'_> {
                 others.for_each(|other| self.cut(client, other));
             }
         }
-        self.cluster.crash(kept, Down::Process, Loss::Nothing);
-        self.restart(kept, false).await;
-        self.claimed.borrow_mut().remove(&kept);
+        self.cluster.crash(last_voter, Down::Process, Loss::Nothing);
+        self.restart(last_voter, false).await;
+        self.claimed.borrow_mut().remove(&last_voter);
         self.pause(500, 4_000, end).await;
         self.trace.event(format_args!("links are healed"));
         self.cluster.net.heal();

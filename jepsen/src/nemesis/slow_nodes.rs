@@ -15,23 +15,23 @@ impl Injector<'_> {
             // Mostly followers: a slow leader is for its clients to handle.
             let leader = self.some_leader();
             let at = (leader + self.below(self.cluster.len() as u64) as usize) % self.cluster.len();
-            let times = [5, 20, 80][self.below(3) as usize];
+            let slowdown = [5, 20, 80][self.below(3) as usize];
             self.count("slow node");
             let on_disk = self.one_in(2);
             let what = if on_disk { "disk" } else { "links" };
             self.trace
-                .event(format_args!("slowing the {what} of n{} by a factor of {times}", at + 1));
-            let slow = |times| match on_disk {
-                true => self.cluster.disk(at).slow(times),
+                .event(format_args!("slowing the {what} of n{} by a factor of {slowdown}", at + 1));
+            let slow = |slowdown| match on_disk {
+                true => self.cluster.disk(at).slow(slowdown),
                 false => {
-                    let (names, own) = (self.names(), self.cluster.name(at));
-                    for other in names.iter().filter(|other| **other != own) {
-                        self.cluster.net.slow(other, &own, times);
-                        self.cluster.net.slow(&own, other, times);
+                    let (names, victim) = (self.names(), self.cluster.name(at));
+                    for other in names.iter().filter(|other| **other != victim) {
+                        self.cluster.net.slow(other, &victim, slowdown);
+                        self.cluster.net.slow(&victim, other, slowdown);
                     }
                 }
             };
-            slow(times);
+            slow(slowdown);
             self.pause(2_000, 10_000, end).await;
             slow(1);
             self.trace.event(format_args!("n{} is back to normal speed", at + 1));

@@ -8,7 +8,7 @@ use crate::rng;
 use crate::situation::Situation;
 
 /// Possible initial clock errors, from barely detectable to a day.
-const FIRST_ERRORS_MS: [i64; 3] = [2_000, 3_600_000, 86_400_000];
+const INITIAL_SKEWS_MS: [i64; 3] = [2_000, 3_600_000, 86_400_000];
 
 /// Skews one clock before the cluster starts, in a third of the runs with clock faults.
 pub fn skew_initial_clock(cluster: &SimCluster, mix: &Mix, seed: u64) {
@@ -17,7 +17,7 @@ pub fn skew_initial_clock(cluster: &SimCluster, mix: &Mix, seed: u64) {
         return;
     }
     let at = rng.below(cluster.len() as u64) as usize;
-    let by_ms = FIRST_ERRORS_MS[rng.below(FIRST_ERRORS_MS.len() as u64) as usize];
+    let by_ms = INITIAL_SKEWS_MS[rng.below(INITIAL_SKEWS_MS.len() as u64) as usize];
     cluster.clock(at).jump(if rng.one_in(2) { -by_ms } else { by_ms });
 }
 
@@ -42,8 +42,8 @@ impl Injector<'_> {
                 continue;
             }
             let at = if self.one_in(2) { self.some_leader() } else { self.any_node() };
-            let far = [50, 400, 3_000, 60_000][self.below(4) as usize];
-            let by_ms = 1 + self.below(far) as i64;
+            let max_ms = [50, 400, 3_000, 60_000][self.below(4) as usize];
+            let by_ms = 1 + self.below(max_ms) as i64;
             let by_ms = if self.one_in(2) { -by_ms } else { by_ms };
             self.count("clock jump");
             self.trace.event(format_args!("the clock of n{} jumps by {by_ms} ms", at + 1));
@@ -61,16 +61,16 @@ impl Injector<'_> {
         while self.pause(1_000, 6_000, end).await {
             let at = if self.one_in(2) { self.some_leader() } else { self.any_node() };
             // Most stalls are short; one in eight is long enough to stop the process.
-            let most_ms =
+            let max_ms =
                 if self.one_in(8) { 25_000 } else { [300, 1_500, 4_000][self.below(3) as usize] };
             self.count("disk stall");
             self.trace.event(format_args!("the disk of n{} hangs", at + 1));
             self.stalled.borrow_mut().insert(at);
             let led = self.led_by(at);
             self.cluster.disk(at).stall(true);
-            self.pause(most_ms / 2, most_ms, end).await;
+            self.pause(max_ms / 2, max_ms, end).await;
             if self.is_replaced(at, &led) {
-                self.cluster.points.coverage.record(Situation::HungLeaderIsReplaced);
+                self.cluster.failpoints.coverage.record(Situation::HungLeaderIsReplaced);
             }
             self.cluster.disk(at).stall(false);
             self.trace.event(format_args!("the disk of n{} works again", at + 1));

@@ -28,9 +28,9 @@ impl Injector<'_> {
             }
             let group = led[self.below(led.len() as u64) as usize].clone();
             self.trace.event(format_args!("n{} transfers leadership of {}", at + 1, group.shard()));
-            let within = Instant::now() + TRANSFER_TIMEOUT;
+            let deadline = Instant::now() + TRANSFER_TIMEOUT;
             let result =
-                tokio::time::timeout_at(within, group.transfer_leadership(None, within)).await;
+                tokio::time::timeout_at(deadline, group.transfer_leadership(None, deadline)).await;
             if matches!(result, Ok(Ok(_))) {
                 self.count("leadership transfer");
             }

@@ -45,7 +45,7 @@ pub(super) fn load(seed: u64, params: &RunParams) -> Load {
 
 /// Draws the keyspace's retention in milliseconds: the default, or short enough to expire within a
 /// run.
-pub(super) fn history_ms(seed: u64) -> Option<u64> {
+pub(super) fn retention_ms(seed: u64) -> Option<u64> {
     [None, Some(0), Some(2_000), Some(10_000)][rng::of(seed, "history").below(4) as usize]
 }
 

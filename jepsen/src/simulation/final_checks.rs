@@ -23,19 +23,19 @@ use crate::workload::register::Worker;
 
 /// Timeout for replicas to match the last setting: a few sequential snapshots, plus undoing late
 /// commands.
-const REPLICAS_WITHIN: Duration = Duration::from_secs(60);
+const REPLICAS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Timeout for electing leaders: the vote embargo plus a few failed elections.
-const LEADERS_WITHIN: Duration = Duration::from_secs(20);
+const LEADERS_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Timeout for calls after the elections; one may still hit a leader change.
-const RESPONSES_WITHIN: Duration = Duration::from_secs(20);
+const RESPONSES_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Timeout for lagging followers to catch up, by snapshot if necessary.
-const AGREEMENT_WITHIN: Duration = Duration::from_secs(30);
+const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Timeout for all shards to serve while one node stays broken.
-const SERVES_WITHOUT_ONE_WITHIN: Duration = Duration::from_secs(10);
+const DEGRADED_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Number of keys tried to find one in every shard; a split may leave a very small arc.
 const PROBES_MAX: u64 = 100_000;
@@ -50,45 +50,46 @@ const DEFAULT_KEYSPACE: u32 = 1;
 pub(super) async fn check(run: &mut Run) {
     // Settle first: replicas about to be removed need not know their leader.
     settle_replicas(run).await;
-    if !until(LEADERS_WITHIN, || without_leader(&run.cluster).is_empty()).await {
-        let lacking = without_leader(&run.cluster).join("; ");
-        run.violations.push(format!("every group has one leader again: {lacking}"));
+    if !wait_until(LEADERS_TIMEOUT, || without_leader(&run.cluster).is_empty()).await {
+        let problems = without_leader(&run.cluster).join("; ");
+        run.violations.push(format!("every group has one leader again: {problems}"));
         return;
     }
     run.monitor.borrow_mut().sample(&run.cluster);
     run.trace.event(format_args!("every group has a leader"));
     // Lost replicas are rebuilt one at a time.
-    if !until(REPLICAS_WITHIN, || without_voters(&run.cluster).is_empty()).await {
-        let lacking = without_voters(&run.cluster).join("; ");
-        run.violations.push(format!("every group has all its voters again: {lacking}"));
+    if !wait_until(REPLICAS_TIMEOUT, || without_voters(&run.cluster).is_empty()).await {
+        let problems = without_voters(&run.cluster).join("; ");
+        run.violations.push(format!("every group has all its voters again: {problems}"));
         return;
     }
-    serve_without_one(run).await;
-    serve(run, RESPONSES_WITHIN, "when all faults have ended").await;
-    let revision = u64::from(run.history_ms.is_some());
-    if !until(AGREEMENT_WITHIN, || without_settings(&run.cluster, revision).is_empty()).await {
-        let lacking = without_settings(&run.cluster, revision).join("; ");
-        run.violations.push(format!("every replica has its keyspaces' settings: {lacking}"));
+    check_degraded(run).await;
+    check_serving(run, RESPONSES_TIMEOUT, "when all faults have ended").await;
+    let revision = u64::from(run.retention_ms.is_some());
+    if !wait_until(AGREEMENT_TIMEOUT, || without_settings(&run.cluster, revision).is_empty()).await
+    {
+        let problems = without_settings(&run.cluster, revision).join("; ");
+        run.violations.push(format!("every replica has its keyspaces' settings: {problems}"));
     }
-    let final_read = run.side.read_final(&run.cluster, RESPONSES_WITHIN).await;
+    let final_read = run.side.read_final(&run.cluster, RESPONSES_TIMEOUT).await;
     run.violations.extend(final_read.err());
-    run.violations.extend(replicas_agree::check(&run.cluster, AGREEMENT_WITHIN).await);
+    run.violations.extend(replicas_agree::check(&run.cluster, AGREEMENT_TIMEOUT).await);
     run.violations.extend(leaks::check(&run.cluster).await);
     for at in 0..run.cluster.len() {
-        if let Some(why) = run.cluster.why_stopped(at) {
+        if let Some(why) = run.cluster.stop_reason(at) {
             run.violations.push(format!("n{} stopped after all faults ended: {why}", at + 1));
         }
     }
     // Replicas lost to a disk rollback are removed some seconds after the start.
-    if !until(AGREEMENT_WITHIN, || damaged(&run.cluster).is_empty()).await {
+    if !wait_until(AGREEMENT_TIMEOUT, || damaged(&run.cluster).is_empty()).await {
         run.violations.extend(damaged(&run.cluster));
     }
     // Leaderships are being rebalanced, so a group may briefly have no leader.
-    if !until(LEADERS_WITHIN, || arcs_tile::check(&run.cluster).is_none()).await {
+    if !wait_until(LEADERS_TIMEOUT, || arcs_tile::check(&run.cluster).is_none()).await {
         run.violations.extend(arcs_tile::check(&run.cluster));
     }
     let history = run.recorder.history();
-    run.violations.extend(lost(&history));
+    run.violations.extend(lost_writes(&history));
 }
 
 /// Returns the damage that nodes report.
@@ -106,10 +107,10 @@ fn damaged(cluster: &SimCluster) -> Vec<String> {
 /// Turns off balancing, undrains nodes and resumes paused operations. Returns the unfinished
 /// operations.
 async fn settle_operations(client: &Client) -> String {
-    let asked = async {
+    let settle = async {
         let admin = client.admin();
-        let manual = BalancingChange { automatic: Some(false), ..Default::default() };
-        admin.set_balancing(manual).await?;
+        let balancing_off = BalancingChange { automatic: Some(false), ..Default::default() };
+        admin.set_balancing(balancing_off).await?;
         for node in admin.map().await?.nodes {
             if node.state != NodeState::Active {
                 admin.undrain(node.id).await?;
@@ -121,11 +122,11 @@ async fn settle_operations(client: &Client) -> String {
                 admin.control(Some(operation.id), Control::Resume).await?;
             }
         }
-        let open = |operation: &&ClusterOperation| !operation.has_ended();
-        Ok(operations.iter().filter(open).map(|open| format!("{open:?}")).collect())
+        let active = |operation: &&ClusterOperation| !operation.has_ended();
+        Ok(operations.iter().filter(active).map(|active| format!("{active:?}")).collect())
     };
-    let open: Result<Vec<String>, Error> = asked.await;
-    open.map_or_else(|error| format!("status unknown: {error}"), |open| open.join("; "))
+    let active: Result<Vec<String>, Error> = settle.await;
+    active.map_or_else(|error| format!("status unknown: {error}"), |active| active.join("; "))
 }
 
 /// Waits until exactly the replicas in the map exist and none is joining.
@@ -134,54 +135,54 @@ async fn settle_replicas(run: &mut Run) {
         Ok(client) => client,
         Err(error) => return run.violations.push(format!("a client: {error}")),
     };
-    let deadline = Instant::now() + REPLICAS_WITHIN;
+    let deadline = Instant::now() + REPLICAS_TIMEOUT;
     loop {
-        let open = settle_operations(&client).await;
-        if open.is_empty() {
+        let active = settle_operations(&client).await;
+        if active.is_empty() {
             break;
         }
         if Instant::now() >= deadline {
-            run.violations.push(format!("every operation ends: {open}"));
+            run.violations.push(format!("every operation ends: {active}"));
             return client.close().await;
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    let different = loop {
-        let different = match client.admin().replicas().await {
+    let mismatch = loop {
+        let mismatch = match client.admin().replicas().await {
             Ok(replicas) => misplaced(&run.cluster, &replicas),
             Err(error) => format!("status unknown: {error}"),
         };
-        if different.is_empty() || Instant::now() >= deadline {
-            break different;
+        if mismatch.is_empty() || Instant::now() >= deadline {
+            break mismatch;
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     };
-    if !different.is_empty() {
-        run.violations.push(format!("replicas match the shard map: {different}"));
+    if !mismatch.is_empty() {
+        run.violations.push(format!("replicas match the shard map: {mismatch}"));
     }
     client.close().await;
 }
 
 fn misplaced(cluster: &SimCluster, replicas: &coracle_client::admin::Replicas) -> String {
-    let wanted: BTreeSet<(u64, u64, u64)> = replicas
+    let expected: BTreeSet<(u64, u64, u64)> = replicas
         .places
         .iter()
-        .map(|place| (place.shard.0, place.replica.0, place.node.0))
+        .map(|placed| (placed.shard.0, placed.replica.0, placed.node.0))
         .collect();
-    let mut there = BTreeSet::new();
+    let mut actual = BTreeSet::new();
     for at in 0..cluster.len() {
         let node = cluster.node(at);
         let id = node.as_ref().and_then(|node| node.status().node).map_or(0, |node| node.id);
         for group in node.and_then(|node| node.host()).iter().flat_map(|host| host.groups()) {
-            there.insert((group.shard().0, group.replica().0, id));
+            actual.insert((group.shard().0, group.replica().0, id));
         }
     }
-    let joining = replicas.places.iter().filter(|place| place.joining).count();
-    let (missing, over): (Vec<_>, Vec<_>) =
-        (wanted.difference(&there).collect(), there.difference(&wanted).collect());
-    match (missing.is_empty(), over.is_empty(), joining) {
+    let joining = replicas.places.iter().filter(|placed| placed.joining).count();
+    let (missing, surplus): (Vec<_>, Vec<_>) =
+        (expected.difference(&actual).collect(), actual.difference(&expected).collect());
+    match (missing.is_empty(), surplus.is_empty(), joining) {
         (true, true, 0) => String::new(),
-        _ => format!("missing {missing:?}, left over {over:?}, {joining} joining"),
+        _ => format!("missing {missing:?}, left over {surplus:?}, {joining} joining"),
     }
 }
 
@@ -189,34 +190,34 @@ fn misplaced(cluster: &SimCluster, replicas: &coracle_client::admin::Replicas) -
 fn without_leader(cluster: &SimCluster) -> Vec<String> {
     let mut leaders: BTreeMap<u64, BTreeSet<Option<u64>>> = BTreeMap::new();
     let mut leading: BTreeMap<u64, u64> = BTreeMap::new();
-    let mut lacking = Vec::new();
+    let mut problems = Vec::new();
     for at in 0..cluster.len() {
         let Some(host) = cluster.node(at).and_then(|node| node.host()) else {
-            lacking.push(format!("n{} is not running", at + 1));
+            problems.push(format!("n{} is not running", at + 1));
             continue;
         };
         for group in host.groups() {
             let (shard, status) = (group.shard().0, group.status());
             if let Some(why) = &status.failed {
-                lacking.push(format!("shard {shard} on n{} has failed: {why}", at + 1));
+                problems.push(format!("shard {shard} on n{} has failed: {why}", at + 1));
             }
             leaders.entry(shard).or_default().insert(status.leader.map(|node| node.0));
             *leading.entry(shard).or_default() += u64::from(status.state == RaftRole::Leader);
         }
     }
-    for (shard, known) in leaders {
-        if leading[&shard] != 1 || known.len() != 1 || known.contains(&None) {
+    for (shard, reported) in leaders {
+        if leading[&shard] != 1 || reported.len() != 1 || reported.contains(&None) {
             let leading = leading[&shard];
-            lacking.push(format!("shard {shard}: {leading} lead, known leaders are {known:?}"));
+            problems.push(format!("shard {shard}: {leading} lead, known leaders are {reported:?}"));
         }
     }
-    lacking
+    problems
 }
 
 /// Returns the groups that could not lose a node: those with too few voters, a joint configuration
 /// or a lagging voter.
 fn without_voters(cluster: &SimCluster) -> Vec<String> {
-    let mut lacking = Vec::new();
+    let mut problems = Vec::new();
     for at in 0..cluster.len() {
         let host = cluster.node(at).and_then(|node| node.host());
         for group in host.iter().flat_map(|host| host.groups()) {
@@ -227,34 +228,37 @@ fn without_voters(cluster: &SimCluster) -> Vec<String> {
             let voters = status.members.iter().filter(|(_, member)| member.role == Role::Voter);
             let others = voters.filter(|(replica, _)| **replica != group.replica().0);
             let matched = |member: &Member| member.matched.map(|at| at.index);
-            let up = others.filter(|(_, member)| matched(member) >= status.last_index).count();
-            if up + 1 < cluster.len().min(VOTERS) || status.joint {
+            let caught_up =
+                others.filter(|(_, member)| matched(member) >= status.last_index).count();
+            if caught_up + 1 < cluster.len().min(VOTERS) || status.joint {
                 let joint = status.joint;
-                lacking
-                    .push(format!("shard {shard}: {} voters are caught up, joint {joint}", up + 1));
+                problems.push(format!(
+                    "shard {shard}: {} voters are caught up, joint {joint}",
+                    caught_up + 1
+                ));
             }
         }
     }
-    lacking
+    problems
 }
 
 /// Returns the replicas that lack this revision of the keyspace's settings.
 fn without_settings(cluster: &SimCluster, revision: u64) -> Vec<String> {
-    let mut lacking = Vec::new();
+    let mut problems = Vec::new();
     for at in 0..cluster.len() {
         let host = cluster.node(at).and_then(|node| node.host());
         for group in host.iter().flat_map(|host| host.groups()) {
-            let (shard, has) = (group.shard().0, group.settings_revision(DEFAULT_KEYSPACE));
-            if shard != 0 && has != revision {
-                lacking.push(format!("shard {shard} on n{} has revision {has}", at + 1));
+            let (shard, actual) = (group.shard().0, group.settings_revision(DEFAULT_KEYSPACE));
+            if shard != 0 && actual != revision {
+                problems.push(format!("shard {shard} on n{} has revision {actual}", at + 1));
             }
         }
     }
-    lacking
+    problems
 }
 
 /// Breaks one node in one of four ways, checks that the others serve, then repairs it.
-async fn serve_without_one(run: &mut Run) {
+async fn check_degraded(run: &mut Run) {
     let mut rng = rng::of(run.seed, "broken node");
     let at = rng.below(run.cluster.len() as u64) as usize;
     let name = run.cluster.name(at);
@@ -278,7 +282,7 @@ async fn serve_without_one(run: &mut Run) {
     ][how as usize];
     run.trace.event(format_args!("{name} {broken}"));
     let when = format!("while {name} {broken}");
-    serve(run, SERVES_WITHOUT_ONE_WITHIN, &when).await;
+    check_serving(run, DEGRADED_TIMEOUT, &when).await;
     run.cluster.disk(at).stall(false);
     run.cluster.net.heal();
     if run.cluster.node(at).is_none()
@@ -286,20 +290,20 @@ async fn serve_without_one(run: &mut Run) {
     {
         run.violations.push(format!("a node restarts: {why}"));
     }
-    if !until(LEADERS_WITHIN, || without_leader(&run.cluster).is_empty()).await {
-        let lacking = without_leader(&run.cluster).join("; ");
-        run.violations.push(format!("every group has one leader once {name} is back: {lacking}"));
+    if !wait_until(LEADERS_TIMEOUT, || without_leader(&run.cluster).is_empty()).await {
+        let problems = without_leader(&run.cluster).join("; ");
+        run.violations.push(format!("every group has one leader once {name} is back: {problems}"));
     }
 }
 
 /// Reads every key and writes to every shard with a new client.
-async fn serve(run: &mut Run, within: Duration, when: &str) {
+async fn check_serving(run: &mut Run, timeout: Duration, when: &str) {
     run.extra_clients += 1;
     let mut worker = match run.worker(run.clients + run.extra_clients) {
         Ok(worker) => worker,
         Err(why) => return run.violations.push(why),
     };
-    let served = tokio::time::timeout(within, async {
+    let served = tokio::time::timeout(timeout, async {
         while !worker.read_all().await {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -312,11 +316,11 @@ async fn serve(run: &mut Run, within: Duration, when: &str) {
             .push(format!("every shard takes writes {when}: no key is in {missing:?}")),
         Err(_) => {
             let served = "every key can be read, and every shard written to,";
-            run.violations.push(format!("{served} within {within:?} {when}"));
+            run.violations.push(format!("{served} within {timeout:?} {when}"));
         }
     }
     let closed = worker.client().clone().close();
-    if tokio::time::timeout(RESPONSES_WITHIN, closed).await.is_err() {
+    if tokio::time::timeout(RESPONSES_TIMEOUT, closed).await.is_err() {
         run.violations.push("closing a client completes".to_owned());
     }
 }
@@ -365,7 +369,7 @@ pub(super) fn acknowledged(history: &History) -> impl Iterator<Item = (&str, u64
 
 /// Reports keys whose last read is older than an acknowledged write. The checkers find these too;
 /// this states the violated guarantee directly.
-fn lost(history: &History) -> Vec<String> {
+fn lost_writes(history: &History) -> Vec<String> {
     let mut newest: BTreeMap<&str, u64> = BTreeMap::new();
     for (key, version) in acknowledged(history) {
         let newest = newest.entry(key).or_default();
@@ -373,9 +377,9 @@ fn lost(history: &History) -> Vec<String> {
     }
     let mut read: BTreeMap<&str, Option<u64>> = BTreeMap::new();
     for event in &history.events {
-        let past = matches!(event.action, Action::GetAt { .. });
+        let is_historical = matches!(event.action, Action::GetAt { .. });
         if let (EventKind::Ok, Some(Response::Read { seen, .. }), false) =
-            (event.kind, &event.answer, past)
+            (event.kind, &event.answer, is_historical)
         {
             read.insert(&event.key, seen.as_ref().map(|seen| seen.version));
         }
@@ -393,9 +397,9 @@ fn lost(history: &History) -> Vec<String> {
 }
 
 /// Polls the condition; returns false on timeout.
-async fn until(within: Duration, mut holds: impl FnMut() -> bool) -> bool {
-    let deadline = Instant::now() + within;
-    while !holds() {
+async fn wait_until(timeout: Duration, mut condition: impl FnMut() -> bool) -> bool {
+    let deadline = Instant::now() + timeout;
+    while !condition() {
         if Instant::now() >= deadline {
             return false;
         }

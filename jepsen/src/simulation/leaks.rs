@@ -17,18 +17,18 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(7);
 
 /// Waits until every gauge of every node has been zero; returns those that have not.
 pub(super) async fn check(cluster: &SimCluster) -> Vec<String> {
-    let until = Instant::now() + IDLE_TIMEOUT;
+    let deadline = Instant::now() + IDLE_TIMEOUT;
     let mut held = in_flight(cluster);
-    while !held.is_empty() && Instant::now() < until {
+    while !held.is_empty() && Instant::now() < deadline {
         tokio::time::sleep(SAMPLE_INTERVAL).await;
-        let now = in_flight(cluster);
-        held.retain(|what, number| {
-            *number = now.get(what).copied().unwrap_or(0);
-            *number > 0
+        let current = in_flight(cluster);
+        held.retain(|gauge, value| {
+            *value = current.get(gauge).copied().unwrap_or(0);
+            *value > 0
         });
     }
-    let leaks = held.into_iter().map(|((at, what), number)| {
-        format!("an idle node holds no resources: n{} has {what}: {number}", at + 1)
+    let leaks = held.into_iter().map(|((at, gauge), value)| {
+        format!("an idle node holds no resources: n{} has {gauge}: {value}", at + 1)
     });
     leaks.collect()
 }
@@ -37,9 +37,9 @@ pub(super) async fn check(cluster: &SimCluster) -> Vec<String> {
 fn in_flight(cluster: &SimCluster) -> BTreeMap<(usize, &'static str), u64> {
     let mut held = BTreeMap::new();
     for at in 0..cluster.len() {
-        let numbers = cluster.node(at).map(|node| node.in_flight());
-        let numbers = numbers.into_iter().flatten().filter(|(_, number)| *number > 0);
-        held.extend(numbers.map(|(what, number)| ((at, what), number)));
+        let gauges = cluster.node(at).map(|node| node.in_flight());
+        let gauges = gauges.into_iter().flatten().filter(|(_, value)| *value > 0);
+        held.extend(gauges.map(|(gauge, value)| ((at, gauge), value)));
     }
     held
 }

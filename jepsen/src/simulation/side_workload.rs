@@ -1,5 +1,6 @@
-//! Picks and runs a seed's side workload, next to the registers: counters, atomic batches, lists,
-//! sets, scans, delete-ranges or expiring keys. Each has its own keyspace and checker.
+//! Picks and runs a seed's side workload, concurrently with the registers: counters, atomic
+//! batches, lists, sets, scans, delete-ranges or expiring keys. Each has its own keyspace and
+//! checker.
 
 use std::time::Duration;
 
@@ -58,8 +59,8 @@ fn of<W: Workload>() -> SideWorkload {
         work: Box::new(move |actor| Box::pin(W::work(actor, for_work.clone()))),
         read_final: Box::new(move |client| Box::pin(W::read_final(client, for_read.clone()))),
         check: Box::new(move || {
-            let broken = W::check(&for_check.all());
-            broken.iter().map(|violation| format!("{}: {violation}", W::NAME)).collect()
+            let violations = W::check(&for_check.all());
+            violations.iter().map(|violation| format!("{}: {violation}", W::NAME)).collect()
         }),
     }
 }
@@ -71,7 +72,7 @@ impl SideWorkload {
     }
 
     /// Starts the workload's clients.
-    pub(super) fn begin(
+    pub(super) fn start(
         &self,
         cluster: &SimCluster,
         seed: u64,
@@ -93,15 +94,15 @@ impl SideWorkload {
     pub(super) async fn read_final(
         &self,
         cluster: &SimCluster,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<(), String> {
         let client = cluster.client(&format!("{} in the end", self.name));
         let client = client.connect_lazy().map_err(|error| format!("a client: {error}"))?;
-        let until = Instant::now() + within;
+        let deadline = Instant::now() + timeout;
         loop {
             match (self.read_final)(client.clone()).await {
                 Ok(()) => break,
-                Err(why) if Instant::now() >= until => {
+                Err(why) if Instant::now() >= deadline => {
                     return Err(format!("the keys of {} can be read: {why}", self.name));
                 }
                 Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,

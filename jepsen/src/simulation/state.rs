@@ -31,7 +31,7 @@ pub(super) struct Run {
     pub(super) clients: u32,
     /// Number of extra clients, including those of the final checks.
     pub(super) extra_clients: u32,
-    pub(super) history_ms: Option<u64>,
+    pub(super) retention_ms: Option<u64>,
     /// The side workload, which has its own clients.
     pub(super) side: SideWorkload,
     pub(super) trace: Trace,
@@ -51,10 +51,10 @@ impl Run {
             (draw::load(seed, &options.params), draw::clients(seed, &options.params));
         let mut mix = Mix::draw(seed);
         mix.0.retain(|fault| !options.params.without.contains(fault));
-        let history_ms = draw::history_ms(seed);
+        let retention_ms = draw::retention_ms(seed);
         let side = side_workload::draw(seed);
         trace.event(format_args!(
-            "seed {seed}: {settings:?}, {mix:?}, {clients} clients, {load:?}, history {history_ms:?}, {}",
+            "seed {seed}: {settings:?}, {mix:?}, {clients} clients, {load:?}, history {retention_ms:?}, {}",
             side.name
         ));
         let cluster = SimCluster::new(settings, rng::of(seed, "cluster").next_u64(), trace.clone());
@@ -66,7 +66,7 @@ impl Run {
             clients,
             // The first extra client only reads.
             extra_clients: 1,
-            history_ms,
+            retention_ms,
             side,
             trace,
             cluster,
@@ -83,7 +83,7 @@ impl Run {
             self.cluster.client(&client_name(number)).operation_timeout(OPERATION_TIMEOUT);
         let client = builder.connect_lazy().map_err(|error| format!("a client: {error}"))?;
         let (recorder, trace) = (self.recorder.clone(), self.trace.clone());
-        let coverage = self.cluster.points.coverage.clone();
+        let coverage = self.cluster.failpoints.coverage.clone();
         let caller = Caller { number, client, recorder, trace, coverage };
         Ok(Worker::new(caller, rng::of(self.seed, &client_name(number)), self.load))
     }

@@ -34,41 +34,41 @@ impl Coverage {
     }
 
     /// Records that a node reached a failpoint.
-    pub fn passed(&self, node: usize, point: Failpoint, of: u64) {
-        let mut seen = self.0.lock();
-        if let Some(situation) = seen.tracker.pass(node, point, of) {
-            *seen.situations.entry(situation).or_default() += 1;
+    pub fn record_hit(&self, node: usize, failpoint: Failpoint, subject: u64) {
+        let mut state = self.0.lock();
+        if let Some(situation) = state.tracker.record_hit(node, failpoint, subject) {
+            *state.situations.entry(situation).or_default() += 1;
         }
     }
 
     /// Records that a replica leads its group in a term.
-    pub fn leads(&self, shard: u64, term: u64, replica: u64) {
-        self.0.lock().tracker.leads(shard, term, replica);
+    pub fn record_leader(&self, shard: u64, term: u64, replica: u64) {
+        self.0.lock().tracker.record_leader(shard, term, replica);
     }
 
     /// Records that a shard acknowledged a write.
-    pub fn acknowledged(&self, shard: u64) {
-        self.0.lock().tracker.acknowledged.insert(shard, Instant::now());
+    pub fn record_ack(&self, shard: u64) {
+        self.0.lock().tracker.last_ack.insert(shard, Instant::now());
     }
 
     /// Returns when a shard last acknowledged a write.
     pub fn last_ack(&self, shard: u64) -> Option<Instant> {
-        self.0.lock().tracker.acknowledged.get(&shard).copied()
+        self.0.lock().tracker.last_ack.get(&shard).copied()
     }
 
     /// Returns when a replica last passed a leadership check.
     pub fn last_check(&self, replica: u64) -> Option<Instant> {
-        self.0.lock().tracker.checked.get(&replica).copied()
+        self.0.lock().tracker.last_check.get(&replica).copied()
     }
 
     /// Records a node's crash and returns its work in progress.
-    pub fn died(&self, node: usize) -> Unfinished {
-        self.0.lock().tracker.die(node)
+    pub fn record_crash(&self, node: usize) -> Unfinished {
+        self.0.lock().tracker.record_crash(node)
     }
 
     /// Returns how often each situation was reached.
     pub fn counts(&self) -> BTreeMap<String, u64> {
-        let seen = self.0.lock();
-        seen.situations.iter().map(|(it, times)| (it.name().to_owned(), *times)).collect()
+        let state = self.0.lock();
+        state.situations.iter().map(|(it, times)| (it.name().to_owned(), *times)).collect()
     }
 }

@@ -30,10 +30,10 @@ pub(super) struct Tracker {
     /// The newest leader of each shard, with its term.
     leaders: BTreeMap<u64, (u64, u64)>,
     /// The shard of every replica that ever led.
-    led: BTreeMap<u64, u64>,
-    pub(super) acknowledged: BTreeMap<u64, Instant>,
+    shard_of: BTreeMap<u64, u64>,
+    pub(super) last_ack: BTreeMap<u64, Instant>,
     /// When each replica last passed a leadership check.
-    pub(super) checked: BTreeMap<u64, Instant>,
+    pub(super) last_check: BTreeMap<u64, Instant>,
 }
 
 /// The tracked state of one node process.
@@ -42,20 +42,25 @@ struct ProcessState {
     /// Number of unsynced appends, by replica.
     appends: BTreeMap<u64, u64>,
     /// Steps in progress: the situation that a crash would cover, and the replica.
-    open: BTreeSet<(Situation, u64)>,
+    in_progress: BTreeSet<(Situation, u64)>,
 }
 
 impl Tracker {
     /// Records a failpoint and returns the situation that it implies.
-    pub(super) fn pass(&mut self, node: usize, point: Failpoint, of: u64) -> Option<Situation> {
+    pub(super) fn record_hit(
+        &mut self,
+        node: usize,
+        failpoint: Failpoint,
+        subject: u64,
+    ) -> Option<Situation> {
         let process = self.processes.entry(node).or_default();
-        if let Some((situation, begins)) = crash_window(point) {
+        if let Some((situation, begins)) = crash_window(failpoint) {
             match begins {
-                true => process.open.insert((situation, of)),
-                false => process.open.remove(&(situation, of)),
+                true => process.in_progress.insert((situation, subject)),
+                false => process.in_progress.remove(&(situation, subject)),
             };
         }
-        match point {
+        match failpoint {
             Failpoint::TornTailCut => return Some(Situation::TornTailCut),
             Failpoint::LogFull => return Some(Situation::LogFull),
             Failpoint::Truncated => return Some(Situation::EntriesCutOff),
@@ -63,34 +68,34 @@ impl Tracker {
             Failpoint::SplitExpected => return Some(Situation::ChildMadeAhead),
             Failpoint::SplitRepeated => return Some(Situation::SplitRepeated),
             Failpoint::Finished => return Some(Situation::JointLeftBehind),
-            Failpoint::EntriesQueued => *process.appends.entry(of).or_default() += 1,
+            Failpoint::EntriesQueued => *process.appends.entry(subject).or_default() += 1,
             Failpoint::EntriesFlushed => {
-                let appends = process.appends.entry(of).or_default();
+                let appends = process.appends.entry(subject).or_default();
                 *appends = appends.saturating_sub(1);
             }
-            Failpoint::SnapshotInstalled if self.applied.contains(&of) => {
+            Failpoint::SnapshotInstalled if self.applied.contains(&subject) => {
                 return Some(Situation::SnapshotBehindThePurge);
             }
             Failpoint::Applied => {
-                self.applied.insert(of);
+                self.applied.insert(subject);
             }
-            Failpoint::NeighbourFound if !self.absorbing.insert(of) => {
+            Failpoint::NeighbourFound if !self.absorbing.insert(subject) => {
                 return Some(Situation::AbsorbRepeated);
             }
             Failpoint::NeighbourFlushed => {
-                self.absorbing.remove(&of);
+                self.absorbing.remove(&subject);
             }
             Failpoint::Frozen => {
-                self.frozen.insert(of);
+                self.frozen.insert(subject);
             }
             Failpoint::Absorbed => self.frozen.clear(),
-            Failpoint::Thawed if self.frozen.remove(&of) => {
+            Failpoint::Thawed if self.frozen.remove(&subject) => {
                 return Some(Situation::CancelledWhenFrozen);
             }
             Failpoint::ReadChecked => {
-                self.checked.insert(of, Instant::now());
+                self.last_check.insert(subject, Instant::now());
             }
-            Failpoint::ReadAsked if self.is_deposed(of) => {
+            Failpoint::ReadAsked if self.is_deposed(subject) => {
                 return Some(Situation::DeposedLeaderIsAsked);
             }
             _ => {}
@@ -98,8 +103,8 @@ impl Tracker {
         None
     }
 
-    pub(super) fn leads(&mut self, shard: u64, term: u64, replica: u64) {
-        self.led.insert(replica, shard);
+    pub(super) fn record_leader(&mut self, shard: u64, term: u64, replica: u64) {
+        self.shard_of.insert(replica, shard);
         let newest = self.leaders.entry(shard).or_default();
         *newest = (*newest).max((term, replica));
     }
@@ -107,24 +112,25 @@ impl Tracker {
     /// Returns whether another replica leads now. A replica that handles a read index request
     /// considers itself the leader.
     fn is_deposed(&self, replica: u64) -> bool {
-        let newest = self.led.get(&replica).and_then(|shard| self.leaders.get(shard));
+        let newest = self.shard_of.get(&replica).and_then(|shard| self.leaders.get(shard));
         newest.is_some_and(|(_, leader)| *leader != replica)
     }
 
-    pub(super) fn die(&mut self, node: usize) -> Unfinished {
-        let ProcessState { appends, open } = self.processes.remove(&node).unwrap_or_default();
+    pub(super) fn record_crash(&mut self, node: usize) -> Unfinished {
+        let ProcessState { appends, in_progress } =
+            self.processes.remove(&node).unwrap_or_default();
         let unsynced = appends.into_iter().filter(|(_, appends)| *appends > 0);
         Unfinished {
             unsynced: unsynced.map(|(replica, _)| replica).collect(),
-            situations: open.into_iter().map(|(situation, _)| situation).collect(),
+            situations: in_progress.into_iter().map(|(situation, _)| situation).collect(),
         }
     }
 }
 
-/// Returns the situation for a crash between a pair of failpoints, and whether `point` is the first
+/// Returns the situation for a crash between a pair of failpoints, and whether `failpoint` is the first
 /// of the pair.
-fn crash_window(point: Failpoint) -> Option<(Situation, bool)> {
-    Some(match point {
+fn crash_window(failpoint: Failpoint) -> Option<(Situation, bool)> {
+    Some(match failpoint {
         Failpoint::VoteSave => (Situation::DiesWithAVote, true),
         Failpoint::VoteSaved => (Situation::DiesWithAVote, false),
         Failpoint::Flush => (Situation::DiesInAFlush, true),
@@ -148,16 +154,16 @@ mod tests {
     #[test]
     fn crash_reports_work_in_progress() {
         let mut tracker = Tracker::default();
-        for point in
+        for failpoint in
             [Failpoint::VoteSave, Failpoint::VoteSaved, Failpoint::Flush, Failpoint::EntriesQueued]
         {
-            assert_eq!(tracker.pass(0, point, 7), None);
+            assert_eq!(tracker.record_hit(0, failpoint, 7), None);
         }
-        let unfinished = tracker.die(0);
+        let unfinished = tracker.record_crash(0);
         assert_eq!(unfinished.situations, [Situation::DiesInAFlush].into());
         assert_eq!(unfinished.unsynced, [7].into());
         assert_eq!(
-            tracker.die(0),
+            tracker.record_crash(0),
             Unfinished::default(),
             "the next process has no work in progress"
         );
@@ -166,27 +172,30 @@ mod tests {
     #[test]
     fn repeated_steps_are_reported() {
         let mut tracker = Tracker::default();
-        assert_eq!(tracker.pass(0, Failpoint::NeighbourFound, 7), None);
-        tracker.die(0);
-        assert_eq!(tracker.pass(0, Failpoint::NeighbourFound, 7), Some(Situation::AbsorbRepeated));
+        assert_eq!(tracker.record_hit(0, Failpoint::NeighbourFound, 7), None);
+        tracker.record_crash(0);
         assert_eq!(
-            tracker.pass(0, Failpoint::SnapshotInstalled, 7),
+            tracker.record_hit(0, Failpoint::NeighbourFound, 7),
+            Some(Situation::AbsorbRepeated)
+        );
+        assert_eq!(
+            tracker.record_hit(0, Failpoint::SnapshotInstalled, 7),
             None,
             "the replica had no log"
         );
-        tracker.pass(0, Failpoint::Applied, 7);
-        let known = tracker.pass(0, Failpoint::SnapshotInstalled, 7);
-        assert_eq!(known, Some(Situation::SnapshotBehindThePurge));
+        tracker.record_hit(0, Failpoint::Applied, 7);
+        let situation = tracker.record_hit(0, Failpoint::SnapshotInstalled, 7);
+        assert_eq!(situation, Some(Situation::SnapshotBehindThePurge));
     }
 
     #[test]
     fn a_leader_is_deposed_once_another_leads() {
         let mut tracker = Tracker::default();
-        tracker.leads(1, 3, 11);
-        assert_eq!(tracker.pass(0, Failpoint::ReadAsked, 11), None);
-        tracker.leads(1, 4, 12);
-        let asked = tracker.pass(0, Failpoint::ReadAsked, 11);
-        assert_eq!(asked, Some(Situation::DeposedLeaderIsAsked));
-        assert_eq!(tracker.pass(1, Failpoint::ReadAsked, 12), None);
+        tracker.record_leader(1, 3, 11);
+        assert_eq!(tracker.record_hit(0, Failpoint::ReadAsked, 11), None);
+        tracker.record_leader(1, 4, 12);
+        let situation = tracker.record_hit(0, Failpoint::ReadAsked, 11);
+        assert_eq!(situation, Some(Situation::DeposedLeaderIsAsked));
+        assert_eq!(tracker.record_hit(1, Failpoint::ReadAsked, 12), None);
     }
 }

@@ -7,7 +7,7 @@ use coracle_client::admin::NewKeyspace;
 use coracle_client::{Client, EntityRule, Error, Keyspace, Operation};
 use futures_util::TryStreamExt;
 
-use super::{Actor, Workload, end_of};
+use super::{Actor, Workload, outcome_of};
 use crate::checker::Violation;
 use crate::checker::banks::{self, BankOp};
 use crate::history::calls::{Call, CallEnd, Calls};
@@ -52,7 +52,7 @@ impl Workload for Bank {
             let end = match sent.await {
                 Ok(outcome) if outcome.applied.is_some() => CallEnd::Ok,
                 Ok(_) => CallEnd::Fail,
-                Err(error) => end_of(&error),
+                Err(error) => outcome_of(&error),
             };
             let (from, to) = (from as usize, to as usize);
             calls.push(actor.number, began, end, BankOp::Transfer { bank, from, to, amount });

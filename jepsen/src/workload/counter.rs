@@ -6,7 +6,7 @@ use coracle_client::{Client, Entry, Error, Keyspace};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
-use super::{Actor, Workload, end_of};
+use super::{Actor, Workload, outcome_of};
 use crate::checker::Violation;
 use crate::checker::counters::{self, CounterOp};
 use crate::history::calls::{Call, CallEnd, Calls};
@@ -14,7 +14,7 @@ use crate::history::calls::{Call, CallEnd, Calls};
 /// Number of counters: a few per shard, with several clients on each.
 const KEYS: u64 = 8;
 /// Maximum number of calls in flight per client.
-const OPEN_MAX: usize = 4;
+const IN_FLIGHT_MAX: usize = 4;
 /// Timeouts for some increments: a short one that often leaves the outcome unknown, and a long one
 /// that keeps retrying while later calls complete.
 const TIMEOUTS: [Duration; 2] = [Duration::from_millis(60), Duration::from_secs(10)];
@@ -29,13 +29,14 @@ impl Workload for Counter {
     const PAUSE: Duration = Duration::from_millis(60);
 
     async fn work(mut actor: Actor, calls: Calls<CounterOp>) {
-        let (keyspace, mut open) = (actor.client.keyspace(Self::NAME), FuturesUnordered::new());
-        while actor.proceed_polling(&mut open, OPEN_MAX).await {
-            let (key, reads) = (actor.rng.below(KEYS), actor.rng.one_in(5));
+        let (keyspace, mut in_flight) =
+            (actor.client.keyspace(Self::NAME), FuturesUnordered::new());
+        while actor.proceed_polling(&mut in_flight, IN_FLIGHT_MAX).await {
+            let (key, is_read) = (actor.rng.below(KEYS), actor.rng.one_in(5));
             let timeout = TIMEOUTS.get(actor.rng.below(16) as usize).copied();
             let (keyspace, calls, client) = (keyspace.clone(), calls.clone(), actor.number);
-            open.push(async move {
-                if reads {
+            in_flight.push(async move {
+                if is_read {
                     // A failed read observes nothing, so it is not recorded.
                     let _ = read_two(&keyspace, &calls, client, [key, (key + 1) % KEYS]).await;
                 } else {
@@ -43,7 +44,7 @@ impl Workload for Counter {
                 }
             });
         }
-        while open.next().await.is_some() {}
+        while in_flight.next().await.is_some() {}
     }
 
     async fn read_final(client: Client, calls: Calls<CounterOp>) -> Result<(), String> {
@@ -81,7 +82,7 @@ async fn add(
     };
     let (value, end) = match increment.await {
         Ok(counter) => (counter.value as u64, CallEnd::Ok),
-        Err(error) => (0, end_of(&error)),
+        Err(error) => (0, outcome_of(&error)),
     };
     calls.push(client, began, end, CounterOp::Add { key, value });
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use coracle_client::{Client, Error, Keyspace, Operation};
 use futures_util::TryStreamExt;
 
-use super::{Actor, Workload, end_of};
+use super::{Actor, Workload, outcome_of};
 use crate::checker::Violation;
 use crate::checker::expiry::{self, ExpiryOp};
 use crate::history::calls::{Call, CallEnd, Calls};
@@ -25,15 +25,15 @@ impl Workload for Expiry {
 
     /// The first client scans, the others write.
     async fn work(mut actor: Actor, calls: Calls<ExpiryOp>) {
-        let (keyspace, mut turn) = (actor.client.keyspace(Self::NAME), 0);
+        let (keyspace, mut sequence) = (actor.client.keyspace(Self::NAME), 0);
         while actor.proceed().await {
             if actor.number == 1 {
                 let _ = read(&keyspace, &calls, actor.number).await;
                 tokio::time::sleep(Duration::from_millis(500)).await;
                 continue;
             }
-            if turn > 0 && actor.rng.one_in(4) {
-                let earlier = 1 + actor.rng.below(turn);
+            if sequence > 0 && actor.rng.one_in(4) {
+                let earlier = 1 + actor.rng.below(sequence);
                 let (began, key) = (calls.now_us(), actor.unique(earlier));
                 let free = Operation::check(format!("{key:016}")).if_absent();
                 // A failed read observes nothing, so it is not recorded.
@@ -43,15 +43,15 @@ impl Workload for Expiry {
                 }
                 continue;
             }
-            turn += 1;
-            let (began, key) = (calls.now_us(), actor.unique(turn));
+            sequence += 1;
+            let (began, key) = (calls.now_us(), actor.unique(sequence));
             let ttl_ms = TTL_MS[actor.rng.below(TTL_MS.len() as u64) as usize];
             let put = keyspace.put(format!("{key:016}"), "").ttl(Duration::from_millis(ttl_ms));
             let (version, end) = match put.await {
                 Ok(written) => (written.version.0, CallEnd::Ok),
-                Err(error) => (0, end_of(&error)),
+                Err(error) => (0, outcome_of(&error)),
             };
-            calls.push(actor.number, began, end, ExpiryOp::TtlWrite { key, ttl_ms, version });
+            calls.push(actor.number, began, end, ExpiryOp::Write { key, ttl_ms, version });
         }
     }
 

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use coracle_client::{Cas, Client, Error, Keyspace, Version};
 
-use super::{Actor, Workload, end_of};
+use super::{Actor, Workload, outcome_of};
 use crate::checker::Violation;
 use crate::checker::lists::{self, ListOp};
 use crate::history::calls::{Call, CallEnd, Calls};
 
 /// Number of lists in use at a time.
-const OPEN: u64 = 4;
+const ACTIVE_LISTS: u64 = 4;
 /// Length at which clients move on to the next list.
 const LENGTH_MAX: usize = 100;
 
@@ -24,21 +24,21 @@ impl Workload for List {
     const PAUSE: Duration = Duration::from_millis(60);
 
     async fn work(mut actor: Actor, calls: Calls<ListOp>) {
-        let (keyspace, mut turn) = (actor.client.keyspace(Self::NAME), 0);
-        let mut open: Vec<u64> = (0..OPEN).collect();
+        let (keyspace, mut sequence) = (actor.client.keyspace(Self::NAME), 0);
+        let mut active: Vec<u64> = (0..ACTIVE_LISTS).collect();
         while actor.proceed().await {
-            let place = actor.rng.below(OPEN) as usize;
-            let list = open[place];
+            let slot = actor.rng.below(ACTIVE_LISTS) as usize;
+            let list = active[slot];
             let Ok((version, mut elements)) = read(&keyspace, &calls, actor.number, list).await
             else {
                 continue;
             };
             if elements.len() >= LENGTH_MAX {
-                open[place] += OPEN;
+                active[slot] += ACTIVE_LISTS;
                 continue;
             }
-            turn += 1;
-            let element = actor.unique(turn);
+            sequence += 1;
+            let element = actor.unique(sequence);
             elements.push(element);
             let began = calls.now_us();
             let put = keyspace.put(list.to_string(), text(&elements));
@@ -49,7 +49,7 @@ impl Workload for List {
             let end = match put {
                 Ok(Cas::Applied(_)) => CallEnd::Ok,
                 Ok(Cas::Mismatch { .. }) => CallEnd::Fail,
-                Err(error) => end_of(&error),
+                Err(error) => outcome_of(&error),
             };
             calls.push(actor.number, began, end, ListOp::Append { list, element });
         }

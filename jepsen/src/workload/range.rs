@@ -5,7 +5,7 @@ use std::time::Duration;
 use coracle_client::{Client, Error, Keyspace};
 use futures_util::TryStreamExt;
 
-use super::{Actor, Workload, end_of};
+use super::{Actor, Workload, outcome_of};
 use crate::checker::Violation;
 use crate::checker::ranges::{self, RangeOp};
 use crate::history::calls::{Call, CallEnd, Calls};
@@ -26,7 +26,7 @@ impl Workload for Range {
 
     /// The first client deletes and scans ranges. The others write each key once.
     async fn work(mut actor: Actor, calls: Calls<RangeOp>) {
-        let (keyspace, mut turn) = (actor.client.keyspace(Self::NAME), 0);
+        let (keyspace, mut sequence) = (actor.client.keyspace(Self::NAME), 0);
         while actor.proceed().await {
             let range = actor.rng.below(RANGES);
             if actor.number == 1 {
@@ -38,10 +38,10 @@ impl Workload for Range {
                 tokio::time::sleep(Duration::from_millis(200)).await;
                 continue;
             }
-            turn += 1;
-            let (began, key) = (calls.now_us(), actor.unique(turn));
+            sequence += 1;
+            let (began, key) = (calls.now_us(), actor.unique(sequence));
             let put = keyspace.put(format!("{range}/{key:016}"), "").await;
-            let end = put.map_or_else(|error| end_of(&error), |_| CallEnd::Ok);
+            let end = put.map_or_else(|error| outcome_of(&error), |_| CallEnd::Ok);
             calls.push(actor.number, began, end, RangeOp::Write { range, key });
         }
     }

@@ -87,29 +87,29 @@ impl Worker {
 
     /// Issues operations until the stop signal, overlapping them up to the in-flight limit.
     pub async fn run(mut self, stop: watch::Receiver<bool>) {
-        let open_max = self.load.open_max.clamp(1, self.load.keys as usize);
-        let (mut open, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
+        let in_flight_max = self.load.open_max.clamp(1, self.load.keys as usize);
+        let (mut in_flight, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
         while !*stop.borrow() {
-            let key = self.draw_key_but(&busy);
+            let key = self.draw_idle_key(&busy);
             let action = self.draw_action(&key);
             let timeout = self.draw_timeout();
             busy.insert(key.clone());
-            open.push(self.caller.clone().perform(key, action, timeout));
-            while open.len() >= open_max
-                && let Some(done) = open.next().await
+            in_flight.push(self.caller.clone().perform(key, action, timeout));
+            while in_flight.len() >= in_flight_max
+                && let Some(done) = in_flight.next().await
             {
                 busy.remove(&done.key);
                 self.remember(&done);
             }
             let pause = Duration::from_millis(self.rng.below(self.load.pause_ms_max + 1));
             let until = Instant::now() + pause;
-            while let Ok(Some(done)) = tokio::time::timeout_at(until, open.next()).await {
+            while let Ok(Some(done)) = tokio::time::timeout_at(until, in_flight.next()).await {
                 busy.remove(&done.key);
                 self.remember(&done);
             }
             tokio::time::sleep_until(until).await;
         }
-        while open.next().await.is_some() {}
+        while in_flight.next().await.is_some() {}
         self.caller.client.close().await;
     }
 
@@ -119,7 +119,7 @@ impl Worker {
         let [timeout, pause] = READER_MS;
         while !*stop.borrow() {
             let key = key_name(self.rng.below(self.load.keys));
-            let action = if self.rng.one_in(4) { self.read_ahead() } else { Action::Get };
+            let action = if self.rng.one_in(4) { self.draw_future_read() } else { Action::Get };
             let timeout = Some(Duration::from_millis(timeout));
             let done = self.caller.clone().perform(key, action, timeout).await;
             self.remember(&done);
@@ -129,7 +129,7 @@ impl Worker {
     }
 
     /// Returns a read at a future version.
-    fn read_ahead(&mut self) -> Action {
+    fn draw_future_read(&mut self) -> Action {
         match self.seen_versions.iter().max() {
             Some(newest) => {
                 Action::GetAt { version: newest + (self.rng.below(AHEAD_MS_MAX) << 16) }
@@ -151,15 +151,15 @@ impl Worker {
     pub async fn perform(&mut self, key: &str, action: Action) -> Option<Response> {
         let done = self.caller.clone().perform(key.to_owned(), action, None).await;
         self.remember(&done);
-        done.answer
+        done.response
     }
 
     /// Draws a key on which this client has no operation in flight.
-    fn draw_key_but(&mut self, busy: &BTreeSet<String>) -> String {
+    fn draw_idle_key(&mut self, busy: &BTreeSet<String>) -> String {
         let keys = self.load.keys;
         let first = self.rng.below(keys);
-        let mut from_there = (first..first + keys).map(|number| key_name(number % keys));
-        let free = from_there.find(|key| !busy.contains(key));
+        let mut candidates = (first..first + keys).map(|number| key_name(number % keys));
+        let free = candidates.find(|key| !busy.contains(key));
         free.expect("there are more keys than operations in flight")
     }
 
@@ -193,7 +193,7 @@ impl Worker {
                 None => Action::Get,
             },
             24 => Action::Delete,
-            25 => self.read_ahead(),
+            25 => self.draw_future_read(),
             _ => Action::DeleteRange,
         }
     }
@@ -208,11 +208,11 @@ impl Worker {
         value
     }
 
-    fn remember(&mut self, Completed { key, action, answer }: &Completed) {
-        let (Some(answer), false) = (answer, matches!(action, Action::GetAt { .. })) else {
+    fn remember(&mut self, Completed { key, action, response }: &Completed) {
+        let (Some(response), false) = (response, matches!(action, Action::GetAt { .. })) else {
             return;
         };
-        let version = match answer {
+        let version = match response {
             Response::Written { version, .. } => Some(*version),
             Response::Read { seen, .. } | Response::Mismatch { seen, .. } => {
                 seen.as_ref().map(|seen| seen.version)
@@ -235,24 +235,24 @@ impl Worker {
 struct Completed {
     key: String,
     action: Action,
-    answer: Option<Response>,
+    response: Option<Response>,
 }
 
 impl Caller {
     /// Performs and records one operation. `timeout` overrides the timeout of reads and puts.
     async fn perform(self, key: String, action: Action, timeout: Option<Duration>) -> Completed {
         let call = self.recorder.invoke(self.trace.now_us(), self.number, &key, &action);
-        let answer = self.send(key.clone(), &action, timeout).await;
+        let response = self.send(key.clone(), &action, timeout).await;
         let (now, number, verb) = (self.trace.now_us(), self.number, verb(&action));
-        let answer = match answer {
-            Ok(answer) => {
-                if let Response::Written { at, .. } = &answer {
-                    self.coverage.acknowledged(at.shard);
+        let response = match response {
+            Ok(response) => {
+                if let Response::Written { at, .. } = &response {
+                    self.coverage.record_ack(at.shard);
                 }
-                let summary = brief(&answer);
+                let summary = summarize(&response);
                 self.trace.event(format_args!("c{number} #{call} {verb} {key}: {summary}"));
-                self.recorder.ok(now, call, answer.clone());
-                Some(answer)
+                self.recorder.ok(now, call, response.clone());
+                Some(response)
             }
             Err(error) => {
                 let unknown = error.outcome() != Outcome::NotApplied;
@@ -262,7 +262,7 @@ impl Caller {
                 None
             }
         };
-        Completed { key, action, answer }
+        Completed { key, action, response }
     }
 
     async fn send(
@@ -281,12 +281,12 @@ impl Caller {
         };
         let put = |key: String, value: &String| {
             let put = self.client.put(key, value.clone());
-            if let Some(most) = timeout { put.timeout(most) } else { put }
+            if let Some(limit) = timeout { put.timeout(limit) } else { put }
         };
         Ok(match action {
             Action::Get | Action::ReplicaGet | Action::SessionGet | Action::BoundedGet { .. } => {
                 let get = self.client.get(key);
-                let get = if let Some(most) = timeout { get.timeout(most) } else { get };
+                let get = if let Some(limit) = timeout { get.timeout(limit) } else { get };
                 let get = match action {
                     Action::ReplicaGet => get.from_any_replica(),
                     Action::SessionGet => get.consistency(Consistency::Session),
@@ -296,9 +296,9 @@ impl Caller {
                     _ => get,
                 };
                 let read = get.read().await?;
-                let who = if read.served.leader { "the leader" } else { "another replica" };
+                let server = if read.served.leader { "the leader" } else { "another replica" };
                 let staleness = read.served.staleness;
-                self.trace.event(format_args!("{} by {who}: {staleness:?}", verb(action)));
+                self.trace.event(format_args!("{} by {server}: {staleness:?}", verb(action)));
                 let age_ms = Some(staleness.as_millis() as u64);
                 let at = position(&read.served);
                 Response::Read { seen: read.entry.as_ref().map(seen), at, age_ms }
@@ -317,10 +317,10 @@ impl Caller {
                 Response::Written { version: written.version.0, at: position(&written.served) }
             }
             Action::DeleteRange => {
-                let behind = format!("{key}\0");
-                let gone = self.client.delete_range(key..behind).atomic().await?;
-                let at = gone.served.as_ref().map(position).unwrap_or_default();
-                Response::Written { version: gone.version.0, at }
+                let end = format!("{key}\0");
+                let deleted = self.client.delete_range(key..end).atomic().await?;
+                let at = deleted.served.as_ref().map(position).unwrap_or_default();
+                Response::Written { version: deleted.version.0, at }
             }
             Action::PutIfAbsent { value } => from_cas(put(key, value).if_absent().await?),
             Action::PutIfVersion { value, version } => {
@@ -350,16 +350,18 @@ fn verb(action: &Action) -> &'static str {
     }
 }
 
-fn brief(answer: &Response) -> String {
-    let shown = |seen: &Option<SeenValue>| match seen {
+fn summarize(response: &Response) -> String {
+    let describe = |seen: &Option<SeenValue>| match seen {
         Some(SeenValue { value, version }) => format!("{}@{version}", value.trim_end_matches('.')),
         None => "absent".to_owned(),
     };
-    match answer {
-        Response::Read { seen, at, .. } => format!("{} ({}/{})", shown(seen), at.shard, at.index),
+    match response {
+        Response::Read { seen, at, .. } => {
+            format!("{} ({}/{})", describe(seen), at.shard, at.index)
+        }
         Response::Written { version, at } => format!("@{version} ({}/{})", at.shard, at.index),
         Response::Mismatch { seen, at } => {
-            format!("no: {} ({}/{})", shown(seen), at.shard, at.index)
+            format!("no: {} ({}/{})", describe(seen), at.shard, at.index)
         }
     }
 }

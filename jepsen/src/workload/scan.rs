@@ -6,7 +6,7 @@ use std::time::Duration;
 use coracle_client::{Client, Error, Keyspace};
 use futures_util::TryStreamExt;
 
-use super::{Actor, Workload, end_of};
+use super::{Actor, Workload, outcome_of};
 use crate::checker::Violation;
 use crate::checker::scans::{self, ScanEntry, ScanOp};
 use crate::history::calls::{Call, CallEnd, Calls};
@@ -26,9 +26,9 @@ impl Workload for Scan {
     /// The first client scans. The others write sequentially to their own keys, and abandon a key
     /// after an unknown outcome.
     async fn work(mut actor: Actor, calls: Calls<ScanOp>) {
-        let (keyspace, mut turn) = (actor.client.keyspace(Self::NAME), 0);
+        let (keyspace, mut sequence) = (actor.client.keyspace(Self::NAME), 0);
         // Whether each key exists.
-        let mut there: BTreeMap<u64, bool> =
+        let mut live: BTreeMap<u64, bool> =
             (0..KEYS).map(|key| (actor.unique(key), false)).collect();
         while actor.proceed().await {
             if actor.number == 1 {
@@ -38,28 +38,28 @@ impl Workload for Scan {
             }
             let drawn = actor.rng.below(KEYS);
             let key = actor.unique(drawn);
-            let Some(is_there) = there.get(&key).copied() else { continue };
-            turn += 1;
+            let Some(exists) = live.get(&key).copied() else { continue };
+            sequence += 1;
             let (began, name) = (calls.now_us(), format!("{key:016}"));
-            let left = (!is_there || !actor.rng.one_in(3)).then_some(turn);
-            let written = match left {
-                Some(turn) => keyspace.put(name, turn.to_string()).await,
+            let effect = (!exists || !actor.rng.one_in(3)).then_some(sequence);
+            let written = match effect {
+                Some(sequence) => keyspace.put(name, sequence.to_string()).await,
                 None => keyspace.delete(name).await,
             };
             let (version, end) = match written {
                 Ok(written) => (written.version.0, CallEnd::Ok),
-                Err(error) => (0, end_of(&error)),
+                Err(error) => (0, outcome_of(&error)),
             };
             match end {
                 CallEnd::Ok => {
-                    there.insert(key, left.is_some());
+                    live.insert(key, effect.is_some());
                 }
                 CallEnd::Unknown => {
-                    there.remove(&key);
+                    live.remove(&key);
                 }
                 CallEnd::Fail => {}
             }
-            calls.push(actor.number, began, end, ScanOp::Write { key, left, version });
+            calls.push(actor.number, began, end, ScanOp::Write { key, left: effect, version });
         }
     }
 

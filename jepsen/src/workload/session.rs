@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use coracle_client::{Client, Consistency, Keyspace};
 
-use super::{Actor, Workload, end_of};
+use super::{Actor, Workload, outcome_of};
 use crate::checker::Violation;
 use crate::checker::sessions::{self, SessionOp};
 use crate::history::calls::{Call, CallEnd, Calls};
@@ -21,12 +21,12 @@ impl Workload for Session {
 
     async fn work(mut actor: Actor, calls: Calls<SessionOp>) {
         let keyspace = actor.client.keyspace(Self::NAME).with_consistency(Consistency::Session);
-        let (own, mut number) = (u64::from(actor.number), 0);
+        let (own_key, mut number) = (u64::from(actor.number), 0);
         while actor.proceed().await {
             if !actor.rng.one_in(3) {
                 // Half of the reads target the client's own key.
                 let key = match actor.rng.one_in(2) {
-                    true => own,
+                    true => own_key,
                     false => 1 + actor.rng.below(u64::from(Self::CLIENTS)),
                 };
                 let _ = read(&keyspace, &calls, actor.number, key).await;
@@ -34,9 +34,9 @@ impl Workload for Session {
             }
             number += 1;
             let began = calls.now_us();
-            let written = keyspace.put(own.to_string(), number.to_string()).await;
-            let end = written.map_or_else(|error| end_of(&error), |_| CallEnd::Ok);
-            calls.push(actor.number, began, end, SessionOp::Write { key: own, number });
+            let written = keyspace.put(own_key.to_string(), number.to_string()).await;
+            let end = written.map_or_else(|error| outcome_of(&error), |_| CallEnd::Ok);
+            calls.push(actor.number, began, end, SessionOp::Write { key: own_key, number });
         }
     }
 

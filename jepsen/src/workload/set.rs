@@ -5,7 +5,7 @@ use std::time::Duration;
 use coracle_client::{Client, Error, Keyspace};
 use futures_util::TryStreamExt;
 
-use super::{Actor, Workload, end_of};
+use super::{Actor, Workload, outcome_of};
 use crate::checker::Violation;
 use crate::checker::sets::{self, SetOp};
 use crate::history::calls::{Call, CallEnd, Calls};
@@ -23,7 +23,7 @@ impl Workload for Set {
     const PAUSE: Duration = Duration::from_millis(60);
 
     async fn work(mut actor: Actor, calls: Calls<SetOp>) {
-        let (keyspace, mut turn) = (actor.client.keyspace(Self::NAME), 0);
+        let (keyspace, mut sequence) = (actor.client.keyspace(Self::NAME), 0);
         while actor.proceed().await {
             let began = calls.now_us();
             if actor.number == 1 && actor.rng.one_in(READS_ONE_IN) {
@@ -31,10 +31,10 @@ impl Workload for Set {
                 let _ = read(&keyspace, &calls, actor.number).await;
                 continue;
             }
-            turn += 1;
-            let element = actor.unique(turn);
+            sequence += 1;
+            let element = actor.unique(sequence);
             let added = keyspace.put(format!("{element:016}"), "").await;
-            let end = added.map_or_else(|error| end_of(&error), |_| CallEnd::Ok);
+            let end = added.map_or_else(|error| outcome_of(&error), |_| CallEnd::Ok);
             calls.push(actor.number, began, end, SetOp::Add(element));
         }
     }

@@ -9,7 +9,7 @@ use coracle_client::{Client, Error};
 use coracle_jepsen::cluster::sim::exec::DiskSpeed;
 use coracle_jepsen::cluster::sim::net::{Down, LinkSpeed};
 use coracle_jepsen::cluster::sim::{Settings, SimCluster};
-use coracle_jepsen::trace::{Detail, Trace, log_by_env};
+use coracle_jepsen::trace::{Detail, Trace, init_logging};
 use coracle_raft::clock::HybridTime;
 use coracle_raft::host::Host;
 use coracle_server::clock::Clock;
@@ -35,7 +35,7 @@ fn settings(nodes: usize) -> Settings {
 }
 
 pub(crate) fn run<T>(nodes: usize, test: impl AsyncFnOnce(&SimCluster) -> T) -> T {
-    log_by_env();
+    init_logging();
     coracle_raft::runtime::seed_thread(Some(7));
     let runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = { runtime }.enable_time().start_paused(true).build().expect("a runtime");

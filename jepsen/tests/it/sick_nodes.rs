@@ -130,8 +130,8 @@ fn retried_split_happens_once() {
         for shard in 1..=6 {
             sleep(15 * SECOND).await;
             // The controller records the operation and is killed before it responds.
-            cluster.points.trigger(Trigger {
-                points: [Failpoint::OperationRecorded].into(),
+            cluster.failpoints.arm(Trigger {
+                failpoints: [Failpoint::OperationRecorded].into(),
                 node: None,
                 skips: 0,
                 action: FailAction::End,
@@ -149,7 +149,7 @@ fn retried_split_happens_once() {
                 // The client was connected to the killed node.
                 Err(error) => assert_eq!(error.outcome(), Outcome::Unknown, "{error}"),
             }
-            let (dead, _) = cluster.points.fired().expect("the failpoint fired");
+            let (dead, _) = cluster.failpoints.fired().expect("the failpoint fired");
             cluster.crash(dead, Down::Power, Loss::All);
             cluster.boot(dead).await.expect("the node restarts");
         }

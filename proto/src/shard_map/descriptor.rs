@@ -219,12 +219,12 @@ impl Shard {
     /// Validates one shard.
     pub fn from_proto(shard: &v1::Shard) -> Result<Shard, ShardMapError> {
         let checked = Shard::for_client(shard)?;
-        let wrong = |why| Err(ShardMapError::Shard { id: checked.id, why });
+        let invalid = |why| Err(ShardMapError::Shard { id: checked.id, why });
         if checked.replicas.iter().any(|replica| replica.role == ReplicaRole::Newer) {
-            return wrong("a replica has no known role");
+            return invalid("a replica has no known role");
         }
         if checked.voters().next().is_none() {
-            return wrong("it has no voter");
+            return invalid("it has no voter");
         }
         Ok(checked)
     }
@@ -232,11 +232,13 @@ impl Shard {
     /// Validates one shard, allowing replica roles from a newer version.
     pub(super) fn for_client(shard: &v1::Shard) -> Result<Shard, ShardMapError> {
         let id = ShardId(shard.id);
-        let wrong = |why| ShardMapError::Shard { id, why };
+        let invalid = |why| ShardMapError::Shard { id, why };
         let arc = match id {
             META_SHARD if shard.start == 0 && shard.end == 0 => None,
-            META_SHARD => return Err(wrong("the meta group has no arc")),
-            _ => Some(Arc::new(shard.start, shard.end).ok_or(wrong("its arc is empty or wraps"))?),
+            META_SHARD => return Err(invalid("the meta group has no arc")),
+            _ => {
+                Some(Arc::new(shard.start, shard.end).ok_or(invalid("its arc is empty or wraps"))?)
+            }
         };
         let mut replicas = Vec::with_capacity(shard.replicas.len());
         let mut nodes = BTreeSet::new();
@@ -247,10 +249,10 @@ impl Shard {
                 v1::ReplicaRole::Unspecified => ReplicaRole::Newer,
             };
             if replica.id == 0 || replica.node == 0 {
-                return Err(wrong("a replica has no id or no node"));
+                return Err(invalid("a replica has no id or no node"));
             }
             if !nodes.insert(replica.node) {
-                return Err(wrong("a node holds two of its replicas"));
+                return Err(invalid("a node holds two of its replicas"));
             }
             replicas.push(Replica {
                 id: ReplicaId(replica.id),
@@ -327,11 +329,11 @@ impl Shard {
     /// Applies a leader hint if its term is higher, or equal while no leader is known. Returns
     /// whether it did. Ignores a node without a replica: either the hint or the map is stale.
     pub fn learn_leader(&mut self, node: NodeId, term: u64) -> bool {
-        let take = self.is_news(node, term);
-        if take {
+        let applies = self.is_news(node, term);
+        if applies {
             (self.leader, self.leader_term) = (Some(node), term);
         }
-        take
+        applies
     }
 
     /// Returns whether [`Shard::learn_leader`] would apply the hint.

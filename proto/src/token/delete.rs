@@ -8,7 +8,7 @@
 use bytes::{BufMut, Bytes};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{KIND_DELETE, TokenError, begin, finish, open};
+use super::{KIND_DELETE, TokenError, begin_frame, finish_frame, open_frame};
 use crate::limits::{DELETE_RANGE_LANES_MAX, DELETE_TOKEN_BYTES_MAX, KEY_BYTES_MAX};
 use crate::ring::Arc;
 use crate::shard_map::KeyspaceId;
@@ -60,10 +60,10 @@ impl DeleteToken {
         self.lanes.is_empty() && self.rest.is_none()
     }
 
-    /// Opens a lane from `rest` to the end of `holding`, which must contain `rest`.
-    pub fn open_lane(&mut self, holding: Arc) {
+    /// Opens a lane from `rest` to the end of `shard_arc`, which must contain `rest`.
+    pub fn open_lane(&mut self, shard_arc: Arc) {
         let Some(rest) = self.rest else { return };
-        let end = holding.end();
+        let end = shard_arc.end();
         self.rest = (end != 0).then_some(end);
         let arc = Arc::new(rest, end).expect("the arc contains the lane's start");
         self.lanes.push(Lane { arc, from: Bytes::new() });
@@ -95,11 +95,11 @@ impl DeleteToken {
 
     /// Replaces the lane at `start` with the lanes that a step left. Returns false, changing
     /// nothing, if no such lane exists.
-    pub fn replace(&mut self, start: u64, left: Vec<Lane>) -> bool {
+    pub fn replace(&mut self, start: u64, remaining: Vec<Lane>) -> bool {
         let Some(at) = self.lanes.iter().position(|lane| lane.arc.start().0 == start) else {
             return false;
         };
-        self.lanes.splice(at..=at, left);
+        self.lanes.splice(at..=at, remaining);
         self.merge_excess_lanes();
         true
     }
@@ -108,11 +108,11 @@ impl DeleteToken {
     fn merge_excess_lanes(&mut self) {
         while self.lanes.len() > DELETE_RANGE_LANES_MAX {
             let last = self.lanes.pop().expect("more than the limit");
-            let before = self.lanes.last_mut().expect("more than the limit");
+            let previous = self.lanes.last_mut().expect("more than the limit");
             // The gap between them is done; repeating it finds no keys at or below the version.
-            let arc = Arc::new(before.arc.start().0, last.arc.end());
-            before.arc = arc.expect("lanes are in ring order");
-            before.from = before.from.clone().min(last.from);
+            let arc = Arc::new(previous.arc.start().0, last.arc.end());
+            previous.arc = arc.expect("lanes are in ring order");
+            previous.from = previous.from.clone().min(last.from);
         }
     }
 
@@ -138,25 +138,25 @@ impl DeleteToken {
     pub fn encode(&self) -> Bytes {
         assert!(self.version > 0, "a delete token needs a fixed version");
         let keys: usize = self.lanes.iter().map(|lane| 20 + lane.from.len()).sum();
-        let mut out = begin(KIND_DELETE, 29 + keys);
+        let mut out = begin_frame(KIND_DELETE, 29 + keys);
         out.put_u32(self.keyspace.0);
         out.put_u64(self.digest);
         out.put_u64(self.version);
         out.put_u8(self.rest.is_some().into());
         out.put_u64(self.rest.unwrap_or(0));
         for lane in &self.lanes {
-            assert!(lane.from.len() <= FROM_BYTES_MAX, "a lane's resume key is too long");
+            assert!(lane.from.len() <= RESUME_KEY_BYTES_MAX, "a lane's resume key is too long");
             out.put_u64(lane.arc.start().0);
             out.put_u64(lane.arc.end());
             out.put_u32(lane.from.len() as u32);
             out.extend_from_slice(&lane.from);
         }
-        finish(out, DELETE_TOKEN_BYTES_MAX)
+        finish_frame(out, DELETE_TOKEN_BYTES_MAX)
     }
 
     /// Decodes the output of [`DeleteToken::encode`]. Never panics.
     pub fn decode(token: &[u8]) -> Result<DeleteToken, TokenError> {
-        let mut body = open(KIND_DELETE, token, DELETE_TOKEN_BYTES_MAX)?;
+        let mut body = open_frame(KIND_DELETE, token, DELETE_TOKEN_BYTES_MAX)?;
         let (keyspace, digest) = (KeyspaceId(body.u32()?), body.u64()?);
         let version = body.u64()?;
         // In a log entry, the maximum version means no fence.
@@ -169,22 +169,23 @@ impl DeleteToken {
         }
         let mut lanes: Vec<Lane> = Vec::new();
         // Lowest allowed start of the next lane; `None` past the end of the ring.
-        let mut free = Some(0);
+        let mut start_min = Some(0);
         while !body.0.is_empty() {
             let (start, end) = (body.u64()?, body.u64()?);
-            let arc = Arc::new(start, end).filter(|_| free.is_some_and(|free| free <= start));
+            let arc = Arc::new(start, end)
+                .filter(|_| start_min.is_some_and(|start_min| start_min <= start));
             let arc = arc.ok_or(TokenError::Damaged("arcs out of order"))?;
-            free = (end != 0).then_some(end);
+            start_min = (end != 0).then_some(end);
             let len = body.u32()? as usize;
-            let (key, behind) =
+            let (key, tail) =
                 body.0.split_at_checked(len).ok_or(TokenError::Damaged("too short"))?;
-            if len > FROM_BYTES_MAX || lanes.len() == DELETE_RANGE_LANES_MAX {
+            if len > RESUME_KEY_BYTES_MAX || lanes.len() == DELETE_RANGE_LANES_MAX {
                 return Err(TokenError::Damaged("too many lanes, or a key too long"));
             }
             lanes.push(Lane { arc, from: Bytes::copy_from_slice(key) });
-            body.0 = behind;
+            body.0 = tail;
         }
-        if has_rest && free.is_none_or(|free| rest < free) {
+        if has_rest && start_min.is_none_or(|start_min| rest < start_min) {
             return Err(TokenError::Damaged("arcs out of order"));
         }
         Ok(DeleteToken { keyspace, digest, version, lanes, rest: has_rest.then_some(rest) })
@@ -192,7 +193,7 @@ impl DeleteToken {
 }
 
 /// Maximum size of a resume key: the successor of the longest key.
-const FROM_BYTES_MAX: usize = KEY_BYTES_MAX + 1;
+const RESUME_KEY_BYTES_MAX: usize = KEY_BYTES_MAX + 1;
 
 /// Hashes a range: XXH3-64 over each length-prefixed bound.
 fn digest(request: &v1::DeleteRangeRequest) -> u64 {
@@ -258,13 +259,13 @@ mod tests {
 
     #[test]
     fn excess_lanes_merge_at_the_lower_key() {
-        let most = DELETE_RANGE_LANES_MAX as u64;
-        let mut lanes: Vec<_> = (0..most - 1).map(|at| lane(at, at + 1, "x")).collect();
-        lanes.push(lane(most, most + 9, "k"));
+        let max = DELETE_RANGE_LANES_MAX as u64;
+        let mut lanes: Vec<_> = (0..max - 1).map(|at| lane(at, at + 1, "x")).collect();
+        lanes.push(lane(max, max + 9, "k"));
         let mut token = token(lanes, Some(1 << 20));
-        assert!(token.settle(most, arc(most, most + 1), Some("z".into())));
+        assert!(token.settle(max, arc(max, max + 1), Some("z".into())));
         assert_eq!(token.lanes.len(), DELETE_RANGE_LANES_MAX);
-        assert_eq!(token.lanes.last(), Some(&lane(most, most + 9, "k")));
+        assert_eq!(token.lanes.last(), Some(&lane(max, max + 9, "k")));
         assert_eq!(DeleteToken::decode(&token.encode()), Ok(token));
     }
 

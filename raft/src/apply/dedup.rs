@@ -65,7 +65,7 @@ pub const WATERMARK_SEQUENCE: u64 = u64::MAX;
 
 /// Records removed per scan; a write runs a few scans. More than the two records that a write adds,
 /// so cleanup keeps up, and few enough to keep apply fast.
-const WORK_MAX: usize = 64;
+const SCAN_RECORDS_MAX: usize = 64;
 /// Span of creation times per scan of the age index. Most records are deleted early, and their
 /// tombstones are costly to skip until compaction. So a scan covers one second, or 1/64 of the
 /// backlog, and the next resumes from there.
@@ -106,7 +106,7 @@ pub struct Dedup {
     /// Lower bound of the age index, where the next scan starts.
     oldest_ms: u64,
     bounds: Bounds,
-    recent: DedupCache,
+    cache: DedupCache,
 }
 
 /// The size of a group's dedup table.
@@ -135,10 +135,10 @@ impl DedupSize {
         })
     }
 
-    fn fits_in(&self, most: &DedupSize) -> bool {
-        self.results <= most.results
-            && self.result_bytes <= most.result_bytes
-            && self.watermarks <= most.watermarks
+    fn fits_in(&self, limit: &DedupSize) -> bool {
+        self.results <= limit.results
+            && self.result_bytes <= limit.result_bytes
+            && self.watermarks <= limit.watermarks
     }
 }
 
@@ -151,7 +151,7 @@ pub(crate) enum IdStatus {
     /// Applied before, with this result.
     Known(Bytes),
     /// Too old to know whether it was applied; it is not applied now.
-    WindowPassed,
+    Expired,
     /// The creation time is ahead of every server's clock.
     CreatedInFuture,
     /// The table is full and nothing is old enough to evict.
@@ -167,7 +167,7 @@ impl Default for Dedup {
             watermarks: 0,
             oldest_ms: 0,
             bounds: Bounds::DEFAULT,
-            recent: DedupCache::default(),
+            cache: DedupCache::default(),
         }
     }
 }
@@ -195,14 +195,14 @@ impl Dedup {
     ) -> Result<IdStatus, Error> {
         let watermark = self.raise_watermark(batch, id)?;
         if watermark.is_some_and(|watermark| id.sequence < watermark.lowest_unanswered) {
-            return Ok(IdStatus::WindowPassed);
+            return Ok(IdStatus::Expired);
         }
         // A client without a watermark has no results.
-        let surely_new = watermark.is_none() || self.recent.lacks(id.client, id.sequence);
+        let surely_new = watermark.is_none() || self.cache.proves_absent(id.client, id.sequence);
         let has_older = id.lowest_unanswered < id.sequence;
-        let forgets = Mutant::ForgetsRequestIds.enabled()
+        let skips_dedup = Mutant::ForgetsRequestIds.enabled()
             || (Mutant::ForgetsBesideOlder.enabled() && has_older);
-        if !forgets
+        if !skips_dedup
             && !surely_new
             && let Some(result) = batch.get(&key::result(id.client, id.sequence, id.created_ms))?
         {
@@ -220,7 +220,7 @@ impl Dedup {
         }
         // Checked after eviction, which may raise the eviction watermark.
         if id.created_ms <= self.evicted_ms {
-            return Ok(IdStatus::WindowPassed);
+            return Ok(IdStatus::Expired);
         }
         if self.is_full(watermark.is_none()) {
             return Ok(IdStatus::Overloaded);
@@ -240,7 +240,7 @@ impl Dedup {
         let mut watermark = match self.watermark(batch, id.client)? {
             Some(watermark) => watermark,
             None => {
-                self.index(id.created_ms);
+                self.lower_scan_start(id.created_ms);
                 self.watermarks += 1;
                 put_watermark_age(batch, newest_ms, id.client);
                 let lowest_unanswered = id.lowest_unanswered;
@@ -249,7 +249,7 @@ impl Dedup {
                     dropped_below: lowest_unanswered,
                     newest_ms,
                 };
-                self.recent.load(id.client, watermark, Vec::new());
+                self.cache.load(id.client, watermark, Vec::new());
                 self.put_watermark(batch, id.client, watermark);
                 watermark
             }
@@ -264,16 +264,15 @@ impl Dedup {
         Ok(())
     }
 
-    /// Returns whether there is no space for a new result and, if `watermark` is set, a new client
-    /// watermark.
-    fn is_full(&self, watermark: bool) -> bool {
+    /// Returns whether there is no space for a new result or, for a new client, its watermark.
+    fn is_full(&self, new_client: bool) -> bool {
         self.results >= self.bounds.results
             || self.result_bytes >= self.bounds.result_bytes
-            || (watermark && self.watermarks >= self.bounds.watermarks)
+            || (new_client && self.watermarks >= self.bounds.watermarks)
     }
 
     /// Lowers the scan start for a new age index record at `created_ms` or later.
-    fn index(&mut self, created_ms: u64) {
+    fn lower_scan_start(&mut self, created_ms: u64) {
         let empty = self.results == 0 && self.watermarks == 0;
         self.oldest_ms = if empty { created_ms } else { self.oldest_ms.min(created_ms) };
     }
@@ -320,33 +319,34 @@ impl Dedup {
         watermark: &mut ClientWatermark,
     ) -> Result<(), Error> {
         let below = watermark.dropped_below..watermark.lowest_unanswered;
-        let cached = self.recent.results(client, below.clone(), WORK_MAX);
+        let cached = self.cache.results(client, below.clone(), SCAN_RECORDS_MAX);
         let is_cached = cached.is_some();
-        let found = cached.map_or_else(|| stored(batch, client, below, WORK_MAX), Ok)?;
-        let all = found.len() < WORK_MAX;
+        let found =
+            cached.map_or_else(|| read_results(batch, client, below, SCAN_RECORDS_MAX), Ok)?;
+        let is_complete = found.len() < SCAN_RECORDS_MAX;
         watermark.dropped_below = watermark.lowest_unanswered;
         for ResultInfo { sequence, created_ms, bytes } in found {
             batch.delete_raw(key::result(client, sequence, created_ms));
             batch.delete_raw(key::result_age(created_ms, client, sequence));
-            self.recent.forget_result(client, (sequence, created_ms));
-            self.forget_result(bytes)?;
-            if !all {
+            self.cache.remove_result(client, (sequence, created_ms));
+            self.uncount_result(bytes)?;
+            if !is_complete {
                 // Results with this sequence and another creation time may remain.
                 watermark.dropped_below = sequence;
             }
         }
-        if all && !is_cached && self.recent.should_load(client, *watermark) {
+        if is_complete && !is_cached && self.cache.should_load(client, *watermark) {
             // Usually runs once per busy client after a restart.
-            let left = watermark.dropped_below..WATERMARK_SEQUENCE;
-            let left = stored(batch, client, left, recent::LOADED_MAX + 1)?;
-            self.recent.load(client, *watermark, left);
+            let remaining = watermark.dropped_below..WATERMARK_SEQUENCE;
+            let remaining = read_results(batch, client, remaining, recent::LOADED_MAX + 1)?;
+            self.cache.load(client, *watermark, remaining);
         }
         Ok(())
     }
 
-    fn forget_result(&mut self, bytes: u64) -> Result<(), Error> {
-        let left = self.results.checked_sub(1).zip(self.result_bytes.checked_sub(bytes));
-        let (results, result_bytes) = left.ok_or_else(|| damaged("result count"))?;
+    fn uncount_result(&mut self, bytes: u64) -> Result<(), Error> {
+        let remaining = self.results.checked_sub(1).zip(self.result_bytes.checked_sub(bytes));
+        let (results, result_bytes) = remaining.ok_or_else(|| corruption("result count"))?;
         (self.results, self.result_bytes) = (results, result_bytes);
         Ok(())
     }
@@ -354,14 +354,14 @@ impl Dedup {
     /// Evicts records older than [`AGE_MS_MAX`], scanning a bounded part of the index per call.
     fn evict_aged(&mut self, batch: &mut IndexedBatch, now_ms: u64) -> Result<(), Error> {
         let horizon = now_ms.saturating_sub(AGE_MS_MAX);
-        let behind = horizon.saturating_sub(self.oldest_ms);
-        if behind < AGE_STEP_MS || (self.results == 0 && self.watermarks == 0) {
+        let backlog_ms = horizon.saturating_sub(self.oldest_ms);
+        if backlog_ms < AGE_STEP_MS || (self.results == 0 && self.watermarks == 0) {
             return Ok(());
         }
-        self.evict_before(batch, self.oldest_ms.saturating_add(AGE_STEP_MS.max(behind / 64)))
+        self.evict_before(batch, self.oldest_ms.saturating_add(AGE_STEP_MS.max(backlog_ms / 64)))
     }
 
-    /// Evicts up to [`WORK_MAX`] of the oldest results and client watermarks created before
+    /// Evicts up to [`SCAN_RECORDS_MAX`] of the oldest results and client watermarks created before
     /// `end_ms`.
     fn evict_before(&mut self, batch: &mut IndexedBatch, end_ms: u64) -> Result<(), Error> {
         if end_ms <= self.oldest_ms {
@@ -369,29 +369,30 @@ impl Dedup {
         }
         let range =
             key::result_age(self.oldest_ms, 0, 0).into()..key::result_age(end_ms, 0, 0).into();
-        let found = batch.range(range, WORK_MAX)?;
-        let all = found.len() < WORK_MAX;
+        let found = batch.range(range, SCAN_RECORDS_MAX)?;
+        let is_complete = found.len() < SCAN_RECORDS_MAX;
         self.oldest_ms = end_ms;
-        for (physical, age) in found {
-            let Some(Key::ResultAge { created, client, sequence }) = Key::decode(&physical) else {
-                return Err(damaged("age index key"));
+        for (raw_key, age) in found {
+            let Some(Key::ResultAge { created, client, sequence }) = Key::decode(&raw_key) else {
+                return Err(corruption("age index key"));
             };
-            batch.delete_raw(physical);
+            batch.delete_raw(raw_key);
             if sequence == WATERMARK_SEQUENCE {
                 batch.delete_raw(key::watermark(client));
-                self.recent.forget(client);
-                self.watermarks = self.watermarks.checked_sub(1).ok_or_else(|| damaged("marks"))?;
+                self.cache.remove_client(client);
+                self.watermarks =
+                    self.watermarks.checked_sub(1).ok_or_else(|| corruption("marks"))?;
                 self.raise_eviction_watermark(created);
             } else {
                 batch.delete_raw(key::result(client, sequence, created));
-                self.recent.forget_result(client, (sequence, created));
-                self.forget_result(decode_age(age).map_err(|_| damaged("age index value"))?)?;
+                self.cache.remove_result(client, (sequence, created));
+                self.uncount_result(decode_age(age).map_err(|_| corruption("age index value"))?)?;
                 let watermark = self.watermark(batch, client)?;
                 if watermark.is_none_or(|watermark| sequence >= watermark.lowest_unanswered) {
                     self.raise_eviction_watermark(created);
                 }
             }
-            if !all {
+            if !is_complete {
                 self.oldest_ms = created;
             }
         }
@@ -407,26 +408,26 @@ impl Dedup {
         view: &dyn View,
         now_ms: u64,
     ) -> Result<(), Error> {
-        self.recent = DedupCache::default();
+        self.cache = DedupCache::default();
         let mut cursor = view.seek(Kind::Result.range(), false)?;
-        while let Some((physical, result)) = cursor.next()? {
-            let Some(Key::Result { client, sequence, created }) = Key::decode(&physical) else {
-                return Err(damaged("a result's key"));
+        while let Some((raw_key, result)) = cursor.next()? {
+            let Some(Key::Result { client, sequence, created }) = Key::decode(&raw_key) else {
+                return Err(corruption("a result's key"));
             };
-            if batch.get(&physical)?.is_some() {
+            if batch.get(&raw_key)?.is_some() {
                 continue;
             }
             self.put_result(batch, (client, sequence, created), result);
         }
         let mut cursor = view.seek(Kind::Watermark.range(), false)?;
-        while let Some((physical, bytes)) = cursor.next()? {
-            let Some(Key::Watermark { client }) = Key::decode(&physical) else {
-                return Err(damaged("a mark's key"));
+        while let Some((raw_key, bytes)) = cursor.next()? {
+            let Some(Key::Watermark { client }) = Key::decode(&raw_key) else {
+                return Err(corruption("a mark's key"));
             };
-            let theirs = decode_watermark(bytes).map_err(|_| damaged("a mark"))?;
+            let theirs = decode_watermark(bytes).map_err(|_| corruption("a mark"))?;
             let watermark = match self.watermark(batch, client)? {
                 None => {
-                    self.index(theirs.newest_ms);
+                    self.lower_scan_start(theirs.newest_ms);
                     self.watermarks += 1;
                     theirs
                 }
@@ -462,8 +463,8 @@ impl Dedup {
         result: Bytes,
     ) {
         let bytes = RESULT_OVERHEAD_BYTES + result.len() as u64;
-        self.index(created_ms);
-        self.recent.store(client, ResultInfo { sequence, created_ms, bytes });
+        self.lower_scan_start(created_ms);
+        self.cache.store(client, ResultInfo { sequence, created_ms, bytes });
         self.results += 1;
         self.result_bytes += bytes;
         let mut age = BytesMut::with_capacity(9);
@@ -482,13 +483,13 @@ impl Dedup {
         batch: &mut IndexedBatch,
         client: u64,
     ) -> Result<Option<ClientWatermark>, Error> {
-        if let Some(watermark) = self.recent.watermark(client) {
+        if let Some(watermark) = self.cache.watermark(client) {
             return Ok(Some(watermark));
         }
         let Some(bytes) = batch.get(&key::watermark(client))? else {
             return Ok(None);
         };
-        decode_watermark(bytes).map(Some).map_err(|_| damaged("a mark"))
+        decode_watermark(bytes).map(Some).map_err(|_| corruption("a mark"))
     }
 
     fn put_watermark(&mut self, batch: &mut IndexedBatch, client: u64, watermark: ClientWatermark) {
@@ -498,12 +499,12 @@ impl Dedup {
         out.put_u64(watermark.dropped_below);
         out.put_u64(watermark.newest_ms);
         batch.put_raw(key::watermark(client), out.freeze());
-        self.recent.set_watermark(client, watermark);
+        self.cache.set_watermark(client, watermark);
     }
 
     /// Returns a working copy for the next batch, moving the cache into it.
     pub(crate) fn for_next_batch(&self) -> Dedup {
-        Dedup { recent: self.recent.take(), ..self.clone() }
+        Dedup { cache: self.cache.take(), ..self.clone() }
     }
 
     pub(crate) fn put(&self, out: &mut BytesMut) {
@@ -516,7 +517,7 @@ impl Dedup {
     }
 
     pub(crate) fn get(reader: &mut Reader) -> Result<Dedup, Malformed> {
-        format(reader)?;
+        check_format(reader)?;
         Ok(Dedup {
             evicted_ms: reader.u64()?,
             results: reader.u64()?,
@@ -524,13 +525,13 @@ impl Dedup {
             watermarks: reader.u64()?,
             oldest_ms: reader.u64()?,
             bounds: Bounds::DEFAULT,
-            recent: DedupCache::default(),
+            cache: DedupCache::default(),
         })
     }
 }
 
 /// Reads up to `max` of a client's results in a sequence range from the store, in order.
-fn stored(
+fn read_results(
     batch: &mut IndexedBatch,
     client: u64,
     sequences: Range<u64>,
@@ -538,9 +539,9 @@ fn stored(
 ) -> Result<Vec<ResultInfo>, Error> {
     let range = key::result(client, sequences.start, 0).into()
         ..key::result(client, sequences.end, 0).into();
-    let found = batch.range(range, max)?.into_iter().map(|(physical, result)| {
-        let Some(Key::Result { sequence, created: created_ms, .. }) = Key::decode(&physical) else {
-            return Err(damaged("a result's key"));
+    let found = batch.range(range, max)?.into_iter().map(|(raw_key, result)| {
+        let Some(Key::Result { sequence, created: created_ms, .. }) = Key::decode(&raw_key) else {
+            return Err(corruption("a result's key"));
         };
         Ok(ResultInfo { sequence, created_ms, bytes: RESULT_OVERHEAD_BYTES + result.len() as u64 })
     });
@@ -553,7 +554,7 @@ fn end_of_minute(created_ms: u64) -> u64 {
 
 fn decode_watermark(bytes: Bytes) -> Result<ClientWatermark, Malformed> {
     let mut reader = Reader::new(bytes);
-    format(&mut reader)?;
+    check_format(&mut reader)?;
     let watermark = ClientWatermark {
         lowest_unanswered: reader.u64()?,
         dropped_below: reader.u64()?,
@@ -570,19 +571,19 @@ fn put_watermark_age(batch: &mut IndexedBatch, newest_ms: u64, client: u64) {
 
 fn decode_age(bytes: Bytes) -> Result<u64, Malformed> {
     let mut reader = Reader::new(bytes);
-    format(&mut reader)?;
+    check_format(&mut reader)?;
     let result_bytes = reader.u64()?;
     reader.end()?;
     Ok(result_bytes)
 }
 
-fn format(reader: &mut Reader) -> Result<(), Malformed> {
+fn check_format(reader: &mut Reader) -> Result<(), Malformed> {
     if reader.u8()? != FORMAT_VERSION {
         return Err(Malformed("unknown record format version"));
     }
     Ok(())
 }
 
-fn damaged(what: &str) -> Error {
+fn corruption(what: &str) -> Error {
     Error::corruption("state".as_ref(), 0, format!("{what} is invalid"))
 }

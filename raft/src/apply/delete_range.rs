@@ -45,7 +45,7 @@ pub(super) fn of(request: &Write) -> Option<&DeleteRange> {
 }
 
 /// Validates a delete-range independently of the state.
-pub(super) fn malformed(request: &Write) -> Option<&'static str> {
+pub(super) fn invalid_reason(request: &Write) -> Option<&'static str> {
     let range = of(request)?;
     let alone = request.operations.len() == 1 && request.operations[0].condition.is_none();
     if !alone {
@@ -59,7 +59,7 @@ pub(super) fn malformed(request: &Write) -> Option<&'static str> {
 
 /// Returns whether a delete-range's fence is at or above the version that it would get. Never true
 /// for a duplicate: the group clock has passed its fence.
-pub(super) fn is_ahead(request: &Write, version: u64) -> bool {
+pub(super) fn is_fence_ahead(request: &Write, version: u64) -> bool {
     of(request).is_some_and(|range| range.fence != NO_FENCE && range.fence >= version)
 }
 
@@ -73,8 +73,8 @@ pub(super) fn evaluate(
 ) -> Result<Verdict, ApplyError> {
     let limit = range.limit as usize;
     // An atomic delete-range reads one extra key to detect that it exceeds the limit.
-    let wanted = limit.saturating_add(usize::from(range.atomic));
-    let keys = live_keys(batch, descriptor, request, range, version, wanted)?;
+    let keys_max = limit.saturating_add(usize::from(range.atomic));
+    let keys = live_keys(batch, descriptor, request, range, version, keys_max)?;
     if range.atomic && keys.len() > limit {
         return Ok(Verdict::RangeTooLarge { limit: range.limit });
     }
@@ -82,8 +82,8 @@ pub(super) fn evaluate(
         Some(last) if !range.atomic && keys.len() == limit => next_key(last),
         _ => range.end.clone(),
     };
-    let left = usize::from(Mutant::LeavesFirstKeys.enabled() && keys.len() == limit);
-    for key in &keys[left..] {
+    let skipped = usize::from(Mutant::LeavesFirstKeys.enabled() && keys.len() == limit);
+    for key in &keys[skipped..] {
         batch.delete(request.keyspace, key, version);
     }
     Ok(Verdict::RangeDeleted { deleted: keys.len() as u32, next, arc: descriptor.arc })
@@ -97,7 +97,7 @@ fn live_keys(
     request: &Write,
     range: &DeleteRange,
     version: u64,
-    wanted: usize,
+    keys_max: usize,
 ) -> Result<Vec<Bytes>, ApplyError> {
     let start = &request.operations[0].key;
     let mut keys = Vec::new();
@@ -119,7 +119,7 @@ fn live_keys(
         };
         if range.hashing.as_ref().is_none_or(owned) {
             keys.push(key);
-            if keys.len() == wanted {
+            if keys.len() == keys_max {
                 break;
             }
         }

@@ -35,8 +35,8 @@ pub struct GroupState {
     pub ceiling: u64,
     /// Retention settings and pins, which determine each keyspace's GC threshold.
     pub history: History,
-    /// The shard's arc and epoch. `None` until the first `Describe`; until then the group serves
-    /// nothing.
+    /// The shard's arc and epoch. `None` until the first descriptor is applied; until then the
+    /// group serves nothing.
     pub descriptor: Option<Descriptor>,
     /// Request deduplication state.
     pub dedup: Dedup,
@@ -47,7 +47,7 @@ pub struct GroupState {
     /// The membership as of the last applied entry. Set by the state machine.
     pub membership: Membership,
     /// The descriptor last written to the store.
-    pub(crate) stored: Option<Descriptor>,
+    pub(crate) stored_descriptor: Option<Descriptor>,
 }
 
 /// The membership as commands see it. Derived from the Raft membership, not stored separately.
@@ -65,26 +65,26 @@ impl GroupState {
     /// Reads the state written by [`GroupState::store`]. An empty store yields a new group's state.
     pub fn load(batch: &mut IndexedBatch) -> Result<GroupState, ApplyError> {
         let mut number = |name, record| {
-            record_of(batch, name, record, |reader| {
-                format(reader)?;
+            read_record(batch, name, record, |reader| {
+                check_format(reader)?;
                 reader.u64()
             })
         };
         let clock = number(MetaName::CLOCK, "clock")?.unwrap_or_default();
         let ceiling = number(MetaName::VERSION_CEILING, "ceiling")?.unwrap_or_default();
-        let keyspaces = record_of(batch, MetaName::KEYSPACES, "keyspaces", Keyspaces::get)?;
-        let pins = record_of(batch, MetaName::PINS, "pins", Pins::get)?;
+        let keyspaces = read_record(batch, MetaName::KEYSPACES, "keyspaces", Keyspaces::get)?;
+        let pins = read_record(batch, MetaName::PINS, "pins", Pins::get)?;
         let (keyspaces, pins) = (keyspaces.unwrap_or_default(), pins.unwrap_or_default());
         let history = History::load(clock, keyspaces, pins);
-        let descriptor = record_of(batch, MetaName::DESCRIPTOR, "descriptor", Descriptor::get)?;
-        let dedup = record_of(batch, MetaName::EVICTION_WATERMARK, "floor", Dedup::get)?
+        let descriptor = read_record(batch, MetaName::DESCRIPTOR, "descriptor", Descriptor::get)?;
+        let dedup = read_record(batch, MetaName::EVICTION_WATERMARK, "floor", Dedup::get)?
             .unwrap_or_default();
-        let lineage = record_of(batch, MetaName::LINEAGE, "lineage", LineageRecord::get)?;
-        let rules = record_of(batch, MetaName::RULES, "rules", EntityRules::get)?;
+        let lineage = read_record(batch, MetaName::LINEAGE, "lineage", LineageRecord::get)?;
+        let rules = read_record(batch, MetaName::RULES, "rules", EntityRules::get)?;
         let lineage = Lineage::load(lineage.unwrap_or_default(), rules.unwrap_or_default());
-        let merge = record_of(batch, MetaName::MERGE, "merge", MergeState::get)?;
+        let merge = read_record(batch, MetaName::MERGE, "merge", MergeState::get)?;
         let (merge, membership) = (merge.unwrap_or_default(), Membership::default());
-        let stored = descriptor.clone();
+        let stored_descriptor = descriptor.clone();
         Ok(GroupState {
             clock,
             ceiling,
@@ -94,7 +94,7 @@ impl GroupState {
             lineage,
             merge,
             membership,
-            stored,
+            stored_descriptor,
         })
     }
 
@@ -124,12 +124,12 @@ impl GroupState {
         self.dedup.put(&mut out);
         batch.put_meta(MetaName::EVICTION_WATERMARK, out.freeze());
         if let Some(descriptor) = &self.descriptor
-            && self.descriptor != self.stored
+            && self.descriptor != self.stored_descriptor
         {
             let mut out = BytesMut::new();
             descriptor.put(&mut out);
             batch.put_meta(MetaName::DESCRIPTOR, out.freeze());
-            self.stored = self.descriptor.clone();
+            self.stored_descriptor = self.descriptor.clone();
         }
     }
 
@@ -179,7 +179,9 @@ impl GroupState {
         for sample in samples {
             let position = rules.position(sample.keyspace, &sample.key);
             let owns = |position: &u64| {
-                self.descriptor.as_ref().is_some_and(|known| known.owns(sample.keyspace, *position))
+                self.descriptor
+                    .as_ref()
+                    .is_some_and(|descriptor| descriptor.owns(sample.keyspace, *position))
             };
             if let Some(position) = position.filter(owns) {
                 *by_position.entry(position).or_default() += sample.bytes;
@@ -188,13 +190,13 @@ impl GroupState {
         let bytes: u64 = by_position.values().sum();
         let mut below = 0_u64;
         let mut best: Option<(u64, u64)> = None;
-        for (position, here) in by_position {
+        for (position, bytes_at) in by_position {
             let distance = (2 * below).abs_diff(bytes);
             // With nothing below, the position would leave the parent empty.
-            if below > 0 && best.is_none_or(|(least, _)| distance < least) {
+            if below > 0 && best.is_none_or(|(shortest, _)| distance < shortest) {
                 best = Some((distance, position));
             }
-            below += here;
+            below += bytes_at;
         }
         (best.map(|(_, position)| position), bytes)
     }
@@ -204,7 +206,7 @@ impl GroupState {
         self.history.mark_changed();
         self.lineage.mark_changed();
         self.merge.mark_changed();
-        self.stored = None;
+        self.stored_descriptor = None;
         self.store(batch);
     }
 
@@ -218,7 +220,7 @@ impl GroupState {
     }
 }
 
-fn record_of<T>(
+fn read_record<T>(
     batch: &mut IndexedBatch,
     name: MetaName,
     record: &'static str,
@@ -228,11 +230,11 @@ fn record_of<T>(
         return Ok(None);
     };
     let mut reader = Reader::new(bytes);
-    let whole = read(&mut reader).and_then(|value| reader.end().map(|()| value));
-    whole.map(Some).map_err(|source| ApplyError::Record { record, source })
+    let decoded = read(&mut reader).and_then(|value| reader.end().map(|()| value));
+    decoded.map(Some).map_err(|source| ApplyError::Record { record, source })
 }
 
-fn format(reader: &mut Reader) -> Result<(), Malformed> {
+fn check_format(reader: &mut Reader) -> Result<(), Malformed> {
     if reader.u8()? != FORMAT_VERSION {
         return Err(Malformed("unknown record format version"));
     }

@@ -21,11 +21,11 @@ use crate::wire::{Malformed, Reader};
 
 /// Retention of superseded versions in a keyspace without settings: 60 s, twice the longest
 /// deadline.
-pub const HISTORY_MS: u64 = 60_000;
+pub const RETENTION_MS: u64 = 60_000;
 /// Minimum retention, even for a setting of 0. In-flight requests read at recently fixed versions,
 /// and a scan pins its version only after fixing it. Twice the time that a request may wait on a
 /// dead node.
-pub const HISTORY_MS_MIN: u64 = 5_000;
+pub const RETENTION_MS_MIN: u64 = 5_000;
 /// Keyspaces with settings per group; equals the cluster's keyspace limit.
 pub const KEYSPACES_MAX: usize = 1_000;
 /// The final settings revision, which marks a deleted keyspace.
@@ -89,17 +89,19 @@ pub struct History {
 impl History {
     /// Returns a keyspace's GC threshold.
     pub fn threshold(&self, keyspace: u32) -> u64 {
-        let kept = self.keyspaces.get(&keyspace);
-        let history_ms = kept.map_or(HISTORY_MS, |kept| kept.history_ms.max(HISTORY_MS_MIN));
-        let reach = physical_ms(self.clock).saturating_sub(history_ms);
-        let free = (reach << COUNTER_BITS).max(kept.map_or(0, |kept| kept.min_threshold));
+        let retention = self.keyspaces.get(&keyspace);
+        let history_ms =
+            retention.map_or(RETENTION_MS, |retention| retention.history_ms.max(RETENTION_MS_MIN));
+        let horizon_ms = physical_ms(self.clock).saturating_sub(history_ms);
+        let unpinned = (horizon_ms << COUNTER_BITS)
+            .max(retention.map_or(0, |retention| retention.min_threshold));
         let mut pins = self.pins.range((keyspace, 0)..=(keyspace, u64::MAX));
-        pins.next().map_or(free, |((_, version), _)| free.min(*version))
+        pins.next().map_or(unpinned, |((_, version), _)| unpinned.min(*version))
     }
 
     /// Returns the revision of a keyspace's settings; 0 if there are none.
     pub fn revision(&self, keyspace: u32) -> u64 {
-        self.keyspaces.get(&keyspace).map_or(0, |kept| kept.revision)
+        self.keyspaces.get(&keyspace).map_or(0, |retention| retention.revision)
     }
 
     /// Returns the GC thresholds of the keyspaces that have settings or pins.
@@ -111,28 +113,28 @@ impl History {
 
     /// Returns the GC threshold of a keyspace without settings or pins.
     pub(crate) fn default_threshold(&self) -> u64 {
-        physical_ms(self.clock).saturating_sub(HISTORY_MS) << COUNTER_BITS
+        physical_ms(self.clock).saturating_sub(RETENTION_MS) << COUNTER_BITS
     }
 
     /// Applies settings, unless they are outdated or exceed the keyspace limit.
     pub(crate) fn update_settings(&mut self, settings: &Settings) {
-        let known = self.keyspaces.contains_key(&settings.keyspace);
+        let exists = self.keyspaces.contains_key(&settings.keyspace);
         if settings.revision <= self.revision(settings.keyspace)
-            || !known && self.keyspaces.len() >= KEYSPACES_MAX && !self.forget_deleted()
+            || !exists && self.keyspaces.len() >= KEYSPACES_MAX && !self.evict_deleted()
         {
             return;
         }
         let min_threshold = self.threshold(settings.keyspace);
         let Settings { keyspace, history_ms, revision } = *settings;
-        let kept = Retention { history_ms, revision, min_threshold };
-        Arc::make_mut(&mut self.keyspaces).insert(keyspace, kept);
+        let retention = Retention { history_ms, revision, min_threshold };
+        Arc::make_mut(&mut self.keyspaces).insert(keyspace, retention);
         self.changed = true;
     }
 
     /// Frees a slot by removing the settings of a deleted keyspace, which is never read again.
-    fn forget_deleted(&mut self) -> bool {
-        let mut kept = self.keyspaces.iter();
-        let deleted = kept.find(|(_, kept)| kept.revision == REVISION_DELETED);
+    fn evict_deleted(&mut self) -> bool {
+        let mut retention = self.keyspaces.iter();
+        let deleted = retention.find(|(_, retention)| retention.revision == REVISION_DELETED);
         let Some(deleted) = deleted.map(|(keyspace, _)| *keyspace) else { return false };
         Arc::make_mut(&mut self.keyspaces).remove(&deleted).is_some()
     }
@@ -144,19 +146,19 @@ impl History {
         if version < oldest {
             return PinOutcome::Gone { oldest };
         }
-        let farthest = physical_ms(version).min(now_ms).saturating_add(PIN_MS_MAX);
-        if until_ms <= now_ms || until_ms > farthest {
+        let until_ms_max = physical_ms(version).min(now_ms).saturating_add(PIN_MS_MAX);
+        if until_ms <= now_ms || until_ms > until_ms_max {
             return PinOutcome::OutOfRange;
         }
         let full = self.pins.len() >= PINS_MAX;
-        let held = match self.pins.get_mut(&(keyspace, version)) {
-            Some(held) => held,
+        let expiry_ms = match self.pins.get_mut(&(keyspace, version)) {
+            Some(expiry_ms) => expiry_ms,
             None if full => return PinOutcome::Full,
             None => self.pins.entry((keyspace, version)).or_default(),
         };
-        *held = until_ms.max(*held);
+        *expiry_ms = until_ms.max(*expiry_ms);
         self.changed = true;
-        PinOutcome::Held { until_ms: *held }
+        PinOutcome::Held { until_ms: *expiry_ms }
     }
 
     /// Advances the clock after an entry and removes expired pins.
@@ -177,17 +179,18 @@ impl History {
     pub(crate) fn merge(&mut self, other: &History) {
         let mut pins = other.pins.clone();
         for (pin, until_ms) in &self.pins {
-            let held = pins.entry(*pin).or_default();
-            *held = (*held).max(*until_ms);
+            let expiry_ms = pins.entry(*pin).or_default();
+            *expiry_ms = (*expiry_ms).max(*until_ms);
         }
         let pinned = pins.keys().map(|(keyspace, _)| *keyspace);
-        let kept = self.keyspaces.keys().chain(other.keyspaces.keys()).copied();
-        let all: BTreeSet<u32> = kept.chain(pinned).collect();
-        let unset = Retention { history_ms: HISTORY_MS, revision: 0, min_threshold: 0 };
+        let configured = self.keyspaces.keys().chain(other.keyspaces.keys()).copied();
+        let all: BTreeSet<u32> = configured.chain(pinned).collect();
+        let unset = Retention { history_ms: RETENTION_MS, revision: 0, min_threshold: 0 };
         let mut keyspaces = BTreeMap::new();
         for keyspace in all {
-            let of = |history: &History| history.keyspaces.get(&keyspace).copied().unwrap_or(unset);
-            let (ours, theirs) = (of(self), of(other));
+            let retention_of =
+                |history: &History| history.keyspaces.get(&keyspace).copied().unwrap_or(unset);
+            let (ours, theirs) = (retention_of(self), retention_of(other));
             let newer = if theirs.revision > ours.revision { theirs } else { ours };
             let min_threshold = self.threshold(keyspace).max(other.threshold(keyspace));
             keyspaces.insert(keyspace, Retention { min_threshold, ..newer });
@@ -213,11 +216,11 @@ impl History {
             out
         };
         let mut keyspaces = begin(self.keyspaces.len());
-        for (keyspace, kept) in &*self.keyspaces {
+        for (keyspace, retention) in &*self.keyspaces {
             keyspaces.put_u32(*keyspace);
-            keyspaces.put_u64(kept.history_ms);
-            keyspaces.put_u64(kept.revision);
-            keyspaces.put_u64(kept.min_threshold);
+            keyspaces.put_u64(retention.history_ms);
+            keyspaces.put_u64(retention.revision);
+            keyspaces.put_u64(retention.min_threshold);
         }
         let mut pins = begin(self.pins.len());
         for ((keyspace, version), until_ms) in &self.pins {
@@ -240,7 +243,7 @@ pub(crate) struct Pins(BTreeMap<(u32, u64), u64>);
 impl Keyspaces {
     pub(crate) fn get(reader: &mut Reader) -> Result<Keyspaces, Malformed> {
         let mut keyspaces = BTreeMap::new();
-        for _ in 0..count(reader, 28)? {
+        for _ in 0..read_header(reader, 28)? {
             let keyspace = reader.u32()?;
             let (history_ms, revision) = (reader.u64()?, reader.u64()?);
             keyspaces
@@ -253,7 +256,7 @@ impl Keyspaces {
 impl Pins {
     pub(crate) fn get(reader: &mut Reader) -> Result<Pins, Malformed> {
         let mut pins = BTreeMap::new();
-        for _ in 0..count(reader, 20)? {
+        for _ in 0..read_header(reader, 20)? {
             let (keyspace, version) = (reader.u32()?, reader.u64()?);
             pins.insert((keyspace, version), reader.u64()?);
         }
@@ -261,7 +264,7 @@ impl Pins {
     }
 }
 
-fn count(reader: &mut Reader, item_bytes: usize) -> Result<usize, Malformed> {
+fn read_header(reader: &mut Reader, item_bytes: usize) -> Result<usize, Malformed> {
     if reader.u8()? != FORMAT_VERSION {
         return Err(Malformed("unknown record format version"));
     }

@@ -127,9 +127,9 @@ mod tests {
         state.add_rules(&EntityRules { hash_seed: 9, keyspaces: [].into() });
         state.inherit(7, Position { term: 0, index: 1 });
         let (record, rules) = state.take_changed().expect("the records changed");
-        let wanted =
+        let expected =
             "01".to_owned() + "0000000000000007" + "00000000000000000000000000000001" + "00000000";
-        assert_eq!(hex(&record), wanted);
+        assert_eq!(hex(&record), expected);
         assert_eq!(hex(&rules), "01000000000000000000000000", "empty rules do not set the seed");
         let read = LineageRecord::get(&mut Reader::new(record.freeze())).expect("a valid encoding");
         assert_eq!(read, *state.record());

@@ -19,7 +19,7 @@ use coracle_storage::state::{IndexedBatch, View};
 use super::group_state::GroupState;
 use super::history::physical_ms;
 use super::reply::{ApplyError, EntryContext, ReshapeRefusal, Reshaped};
-use super::reshape::planned;
+use super::reshape::check_planned;
 use crate::command::descriptor::Descriptor;
 use crate::command::{AbsorbShard, AnnounceMerge, EndMerge, FreezeShard};
 use crate::position::Position;
@@ -47,7 +47,7 @@ pub(super) fn announce(
         if state.merge.merging.is_some() || state.merge.frozen.is_some() {
             return Err(ReshapeRefusal::Merging);
         }
-        planned(state, &plan.planned)?;
+        check_planned(state, &plan.planned)?;
         // Membership is fixed from here on. The merge decision lists the replicas and could not be
         // executed on an unlisted one.
         if plan.replicas != state.membership.replicas {
@@ -63,7 +63,7 @@ pub(super) fn announce(
 /// Freezes the group. Idempotent.
 pub(super) fn freeze(
     state: &mut GroupState,
-    at: &EntryContext,
+    context: &EntryContext,
     plan: &FreezeShard,
 ) -> Result<Reshaped, ReshapeRefusal> {
     match (state.merge.frozen, state.merge.merging) {
@@ -73,14 +73,14 @@ pub(super) fn freeze(
             return Err(ReshapeRefusal::Merging);
         }
         (None, _) => {
-            planned(state, &plan.planned)?;
-            state.clock = at.timestamp.max(state.clock + 1);
-            state.merge.frozen = Some((plan.merge, at.index));
+            check_planned(state, &plan.planned)?;
+            state.clock = context.timestamp.max(state.clock + 1);
+            state.merge.frozen = Some((plan.merge, context.index));
             state.merge.mark_changed();
         }
     }
-    let place = state.merge.frozen.map_or(0, |(_, index)| index);
-    Ok(Reshaped { index: place, ..reshaped(state) })
+    let frozen_at = state.merge.frozen.map_or(0, |(_, index)| index);
+    Ok(Reshaped { index: frozen_at, ..reshaped(state) })
 }
 
 /// Ends a merge on either side, even one never announced to this group. A frozen group resumes
@@ -103,15 +103,15 @@ pub(super) fn end(state: &mut GroupState, plan: &EndMerge) -> Result<Reshaped, R
 }
 
 /// Checks that the group may absorb its neighbour and returns the merged descriptor.
-pub(super) fn may_absorb(
+pub(super) fn check_absorb(
     state: &GroupState,
     plan: &AbsorbShard,
 ) -> Result<Descriptor, ReshapeRefusal> {
-    let own = planned(state, &plan.planned)?;
+    let descriptor = check_planned(state, &plan.planned)?;
     if state.merge.merging != Some((plan.merge, true)) || state.merge.frozen.is_some() {
         return Err(ReshapeRefusal::Merging);
     }
-    let arcs = own.arc.zip(plan.other.arc);
+    let arcs = descriptor.arc.zip(plan.other.arc);
     let ((start, middle), (begin, end)) = arcs.ok_or(ReshapeRefusal::Position)?;
     if middle != begin || middle == 0 {
         return Err(ReshapeRefusal::Position);
@@ -119,19 +119,19 @@ pub(super) fn may_absorb(
     if !plan.replicas.keys().eq(&state.membership.replicas) {
         return Err(ReshapeRefusal::Replicas);
     }
-    let epoch = own.epoch.max(plan.other.epoch) + 1;
-    Ok(Descriptor { arc: Some((start, end)), epoch, ..own })
+    let epoch = descriptor.epoch.max(plan.other.epoch) + 1;
+    Ok(Descriptor { arc: Some((start, end)), epoch, ..descriptor })
 }
 
 /// Absorbs all of the neighbour's state except its keys.
 pub(super) fn absorb(
     batch: &mut IndexedBatch,
     state: &mut GroupState,
-    at: &EntryContext,
+    context: &EntryContext,
     plan: &AbsorbShard,
     neighbour: &Neighbour<'_>,
 ) -> Result<Result<Reshaped, ReshapeRefusal>, ApplyError> {
-    let merged = match may_absorb(state, plan) {
+    let merged = match check_absorb(state, plan) {
         Ok(merged) => merged,
         Err(refused) => return Ok(Err(refused)),
     };
@@ -141,19 +141,19 @@ pub(super) fn absorb(
         (Some((plan.merge, plan.frozen_at)), Some(&plan.other)),
         "the neighbour must be unchanged since its freeze"
     );
-    let now_ms = physical_ms(at.timestamp.max(state.clock).max(other.clock));
+    let now_ms = physical_ms(context.timestamp.max(state.clock).max(other.clock));
     state.dedup.merge(batch, &other.dedup, neighbour.view, now_ms)?;
     state.history.merge(&other.history);
     state.lineage.add_rules(&plan.rules);
     // Exceed every version at which the neighbour served reads: this group's leader continues with
     // its own timestamps.
-    let version = at.timestamp.max(state.clock.max(other.clock).max(other.ceiling) + 1);
+    let version = context.timestamp.max(state.clock.max(other.clock).max(other.ceiling) + 1);
     state.clock = version;
     state.ceiling = state.ceiling.max(other.ceiling);
-    let place = Position { term: at.term, index: at.index };
-    state.lineage.inherit(version, place);
+    let position = Position { term: context.term, index: context.index };
+    state.lineage.inherit(version, position);
     state.descriptor = Some(merged);
     state.merge.absorbed = Some(plan.merge);
     state.merge.mark_changed();
-    Ok(Ok(Reshaped { index: at.index, ..reshaped(state) }))
+    Ok(Ok(Reshaped { index: context.index, ..reshaped(state) }))
 }

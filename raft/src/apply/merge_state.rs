@@ -71,11 +71,11 @@ mod tests {
         };
         let bytes = state.take_changed().expect("the record changed").freeze();
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        let wanted = "01".to_owned()
+        let expected = "01".to_owned()
             + "01000000000000000101"
             + "0100000000000000020000000000000003"
             + "010000000000000004";
-        assert_eq!(hex, wanted);
+        assert_eq!(hex, expected);
         assert_eq!(MergeState::get(&mut Reader::new(bytes)), Ok(state));
         assert_eq!(state.take_changed(), None);
     }

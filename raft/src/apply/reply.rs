@@ -181,7 +181,7 @@ pub(super) struct EntryContext {
 }
 
 impl EntryContext {
-    pub(super) fn own_reply(&self, outcome: Outcome) -> Reply {
+    pub(super) fn reply(&self, outcome: Outcome) -> Reply {
         Reply { outcome, term: self.term, index: self.index, or_earlier: false, duplicate: false }
     }
 }

@@ -35,10 +35,10 @@ pub struct SplitChild {
 /// Splits a group; `state` becomes the parent's. A refusal leaves it unchanged.
 pub(super) fn split(
     state: &mut GroupState,
-    at: &EntryContext,
+    context: &EntryContext,
     plan: &SplitShard,
 ) -> Result<(Reshaped, SplitChild), ReshapeRefusal> {
-    let descriptor = planned(state, &plan.planned)?;
+    let descriptor = check_planned(state, &plan.planned)?;
     if state.merge.merging.is_some() || state.merge.frozen.is_some() {
         return Err(ReshapeRefusal::Merging);
     }
@@ -57,7 +57,7 @@ pub(super) fn split(
         return Err(ReshapeRefusal::Replicas);
     }
     let epoch = descriptor.epoch + 1;
-    let version = at.timestamp.max(state.clock + 1);
+    let version = context.timestamp.max(state.clock + 1);
     state.clock = version;
     state.ceiling = state.ceiling.max(version);
     state.lineage.add_rules(&plan.rules);
@@ -74,7 +74,7 @@ pub(super) fn split(
 }
 
 /// Checks that the group still has the epoch and membership that a command was planned for.
-pub(super) fn planned(
+pub(super) fn check_planned(
     state: &GroupState,
     planned: &PlannedState,
 ) -> Result<Descriptor, ReshapeRefusal> {

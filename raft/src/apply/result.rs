@@ -84,8 +84,8 @@ impl StoredResult {
                 out.put_u8(VERDICT_APPLIED);
                 out.put_u32(*operations);
                 out.put_u32(counters.len() as u32);
-                for (at, number) in counters {
-                    out.put_u32(*at);
+                for (op_index, number) in counters {
+                    out.put_u32(*op_index);
                     out.put_i64(*number);
                 }
             }
@@ -93,12 +93,12 @@ impl StoredResult {
                 out.put_u8(VERDICT_CONDITION_FAILED);
                 out.put_u32(*operations);
                 out.put_u32(failed.len() as u32);
-                for (at, met) in failed {
-                    out.put_u32(*at);
-                    out.put_u8(u8::from(met.is_some()));
-                    if let Some(met) = met {
-                        out.put_u64(met.version);
-                        out.put_u64(met.expires_at);
+                for (op_index, found) in failed {
+                    out.put_u32(*op_index);
+                    out.put_u8(u8::from(found.is_some()));
+                    if let Some(found) = found {
+                        out.put_u64(found.version);
+                        out.put_u64(found.expires_at);
                     }
                 }
             }
@@ -181,11 +181,11 @@ fn get_details<T>(
     let count = reader.count(5)?;
     let mut details = Vec::with_capacity(count);
     for _ in 0..count {
-        let at = reader.u32()?;
-        if at >= operations {
+        let op_index = reader.u32()?;
+        if op_index >= operations {
             return Err(Malformed("operation index out of range"));
         }
-        details.push((at, get(reader)?));
+        details.push((op_index, get(reader)?));
     }
     Ok((operations, details))
 }

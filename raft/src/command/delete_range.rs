@@ -76,12 +76,12 @@ impl DeleteRange {
 
     pub(super) fn get(reader: &mut Reader) -> Result<DeleteRange, DecodeError> {
         let (end, limit, fence) = (reader.bytes()?, reader.u32()?, reader.u64()?);
-        let whole = match reader.u8()? {
+        let atomic = match reader.u8()? {
             0 => false,
             1 => true,
             found => return Err(DecodeError::UnknownKind { what: "delete-range", found }),
         };
-        let owned = match reader.u8()? {
+        let hashing = match reader.u8()? {
             0 => None,
             1 => {
                 let rule = get_rule(reader)?;
@@ -89,6 +89,6 @@ impl DeleteRange {
             }
             found => return Err(DecodeError::UnknownKind { what: "ownership", found }),
         };
-        Ok(DeleteRange { end, limit, fence, atomic: whole, hashing: owned })
+        Ok(DeleteRange { end, limit, fence, atomic, hashing })
     }
 }

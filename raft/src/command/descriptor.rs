@@ -56,8 +56,9 @@ impl Descriptor {
     /// and reads check again: a request for another epoch must fail, because the arc may have moved
     /// between shards since.
     pub fn serves(&self, keyspace: u32, position: u64, epoch: u64) -> bool {
-        let is_known = epoch == 0 || epoch == self.epoch || Mutant::ServesForeignKeys.enabled();
-        is_known && self.owns(keyspace, position)
+        let epoch_matches =
+            epoch == 0 || epoch == self.epoch || Mutant::ServesForeignKeys.enabled();
+        epoch_matches && self.owns(keyspace, position)
     }
 
     /// Raises the epoch after a membership entry, invalidating plans for the old membership.

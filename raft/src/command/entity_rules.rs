@@ -34,8 +34,8 @@ impl EntityRules {
     /// the epoch that it plans for, so that it includes every keyspace that may have out-of-range
     /// keys.
     pub fn of(map: &ShardMap) -> EntityRules {
-        let ours = map.keyspaces().filter(|keyspace| keyspace.id != SYSTEM_KEYSPACE);
-        let keyspaces = ours.map(|keyspace| (keyspace.id.0, keyspace.rule)).collect();
+        let user_keyspaces = map.keyspaces().filter(|keyspace| keyspace.id != SYSTEM_KEYSPACE);
+        let keyspaces = user_keyspaces.map(|keyspace| (keyspace.id.0, keyspace.rule)).collect();
         EntityRules { hash_seed: map.hash_seed(), keyspaces }
     }
 

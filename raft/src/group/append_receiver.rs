@@ -23,7 +23,7 @@ use crate::types::{NodeId, TypeConfig, position};
 
 /// Queued appends per peer and group, far more than a sender has in flight. The receiver never
 /// blocks: beyond this it responds "unreachable".
-const APPENDS_WAITING_MAX: usize = 64;
+const APPENDS_QUEUED_MAX: usize = 64;
 /// Bytes of committed entries that a full log accepts from a new leader. A follower that lacks more
 /// has been offline, and its group commits without it.
 const MISSED_BYTES_MAX: usize = 64 << 10;
@@ -61,16 +61,16 @@ impl AppendReceiver {
     ) -> ResponseFuture {
         let mut streams = self.streams.lock();
         if first {
-            let (appends, waiting) = mpsc::channel(APPENDS_WAITING_MAX);
-            let run = feed(self.raft.clone(), self.log.clone(), waiting, self.stop.clone());
+            let (appends, incoming) = mpsc::channel(APPENDS_QUEUED_MAX);
+            let run = feed(self.raft.clone(), self.log.clone(), incoming, self.stop.clone());
             self.exec.spawn("appends", Box::pin(run));
             streams.insert(from, AppendStream { id, appends });
         }
         let Some(stream) = streams.get(&from).filter(|stream| stream.id == id) else {
             return failed("append stream is closed");
         };
-        let (answer, receiver) = oneshot::channel();
-        if stream.appends.try_send((request, answer)).is_err() {
+        let (responder, receiver) = oneshot::channel();
+        if stream.appends.try_send((request, responder)).is_err() {
             return failed("replica is not accepting appends");
         }
         Box::pin(async move {
@@ -99,16 +99,16 @@ fn failed(why: &str) -> ResponseFuture {
 async fn feed(
     raft: Raft,
     log: Log,
-    waiting: mpsc::Receiver<(AppendEntriesRequest<TypeConfig>, AppendResponder)>,
+    incoming: mpsc::Receiver<(AppendEntriesRequest<TypeConfig>, AppendResponder)>,
     stop: CancellationToken,
 ) {
-    let answers: Arc<Mutex<VecDeque<AppendResponder>>> = Arc::default();
-    let queue = answers.clone();
+    let responders: Arc<Mutex<VecDeque<AppendResponder>>> = Arc::default();
+    let queue = responders.clone();
     let replica = ReplicaId(RaftStatus::new(&raft).replica_id());
-    let requests = ReceiverStream::new(waiting)
+    let requests = ReceiverStream::new(incoming)
         .take_while(move |(request, _)| std::future::ready(has_space_for(request, &log, replica)))
-        .map(move |(request, answer)| {
-            queue.lock().push_back(answer);
+        .map(move |(request, responder)| {
+            queue.lock().push_back(responder);
             request
         });
     let mut results = std::pin::pin!(raft.stream_append(requests));
@@ -119,9 +119,10 @@ async fn feed(
             result = results.next() => result,
         };
         let Some(Ok(result)) = result else { return };
-        let answer = answers.lock().pop_front().expect("every request has a queued responder");
+        let responder =
+            responders.lock().pop_front().expect("every request has a queued responder");
         // The peer's connection may have closed.
-        let _ = answer.send(result);
+        let _ = responder.send(result);
     }
 }
 

@@ -37,9 +37,9 @@ impl Group {
         if !self.defers_election.load(Ordering::Acquire) {
             return;
         }
-        let mut leadership = self.leadership.clone();
+        let mut raft_status = self.raft_status.clone();
         let elected =
-            async { while leadership.leader().is_none() && leadership.changed().await {} };
+            async { while raft_status.leader().is_none() && raft_status.changed().await {} };
         // After a timeout the followers elect one of themselves.
         let _ = tokio::time::timeout(PLANNED_LEADER_TIMEOUT, elected).await;
         self.defers_election.store(false, Ordering::Release);

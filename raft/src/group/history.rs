@@ -44,13 +44,13 @@ impl Group {
 
     /// Replicates keyspace settings. Outdated revisions have no effect. Leader only.
     pub async fn update_settings(&self, settings: Vec<Settings>) -> Result<(), GroupError> {
-        self.proposer.internal(Command::Settings(settings)).await.map(drop)
+        self.proposer.propose(Command::Settings(settings)).await.map(drop)
     }
 
     /// Keeps a version of a keyspace readable for a time. Leader only. Safe to retry after an
     /// unknown outcome, because pins are shared.
     pub async fn pin(&self, pin: Pin) -> Result<PinOutcome, GroupError> {
-        let replies = self.proposer.internal(Command::Pin(pin)).await?;
+        let replies = self.proposer.propose(Command::Pin(pin)).await?;
         match replies.0.into_iter().next().map(|reply| reply.outcome) {
             Some(Outcome::Pinned(pinned)) => Ok(pinned),
             // The group is frozen; it will soon be absorbed or thawed.
@@ -67,10 +67,10 @@ impl Group {
         if self.status().state == RaftRole::Leader {
             self.update_settings(Vec::new()).await?;
         }
-        let (answer, done) = oneshot::channel();
+        let (sender, done) = oneshot::channel();
         let state = self.state.clone();
         self.context.exec.blocking(Box::new(move || {
-            let _ = answer.send(state.reclaim());
+            let _ = sender.send(state.reclaim());
         }));
         let done = done.await.map_err(|_| GroupError::Stopped)?;
         let (before, after) = done.map_err(|error| match self.stop.is_cancelled() {
@@ -86,9 +86,9 @@ impl Group {
     }
 
     /// Returns the key ranges of the store that are worth compacting.
-    pub(crate) async fn garbage(&self) -> Result<Vec<Range<Vec<u8>>>, GroupError> {
+    pub(crate) async fn garbage_ranges(&self) -> Result<Vec<Range<Vec<u8>>>, GroupError> {
         let state = self.state.clone();
-        self.in_background(move || state.garbage()).await
+        self.in_background(move || state.garbage_ranges()).await
     }
 
     /// Compacts one such range.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use super::Group;
-use super::install_state::{Install, Installed};
+use super::install_state::{Install, InstallResult};
 use crate::network::message::PeerResponse;
 use crate::types::Vote;
 
@@ -15,22 +15,22 @@ impl Group {
     /// Installs a transfer's snapshot. Continues if the sender times out or disconnects; a retry
     /// waits for the same installation.
     pub(super) async fn install(self: &Arc<Self>, vote: Vote, transfer: u64) -> PeerResponse {
-        let mut ended = {
+        let mut outcome = {
             let mut latest = self.installs.0.lock();
             let is_this = |other: &&Install| (other.vote, other.transfer) == (vote, transfer);
             match latest.as_ref().filter(is_this) {
-                Some(known) => known.ended.clone(),
-                None if !self.snapshots.receives(transfer) => {
+                Some(running) => running.outcome.clone(),
+                None if !self.snapshots.is_receiving(transfer) => {
                     return PeerResponse::SnapshotRefused("unknown snapshot transfer".to_owned());
                 }
                 None => {
-                    let ended = self.start_install(vote, transfer);
-                    *latest = Some(Install { vote, transfer, ended: ended.clone() });
-                    ended
+                    let outcome = self.start_install(vote, transfer);
+                    *latest = Some(Install { vote, transfer, outcome: outcome.clone() });
+                    outcome
                 }
             }
         };
-        let result = ended.wait_for(Option::is_some).await.ok().and_then(|result| result.clone());
+        let result = outcome.wait_for(Option::is_some).await.ok().and_then(|result| result.clone());
         match result {
             Some(Ok(vote)) => PeerResponse::SnapshotInstalled(vote),
             Some(Err(why)) => PeerResponse::SnapshotRefused(why),
@@ -42,8 +42,8 @@ impl Group {
         self: &Arc<Self>,
         vote: Vote,
         transfer: u64,
-    ) -> watch::Receiver<Option<Installed>> {
-        let (end, ended) = watch::channel(None);
+    ) -> watch::Receiver<Option<InstallResult>> {
+        let (sender, outcome) = watch::channel(None);
         let group = self.clone();
         let install = async move {
             let received = group.snapshots.end(transfer).await?;
@@ -54,10 +54,10 @@ impl Group {
         let run = async move {
             if let Some(result) = stop.run_until_cancelled(install).await {
                 // The sender may have disconnected.
-                let _ = end.send(Some(result));
+                let _ = sender.send(Some(result));
             }
         };
         self.context.exec.spawn("install", Box::pin(run));
-        ended
+        outcome
     }
 }

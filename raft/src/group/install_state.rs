@@ -5,7 +5,7 @@ use tokio::sync::watch;
 
 use crate::types::Vote;
 
-pub(super) type Installed = Result<Vote, String>;
+pub(super) type InstallResult = Result<Vote, String>;
 
 /// The latest installation.
 #[derive(Default)]
@@ -16,5 +16,5 @@ pub(super) struct Install {
     pub(super) vote: Vote,
     pub(super) transfer: u64,
     /// `None` while in progress.
-    pub(super) ended: watch::Receiver<Option<Installed>>,
+    pub(super) outcome: watch::Receiver<Option<InstallResult>>,
 }

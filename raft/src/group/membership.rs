@@ -55,22 +55,22 @@ impl Group {
     /// Returns the membership, confirmed by a quorum so that callers never act on a deposed
     /// leader's view. Leader only.
     pub async fn members(&self, deadline: Instant) -> Result<Members, ChangeError> {
-        let (epoch, stored) = self.confirmed(deadline).await?;
+        let (epoch, stored) = self.confirm_membership(deadline).await?;
         let membership = stored.membership();
         let voters: BTreeSet<u64> = membership.voter_ids().collect();
         let role = |id| if voters.contains(id) { Role::Voter } else { Role::Learner };
-        let members = membership.nodes().map(|(id, place)| (*id, (place.node, role(id))));
+        let members = membership.nodes().map(|(id, member)| (*id, (member.node, role(id))));
         Ok(Members { epoch, joint: is_joint(&stored), members: members.collect() })
     }
 
-    pub(super) async fn confirmed(
+    pub(super) async fn confirm_membership(
         &self,
         deadline: Instant,
     ) -> Result<(u64, Arc<StoredMembership>), ChangeError> {
         // Any replica can read linearizably, but only the leader knows replication progress.
-        self.leadership.leads().map_err(not_proposed)?;
+        self.raft_status.leader_term().map_err(not_proposed)?;
         let read = |state: &crate::state_machine::ReadView| {
-            (state.raw_descriptor.as_ref().map(|known| known.epoch), state.membership.clone())
+            (state.raw_descriptor.as_ref().map(|it| it.epoch), state.membership.clone())
         };
         match self.reads.linearizable(deadline, read).await.map_err(not_proposed)? {
             (Some(epoch), stored) => Ok((epoch, stored)),
@@ -136,8 +136,8 @@ impl Group {
         let lag = |(id, member): (&u64, &crate::raft_status::Member)| {
             let matched = member.matched.map(|at| at.index);
             // Lag is measured against the leader's own log.
-            let own = *id == self.replica.0;
-            (*id, if own { Lag::default() } else { growth.lag(now, last, matched) })
+            let is_self = *id == self.replica.0;
+            (*id, if is_self { Lag::default() } else { growth.lag(now, last, matched) })
         };
         status.members.iter().map(lag).collect()
     }
@@ -155,12 +155,12 @@ impl Group {
                     others.filter_map(|(id, it)| Some((*id, it.matched?.index))),
                 );
             }
-            _ => self.growth.lock().forget(),
+            _ => self.growth.lock().clear(),
         }
     }
 
     /// Builds the openraft change. Fails if it would stall the group.
-    fn proposal(
+    fn build_change(
         &self,
         stored: &StoredMembership,
         change: MemberChange,
@@ -199,30 +199,30 @@ impl Group {
         epoch: u64,
         deadline: Instant,
     ) -> Result<u64, ChangeError> {
-        let Ok(_one) = self.changing.try_lock() else {
+        let Ok(_guard) = self.change_lock.try_lock() else {
             return Err(ChangeError::InProgress);
         };
-        let term = self.leadership.leads().map_err(not_proposed)?;
-        let (known, stored) = self.confirmed(deadline).await?;
+        let term = self.raft_status.leader_term().map_err(not_proposed)?;
+        let (current_epoch, stored) = self.confirm_membership(deadline).await?;
         let (joint, finish) = (is_joint(&stored), change == MemberChange::Finish);
         let merge = self.merge_status();
         // A merge requires stable membership.
-        let merges = merge.merging.is_some() || merge.frozen.is_some();
-        if (joint || merges) && !finish {
+        let is_merging = merge.merging.is_some() || merge.frozen.is_some();
+        if (joint || is_merging) && !finish {
             return Err(ChangeError::InProgress);
         }
         if is_done(&stored, change)? {
-            return Ok(known);
+            return Ok(current_epoch);
         }
         if matches!(change, MemberChange::Add { .. }) && self.log_has_absorb_entry() {
             // The learner would receive the absorb entry, which only the original members can
             // apply. The purge is in progress.
             return Err(ChangeError::InProgress);
         }
-        if !finish && known != epoch {
-            return Err(ChangeError::StaleEpoch { epoch: known });
+        if !finish && current_epoch != epoch {
+            return Err(ChangeError::StaleEpoch { epoch: current_epoch });
         }
-        let change = self.proposal(&stored, change)?;
+        let change = self.build_change(&stored, change)?;
         let conditions = [
             Precondition::LastMembershipLogId { last_membership_log_id: *stored.log_id() },
             Precondition::CommittedLeaderId {
@@ -230,11 +230,11 @@ impl Group {
             },
         ];
         // A replaced voter is not retained as a learner.
-        let asked = self.raft.change_membership_if(change, false, conditions);
-        match tokio::time::timeout_at(deadline, asked).await {
+        let proposed = self.raft.change_membership_if(change, false, conditions);
+        match tokio::time::timeout_at(deadline, proposed).await {
             // The entry has been applied locally.
-            Ok(Ok(_)) => Ok(self.descriptor().map_or(known, |descriptor| descriptor.epoch)),
-            Ok(Err(error)) => Err(refusal(error)),
+            Ok(Ok(_)) => Ok(self.descriptor().map_or(current_epoch, |descriptor| descriptor.epoch)),
+            Ok(Err(error)) => Err(to_change_error(error)),
             Err(_) => {
                 Err(ChangeError::Unknown("the change was proposed but is not applied yet".into()))
             }
@@ -249,13 +249,13 @@ fn is_joint(stored: &StoredMembership) -> bool {
 /// Returns whether the membership already reflects the change. Fails if the change is invalid.
 fn is_done(stored: &StoredMembership, change: MemberChange) -> Result<bool, ChangeError> {
     let membership = stored.membership();
-    let votes = |replica: u64| membership.voter_ids().any(|id| id == replica);
+    let is_voter = |replica: u64| membership.voter_ids().any(|id| id == replica);
     let refused = |why: String| Err(ChangeError::Refused(why));
     match change {
         MemberChange::Finish => Ok(!is_joint(stored)),
         MemberChange::Voters { add, remove } => {
             let is_member = |replica: u64| membership.get_node(&replica).is_some();
-            let added = add.is_none_or(votes);
+            let added = add.is_none_or(is_voter);
             let removed = remove.is_none_or(|replica| !is_member(replica));
             match (add, remove) {
                 _ if added && removed => Ok(true),
@@ -265,24 +265,24 @@ fn is_done(stored: &StoredMembership, change: MemberChange) -> Result<bool, Chan
                 (Some(add), Some(_)) if added => {
                     refused(format!("replica {add} is already a voter"))
                 }
-                (_, Some(remove)) if !votes(remove) => {
+                (_, Some(remove)) if !is_voter(remove) => {
                     refused(format!("replica {remove} is not a voter"))
                 }
                 _ => Ok(false),
             }
         }
-        MemberChange::Remove { replica } if votes(replica) => {
+        MemberChange::Remove { replica } if is_voter(replica) => {
             refused(format!("replica {replica} is a voter, not a read replica"))
         }
         MemberChange::Remove { replica } => Ok(membership.get_node(&replica).is_none()),
         MemberChange::Add { replica, node } => {
             let other =
-                membership.nodes().find(|(id, place)| **id != replica && place.node == node);
+                membership.nodes().find(|(id, member)| **id != replica && member.node == node);
             match (membership.get_node(&replica), other) {
-                (Some(place), _) if place.node != node => {
-                    refused(format!("replica {replica} is already on n{}", place.node))
+                (Some(member), _) if member.node != node => {
+                    refused(format!("replica {replica} is already on n{}", member.node))
                 }
-                (Some(_), _) if votes(replica) => {
+                (Some(_), _) if is_voter(replica) => {
                     refused(format!("replica {replica} is already a voter"))
                 }
                 (Some(_), _) => Ok(true),
@@ -296,27 +296,28 @@ fn is_done(stored: &StoredMembership, change: MemberChange) -> Result<bool, Chan
 /// Checks that the group can commit without delay with these voters.
 fn check_voters(
     status: &GroupStatus,
-    own: ReplicaId,
+    leader: ReplicaId,
     add: Option<u64>,
     voters: &BTreeSet<u64>,
-    fresh: Duration,
+    silence_max: Duration,
 ) -> Result<(), ChangeError> {
     let refused = |why: String| Err(ChangeError::Refused(why));
-    if !voters.contains(&own.0) {
+    if !voters.contains(&leader.0) {
         return refused("cannot remove the leader: transfer leadership first".to_owned());
     }
     if let Some(add) = add {
         let matched = status.members.get(&add).and_then(|member| member.matched);
-        let lacks = status.last_index.unwrap_or(0).saturating_sub(matched.map_or(0, |at| at.index));
-        if matched.is_none() || lacks > PROMOTE_LAG_MAX {
+        let missing =
+            status.last_index.unwrap_or(0).saturating_sub(matched.map_or(0, |at| at.index));
+        if matched.is_none() || missing > PROMOTE_LAG_MAX {
             return refused(format!(
-                "replica {add} lacks {lacks} entries: it is not ready to vote"
+                "replica {add} lacks {missing} entries: it is not ready to vote"
             ));
         }
     }
     let reachable = |id: &&u64| {
         let reachable = status.members.get(id).and_then(|member| member.last_contact);
-        **id == own.0 || reachable.is_some_and(|reachable| reachable <= fresh)
+        **id == leader.0 || reachable.is_some_and(|reachable| reachable <= silence_max)
     };
     if let Some(add) = add.filter(|add| !reachable(&add)) {
         // In an idle group a dead replica shows no lag.
@@ -338,10 +339,10 @@ pub(super) fn not_proposed(error: GroupError) -> ChangeError {
     }
 }
 
-fn refusal(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> ChangeError {
+fn to_change_error(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> ChangeError {
     match error {
         RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => {
-            ChangeError::NotLeader { leader: forward.leader_node.map(|place| place.node) }
+            ChangeError::NotLeader { leader: forward.leader_node.map(|member| member.node) }
         }
         RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => {
             ChangeError::Unknown("another leader was elected meanwhile".to_owned())

@@ -81,17 +81,17 @@ impl Group {
         plan: PrepareMerge,
         deadline: Instant,
     ) -> Result<u64, ChangeError> {
-        let Ok(_one) = self.changing.try_lock() else {
+        let Ok(_guard) = self.change_lock.try_lock() else {
             return Err(ChangeError::InProgress);
         };
-        let planned = self.planned(plan.epoch, deadline).await?;
+        let planned = self.check_planned(plan.epoch, deadline).await?;
         if self.merge_status().merging != Some(plan.merge) {
-            self.size().may_be_announced(plan.absorbs).map_err(ChangeError::Refused)?;
+            self.merge_size().check_announce(plan.absorbs).map_err(ChangeError::Refused)?;
         }
         let PrepareMerge { merge, absorbs, replicas, rules, .. } = plan;
         let replicas = replicas.into_iter().map(|replica| replica.0).collect();
         let announce = AnnounceMerge { planned, merge, absorbs, replicas, rules };
-        let reshaped = self.reshape(Command::Announce(announce), deadline).await?;
+        let reshaped = self.reshape(Command::AnnounceMerge(announce), deadline).await?;
         Ok(reshaped.descriptor.epoch)
     }
 
@@ -103,12 +103,12 @@ impl Group {
         epoch: u64,
         deadline: Instant,
     ) -> Result<Frozen, ChangeError> {
-        let Ok(_one) = self.changing.try_lock() else {
+        let Ok(_guard) = self.change_lock.try_lock() else {
             return Err(ChangeError::InProgress);
         };
-        let planned = self.planned(epoch, deadline).await?;
+        let planned = self.check_planned(epoch, deadline).await?;
         if self.merge_status().frozen.is_none() {
-            self.size().may_be_frozen().map_err(ChangeError::Refused)?;
+            self.merge_size().check_freeze().map_err(ChangeError::Refused)?;
         }
         let freeze = Command::Freeze(FreezeShard { planned, merge });
         let reshaped = self.reshape(freeze, deadline).await?;
@@ -134,18 +134,18 @@ impl Group {
         plan: MergePlan,
         deadline: Instant,
     ) -> Result<Descriptor, ChangeError> {
-        let Ok(_one) = self.changing.try_lock() else {
+        let Ok(_guard) = self.change_lock.try_lock() else {
             return Err(ChangeError::InProgress);
         };
-        let planned = self.planned(plan.epoch, deadline).await?;
+        let planned = self.check_planned(plan.epoch, deadline).await?;
         if self.merge_status().merging != Some(plan.merge) {
             return Err(ChangeError::InProgress);
         }
-        let above = self.check_neighbour(&plan, deadline).await?;
-        let replicas = plan.replicas.iter().map(|(own, other)| (own.0, other.0)).collect();
+        let ceiling = self.check_neighbour(&plan, deadline).await?;
+        let replicas = plan.replicas.iter().map(|(left, other)| (left.0, other.0)).collect();
         let MergePlan { merge, other, frozen_at, rules, .. } = plan;
         let absorb = AbsorbShard { planned, merge, other, frozen_at, replicas, rules };
-        let reshaped = self.reshape_above(above, Command::Absorb(absorb), deadline).await?;
+        let reshaped = self.reshape_above(ceiling, Command::Absorb(absorb), deadline).await?;
         Ok(reshaped.descriptor)
     }
 
@@ -170,7 +170,7 @@ impl Group {
         status
     }
 
-    fn size(&self) -> MergeSize {
+    fn merge_size(&self) -> MergeSize {
         MergeSize {
             shard: self.shard,
             bytes: self.state_bytes(),
@@ -213,7 +213,7 @@ impl Group {
     }
 
     fn check_leader(&self) -> Result<(), ChangeError> {
-        self.leadership.leads().map(drop).map_err(not_proposed)
+        self.raft_status.leader_term().map(drop).map_err(not_proposed)
     }
 }
 
@@ -226,16 +226,16 @@ struct MergeSize {
 }
 
 impl MergeSize {
-    fn may_be_announced(&self, absorbs: bool) -> Result<(), String> {
+    fn check_announce(&self, absorbs: bool) -> Result<(), String> {
         match absorbs {
             true if !self.dedup_size.can_absorb() => Err(self.dedup_too_large()),
             // The size is unknown until out-of-range keys are dropped.
-            false if self.is_clean => self.may_be_frozen(),
+            false if self.is_clean => self.check_freeze(),
             _ => Ok(()),
         }
     }
 
-    fn may_be_frozen(&self) -> Result<(), String> {
+    fn check_freeze(&self) -> Result<(), String> {
         let shard = self.shard;
         if !self.is_clean {
             return Err(format!(
@@ -244,9 +244,9 @@ impl MergeSize {
             ));
         }
         if self.bytes > MERGE_BYTES_MAX {
-            let (mib, most) = (self.bytes >> 20, MERGE_BYTES_MAX >> 20);
+            let (mib, mib_max) = (self.bytes >> 20, MERGE_BYTES_MAX >> 20);
             return Err(format!(
-                "shard {shard} has {mib} MiB, but a merge absorbs at most {most} MiB: both \
+                "shard {shard} has {mib} MiB, but a merge absorbs at most {mib_max} MiB: both \
                  shards are unavailable during the copy"
             ));
         }
@@ -257,9 +257,9 @@ impl MergeSize {
     }
 
     fn dedup_too_large(&self) -> String {
-        let (shard, DedupSize { results, watermarks: marks, .. }) = (self.shard, self.dedup_size);
+        let (shard, DedupSize { results, watermarks, .. }) = (self.shard, self.dedup_size);
         format!(
-            "shard {shard} stores {results} request results of {marks} clients, too many for \
+            "shard {shard} stores {results} request results of {watermarks} clients, too many for \
              a merge: try again in a few minutes"
         )
     }
@@ -279,24 +279,24 @@ mod tests {
             dedup_size: MERGE_DEDUP_MAX,
         };
         for absorbs in [false, true] {
-            assert_eq!(small().may_be_announced(absorbs), Ok(()));
+            assert_eq!(small().check_announce(absorbs), Ok(()));
         }
-        assert_eq!(small().may_be_frozen(), Ok(()));
+        assert_eq!(small().check_freeze(), Ok(()));
         let refused = |size: MergeSize, why: &str| {
-            let error = size.may_be_frozen().expect_err(why);
+            let error = size.check_freeze().expect_err(why);
             assert!(error.contains(why) && error.starts_with("shard 4 "), "{error}");
         };
         refused(MergeSize { bytes: MERGE_BYTES_MAX + 1, ..small() }, "at most 256 MiB");
         refused(MergeSize { is_clean: false, ..small() }, "left behind");
         let clients = DedupSize { watermarks: MERGE_DEDUP_MAX.watermarks + 1, ..MERGE_DEDUP_MAX };
         refused(MergeSize { dedup_size: clients, ..small() }, "too many for a merge");
-        let fat = || MergeSize { bytes: MERGE_BYTES_MAX + 1, ..small() };
-        assert!(fat().may_be_announced(false).is_err(), "refused once the size is known");
-        let unclean = MergeSize { is_clean: false, ..fat() };
-        assert_eq!(unclean.may_be_announced(false), Ok(()), "most keys may be out of range");
-        assert_eq!(fat().may_be_announced(true), Ok(()), "only the absorbed side is copied");
+        let large = || MergeSize { bytes: MERGE_BYTES_MAX + 1, ..small() };
+        assert!(large().check_announce(false).is_err(), "refused once the size is known");
+        let unclean = MergeSize { is_clean: false, ..large() };
+        assert_eq!(unclean.check_announce(false), Ok(()), "most keys may be out of range");
+        assert_eq!(large().check_announce(true), Ok(()), "only the absorbed side is copied");
         let full = DedupSize { results: crate::apply::dedup::RESULTS_MAX, ..DedupSize::default() };
         let full = MergeSize { dedup_size: full, ..small() };
-        assert!(full.may_be_announced(true).is_err(), "no space for the neighbour's results");
+        assert!(full.check_announce(true).is_err(), "no space for the neighbour's results");
     }
 }

@@ -21,7 +21,7 @@ use crate::job::blocking;
 use crate::types::TypeConfig;
 
 /// Wait for a flush before moving on to the next replica. The flush continues.
-const FLUSH_MAX: Duration = Duration::from_secs(60);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval at which a flush is requested again until it completes.
 const FLUSH_RETRY: Duration = Duration::from_secs(1);
 /// Stagger between the flushes of a group's replicas after a merge; longer than most flushes take.
@@ -66,12 +66,12 @@ pub(crate) enum WaitsFor {
 
 impl Group {
     /// Purges log entries that the durable state covers.
-    pub(crate) async fn compact(&self, purge: Purge) -> Result<(), GroupError> {
-        let abandoned = self.abandoned(purge.waits_for);
-        let wanted =
+    pub(crate) async fn purge_log(&self, purge: Purge) -> Result<(), GroupError> {
+        let abandoned = self.select_stragglers(purge.waits_for);
+        let needed =
             [self.snapshot_index(), self.min_active_match(&abandoned)].into_iter().flatten().min();
         let upto = |durable: u64| match purge.keep {
-            Keep::Last(entries) => durable.saturating_sub(entries).min(wanted.unwrap_or(u64::MAX)),
+            Keep::Last(entries) => durable.saturating_sub(entries).min(needed.unwrap_or(u64::MAX)),
             Keep::Nothing => durable,
         };
         let upto = if purge.flushes {
@@ -87,7 +87,7 @@ impl Group {
     }
 
     /// Returns the members that will get a snapshot instead of the log.
-    fn abandoned(&self, waits_for: WaitsFor) -> Vec<u64> {
+    fn select_stragglers(&self, waits_for: WaitsFor) -> Vec<u64> {
         if waits_for == WaitsFor::All {
             return Vec::new();
         }
@@ -101,18 +101,18 @@ impl Group {
     /// Returns the lowest matched index of the followers that are receiving entries. A purge beyond
     /// it would wait for them, and force a snapshot as soon as a connection broke. Leader only.
     fn min_active_match(&self, abandoned: &[u64]) -> Option<u64> {
-        let purged = self.leadership.applied_and_purged().1;
+        let purged = self.raft_status.applied_and_purged().1;
         self.growth.lock().min_active_match(Instant::now(), purged, abandoned)
     }
 
     /// Resets straggler tracking once the node's log is short enough.
-    pub(crate) fn forget_stragglers(&self) {
-        self.stragglers.lock().forget();
+    pub(crate) fn reset_stragglers(&self) {
+        self.stragglers.lock().clear();
     }
 
     /// Returns the index after which snapshot receivers need the log.
     pub(crate) fn snapshot_index(&self) -> Option<u64> {
-        self.snapshots.retained(self.leadership.applied_and_purged().1)
+        self.snapshots.retained(self.raft_status.applied_and_purged().1)
     }
 
     /// Flushes the state and purges up to the index that `upto` chooses, at most the durable index.
@@ -130,7 +130,7 @@ impl Group {
             metrics.snapshot.is_some_and(|id| id.index() >= applied.index)
                 || metrics.running_state.is_err()
         };
-        let until = Instant::now() + FLUSH_MAX;
+        let until = Instant::now() + FLUSH_TIMEOUT;
         loop {
             let built = async {
                 // Repeated because openraft ignores the trigger while it builds an earlier
@@ -150,7 +150,7 @@ impl Group {
                 }
                 Err(_) if Instant::now() < until => {}
                 Err(_) => {
-                    let why = format!("flush did not complete within {FLUSH_MAX:?}");
+                    let why = format!("flush did not complete within {FLUSH_TIMEOUT:?}");
                     return Err(GroupError::Storage(why));
                 }
             }
@@ -171,7 +171,7 @@ impl Group {
         Ok(upto)
     }
 
-    /// Returns whether a flush by [`Group::compact`] would wait for another group on the node.
+    /// Returns whether a flush by [`Group::purge_log`] would wait for another group on the node.
     pub(crate) fn is_busy(&self) -> bool {
         self.state.is_busy()
     }
@@ -179,15 +179,15 @@ impl Group {
     /// Returns whether the log still has the entry at which the group inherited another group's
     /// data.
     pub(super) fn log_has_absorb_entry(&self) -> bool {
-        self.leadership.applied_and_purged().1 < self.state.inherited_at()
+        self.raft_status.applied_and_purged().1 < self.state.inherited_at()
     }
 
     /// Purges the log through each entry at which the group inherits another group's data.
     pub(super) async fn purge_after_merges(&self) {
-        let mut leadership = self.leadership.clone();
+        let mut raft_status = self.raft_status.clone();
         loop {
             let index = self.state.inherited_at();
-            let (applied, purged) = leadership.applied_and_purged();
+            let (applied, purged) = raft_status.applied_and_purged();
             if purged >= index {
                 self.state.wait_inherited_after(index).await;
                 continue;
@@ -195,15 +195,15 @@ impl Group {
             // Wait until openraft reports the entry as applied; until then the state machine is
             // busy with it.
             if applied < index {
-                if !leadership.changed().await {
+                if !raft_status.changed().await {
                     return;
                 }
                 continue;
             }
             if self.state.merge_status().absorbed.is_some_and(|absorbed| !absorbed.flushed) {
                 // Stagger the replicas so that the others' disks stay free.
-                let before = self.status().members.range(..self.replica().0).count() as u32;
-                tokio::time::sleep(FLUSH_STAGGER * before).await;
+                let rank = self.status().members.range(..self.replica().0).count() as u32;
+                tokio::time::sleep(FLUSH_STAGGER * rank).await;
             }
             match self.flush_and_purge(|_| index).await {
                 Ok(_) => {}
@@ -213,15 +213,15 @@ impl Group {
                     tracing::warn!(shard = %self.shard, %error, "failed to purge the log after a merge");
                 }
             }
-            let mut seen = self.leadership.clone();
+            let mut watch = self.raft_status.clone();
             let done =
-                async { while seen.applied_and_purged().1 < index && seen.changed().await {} };
+                async { while watch.applied_and_purged().1 < index && watch.changed().await {} };
             if tokio::time::timeout(PURGE_RETRY, done).await.is_err() && self.leads() {
                 // openraft defers purging entries that it may still send, and rechecks only on
                 // follower progress. An idle group has none.
-                let _ = self.proposer.internal(Command::Advance).await;
+                let _ = self.proposer.propose(Command::RaiseCeiling).await;
             }
-            if leadership.status().failed.is_some() {
+            if raft_status.status().failed.is_some() {
                 return;
             }
         }

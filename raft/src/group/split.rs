@@ -62,7 +62,7 @@ impl Group {
     /// only. Has no effect unless epoch and membership match the plan. After an unknown outcome,
     /// check the group's epoch.
     pub async fn split(&self, plan: SplitPlan, deadline: Instant) -> Result<Split, ChangeError> {
-        let Ok(_one) = self.changing.try_lock() else {
+        let Ok(_guard) = self.change_lock.try_lock() else {
             return Err(ChangeError::InProgress);
         };
         // Without a prepared child store, reads and writes wait for a checkpoint, which starts with
@@ -72,7 +72,7 @@ impl Group {
         flushed
             .map_err(ChangeError::Refused)?
             .map_err(|why| ChangeError::Refused(why.to_string()))?;
-        let planned = self.planned(plan.epoch, deadline).await?;
+        let planned = self.check_planned(plan.epoch, deadline).await?;
         let replicas = plan.replicas.iter().map(|(parent, child)| (parent.0, child.0)).collect();
         let SplitPlan { at, child, rules, .. } = plan;
         let command = SplitShard { planned, at, child: child.0, replicas, rules };
@@ -83,14 +83,14 @@ impl Group {
 
     /// Checks the planned epoch and returns it with the quorum-confirmed membership position.
     /// Leader only; the caller excludes membership changes.
-    pub(super) async fn planned(
+    pub(super) async fn check_planned(
         &self,
         epoch: u64,
         deadline: Instant,
     ) -> Result<PlannedState, ChangeError> {
-        let (known, stored) = self.confirmed(deadline).await?;
-        if known != epoch {
-            return Err(ChangeError::StaleEpoch { epoch: known });
+        let (current_epoch, stored) = self.confirm_membership(deadline).await?;
+        if current_epoch != epoch {
+            return Err(ChangeError::StaleEpoch { epoch: current_epoch });
         }
         let membership = stored.log_id().as_ref().map(position);
         let membership = membership.ok_or(ChangeError::InProgress)?;
@@ -115,7 +115,7 @@ impl Group {
     ) -> Result<Reshaped, ChangeError> {
         let unknown =
             || ChangeError::Unknown("the change was proposed but is not applied yet".to_owned());
-        let proposed = self.proposer.internal_above(version, command);
+        let proposed = self.proposer.propose_above(version, command);
         let replies = match tokio::time::timeout_at(deadline, proposed).await {
             Ok(Ok(replies)) => replies,
             Ok(Err(GroupError::Unknown(why))) => return Err(ChangeError::Unknown(why)),
@@ -124,7 +124,7 @@ impl Group {
         };
         match replies.0.into_iter().next().map(|reply| reply.outcome) {
             Some(Outcome::Reshaped(Ok(reshaped))) => Ok(reshaped),
-            Some(Outcome::Reshaped(Err(refused))) => Err(refusal(refused)),
+            Some(Outcome::Reshaped(Err(refused))) => Err(to_change_error(refused)),
             other => panic!("unexpected reply to a reshape command: {other:?}"),
         }
     }
@@ -144,7 +144,7 @@ impl Group {
     /// Records reads served at these positions.
     pub fn count_reads(&self, positions: impl IntoIterator<Item = u64>) {
         if let Some(arc) = self.descriptor().and_then(|descriptor| descriptor.arc) {
-            positions.into_iter().for_each(|position| self.load.read(arc, position));
+            positions.into_iter().for_each(|position| self.load.record_read(arc, position));
         }
     }
 
@@ -171,17 +171,17 @@ impl Group {
     /// Drops out-of-range keys. Occupies a thread for a full compaction.
     pub(crate) async fn drop_out_of_range(&self) -> Result<bool, GroupError> {
         let (exec, state) = (&*self.context.exec, self.state.clone());
-        let rewritten = background(exec, move || state.compact_to_arc()).await;
+        let compacted = background(exec, move || state.compact_to_arc()).await;
         let failed = |error: io::Error| GroupError::Storage(error.to_string());
-        let rewritten = rewritten.map_err(|_| GroupError::Stopped)?.map_err(failed)?;
+        let compacted = compacted.map_err(|_| GroupError::Stopped)?.map_err(failed)?;
         let state = self.state.clone();
-        let dropped = blocking(exec, move || state.mark_clean(&rewritten)).await;
+        let dropped = blocking(exec, move || state.mark_clean(&compacted)).await;
         dropped.map_err(|_| GroupError::Stopped)?.map_err(failed)
     }
 }
 
 /// Converts a refused reshape to an error.
-fn refusal(refused: ReshapeRefusal) -> ChangeError {
+fn to_change_error(refused: ReshapeRefusal) -> ChangeError {
     let why = match refused {
         ReshapeRefusal::Epoch { epoch } => return ChangeError::StaleEpoch { epoch },
         ReshapeRefusal::Members | ReshapeRefusal::Merging => return ChangeError::InProgress,

@@ -24,7 +24,7 @@ use crate::types::ShardId;
 pub(crate) struct GroupSpec {
     pub(crate) shard: ShardId,
     pub(crate) replica: ReplicaId,
-    pub(crate) live: PathBuf,
+    pub(crate) store_path: PathBuf,
     pub(crate) state: AppliedState,
     pub(crate) initial: Descriptor,
     /// Whether the replica existed before this process started.
@@ -35,40 +35,40 @@ pub(crate) struct GroupSpec {
 /// another local group, replay stops there and resumes once a leader reports it as committed again.
 /// The node serves its other groups meanwhile.
 pub(super) async fn start_core(
-    start: &GroupSpec,
+    spec: &GroupSpec,
     context: &HostContext,
     networks: NetworkFactory,
     config: Config,
     stop: &CancellationToken,
 ) -> Result<Raft, Error> {
-    let mut log = LogStore::new(context.log.clone(), start.replica, context.exec.clone());
+    let mut log = LogStore::new(context.log.clone(), spec.replica, context.exec.clone());
     let config = Arc::new(config);
-    let mut starting = Arc::new(Startup::default());
+    let mut startup = Arc::new(Startup::default());
     loop {
         let machine = StateMachine::new(state_machine::MachineParts {
-            shared: start.state.clone(),
+            state: spec.state.clone(),
             exec: context.exec.clone(),
             engines: context.engines.clone(),
-            live: start.live.clone(),
-            startup: starting.clone(),
+            store_path: spec.store_path.clone(),
+            startup: startup.clone(),
             observer: context.observer.clone(),
-            replica: start.replica,
+            replica: spec.replica,
             local_groups: context.local_groups.clone(),
             stop: stop.clone(),
         });
-        let id = start.replica.0;
+        let id = spec.replica.0;
         let core = Raft::new(id, config.clone(), networks.clone(), log.clone(), machine);
         match context.ticks.scope(core).await {
             Ok(raft) => {
-                starting.end();
+                startup.end();
                 return Ok(raft);
             }
             // Happens at most once: the second attempt replays nothing.
-            Err(_) if starting.has_deferred() => {
+            Err(_) if startup.has_deferred() => {
                 log = log.without_commit_hint();
-                starting = Arc::new(starting.again());
+                startup = Arc::new(startup.for_retry());
             }
-            Err(fatal) => return Err(Error::invalid(format!("group {}: {fatal}", start.shard))),
+            Err(fatal) => return Err(Error::invalid(format!("group {}: {fatal}", spec.shard))),
         }
     }
 }

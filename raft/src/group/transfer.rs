@@ -29,9 +29,9 @@ impl Group {
         to: Option<NodeId>,
         deadline: Instant,
     ) -> Result<NodeId, GroupError> {
-        let mut leadership = self.leadership.clone();
+        let mut raft_status = self.raft_status.clone();
         let silence_max = self.timing.lease() * GIVE_UP_LEASES;
-        let entered = Instant::now();
+        let started = Instant::now();
         loop {
             let status = self.status();
             if status.state != RaftRole::Leader {
@@ -48,13 +48,13 @@ impl Group {
                 break;
             }
             // A new leader has had no heartbeat responses yet.
-            let alone = successor::is_alone(&status, self.replica, silence_max);
-            if Instant::now() >= deadline || alone && entered.elapsed() >= silence_max {
+            let isolated = successor::is_isolated(&status, self.replica, silence_max);
+            if Instant::now() >= deadline || isolated && started.elapsed() >= silence_max {
                 return Err(GroupError::TooStale);
             }
             let next_check = deadline.min(Instant::now() + self.timing.heartbeat);
             // The loop checks again after a change or a timeout.
-            if let Ok(false) = tokio::time::timeout_at(next_check, leadership.changed()).await {
+            if let Ok(false) = tokio::time::timeout_at(next_check, raft_status.changed()).await {
                 return Err(GroupError::Stopped);
             }
         }
@@ -64,7 +64,7 @@ impl Group {
             if let (false, Some(leader)) = (status.state == RaftRole::Leader, status.leader) {
                 return Ok(leader);
             }
-            if !matches!(tokio::time::timeout_at(deadline, leadership.changed()).await, Ok(true)) {
+            if !matches!(tokio::time::timeout_at(deadline, raft_status.changed()).await, Ok(true)) {
                 return Err(GroupError::TooStale);
             }
         }
@@ -80,14 +80,14 @@ impl Group {
     /// up blocks elections for as long as it receives entries. So this leader steps down after a
     /// timeout; it may be re-elected.
     pub(super) async fn start_transfer(&self, target: u64) -> Result<(), GroupError> {
-        let Ok(term) = self.leadership.leads() else { return Ok(()) };
-        let asked = self.raft.trigger().transfer_leader(target).await;
-        asked.map_err(|_| GroupError::Stopped)?;
-        let (raft, leadership, wait) =
-            (self.raft.clone(), self.leadership.clone(), self.transfer_timeout());
+        let Ok(term) = self.raft_status.leader_term() else { return Ok(()) };
+        let request = self.raft.trigger().transfer_leader(target).await;
+        request.map_err(|_| GroupError::Stopped)?;
+        let (raft, raft_status, wait) =
+            (self.raft.clone(), self.raft_status.clone(), self.transfer_timeout());
         let step_down = async move {
             tokio::time::sleep(wait).await;
-            if leadership.leads() != Ok(term) {
+            if raft_status.leader_term() != Ok(term) {
                 return;
             }
             tracing::warn!(term, target, "leadership transfer timed out: stepping down");
@@ -96,8 +96,8 @@ impl Group {
             // granted.
             let vote = Vote::new(term + 1, target);
             if let Ok(last_log_id) = last {
-                let asked = VoteRequest { vote, last_log_id, leadership_transfer: true };
-                let _ = raft.vote(asked).await;
+                let request = VoteRequest { vote, last_log_id, leadership_transfer: true };
+                let _ = raft.vote(request).await;
             }
         };
         let stop = self.stop.clone();
@@ -111,8 +111,9 @@ impl Group {
     /// Returns the first eligible voter that confirms it can be elected. Writes stop once the
     /// transfer starts, so a target under vote embargo would cost a full election timeout.
     async fn ready_target(&self, to: Option<NodeId>) -> Option<u64> {
-        let fresh = self.timing.heartbeat * 3;
-        let eligible = || successor::transfer_targets(&self.status(), self.replica, to, fresh);
+        let silence_max = self.timing.heartbeat * 3;
+        let eligible =
+            || successor::transfer_targets(&self.status(), self.replica, to, silence_max);
         let mut has_declined = false;
         for (target, node) in eligible() {
             if !self.may_lead(target, node, self.timing.heartbeat).await {
@@ -130,11 +131,11 @@ impl Group {
         None
     }
 
-    async fn may_lead(&self, replica: u64, node: NodeId, within: Duration) -> bool {
+    async fn may_lead(&self, replica: u64, node: NodeId, timeout: Duration) -> bool {
         let to = Address { node, shard: self.shard, replica: ReplicaId(replica) };
         let request = PeerRequest::MayLead.encode();
-        let answer = self.context.transport.ask(to, Lane::Control, request, within).await;
-        let answer = answer.ok().and_then(|bytes| PeerResponse::decode(bytes).ok());
-        matches!(answer, Some(PeerResponse::Transfer(true)))
+        let response = self.context.transport.ask(to, Lane::Control, request, timeout).await;
+        let response = response.ok().and_then(|bytes| PeerResponse::decode(bytes).ok());
+        matches!(response, Some(PeerResponse::Transfer(true)))
     }
 }

@@ -15,13 +15,13 @@ pub(super) struct Destroying(Mutex<BTreeMap<ReplicaId, Vec<Waiter>>>);
 
 impl Destroying {
     /// Registers a waiter. Returns true for the first, which runs the destruction.
-    pub(super) fn join(&self, replica: ReplicaId, answer: Waiter) -> bool {
+    pub(super) fn join(&self, replica: ReplicaId, waiter: Waiter) -> bool {
         let mut destroying = self.0.lock();
         let first = !destroying.contains_key(&replica);
-        let waiting = destroying.entry(replica).or_default();
+        let waiters = destroying.entry(replica).or_default();
         // Drop cancelled waiters to bound the list.
-        waiting.retain(|answer| !answer.is_closed());
-        waiting.push(answer);
+        waiters.retain(|waiter| !waiter.is_closed());
+        waiters.push(waiter);
         first
     }
 

@@ -22,15 +22,15 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(60);
 const SCAN_BYTES_PER_SEC: u64 = 64 << 20;
 /// Interval at which an idle group's clock is advanced. Each advance costs every replica an entry
 /// and a flush.
-const AGE_INTERVAL: Duration = Duration::from_secs(600);
+const IDLE_CLOCK_INTERVAL: Duration = Duration::from_secs(600);
 /// Timeout of that advance, which delays the node's other groups.
-const AGE_TIMEOUT: Duration = Duration::from_secs(1);
+const IDLE_CLOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A replica's scan schedule.
 struct ScanState {
-    at: Instant,
+    last_scan: Instant,
     /// The time of the group's last observed activity, and its applied index then.
-    active: Instant,
+    last_active: Instant,
     applied: u64,
 }
 
@@ -47,35 +47,38 @@ impl Host {
             scanned.retain(|replica, _| groups.iter().any(|group| group.replica() == *replica));
             for group in &groups {
                 let applied = group.status().applied.map_or(0, |applied| applied.index);
-                let first = ScanState { at: now, active: now, applied };
+                let first = ScanState { last_scan: now, last_active: now, applied };
                 let scanned = scanned.entry(group.replica()).or_insert(first);
                 if scanned.applied != applied {
-                    (scanned.applied, scanned.active) = (applied, now);
-                } else if scanned.active.elapsed() >= AGE_INTERVAL && group.leads() {
-                    scanned.active = now;
+                    (scanned.applied, scanned.last_active) = (applied, now);
+                } else if scanned.last_active.elapsed() >= IDLE_CLOCK_INTERVAL && group.leads() {
+                    scanned.last_active = now;
                     // This would block without a quorum. It is retried while the group stays idle.
-                    let _ = tokio::time::timeout(AGE_TIMEOUT, group.advance_clock()).await;
+                    let _ = tokio::time::timeout(IDLE_CLOCK_TIMEOUT, group.advance_clock()).await;
                 }
             }
             let is_due = |group: &&Arc<Group>| {
                 let pause = Duration::from_secs(group.state_bytes() / SCAN_BYTES_PER_SEC);
                 let merge = group.merge_status();
-                scanned[&group.replica()].at.elapsed() >= SCAN_INTERVAL + pause
+                scanned[&group.replica()].last_scan.elapsed() >= SCAN_INTERVAL + pause
                     && merge.merging.is_none()
                     && merge.frozen.is_none()
             };
             // Pick the replica that has waited longest.
-            let due = groups.iter().filter(is_due).min_by_key(|group| scanned[&group.replica()].at);
+            let due = groups
+                .iter()
+                .filter(is_due)
+                .min_by_key(|group| scanned[&group.replica()].last_scan);
             let Some(group) = due else { continue };
             self.collect_garbage(group).await;
             if let Some(scanned) = scanned.get_mut(&group.replica()) {
-                scanned.at = Instant::now();
+                scanned.last_scan = Instant::now();
             }
         }
     }
 
     async fn collect_garbage(&self, group: &Group) {
-        let ranges = match group.garbage().await {
+        let ranges = match group.garbage_ranges().await {
             Ok(ranges) => ranges,
             Err(error) => {
                 tracing::debug!(shard = %group.shard(), %error, "garbage scan failed");
@@ -85,7 +88,7 @@ impl Host {
         let before = group.state_bytes();
         let count = ranges.len();
         for range in ranges {
-            let Ok(_guard) = self.reclaiming.clone().try_lock_owned() else { return };
+            let Ok(_guard) = self.compaction_lock.clone().try_lock_owned() else { return };
             if let Err(error) = group.compact_range(range).await {
                 // The disk may be full or the replica stopping. The next scan finds the rest.
                 tracing::info!(shard = %group.shard(), %error, "garbage collection postponed");

@@ -6,10 +6,10 @@ use coracle_storage::log::LogStats;
 
 /// Flushed entries retained per group, so that a briefly disconnected follower catches up without a
 /// snapshot.
-const KEPT_ENTRIES_MAX: u64 = 10_000;
+const RETAINED_ENTRIES_MAX: u64 = 10_000;
 /// Retained entries use at most one part in this many of the index memory. The rest is for
 /// unflushed entries.
-const KEPT_SHARE: u64 = 2;
+const RETAINED_DIVISOR: u64 = 2;
 
 /// Limits of the shared log. Beyond either, the replica with the oldest entries is flushed and its
 /// log purged.
@@ -38,7 +38,7 @@ impl LogBudget {
     /// for snapshot receivers: a large snapshot takes long, and without the following entries they
     /// would never catch up.
     pub(super) fn pressure(&self, log: &LogStats, ample_space: bool) -> LogPressure {
-        let of = |used: u64, budget: u64, factor: u64| match used {
+        let classify = |used: u64, budget: u64, factor: u64| match used {
             used if used <= budget => LogPressure::Within,
             used if used <= budget.saturating_mul(2) => LogPressure::Over,
             used if used <= budget.saturating_mul(factor) => LogPressure::FarOver,
@@ -50,20 +50,20 @@ impl LogBudget {
             (false, false) => 4,
             (false, true) => u64::MAX,
         };
-        let used = of(log.bytes_on_disk, self.disk_bytes, factor);
+        let used = classify(log.bytes_on_disk, self.disk_bytes, factor);
         // A full disk needs every segment that can be freed. The last one never can.
-        let wanted = match log.segments {
+        let full_disk = match log.segments {
             2.. if log.waits_for_space => LogPressure::Critical,
             2.. if log.full => LogPressure::FarOver,
             _ => LogPressure::Within,
         };
-        used.max(of(log.index_bytes, self.index_bytes, 2)).max(wanted)
+        used.max(classify(log.index_bytes, self.index_bytes, 2)).max(full_disk)
     }
 
     /// Returns the number of flushed entries that each of `groups` groups retains.
-    pub(super) fn kept(&self, groups: usize) -> u64 {
-        let all = self.index_bytes / KEPT_SHARE / Log::ENTRY_INDEX_BYTES;
-        (all / (groups as u64).max(1)).min(KEPT_ENTRIES_MAX)
+    pub(super) fn retained_entries(&self, groups: usize) -> u64 {
+        let all = self.index_bytes / RETAINED_DIVISOR / Log::ENTRY_INDEX_BYTES;
+        (all / (groups as u64).max(1)).min(RETAINED_ENTRIES_MAX)
     }
 }
 
@@ -112,11 +112,9 @@ mod tests {
             budget.pressure(&LogStats { full: true, ..log(201, 0) }, true),
             LogPressure::Critical
         );
-        let full = |segments, waits_for_room| {
-            budget.pressure(
-                &LogStats { full: true, segments, waits_for_space: waits_for_room, ..log(10, 0) },
-                false,
-            )
+        let full = |segments, waits_for_space| {
+            budget
+                .pressure(&LogStats { full: true, segments, waits_for_space, ..log(10, 0) }, false)
         };
         assert_eq!([full(1, true), full(2, false)], [LogPressure::Within, LogPressure::FarOver]);
         assert_eq!(full(2, true), LogPressure::Critical);
@@ -126,10 +124,10 @@ mod tests {
     fn kept_entries_of_all_groups_fit() {
         let budget = LogBudget { disk_bytes: 0, index_bytes: 64 << 20 };
         for groups in [0, 1, 17, 64, 5_000] {
-            let kept = budget.kept(groups);
-            assert!(kept <= KEPT_ENTRIES_MAX);
-            assert!(kept * groups as u64 * Log::ENTRY_INDEX_BYTES <= budget.index_bytes / 2);
+            let retained = budget.retained_entries(groups);
+            assert!(retained <= RETAINED_ENTRIES_MAX);
+            assert!(retained * groups as u64 * Log::ENTRY_INDEX_BYTES <= budget.index_bytes / 2);
         }
-        assert_eq!(budget.kept(1), KEPT_ENTRIES_MAX);
+        assert_eq!(budget.retained_entries(1), RETAINED_ENTRIES_MAX);
     }
 }

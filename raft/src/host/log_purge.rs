@@ -12,14 +12,14 @@ use coracle_storage::{ReplicaId, Space};
 use tokio::time::Instant;
 
 use super::log_budget::LogPressure;
-use super::{COMPACT_INTERVAL, Host};
+use super::{Host, PURGE_INTERVAL};
 use crate::group::{Group, Keep, Purge, WaitsFor};
 
 /// Space that must stay free after a flush that releases log segments: the stores' own margin. With
 /// a larger one, a nearly full node could not free its log.
 const FLUSH_MARGIN: u64 = 4 << 20;
 /// Minimum interval between flushes of one replica to free log space.
-const FLUSH_PAUSE: Duration = Duration::from_secs(5);
+const FLUSH_INTERVAL_MIN: Duration = Duration::from_secs(5);
 /// Maximum interval between flushes of a replica with unflushed state. Bounds replay after a crash
 /// and lets compaction reclaim old versions soon.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(300);
@@ -33,7 +33,7 @@ const STORE_HEADROOM: u64 = 16 << 20;
 
 /// Per replica: the time of its last flush, its oldest segment then, and whether it was allowed to
 /// retain entries.
-type Flushed = BTreeMap<ReplicaId, (Instant, u64, bool)>;
+type LastFlushes = BTreeMap<ReplicaId, (Instant, u64, bool)>;
 
 impl Host {
     /// Keeps the shared log within budget by flushing and purging the replica with the oldest
@@ -41,54 +41,60 @@ impl Host {
     /// thresholds. Skips replicas that wait for another group, and flushes few per second to spread
     /// the I/O.
     pub(super) async fn run_log_purge(self: Arc<Self>) {
-        let mut flushed = Flushed::new();
+        let mut flushed = LastFlushes::new();
         loop {
             tokio::select! {
                 () = self.context.stop.cancelled() => return,
-                () = tokio::time::sleep(COMPACT_INTERVAL) => {}
+                () = tokio::time::sleep(PURGE_INTERVAL) => {}
             }
             let groups = self.groups();
             for group in &groups {
-                group.forget_idle_transfer();
+                group.expire_idle_transfer();
                 group.decay_load();
             }
-            let kept = self.log_budget.kept(groups.len());
+            let retained = self.log_budget.retained_entries(groups.len());
             for _ in 0..flushes_per_round(groups.len()) {
-                if !self.purge_oldest(&groups, kept, &mut flushed).await {
+                if !self.purge_oldest(&groups, retained, &mut flushed).await {
                     break;
                 }
             }
-            self.flush_due(&groups, kept, &mut flushed).await;
-            let there: BTreeSet<ReplicaId> = groups.iter().map(|group| group.replica()).collect();
+            self.flush_due(&groups, retained, &mut flushed).await;
+            let running: BTreeSet<ReplicaId> = groups.iter().map(|group| group.replica()).collect();
             // Keep recent entries of stopped replicas to rate-limit the error about them.
             flushed.retain(|replica, (at, ..)| {
-                there.contains(replica) || at.elapsed() <= FLUSH_INTERVAL
+                running.contains(replica) || at.elapsed() <= FLUSH_INTERVAL
             });
         }
     }
 
     /// Flushes and purges the replica that pins the oldest segment, if the log is over budget.
     /// Returns false if no replica can free anything now.
-    async fn purge_oldest(&self, groups: &[Arc<Group>], kept: u64, flushed: &mut Flushed) -> bool {
+    async fn purge_oldest(
+        &self,
+        groups: &[Arc<Group>],
+        retained: u64,
+        flushed: &mut LastFlushes,
+    ) -> bool {
         let ample_space =
             self.space().is_some_and(|it| it.free_bytes >= it.total_bytes / AMPLE_SPACE_DIVISOR);
-        let fill = || self.log_budget.pressure(&self.context.log.stats(), ample_space);
-        let is_far_over = fill() >= LogPressure::FarOver;
-        self.context.slots.unthrottled.store(is_far_over, Ordering::Relaxed);
+        let pressure = || self.log_budget.pressure(&self.context.log.stats(), ample_space);
+        let is_far_over = pressure() >= LogPressure::FarOver;
+        self.context.snapshot_slots.unthrottled.store(is_far_over, Ordering::Relaxed);
         if !is_far_over {
-            groups.iter().for_each(|group| group.forget_stragglers());
+            groups.iter().for_each(|group| group.reset_stragglers());
         }
         // One replica per call: the next call sees how much its purge freed.
         for pin in self.context.log.pins_by_age() {
-            let fill = fill();
-            if fill == LogPressure::Within {
+            let pressure = pressure();
+            if pressure == LogPressure::Within {
                 break;
             }
             let oldest = pin.replica;
-            let lately = flushed.get(&oldest).filter(|(at, _, kept)| {
-                at.elapsed() < FLUSH_PAUSE && !(*kept && fill == LogPressure::Critical)
+            let recent = flushed.get(&oldest).filter(|(at, _, retained)| {
+                at.elapsed() < FLUSH_INTERVAL_MIN
+                    && !(*retained && pressure == LogPressure::Critical)
             });
-            match lately {
+            match recent {
                 // Its last purge freed nothing, so try the next replica.
                 Some((_, segment, _)) if *segment == pin.oldest_segment => continue,
                 Some(_) => break,
@@ -102,21 +108,21 @@ impl Host {
             if group.is_busy() {
                 continue;
             }
-            let keep = match fill {
-                LogPressure::Within | LogPressure::Over => Keep::Last(kept),
+            let keep = match pressure {
+                LogPressure::Within | LogPressure::Over => Keep::Last(retained),
                 // A snapshot in flight pins the log, so purging other groups further would free
                 // nothing.
                 LogPressure::FarOver
                     if groups.iter().any(|group| group.snapshot_index().is_some()) =>
                 {
-                    Keep::Last(kept)
+                    Keep::Last(retained)
                 }
                 LogPressure::FarOver => Keep::Last(0),
                 LogPressure::Critical => Keep::Nothing,
             };
-            let keeps = keep != Keep::Nothing;
-            flushed.insert(oldest, (Instant::now(), pin.oldest_segment, keeps));
-            let waits_for = match fill {
+            let retains = keep != Keep::Nothing;
+            flushed.insert(oldest, (Instant::now(), pin.oldest_segment, retains));
+            let waits_for = match pressure {
                 LogPressure::Within | LogPressure::Over => WaitsFor::All,
                 LogPressure::FarOver => WaitsFor::CatchingUp,
                 LogPressure::Critical => WaitsFor::NoFollower,
@@ -131,7 +137,7 @@ impl Host {
     }
 
     /// Flushes replicas whose periodic flush is due.
-    async fn flush_due(&self, groups: &[Arc<Group>], kept: u64, flushed: &mut Flushed) {
+    async fn flush_due(&self, groups: &[Arc<Group>], retained: u64, flushed: &mut LastFlushes) {
         let space = self.space();
         let may_flush = |group: &&Arc<Group>| {
             let bytes = group.unflushed_bytes();
@@ -142,7 +148,7 @@ impl Host {
             let group = groups.iter().find(|group| group.replica() == replica);
             let group = group.expect("the replica is in the list");
             flushed.insert(replica, (Instant::now(), 0, true));
-            let (keep, waits_for) = (Keep::Last(kept), WaitsFor::All);
+            let (keep, waits_for) = (Keep::Last(retained), WaitsFor::All);
             purge_log(group, Purge { keep, flushes: true, waits_for }).await;
         }
     }
@@ -153,7 +159,7 @@ impl Host {
     }
 
     fn space(&self) -> Option<Space> {
-        self.context.engines.fs().space(&self.shards).ok()
+        self.context.engines.fs().space(&self.shards_dir).ok()
     }
 }
 
@@ -167,26 +173,26 @@ fn flushes_per_round(groups: usize) -> usize {
     1 + groups / GROUPS_PER_FLUSH
 }
 
-/// Returns up to `most` replicas that are due for a flush, longest-waiting first so that busy ones
+/// Returns up to `limit` replicas that are due for a flush, longest-waiting first so that busy ones
 /// cannot starve the rest.
 fn due(
     replicas: impl Iterator<Item = ReplicaId>,
-    flushed: &Flushed,
+    flushed: &LastFlushes,
     now: Instant,
-    most: usize,
+    limit: usize,
 ) -> Vec<ReplicaId> {
     let last = |replica: ReplicaId| flushed.get(&replica).map(|(at, ..)| *at);
     let is_due = |at: Instant| now.duration_since(at) > FLUSH_INTERVAL;
     let mut due: Vec<ReplicaId> =
         replicas.filter(|replica| last(*replica).is_none_or(is_due)).collect();
     due.sort_by_key(|replica| last(*replica));
-    due.truncate(most);
+    due.truncate(limit);
     due
 }
 
 async fn purge_log(group: &Group, purge: Purge) {
     tracing::debug!(shard = %group.shard(), ?purge, "purging the log");
-    if let Err(error) = group.compact(purge).await {
+    if let Err(error) = group.purge_log(purge).await {
         tracing::warn!(shard = %group.shard(), %error, "failed to purge the log");
     }
 }
@@ -198,25 +204,25 @@ mod tests {
     #[test]
     fn each_of_many_busy_replicas_is_flushed_in_time() {
         const REPLICAS: u64 = 4_096;
-        let (start, mut flushed) = (Instant::now(), Flushed::new());
+        let (start, mut flushed) = (Instant::now(), LastFlushes::new());
         for second in 1..=700 {
-            let now = start + COMPACT_INTERVAL * second;
+            let now = start + PURGE_INTERVAL * second;
             let replicas = (0..REPLICAS).map(ReplicaId);
             for replica in due(replicas, &flushed, now, flushes_per_round(REPLICAS as usize)) {
                 flushed.insert(replica, (now, 0, true));
             }
         }
-        let end = start + COMPACT_INTERVAL * 700;
+        let end = start + PURGE_INTERVAL * 700;
         assert_eq!(flushed.len() as u64, REPLICAS);
         let longest = flushed.values().map(|(at, ..)| end - *at).max().expect("some");
-        assert!(longest <= FLUSH_INTERVAL + COMPACT_INTERVAL, "{longest:?}");
+        assert!(longest <= FLUSH_INTERVAL + PURGE_INTERVAL, "{longest:?}");
     }
 
     #[test]
     fn no_replica_starves_when_flushes_fall_behind() {
-        let (start, mut flushed) = (Instant::now(), Flushed::new());
+        let (start, mut flushed) = (Instant::now(), LastFlushes::new());
         for second in 1..=2_000 {
-            let now = start + COMPACT_INTERVAL * second;
+            let now = start + PURGE_INTERVAL * second;
             for replica in due((0..1_000).map(ReplicaId), &flushed, now, 1) {
                 flushed.insert(replica, (now, 0, true));
             }

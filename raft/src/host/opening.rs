@@ -19,22 +19,22 @@ impl Host {
     /// no other. Removes the leftovers of creations and destructions that a crash interrupted. Call
     /// it once, before creating or destroying any replica.
     pub async fn open_all(&self, recovery: &Recovery) -> Result<(), Error> {
-        let (engines, shards) = (self.context.engines.clone(), self.shards.clone());
-        let settle = move || {
+        let (engines, shards) = (self.context.engines.clone(), self.shards_dir.clone());
+        let recover = move || {
             let fs = engines.fs();
-            let made = fs.create_dir_all(&shards).and_then(|()| match shards.parent() {
+            let created = fs.create_dir_all(&shards).and_then(|()| match shards.parent() {
                 // Otherwise a power loss could drop the directory entry, and all stores with it.
                 Some(parent) => fs.sync_dir(parent),
                 None => Ok(()),
             });
-            made.map_err(|error| Error::io(&shards, error))?;
+            created.map_err(|error| Error::io(&shards, error))?;
             checkpoint::recover(&*fs, &shards)
         };
-        let names = blocking(&*self.context.exec, settle).await.map_err(Error::invalid)??;
+        let names = blocking(&*self.context.exec, recover).await.map_err(Error::invalid)??;
         let damaged: Vec<ReplicaId> = recovery.recovering.iter().map(|d| d.replica).collect();
         // A damaged log may have lost replicas without a trace.
         let may_have_lost = recovery.lossy || !damaged.is_empty();
-        let mut whole = Vec::new();
+        let mut intact = Vec::new();
         let mut missing: BTreeSet<ReplicaId> = recovery.replicas.iter().copied().collect();
         for name in names {
             let id = u64::from_str_radix(&name, 16).map(ReplicaId);
@@ -48,15 +48,15 @@ impl Host {
             }
             if recovery.replicas.contains(&replica) {
                 missing.remove(&replica);
-                whole.push(replica);
+                intact.push(replica);
             } else if recovery.destroyed.contains(&replica) {
-                let (engines, dir) = (self.context.engines.clone(), self.shards.join(&name));
+                let (engines, dir) = (self.context.engines.clone(), self.shards_dir.join(&name));
                 let removed = blocking(&*self.context.exec, move || engines.destroy(&dir));
                 removed.await.map_err(Error::invalid)??;
             } else if may_have_lost {
                 self.mark_failed(replica, "its state exists, but the log has lost some replicas");
             } else {
-                self.remove_unknown(replica, self.shards.join(&name)).await?;
+                self.remove_unknown(replica, self.shards_dir.join(&name)).await?;
             }
         }
         // Mark these first: an opening replica may look one of them up.
@@ -64,7 +64,7 @@ impl Host {
             self.mark_failed(replica, "its log exists, but its state is missing");
         }
         // Open only after the cleanup, because a parent recreates its child as soon as it runs.
-        let opened = whole.into_iter().map(|replica| async move {
+        let opened = intact.into_iter().map(|replica| async move {
             // The node serves its other replicas.
             if let Err(error) = self.open(replica).await {
                 self.on_open_error(replica, &error);
@@ -132,8 +132,8 @@ impl Host {
     }
 
     async fn open(&self, replica: ReplicaId) -> Result<(), Error> {
-        let live = store_dir(&self.shards, replica.0);
-        let (engines, dir) = (self.context.engines.clone(), live.clone());
+        let store_path = store_dir(&self.shards_dir, replica.0);
+        let (engines, dir) = (self.context.engines.clone(), store_path.clone());
         let opened = blocking(&*self.context.exec, move || {
             let store = ReplicaState::open(&*engines, &dir, OpenState { create: false })?;
             let initial = read_initial(&store, &dir)?;
@@ -148,6 +148,6 @@ impl Host {
                 "its state is at index {applied}, but its log is purged up to {purged:?}"
             )));
         }
-        self.start(replica, live, state, initial, true).await.map(drop)
+        self.start(replica, store_path, state, initial, true).await.map(drop)
     }
 }

@@ -29,17 +29,17 @@ impl Host {
         shard: ShardId,
         child: ReplicaId,
     ) -> Result<(), Error> {
-        let (answer, made) = oneshot::channel();
+        let (sender, created) = oneshot::channel();
         let host = self.clone();
-        let expect = async move {
-            let _ = answer.send(host.create_prepared(shard, child).await);
+        let prepare = async move {
+            let _ = sender.send(host.create_prepared(shard, child).await);
             tokio::select! {
                 () = host.context.stop.cancelled() => {}
                 () = tokio::time::sleep(PREPARED_TTL) => host.expire_prepared(child).await,
             }
         };
-        self.context.exec.spawn("expected child", Box::pin(expect));
-        made.await.unwrap_or_else(|_| Err(Error::invalid("the node is stopping")))
+        self.context.exec.spawn("expected child", Box::pin(prepare));
+        created.await.unwrap_or_else(|_| Err(Error::invalid("the node is stopping")))
     }
 
     async fn create_prepared(&self, shard: ShardId, child: ReplicaId) -> Result<(), Error> {
@@ -49,9 +49,9 @@ impl Host {
         }
         let group = self.group(shard);
         let group = group.ok_or_else(|| Error::invalid(format!("{shard} is not on this node")))?;
-        let (parent, dir) = (group.state().clone(), store_dir(&self.shards, child.0));
+        let (parent, dir) = (group.state().clone(), store_dir(&self.shards_dir, child.0));
         let engines = self.context.engines.clone();
-        let make = move || {
+        let create = move || {
             let failed = |error| Error::io(&dir, error);
             let copied = || {
                 let store =
@@ -66,14 +66,14 @@ impl Host {
             });
             copied.map(|store| PreparedChild { store, parent })
         };
-        let made = background(&*self.context.exec, make).await.map_err(Error::invalid)??;
+        let created = background(&*self.context.exec, create).await.map_err(Error::invalid)??;
         {
-            let mut expected = self.prepared.lock();
+            let mut prepared = self.prepared.lock();
             // Shutdown has already closed the other stores.
             if self.context.stop.is_cancelled() {
                 return Err(Error::invalid("the node is stopping"));
             }
-            expected.insert(child, made);
+            prepared.insert(child, created);
         }
         self.context.exec.failpoint(Failpoint::SplitExpected, group.replica().0).await;
         Ok(())
@@ -88,13 +88,13 @@ impl Host {
         let Some(PreparedChild { store, parent }) = self.prepared.lock().remove(&child) else {
             return Ok(None);
         };
-        let dir = store_dir(&self.shards, child.0);
+        let dir = store_dir(&self.shards_dir, child.0);
         let catch_up = move || {
-            let followed = parent.replay_backlog(child, &store)? && parent.is_caught_up(&store)?;
+            let caught_up = parent.replay_backlog(child, &store)? && parent.is_caught_up(&store)?;
             parent.drop_backlog(child);
-            Ok(followed.then_some(store))
+            Ok(caught_up.then_some(store))
         };
-        self.off_thread(move || catch_up().map_err(|error| Error::io(&dir, error))).await
+        self.run_blocking(move || catch_up().map_err(|error| Error::io(&dir, error))).await
     }
 
     /// Discards the prepared store if no split has used it.
@@ -110,12 +110,12 @@ impl Host {
         let Some(PreparedChild { store, parent }) = self.prepared.lock().remove(&child) else {
             return Ok(());
         };
-        let (engines, dir) = (self.context.engines.clone(), store_dir(&self.shards, child.0));
+        let (engines, dir) = (self.context.engines.clone(), store_dir(&self.shards_dir, child.0));
         let remove = move || {
             parent.drop_backlog(child);
             drop(store);
             clear_dir(&*engines, &dir)
         };
-        self.off_thread(remove).await
+        self.run_blocking(remove).await
     }
 }

@@ -16,33 +16,33 @@ use crate::job::blocking;
 impl Host {
     /// Stops these replicas and prevents unopened ones from starting.
     pub async fn quarantine(&self, replicas: &[ReplicaId], why: &str) {
-        let is_here = |replica: &&ReplicaId| {
+        let is_local = |replica: &&ReplicaId| {
             !matches!(self.context.log.state(**replica), Err(Error::UnknownReplica(_)))
         };
-        let here: Vec<ReplicaId> = replicas.iter().filter(is_here).copied().collect();
-        let ended: Vec<Arc<Group>> = {
+        let local: Vec<ReplicaId> = replicas.iter().filter(is_local).copied().collect();
+        let removed: Vec<Arc<Group>> = {
             // Hold the lock over both steps, so that none can start in between, or appear absent
             // and be recreated under its id.
             let mut groups = self.groups.write();
-            here.iter().for_each(|replica| self.mark_failed(*replica, why));
-            let is_lost = |group: &Arc<Group>| here.contains(&group.replica());
-            let ended = groups.values().filter(|group| is_lost(group)).cloned().collect();
-            groups.retain(|_, group| !is_lost(group));
-            ended
+            local.iter().for_each(|replica| self.mark_failed(*replica, why));
+            let is_quarantined = |group: &Arc<Group>| local.contains(&group.replica());
+            let removed = groups.values().filter(|group| is_quarantined(group)).cloned().collect();
+            groups.retain(|_, group| !is_quarantined(group));
+            removed
         };
         // Stop them concurrently, so that none votes while waiting for another.
-        let end = ended.iter().map(|group| async move {
+        let stops = removed.iter().map(|group| async move {
             group.shutdown().await;
             if let Err(error) = group.close().await {
                 tracing::warn!(shard = %group.shard(), %error, "failed to close a replica's store");
             }
         });
-        join_all(end).await;
+        join_all(stops).await;
     }
 
     /// Returns all replicas with a local store, including split children being created.
     pub async fn stores(&self) -> Vec<ReplicaId> {
-        let (engines, shards) = (self.context.engines.clone(), self.shards.clone());
+        let (engines, shards) = (self.context.engines.clone(), self.shards_dir.clone());
         let names = blocking(&*self.context.exec, move || engines.fs().read_dir(&shards)).await;
         let names = names.ok().and_then(Result::ok).unwrap_or_default();
         names.iter().filter_map(|name| u64::from_str_radix(name, 16).ok().map(ReplicaId)).collect()

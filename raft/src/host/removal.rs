@@ -17,7 +17,7 @@ use crate::types::ShardId;
 
 /// Number of newest destroyed replica ids that a node always remembers. A delayed create command is
 /// only minutes old, so it refers to one of these.
-const REMEMBERED: usize = 1_024;
+const REMEMBERED_IDS_MIN: usize = 1_024;
 /// Interval at which older ids are forgotten, and the minimum time that each is remembered.
 const FORGET_INTERVAL: Duration = Duration::from_secs(3_600);
 
@@ -36,10 +36,10 @@ impl DestroyGuard {
 
 impl Drop for DestroyGuard {
     fn drop(&mut self) {
-        for answer in self.host.destroying.end(self.replica) {
+        for waiter in self.host.destroying.end(self.replica) {
             // Without a result, dropping the sender wakes the waiter.
             if let Some(result) = &self.result {
-                let _ = answer.send(result.clone());
+                let _ = waiter.send(result.clone());
             }
         }
     }
@@ -54,8 +54,8 @@ impl Host {
         shard: ShardId,
         replica: ReplicaId,
     ) -> Result<(), Error> {
-        let (answer, destroyed) = oneshot::channel();
-        if self.destroying.join(replica, answer) {
+        let (waiter, destroyed) = oneshot::channel();
+        if self.destroying.join(replica, waiter) {
             let guard = DestroyGuard { host: self.clone(), replica, result: None };
             let destroy = async move {
                 let result = guard.host.destroy_replica(shard, replica).await;
@@ -74,9 +74,9 @@ impl Host {
         self.remove_prepared(replica).await?;
         let running = self.groups().into_iter().find(|group| group.replica() == replica);
         if let Some(group) = running {
-            let its = group.shard();
-            if its != shard {
-                let why = format!("replica {} belongs to {its}, not to {shard}", replica.0);
+            let owner = group.shard();
+            if owner != shard {
+                let why = format!("replica {} belongs to {owner}, not to {shard}", replica.0);
                 return Err(Error::invalid(why));
             }
             self.groups.write().remove(&shard);
@@ -98,7 +98,7 @@ impl Host {
         self.failed.lock().retain(|(failed, _)| *failed != replica);
         self.awaiting_space.lock().remove(&replica);
         // After a crash here, the next start sees the destroy record and deletes the directory.
-        self.remove_dir(store_dir(&self.shards, replica.0)).await
+        self.remove_dir(store_dir(&self.shards_dir, replica.0)).await
     }
 
     /// Forgets long-destroyed replicas, whose records would otherwise use log space forever.
@@ -128,7 +128,7 @@ impl Host {
 /// Returns the ids in `destroyed` (ascending) that were seen in the previous round and are not
 /// among the newest.
 fn forgettable(destroyed: &[ReplicaId], seen: &BTreeSet<ReplicaId>) -> Vec<ReplicaId> {
-    let old = &destroyed[..destroyed.len().saturating_sub(REMEMBERED)];
+    let old = &destroyed[..destroyed.len().saturating_sub(REMEMBERED_IDS_MIN)];
     old.iter().filter(|replica| seen.contains(replica)).copied().collect()
 }
 
@@ -139,7 +139,7 @@ mod tests {
     #[test]
     fn newest_and_recently_destroyed_ids_are_kept() {
         let ids = |range: std::ops::Range<u64>| range.map(ReplicaId).collect::<Vec<_>>();
-        let all = REMEMBERED as u64 + 10;
+        let all = REMEMBERED_IDS_MIN as u64 + 10;
         let seen = ids(5..all).into_iter().collect();
         assert_eq!(forgettable(&ids(0..all), &seen), ids(5..10));
         assert_eq!(forgettable(&ids(0..all), &BTreeSet::new()), []);

@@ -22,25 +22,25 @@ pub(super) const INITIAL_DESCRIPTOR: MetaName = MetaName(0x80);
 pub(super) fn clear_dir(engines: &dyn Engines, dir: &Path) -> Result<(), Error> {
     let fs = engines.fs();
     // A failed child creation leaves a copy of the parent's state.
-    let was_never_made = checkpoint::is_incomplete(&*fs, dir)?;
-    if !was_never_made && !was_never_active(engines, dir) {
+    let is_incomplete = checkpoint::is_incomplete(&*fs, dir)?;
+    if !is_incomplete && !was_never_active(engines, dir) {
         let why = format!("{}: the log has lost the replica of this state", dir.display());
         return Err(Error::invalid(why));
     }
     engines.destroy(dir)?;
-    if was_never_made { checkpoint::finish_create(&*fs, dir) } else { Ok(()) }
+    if is_incomplete { checkpoint::finish_create(&*fs, dir) } else { Ok(()) }
 }
 
-/// Checkpoints the parent into `live` and opens it. A restart discards this store.
+/// Checkpoints the parent into `dir` and opens it. A restart discards this store.
 pub(super) fn copy_store(
     engines: &dyn Engines,
     parent: &ReplicaState,
-    live: &Path,
+    dir: &Path,
 ) -> Result<ReplicaState, Error> {
-    clear_dir(engines, live)?;
-    checkpoint::mark_incomplete(&*engines.fs(), live)?;
-    parent.checkpoint(live)?;
-    ReplicaState::open(engines, live, OpenState { create: false })
+    clear_dir(engines, dir)?;
+    checkpoint::mark_incomplete(&*engines.fs(), dir)?;
+    parent.checkpoint(dir)?;
+    ReplicaState::open(engines, dir, OpenState { create: false })
 }
 
 /// Returns whether a directory has no store, or a new or split-off store that never applied an
@@ -57,9 +57,9 @@ pub(super) fn was_never_active(engines: &dyn Engines, dir: &Path) -> bool {
 }
 
 pub(super) fn write_initial(store: &ReplicaState, initial: &Descriptor) -> Result<(), Error> {
-    let mut overlay = store.indexed_batch();
-    overlay.put_meta(INITIAL_DESCRIPTOR, initial_bytes(initial));
-    store.write(overlay.into_batch())?;
+    let mut batch = store.indexed_batch();
+    batch.put_meta(INITIAL_DESCRIPTOR, initial_bytes(initial));
+    store.write(batch.into_batch())?;
     store.flush().map(drop)
 }
 

@@ -50,7 +50,7 @@ struct CreatedChild {
     replica: ReplicaId,
     parent_id: ReplicaId,
     descriptor: Descriptor,
-    live: PathBuf,
+    store_path: PathBuf,
     state: AppliedState,
     _guards: [KeyGuard; 2],
 }
@@ -93,8 +93,8 @@ impl Host {
     ) -> Result<FrozenReplica, Error> {
         loop {
             let group = self.group(shard).filter(|group| group.replica() == replica);
-            if let Some(sealed) = group.as_ref().and_then(|group| group.frozen_replica(merge)) {
-                return Ok(sealed);
+            if let Some(frozen) = group.as_ref().and_then(|group| group.frozen_replica(merge)) {
+                return Ok(frozen);
             }
             // A neighbour that is opening or catching up will freeze soon. If it is absent or
             // damaged, this replica cannot continue and is replaced.
@@ -123,10 +123,11 @@ impl Host {
         ];
         if let Some(running) = self.group(shard) {
             // A plan that reuses a shard id would leave the arc without an owner.
-            let start = |held: &Descriptor| held.arc.map(|(start, _)| start);
-            let held = running.descriptor();
-            if held.as_ref().is_some_and(|held| start(held) != start(descriptor)) {
-                let why = format!("split child {shard} already exists on this node with {held:?}");
+            let start = |existing: &Descriptor| existing.arc.map(|(start, _)| start);
+            let existing = running.descriptor();
+            if existing.as_ref().is_some_and(|existing| start(existing) != start(descriptor)) {
+                let why =
+                    format!("split child {shard} already exists on this node with {existing:?}");
                 return Err(Error::invalid(why));
             }
         }
@@ -135,8 +136,8 @@ impl Host {
             self.context.exec.failpoint(Failpoint::SplitRepeated, parent_id.0).await;
             return Ok(None);
         }
-        let (live, descriptor) = (store_dir(&self.shards, replica.0), descriptor.clone());
-        let state = self.make_store(spec, &live).await?;
+        let (store_path, descriptor) = (store_dir(&self.shards_dir, replica.0), descriptor.clone());
+        let state = self.create_child_store(spec, &store_path).await?;
         self.context.exec.failpoint(Failpoint::SplitMade, parent_id.0).await;
         if self.has_failed(parent_id) {
             return Err(Error::invalid(format!("replica {}: {PARENT_LOST}", replica.0)));
@@ -149,7 +150,14 @@ impl Host {
         log_result(created.await)?;
         log_result(purged.await)?;
         self.context.exec.failpoint(Failpoint::SplitCreated, parent_id.0).await;
-        Ok(Some(CreatedChild { replica, parent_id, descriptor, live, state, _guards: guards }))
+        Ok(Some(CreatedChild {
+            replica,
+            parent_id,
+            descriptor,
+            store_path,
+            state,
+            _guards: guards,
+        }))
     }
 
     /// Returns whether a replica is in the log, was destroyed, or has only its state left.
@@ -164,21 +172,25 @@ impl Host {
         }
     }
 
-    /// Creates and opens the child's store in `live`; durable when it returns. A restart discards
+    /// Creates and opens the child's store in `store_path`; durable when it returns. A restart discards
     /// the checkpoint until the child's metadata is flushed, so it is never opened with the
     /// parent's.
-    async fn make_store(&self, spec: ChildSpec, live: &Path) -> Result<AppliedState, Error> {
+    async fn create_child_store(
+        &self,
+        spec: ChildSpec,
+        store_path: &Path,
+    ) -> Result<AppliedState, Error> {
         let ChildSpec { descriptor, replica, state, membership, parent: parent_id, store } = spec;
         let child = match self.take_prepared(replica).await? {
             Some(child) => child,
             None => {
-                let (engines, dir) = (self.context.engines.clone(), live.to_owned());
+                let (engines, dir) = (self.context.engines.clone(), store_path.to_owned());
                 let copy = move || copy_store(&*engines, &store, &dir);
-                self.off_thread(copy).await?
+                self.run_blocking(copy).await?
             }
         };
         self.context.exec.failpoint(Failpoint::SplitCheckpointed, parent_id.0).await;
-        let (fs, dir) = (self.context.engines.fs(), live.to_owned());
+        let (fs, dir) = (self.context.engines.fs(), store_path.to_owned());
         let mut state = state;
         if Mutant::ChildClockGoesBack.enabled() {
             (state.clock, state.ceiling) = (0, 0);
@@ -188,14 +200,14 @@ impl Host {
             child.flush()?;
             AppliedState::open(child).map_err(|error| Error::io(&dir, error))
         };
-        let child = self.off_thread(rewrite).await?;
+        let child = self.run_blocking(rewrite).await?;
         self.context.exec.failpoint(Failpoint::SplitRewritten, parent_id.0).await;
-        let dir = live.to_owned();
-        self.off_thread(move || checkpoint::finish_create(&*fs, &dir)).await?;
+        let dir = store_path.to_owned();
+        self.run_blocking(move || checkpoint::finish_create(&*fs, &dir)).await?;
         Ok(child)
     }
 
-    pub(super) async fn off_thread<T: Send + 'static>(
+    pub(super) async fn run_blocking<T: Send + 'static>(
         &self,
         job: impl FnOnce() -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
@@ -203,17 +215,17 @@ impl Host {
     }
 
     async fn start_child(self: Arc<Self>, created: CreatedChild) {
-        let CreatedChild { replica, parent_id, descriptor, live, state, _guards } = created;
+        let CreatedChild { replica, parent_id, descriptor, store_path, state, _guards } = created;
         let shard = ShardId(descriptor.shard);
         if self.has_failed(parent_id) {
             return self.mark_failed(replica, PARENT_LOST);
         }
-        match self.start(replica, live, state, descriptor, false).await {
+        match self.start(replica, store_path, state, descriptor, false).await {
             Ok(child) => {
                 self.context.exec.failpoint(Failpoint::SplitStarted, parent_id.0).await;
                 let parent = self.groups().into_iter().find(|group| group.replica() == parent_id);
-                let led_here = parent.is_some_and(|parent| parent.leads());
-                if led_here {
+                let parent_leads = parent.is_some_and(|parent| parent.leads());
+                if parent_leads {
                     campaign_until_elected(&child).await;
                 }
             }
@@ -241,12 +253,12 @@ fn write_records(
     mut state: GroupState,
     membership: &StoredMembership,
 ) -> Result<(), Error> {
-    let mut overlay = store.indexed_batch();
-    overlay.delete_raw(key::meta(MetaName::IN_RANGE_SINCE));
-    state.store_all(&mut overlay);
-    overlay.put_meta(MetaName::APPLIED, applied_bytes(&log_id(CHILD_START)));
-    overlay.put_meta(MetaName::MEMBERSHIP, encode_stored_membership(membership));
+    let mut batch = store.indexed_batch();
+    batch.delete_raw(key::meta(MetaName::IN_RANGE_SINCE));
+    state.store_all(&mut batch);
+    batch.put_meta(MetaName::APPLIED, applied_bytes(&log_id(CHILD_START)));
+    batch.put_meta(MetaName::MEMBERSHIP, encode_stored_membership(membership));
     let initial: Bytes = initial_bytes(descriptor);
-    overlay.put_meta(INITIAL_DESCRIPTOR, initial);
-    store.write(overlay.into_batch())
+    batch.put_meta(INITIAL_DESCRIPTOR, initial);
+    store.write(batch.into_batch())
 }

@@ -16,7 +16,7 @@ use crate::types::{NodeId, Position, SnapshotMeta, TypeConfig, Vote, log_id};
 use crate::wire::{Malformed, Reader};
 
 /// The first byte of every message. Other versions are refused.
-const FORMAT: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 
 /// A request to a replica.
 #[derive(Debug)]
@@ -89,7 +89,7 @@ pub(crate) enum Refused {
 impl PeerRequest {
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(self.size());
-        out.put_u8(FORMAT);
+        out.put_u8(FORMAT_VERSION);
         match self {
             Self::Append { session, first, request } => {
                 out.put_u8(1);
@@ -205,7 +205,7 @@ impl PeerRequest {
                     .entries
                     .iter()
                     .map(|entry| match &entry.payload {
-                        openraft::EntryPayload::Normal(proposal) => proposal.0.len() + 32,
+                        openraft::EntryPayload::Normal(command) => command.0.len() + 32,
                         _ => 256,
                     })
                     .sum();
@@ -221,7 +221,7 @@ impl PeerRequest {
 impl PeerResponse {
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(64);
-        out.put_u8(FORMAT);
+        out.put_u8(FORMAT_VERSION);
         match self {
             Self::Append(Ok(matched)) => {
                 out.put_u8(1);
@@ -315,7 +315,7 @@ impl PeerResponse {
 }
 
 fn check_format(reader: &mut Reader) -> Result<(), Malformed> {
-    if reader.u8()? == FORMAT { Ok(()) } else { Err(Malformed("unknown format version")) }
+    if reader.u8()? == FORMAT_VERSION { Ok(()) } else { Err(Malformed("unknown format version")) }
 }
 
 fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
@@ -369,8 +369,8 @@ mod tests {
         ];
         for (message, bytes) in golden {
             assert_eq!(&message.encode()[..], bytes);
-            let again = PeerRequest::decode(Bytes::from_static(bytes)).expect("a valid encoding");
-            assert_eq!(format!("{again:?}"), format!("{message:?}"));
+            let decoded = PeerRequest::decode(Bytes::from_static(bytes)).expect("a valid encoding");
+            assert_eq!(format!("{decoded:?}"), format!("{message:?}"));
             let longer = [bytes, &[0]].concat();
             PeerRequest::decode(longer.into()).expect_err("trailing bytes");
             PeerRequest::decode(bytes[..bytes.len() - 1].to_vec().into()).expect_err("cut");
@@ -395,8 +395,9 @@ mod tests {
         ];
         for (message, bytes) in golden {
             assert_eq!(&message.encode()[..], bytes);
-            let again = PeerResponse::decode(Bytes::from_static(bytes)).expect("a valid encoding");
-            assert_eq!(format!("{again:?}"), format!("{message:?}"));
+            let decoded =
+                PeerResponse::decode(Bytes::from_static(bytes)).expect("a valid encoding");
+            assert_eq!(format!("{decoded:?}"), format!("{message:?}"));
             PeerResponse::decode(bytes[..bytes.len() - 1].to_vec().into()).expect_err("cut");
         }
     }

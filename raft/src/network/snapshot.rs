@@ -49,7 +49,7 @@ const WRITTEN_POLL: Duration = Duration::from_millis(2);
 /// Time for which the entries after a snapshot are retained once it is installed.
 const RETAIN_AFTER: Duration = Duration::from_secs(10);
 /// Time for which a checkpoint is reused. A refused snapshot is retried ten times a second.
-pub(crate) const CHECKPOINT_FRESH: Duration = Duration::from_secs(10);
+pub(crate) const CHECKPOINT_TTL: Duration = Duration::from_secs(10);
 
 /// Concurrent snapshots per node, in each direction.
 const SLOTS: usize = 2;
@@ -70,7 +70,7 @@ pub(crate) struct SnapshotSlots {
 
 impl SnapshotSlots {
     /// Returns the send and receive slots in use.
-    pub(crate) fn taken(&self) -> [u64; 2] {
+    pub(crate) fn in_use(&self) -> [u64; 2] {
         [&self.send, &self.receive].map(|slots| (SLOTS - slots.available_permits()) as u64)
     }
 }
@@ -179,15 +179,15 @@ pub(crate) struct Snapshots {
     slots: Arc<SnapshotSlots>,
     /// The store's directory. Each incoming snapshot gets its own sibling directory, so it cannot
     /// disturb one awaiting installation.
-    live: PathBuf,
-    received: AtomicU64,
-    transfers: AtomicU64,
+    store_path: PathBuf,
+    next_incoming: AtomicU64,
+    next_transfer: AtomicU64,
     receiving: Mutex<Option<Receiving>>,
-    retained: Mutex<Receivers>,
+    retained: Mutex<Recipients>,
     /// See [`Snapshots::abandon`].
     abandoned: Mutex<BTreeMap<u64, u64>>,
     /// The last checkpoint sent and its send time, cached for retries.
-    kept: Mutex<Option<(Instant, Arc<CheckpointDir>)>>,
+    last_sent: Mutex<Option<(Instant, Arc<CheckpointDir>)>>,
 }
 
 struct Receiving {
@@ -201,7 +201,7 @@ struct Receiving {
 }
 
 /// Snapshot receivers, by transfer id.
-type Receivers = BTreeMap<u64, Recipient>;
+type Recipients = BTreeMap<u64, Recipient>;
 
 /// A current or recent snapshot receiver.
 struct Recipient {
@@ -215,14 +215,14 @@ struct Recipient {
 /// A guard that retains the entries after a snapshot during its transfer, and briefly after a
 /// successful one.
 struct RetainGuard<'a> {
-    retained: &'a Mutex<Receivers>,
+    retained: &'a Mutex<Recipients>,
     transfer: u64,
     installed: bool,
 }
 
 impl<'a> RetainGuard<'a> {
     fn new(
-        retained: &'a Mutex<Receivers>,
+        retained: &'a Mutex<Recipients>,
         transfer: u64,
         replica: ReplicaId,
         meta: &SnapshotMeta,
@@ -251,20 +251,20 @@ impl Snapshots {
         fs: Arc<dyn Fs>,
         exec: Arc<dyn Exec>,
         slots: Arc<SnapshotSlots>,
-        live: &Path,
+        store_path: &Path,
         first_transfer: u64,
     ) -> Self {
         Self {
             fs,
             exec,
             slots,
-            live: live.to_owned(),
-            received: AtomicU64::new(0),
-            transfers: AtomicU64::new(first_transfer),
+            store_path: store_path.to_owned(),
+            next_incoming: AtomicU64::new(0),
+            next_transfer: AtomicU64::new(first_transfer),
             receiving: Mutex::default(),
             retained: Mutex::default(),
             abandoned: Mutex::default(),
-            kept: Mutex::default(),
+            last_sent: Mutex::default(),
         }
     }
 
@@ -301,37 +301,37 @@ impl Snapshots {
                 }
             }
         };
-        *self.kept.lock() = Some((Instant::now(), checkpoint.clone()));
-        let transfer = self.transfers.fetch_add(1, Ordering::Relaxed);
+        *self.last_sent.lock() = Some((Instant::now(), checkpoint.clone()));
+        let transfer = self.next_transfer.fetch_add(1, Ordering::Relaxed);
         let mut guard = RetainGuard::new(&self.retained, transfer, to.replica, &snapshot.meta);
-        let (source, began) = (checkpoint.clone(), Instant::now());
+        let (source, started) = (checkpoint.clone(), Instant::now());
         let manifest = blocking(&*self.exec, move || source.manifest())
             .await?
             .map_err(|error| error.to_string())?;
         // Other senders may have taken the receiver's slots. Wait for one rather than read the
         // whole store again.
-        let until = Instant::now() + began.elapsed();
+        let until = Instant::now() + started.elapsed();
         loop {
             let (meta, manifest) = (snapshot.meta.clone(), manifest.encode().into());
             let begin = PeerRequest::SnapshotBegin { vote, transfer, meta, manifest };
-            match ask(transport, to, begin, INSTALL_TIMEOUT).await? {
+            match call(transport, to, begin, INSTALL_TIMEOUT).await? {
                 PeerResponse::SnapshotAccepted => break,
                 PeerResponse::SnapshotRefused(_) if Instant::now() < until => {
                     tokio::time::sleep(OFFER_PAUSE_MAX).await;
                 }
-                other => return Err(refused(other)),
+                other => return Err(refusal_reason(other)),
             }
         }
         self.send_files(transport, to, transfer, &checkpoint, &manifest).await?;
         // Only the receiver has work left, so free the slot for another follower.
         drop(slot);
         let end = PeerRequest::SnapshotEnd { vote, transfer };
-        match ask_with_retry(transport, to, end, INSTALL_TIMEOUT).await? {
+        match call_with_retry(transport, to, end, INSTALL_TIMEOUT).await? {
             PeerResponse::SnapshotInstalled(vote) => {
                 guard.installed = true;
                 Ok(vote)
             }
-            other => Err(refused(other)),
+            other => Err(refusal_reason(other)),
         }
     }
 
@@ -357,8 +357,8 @@ impl Snapshots {
                     tokio::time::sleep_until(due).await;
                 }
                 let earliest = Instant::now().checked_sub(BURST_MAX).unwrap_or(due);
-                let takes = Duration::from_micros(len as u64 * 1_000_000 / self.slots.rate);
-                due = due.max(earliest) + takes;
+                let send_time = Duration::from_micros(len as u64 * 1_000_000 / self.slots.rate);
+                due = due.max(earliest) + send_time;
                 let source = source.clone();
                 let path = source.path.join(&entry.name);
                 let read = move || read_chunk(&*source.fs, &path, offset, len);
@@ -382,14 +382,14 @@ impl Snapshots {
     ) -> Result<SemaphorePermit<'_>, String> {
         if self.slots.send.available_permits() > 0 {
             let offer = PeerRequest::SnapshotOffer { vote, bytes };
-            match ask(transport, to, offer, OFFER_TIMEOUT).await {
+            match call(transport, to, offer, OFFER_TIMEOUT).await {
                 Ok(PeerResponse::SnapshotAccepted) => {}
-                Ok(other) => return Err(refused(other)),
+                Ok(other) => return Err(refusal_reason(other)),
                 // Older releases do not understand offers. Probe liveness with a request that they
                 // support.
                 Err(why) => {
-                    let is_there = ask(transport, to, PeerRequest::MayLead, OFFER_TIMEOUT).await;
-                    is_there.map_err(|_| why)?;
+                    let probe = call(transport, to, PeerRequest::MayLead, OFFER_TIMEOUT).await;
+                    probe.map_err(|_| why)?;
                 }
             }
         }
@@ -406,12 +406,12 @@ impl Snapshots {
         let data = blocking(&*self.exec, read).await?.map_err(|error| error.to_string())?;
         let bytes = data.len() as u64;
         let request = PeerRequest::SnapshotChunk { transfer, file, chunk, data };
-        match ask_with_retry(transport, to, request, CHUNK_TIMEOUT).await? {
+        match call_with_retry(transport, to, request, CHUNK_TIMEOUT).await? {
             PeerResponse::SnapshotAccepted => {
                 self.slots.sent_bytes.fetch_add(bytes, Ordering::Relaxed);
                 Ok(())
             }
-            other => Err(refused(other)),
+            other => Err(refusal_reason(other)),
         }
     }
 
@@ -449,10 +449,11 @@ impl Snapshots {
         if !is_free && self.slots.receive.available_permits() == 0 {
             return Err(NO_RECEIVE_SLOT.to_owned());
         }
-        let (fs, live) = (self.fs.clone(), self.live.clone());
-        let space =
-            blocking(&*self.exec, move || IncomingCheckpoint::check_space(&*fs, &live, bytes))
-                .await?;
+        let (fs, store_path) = (self.fs.clone(), self.store_path.clone());
+        let space = blocking(&*self.exec, move || {
+            IncomingCheckpoint::check_space(&*fs, &store_path, bytes)
+        })
+        .await?;
         space.map_err(|error| error.to_string())
     }
 
@@ -474,8 +475,8 @@ impl Snapshots {
             self.slots.receive.clone().try_acquire_owned()
         };
         let slot = slot.map_err(|_| NO_RECEIVE_SLOT)?;
-        let mut path = self.live.as_os_str().to_os_string();
-        path.push(format!(".incoming-{}", self.received.fetch_add(1, Ordering::Relaxed)));
+        let mut path = self.store_path.as_os_str().to_os_string();
+        path.push(format!(".incoming-{}", self.next_incoming.fetch_add(1, Ordering::Relaxed)));
         let dir =
             Arc::new(CheckpointDir::new(self.fs.clone(), self.exec.clone(), path.into(), None));
         let (fs, into) = (self.fs.clone(), dir.clone());
@@ -499,7 +500,7 @@ impl Snapshots {
     }
 
     /// Returns whether this transfer is being received.
-    pub(crate) fn receives(&self, transfer: u64) -> bool {
+    pub(crate) fn is_receiving(&self, transfer: u64) -> bool {
         self.receiving.lock().as_ref().is_some_and(|receiving| receiving.transfer == transfer)
     }
 
@@ -546,16 +547,16 @@ impl Snapshots {
     }
 
     /// Drops an idle incoming transfer, freeing its slot, and an expired cached checkpoint.
-    pub(crate) fn forget_idle(&self) {
-        let mut kept = self.kept.lock();
-        if kept.as_ref().is_some_and(|(sent, _)| sent.elapsed() >= CHECKPOINT_FRESH) {
-            *kept = None;
+    pub(crate) fn expire_idle(&self) {
+        let mut last_sent = self.last_sent.lock();
+        if last_sent.as_ref().is_some_and(|(sent, _)| sent.elapsed() >= CHECKPOINT_TTL) {
+            *last_sent = None;
         }
-        drop(kept);
-        let is_new = |installed_at: Option<Instant>| {
+        drop(last_sent);
+        let is_recent = |installed_at: Option<Instant>| {
             installed_at.is_none_or(|at| at.elapsed() < RETAIN_AFTER)
         };
-        self.retained.lock().retain(|_, follower| is_new(follower.installed_at));
+        self.retained.lock().retain(|_, follower| is_recent(follower.installed_at));
         let mut receiving = self.receiving.lock();
         if receiving.as_ref().is_some_and(|other| other.last_contact.elapsed() >= TRANSFER_IDLE_MAX)
         {
@@ -572,33 +573,35 @@ fn can_preempt(other: &Receiving, vote: &Vote) -> Result<bool, String> {
     }
 }
 
-async fn ask(
+async fn call(
     transport: &dyn Transport,
     to: Address,
     request: PeerRequest,
     timeout: Duration,
 ) -> Result<PeerResponse, String> {
-    let answer = transport.ask(to, Lane::Bulk, request.encode(), timeout).await;
-    PeerResponse::decode(answer.map_err(|error| error.to_string())?)
+    let response = transport.ask(to, Lane::Bulk, request.encode(), timeout).await;
+    PeerResponse::decode(response.map_err(|error| error.to_string())?)
         .map_err(|error| error.to_string())
 }
 
 /// Like [`ask`], but retries while the receiver is slow or briefly unreachable. The requests are
 /// idempotent; a receiver that restarted or dropped the transfer refuses them.
-async fn ask_with_retry(
+async fn call_with_retry(
     transport: &dyn Transport,
     to: Address,
     request: PeerRequest,
     timeout: Duration,
 ) -> Result<PeerResponse, String> {
     let request = request.encode();
-    let mut away: Option<Instant> = None;
+    let mut offline_since: Option<Instant> = None;
     loop {
         match transport.ask(to, Lane::Bulk, request.clone(), timeout).await {
-            Ok(answer) => return PeerResponse::decode(answer).map_err(|error| error.to_string()),
-            Err(TransportError::Timeout(_)) => away = None,
+            Ok(response) => {
+                return PeerResponse::decode(response).map_err(|error| error.to_string());
+            }
+            Err(TransportError::Timeout(_)) => offline_since = None,
             Err(error) => {
-                let since = *away.get_or_insert_with(Instant::now);
+                let since = *offline_since.get_or_insert_with(Instant::now);
                 if since.elapsed() >= TRANSFER_IDLE_MAX {
                     return Err(error.to_string());
                 }
@@ -608,8 +611,8 @@ async fn ask_with_retry(
     }
 }
 
-fn refused(answer: PeerResponse) -> String {
-    match answer {
+fn refusal_reason(response: PeerResponse) -> String {
+    match response {
         PeerResponse::SnapshotRefused(why) => why,
         other => format!("unexpected response: {other:?}"),
     }

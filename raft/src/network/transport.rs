@@ -15,7 +15,7 @@ use crate::types::{NodeId, ShardId, position};
 /// The connection that a message uses. Separate lanes keep snapshots from delaying heartbeats.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Lane {
-    /// Votes and leadership transfers.
+    /// Votes, leadership transfers, and requests for read indexes and fixed versions.
     Control,
     /// Heartbeats. Like control messages, but may wait a few milliseconds to be batched across
     /// groups.

@@ -21,7 +21,7 @@ pub(super) const ITEM_BYTES: usize = 64;
 /// Bytes per entry; equals the size of one append message.
 const ENTRY_BYTES_MAX: usize = 1 << 20;
 /// Writes per entry; bounds the time to apply it.
-pub(super) const ENTRY_REQUESTS_MAX: usize = 1_024;
+pub(super) const ENTRY_WRITES_MAX: usize = 1_024;
 
 pub(super) type WriteSender = oneshot::Sender<Result<Written, GroupError>>;
 
@@ -53,7 +53,7 @@ pub(crate) struct FixReply {
     pub(crate) version: u64,
     /// An applied index that covers all writes up to the version; `None` while timestamped entries
     /// may still be in flight.
-    pub(crate) settled: Option<u64>,
+    pub(crate) covering_index: Option<u64>,
 }
 
 pub(super) struct PendingWrite {
@@ -61,7 +61,7 @@ pub(super) struct PendingWrite {
     pub(super) bytes: usize,
     pub(super) deadline: Instant,
     pub(super) queued: Instant,
-    pub(super) answer: WriteSender,
+    pub(super) sender: WriteSender,
 }
 
 pub(super) enum QueueItem {
@@ -72,14 +72,14 @@ pub(super) enum QueueItem {
 
 /// A request to fix a version, which later timestamps will exceed.
 pub(super) struct FixRequest {
-    pub(super) wanted: FixTarget,
-    pub(super) answer: oneshot::Sender<Result<FixReply, GroupError>>,
+    pub(super) target: FixTarget,
+    pub(super) sender: oneshot::Sender<Result<FixReply, GroupError>>,
 }
 
 impl FixRequest {
     /// Returns the lowest acceptable version.
-    pub(super) fn at_least(&self) -> u64 {
-        match self.wanted {
+    pub(super) fn min_version(&self) -> u64 {
+        match self.target {
             FixTarget::At(version) | FixTarget::From(version) => version,
             FixTarget::Newest => 0,
         }
@@ -90,7 +90,7 @@ impl FixRequest {
 pub(super) struct Queue {
     pub(super) items: VecDeque<QueueItem>,
     /// Queued separately, because most need no entry and should not wait for one.
-    pub(super) fixes: Vec<FixRequest>,
+    pub(super) fix_requests: Vec<FixRequest>,
     pub(super) bytes: usize,
     pub(super) closed: bool,
     /// Number of writes that ends the batching delay; 0 if there is no delay.
@@ -121,18 +121,18 @@ impl Queue {
     /// proposed. Stops at the first unexpired write.
     pub(super) fn expire(&mut self, now: Instant) {
         let mut internal = Vec::new();
-        let passes = |item: &mut QueueItem| match item {
-            QueueItem::Write(waiting) => waiting.deadline <= now,
+        let can_pop = |item: &mut QueueItem| match item {
+            QueueItem::Write(pending) => pending.deadline <= now,
             QueueItem::Internal(..) => true,
         };
-        while let Some(item) = self.items.pop_front_if(passes) {
+        while let Some(item) = self.items.pop_front_if(can_pop) {
             match item {
-                QueueItem::Write(waiting) => {
-                    self.bytes -= waiting.bytes;
+                QueueItem::Write(pending) => {
+                    self.bytes -= pending.bytes;
                     // The caller may have timed out.
-                    let _ = waiting.answer.send(Err(GroupError::Expired));
+                    let _ = pending.sender.send(Err(GroupError::Expired));
                 }
-                QueueItem::Internal(.., ref answer) if answer.is_closed() => {
+                QueueItem::Internal(.., ref sender) if sender.is_closed() => {
                     self.bytes -= ITEM_BYTES
                 }
                 // Keep it, but continue: later writes may have expired.
@@ -147,10 +147,10 @@ impl Queue {
         let (mut taken, mut bytes) = (Vec::new(), 0);
         while let Some(item) = self.items.front() {
             let size = match item {
-                QueueItem::Write(waiting) => waiting.bytes,
+                QueueItem::Write(pending) => pending.bytes,
                 // The caller gave up with an unknown outcome and may have issued another command
                 // since.
-                QueueItem::Internal(.., answer) if answer.is_closed() => {
+                QueueItem::Internal(.., sender) if sender.is_closed() => {
                     self.bytes -= ITEM_BYTES;
                     self.items.pop_front();
                     continue;
@@ -163,7 +163,7 @@ impl Queue {
                     break;
                 }
             };
-            let full = bytes + size > ENTRY_BYTES_MAX || taken.len() == ENTRY_REQUESTS_MAX;
+            let full = bytes + size > ENTRY_BYTES_MAX || taken.len() == ENTRY_WRITES_MAX;
             if full && !taken.is_empty() {
                 break;
             }
@@ -183,22 +183,22 @@ mod tests {
     fn write(queue: &mut Queue) -> bool {
         let id = RequestId { client: 1, sequence: 1, created_ms: 1, lowest_unanswered: 0 };
         let request = Write { id, keyspace: 0, position: 0, epoch: 0, operations: Vec::new() };
-        let (bytes, now, answer) = (ITEM_BYTES, Instant::now(), oneshot::channel().0);
+        let (bytes, now, sender) = (ITEM_BYTES, Instant::now(), oneshot::channel().0);
         queue.bytes += bytes;
         queue.add(QueueItem::Write(PendingWrite {
             request,
             bytes,
             deadline: now,
             queued: now,
-            answer,
+            sender,
         }))
     }
 
     /// Queues an internal command, which stays valid while the returned receiver lives.
     fn internal(queue: &mut Queue) -> (bool, oneshot::Receiver<Result<Replies, GroupError>>) {
-        let (answer, caller) = oneshot::channel();
+        let (sender, caller) = oneshot::channel();
         queue.bytes += ITEM_BYTES;
-        (queue.add(QueueItem::Internal(Command::Advance, 0, answer)), caller)
+        (queue.add(QueueItem::Internal(Command::RaiseCeiling, 0, sender)), caller)
     }
 
     #[test]

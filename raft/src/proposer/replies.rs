@@ -15,7 +15,7 @@ pub(super) struct Proposed {
         crate::types::TypeConfig,
         openraft::raft::ClientWriteResult<crate::types::TypeConfig>,
     >,
-    pub(super) leadership: RaftStatus,
+    pub(super) raft_status: RaftStatus,
     pub(super) lease: Duration,
 }
 
@@ -24,22 +24,22 @@ pub(super) async fn wait_applied(
     proposed: Result<Proposed, GroupError>,
 ) -> Result<Replies, GroupError> {
     use openraft::errors::ClientWriteError;
-    let Proposed { mut receiver, leadership, lease } = proposed?;
+    let Proposed { mut receiver, raft_status, lease } = proposed?;
     let mut timeout = lease;
-    let answer = loop {
+    let result = loop {
         match tokio::time::timeout(timeout, &mut receiver).await {
-            Ok(answer) => break answer,
+            Ok(result) => break result,
             // The caller learns the outcome sooner by retrying the request id on the next leader.
-            Err(_) if leadership.has_lost_quorum(lease) => {
+            Err(_) if raft_status.has_lost_quorum(lease) => {
                 return Err(GroupError::Unknown("the leader has lost its majority".to_owned()));
             }
             Err(_) => timeout = lease / 5,
         }
     };
-    match answer {
+    match result {
         Ok(Ok(response)) => Ok(response.data),
         Ok(Err(ClientWriteError::ForwardToLeader(forward))) => {
-            Err(GroupError::NotLeader { leader: forward.leader_node.map(|place| place.node) })
+            Err(GroupError::NotLeader { leader: forward.leader_node.map(|member| member.node) })
         }
         Ok(Err(error)) => Err(GroupError::Unknown(error.to_string())),
         Err(_) => Err(GroupError::Unknown("the group stopped".to_owned())),
@@ -47,7 +47,7 @@ pub(super) async fn wait_applied(
 }
 
 pub(super) fn reply_all(
-    answers: Vec<(WriteSender, Duration)>,
+    senders: Vec<(WriteSender, Duration)>,
     result: Result<Replies, GroupError>,
     replicated: Duration,
 ) {
@@ -58,17 +58,17 @@ pub(super) fn reply_all(
             }
             assert_eq!(
                 replies.0.len(),
-                answers.len(),
+                senders.len(),
                 "apply gives every request of an entry exactly one reply"
             );
-            for ((answer, queued), reply) in answers.into_iter().zip(replies.0) {
+            for ((sender, queued), reply) in senders.into_iter().zip(replies.0) {
                 // The caller may have timed out, with an unknown outcome.
-                let _ = answer.send(Ok(Written { reply, queued, replicated }));
+                let _ = sender.send(Ok(Written { reply, queued, replicated }));
             }
         }
         Err(error) => {
-            for (answer, _) in answers {
-                let _ = answer.send(Err(error.clone()));
+            for (sender, _) in senders {
+                let _ = sender.send(Err(error.clone()));
             }
         }
     }
@@ -77,7 +77,7 @@ pub(super) fn reply_all(
 pub(super) fn refuse(item: QueueItem, error: &GroupError) {
     assert!(error.outcome() == Outcome::NotApplied, "an unproposed write must fail as not applied");
     match item {
-        QueueItem::Write(waiting) => drop(waiting.answer.send(Err(error.clone()))),
-        QueueItem::Internal(_, _, answer) => drop(answer.send(Err(error.clone()))),
+        QueueItem::Write(waiting) => drop(waiting.sender.send(Err(error.clone()))),
+        QueueItem::Internal(_, _, sender) => drop(sender.send(Err(error.clone()))),
     }
 }

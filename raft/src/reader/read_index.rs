@@ -43,7 +43,7 @@ const FIX_LEASES: u32 = 2;
 /// the newest, keeping both the next to be reached and the freshest.
 const SAMPLES_MAX: usize = 64;
 /// Divisor for the safety margin on staleness, which covers clock drift.
-const RATE_MARGIN: u32 = 100;
+const DRIFT_DIVISOR: u32 = 100;
 /// Retry delay after `Overloaded`.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 
@@ -63,7 +63,7 @@ pub(crate) struct ReadIndex(Arc<Inner>);
 struct Inner {
     shard: ShardId,
     raft: Raft,
-    leadership: RaftStatus,
+    raft_status: RaftStatus,
     proposer: Proposer,
     transport: Arc<dyn Transport>,
     context: Arc<dyn HostServices>,
@@ -75,7 +75,7 @@ impl ReadIndex {
     pub(crate) fn new(
         shard: ShardId,
         raft: Raft,
-        leadership: RaftStatus,
+        raft_status: RaftStatus,
         proposer: Proposer,
         transport: Arc<dyn Transport>,
         context: Arc<dyn HostServices>,
@@ -84,7 +84,7 @@ impl ReadIndex {
         Self(Arc::new(Inner {
             shard,
             raft,
-            leadership,
+            raft_status,
             proposer,
             transport,
             context,
@@ -98,24 +98,28 @@ impl ReadIndex {
     }
 
     /// Returns the number of in-flight requests to fix a version.
-    pub(crate) fn fixing(&self) -> usize {
+    pub(crate) fn fixes_in_flight(&self) -> usize {
         REMOTE_FIXES_MAX - self.0.remote_fixes.available_permits()
     }
 
     /// Returns whether this replica believes it is the leader. Only a hint for which path to try
     /// first.
     pub(crate) fn leads(&self) -> bool {
-        self.0.leadership.leads().is_ok()
+        self.0.raft_status.leader_term().is_ok()
     }
 
     /// Confirms leadership and returns the read index. A non-leader fails with the known leader.
-    pub(crate) async fn confirmed(&self) -> Result<(u64, ReadPath), GroupError> {
-        self.0.leadership.leads()?;
-        self.0.context.exec().failpoint(Failpoint::ReadAsked, self.0.leadership.replica_id()).await;
+    pub(crate) async fn confirm_leadership(&self) -> Result<(u64, ReadPath), GroupError> {
+        self.0.raft_status.leader_term()?;
+        self.0
+            .context
+            .exec()
+            .failpoint(Failpoint::ReadAsked, self.0.raft_status.replica_id())
+            .await;
         if Mutant::SkipsReadIndex.enabled() {
             return Ok((0, ReadPath::Lease));
         }
-        let (timing, asked) = (self.0.context.timing(), Instant::now());
+        let (timing, sent_at) = (self.0.context.timing(), Instant::now());
         let under_lease = LinearizerOption::new(Some(timing.read_lease()), false)
             .with_wait_timeout(Duration::ZERO);
         let (checked, path) = match self.0.raft.get_read_linearizer(under_lease).await {
@@ -129,13 +133,13 @@ impl ReadIndex {
             }
             checked => (checked, ReadPath::Lease),
         };
-        let index = checked.map_err(refusal)?.read_log_id().index();
+        let index = checked.map_err(to_group_error)?.read_log_id().index();
         self.0
             .context
             .exec()
-            .failpoint(Failpoint::ReadChecked, self.0.leadership.replica_id())
+            .failpoint(Failpoint::ReadChecked, self.0.raft_status.replica_id())
             .await;
-        self.sample(asked, index);
+        self.sample(sent_at, index);
         Ok((if Mutant::LeadsBehind.enabled() { 0 } else { index }, path))
     }
 
@@ -143,7 +147,7 @@ impl ReadIndex {
     /// longer lease would not work, because openraft caps it at the followers' lease.
     async fn mutant_read_index(&self) -> Option<u64> {
         let trust = self.0.context.timing().lease() * 20;
-        let is_trusted = Mutant::LeaseTooLong.enabled() && self.age(u64::MAX)?.0 < trust;
+        let is_trusted = Mutant::LeaseTooLong.enabled() && self.staleness(u64::MAX)?.0 < trust;
         if !is_trusted {
             return None;
         }
@@ -154,30 +158,30 @@ impl ReadIndex {
     }
 
     /// Requests a read index from the leader, following leader changes for up to one lease.
-    pub(crate) async fn ask_leader(&self) -> Result<u64, GroupError> {
+    pub(crate) async fn request_from_leader(&self) -> Result<u64, GroupError> {
         if Mutant::FollowersDoNotAsk.enabled() {
             return Ok(0);
         }
         let until = Instant::now() + self.0.context.timing().lease();
         loop {
-            let leader = self.0.leadership.other_leader();
+            let leader = self.0.raft_status.other_leader();
             let leader = leader.ok_or(GroupError::NotLeader { leader: None })?;
-            let asked = Instant::now();
-            let left = until.saturating_duration_since(asked);
-            if left.is_zero() {
+            let sent_at = Instant::now();
+            let remaining = until.saturating_duration_since(sent_at);
+            if remaining.is_zero() {
                 return Err(GroupError::NotLeader { leader: None });
             }
-            let answer = tokio::select! {
+            let response = tokio::select! {
                 biased;
-                answer = self.ask(leader, PeerRequest::ReadIndex, left) => answer?,
+                response = self.call(leader, PeerRequest::ReadIndex, remaining) => response?,
                 () = self.leader_changed(leader) => continue,
             };
-            return match answer {
+            return match response {
                 PeerResponse::ReadIndex { index } => {
-                    self.sample(asked, index);
+                    self.sample(sent_at, index);
                     Ok(index)
                 }
-                other => Err(refused(other)),
+                other => Err(response_to_error(other)),
             };
         }
     }
@@ -185,27 +189,27 @@ impl ReadIndex {
     /// Fixes a version on the leader. If the leader chooses the version, the caller must have
     /// confirmed leadership after the request arrived, so that no other leader can have
     /// acknowledged a higher one.
-    pub(crate) async fn fix(&self, wanted: FixTarget) -> Result<FixedVersion, GroupError> {
-        let term = self.0.leadership.leads()?;
-        let reply = self.0.proposer.fix(wanted).await.map_err(|error| match error {
+    pub(crate) async fn fix_version(&self, target: FixTarget) -> Result<FixedVersion, GroupError> {
+        let term = self.0.raft_status.leader_term()?;
+        let reply = self.0.proposer.fix_version(target).await.map_err(|error| match error {
             // This concerns the entry that raises the ceiling. No data was written, so the reader
             // can retry elsewhere.
             GroupError::Unknown(_) => GroupError::NotLeader { leader: None },
             error => error,
         })?;
         let version = reply.version;
-        if let Some(index) = reply.settled {
+        if let Some(index) = reply.covering_index {
             // Any later leader's timestamps exceed the ceiling, and thus this version.
             return Ok(FixedVersion { version, index });
         }
         // The Raft core handles messages in order, so it has appended every entry timestamped so
         // far. Require unbroken leadership in this term: another leader may have truncated entries
         // here that a third later commits.
-        let own = self.0.leadership.replica_id();
+        let self_id = self.0.raft_status.replica_id();
         let last = self.0.raft.with_raft_state(move |state| {
             let vote = state.vote_ref();
-            let by_own = vote.leader_id.term == term && vote.leader_id.voted_for == own;
-            (vote.committed && by_own).then(|| state.log_ids.last().map_or(0, |id| id.index()))
+            let is_own_vote = vote.leader_id.term == term && vote.leader_id.voted_for == self_id;
+            (vote.committed && is_own_vote).then(|| state.log_ids.last().map_or(0, |id| id.index()))
         });
         let index = last.await.map_err(|_| GroupError::Stopped)?;
         let index = index.ok_or(GroupError::NotLeader { leader: None })?;
@@ -217,14 +221,14 @@ impl ReadIndex {
         &self,
         version: Option<u64>,
     ) -> Result<FixedVersion, GroupError> {
-        let leader = self.0.leadership.other_leader();
+        let leader = self.0.raft_status.other_leader();
         let leader = leader.ok_or(GroupError::NotLeader { leader: None })?;
         let permit = self.0.remote_fixes.try_acquire();
         let permit = permit.map_err(|_| GroupError::Overloaded { retry_after: RETRY_AFTER })?;
         let timeout = self.0.context.timing().lease() * FIX_LEASES;
-        let answer = tokio::select! {
+        let response = tokio::select! {
             biased;
-            answer = self.ask(leader, PeerRequest::Fix { version }, timeout) => answer?,
+            response = self.call(leader, PeerRequest::Fix { version }, timeout) => response?,
             () = self.leader_changed(leader) => {
                 if Mutant::LosesPermits.enabled() {
                     permit.forget();
@@ -232,44 +236,44 @@ impl ReadIndex {
                 return Err(GroupError::NotLeader { leader: None });
             }
         };
-        match answer {
+        match response {
             PeerResponse::Fixed { version, index } => Ok(FixedVersion { version, index }),
-            other => Err(refused(other)),
+            other => Err(response_to_error(other)),
         }
     }
 
-    async fn ask(
+    async fn call(
         &self,
         (replica, node): (u64, NodeId),
         request: PeerRequest,
         timeout: Duration,
     ) -> Result<PeerResponse, GroupError> {
         let to = Address { node, shard: self.0.shard, replica: ReplicaId(replica) };
-        let answer = self.0.transport.ask(to, Lane::Control, request.encode(), timeout).await;
-        let answer = answer.ok().and_then(|bytes| PeerResponse::decode(bytes).ok());
+        let response = self.0.transport.ask(to, Lane::Control, request.encode(), timeout).await;
+        let response = response.ok().and_then(|bytes| PeerResponse::decode(bytes).ok());
         // Without a response, the current leader is unknown.
-        answer.ok_or(GroupError::NotLeader { leader: None })
+        response.ok_or(GroupError::NotLeader { leader: None })
     }
 
     /// Waits until `leader` is no longer the known leader.
     async fn leader_changed(&self, leader: (u64, NodeId)) {
-        let mut leadership = self.0.leadership.clone();
-        while leadership.other_leader() == Some(leader) {
-            if !leadership.changed().await {
+        let mut raft_status = self.0.raft_status.clone();
+        while raft_status.other_leader() == Some(leader) {
+            if !raft_status.changed().await {
                 // The replica has stopped; the caller learns that elsewhere.
                 std::future::pending::<()>().await;
             }
         }
     }
 
-    fn sample(&self, asked: Instant, index: u64) {
-        let asked = if Mutant::AgesFromTheAnswer.enabled() { Instant::now() } else { asked };
-        self.0.samples.lock().record(asked, index);
+    fn sample(&self, sent_at: Instant, index: u64) {
+        let sent_at = if Mutant::AgesFromTheAnswer.enabled() { Instant::now() } else { sent_at };
+        self.0.samples.lock().record(sent_at, index);
     }
 
     /// Returns the maximum staleness of a state applied up to `applied`.
-    pub(crate) fn age(&self, applied: u64) -> Option<Staleness> {
-        let fresh = self.0.samples.lock().fresh(applied)?;
+    pub(crate) fn staleness(&self, applied: u64) -> Option<Staleness> {
+        let fresh = self.0.samples.lock().fresh_as_of(applied)?;
         Some(Staleness(fresh.elapsed()))
     }
 }
@@ -286,7 +290,7 @@ impl Staleness {
 
     /// Returns the staleness to report, including the drift margin.
     pub(crate) fn with_margin(self) -> Duration {
-        self.0 + self.0 / RATE_MARGIN
+        self.0 + self.0 / DRIFT_DIVISOR
     }
 }
 
@@ -296,22 +300,22 @@ impl Staleness {
 struct FreshnessLog(VecDeque<(Instant, u64)>);
 
 impl FreshnessLog {
-    fn record(&mut self, asked: Instant, index: u64) {
+    fn record(&mut self, sent_at: Instant, index: u64) {
         // A sample with a later time and no higher index supersedes this one.
-        let supersedes = |sample: &&(Instant, u64)| sample.0 >= asked && sample.1 <= index;
+        let supersedes = |sample: &&(Instant, u64)| sample.0 >= sent_at && sample.1 <= index;
         if self.0.iter().any(|sample| supersedes(&sample)) {
             return;
         }
-        self.0.retain(|sample| !(sample.0 <= asked && sample.1 >= index));
+        self.0.retain(|sample| !(sample.0 <= sent_at && sample.1 >= index));
         if self.0.len() == SAMPLES_MAX {
             self.0.pop_back();
         }
-        let place = self.0.partition_point(|sample| sample.0 <= asked);
-        self.0.insert(place, (asked, index));
+        let slot = self.0.partition_point(|sample| sample.0 <= sent_at);
+        self.0.insert(slot, (sent_at, index));
     }
 
     /// Returns the latest request time whose read index is applied, and drops older samples.
-    fn fresh(&mut self, applied: u64) -> Option<Instant> {
+    fn fresh_as_of(&mut self, applied: u64) -> Option<Instant> {
         let reached = self.0.partition_point(|sample| sample.1 <= applied);
         self.0.drain(..reached.saturating_sub(1));
         self.0.front().filter(|sample| sample.1 <= applied).map(|sample| sample.0)
@@ -319,7 +323,7 @@ impl FreshnessLog {
 }
 
 /// Converts an error to a response for a peer.
-pub(crate) fn refusal_of(error: &GroupError) -> PeerResponse {
+pub(crate) fn error_to_response(error: &GroupError) -> PeerResponse {
     PeerResponse::Refused(match error {
         GroupError::NotLeader { leader } => Refused::NotLeader(*leader),
         GroupError::Overloaded { retry_after } => {
@@ -331,8 +335,8 @@ pub(crate) fn refusal_of(error: &GroupError) -> PeerResponse {
     })
 }
 
-fn refused(answer: PeerResponse) -> GroupError {
-    match answer {
+fn response_to_error(response: PeerResponse) -> GroupError {
+    match response {
         PeerResponse::Refused(Refused::NotLeader(leader)) => GroupError::NotLeader { leader },
         PeerResponse::Refused(Refused::Overloaded(ms)) => {
             GroupError::Overloaded { retry_after: Duration::from_millis(ms) }
@@ -343,10 +347,10 @@ fn refused(answer: PeerResponse) -> GroupError {
     }
 }
 
-fn refusal(error: RaftError<TypeConfig, LinearizableReadError<TypeConfig>>) -> GroupError {
+fn to_group_error(error: RaftError<TypeConfig, LinearizableReadError<TypeConfig>>) -> GroupError {
     match error {
         RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)) => {
-            GroupError::NotLeader { leader: forward.leader_node.map(|place| place.node) }
+            GroupError::NotLeader { leader: forward.leader_node.map(|member| member.node) }
         }
         RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)) => {
             GroupError::NotLeader { leader: None }
@@ -361,36 +365,36 @@ mod tests {
 
     #[test]
     fn only_applied_samples_prove_freshness() {
-        let began = Instant::now();
-        let at = |ms| began + Duration::from_millis(ms);
+        let start = Instant::now();
+        let at = |ms| start + Duration::from_millis(ms);
         let mut samples = FreshnessLog::default();
-        assert_eq!(samples.fresh(u64::MAX), None);
+        assert_eq!(samples.fresh_as_of(u64::MAX), None);
         samples.record(at(10), 5);
         samples.record(at(30), 9);
         // A late, out-of-order response.
         samples.record(at(20), 7);
-        assert_eq!(samples.fresh(4), None);
-        assert_eq!(samples.fresh(5), Some(at(10)));
-        assert_eq!(samples.fresh(8), Some(at(20)));
-        assert_eq!(samples.fresh(8), Some(at(20)), "unchanged until more is applied");
+        assert_eq!(samples.fresh_as_of(4), None);
+        assert_eq!(samples.fresh_as_of(5), Some(at(10)));
+        assert_eq!(samples.fresh_as_of(8), Some(at(20)));
+        assert_eq!(samples.fresh_as_of(8), Some(at(20)), "unchanged until more is applied");
         samples.record(at(25), 9);
         assert_eq!(samples.0.len(), 2, "a later sample with the same index supersedes it");
-        assert_eq!(samples.fresh(9), Some(at(30)));
+        assert_eq!(samples.fresh_as_of(9), Some(at(30)));
         samples.record(at(40), 9);
-        assert_eq!(samples.fresh(9), Some(at(40)), "an idle group stays fresh");
+        assert_eq!(samples.fresh_as_of(9), Some(at(40)), "an idle group stays fresh");
         assert_eq!(samples.0.len(), 1);
     }
 
     #[test]
     fn lagging_replica_keeps_oldest_and_newest_samples() {
-        let began = Instant::now();
-        let at = |ms| began + Duration::from_millis(ms);
+        let start = Instant::now();
+        let at = |ms| start + Duration::from_millis(ms);
         let mut samples = FreshnessLog::default();
         (1..=1_000).for_each(|n| samples.record(at(n), n));
         assert_eq!(samples.0.len(), SAMPLES_MAX);
-        assert_eq!(samples.fresh(1), Some(at(1)));
-        assert_eq!(samples.fresh(999), Some(at(SAMPLES_MAX as u64 - 1)));
-        assert_eq!(samples.fresh(1_000), Some(at(1_000)));
+        assert_eq!(samples.fresh_as_of(1), Some(at(1)));
+        assert_eq!(samples.fresh_as_of(999), Some(at(SAMPLES_MAX as u64 - 1)));
+        assert_eq!(samples.fresh_as_of(1_000), Some(at(1_000)));
     }
 
     #[test]

@@ -29,7 +29,7 @@ const CACHED_READS_MAX: Duration = Duration::from_millis(1);
 /// costs about as much.
 const SEEKS_MAX: u32 = 8;
 /// Batches that skip cached reads after a miss, because most reads miss after a restart.
-const SKIPS: u32 = 8;
+const SKIPS_AFTER_MISS: u32 = 8;
 
 /// A read closure, called with the state or with an error.
 pub(crate) type ReadFn = Box<dyn FnMut(Result<&ReadView, GroupError>) -> ReadStatus + Send>;
@@ -48,18 +48,18 @@ type ReadSender<T> = oneshot::Sender<Result<T, GroupError>>;
 
 /// Creates a read closure that requires a full view.
 pub(crate) fn read_fn<T: Send + 'static>(
-    answer: ReadSender<T>,
+    sender: ReadSender<T>,
     read_fn: impl FnOnce(&ReadView) -> T + Send + 'static,
 ) -> ReadFn {
-    let mut waiting = Some((answer, read_fn));
-    Box::new(move |state| {
-        if state.as_ref().is_ok_and(|state| state.reader.is_cache_only()) {
+    let mut pending = Some((sender, read_fn));
+    Box::new(move |view| {
+        if view.as_ref().is_ok_and(|view| view.reader.is_cache_only()) {
             return ReadStatus::NeedsView;
         }
-        let (answer, read_fn) = waiting.take().expect("a finished read is not called again");
-        if !answer.is_closed() {
+        let (sender, read_fn) = pending.take().expect("a finished read is not called again");
+        if !sender.is_closed() {
             // The caller may have timed out, here and below.
-            let _ = answer.send(state.map(read_fn));
+            let _ = sender.send(view.map(read_fn));
         }
         ReadStatus::Done
     })
@@ -67,20 +67,20 @@ pub(crate) fn read_fn<T: Send + 'static>(
 
 /// Creates a read closure that tries a cached read first.
 pub(crate) fn cached_read_fn<T: Send + 'static>(
-    answer: ReadSender<T>,
+    sender: ReadSender<T>,
     read_fn: impl Fn(&ReadView) -> T + Send + 'static,
 ) -> ReadFn {
-    let mut waiting = Some(answer);
-    Box::new(move |state| {
-        if waiting.as_ref().is_none_or(oneshot::Sender::is_closed) {
+    let mut pending = Some(sender);
+    Box::new(move |view| {
+        if pending.as_ref().is_none_or(oneshot::Sender::is_closed) {
             return ReadStatus::Done;
         }
-        let found = state.map(|state| (read_fn(state), state.reader.missed()));
+        let found = view.map(|view| (read_fn(view), view.reader.missed()));
         if let Ok((_, true)) = found {
             return ReadStatus::CacheMiss;
         }
-        let answer = waiting.take().expect("a finished read is not called again");
-        let _ = answer.send(found.map(|(found, _)| found));
+        let sender = pending.take().expect("a finished read is not called again");
+        let _ = sender.send(found.map(|(found, _)| found));
         ReadStatus::Done
     })
 }
@@ -89,7 +89,7 @@ pub(crate) fn cached_read_fn<T: Send + 'static>(
 /// the node's admission control.
 #[derive(Default)]
 struct Queue {
-    waiting: Vec<ReadFn>,
+    reads: Vec<ReadFn>,
     /// Whether a job is scheduled and will take the queued reads.
     scheduled: bool,
 }
@@ -114,12 +114,12 @@ impl ReadPool {
         let skips = self.skips.load(Ordering::Relaxed);
         if skips > 0 {
             self.skips.store(skips - 1, Ordering::Relaxed);
-        } else if let Some(state) = self.state.cached_view(SEEKS_MAX) {
+        } else if let Some(view) = self.state.cached_view(SEEKS_MAX) {
             let until = Instant::now() + CACHED_READS_MAX;
             reads.retain_mut(|read_fn| {
-                let status = (Instant::now() < until).then(|| read_fn(Ok(&state)));
+                let status = (Instant::now() < until).then(|| read_fn(Ok(&view)));
                 if status == Some(ReadStatus::CacheMiss) {
-                    self.skips.store(SKIPS, Ordering::Relaxed);
+                    self.skips.store(SKIPS_AFTER_MISS, Ordering::Relaxed);
                 }
                 status != Some(ReadStatus::Done)
             });
@@ -131,8 +131,8 @@ impl ReadPool {
     /// join it, so an idle group responds immediately and a busy one amortizes the handoff.
     pub(crate) fn push(&self, reads: impl IntoIterator<Item = ReadFn>) {
         let mut queue = self.queue.lock();
-        queue.waiting.extend(reads);
-        if queue.waiting.is_empty() || std::mem::replace(&mut queue.scheduled, true) {
+        queue.reads.extend(reads);
+        if queue.reads.is_empty() || std::mem::replace(&mut queue.scheduled, true) {
             return;
         }
         drop(queue);
@@ -140,33 +140,33 @@ impl ReadPool {
     }
 
     fn spawn_job(&self) {
-        let mut job = ReadJob { reads: self.clone(), began: false };
+        let mut job = ReadJob { pool: self.clone(), started: false };
         self.exec.blocking(Box::new(move || job.run()));
     }
 }
 
 /// A batch of reads for a blocking thread.
 struct ReadJob {
-    reads: ReadPool,
-    began: bool,
+    pool: ReadPool,
+    started: bool,
 }
 
 impl ReadJob {
     fn run(&mut self) {
-        self.began = true;
-        let (mine, more) = {
-            let mut queue = self.reads.queue.lock();
-            let count = queue.waiting.len().min(READS_PER_JOB);
-            let rest = queue.waiting.split_off(count);
+        self.started = true;
+        let (batch, more) = {
+            let mut queue = self.pool.queue.lock();
+            let count = queue.reads.len().min(READS_PER_JOB);
+            let rest = queue.reads.split_off(count);
             queue.scheduled = !rest.is_empty();
-            (std::mem::replace(&mut queue.waiting, rest), queue.scheduled)
+            (std::mem::replace(&mut queue.reads, rest), queue.scheduled)
         };
         if more {
-            self.reads.spawn_job();
+            self.pool.spawn_job();
         }
-        let state = self.reads.state.read();
-        for mut read_fn in mine {
-            let status = read_fn(state.as_ref().map_err(Clone::clone));
+        let view = self.pool.state.read();
+        for mut read_fn in batch {
+            let status = read_fn(view.as_ref().map_err(Clone::clone));
             assert!(status == ReadStatus::Done, "a read on a full view always completes");
         }
     }
@@ -175,10 +175,10 @@ impl ReadJob {
 impl Drop for ReadJob {
     /// Drops the queued reads if the job never ran, as at shutdown, which wakes their callers.
     fn drop(&mut self) {
-        if !self.began {
-            let mut queue = self.reads.queue.lock();
+        if !self.started {
+            let mut queue = self.pool.queue.lock();
             queue.scheduled = false;
-            let dropped = std::mem::take(&mut queue.waiting);
+            let dropped = std::mem::take(&mut queue.reads);
             drop(queue);
             drop(dropped);
         }

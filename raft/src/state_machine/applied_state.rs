@@ -16,7 +16,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
 use super::child_backlog::ChildBacklog;
-use super::live_state::{LiveState, Summary, applied_bytes, applied_from, members, read_applied};
+use super::live_state::{LiveState, Summary, applied_bytes, decode_applied, members, read_applied};
 use crate::apply::history::History;
 use crate::apply::{Applied, GroupState, Neighbour, SplitChild, apply};
 use crate::command::descriptor::Descriptor;
@@ -57,9 +57,9 @@ pub(super) struct Inner {
 pub(super) struct BusyGuard(AppliedState);
 
 impl BusyGuard {
-    pub(super) fn new(shared: &AppliedState) -> BusyGuard {
-        shared.0.busy.store(true, Ordering::Release);
-        BusyGuard(shared.clone())
+    pub(super) fn new(state: &AppliedState) -> BusyGuard {
+        state.0.busy.store(true, Ordering::Release);
+        BusyGuard(state.clone())
     }
 }
 
@@ -90,8 +90,8 @@ impl AppliedState {
         let (current, summary, closed) =
             (RwLock::new(current), RwLock::new(summary), Mutex::default());
         let (busy, disk_full) = Default::default();
-        let shared = Inner { current, summary, applied, inherited_at, closed, busy, disk_full };
-        Ok(Self(Arc::new(shared)))
+        let inner = Inner { current, summary, applied, inherited_at, closed, busy, disk_full };
+        Ok(Self(Arc::new(inner)))
     }
 
     /// Returns whether the last flush failed for lack of disk space.
@@ -114,11 +114,11 @@ impl AppliedState {
         let _ = applied.wait_for(|applied| applied.index >= index).await;
     }
 
-    pub(crate) async fn wait_for_term(&self, term: u64, at_most: Duration) {
+    pub(crate) async fn wait_for_term(&self, term: u64, timeout: Duration) {
         let mut applied = self.0.applied.subscribe();
         let reached = applied.wait_for(|applied| applied.term >= term);
         // After a timeout, the caller checks the term again.
-        let _ = tokio::time::timeout(at_most, reached).await;
+        let _ = tokio::time::timeout(timeout, reached).await;
     }
 
     pub(crate) fn clock_and_ceiling(&self) -> ClockAndCeiling {
@@ -157,7 +157,7 @@ impl AppliedState {
     }
 
     /// Returns the ranges that are worth a [`AppliedState::compact_range`]. Blocks.
-    pub(crate) fn garbage(&self) -> io::Result<Vec<Range<Vec<u8>>>> {
+    pub(crate) fn garbage_ranges(&self) -> io::Result<Vec<Range<Vec<u8>>>> {
         self.store()?.garbage().map_err(io::Error::other)
     }
 
@@ -185,11 +185,11 @@ impl AppliedState {
 
     /// Returns a marker that expires when the store is closed.
     pub(crate) fn store_marker(&self) -> Weak<()> {
-        self.0.summary.read().open.clone()
+        self.0.summary.read().open_marker.clone()
     }
 
     /// Cancels compactions so that they do not delay closing. Blocks briefly.
-    pub(crate) fn end_compactions(&self) {
+    pub(crate) fn cancel_compactions(&self) {
         if let Some(engine) = self.engine() {
             engine.cancel_compactions();
         }
@@ -198,7 +198,7 @@ impl AppliedState {
     /// Releases the store permanently, after any swap in progress. Other handles may remain
     /// briefly, see [`AppliedState::store_marker`]. Blocks.
     pub(crate) fn close(&self) {
-        self.end_compactions();
+        self.cancel_compactions();
         *self.0.closed.lock() = true;
         if let Some(store) = self.take_store() {
             // Another store may have been swapped in meanwhile.
@@ -249,7 +249,7 @@ impl AppliedState {
     /// Returns the last index whose state survives a crash. Blocks while a batch is written.
     pub(crate) fn durable_index(&self) -> Option<u64> {
         let applied = self.store().ok()?.applied_bytes()?;
-        applied_from(applied).ok().flatten().map(|id| id.index())
+        decode_applied(applied).ok().flatten().map(|id| id.index())
     }
 
     pub(super) fn store(&self) -> io::Result<ReplicaState> {
@@ -278,11 +278,11 @@ impl AppliedState {
         let mut replies = Vec::with_capacity(entries.len());
         while !entries.is_empty() {
             let prepared = self.prepare(entries, None)?;
-            if prepared.wait.is_some() {
+            if prepared.extra_step.is_some() {
                 return Ok((replies, Some(prepared)));
             }
             entries = &entries[prepared.replies.len()..];
-            replies.extend(self.commit(prepared)?);
+            replies.extend(self.write_and_publish(prepared)?);
         }
         Ok((replies, None))
     }
@@ -303,21 +303,21 @@ impl AppliedState {
             (store, group, membership)
         };
         let (was_frozen, members_before) = (group.is_frozen(), membership.clone());
-        let mut overlay = store.indexed_batch();
-        let (mut replies, mut wait) = (Vec::with_capacity(entries.len()), None);
+        let mut indexed = store.indexed_batch();
+        let (mut replies, mut extra_step) = (Vec::with_capacity(entries.len()), None);
         for entry in entries {
-            let full = overlay.bytes() >= BATCH_BYTES_MAX as u64 || needs_own_batch(entry);
+            let full = indexed.bytes() >= BATCH_BYTES_MAX as u64 || needs_own_batch(entry);
             if !replies.is_empty() && full {
                 break;
             }
             let at = position(&entry.log_id);
             replies.push(match &entry.payload {
                 EntryPayload::Blank => Replies::default(),
-                EntryPayload::Normal(proposal) => {
-                    let applied = apply(&mut overlay, &mut group, at, &proposal.0, neighbour);
+                EntryPayload::Normal(command) => {
+                    let applied = apply(&mut indexed, &mut group, at, &command.0, neighbour);
                     let applied: Applied = applied.map_err(io::Error::other)?;
                     let child = applied.child.map(ExtraStep::Child);
-                    wait = child.or(applied.needs_neighbour.map(ExtraStep::Neighbour));
+                    extra_step = child.or(applied.needs_neighbour.map(ExtraStep::Neighbour));
                     Replies(applied.replies)
                 }
                 EntryPayload::Membership(new) => {
@@ -335,24 +335,24 @@ impl AppliedState {
         let last = entries.last().expect("a batch holds at least one entry").log_id;
         self.check_order(entries);
         if group.is_frozen() && !was_frozen {
-            wait = Some(ExtraStep::Flush);
+            extra_step = Some(ExtraStep::Flush);
         }
         // A split leaves out-of-range keys. A merge copies only keys inside the arc.
-        let splits = matches!(wait, Some(ExtraStep::Child(_)));
-        group.store(&mut overlay);
-        overlay.put_meta(MetaName::APPLIED, applied_bytes(&last));
+        let splits = matches!(extra_step, Some(ExtraStep::Child(_)));
+        group.store(&mut indexed);
+        indexed.put_meta(MetaName::APPLIED, applied_bytes(&last));
         if !Arc::ptr_eq(&membership, &members_before) {
-            overlay.put_meta(MetaName::MEMBERSHIP, encode_stored_membership(&membership));
+            indexed.put_meta(MetaName::MEMBERSHIP, encode_stored_membership(&membership));
         }
-        let batch = overlay.into_batch();
-        Ok(PreparedBatch { store, group, membership, last, batch, replies, splits, wait })
+        let batch = indexed.into_batch();
+        Ok(PreparedBatch { store, group, membership, last, batch, replies, splits, extra_step })
     }
 
     /// Writes a batch and makes it visible.
-    pub(super) fn commit(&self, prepared: PreparedBatch) -> io::Result<Vec<Replies>> {
-        let PreparedBatch { store, group, membership, last, batch, replies, splits, wait } =
+    pub(super) fn write_and_publish(&self, prepared: PreparedBatch) -> io::Result<Vec<Replies>> {
+        let PreparedBatch { store, group, membership, last, batch, replies, splits, extra_step } =
             prepared;
-        assert!(wait.is_none(), "a batch's prerequisite must be met before it is written");
+        assert!(extra_step.is_none(), "a batch's prerequisite must be met before it is written");
         {
             // Write under the lock, so that a read sees both the batch and its descriptor, or
             // neither.
@@ -376,8 +376,8 @@ impl AppliedState {
             current.membership = membership;
             current.last_applied = Some(last);
             *self.0.summary.write() = current.summary();
-            let now = current.inherited_at();
-            self.0.inherited_at.send_if_modified(|at| std::mem::replace(at, now) != now);
+            let index = current.inherited_at();
+            self.0.inherited_at.send_if_modified(|at| std::mem::replace(at, index) != index);
         }
         self.0.applied.send_replace(position(&last));
         Ok(replies)
@@ -408,21 +408,24 @@ impl AppliedState {
         child: ReplicaId,
         store: &ReplicaState,
     ) -> io::Result<bool> {
-        let has = read_applied(store)?;
+        let child_applied = read_applied(store)?;
         let batches = {
             let mut current = self.0.current.write();
-            let now = current.last_applied;
+            let applied = current.last_applied;
             let backlog = current.backlog.as_mut();
             // An earlier replay into another store leaves a gap.
-            let Some(backlog) = backlog.filter(|it| it.child == child && it.base <= has) else {
+            let Some(backlog) = backlog.filter(|it| it.child == child && it.base <= child_applied)
+            else {
                 return Ok(false);
             };
-            (backlog.base, backlog.bytes) = (now, 0);
+            (backlog.base, backlog.bytes) = (applied, 0);
             std::mem::take(&mut backlog.batches)
         };
         // The checkpoint may already contain the first batches.
         let lost = usize::from(Mutant::LosesWhatCameMeanwhile.enabled() && batches.len() > 1);
-        for (_, batch) in batches.into_iter().filter(|(last, _)| has < Some(*last)).skip(lost) {
+        for (_, batch) in
+            batches.into_iter().filter(|(last, _)| child_applied < Some(*last)).skip(lost)
+        {
             store.write(batch).map_err(io::Error::other)?;
         }
         Ok(true)
@@ -445,7 +448,7 @@ pub(super) struct PreparedBatch {
     /// Whether the batch leaves out-of-range keys.
     splits: bool,
     /// An extra step required before or right after the write.
-    pub(super) wait: Option<ExtraStep>,
+    pub(super) extra_step: Option<ExtraStep>,
 }
 
 /// An extra step that a batch requires.
@@ -460,7 +463,7 @@ pub(super) enum ExtraStep {
 
 fn needs_own_batch(entry: &Entry) -> bool {
     match &entry.payload {
-        EntryPayload::Normal(proposal) => command::needs_own_batch(&proposal.0),
+        EntryPayload::Normal(command) => command::needs_own_batch(&command.0),
         _ => false,
     }
 }

@@ -11,7 +11,7 @@ use super::live_state::DurableProgress;
 
 /// A pending flush and the state that it will make durable.
 pub(crate) struct PendingFlush {
-    shared: AppliedState,
+    state: AppliedState,
     /// Keeps the store open.
     store: ReplicaState,
     filter: FilterState,
@@ -28,8 +28,8 @@ impl AppliedState {
     pub(crate) fn pending_flush(&self) -> io::Result<PendingFlush> {
         let current = self.0.current.read();
         let store = current.store.clone().ok_or_else(no_store)?;
-        let (filter, durable) = (current.filter(), current.once_durable());
-        Ok(PendingFlush { shared: self.clone(), store, filter, durable })
+        let (filter, durable) = (current.filter(), current.progress());
+        Ok(PendingFlush { state: self.clone(), store, filter, durable })
     }
 }
 
@@ -38,19 +38,19 @@ impl PendingFlush {
     pub(crate) fn run(self) -> io::Result<bool> {
         let flushed = flush(&self.store, self.filter);
         let disk_full = matches!(flushed, Err(coracle_storage::Error::Full { .. }));
-        self.shared.0.disk_full.store(disk_full, Ordering::Release);
+        self.state.0.disk_full.store(disk_full, Ordering::Release);
         flushed.map_err(io::Error::other)?;
-        let mut current = self.shared.0.current.write();
+        let mut current = self.state.0.current.write();
         if current.store.is_none() {
             // The store is closing.
             return Ok(false);
         }
         let before = current.durable.absorbed;
-        current.note_flushed(self.durable);
+        current.record_flush(self.durable);
         if current.may_resume_compaction() {
             self.store.filter().set_paused(false);
         }
-        *self.shared.0.summary.write() = current.summary();
+        *self.state.0.summary.write() = current.summary();
         Ok(current.durable.absorbed != before)
     }
 }

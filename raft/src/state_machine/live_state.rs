@@ -43,7 +43,7 @@ pub(super) struct Summary {
     /// Weak, so that statistics do not keep a store open during a swap.
     pub(super) engine: Weak<dyn Engine>,
     /// Expires when the store is closed.
-    pub(super) open: Weak<()>,
+    pub(super) open_marker: Weak<()>,
     pub(super) clean_epoch: Option<u64>,
     pub(super) has_rules: bool,
     pub(super) merge: MergeState,
@@ -72,7 +72,7 @@ impl LiveState {
             descriptor: self.group.descriptor.clone(),
             history: self.group.history.clone(),
             engine: Arc::downgrade(store.engine()),
-            open: store.engine().open_marker(),
+            open_marker: store.engine().open_marker(),
             clean_epoch: self.clean_epoch,
             has_rules: self.group.has_entity_rules(),
             merge: self.group.merge,
@@ -93,7 +93,7 @@ impl LiveState {
             threshold: self.group.history.default_threshold(),
             thresholds: self.group.history.thresholds(),
             arc: self.group.arc_filter(),
-            extent: self.group.descriptor.as_ref().and_then(|descriptor| descriptor.arc),
+            arc_bounds: self.group.descriptor.as_ref().and_then(|descriptor| descriptor.arc),
             ..FilterState::default()
         }
     }
@@ -116,7 +116,7 @@ impl LiveState {
         let mut loaded =
             Self { store, group, last_applied, membership, clean_epoch, durable, backlog };
         // Freshly loaded state is durable.
-        loaded.durable = loaded.once_durable();
+        loaded.durable = loaded.progress();
         if loaded.may_be_absorbing()
             && let Some(store) = &loaded.store
         {
@@ -126,7 +126,7 @@ impl LiveState {
     }
 
     /// Returns the progress that a flush would make durable.
-    pub(super) fn once_durable(&self) -> DurableProgress {
+    pub(super) fn progress(&self) -> DurableProgress {
         let merge = self.group.merge;
         let clean_epoch = self.clean_epoch;
         DurableProgress { frozen: merge.frozen, absorbed: merge.absorbed, clean_epoch }
@@ -134,16 +134,16 @@ impl LiveState {
 
     /// Records a completed flush. Flushes may finish out of order, so values that have changed
     /// since are ignored.
-    pub(super) fn note_flushed(&mut self, flushed: DurableProgress) {
-        let (now, durable) = (self.once_durable(), &mut self.durable);
-        if flushed.frozen == now.frozen {
-            durable.frozen = now.frozen;
+    pub(super) fn record_flush(&mut self, flushed: DurableProgress) {
+        let (current, durable) = (self.progress(), &mut self.durable);
+        if flushed.frozen == current.frozen {
+            durable.frozen = current.frozen;
         }
-        if flushed.absorbed == now.absorbed {
-            durable.absorbed = now.absorbed;
+        if flushed.absorbed == current.absorbed {
+            durable.absorbed = current.absorbed;
         }
-        if flushed.clean_epoch == now.clean_epoch {
-            durable.clean_epoch = now.clean_epoch;
+        if flushed.clean_epoch == current.clean_epoch {
+            durable.clean_epoch = current.clean_epoch;
         }
     }
 
@@ -158,7 +158,7 @@ impl LiveState {
     /// out-of-range keys starts copying.
     pub(super) fn may_be_absorbing(&self) -> bool {
         let merge = self.group.merge;
-        let absorbing = |(of, absorbs)| absorbs && merge.absorbed != Some(of);
+        let absorbing = |(id, absorbs)| absorbs && merge.absorbed != Some(id);
         merge.merging.is_some_and(absorbing) && self.clean_epoch.is_some()
     }
 }
@@ -182,10 +182,10 @@ pub(crate) fn applied_bytes(id: &LogId) -> Bytes {
 /// Returns the last entry applied to a store.
 pub(super) fn read_applied(store: &ReplicaState) -> io::Result<Option<LogId>> {
     let applied = store.meta(MetaName::APPLIED).map_err(io::Error::other)?;
-    Ok(applied.map(applied_from).transpose()?.flatten())
+    Ok(applied.map(decode_applied).transpose()?.flatten())
 }
 
-pub(super) fn applied_from(bytes: Bytes) -> io::Result<Option<LogId>> {
+pub(super) fn decode_applied(bytes: Bytes) -> io::Result<Option<LogId>> {
     let mut reader = Reader::new(bytes);
     let id = get_log_id(&mut reader);
     id.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))

@@ -25,7 +25,7 @@ pub(crate) struct Compacted {
     store: ReplicaState,
     group: GroupState,
     /// The compaction filter's pause count when the compaction began.
-    holds: u64,
+    pause_count: u64,
 }
 
 impl AppliedState {
@@ -62,7 +62,7 @@ impl AppliedState {
     /// Returns this replica's state for the absorbing group, if it is frozen for `merge`.
     pub(crate) fn frozen_replica(&self, merge: u64) -> Option<FrozenReplica> {
         let current = self.0.current.read();
-        let frozen = current.group.merge.frozen.is_some_and(|(by, _)| by == merge);
+        let frozen = current.group.merge.frozen.is_some_and(|(id, _)| id == merge);
         let store = current.store.clone().filter(|_| frozen)?;
         Some(FrozenReplica { state: current.group.clone(), store })
     }
@@ -87,21 +87,21 @@ impl AppliedState {
         let view = frozen_replica.store.engine().data_view().map_err(io::Error::other)?;
         let mut cursor = view.seek(Kind::Data.range(), false).map_err(io::Error::other)?;
         let (mut batch, mut bytes) = (Batch::new(), 0);
-        let (mut prefix, mut own) = (Vec::new(), false);
-        while let Some((physical, stored)) = cursor.next().map_err(io::Error::other)? {
+        let (mut prefix, mut in_arc) = (Vec::new(), false);
+        while let Some((raw_key, stored)) = cursor.next().map_err(io::Error::other)? {
             let not_data = || io::Error::other("the neighbour has an invalid data key");
-            let (now, _) = key::split_data(&physical).ok_or_else(not_data)?;
-            if prefix != now {
-                prefix = now.to_vec();
-                let (keyspace, user_key) = key::decode_prefix(now).ok_or_else(not_data)?;
+            let (key_prefix, _) = key::split_data(&raw_key).ok_or_else(not_data)?;
+            if prefix != key_prefix {
+                prefix = key_prefix.to_vec();
+                let (keyspace, user_key) = key::decode_prefix(key_prefix).ok_or_else(not_data)?;
                 // The first release sends no rules for deleted keyspaces. Their remaining keys are
                 // never read.
                 let position = plan.rules.position(keyspace, &user_key);
-                own = position.is_some_and(|position| plan.other.owns(keyspace, position));
+                in_arc = position.is_some_and(|position| plan.other.owns(keyspace, position));
             }
-            if own {
-                bytes += physical.len() + stored.len();
-                batch.put(physical, stored);
+            if in_arc {
+                bytes += raw_key.len() + stored.len();
+                batch.put(raw_key, stored);
             }
             if bytes >= INGEST_BATCH_BYTES {
                 store.write(std::mem::take(&mut batch)).map_err(io::Error::other)?;
@@ -129,7 +129,7 @@ impl AppliedState {
         let view = frozen_replica.store.engine().view().map_err(io::Error::other)?;
         let neighbour = Neighbour { state: &frozen_replica.state, view: &*view };
         let prepared = self.prepare(std::slice::from_ref(entry), Some(&neighbour))?;
-        self.commit(prepared)
+        self.write_and_publish(prepared)
     }
 
     /// Returns whether out-of-range keys may exist and can be identified.
@@ -154,22 +154,22 @@ impl AppliedState {
             (current.store.clone().ok_or_else(no_store)?, current.group.clone())
         };
         self.flush()?;
-        let holds = store.filter().pause_count();
+        let pause_count = store.filter().pause_count();
         if store.filter().state().paused {
             // A paused filter would drop nothing, yet the store would be marked as clean.
             return Err(io::Error::other("absorbed data is not durable yet"));
         }
         store.compact(None).map_err(io::Error::other)?;
-        Ok(Compacted { store, group, holds })
+        Ok(Compacted { store, group, pause_count })
     }
 
     /// Marks the store as free of out-of-range keys, if the compaction is still valid.
     pub(crate) fn mark_clean(&self, compacted: &Compacted) -> io::Result<bool> {
-        let Compacted { store, group, holds } = compacted;
-        let all_known = group.merge.merging.is_some();
-        let known = group.known_keyspaces();
+        let Compacted { store, group, pause_count } = compacted;
+        let has_all_rules = group.merge.merging.is_some();
+        let rules = group.known_keyspaces();
         let keyspaces = store.keyspaces().map_err(io::Error::other)?;
-        if !all_known && !keyspaces.iter().all(|keyspace| known.contains_key(keyspace)) {
+        if !has_all_rules && !keyspaces.iter().all(|keyspace| rules.contains_key(keyspace)) {
             return Ok(false);
         }
         let epoch = group.descriptor.as_ref().map_or(0, |descriptor| descriptor.epoch);
@@ -179,13 +179,13 @@ impl AppliedState {
             if current.store.is_none() || !current.group.has_same_arc(group) {
                 return Ok(false);
             }
-            if store.filter().pause_count() != *holds {
+            if store.filter().pause_count() != *pause_count {
                 // Copying a neighbour's keys began before the compaction finished.
                 return Ok(false);
             }
-            let mut overlay = store.indexed_batch();
-            overlay.put_meta(MetaName::IN_RANGE_SINCE, encode_clean_epoch(epoch));
-            store.write(overlay.into_batch()).map_err(io::Error::other)?;
+            let mut batch = store.indexed_batch();
+            batch.put_meta(MetaName::IN_RANGE_SINCE, encode_clean_epoch(epoch));
+            store.write(batch.into_batch()).map_err(io::Error::other)?;
             current.clean_epoch = Some(epoch);
             *self.0.summary.write() = current.summary();
         }
@@ -245,7 +245,7 @@ mod tests {
         let engines = MapEngines::new(Arc::new(disk.clone()));
         let store = ReplicaState::open(&engines, Path::new("/state"), OpenState { create: true });
         let store = store.expect("an empty disk");
-        let mut overlay = store.indexed_batch();
+        let mut batch = store.indexed_batch();
         let mut state = GroupState { clock: 9, ceiling: 9, ..GroupState::default() };
         state.descriptor = Some(Descriptor { shard: 1, arc: Some((0, AT)), epoch: 4 });
         state.lineage.add_rules(&rules);
@@ -254,13 +254,13 @@ mod tests {
             let name = (0..).map(|n: u32| n.to_be_bytes()).find(|key| {
                 rules.position(KEYSPACE, key).is_some_and(|position| (position >= AT) == upper)
             });
-            overlay.put(KEYSPACE, &name.expect("half of all keys match"), 5, b"v", 0);
+            batch.put(KEYSPACE, &name.expect("half of all keys match"), 5, b"v", 0);
         }
         if let Some(epoch) = clean_epoch {
-            overlay.put_meta(MetaName::IN_RANGE_SINCE, encode_clean_epoch(epoch));
+            batch.put_meta(MetaName::IN_RANGE_SINCE, encode_clean_epoch(epoch));
         }
-        state.store_all(&mut overlay);
-        store.write(overlay.into_batch()).expect("a healthy disk");
+        state.store_all(&mut batch);
+        store.write(batch.into_batch()).expect("a healthy disk");
         store.flush().expect("a healthy disk");
         AppliedState::open(store).expect("valid records")
     }
@@ -314,7 +314,7 @@ mod tests {
         };
         let early = {
             let mut current = state.0.current.write();
-            let early = DurableProgress { clean_epoch: None, ..current.once_durable() };
+            let early = DurableProgress { clean_epoch: None, ..current.progress() };
             current.group.merge.absorbed = Some(7);
             (current.clean_epoch, current.durable) = (Some(5), DurableProgress::default());
             *state.0.summary.write() = current.summary();
@@ -325,7 +325,7 @@ mod tests {
         assert_eq!(reported(&state), (true, Some(5)));
         {
             let mut current = state.0.current.write();
-            current.note_flushed(early);
+            current.record_flush(early);
             *state.0.summary.write() = current.summary();
         }
         assert_eq!(reported(&state), (true, Some(5)));
@@ -381,7 +381,7 @@ mod tests {
             Entry { log_id: log_id(Position { term: 1, index: 1 }), payload: EntryPayload::Blank };
         let prepared = state.prepare(std::slice::from_ref(&entry), None).expect("a valid entry");
         assert!(state.drop_out_of_range().expect("a healthy disk"), "all rules are known");
-        state.commit(prepared).expect("a healthy disk");
+        state.write_and_publish(prepared).expect("a healthy disk");
         assert_eq!(state.merge_status().clean_epoch, Some(4));
         assert!(!state.needs_cleanup(), "the store would be compacted again");
     }

@@ -47,21 +47,21 @@ impl ReadView {
         let filter = self.filter.state();
         let arc = self.descriptor.as_ref().and_then(|descriptor| descriptor.arc);
         // A paused filter drops nothing, and its extent may predate a merge.
-        let has_its_keys = filter.paused
+        let covers_arc = filter.paused
             || filter.arc.is_none()
-            || match (filter.extent, arc) {
-                (Some(kept), Some(arc)) => covers(kept, arc),
-                (kept, arc) => kept == arc,
+            || match (filter.arc_bounds, arc) {
+                (Some(bounds), Some(arc)) => covers(bounds, arc),
+                (bounds, arc) => bounds == arc,
             };
-        filter.threshold(keyspace) <= self.clock && has_its_keys
+        filter.threshold(keyspace) <= self.clock && covers_arc
     }
 }
 
-/// Returns whether `kept` contains `arc`. The flushed arc is larger than the view's after a further
+/// Returns whether `bounds` contains `arc`. The flushed arc is larger than the view's after a further
 /// split.
-fn covers(kept: (u64, u64), arc: (u64, u64)) -> bool {
+fn covers(bounds: (u64, u64), arc: (u64, u64)) -> bool {
     let last = |(_, end): (u64, u64)| end.wrapping_sub(1);
-    kept.0 <= arc.0 && last(arc) <= last(kept)
+    bounds.0 <= arc.0 && last(arc) <= last(bounds)
 }
 
 impl AppliedState {

@@ -32,7 +32,7 @@ fn sample() -> TimestampedCommand {
     TimestampedCommand {
         timestamp: 0x0A_0000,
         ceiling: 0x0B_0000,
-        command: Command::Requests(vec![
+        command: Command::Writes(vec![
             request(
                 9,
                 vec![
@@ -94,10 +94,13 @@ fn golden_bytes_of_every_command() {
     assert_eq!(hex(&sample().encode()), requests);
 
     let stamped = |command| TimestampedCommand { timestamp: 1, ceiling: 2, command };
-    assert_eq!(hex(&stamped(Command::Advance).encode()), "010200000000000000010000000000000002");
+    assert_eq!(
+        hex(&stamped(Command::RaiseCeiling).encode()),
+        "010200000000000000010000000000000002"
+    );
     let shard = Descriptor { shard: 3, arc: Some((4, 0)), epoch: 1 };
     assert_eq!(
-        hex(&stamped(Command::Describe(shard)).encode()),
+        hex(&stamped(Command::InitDescriptor(shard)).encode()),
         "010300000000000000010000000000000002".to_string()
             + "0100000000000000030000000000000001"
             + "0100000000000000040000000000000000"
@@ -153,7 +156,7 @@ fn golden_bytes_of_the_commands_of_a_merge() {
         rules: rules.clone(),
     };
     assert_eq!(
-        stamped(Command::Announce(announce)),
+        stamped(Command::AnnounceMerge(announce)),
         head("07")
             + &planned
             + merge
@@ -215,7 +218,7 @@ fn golden_bytes_of_delete_ranges() {
         let id = RequestId { client: 1, sequence: 1, created_ms: 1, lowest_unanswered: 1 };
         let operations = vec![operation];
         let request = Write { id, keyspace: 1, position: 0, epoch: 0, operations };
-        let command = Command::Requests(vec![request]);
+        let command = Command::Writes(vec![request]);
         let encoded = TimestampedCommand { timestamp: 0, ceiling: 0, command }.encode();
         // Skip the entry and request headers.
         hex(&encoded[22 + 56..])
@@ -272,7 +275,7 @@ fn unknown_version_and_unknown_kinds_are_errors() {
 #[test]
 fn decoded_keys_and_values_share_the_entrys_memory() {
     let entry = sample().encode();
-    let Command::Requests(requests) =
+    let Command::Writes(requests) =
         TimestampedCommand::decode(&entry).expect("valid bytes").command
     else {
         panic!("requests decoded as another command");
@@ -340,11 +343,11 @@ fn requests() -> impl Strategy<Value = Write> {
 
 fn entries() -> impl Strategy<Value = TimestampedCommand> {
     let command = prop_oneof![
-        4 => vec(requests(), 0..4).prop_map(Command::Requests),
-        1 => Just(Command::Advance),
+        4 => vec(requests(), 0..4).prop_map(Command::Writes),
+        1 => Just(Command::RaiseCeiling),
         1 => (any::<u64>(), 1..u64::MAX, any::<bool>()).prop_map(|(shard, epoch, meta)| {
             let arc = (!meta).then_some((epoch / 2, epoch));
-            Command::Describe(Descriptor { shard, arc, epoch })
+            Command::InitDescriptor(Descriptor { shard, arc, epoch })
         }),
         1 => vec(any::<(u32, u64, u64)>(), 0..4).prop_map(|all| Command::Settings(
             all.into_iter()
@@ -373,7 +376,7 @@ proptest! {
     #[test]
     fn entries_round_trip_with_the_predicted_size(entry in entries()) {
         let bytes = entry.encode();
-        if let Command::Requests(_) | Command::Settings(_) = &entry.command {
+        if let Command::Writes(_) | Command::Settings(_) = &entry.command {
             prop_assert_eq!(bytes.len(), entry.command.size());
         }
         prop_assert!(bytes.len() <= entry.command.size());

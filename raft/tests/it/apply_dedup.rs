@@ -33,7 +33,7 @@ fn retry_gets_the_original_reply() {
     assert_eq!(group.read("n").as_deref(), Some(b"2".as_slice()));
     // Also when both are in one entry.
     let twice = request(RequestId { sequence: 3, ..id }, vec![increment("n", 1)]);
-    let replies = group.entry(Command::Requests(vec![twice.clone(), twice]));
+    let replies = group.entry(Command::Writes(vec![twice.clone(), twice]));
     assert_eq!(replies[1], Reply { duplicate: true, ..replies[0].clone() });
     assert_eq!(counter(&replies[0]), Some(3));
 }
@@ -259,7 +259,7 @@ fn cleanup_per_request_is_bounded_and_catches_up() {
     let many = 1_000;
     let ids: Vec<_> = (0..many).map(|sequence| group.id(1, sequence)).collect();
     let writes = ids.iter().map(|id| request(*id, vec![increment("n", 1)]));
-    group.entry(Command::Requests(writes.collect()));
+    group.entry(Command::Writes(writes.collect()));
     let mut before = group.store.count(Kind::Result);
     assert_eq!(before as u64, many);
     // The client watermark passes all results at once; later writes continue the cleanup.
@@ -276,7 +276,7 @@ fn cleanup_per_request_is_bounded_and_catches_up() {
     // The same for eviction by age.
     let mut group = TestGroup::new(Bounds::DEFAULT);
     let writes = ids.iter().map(|id| request(*id, vec![increment("n", 1)]));
-    group.entry(Command::Requests(writes.collect()));
+    group.entry(Command::Writes(writes.collect()));
     group.now_ms += AGE_MS_MAX + 10_000;
     let mut before = group.store.count(Kind::Result);
     let mut sequence = 0;
@@ -295,7 +295,7 @@ fn golden_bytes_of_the_records() {
     let mut group = TestGroup::fresh(Bounds::DEFAULT);
     group.now_ms = 0x1_0000;
     let descriptor = Descriptor { shard: 1, arc: Some((0, 0)), epoch: 1 };
-    group.entry(Command::Describe(descriptor));
+    group.entry(Command::InitDescriptor(descriptor));
     let id = RequestId { client: 0xC1, sequence: 9, created_ms: 0x1_0000, lowest_unanswered: 3 };
     count(&mut group, id);
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();

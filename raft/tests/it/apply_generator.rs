@@ -188,7 +188,7 @@ impl LogBuilder {
     pub(crate) fn log(steps: &[HistoryStep]) -> Vec<Entry> {
         let mut writer =
             LogBuilder { now_ms: START_MS, term: 1, epoch: 1, ..LogBuilder::default() };
-        writer.push(Command::Describe(Descriptor { shard: 1, arc: Some(ARC), epoch: 1 }));
+        writer.push(Command::InitDescriptor(Descriptor { shard: 1, arc: Some(ARC), epoch: 1 }));
         steps.iter().for_each(|step| writer.step(step));
         writer.cut();
         writer.log
@@ -226,7 +226,7 @@ impl LogBuilder {
             }
             HistoryStep::Advance => {
                 self.cut();
-                self.push(Command::Advance);
+                self.push(Command::RaiseCeiling);
             }
             HistoryStep::Membership => {
                 self.cut();
@@ -236,7 +236,7 @@ impl LogBuilder {
             }
             HistoryStep::Describe => {
                 self.cut();
-                self.push(Command::Describe(Descriptor { shard: 9, arc: None, epoch: 77 }));
+                self.push(Command::InitDescriptor(Descriptor { shard: 9, arc: None, epoch: 77 }));
             }
             HistoryStep::Settings(settings) => {
                 self.cut();
@@ -289,7 +289,7 @@ impl LogBuilder {
     fn cut(&mut self) {
         if !self.requests.is_empty() {
             let requests = std::mem::take(&mut self.requests);
-            self.push(Command::Requests(requests));
+            self.push(Command::Writes(requests));
         }
     }
 

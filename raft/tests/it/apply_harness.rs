@@ -28,7 +28,7 @@ impl TestGroup {
         let mut group =
             TestGroup { store: Store::new(bounds), now_ms: START_MS, term: 1, index: 0 };
         let descriptor = Descriptor { shard: 1, arc: Some((0, 0)), epoch: 1 };
-        group.entry(Command::Describe(descriptor));
+        group.entry(Command::InitDescriptor(descriptor));
         group
     }
 
@@ -47,7 +47,7 @@ impl TestGroup {
     }
 
     pub(crate) fn write(&mut self, request: Write) -> Reply {
-        let mut replies = self.entry(Command::Requests(vec![request]));
+        let mut replies = self.entry(Command::Writes(vec![request]));
         assert_eq!(replies.len(), 1, "one reply per request");
         replies.remove(0)
     }

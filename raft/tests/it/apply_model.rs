@@ -78,17 +78,17 @@ impl Model {
         };
         let stamped = TimestampedCommand::decode(bytes).expect("valid bytes");
         match stamped.command {
-            Command::Requests(requests) => {
+            Command::Writes(requests) => {
                 assert_eq!(replies.len(), requests.len(), "one reply per request");
                 for (request, reply) in requests.iter().zip(replies) {
                     self.follow_request(stamped.timestamp, (*term, *index), request, reply, before);
                 }
                 self.clock = self.clock.max(stamped.timestamp);
             }
-            Command::Advance => assert!(replies.is_empty()),
+            Command::RaiseCeiling => assert!(replies.is_empty()),
             // Only the first one counts.
-            Command::Describe(descriptor) if self.epoch == 0 => self.epoch = descriptor.epoch,
-            Command::Describe(_) => assert!(replies.is_empty()),
+            Command::InitDescriptor(descriptor) if self.epoch == 0 => self.epoch = descriptor.epoch,
+            Command::InitDescriptor(_) => assert!(replies.is_empty()),
             Command::Settings(settings) => {
                 assert!(replies.is_empty());
                 for Settings { keyspace, history_ms, revision } in settings {

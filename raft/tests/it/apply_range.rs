@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use coracle_proto::entity::EntityRule;
 use coracle_raft::apply::dedup::Bounds;
-use coracle_raft::apply::history::HISTORY_MS;
+use coracle_raft::apply::history::RETENTION_MS;
 use coracle_raft::apply::{Outcome, Reply};
 use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::{
@@ -171,7 +171,7 @@ fn earlier_writes_of_the_same_entry_are_seen_and_later_ones_stay() {
         request(group.id(2, 1), vec![delete("", range("", 9))]),
         request(group.id(1, 2), vec![put("b", "2")]),
     ];
-    let replies = group.entry(Command::Requests(requests));
+    let replies = group.entry(Command::Writes(requests));
     assert_eq!(deleted(&replies[1]), (2, &b""[..]));
     assert_eq!(group.read("b").as_deref(), Some(b"2".as_slice()));
     assert_eq!(group.read("a"), None);
@@ -187,7 +187,7 @@ fn keys_of_other_arcs_are_not_touched_and_not_counted() {
     // As after a split, the store still holds out-of-range keys.
     let mut group = TestGroup::fresh(Bounds::DEFAULT);
     let arc = Some((0, positions[4]));
-    group.entry(Command::Describe(Descriptor { shard: 1, arc, epoch: 1 }));
+    group.entry(Command::InitDescriptor(Descriptor { shard: 1, arc, epoch: 1 }));
     for (sequence, key) in (1..).zip(keys) {
         let mut write = request(group.id(9, sequence), vec![put(key, "v")]);
         write.position = 0;
@@ -245,8 +245,8 @@ fn compaction_does_not_change_the_reply() {
             let write = request(group.id(8, sequence + 1), vec![operation(&key, Change::Delete)]);
             group.write(write);
         }
-        group.now_ms += 2 * HISTORY_MS;
-        group.entry(Command::Requests(Vec::new()));
+        group.now_ms += 2 * RETENTION_MS;
+        group.entry(Command::Writes(Vec::new()));
         let before = group.store.raw().len();
         if compacted {
             group.store.compact();

@@ -103,14 +103,14 @@ fn split_checks_its_preconditions() {
 #[test]
 fn a_position_outside_the_arc_splits_nothing() {
     let mut group = TestGroup::fresh(Bounds::DEFAULT);
-    group.entry(Command::Describe(Descriptor { shard: 1, arc: Some((10, 20)), epoch: 1 }));
+    group.entry(Command::InitDescriptor(Descriptor { shard: 1, arc: Some((10, 20)), epoch: 1 }));
     for (at, inside) in [(9, false), (10, false), (11, true), (19, true), (20, false), (21, false)]
     {
         let (_, reshaped, _) = split(&group, members(), SplitShard { at, ..plan() });
         assert_eq!(reshaped.is_ok(), inside, "{at}");
     }
     let mut meta = TestGroup::fresh(Bounds::DEFAULT);
-    meta.entry(Command::Describe(Descriptor { shard: 0, arc: None, epoch: 1 }));
+    meta.entry(Command::InitDescriptor(Descriptor { shard: 0, arc: None, epoch: 1 }));
     let (_, reshaped, _) = split(&meta, members(), plan());
     assert_eq!(reshaped, Err(ReshapeRefusal::Position), "the meta group never splits");
 }
@@ -180,7 +180,7 @@ fn inherited_results_report_a_position_in_the_childs_log() {
     let mut overlay = group.store.overlay();
     let mut write = |request: Write, index| {
         let stamp = (group.now_ms + 1) << 16;
-        let command = Command::Requests(vec![request]);
+        let command = Command::Writes(vec![request]);
         let entry = TimestampedCommand { timestamp: stamp, ceiling: stamp, command }.encode();
         let at = Position { term: 1, index };
         let applied = apply(&mut overlay, &mut child, at, &entry, None).expect("a valid entry");
@@ -205,15 +205,15 @@ const PLANNED: PlannedState = PlannedState { epoch: 1, membership: Position { te
 fn neighbours() -> (TestGroup, TestGroup) {
     let (mut left, mut right) =
         (TestGroup::fresh(Bounds::DEFAULT), TestGroup::fresh(Bounds::DEFAULT));
-    left.entry(Command::Describe(Descriptor { shard: 1, arc: Some((0, AT)), epoch: 1 }));
-    right.entry(Command::Describe(Descriptor { shard: 2, arc: Some((AT, 0)), epoch: 1 }));
+    left.entry(Command::InitDescriptor(Descriptor { shard: 1, arc: Some((0, AT)), epoch: 1 }));
+    right.entry(Command::InitDescriptor(Descriptor { shard: 2, arc: Some((AT, 0)), epoch: 1 }));
     (left, right)
 }
 
 fn announce(group: &mut TestGroup, absorbs: bool) {
     let replicas = BTreeSet::new();
     let plan = AnnounceMerge { planned: PLANNED, merge: 7, absorbs, replicas, rules: rules() };
-    let replies = group.entry(Command::Announce(plan));
+    let replies = group.entry(Command::AnnounceMerge(plan));
     assert!(matches!(replies[0].outcome, Outcome::Reshaped(Ok(_))), "{replies:?}");
 }
 
@@ -287,7 +287,7 @@ fn merge_combines_both_states() {
     let late = right.write(upper(right.id(3, 1)));
     assert!(matches!(late.outcome, Outcome::StaleRoute { .. }));
     right.now_ms += 9_000;
-    right.entry(Command::Advance);
+    right.entry(Command::RaiseCeiling);
     assert_eq!(right.store.state(), others);
     right.index -= 2;
 
@@ -357,7 +357,7 @@ fn a_merge_is_announced_only_with_exactly_the_members() {
         let entry = TimestampedCommand {
             timestamp: stamp,
             ceiling: stamp,
-            command: Command::Announce(plan),
+            command: Command::AnnounceMerge(plan),
         }
         .encode();
         let at = Position { term: left.term, index: left.index + 1 };
@@ -381,7 +381,7 @@ fn all_commands(group: &TestGroup) -> Vec<Command> {
     let epoch = PLANNED.epoch;
     let announce = |merge, absorbs| {
         let replicas = BTreeSet::new();
-        Command::Announce(AnnounceMerge {
+        Command::AnnounceMerge(AnnounceMerge {
             planned: PLANNED,
             merge,
             absorbs,
@@ -391,12 +391,12 @@ fn all_commands(group: &TestGroup) -> Vec<Command> {
     };
     let freeze = |merge| Command::Freeze(FreezeShard { planned: PLANNED, merge });
     let mut all = vec![
-        Command::Requests(vec![Write {
+        Command::Writes(vec![Write {
             position: AT,
             ..request(group.id(5, 1), vec![put("u", "late")])
         }]),
-        Command::Advance,
-        Command::Describe(Descriptor { shard: 9, arc: Some((0, 0)), epoch: 9 }),
+        Command::RaiseCeiling,
+        Command::InitDescriptor(Descriptor { shard: 9, arc: Some((0, 0)), epoch: 9 }),
         Command::Settings(vec![Settings { keyspace: KEYSPACE, history_ms: 1, revision: 99 }]),
         Command::Pin(Pin { keyspace: KEYSPACE, version: now_ms << 16, until_ms: now_ms + 100_000 }),
         Command::Split(SplitShard { planned: PLANNED, at: AT + 1, ..plan() }),
@@ -410,13 +410,13 @@ fn all_commands(group: &TestGroup) -> Vec<Command> {
         all.push(Command::Thaw(EndMerge { merge, epoch }));
     }
     let name = |command: &Command| match command {
-        Command::Requests(_) => 0,
-        Command::Advance => 1,
-        Command::Describe(_) => 2,
+        Command::Writes(_) => 0,
+        Command::RaiseCeiling => 1,
+        Command::InitDescriptor(_) => 2,
         Command::Settings(_) => 3,
         Command::Pin(_) => 4,
         Command::Split(_) => 5,
-        Command::Announce(_) => 6,
+        Command::AnnounceMerge(_) => 6,
         Command::Freeze(_) => 7,
         Command::Thaw(_) => 8,
         Command::Absorb(_) => 9,
@@ -462,8 +462,8 @@ fn merge_evicts_results_down_to_the_limits() {
     };
     for (old, left_over) in [(90, 99), (20, 120)] {
         let (mut left, mut right) = (TestGroup::fresh(bounds), TestGroup::fresh(bounds));
-        left.entry(Command::Describe(Descriptor { shard: 1, arc: Some((0, AT)), epoch: 1 }));
-        right.entry(Command::Describe(Descriptor { shard: 2, arc: Some((AT, 0)), epoch: 1 }));
+        left.entry(Command::InitDescriptor(Descriptor { shard: 1, arc: Some((0, AT)), epoch: 1 }));
+        right.entry(Command::InitDescriptor(Descriptor { shard: 2, arc: Some((AT, 0)), epoch: 1 }));
         // Ties in creation time are broken by client id, so that all replicas evict the same
         // results.
         fill(&mut left, 0..old, 5);

@@ -3,7 +3,7 @@
 
 use coracle_raft::apply::dedup::Bounds;
 use coracle_raft::apply::history::{
-    HISTORY_MS, HISTORY_MS_MIN, KEYSPACES_MAX, PIN_MS_MAX, PINS_MAX, PinOutcome,
+    KEYSPACES_MAX, PIN_MS_MAX, PINS_MAX, PinOutcome, RETENTION_MS, RETENTION_MS_MIN,
 };
 use coracle_raft::apply::{Outcome, Reply};
 use coracle_raft::command::{Command, Condition, Pin, Settings};
@@ -46,13 +46,13 @@ fn threshold_ms(group: &TestGroup) -> u64 {
 fn threshold_follows_the_clock_and_never_falls() {
     let mut group = group();
     group.write(request(group.id(1, 1), vec![put("k", "v")]));
-    assert_eq!(threshold_ms(&group), START_MS - HISTORY_MS);
+    assert_eq!(threshold_ms(&group), START_MS - RETENTION_MS);
     group.now_ms -= 10_000;
     group.write(request(group.id(1, 2), vec![put("k", "v")]));
-    assert_eq!(threshold_ms(&group), START_MS - HISTORY_MS);
+    assert_eq!(threshold_ms(&group), START_MS - RETENTION_MS);
     group.now_ms += 11_000;
     group.write(request(group.id(1, 3), vec![put("k", "v")]));
-    assert_eq!(threshold_ms(&group), START_MS + 1_000 - HISTORY_MS);
+    assert_eq!(threshold_ms(&group), START_MS + 1_000 - RETENTION_MS);
 }
 
 #[test]
@@ -67,14 +67,14 @@ fn retention_shrinks_immediately_and_grows_gradually() {
         let wanted = (START_MS - 10_000).max(group.now_ms - 3_600_000);
         assert_eq!(threshold_ms(&group), wanted, "after {passed_ms} ms");
     }
-    assert_eq!(group.store.state().history.threshold(9) >> 16, group.now_ms - HISTORY_MS);
+    assert_eq!(group.store.state().history.threshold(9) >> 16, group.now_ms - RETENTION_MS);
 }
 
 #[test]
 fn older_or_equal_revision_changes_nothing() {
     let mut group = group();
     set(&mut group, 10_000, 0);
-    assert_eq!(threshold_ms(&group), START_MS - HISTORY_MS);
+    assert_eq!(threshold_ms(&group), START_MS - RETENTION_MS);
     set(&mut group, 10_000, 5);
     set(&mut group, 6_000, 5);
     set(&mut group, 6_000, 4);
@@ -88,7 +88,7 @@ fn older_or_equal_revision_changes_nothing() {
 fn zero_retention_keeps_the_minimum() {
     let mut group = group();
     set(&mut group, 0, 1);
-    assert_eq!(threshold_ms(&group), START_MS - HISTORY_MS_MIN);
+    assert_eq!(threshold_ms(&group), START_MS - RETENTION_MS_MIN);
 }
 
 #[test]
@@ -101,13 +101,13 @@ fn pin_holds_the_threshold_until_it_expires() {
         (START_MS + 40_000, START_MS - 20_000),
         (START_MS + 80_000, START_MS - 1_000),
         (until_ms - 1, START_MS - 1_000),
-        (until_ms, until_ms - HISTORY_MS),
+        (until_ms, until_ms - RETENTION_MS),
     ] {
         group.now_ms = now_ms;
         tick(&mut group);
         assert_eq!(threshold_ms(&group), wanted, "at {now_ms}");
     }
-    assert_eq!(group.store.state().history.threshold(2) >> 16, until_ms - HISTORY_MS);
+    assert_eq!(group.store.state().history.threshold(2) >> 16, until_ms - RETENTION_MS);
 }
 
 #[test]
@@ -130,7 +130,7 @@ fn pin_of_one_version_is_shared_until_the_latest_time() {
 #[test]
 fn pin_below_the_threshold_is_refused() {
     let mut group = group();
-    let oldest = (START_MS - HISTORY_MS) << 16;
+    let oldest = (START_MS - RETENTION_MS) << 16;
     let until_ms = START_MS + 10_000;
     assert_eq!(pin(&mut group, oldest - 1, until_ms), PinOutcome::Gone { oldest });
     assert_eq!(pin(&mut group, oldest, until_ms), PinOutcome::Held { until_ms });
@@ -192,7 +192,7 @@ fn retry_omits_a_value_below_the_threshold() {
     };
     let first = current(&group.write(failing.clone()));
     assert_eq!(first.value.as_deref(), Some(b"first".as_slice()));
-    group.now_ms += HISTORY_MS_MIN;
+    group.now_ms += RETENTION_MS_MIN;
     tick(&mut group);
     let retried = group.write(failing.clone());
     assert_eq!((current(&retried), retried.duplicate), (first.clone(), true));
@@ -214,7 +214,7 @@ fn golden_bytes_of_settings_and_pins() {
         bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>()
     };
     let number = |number: u64| format!("{number:016x}");
-    let floor = number((START_MS - HISTORY_MS) << 16);
+    let floor = number((START_MS - RETENTION_MS) << 16);
     let keyspaces = "010000000100000001".to_owned() + &number(7_000) + &number(2) + &floor;
     assert_eq!(hex(MetaName::KEYSPACES), keyspaces);
     let pins = "010000000100000001".to_owned() + &number(START_MS << 16);

@@ -22,8 +22,8 @@ fn group_without_a_descriptor_serves_nothing_and_the_first_one_stays() {
     let write = request(group.id(1, 1), vec![put("k", "v")]);
     assert_eq!(group.write(write).outcome, Outcome::StaleRoute { descriptor: None });
     let first = Descriptor { shard: 1, arc: Some((10, 20)), epoch: 1 };
-    group.entry(Command::Describe(first.clone()));
-    group.entry(Command::Describe(Descriptor { shard: 2, arc: None, epoch: 9 }));
+    group.entry(Command::InitDescriptor(first.clone()));
+    group.entry(Command::InitDescriptor(Descriptor { shard: 2, arc: None, epoch: 9 }));
     assert_eq!(group.store.state().descriptor, Some(first));
 }
 
@@ -31,7 +31,7 @@ fn group_without_a_descriptor_serves_nothing_and_the_first_one_stays() {
 fn stale_route_stores_no_result() {
     let mut group = TestGroup::fresh(Bounds::DEFAULT);
     let narrow = Descriptor { shard: 1, arc: Some((0, 10)), epoch: 1 };
-    group.entry(Command::Describe(narrow.clone()));
+    group.entry(Command::InitDescriptor(narrow.clone()));
     // Every entry with requests advances the clock, version ceiling and GC threshold; nothing else
     // may change.
     group.write(request(group.id(1, 0), vec![]));
@@ -76,7 +76,7 @@ fn versions_rise_regardless_of_leader_timestamps() {
     for (sequence, step) in [(1, 0), (2, 5), (3, -400), (4, 0), (5, 1)] {
         group.now_ms = group.now_ms.saturating_add_signed(step);
         let writes = (0..2).map(|n| request(group.id(sequence, n), vec![put("k", "v")])).collect();
-        let replies = group.entry(Command::Requests(writes));
+        let replies = group.entry(Command::Writes(writes));
         versions.extend(replies.iter().map(applied_version));
     }
     assert!(versions.is_sorted_by(|a, b| a < b), "{versions:?}");
@@ -93,12 +93,12 @@ fn advance_raises_only_the_ceiling_and_nothing_lowers_it() {
     group.write(request(group.id(1, 1), vec![put("k", "v")]));
     let before = group.store.state();
     group.now_ms += 100;
-    assert!(group.entry(Command::Advance).is_empty());
+    assert!(group.entry(Command::RaiseCeiling).is_empty());
     let after = group.store.state();
     assert_eq!(after.ceiling, (group.now_ms + 250) << 16);
     assert_eq!(after.clock, before.clock);
     group.now_ms -= 300;
-    group.entry(Command::Advance);
+    group.entry(Command::RaiseCeiling);
     assert_eq!(group.store.state().ceiling, after.ceiling);
 }
 
@@ -107,13 +107,16 @@ fn no_version_that_is_used_lies_above_the_ceiling() {
     let mut group = group();
     let stamp = group.now_ms << 16;
     let writes = [1, 2].map(|sequence| request(group.id(1, sequence), vec![put("k", "v")]));
-    let command = Command::Requests(writes.to_vec());
+    let command = Command::Writes(writes.to_vec());
     let entry = TimestampedCommand { timestamp: stamp, ceiling: stamp, command };
     // Start without the version ceiling of the entry that described the group.
     group.store = Store::new(Bounds::DEFAULT);
     let descriptor = Descriptor { shard: 1, arc: Some((0, 0)), epoch: 1 };
-    let describe =
-        TimestampedCommand { timestamp: stamp, ceiling: 0, command: Command::Describe(descriptor) };
+    let describe = TimestampedCommand {
+        timestamp: stamp,
+        ceiling: 0,
+        command: Command::InitDescriptor(descriptor),
+    };
     let log = [describe, entry].map(|entry| (1, 1, Payload::Command(entry.encode())));
     group.store.apply(&log).expect("valid entries");
     let state = group.store.state();
@@ -132,7 +135,7 @@ fn requests_of_one_entry_see_each_other() {
             vec![when(Condition::IfValue(Bytes::from_static(b"5")), put("n", "y"))],
         ),
     ];
-    let replies = group.entry(Command::Requests(writes));
+    let replies = group.entry(Command::Writes(writes));
     assert_eq!((counter(&replies[0]), counter(&replies[1])), (Some(2), Some(5)));
     let (version, value) = (applied_version(&replies[1]), Some(Bytes::from_static(b"5")));
     let met = CurrentValue { version, expires_at: 0, value };
@@ -281,7 +284,8 @@ fn values_in_failed_conditions_stop_where_the_reply_is_full() {
 fn an_unknown_command_stops_apply_and_changes_nothing() {
     let mut group = group();
     let before = group.store.raw();
-    let good = TimestampedCommand { timestamp: 1, ceiling: 2, command: Command::Advance }.encode();
+    let good =
+        TimestampedCommand { timestamp: 1, ceiling: 2, command: Command::RaiseCeiling }.encode();
     for (at, to) in [(0, 2), (1, 77)] {
         let mut bytes = good.to_vec();
         bytes[at] = to;
@@ -298,7 +302,7 @@ fn exhausted_clock_stops_apply() {
     let entry = |group: &TestGroup, sequence| {
         // Use a matching creation time, or the id would have expired.
         let id = RequestId { created_ms: u64::MAX >> 16, ..group.id(1, sequence) };
-        let command = Command::Requests(vec![request(id, vec![put("k", "v")])]);
+        let command = Command::Writes(vec![request(id, vec![put("k", "v")])]);
         Payload::Command(
             TimestampedCommand { timestamp: u64::MAX, ceiling: u64::MAX, command }.encode(),
         )

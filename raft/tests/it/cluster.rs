@@ -159,7 +159,7 @@ impl Clock for NodeClock {
         }
     }
 
-    fn knows(&self, node: NodeId) -> bool {
+    fn has_reading(&self, node: NodeId) -> bool {
         !self.net.unknown_clocks.lock().contains(&node)
     }
 

@@ -240,7 +240,7 @@ async fn frozen_group_serves_nothing_until_thawed_even_after_a_crash() {
         }
         let group = ring.leading(CHILD).await;
         let look = |state: &ReadView| (state.descriptor.clone(), state.reader.is_cache_only());
-        let cached = group.read_keys(soon(), look).await.expect("the replica leads");
+        let cached = group.read_cached_first(soon(), look).await.expect("the replica leads");
         assert_eq!(cached, (None, true), "round {round}: cached reads see the freeze");
         let request = ring.request(&key, Change::Increment { by: 1 });
         let written = group.write(request, soon()).await.expect("a reply");

@@ -15,7 +15,7 @@
 //! | by design | a follower that lost acknowledged entries stops its leader | `rolled_back_follower_does_not_stop_the_leader` |
 //! | #2118 | a new leader counts its unsynced entries | impossible: a vote is durable only after the entries before it (the storage crate's `log_crash`) |
 //! | #1960 | out-of-order completions stall a leader | impossible: the log completes in order (the storage crate's `log_calls`, `log_crash`) |
-//! | #2080 | a leader that receives nothing blocks a healthy majority | in simulation: `serve_without_one`, with a node that can send but not receive |
+//! | #2080 | a leader that receives nothing blocks a healthy majority | in simulation: `check_degraded`, with a node that can send but not receive |
 //! | #1810 | an unresponsive follower freezes its leader | in simulation: disk stalls |
 
 #![allow(clippy::disallowed_methods, reason = "these hosts use the real env")]

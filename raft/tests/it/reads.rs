@@ -134,7 +134,7 @@ async fn cached_read_sees_acknowledged_writes() {
         cluster.put("k0", &value).await;
         let until = soon(20_000);
         let (found, cached) = loop {
-            match follower.read_keys(soon(2_000), lookup).await {
+            match follower.read_cached_first(soon(2_000), lookup).await {
                 Ok(found) => break found.expect("a cache miss falls back to a view"),
                 Err(error) => assert!(Instant::now() < until, "{error}"),
             }

@@ -16,8 +16,8 @@ impl ClusterTime {
     /// Returns milliseconds since the Unix epoch, or 0 if unset.
     pub(super) fn ms_at(self, now: Instant) -> u64 {
         let Some((since, ms)) = self.0 else { return 0 };
-        let passed = now.saturating_duration_since(since);
-        ms.saturating_add(millis(passed - passed / SLEW_DIVISOR))
+        let elapsed = now.saturating_duration_since(since);
+        ms.saturating_add(millis(elapsed - elapsed / SLEW_DIVISOR))
     }
 
     /// Advances the time to `ms`; never moves it back.
@@ -40,15 +40,15 @@ mod tests {
     fn cluster_time_runs_slow_and_is_monotonic() {
         let start = Instant::now();
         let after = |seconds| start + Duration::from_secs(seconds);
-        let mut carried = ClusterTime::default();
-        assert_eq!(carried.ms_at(after(9)), 0);
-        carried.raise(start, 1_000_000);
-        assert_eq!(carried.ms_at(after(64)), 1_063_000);
-        carried.raise(after(64), 1_062_999);
-        assert_eq!(carried.ms_at(after(128)), 1_126_000);
-        carried.raise(after(128), 1_200_000);
-        assert_eq!(carried.ms_at(after(128)), 1_200_000);
-        carried.raise(after(128), u64::MAX);
-        assert_eq!(carried.ms_at(after(129)), u64::MAX);
+        let mut time = ClusterTime::default();
+        assert_eq!(time.ms_at(after(9)), 0);
+        time.raise(start, 1_000_000);
+        assert_eq!(time.ms_at(after(64)), 1_063_000);
+        time.raise(after(64), 1_062_999);
+        assert_eq!(time.ms_at(after(128)), 1_126_000);
+        time.raise(after(128), 1_200_000);
+        assert_eq!(time.ms_at(after(128)), 1_200_000);
+        time.raise(after(128), u64::MAX);
+        assert_eq!(time.ms_at(after(129)), u64::MAX);
     }
 }

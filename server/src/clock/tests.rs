@@ -24,7 +24,7 @@ fn clocks() -> (Arc<ManualClock>, PeerClocks) {
 
 #[test]
 fn medians() {
-    for (values, wanted) in [
+    for (values, expected) in [
         (vec![7], 7),
         (vec![0, 800], 400),
         (vec![9, 0, 1], 1),
@@ -32,7 +32,7 @@ fn medians() {
         (vec![i64::MAX, i64::MAX], i64::MAX),
     ] {
         let (low, high) = middle(&mut values.clone());
-        assert_eq!(midpoint(low, high), wanted, "{values:?}");
+        assert_eq!(midpoint(low, high), expected, "{values:?}");
     }
 }
 
@@ -58,25 +58,25 @@ fn node_detects_its_own_clock_jump() {
     for peer in [2, 3] {
         clocks.record_at(now, NodeId(peer), START + 21);
     }
-    assert_eq!(within(clocks.offset_ms_at(now), BOUND), Ok(()));
+    assert_eq!(check_bound(clocks.offset_ms_at(now), BOUND), Ok(()));
     wall.0.fetch_add(3_000, Ordering::SeqCst);
-    let error = within(clocks.offset_ms_at(now), BOUND).expect_err("three seconds ahead");
+    let error = check_bound(clocks.offset_ms_at(now), BOUND).expect_err("three seconds ahead");
     assert_eq!(
         error.to_string(),
         "this node's clock is 2979 ms ahead of the median of the cluster's clocks, the limit \
          is 500 ms: check that NTP runs on this machine"
     );
     wall.0.fetch_sub(6_000, Ordering::SeqCst);
-    let error = within(clocks.offset_ms_at(now), BOUND).expect_err("three seconds behind");
+    let error = check_bound(clocks.offset_ms_at(now), BOUND).expect_err("three seconds behind");
     assert!(error.to_string().contains("3021 ms behind the median"), "{error}");
 }
 
 #[test]
 fn the_bound_itself_is_allowed() {
-    assert_eq!(within(500, BOUND), Ok(()));
-    assert_eq!(within(-500, BOUND), Ok(()));
-    assert!(within(501, BOUND).is_err());
-    assert!(within(i64::MIN, BOUND).is_err());
+    assert_eq!(check_bound(500, BOUND), Ok(()));
+    assert_eq!(check_bound(-500, BOUND), Ok(()));
+    assert!(check_bound(501, BOUND).is_err());
+    assert!(check_bound(i64::MIN, BOUND).is_err());
 }
 
 #[test]
@@ -183,10 +183,10 @@ fn a_second_node_with_a_wrong_clock_stops_no_cluster_of_one() {
         assert_eq!(clocks.offset_ms_at(now), 0);
         for minute in 0..60 {
             let now = now + Duration::from_secs(60 * minute);
-            let own_ms = START + 86_400_000 + 60_000 * minute;
-            wall.0.store(own_ms, Ordering::SeqCst);
-            clocks.record_at(now, NodeId(2), own_ms.saturating_add_signed(wrong_ms));
-            assert_eq!(clocks.timestamp_ms_at(now, BOUND), Ok(own_ms), "{wrong_ms} ms");
+            let local_ms = START + 86_400_000 + 60_000 * minute;
+            wall.0.store(local_ms, Ordering::SeqCst);
+            clocks.record_at(now, NodeId(2), local_ms.saturating_add_signed(wrong_ms));
+            assert_eq!(clocks.timestamp_ms_at(now, BOUND), Ok(local_ms), "{wrong_ms} ms");
         }
     }
 }
@@ -242,7 +242,7 @@ fn wrong_clocks_of_new_nodes_do_not_advance_cluster_time() {
         assert_eq!(clocks.cluster_ms_at(start), WRONG_MS);
         (wall, clocks, start)
     };
-    let set_right = |wall: &ManualClock, clocks: &PeerClocks, start: Instant| {
+    let correct_clocks = |wall: &ManualClock, clocks: &PeerClocks, start: Instant| {
         let now = start + Duration::from_secs(64);
         wall.0.store(START + 64_000, Ordering::SeqCst);
         for peer in [2, 3] {
@@ -251,7 +251,7 @@ fn wrong_clocks_of_new_nodes_do_not_advance_cluster_time() {
         clocks.timestamp_ms_at(now, BOUND)
     };
     let (wall, clocks, start) = outvoted();
-    assert_eq!(set_right(&wall, &clocks, start), Ok(START + 64_000));
+    assert_eq!(correct_clocks(&wall, &clocks, start), Ok(START + 64_000));
 
     // Both peers have disappeared.
     let (wall, clocks, start) = outvoted();
@@ -260,8 +260,8 @@ fn wrong_clocks_of_new_nodes_do_not_advance_cluster_time() {
 
     // A shard already has a timestamp from the wrong clocks, so cluster time continues from it.
     let (wall, clocks, start) = outvoted();
-    clocks.reached_at(start, WRONG_MS - 900);
-    assert_eq!(set_right(&wall, &clocks, start), Ok(WRONG_MS + 63_000));
+    clocks.observe_shard_clock_at(start, WRONG_MS - 900);
+    assert_eq!(correct_clocks(&wall, &clocks, start), Ok(WRONG_MS + 63_000));
 }
 
 #[test]
@@ -279,8 +279,8 @@ fn clock_jump_during_a_partition_does_not_advance_cluster_time() {
         // The peers were removed, so only the local clock remains.
         clocks.forget(NodeId(2));
         clocks.forget(NodeId(3));
-        let own_ms = (START + 60_000).saturating_add_signed(jump_ms);
-        assert_eq!(clocks.timestamp_ms_at(now, BOUND), Ok(own_ms.max(START + 60_000)));
+        let local_ms = (START + 60_000).saturating_add_signed(jump_ms);
+        assert_eq!(clocks.timestamp_ms_at(now, BOUND), Ok(local_ms.max(START + 60_000)));
     }
 }
 
@@ -323,9 +323,9 @@ fn cluster_time_advances_after_the_clock_is_set_back() {
 fn shard_clock_far_ahead_advances_cluster_time() {
     let (wall, clocks) = clocks();
     let now = Instant::now();
-    clocks.reached_at(now, START + ADOPT_LEAD_MS);
+    clocks.observe_shard_clock_at(now, START + ADOPT_LEAD_MS);
     assert_eq!(clocks.cluster_ms_at(now), START);
-    clocks.reached_at(now, START + 7_200_000);
+    clocks.observe_shard_clock_at(now, START + 7_200_000);
     assert_eq!(clocks.cluster_ms_at(now), START + 7_200_000);
     assert_eq!(clocks.cluster_ms_at(now + Duration::from_secs(64)), START + 7_263_000);
     // The local clock was behind all along; correcting it does not add the lead twice.

@@ -44,107 +44,120 @@ pub(super) fn check(layers: &Layers, memory_bytes: Option<u64>) -> Vec<Problem> 
 
 /// Returns the origin of the first explicitly set value: users should fix that before changing a
 /// default.
-fn blamed(found: &[&Setting]) -> Origin {
-    let set = found.iter().find(|found| found.origin != Origin::Default);
-    set.map_or(Origin::Default, |found| found.origin.clone())
+fn origin_to_fix(setting: &[&Setting]) -> Origin {
+    let set = setting.iter().find(|setting| setting.origin != Origin::Default);
+    set.map_or(Origin::Default, |setting| setting.origin.clone())
 }
 
-fn problem(code: Code, what: String, of: &[&Setting], allowed: &str, fix: String) -> Problem {
-    Problem { code, what, origin: blamed(of), excerpt: None, allowed: allowed.to_owned(), fix }
+fn problem(
+    code: Code,
+    message: String,
+    settings: &[&Setting],
+    allowed: &str,
+    fix: String,
+) -> Problem {
+    Problem {
+        code,
+        message,
+        origin: origin_to_fix(settings),
+        excerpt: None,
+        allowed: allowed.to_owned(),
+        fix,
+    }
 }
 
-fn span<'a>(layers: &'a Layers, name: &str) -> Option<(&'a Setting, Duration)> {
-    let found = layers.valid(name)?;
-    match found.value {
-        Value::Span(span) => Some((found, span)),
+fn duration<'a>(layers: &'a Layers, name: &str) -> Option<(&'a Setting, Duration)> {
+    let setting = layers.valid(name)?;
+    match setting.value {
+        Value::Duration(value) => Some((setting, value)),
         _ => None,
     }
 }
 
 fn bytes<'a>(layers: &'a Layers, name: &str) -> Option<(&'a Setting, u64)> {
-    let found = layers.valid(name)?;
-    match found.value {
-        Value::Bytes(bytes) => Some((found, bytes)),
+    let setting = layers.valid(name)?;
+    match setting.value {
+        Value::Bytes(bytes) => Some((setting, bytes)),
         _ => None,
     }
 }
 
 fn socket<'a>(layers: &'a Layers, name: &str) -> Option<(&'a Setting, SocketAddr)> {
-    let found = layers.valid(name)?;
-    match found.value {
-        Value::Listen(address) => Some((found, address)),
+    let setting = layers.valid(name)?;
+    match setting.value {
+        Value::Listen(address) => Some((setting, address)),
         _ => None,
     }
 }
 
-fn show_span(span: Duration) -> String {
-    show_ms(span.as_millis() as u64)
+fn show_duration(value: Duration) -> String {
+    show_ms(value.as_millis() as u64)
 }
 
 fn lease(layers: &Layers) -> Option<Problem> {
-    let (heartbeat_found, heartbeat) = span(layers, "raft.heartbeat_interval")?;
-    let (max_found, max) = span(layers, "raft.election_timeout_max")?;
-    let least = heartbeat * HEARTBEATS_PER_LEASE;
-    (max < least).then(|| {
+    let (heartbeat_setting, heartbeat) = duration(layers, "raft.heartbeat_interval")?;
+    let (max_setting, max) = duration(layers, "raft.election_timeout_max")?;
+    let required = heartbeat * HEARTBEATS_PER_LEASE;
+    (max < required).then(|| {
         problem(
             Code::RaftTiming,
             format!(
                 "raft.election_timeout_max ({}) is less than {HEARTBEATS_PER_LEASE} times \
                  raft.heartbeat_interval ({})",
-                show_span(max),
-                show_span(heartbeat)
+                show_duration(max),
+                show_duration(heartbeat)
             ),
-            &[max_found, heartbeat_found],
+            &[max_setting, heartbeat_setting],
             "a leader's lease must outlast several heartbeats",
             format!(
                 "raise raft.election_timeout_max to \"{}\", or lower raft.heartbeat_interval to \
                  \"{}\"",
-                show_span(least),
-                show_span(max / HEARTBEATS_PER_LEASE)
+                show_duration(required),
+                show_duration(max / HEARTBEATS_PER_LEASE)
             ),
         )
     })
 }
 
 fn election(layers: &Layers) -> Option<Problem> {
-    let (heartbeat_found, heartbeat) = span(layers, "raft.heartbeat_interval")?;
-    let (min_found, min) = span(layers, "raft.election_timeout_min")?;
-    let least = heartbeat * HEARTBEATS_PER_ELECTION;
-    (min < least).then(|| {
+    let (heartbeat_setting, heartbeat) = duration(layers, "raft.heartbeat_interval")?;
+    let (min_setting, min) = duration(layers, "raft.election_timeout_min")?;
+    let required = heartbeat * HEARTBEATS_PER_ELECTION;
+    (min < required).then(|| {
         problem(
             Code::RaftTiming,
             format!(
                 "raft.election_timeout_min ({}) is less than {HEARTBEATS_PER_ELECTION} times \
                  raft.heartbeat_interval ({})",
-                show_span(min),
-                show_span(heartbeat)
+                show_duration(min),
+                show_duration(heartbeat)
             ),
-            &[min_found, heartbeat_found],
+            &[min_setting, heartbeat_setting],
             "one late heartbeat must not start an election",
             format!(
                 "raise raft.election_timeout_min to \"{}\", or lower raft.heartbeat_interval to \
                  \"{}\"",
-                show_span(least),
-                show_span(min / HEARTBEATS_PER_ELECTION)
+                show_duration(required),
+                show_duration(min / HEARTBEATS_PER_ELECTION)
             ),
         )
     })
 }
 
 fn election_spread(layers: &Layers) -> Option<Problem> {
-    let (min_found, min) = span(layers, "raft.election_timeout_min")?;
-    let (max_found, max) = span(layers, "raft.election_timeout_max")?;
+    let (min_setting, min) = duration(layers, "raft.election_timeout_min")?;
+    let (max_setting, max) = duration(layers, "raft.election_timeout_max")?;
     (min >= max).then(|| {
         problem(
             Code::RaftTiming,
             format!(
                 "raft.election_timeout_min ({}) is not less than raft.election_timeout_max ({})",
-                show_span(min),
-                show_span(max)
+                show_duration(min),
+                show_duration(max)
             ),
-            &[min_found, max_found],
+            &[min_setting, max_setting],
             "candidates wait a random time between the two, so that one of them is first",
-            format!("raise raft.election_timeout_max to \"{}\"", show_span(min * 2)),
+            format!("raise raft.election_timeout_max to \"{}\"", show_duration(min * 2)),
         )
     })
 }
@@ -152,19 +165,19 @@ fn election_spread(layers: &Layers) -> Option<Problem> {
 fn ports(layers: &Layers) -> Vec<Problem> {
     let bound: Vec<(&str, &Setting, SocketAddr)> = LISTENERS
         .iter()
-        .filter_map(|name| socket(layers, name).map(|(found, address)| (*name, found, address)))
+        .filter_map(|name| socket(layers, name).map(|(setting, address)| (*name, setting, address)))
         .filter(|(.., address)| address.port() != 0)
         .collect();
     let mut problems = Vec::new();
-    for (at, (name, found, address)) in bound.iter().enumerate() {
-        for (other_name, other_found, other) in &bound[at + 1..] {
+    for (at, (name, setting, address)) in bound.iter().enumerate() {
+        for (other_name, other_setting, other) in &bound[at + 1..] {
             let (ip, other_ip) = (address.ip(), other.ip());
             let overlap = ip == other_ip || ip.is_unspecified() || other_ip.is_unspecified();
             if address.port() == other.port() && overlap {
                 problems.push(problem(
                     Code::PortsClash,
                     format!("{name} ({address}) and {other_name} ({other}) take the same port"),
-                    &[other_found, found],
+                    &[other_setting, setting],
                     "each listener has a port of its own",
                     format!("give {other_name} another port, or port 0 for any free one"),
                 ));
@@ -176,12 +189,12 @@ fn ports(layers: &Layers) -> Vec<Problem> {
 
 fn insecure(layers: &Layers, name: &str) -> Option<Problem> {
     let allowed = layers.valid("listen.insecure")?;
-    let (found, address) = socket(layers, name)?;
+    let (setting, address) = socket(layers, name)?;
     (!address.ip().is_loopback() && allowed.value != Value::Bool(true)).then(|| {
         problem(
             Code::Insecure,
             format!("{name} ({address}) is reachable from other machines, without encryption"),
-            &[found],
+            &[setting],
             "loopback addresses (127.0.0.1, [::1]) as long as listen.insecure is false",
             "listen on 127.0.0.1, or start with --insecure where the whole network is trusted"
                 .to_owned(),
@@ -192,9 +205,9 @@ fn insecure(layers: &Layers, name: &str) -> Option<Problem> {
 /// Checks that the advertised address, by default the listener's, can be dialled.
 fn advertise(layers: &Layers, name: &str, listener: &str) -> Option<Problem> {
     let advertised = layers.valid(name)?;
-    let (listened, address) = socket(layers, listener)?;
+    let (listen_setting, address) = socket(layers, listener)?;
     let example = format!("\"n1.example.org:{}\"", address.port().max(1));
-    let (what, origin) = match &advertised.value {
+    let (message, origin) = match &advertised.value {
         Value::Address(explicit) if explicit.ip().is_some_and(|ip| ip.is_unspecified()) => (
             format!("{name} ({explicit}) is not an address that other machines can dial"),
             advertised,
@@ -202,13 +215,13 @@ fn advertise(layers: &Layers, name: &str, listener: &str) -> Option<Problem> {
         Value::Address(_) => return None,
         _ if address.ip().is_unspecified() => (
             format!("{listener} ({address}) listens on all interfaces, and {name} is not set"),
-            listened,
+            listen_setting,
         ),
         _ => return None,
     };
     Some(problem(
         Code::Advertise,
-        what,
+        message,
         &[origin],
         "an address of this machine as the others see it",
         format!("set {name} to this machine's name or address, for example {example}"),
@@ -216,11 +229,11 @@ fn advertise(layers: &Layers, name: &str, listener: &str) -> Option<Problem> {
 }
 
 fn memory(layers: &Layers, memory_bytes: Option<u64>) -> Option<Problem> {
-    let (budget_found, budget) = bytes(layers, "storage.memory_budget")?;
-    let (requests_found, requests) = bytes(layers, "limits.request_bytes_in_flight")?;
+    let (budget_setting, budget) = bytes(layers, "storage.memory_budget")?;
+    let (requests_setting, requests) = bytes(layers, "limits.request_bytes_in_flight")?;
     let memory = memory_bytes?;
-    let most = percent_of(memory, MEMORY_PERCENT_MAX);
-    (budget.saturating_add(requests) > most).then(|| {
+    let limit = percent_of(memory, MEMORY_PERCENT_MAX);
+    (budget.saturating_add(requests) > limit).then(|| {
         problem(
             Code::Memory,
             format!(
@@ -230,11 +243,13 @@ fn memory(layers: &Layers, memory_bytes: Option<u64>) -> Option<Problem> {
                 show_bytes(requests),
                 memory >> 20
             ),
-            &[budget_found, requests_found],
-            &format!("together at most {}MiB here", most >> 20),
-            match most.checked_sub(requests).map(|left| left >> 20) {
-                Some(left) if left >= 64 => {
-                    format!("lower storage.memory_budget to \"{left}MiB\", or give it more memory")
+            &[budget_setting, requests_setting],
+            &format!("together at most {}MiB here", limit >> 20),
+            match limit.checked_sub(requests).map(|available| available >> 20) {
+                Some(available) if available >= 64 => {
+                    format!(
+                        "lower storage.memory_budget to \"{available}MiB\", or give it more memory"
+                    )
                 }
                 _ => "lower both, or give the machine or container more memory".to_owned(),
             },
@@ -243,10 +258,10 @@ fn memory(layers: &Layers, memory_bytes: Option<u64>) -> Option<Problem> {
 }
 
 fn segments(layers: &Layers) -> Option<Problem> {
-    let (segment_found, segment) = bytes(layers, "storage.log_segment_bytes")?;
-    let (target_found, target) = bytes(layers, "storage.log_bytes_target")?;
-    let least = segment * SEGMENTS_MIN;
-    (target < least).then(|| {
+    let (segment_setting, segment) = bytes(layers, "storage.log_segment_bytes")?;
+    let (target_setting, target) = bytes(layers, "storage.log_bytes_target")?;
+    let required = segment * SEGMENTS_MIN;
+    (target < required).then(|| {
         problem(
             Code::LogSizes,
             format!(
@@ -255,9 +270,9 @@ fn segments(layers: &Layers) -> Option<Problem> {
                 show_bytes(target),
                 show_bytes(segment)
             ),
-            &[target_found, segment_found],
+            &[target_setting, segment_setting],
             "space is freed by whole segments",
-            format!("raise storage.log_bytes_target to \"{}\"", show_bytes(least)),
+            format!("raise storage.log_bytes_target to \"{}\"", show_bytes(required)),
         )
     })
 }

@@ -17,7 +17,7 @@ pub struct FdUsage {
 
 /// Returns the current usage, or `None` if it is unavailable. `fs` must be the real file system,
 /// because this reads `/proc`.
-pub fn handles(fs: &dyn Fs) -> Option<FdUsage> {
+pub fn read_fd_usage(fs: &dyn Fs) -> Option<FdUsage> {
     let max = soft_limit(&read(fs, Path::new("/proc/self/limits"))?)?;
     // Exclude the descriptor used to list the directory.
     let open = fs.read_dir(Path::new("/proc/self/fd")).ok()?.len().saturating_sub(1);
@@ -49,11 +49,11 @@ mod tests {
     #[test]
     fn open_files_are_counted() {
         let fs = coracle_storage::RealFs;
-        let before = handles(&fs).expect("available on Linux");
+        let before = read_fd_usage(&fs).expect("available on Linux");
         assert!(before.open >= 3 && before.open < before.max, "{before:?}");
         // Far more than other tests of this process close meanwhile.
         let opened: Vec<_> = (0..200).map(|_| tempfile::tempfile().unwrap()).collect();
-        let after = handles(&fs).expect("available on Linux");
+        let after = read_fd_usage(&fs).expect("available on Linux");
         assert!(after.open >= before.open + 100, "{before:?}, {after:?}, {}", opened.len());
     }
 }

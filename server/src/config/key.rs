@@ -11,7 +11,7 @@ pub(super) struct Key {
     /// `section.name`.
     pub(super) name: &'static str,
     pub(super) kind: Kind,
-    pub(super) preset: DefaultValue,
+    pub(super) default_value: DefaultValue,
     /// Full sentences: what it does, and why one would change it.
     pub(super) doc: &'static str,
 }
@@ -43,10 +43,10 @@ impl Key {
 
     /// Returns the default for a machine with `memory_bytes` of memory.
     pub(super) fn default(&self, memory_bytes: Option<u64>) -> Value {
-        match &self.preset {
+        match &self.default_value {
             DefaultValue::Fixed(text) => self
                 .kind
-                .read(&RawValue::Word(text))
+                .parse(&RawValue::Untyped(text))
                 .expect("a test reads every default of the table"),
             DefaultValue::MemoryShare { percent, min, max, unknown } => {
                 let share = memory_bytes.map_or(*unknown, |memory| percent_of(memory, *percent));
@@ -59,7 +59,7 @@ impl Key {
 
     /// Describes the default independently of the machine.
     pub(super) fn describe_default(&self) -> String {
-        match &self.preset {
+        match &self.default_value {
             DefaultValue::Fixed(_) => self.default(None).to_string(),
             DefaultValue::MemoryShare { percent, .. } => {
                 format!("{percent} % of the machine's memory")
@@ -105,21 +105,21 @@ pub(super) const KEYS: &[Key] = &[
     Key {
         name: "node.data_dir",
         kind: Kind::Directory,
-        preset: DefaultValue::Fixed("coracle-data"),
+        default_value: DefaultValue::Fixed("coracle-data"),
         doc: "Directory for this node's identity, log and shards. It belongs to this node \
              permanently: never copy it or use it for another node.",
     },
     Key {
         name: "node.zone",
         kind: Kind::Name,
-        preset: DefaultValue::Fixed("default"),
+        default_value: DefaultValue::Fixed("default"),
         doc: "The node's failure domain, such as a rack or an availability zone. Replicas of \
              a shard are spread over zones first.",
     },
     Key {
         name: "node.stop_delay",
-        kind: Kind::Span(ms(0), ms(600_000)),
-        preset: DefaultValue::Fixed("0ms"),
+        kind: Kind::Duration(ms(0), ms(600_000)),
+        default_value: DefaultValue::Fixed("0ms"),
         doc: "How long the node keeps serving after SIGTERM. It immediately reports not ready \
              and transfers its leaderships. Set this to the time that load balancers need to \
              notice. The node then closes its listener and exits when no request is in \
@@ -128,68 +128,68 @@ pub(super) const KEYS: &[Key] = &[
     Key {
         name: "listen.client",
         kind: Kind::Listen,
-        preset: DefaultValue::Fixed("127.0.0.1:7400"),
+        default_value: DefaultValue::Fixed("127.0.0.1:7400"),
         doc: "gRPC for clients and for the command line.",
     },
     Key {
         name: "listen.peer",
         kind: Kind::Listen,
-        preset: DefaultValue::Fixed("127.0.0.1:7500"),
+        default_value: DefaultValue::Fixed("127.0.0.1:7500"),
         doc: "Traffic between nodes. Make it reachable for nodes only, never for clients.",
     },
     Key {
         name: "listen.http",
         kind: Kind::Listen,
-        preset: DefaultValue::Fixed("127.0.0.1:7600"),
+        default_value: DefaultValue::Fixed("127.0.0.1:7600"),
         doc: "/metrics, /livez and /readyz.",
     },
     Key {
         name: "listen.advertise_client",
         kind: Kind::Address,
-        preset: DefaultValue::Unset("the address of listen.client"),
+        default_value: DefaultValue::Unset("the address of listen.client"),
         doc: "Address advertised to clients. Required behind port forwarding and when \
              listening on all interfaces.",
     },
     Key {
         name: "listen.advertise_peer",
         kind: Kind::Address,
-        preset: DefaultValue::Unset("the address of listen.peer"),
+        default_value: DefaultValue::Unset("the address of listen.peer"),
         doc: "Address advertised to other nodes. A host name is resolved again for every \
              connection.",
     },
     Key {
         name: "listen.insecure",
         kind: Kind::Bool,
-        preset: DefaultValue::Fixed("false"),
+        default_value: DefaultValue::Fixed("false"),
         doc: "Allows listening on non-loopback addresses, although there is no encryption or \
              authentication. Use only on fully trusted networks.",
     },
     Key {
         name: "cluster.join",
         kind: Kind::Addresses,
-        preset: DefaultValue::Fixed(""),
+        default_value: DefaultValue::Fixed(""),
         doc: "Peer addresses of some nodes of the cluster. Use the same list on every node; \
              it may include the node itself. They are tried until one answers. After a \
              restart, all previously known nodes are tried as well.",
     },
     Key {
         name: "raft.heartbeat_interval",
-        kind: Kind::Span(ms(10), ms(10_000)),
-        preset: DefaultValue::Fixed("100ms"),
+        kind: Kind::Duration(ms(10), ms(10_000)),
+        default_value: DefaultValue::Fixed("100ms"),
         doc: "Interval between a leader's heartbeats. Raise it, together with the election \
              timeouts, if messages between nodes take longer than 20 ms.",
     },
     Key {
         name: "raft.election_timeout_min",
-        kind: Kind::Span(ms(20), ms(60_000)),
-        preset: DefaultValue::Fixed("250ms"),
+        kind: Kind::Duration(ms(20), ms(60_000)),
+        default_value: DefaultValue::Fixed("250ms"),
         doc: "Minimum time that a follower waits before it campaigns, after the leader's \
              lease has ended. At least twice the heartbeat interval.",
     },
     Key {
         name: "raft.election_timeout_max",
-        kind: Kind::Span(ms(50), ms(120_000)),
-        preset: DefaultValue::Fixed("500ms"),
+        kind: Kind::Duration(ms(50), ms(120_000)),
+        default_value: DefaultValue::Fixed("500ms"),
         doc: "Maximum time that a follower waits before it campaigns, and the duration of the \
              leader's lease. At least five times the heartbeat interval. A restarted node \
              grants no votes for this long.",
@@ -197,7 +197,7 @@ pub(super) const KEYS: &[Key] = &[
     Key {
         name: "storage.memory_budget",
         kind: Kind::Bytes(64 * MIB, 16 * TIB),
-        preset: DefaultValue::MemoryShare {
+        default_value: DefaultValue::MemoryShare {
             percent: 40,
             min: 64 * MIB,
             max: 16 * TIB,
@@ -210,20 +210,20 @@ pub(super) const KEYS: &[Key] = &[
     Key {
         name: "storage.log_segment_bytes",
         kind: Kind::Bytes(MIB, GIB),
-        preset: DefaultValue::Fixed("64MiB"),
+        default_value: DefaultValue::Fixed("64MiB"),
         doc: "Size of one Raft log segment. Segments are preallocated.",
     },
     Key {
         name: "storage.log_bytes_target",
         kind: Kind::Bytes(4 * MIB, TIB),
-        preset: DefaultValue::Fixed("1GiB"),
+        default_value: DefaultValue::Fixed("1GiB"),
         doc: "Raft log size above which shards are flushed and old segments rewritten to \
              shrink the log. At least four segments.",
     },
     Key {
         name: "storage.disk_reserve_bytes",
         kind: Kind::Bytes(64 * MIB, 16 * TIB),
-        preset: DefaultValue::Fixed("1GiB"),
+        default_value: DefaultValue::Fixed("1GiB"),
         doc: "Free disk space below which the node refuses writes (DISK_FULL). Reads and \
              deletes continue, and writes resume once space is free. Never less than one log \
              segment.",
@@ -231,15 +231,15 @@ pub(super) const KEYS: &[Key] = &[
     Key {
         name: "limits.connections",
         kind: Kind::Count(16, 1_000_000),
-        preset: DefaultValue::Fixed("4096"),
+        default_value: DefaultValue::Fixed("4096"),
         doc: "Maximum number of client connections. Further connections are closed \
              immediately, as are new ones while three quarters of the process's file \
              descriptors are in use.",
     },
     Key {
         name: "limits.connection_age",
-        kind: Kind::Span(ms(0), ms(86_400_000)),
-        preset: DefaultValue::Fixed("0ms"),
+        kind: Kind::Duration(ms(0), ms(86_400_000)),
+        default_value: DefaultValue::Fixed("0ms"),
         doc: "Age at which a client connection is closed gracefully (GOAWAY), with up to 10 % \
              jitter. Clients reconnect, which lets connection-level load balancers \
              redistribute them. \"0ms\" disables this.",
@@ -247,13 +247,13 @@ pub(super) const KEYS: &[Key] = &[
     Key {
         name: "limits.requests_in_flight",
         kind: Kind::Count(16, 10_000_000),
-        preset: DefaultValue::Fixed("16384"),
+        default_value: DefaultValue::Fixed("16384"),
         doc: "Maximum number of requests in flight.",
     },
     Key {
         name: "limits.request_bytes_in_flight",
         kind: Kind::Bytes(16 * MIB, TIB),
-        preset: DefaultValue::MemoryShare {
+        default_value: DefaultValue::MemoryShare {
             percent: 10,
             min: 16 * MIB,
             max: 4 * GIB,
@@ -264,40 +264,40 @@ pub(super) const KEYS: &[Key] = &[
     Key {
         name: "observability.log_format",
         kind: Kind::Choice(&["auto", "text", "json"]),
-        preset: DefaultValue::Fixed("auto"),
+        default_value: DefaultValue::Fixed("auto"),
         doc: "\"auto\" is text on a terminal and JSON otherwise.",
     },
     Key {
         name: "observability.log_filter",
         kind: Kind::LogFilter,
-        preset: DefaultValue::Fixed("info,openraft=warn"),
+        default_value: DefaultValue::Fixed("info,openraft=warn"),
         doc: "Log levels by target, for example \"info,coracle_raft=debug\".",
     },
     Key {
         name: "observability.slow_request",
-        kind: Kind::Span(ms(0), ms(3_600_000)),
-        preset: DefaultValue::Fixed("250ms"),
+        kind: Kind::Duration(ms(0), ms(3_600_000)),
+        default_value: DefaultValue::Fixed("250ms"),
         doc: "Requests that take longer are logged with the duration of each stage, at most \
              ten per second. \"0ms\" disables this.",
     },
     Key {
         name: "test.fault_injection",
         kind: Kind::Bool,
-        preset: DefaultValue::Fixed("false"),
+        default_value: DefaultValue::Fixed("false"),
         doc: "Lets any caller of the client listener inject faults into this node: cut links, \
              stall the disk, jump the clock.",
     },
     Key {
         name: "test.in_memory",
         kind: Kind::Bool,
-        preset: DefaultValue::Fixed("false"),
+        default_value: DefaultValue::Fixed("false"),
         doc: "Keeps all data in memory. It is lost when the process exits, and the node can \
              only rejoin as a new node.",
     },
     Key {
         name: "test.hold_steps",
-        kind: Kind::Span(ms(0), ms(60_000)),
-        preset: DefaultValue::Fixed("0ms"),
+        kind: Kind::Duration(ms(0), ms(60_000)),
+        default_value: DefaultValue::Fixed("0ms"),
         doc: "Pauses control-plane work for this long at each failpoint and logs its name, so \
              that a test can kill a process there. Unreachable nodes are also given up \
              sooner.",
@@ -305,14 +305,14 @@ pub(super) const KEYS: &[Key] = &[
     Key {
         name: "test.skip_drain",
         kind: Kind::Bool,
-        preset: DefaultValue::Fixed("false"),
+        default_value: DefaultValue::Fixed("false"),
         doc: "Stops without transferring leaderships or finishing requests, to show the \
              effect of restarts without draining.",
     },
     Key {
         name: "test.mutant",
         kind: Kind::Name,
-        preset: DefaultValue::Fixed("none"),
+        default_value: DefaultValue::Fixed("none"),
         doc: "Injects the named defect for the fault harness to find. Not available in \
              release builds.",
     },

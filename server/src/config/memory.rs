@@ -13,8 +13,10 @@ const FILE_BYTES_MAX: usize = 16 << 10;
 pub fn memory_bytes(fs: &dyn Fs) -> Option<u64> {
     let read = |path: &str| read(fs, Path::new(path));
     let machine = read("/proc/meminfo").and_then(|text| kilobytes(&text, "MemTotal:"));
-    let groups = read("/proc/self/cgroup").map(|text| group_limits(&text)).unwrap_or_default();
-    let limits = groups.iter().filter_map(|path| read(path)).filter_map(|text| limit_bytes(&text));
+    let limit_files =
+        read("/proc/self/cgroup").map(|text| cgroup_limit_files(&text)).unwrap_or_default();
+    let limits =
+        limit_files.iter().filter_map(|path| read(path)).filter_map(|text| limit_bytes(&text));
     machine.into_iter().chain(limits).min()
 }
 
@@ -41,7 +43,7 @@ fn kilobytes(text: &str, name: &str) -> Option<u64> {
 
 /// Lists the limit files of the process's cgroup and its ancestors, for v2 (`0::/a/b`) and v1
 /// (`4:memory:/a/b`). In a container the path is often the host's, so only the topmost file exists.
-fn group_limits(cgroup: &str) -> Vec<String> {
+fn cgroup_limit_files(cgroup: &str) -> Vec<String> {
     let mut files = Vec::new();
     for line in cgroup.lines() {
         let mut fields = line.splitn(3, ':');
@@ -89,7 +91,7 @@ mod tests {
     #[test]
     fn ancestor_cgroups_can_set_the_limit() {
         assert_eq!(
-            group_limits("0::/a/b\n"),
+            cgroup_limit_files("0::/a/b\n"),
             [
                 "/sys/fs/cgroup/a/b/memory.max",
                 "/sys/fs/cgroup/a/memory.max",
@@ -97,7 +99,7 @@ mod tests {
             ]
         );
         assert_eq!(
-            group_limits("5:cpu:/x\n4:pids,memory:/\n"),
+            cgroup_limit_files("5:cpu:/x\n4:pids,memory:/\n"),
             ["/sys/fs/cgroup/memory/memory.limit_in_bytes"]
         );
         assert_eq!(limit_bytes("536870912\n"), Some(536_870_912));

@@ -98,7 +98,7 @@ pub struct Excerpt {
     /// The whole line.
     pub line: String,
     /// Characters before the highlighted span.
-    pub before: usize,
+    pub offset: usize,
     /// Length of the span in characters, within the line.
     pub len: usize,
 }
@@ -109,7 +109,7 @@ pub struct Problem {
     /// Error category.
     pub code: Code,
     /// Description of the error, starting with the key if there is one.
-    pub what: String,
+    pub message: String,
     /// Where the value came from.
     pub origin: Origin,
     /// The file's line.
@@ -123,13 +123,13 @@ pub struct Problem {
 impl fmt::Display for Problem {
     /// Writes several lines, without a trailing newline.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "error[{}]: {}\n  --> {}", self.code.as_str(), self.what, self.origin)?;
+        write!(f, "error[{}]: {}\n  --> {}", self.code.as_str(), self.message, self.origin)?;
         if let (Some(excerpt), Origin::File { line, .. }) = (&self.excerpt, &self.origin) {
             let margin = " ".repeat(line.to_string().len());
-            let (before, marks) = (" ".repeat(excerpt.before), "^".repeat(excerpt.len.max(1)));
+            let (indent, carets) = (" ".repeat(excerpt.offset), "^".repeat(excerpt.len.max(1)));
             // Tabs would misalign the carets.
             let text = excerpt.line.replace('\t', " ");
-            write!(f, "\n {margin} |\n {line} | {text}\n {margin} | {before}{marks}")?;
+            write!(f, "\n {margin} |\n {line} | {text}\n {margin} | {indent}{carets}")?;
         }
         if !self.allowed.is_empty() {
             write!(f, "\n  allowed: {}", self.allowed)?;
@@ -144,12 +144,16 @@ impl std::error::Error for Problem {}
 #[derive(Clone, Debug)]
 pub(super) struct ValueError {
     pub(super) code: Code,
-    pub(super) what: String,
+    pub(super) message: String,
     pub(super) fix: String,
 }
 
 impl ValueError {
-    pub(super) fn new(code: Code, what: impl Into<String>, fix: impl Into<String>) -> ValueError {
-        ValueError { code, what: what.into(), fix: fix.into() }
+    pub(super) fn new(
+        code: Code,
+        message: impl Into<String>,
+        fix: impl Into<String>,
+    ) -> ValueError {
+        ValueError { code, message: message.into(), fix: fix.into() }
     }
 }

@@ -18,13 +18,13 @@ pub(super) fn sample() -> String {
          # this file, this file over the defaults. Unknown keys are errors.\n\
          #   coracle config check FILE      coracle config show --origin      coracle config explain KEY\n",
     );
-    for (section, about) in SECTIONS {
-        let _ = write!(out, "\n# {about}\n[{section}]\n");
+    for (section, description) in SECTIONS {
+        let _ = write!(out, "\n# {description}\n[{section}]\n");
         for key in KEYS.iter().filter(|key| key.section() == *section) {
             out.push('\n');
             comment(&mut out, key.doc);
             comment(&mut out, &format!("Allowed: {}.", key.kind.allowed()));
-            match key.preset {
+            match key.default_value {
                 DefaultValue::Fixed(_) => {}
                 _ => comment(&mut out, &format!("Default: {}.", key.describe_default())),
             }
@@ -36,7 +36,7 @@ pub(super) fn sample() -> String {
 
 /// Returns the default, or an example if the default is derived.
 fn example(key: &Key) -> String {
-    match (&key.preset, key.default(None)) {
+    match (&key.default_value, key.default(None)) {
         // As on a machine with 16 GiB.
         (DefaultValue::MemoryShare { .. }, _) => key.default(Some(16 << 30)).to_string(),
         (_, Value::Unset) if key.name.ends_with("peer") => "\"n1.example.org:7500\"".to_owned(),
@@ -68,7 +68,7 @@ fn wrap(text: &str, columns: usize) -> Vec<String> {
 /// Renders the settings as a loadable file. `origin` appends each value's source; `diff_default`
 /// omits default values.
 pub(super) fn show<'a>(
-    found: impl Fn(&str) -> &'a Setting,
+    setting: impl Fn(&str) -> &'a Setting,
     memory_bytes: Option<u64>,
     origin: bool,
     diff_default: bool,
@@ -77,9 +77,9 @@ pub(super) fn show<'a>(
     for (section, _) in SECTIONS {
         let keys = KEYS.iter().filter(|key| key.section() == *section);
         let lines: Vec<(String, String)> = keys
-            .map(|key| (key, found(key.name)))
-            .filter(|(key, found)| !diff_default || found.value != key.default(memory_bytes))
-            .map(|(key, found)| (line(key, found), found.origin.to_string()))
+            .map(|key| (key, setting(key.name)))
+            .filter(|(key, setting)| !diff_default || setting.value != key.default(memory_bytes))
+            .map(|(key, setting)| (line(key, setting), setting.origin.to_string()))
             .collect();
         if lines.is_empty() {
             continue;
@@ -97,8 +97,8 @@ pub(super) fn show<'a>(
     sections.join("\n")
 }
 
-fn line(key: &Key, found: &Setting) -> String {
-    match found.value {
+fn line(key: &Key, setting: &Setting) -> String {
+    match setting.value {
         Value::Unset => format!("#{} = ({})", key.short_name(), key.describe_default()),
         ref value => format!("{} = {value}", key.short_name()),
     }
@@ -117,7 +117,7 @@ pub(super) fn explain(key: &Key) -> String {
         "\n  is       {}\n  allowed  {}\n  default  {}\n\
          \n  in the file          [{}]\n                       {} = {set}\
          \n  in the environment   {}={word}\n  on the command line  --set {}={word}\n",
-        key.kind.noun(),
+        key.kind.type_name(),
         key.kind.allowed(),
         key.describe_default(),
         key.section(),

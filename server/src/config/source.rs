@@ -60,7 +60,7 @@ pub(super) struct Setting {
 
 /// The settings while they are being read.
 pub(super) struct Layers {
-    found: BTreeMap<&'static str, Setting>,
+    settings: BTreeMap<&'static str, Setting>,
     /// Keys whose value failed to parse. Cross-checks skip them to avoid follow-on errors.
     invalid: BTreeSet<&'static str>,
     pub(super) problems: Vec<Problem>,
@@ -70,10 +70,10 @@ impl Layers {
     /// Reads all sources, from lowest to highest precedence.
     pub(super) fn read(sources: &Sources) -> Layers {
         let mut layers =
-            Layers { found: BTreeMap::new(), invalid: BTreeSet::new(), problems: Vec::new() };
+            Layers { settings: BTreeMap::new(), invalid: BTreeSet::new(), problems: Vec::new() };
         for key in KEYS {
             let value = key.default(sources.memory_bytes);
-            layers.found.insert(key.name, Setting { value, origin: Origin::Default });
+            layers.settings.insert(key.name, Setting { value, origin: Origin::Default });
         }
         if let Some(file) = &sources.file {
             layers.read_file(file);
@@ -82,38 +82,38 @@ impl Layers {
         for (name, value) in &sources.set {
             let origin = Origin::Flag { flag: format!("--set {name}") };
             match key::find(name) {
-                Some(key) => layers.put(key, &RawValue::Word(value), origin, None),
+                Some(key) => layers.put(key, &RawValue::Untyped(value), origin, None),
                 None => layers.problems.push(unknown_key(name, origin, None)),
             }
         }
         for flag in &sources.flags {
             let key = key::find(flag.key).expect("a flag of the program names a key of the table");
             let origin = Origin::Flag { flag: flag.flag.to_owned() };
-            layers.put(key, &RawValue::Word(&flag.value), origin, None);
+            layers.put(key, &RawValue::Untyped(&flag.value), origin, None);
         }
         layers
     }
 
     /// Returns the key's effective value, unless it failed to parse.
     pub(super) fn valid(&self, name: &str) -> Option<&Setting> {
-        (!self.invalid.contains(name)).then(|| &self.found[name])
+        (!self.invalid.contains(name)).then(|| &self.settings[name])
     }
 
     /// All values by key.
-    pub(super) fn into_found(self) -> BTreeMap<&'static str, Setting> {
-        self.found
+    pub(super) fn into_settings(self) -> BTreeMap<&'static str, Setting> {
+        self.settings
     }
 
     fn put(&mut self, key: &Key, raw: &RawValue<'_>, origin: Origin, excerpt: Option<Excerpt>) {
-        match key.kind.read(raw) {
+        match key.kind.parse(raw) {
             Ok(value) => {
-                self.found.insert(key.name, Setting { value, origin });
+                self.settings.insert(key.name, Setting { value, origin });
             }
-            Err(ValueError { code, what, fix }) => {
+            Err(ValueError { code, message, fix }) => {
                 self.invalid.insert(key.name);
-                let what = format!("{}: {what}", key.name);
+                let message = format!("{}: {message}", key.name);
                 let allowed = key.kind.allowed();
-                self.problems.push(Problem { code, what, origin, excerpt, allowed, fix });
+                self.problems.push(Problem { code, message, origin, excerpt, allowed, fix });
             }
         }
     }
@@ -125,7 +125,7 @@ impl Layers {
             }
             let origin = Origin::Env { name: name.clone() };
             match KEYS.iter().find(|key| key.env_name() == *name) {
-                Some(key) => self.put(key, &RawValue::Word(value), origin, None),
+                Some(key) => self.put(key, &RawValue::Untyped(value), origin, None),
                 None => self.problems.push(unknown_variable(name, origin)),
             }
         }
@@ -140,7 +140,7 @@ impl Layers {
                 let location = Location::of(file, error.span().unwrap_or(0..0));
                 Problem {
                     code: Code::Syntax,
-                    what: error.message().replace('\n', " "),
+                    message: error.message().replace('\n', " "),
                     origin: location.origin,
                     excerpt: Some(location.excerpt),
                     allowed: String::new(),
@@ -165,18 +165,18 @@ impl Layers {
     ) {
         let location = Location::of(file, name.span());
         let name = name.get_ref().as_ref();
-        let known = SECTIONS.iter().any(|(section, _)| *section == name);
+        let is_section = SECTIONS.iter().any(|(section, _)| *section == name);
         match section {
-            DeValue::Table(keys) if known => {
+            DeValue::Table(keys) if is_section => {
                 let mut keys: Vec<_> = keys.iter().collect();
                 keys.sort_by_key(|(key, _)| key.span().start);
                 for (key, value) in keys {
                     self.read_key(file, name, key, value);
                 }
             }
-            _ if known => self.problems.push(Problem {
+            _ if is_section => self.problems.push(Problem {
                 code: Code::Type,
-                what: format!("{name} is a section, not a key"),
+                message: format!("{name} is a section, not a key"),
                 origin: location.origin,
                 excerpt: Some(location.excerpt),
                 allowed: String::new(),
@@ -194,10 +194,10 @@ impl Layers {
         name: &Spanned<impl AsRef<str>>,
         value: &Spanned<DeValue<'_>>,
     ) {
-        let full = format!("{section}.{}", name.get_ref().as_ref());
-        let Some(key) = key::find(&full) else {
+        let full_name = format!("{section}.{}", name.get_ref().as_ref());
+        let Some(key) = key::find(&full_name) else {
             let location = Location::of(file, name.span());
-            self.problems.push(unknown_key(&full, location.origin, Some(location.excerpt)));
+            self.problems.push(unknown_key(&full_name, location.origin, Some(location.excerpt)));
             return;
         };
         let location = Location::of(file, value.span());
@@ -235,15 +235,16 @@ impl Location {
         let line_start = text[..start].rfind('\n').map_or(0, |at| at + 1);
         let line_end = text[start..].find('\n').map_or(text.len(), |at| start + at);
         let line = text[line_start..line_end].trim_end_matches('\r');
-        let before = text[line_start..start].chars().count();
-        let marked = text.get(start..span.end.min(line_end)).map_or(0, |part| part.chars().count());
+        let offset = text[line_start..start].chars().count();
+        let span_len =
+            text.get(start..span.end.min(line_end)).map_or(0, |part| part.chars().count());
         Location {
             origin: Origin::File {
                 path: file.path.clone(),
                 line: text[..start].matches('\n').count() + 1,
-                column: before + 1,
+                column: offset + 1,
             },
-            excerpt: Excerpt { line: line.to_owned(), before, len: marked },
+            excerpt: Excerpt { line: line.to_owned(), offset, len: span_len },
         }
     }
 }
@@ -266,8 +267,8 @@ pub(super) fn unknown_key(name: &str, origin: Origin, excerpt: Option<Excerpt>) 
         }
         None => String::new(),
     };
-    let what = format!("there is no setting {name:?}");
-    Problem { code: Code::UnknownKey, what, origin, excerpt, allowed, fix }
+    let message = format!("there is no setting {name:?}");
+    Problem { code: Code::UnknownKey, message, origin, excerpt, allowed, fix }
 }
 
 fn unknown_section(name: &str, location: Location) -> Problem {
@@ -278,7 +279,7 @@ fn unknown_section(name: &str, location: Location) -> Problem {
     };
     Problem {
         code: Code::UnknownKey,
-        what: format!("there is no section {name:?}"),
+        message: format!("there is no section {name:?}"),
         origin: location.origin,
         excerpt: Some(location.excerpt),
         allowed: names.join(", "),
@@ -289,15 +290,15 @@ fn unknown_section(name: &str, location: Location) -> Problem {
 fn unknown_variable(name: &str, origin: Origin) -> Problem {
     let key = name[ENV_PREFIX.len()..].replace("__", ".").to_ascii_lowercase();
     let fix = match suggest::nearest_key(&key, KEYS.iter().map(|key| key.name)) {
-        Some(meant) => {
-            let meant = key::find(meant).expect("suggestions come from the table");
-            format!("did you mean {}?", meant.env_name())
+        Some(suggestion) => {
+            let suggestion = key::find(suggestion).expect("suggestions come from the table");
+            format!("did you mean {}?", suggestion.env_name())
         }
         None => "unset it; `coracle config init` prints every key".to_owned(),
     };
     Problem {
         code: Code::UnknownKey,
-        what: format!("{name} names no setting"),
+        message: format!("{name} names no setting"),
         origin,
         excerpt: None,
         allowed: format!("{ENV_PREFIX}<SECTION>__<KEY> in capitals"),

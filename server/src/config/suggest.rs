@@ -1,12 +1,15 @@
 //! Finds the closest known word for "did you mean" hints.
 
-/// Returns the known word closest to `wrong`, if one is close enough.
-pub(super) fn nearest<'a>(wrong: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
-    let wrong = wrong.to_ascii_lowercase();
-    let near = known.filter_map(|word| {
-        let distance = distance(&wrong, word);
+/// Returns the known word closest to `input`, if one is close enough.
+pub(super) fn nearest<'a>(
+    input: &str,
+    candidates: impl Iterator<Item = &'a str>,
+) -> Option<&'a str> {
+    let input = input.to_ascii_lowercase();
+    let near = candidates.filter_map(|word| {
+        let distance = distance(&input, word);
         // Allow edits to a third of the letters; with more, any two short words match.
-        (distance <= wrong.chars().count().max(word.chars().count()) / 3)
+        (distance <= input.chars().count().max(word.chars().count()) / 3)
             .then_some((distance, word))
     });
     near.min_by_key(|(distance, _)| *distance).map(|(_, word)| word)
@@ -15,40 +18,40 @@ pub(super) fn nearest<'a>(wrong: &str, known: impl Iterator<Item = &'a str>) -> 
 /// Returns the likely intended key (`section.name`). Handles typos, a wrong section and partial
 /// names.
 pub(super) fn nearest_key<'a>(
-    wrong: &str,
-    known: impl Iterator<Item = &'a str> + Clone,
+    input: &str,
+    candidates: impl Iterator<Item = &'a str> + Clone,
 ) -> Option<&'a str> {
-    if let Some(key) = nearest(wrong, known.clone()) {
+    if let Some(key) = nearest(input, candidates.clone()) {
         return Some(key);
     }
     let last = |key: &'a str| key.rsplit('.').next().unwrap_or(key);
-    let (section, name) = wrong.split_once('.').unwrap_or(("", wrong));
+    let (section, name) = input.split_once('.').unwrap_or(("", input));
     if name.is_empty() {
         return None;
     }
-    let mut by_name = known.clone().filter(|key| last(key) == name);
-    let mut by_part = known.filter(|key| key.starts_with(section) && last(key).contains(name));
+    let mut by_name = candidates.clone().filter(|key| last(key) == name);
+    let mut by_part = candidates.filter(|key| key.starts_with(section) && last(key).contains(name));
     by_name.next().or_else(|| by_part.next())
 }
 
 /// Computes the Levenshtein distance, counting an adjacent transposition as one edit.
 fn distance(left: &str, right: &str) -> usize {
     let (left, right): (Vec<char>, Vec<char>) = (left.chars().collect(), right.chars().collect());
-    let mut before: Vec<usize> = Vec::new();
+    let mut two_above: Vec<usize> = Vec::new();
     let mut above: Vec<usize> = (0..=right.len()).collect();
     for i in 1..=left.len() {
         let mut row = vec![i];
         for j in 1..=right.len() {
-            let same = usize::from(left[i - 1] != right[j - 1]);
-            let mut least = (above[j - 1] + same).min(above[j] + 1).min(row[j - 1] + 1);
+            let cost = usize::from(left[i - 1] != right[j - 1]);
+            let mut best = (above[j - 1] + cost).min(above[j] + 1).min(row[j - 1] + 1);
             let swapped =
                 i > 1 && j > 1 && left[i - 1] == right[j - 2] && left[i - 2] == right[j - 1];
             if swapped {
-                least = least.min(before[j - 2] + 1);
+                best = best.min(two_above[j - 2] + 1);
             }
-            row.push(least);
+            row.push(best);
         }
-        before = std::mem::replace(&mut above, row);
+        two_above = std::mem::replace(&mut above, row);
     }
     above[right.len()]
 }
@@ -68,7 +71,7 @@ mod tests {
     #[test]
     fn keys_are_found_by_name_and_by_part() {
         let keys = ["raft.heartbeat_interval", "listen.client", "node.zone"];
-        let find = |wrong| nearest_key(wrong, keys.into_iter());
+        let find = |input| nearest_key(input, keys.into_iter());
         assert_eq!(find("raft.heartbeat_intervall"), Some("raft.heartbeat_interval"));
         assert_eq!(find("server_settings.zone"), Some("node.zone"));
         assert_eq!(find("raft.heartbeat"), Some("raft.heartbeat_interval"));

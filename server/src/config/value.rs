@@ -24,13 +24,13 @@ impl Address {
             _ => return Err(format!("{port:?} is not a port from 1 to 65535")),
         };
         let bracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
-        let named = |host: &str| {
+        let is_host_name = |host: &str| {
             let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
             !host.is_empty() && host.len() <= 253 && host.bytes().all(allowed)
         };
         let host = match bracketed {
             Some(inside) if inside.parse::<std::net::Ipv6Addr>().is_ok() => inside,
-            None if named(host) => host,
+            None if is_host_name(host) => host,
             None if host.contains(':') => {
                 return Err("an IPv6 address must be in brackets: [::1]:7400".to_owned());
             }
@@ -84,7 +84,7 @@ pub(super) enum Kind {
     Bool,
     Count(u64, u64),
     Bytes(u64, u64),
-    Span(Duration, Duration),
+    Duration(Duration, Duration),
     /// An IP address and a port to bind; port 0 takes a free one.
     Listen,
     /// An address to dial.
@@ -99,7 +99,7 @@ pub(super) enum Value {
     Bool(bool),
     Count(u64),
     Bytes(u64),
-    Span(Duration),
+    Duration(Duration),
     Listen(SocketAddr),
     Address(Address),
     Addresses(Vec<Address>),
@@ -111,7 +111,7 @@ pub(super) enum Value {
 #[derive(Clone, Debug)]
 pub(super) enum RawValue<'a> {
     /// Untyped text from an environment variable or flag.
-    Word(&'a str),
+    Untyped(&'a str),
     /// A string from the file, where values are typed.
     Text(&'a str),
     Number(String),
@@ -124,7 +124,7 @@ pub(super) enum RawValue<'a> {
 impl fmt::Display for RawValue<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            RawValue::Word(text) | RawValue::Text(text) => write!(f, "{text:?}"),
+            RawValue::Untyped(text) | RawValue::Text(text) => write!(f, "{text:?}"),
             RawValue::Number(number) => f.write_str(number),
             RawValue::Bool(bool) => write!(f, "{bool}"),
             RawValue::List(_) => f.write_str("a list"),
@@ -143,41 +143,41 @@ const NAME_BYTES_MAX: usize = 64;
 
 impl Kind {
     /// Parses and validates a value.
-    pub(super) fn read(&self, raw: &RawValue<'_>) -> Result<Value, ValueError> {
+    pub(super) fn parse(&self, raw: &RawValue<'_>) -> Result<Value, ValueError> {
         match (self, raw) {
             (Kind::Bool, RawValue::Bool(bool)) => Ok(Value::Bool(*bool)),
-            (Kind::Bool, RawValue::Word("true")) => Ok(Value::Bool(true)),
-            (Kind::Bool, RawValue::Word("false")) => Ok(Value::Bool(false)),
+            (Kind::Bool, RawValue::Untyped("true")) => Ok(Value::Bool(true)),
+            (Kind::Bool, RawValue::Untyped("false")) => Ok(Value::Bool(false)),
             (Kind::Count(min, max), RawValue::Number(text)) => count(text, raw, *min, *max),
-            (Kind::Count(min, max), RawValue::Word(text)) => count(text, raw, *min, *max),
-            (Kind::Bytes(min, max), RawValue::Text(text) | RawValue::Word(text)) => {
+            (Kind::Count(min, max), RawValue::Untyped(text)) => count(text, raw, *min, *max),
+            (Kind::Bytes(min, max), RawValue::Text(text) | RawValue::Untyped(text)) => {
                 let bytes = parse_quantity(text, &SIZE_UNITS, SIZE_EXAMPLE)?;
-                within(bytes, *min, *max, show_bytes).map(Value::Bytes)
+                check_range(bytes, *min, *max, show_bytes).map(Value::Bytes)
             }
-            (Kind::Span(min, max), RawValue::Text(text) | RawValue::Word(text)) => {
+            (Kind::Duration(min, max), RawValue::Text(text) | RawValue::Untyped(text)) => {
                 let ms = parse_quantity(text, &TIME_UNITS, TIME_EXAMPLE)?;
                 let (min, max) = (min.as_millis() as u64, max.as_millis() as u64);
-                let ms = within(ms, min, max, show_ms)?;
-                Ok(Value::Span(Duration::from_millis(ms)))
+                let ms = check_range(ms, min, max, show_ms)?;
+                Ok(Value::Duration(Duration::from_millis(ms)))
             }
             (Kind::Bytes(..), RawValue::Number(number)) => Err(no_unit(number, SIZE_EXAMPLE)),
-            (Kind::Span(..), RawValue::Number(number)) => Err(no_unit(number, TIME_EXAMPLE)),
+            (Kind::Duration(..), RawValue::Number(number)) => Err(no_unit(number, TIME_EXAMPLE)),
             (Kind::Addresses, RawValue::List(items)) => {
                 addresses(items.iter().map(|item| match item {
                     RawValue::Text(text) => Ok(*text),
                     other => Err(other),
                 }))
             }
-            (Kind::Addresses, RawValue::Word(text)) => {
+            (Kind::Addresses, RawValue::Untyped(text)) => {
                 let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
                 addresses(parts.map(Ok))
             }
-            (_, RawValue::Text(text) | RawValue::Word(text)) => self.read_text(text),
+            (_, RawValue::Text(text) | RawValue::Untyped(text)) => self.parse_text(text),
             _ => Err(self.wrong_type(raw)),
         }
     }
 
-    fn read_text(&self, text: &str) -> Result<Value, ValueError> {
+    fn parse_text(&self, text: &str) -> Result<Value, ValueError> {
         let text_value = || Value::Text(text.to_owned());
         match self {
             Kind::Directory if text.trim().is_empty() => Err(ValueError::new(
@@ -203,12 +203,14 @@ impl Kind {
             }
             Kind::Listen => match text.parse::<SocketAddr>() {
                 Ok(address) => Ok(Value::Listen(address)),
-                Err(_) => Err(listen_fault(text)),
+                Err(_) => Err(listen_error(text)),
             },
             Kind::Address => address(text).map(Value::Address),
-            Kind::Bool | Kind::Count(..) | Kind::Bytes(..) | Kind::Span(..) | Kind::Addresses => {
-                Err(self.wrong_type(&RawValue::Text(text)))
-            }
+            Kind::Bool
+            | Kind::Count(..)
+            | Kind::Bytes(..)
+            | Kind::Duration(..)
+            | Kind::Addresses => Err(self.wrong_type(&RawValue::Text(text))),
         }
     }
 
@@ -217,15 +219,15 @@ impl Kind {
             Kind::Bool => "write true or false",
             Kind::Count(..) => "write a whole number without quotes",
             Kind::Bytes(..) => SIZE_EXAMPLE,
-            Kind::Span(..) => TIME_EXAMPLE,
+            Kind::Duration(..) => TIME_EXAMPLE,
             Kind::Addresses => "write a list of \"host:port\", for example [\"n1:7500\"]",
             _ => "write a quoted string",
         };
-        ValueError::new(Code::Type, format!("{raw} is not {}", self.noun()), form)
+        ValueError::new(Code::Type, format!("{raw} is not {}", self.type_name()), form)
     }
 
     /// Names the type, with its article.
-    pub(super) fn noun(&self) -> &'static str {
+    pub(super) fn type_name(&self) -> &'static str {
         match self {
             Kind::Directory => "a directory",
             Kind::Name => "a name",
@@ -234,7 +236,7 @@ impl Kind {
             Kind::Bool => "true or false",
             Kind::Count(..) => "a number",
             Kind::Bytes(..) => "a size",
-            Kind::Span(..) => "a duration",
+            Kind::Duration(..) => "a duration",
             Kind::Listen => "an IP address and a port",
             Kind::Address => "an address",
             Kind::Addresses => "a list of addresses",
@@ -261,8 +263,8 @@ impl Kind {
             Kind::Bytes(min, max) => {
                 format!("a size from {} to {}", show_bytes(*min), show_bytes(*max))
             }
-            Kind::Span(min, max) => {
-                let ms = |span: &Duration| show_ms(span.as_millis() as u64);
+            Kind::Duration(min, max) => {
+                let ms = |duration: &Duration| show_ms(duration.as_millis() as u64);
                 format!("a duration from {} to {}", ms(min), ms(max))
             }
             Kind::Listen => "\"ip:port\"; port 0 takes any free one".to_owned(),
@@ -285,7 +287,7 @@ impl fmt::Display for Value {
             Value::Bool(bool) => write!(f, "{bool}"),
             Value::Count(count) => write!(f, "{count}"),
             Value::Bytes(bytes) => write!(f, "\"{}\"", show_bytes(*bytes)),
-            Value::Span(span) => write!(f, "\"{}\"", show_ms(span.as_millis() as u64)),
+            Value::Duration(duration) => write!(f, "\"{}\"", show_ms(duration.as_millis() as u64)),
             Value::Listen(address) => write!(f, "\"{address}\""),
             Value::Address(address) => write!(f, "\"{address}\""),
             Value::Addresses(list) => {
@@ -331,11 +333,11 @@ fn parse_quantity(text: &str, units: &[(&str, u64)], example: &str) -> Result<u6
     let Some((_, factor)) = units.iter().find(|(name, _)| *name == unit) else {
         // Suggest the intended unit for "64MB", "64mib" or "150MS".
         let start = |name: &str| name.bytes().next().map(|byte| byte.to_ascii_lowercase());
-        let meant = units
+        let suggestion = units
             .iter()
             .find(|(name, _)| name.eq_ignore_ascii_case(unit))
             .or_else(|| units.iter().find(|(name, _)| start(name) == start(unit)));
-        return Err(form(match meant {
+        return Err(form(match suggestion {
             Some((name, _)) => format!("did you mean \"{number}{name}\"?"),
             None => example.to_owned(),
         }));
@@ -351,7 +353,7 @@ fn no_unit(number: &str, example: &str) -> ValueError {
 fn count(text: &str, raw: &RawValue<'_>, min: u64, max: u64) -> Result<Value, ValueError> {
     let digits: String = text.chars().filter(|char| *char != '_').collect();
     match digits.parse::<u64>() {
-        Ok(count) => within(count, min, max, |count| count.to_string()).map(Value::Count),
+        Ok(count) => check_range(count, min, max, |count| count.to_string()).map(Value::Count),
         Err(_) => Err(ValueError::new(
             Code::Type,
             format!("{raw} is not a whole number"),
@@ -360,14 +362,19 @@ fn count(text: &str, raw: &RawValue<'_>, min: u64, max: u64) -> Result<Value, Va
     }
 }
 
-fn within(got: u64, min: u64, max: u64, show: impl Fn(u64) -> String) -> Result<u64, ValueError> {
-    if (min..=max).contains(&got) {
-        return Ok(got);
+fn check_range(
+    value: u64,
+    min: u64,
+    max: u64,
+    show: impl Fn(u64) -> String,
+) -> Result<u64, ValueError> {
+    if (min..=max).contains(&value) {
+        return Ok(value);
     }
-    let (side, bound) = if got < min { ("small", min) } else { ("large", max) };
+    let (side, bound) = if value < min { ("small", min) } else { ("large", max) };
     Err(ValueError::new(
         Code::Range,
-        format!("{} is too {side}", show(got)),
+        format!("{} is too {side}", show(value)),
         format!("write {}, or leave the key out for the default", show(bound)),
     ))
 }
@@ -392,15 +399,15 @@ fn addresses<'r, 'a: 'r>(
     items.map(read).collect::<Result<Vec<Address>, ValueError>>().map(Value::Addresses)
 }
 
-fn listen_fault(text: &str) -> ValueError {
-    let what = format!("{text:?} is not an IP address and a port");
+fn listen_error(text: &str) -> ValueError {
+    let message = format!("{text:?} is not an IP address and a port");
     let fix = match text.rsplit_once(':') {
         Some(("", port)) => format!("write \"127.0.0.1:{port}\", or \"0.0.0.0:{port}\" for all"),
         Some(("localhost", port)) => format!("write \"127.0.0.1:{port}\""),
         _ => "write the address of an interface of this machine, for example \"127.0.0.1:7400\""
             .to_owned(),
     };
-    ValueError::new(Code::Form, what, fix)
+    ValueError::new(Code::Form, message, fix)
 }
 
 fn is_name(text: &str) -> bool {
@@ -419,7 +426,7 @@ fn log_filter(text: &str) -> Result<(), ValueError> {
             continue;
         }
         let fix = match super::suggest::nearest(level, LEVELS.iter().copied()) {
-            Some(meant) => format!("did you mean {meant:?}?"),
+            Some(suggestion) => format!("did you mean {suggestion:?}?"),
             None if directive.contains('=') => format!("write one of {}", quoted(&LEVELS)),
             None => format!("write a level, or \"{directive}=debug\""),
         };

@@ -51,53 +51,53 @@ pub struct InitOptions {
 /// adopts every node. The second phase is [`Controller::bootstrap`].
 pub async fn plan_and_adopt(
     commands: &dyn PeerCommands,
-    membership: &dyn IdentityStore,
+    store: &dyn IdentityStore,
     options: InitOptions,
     random: (String, u64),
     deadline: Instant,
 ) -> Result<v1::ShardMap, InitError> {
-    let plan = match (membership.plan(), membership.identity()) {
+    let plan = match (store.plan(), store.identity()) {
         (Some(plan), identity) => {
             let plan = v1::ShardMap::decode(plan).map_err(|error| {
                 InitError::Failed(format!("cannot decode the plan of an earlier init: {error}"))
             })?;
             if identity.is_some_and(|(cluster, _)| cluster != plan.cluster_id) {
                 // This node has since joined another cluster.
-                membership.drop_plan();
-                return Err(InitError::Already);
+                store.drop_plan();
+                return Err(InitError::AlreadyInitialized);
             }
             plan
         }
         (None, Some((cluster, _))) => {
             let plan = fetch_init_plan(commands, |plan| plan.cluster_id == cluster).await;
-            let plan = plan.map_err(|silent| interrupted_init(&cluster, &silent))?;
-            membership.store_plan(&plan.encode_to_vec()).map_err(InitError::Failed)?;
+            let plan = plan.map_err(|unreachable| interrupted_init(&cluster, &unreachable))?;
+            store.store_plan(&plan.encode_to_vec()).map_err(InitError::Failed)?;
             plan
         }
         (None, None) => {
             let plan = match commands.seed_members().first() {
-                Some(host) => {
-                    let own = commands.own().peer_address;
-                    let is_in =
-                        |plan: &v1::ShardMap| plan.nodes.iter().any(|n| n.peer_address == own);
-                    fetch_init_plan(commands, is_in).await.map_err(|_| {
-                        let address = &host.peer_address;
+                Some(seed) => {
+                    let local = commands.local_node().peer_address;
+                    let includes_self =
+                        |plan: &v1::ShardMap| plan.nodes.iter().any(|n| n.peer_address == local);
+                    fetch_init_plan(commands, includes_self).await.map_err(|_| {
+                        let address = &seed.peer_address;
                         InitError::Failed(format!(
                             "{address}, one of the addresses in cluster.join, is in a cluster already: this node joins it by itself"
                         ))
                     })?
                 }
                 None => {
-                    let nodes = first_nodes(commands, options.nodes, deadline).await?;
+                    let nodes = wait_for_nodes(commands, options.nodes, deadline).await?;
                     first_map(nodes, &options, random)
                 }
             };
             ShardMap::check_new(&plan).map_err(|error| InitError::Failed(error.to_string()))?;
-            membership.store_plan(&plan.encode_to_vec()).map_err(InitError::Failed)?;
+            store.store_plan(&plan.encode_to_vec()).map_err(InitError::Failed)?;
             plan
         }
     };
-    adopt_all(commands, membership, &plan, deadline).await?;
+    adopt_all(commands, store, &plan, deadline).await?;
     Ok(plan)
 }
 
@@ -105,67 +105,68 @@ pub async fn plan_and_adopt(
 /// finish it. The error lists unreachable nodes.
 async fn fetch_init_plan(
     commands: &dyn PeerCommands,
-    fits: impl Fn(&v1::ShardMap) -> bool,
+    is_match: impl Fn(&v1::ShardMap) -> bool,
 ) -> Result<v1::ShardMap, Vec<String>> {
     let others = commands
-        .known()
+        .known_nodes()
         .into_iter()
         .chain(commands.unjoined_nodes())
         .chain(commands.seed_members());
     let mut others: BTreeSet<String> = others.map(|node| node.peer_address).collect();
-    others.remove(&commands.own().peer_address);
-    let ask = others.into_iter().map(|address| async move {
+    others.remove(&commands.local_node().peer_address);
+    let probes = others.into_iter().map(|address| async move {
         let probe = Kind::Probe(peer::Probe { plan: true, ..Default::default() });
         let target = CommandTarget::Address(address.clone());
-        let answer = commands.command(target, probe, PROBE_TIMEOUT).await;
-        answer.map(|done| v1::ShardMap::decode(done.body).ok()).map_err(|_| address)
+        let reply = commands.command(target, probe, PROBE_TIMEOUT).await;
+        reply.map(|done| v1::ShardMap::decode(done.body).ok()).map_err(|_| address)
     });
-    let mut silent = Vec::new();
-    for answer in futures_util::future::join_all(ask).await {
-        match answer {
-            Ok(Some(plan)) if fits(&plan) => return Ok(plan),
+    let mut unreachable = Vec::new();
+    for reply in futures_util::future::join_all(probes).await {
+        match reply {
+            Ok(Some(plan)) if is_match(&plan) => return Ok(plan),
             Ok(_) => {}
-            Err(address) => silent.push(address),
+            Err(address) => unreachable.push(address),
         }
     }
-    Err(silent)
+    Err(unreachable)
 }
 
-fn interrupted_init(cluster: &str, silent: &[String]) -> InitError {
-    let silent = match silent {
+fn interrupted_init(cluster: &str, unreachable: &[String]) -> InitError {
+    let unreachable = match unreachable {
         [] => String::new(),
-        silent => format!(" (no answer from {})", silent.join(", ")),
+        unreachable => format!(" (no answer from {})", unreachable.join(", ")),
     };
     InitError::Failed(format!(
         "this node belongs to cluster {cluster}, whose init has not finished, and no \
-         reachable node has its plan{silent}. Start the node on which init first ran, and \
+         reachable node has its plan{unreachable}. Start the node on which init first ran, and \
          run init again"
     ))
 }
 
-async fn first_nodes(
+async fn wait_for_nodes(
     commands: &dyn PeerCommands,
     wanted: u32,
     deadline: Instant,
 ) -> Result<Vec<peer::KnownNode>, InitError> {
     loop {
-        let mut known = commands.unjoined_nodes();
-        known.sort_by(|a, b| a.peer_address.cmp(&b.peer_address));
-        known.dedup_by(|a, b| a.peer_address == b.peer_address);
+        let mut unjoined = commands.unjoined_nodes();
+        unjoined.sort_by(|a, b| a.peer_address.cmp(&b.peer_address));
+        unjoined.dedup_by(|a, b| a.peer_address == b.peer_address);
         // Probe first: a node that died after its handshake would stay in the plan forever.
-        let answers = known.iter().map(|node| is_reachable(commands, node));
-        let answers = futures_util::future::join_all(answers).await;
-        let there: Vec<_> = known.into_iter().zip(answers).filter(|(_, there)| *there).collect();
-        if there.len() >= wanted.max(1) as usize {
-            return Ok(there.into_iter().map(|(node, _)| node).collect());
+        let probes = unjoined.iter().map(|node| is_reachable(commands, node));
+        let probes = futures_util::future::join_all(probes).await;
+        let reachable: Vec<_> =
+            unjoined.into_iter().zip(probes).filter(|(_, reachable)| *reachable).collect();
+        if reachable.len() >= wanted.max(1) as usize {
+            return Ok(reachable.into_iter().map(|(node, _)| node).collect());
         }
-        let what = format!("for {wanted} nodes: {} answer so far", there.len());
-        pause(deadline, &what).await?;
+        let what = format!("for {wanted} nodes: {} answer so far", reachable.len());
+        wait_to_retry(deadline, &what).await?;
     }
 }
 
 async fn is_reachable(commands: &dyn PeerCommands, node: &peer::KnownNode) -> bool {
-    if node.peer_address == commands.own().peer_address {
+    if node.peer_address == commands.local_node().peer_address {
         return true;
     }
     let target = CommandTarget::Address(node.peer_address.clone());
@@ -174,11 +175,11 @@ async fn is_reachable(commands: &dyn PeerCommands, node: &peer::KnownNode) -> bo
 
 async fn adopt_all(
     commands: &dyn PeerCommands,
-    membership: &dyn IdentityStore,
+    store: &dyn IdentityStore,
     plan: &v1::ShardMap,
     deadline: Instant,
 ) -> Result<(), InitError> {
-    let own = commands.own().peer_address;
+    let local = commands.local_node().peer_address;
     // Every init adopts in address order. Of two concurrent inits, the first adoption picks the
     // winner, and the loser stops before changing anything.
     let mut nodes: Vec<_> = plan.nodes.iter().collect();
@@ -189,9 +190,9 @@ async fn adopt_all(
             node: node.id,
             hash_seed: plan.hash_seed,
         };
-        if node.peer_address == own {
-            if let Err(error) = membership.adopt(&adopt) {
-                return Err(refused_adoption(membership, n, error));
+        if node.peer_address == local {
+            if let Err(error) = store.adopt(&adopt) {
+                return Err(refused_adoption(store, n, error));
             }
             continue;
         }
@@ -200,8 +201,10 @@ async fn adopt_all(
             let kind = Kind::Adopt(adopt.clone());
             match commands.command(target.clone(), kind, COMMAND_TIMEOUT).await {
                 Ok(done) if done.error.is_empty() => break,
-                Ok(done) => return Err(refused_adoption(membership, n, done.error)),
-                Err(why) => pause(deadline, &format!("for {}: {why}", node.peer_address)).await?,
+                Ok(done) => return Err(refused_adoption(store, n, done.error)),
+                Err(why) => {
+                    wait_to_retry(deadline, &format!("for {}: {why}", node.peer_address)).await?
+                }
             }
         }
     }
@@ -209,9 +212,9 @@ async fn adopt_all(
 }
 
 /// Drops the plan if the very first node refused, since that node is in another cluster.
-fn refused_adoption(membership: &dyn IdentityStore, n: usize, error: String) -> InitError {
+fn refused_adoption(store: &dyn IdentityStore, n: usize, error: String) -> InitError {
     if n == 0 {
-        membership.drop_plan();
+        store.drop_plan();
     }
     InitError::Failed(error)
 }
@@ -226,19 +229,19 @@ impl Controller {
         deadline: Instant,
     ) -> Result<(v1::ShardMap, Vec<String>), InitError> {
         if self.map.current().is_some_and(|map| map.epoch().0 > plan.epoch) {
-            return Err(InitError::Already);
+            return Err(InitError::AlreadyInitialized);
         }
         self.form_meta(plan, deadline).await?;
-        self.write_first(plan, deadline).await?;
+        self.write_first_map(plan, deadline).await?;
         loop {
             let map = self.map.current();
             let formed = map.as_ref().is_some_and(|map| map.all_shards().all(|s| !s.forming));
             if let (true, Some(map)) = (formed, map) {
                 // Rerunning the plan would adopt whatever nodes then have these addresses.
-                self.membership.drop_plan();
+                self.identity_store.drop_plan();
                 return Ok((map.to_proto(), warnings(plan, &options)));
             }
-            pause(deadline, "for the shards to be created").await?;
+            wait_to_retry(deadline, "for the shards to be created").await?;
         }
     }
 
@@ -247,15 +250,19 @@ impl Controller {
         let meta = plan.shards.iter().find(|shard| shard.id == META_SHARD.0);
         let meta =
             meta.ok_or_else(|| InitError::Failed("the plan has no meta group".to_owned()))?;
-        let began = Instant::now();
-        let is_late = || began.elapsed() >= FORMING_STALL_MAX;
+        let started = Instant::now();
+        let is_late = || started.elapsed() >= FORMING_STALL_MAX;
         while let Err(why) = self.form_shard(meta, is_late(), &mut BTreeSet::new()).await {
-            pause(deadline, &format!("for {why}")).await?;
+            wait_to_retry(deadline, &format!("for {why}")).await?;
         }
         Ok(())
     }
 
-    async fn write_first(&self, plan: &v1::ShardMap, deadline: Instant) -> Result<(), InitError> {
+    async fn write_first_map(
+        &self,
+        plan: &v1::ShardMap,
+        deadline: Instant,
+    ) -> Result<(), InitError> {
         let bytes = Bytes::from(plan.encode_to_vec());
         let meta = plan.shards.iter().filter(|shard| shard.id == META_SHARD.0);
         let holders = meta.flat_map(|meta| &meta.replicas).map(|replica| NodeId(replica.node));
@@ -263,28 +270,28 @@ impl Controller {
         loop {
             let leader = self.host.group(META_SHARD).and_then(|group| group.status().leader);
             // Without a local meta replica the leader is unknown, so try all replicas.
-            let asked = leader.map_or_else(|| holders.clone(), |leader| vec![leader]);
+            let targets = leader.map_or_else(|| holders.clone(), |leader| vec![leader]);
             let mut why = "it has no replicas".to_owned();
-            for node in asked {
+            for node in targets {
                 match self.send_first_map(node, bytes.clone()).await {
                     Ok(()) => return Ok(()),
                     Err(refused) => why = refused,
                 }
             }
-            pause(deadline, &format!("for the meta group: {why}")).await?;
+            wait_to_retry(deadline, &format!("for the meta group: {why}")).await?;
         }
     }
 
     async fn send_first_map(&self, to: NodeId, map: Bytes) -> Result<(), String> {
-        if self.membership.identity().is_some_and(|(_, own)| own == to) {
+        if self.identity_store.identity().is_some_and(|(_, id)| id == to) {
             return self.handle_first_map(map).await.map_err(|error| error.to_string());
         }
-        let asked =
+        let call =
             self.commands.command(CommandTarget::Node(to), Kind::FirstMap(map), COMMAND_TIMEOUT);
-        match asked.await {
+        match call.await {
             Ok(done) if done.error.is_empty() => Ok(()),
             Ok(done) => Err(done.error),
-            Err(lost) => Err(lost.why),
+            Err(error) => Err(error.why),
         }
     }
 }
@@ -294,30 +301,30 @@ impl Controller {
     /// join ([`join_cluster`]).
     pub(super) async fn handle_add_node(
         &self,
-        asked: Result<v1::AddNodeRequest, peer::CommandDone>,
+        request: Result<v1::AddNodeRequest, peer::CommandDone>,
     ) -> Result<Bytes, peer::CommandDone> {
-        let address = asked?.peer_address;
-        let until = Instant::now() + ADD_TIMEOUT;
-        let mut known_before = None;
+        let address = request?.peer_address;
+        let deadline = Instant::now() + ADD_TIMEOUT;
+        let mut initial_ids = None;
         loop {
-            let snapshot = self.records.load().await.map_err(|error| self.reply(Err(error)))?;
-            let nodes = &snapshot.map.nodes;
+            let records = self.records.load().await.map_err(|error| self.reply(Err(error)))?;
+            let nodes = &records.map.nodes;
             let before: &BTreeSet<u64> =
-                known_before.get_or_insert_with(|| nodes.iter().map(|node| node.id).collect());
-            let is_here = |node: &&v1::Node| {
+                initial_ids.get_or_insert_with(|| nodes.iter().map(|node| node.id).collect());
+            let has_joined = |node: &&v1::Node| {
                 let has_left =
                     matches!(node.state(), v1::NodeState::Gone | v1::NodeState::Decommissioned);
                 // The node may advertise a different address than the operator gave.
                 !before.contains(&node.id) || (node.peer_address == address && !has_left)
             };
-            if let Some(node) = nodes.iter().find(is_here) {
-                self.publish(&snapshot.map).await;
+            if let Some(node) = nodes.iter().find(has_joined) {
+                self.publish(&records.map).await;
                 return encode(&v1::AddNodeResponse { node: Some(node.clone()) });
             }
             let (target, probe) = (CommandTarget::Address(address.clone()), peer::Probe::default());
-            let met = self.commands.command(target, Kind::Probe(probe), PROBE_TIMEOUT).await;
-            if Instant::now() >= until {
-                let why = match met {
+            let probed = self.commands.command(target, Kind::Probe(probe), PROBE_TIMEOUT).await;
+            if Instant::now() >= deadline {
+                let why = match probed {
                     Err(why) => format!("no node without a cluster answers at {address}: {why}"),
                     Ok(_) => format!("the node at {address} did not ask to join"),
                 };
@@ -331,21 +338,21 @@ impl Controller {
 /// Sends join requests to discovered members until one admits this node.
 pub async fn join_cluster(
     commands: &dyn PeerCommands,
-    membership: &dyn IdentityStore,
+    store: &dyn IdentityStore,
     nonce: u64,
     stop: CancellationToken,
 ) {
-    while membership.identity().is_none() {
-        let own = peer::KnownNode { node: 0, start_count: nonce, ..commands.own() };
+    while store.identity().is_none() {
+        let local = peer::KnownNode { node: 0, start_count: nonce, ..commands.local_node() };
         for member in commands.seed_members() {
-            let kind = Kind::Join(peer::Join { from: Some(own.clone()) });
+            let kind = Kind::Join(peer::Join { from: Some(local.clone()) });
             let target = CommandTarget::Address(member.peer_address);
-            let answer = commands.command(target, kind, COMMAND_TIMEOUT).await;
-            let Ok(answer) = answer else { continue };
-            if answer.error.is_empty()
-                && let Ok(adopt) = peer::Adopt::decode(answer.body)
+            let reply = commands.command(target, kind, COMMAND_TIMEOUT).await;
+            let Ok(reply) = reply else { continue };
+            if reply.error.is_empty()
+                && let Ok(adopt) = peer::Adopt::decode(reply.body)
             {
-                match membership.adopt(&adopt) {
+                match store.adopt(&adopt) {
                     Ok(()) => return,
                     Err(error) => tracing::error!(error, "joining failed"),
                 }
@@ -363,7 +370,7 @@ pub async fn join_cluster(
 pub enum InitError {
     /// The cluster is already initialized.
     #[error("this node belongs to a cluster already")]
-    Already,
+    AlreadyInitialized,
     /// The deadline passed. Running init again resumes it.
     #[error("timed out waiting {0}; run init again on this node to resume")]
     TimedOut(String),
@@ -372,7 +379,7 @@ pub enum InitError {
     Failed(String),
 }
 
-async fn pause(deadline: Instant, what: &str) -> Result<(), InitError> {
+async fn wait_to_retry(deadline: Instant, what: &str) -> Result<(), InitError> {
     if Instant::now() >= deadline {
         return Err(InitError::TimedOut(what.to_owned()));
     }
@@ -389,7 +396,7 @@ fn first_map(
     let shards = if options.shards == 0 { SHARDS_DEFAULT } else { options.shards };
     let replicas = replicas(options);
     let nodes: Vec<v1::Node> =
-        nodes.into_iter().zip(1..).map(|(known, id)| first_node(known, id)).collect();
+        nodes.into_iter().zip(1..).map(|(peer, id)| first_node(peer, id)).collect();
     let candidates: Vec<Candidate> = nodes
         .iter()
         .map(|node| Candidate { node: NodeId(node.id), zone: node.zone.clone() })
@@ -428,15 +435,15 @@ fn first_map(
     }
 }
 
-fn first_node(known: peer::KnownNode, id: u64) -> v1::Node {
+fn first_node(peer: peer::KnownNode, id: u64) -> v1::Node {
     v1::Node {
         id,
-        address: known.address,
-        peer_address: known.peer_address,
-        zone: known.zone,
+        address: peer.address,
+        peer_address: peer.peer_address,
+        zone: peer.zone,
         state: v1::NodeState::Active.into(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        http_address: known.http_address,
+        http_address: peer.http_address,
         join_nonce: 0,
         weight: 0,
     }
@@ -457,20 +464,20 @@ fn default_keyspace() -> v1::Keyspace {
 fn replicas(options: &InitOptions) -> u32 {
     match options.replicas {
         0 => REPLICAS_DEFAULT,
-        asked => asked.min(REPLICAS_AT_REST_MAX as u32),
+        requested => requested.min(REPLICAS_AT_REST_MAX as u32),
     }
 }
 
 fn warnings(plan: &v1::ShardMap, options: &InitOptions) -> Vec<String> {
-    let (wanted, have) = (replicas(options), plan.nodes.len() as u32);
+    let (wanted, nodes) = (replicas(options), plan.nodes.len() as u32);
     let mut warnings = Vec::new();
     if options.replicas > wanted {
         warnings.push(format!("limited to the maximum of {wanted} replicas per shard"));
     }
-    if have < wanted {
-        let survives = (have - 1) / 2;
+    if nodes < wanted {
+        let survives = (nodes - 1) / 2;
         warnings.push(format!(
-            "only {have} of {wanted} replicas per shard: there are {have} nodes, and the cluster survives the loss of {survives}"
+            "only {nodes} of {wanted} replicas per shard: there are {nodes} nodes, and the cluster survives the loss of {survives}"
         ));
     }
     warnings

@@ -63,7 +63,7 @@ pub struct Controller {
     /// Transport to other nodes.
     pub commands: Arc<dyn PeerCommands>,
     /// This node's cluster identity.
-    pub membership: Arc<dyn IdentityStore>,
+    pub identity_store: Arc<dyn IdentityStore>,
     /// Initial replicas created so far. Cleared when this node loses meta leadership.
     pub created: Mutex<BTreeSet<u64>>,
     /// Start count and map epoch that each node last acknowledged. Cleared likewise.
@@ -77,7 +77,7 @@ pub struct Controller {
     /// Request rates of the local replicas.
     pub loads: Arc<Loads>,
     /// Returns free and total space of the data directory's file system.
-    pub space: Arc<dyn Fn() -> Option<Space> + Send + Sync>,
+    pub disk_space: Arc<dyn Fn() -> Option<Space> + Send + Sync>,
     /// Bytes of that file system that must stay free.
     pub disk_reserve: u64,
 }
@@ -101,11 +101,11 @@ impl Controller {
     /// Handles a command from another node.
     pub async fn handle_command(&self, command: Kind) -> peer::CommandDone {
         let result = match command {
-            Kind::Adopt(adopt) => self.membership.adopt(&adopt).map(|()| Bytes::new()),
-            Kind::Create(create) => self.create(create).await.map(|()| Bytes::new()),
+            Kind::Adopt(adopt) => self.identity_store.adopt(&adopt).map(|()| Bytes::new()),
+            Kind::Create(create) => self.create_replica(create).await.map(|()| Bytes::new()),
             Kind::Map(bytes) => self.handle_map(bytes).map(|()| Bytes::new()),
             Kind::FirstMap(bytes) => return self.reply(self.handle_first_map(bytes).await),
-            Kind::Join(join) => return self.join(join).await,
+            Kind::Join(join) => return self.handle_join(join).await,
             Kind::CreateKeyspace(bytes) => return self.handle_create_keyspace(bytes).await,
             Kind::UpdateKeyspace(bytes) => return self.handle_update_keyspace(bytes).await,
             Kind::DeleteKeyspace(bytes) => return self.handle_delete_keyspace(bytes).await,
@@ -113,12 +113,14 @@ impl Controller {
                 Ok(request) => return self.handle_set_read_replicas(request).await,
                 Err(error) => Err(format!("not a request: {error}")),
             },
-            Kind::ChangeMembers(asked) => return self.change_members(asked).await,
-            Kind::DestroyReplica(asked) => self.handle_destroy(asked).await.map(|()| Bytes::new()),
-            Kind::HandOver(asked) => self.handle_transfer(asked).await.map(|()| Bytes::new()),
-            Kind::Elastic(asked) => return self.handle_admin(asked).await,
+            Kind::ChangeMembers(request) => return self.change_members(request).await,
+            Kind::DestroyReplica(request) => {
+                self.handle_destroy(request).await.map(|()| Bytes::new())
+            }
+            Kind::HandOver(request) => self.handle_transfer(request).await.map(|()| Bytes::new()),
+            Kind::Elastic(request) => return self.handle_admin(request).await,
             Kind::Probe(probe) => return self.handle_probe(probe),
-            Kind::Reshape(asked) => return self.handle_reshape(asked).await,
+            Kind::Reshape(request) => return self.handle_reshape(request).await,
             Kind::Done(_) => Err("expected a command, got a reply".to_owned()),
         };
         match result {
@@ -140,7 +142,7 @@ impl Controller {
         }
     }
 
-    pub(super) async fn create(&self, create: peer::CreateReplica) -> Result<(), String> {
+    pub(super) async fn create_replica(&self, create: peer::CreateReplica) -> Result<(), String> {
         let shard = v1::Shard::decode(create.descriptor).map_err(|error| error.to_string())?;
         let arc = (shard.id != META_SHARD.0).then_some((shard.start, shard.end));
         let initial = Descriptor { shard: shard.id, arc, epoch: shard.epoch };
@@ -165,7 +167,7 @@ impl Controller {
     }
 
     /// Admits a node under a new id. A retry gets the same id.
-    async fn join(&self, join: peer::Join) -> peer::CommandDone {
+    async fn handle_join(&self, join: peer::Join) -> peer::CommandDone {
         let Some(from) = join.from else {
             return refused("join request has no sender".to_owned());
         };
@@ -188,12 +190,12 @@ impl Controller {
             Ok(true)
         });
         match changed.await {
-            Ok(snapshot) => {
-                let entry = snapshot.map.nodes.iter().find(|n| n.join_nonce == from.start_count);
+            Ok(records) => {
+                let entry = records.map.nodes.iter().find(|n| n.join_nonce == from.start_count);
                 let adopt = peer::Adopt {
-                    cluster_id: snapshot.map.cluster_id.clone(),
+                    cluster_id: records.map.cluster_id.clone(),
                     node: entry.expect("just found or added").id,
-                    hash_seed: snapshot.map.hash_seed,
+                    hash_seed: records.map.hash_seed,
                 };
                 let body = adopt.encode_to_vec().into();
                 peer::CommandDone { body, ..Default::default() }
@@ -207,7 +209,7 @@ impl Controller {
     pub async fn reconcile(&self, stop: CancellationToken) {
         let (mut sending, mut in_flight) = (FuturesUnordered::new(), BTreeSet::new());
         // Number of replicas created, and when it last changed.
-        let mut made = (0, Instant::now());
+        let mut progress = (0, Instant::now());
         loop {
             let mut pause = std::pin::pin!(tokio::time::sleep(RECONCILE_INTERVAL));
             loop {
@@ -221,10 +223,10 @@ impl Controller {
             }
             self.learn_leaders();
             self.forget_pruned();
-            let Some(snapshot) = self.records.local().await else {
+            let Some(records) = self.records.load_local().await else {
                 continue;
             };
-            if let Err(error) = self.map.update_from_proto(&snapshot.map) {
+            if let Err(error) = self.map.update_from_proto(&records.map) {
                 tracing::error!(%error, "recorded shard map is invalid");
                 continue;
             }
@@ -232,20 +234,20 @@ impl Controller {
             if group.is_none_or(|group| group.status().state != RaftRole::Leader) {
                 self.created.lock().clear();
                 self.acked_maps.lock().clear();
-                made = (0, Instant::now());
+                progress = (0, Instant::now());
                 continue;
             }
             let count = self.created.lock().len();
-            if made.0 != count {
-                made = (count, Instant::now());
+            if progress.0 != count {
+                progress = (count, Instant::now());
             }
-            self.form_shards(&snapshot.map, made.1.elapsed() >= FORMING_STALL_MAX).await;
-            self.refresh_addresses(&snapshot.map).await;
+            self.form_shards(&records.map, progress.1.elapsed() >= FORMING_STALL_MAX).await;
+            self.refresh_addresses(&records.map).await;
             // At most one map in flight per node, so that a distant or hung node gets no
             // duplicates.
-            let behind = self.stale_nodes(&snapshot.map).into_iter();
-            let behind: Vec<_> = behind.filter(|(node, _)| in_flight.insert(*node)).collect();
-            sending.extend(self.send_map(&snapshot.map, behind, COMMAND_TIMEOUT));
+            let stale = self.stale_nodes(&records.map).into_iter();
+            let stale: Vec<_> = stale.filter(|(node, _)| in_flight.insert(*node)).collect();
+            sending.extend(self.send_map(&records.map, stale, COMMAND_TIMEOUT));
         }
     }
 
@@ -253,8 +255,10 @@ impl Controller {
     fn forget_pruned(&self) {
         let Some(map) = self.map.current() else { return };
         let nodes: BTreeSet<u64> = map.nodes().map(|node| node.id.0).collect();
-        let own = self.commands.own().node;
-        for node in pruned_nodes(&nodes, &self.commands.known()).into_iter().filter(|it| *it != own)
+        let local_id = self.commands.local_node().node;
+        for node in pruned_nodes(&nodes, &self.commands.known_nodes())
+            .into_iter()
+            .filter(|it| *it != local_id)
         {
             tracing::info!(node, "forgetting a node that was removed from the cluster");
             self.commands.forget(NodeId(node));
@@ -272,21 +276,21 @@ impl Controller {
 
     /// Creates the initial replicas of forming shards; see [`Controller::form_shard`].
     pub(super) async fn form_shards(&self, map: &v1::ShardMap, is_late: bool) {
-        let (mut whole, mut stalled) = (BTreeSet::new(), BTreeSet::new());
+        let (mut complete, mut stalled) = (BTreeSet::new(), BTreeSet::new());
         for shard in map.shards.iter().filter(|shard| shard.forming) {
             match self.form_shard(shard, is_late, &mut stalled).await {
-                Ok(()) => drop(whole.insert(shard.id)),
+                Ok(()) => drop(complete.insert(shard.id)),
                 Err(why) => {
                     tracing::info!(shard = shard.id, why, "initial replicas not created yet")
                 }
             }
         }
-        if whole.is_empty() {
+        if complete.is_empty() {
             return;
         }
         let formed = self.records.change(|map, _| {
             let mut changed = false;
-            for shard in map.shards.iter_mut().filter(|shard| whole.contains(&shard.id)) {
+            for shard in map.shards.iter_mut().filter(|shard| complete.contains(&shard.id)) {
                 changed |= std::mem::replace(&mut shard.forming, false);
             }
             Ok(changed)
@@ -305,7 +309,7 @@ impl Controller {
         stalled: &mut BTreeSet<u64>,
     ) -> Result<(), String> {
         let Some(first) = shard.replicas.first() else { return Ok(()) };
-        let (mut there, mut missing) = (Vec::new(), Vec::new());
+        let (mut created, mut missing) = (Vec::new(), Vec::new());
         // The initializing replica comes last, so that the others can already vote.
         for replica in shard.replicas[1..].iter().chain([first]) {
             if !self.created.lock().contains(&replica.id) {
@@ -316,17 +320,17 @@ impl Controller {
                 }
                 self.created.lock().insert(replica.id);
             }
-            there.push(replica);
+            created.push(replica);
         }
         if missing.is_empty() {
             return Ok(());
         }
-        if !is_late || 2 * there.len() <= shard.replicas.len() {
+        if !is_late || 2 * created.len() <= shard.replicas.len() {
             return Err(missing.join("; "));
         }
         // Followers on release 431e8ab start with empty logs: without the first replica, none would
         // campaign.
-        self.try_create(there[0].node, create_command(shard, there[0], true), stalled).await
+        self.try_create(created[0].node, create_command(shard, created[0], true), stalled).await
     }
 
     /// Creates a replica unless its node is in `stalled`, and adds the node if the command fails
@@ -353,24 +357,24 @@ impl Controller {
         node: u64,
         create: peer::CreateReplica,
     ) -> Result<(), String> {
-        if self.membership.identity().is_some_and(|(_, own)| own.0 == node) {
-            return self.create(create).await;
+        if self.identity_store.identity().is_some_and(|(_, local_id)| local_id.0 == node) {
+            return self.create_replica(create).await;
         }
         let target = CommandTarget::Node(NodeId(node));
-        let answer = self.commands.command(target, Kind::Create(create), COMMAND_TIMEOUT).await?;
-        if answer.error.is_empty() { Ok(()) } else { Err(answer.error) }
+        let reply = self.commands.command(target, Kind::Create(create), COMMAND_TIMEOUT).await?;
+        if reply.error.is_empty() { Ok(()) } else { Err(reply.error) }
     }
 
     /// Records the new addresses of nodes that restarted elsewhere.
     async fn refresh_addresses(&self, map: &v1::ShardMap) {
-        let known = self.commands.known();
+        let peer = self.commands.known_nodes();
         let moved = |node: &v1::Node| {
-            let known = known.iter().find(|known| known.node == node.id)?;
-            let same = known.address == node.address
-                && known.peer_address == node.peer_address
-                && known.http_address == node.http_address
-                && known.zone == node.zone;
-            (!same).then(|| known.clone())
+            let peer = peer.iter().find(|peer| peer.node == node.id)?;
+            let same = peer.address == node.address
+                && peer.peer_address == node.peer_address
+                && peer.http_address == node.http_address
+                && peer.zone == node.zone;
+            (!same).then(|| peer.clone())
         };
         if map.nodes.iter().all(|node| moved(node).is_none()) {
             return;
@@ -378,11 +382,11 @@ impl Controller {
         let changed = self.records.change(|map, _| {
             let mut changed = false;
             for node in &mut map.nodes {
-                if let Some(known) = moved(node) {
-                    node.address = known.address;
-                    node.peer_address = known.peer_address;
-                    node.http_address = known.http_address;
-                    node.zone = known.zone;
+                if let Some(peer) = moved(node) {
+                    node.address = peer.address;
+                    node.peer_address = peer.peer_address;
+                    node.http_address = peer.http_address;
+                    node.zone = peer.zone;
                     changed = true;
                 }
             }
@@ -403,18 +407,18 @@ impl Controller {
     }
 
     /// Sends the map to every node that lacks it.
-    pub(super) async fn broadcast_map(&self, map: &v1::ShardMap, within: Duration) {
-        futures_util::future::join_all(self.send_map(map, self.stale_nodes(map), within)).await;
+    pub(super) async fn broadcast_map(&self, map: &v1::ShardMap, timeout: Duration) {
+        futures_util::future::join_all(self.send_map(map, self.stale_nodes(map), timeout)).await;
     }
 
     /// Returns id and start count of the nodes that have not acknowledged this epoch since they
     /// started. A node may have lost a map that it received just before stopping.
     pub(super) fn stale_nodes(&self, map: &v1::ShardMap) -> Vec<(u64, u64)> {
-        let own = self.membership.identity().map(|(_, node)| node.0);
-        let known = self.commands.known().into_iter();
-        let starts: BTreeMap<u64, u64> = known.map(|node| (node.node, node.start_count)).collect();
+        let local_id = self.identity_store.identity().map(|(_, node)| node.0);
+        let peers = self.commands.known_nodes().into_iter();
+        let starts: BTreeMap<u64, u64> = peers.map(|node| (node.node, node.start_count)).collect();
         let acked_maps = self.acked_maps.lock();
-        let nodes = map.nodes.iter().map(|node| node.id).filter(|id| Some(*id) != own);
+        let nodes = map.nodes.iter().map(|node| node.id).filter(|id| Some(*id) != local_id);
         let nodes = nodes.filter_map(|id| Some((id, *starts.get(&id)?)));
         nodes.filter(|(id, start)| acked_maps.get(id) != Some(&(*start, map.epoch))).collect()
     }
@@ -424,7 +428,7 @@ impl Controller {
         &'a self,
         map: &v1::ShardMap,
         nodes: Vec<(u64, u64)>,
-        within: Duration,
+        timeout: Duration,
     ) -> Vec<BoxFuture<'a, u64>> {
         if nodes.is_empty() {
             return Vec::new();
@@ -432,13 +436,13 @@ impl Controller {
         let (epoch, bytes) = (map.epoch, Bytes::from(map.encode_to_vec()));
         let send_map = nodes.into_iter().map(|(id, start)| {
             let kind = Kind::Map(bytes.clone());
-            let asked = self.commands.command(CommandTarget::Node(NodeId(id)), kind, within);
+            let call = self.commands.command(CommandTarget::Node(NodeId(id)), kind, timeout);
             async move {
-                if asked.await.is_ok_and(|done| done.error.is_empty()) {
+                if call.await.is_ok_and(|done| done.error.is_empty()) {
                     let mut acked_maps = self.acked_maps.lock();
                     // An older map may still be in flight.
-                    let known = acked_maps.entry(id).or_default();
-                    *known = (start, epoch).max(*known);
+                    let acked = acked_maps.entry(id).or_default();
+                    *acked = (start, epoch).max(*acked);
                 }
                 id
             }
@@ -463,10 +467,10 @@ pub(super) fn create_command(
 
 /// Returns the known nodes that were pruned. Ids increase, so a missing id below the map's highest
 /// cannot be a new node.
-fn pruned_nodes(map: &BTreeSet<u64>, known: &[peer::KnownNode]) -> Vec<u64> {
+fn pruned_nodes(map: &BTreeSet<u64>, peer: &[peer::KnownNode]) -> Vec<u64> {
     let last = map.last().copied().unwrap_or(0);
-    let known = known.iter().map(|known| known.node);
-    known.filter(|node| *node != 0 && *node < last && !map.contains(node)).collect()
+    let peer = peer.iter().map(|peer| peer.node);
+    peer.filter(|node| *node != 0 && *node < last && !map.contains(node)).collect()
 }
 
 #[cfg(test)]

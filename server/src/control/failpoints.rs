@@ -60,15 +60,15 @@ mod tests {
     async fn failpoints_pause_only_if_configured() {
         let exec = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 1));
         let failpoints = |pause| Failpoints::new(pause, exec.clone());
-        let began = tokio::time::Instant::now();
+        let started = tokio::time::Instant::now();
         failpoints(Duration::ZERO).at(Failpoint::Make, 1, 2).await;
         failpoints(Duration::from_secs(1)).at(None, 1, 2).await;
-        assert_eq!(began.elapsed(), Duration::ZERO);
-        let held = failpoints(Duration::from_secs(1));
-        held.at(Failpoint::Make, 1, 2).await;
-        assert_eq!(began.elapsed(), Duration::from_secs(1));
+        assert_eq!(started.elapsed(), Duration::ZERO);
+        let pausing = failpoints(Duration::from_secs(1));
+        pausing.at(Failpoint::Make, 1, 2).await;
+        assert_eq!(started.elapsed(), Duration::from_secs(1));
         let minute = Duration::from_secs(60);
         assert_eq!(failpoints(Duration::ZERO).grace(minute), minute);
-        assert!(held.grace(minute) < minute);
+        assert!(pausing.grace(minute) < minute);
     }
 }

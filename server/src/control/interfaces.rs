@@ -29,14 +29,14 @@ pub struct CommandError {
 }
 
 impl From<CommandError> for String {
-    fn from(lost: CommandError) -> String {
-        lost.why
+    fn from(error: CommandError) -> String {
+        error.why
     }
 }
 
 impl From<CommandError> for peer::CommandDone {
-    fn from(lost: CommandError) -> peer::CommandDone {
-        peer::CommandDone { error: lost.why, unknown: lost.was_sent, ..Default::default() }
+    fn from(error: CommandError) -> peer::CommandDone {
+        peer::CommandDone { error: error.why, unknown: error.was_sent, ..Default::default() }
     }
 }
 
@@ -52,10 +52,10 @@ pub trait PeerCommands: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<peer::CommandDone, CommandError>>;
 
     /// Returns this node's handshake details.
-    fn own(&self) -> peer::KnownNode;
+    fn local_node(&self) -> peer::KnownNode;
 
     /// Returns the known cluster members, including this node.
-    fn known(&self) -> Vec<peer::KnownNode>;
+    fn known_nodes(&self) -> Vec<peer::KnownNode>;
 
     /// Returns the time since the last contact: zero for this node, `None` if there was none yet.
     fn since_contact(&self, node: NodeId) -> Option<Duration>;

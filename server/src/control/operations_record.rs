@@ -13,14 +13,14 @@ const ENDED_MAX: usize = 16;
 const MOVES_AT_A_TIME: u32 = 4;
 /// Default time for which a node may be unreachable before its replicas are replaced. Even a slow
 /// restart takes less.
-const DOWN_AFTER_MS: u64 = 5 * 60 * 1_000;
+const NODE_LOST_AFTER_MS: u64 = 5 * 60 * 1_000;
 
 /// Default maximum disk usage that moves may cause, in thousandths.
 const DISK_FILL_MAX: u32 = 850;
 
 /// Default size threshold of automatic splits. Moving a shard of this size takes half an hour.
 const SPLIT_BYTES: u64 = 64 << 30;
-/// Default load threshold of automatic splits, in keys per second. One leader easily handles less.
+/// Default load threshold of automatic splits, in keys per second. Below it, one leader suffices.
 const SPLIT_LOAD: u64 = 2_000;
 /// Default pause between reshapes on a node. Each disturbs the node for about 150 ms, a thirtieth
 /// of this.
@@ -37,8 +37,8 @@ pub struct Operations {
     pub list: Vec<v1::ClusterOperation>,
     /// Highest assigned operation id.
     pub last_id: u64,
-    /// Whether automatic balancing is off.
-    pub manual: bool,
+    /// Whether automatic balancing is off, and with it automatic splits and merges.
+    pub balancing_off: bool,
     /// 0 means the default.
     pub moves_at_a_time: u32,
     /// 0 means the default.
@@ -55,27 +55,27 @@ pub struct Operations {
     pub split_pause_ms: Option<u64>,
     /// Initial shard count plus operators' splits minus their merges; 0 if unknown. Automatic
     /// merges never go below it.
-    pub shards_asked: u64,
+    pub shards_requested: u64,
     /// Recent operator request ids and their operations, newest last.
-    pub asked: Vec<peer::AskedOperation>,
+    pub requests: Vec<peer::AskedOperation>,
 }
 
 impl Operations {
     /// Encodes the record.
     pub(crate) fn to_proto(&self) -> peer::Operations {
         peer::Operations {
-            operations: self.list.iter().map(|known| known.encode_to_vec().into()).collect(),
+            operations: self.list.iter().map(|op| op.encode_to_vec().into()).collect(),
             last_id: self.last_id,
-            manual: self.manual,
+            manual: self.balancing_off,
             moves_at_a_time: self.moves_at_a_time,
             down_after_ms: self.down_after_ms,
             disk_fill_max: self.disk_fill_max,
             threshold: self.threshold,
             split_bytes: self.split_bytes,
             split_load: self.split_load,
-            shards_asked: self.shards_asked,
+            shards_asked: self.shards_requested,
             split_pause_ms: self.split_pause_ms,
-            asked: self.asked.clone(),
+            asked: self.requests.clone(),
         }
     }
 
@@ -84,30 +84,30 @@ impl Operations {
         Ok(Self {
             list: list.collect::<Result<_, _>>()?,
             last_id: record.last_id,
-            manual: record.manual,
+            balancing_off: record.manual,
             moves_at_a_time: record.moves_at_a_time,
             down_after_ms: record.down_after_ms,
             disk_fill_max: record.disk_fill_max,
             threshold: record.threshold,
             split_bytes: record.split_bytes,
             split_load: record.split_load,
-            shards_asked: record.shards_asked,
+            shards_requested: record.shards_asked,
             split_pause_ms: record.split_pause_ms,
-            asked: record.asked,
+            requests: record.asked,
         })
     }
 
     /// Returns the operation of an already handled request. Id 0 never matches.
     pub(crate) fn find_request(&self, request: u64) -> Option<u64> {
-        let known = self.asked.iter().find(|known| request != 0 && known.request == request);
-        known.map(|known| known.operation)
+        let entry = self.requests.iter().find(|entry| request != 0 && entry.request == request);
+        entry.map(|entry| entry.operation)
     }
 
     /// Records the operation of a request, for deduplication.
-    pub(crate) fn remember(&mut self, request: u64, operation: u64) {
+    pub(crate) fn record_request(&mut self, request: u64, operation: u64) {
         if request != 0 {
-            self.asked.push(peer::AskedOperation { request, operation });
-            self.asked.drain(..self.asked.len().saturating_sub(REQUESTS_MAX));
+            self.requests.push(peer::AskedOperation { request, operation });
+            self.requests.drain(..self.requests.len().saturating_sub(REQUESTS_MAX));
         }
     }
 
@@ -118,7 +118,7 @@ impl Operations {
 
     /// Returns how long a node may be unreachable before its replicas are replaced.
     pub fn down_after_ms(&self) -> u64 {
-        if self.down_after_ms == 0 { DOWN_AFTER_MS } else { self.down_after_ms }
+        if self.down_after_ms == 0 { NODE_LOST_AFTER_MS } else { self.down_after_ms }
     }
 
     /// Returns the maximum disk usage that moves may cause, in thousandths. Compactions and
@@ -143,9 +143,9 @@ impl Operations {
     }
 
     /// Adjusts the requested shard count.
-    pub(crate) fn adjust_shard_count(&mut self, more: i64) {
-        if self.shards_asked > 0 {
-            self.shards_asked = self.shards_asked.saturating_add_signed(more).max(1);
+    pub(crate) fn adjust_shard_count(&mut self, delta: i64) {
+        if self.shards_requested > 0 {
+            self.shards_requested = self.shards_requested.saturating_add_signed(delta).max(1);
         }
     }
 
@@ -160,40 +160,39 @@ impl Operations {
 
     /// Returns whether a shard has a pending or running move, split or merge.
     pub(crate) fn is_busy(&self, shard: u64) -> bool {
-        self.will_move(shard) || self.active().any(|operation| reshapes(operation, shard))
+        self.has_open_move(shard) || self.active().any(|operation| reshapes(operation, shard))
     }
 
     /// Returns whether a move, split or merge blocks a shard's repair. A pending split does not: it
     /// waits for moves itself.
     pub(crate) fn blocks_repair(&self, shard: u64) -> bool {
-        let waits =
-            |known: &v1::ClusterOperation| known.split.is_some() && !locks_membership(known);
-        self.will_move(shard) || self.active().any(|known| reshapes(known, shard) && !waits(known))
+        let is_pending = |op: &v1::ClusterOperation| op.split.is_some() && !locks_membership(op);
+        self.has_open_move(shard) || self.active().any(|op| reshapes(op, shard) && !is_pending(op))
     }
 
     /// Returns whether a shard has a pending or running move.
-    pub(crate) fn will_move(&self, shard: u64) -> bool {
+    pub(crate) fn has_open_move(&self, shard: u64) -> bool {
         let mut moves = self.active().flat_map(|operation| &operation.moves);
         moves.any(|step| step.shard == shard && !has_ended(step.state()))
     }
 
     /// Returns whether a split or merge has locked a shard's membership and alone controls its arc
     /// and epoch.
-    pub(crate) fn is_reshaped(&self, shard: u64) -> bool {
+    pub(crate) fn is_reshape_locked(&self, shard: u64) -> bool {
         self.active().any(|operation| reshapes(operation, shard) && locks_membership(operation))
     }
 
     /// Returns whether a shard has an active split or merge, at any step.
-    pub(crate) fn will_be_reshaped(&self, shard: u64) -> bool {
+    pub(crate) fn has_reshape(&self, shard: u64) -> bool {
         self.active().any(|operation| reshapes(operation, shard))
     }
 
     /// Returns whether a shard has a running move.
     pub(crate) fn is_moving(&self, shard: u64) -> bool {
-        self.running().any(|step| step.shard == shard)
+        self.running_moves().any(|step| step.shard == shard)
     }
 
-    pub(crate) fn running(&self) -> impl Iterator<Item = &v1::OperationMove> {
+    pub(crate) fn running_moves(&self) -> impl Iterator<Item = &v1::OperationMove> {
         let moves = self.active().flat_map(|operation| &operation.moves);
         moves.filter(|step| step.state() == OperationState::Running)
     }
@@ -202,9 +201,9 @@ impl Operations {
         let ended = self.list.iter().filter(|operation| !is_active(operation)).count();
         let mut surplus = ended.saturating_sub(ENDED_MAX);
         self.list.retain(|operation| {
-            let goes = surplus > 0 && !is_active(operation);
-            surplus -= usize::from(goes);
-            !goes
+            let is_pruned = surplus > 0 && !is_active(operation);
+            surplus -= usize::from(is_pruned);
+            !is_pruned
         });
         let has_moved = |operation: &&v1::ClusterOperation| {
             let mut moves = operation.moves.iter();
@@ -215,8 +214,11 @@ impl Operations {
         ended.next_back();
         ended.filter(|operation| Some(operation.id) != undoable).for_each(|operation| {
             // Keep failed voter replacements, so that only their shards back off.
-            let fills = operation.kind() == v1::OperationKind::Repair && operation.node == 0;
-            operation.moves.retain(|step| fills && step.state() == OperationState::Failed);
+            let replaces_voters =
+                operation.kind() == v1::OperationKind::Repair && operation.node == 0;
+            operation
+                .moves
+                .retain(|step| replaces_voters && step.state() == OperationState::Failed);
             operation.transfers.clear();
         });
     }
@@ -258,9 +260,10 @@ mod tests {
             v1::ClusterOperation { id, state: state.into(), moves, ..Default::default() }
         };
         let mut operations = Operations::default();
-        let known = |operations: &Operations| {
-            let known = operations.list.iter().filter(|known| !known.moves.is_empty());
-            known.map(|known| known.id).collect::<Vec<_>>()
+        let with_moves = |operations: &Operations| {
+            let with_moves =
+                operations.list.iter().filter(|with_moves| !with_moves.moves.is_empty());
+            with_moves.map(|with_moves| with_moves.id).collect::<Vec<_>>()
         };
         for (id, state, kept) in [
             (1, OperationState::Done, vec![1]),
@@ -270,17 +273,17 @@ mod tests {
         ] {
             operations.list.push(ended(id, state));
             operations.prune_history();
-            assert_eq!(known(&operations), kept);
+            assert_eq!(with_moves(&operations), kept);
         }
     }
 
     #[test]
     fn recent_nonzero_request_ids_are_remembered() {
         let mut operations = Operations::default();
-        operations.remember(0, 1);
-        assert_eq!((operations.find_request(0), operations.asked.len()), (None, 0));
+        operations.record_request(0, 1);
+        assert_eq!((operations.find_request(0), operations.requests.len()), (None, 0));
         for request in 1..=100 {
-            operations.remember(request, request + 7);
+            operations.record_request(request, request + 7);
         }
         assert_eq!(operations.find_request(100), Some(107));
         assert_eq!((operations.find_request(36), operations.find_request(37)), (None, Some(44)));

@@ -106,7 +106,7 @@ impl Records {
     }
 
     /// Returns a nonzero id for an operator's request, unique across nodes and restarts.
-    pub(crate) fn new_request(&self) -> u64 {
+    pub(crate) fn new_request_id(&self) -> u64 {
         let sequence = self.sequence.fetch_add(1, Ordering::Relaxed);
         self.client.wrapping_add(sequence).max(1)
     }
@@ -121,7 +121,7 @@ impl Records {
     }
 
     /// Reads the possibly stale local records. Returns `None` without a meta replica or a map.
-    pub async fn local(&self) -> Option<RecordSet> {
+    pub async fn load_local(&self) -> Option<RecordSet> {
         let group = self.group().ok()?;
         let deadline = Instant::now() + CHANGE_TIMEOUT;
         group.read_local(0, deadline, read).await.ok()?.ok()
@@ -144,7 +144,7 @@ impl Records {
         &self,
         mut change: impl FnMut(&mut v1::ShardMap, &mut peer::IdCounters) -> Result<bool, String> + Send,
     ) -> Result<RecordSet, RecordsError> {
-        self.change_all(|snapshot| change(&mut snapshot.map, &mut snapshot.ids)).await
+        self.change_all(|records| change(&mut records.map, &mut records.ids)).await
     }
 
     /// Like [`Records::change`], with access to all records.
@@ -153,19 +153,19 @@ impl Records {
         mut change: impl FnMut(&mut RecordSet) -> Result<bool, String> + Send,
     ) -> Result<RecordSet, RecordsError> {
         for _ in 0..CONFLICTS_MAX {
-            let mut snapshot = self.load().await?;
-            let condition = Condition::IfVersion(snapshot.version);
-            let changed = change(&mut snapshot);
+            let mut records = self.load().await?;
+            let condition = Condition::IfVersion(records.version);
+            let changed = change(&mut records);
             if !changed.map_err(RecordsError::Refused)? {
-                return Ok(snapshot);
+                return Ok(records);
             }
-            snapshot.map.epoch += 1;
-            snapshot.map.new_shards_from = snapshot.first_new_shard();
+            records.map.epoch += 1;
+            records.map.new_shards_from = records.first_new_shard();
             // An invalid map would block every later update too.
-            ShardMap::check_new(&snapshot.map)
+            ShardMap::check_new(&records.map)
                 .map_err(|error| RecordsError::Invalid(error.to_string()))?;
-            if self.write(&snapshot, condition).await? {
-                return Ok(snapshot);
+            if self.write(&records, condition).await? {
+                return Ok(records);
             }
         }
         Err(RecordsError::Unavailable("too many concurrent updates of the records".to_owned()))
@@ -177,25 +177,21 @@ impl Records {
         map: v1::ShardMap,
         ids: peer::IdCounters,
     ) -> Result<(), RecordsError> {
-        let shards_asked = map.shards.iter().filter(|shard| shard.id != META_SHARD.0).count();
-        let operations = Operations { shards_asked: shards_asked as u64, ..Operations::default() };
-        let snapshot = RecordSet { map, ids, leaving: Vec::new(), operations, version: 0 };
-        self.write(&snapshot, Condition::IfAbsent).await.map(drop)
+        let shards = map.shards.iter().filter(|shard| shard.id != META_SHARD.0).count();
+        let operations = Operations { shards_requested: shards as u64, ..Operations::default() };
+        let records = RecordSet { map, ids, leaving: Vec::new(), operations, version: 0 };
+        self.write(&records, Condition::IfAbsent).await.map(drop)
     }
 
     /// Writes all records; returns false if the condition failed. Retries reuse the request id, so
     /// they are deduplicated.
-    async fn write(
-        &self,
-        snapshot: &RecordSet,
-        condition: Condition,
-    ) -> Result<bool, RecordsError> {
+    async fn write(&self, records: &RecordSet, condition: Condition) -> Result<bool, RecordsError> {
         let put = |key: &'static [u8], value: Vec<u8>, condition| Operation {
             key: Bytes::from_static(key),
             condition,
             change: Change::Put { value: value.into(), ttl_ms: 0 },
         };
-        let leaving = peer::LeavingReplicas { replicas: snapshot.leaving.clone() };
+        let leaving = peer::LeavingReplicas { replicas: records.leaving.clone() };
         let sequence = self.sequence.fetch_add(1, Ordering::Relaxed);
         let request = Write {
             id: RequestId {
@@ -208,30 +204,30 @@ impl Records {
             position: 0,
             epoch: 0,
             operations: vec![
-                put(MAP, snapshot.map.encode_to_vec(), Some(condition)),
-                put(IDS, snapshot.ids.encode_to_vec(), None),
+                put(MAP, records.map.encode_to_vec(), Some(condition)),
+                put(IDS, records.ids.encode_to_vec(), None),
                 put(LEAVING, leaving.encode_to_vec(), None),
-                put(OPERATIONS, snapshot.operations.to_proto().encode_to_vec(), None),
+                put(OPERATIONS, records.operations.to_proto().encode_to_vec(), None),
             ],
         };
         let deadline = Instant::now() + CHANGE_TIMEOUT;
-        let mut lost = None;
+        let mut unknown = None;
         loop {
             let group = match self.group() {
                 Ok(group) => group,
-                Err(error) => return Err(lost.map_or(error, RecordsError::Unknown)),
+                Err(error) => return Err(unknown.map_or(error, RecordsError::Unknown)),
             };
             let reply = match group.write(request.clone(), deadline).await {
                 Ok(written) => written.reply,
                 Err(GroupError::Unknown(why)) if Instant::now() < deadline => {
                     tracing::debug!(why, "retrying an update of the records");
-                    lost = Some(why);
+                    unknown = Some(why);
                     tokio::time::sleep(Duration::from_millis(20)).await;
                     continue;
                 }
                 Err(GroupError::Unknown(why)) => return Err(RecordsError::Unknown(why)),
                 // This error says nothing about earlier attempts.
-                Err(error) => return Err(lost.map_or(unavailable(error), RecordsError::Unknown)),
+                Err(error) => return Err(unknown.map_or(unavailable(error), RecordsError::Unknown)),
             };
             return match reply.outcome {
                 Outcome::Applied { .. } => Ok(true),
@@ -292,14 +288,14 @@ mod tests {
                 split: Some(split),
                 ..Default::default()
             };
-            let snapshot = RecordSet {
+            let records = RecordSet {
                 map: v1::ShardMap::default(),
                 ids: peer::IdCounters { next_shard: 9, ..Default::default() },
                 leaving: Vec::new(),
                 operations: Operations { list: vec![split], ..Operations::default() },
                 version: 1,
             };
-            snapshot.first_new_shard()
+            records.first_new_shard()
         };
         assert_eq!(first(OperationState::Running, SplitStep::Split), 7);
         assert_eq!(first(OperationState::Paused, SplitStep::Split), 7);

@@ -15,6 +15,6 @@ pub(super) fn is_lost_role(role: &str) -> bool {
 }
 
 /// Returns whether a damaged replica still votes. One that does not run reports no term.
-pub(super) fn votes_damaged(status: &v1::GroupStatus) -> bool {
+pub(super) fn is_damaged_voter(status: &v1::GroupStatus) -> bool {
     status.role == DAMAGED && status.term > 0
 }

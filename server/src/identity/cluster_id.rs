@@ -23,12 +23,12 @@ impl ClusterId {
     /// Parses an id; returns `None` if it is malformed.
     pub fn parse(text: &str) -> Option<ClusterId> {
         let dash = |at: usize| matches!(at, 8 | 13 | 18 | 23);
-        let fits = |(at, byte): (usize, u8)| match dash(at) {
+        let is_valid_byte = |(at, byte): (usize, u8)| match dash(at) {
             true => byte == b'-',
             false => byte.is_ascii_digit() || matches!(byte, b'a'..=b'f'),
         };
-        let whole = text.len() == 36 && text.bytes().enumerate().all(fits);
-        whole.then(|| ClusterId(text.to_owned()))
+        let is_valid = text.len() == 36 && text.bytes().enumerate().all(is_valid_byte);
+        is_valid.then(|| ClusterId(text.to_owned()))
     }
 
     /// Returns the text form.

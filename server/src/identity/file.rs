@@ -23,8 +23,8 @@ use super::error::{Error, FORMAT};
 pub(super) struct FieldWriter(String);
 
 impl FieldWriter {
-    pub(super) fn new(about: &str) -> FieldWriter {
-        FieldWriter(format!("# {about}\nformat = {FORMAT}\n"))
+    pub(super) fn new(description: &str) -> FieldWriter {
+        FieldWriter(format!("# {description}\nformat = {FORMAT}\n"))
     }
 
     pub(super) fn put(&mut self, key: &str, value: impl Display) {

@@ -32,7 +32,7 @@ pub struct Peer {
 /// The known nodes. Changes are made in memory; [`Peers::save`] makes them durable.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Peers {
-    known: BTreeMap<NodeId, Peer>,
+    nodes: BTreeMap<NodeId, Peer>,
 }
 
 impl Peers {
@@ -44,20 +44,20 @@ impl Peers {
         }
         let bytes = read_file(fs, &path).map_err(|error| Error::io(&path, error))?;
         let mut reader = FieldReader::new(&path, &bytes)?;
-        let mut known = BTreeMap::new();
+        let mut nodes = BTreeMap::new();
         while let Some(line) = reader.next_if("peer") {
             let (node, peer) = parse(line)
                 .ok_or_else(|| reader.damaged(format!("{line:?} is not a valid peer")))?;
-            known.insert(node, peer);
+            nodes.insert(node, peer);
         }
         reader.end()?;
-        Ok(Peers { known })
+        Ok(Peers { nodes })
     }
 
     /// Writes the file atomically. Durable when it returns.
     pub fn save(&self, fs: &dyn Fs, dir: &Path) -> Result<(), Error> {
         let mut fields = FieldWriter::new("The nodes that this node has met. Written by the node.");
-        for (node, peer) in &self.known {
+        for (node, peer) in &self.nodes {
             fields.put(
                 "peer",
                 format_args!(
@@ -77,35 +77,36 @@ impl Peers {
 
     /// Looks up a node.
     pub fn get(&self, node: NodeId) -> Option<&Peer> {
-        self.known.get(&node)
+        self.nodes.get(&node)
     }
 
     /// Iterates over the nodes in id order.
     pub fn iter(&self) -> impl Iterator<Item = (NodeId, &Peer)> {
-        self.known.iter().map(|(node, peer)| (*node, peer))
+        self.nodes.iter().map(|(node, peer)| (*node, peer))
     }
 
     /// Records a node if it is new or has a higher start count. Returns whether there is a change
     /// to save.
     pub fn update(&mut self, node: NodeId, peer: Peer) -> bool {
-        let later = self.known.get(&node).is_none_or(|known| peer.start_count > known.start_count);
-        later && self.put(node, peer)
+        let is_newer =
+            self.nodes.get(&node).is_none_or(|stored| peer.start_count > stored.start_count);
+        is_newer && self.put(node, peer)
     }
 
     /// Removes a node that left the cluster. This is safe because node ids are never reused.
     pub fn forget(&mut self, node: NodeId) -> bool {
-        self.known.remove(&node).is_some()
+        self.nodes.remove(&node).is_some()
     }
 
     fn put(&mut self, node: NodeId, peer: Peer) -> bool {
         // Prevent values from the network from injecting fields or lines.
-        let fits = [&peer.peer_address, &peer.client_address, &peer.http_address, &peer.zone]
+        let is_valid = [&peer.peer_address, &peer.client_address, &peer.http_address, &peer.zone]
             .into_iter()
             .all(|word| is_word(word));
-        if node.0 == 0 || !fits {
+        if node.0 == 0 || !is_valid {
             return false;
         }
-        self.known.insert(node, peer.clone()) != Some(peer)
+        self.nodes.insert(node, peer.clone()) != Some(peer)
     }
 }
 

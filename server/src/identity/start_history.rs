@@ -7,10 +7,10 @@
 //! alone cannot reveal this, because a copy continues counting like the original. Two mechanisms
 //! can:
 //!
-//! - *Peers record* each start's incarnation and last durable log batch. Every message carries that
-//!   batch, so the receiver of an acknowledgement knows a batch that covers it. A directory with
-//!   different starts or a shorter log was rolled back. This detects any copy, including a disk
-//!   snapshot, as long as a peer with the record is reachable.
+//! - *Peers record* each start's random process id (incarnation) and last durable log batch. Every
+//!   message carries that batch, so the receiver of an acknowledgement knows a batch that covers
+//!   it. A directory with different starts or a shorter log was rolled back. This detects any copy,
+//!   including a disk snapshot, as long as a peer with the record is reachable.
 //! - *File creation time* cannot be set by copy tools. That of IDENTITY reveals, without any peer,
 //!   a copy of a running or killed node. Such a copy stays inactive until all peers confirm that it
 //!   is complete. A copy made after a clean shutdown is equivalent to the original.
@@ -54,7 +54,7 @@ pub struct Fingerprint {
 impl Fingerprint {
     /// Returns whether `other` is a different file. Without creation times, both inode and `ctime`
     /// must differ: some file systems renumber inodes on mount, and `chown` changes `ctime`.
-    fn is_another(self, other: Fingerprint) -> bool {
+    fn differs_from(self, other: Fingerprint) -> bool {
         match (self.created_ns, other.created_ns) {
             (0, _) | (_, 0) => self.inode != other.inode && self.changed_ns != other.changed_ns,
             (one, other) => one != other,
@@ -68,27 +68,27 @@ pub struct RolledBack {
     /// Description of the missing state.
     pub why: String,
     /// Highest start count in the peer's record, excluding this process.
-    pub newest: u64,
+    pub highest_start: u64,
 }
 
 /// Start history and rollback state of a data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StartHistory {
     /// The start that wrote this file. Only the next start knows where its log ended.
-    pub own: Start,
+    pub current: Start,
     /// Earlier starts, oldest first.
-    pub ended: Vec<Start>,
+    pub previous: Vec<Start>,
     /// Fingerprint of IDENTITY as written by that start.
-    pub origin: Option<Fingerprint>,
+    pub fingerprint: Option<Fingerprint>,
     /// Whether that start shut down cleanly, acknowledging nothing after this file was written.
-    pub stopped: bool,
+    pub clean_shutdown: bool,
     /// Whether the directory is a copy that is not yet verified as complete.
     pub is_unverified: bool,
     /// Peers' records of starts below this count are ignored: their state is already known to be
     /// lost.
     pub lost_before: u64,
     /// Replicas that must not run any more.
-    pub lost: Vec<ReplicaId>,
+    pub lost_replicas: Vec<ReplicaId>,
     /// Epoch of the shard map on disk when they were lost. That map may predate the replicas.
     pub lost_epoch: u64,
 }
@@ -106,20 +106,20 @@ impl StartHistory {
         let damaged =
             |reader: &FieldReader<'_>, line: &str| reader.damaged(format!("{line:?} is invalid"));
         let line = reader.take("own")?;
-        starts.own = parse(line).ok_or_else(|| damaged(&reader, line))?;
+        starts.current = parse(line).ok_or_else(|| damaged(&reader, line))?;
         while let Some(line) = reader.next_if("ended") {
-            starts.ended.push(parse(line).ok_or_else(|| damaged(&reader, line))?);
+            starts.previous.push(parse(line).ok_or_else(|| damaged(&reader, line))?);
         }
         if let Some(line) = reader.next_if("origin") {
             let [created_ns, inode, changed_ns] =
                 numbers(line).ok_or_else(|| damaged(&reader, line))?;
-            starts.origin = Some(Fingerprint { created_ns, inode, changed_ns });
+            starts.fingerprint = Some(Fingerprint { created_ns, inode, changed_ns });
         }
-        starts.stopped = reader.take_number("stopped")? == 1;
+        starts.clean_shutdown = reader.take_number("stopped")? == 1;
         starts.is_unverified = reader.take_number("doubtful")? == 1;
         starts.lost_before = reader.take_number("lost_before")?;
         while let Some(line) = reader.next_if("lost") {
-            starts.lost.push(ReplicaId(line.parse().map_err(|_| damaged(&reader, line))?));
+            starts.lost_replicas.push(ReplicaId(line.parse().map_err(|_| damaged(&reader, line))?));
         }
         starts.lost_epoch = reader.take_number("lost_epoch")?;
         reader.end()?;
@@ -134,90 +134,98 @@ impl StartHistory {
         let line = |start: &Start| {
             format!("{} {} {}", start.start_count, start.incarnation, start.log_end)
         };
-        fields.put("own", line(&self.own));
-        self.ended.iter().for_each(|start| fields.put("ended", line(start)));
-        if let Some(Fingerprint { created_ns, inode, changed_ns }) = self.origin {
+        fields.put("own", line(&self.current));
+        self.previous.iter().for_each(|start| fields.put("ended", line(start)));
+        if let Some(Fingerprint { created_ns, inode, changed_ns }) = self.fingerprint {
             fields.put("origin", format_args!("{created_ns} {inode} {changed_ns}"));
         }
-        fields.put("stopped", u8::from(self.stopped));
+        fields.put("stopped", u8::from(self.clean_shutdown));
         fields.put("doubtful", u8::from(self.is_unverified));
         fields.put("lost_before", self.lost_before);
-        self.lost.iter().for_each(|replica| fields.put("lost", replica.0));
+        self.lost_replicas.iter().for_each(|replica| fields.put("lost", replica.0));
         fields.put("lost_epoch", self.lost_epoch);
         let path = dir.join(STARTS);
         write_file_atomic(fs, &path, &fields.finish()).map_err(|error| Error::io(&path, error))
     }
 
     /// Returns whether the directory is a copy of a running or killed node. `start_count` and
-    /// `origin` come from IDENTITY. If an older release has rewritten that file, a copy cannot be
+    /// `fingerprint` come from IDENTITY. If an older release has rewritten that file, a copy cannot be
     /// detected.
-    pub fn is_copy(&self, start_count: u64, origin: Option<Fingerprint>) -> bool {
-        let noted = self.own.start_count == start_count && !self.stopped;
-        noted && self.origin.zip(origin).is_some_and(|(noted, is)| noted.is_another(is))
+    pub fn is_copy(&self, start_count: u64, fingerprint: Option<Fingerprint>) -> bool {
+        let recorded = self.current.start_count == start_count && !self.clean_shutdown;
+        recorded
+            && self
+                .fingerprint
+                .zip(fingerprint)
+                .is_some_and(|(recorded, actual)| recorded.differs_from(actual))
     }
 
     /// Records a new start. The opened log ends at `log_end`, which is where the previous start
     /// ended.
-    pub fn begin(&mut self, start_count: u64, incarnation: u64, log_end: u64) {
-        if self.own.start_count == 0 {
+    pub fn record_start(&mut self, start_count: u64, incarnation: u64, log_end: u64) {
+        if self.current.start_count == 0 {
             // This is the first start, or an operator removed the file to accept the data on disk.
             self.lost_before = start_count;
         } else {
-            self.ended.push(Start { log_end, ..self.own });
-            let over = self.ended.len().saturating_sub(STARTS_MAX);
-            self.ended.drain(..over);
+            self.previous.push(Start { log_end, ..self.current });
+            let excess = self.previous.len().saturating_sub(STARTS_MAX);
+            self.previous.drain(..excess);
         }
-        self.own = Start { start_count, incarnation, log_end: 0 };
-        self.stopped = false;
+        self.current = Start { start_count, incarnation, log_end: 0 };
+        self.clean_shutdown = false;
     }
 
     /// Records a rollback: the node continues as start `start_count`, and `replicas` never run
     /// again.
     pub(super) fn record_rollback(&mut self, start_count: u64, replicas: &[ReplicaId]) {
-        self.own.start_count = start_count;
+        self.current.start_count = start_count;
         self.lost_before = start_count;
         self.is_unverified = false;
-        let new = replicas.iter().filter(|replica| !self.lost.contains(replica));
+        let new = replicas.iter().filter(|replica| !self.lost_replicas.contains(replica));
         let new: Vec<ReplicaId> = new.copied().collect();
-        self.lost.extend(new);
+        self.lost_replicas.extend(new);
     }
 
     /// Checks for a rollback against a peer's record of this node's starts.
-    pub fn detect_rollback(&self, remembered: &[Start]) -> Option<RolledBack> {
-        if self.own.start_count == 0 || Mutant::TrustsOldDisks.enabled() {
+    pub fn detect_rollback(&self, peer_record: &[Start]) -> Option<RolledBack> {
+        if self.current.start_count == 0 || Mutant::TrustsOldDisks.enabled() {
             return None;
         }
-        let counts = |start: &&Start| start.start_count >= self.lost_before;
-        let why = remembered.iter().filter(counts).find_map(|start| self.lacks(start))?;
-        let others = remembered.iter().filter(|start| start.incarnation != self.own.incarnation);
-        let newest = others.map(|start| start.start_count).max().unwrap_or(0);
-        Some(RolledBack { why, newest })
+        let is_relevant = |start: &&Start| start.start_count >= self.lost_before;
+        let why =
+            peer_record.iter().filter(is_relevant).find_map(|start| self.missing_state(start))?;
+        let others =
+            peer_record.iter().filter(|start| start.incarnation != self.current.incarnation);
+        let highest_start = others.map(|start| start.start_count).max().unwrap_or(0);
+        Some(RolledBack { why, highest_start })
     }
 
-    fn lacks(&self, remembered: &Start) -> Option<String> {
-        let number = remembered.start_count;
-        let is_another = |here: &Start| {
-            let known = here.incarnation != 0 && remembered.incarnation != 0;
-            here.start_count == number && known && here.incarnation != remembered.incarnation
+    fn missing_state(&self, peer_record: &Start) -> Option<String> {
+        let number = peer_record.start_count;
+        let conflicts = |local: &Start| {
+            let both_known = local.incarnation != 0 && peer_record.incarnation != 0;
+            local.start_count == number
+                && both_known
+                && local.incarnation != peer_record.incarnation
         };
-        if number > self.own.start_count || is_another(&self.own) {
+        if number > self.current.start_count || conflicts(&self.current) {
             return Some(format!("its start {number} ran on another directory"));
         }
-        if number == self.own.start_count {
+        if number == self.current.start_count {
             return None;
         }
         // A durable batch is still durable at the end of every later start. A start missing from
         // the history did nothing or ran an older release; the last recorded one ended where the
         // current one began.
-        let later = self.ended.iter().find(|here| here.start_count >= number);
-        let here = later.or(self.ended.last())?;
-        if is_another(here) {
+        let later = self.previous.iter().find(|local| local.start_count >= number);
+        let local = later.or(self.previous.last())?;
+        if conflicts(local) {
             return Some(format!("its start {number} ran on another directory"));
         }
-        (here.log_end < remembered.log_end).then(|| {
-            let (has, had) = (here.log_end, remembered.log_end);
+        (local.log_end < peer_record.log_end).then(|| {
+            let (local_end, reported_end) = (local.log_end, peer_record.log_end);
             format!(
-                "its log ended at batch {has} after start {number}, but had reached batch {had}"
+                "its log ended at batch {local_end} after start {number}, but had reached batch {reported_end}"
             )
         })
     }
@@ -246,13 +254,13 @@ impl PeerStarts {
         let read = || {
             let bytes = read_file(fs, &path).map_err(|error| Error::io(&path, error))?;
             let mut reader = FieldReader::new(&path, &bytes)?;
-            let mut seen = Vec::new();
+            let mut starts = Vec::new();
             while let Some(line) = reader.next_if("start") {
                 let [node, start_count, incarnation, log_end] =
                     numbers(line).ok_or_else(|| reader.damaged(format!("{line:?} is invalid")))?;
-                seen.push((NodeId(node), Start { start_count, incarnation, log_end }));
+                starts.push((NodeId(node), Start { start_count, incarnation, log_end }));
             }
-            reader.end().map(|()| PeerStarts(seen))
+            reader.end().map(|()| PeerStarts(starts))
         };
         if !fs.exists(&path) {
             return PeerStarts::default();
@@ -291,22 +299,22 @@ mod tests {
 
     impl Directory {
         fn start(&mut self, rng: &mut StdRng) {
-            self.start_count = self.start_count.max(self.starts.own.start_count) + 1;
-            self.starts.begin(self.start_count, rng.random_range(1..u64::MAX), self.log_end);
+            self.start_count = self.start_count.max(self.starts.current.start_count) + 1;
+            self.starts.record_start(self.start_count, rng.random_range(1..u64::MAX), self.log_end);
             self.log_end += rng.random_range(1..3);
         }
 
         fn reported(&self) -> Start {
-            Start { log_end: self.log_end, ..self.starts.own }
+            Start { log_end: self.log_end, ..self.starts.current }
         }
     }
 
     /// Updates a peer's record the way the transport does.
-    fn note(memory: &mut Vec<Start>, reported: Start) {
-        memory.retain(|start| start.start_count != reported.start_count);
-        memory.push(reported);
-        let over = memory.len().saturating_sub(4);
-        memory.drain(..over);
+    fn record(peer_record: &mut Vec<Start>, reported: Start) {
+        peer_record.retain(|start| start.start_count != reported.start_count);
+        peer_record.push(reported);
+        let excess = peer_record.len().saturating_sub(4);
+        peer_record.drain(..excess);
     }
 
     #[test]
@@ -314,7 +322,7 @@ mod tests {
         let mut found = [0; 2];
         for seed in 0..2_000 {
             let rng = &mut StdRng::seed_from_u64(seed);
-            let (mut node, mut memory) = (Directory::default(), Vec::new());
+            let (mut node, mut peer_record) = (Directory::default(), Vec::new());
             let mut copy = None;
             for _ in 0..rng.random_range(2..30) {
                 match rng.random_range(0..10) {
@@ -323,11 +331,11 @@ mod tests {
                     _ if node.start_count == 0 => node.start(rng),
                     _ => {
                         node.log_end += rng.random_range(0..2);
-                        note(&mut memory, node.reported());
+                        record(&mut peer_record, node.reported());
                     }
                 }
                 assert_eq!(
-                    node.starts.detect_rollback(&memory),
+                    node.starts.detect_rollback(&peer_record),
                     None,
                     "seed {seed}: no rollback yet"
                 );
@@ -336,22 +344,27 @@ mod tests {
             let more = |reported: &Start| {
                 reported.start_count > copy.start_count || reported.log_end > copy.log_end
             };
-            let lacks = memory.iter().any(more);
+            let missing = peer_record.iter().any(more);
             // The copy may restart several times and grow its log before it meets a peer.
             for _ in 0..rng.random_range(1..9) {
                 copy.start(rng);
                 copy.log_end += rng.random_range(0..9);
             }
-            let judged = copy.starts.detect_rollback(&memory);
-            assert_eq!(judged.is_some(), lacks, "seed {seed}: {memory:?}, {:?}", copy.starts);
-            found[usize::from(lacks)] += 1;
+            let detected = copy.starts.detect_rollback(&peer_record);
+            assert_eq!(
+                detected.is_some(),
+                missing,
+                "seed {seed}: {peer_record:?}, {:?}",
+                copy.starts
+            );
+            found[usize::from(missing)] += 1;
             // A recorded rollback is not reported again.
-            if let Some(RolledBack { newest, .. }) = judged {
-                copy.start_count = copy.start_count.max(newest + 1);
+            if let Some(RolledBack { highest_start, .. }) = detected {
+                copy.start_count = copy.start_count.max(highest_start + 1);
                 copy.starts.record_rollback(copy.start_count, &[ReplicaId(7)]);
                 for _ in 0..3 {
-                    note(&mut memory, copy.reported());
-                    assert_eq!(copy.starts.detect_rollback(&memory), None, "seed {seed}");
+                    record(&mut peer_record, copy.reported());
+                    assert_eq!(copy.starts.detect_rollback(&peer_record), None, "seed {seed}");
                     copy.start(rng);
                 }
             }
@@ -363,16 +376,17 @@ mod tests {
     fn rollback_reports_the_newest_start_of_another_process() {
         let start = |start_count, incarnation, log_end| Start { start_count, incarnation, log_end };
         let starts = StartHistory {
-            own: start(6, 60, 0),
-            ended: vec![start(5, 50, 10)],
+            current: start(6, 60, 0),
+            previous: vec![start(5, 50, 10)],
             ..StartHistory::default()
         };
-        let newest =
-            |remembered: &[Start]| starts.detect_rollback(remembered).map(|lacks| lacks.newest);
+        let highest_start = |peer_record: &[Start]| {
+            starts.detect_rollback(peer_record).map(|missing| missing.highest_start)
+        };
         // After a handshake the peer knows the current start too.
-        assert_eq!(newest(&[start(5, 50, 20), start(6, 60, 20)]), Some(5));
-        assert_eq!(newest(&[start(5, 50, 10), start(6, 61, 0)]), Some(6));
-        assert_eq!(newest(&[start(5, 50, 10), start(6, 60, 90)]), None);
+        assert_eq!(highest_start(&[start(5, 50, 20), start(6, 60, 20)]), Some(5));
+        assert_eq!(highest_start(&[start(5, 50, 10), start(6, 61, 0)]), Some(6));
+        assert_eq!(highest_start(&[start(5, 50, 10), start(6, 60, 90)]), None);
     }
 
     #[test]
@@ -381,7 +395,7 @@ mod tests {
         let mut starts = StartHistory::default();
         let before = start(5, 50, 1_000);
         for (start_count, log_end) in [(6, 900), (7, 950), (8, 960)] {
-            starts.begin(start_count, 10 * start_count, log_end);
+            starts.record_start(start_count, 10 * start_count, log_end);
             assert_eq!(starts.detect_rollback(&[before]), None, "start {start_count}");
         }
         assert!(starts.detect_rollback(&[before, start(7, 70, 970)]).is_some());
@@ -390,29 +404,36 @@ mod tests {
 
     #[test]
     fn copy_is_detected_by_creation_time_or_by_inode_and_ctime() {
-        let noted = Fingerprint { created_ns: 5, inode: 6, changed_ns: 7 };
+        let recorded = Fingerprint { created_ns: 5, inode: 6, changed_ns: 7 };
         let start = Start { start_count: 3, ..Start::default() };
-        let starts = StartHistory { own: start, origin: Some(noted), ..StartHistory::default() };
-        let no_btime =
-            StartHistory { origin: Some(Fingerprint { created_ns: 0, ..noted }), ..starts.clone() };
-        for (starts, start_count, is, copied) in [
-            (&starts, 3, noted, false),
+        let starts =
+            StartHistory { current: start, fingerprint: Some(recorded), ..StartHistory::default() };
+        let no_btime = StartHistory {
+            fingerprint: Some(Fingerprint { created_ns: 0, ..recorded }),
+            ..starts.clone()
+        };
+        for (starts, start_count, actual, copied) in [
+            (&starts, 3, recorded, false),
             // After a `chown` or a remount.
-            (&starts, 3, Fingerprint { changed_ns: 9, inode: 9, ..noted }, false),
-            (&starts, 3, Fingerprint { created_ns: 9, ..noted }, true),
-            (&no_btime, 3, Fingerprint { changed_ns: 9, ..noted }, false),
-            (&no_btime, 3, Fingerprint { inode: 9, ..noted }, false),
-            (&no_btime, 3, Fingerprint { changed_ns: 9, inode: 9, ..noted }, true),
+            (&starts, 3, Fingerprint { changed_ns: 9, inode: 9, ..recorded }, false),
+            (&starts, 3, Fingerprint { created_ns: 9, ..recorded }, true),
+            (&no_btime, 3, Fingerprint { changed_ns: 9, ..recorded }, false),
+            (&no_btime, 3, Fingerprint { inode: 9, ..recorded }, false),
+            (&no_btime, 3, Fingerprint { changed_ns: 9, inode: 9, ..recorded }, true),
             // An older release has run since.
-            (&starts, 4, Fingerprint { created_ns: 9, ..noted }, false),
+            (&starts, 4, Fingerprint { created_ns: 9, ..recorded }, false),
             (
-                &StartHistory { stopped: true, ..starts.clone() },
+                &StartHistory { clean_shutdown: true, ..starts.clone() },
                 3,
-                Fingerprint { created_ns: 9, ..noted },
+                Fingerprint { created_ns: 9, ..recorded },
                 false,
             ),
         ] {
-            assert_eq!(starts.is_copy(start_count, Some(is)), copied, "{start_count}, {is:?}");
+            assert_eq!(
+                starts.is_copy(start_count, Some(actual)),
+                copied,
+                "{start_count}, {actual:?}"
+            );
         }
     }
 }

@@ -13,7 +13,7 @@ use socket2::{Domain, Socket, Type};
 pub const QUIET_PORTS: Range<u16> = 10_000..32_000;
 
 /// Maximum attempts; normally most ports are free.
-const TRIES_MAX: usize = 1_000;
+const ATTEMPTS_MAX: usize = 1_000;
 
 /// Returns whether `address` has no listener.
 ///
@@ -36,7 +36,7 @@ pub fn free_addresses(
     random: &mut impl Rng,
 ) -> io::Result<Vec<SocketAddr>> {
     let mut free: Vec<SocketAddr> = Vec::with_capacity(count);
-    for _ in 0..TRIES_MAX {
+    for _ in 0..ATTEMPTS_MAX {
         if free.len() == count {
             break;
         }
@@ -68,28 +68,28 @@ mod tests {
         let free = free_addresses(HOST, QUIET_PORTS, 30, &mut rand::rng()).unwrap();
         assert!(free.is_sorted_by(|a, b| a < b));
         assert!(free.iter().all(|address| QUIET_PORTS.contains(&address.port())));
-        let few = free_addresses(HOST, 30_000..30_002, 3, &mut rand::rng()).unwrap_err();
-        assert!(few.to_string().contains("30000..30002"), "{few}");
+        let error = free_addresses(HOST, 30_000..30_002, 3, &mut rand::rng()).unwrap_err();
+        assert!(error.to_string().contains("30000..30002"), "{error}");
     }
 
     #[test]
     fn address_with_a_listener_is_not_free() {
-        let held = TcpListener::bind((HOST, 0)).unwrap();
-        assert!(!is_free(held.local_addr().unwrap()));
+        let listener = TcpListener::bind((HOST, 0)).unwrap();
+        assert!(!is_free(listener.local_addr().unwrap()));
     }
 
     /// Spawns processes continuously; each briefly inherits the open sockets.
     #[test]
     fn probe_never_blocks_a_later_bind() {
-        let starts = std::thread::spawn(|| {
+        let spawner = std::thread::spawn(|| {
             for _ in 0..300 {
                 std::process::Command::new("true").status().unwrap();
             }
         });
-        while !starts.is_finished() {
+        while !spawner.is_finished() {
             let address = free_addresses(HOST, QUIET_PORTS, 1, &mut rand::rng()).unwrap()[0];
             TcpListener::bind(address).unwrap();
         }
-        starts.join().unwrap();
+        spawner.join().unwrap();
     }
 }

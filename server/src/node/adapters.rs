@@ -35,11 +35,11 @@ impl Transport for GatedTransport {
         &self,
         to: Address,
         lane: Lane,
-        question: Bytes,
+        request: Bytes,
         timeout: std::time::Duration,
     ) -> ResponseFuture {
         if self.all_open.load(Ordering::Acquire) {
-            return self.transport.ask(to, lane, question, timeout);
+            return self.transport.ask(to, lane, request, timeout);
         }
         let why = "this node is still starting".to_owned();
         Box::pin(std::future::ready(Err(TransportError::NotSent(why))))
@@ -54,14 +54,14 @@ pub(super) struct GroupMetrics {
 }
 
 impl Observer for GroupMetrics {
-    fn stage(&self, stage: observer::Stage, took: std::time::Duration) {
+    fn stage(&self, stage: observer::Stage, elapsed: std::time::Duration) {
         let stage = match stage {
             observer::Stage::Queue => Stage::Queue,
             observer::Stage::Propose => Stage::Propose,
             observer::Stage::Replicate => Stage::Replicate,
             observer::Stage::Apply => Stage::Apply,
         };
-        self.stages.observe(stage, took);
+        self.stages.observe(stage, elapsed);
     }
 
     fn elected(&self) {
@@ -69,13 +69,13 @@ impl Observer for GroupMetrics {
     }
 
     fn read_indexes(&self, path: observer::ReadPath, reads: usize) {
-        let how = match path {
+        let served = match path {
             observer::ReadPath::Lease => ReadServed::Lease,
             observer::ReadPath::Quorum => ReadServed::Heartbeats,
-            observer::ReadPath::Asked => ReadServed::Asked,
-            observer::ReadPath::Known => ReadServed::Bounded,
+            observer::ReadPath::FromLeader => ReadServed::Asked,
+            observer::ReadPath::Bounded => ReadServed::Bounded,
         };
-        self.reads.count(how, reads as u64);
+        self.reads.count(served, reads as u64);
     }
 }
 
@@ -89,14 +89,14 @@ impl Forwarder for ForwardOverTransport {
         body: Bytes,
         timeout: std::time::Duration,
     ) -> BoxFuture<'static, Result<Bytes, ForwardError>> {
-        let answer = self.0.forward(to, body, timeout);
-        let answer = answer.map(|answer| {
-            answer.map_err(|error| match error {
+        let response = self.0.forward(to, body, timeout);
+        let response = response.map(|response| {
+            response.map_err(|error| match error {
                 TransportError::NotSent(why) => ForwardError::NotSent(why),
                 other => ForwardError::Lost(other.to_string()),
             })
         });
-        answer.boxed()
+        response.boxed()
     }
 }
 
@@ -108,8 +108,8 @@ impl crate::shard_map::MapSource for LocalMapSource {
     fn refresh(&self) -> BoxFuture<'static, ()> {
         let controller = self.0.clone();
         async move {
-            if let Some(snapshot) = controller.records.local().await
-                && let Err(error) = controller.map.update_from_proto(&snapshot.map)
+            if let Some(records) = controller.records.load_local().await
+                && let Err(error) = controller.map.update_from_proto(&records.map)
             {
                 tracing::error!(%error, "the stored shard map is invalid");
             }
@@ -132,7 +132,7 @@ impl PeerCommands for CommandsOverTransport {
             CommandTarget::Node(node) => crate::transport::Target::Node(node),
             CommandTarget::Address(address) => crate::transport::Target::Address(address),
         };
-        let answer = self.0.command(target, command, timeout);
+        let response = self.0.command(target, command, timeout);
         let done = |kind| match kind {
             Ok(Kind::Done(done)) => Ok(done),
             Ok(_) => {
@@ -144,27 +144,27 @@ impl PeerCommands for CommandsOverTransport {
                 Err(CommandError { why: error.to_string(), was_sent })
             }
         };
-        answer.map(done).boxed()
+        response.map(done).boxed()
     }
 
-    fn own(&self) -> KnownNode {
-        self.0.own()
+    fn local_node(&self) -> KnownNode {
+        self.0.local_node()
     }
 
-    fn known(&self) -> Vec<KnownNode> {
-        let mut known = self.0.peers();
-        let own = self.0.own();
-        if own.node != 0 {
-            known.push(own);
+    fn known_nodes(&self) -> Vec<KnownNode> {
+        let mut nodes = self.0.peers();
+        let local = self.0.local_node();
+        if local.node != 0 {
+            nodes.push(local);
         }
-        known
+        nodes
     }
 
     fn since_contact(&self, node: NodeId) -> Option<std::time::Duration> {
-        if self.0.own().node == node.0 {
+        if self.0.local_node().node == node.0 {
             return Some(std::time::Duration::ZERO);
         }
-        self.0.silence(node)
+        self.0.since_contact(node)
     }
 
     fn forget(&self, node: NodeId) {
@@ -177,18 +177,18 @@ impl PeerCommands for CommandsOverTransport {
 
     fn unjoined_nodes(&self) -> Vec<KnownNode> {
         let mut unjoined = self.0.unjoined();
-        let own = self.0.own();
-        if own.node == 0 {
-            unjoined.push(own);
+        let local = self.0.local_node();
+        if local.node == 0 {
+            unjoined.push(local);
         }
         unjoined
     }
 }
 
 /// Creates and changes keyspaces through the meta group's leader.
-pub(super) struct KeyspacesOfCluster(pub(super) Arc<Controller>);
+pub(super) struct ControllerKeyspaces(pub(super) Arc<Controller>);
 
-impl Keyspaces for KeyspacesOfCluster {
+impl Keyspaces for ControllerKeyspaces {
     fn create(
         &self,
         request: v1::CreateKeyspaceRequest,
@@ -196,7 +196,7 @@ impl Keyspaces for KeyspacesOfCluster {
     ) -> BoxFuture<'static, Result<v1::Keyspace, Fault>> {
         let controller = self.0.clone();
         let deadline = Instant::now() + ctx.remaining();
-        async move { controller.create_keyspace(request, deadline).await.map_err(not_done) }.boxed()
+        async move { controller.create_keyspace(request, deadline).await.map_err(to_fault) }.boxed()
     }
 
     fn update(
@@ -206,7 +206,7 @@ impl Keyspaces for KeyspacesOfCluster {
     ) -> BoxFuture<'static, Result<v1::Keyspace, Fault>> {
         let controller = self.0.clone();
         let deadline = Instant::now() + ctx.remaining();
-        async move { controller.update_keyspace(request, deadline).await.map_err(not_done) }.boxed()
+        async move { controller.update_keyspace(request, deadline).await.map_err(to_fault) }.boxed()
     }
 
     fn delete(
@@ -216,10 +216,10 @@ impl Keyspaces for KeyspacesOfCluster {
     ) -> BoxFuture<'static, Result<v1::Keyspace, Fault>> {
         let controller = self.0.clone();
         let deadline = Instant::now() + ctx.remaining();
-        async move { controller.delete_keyspace(request, deadline).await.map_err(not_done) }.boxed()
+        async move { controller.delete_keyspace(request, deadline).await.map_err(to_fault) }.boxed()
     }
 }
 
-fn not_done(done: peer::CommandDone) -> Fault {
+fn to_fault(done: peer::CommandDone) -> Fault {
     Fault::new(Reason::parse(&done.reason).unwrap_or(Reason::NoQuorum), done.error)
 }

@@ -20,7 +20,7 @@ use super::catch_up::CatchUp;
 use super::context::{NodeContext, NodeParts};
 use super::data_dir::NodeIdentity;
 use super::gossip::LeaderClock;
-use super::gossip::rollback::LOST;
+use super::gossip::rollback::LOST_REASON;
 use super::keyspace_cleanup;
 use super::member::{Member, OpenLog};
 use super::memory::MemoryShares;
@@ -35,12 +35,12 @@ use crate::request::router::{self, Router};
 impl Member {
     /// Starts a node that just joined, or one on a copied directory once the copy is verified.
     pub(crate) async fn begin(
-        own: NodeIdentity,
+        identity: NodeIdentity,
         ctx: &Arc<NodeContext>,
     ) -> Result<Arc<Self>, String> {
         let rollback = ctx.gossip.rollback();
-        if let Some(trouble) = rollback.wait_reason() {
-            tracing::warn!("{trouble}");
+        if let Some(reason) = rollback.wait_reason() {
+            tracing::warn!("{reason}");
             tokio::select! {
                 () = ctx.stop.cancelled() => return Err("the node is stopping".to_owned()),
                 () = rollback.wait_until_resolved() => {}
@@ -50,8 +50,8 @@ impl Member {
         let log = match opened {
             Some(log) => log,
             None => {
-                tracing::info!(node = %own.node, cluster = own.cluster_id, "joined a cluster");
-                open_log(own.start_count, ctx)?
+                tracing::info!(node = %identity.node, cluster = identity.cluster_id, "joined a cluster");
+                open_log(identity.start_count, ctx)?
             }
         };
         Self::resume(log, ctx).await
@@ -61,13 +61,13 @@ impl Member {
     pub(crate) async fn resume(log: OpenLog, ctx: &Arc<NodeContext>) -> Result<Arc<Self>, String> {
         ctx.data_dir.mark_verified().map_err(|error| error.to_string())?;
         // The start count may have been raised meanwhile.
-        let own = ctx.data_dir.own().ok_or("the node is in no cluster")?;
-        Self::start(own, log, ctx).await
+        let identity = ctx.data_dir.node_identity().ok_or("the node is in no cluster")?;
+        Self::start(identity, log, ctx).await
     }
 
     /// Opens every replica and spawns the background tasks.
     async fn start(
-        own: NodeIdentity,
+        identity: NodeIdentity,
         (log, recovery): OpenLog,
         ctx: &Arc<NodeContext>,
     ) -> Result<Arc<Self>, String> {
@@ -79,16 +79,16 @@ impl Member {
             );
         }
         let clock = Arc::new(LeaderClock::new(ctx.gossip.clone()));
-        let opened = Arc::new(AtomicBool::new(false));
+        let all_open = Arc::new(AtomicBool::new(false));
         let transport =
-            GatedTransport { transport: ctx.transport.clone(), all_open: opened.clone() };
-        let host = new_host(ctx, log.clone(), clock.clone(), (own.start_count, transport));
+            GatedTransport { transport: ctx.transport.clone(), all_open: all_open.clone() };
+        let host = new_host(ctx, log.clone(), clock.clone(), (identity.start_count, transport));
         // Register the host first, then read the lost replicas, so that a concurrently detected
         // rollback is not missed.
         ctx.gossip.rollback().set_host(host.clone());
-        host.quarantine(&ctx.data_dir.starts().lost, LOST).await;
+        host.quarantine(&ctx.data_dir.starts().lost_replicas, LOST_REASON).await;
         host.open_all(&recovery).await.map_err(|error| error.to_string())?;
-        opened.store(true, Ordering::Release);
+        all_open.store(true, Ordering::Release);
         ctx.gossip.set_host(host.clone());
         let records =
             Arc::new(Records::new(host.clone(), clock.clone(), ctx.draw("records client")));
@@ -97,38 +97,38 @@ impl Member {
             records,
             map: ctx.map.clone(),
             commands: ctx.commands(),
-            membership: ctx.data_dir.clone(),
+            identity_store: ctx.data_dir.clone(),
             created: Mutex::default(),
             acked_maps: Mutex::default(),
             observed: Mutex::default(),
             failpoints: Failpoints::new(parts.config.test.hold_steps, parts.exec.clone()),
             started: tokio::time::Instant::now(),
             loads: Loads::new(),
-            space: {
+            disk_space: {
                 let gossip = ctx.gossip.clone();
                 Arc::new(move || gossip.space())
             },
             disk_reserve: ctx.gossip.reserve_bytes(),
         });
-        let router = new_router(ctx, own.node, &controller, clock);
-        let (reconciled, stop) = (controller.clone(), ctx.stop.clone());
-        parts.exec.spawn("reconcile", Box::pin(async move { reconciled.reconcile(stop).await }));
-        let (settled, stop) = (controller.clone(), ctx.stop.clone());
-        let settle = async move { settled.reconcile_keyspaces(stop).await };
-        parts.exec.spawn("settle keyspaces", Box::pin(settle));
-        let emptied = keyspace_cleanup::run(controller.clone(), router.clone(), ctx.stop.clone());
-        parts.exec.spawn("deleted keyspaces", Box::pin(emptied));
-        let (looping, stop) = (controller.clone(), ctx.stop.clone());
+        let router = new_router(ctx, identity.node, &controller, clock);
+        let (reconciler, stop) = (controller.clone(), ctx.stop.clone());
+        parts.exec.spawn("reconcile", Box::pin(async move { reconciler.reconcile(stop).await }));
+        let (keyspaces, stop) = (controller.clone(), ctx.stop.clone());
+        let keyspace_loop = async move { keyspaces.reconcile_keyspaces(stop).await };
+        parts.exec.spawn("settle keyspaces", Box::pin(keyspace_loop));
+        let cleanup = keyspace_cleanup::run(controller.clone(), router.clone(), ctx.stop.clone());
+        parts.exec.spawn("deleted keyspaces", Box::pin(cleanup));
+        let (control, stop) = (controller.clone(), ctx.stop.clone());
         parts
             .exec
-            .spawn("replicas", Box::pin(async move { looping.run_control_loops(stop).await }));
+            .spawn("replicas", Box::pin(async move { control.run_control_loops(stop).await }));
         let (rollback, stop) = (ctx.gossip.rollback().clone(), ctx.stop.clone());
         parts.exec.spawn("lost replicas", Box::pin(rollback.remove_lost(stop)));
-        let yields = ctx.gossip.clone().shed_leaderships(ctx.stop.clone());
-        parts.exec.spawn("nearly full disk", Box::pin(yields));
+        let shed = ctx.gossip.clone().shed_leaderships(ctx.stop.clone());
+        parts.exec.spawn("nearly full disk", Box::pin(shed));
         let catch_up = spawn_catch_up(ctx, &host, &router);
-        let recovering = recovery.recovering;
-        Ok(Arc::new(Self { own, host, log, controller, router, recovering, catch_up }))
+        let damaged = recovery.recovering;
+        Ok(Arc::new(Self { identity, host, log, controller, router, damaged, catch_up }))
     }
 }
 
@@ -194,11 +194,11 @@ fn new_router(
         admission: Admission::new(
             limits.requests_in_flight,
             limits.request_bytes_in_flight,
-            ctx.yielding.clone(),
+            ctx.interrupting.clone(),
         ),
         metrics: ctx.metrics.clone(),
         loads: controller.loads.clone(),
-        slow: config.observability.slow_request.unwrap_or(std::time::Duration::MAX),
+        slow_threshold: config.observability.slow_request.unwrap_or(std::time::Duration::MAX),
     })
 }
 
@@ -215,7 +215,7 @@ fn timing(parts: &NodeParts) -> Timing {
 pub(crate) fn open_log(start_count: u64, ctx: &Arc<NodeContext>) -> Result<OpenLog, String> {
     let parts = &ctx.parts;
     let dir = parts.config.node.data_dir.join("log");
-    check_log_is_there(&*parts.fs, &parts.config.node.data_dir, start_count)?;
+    check_log_exists(&*parts.fs, &parts.config.node.data_dir, start_count)?;
     let on_fatal = parts.on_fatal.clone();
     let options = LogOptions {
         segment_bytes: parts.config.storage.log_segment_bytes,
@@ -225,27 +225,27 @@ pub(crate) fn open_log(start_count: u64, ctx: &Arc<NodeContext>) -> Result<OpenL
         on_fatal: Arc::new(move |error: &Error| on_fatal(error.to_string())),
         on_sync: {
             let (metrics, stages) = (ctx.metrics.clone(), ctx.metrics.stages());
-            Arc::new(move |took| {
-                metrics.log_fsync_duration_seconds.observe(took.as_secs_f64());
-                stages.observe(Stage::LogSync, took);
+            Arc::new(move |elapsed| {
+                metrics.log_fsync_duration_seconds.observe(elapsed.as_secs_f64());
+                stages.observe(Stage::LogSync, elapsed);
             })
         },
         ..LogOptions::default()
     };
     let opened = Log::open(parts.fs.clone(), parts.exec.clone(), &dir, options);
     let (log, recovery) = opened.map_err(|error| error.to_string())?;
-    let incarnation = ctx.transport.own().incarnation;
-    let begun = ctx.data_dir.begin(incarnation, recovery.last_batch, &recovery.replicas);
-    begun.map_err(|error| error.to_string())?;
+    let incarnation = ctx.transport.local_node().incarnation;
+    let recorded = ctx.data_dir.record_start(incarnation, recovery.last_batch, &recovery.replicas);
+    recorded.map_err(|error| error.to_string())?;
     Ok((log, recovery))
 }
 
 /// Rejects a restart with replicas but no log. The node would have forgotten its votes and could
 /// vote twice.
-fn check_log_is_there(fs: &dyn Fs, data_dir: &Path, start_count: u64) -> Result<(), String> {
+fn check_log_exists(fs: &dyn Fs, data_dir: &Path, start_count: u64) -> Result<(), String> {
     let log = data_dir.join("log");
-    let replicas = files_in(fs, &data_dir.join("shards"))?;
-    if start_count > 1 && replicas > 0 && files_in(fs, &log)? == 0 {
+    let replicas = count_files(fs, &data_dir.join("shards"))?;
+    if start_count > 1 && replicas > 0 && count_files(fs, &log)? == 0 {
         return Err(format!(
             "{}: the log is gone, but {replicas} replicas exist: their votes and entries are \
              lost. Restore the directory, or remove the whole data directory and start it as \
@@ -257,7 +257,7 @@ fn check_log_is_there(fs: &dyn Fs, data_dir: &Path, start_count: u64) -> Result<
 }
 
 /// Counts a directory's entries; 0 if it does not exist. I/O errors are returned.
-fn files_in(fs: &dyn Fs, dir: &Path) -> Result<usize, String> {
+fn count_files(fs: &dyn Fs, dir: &Path) -> Result<usize, String> {
     let files = match fs.try_exists(dir) {
         Ok(true) => fs.read_dir(dir).map(|files| files.len()),
         Ok(false) => Ok(0),
@@ -275,7 +275,7 @@ mod tests {
     #[test]
     fn missing_or_unreadable_log_prevents_startup() {
         let dir = tempfile::tempdir().expect("a directory");
-        let check = |dir: &Path, start| check_log_is_there(&RealFs, dir, start);
+        let check = |dir: &Path, start| check_log_exists(&RealFs, dir, start);
         assert_eq!(check(dir.path(), 9), Ok(()), "it was never in a cluster");
         RealFs.create_dir_all(&dir.path().join("shards/7")).expect("a replica");
         assert_eq!(check(dir.path(), 1), Ok(()), "first start");

@@ -17,7 +17,7 @@ use crate::request::admission::Admission;
 /// Interval between probes of a replica.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Timeout of a probe, which is a read that needs a read index from the leader.
-const READ_MAX: Duration = Duration::from_millis(500);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time after which the node reports ready regardless. One shard without a quorum must not hide the
 /// node's other shards from clients that use only ready nodes.
 pub(crate) const CATCH_UP_MAX: Duration = Duration::from_secs(30);
@@ -32,15 +32,15 @@ impl CatchUp {
     }
 
     /// Returns the number of replicas still catching up.
-    pub(crate) fn left(&self) -> usize {
+    pub(crate) fn remaining(&self) -> usize {
         *self.0.borrow()
     }
 
     /// Waits until all replicas have caught up.
     pub(crate) async fn done(&self) {
-        let mut left = self.0.subscribe();
+        let mut remaining = self.0.subscribe();
         // The sender lives in self.
-        let _ = left.wait_for(|left| *left == 0).await;
+        let _ = remaining.wait_for(|remaining| *remaining == 0).await;
     }
 
     /// Waits until each preexisting replica is past its vote embargo and has served a read. The
@@ -62,8 +62,8 @@ impl CatchUp {
         let all = futures_util::future::join_all(groups.into_iter().map(wait));
         tokio::select! {
             () = stop.cancelled() => return,
-            ended = tokio::time::timeout(CATCH_UP_MAX, all) => if ended.is_err() {
-                let left = self.left();
+            result = tokio::time::timeout(CATCH_UP_MAX, all) => if result.is_err() {
+                let left = self.remaining();
                 tracing::warn!(left, "replicas have no leader after {CATCH_UP_MAX:?}: the node serves without them");
             },
         }
@@ -75,11 +75,12 @@ impl CatchUp {
 /// Waits until a replica has caught up, stopped or been removed.
 async fn caught_up(host: &Host, group: &Arc<Group>) {
     loop {
-        let is_there = host.group(group.shard()).is_some_and(|now| Arc::ptr_eq(&now, group));
-        if !is_there || group.status().state == RaftRole::Stopped {
+        let is_hosted =
+            host.group(group.shard()).is_some_and(|current| Arc::ptr_eq(&current, group));
+        if !is_hosted || group.status().state == RaftRole::Stopped {
             return;
         }
-        let read = || group.read(Instant::now() + READ_MAX, |state| state.position);
+        let read = || group.read(Instant::now() + PROBE_TIMEOUT, |state| state.position);
         if !group.is_under_embargo() && read().await.is_ok() {
             return;
         }

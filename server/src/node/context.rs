@@ -69,21 +69,21 @@ pub(crate) struct NodeContext {
     pub(crate) gossip: Arc<Gossip>,
     pub(crate) transport: PeerTransport,
     /// Cancelled on a stop request: the node reports not ready and transfers its leaderships.
-    pub(crate) leaving: CancellationToken,
+    pub(crate) draining: CancellationToken,
     /// Cancelled when the node stops accepting clients and closes connections and streams.
-    pub(crate) ending: CancellationToken,
+    pub(crate) closing: CancellationToken,
     /// Cancelled after clients have received GOAWAY: long-running requests must resume on other
     /// nodes.
-    pub(crate) yielding: CancellationToken,
+    pub(crate) interrupting: CancellationToken,
     /// Cancelled when the node ends.
     pub(crate) stop: CancellationToken,
     pub(super) member: watch::Sender<Option<Arc<Member>>>,
     /// Log of a copied data directory, parked until the copy is verified.
     pub(super) unverified_log: Mutex<Option<OpenLog>>,
     pub(super) rng: Mutex<StdRng>,
-    pub(super) began: Instant,
+    pub(super) started_at: Instant,
     /// Serializes bootstraps; concurrent ones would write two plans.
-    pub(super) init: tokio::sync::Mutex<()>,
+    pub(super) init_lock: tokio::sync::Mutex<()>,
 }
 
 impl NodeContext {
@@ -93,12 +93,12 @@ impl NodeContext {
         addresses: &Addresses,
     ) -> Arc<Self> {
         let stop = CancellationToken::new();
-        let ending = stop.child_token();
+        let closing = stop.child_token();
         let mut rng = StdRng::seed_from_u64(parts.seed);
         let in_memory = parts.config.test.in_memory;
         let map = MapCache::new();
-        if let Some(kept) = data_dir.map()
-            && let Err(error) = map.update_from_proto(&kept)
+        if let Some(persisted) = data_dir.map()
+            && let Err(error) = map.update_from_proto(&persisted)
         {
             tracing::warn!(%error, "ignoring the persisted shard map");
         }
@@ -131,15 +131,15 @@ impl NodeContext {
             }),
             gossip,
             transport,
-            leaving: ending.child_token(),
-            ending,
-            yielding: stop.child_token(),
+            draining: closing.child_token(),
+            closing,
+            interrupting: stop.child_token(),
             stop,
             member: watch::Sender::new(None),
             unverified_log: Mutex::default(),
             rng: Mutex::new(rng),
-            began: Instant::now(),
-            init: tokio::sync::Mutex::default(),
+            started_at: Instant::now(),
+            init_lock: tokio::sync::Mutex::default(),
         })
     }
 
@@ -148,7 +148,7 @@ impl NodeContext {
     }
 
     /// Waits until the node is in a cluster and its groups run.
-    pub(super) async fn started(&self) -> Arc<Member> {
+    pub(super) async fn wait_for_member(&self) -> Arc<Member> {
         let mut members = self.member.subscribe();
         let started = members.wait_for(Option::is_some).await;
         started.expect("the sender lives in self").clone().expect("checked by wait_for")
@@ -172,29 +172,32 @@ fn transport_settings(
     addresses: &Addresses,
     rng: &mut StdRng,
 ) -> Settings {
-    let own = data_dir.own();
+    let identity = data_dir.node_identity();
     Settings {
-        cluster_id: own.as_ref().map(|own| own.cluster_id.clone()).unwrap_or_default(),
-        own: KnownNode {
-            node: own.as_ref().map_or(0, |own| own.node.0),
+        cluster_id: identity
+            .as_ref()
+            .map(|identity| identity.cluster_id.clone())
+            .unwrap_or_default(),
+        local: KnownNode {
+            node: identity.as_ref().map_or(0, |identity| identity.node.0),
             peer_address: addresses.peer.clone(),
             address: addresses.client.clone(),
             zone: config.node.zone.clone(),
-            start_count: own.as_ref().map_or(1, |own| own.start_count),
+            start_count: identity.as_ref().map_or(1, |identity| identity.start_count),
             http_address: addresses.http.clone(),
             incarnation: rng.random_range(1..u64::MAX),
         },
-        known: data_dir.known(),
+        known_peers: data_dir.known_peers(),
         seed: rng.random(),
         fault_injection: config.test.fault_injection,
     }
 }
 
 /// Converts persisted start histories to the transport's types.
-fn starts_to_proto(seen: &PeerStarts) -> Vec<(NodeId, peer::Start)> {
+fn starts_to_proto(starts: &PeerStarts) -> Vec<(NodeId, peer::Start)> {
     let start = |(node, start): &(NodeId, Start)| {
         let Start { start_count, incarnation, log_end } = *start;
         (*node, peer::Start { start_count, incarnation, log_end })
     };
-    seen.0.iter().map(start).collect()
+    starts.0.iter().map(start).collect()
 }

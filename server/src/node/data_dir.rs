@@ -48,16 +48,16 @@ pub struct DataDir {
     /// Keeps the directory's lock.
     identity: Mutex<Option<Identity>>,
     peers: Mutex<Peers>,
-    own: watch::Sender<Option<NodeIdentity>>,
+    node_identity: watch::Sender<Option<NodeIdentity>>,
     /// Replicas found at startup.
-    found: Mutex<Vec<ReplicaId>>,
+    initial_replicas: Mutex<Vec<ReplicaId>>,
     peer_starts: Mutex<PeerStarts>,
     /// Copy of the identity's start history, so that readers never wait for disk I/O.
     starts: Mutex<StartHistory>,
     /// Lost replicas, including those not yet persisted as lost.
-    lost: Mutex<BTreeSet<ReplicaId>>,
+    lost_replicas: Mutex<BTreeSet<ReplicaId>>,
     /// Epoch of the shard map found at startup; 0 if there was none.
-    found_epoch: u64,
+    initial_epoch: u64,
 }
 
 impl DataDir {
@@ -68,23 +68,26 @@ impl DataDir {
             OpenedDir::Existing(identity) => (None, Some(identity)),
         };
         let peers = Peers::load(&*fs, dir)?;
-        let seen = PeerStarts::load(&*fs, dir);
-        let own = watch::Sender::new(identity.as_ref().map(own_of));
-        let starts = identity.as_ref().map(|own| own.starts().clone()).unwrap_or_default();
+        let peer_starts = PeerStarts::load(&*fs, dir);
+        let node_identity = watch::Sender::new(identity.as_ref().map(to_node_identity));
+        let starts = identity
+            .as_ref()
+            .map(|node_identity| node_identity.starts().clone())
+            .unwrap_or_default();
         let mut data_dir = Self {
             fs,
             dir: dir.to_owned(),
             fresh: Mutex::new(fresh),
             identity: Mutex::new(identity),
             peers: Mutex::new(peers),
-            own,
-            found: Mutex::default(),
-            peer_starts: Mutex::new(seen),
+            node_identity,
+            initial_replicas: Mutex::default(),
+            peer_starts: Mutex::new(peer_starts),
             starts: Mutex::new(starts),
-            lost: Mutex::default(),
-            found_epoch: 0,
+            lost_replicas: Mutex::default(),
+            initial_epoch: 0,
         };
-        data_dir.found_epoch = data_dir.map().map_or(0, |map| map.epoch);
+        data_dir.initial_epoch = data_dir.map().map_or(0, |map| map.epoch);
         Ok(Arc::new(data_dir))
     }
 
@@ -94,35 +97,43 @@ impl DataDir {
     }
 
     /// Returns this node's identity; `None` before bootstrap or join.
-    pub fn own(&self) -> Option<NodeIdentity> {
-        self.own.borrow().clone()
+    pub fn node_identity(&self) -> Option<NodeIdentity> {
+        self.node_identity.borrow().clone()
     }
 
     /// Subscribes to identity changes: joining a cluster, or a jump of the start count.
-    pub fn watch_own(&self) -> watch::Receiver<Option<NodeIdentity>> {
-        self.own.subscribe()
+    pub fn watch_identity(&self) -> watch::Receiver<Option<NodeIdentity>> {
+        self.node_identity.subscribe()
     }
 
     /// Waits until the node is in a cluster.
     pub async fn joined(&self) -> NodeIdentity {
-        let mut own = self.own.subscribe();
-        let joined = own.wait_for(Option::is_some).await;
+        let mut identity = self.node_identity.subscribe();
+        let joined = identity.wait_for(Option::is_some).await;
         joined.expect("the sender lives in self").clone().expect("checked by wait_for")
     }
 
-    /// Records that this start opened a log ending at `log_end`, with the replicas `found`. Blocks
+    /// Records that this start opened a log ending at `log_end`, with the replicas `replicas`. Blocks
     /// on disk I/O.
-    pub fn begin(&self, incarnation: u64, log_end: u64, found: &[ReplicaId]) -> Result<(), Error> {
-        *self.found.lock() = found.to_vec();
-        self.change(|own| own.begin(incarnation, log_end))
+    pub fn record_start(
+        &self,
+        incarnation: u64,
+        log_end: u64,
+        replicas: &[ReplicaId],
+    ) -> Result<(), Error> {
+        *self.initial_replicas.lock() = replicas.to_vec();
+        self.update_identity(|identity| identity.record_start(incarnation, log_end))
     }
 
     /// Returns the replicas found at startup.
-    pub fn found(&self) -> Vec<ReplicaId> {
-        self.found.lock().clone()
+    pub fn initial_replicas(&self) -> Vec<ReplicaId> {
+        self.initial_replicas.lock().clone()
     }
 
-    fn change(&self, change: impl FnOnce(&mut Identity) -> Result<(), Error>) -> Result<(), Error> {
+    fn update_identity(
+        &self,
+        change: impl FnOnce(&mut Identity) -> Result<(), Error>,
+    ) -> Result<(), Error> {
         let mut identity = self.identity.lock();
         let Some(identity) = identity.as_mut() else { return Ok(()) };
         let changed = change(identity);
@@ -133,25 +144,25 @@ impl DataDir {
     /// Returns this node's start history.
     pub fn starts(&self) -> StartHistory {
         let mut starts = self.starts.lock().clone();
-        let lost = self.lost.lock();
+        let lost = self.lost_replicas.lock();
         if !lost.is_empty() {
-            starts.lost_epoch = self.found_epoch;
+            starts.lost_epoch = self.initial_epoch;
         }
-        starts.lost.extend(lost.iter());
-        starts.lost.sort_unstable();
-        starts.lost.dedup();
+        starts.lost_replicas.extend(lost.iter());
+        starts.lost_replicas.sort_unstable();
+        starts.lost_replicas.dedup();
         starts
     }
 
     /// Marks replicas as lost in memory, so that they are not opened while
     /// [`record_rollback`](Self::record_rollback) waits for the disk to persist that.
     pub fn mark_lost(&self, replicas: &[ReplicaId]) {
-        self.lost.lock().extend(replicas);
+        self.lost_replicas.lock().extend(replicas);
     }
 
     /// Checks for a rollback against a peer's record of this node's starts.
-    pub fn detect_rollback(&self, remembered: &[Start]) -> Option<RolledBack> {
-        self.starts.lock().detect_rollback(remembered)
+    pub fn detect_rollback(&self, peer_record: &[Start]) -> Option<RolledBack> {
+        self.starts.lock().detect_rollback(peer_record)
     }
 
     /// Returns whether the directory is a copy that is not yet verified as complete.
@@ -162,53 +173,53 @@ impl DataDir {
     /// Records that the copy is complete. Blocks on disk I/O.
     pub fn mark_verified(&self) -> Result<(), Error> {
         let was_unverified = self.is_unverified();
-        self.change(Identity::mark_verified)?;
+        self.update_identity(Identity::mark_verified)?;
         if was_unverified {
-            self.save(&self.peers.lock());
+            self.write_peers(&self.peers.lock());
         }
         Ok(())
     }
 
     /// Records that the directory was rolled back and `replicas` are lost. Blocks on disk I/O.
-    pub fn record_rollback(&self, newest: u64, replicas: &[ReplicaId]) -> Result<(), Error> {
-        self.change(|identity| {
-            identity.record_rollback(newest, replicas, self.found_epoch)?;
-            self.own.send_replace(Some(own_of(identity)));
+    pub fn record_rollback(&self, highest_start: u64, replicas: &[ReplicaId]) -> Result<(), Error> {
+        self.update_identity(|identity| {
+            identity.record_rollback(highest_start, replicas, self.initial_epoch)?;
+            self.node_identity.send_replace(Some(to_node_identity(identity)));
             Ok(())
         })?;
-        self.save(&self.peers.lock());
+        self.write_peers(&self.peers.lock());
         Ok(())
     }
 
     /// Prevents further starts from this directory, because another process has its identity.
     /// Blocks on disk I/O.
     pub fn mark_duplicate(&self, why: &str) -> Result<(), Error> {
-        self.identity.lock().as_ref().map_or(Ok(()), |own| own.mark_duplicate(why))
+        self.identity.lock().as_ref().map_or(Ok(()), |identity| identity.mark_duplicate(why))
     }
 
     /// Records a clean shutdown, after which a copy of the directory is equivalent to it. Blocks on
     /// disk I/O.
     pub fn record_stop(&self) {
-        if let Err(error) = self.change(Identity::record_stop) {
+        if let Err(error) = self.update_identity(Identity::record_stop) {
             // The only consequence is that a copy made now needs verification by the peers.
             tracing::warn!(%error, "failed to record the clean shutdown");
         }
     }
 
     /// Returns the other current members of the cluster, as last known.
-    pub fn others(&self) -> BTreeSet<NodeId> {
-        let Some(own) = self.own() else { return BTreeSet::new() };
+    pub fn other_members(&self) -> BTreeSet<NodeId> {
+        let Some(identity) = self.node_identity() else { return BTreeSet::new() };
         let others: BTreeSet<NodeId> = match self.map() {
             Some(map) => {
                 let has_left = |node: &v1::Node| {
                     matches!(node.state(), v1::NodeState::Gone | v1::NodeState::Decommissioned)
                 };
-                let there = map.nodes.iter().filter(|node| !has_left(node));
-                there.map(|node| NodeId(node.id)).collect()
+                let members = map.nodes.iter().filter(|node| !has_left(node));
+                members.map(|node| NodeId(node.id)).collect()
             }
             None => self.peers.lock().iter().map(|(node, _)| node).collect(),
         };
-        others.into_iter().filter(|node| *node != own.node).collect()
+        others.into_iter().filter(|node| *node != identity.node).collect()
     }
 
     /// Returns the recorded start histories of the other nodes.
@@ -217,13 +228,13 @@ impl DataDir {
     }
 
     /// Persists the other nodes' start histories. Blocks on disk I/O.
-    pub fn save_peer_starts(&self, seen: PeerStarts) {
-        let mut kept = self.peer_starts.lock();
-        if *kept == seen {
+    pub fn save_peer_starts(&self, peer_starts: PeerStarts) {
+        let mut stored = self.peer_starts.lock();
+        if *stored == peer_starts {
             return;
         }
-        match seen.save(&*self.fs, &self.dir) {
-            Ok(()) => *kept = seen,
+        match peer_starts.save(&*self.fs, &self.dir) {
+            Ok(()) => *stored = peer_starts,
             Err(error) => {
                 tracing::warn!(%error, "failed to persist the peers' start histories");
             }
@@ -231,8 +242,8 @@ impl DataDir {
     }
 
     /// Returns the known peers.
-    pub fn known(&self) -> Vec<peer::KnownNode> {
-        let known = |(node, peer): (NodeId, &Peer)| peer::KnownNode {
+    pub fn known_peers(&self) -> Vec<peer::KnownNode> {
+        let to_proto = |(node, peer): (NodeId, &Peer)| peer::KnownNode {
             node: node.0,
             peer_address: peer.peer_address.clone(),
             address: peer.client_address.clone(),
@@ -241,34 +252,34 @@ impl DataDir {
             http_address: peer.http_address.clone(),
             ..Default::default()
         };
-        self.peers.lock().iter().map(known).collect()
+        self.peers.lock().iter().map(to_proto).collect()
     }
 
     /// Persists a peer. Blocks on disk I/O.
-    pub fn remember(&self, known: &peer::KnownNode) {
+    pub fn save_peer(&self, node: &peer::KnownNode) {
         let peer = Peer {
-            peer_address: known.peer_address.clone(),
-            client_address: known.address.clone(),
-            http_address: known.http_address.clone(),
-            zone: known.zone.clone(),
-            start_count: known.start_count,
+            peer_address: node.peer_address.clone(),
+            client_address: node.address.clone(),
+            http_address: node.http_address.clone(),
+            zone: node.zone.clone(),
+            start_count: node.start_count,
         };
         let mut peers = self.peers.lock();
-        if peers.update(NodeId(known.node), peer) {
-            self.save(&peers);
+        if peers.update(NodeId(node.node), peer) {
+            self.write_peers(&peers);
         }
     }
 
     /// Removes a node that left the cluster, so that the next start does not dial it. Blocks on
     /// disk I/O.
-    pub fn forget(&self, node: NodeId) {
+    pub fn remove_peer(&self, node: NodeId) {
         let mut peers = self.peers.lock();
         if peers.forget(node) {
-            self.save(&peers);
+            self.write_peers(&peers);
         }
     }
 
-    fn save(&self, peers: &Peers) {
+    fn write_peers(&self, peers: &Peers) {
         if self.is_unverified() {
             // Keep the start counts from the time of the copy, across restarts too: they show which
             // peers have restarted since.
@@ -298,12 +309,12 @@ impl DataDir {
 
     /// Returns the log's salt, initializing it with `fresh` on the first start. Durable when it
     /// returns.
-    pub fn salt(&self, fresh: u64) -> Result<u64, String> {
+    pub fn salt(&self, new_salt: u64) -> Result<u64, String> {
         let path = self.dir.join("SALT");
-        let is_there = |path: &Path| {
+        let exists = |path: &Path| {
             self.fs.try_exists(path).map_err(|error| format!("{}: {error}", path.display()))
         };
-        if is_there(&path)? {
+        if exists(&path)? {
             let bytes = read_file(&*self.fs, &path)
                 .map_err(|error| format!("{}: {error}", self.path("SALT")))?;
             let salt = bytes.try_into().map(u64::from_be_bytes);
@@ -312,9 +323,9 @@ impl DataDir {
             });
         }
         let log = self.dir.join("log");
-        let begun = is_there(&log)?
-            && !self.fs.read_dir(&log).map_err(|error| error.to_string())?.is_empty();
-        if begun {
+        let has_log =
+            exists(&log)? && !self.fs.read_dir(&log).map_err(|error| error.to_string())?.is_empty();
+        if has_log {
             // With a different salt every log record would look torn.
             return Err(format!(
                 "{}: missing, but the log that needs it exists. Restore the file, or remove \
@@ -322,19 +333,19 @@ impl DataDir {
                 self.path("SALT")
             ));
         }
-        self.write("SALT", &fresh.to_be_bytes())?;
-        Ok(fresh)
+        self.write("SALT", &new_salt.to_be_bytes())?;
+        Ok(new_salt)
     }
 
     /// Returns the join nonce, initializing it with `fresh`. It survives restarts, so a cluster
     /// that already admitted this node recognizes it.
-    pub fn join_nonce(&self, fresh: u64) -> Result<u64, String> {
-        let kept = self.read("JOIN").and_then(|bytes| bytes.try_into().ok());
-        if let Some(kept) = kept {
-            return Ok(u64::from_be_bytes(kept));
+    pub fn join_nonce(&self, new_nonce: u64) -> Result<u64, String> {
+        let stored = self.read("JOIN").and_then(|bytes| bytes.try_into().ok());
+        if let Some(stored) = stored {
+            return Ok(u64::from_be_bytes(stored));
         }
-        self.write("JOIN", &fresh.to_be_bytes())?;
-        Ok(fresh)
+        self.write("JOIN", &new_nonce.to_be_bytes())?;
+        Ok(new_nonce)
     }
 
     fn path(&self, name: &str) -> String {
@@ -361,7 +372,7 @@ fn is_bootstrapped(map: &v1::ShardMap) -> bool {
     map.epoch > 1 && map.shards.iter().all(|shard| !shard.forming)
 }
 
-fn own_of(identity: &Identity) -> NodeIdentity {
+fn to_node_identity(identity: &Identity) -> NodeIdentity {
     NodeIdentity {
         cluster_id: identity.cluster_id().as_str().to_owned(),
         node: identity.node_id(),
@@ -372,7 +383,10 @@ fn own_of(identity: &Identity) -> NodeIdentity {
 
 impl IdentityStore for DataDir {
     fn identity(&self) -> Option<(String, NodeId)> {
-        self.own.borrow().as_ref().map(|own| (own.cluster_id.clone(), own.node))
+        self.node_identity
+            .borrow()
+            .as_ref()
+            .map(|identity| (identity.cluster_id.clone(), identity.node))
     }
 
     fn adopt(&self, adopt: &peer::Adopt) -> Result<(), String> {
@@ -388,10 +402,10 @@ impl IdentityStore for DataDir {
         if adopt.node == 0 {
             return Err("0 is not a valid node id".to_owned());
         }
-        let taken = fresh.take().ok_or("an earlier attempt failed: restart this node")?;
-        let identity = taken.adopt(cluster, NodeId(adopt.node), adopt.hash_seed);
+        let dir = fresh.take().ok_or("an earlier attempt failed: restart this node")?;
+        let identity = dir.adopt(cluster, NodeId(adopt.node), adopt.hash_seed);
         let identity = identity.map_err(|error| error.to_string())?;
-        self.own.send_replace(Some(own_of(&identity)));
+        self.node_identity.send_replace(Some(to_node_identity(&identity)));
         *self.identity.lock() = Some(identity);
         Ok(())
     }
@@ -399,8 +413,8 @@ impl IdentityStore for DataDir {
     fn plan(&self) -> Option<Bytes> {
         let plan = self.read("INIT")?;
         // The first release never removed the file.
-        let is_over = self.map().is_some_and(|map| is_bootstrapped(&map));
-        (!is_over).then(|| plan.into())
+        let is_complete = self.map().is_some_and(|map| is_bootstrapped(&map));
+        (!is_complete).then(|| plan.into())
     }
 
     fn store_plan(&self, plan: &[u8]) -> Result<(), String> {

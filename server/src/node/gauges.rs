@@ -8,12 +8,12 @@ use crate::clock::PeerClocks;
 use crate::config;
 use crate::metrics::Metrics;
 
-/// Updates the process gauges. For `fs` see [`config::handles`].
-pub(crate) fn process(metrics: &Metrics, fs: &dyn Fs) {
-    if let Some(handles) = config::handles(fs) {
+/// Updates the process gauges. For `fs` see [`config::read_fd_usage`].
+pub(crate) fn collect_process(metrics: &Metrics, fs: &dyn Fs) {
+    if let Some(fds) = config::read_fd_usage(fs) {
         let gauge = |number| i64::try_from(number).unwrap_or(i64::MAX);
-        metrics.open_handles.set(gauge(handles.open));
-        metrics.handles_max.set(gauge(handles.max));
+        metrics.open_handles.set(gauge(fds.open));
+        metrics.handles_max.set(gauge(fds.max));
     }
 }
 
@@ -25,7 +25,7 @@ pub(crate) fn collect(
     space: Option<Space>,
 ) {
     let groups = member.host.groups();
-    let (mut led, mut orphaned) = (0, 0);
+    let (mut leaders, mut leaderless) = (0, 0);
     // Drop the series of groups that this node no longer leads or hosts.
     metrics.replica_lag_entries.clear();
     metrics.replica_lag_seconds.clear();
@@ -33,8 +33,8 @@ pub(crate) fn collect(
     metrics.shard_writes_per_second.clear();
     for group in &groups {
         let status = group.status();
-        led += i64::from(status.state == RaftRole::Leader);
-        orphaned += i64::from(status.leader.is_none());
+        leaders += i64::from(status.state == RaftRole::Leader);
+        leaderless += i64::from(status.leader.is_none());
         let shard = format!("s{}", group.shard());
         metrics.shard_size_bytes.with([shard.as_str()]).set(group.state_bytes() as i64);
         let rates = member.controller.loads.rates(group.shard());
@@ -52,8 +52,8 @@ pub(crate) fn collect(
         }
     }
     metrics.raft_groups.set(groups.len() as i64);
-    metrics.raft_leaders.set(led);
-    metrics.raft_groups_without_leader.set(orphaned);
+    metrics.raft_leaders.set(leaders);
+    metrics.raft_groups_without_leader.set(leaderless);
     // Mirror the host's counter; bytes sent meanwhile appear in the next scrape.
     let sent = member.host.snapshot_bytes_sent();
     metrics.snapshot_sent_bytes.inc_by(sent.saturating_sub(metrics.snapshot_sent_bytes.get()));

@@ -41,12 +41,12 @@ use stalled::StalledShards;
 
 /// How long a free-space reading is cached.
 const SPACE_TTL: Duration = Duration::from_secs(1);
-/// Interval at which a node with a nearly full disk checks for leaderships to transfer.
-const YIELD_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which a node with a critically full disk checks for leaderships to transfer.
+const SHED_INTERVAL: Duration = Duration::from_secs(1);
 /// Intervals to wait first for the controller, which can choose better leaders.
-const YIELD_AFTER: usize = 5;
+const SHED_AFTER: usize = 5;
 /// Maximum concurrent leadership transfers.
-const YIELD_CONCURRENCY: usize = 32;
+const SHED_CONCURRENCY: usize = 32;
 
 /// Disk, clock and rollback state shared between this node and its peers.
 pub(crate) struct Gossip {
@@ -60,7 +60,7 @@ pub(crate) struct Gossip {
     data_dir: Arc<DataDir>,
     host: OnceCell<Arc<Host>>,
     space: Mutex<Option<(Instant, Space)>>,
-    full: Mutex<BTreeMap<NodeId, bool>>,
+    peer_disk_full: Mutex<BTreeMap<NodeId, bool>>,
     stalled: Mutex<StalledShards>,
     rollback: Arc<RollbackDetector>,
     started: Instant,
@@ -89,14 +89,14 @@ impl Gossip {
             data_dir,
             host: OnceCell::new(),
             space: Mutex::default(),
-            full: Mutex::default(),
+            peer_disk_full: Mutex::default(),
             stalled: Mutex::default(),
             rollback,
             started: Instant::now(),
         })
     }
 
-    /// Registers the host, whose groups campaign when a peer is lost.
+    /// Registers the host, whose groups campaign when a peer disconnects.
     pub(crate) fn set_host(&self, host: Arc<Host>) {
         // Once per node; a second call would be the same host.
         let _ = self.host.set(host);
@@ -110,14 +110,14 @@ impl Gossip {
     /// Returns the cached space reading of the data directory's file system.
     pub(crate) fn space(&self) -> Option<Space> {
         let mut space = self.space.lock();
-        if let Some((at, known)) = *space
+        if let Some((at, cached)) = *space
             && at.elapsed() < SPACE_TTL
         {
-            return Some(known);
+            return Some(cached);
         }
-        let found = self.fs.space(&self.dir).ok()?;
-        *space = Some((Instant::now(), found));
-        Some(found)
+        let reading = self.fs.space(&self.dir).ok()?;
+        *space = Some((Instant::now(), reading));
+        Some(reading)
     }
 
     /// Returns the disk space to keep free.
@@ -130,18 +130,20 @@ impl Gossip {
         self.space().is_some_and(|space| space.free_bytes < self.reserve_bytes)
     }
 
-    fn is_nearly_full(&self) -> bool {
+    fn is_critically_full(&self) -> bool {
         let space = self.space();
-        space.is_some_and(|space| disk_space::is_nearly_full(space.free_bytes, self.reserve_bytes))
+        space.is_some_and(|space| {
+            disk_space::is_critically_full(space.free_bytes, self.reserve_bytes)
+        })
     }
 
     /// Returns the disk state of each voter of `shard`.
-    fn disks(&self, shard: ShardId) -> Vec<(NodeId, Disk)> {
-        let own = self.data_dir.own().map(|own| own.node);
-        let full = self.full.lock();
+    fn voter_disks(&self, shard: ShardId) -> Vec<(NodeId, Disk)> {
+        let local = self.data_dir.node_identity().map(|local| local.node);
+        let full = self.peer_disk_full.lock();
         let disk = |node: NodeId| {
             let is_full =
-                if Some(node) == own { Some(self.disk_full()) } else { full.get(&node).copied() };
+                if Some(node) == local { Some(self.disk_full()) } else { full.get(&node).copied() };
             match is_full {
                 Some(true) => Disk::Full,
                 Some(false) => Disk::HasSpace,
@@ -150,61 +152,65 @@ impl Gossip {
         };
         let map = self.map.current();
         let shard = map.as_ref().and_then(|map| map.shard(shard));
-        shard.iter().flat_map(|shard| shard.voters()).map(|it| (it.node, disk(it.node))).collect()
+        shard
+            .iter()
+            .flat_map(|shard| shard.voters())
+            .map(|voter| (voter.node, disk(voter.node)))
+            .collect()
     }
 
-    /// Returns whether disk space allows the local replica to accept a message. A nearly full node
-    /// rejects entries that its group can commit without it.
-    pub(crate) fn accepts(&self, shard: ShardId, question: &Bytes) -> bool {
-        if !self.is_nearly_full() {
+    /// Returns whether disk space allows the local replica to accept a message. A critically full
+    /// node rejects entries that its group can commit without it.
+    pub(crate) fn accepts_message(&self, shard: ShardId, request: &Bytes) -> bool {
+        if !self.is_critically_full() {
             return true;
         }
-        let Some(committed) = append_committed(question) else { return true };
-        let disks: Vec<Disk> = self.disks(shard).into_iter().map(|(_, disk)| disk).collect();
+        let Some(committed) = append_committed(request) else { return true };
+        let disks: Vec<Disk> = self.voter_disks(shard).into_iter().map(|(_, disk)| disk).collect();
         let group = self.host.get().and_then(|host| host.group(shard));
         let last = group.and_then(|group| group.status().last_index).unwrap_or(0);
         !disk_space::accepts_writes(&disks)
             || disk_space::accepts_entries(committed, last, self.started.elapsed())
-            || self.stalled.lock().stalls(Instant::now(), shard)
+            || self.stalled.lock().is_reported(Instant::now(), shard)
     }
 
     /// Returns the shards led by this node that have pending entries but commit nothing. Tracked
     /// only while a peer's disk is full.
     fn stalled(&self) -> Vec<u64> {
-        let waiting = || {
-            let is_any_full = self.full.lock().values().any(|full| *full);
+        let pending = || {
+            let is_any_full = self.peer_disk_full.lock().values().any(|full| *full);
             let host = self.host.get().filter(|_| is_any_full);
             let led = host.iter().flat_map(|host| host.groups()).filter(|group| group.leads());
-            let waiting = led.filter_map(|group| {
+            let pending = led.filter_map(|group| {
                 let status = group.status();
                 let committed = status.committed.map_or(0, |at| at.index);
                 (status.last_index > Some(committed)).then_some((group.shard(), committed))
             });
-            waiting.collect()
+            pending.collect()
         };
-        self.stalled.lock().led(Instant::now(), waiting)
+        self.stalled.lock().local(Instant::now(), pending)
     }
 }
 
 impl PeerEvents for Gossip {
-    fn lost(&self, node: NodeId) {
+    fn on_disconnect(&self, node: NodeId) {
         // Its disk status is now stale, and a majority may exist without it.
-        self.full.lock().remove(&node);
+        self.peer_disk_full.lock().remove(&node);
         if let Some(host) = self.host.get() {
             host.peer_lost(node);
         }
     }
 
-    fn known(&self, node: &KnownNode) {
+    fn on_discovered(&self, node: &KnownNode) {
         let (data_dir, node) = (self.data_dir.clone(), node.clone());
-        self.exec.blocking(Box::new(move || data_dir.remember(&node)));
+        self.exec.blocking(Box::new(move || data_dir.save_peer(&node)));
     }
 
-    fn forgotten(&self, node: NodeId) {
-        self.full.lock().remove(&node);
+    fn on_removed(&self, node: NodeId) {
+        self.peer_disk_full.lock().remove(&node);
         self.clocks.forget(node);
         let data_dir = self.data_dir.clone();
-        self.exec.blocking(Box::new(move || data_dir.forget(node)));
+        self.exec.blocking(Box::new(move || data_dir.remove_peer(node)));
     }
 
     fn facts(&self) -> NodeFacts {
@@ -220,13 +226,14 @@ impl PeerEvents for Gossip {
     }
 
     fn on_facts(&self, node: NodeId, facts: NodeFacts, at: Instant) {
-        if let (Some(map), Some(own)) = (self.map.current(), self.data_dir.own()) {
-            let voters = || map.all_shards().flat_map(|shard| shard.voters()).map(|it| it.node);
-            self.clocks.set_voters(map.epoch().0, own.node, || voters().collect());
+        if let (Some(map), Some(local)) = (self.map.current(), self.data_dir.node_identity()) {
+            let voters =
+                || map.all_shards().flat_map(|shard| shard.voters()).map(|voter| voter.node);
+            self.clocks.set_voters(map.epoch().0, local.node, || voters().collect());
         }
         self.clocks.record(node, facts.wall_ms);
         self.clocks.observe_cluster_time(facts.shards_ms);
-        self.full.lock().insert(node, facts.disk_full);
+        self.peer_disk_full.lock().insert(node, facts.disk_full);
         self.stalled.lock().record(at, &facts.stalled);
         self.map.observe_leaders(&facts.elected);
     }
@@ -243,7 +250,7 @@ impl PeerEvents for Gossip {
         self.rollback.on_report(by, memory);
     }
 
-    fn superseded(&self, by: &KnownNode) {
+    fn on_superseded(&self, by: &KnownNode) {
         self.rollback.on_superseded(by);
     }
 }
@@ -253,10 +260,10 @@ impl WriteGate for Gossip {
         if only_deletes {
             return Ok(());
         }
-        let voters = self.disks(shard);
+        let voters = self.voter_disks(shard);
         let disks: Vec<Disk> = voters.iter().map(|(_, disk)| *disk).collect();
         if disk_space::accepts_writes(&disks) {
-            return self.check_own(shard);
+            return self.check_leader_disk(shard);
         }
         let full = voters.iter().filter(|(_, disk)| *disk == Disk::Full);
         let full: Vec<String> = full.map(|(node, _)| format!("n{node}")).collect();
@@ -273,39 +280,39 @@ impl WriteGate for Gossip {
 }
 
 impl Gossip {
-    /// Refuses writes on a leader with a nearly full disk, since a leader must store every entry.
-    /// The controller or `shed_leaderships` will soon transfer the leadership.
-    fn check_own(&self, shard: ShardId) -> Result<(), Fault> {
+    /// Refuses writes on a leader with a critically full disk, since a leader must store every
+    /// entry. The controller or `shed_leaderships` will soon transfer the leadership.
+    fn check_leader_disk(&self, shard: ShardId) -> Result<(), Fault> {
         let leads = || self.host.get()?.group(shard).map(|group| group.leads());
-        if !self.is_nearly_full() || leads() != Some(true) {
+        if !self.is_critically_full() || leads() != Some(true) {
             return Ok(());
         }
         let message = "this node's disk is nearly full: another node will lead the shard";
         Err(Fault::new(Reason::NotLeader, message).with(metadata::SHARD, shard))
     }
 
-    /// Transfers remaining leaderships once the disk has been nearly full for a while. The meta
+    /// Transfers remaining leaderships once the disk has been critically full for a while. The meta
     /// group may have no leader, or a first-release one that ignores disk space.
     pub(crate) async fn shed_leaderships(self: Arc<Self>, stop: CancellationToken) {
         let mut rounds = 0;
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = tokio::time::sleep(YIELD_INTERVAL) => {}
+                () = tokio::time::sleep(SHED_INTERVAL) => {}
             }
-            rounds = if self.is_nearly_full() { rounds + 1 } else { 0 };
-            let Some(host) = self.host.get().filter(|_| rounds > YIELD_AFTER) else { continue };
+            rounds = if self.is_critically_full() { rounds + 1 } else { 0 };
+            let Some(host) = self.host.get().filter(|_| rounds > SHED_AFTER) else { continue };
             let led = host.groups().into_iter().filter(|group| group.leads());
-            let deadline = Instant::now() + YIELD_INTERVAL;
+            let deadline = Instant::now() + SHED_INTERVAL;
             let transfers =
-                led.take(YIELD_CONCURRENCY).filter_map(|group| {
-                    let to = disk_space::successor(&self.disks(group.shard()), rounds)?;
+                led.take(SHED_CONCURRENCY).filter_map(|group| {
+                    let to = disk_space::successor(&self.voter_disks(group.shard()), rounds)?;
                     Some(async move {
                         (group.shard(), group.transfer_leadership(Some(to), deadline).await)
                     })
                 });
-            for (shard, handed) in futures_util::future::join_all(transfers).await {
-                if let Err(error) = handed {
+            for (shard, result) in futures_util::future::join_all(transfers).await {
+                if let Err(error) = result {
                     tracing::info!(%shard, %error, "disk nearly full and leadership transfer failed");
                 }
             }
@@ -326,14 +333,14 @@ impl LeaderClock {
         LeaderClock { gossip, out_of_bounds: AtomicBool::new(false) }
     }
 
-    fn log_transition<T>(&self, judged: Result<T, OutOfBound>) -> Result<T, GroupError> {
-        let was_out = self.out_of_bounds.swap(judged.is_err(), Ordering::Relaxed);
-        match (&judged, was_out) {
+    fn log_transition<T>(&self, checked: Result<T, OutOfBound>) -> Result<T, GroupError> {
+        let was_out = self.out_of_bounds.swap(checked.is_err(), Ordering::Relaxed);
+        match (&checked, was_out) {
             (Err(out), false) => tracing::warn!(%out, "writes are refused"),
             (Ok(_), true) => tracing::info!("the clock is within bounds again: accepting writes"),
             _ => {}
         }
-        judged.map_err(|_| GroupError::ClockOutOfBound)
+        checked.map_err(|_| GroupError::ClockOutOfBound)
     }
 }
 
@@ -350,7 +357,7 @@ impl coracle_raft::clock::Clock for LeaderClock {
         let Gossip { clocks, map, data_dir, .. } = &*self.gossip;
         let has_others = || match map.current() {
             Some(map) => has_others(&map),
-            None => !data_dir.known().is_empty(),
+            None => !data_dir.known_peers().is_empty(),
         };
         if clocks.awaits_first_sample() && has_others() {
             // A single-voter shard could be led by the one node whose clock is wrong.
@@ -360,15 +367,15 @@ impl coracle_raft::clock::Clock for LeaderClock {
     }
 
     fn observe(&self, ms: u64) {
-        self.gossip.clocks.reached(ms);
+        self.gossip.clocks.observe_shard_clock(ms);
     }
 
     fn is_ahead(&self) -> bool {
         self.gossip.clocks.ahead_ms() > 0
     }
 
-    fn knows(&self, node: NodeId) -> bool {
-        self.gossip.clocks.knows(node)
+    fn has_reading(&self, node: NodeId) -> bool {
+        self.gossip.clocks.has_sample(node)
     }
 
     fn may_vote(&self, node: NodeId) -> bool {

@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const DISCOVERY_TIME: Duration = Duration::from_secs(5);
 
 /// Message for a node that was declared gone and then restarted with its old data.
-const GIVEN_UP: &str = "this node was given up (coracle node gone), and gets no replicas: stop it, and start it with an empty data directory";
+const GONE_MESSAGE: &str = "this node was given up (coracle node gone), and gets no replicas: stop it, and start it with an empty data directory";
 
 /// Health probe of a node.
 pub(crate) struct NodeHealth(pub(crate) Arc<NodeContext>);
@@ -30,40 +30,40 @@ pub(crate) struct NodeHealth(pub(crate) Arc<NodeContext>);
 impl NodeHealth {
     /// Keeps gRPC's health service up to date, until the node ends.
     pub(crate) async fn publish(&self, health: Health) {
-        let leaving = &self.0.leaving;
+        let draining = &self.0.draining;
         let (mut published, mut warned) = (None, false);
         loop {
-            if !warned && self.is_given_up() {
-                tracing::warn!("{GIVEN_UP}");
+            if !warned && self.is_gone() {
+                tracing::warn!("{GONE_MESSAGE}");
                 warned = true;
             }
-            let condition = HealthStatus {
+            let status = HealthStatus {
                 alive: self.live().is_ok(),
                 ready: self.ready().iter().all(|check| check.ok),
-                stopping: leaving.is_cancelled(),
+                stopping: draining.is_cancelled(),
             };
-            if published.replace(condition) != Some(condition) {
-                health.set(condition).await;
+            if published.replace(status) != Some(status) {
+                health.set(status).await;
             }
             tokio::select! {
                 () = self.0.stop.cancelled() => return,
-                () = leaving.cancelled(), if !condition.stopping => {}
+                () = draining.cancelled(), if !status.stopping => {}
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
         }
     }
 
     /// Returns whether the shard map lists this running node as gone.
-    fn is_given_up(&self) -> bool {
-        let (own, map) = (self.0.data_dir.own(), self.0.map.current());
-        let node = own.and_then(|own| Some(map.as_ref()?.node(own.node)?.state));
+    fn is_gone(&self) -> bool {
+        let (identity, map) = (self.0.data_dir.node_identity(), self.0.map.current());
+        let node = identity.and_then(|identity| Some(map.as_ref()?.node(identity.node)?.state));
         node == Some(NodeState::Gone)
     }
 
     /// Checks that the node is in a cluster or exempt from that; see [`JoinState::is_ready`].
-    fn joined(&self) -> Check {
+    fn join_check(&self) -> Check {
         let ctx = &self.0;
-        let cluster = ctx.data_dir.own().map(|own| own.cluster_id);
+        let cluster = ctx.data_dir.node_identity().map(|identity| identity.cluster_id);
         let state = match (&cluster, ctx.member()) {
             (_, Some(_)) => JoinState::Member,
             (Some(_), None) if ctx.unverified_log.lock().is_some() => JoinState::Copied,
@@ -73,7 +73,7 @@ impl NodeHealth {
                 JoinState::Alone { has_seeds: !ctx.parts.config.cluster.join.is_empty() }
             }
         };
-        let ok = state.is_ready(ctx.began.elapsed());
+        let ok = state.is_ready(ctx.started_at.elapsed());
         let detail = match state {
             JoinState::Member | JoinState::Opening => cluster.unwrap_or_default(),
             JoinState::Copied => {
@@ -103,19 +103,18 @@ enum JoinState {
 }
 
 impl JoinState {
-    /// Returns whether a node with uptime `up` is ready: it may get requests, and the next node may
-    /// start.
+    /// Returns whether the node is ready: it may get requests, and the next node may start.
     ///
     /// A StatefulSet starts the next pod only when the previous one is ready, and `init` needs all
     /// pods. So a node is ready while no cluster exists; no other node could serve either. If a
     /// cluster exists, a new node is ready once it has joined, or after [`CATCH_UP_MAX`], since it
     /// may be waiting for pods that start after it.
-    fn is_ready(self, up: Duration) -> bool {
+    fn is_ready(self, uptime: Duration) -> bool {
         match self {
             JoinState::Member => true,
             JoinState::Opening => false,
-            JoinState::Copied | JoinState::Joining => up > CATCH_UP_MAX,
-            JoinState::Alone { has_seeds } => !has_seeds || up > DISCOVERY_TIME,
+            JoinState::Copied | JoinState::Joining => uptime > CATCH_UP_MAX,
+            JoinState::Alone { has_seeds } => !has_seeds || uptime > DISCOVERY_TIME,
         }
     }
 }
@@ -133,18 +132,20 @@ impl Probe for NodeHealth {
 
     fn ready(&self) -> Vec<Check> {
         let member = self.0.member();
-        let left = member.as_ref().map_or(0, |member| member.catch_up.left());
-        let stopping = self.0.leaving.is_cancelled();
-        let given_up = Check { name: "given up", ok: false, detail: GIVEN_UP.to_owned() };
-        let given_up = self.is_given_up().then_some(given_up);
+        let remaining = member.as_ref().map_or(0, |member| member.catch_up.remaining());
+        let stopping = self.0.draining.is_cancelled();
+        let gone = Check { name: "given up", ok: false, detail: GONE_MESSAGE.to_owned() };
+        let gone = self.is_gone().then_some(gone);
         let checks = [
-            self.joined(),
+            self.join_check(),
             Check {
                 name: "caught up",
-                ok: left == 0,
-                detail: match left {
+                ok: remaining == 0,
+                detail: match remaining {
                     0 => "yes".to_owned(),
-                    left => format!("{left} replicas are catching up or cannot be elected yet"),
+                    remaining => {
+                        format!("{remaining} replicas are catching up or cannot be elected yet")
+                    }
                 },
             },
             // A full disk never fails readiness: reads and the deletes that free space must
@@ -164,12 +165,12 @@ impl Probe for NodeHealth {
                 detail: if stopping { "stopping" } else { "yes" }.to_owned(),
             },
         ];
-        checks.into_iter().chain(given_up).collect()
+        checks.into_iter().chain(gone).collect()
     }
 
     fn metrics(&self) -> String {
         let NodeParts { fs, engines, .. } = &self.0.parts;
-        gauges::process(&self.0.metrics, &**fs);
+        gauges::collect_process(&self.0.metrics, &**fs);
         if let Some(member) = self.0.member() {
             let (clocks, space) = (&self.0.gossip.clocks, self.0.gossip.space());
             gauges::collect(&self.0.metrics, &member, clocks, space);
@@ -186,8 +187,9 @@ mod tests {
 
     #[test]
     fn node_that_waits_for_later_nodes_eventually_reports_ready() {
-        let ready =
-            |state: JoinState| [1, 10, 31].map(|up| state.is_ready(Duration::from_secs(up)));
+        let ready = |state: JoinState| {
+            [1, 10, 31].map(|uptime| state.is_ready(Duration::from_secs(uptime)))
+        };
         // All nodes were copied, or this node lost its disk and too few others are running to admit
         // it.
         assert_eq!(ready(JoinState::Copied), [false, false, true]);

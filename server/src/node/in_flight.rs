@@ -6,23 +6,23 @@ impl Node {
     /// Returns the counters by name, for test harnesses. On an idle node each must return to zero;
     /// otherwise something leaks.
     pub fn in_flight(&self) -> Vec<(&'static str, u64)> {
-        let [questions, question_bytes] = self.ctx.transport.in_flight();
-        let mut numbers = vec![
+        let [peer_requests, peer_bytes] = self.ctx.transport.in_flight();
+        let mut counters = vec![
             ("connections of clients", u64::from(!self.listener.is_empty())),
-            ("questions to other nodes", questions),
-            ("bytes of questions to other nodes", question_bytes),
+            ("questions to other nodes", peer_requests),
+            ("bytes of questions to other nodes", peer_bytes),
         ];
         if let Some(member) = self.ctx.member() {
             let admission = member.router.admission();
             let (requests, request_bytes) = admission.in_flight();
-            numbers.extend([
+            counters.extend([
                 ("requests", requests as u64),
                 ("bytes of requests", request_bytes),
                 ("open scans", admission.scans_open() as u64),
                 ("bytes for the log", member.log.stats().queue_bytes),
             ]);
-            numbers.extend(member.host.in_flight());
+            counters.extend(member.host.in_flight());
         }
-        numbers
+        counters
     }
 }

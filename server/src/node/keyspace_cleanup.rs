@@ -36,7 +36,7 @@ struct KeyspaceCleanup {
 
 /// Runs until the node stops.
 pub(crate) async fn run(controller: Arc<Controller>, router: Arc<Router>, stop: CancellationToken) {
-    let mut known: BTreeMap<KeyspaceId, KeyspaceCleanup> = BTreeMap::new();
+    let mut cleanups: BTreeMap<KeyspaceId, KeyspaceCleanup> = BTreeMap::new();
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
@@ -44,19 +44,19 @@ pub(crate) async fn run(controller: Arc<Controller>, router: Arc<Router>, stop: 
         }
         let map = controller.map.current().filter(|_| controller.leads_meta());
         let deleted: Vec<Keyspace> = map.map_or_else(Vec::new, |map| {
-            map.keyspaces().filter(|there| there.is_deleted()).cloned().collect()
+            map.keyspaces().filter(|keyspace| keyspace.is_deleted()).cloned().collect()
         });
-        known.retain(|id, _| deleted.iter().any(|there| there.id == *id));
+        cleanups.retain(|id, _| deleted.iter().any(|keyspace| keyspace.id == *id));
         for keyspace in deleted {
             let new = || KeyspaceCleanup { since: Instant::now(), token: Bytes::new() };
-            let emptying = known.entry(keyspace.id).or_insert_with(new);
-            if emptying.since.elapsed() < WRITE_GRACE {
+            let cleanup = cleanups.entry(keyspace.id).or_insert_with(new);
+            if cleanup.since.elapsed() < WRITE_GRACE {
                 continue;
             }
             tokio::select! {
                 () = stop.cancelled() => return,
-                done = delete_keys(&router, &keyspace, &mut emptying.token) => match done {
-                    Ok(()) => forget(&controller, keyspace.id).await,
+                done = delete_keys(&router, &keyspace, &mut cleanup.token) => match done {
+                    Ok(()) => remove_from_map(&controller, keyspace.id).await,
                     Err(fault) => tracing::debug!(
                         keyspace = keyspace.id.0, %fault, "a deleted keyspace still has keys"
                     ),
@@ -90,7 +90,7 @@ async fn delete_keys(
     }
 }
 
-async fn forget(controller: &Controller, id: KeyspaceId) {
+async fn remove_from_map(controller: &Controller, id: KeyspaceId) {
     match controller.forget_keyspace(id).await {
         Ok(()) => tracing::info!(keyspace = id.0, "all keys of a deleted keyspace are gone"),
         Err(error) => {

@@ -13,7 +13,7 @@ use crate::request::router::Router;
 /// A node in a cluster.
 pub(crate) struct Member {
     /// Its identity.
-    pub(crate) own: NodeIdentity,
+    pub(crate) identity: NodeIdentity,
     /// Its groups.
     pub(crate) host: Arc<Host>,
     /// Its log.
@@ -23,7 +23,7 @@ pub(crate) struct Member {
     /// The request path.
     pub(crate) router: Arc<Router>,
     /// Replicas found corrupt at startup; they do not run.
-    pub(crate) recovering: Vec<Damage>,
+    pub(crate) damaged: Vec<Damage>,
     /// Catch-up progress of the replicas after a restart.
     pub(crate) catch_up: Arc<CatchUp>,
 }

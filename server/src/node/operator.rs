@@ -25,13 +25,13 @@ impl Operator for NodeContext {
         options: InitOptions,
         deadline: Instant,
     ) -> Result<(v1::ShardMap, Vec<String>), InitError> {
-        let _one = self.init.lock().await;
+        let _guard = self.init_lock.lock().await;
         // A map past its first epoch means that the cluster exists, even if a plan remains.
         if let Some(map) = self.map.current().filter(|map| map.epoch().0 > 1) {
             if map.all_shards().all(|shard| !shard.forming) {
                 control::IdentityStore::drop_plan(&*self.data_dir);
             }
-            return Err(InitError::Already);
+            return Err(InitError::AlreadyInitialized);
         }
         let random = {
             let mut rng = self.rng.lock();
@@ -40,7 +40,7 @@ impl Operator for NodeContext {
         let commands = self.commands();
         let plan =
             control::plan_and_adopt(&*commands, &*self.data_dir, options, random, deadline).await?;
-        let member = tokio::time::timeout_at(deadline, self.started()).await;
+        let member = tokio::time::timeout_at(deadline, self.wait_for_member()).await;
         let member =
             member.map_err(|_| InitError::TimedOut("for this node to start".to_owned()))?;
         member.controller.bootstrap(&plan, options, deadline).await
@@ -52,17 +52,21 @@ impl Operator for NodeContext {
         deadline: Instant,
     ) -> Result<v1::SetReadReplicasResponse, Fault> {
         let member = self.member().ok_or_else(not_initialized)?;
-        let set = member.controller.set_read_replicas(request, deadline).await;
-        set.map_err(|done| {
+        let result = member.controller.set_read_replicas(request, deadline).await;
+        result.map_err(|done| {
             let reason = Reason::parse(&done.reason).unwrap_or(Reason::NoQuorum);
             Fault::new(reason, done.error)
         })
     }
 
-    async fn elastic(&self, asked: peer::elastic::Kind, deadline: Instant) -> Result<Bytes, Fault> {
+    async fn admin_request(
+        &self,
+        request: peer::elastic::Kind,
+        deadline: Instant,
+    ) -> Result<Bytes, Fault> {
         let member = self.member().ok_or_else(not_initialized)?;
-        let answered = member.controller.admin_request(asked, deadline).await;
-        answered.map_err(|done| {
+        let result = member.controller.admin_request(request, deadline).await;
+        result.map_err(|done| {
             let reason = Reason::parse(&done.reason).unwrap_or(Reason::NoQuorum);
             Fault::new(reason, done.error)
         })
@@ -72,28 +76,35 @@ impl Operator for NodeContext {
         self.member().map(|member| member.host.clone())
     }
 
-    fn cut(&self, nodes: BTreeSet<NodeId>) -> bool {
-        self.transport.cut(nodes)
+    fn partition_from(&self, nodes: BTreeSet<NodeId>) -> bool {
+        self.transport.partition_from(nodes)
     }
 
     fn status(&self) -> v1::NodeStatusResponse {
-        let known = self.transport.own();
+        let local = self.transport.local_node();
         let space = self.gossip.space();
         let member = self.member();
         v1::NodeStatusResponse {
             node: Some(v1::Node {
-                id: known.node,
-                address: known.address,
-                peer_address: known.peer_address,
-                zone: known.zone,
+                id: local.node,
+                address: local.address,
+                peer_address: local.peer_address,
+                zone: local.zone,
                 state: v1::NodeState::Active.into(),
                 version: env!("CARGO_PKG_VERSION").to_owned(),
-                http_address: known.http_address,
+                http_address: local.http_address,
                 join_nonce: 0,
                 weight: 0,
             }),
-            cluster_id: self.data_dir.own().map(|own| own.cluster_id).unwrap_or_default(),
-            start_count: self.data_dir.own().map_or(known.start_count, |own| own.start_count),
+            cluster_id: self
+                .data_dir
+                .node_identity()
+                .map(|identity| identity.cluster_id)
+                .unwrap_or_default(),
+            start_count: self
+                .data_dir
+                .node_identity()
+                .map_or(local.start_count, |identity| identity.start_count),
             groups: member
                 .iter()
                 .flat_map(|member| member.controller.replica_statuses(true))
@@ -106,11 +117,11 @@ impl Operator for NodeContext {
             disk_total_bytes: space.map_or(0, |space| space.total_bytes),
             log_bytes: member.as_ref().map_or(0, |member| member.log.stats().bytes_on_disk),
             recovering: {
-                let trouble = self.gossip.rollback().wait_reason().into_iter();
-                trouble.chain(member.iter().flat_map(|member| damages(member))).collect()
+                let wait_reason = self.gossip.rollback().wait_reason().into_iter();
+                wait_reason.chain(member.iter().flat_map(|member| damage_reports(member))).collect()
             },
-            uptime_ms: self.began.elapsed().as_millis() as u64,
-            draining: self.leaving.is_cancelled(),
+            uptime_ms: self.started_at.elapsed().as_millis() as u64,
+            draining: self.draining.is_cancelled(),
             problems: self.problems(),
         }
     }
@@ -120,27 +131,27 @@ impl NodeContext {
     /// Lists the nodes that `init` would bootstrap a cluster with; they have no ids yet. Empty once
     /// this node is in a cluster.
     fn unjoined_peers(&self) -> Vec<v1::PeerStatus> {
-        if self.data_dir.own().is_some() {
+        if self.data_dir.node_identity().is_some() {
             return Vec::new();
         }
-        let own = self.transport.own().peer_address;
-        let others = self.transport.unjoined().into_iter().map(|known| known.peer_address);
-        let others: BTreeSet<String> = others.filter(|address| *address != own).collect();
+        let local_address = self.transport.local_node().peer_address;
+        let others = self.transport.unjoined().into_iter().map(|node| node.peer_address);
+        let others: BTreeSet<String> = others.filter(|address| *address != local_address).collect();
         let status = |address| v1::PeerStatus { address, connected: true, ..Default::default() };
         others.into_iter().map(status).collect()
     }
 }
 
-fn damages(member: &Member) -> Vec<String> {
-    let one = |damage: &coracle_storage::log::Damage| {
+fn damage_reports(member: &Member) -> Vec<String> {
+    let describe = |damage: &coracle_storage::log::Damage| {
         let file = damage.file.display();
         format!("replica {}: {file} at {}: {}", damage.replica.0, damage.offset, damage.why)
     };
     // Skip replicas that have been removed since.
-    let is_there = |damage: &&coracle_storage::log::Damage| {
+    let exists = |damage: &&coracle_storage::log::Damage| {
         !member.log.was_destroyed(damage.replica).unwrap_or(false)
     };
-    member.recovering.iter().filter(is_there).map(one).chain(member.host.failed()).collect()
+    member.damaged.iter().filter(exists).map(describe).chain(member.host.failed()).collect()
 }
 
 fn peer_status(status: crate::transport::PeerStatus) -> v1::PeerStatus {
@@ -149,6 +160,6 @@ fn peer_status(status: crate::transport::PeerStatus) -> v1::PeerStatus {
         address: status.known.peer_address,
         // The other lanes are dialled when they are first needed.
         connected: status.dialled.contains(&crate::transport::Connection::Control),
-        silent_ms: status.silence.map_or(u64::MAX, |silence| silence.as_millis() as u64),
+        silent_ms: status.since_contact.map_or(u64::MAX, |silence| silence.as_millis() as u64),
     }
 }

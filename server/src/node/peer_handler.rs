@@ -15,29 +15,29 @@ use prost::Message;
 
 use super::context::NodeContext;
 use crate::control::IdentityStore;
-use crate::request::response::pipelined;
+use crate::request::response::to_pipeline;
 use crate::transport::Inbound;
 
 /// Handler of requests from other nodes, also before this node is in a cluster.
 pub(crate) struct PeerHandler(pub(crate) Arc<NodeContext>);
 
 impl Inbound for PeerHandler {
-    fn question(
+    fn group_request(
         &self,
         from: NodeId,
-        question: GroupMessage,
+        request: GroupMessage,
     ) -> BoxFuture<'static, Result<Bytes, String>> {
         let Some(member) = self.0.member() else {
             return std::future::ready(Err("this node is still starting".to_owned())).boxed();
         };
-        let (shard, replica) = (ShardId(question.shard), ReplicaId(question.to_replica));
-        if !self.0.gossip.accepts(shard, &question.body) {
+        let (shard, replica) = (ShardId(request.shard), ReplicaId(request.to_replica));
+        if !self.0.gossip.accepts_message(shard, &request.body) {
             let why =
                 "this node's disk is nearly full and the other voters have free space".to_owned();
             return std::future::ready(Err(why)).boxed();
         }
-        let answer = member.host.handle_request(from, shard, replica, question.body);
-        answer.map(|answer| answer.map_err(|error| error.to_string())).boxed()
+        let response = member.host.handle_request(from, shard, replica, request.body);
+        response.map(|response| response.map_err(|error| error.to_string())).boxed()
     }
 
     fn forward(&self, from: NodeId, body: Bytes) -> BoxFuture<'static, Result<Bytes, String>> {
@@ -75,7 +75,7 @@ impl Inbound for PeerHandler {
 /// leave a write's outcome unknown.
 fn not_serving_yet() -> Bytes {
     let fault = Fault::new(Reason::NotLeader, "this node is still starting");
-    pipelined(0, Err(fault)).encode_to_vec().into()
+    to_pipeline(0, Err(fault)).encode_to_vec().into()
 }
 
 #[cfg(test)]

@@ -19,20 +19,20 @@ impl NodeContext {
     /// Persists the shard map whenever its epoch changes.
     pub(crate) async fn persist_maps(&self) {
         let mut changes = self.map.watch();
-        let mut kept = 0;
+        let mut saved = 0;
         loop {
             if let Some(map) = self.map.current()
-                && map.epoch().0 != kept
+                && map.epoch().0 != saved
             {
-                kept = map.epoch().0;
+                saved = map.epoch().0;
                 let (data_dir, map) = (self.data_dir.clone(), map.to_proto());
-                let (done, kept) = tokio::sync::oneshot::channel();
+                let (done, saved) = tokio::sync::oneshot::channel();
                 self.parts.exec.blocking(Box::new(move || {
                     data_dir.save_map(&map);
                     let _ = done.send(());
                 }));
                 // Write one at a time, so that the newest map is written last.
-                let _ = kept.await;
+                let _ = saved.await;
             }
             tokio::select! {
                 () = self.stop.cancelled() => return,
@@ -48,13 +48,14 @@ impl NodeContext {
     /// Announces each increase of this node's start count to its peers.
     pub(crate) async fn publish_start_count(self: Arc<Self>) {
         self.gossip.rollback().set_transport(self.transport.clone());
-        let mut own = self.data_dir.watch_own();
+        let mut identity = self.data_dir.watch_identity();
         loop {
-            let start = own.borrow_and_update().as_ref().map_or(0, |own| own.start_count);
+            let start =
+                identity.borrow_and_update().as_ref().map_or(0, |identity| identity.start_count);
             self.transport.raise_start_count(start);
             tokio::select! {
                 () = self.stop.cancelled() => return,
-                changed = own.changed() => if changed.is_err() { return },
+                changed = identity.changed() => if changed.is_err() { return },
             }
         }
     }
@@ -77,7 +78,7 @@ impl NodeContext {
             let peer::Start { start_count, incarnation, log_end } = start;
             (node, Start { start_count, incarnation, log_end })
         };
-        let seen = PeerStarts(self.transport.starts().into_iter().map(start).collect());
-        self.data_dir.save_peer_starts(seen);
+        let starts = PeerStarts(self.transport.peer_starts().into_iter().map(start).collect());
+        self.data_dir.save_peer_starts(starts);
     }
 }

@@ -20,7 +20,7 @@ use crate::rpc::listener;
 const CLOCK_SKEW_MS: u64 = 100;
 
 /// Time without contact after which a peer counts as down or partitioned.
-const SILENCE_MAX: Duration = Duration::from_secs(3);
+const UNREACHABLE_AFTER: Duration = Duration::from_secs(3);
 
 /// Inputs of the diagnosis.
 #[derive(Clone, Debug, Default)]
@@ -34,9 +34,9 @@ struct Diagnostics {
     /// Whether a log sync is overdue.
     disk_stalled: bool,
     /// The process's file handles.
-    handles: Option<FdUsage>,
+    fds: Option<FdUsage>,
     /// Reason for a suspected rollback of the data directory, while unresolved.
-    copy: Option<String>,
+    copy_reason: Option<String>,
     /// Number of nodes with replicas, always including this one, and how many are reachable.
     nodes: usize,
     reachable: usize,
@@ -48,8 +48,8 @@ struct Diagnostics {
 }
 
 /// Lists the problems, causes before consequences.
-fn problems(reading: &Diagnostics) -> Vec<NodeProblem> {
-    let node = reading.node;
+fn problems(state: &Diagnostics) -> Vec<NodeProblem> {
+    let node = state.node;
     let problem = |name: &str, detail: String, next: String| NodeProblem {
         name: name.to_owned(),
         detail,
@@ -57,50 +57,50 @@ fn problems(reading: &Diagnostics) -> Vec<NodeProblem> {
         shards: Vec::new(),
     };
     let mut found = Vec::new();
-    if let Some(detail) = reading.copy.clone() {
+    if let Some(detail) = state.copy_reason.clone() {
         let next = format!(
             "start nodes that are down; if one never comes back, start n{node} in an empty directory, then: coracle node gone n{node}"
         );
         found.push(problem("old_copy", detail, next));
-    } else if reading.reachable * 2 <= reading.nodes && reading.nodes > 1 {
+    } else if state.reachable * 2 <= state.nodes && state.nodes > 1 {
         // An isolated node knows nothing about the other nodes' clocks and disks.
-        let detail = format!("hears {} of {} nodes", reading.reachable, reading.nodes);
+        let detail = format!("hears {} of {} nodes", state.reachable, state.nodes);
         let next =
             format!("start nodes that are down, or repair the network between n{node} and them");
         found.push(problem("isolated", detail, next));
     }
-    if let Some(space) = reading.space.filter(|space| space.free_bytes < reading.reserve_bytes) {
+    if let Some(space) = state.space.filter(|space| space.free_bytes < state.reserve_bytes) {
         let mib = |bytes: u64| bytes >> 20;
-        let (free, reserve) = (mib(space.free_bytes), mib(reading.reserve_bytes));
+        let (free, reserve) = (mib(space.free_bytes), mib(state.reserve_bytes));
         let detail = format!("{free} MiB of disk free, under the reserve of {reserve} MiB");
-        let next = match reading.has_no_spare {
+        let next = match state.has_no_spare {
             true => format!("free disk space on n{node}, or add a node: replicas then move there"),
             false => format!("free disk space on n{node}, or: coracle node decommission n{node}"),
         };
         found.push(problem("disk_full", detail, next));
-    } else if reading.disk_stalled {
+    } else if state.disk_stalled {
         let detail = "the log's disk has not finished a sync for a second".to_owned();
-        let first = if reading.has_no_spare { "add a node, then: " } else { "" };
+        let first = if state.has_no_spare { "add a node, then: " } else { "" };
         let next = format!("{first}coracle node decommission n{node}, and replace the disk");
         found.push(problem("disk_slow", detail, next));
     }
-    let skew = reading.clock_offset_ms.unsigned_abs();
+    let skew = state.clock_offset_ms.unsigned_abs();
     if skew >= CLOCK_SKEW_MS {
-        let side = if reading.clock_offset_ms < 0 { "behind" } else { "ahead of" };
-        let beyond = u128::from(skew) > CLOCK_BOUND.as_millis();
-        let outcome = if beyond { "; it refuses writes as leader" } else { "" };
+        let side = if state.clock_offset_ms < 0 { "behind" } else { "ahead of" };
+        let out_of_bounds = u128::from(skew) > CLOCK_BOUND.as_millis();
+        let outcome = if out_of_bounds { "; it refuses writes as leader" } else { "" };
         let detail = format!("its clock is {skew} ms {side} the others{outcome}");
         let next = format!("correct the clock of n{node}, and check that NTP runs there");
         found.push(problem("clock_skew", detail, next));
     }
-    if let Some(handles) = reading.handles.filter(|handles| listener::spare(*handles) == 0) {
-        let FdUsage { open, max } = handles;
+    if let Some(fds) = state.fds.filter(|fds| listener::spare_fds(*fds) == 0) {
+        let FdUsage { open, max } = fds;
         let detail = format!("{open} of {max} file handles are in use: new clients are refused");
         let next = format!("raise the limit (ulimit -Hn) and restart n{node}");
         found.push(problem("file_handles_low", detail, next));
     }
-    if let Some((_, why)) = reading.refusing.first() {
-        let shards: Vec<u64> = reading.refusing.iter().map(|(shard, _)| *shard).collect();
+    if let Some((_, why)) = state.refusing.first() {
+        let shards: Vec<u64> = state.refusing.iter().map(|(shard, _)| *shard).collect();
         let next = "fix the reported cause; writes then resume automatically".to_owned();
         found.push(NodeProblem { shards, ..problem("writes_refused", why.clone(), next) });
     }
@@ -109,42 +109,47 @@ fn problems(reading: &Diagnostics) -> Vec<NodeProblem> {
 
 /// Returns this node and all nodes with replicas. Other nodes may be long dead without being
 /// declared gone.
-fn holders(map: &ShardMap, own: u64) -> BTreeSet<NodeId> {
+fn replica_nodes(map: &ShardMap, local_node: u64) -> BTreeSet<NodeId> {
     let replicas = map.all_shards().flat_map(|shard| &shard.replicas);
-    replicas.map(|replica| replica.node).chain([NodeId(own)]).collect()
+    replicas.map(|replica| replica.node).chain([NodeId(local_node)]).collect()
 }
 
 /// Returns whether some shard needs every active, reachable node for its voters.
 fn has_no_spare(map: &ShardMap, is_reachable: impl Fn(NodeId) -> bool) -> bool {
-    let takes = |node: &&Node| node.state == NodeState::Active && is_reachable(node.id);
-    let nodes = map.nodes().filter(takes).count();
+    let is_eligible = |node: &&Node| node.state == NodeState::Active && is_reachable(node.id);
+    let nodes = map.nodes().filter(is_eligible).count();
     map.all_shards().any(|shard| shard.voters().count() >= nodes)
 }
 
 impl NodeContext {
     /// Lists this node's problems, from local state only.
     pub(crate) fn problems(&self) -> Vec<NodeProblem> {
-        problems(&self.reading())
+        problems(&self.diagnostics())
     }
 
-    fn reading(&self) -> Diagnostics {
+    fn diagnostics(&self) -> Diagnostics {
         let member = self.member();
-        let own = self.transport.own().node;
-        let nodes = self.map.current().map_or_else(BTreeSet::new, |map| holders(&map, own));
-        let silence = |node: NodeId| self.transport.silence(node).unwrap_or(Duration::MAX);
-        let is_reachable = |node: NodeId| node.0 == own || silence(node) <= SILENCE_MAX;
+        let local_node = self.transport.local_node().node;
+        let nodes =
+            self.map.current().map_or_else(BTreeSet::new, |map| replica_nodes(&map, local_node));
+        let silence = |node: NodeId| self.transport.since_contact(node).unwrap_or(Duration::MAX);
+        let is_reachable =
+            |node: NodeId| node.0 == local_node || silence(node) <= UNREACHABLE_AFTER;
         let groups = member.iter().flat_map(|member| member.host.groups());
         let refusing = groups.filter(|group| group.leads()).filter_map(|group| {
-            Some((group.shard().0, self.refusal(group.shard(), group.leads_without_quorum())?))
+            Some((
+                group.shard().0,
+                self.write_refusal(group.shard(), group.leads_without_quorum())?,
+            ))
         });
         Diagnostics {
-            node: own,
+            node: local_node,
             space: self.gossip.space(),
             reserve_bytes: self.parts.config.storage.disk_reserve_bytes,
             clock_offset_ms: self.gossip.clocks.offset_ms(),
             disk_stalled: member.as_ref().is_some_and(|member| !member.host.healthy()),
-            handles: config::handles(&*self.parts.fs),
-            copy: self.gossip.rollback().wait_reason(),
+            fds: config::read_fd_usage(&*self.parts.fs),
+            copy_reason: self.gossip.rollback().wait_reason(),
             nodes: nodes.len(),
             reachable: nodes.iter().filter(|node| is_reachable(**node)).count(),
             has_no_spare: self.map.current().is_some_and(|map| has_no_spare(&map, is_reachable)),
@@ -153,7 +158,7 @@ impl NodeContext {
     }
 
     /// Returns why a shard led by this node refuses writes, if it does.
-    fn refusal(&self, shard: ShardId, no_quorum: bool) -> Option<String> {
+    fn write_refusal(&self, shard: ShardId, no_quorum: bool) -> Option<String> {
         if no_quorum {
             return Some("a majority of the voters does not answer".to_owned());
         }
@@ -174,7 +179,7 @@ mod tests {
             node: 7,
             space,
             reserve_bytes: 1 << 30,
-            handles: Some(FdUsage { open: 767, max: 1_024 }),
+            fds: Some(FdUsage { open: 767, max: 1_024 }),
             nodes: 3,
             reachable: 3,
             ..Diagnostics::default()
@@ -182,8 +187,8 @@ mod tests {
     }
 
     /// Returns the name and remedy of each problem.
-    fn found(reading: &Diagnostics) -> Vec<(String, String)> {
-        problems(reading).into_iter().map(|problem| (problem.name, problem.next)).collect()
+    fn found(state: &Diagnostics) -> Vec<(String, String)> {
+        problems(state).into_iter().map(|problem| (problem.name, problem.next)).collect()
     }
 
     #[test]
@@ -208,15 +213,15 @@ mod tests {
             (Diagnostics { clock_offset_ms: 86_400_000, ..healthy() }, "clock_skew", "NTP"),
             (Diagnostics { clock_offset_ms: -100, ..healthy() }, "clock_skew", "NTP"),
             (Diagnostics { reachable: 1, ..healthy() }, "isolated", "network"),
-            (Diagnostics { handles: Some(few), ..healthy() }, "file_handles_low", "ulimit -Hn"),
+            (Diagnostics { fds: Some(few), ..healthy() }, "file_handles_low", "ulimit -Hn"),
             (
-                Diagnostics { copy: Some("a copy".to_owned()), reachable: 1, ..healthy() },
+                Diagnostics { copy_reason: Some("a copy".to_owned()), reachable: 1, ..healthy() },
                 "old_copy",
                 "coracle node gone n7",
             ),
         ];
-        for (reading, name, next) in cases {
-            let found = found(&reading);
+        for (state, name, next) in cases {
+            let found = found(&state);
             assert_eq!(found.len(), 1, "{found:?}");
             assert!(found[0].0 == name && found[0].1.contains(next), "{found:?}");
         }
@@ -244,8 +249,8 @@ mod tests {
         let of_nodes = [3, 4, 5].map(has_no_spare);
         assert_eq!(of_nodes, [true, true, false], "three hold each shard, and n4 is down");
         let map = map(9);
-        assert_eq!(holders(&map, 2), [1, 2, 3].map(NodeId).into());
-        assert_eq!(holders(&map, 9), [1, 2, 3, 9].map(NodeId).into(), "n9 has just joined");
+        assert_eq!(replica_nodes(&map, 2), [1, 2, 3].map(NodeId).into());
+        assert_eq!(replica_nodes(&map, 9), [1, 2, 3, 9].map(NodeId).into(), "n9 has just joined");
     }
 
     #[test]

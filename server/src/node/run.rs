@@ -75,8 +75,8 @@ fn raise_fd_limit() {
 
 /// Returns the open-file limit per store, so that all stores together use half of the process's
 /// limit.
-fn files_per_store(handles_max: u64, stores: u64) -> u32 {
-    let each = handles_max / 2 / stores.max(STORES_MIN);
+fn files_per_store(fds_max: u64, stores: u64) -> u32 {
+    let each = fds_max / 2 / stores.max(STORES_MIN);
     each.clamp(STORE_FILES_MIN, u64::from(StateOptions::default().open_files_max)) as u32
 }
 
@@ -99,15 +99,15 @@ pub async fn run(config: Config) -> Result<RunningNode, StartError> {
     let seed = rand::random();
     let memory_bytes = shares.state_bytes;
     let stores = RealFs.read_dir(&config.node.data_dir.join("shards")).map_or(0, |all| all.len());
-    let handles_max = config::handles(&RealFs).map_or(u64::MAX, |handles| handles.max);
-    let open_files_max = files_per_store(handles_max, stores as u64);
-    let memory = StateOptions { memory_bytes, open_files_max, seed, ..StateOptions::default() };
+    let fds_max = config::read_fd_usage(&RealFs).map_or(u64::MAX, |fds| fds.max);
+    let open_files_max = files_per_store(fds_max, stores as u64);
+    let options = StateOptions { memory_bytes, open_files_max, seed, ..StateOptions::default() };
     let (fs, engines): (Arc<dyn Fs>, _) = if config.test.in_memory {
         // Run the same code on an in-memory file system and RocksDB environment.
         let fs: Arc<dyn Fs> = Arc::new(FaultyFs::new(seed));
-        (fs.clone(), RocksEngines::in_memory(&memory, fs, store_fatal))
+        (fs.clone(), RocksEngines::in_memory(&options, fs, store_fatal))
     } else {
-        (Arc::new(RealFs), RocksEngines::on_disk(&memory, store_fatal))
+        (Arc::new(RealFs), RocksEngines::on_disk(&options, store_fatal))
     };
     let engines: Arc<dyn Engines> =
         Arc::new(engines.map_err(|error| StartError(error.to_string()))?);
@@ -171,16 +171,16 @@ impl RunningNode {
     }
 
     /// Transfers all leaderships, serves for [`stop_delay`](Self::stop_delay), finishes requests in
-    /// flight, and stops, at most `within` after that delay. With `test.skip_drain` it returns
+    /// flight, and stops, at most `timeout` after that delay. With `test.skip_drain` it returns
     /// immediately, and the caller must exit.
-    pub async fn drain_and_stop(&self, within: Duration) {
-        let within = self.stop_delay + within;
+    pub async fn drain_and_stop(&self, timeout: Duration) {
+        let timeout = self.stop_delay + timeout;
         // A hung disk could block shutdown forever.
-        let _ends = abort_after(within + ABORT_DELAY);
+        let _watchdog = abort_after(timeout + ABORT_DELAY);
         if self.skip_drain {
             return;
         }
-        let left = self.node.drain_and_stop(Instant::now() + within).await;
+        let left = self.node.drain_and_stop(Instant::now() + timeout).await;
         if left > 0 {
             tracing::warn!(
                 left,
@@ -191,20 +191,20 @@ impl RunningNode {
     }
 }
 
-/// Aborts the process after `within` unless the returned guard is dropped first. Works even if the
+/// Aborts the process after `timeout` unless the returned guard is dropped first. Works even if the
 /// disk hangs.
 #[allow(clippy::disallowed_methods, reason = "the runtime itself may hang")]
-fn abort_after(within: Duration) -> mpsc::Sender<()> {
-    let (alive, dropped) = mpsc::channel();
-    let ended = std::thread::Builder::new().name("last words".to_owned()).spawn(move || {
-        if dropped.recv_timeout(within) == Err(mpsc::RecvTimeoutError::Timeout) {
+fn abort_after(timeout: Duration) -> mpsc::Sender<()> {
+    let (guard, dropped) = mpsc::channel();
+    let spawned = std::thread::Builder::new().name("last words".to_owned()).spawn(move || {
+        if dropped.recv_timeout(timeout) == Err(mpsc::RecvTimeoutError::Timeout) {
             std::process::abort()
         }
     });
-    if ended.is_err() {
+    if spawned.is_err() {
         std::process::abort();
     }
-    alive
+    guard
 }
 
 #[cfg(test)]

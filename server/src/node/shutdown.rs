@@ -2,10 +2,10 @@
 //!
 //! The phases run in order:
 //!
-//! 1. *leaving*: the node reports not ready and transfers its leaderships. It serves everything for
-//!    `node.stop_delay`.
-//! 2. *ending*: it closes the listener, sends GOAWAY and ends streams. Calls are still served.
-//! 3. *yielding*: it interrupts scans and delete-ranges, which resume on other nodes by their
+//! 1. *draining*: the node reports not ready and transfers its leaderships. It serves everything
+//!    for `node.stop_delay`.
+//! 2. *closing*: it closes the listener, sends GOAWAY and ends streams. Calls are still served.
+//! 3. *interrupting*: it interrupts scans and delete-ranges, which resume on other nodes by their
 //!    tokens.
 //! 4. It stops once nothing is in flight, or at the deadline.
 
@@ -24,7 +24,7 @@ const FINISH_RESERVE: Duration = Duration::from_secs(2);
 const TRANSFER_INTERVAL: Duration = Duration::from_millis(500);
 /// Idle time after which the remaining connections are ignored. By then clients have reacted to
 /// GOAWAY and their requests have arrived; the rest are unresponsive or hold an endless stream.
-const QUIET: Duration = Duration::from_secs(1);
+const IDLE_MAX: Duration = Duration::from_secs(1);
 /// Time by which clients have received GOAWAY, which is sent within [`listener::GOAWAY_WAIT`]. A
 /// client rejected earlier would have no other connection to try.
 const GOAWAY_DELIVERED: Duration = listener::GOAWAY_WAIT.saturating_add(Duration::from_millis(500));
@@ -36,14 +36,14 @@ impl Node {
     /// stops, at `deadline` at the latest. Returns the number of leaderships not transferred.
     pub async fn drain_and_stop(&self, deadline: Instant) -> usize {
         let ctx = &self.ctx;
-        ctx.leaving.cancel();
+        ctx.draining.cancel();
         let serves_until = Instant::now() + ctx.parts.config.node.stop_delay;
-        let left = self.transfer_leaderships(serves_until.min(deadline), deadline).await;
-        ctx.ending.cancel();
+        let remaining = self.transfer_leaderships(serves_until.min(deadline), deadline).await;
+        ctx.closing.cancel();
         // The node stops on timeout too.
-        let _ = timeout_at(deadline, self.finish()).await;
+        let _ = timeout_at(deadline, self.finish_requests()).await;
         self.stop().await;
-        left
+        remaining
     }
 
     /// Repeats leadership transfers until `until`. Returns the number of leaderships left.
@@ -52,38 +52,38 @@ impl Node {
         let mut transfer_until =
             deadline.checked_sub(FINISH_RESERVE).map_or(now, |until| until.max(now));
         loop {
-            let left = match self.ctx.member() {
+            let remaining = match self.ctx.member() {
                 Some(member) => {
-                    let left = member.host.transfer_all_leaderships(transfer_until).await;
+                    let remaining = member.host.transfer_all_leaderships(transfer_until).await;
                     // Keep the leader balancer from moving leaderships back. Do this only after the
                     // transfer: if all nodes stop at once, none would accept one and all would
                     // wait.
                     member.host.decline_transfers();
-                    left
+                    remaining
                 }
                 None => 0,
             };
             if Instant::now() >= until {
-                return left;
+                return remaining;
             }
             sleep_until(until.min(Instant::now() + TRANSFER_INTERVAL)).await;
             transfer_until = until;
         }
     }
 
-    /// Waits until all clients have disconnected, or nothing has been in flight for [`QUIET`].
-    async fn finish(&self) {
+    /// Waits until all clients have disconnected, or nothing has been in flight for [`IDLE_MAX`].
+    async fn finish_requests(&self) {
         let is_busy = || {
             let member = self.ctx.member();
             member.is_some_and(|member| member.router.admission().in_flight() != (0, 0))
         };
-        let (ending_since, mut quiet_since) = (Instant::now(), Instant::now());
-        while is_busy() || !self.listener.is_empty() && quiet_since.elapsed() < QUIET {
+        let (closing_since, mut idle_since) = (Instant::now(), Instant::now());
+        while is_busy() || !self.listener.is_empty() && idle_since.elapsed() < IDLE_MAX {
             if is_busy() {
-                quiet_since = Instant::now();
+                idle_since = Instant::now();
             }
-            if ending_since.elapsed() >= GOAWAY_DELIVERED {
-                self.ctx.yielding.cancel();
+            if closing_since.elapsed() >= GOAWAY_DELIVERED {
+                self.ctx.interrupting.cancel();
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

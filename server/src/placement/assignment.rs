@@ -38,7 +38,7 @@ pub(super) struct NodeSlots {
     /// Its disk; `None` without a limit.
     pub(super) disk: Option<DiskUsage>,
     /// Number of fixed slots.
-    pub(super) base: u64,
+    pub(super) fixed: u64,
 }
 
 /// Usage and limit of a disk, in bytes.
@@ -67,7 +67,7 @@ impl DiskUsage {
 #[derive(Debug, Clone)]
 pub(super) struct Item {
     /// Number of slots needed besides the pinned ones.
-    pub(super) want: usize,
+    pub(super) needed: usize,
     /// Open nodes of its initial slots.
     pub(super) initial: Vec<usize>,
     /// Slots that cannot move. They still count for zones.
@@ -79,7 +79,7 @@ pub(super) struct Item {
     /// Load of one slot.
     pub(super) load: u64,
     /// Nodes of its current unpinned slots.
-    pub(super) on: Vec<usize>,
+    pub(super) nodes: Vec<usize>,
 }
 
 /// An assignment of items to nodes.
@@ -98,7 +98,7 @@ pub(super) struct Assignment {
     /// Whether an item's slots are spread across zones.
     spread: bool,
     /// Whether a disk limit rejected any slot.
-    pub(super) refused: bool,
+    pub(super) disk_limited: bool,
 }
 
 impl Assignment {
@@ -109,16 +109,16 @@ impl Assignment {
         goal: Goal,
         spread: bool,
     ) -> Assignment {
-        let slots: u64 = items.iter().map(|item| item.want as u64).sum();
+        let slots: u64 = items.iter().map(|item| item.needed as u64).sum();
         let open = || nodes.iter().filter(|node| node.open);
-        let slots = slots + open().map(|node| node.base).sum::<u64>();
+        let slots = slots + open().map(|node| node.fixed).sum::<u64>();
         let weights: u64 = open().map(|node| node.weight).sum::<u64>().max(1);
         let share = |node: &NodeSlots| match node.open {
             true => (slots * node.weight / weights, (slots * node.weight).div_ceil(weights)),
             false => (0, 0),
         };
-        let mut made = Assignment {
-            count: nodes.iter().map(|node| node.base).collect(),
+        let mut this = Assignment {
+            count: nodes.iter().map(|node| node.fixed).collect(),
             bytes: vec![0; nodes.len()],
             load: vec![0; nodes.len()],
             share: nodes.iter().map(share).collect(),
@@ -126,23 +126,23 @@ impl Assignment {
             items,
             goal,
             spread,
-            refused: false,
+            disk_limited: false,
         };
-        for item in 0..made.items.len() {
-            for node in made.items[item].initial.clone() {
-                made.items[item].on.push(node);
-                made.count[node] += 1;
-                made.bytes[node] += made.items[item].bytes;
-                made.load[node] += made.items[item].load;
+        for item in 0..this.items.len() {
+            for node in this.items[item].initial.clone() {
+                this.items[item].nodes.push(node);
+                this.count[node] += 1;
+                this.bytes[node] += this.items[item].bytes;
+                this.load[node] += this.items[item].load;
             }
-            while made.items[item].on.len() > made.items[item].want {
-                let on = made.items[item].on.clone();
-                let least =
-                    on.into_iter().min_by_key(|node| (made.removal_cost(item, *node), *node));
-                made.remove(item, least.expect("the item has surplus slots"));
+            while this.items[item].nodes.len() > this.items[item].needed {
+                let assigned = this.items[item].nodes.clone();
+                let cheapest =
+                    assigned.into_iter().min_by_key(|node| (this.removal_cost(item, *node), *node));
+                this.remove(item, cheapest.expect("the item has surplus slots"));
             }
         }
-        made
+        this
     }
 
     /// Packs the components into one cost, by priority.
@@ -186,7 +186,7 @@ impl Assignment {
 
     fn in_zone(&self, item: usize, zone: usize) -> i64 {
         let item = &self.items[item];
-        let slots = item.on.iter().chain(&item.pinned);
+        let slots = item.nodes.iter().chain(&item.pinned);
         slots.filter(|node| self.nodes[**node].zone == zone).count() as i64
     }
 
@@ -195,7 +195,7 @@ impl Assignment {
     }
 
     /// Returns the changes in zone pairs and moves if a slot moves from `a` to `b`. Both are small.
-    pub(super) fn change(&self, item: usize, a: usize, b: usize) -> (i64, i64) {
+    pub(super) fn move_delta(&self, item: usize, a: usize, b: usize) -> (i64, i64) {
         let (from, to) = (self.nodes[a].zone, self.nodes[b].zone);
         let zones = match self.spread && from != to {
             true => self.in_zone(item, to) - self.in_zone(item, from) + 1,
@@ -205,14 +205,14 @@ impl Assignment {
     }
 
     /// Returns the cost of moving a slot from `a` to `b`, excluding balance.
-    pub(super) fn exchange(&self, item: usize, a: usize, b: usize) -> i128 {
-        let (zones, moves) = self.change(item, a, b);
+    pub(super) fn exchange_cost(&self, item: usize, a: usize, b: usize) -> i128 {
+        let (zones, moves) = self.move_delta(item, a, b);
         self.cost(zones, 0, moves)
     }
 
     /// Returns a 16-bit sort key of an exchange; lower is better.
     pub(super) fn rank(&self, item: usize, a: usize, b: usize) -> u64 {
-        let (zones, moves) = self.change(item, a, b);
+        let (zones, moves) = self.move_delta(item, a, b);
         let (zones, moves) = ((zones + 100) as u64, (moves + 1) as u64);
         match self.goal {
             Goal::Balance => zones << 2 | moves,
@@ -222,7 +222,7 @@ impl Assignment {
 
     /// Returns whether the node is eligible and has no slot of the item yet.
     pub(super) fn admits(&self, item: usize, node: usize) -> bool {
-        self.items[item].eligible[node] && !self.items[item].on.contains(&node)
+        self.items[item].eligible[node] && !self.items[item].nodes.contains(&node)
     }
 
     /// Returns whether the item fits on the node's disk.
@@ -244,16 +244,16 @@ impl Assignment {
     /// was filled. [`super::flow`] then optimizes.
     pub(super) fn fill(&mut self) -> bool {
         let mut order: Vec<usize> = (0..self.items.len()).collect();
-        order.retain(|item| self.items[*item].on.len() < self.items[*item].want);
+        order.retain(|item| self.items[*item].nodes.len() < self.items[*item].needed);
         // Largest first: small items fit more easily later.
         order.sort_by_key(|item| (std::cmp::Reverse(self.items[*item].bytes), *item));
         let mut shared_items = self.shared_items();
         let mut filled = false;
         for item in order {
-            while self.items[item].on.len() < self.items[item].want {
-                let admit: Vec<usize> =
+            while self.items[item].nodes.len() < self.items[item].needed {
+                let admitting: Vec<usize> =
                     (0..self.nodes.len()).filter(|node| self.admits(item, *node)).collect();
-                let free = admit.iter().copied().filter(|node| self.fits(item, *node));
+                let free = admitting.iter().copied().filter(|node| self.fits(item, *node));
                 let cost = |node: &usize| {
                     let zones = match self.spread {
                         true => self.in_zone(item, self.nodes[*node].zone),
@@ -264,15 +264,15 @@ impl Assignment {
                     let share = share / u128::from(self.nodes[*node].weight);
                     // Diverse replica sets spread a lost node's repair over many sources and
                     // targets.
-                    let others = self.items[item].on.iter();
-                    let met: u32 = others.map(|other| shared_items[*other][*node]).sum();
-                    (self.cost(zones, balance, self.is_new(item, *node)), share, met, *node)
+                    let others = self.items[item].nodes.iter();
+                    let overlap: u32 = others.map(|other| shared_items[*other][*node]).sum();
+                    (self.cost(zones, balance, self.is_new(item, *node)), share, overlap, *node)
                 };
                 let Some(node) = free.min_by_key(cost) else {
-                    self.refused |= !admit.is_empty();
+                    self.disk_limited |= !admitting.is_empty();
                     break;
                 };
-                for other in &self.items[item].on {
+                for other in &self.items[item].nodes {
                     shared_items[*other][node] += 1;
                     shared_items[node][*other] += 1;
                 }
@@ -287,8 +287,8 @@ impl Assignment {
     fn shared_items(&self) -> Vec<Vec<u32>> {
         let mut shared_items = vec![vec![0; self.nodes.len()]; self.nodes.len()];
         for item in &self.items {
-            for (at, a) in item.on.iter().enumerate() {
-                for b in &item.on[..at] {
+            for (at, a) in item.nodes.iter().enumerate() {
+                for b in &item.nodes[..at] {
                     shared_items[*a][*b] += 1;
                     shared_items[*b][*a] += 1;
                 }
@@ -300,7 +300,7 @@ impl Assignment {
     /// Adds a slot.
     pub(super) fn add(&mut self, item: usize, node: usize) {
         let bytes = self.items[item].bytes;
-        self.items[item].on.push(node);
+        self.items[item].nodes.push(node);
         self.count[node] += 1;
         self.bytes[node] += bytes;
         self.load[node] += self.items[item].load;
@@ -310,7 +310,7 @@ impl Assignment {
     /// Removes a slot.
     pub(super) fn remove(&mut self, item: usize, node: usize) {
         let bytes = self.items[item].bytes;
-        self.items[item].on.retain(|on| *on != node);
+        self.items[item].nodes.retain(|assigned| *assigned != node);
         self.count[node] -= 1;
         self.bytes[node] -= bytes;
         self.load[node] -= self.items[item].load;
@@ -326,7 +326,7 @@ impl Assignment {
     /// Counts the slots that are not on their initial nodes.
     pub(super) fn moved(&self) -> usize {
         let added =
-            |item: &Item| item.on.iter().filter(|node| !item.initial.contains(node)).count();
+            |item: &Item| item.nodes.iter().filter(|node| !item.initial.contains(node)).count();
         self.items.iter().map(added).sum()
     }
 }

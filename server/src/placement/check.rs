@@ -57,21 +57,21 @@ impl<'a> PlanChecker<'a> {
                 PlanStep::Move(change) => change.shard,
                 PlanStep::Transfer(transfer) => transfer.shard,
             };
-            let wrong = |why| PlanError::Step { at, shard, why };
-            let state = states.get_mut(&shard).ok_or(wrong("there is no such shard"))?;
+            let error = |why| PlanError::Step { at, shard, why };
+            let state = states.get_mut(&shard).ok_or(error("there is no such shard"))?;
             if self.quorum_lost(state.shard) {
-                return Err(wrong("the shard has lost its quorum"));
+                return Err(error("the shard has lost its quorum"));
             }
             match step {
-                PlanStep::Move(change) => self.change(state, change, &mut used),
-                PlanStep::Transfer(transfer) => self.transfer(state, *transfer),
+                PlanStep::Move(change) => self.apply_move(state, change, &mut used),
+                PlanStep::Transfer(transfer) => self.apply_transfer(state, *transfer),
             }
-            .map_err(wrong)?;
+            .map_err(error)?;
         }
         Ok(states)
     }
 
-    fn change(
+    fn apply_move(
         &self,
         state: &mut ShardState,
         change: &Move,
@@ -79,7 +79,7 @@ impl<'a> PlanChecker<'a> {
     ) -> Result<(), &'static str> {
         let before = state.voters.len();
         if let Some(to) = change.to {
-            if self.role(to) != NodeRole::Serves {
+            if self.role(to) != NodeRole::Serving {
                 return Err("target accepts no replicas");
             }
             if state.shard.learners.contains(&to) {
@@ -90,7 +90,7 @@ impl<'a> PlanChecker<'a> {
             }
             if let (Some(disk), Some(used)) = (self.nodes[&to].disk, used.get_mut(&to)) {
                 *used = used.saturating_add(state.shard.bytes);
-                if *used > self.settings.limit(disk) {
+                if *used > self.settings.disk_limit(disk) {
                     return Err("target disk is too full");
                 }
             }
@@ -99,8 +99,8 @@ impl<'a> PlanChecker<'a> {
             return Err("move size differs from shard size");
         }
         let Some(from) = change.from else {
-            let nothing = change.to.is_none() || change.successor.is_some();
-            return if nothing { Err("empty move") } else { Ok(()) };
+            let is_empty = change.to.is_none() || change.successor.is_some();
+            return if is_empty { Err("empty move") } else { Ok(()) };
         };
         if state.voters.remove(&from.node) != Some(Some(from)) {
             return Err("source is not a voter");
@@ -113,9 +113,11 @@ impl<'a> PlanChecker<'a> {
         }
         match (state.leader == Some(from.node), change.successor) {
             (true, Some(to)) if !state.voters.contains_key(&to) => Err("new leader is not a voter"),
-            (true, Some(to)) if self.role(to) != NodeRole::Serves => Err("new leader may not lead"),
+            (true, Some(to)) if self.role(to) != NodeRole::Serving => {
+                Err("new leader may not lead")
+            }
             (true, None)
-                if state.voters.keys().any(|node| self.role(*node) == NodeRole::Serves) =>
+                if state.voters.keys().any(|node| self.role(*node) == NodeRole::Serving) =>
             {
                 Err("leader is removed without a successor")
             }
@@ -128,14 +130,18 @@ impl<'a> PlanChecker<'a> {
         }
     }
 
-    fn transfer(&self, state: &mut ShardState, transfer: Transfer) -> Result<(), &'static str> {
+    fn apply_transfer(
+        &self,
+        state: &mut ShardState,
+        transfer: Transfer,
+    ) -> Result<(), &'static str> {
         if state.leader != Some(transfer.from) || transfer.from == transfer.to {
             return Err("source is not the leader");
         }
         if !state.voters.contains_key(&transfer.to) {
             return Err("target is not a voter");
         }
-        if self.role(transfer.to) != NodeRole::Serves {
+        if self.role(transfer.to) != NodeRole::Serving {
             return Err("target may not lead");
         }
         state.leader = Some(transfer.to);
@@ -144,18 +150,18 @@ impl<'a> PlanChecker<'a> {
 
     /// Checks that the steps produce the plan's stated placement.
     fn check_placement(&self, states: &BTreeMap<ShardId, ShardState>) -> Result<(), PlanError> {
-        if !self.plan.wanted.keys().eq(states.keys()) {
-            return Err(PlanError::Sum { what: "list of shards" });
+        if !self.plan.placement.keys().eq(states.keys()) {
+            return Err(PlanError::Summary { what: "list of shards" });
         }
         for (id, state) in states {
-            let wrong = |why| PlanError::Shard { shard: *id, why };
-            let ShardPlacement { voters, leader } = &self.plan.wanted[id];
+            let error = |why| PlanError::Shard { shard: *id, why };
+            let ShardPlacement { voters, leader } = &self.plan.placement[id];
             if !voters.iter().eq(state.voters.keys()) {
-                return Err(wrong("stated voters differ from the result of the steps"));
+                return Err(error("stated voters differ from the result of the steps"));
             }
-            let led = state.leader.is_none() || *leader == state.leader;
-            if !led || leader.is_some_and(|leader| !state.voters.contains_key(&leader)) {
-                return Err(wrong("stated leader differs from the result of the steps"));
+            let leader_matches = state.leader.is_none() || *leader == state.leader;
+            if !leader_matches || leader.is_some_and(|leader| !state.voters.contains_key(&leader)) {
+                return Err(error("stated leader differs from the result of the steps"));
             }
         }
         Ok(())
@@ -173,25 +179,25 @@ impl<'a> PlanChecker<'a> {
             busy += settings.move_overhead + Duration::from_secs_f64(seconds);
         }
         if plan.bytes != bytes {
-            return Err(PlanError::Sum { what: "number of bytes" });
+            return Err(PlanError::Summary { what: "number of bytes" });
         }
         let workers = settings.moves_at_a_time.max(1) as u32;
         let tolerance = Duration::from_millis(10);
         if plan.estimate + tolerance < busy / workers || plan.estimate > busy + tolerance {
-            return Err(PlanError::Sum { what: "time estimate" });
+            return Err(PlanError::Summary { what: "time estimate" });
         }
         if plan.lower_bound + plan.extra_copies > copies {
-            return Err(PlanError::Sum { what: "lower bound" });
+            return Err(PlanError::Summary { what: "lower bound" });
         }
         let before = self.view.shards.iter().map(|shard| {
             (shard, shard.voters.iter().map(|voter| voter.node).collect::<Vec<_>>(), shard.leader)
         });
         let after = states.values().map(|state| {
-            let leader = plan.wanted[&state.shard.id].leader;
+            let leader = plan.placement[&state.shard.id].leader;
             (state.shard, state.voters.keys().copied().collect::<Vec<_>>(), leader)
         });
         if self.spread(before) != plan.before || self.spread(after) != plan.after {
-            return Err(PlanError::Sum { what: "spread" });
+            return Err(PlanError::Summary { what: "spread" });
         }
         Ok(())
     }
@@ -213,15 +219,15 @@ impl<'a> PlanChecker<'a> {
         }
         let weight = |node: &NodeView| u128::from(node.weight.max(1));
         let serving: Vec<&NodeView> =
-            self.view.nodes.iter().filter(|node| node.role == NodeRole::Serves).collect();
+            self.view.nodes.iter().filter(|node| node.role == NodeRole::Serving).collect();
         let weights: u128 = serving.iter().map(|node| weight(node)).sum();
         let [replicas, bytes, leaders, load] = tables.map(|table| {
-            let all: u128 = table.values().sum();
-            let of = |node: &&NodeView| {
-                let had = table.get(&node.id).copied().unwrap_or(0);
-                (had * weights * 1_000).checked_div(all * weight(node)).unwrap_or(1_000)
+            let total: u128 = table.values().sum();
+            let ratio = |node: &&NodeView| {
+                let amount = table.get(&node.id).copied().unwrap_or(0);
+                (amount * weights * 1_000).checked_div(total * weight(node)).unwrap_or(1_000)
             };
-            serving.iter().map(of).max().unwrap_or(1_000) as u64
+            serving.iter().map(ratio).max().unwrap_or(1_000) as u64
         });
         Spread { replicas, bytes, leaders, load }
     }
@@ -230,27 +236,27 @@ impl<'a> PlanChecker<'a> {
     fn check_replicas(&self, states: &BTreeMap<ShardId, ShardState>) -> Result<(), PlanError> {
         let full = self.plan.stalls.iter().any(|stall| matches!(stall, Stall::DisksFull { .. }));
         for (id, state) in states {
-            let wrong = |why| Err(PlanError::Shard { shard: *id, why });
+            let error = |why| Err(PlanError::Shard { shard: *id, why });
             let before = state.shard.voters.len();
             if self.quorum_lost(state.shard) {
                 continue;
             }
             let count = |good: bool| {
                 let good = |node: NodeId| {
-                    good == !matches!(self.role(node), NodeRole::Leaves | NodeRole::Lost)
+                    good == !matches!(self.role(node), NodeRole::Departing | NodeRole::Lost)
                 };
                 state.voters.keys().filter(|node| good(**node)).count()
             };
             let (good, bad) = (count(true), count(false));
             let (wanted, _) = self.possible(state.shard);
             if good > self.settings.voters() {
-                return wrong("too many replicas");
+                return error("too many replicas");
             }
             if good < wanted && !full {
-                return wrong("fewer replicas than possible");
+                return error("fewer replicas than possible");
             }
             if bad > 0 && good + bad > self.settings.voters().min(before) {
-                return wrong("replica remains on a node that must be emptied");
+                return error("replica remains on a node that must be emptied");
             }
         }
         Ok(())
@@ -263,14 +269,14 @@ impl<'a> PlanChecker<'a> {
             shard.voters.iter().filter(|voter| roles.contains(&self.role(voter.node))).count()
         };
         let replicas = self.settings.voters();
-        let spare = replicas.saturating_sub(count(&[NodeRole::Serves]));
-        let pinned = count(&[NodeRole::Keeps, NodeRole::Absent]).min(spare);
+        let spare = replicas.saturating_sub(count(&[NodeRole::Serving]));
+        let pinned = count(&[NodeRole::Cordoned, NodeRole::Unreachable]).min(spare);
         (replicas.min(pinned + self.eligible(shard).len()), pinned)
     }
 
     /// Checks that the plan reports exactly the actual stalls.
     fn check_stalls(&self, states: &BTreeMap<ShardId, ShardState>) -> Result<(), PlanError> {
-        let wrong = |what| Err(PlanError::Stalls { what });
+        let error = |what| Err(PlanError::Stalls { what });
         let alive = || states.values().filter(|state| !self.quorum_lost(state.shard));
         let few = |state: &&ShardState| self.possible(state.shard).0 < self.settings.voters();
         let few = alive().filter(few).count();
@@ -290,23 +296,23 @@ impl<'a> PlanChecker<'a> {
         }
         let dead = states.values().filter(|state| self.quorum_lost(state.shard));
         if !dead.map(|state| state.shard.id).eq(lost) {
-            return wrong("shards without a quorum");
+            return error("shards without a quorum");
         }
         if few != reported_few {
-            return wrong("shards with too few nodes");
+            return error("shards with too few nodes");
         }
         let voters = || states.values().flat_map(|state| state.voters.keys());
-        for node in self.nodes.values().filter(|node| node.role == NodeRole::Leaves) {
+        for node in self.nodes.values().filter(|node| node.role == NodeRole::Departing) {
             let holds = voters().filter(|on| **on == node.id).count();
             if holding.remove(&node.id).unwrap_or(0) != holds {
-                return wrong("nodes that are not emptied");
+                return error("nodes that are not emptied");
             }
         }
-        let leads = |state: &&ShardState| {
-            state.voters.keys().any(|node| self.role(*node) == NodeRole::Serves)
+        let has_leader = |state: &&ShardState| {
+            state.voters.keys().any(|node| self.role(*node) == NodeRole::Serving)
         };
-        if !holding.is_empty() || leaderless != alive().filter(|state| !leads(state)).count() {
-            return wrong("shards without an eligible leader");
+        if !holding.is_empty() || leaderless != alive().filter(|state| !has_leader(state)).count() {
+            return error("shards without an eligible leader");
         }
         Ok(())
     }

@@ -45,19 +45,19 @@ impl Proof {
     /// moves. Requires [`super::model::Goal::Balance`].
     pub(super) fn slot_range(&self, assignment: &Assignment, node: usize) -> (u64, u64) {
         let count = assignment.count[node];
-        let part = Assignment::without_moves;
+        let strip_moves = Assignment::without_moves;
         let sink = self.distance.len() - 1;
-        let ahead = part(self.distance[node]) - part(self.distance[sink]);
+        let potential = strip_moves(self.distance[node]) - strip_moves(self.distance[sink]);
         // Complementary slackness: no optimal assignment uses an edge with positive reduced cost.
-        let more = part(assignment.add_cost(node)) + ahead == 0;
-        let fewer =
-            count > assignment.nodes[node].base && part(assignment.remove_cost(node)) - ahead == 0;
+        let more = strip_moves(assignment.add_cost(node)) + potential == 0;
+        let fewer = count > assignment.nodes[node].fixed
+            && strip_moves(assignment.remove_cost(node)) - potential == 0;
         (count - u64::from(fewer), count + u64::from(more))
     }
 }
 
 struct Search<'a> {
-    all: &'a mut Assignment,
+    assignment: &'a mut Assignment,
     nodes: usize,
     /// Candidate exchanges per edge as packed rank and item, best first. May be stale.
     candidates: Vec<BinaryHeap<Reverse<u64>>>,
@@ -65,29 +65,29 @@ struct Search<'a> {
     cost: Vec<i128>,
     item: Vec<usize>,
     /// Size of the smallest item that did not fit on each node.
-    refused: Vec<u64>,
+    rejected_bytes: Vec<u64>,
 }
 
 impl<'a> Search<'a> {
-    fn new(all: &'a mut Assignment) -> Search<'a> {
-        let nodes = all.nodes.len();
+    fn new(assignment: &'a mut Assignment) -> Search<'a> {
+        let nodes = assignment.nodes.len();
         let edges = nodes * nodes;
         let mut candidates: Vec<Vec<Reverse<u64>>> = vec![Vec::new(); edges];
-        for item in 0..all.items.len() {
-            for a in &all.items[item].on {
-                for b in (0..nodes).filter(|b| all.admits(item, *b)) {
+        for item in 0..assignment.items.len() {
+            for a in &assignment.items[item].nodes {
+                for b in (0..nodes).filter(|b| assignment.admits(item, *b)) {
                     candidates[a * nodes + b]
-                        .push(Reverse(all.rank(item, *a, b) << 32 | item as u64));
+                        .push(Reverse(assignment.rank(item, *a, b) << 32 | item as u64));
                 }
             }
         }
         let mut search = Search {
-            all,
+            assignment,
             nodes,
             candidates: candidates.into_iter().map(BinaryHeap::from).collect(),
             cost: vec![NO_EDGE; edges],
             item: vec![0; edges],
-            refused: vec![u64::MAX; nodes],
+            rejected_bytes: vec![u64::MAX; nodes],
         };
         for edge in 0..edges {
             search.refresh(edge / nodes, edge % nodes);
@@ -101,33 +101,34 @@ impl<'a> Search<'a> {
         self.cost[edge] = NO_EDGE;
         while let Some(Reverse(first)) = self.candidates[edge].peek() {
             let (rank, item) = (first >> 32, (first & u64::from(u32::MAX)) as usize);
-            let is_current = self.all.items[item].on.contains(&a)
-                && self.all.admits(item, b)
-                && self.all.rank(item, a, b) == rank;
-            if is_current && self.all.fits(item, b) {
-                self.cost[edge] = self.all.exchange(item, a, b);
+            let is_current = self.assignment.items[item].nodes.contains(&a)
+                && self.assignment.admits(item, b)
+                && self.assignment.rank(item, a, b) == rank;
+            if is_current && self.assignment.fits(item, b) {
+                self.cost[edge] = self.assignment.exchange_cost(item, a, b);
                 self.item[edge] = item;
                 return;
             }
             if is_current {
-                self.all.refused = true;
-                self.refused[b] = self.refused[b].min(self.all.items[item].bytes);
+                self.assignment.disk_limited = true;
+                self.rejected_bytes[b] =
+                    self.rejected_bytes[b].min(self.assignment.items[item].bytes);
             }
             self.candidates[edge].pop();
         }
     }
 
     fn enqueue(&mut self, item: usize, a: usize, b: usize) {
-        if self.all.admits(item, b) {
-            let entry = self.all.rank(item, a, b) << 32 | item as u64;
+        if self.assignment.admits(item, b) {
+            let entry = self.assignment.rank(item, a, b) << 32 | item as u64;
             self.candidates[a * self.nodes + b].push(Reverse(entry));
         }
     }
 
     /// Applies an exchange.
     fn exchange(&mut self, item: usize, a: usize, b: usize) {
-        self.all.move_slot(item, a, b);
-        for from in self.all.items[item].on.clone() {
+        self.assignment.move_slot(item, a, b);
+        for from in self.assignment.items[item].nodes.clone() {
             for to in 0..self.nodes {
                 self.enqueue(item, from, to);
                 self.refresh(from, to);
@@ -135,19 +136,19 @@ impl<'a> Search<'a> {
         }
         (0..self.nodes).for_each(|to| self.refresh(a, to));
         for node in [a, b] {
-            if self.all.nodes[node].disk.is_some() {
+            if self.assignment.nodes[node].disk.is_some() {
                 self.space_changed(node);
             }
         }
     }
 
     fn space_changed(&mut self, node: usize) {
-        let refused = self.refused[node];
-        let fits = self.all.nodes[node].disk.is_some_and(|disk| disk.fits(refused));
-        if refused != u64::MAX && fits {
-            self.refused[node] = u64::MAX;
-            for item in 0..self.all.items.len() {
-                for from in self.all.items[item].on.clone() {
+        let rejected = self.rejected_bytes[node];
+        let fits = self.assignment.nodes[node].disk.is_some_and(|disk| disk.fits(rejected));
+        if rejected != u64::MAX && fits {
+            self.rejected_bytes[node] = u64::MAX;
+            for item in 0..self.assignment.items.len() {
+                for from in self.assignment.items[item].nodes.clone() {
                     self.enqueue(item, from, node);
                 }
             }
@@ -158,14 +159,17 @@ impl<'a> Search<'a> {
     /// Cancels three-edge cycles, best first. They are most of the work and the fastest to find.
     fn single_moves(&mut self) {
         loop {
-            let down: Vec<i128> = (0..self.nodes).map(|node| self.down(node)).collect();
-            let up: Vec<i128> = (0..self.nodes).map(|node| self.up(node)).collect();
+            let from_sink: Vec<i128> = (0..self.nodes).map(|node| self.from_sink(node)).collect();
+            let to_sink: Vec<i128> = (0..self.nodes).map(|node| self.to_sink(node)).collect();
             let mut best = (0, 0, 0);
-            for a in (0..self.nodes).filter(|a| down[*a] != NO_EDGE) {
-                for (b, up) in up.iter().enumerate() {
+            for a in (0..self.nodes).filter(|a| from_sink[*a] != NO_EDGE) {
+                for (b, to_sink) in to_sink.iter().enumerate() {
                     let cost = self.cost[a * self.nodes + b];
-                    if cost != NO_EDGE && *up != NO_EDGE && down[a] + cost + up < best.0 {
-                        best = (down[a] + cost + up, a, b);
+                    if cost != NO_EDGE
+                        && *to_sink != NO_EDGE
+                        && from_sink[a] + cost + to_sink < best.0
+                    {
+                        best = (from_sink[a] + cost + to_sink, a, b);
                     }
                 }
             }
@@ -177,22 +181,22 @@ impl<'a> Search<'a> {
         }
     }
 
-    fn up(&self, node: usize) -> i128 {
-        if self.all.nodes[node].open { self.all.add_cost(node) } else { NO_EDGE }
+    fn to_sink(&self, node: usize) -> i128 {
+        if self.assignment.nodes[node].open { self.assignment.add_cost(node) } else { NO_EDGE }
     }
 
-    fn down(&self, node: usize) -> i128 {
-        let place = &self.all.nodes[node];
-        let some = place.open && self.all.count[node] > place.base;
-        if some { self.all.remove_cost(node) } else { NO_EDGE }
+    fn from_sink(&self, node: usize) -> i128 {
+        let slots = &self.assignment.nodes[node];
+        let can_remove = slots.open && self.assignment.count[node] > slots.fixed;
+        if can_remove { self.assignment.remove_cost(node) } else { NO_EDGE }
     }
 
     /// Returns an edge's cost. The sink is the last vertex.
     fn edge(&self, from: usize, to: usize) -> i128 {
         match (from == self.nodes, to == self.nodes) {
             (true, true) => NO_EDGE,
-            (true, false) => self.down(to),
-            (false, true) => self.up(from),
+            (true, false) => self.from_sink(to),
+            (false, true) => self.to_sink(from),
             (false, false) => self.cost[from * self.nodes + to],
         }
     }
@@ -200,7 +204,7 @@ impl<'a> Search<'a> {
     /// Cancels negative cycles until none remains.
     fn cancel_cycles(&mut self) -> Proof {
         loop {
-            match self.cycle() {
+            match self.negative_cycle() {
                 Ok(cycle) => self.apply_cycle(cycle),
                 Err(proof) => return proof,
             }
@@ -208,34 +212,34 @@ impl<'a> Search<'a> {
     }
 
     /// Finds a negative cycle with Bellman-Ford, or proves that there is none.
-    fn cycle(&self) -> Result<Vec<usize>, Proof> {
+    fn negative_cycle(&self) -> Result<Vec<usize>, Proof> {
         let vertices = self.nodes + 1;
         let mut distance = vec![0_i128; vertices];
-        let mut before = vec![usize::MAX; vertices];
-        let down: Vec<i128> = (0..self.nodes).map(|node| self.down(node)).collect();
+        let mut parent = vec![usize::MAX; vertices];
+        let from_sink: Vec<i128> = (0..self.nodes).map(|node| self.from_sink(node)).collect();
         loop {
-            let mut nearer = false;
+            let mut relaxed = false;
             for from in 0..vertices {
                 let costs = match from == self.nodes {
-                    true => &down[..],
+                    true => &from_sink[..],
                     false => &self.cost[from * self.nodes..(from + 1) * self.nodes],
                 };
-                let here = distance[from];
+                let base = distance[from];
                 for (to, cost) in costs.iter().enumerate() {
-                    if *cost != NO_EDGE && here + cost < distance[to] {
-                        (distance[to], before[to], nearer) = (here + cost, from, true);
+                    if *cost != NO_EDGE && base + cost < distance[to] {
+                        (distance[to], parent[to], relaxed) = (base + cost, from, true);
                     }
                 }
-                let cost = if from < self.nodes { self.up(from) } else { NO_EDGE };
-                if cost != NO_EDGE && here + cost < distance[self.nodes] {
-                    (distance[self.nodes], before[self.nodes], nearer) = (here + cost, from, true);
+                let cost = if from < self.nodes { self.to_sink(from) } else { NO_EDGE };
+                if cost != NO_EDGE && base + cost < distance[self.nodes] {
+                    (distance[self.nodes], parent[self.nodes], relaxed) = (base + cost, from, true);
                 }
             }
-            if !nearer {
+            if !relaxed {
                 return Err(Proof { distance });
             }
             // Any cycle in the predecessor graph is negative.
-            if let Some(cycle) = find_cycle(&before) {
+            if let Some(cycle) = find_cycle(&parent) {
                 return Ok(cycle);
             }
         }
@@ -246,8 +250,8 @@ impl<'a> Search<'a> {
         let mut items: Vec<usize> = Vec::with_capacity(cycle.len());
         for (at, from) in cycle.iter().enumerate() {
             let to = cycle[(at + 1) % cycle.len()];
-            let real = *from != self.nodes && to != self.nodes;
-            items.push(if real { self.item[from * self.nodes + to] } else { usize::MAX });
+            let is_exchange = *from != self.nodes && to != self.nodes;
+            items.push(if is_exchange { self.item[from * self.nodes + to] } else { usize::MAX });
         }
         // If an item crosses zones twice, each crossing was priced without the other. Split the
         // cycle at that item; one of the two parts is negative.
@@ -256,11 +260,11 @@ impl<'a> Search<'a> {
             // Both parts continue with that item: the outer from i to the head of j, the inner from
             // j to the head of i.
             let inner_items: Vec<usize> = items.drain(i + 1..=j).collect();
-            if self.price(&inner, &inner_items) < 0 {
+            if self.cycle_cost(&inner, &inner_items) < 0 {
                 (cycle, items) = (inner, inner_items);
             }
         }
-        assert!(self.price(&cycle, &items) < 0, "an applied cycle must have negative cost");
+        assert!(self.cycle_cost(&cycle, &items) < 0, "an applied cycle must have negative cost");
         for (at, item) in items.iter().enumerate() {
             if *item != usize::MAX {
                 self.exchange(*item, cycle[at], cycle[(at + 1) % cycle.len()]);
@@ -269,7 +273,7 @@ impl<'a> Search<'a> {
     }
 
     fn double_crossing(&self, cycle: &[usize], items: &[usize]) -> Option<(usize, usize)> {
-        let zone = |at: usize| self.all.nodes[cycle[at % cycle.len()]].zone;
+        let zone = |at: usize| self.assignment.nodes[cycle[at % cycle.len()]].zone;
         let crosses = |at: usize| items[at] != usize::MAX && zone(at) != zone(at + 1);
         (0..cycle.len()).filter(|i| crosses(*i)).find_map(|i| {
             let same = |j: &usize| items[*j] == items[i] && crosses(*j);
@@ -277,12 +281,12 @@ impl<'a> Search<'a> {
         })
     }
 
-    fn price(&self, cycle: &[usize], items: &[usize]) -> i128 {
+    fn cycle_cost(&self, cycle: &[usize], items: &[usize]) -> i128 {
         let edge = |at: usize| {
             let (from, to) = (cycle[at], cycle[(at + 1) % cycle.len()]);
             match items[at] {
                 usize::MAX => self.edge(from, to),
-                item => self.all.exchange(item, from, to),
+                item => self.assignment.exchange_cost(item, from, to),
             }
         };
         (0..cycle.len()).map(edge).sum()
@@ -290,20 +294,20 @@ impl<'a> Search<'a> {
 }
 
 /// Returns a cycle of the predecessor graph, in edge order.
-fn find_cycle(before: &[usize]) -> Option<Vec<usize>> {
-    let mut seen = vec![usize::MAX; before.len()];
-    for start in 0..before.len() {
+fn find_cycle(parent: &[usize]) -> Option<Vec<usize>> {
+    let mut seen = vec![usize::MAX; parent.len()];
+    for start in 0..parent.len() {
         let mut at = start;
         while at != usize::MAX && seen[at] == usize::MAX {
             seen[at] = start;
-            at = before[at];
+            at = parent[at];
         }
         if at != usize::MAX && seen[at] == start {
             let mut cycle = vec![at];
-            let mut back = before[at];
+            let mut back = parent[at];
             while back != at {
                 cycle.push(back);
-                back = before[back];
+                back = parent[back];
             }
             cycle.reverse();
             return Some(cycle);

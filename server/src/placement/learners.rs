@@ -44,7 +44,7 @@ pub struct LearnerPlan {
     /// Read replicas that no setting needs.
     pub remove: Vec<(ShardId, ReplicaId, NodeId)>,
     /// Settings that cannot be met.
-    pub short: Vec<Shortfall>,
+    pub shortfalls: Vec<Shortfall>,
 }
 
 /// A setting that cannot be met.
@@ -61,70 +61,66 @@ pub struct Shortfall {
 /// A new learner and its eligible nodes.
 struct NewLearner {
     shard: ShardId,
-    allowed: Vec<NodeId>,
+    eligible: Vec<NodeId>,
     /// Index of the setting that requires it.
     rule: usize,
     /// Whether it replaces a learner, which stays if this one cannot be placed.
     replaces: bool,
-    on: Option<NodeId>,
+    node: Option<NodeId>,
 }
 
 /// Plans read replicas deterministically. Replanning after execution gives an empty plan.
-pub fn plan(
-    holders: &[LearnerNode],
-    shards: &[LearnerShard],
-    rules: &[ReadReplicas],
-) -> LearnerPlan {
-    let zones: BTreeMap<NodeId, &str> = holders.iter().map(|h| (h.node, h.zone.as_str())).collect();
+pub fn plan(nodes: &[LearnerNode], shards: &[LearnerShard], rules: &[ReadReplicas]) -> LearnerPlan {
+    let zones: BTreeMap<NodeId, &str> = nodes.iter().map(|h| (h.node, h.zone.as_str())).collect();
     // Zone settings first: their surplus may satisfy the any-zone setting.
     let mut rules: Vec<&ReadReplicas> = rules.iter().filter(|rule| rule.learners > 0).collect();
     rules.sort_by(|a, b| (a.zone.is_empty(), &a.zone).cmp(&(b.zone.is_empty(), &b.zone)));
     let mut plan = LearnerPlan::default();
-    let mut load: BTreeMap<NodeId, u64> = holders.iter().map(|h| (h.node, 0)).collect();
+    let mut load: BTreeMap<NodeId, u64> = nodes.iter().map(|h| (h.node, 0)).collect();
     let mut items = Vec::new();
-    for placed in shards {
-        let (kept, missing) = keep_or_replace(placed, &zones, &rules);
-        for (replica, node) in &placed.learners {
+    for input in shards {
+        let (kept, missing) = keep_or_replace(input, &zones, &rules);
+        for (replica, node) in &input.learners {
             match kept.contains(replica) {
                 true => *load.entry(*node).or_default() += 1,
-                false => plan.remove.push((placed.shard, *replica, *node)),
+                false => plan.remove.push((input.shard, *replica, *node)),
             }
         }
-        let held = placed.learners.iter().filter(|(replica, _)| kept.contains(replica));
-        let held: BTreeSet<NodeId> =
-            held.map(|(_, node)| *node).chain(placed.voters.iter().copied()).collect();
-        for (at, count, lacking) in missing {
-            let allowed = holders.iter().filter(|holder| {
+        let occupied = input.learners.iter().filter(|(replica, _)| kept.contains(replica));
+        let occupied: BTreeSet<NodeId> =
+            occupied.map(|(_, node)| *node).chain(input.voters.iter().copied()).collect();
+        for (at, count, unmet) in missing {
+            let eligible = nodes.iter().filter(|host| {
                 let zone = &rules[at].zone;
-                holder.accepts
-                    && (zone.is_empty() || *zone == holder.zone)
-                    && !held.contains(&holder.node)
-                    && !placed.avoided.contains(&holder.node)
+                host.accepts
+                    && (zone.is_empty() || *zone == host.zone)
+                    && !occupied.contains(&host.node)
+                    && !input.avoided.contains(&host.node)
             });
-            let allowed: Vec<NodeId> = allowed.map(|holder| holder.node).collect();
+            let eligible: Vec<NodeId> = eligible.map(|host| host.node).collect();
             for number in 0..count {
-                let (shard, allowed) = (placed.shard, allowed.clone());
-                let replaces = number >= lacking;
-                items.push(NewLearner { shard, allowed, rule: at, replaces, on: None });
+                let (shard, eligible) = (input.shard, eligible.clone());
+                let replaces = number >= unmet;
+                items.push(NewLearner { shard, eligible, rule: at, replaces, node: None });
             }
         }
     }
     spread(&mut items, &mut load);
-    let mut lacking: BTreeMap<usize, BTreeSet<ShardId>> = BTreeMap::new();
+    let mut unmet: BTreeMap<usize, BTreeSet<ShardId>> = BTreeMap::new();
     for item in &items {
-        match item.on {
+        match item.node {
             Some(node) => plan.add.push((item.shard, node)),
             None if item.replaces => {}
-            None => drop(lacking.entry(item.rule).or_default().insert(item.shard)),
+            None => drop(unmet.entry(item.rule).or_default().insert(item.shard)),
         }
     }
     plan.add.sort_unstable();
-    plan.short = lacking
+    plan.shortfalls = unmet
         .into_iter()
         .map(|(at, shards)| Shortfall {
             rule: rules[at].clone(),
             shards: shards.len(),
-            zone_exists: holders
+            zone_exists: nodes
                 .iter()
                 .any(|h| rules[at].zone.is_empty() || h.zone == rules[at].zone),
         })
@@ -135,42 +131,42 @@ pub fn plan(
 /// Returns the learners to keep and, per setting, how many to add and how many of those are not
 /// replacements.
 fn keep_or_replace(
-    placed: &LearnerShard,
+    input: &LearnerShard,
     zones: &BTreeMap<NodeId, &str>,
     rules: &[&ReadReplicas],
 ) -> (BTreeSet<ReplicaId>, Vec<(usize, u32, u32)>) {
-    let (mut kept, lacking) = keep(placed, zones, rules);
-    if placed.departing.is_empty() {
-        return (kept, lacking.into_iter().map(|(at, count)| (at, count, count)).collect());
+    let (mut kept, unmet) = keep(input, zones, rules);
+    if input.departing.is_empty() {
+        return (kept, unmet.into_iter().map(|(at, count)| (at, count, count)).collect());
     }
-    let mut others = placed.clone();
-    others.learners.retain(|(replica, _)| !placed.departing.contains(replica));
+    let mut others = input.clone();
+    others.learners.retain(|(replica, _)| !input.departing.contains(replica));
     let (stay, missing) = keep(&others, zones, rules);
     if missing.is_empty() {
         return (stay, Vec::new());
     }
     kept.extend(stay);
-    let lacks = |rule: usize| lacking.iter().find(|(at, _)| *at == rule).map_or(0, |it| it.1);
-    (kept, missing.into_iter().map(|(at, count)| (at, count, lacks(at))).collect())
+    let unmet_for = |rule: usize| unmet.iter().find(|(at, _)| *at == rule).map_or(0, |it| it.1);
+    (kept, missing.into_iter().map(|(at, count)| (at, count, unmet_for(at))).collect())
 }
 
 /// Returns the learners to keep and each setting's shortfall.
 fn keep(
-    placed: &LearnerShard,
+    input: &LearnerShard,
     zones: &BTreeMap<NodeId, &str>,
     rules: &[&ReadReplicas],
 ) -> (BTreeSet<ReplicaId>, Vec<(usize, u32)>) {
     let mut kept = BTreeSet::new();
     let mut missing = Vec::new();
     // Oldest first: the newest may not have caught up.
-    let learners: BTreeMap<ReplicaId, NodeId> = placed.learners.iter().copied().collect();
+    let learners: BTreeMap<ReplicaId, NodeId> = input.learners.iter().copied().collect();
     for (at, rule) in rules.iter().enumerate() {
         let mut wanted = rule.learners;
         for (replica, node) in &learners {
-            let there = zones.get(node);
-            let fits = there.is_some_and(|zone| rule.zone.is_empty() || *zone == rule.zone);
+            let node_zone = zones.get(node);
+            let fits = node_zone.is_some_and(|zone| rule.zone.is_empty() || *zone == rule.zone);
             // A node that now has a voter cannot keep a learner.
-            let free = !kept.contains(replica) && !placed.voters.contains(node);
+            let free = !kept.contains(replica) && !input.voters.contains(node);
             if wanted > 0 && fits && free {
                 kept.insert(*replica);
                 wanted -= 1;
@@ -187,15 +183,15 @@ fn keep(
 fn spread(items: &mut [NewLearner], load: &mut BTreeMap<NodeId, u64>) {
     // Most constrained first.
     let mut order: Vec<usize> = (0..items.len()).collect();
-    order.sort_by_key(|at| (items[*at].allowed.len(), items[*at].shard, items[*at].rule));
+    order.sort_by_key(|at| (items[*at].eligible.len(), items[*at].shard, items[*at].rule));
     let mut taken: BTreeSet<(ShardId, NodeId)> = BTreeSet::new();
     for at in order {
         let item = &mut items[at];
-        let free = item.allowed.iter().filter(|node| !taken.contains(&(item.shard, **node)));
+        let free = item.eligible.iter().filter(|node| !taken.contains(&(item.shard, **node)));
         let Some(node) = free.min_by_key(|node| (load[*node], **node)).copied() else {
             continue;
         };
-        item.on = Some(node);
+        item.node = Some(node);
         taken.insert((item.shard, node));
         *load.entry(node).or_default() += 1;
     }
@@ -214,15 +210,15 @@ fn improve(
 ) -> bool {
     let mut sources: Vec<(u64, NodeId)> = load.iter().map(|(node, load)| (*load, *node)).collect();
     sources.sort_unstable_by(|a, b| b.cmp(a));
-    let least = sources.last().map_or(0, |(load, _)| *load);
-    let mut on: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
+    let load_min = sources.last().map_or(0, |(load, _)| *load);
+    let mut by_node: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
     for (at, item) in items.iter().enumerate() {
-        if let Some(node) = item.on {
-            on.entry(node).or_default().push(at);
+        if let Some(node) = item.node {
+            by_node.entry(node).or_default().push(at);
         }
     }
-    for (full, source) in sources {
-        if full < least + 2 {
+    for (source_load, source) in sources {
+        if source_load < load_min + 2 {
             return false;
         }
         // Predecessor of each reached node: the item that would move there, and its source.
@@ -230,10 +226,10 @@ fn improve(
             BTreeMap::from([(source, None)]);
         let mut queue = VecDeque::from([source]);
         while let Some(from) = queue.pop_front() {
-            if load[&from] + 2 <= full {
+            if load[&from] + 2 <= source_load {
                 let mut node = from;
                 while let Some((at, before)) = reached[&node] {
-                    items[at].on = Some(node);
+                    items[at].node = Some(node);
                     taken.remove(&(items[at].shard, before));
                     taken.insert((items[at].shard, node));
                     node = before;
@@ -242,9 +238,9 @@ fn improve(
                 *load.entry(source).or_default() -= 1;
                 return true;
             }
-            for at in on.get(&from).into_iter().flatten() {
+            for at in by_node.get(&from).into_iter().flatten() {
                 let item = &items[*at];
-                for to in &item.allowed {
+                for to in &item.eligible {
                     if !reached.contains_key(to) && !taken.contains(&(item.shard, *to)) {
                         reached.insert(*to, Some((*at, from)));
                         queue.push_back(*to);
@@ -259,12 +255,12 @@ fn improve(
 impl std::fmt::Display for Shortfall {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let ReadReplicas { zone, learners } = &self.rule;
-        let place = if zone.is_empty() { "any zone".to_owned() } else { format!("zone {zone}") };
+        let scope = if zone.is_empty() { "any zone".to_owned() } else { format!("zone {zone}") };
         let shards = match self.shards {
             1 => "1 shard gets".to_owned(),
             many => format!("{many} shards get"),
         };
-        write!(f, "{place}: {shards} fewer than {learners} read replicas")?;
+        write!(f, "{scope}: {shards} fewer than {learners} read replicas")?;
         match self.zone_exists {
             true => {
                 write!(f, ": the nodes there hold the shard already, or do not answer. Add nodes")

@@ -15,26 +15,26 @@ pub const WEIGHT_ONE: u16 = 1_000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NodeRole {
     /// Keeps and accepts replicas, and may lead.
-    Serves,
+    Serving,
     /// Keeps its replicas but accepts none and may not lead, as before a restart.
-    Keeps,
-    /// Like [`NodeRole::Keeps`], but unreachable: its shards have elected other leaders.
-    Absent,
+    Cordoned,
+    /// Like [`NodeRole::Cordoned`], but unreachable: its shards have elected other leaders.
+    Unreachable,
     /// Must be emptied, but still counts for quorums.
-    Leaves,
+    Departing,
     /// Permanently lost: its replicas are rebuilt from others.
     Lost,
 }
 
 impl NodeRole {
     /// Maps a node state to a role. The caller overrides two cases: a node *down* past its grace
-    /// period is [`NodeRole::Lost`], and one about to be decommissioned is [`NodeRole::Leaves`].
+    /// period is [`NodeRole::Lost`], and one about to be decommissioned is [`NodeRole::Departing`].
     pub fn of(state: NodeState) -> NodeRole {
         match state {
-            NodeState::Active => NodeRole::Serves,
-            NodeState::Unspecified | NodeState::Joining | NodeState::Draining => NodeRole::Keeps,
-            NodeState::Down => NodeRole::Absent,
-            NodeState::Decommissioning | NodeState::Decommissioned => NodeRole::Leaves,
+            NodeState::Active => NodeRole::Serving,
+            NodeState::Unspecified | NodeState::Joining | NodeState::Draining => NodeRole::Cordoned,
+            NodeState::Down => NodeRole::Unreachable,
+            NodeState::Decommissioning | NodeState::Decommissioned => NodeRole::Departing,
             NodeState::Gone => NodeRole::Lost,
         }
     }
@@ -143,12 +143,12 @@ pub struct PlanSettings {
     /// that.
     pub bytes_slack: u32,
     /// Minimum of [`PlanSettings::bytes_slack`] in bytes. Less is not worth a move.
-    pub bytes_gap: u64,
+    pub bytes_slack_min: u64,
     /// Tolerated deviation from a node's share of load, in thousandths, before leaders move.
     pub load_slack: u32,
     /// Minimum of [`PlanSettings::load_slack`] in units of load. With less total load, leaders are
     /// balanced by count.
-    pub load_gap: u64,
+    pub load_slack_min: u64,
     /// Copy rate of one move.
     pub bytes_per_second: u64,
     /// Concurrent moves.
@@ -164,7 +164,7 @@ impl PlanSettings {
     }
 
     /// Returns the bytes up to which moves may fill a disk.
-    pub fn limit(&self, disk: Disk) -> u64 {
+    pub fn disk_limit(&self, disk: Disk) -> u64 {
         let part = u128::from(disk.capacity) * u128::from(self.fill_max) / 1_000;
         let part = u64::try_from(part).unwrap_or(u64::MAX);
         let limit = part.max(disk.capacity.saturating_sub(self.free_enough));
@@ -182,9 +182,9 @@ impl Default for PlanSettings {
             fill_max: 850,
             free_enough: u64::MAX,
             bytes_slack: 200,
-            bytes_gap: 1 << 30,
+            bytes_slack_min: 1 << 30,
             load_slack: 200,
-            load_gap: 100,
+            load_slack_min: 100,
             bytes_per_second: 32 << 20,
             moves_at_a_time: 4,
             move_overhead: Duration::from_secs(1),
@@ -221,7 +221,7 @@ pub struct Move {
     /// Bytes to copy; 0 without `to`.
     pub bytes: u64,
     /// The reason.
-    pub why: MoveReason,
+    pub reason: MoveReason,
 }
 
 /// A leadership transfer between voters.
@@ -313,7 +313,7 @@ pub struct PlacementPlan {
     /// The only shard map epoch for which the plan is valid.
     pub epoch: Epoch,
     /// Final placement of every shard.
-    pub wanted: BTreeMap<ShardId, ShardPlacement>,
+    pub placement: BTreeMap<ShardId, ShardPlacement>,
     /// Steps in execution order.
     pub steps: Vec<PlanStep>,
     /// Total bytes to copy.
@@ -373,15 +373,15 @@ impl ClusterView {
         view.epoch.0 += 1;
         let voters = self.shards.iter().flat_map(|shard| &shard.voters);
         let mut next = voters.map(|voter| voter.replica.0).max().unwrap_or(0);
-        let places: BTreeMap<ShardId, usize> =
+        let index: BTreeMap<ShardId, usize> =
             view.shards.iter().enumerate().map(|(at, shard)| (shard.id, at)).collect();
         for step in &plan.steps {
             match step {
                 PlanStep::Transfer(transfer) => {
-                    view.shards[places[&transfer.shard]].leader = Some(transfer.to);
+                    view.shards[index[&transfer.shard]].leader = Some(transfer.to);
                 }
                 PlanStep::Move(change) => {
-                    let shard = &mut view.shards[places[&change.shard]];
+                    let shard = &mut view.shards[index[&change.shard]];
                     if let Some(node) = change.to {
                         next += 1;
                         shard.voters.push(Voter { replica: ReplicaId(next), node });
@@ -393,14 +393,14 @@ impl ClusterView {
                         }
                     }
                     let bytes = shard.bytes;
-                    view.fill(change, bytes);
+                    view.update_disks(change, bytes);
                 }
             }
         }
         view
     }
 
-    fn fill(&mut self, change: &Move, bytes: u64) {
+    fn update_disks(&mut self, change: &Move, bytes: u64) {
         for node in &mut self.nodes {
             let Some(disk) = &mut node.disk else { continue };
             if change.to == Some(node.id) {

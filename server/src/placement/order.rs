@@ -12,7 +12,7 @@ use super::assignment::DiskUsage;
 use super::model::{
     ClusterView, Move, MoveReason, NodeRole, PlanSettings, ShardView, Stall, Voter,
 };
-use super::replicas::{NodeIndex, disks_full, fill};
+use super::replicas::{NodeIndex, disk_usage, disks_full};
 
 /// Ordered moves and the resulting voters.
 pub(super) struct OrderedMoves {
@@ -23,27 +23,27 @@ pub(super) struct OrderedMoves {
     pub(super) stall: Option<Stall>,
 }
 
-/// Orders the moves. Shards missing from `wanted` are unchanged.
+/// Orders the moves. Shards missing from `target` are unchanged.
 pub(super) fn order(
     view: &ClusterView,
-    wanted: &BTreeMap<ShardId, Vec<NodeId>>,
+    target: &BTreeMap<ShardId, Vec<NodeId>>,
     settings: &PlanSettings,
 ) -> OrderedMoves {
     let nodes = NodeIndex::of(view);
     let mut queue: Vec<(Move, usize)> = Vec::new();
     let mut voters = BTreeMap::new();
     for shard in &view.shards {
-        let now = shard.voters.iter().map(|voter| voter.node);
-        voters.insert(shard.id, now.collect::<Vec<NodeId>>());
-        let Some(wanted) = wanted.get(&shard.id) else { continue };
-        let moves = moves(shard, wanted, &nodes, settings);
+        let current = shard.voters.iter().map(|voter| voter.node);
+        voters.insert(shard.id, current.collect::<Vec<NodeId>>());
+        let Some(target) = target.get(&shard.id) else { continue };
+        let moves = shard_moves(shard, target, &nodes, settings);
         queue.extend(moves.into_iter().zip(0..));
     }
     // All moves of a shard share its highest urgency, so that they stay together.
     let mut urgency: BTreeMap<ShardId, MoveReason> = BTreeMap::new();
     for (change, _) in &queue {
-        let why = urgency.entry(change.shard).or_insert(change.why);
-        *why = change.why.min(*why);
+        let reason = urgency.entry(change.shard).or_insert(change.reason);
+        *reason = change.reason.min(*reason);
     }
     queue.sort_by_key(|(change, at)| (urgency[&change.shard], *at, change.shard));
     // Interleave targets round-robin, so that no node gets all its replicas at once.
@@ -51,96 +51,97 @@ pub(super) fn order(
     let mut ranked: Vec<_> = queue
         .into_iter()
         .map(|(change, at)| {
-            let why = urgency[&change.shard];
-            let nth = nth.entry((why, change.to)).or_default();
+            let reason = urgency[&change.shard];
+            let nth = nth.entry((reason, change.to)).or_default();
             *nth += 1;
-            ((why, at, *nth, change.shard), change)
+            ((reason, at, *nth, change.shard), change)
         })
         .collect();
     ranked.sort_by_key(|(rank, _)| *rank);
     let queue = ranked.into_iter().map(|(_, change)| change).collect();
     let sizes = view.shards.iter().map(|shard| (shard.id, shard.bytes)).collect();
-    let (moves, left) = order_by_space(queue, &sizes, &nodes, settings);
+    let (moves, blocked) = order_by_space(queue, &sizes, &nodes, settings);
     for change in &moves {
         let voters = voters.entry(change.shard).or_default();
         voters.extend(change.to);
         voters.retain(|node| change.from.is_none_or(|from| from.node != *node));
     }
     voters.values_mut().for_each(|voters| voters.sort_unstable());
-    let full: BTreeSet<NodeId> = left.iter().filter_map(|change| change.to).collect();
-    let left: BTreeSet<ShardId> = left.iter().map(|change| change.shard).collect();
+    let full: BTreeSet<NodeId> = blocked.iter().filter_map(|change| change.to).collect();
+    let blocked: BTreeSet<ShardId> = blocked.iter().map(|change| change.shard).collect();
     let full = full.iter().filter_map(|node| nodes.index(*node)).map(|at| nodes.views[at]);
-    let stall = (!left.is_empty()).then(|| disks_full(left.len(), full, settings));
-    OrderedMoves { moves, voters, blocked: left, stall }
+    let stall = (!blocked.is_empty()).then(|| disks_full(blocked.len(), full, settings));
+    OrderedMoves { moves, voters, blocked, stall }
 }
 
 /// Returns one shard's moves: additions, replacements, then removals. The leader is removed last.
-fn moves(
+fn shard_moves(
     shard: &ShardView,
-    wanted: &[NodeId],
+    target: &[NodeId],
     nodes: &NodeIndex,
     settings: &PlanSettings,
 ) -> Vec<Move> {
     let is_voter = |node: &NodeId| shard.voters.iter().any(|voter| voter.node == *node);
-    let mut come: Vec<NodeId> = wanted.iter().copied().filter(|node| !is_voter(node)).collect();
-    let goes = shard.voters.iter().copied().filter(|voter| !wanted.contains(&voter.node));
-    let mut goes: Vec<Voter> = goes.collect();
-    goes.sort_by_key(|voter| {
+    let mut additions: Vec<NodeId> =
+        target.iter().copied().filter(|node| !is_voter(node)).collect();
+    let removals = shard.voters.iter().copied().filter(|voter| !target.contains(&voter.node));
+    let mut removals: Vec<Voter> = removals.collect();
+    removals.sort_by_key(|voter| {
         (shard.leader == Some(voter.node), removal_reason(voter.node, nodes), voter.node)
     });
     let zone = |node: NodeId| nodes.index(node).map(|at| nodes.zones[at]);
-    let change = |from: Option<Voter>, to: Option<NodeId>, why| Move {
+    let change = |from: Option<Voter>, to: Option<NodeId>, reason| Move {
         shard: shard.id,
         from,
         to,
         successor: None,
         bytes: if to.is_some() { shard.bytes } else { 0 },
-        why,
+        reason,
     };
     let mut pairs = Vec::new();
-    let mut alone = Vec::new();
-    for from in goes {
+    let mut unpaired = Vec::new();
+    for from in removals {
         // Pair within a zone if possible, to preserve zone spread between steps.
-        let near = come.iter().position(|to| zone(*to) == zone(from.node));
-        match near.or((!come.is_empty()).then_some(0)) {
+        let same_zone = additions.iter().position(|to| zone(*to) == zone(from.node));
+        match same_zone.or((!additions.is_empty()).then_some(0)) {
             Some(at) => {
-                let to = come.remove(at);
-                let why = match removal_reason(from.node, nodes) {
+                let to = additions.remove(at);
+                let reason = match removal_reason(from.node, nodes) {
                     RemovalReason::Lost => MoveReason::Missing,
-                    RemovalReason::Leaves => MoveReason::Leaving,
+                    RemovalReason::Departing => MoveReason::Leaving,
                     RemovalReason::Chosen if zone(to) == zone(from.node) => MoveReason::Balance,
-                    RemovalReason::Chosen => zones_or_balance(shard, wanted, &zone),
+                    RemovalReason::Chosen => zones_or_balance(shard, target, &zone),
                 };
-                pairs.push(change(Some(from), Some(to), why));
+                pairs.push(change(Some(from), Some(to), reason));
             }
-            None => alone.push(change(Some(from), None, MoveReason::Surplus)),
+            None => unpaired.push(change(Some(from), None, MoveReason::Surplus)),
         }
     }
     let short = settings.voters() > shard.voters.len();
-    let why = if short { MoveReason::Missing } else { MoveReason::Balance };
-    let come = come.into_iter().map(|to| change(None, Some(to), why));
-    come.chain(pairs).chain(alone).collect()
+    let reason = if short { MoveReason::Missing } else { MoveReason::Balance };
+    let additions = additions.into_iter().map(|to| change(None, Some(to), reason));
+    additions.chain(pairs).chain(unpaired).collect()
 }
 
 /// Reason for removing a voter, in removal order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum RemovalReason {
     Lost,
-    Leaves,
+    Departing,
     Chosen,
 }
 
 fn removal_reason(node: NodeId, nodes: &NodeIndex) -> RemovalReason {
     match nodes.role(node) {
         NodeRole::Lost => RemovalReason::Lost,
-        NodeRole::Leaves => RemovalReason::Leaves,
-        NodeRole::Serves | NodeRole::Keeps | NodeRole::Absent => RemovalReason::Chosen,
+        NodeRole::Departing => RemovalReason::Departing,
+        NodeRole::Serving | NodeRole::Cordoned | NodeRole::Unreachable => RemovalReason::Chosen,
     }
 }
 
 fn zones_or_balance(
     shard: &ShardView,
-    wanted: &[NodeId],
+    target: &[NodeId],
     zone: &impl Fn(NodeId) -> Option<usize>,
 ) -> MoveReason {
     let pairs = |on: &mut dyn Iterator<Item = NodeId>| -> usize {
@@ -148,8 +149,12 @@ fn zones_or_balance(
         let pair = |at: usize| zones[..at].iter().filter(|other| **other == zones[at]).count();
         (0..zones.len()).map(pair).sum()
     };
-    let now = pairs(&mut shard.voters.iter().map(|voter| voter.node));
-    if pairs(&mut wanted.iter().copied()) < now { MoveReason::Zones } else { MoveReason::Balance }
+    let current = pairs(&mut shard.voters.iter().map(|voter| voter.node));
+    if pairs(&mut target.iter().copied()) < current {
+        MoveReason::Zones
+    } else {
+        MoveReason::Balance
+    }
 }
 
 /// Orders moves so that each fits on its target disk. Also returns those that never fit.
@@ -159,26 +164,26 @@ fn order_by_space(
     nodes: &NodeIndex,
     settings: &PlanSettings,
 ) -> (Vec<Move>, Vec<Move>) {
-    let disks = nodes.views.iter().filter_map(|node| Some((node.id, fill(node, settings)?)));
+    let disks = nodes.views.iter().filter_map(|node| Some((node.id, disk_usage(node, settings)?)));
     let mut disks: BTreeMap<NodeId, DiskUsage> = disks.collect();
     let mut moves = Vec::with_capacity(queue.len());
     let mut waiting = queue;
     loop {
         let mut later = Vec::new();
-        let mut held: BTreeSet<ShardId> = BTreeSet::new();
+        let mut blocked: BTreeSet<ShardId> = BTreeSet::new();
         let before = moves.len();
         for change in waiting {
             let disk = change.to.and_then(|to| disks.get_mut(&to));
             let fits = disk.as_ref().is_none_or(|disk| disk.fits(change.bytes));
             // Preserve the order of each shard's moves.
-            if held.contains(&change.shard) || !fits {
-                held.insert(change.shard);
+            if blocked.contains(&change.shard) || !fits {
+                blocked.insert(change.shard);
                 later.push(change);
                 continue;
             }
             disk.into_iter().for_each(|disk| disk.add(change.bytes));
-            let left = change.from.and_then(|from| disks.get_mut(&from.node));
-            left.into_iter().for_each(|disk| disk.remove(sizes[&change.shard]));
+            let source = change.from.and_then(|from| disks.get_mut(&from.node));
+            source.into_iter().for_each(|disk| disk.remove(sizes[&change.shard]));
             moves.push(change);
         }
         if later.is_empty() || moves.len() == before {

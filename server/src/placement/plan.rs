@@ -23,21 +23,21 @@ const REPLANS_MAX: usize = 8;
 
 /// Plans the moves and transfers that satisfy the settings.
 pub fn plan(view: &ClusterView, settings: &PlanSettings) -> PlacementPlan {
-    let mut frozen = BTreeSet::new();
-    let mut chosen = replicas::choose(view, settings, &frozen);
+    let mut pinned = BTreeSet::new();
+    let mut chosen = replicas::choose(view, settings, &pinned);
     let mut ordered = order(view, &chosen.voters, settings);
     let stall = ordered.stall.clone();
-    for again in 0..REPLANS_MAX {
+    for round in 0..REPLANS_MAX {
         if ordered.blocked.is_empty() {
             break;
         }
-        frozen.append(&mut ordered.blocked);
-        let goal = if again + 1 == REPLANS_MAX { Goal::Repair } else { settings.goal };
-        chosen = replicas::choose(view, &PlanSettings { goal, ..settings.clone() }, &frozen);
+        pinned.append(&mut ordered.blocked);
+        let goal = if round + 1 == REPLANS_MAX { Goal::Repair } else { settings.goal };
+        chosen = replicas::choose(view, &PlanSettings { goal, ..settings.clone() }, &pinned);
         ordered = order(view, &chosen.voters, settings);
     }
-    let led = leaders::choose(view, &ordered.voters, settings);
-    let mut plan = assemble(view, &ordered, &led.leaders, settings);
+    let leadership = leaders::choose(view, &ordered.voters, settings);
+    let mut plan = assemble(view, &ordered, &leadership.leaders, settings);
     (plan.lower_bound, plan.extra_copies) = (chosen.lower_bound, chosen.extra_copies);
     if !ordered.blocked.is_empty() {
         // Moves that did not fit copy nothing.
@@ -46,36 +46,39 @@ pub fn plan(view: &ClusterView, settings: &PlanSettings) -> PlacementPlan {
     }
     plan.stalls = chosen.stalls;
     plan.stalls.extend(stall);
-    plan.stalls.extend(led.stalls);
+    plan.stalls.extend(leadership.stalls);
     plan
 }
 
 /// Plans leadership transfers only.
 pub fn plan_leaders(view: &ClusterView, settings: &PlanSettings) -> PlacementPlan {
     let ordered = order(view, &BTreeMap::new(), settings);
-    let led = leaders::choose(view, &ordered.voters, settings);
-    PlacementPlan { stalls: led.stalls, ..assemble(view, &ordered, &led.leaders, settings) }
+    let leadership = leaders::choose(view, &ordered.voters, settings);
+    PlacementPlan {
+        stalls: leadership.stalls,
+        ..assemble(view, &ordered, &leadership.leaders, settings)
+    }
 }
 
 /// Plans the steps to a given placement, for example to undo a plan. Unlisted shards stay. A given
 /// leader that is not a voter is replaced.
 pub fn plan_towards(
     view: &ClusterView,
-    wanted: &BTreeMap<ShardId, ShardPlacement>,
+    placement: &BTreeMap<ShardId, ShardPlacement>,
     settings: &PlanSettings,
 ) -> PlacementPlan {
-    let voters = wanted.iter().map(|(shard, placed)| (*shard, placed.voters.clone())).collect();
+    let voters = placement.iter().map(|(shard, placed)| (*shard, placed.voters.clone())).collect();
     let ordered = order(view, &voters, settings);
-    let mut led = leaders::choose(view, &ordered.voters, settings);
-    for (shard, leader) in &mut led.leaders {
-        let before = wanted.get(shard).and_then(|placed| placed.leader);
+    let mut leadership = leaders::choose(view, &ordered.voters, settings);
+    for (shard, leader) in &mut leadership.leaders {
+        let before = placement.get(shard).and_then(|placed| placed.leader);
         let votes = before.filter(|node| ordered.voters[shard].contains(node));
-        let serves =
-            votes.filter(|node| view.node(*node).is_some_and(|node| node.role == NodeRole::Serves));
+        let serves = votes
+            .filter(|node| view.node(*node).is_some_and(|node| node.role == NodeRole::Serving));
         *leader = serves.unwrap_or(*leader);
     }
-    let stalls = ordered.stall.clone().into_iter().chain(led.stalls).collect();
-    let mut plan = assemble(view, &ordered, &led.leaders, settings);
+    let stalls = ordered.stall.clone().into_iter().chain(leadership.stalls).collect();
+    let mut plan = assemble(view, &ordered, &leadership.leaders, settings);
     plan.lower_bound = plan.copies();
     plan.stalls = stalls;
     plan
@@ -97,12 +100,12 @@ pub fn truncate_plan(
         let voters = shard.voters.iter().map(|voter| voter.node).collect();
         (shard.id, ShardPlacement { voters, leader: None })
     });
-    let made = plan_towards(view, &after.collect(), settings);
+    let truncated = plan_towards(view, &after.collect(), settings);
     PlacementPlan {
-        lower_bound: plan.lower_bound.min(made.copies()),
-        extra_copies: plan.extra_copies.min(made.copies()),
+        lower_bound: plan.lower_bound.min(truncated.copies()),
+        extra_copies: plan.extra_copies.min(truncated.copies()),
         stalls: plan.stalls.clone(),
-        ..made
+        ..truncated
     }
 }
 
@@ -116,39 +119,39 @@ fn assemble(
     let mut urgent = Vec::new();
     let mut others = Vec::new();
     let mut moves = ordered.moves.clone();
-    let mut now: BTreeMap<ShardId, NodeId> = BTreeMap::new();
+    let mut current: BTreeMap<ShardId, NodeId> = BTreeMap::new();
     for shard in &view.shards {
         if let Some(leader) = known_leader(shard, &nodes) {
-            now.insert(shard.id, leader);
+            current.insert(shard.id, leader);
         }
     }
     for change in &mut moves {
-        let leads = now
+        let leads = current
             .get(&change.shard)
-            .is_some_and(|now| change.from.is_some_and(|from| from.node == *now));
+            .is_some_and(|current| change.from.is_some_and(|from| from.node == *current));
         if leads {
             // This is the shard's last move, so all new voters are in place.
             change.successor = leaders.get(&change.shard).copied();
-            now.extend(change.successor.map(|to| (change.shard, to)));
+            current.extend(change.successor.map(|to| (change.shard, to)));
         }
     }
     let moving: BTreeSet<ShardId> = moves.iter().map(|change| change.shard).collect();
     for (shard, to) in leaders {
-        let Some(from) = now.get(shard).copied().filter(|from| from != to) else { continue };
+        let Some(from) = current.get(shard).copied().filter(|from| from != to) else { continue };
         let transfer = Transfer { shard: *shard, from, to: *to };
-        match !moving.contains(shard) && nodes.role(from) != NodeRole::Serves {
+        match !moving.contains(shard) && nodes.role(from) != NodeRole::Serving {
             true => urgent.push(PlanStep::Transfer(transfer)),
             false => others.push(PlanStep::Transfer(transfer)),
         }
     }
-    let bytes = moves.iter().fold(0, |all: u64, change| all.saturating_add(change.bytes));
+    let bytes = moves.iter().fold(0, |sum: u64, change| sum.saturating_add(change.bytes));
     let estimate = estimate(&moves, settings);
     let steps =
         urgent.into_iter().chain(moves.into_iter().map(PlanStep::Move)).chain(others).collect();
-    let wanted = ordered.voters.iter().map(|(shard, voters)| {
+    let placement = ordered.voters.iter().map(|(shard, voters)| {
         (*shard, ShardPlacement { voters: voters.clone(), leader: leaders.get(shard).copied() })
     });
-    let wanted: BTreeMap<ShardId, ShardPlacement> = wanted.collect();
+    let placement: BTreeMap<ShardId, ShardPlacement> = placement.collect();
     let before = view.shards.iter().map(|shard| {
         let voters = shard.voters.iter().map(|voter| voter.node).collect();
         (shard.id, ShardPlacement { voters, leader: shard.leader })
@@ -156,8 +159,8 @@ fn assemble(
     PlacementPlan {
         epoch: view.epoch,
         before: spread(view, &before.collect()),
-        after: spread(view, &wanted),
-        wanted,
+        after: spread(view, &placement),
+        placement,
         steps,
         bytes,
         estimate,
@@ -169,43 +172,48 @@ fn assemble(
 
 /// Estimates the duration by giving each move to the first free worker.
 fn estimate(moves: &[Move], settings: &PlanSettings) -> Duration {
-    let mut free = vec![Duration::ZERO; settings.moves_at_a_time.clamp(1, moves.len().max(1))];
+    let mut free_at = vec![Duration::ZERO; settings.moves_at_a_time.clamp(1, moves.len().max(1))];
     for change in moves {
         let rate = u128::from(settings.bytes_per_second.max(1));
         let nanos = u128::from(change.bytes) * 1_000_000_000 / rate;
         let copying = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
-        let first = free.iter_mut().min().expect("at least one worker");
+        let first = free_at.iter_mut().min().expect("at least one worker");
         *first = first.saturating_add(copying).saturating_add(settings.move_overhead);
     }
-    free.into_iter().max().unwrap_or_default()
+    free_at.into_iter().max().unwrap_or_default()
 }
 
 /// Measures a placement's imbalance.
 fn spread(view: &ClusterView, placed: &BTreeMap<ShardId, ShardPlacement>) -> Spread {
-    let mut had: BTreeMap<NodeId, [u128; 4]> = BTreeMap::new();
+    let mut totals: BTreeMap<NodeId, [u128; 4]> = BTreeMap::new();
     for shard in &view.shards {
         let Some(placed) = placed.get(&shard.id) else { continue };
         for node in &placed.voters {
-            let had = had.entry(*node).or_default();
-            had[0] += 1;
-            had[1] += u128::from(shard.bytes);
+            let totals = totals.entry(*node).or_default();
+            totals[0] += 1;
+            totals[1] += u128::from(shard.bytes);
         }
         if let Some(leader) = placed.leader {
-            let had = had.entry(leader).or_default();
-            had[2] += 1;
-            had[3] += u128::from(shard.load);
+            let totals = totals.entry(leader).or_default();
+            totals[2] += 1;
+            totals[3] += u128::from(shard.load);
         }
     }
-    let serving = || view.nodes.iter().filter(|node| node.role == NodeRole::Serves);
+    let serving = || view.nodes.iter().filter(|node| node.role == NodeRole::Serving);
     let weights: u128 = serving().map(|node| u128::from(node.weight.max(1))).sum();
-    let most = |what: usize| -> u64 {
-        let all: u128 = had.values().map(|had| had[what]).sum();
-        let part = |node: &NodeView| {
-            let had = had.get(&node.id).map_or(0, |had| had[what]);
-            had * weights * 1_000 / (all.max(1) * u128::from(node.weight.max(1)))
+    let max_ratio = |metric: usize| -> u64 {
+        let sum: u128 = totals.values().map(|totals| totals[metric]).sum();
+        let ratio = |node: &NodeView| {
+            let totals = totals.get(&node.id).map_or(0, |totals| totals[metric]);
+            totals * weights * 1_000 / (sum.max(1) * u128::from(node.weight.max(1)))
         };
-        let most = serving().map(part).max().filter(|_| all > 0);
-        most.map_or(1_000, |most| u64::try_from(most).unwrap_or(u64::MAX))
+        let max_ratio = serving().map(ratio).max().filter(|_| sum > 0);
+        max_ratio.map_or(1_000, |max_ratio| u64::try_from(max_ratio).unwrap_or(u64::MAX))
     };
-    Spread { replicas: most(0), bytes: most(1), leaders: most(2), load: most(3) }
+    Spread {
+        replicas: max_ratio(0),
+        bytes: max_ratio(1),
+        leaders: max_ratio(2),
+        load: max_ratio(3),
+    }
 }

@@ -24,20 +24,20 @@ pub(super) struct ChosenVoters {
 #[derive(Default)]
 struct VotersByRole {
     /// On serving nodes.
-    stays: Vec<usize>,
-    /// On nodes that only keep their replicas.
-    kept: Vec<usize>,
+    serving: Vec<usize>,
+    /// On cordoned or unreachable nodes.
+    cordoned: Vec<usize>,
     /// On departing nodes, then on lost ones. Without a replacement they are kept in this order.
-    goes: Vec<NodeId>,
+    departing: Vec<NodeId>,
     /// On serving nodes, but pinned for this round.
-    frozen: Vec<usize>,
+    pinned: Vec<usize>,
     quorum_lost: bool,
 }
 
 /// Nodes sorted and indexed by id, so that their order in the view does not matter.
 pub(super) struct NodeIndex<'a> {
     pub(super) views: Vec<&'a NodeView>,
-    places: BTreeMap<NodeId, usize>,
+    by_id: BTreeMap<NodeId, usize>,
     /// Zone index of each node.
     pub(super) zones: Vec<usize>,
 }
@@ -49,14 +49,14 @@ impl<'a> NodeIndex<'a> {
         let zones: BTreeSet<&str> = views.iter().map(|node| node.zone.as_str()).collect();
         let zones: BTreeMap<&str, usize> = zones.into_iter().zip(0..).collect();
         NodeIndex {
-            places: views.iter().enumerate().map(|(at, node)| (node.id, at)).collect(),
+            by_id: views.iter().enumerate().map(|(at, node)| (node.id, at)).collect(),
             zones: views.iter().map(|node| zones[node.zone.as_str()]).collect(),
             views,
         }
     }
 
     pub(super) fn index(&self, id: NodeId) -> Option<usize> {
-        self.places.get(&id).copied()
+        self.by_id.get(&id).copied()
     }
 
     pub(super) fn role(&self, id: NodeId) -> NodeRole {
@@ -65,57 +65,57 @@ impl<'a> NodeIndex<'a> {
 
     /// Converts the nodes for an assignment, without disk limits.
     pub(super) fn assignable(&self) -> Vec<NodeSlots> {
-        let place = |(at, node): (usize, &&NodeView)| NodeSlots {
+        let entry = |(at, node): (usize, &&NodeView)| NodeSlots {
             zone: self.zones[at],
             weight: u64::from(node.weight.max(1)),
-            open: node.role == NodeRole::Serves,
+            open: node.role == NodeRole::Serving,
             disk: None,
-            base: 0,
+            fixed: 0,
         };
-        self.views.iter().enumerate().map(place).collect()
+        self.views.iter().enumerate().map(entry).collect()
     }
 }
 
 /// Returns a node's disk usage and limit.
-pub(super) fn fill(node: &NodeView, settings: &PlanSettings) -> Option<DiskUsage> {
+pub(super) fn disk_usage(node: &NodeView, settings: &PlanSettings) -> Option<DiskUsage> {
     let disk = node.disk?;
-    Some(DiskUsage { used: disk.used, limit: settings.limit(disk) })
+    Some(DiskUsage { used: disk.used, limit: settings.disk_limit(disk) })
 }
 
-/// Chooses the voters of every shard. `frozen` shards keep their voters on eligible nodes.
+/// Chooses the voters of every shard. `pinned` shards keep their voters on eligible nodes.
 pub(super) fn choose(
     view: &ClusterView,
     settings: &PlanSettings,
-    frozen: &BTreeSet<ShardId>,
+    pinned: &BTreeSet<ShardId>,
 ) -> ChosenVoters {
     let nodes = NodeIndex::of(view);
     let mut shards: Vec<&ShardView> = view.shards.iter().collect();
     shards.sort_by_key(|shard| shard.id);
-    let sort = |shard: &&ShardView| {
-        let mut sorted = sort(shard, &nodes, settings.voters());
-        if frozen.contains(&shard.id) && !sorted.quorum_lost {
-            sorted.frozen = std::mem::take(&mut sorted.stays);
-            sorted.frozen.truncate(settings.voters());
+    let classify = |shard: &&ShardView| {
+        let mut by_role = group_by_role(shard, &nodes, settings.voters());
+        if pinned.contains(&shard.id) && !by_role.quorum_lost {
+            by_role.pinned = std::mem::take(&mut by_role.serving);
+            by_role.pinned.truncate(settings.voters());
         }
-        sorted
+        by_role
     };
-    let sorted: Vec<VotersByRole> = shards.iter().map(sort).collect();
-    let mut places = nodes.assignable();
-    for (place, node) in places.iter_mut().zip(&nodes.views) {
-        place.disk = fill(node, settings);
+    let by_role: Vec<VotersByRole> = shards.iter().map(classify).collect();
+    let mut node_slots = nodes.assignable();
+    for (entry, node) in node_slots.iter_mut().zip(&nodes.views) {
+        entry.disk = disk_usage(node, settings);
     }
-    for shard in &sorted {
-        let stays: &[usize] = if shard.quorum_lost { &shard.stays } else { &shard.frozen };
-        stays.iter().for_each(|node| places[*node].base += 1);
+    for shard in &by_role {
+        let fixed: &[usize] = if shard.quorum_lost { &shard.serving } else { &shard.pinned };
+        fixed.iter().for_each(|node| node_slots[*node].fixed += 1);
     }
     let items: Vec<Item> = shards
         .iter()
-        .zip(&sorted)
-        .map(|(shard, sorted)| item(shard, sorted, &nodes, settings.voters()))
+        .zip(&by_role)
+        .map(|(shard, by_role)| item(shard, by_role, &nodes, settings.voters()))
         .collect();
-    let mut assignment = Assignment::new(places, items, settings.goal, true);
+    let mut assignment = Assignment::new(node_slots, items, settings.goal, true);
     let proof = optimize(&mut assignment);
-    assignment.refused |= !frozen.is_empty();
+    assignment.disk_limited |= !pinned.is_empty();
     let lower_bound = lower_bound(&assignment, &proof, settings.goal);
     let fewest = assignment.moved();
     even_out(&mut assignment, settings);
@@ -125,23 +125,23 @@ pub(super) fn choose(
         extra_copies: assignment.moved().saturating_sub(fewest),
         stalls: Vec::new(),
     };
-    for ((shard, sorted), item) in shards.iter().zip(&sorted).zip(&assignment.items) {
-        let mut voters: Vec<NodeId> = match sorted.quorum_lost {
+    for ((shard, by_role), item) in shards.iter().zip(&by_role).zip(&assignment.items) {
+        let mut voters: Vec<NodeId> = match by_role.quorum_lost {
             true => shard.voters.iter().map(|voter| voter.node).collect(),
             false => {
-                let slots = item.on.iter().chain(&item.pinned);
+                let slots = item.nodes.iter().chain(&item.pinned);
                 slots.map(|node| nodes.views[*node].id).collect()
             }
         };
         // A replica on a departing node is better than a missing one.
-        let least = settings.voters().min(shard.voters.len());
-        let stay = sorted.goes.iter().filter(|_| !sorted.quorum_lost);
-        let missing = least.saturating_sub(voters.len());
+        let minimum = settings.voters().min(shard.voters.len());
+        let stay = by_role.departing.iter().filter(|_| !by_role.quorum_lost);
+        let missing = minimum.saturating_sub(voters.len());
         voters.extend(stay.take(missing));
         voters.sort_unstable();
         chosen.voters.insert(shard.id, voters);
     }
-    chosen.stalls = stalls(&chosen, &assignment, &shards, &sorted, &nodes, settings);
+    chosen.stalls = stalls(&chosen, &assignment, &shards, &by_role, &nodes, settings);
     chosen
 }
 
@@ -151,59 +151,62 @@ pub(super) fn quorum_lost(shard: &ShardView, nodes: &NodeIndex) -> bool {
     lost > 0 && 2 * lost >= shard.voters.len()
 }
 
-fn sort(shard: &ShardView, nodes: &NodeIndex, replicas: usize) -> VotersByRole {
-    let mut sorted = VotersByRole::default();
-    let (mut absent, mut lost) = (Vec::new(), Vec::new());
+fn group_by_role(shard: &ShardView, nodes: &NodeIndex, replicas: usize) -> VotersByRole {
+    let mut by_role = VotersByRole::default();
+    let (mut unreachable, mut lost) = (Vec::new(), Vec::new());
     let mut voters: Vec<NodeId> = shard.voters.iter().map(|voter| voter.node).collect();
     voters.sort_unstable();
     for voter in voters {
         match (nodes.role(voter), nodes.index(voter)) {
-            (NodeRole::Serves, Some(at)) => sorted.stays.push(at),
-            (NodeRole::Keeps, Some(at)) => sorted.kept.push(at),
-            (NodeRole::Absent, Some(at)) => absent.push(at),
-            (NodeRole::Leaves, _) => sorted.goes.push(voter),
+            (NodeRole::Serving, Some(at)) => by_role.serving.push(at),
+            (NodeRole::Cordoned, Some(at)) => by_role.cordoned.push(at),
+            (NodeRole::Unreachable, Some(at)) => unreachable.push(at),
+            (NodeRole::Departing, _) => by_role.departing.push(voter),
             _ => lost.push(voter),
         }
     }
-    sorted.quorum_lost = quorum_lost(shard, nodes);
-    sorted.goes.extend(lost);
-    sorted.kept.extend(absent);
-    if !sorted.quorum_lost {
+    by_role.quorum_lost = quorum_lost(shard, nodes);
+    by_role.departing.extend(lost);
+    by_role.cordoned.extend(unreachable);
+    if !by_role.quorum_lost {
         // If over-replicated, drop unreachable voters first.
-        sorted.kept.truncate(replicas.saturating_sub(sorted.stays.len()));
+        by_role.cordoned.truncate(replicas.saturating_sub(by_role.serving.len()));
     }
-    sorted
+    by_role
 }
 
-fn item(shard: &ShardView, sorted: &VotersByRole, nodes: &NodeIndex, replicas: usize) -> Item {
-    let may = |(at, node): (usize, &&NodeView)| {
-        let free = !shard.learners.contains(&node.id) || sorted.stays.contains(&at);
-        node.role == NodeRole::Serves && free && !sorted.quorum_lost && !sorted.frozen.contains(&at)
+fn item(shard: &ShardView, by_role: &VotersByRole, nodes: &NodeIndex, replicas: usize) -> Item {
+    let eligible = |(at, node): (usize, &&NodeView)| {
+        let free = !shard.learners.contains(&node.id) || by_role.serving.contains(&at);
+        node.role == NodeRole::Serving
+            && free
+            && !by_role.quorum_lost
+            && !by_role.pinned.contains(&at)
     };
-    let may: Vec<bool> = nodes.views.iter().enumerate().map(may).collect();
-    if sorted.quorum_lost {
+    let eligible: Vec<bool> = nodes.views.iter().enumerate().map(eligible).collect();
+    if by_role.quorum_lost {
         let bytes = shard.bytes;
         let load = shard.load;
         return Item {
-            want: 0,
+            needed: 0,
             initial: vec![],
             pinned: vec![],
-            eligible: may,
+            eligible,
             bytes,
             load,
-            on: vec![],
+            nodes: vec![],
         };
     }
-    let possible = may.iter().filter(|may| **may).count();
-    let pinned = [&sorted.frozen[..], &sorted.kept[..]].concat();
+    let possible = eligible.iter().filter(|eligible| **eligible).count();
+    let pinned = [&by_role.pinned[..], &by_role.cordoned[..]].concat();
     Item {
-        want: replicas.saturating_sub(pinned.len()).min(possible),
-        initial: sorted.stays.clone(),
+        needed: replicas.saturating_sub(pinned.len()).min(possible),
+        initial: by_role.serving.clone(),
         pinned,
-        eligible: may,
+        eligible,
         bytes: shard.bytes,
         load: shard.load,
-        on: Vec::new(),
+        nodes: Vec::new(),
     }
 }
 
@@ -211,25 +214,25 @@ fn item(shard: &ShardView, sorted: &VotersByRole, nodes: &NodeIndex, replicas: u
 /// maximum of three counts: slots that nodes must gain, that must move for balance, and that must
 /// move for zones.
 fn lower_bound(assignment: &Assignment, proof: &Proof, goal: Goal) -> usize {
-    let wanted: usize = assignment.items.iter().map(|item| item.want).sum();
-    let kept = |item: &Item| item.initial.len().min(item.want);
-    let lacking = |item: &Item| item.on.len().saturating_sub(kept(item));
-    let least = assignment.items.iter().map(lacking).sum();
-    if goal == Goal::Repair || assignment.refused {
-        return least;
+    let wanted: usize = assignment.items.iter().map(|item| item.needed).sum();
+    let kept = |item: &Item| item.initial.len().min(item.needed);
+    let missing = |item: &Item| item.nodes.len().saturating_sub(kept(item));
+    let minimum = assignment.items.iter().map(missing).sum();
+    if goal == Goal::Repair || assignment.disk_limited {
+        return minimum;
     }
     let (mut gain, mut stay) = (0, 0);
     for node in (0..assignment.nodes.len()).filter(|node| assignment.nodes[*node].open) {
         let existing =
             assignment.items.iter().filter(|item| item.initial.contains(&node)).count() as u64;
         let (low, high) = proof.slot_range(assignment, node);
-        let base = assignment.nodes[node].base;
-        gain += low.saturating_sub(base + existing) as usize;
-        stay += existing.min(high - base) as usize;
+        let fixed = assignment.nodes[node].fixed;
+        gain += low.saturating_sub(fixed + existing) as usize;
+        stay += existing.min(high - fixed) as usize;
     }
     let stay_by_zones: usize =
         assignment.items.iter().map(|item| kept_by_zones(item, assignment)).sum();
-    least.max(gain).max(wanted - stay.min(wanted)).max(wanted - stay_by_zones)
+    minimum.max(gain).max(wanted - stay.min(wanted)).max(wanted - stay_by_zones)
 }
 
 /// Returns the most slots that an item can keep under an optimal zone spread.
@@ -240,10 +243,10 @@ fn kept_by_zones(item: &Item, assignment: &Assignment) -> usize {
     let (mut existing, mut free) = (vec![0_usize; zones], vec![0_usize; zones]);
     item.pinned.iter().for_each(|node| slots[zone(*node)] += 1);
     item.initial.iter().for_each(|node| existing[zone(*node)] += 1);
-    let may = (0..assignment.nodes.len()).filter(|node| item.eligible[*node]);
-    may.for_each(|node| free[zone(node)] += 1);
+    let eligible = (0..assignment.nodes.len()).filter(|node| item.eligible[*node]);
+    eligible.for_each(|node| free[zone(node)] += 1);
     let mut kept = 0;
-    for _ in 0..item.want {
+    for _ in 0..item.needed {
         let zones = (0..zones).filter(|zone| free[*zone] > 0);
         // The emptiest zone, preferring one with an existing slot.
         let Some(zone) = zones.min_by_key(|zone| (slots[*zone], existing[*zone] == 0)) else {
@@ -263,15 +266,15 @@ fn stalls(
     chosen: &ChosenVoters,
     assignment: &Assignment,
     shards: &[&ShardView],
-    sorted: &[VotersByRole],
+    by_role: &[VotersByRole],
     nodes: &NodeIndex,
     settings: &PlanSettings,
 ) -> Vec<Stall> {
-    let lost = shards.iter().zip(sorted).filter(|(_, sorted)| sorted.quorum_lost);
+    let lost = shards.iter().zip(by_role).filter(|(_, by_role)| by_role.quorum_lost);
     let mut stalls: Vec<Stall> =
         lost.map(|(shard, _)| Stall::QuorumLost { shard: shard.id }).collect();
-    let alive = assignment.items.iter().zip(sorted).filter(|(_, sorted)| !sorted.quorum_lost);
-    let possible: Vec<usize> = alive.map(|(item, _)| item.want + item.pinned.len()).collect();
+    let alive = assignment.items.iter().zip(by_role).filter(|(_, by_role)| !by_role.quorum_lost);
+    let possible: Vec<usize> = alive.map(|(item, _)| item.needed + item.pinned.len()).collect();
     let few = possible.iter().copied().filter(|possible| *possible < settings.voters());
     if let Some(possible) = few.clone().min() {
         stalls.push(Stall::TooFewNodes {
@@ -281,7 +284,7 @@ fn stalls(
         });
     }
     let waiting = (0..assignment.items.len())
-        .filter(|item| assignment.items[*item].on.len() < assignment.items[*item].want);
+        .filter(|item| assignment.items[*item].nodes.len() < assignment.items[*item].needed);
     let waiting: Vec<usize> = waiting.collect();
     if !waiting.is_empty() {
         let full = |node: &usize| {
@@ -292,7 +295,7 @@ fn stalls(
         let full = (0..nodes.views.len()).filter(full);
         stalls.push(disks_full(waiting.len(), full.map(|node| nodes.views[node]), settings));
     }
-    for node in nodes.views.iter().filter(|node| node.role == NodeRole::Leaves) {
+    for node in nodes.views.iter().filter(|node| node.role == NodeRole::Departing) {
         let holds = chosen.voters.values().filter(|voters| voters.contains(&node.id)).count();
         if holds > 0 {
             stalls.push(Stall::NotEmptied { node: node.id, replicas: holds });

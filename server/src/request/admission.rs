@@ -31,14 +31,14 @@ pub struct Admission {
     requests: AtomicUsize,
     bytes: AtomicU64,
     scans: AtomicUsize,
-    ending: CancellationToken,
+    shutdown: CancellationToken,
     starting: AtomicBool,
 }
 
 impl Admission {
     /// Takes `limits.requests_in_flight`, `limits.request_bytes_in_flight`, and the shutdown signal
     /// after which long-running requests are left to other nodes.
-    pub fn new(requests_max: usize, bytes_max: u64, ending: CancellationToken) -> Arc<Admission> {
+    pub fn new(requests_max: usize, bytes_max: u64, shutdown: CancellationToken) -> Arc<Admission> {
         let affordable = usize::try_from(bytes_max / 2 / SCAN_PINNED_BYTES).unwrap_or(usize::MAX);
         Arc::new(Admission {
             requests_max,
@@ -47,7 +47,7 @@ impl Admission {
             requests: AtomicUsize::new(0),
             bytes: AtomicU64::new(0),
             scans: AtomicUsize::new(0),
-            ending,
+            shutdown,
             starting: AtomicBool::new(false),
         })
     }
@@ -72,7 +72,7 @@ impl Admission {
     /// Admits one part of a long-running request: a scan page or a delete-range step. Rejects
     /// clients during shutdown; they resume on another node with their last token.
     pub fn admit_part(self: &Arc<Self>, bytes: u64, origin: Origin) -> Result<Permit, Fault> {
-        if origin == Origin::Client && self.ending.is_cancelled() {
+        if origin == Origin::Client && self.shutdown.is_cancelled() {
             return Err(Fault::new(Reason::Draining, "this node is shutting down"));
         }
         self.admit(bytes)
@@ -80,10 +80,10 @@ impl Admission {
 
     /// Like [`admit`](Self::admit), for several requests that are served as one batch.
     pub fn admit_all(self: &Arc<Self>, requests: usize, bytes: u64) -> Result<Permit, Fault> {
-        let add = |now: usize| Some(now + requests).filter(|sum| *sum <= self.requests_max);
+        let add = |current: usize| Some(current + requests).filter(|sum| *sum <= self.requests_max);
         let added = self.requests.fetch_update(Ordering::AcqRel, Ordering::Acquire, add);
         added.map_err(|_| overloaded("limits.requests_in_flight"))?;
-        let mut permit = Permit { requests, charge: self.account(0) };
+        let mut permit = Permit { requests, charge: self.force_reserve(0) };
         permit.charge(bytes)?;
         Ok(permit)
     }
@@ -104,7 +104,7 @@ impl Admission {
 
     /// Accounts for bytes that are already allocated, even over the limit. New requests get
     /// correspondingly less.
-    pub fn account(self: &Arc<Self>, bytes: u64) -> Reservation {
+    pub fn force_reserve(self: &Arc<Self>, bytes: u64) -> Reservation {
         self.bytes.fetch_add(bytes, Ordering::AcqRel);
         Reservation { admission: self.clone(), bytes }
     }
@@ -125,8 +125,8 @@ impl Admission {
     }
 
     /// Returns the token that is cancelled when shutdown ends streams.
-    pub fn ending(&self) -> &CancellationToken {
-        &self.ending
+    pub fn shutdown(&self) -> &CancellationToken {
+        &self.shutdown
     }
 }
 
@@ -138,14 +138,15 @@ pub struct Reservation {
 
 impl Reservation {
     /// Resizes the reservation. Shrinking always succeeds.
-    pub fn set(&mut self, bytes: u64) -> Result<(), Fault> {
-        let Some(more) = bytes.checked_sub(self.bytes) else {
+    pub fn resize(&mut self, bytes: u64) -> Result<(), Fault> {
+        let Some(extra) = bytes.checked_sub(self.bytes) else {
             self.admission.bytes.fetch_sub(self.bytes - bytes, Ordering::AcqRel);
             self.bytes = bytes;
             return Ok(());
         };
         let max = self.admission.bytes_max;
-        let add = |held: u64| held.checked_add(more).filter(|sum| more == 0 || *sum <= max);
+        let add =
+            |reserved: u64| reserved.checked_add(extra).filter(|sum| extra == 0 || *sum <= max);
         let charged = self.admission.bytes.fetch_update(Ordering::AcqRel, Ordering::Acquire, add);
         charged.map_err(|_| overloaded("limits.request_bytes_in_flight"))?;
         self.bytes = bytes;
@@ -168,12 +169,12 @@ pub struct Permit {
 impl Permit {
     /// Adds the response's bytes to the reservation.
     pub fn charge(&mut self, bytes: u64) -> Result<(), Fault> {
-        self.charge.set(self.charge.bytes.saturating_add(bytes))
+        self.charge.resize(self.charge.bytes.saturating_add(bytes))
     }
 
-    /// Ends the request, and reserves `answer_bytes` until the response is consumed.
-    pub fn end(self, answer_bytes: u64) -> Reservation {
-        self.charge.admission.account(answer_bytes)
+    /// Ends the request, and reserves `response_bytes` until the response is consumed.
+    pub fn end(self, response_bytes: u64) -> Reservation {
+        self.charge.admission.force_reserve(response_bytes)
     }
 }
 
@@ -205,8 +206,8 @@ mod tests {
 
     #[test]
     fn limits_are_enforced_and_permits_are_released() {
-        let ending = CancellationToken::new();
-        let admission = Admission::new(2, 100, ending.clone());
+        let shutdown = CancellationToken::new();
+        let admission = Admission::new(2, 100, shutdown.clone());
         let mut first = admission.admit(60).unwrap();
         let refused = admission.admit(41).err().unwrap();
         assert_eq!((refused.reason, refused.retry_after_ms), (Reason::Overloaded, 100));
@@ -219,17 +220,17 @@ mod tests {
         assert_eq!(admission.in_flight(), (1, 100));
         drop(first);
         assert_eq!(admission.in_flight(), (0, 0));
-        let answer = admission.admit(30).unwrap().end(7);
+        let response = admission.admit(30).unwrap().end(7);
         assert_eq!(admission.in_flight(), (0, 7));
-        let mut held = admission.account(200);
+        let mut reserved = admission.force_reserve(200);
         assert_eq!(admission.in_flight(), (0, 207), "allocated bytes count even over the limit");
-        assert!(admission.admit(0).is_ok() && held.set(201).is_err());
-        held.set(90).unwrap();
-        assert!(held.set(94).is_err() && held.set(93).is_ok());
-        drop((held, answer));
+        assert!(admission.admit(0).is_ok() && reserved.resize(201).is_err());
+        reserved.resize(90).unwrap();
+        assert!(reserved.resize(94).is_err() && reserved.resize(93).is_ok());
+        drop((reserved, response));
         assert_eq!(admission.in_flight(), (0, 0));
         assert!(admission.admit_part(0, Origin::Client).is_ok());
-        ending.cancel();
+        shutdown.cancel();
         assert_eq!(admission.admit_part(0, Origin::Client).err().unwrap().reason, Reason::Draining);
         assert!(admission.admit(0).is_ok(), "a late call is served");
         assert!(admission.admit_part(0, Origin::Peer).is_ok());

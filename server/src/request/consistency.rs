@@ -28,11 +28,11 @@ pub(crate) enum ReadConsistency {
     /// owner. Every such change raises the epoch, so the replica must also have reached `epoch`:
     /// the highest of the caller's epoch, the shard map's, and those that the session saw on shards
     /// for which the map is outdated. Otherwise the read needs the leader.
-    Session { index: u64, expiry_from: u64, epoch: u64 },
+    Session { index: u64, expiry_version_min: u64, epoch: u64 },
     /// The local replica's state, if it has every write acknowledged more than `bound` ago.
     Bounded { bound: Duration },
     /// The latest state. Expiry is evaluated no earlier than at this version.
-    Newest { expiry_from: u64 },
+    Linearizable { expiry_version_min: u64 },
     /// The state at a version.
     AtVersion(u64),
 }
@@ -46,7 +46,7 @@ pub(crate) fn required_consistency(
 ) -> Result<ReadConsistency, Fault> {
     limits::check_read(read)?;
     let Some(read) = read else {
-        return Ok(ReadConsistency::Newest { expiry_from: 0 });
+        return Ok(ReadConsistency::Linearizable { expiry_version_min: 0 });
     };
     let Ok(consistency) = v1::Consistency::try_from(read.consistency) else {
         return Err(Fault::new(
@@ -62,39 +62,41 @@ pub(crate) fn required_consistency(
         v1::Consistency::Session => {
             let token = SessionToken::decode(&read.session)
                 .map_err(|error| Fault::invalid("read.session", error.to_string()))?;
-            let expiry_from = token.version();
+            let expiry_version_min = token.version();
             let index = match token.need(shard) {
                 Need::Nothing => 0,
                 Need::Applied(seen) => seen.index,
-                Need::Linearizable => return Ok(ReadConsistency::Newest { expiry_from }),
-            };
-            match epoch_for(&token, shard, map) {
-                Some(seen) => {
-                    ReadConsistency::Session { index, expiry_from, epoch: epoch.max(seen) }
+                Need::Linearizable => {
+                    return Ok(ReadConsistency::Linearizable { expiry_version_min });
                 }
-                None => ReadConsistency::Newest { expiry_from },
+            };
+            match required_epoch(&token, shard, map) {
+                Some(seen) => {
+                    ReadConsistency::Session { index, expiry_version_min, epoch: epoch.max(seen) }
+                }
+                None => ReadConsistency::Linearizable { expiry_version_min },
             }
         }
         v1::Consistency::Bounded if read.max_staleness_ms > 0 => {
             ReadConsistency::Bounded { bound: Duration::from_millis(read.max_staleness_ms) }
         }
         v1::Consistency::Unspecified | v1::Consistency::Linearizable | v1::Consistency::Bounded => {
-            ReadConsistency::Newest { expiry_from: 0 }
+            ReadConsistency::Linearizable { expiry_version_min: 0 }
         }
     })
 }
 
 /// Returns the epoch from which a shard includes everything that the session may have seen of its
 /// keys on other shards, or `None` if the shard no longer exists. See [`ReadConsistency::Session`].
-fn epoch_for(token: &SessionToken, shard: ShardId, map: Option<&ShardMap>) -> Option<u64> {
+fn required_epoch(token: &SessionToken, shard: ShardId, map: Option<&ShardMap>) -> Option<u64> {
     let Some(map) = map else { return Some(0) };
-    let known = match map.shard(shard) {
+    let map_epoch = match map.shard(shard) {
         Some(shard) => shard.epoch.0,
         // A leftover replica may reappear on a node that was declared gone.
         None if map.covers(shard, 0) => return None,
         None => 0,
     };
-    let news =
+    let newer =
         token.seen().filter(|(other, seen)| *other != shard && !map.covers(*other, seen.epoch));
-    Some(news.map(|(_, seen)| seen.epoch).fold(known, u64::max))
+    Some(newer.map(|(_, seen)| seen.epoch).fold(map_epoch, u64::max))
 }

@@ -38,13 +38,13 @@ pub struct RequestContext {
     /// Whether the request may be forwarded to the shard's leader.
     pub may_forward: bool,
     /// Features required of every node on the request's path; see [`features`].
-    pub needs: u64,
+    pub required_features: u64,
 }
 
 impl RequestContext {
     /// Builds the context of a client request from its gRPC metadata.
     pub fn from_metadata(metadata: &MetadataMap) -> Result<RequestContext, Fault> {
-        let asked = match metadata.get("grpc-timeout") {
+        let timeout = match metadata.get("grpc-timeout") {
             Some(text) => Some(text.to_str().ok().and_then(parse_timeout).ok_or_else(|| {
                 Fault::invalid(
                     "grpc-timeout",
@@ -53,8 +53,8 @@ impl RequestContext {
             })?),
             None => None,
         };
-        let asked = asked.map(with_margin);
-        let needs = match metadata.get(features::HEADER) {
+        let timeout = timeout.map(with_margin);
+        let required_features = match metadata.get(features::HEADER) {
             Some(text) => {
                 text.to_str().ok().and_then(|text| text.parse().ok()).ok_or_else(|| {
                     Fault::invalid(
@@ -65,23 +65,23 @@ impl RequestContext {
             }
             None => 0,
         };
-        features::check(needs)?;
+        features::check(required_features)?;
         let may_forward = metadata.get(NO_FORWARD).is_none();
-        Ok(RequestContext { may_forward, needs, ..RequestContext::client(asked) })
+        Ok(RequestContext { may_forward, required_features, ..RequestContext::client(timeout) })
     }
 
     /// Builds the context of a client request. `None` selects the maximum timeout.
-    pub fn client(asked: Option<Duration>) -> RequestContext {
+    pub fn client(timeout: Option<Duration>) -> RequestContext {
         let now = Instant::now();
         // A timeout that overflows counts as none.
-        let ends = asked.and_then(|asked| now.checked_add(asked));
-        let deadline = now + limits::deadline(asked);
+        let caller_deadline = timeout.and_then(|timeout| now.checked_add(timeout));
+        let deadline = now + limits::deadline(timeout);
         RequestContext {
             deadline,
-            caller_deadline: ends,
+            caller_deadline,
             origin: Origin::Client,
             may_forward: true,
-            needs: 0,
+            required_features: 0,
         }
     }
 
@@ -89,21 +89,23 @@ impl RequestContext {
     pub fn next_page(self) -> RequestContext {
         let capped = Instant::now() + limits::DEADLINE_MAX;
         RequestContext {
-            deadline: self.caller_deadline.map_or(capped, |ends| ends.min(capped)),
+            deadline: self
+                .caller_deadline
+                .map_or(capped, |caller_deadline| caller_deadline.min(capped)),
             ..self
         }
     }
 
     /// Returns the context for one pipelined operation. 0 selects the maximum timeout.
     pub fn pipelined(self, timeout_ms: u64) -> RequestContext {
-        let asked = (timeout_ms > 0).then(|| with_margin(Duration::from_millis(timeout_ms)));
-        let RequestContext { origin, may_forward, needs, .. } = self;
-        RequestContext { origin, may_forward, needs, ..RequestContext::client(asked) }
+        let timeout = (timeout_ms > 0).then(|| with_margin(Duration::from_millis(timeout_ms)));
+        let RequestContext { origin, may_forward, required_features, .. } = self;
+        RequestContext { origin, may_forward, required_features, ..RequestContext::client(timeout) }
     }
 
     /// Adds the operation's required features to those of its stream.
-    pub fn with_features(self, needs: u64) -> RequestContext {
-        RequestContext { needs: self.needs | needs, ..self }
+    pub fn with_features(self, required_features: u64) -> RequestContext {
+        RequestContext { required_features: self.required_features | required_features, ..self }
     }
 
     /// Builds the context of a request forwarded by another node.
@@ -127,8 +129,8 @@ impl RequestContext {
 }
 
 /// Subtracts the time reserved for the response.
-fn with_margin(asked: Duration) -> Duration {
-    asked - (asked / 10).min(RESPONSE_MARGIN)
+fn with_margin(timeout: Duration) -> Duration {
+    timeout - (timeout / 10).min(RESPONSE_MARGIN)
 }
 
 /// Parses `grpc-timeout`: at most eight digits and a unit.

@@ -56,7 +56,7 @@ const LANE_CONCURRENCY: usize = 16;
 /// quarter of this ahead of its own clock, and two clocks differ by at most half of it.
 const VERSION_AHEAD_MS: u64 = 4 * limits::CLOCK_BOUND.as_millis() as u64;
 /// Backoff after a round in which every step failed, unless the error specifies a delay.
-const PAUSE: Duration = Duration::from_millis(100);
+const BACKOFF: Duration = Duration::from_millis(100);
 
 /// A delete-range in progress. It holds no state on any shard; dropping it stops further steps.
 pub struct DeleteRange {
@@ -72,7 +72,7 @@ pub struct DeleteRange {
     version: u64,
     served: Option<v1::Served>,
     /// Log positions of the steps since the last progress response.
-    steps: Vec<v1::Served>,
+    positions: Vec<v1::Served>,
     /// Whether keys may have been deleted; errors then have an unknown outcome.
     may_have_deleted: bool,
     done: bool,
@@ -107,7 +107,7 @@ impl DeleteRange {
             deleted: 0,
             version: 0,
             served: None,
-            steps: Vec::new(),
+            positions: Vec::new(),
             may_have_deleted: false,
             done: false,
             request: v1::DeleteRangeRequest { resume_token: Bytes::new(), ..request },
@@ -129,15 +129,15 @@ impl DeleteRange {
             return Ok(None);
         }
         // During shutdown the caller resumes on another node with its last token.
-        let held = (self.request.encoded_len() + self.token_bytes()) as u64;
-        let _permit = self.router.admission().admit_part(held, self.ctx.origin)?;
+        let bytes = (self.request.encoded_len() + self.token_bytes()) as u64;
+        let _permit = self.router.admission().admit_part(bytes, self.ctx.origin)?;
         let ctx = self.ctx.next_page();
         if self.request.atomic && !self.token.is_done() {
             let operation = Operation::DeleteRange(self.request.clone());
-            let answer = self.router.execute(operation, &ctx).await;
+            let response = self.router.execute(operation, &ctx).await;
             self.done = true;
-            return match answer? {
-                Answer::DeleteRange(answer) => Ok(Some(answer)),
+            return match response? {
+                Answer::DeleteRange(response) => Ok(Some(response)),
                 _ => Err(mismatched()),
             };
         }
@@ -149,20 +149,20 @@ impl DeleteRange {
             return Ok(Some(first));
         }
         // Otherwise the steps would be rejected until the deadline.
-        let furthest = self.router.now_ms() + VERSION_AHEAD_MS;
-        if HybridTime(self.token.version).ms() > furthest {
+        let version_ms_max = self.router.now_ms() + VERSION_AHEAD_MS;
+        if HybridTime(self.token.version).ms() > version_ms_max {
             let message = "the token's version is ahead of every clock";
             return Err(Fault::new(Reason::ClockOutOfBound, message));
         }
         loop {
-            let round = self.round(&ctx).await?;
+            let round = self.run_round(&ctx).await?;
             let Some(failed) = round else { break };
-            let asked = Duration::from_millis(failed.retry_after_ms);
-            let pause = if asked.is_zero() { PAUSE } else { asked };
-            if pause >= ctx.remaining() {
+            let retry_after = Duration::from_millis(failed.retry_after_ms);
+            let backoff = if retry_after.is_zero() { BACKOFF } else { retry_after };
+            if backoff >= ctx.remaining() {
                 return Err(failed);
             }
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(backoff).await;
         }
         Ok(Some(self.progress()))
     }
@@ -187,12 +187,12 @@ impl DeleteRange {
             done: self.done,
             version: self.version,
             served: self.served,
-            steps: std::mem::take(&mut self.steps),
+            steps: std::mem::take(&mut self.positions),
         }
     }
 
     /// Runs one step on each active arc. Returns the last error if no step was applied.
-    async fn round(&mut self, ctx: &RequestContext) -> Result<Option<Fault>, Fault> {
+    async fn run_round(&mut self, ctx: &RequestContext) -> Result<Option<Fault>, Fault> {
         let token = &mut self.token;
         let map = self.router.current_map()?;
         while token.lanes.len() < LANE_CONCURRENCY
@@ -207,18 +207,18 @@ impl DeleteRange {
         let mut steps = Vec::new();
         for lane in &token.lanes {
             let start = lane.arc.start().0;
-            let same = self.open_steps.get(&start).is_some_and(|(sent, _)| sent == lane);
-            if !same {
+            let is_retry = self.open_steps.get(&start).is_some_and(|(sent, _)| sent == lane);
+            if !is_retry {
                 let shard = map.locate(lane.arc.start()).id;
                 self.open_steps.insert(start, (lane.clone(), self.router.ids().issue(shard)));
             }
             let (lane, issued) = &self.open_steps[&start];
-            let only = DeleteToken { lanes: vec![lane.clone()], rest: None, ..token.clone() };
+            let step_token = DeleteToken { lanes: vec![lane.clone()], rest: None, ..token.clone() };
             steps.push((
                 start,
                 v1::DeleteRangeRequest {
                     request_id: Some(issued.id),
-                    resume_token: only.encode(),
+                    resume_token: step_token.encode(),
                     // The router looks up the owner of the lane's start on every attempt.
                     only_shard: None,
                     ..self.request.clone()
@@ -226,21 +226,21 @@ impl DeleteRange {
             ));
         }
         let router = &self.router;
-        let ask = |(start, request): (u64, v1::DeleteRangeRequest)| async move {
+        let send = |(start, request): (u64, v1::DeleteRangeRequest)| async move {
             (start, router.execute(Operation::DeleteRange(request), ctx).await)
         };
-        let answers: Vec<_> = futures_util::stream::iter(steps.into_iter().map(ask))
+        let responses: Vec<_> = futures_util::stream::iter(steps.into_iter().map(send))
             .buffer_unordered(LANE_CONCURRENCY)
             .collect()
             .await;
         // Check all steps first: a permanent error returns before the remaining responses are
         // handled.
-        self.may_have_deleted |= answers
-            .iter()
-            .any(|(_, answer)| !matches!(answer, Err(Fault { outcome: Outcome::NotApplied, .. })));
+        self.may_have_deleted |= responses.iter().any(|(_, response)| {
+            !matches!(response, Err(Fault { outcome: Outcome::NotApplied, .. }))
+        });
         let (mut failed, mut applied) = (None, false);
-        for (start, answer) in answers {
-            match answer {
+        for (start, response) in responses {
+            match response {
                 Ok(Answer::DeleteRange(step)) => {
                     self.record_step(start, step)?;
                     applied = true;
@@ -254,15 +254,15 @@ impl DeleteRange {
 
     /// Advances a lane past an applied step.
     fn record_step(&mut self, start: u64, step: v1::DeleteRangeResponse) -> Result<(), Fault> {
-        let left = DeleteToken::decode(&step.resume_token).map_err(|_| mismatched())?;
+        let remaining = DeleteToken::decode(&step.resume_token).map_err(|_| mismatched())?;
         let sent = self.open_steps.remove(&start).map(|(lane, _)| lane);
         self.deleted += step.deleted;
         (self.version, self.served) = (step.version, step.served);
-        self.steps.extend(step.served);
+        self.positions.extend(step.served);
         // A lane that was merged with its neighbour meanwhile covers more than this step did. It is
         // not advanced; repeating the step is harmless.
         if sent.is_some_and(|sent| self.token.lanes.contains(&sent)) {
-            self.token.replace(start, left.lanes);
+            self.token.replace(start, remaining.lanes);
         }
         Ok(())
     }
@@ -290,13 +290,13 @@ fn initial_token(
 ) -> Result<DeleteToken, Fault> {
     let map = router.current_map()?;
     let keyspace = open_keyspace(&map, &request.keyspace, ctx.origin)?;
-    let Some(asked) = delete_range::read(&map, keyspace, request)? else {
+    let Some(range) = delete_range::read(&map, keyspace, request)? else {
         return Ok(DeleteToken { rest: None, ..DeleteToken::begin(request, keyspace.id) });
     };
-    asked.begun(keyspace, request, |route| {
+    range.begun(keyspace, request, |route| {
         let id = ShardId(route.shard);
-        let named = map.shard(id).filter(|shard| [0, shard.epoch.0].contains(&route.shard_epoch));
-        let arc: Option<ring::Arc> = named.and_then(|shard| shard.arc);
+        let target = map.shard(id).filter(|shard| [0, shard.epoch.0].contains(&route.shard_epoch));
+        let arc: Option<ring::Arc> = target.and_then(|shard| shard.arc);
         arc.ok_or_else(|| error::stale_route(Some(&map), id, None))
     })
 }

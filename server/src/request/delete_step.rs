@@ -47,8 +47,8 @@ pub(crate) struct RangeSpec {
     limit: u32,
     atomic: bool,
     /// Entity rule and hash seed, if the range spans several entities.
-    owned: Option<KeyHashing>,
-    shape: RangeScope,
+    hashing: Option<KeyHashing>,
+    scope: RangeScope,
 }
 
 #[derive(Clone, Debug)]
@@ -66,39 +66,39 @@ impl RangeSpec {
         keyspace: &Keyspace,
         request: &v1::DeleteRangeRequest,
     ) -> Result<RangeSpec, Fault> {
-        let Some(asked) = delete_range::read(map, keyspace, request)? else {
+        let Some(requested) = delete_range::read(map, keyspace, request)? else {
             return Err(Fault::invalid("end", "the range is empty: no key can be in it"));
         };
-        let shape = match (asked.lane(request)?, asked.position) {
+        let scope = match (requested.lane(request)?, requested.position) {
             (Some(lane), _) => RangeScope::Lane(lane),
             (None, Some(position)) => RangeScope::Entity(position),
             (None, None) => unreachable!("an atomic delete-range has one entity"),
         };
-        let start = match &shape {
-            RangeScope::Lane(token) => token.lanes[0].from.clone().max(asked.start),
-            RangeScope::Entity(_) => asked.start,
+        let start = match &scope {
+            RangeScope::Lane(token) => token.lanes[0].from.clone().max(requested.start),
+            RangeScope::Entity(_) => requested.start,
         };
         let limit = match request.step_keys as usize {
             _ if request.atomic => DELETE_RANGE_KEYS_MAX,
             0 => DELETE_RANGE_STEP_KEYS,
-            asked => asked.min(DELETE_RANGE_KEYS_MAX),
+            requested => requested.min(DELETE_RANGE_KEYS_MAX),
         };
-        let owned = KeyHashing { rule: keyspace.rule, hash_seed: map.hash_seed() };
+        let hashing = KeyHashing { rule: keyspace.rule, hash_seed: map.hash_seed() };
         Ok(RangeSpec {
             id: required_id(request.request_id.as_ref())?,
             keyspace: keyspace.id.0,
             start,
-            end: asked.end,
+            end: requested.end,
             limit: limit as u32,
             atomic: request.atomic,
-            owned: asked.position.is_none().then_some(owned),
-            shape,
+            hashing: requested.position.is_none().then_some(hashing),
+            scope,
         })
     }
 
     /// Returns the ring position at which the step begins.
     pub(crate) fn position(&self) -> Position {
-        match &self.shape {
+        match &self.scope {
             RangeScope::Entity(position) => *position,
             RangeScope::Lane(token) => token.lanes[0].arc.start(),
         }
@@ -106,7 +106,7 @@ impl RangeSpec {
 
     /// Returns the fence: keys whose newest version is above it are kept.
     fn fence(&self) -> u64 {
-        match &self.shape {
+        match &self.scope {
             // The request id already makes an atomic delete apply only once.
             RangeScope::Entity(_) => NO_FENCE,
             RangeScope::Lane(token) => token.version,
@@ -115,16 +115,20 @@ impl RangeSpec {
 
     /// Returns the token for the work left after an applied step: `Some(None)` for an atomic
     /// delete, `None` if the step covered the wrong arc.
-    pub(crate) fn left(&self, next: Bytes, arc: Option<(u64, u64)>) -> Option<Option<DeleteToken>> {
+    pub(crate) fn remaining(
+        &self,
+        next: Bytes,
+        arc: Option<(u64, u64)>,
+    ) -> Option<Option<DeleteToken>> {
         let (start, end) = arc?;
         let arc = Arc::new(start, end)?;
-        let mut token = match &self.shape {
+        let mut token = match &self.scope {
             RangeScope::Entity(position) => return arc.contains(*position).then_some(None),
             RangeScope::Lane(token) => token.clone(),
         };
-        let is_over = next.is_empty() || self.end.as_ref().is_some_and(|end| next >= *end);
-        let begun = token.lanes[0].arc.start().0;
-        token.settle(begun, arc, (!is_over).then_some(next)).then_some(Some(token))
+        let is_done = next.is_empty() || self.end.as_ref().is_some_and(|end| next >= *end);
+        let lane_start = token.lanes[0].arc.start().0;
+        token.settle(lane_start, arc, (!is_done).then_some(next)).then_some(Some(token))
     }
 
     fn examined_max(&self) -> (usize, usize) {
@@ -135,13 +139,13 @@ impl RangeSpec {
     }
 
     /// Builds the write to propose, with the end key that the leader chose.
-    fn request(&self, epoch: u64, end: Option<Bytes>) -> command::Write {
+    fn to_write(&self, epoch: u64, end: Option<Bytes>) -> command::Write {
         let range = DeleteRange {
             end: end.unwrap_or_default(),
             limit: self.limit,
             fence: self.fence(),
             atomic: self.atomic,
-            hashing: self.owned,
+            hashing: self.hashing,
         };
         let change = Change::DeleteRange(range);
         let operation = command::Operation { key: self.start.clone(), condition: None, change };
@@ -155,43 +159,44 @@ pub(crate) enum PreparedStep {
     /// The write to propose.
     Propose(command::Write),
     /// The stored result, for a retry whose range has since become too large.
-    Decided(apply::Reply),
+    Stored(apply::Reply),
 }
 
 /// Determines on the leader how far one entry may delete, and builds the write.
-pub(crate) async fn step(
+pub(crate) async fn prepare(
     group: &Group,
     spec: &RangeSpec,
     epoch: u64,
     deadline: Instant,
 ) -> Result<PreparedStep, ServeError> {
-    let wanted = spec.clone();
-    let look = move |state: &ReadView| {
-        let known = state.descriptor.as_ref().filter(|known| {
-            known.arc.is_some() && known.serves(wanted.keyspace, wanted.position().0, epoch)
+    let range = spec.clone();
+    let read_fn = move |view: &ReadView| {
+        let descriptor = view.descriptor.as_ref().filter(|descriptor| {
+            descriptor.arc.is_some() && descriptor.serves(range.keyspace, range.position().0, epoch)
         });
-        let known = known.ok_or_else(|| ServeError::Stale(state.descriptor.clone()))?;
-        Ok::<_, ServeError>(wanted.scan_extent(state.reader.view(), known, state.clock)?)
+        let descriptor =
+            descriptor.ok_or_else(|| ServeError::StaleRoute(view.descriptor.clone()))?;
+        Ok::<_, ServeError>(range.scan_extent(view.reader.view(), descriptor, view.clock)?)
     };
-    let end = match group.read_local(0, deadline, look).await?? {
-        ScanExtent::ToTheEnd => spec.end.clone(),
+    let end = match group.read_local(0, deadline, read_fn).await?? {
+        ScanExtent::Whole => spec.end.clone(),
         ScanExtent::UpTo(key) if !spec.atomic => Some(key),
-        ScanExtent::UpTo(_) => return decided(group, spec, deadline).await,
+        ScanExtent::UpTo(_) => return stored_or_too_large(group, spec, deadline).await,
     };
-    Ok(PreparedStep::Propose(spec.request(epoch, end)))
+    Ok(PreparedStep::Propose(spec.to_write(epoch, end)))
 }
 
 /// Handles an atomic delete-range that is now too large. A retry gets its stored result, as it
 /// would from apply; a first attempt is rejected.
-async fn decided(
+async fn stored_or_too_large(
     group: &Group,
     spec: &RangeSpec,
     deadline: Instant,
 ) -> Result<PreparedStep, ServeError> {
     let id = spec.id;
-    let look = move |state: &ReadView| apply::stored_range_reply(state.reader.view(), &id);
-    match group.read(deadline, look).await? {
-        Ok(Some(reply)) => Ok(PreparedStep::Decided(reply)),
+    let read_fn = move |view: &ReadView| apply::stored_range_reply(view.reader.view(), &id);
+    match group.read(deadline, read_fn).await? {
+        Ok(Some(reply)) => Ok(PreparedStep::Stored(reply)),
         Ok(None) => Err(too_many_versions().into()),
         Err(error) => {
             let message = format!("failed to read the stored result: {error}");
@@ -213,7 +218,7 @@ fn too_many_versions() -> Fault {
 #[derive(Debug, PartialEq, Eq)]
 enum ScanExtent {
     /// The whole range.
-    ToTheEnd,
+    Whole,
     /// Everything before this key.
     UpTo(Bytes),
 }
@@ -227,7 +232,7 @@ impl RangeSpec {
     ) -> Result<ScanExtent, StorageError> {
         let (examined_max, bytes_max) = self.examined_max();
         if self.end.as_ref().is_some_and(|end| *end <= self.start) {
-            return Ok(ScanExtent::ToTheEnd);
+            return Ok(ScanExtent::Whole);
         }
         let range = key::data_range(self.keyspace, &self.start, self.end.as_deref());
         let mut cursor = view.seek(range, false)?;
@@ -245,33 +250,34 @@ impl RangeSpec {
                 }
                 continue;
             }
-            let (of_key, version) = key::split_data(&physical).ok_or_else(|| damaged(&physical))?;
-            prefix = physical.slice_ref(of_key);
+            let (key_prefix, version) =
+                key::split_data(&physical).ok_or_else(|| corruption(&physical))?;
+            prefix = physical.slice_ref(key_prefix);
             versions = 0;
-            let (_, user_key) = key::decode_prefix(&prefix).ok_or_else(|| damaged(&prefix))?;
+            let (_, user_key) = key::decode_prefix(&prefix).ok_or_else(|| corruption(&prefix))?;
             // For an atomic delete, apply enforces the key limit and stops at the first excess key.
             let full = !self.atomic && live >= self.limit;
             // Never stop at the first key: every step must make progress.
             if full || (examined > 1 && (examined > examined_max || bytes > bytes_max)) {
                 return Ok(ScanExtent::UpTo(user_key.into()));
             }
-            let value = Value::decode(&stored).map_err(|_| damaged(&physical))?;
-            let counts = version <= self.fence() && !value.is_absent_at(clock);
-            live += u32::from(counts && self.owns(descriptor, &user_key));
+            let value = Value::decode(&stored).map_err(|_| corruption(&physical))?;
+            let is_live = version <= self.fence() && !value.is_absent_at(clock);
+            live += u32::from(is_live && self.owns(descriptor, &user_key));
         }
-        Ok(ScanExtent::ToTheEnd)
+        Ok(ScanExtent::Whole)
     }
 
     fn owns(&self, descriptor: &Descriptor, key: &[u8]) -> bool {
         let owned =
             |owned: KeyHashing| descriptor.owns(self.keyspace, owned.position(self.keyspace, key));
-        self.owned.is_none_or(owned)
+        self.hashing.is_none_or(owned)
     }
 }
 
 /// Builds a corruption error without revealing the key. The file is unknown, because the store's
 /// checksums matched.
-fn damaged(physical: &[u8]) -> StorageError {
+fn corruption(physical: &[u8]) -> StorageError {
     StorageError::Corruption {
         file: "state".into(),
         offset: 0,

@@ -76,7 +76,7 @@ pub(crate) fn expired() -> Fault {
 }
 
 /// Builds the error for a write that may have been applied.
-pub(crate) fn unknown(why: impl std::fmt::Display) -> Fault {
+pub(crate) fn outcome_unknown(why: impl std::fmt::Display) -> Fault {
     let message = format!("the write may have been applied, retry with the same request id: {why}");
     Fault::new(Reason::OutcomeUnknown, message)
 }
@@ -97,7 +97,7 @@ pub(crate) fn from_group(
             new(Reason::Overloaded).with_retry_after(*retry_after)
         }
         GroupError::Expired => expired(),
-        GroupError::Unknown(why) => with_shard(unknown(why), map, shard),
+        GroupError::Unknown(why) => with_shard(outcome_unknown(why), map, shard),
         GroupError::ClockOutOfBound => new(Reason::ClockOutOfBound).with_retry_after(CLOCK_RETRY),
         GroupError::TooStale => new(Reason::TooStale),
         GroupError::DiskFull => new(Reason::DiskFull),
@@ -111,9 +111,9 @@ pub(crate) enum ServeError {
     /// The group returned an error.
     Group(GroupError),
     /// The view does not own the key, or is at a different epoch.
-    Stale(Option<Descriptor>),
+    StaleRoute(Option<Descriptor>),
     /// Versions below `oldest` may have been garbage-collected.
-    Gone { oldest: u64 },
+    VersionGone { oldest: u64 },
     /// A concurrent compaction may have dropped the version that was newest when the read began.
     CompactionRace,
     /// An error unrelated to the group.
@@ -122,7 +122,7 @@ pub(crate) enum ServeError {
 
 impl ServeError {
     /// Converts this into an API error.
-    pub(crate) fn fault(
+    pub(crate) fn into_fault(
         self,
         map: Option<&ShardMap>,
         shard: ShardId,
@@ -130,9 +130,9 @@ impl ServeError {
     ) -> Fault {
         match self {
             ServeError::Group(error) => from_group(map, shard, leader, error),
-            ServeError::Stale(descriptor) => stale_route(map, shard, descriptor.as_ref()),
+            ServeError::StaleRoute(descriptor) => stale_route(map, shard, descriptor.as_ref()),
             ServeError::CompactionRace => from_group(map, shard, leader, GroupError::TooStale),
-            ServeError::Gone { oldest } => {
+            ServeError::VersionGone { oldest } => {
                 let message = format!(
                     "the version is older than the keyspace's history; the oldest is {oldest}"
                 );

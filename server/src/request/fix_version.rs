@@ -26,15 +26,15 @@ pub(crate) async fn fix(
     requests: Vec<v1::FixVersionRequest>,
     ctx: &RequestContext,
 ) -> Result<Vec<ShardVersion>, Fault> {
-    let ask = |request: v1::FixVersionRequest| async move {
+    let send = |request: v1::FixVersionRequest| async move {
         let shard = request.route.map_or(0, |route| route.shard);
         match router.execute(Operation::FixVersion(request), ctx).await? {
             Answer::FixVersion(fixed) => Ok((shard, fixed)),
             _ => Err(mismatched()),
         }
     };
-    let asked = stream::iter(requests.into_iter().map(ask)).buffer_unordered(FAN_OUT_MAX);
-    let mut fixed: Vec<ShardVersion> = asked.try_collect().await?;
+    let responses = stream::iter(requests.into_iter().map(send)).buffer_unordered(FAN_OUT_MAX);
+    let mut fixed: Vec<ShardVersion> = responses.try_collect().await?;
     fixed.sort_by_key(|(_, fixed)| fixed.start);
     Ok(fixed)
 }
@@ -48,8 +48,8 @@ pub(crate) async fn fix_on_ring(
 ) -> Result<Vec<ShardVersion>, Fault> {
     let map = router.current_map()?;
     let route = |shard: &Shard| Some(v1::Route { shard: shard.id.0, shard_epoch: 0 });
-    let ask = |shard| v1::FixVersionRequest { route: route(shard), ..request(&map, shard) };
-    let fixed = fix(router, map.shards().iter().map(ask).collect(), ctx).await?;
+    let request_for = |shard| v1::FixVersionRequest { route: route(shard), ..request(&map, shard) };
+    let fixed = fix(router, map.shards().iter().map(request_for).collect(), ctx).await?;
     let arcs: Option<Vec<_>> =
         fixed.iter().map(|(_, fixed)| ring::Arc::new(fixed.start, fixed.end)).collect();
     let tiled = arcs.is_some_and(|arcs| ring::check_tiling(arcs).is_ok());

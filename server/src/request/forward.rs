@@ -21,7 +21,7 @@ use crate::metrics::Stage;
 const FORWARD_MARGIN: Duration = Duration::from_millis(10);
 /// Timeout of one forwarded attempt, after which it counts as lost. A paused or partitioned node
 /// never responds, and its shards have new leaders by then.
-const FORWARD_MAX: Duration = Duration::from_secs(2);
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(2);
 /// Wait before checking for a new leader; nearly all responses arrive sooner.
 const LEADER_CHECK_DELAY: Duration = Duration::from_millis(100);
 
@@ -34,43 +34,46 @@ impl Router {
         shard: ShardId,
         ctx: &RequestContext,
     ) -> Result<Answer, Fault> {
-        let left = ctx.remaining().min(FORWARD_MAX);
-        let Some(timeout) = left.checked_sub(FORWARD_MARGIN).filter(|left| !left.is_zero()) else {
-            self.stages.drop_late(Stage::Queue);
+        let remaining = ctx.remaining().min(FORWARD_TIMEOUT);
+        let Some(timeout) =
+            remaining.checked_sub(FORWARD_MARGIN).filter(|remaining| !remaining.is_zero())
+        else {
+            self.stages.count_expired(Stage::Queue);
             return Err(error::expired());
         };
         let timeout_ms = (timeout.as_millis() as u64).max(1);
-        let (needs, operation) = (ctx.needs, Some(operation));
+        let (needs, operation) = (ctx.required_features, Some(operation));
         let request = v1::PipelineRequest { id: 0, timeout_ms, needs, operation };
         self.parts.metrics.forwarded_requests.inc();
         let body = Bytes::from(request.encode_to_vec());
-        let forwarded = self.parts.forwarder.forward(to, body, left);
-        let answered = tokio::select! {
+        let forwarded = self.parts.forwarder.forward(to, body, remaining);
+        let result = tokio::select! {
             biased;
-            answered = forwarded => answered,
+            result = forwarded => result,
             () = self.leader_changed(shard, to) => {
                 Err(ForwardError::Lost("the shard has a new leader".to_owned()))
             }
         };
-        let silent = |message: String| {
+        let unreachable = |message: String| {
             Fault::new(Reason::Unreachable, message)
                 .with(metadata::NODE, to)
                 .with(metadata::SHARD, shard)
         };
-        let body = answered.map_err(|error| match error {
-            ForwardError::NotSent(why) => {
-                silent(format!("node {to} is unreachable: {why}")).with_outcome(Outcome::NotApplied)
-            }
-            ForwardError::Lost(why) => silent(format!("no response from node {to}: {why}")),
+        let body = result.map_err(|error| match error {
+            ForwardError::NotSent(why) => unreachable(format!("node {to} is unreachable: {why}"))
+                .with_outcome(Outcome::NotApplied),
+            ForwardError::Lost(why) => unreachable(format!("no response from node {to}: {why}")),
         })?;
         let response = v1::PipelineResponse::decode(body);
         let response = response
-            .map_err(|error| silent(format!("invalid response from node {to}: {error}")))?;
-        response::unpipelined(response).map_err(|fault| {
-            if fault.reason == Reason::DeadlineNotApplied && left == FORWARD_MAX {
+            .map_err(|error| unreachable(format!("invalid response from node {to}: {error}")))?;
+        response::from_pipeline(response).map_err(|fault| {
+            if fault.reason == Reason::DeadlineNotApplied && remaining == FORWARD_TIMEOUT {
                 // Only this attempt's time is up, not the caller's.
-                return silent(format!("node {to} did not serve the request within {left:?}"))
-                    .with_outcome(fault.outcome);
+                return unreachable(format!(
+                    "node {to} did not serve the request within {remaining:?}"
+                ))
+                .with_outcome(fault.outcome);
             }
             // The node just started or is partitioned from its group. Other voters may know the
             // leader.
@@ -82,23 +85,23 @@ impl Router {
         })
     }
 
-    /// Waits until a new leader other than `asked` is known. A partitioned node never responds, and
+    /// Waits until a new leader other than `target` is known. A partitioned node never responds, and
     /// its successor knows the write's outcome. The leader known at the start does not count: it
     /// was skipped on purpose.
-    async fn leader_changed(&self, shard: ShardId, asked: NodeId) {
-        let newest = || {
+    async fn leader_changed(&self, shard: ShardId, target: NodeId) {
+        let latest_leader = || {
             let map = self.parts.map.current();
             let hinted = map.as_ref().and_then(|map| map.shard(shard)).and_then(|shard| {
                 Some(LeaderHint { node: shard.leader?, term: shard.leader_term })
             });
             let group = self.parts.host.group(shard);
-            let here = group.and_then(|group| leader_in(&group.status()));
-            hinted.into_iter().chain(here).max_by_key(|leader| leader.term)
+            let local = group.and_then(|group| leader_in(&group.status()));
+            hinted.into_iter().chain(local).max_by_key(|leader| leader.term)
         };
-        let before = newest();
+        let before = latest_leader();
         tokio::time::sleep(LEADER_CHECK_DELAY).await;
-        while newest().is_none_or(|leader| leader.node == asked || Some(leader) == before) {
-            self.pause(Some(shard), LEADER_CHECK_DELAY).await;
+        while latest_leader().is_none_or(|leader| leader.node == target || Some(leader) == before) {
+            self.back_off(Some(shard), LEADER_CHECK_DELAY).await;
         }
     }
 }

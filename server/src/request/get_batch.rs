@@ -32,8 +32,10 @@ pub(crate) struct GetBatch {
 
 impl GetBatch {
     fn new(group: Arc<Group>, shard: ShardId, keyspace: KeyspaceId) -> GetBatch {
-        let lookup =
-            Lookup { keys: Vec::new(), consistency: ReadConsistency::Newest { expiry_from: 0 } };
+        let lookup = Lookup {
+            keys: Vec::new(),
+            consistency: ReadConsistency::Linearizable { expiry_version_min: 0 },
+        };
         GetBatch { group, shard, keyspace, lookup, indexes: Vec::new() }
     }
 }
@@ -48,7 +50,7 @@ impl Router {
         let Some(map) = self.map().current().filter(|_| message.len() > 1) else {
             return Vec::new();
         };
-        let (mut gathered, mut full) = (BTreeMap::new(), Vec::new());
+        let (mut open, mut full) = (BTreeMap::new(), Vec::new());
         for (index, request) in message.iter().enumerate() {
             let Some(operation @ Operation::Get(v1::GetRequest { read: None, .. })) =
                 request.operation.as_ref().filter(|_| request.needs == 0)
@@ -57,20 +59,21 @@ impl Router {
             };
             let Ok(request) = shard_request::resolve(&map, operation, origin) else { continue };
             let ShardOp::Get(lookup) = request.op else { continue };
-            let led_here = || {
+            let batch_if_leader = || {
                 let group = self.parts.host.group(request.shard).filter(|group| group.leads())?;
                 Some(GetBatch::new(group, request.shard, request.keyspace))
             };
-            let gets = gathered.entry((request.shard, request.keyspace)).or_insert_with(led_here);
-            let Some(some) = gets else { continue };
-            some.lookup.keys.extend(lookup.keys);
-            some.indexes.push(index);
-            if some.indexes.len() == GET_BATCH_MAX {
-                let next = GetBatch::new(some.group.clone(), some.shard, some.keyspace);
-                full.push(std::mem::replace(some, next));
+            let gets =
+                open.entry((request.shard, request.keyspace)).or_insert_with(batch_if_leader);
+            let Some(batch) = gets else { continue };
+            batch.lookup.keys.extend(lookup.keys);
+            batch.indexes.push(index);
+            if batch.indexes.len() == GET_BATCH_MAX {
+                let next = GetBatch::new(batch.group.clone(), batch.shard, batch.keyspace);
+                full.push(std::mem::replace(batch, next));
             }
         }
-        let rest = gathered.into_values().flatten().filter(|gets| gets.indexes.len() > 1);
+        let rest = open.into_values().flatten().filter(|gets| gets.indexes.len() > 1);
         full.into_iter().chain(rest).collect()
     }
 
@@ -78,22 +81,22 @@ impl Router {
     /// `None`, the caller serves each get individually, which reports any error.
     pub(crate) async fn serve_get_batch(
         &self,
-        gets: &GetBatch,
+        batch: &GetBatch,
         bytes: u64,
         ctx: &RequestContext,
     ) -> Option<(Vec<v1::GetResponse>, Permit)> {
         let began = Instant::now();
-        let count = gets.indexes.len();
+        let count = batch.indexes.len();
         let mut permit = self.parts.admission.admit_all(count, bytes).ok()?;
-        let found = self.look_up(&gets.group, gets.keyspace, &gets.lookup, ctx.deadline);
-        let (entries, served) = found.await.ok()?;
+        let read = self.read_local(&batch.group, batch.keyspace, &batch.lookup, ctx.deadline);
+        let (entries, served) = read.await.ok()?;
         permit.charge(entries.iter().map(value_bytes).sum::<usize>() as u64).ok()?;
-        self.parts.loads.count(gets.shard, count as u64, 0);
+        self.parts.loads.count(batch.shard, count as u64, 0);
         let mut trace = RequestTrace::default();
         trace.add(TraceStep::Read, began.elapsed());
-        let (_, first) = &gets.lookup.keys[0];
+        let (_, first) = &batch.lookup.keys[0];
         self.log_if_slow("get", began, None, first.len(), ctx, &trace);
-        let answer = |entry| v1::GetResponse { entry, served: Some(served) };
-        Some((entries.into_iter().map(answer).collect(), permit))
+        let response = |entry| v1::GetResponse { entry, served: Some(served) };
+        Some((entries.into_iter().map(response).collect(), permit))
     }
 }

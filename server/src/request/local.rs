@@ -41,14 +41,14 @@ impl Router {
         trace: &mut RequestTrace,
     ) -> Result<Answer, Fault> {
         let began = Instant::now();
-        let served = self.serve(map, group, request, ctx, trace).await;
+        let served = self.serve_op(map, group, request, ctx, trace).await;
         if served.is_err() {
-            trace.add(TraceStep::Tried, began.elapsed());
+            trace.add(TraceStep::FailedAttempt, began.elapsed());
         }
         served
     }
 
-    async fn serve(
+    async fn serve_op(
         &self,
         map: &ShardMap,
         group: &Group,
@@ -57,10 +57,10 @@ impl Router {
         trace: &mut RequestTrace,
     ) -> Result<Answer, Fault> {
         let (began, deadline) = (Instant::now(), ctx.deadline);
-        let to_fault = |refusal: ServeError| self.refused(map, request.shard, group, refusal);
+        let to_fault = |error: ServeError| self.to_api_error(map, request.shard, group, error);
         match request.op {
             ShardOp::Get(lookup) => {
-                let found = self.look_up(group, request.keyspace, &lookup, deadline);
+                let found = self.read_local(group, request.keyspace, &lookup, deadline);
                 let (mut entries, served) = found.await.map_err(to_fault)?;
                 self.parts.loads.count(request.shard, 1, 0);
                 trace.add(TraceStep::Read, began.elapsed());
@@ -68,7 +68,7 @@ impl Router {
                 Ok(Answer::Get(v1::GetResponse { entry, served }))
             }
             ShardOp::BatchGet(lookup) => {
-                let found = self.look_up(group, request.keyspace, &lookup, deadline);
+                let found = self.read_local(group, request.keyspace, &lookup, deadline);
                 let (entries, served) = found.await.map_err(to_fault)?;
                 self.parts.loads.count(request.shard, entries.len() as u64, 0);
                 trace.add(TraceStep::Read, began.elapsed());
@@ -104,7 +104,7 @@ impl Router {
     }
 
     /// Reads keys from a local replica.
-    pub(super) async fn look_up(
+    pub(super) async fn read_local(
         &self,
         group: &Group,
         keyspace: KeyspaceId,
@@ -114,13 +114,13 @@ impl Router {
         let (began, now_ms) = (Instant::now(), self.now_ms());
         // Do not evaluate expiry with a clock that is out of bounds. The group clock can only be
         // behind.
-        let judged_ms = self.parts.clock.check().map_or(0, |()| now_ms);
-        let found = read::look_up(group, keyspace.0, lookup, judged_ms, deadline).await?;
+        let trusted_now_ms = self.parts.clock.check().map_or(0, |()| now_ms);
+        let found = read::look_up(group, keyspace.0, lookup, trusted_now_ms, deadline).await?;
         group.count_reads(lookup.keys.iter().map(|(position, _)| *position));
         self.stages.observe(Stage::Read, began.elapsed());
-        let mut served = self.served(group, found.at, group.leads());
-        served.judged_at = found.judged_at;
-        served.staleness_ms = match found.age {
+        let mut served = self.served(group, found.position, group.leads());
+        served.judged_at = found.expiry_version;
+        served.staleness_ms = match found.staleness {
             Some(age) => u64::try_from(age.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX),
             None => {
                 match lookup.consistency {
@@ -146,19 +146,19 @@ impl Router {
         trace: &mut RequestTrace,
     ) -> Result<Answer, Fault> {
         let (began, deadline) = (Instant::now(), ctx.deadline);
-        let to_fault = |refusal: ServeError| self.refused(map, request.shard, group, refusal);
+        let to_fault = |error: ServeError| self.to_api_error(map, request.shard, group, error);
         match request.op {
             ShardOp::Get(_) | ShardOp::BatchGet(_) | ShardOp::Write { .. } => {
                 unreachable!("handled by the caller")
             }
             ShardOp::DeleteRange(spec) => {
                 self.parts.gate.check(request.shard, true)?;
-                let next = delete_step::step(group, &spec, request.epoch, deadline)
+                let prepared = delete_step::prepare(group, &spec, request.epoch, deadline)
                     .await
                     .map_err(to_fault)?;
                 trace.add(TraceStep::Read, began.elapsed());
-                let reply = match next {
-                    delete_step::PreparedStep::Decided(reply) => reply,
+                let reply = match prepared {
+                    delete_step::PreparedStep::Stored(reply) => reply,
                     delete_step::PreparedStep::Propose(write) => {
                         let reply = self.write(group, request.shard, write, deadline, trace);
                         reply.await.map_err(to_fault)?
@@ -178,7 +178,7 @@ impl Router {
                 )
                 .await;
                 let (page, at) = page.map_err(to_fault)?;
-                self.parts.loads.count(request.shard, PageSpec::keys(&page), 0);
+                self.parts.loads.count(request.shard, PageSpec::load_keys(&page), 0);
                 self.stages.observe(Stage::Read, began.elapsed());
                 trace.add(TraceStep::Read, began.elapsed());
                 Ok(Answer::Scan(spec.response(page, self.served(group, at, group.leads()))))
@@ -188,7 +188,7 @@ impl Router {
                 let (fixed, page, at) = fixed.map_err(to_fault)?;
                 let served = self.served(group, at, group.leads());
                 let page = spec.page.zip(page).map(|(spec, page)| {
-                    self.parts.loads.count(request.shard, PageSpec::keys(&page), 0);
+                    self.parts.loads.count(request.shard, PageSpec::load_keys(&page), 0);
                     Box::new(spec.response(page, served))
                 });
                 self.stages.observe(Stage::Read, began.elapsed());
@@ -207,10 +207,16 @@ impl Router {
     }
 
     /// Converts a local replica's error, adding its leader hint.
-    fn refused(&self, map: &ShardMap, shard: ShardId, group: &Group, refusal: ServeError) -> Fault {
+    fn to_api_error(
+        &self,
+        map: &ShardMap,
+        shard: ShardId,
+        group: &Group,
+        error: ServeError,
+    ) -> Fault {
         let leader = leader_in(&group.status()).filter(|leader| leader.node != self.parts.node);
-        let refused = refusal.fault(Some(map), shard, leader);
-        if group.leads() { refused } else { defer_to_leader(Some(map), shard, refused) }
+        let fault = error.into_fault(Some(map), shard, leader);
+        if group.leads() { fault } else { defer_to_leader(Some(map), shard, fault) }
     }
 
     /// Builds the response metadata for the log position `at`.
@@ -239,14 +245,14 @@ async fn pin_version(
     deadline: Instant,
 ) -> Result<u64, ServeError> {
     let descriptor = group.descriptor();
-    let meant = descriptor.as_ref().filter(|known| epoch == 0 || epoch == known.epoch);
-    if meant.is_none_or(|known| known.arc.is_none()) {
-        return Err(ServeError::Stale(descriptor));
+    let matching = descriptor.as_ref().filter(|current| epoch == 0 || epoch == current.epoch);
+    if matching.is_none_or(|current| current.arc.is_none()) {
+        return Err(ServeError::StaleRoute(descriptor));
     }
     let pinned = tokio::time::timeout_at(deadline, group.pin(pin)).await;
     match pinned.unwrap_or(Err(GroupError::Expired)) {
         Ok(PinOutcome::Held { until_ms }) => Ok(until_ms),
-        Ok(PinOutcome::Gone { oldest }) => Err(ServeError::Gone { oldest }),
+        Ok(PinOutcome::Gone { oldest }) => Err(ServeError::VersionGone { oldest }),
         Ok(PinOutcome::Full) => {
             let message = format!("the shard is at its limit of {PINS_MAX} pinned versions");
             let fault = Fault::new(Reason::Overloaded, message);
@@ -267,12 +273,12 @@ async fn pin_version(
 
 /// Turns a follower's storage failure (corruption, I/O error, no file descriptor) into `TOO_STALE`,
 /// so that the request is retried on the leader.
-fn defer_to_leader(map: Option<&ShardMap>, shard: ShardId, refused: Fault) -> Fault {
-    if !matches!(refused.reason, Reason::Corruption | Reason::Internal) {
-        return refused;
+fn defer_to_leader(map: Option<&ShardMap>, shard: ShardId, fault: Fault) -> Fault {
+    if !matches!(fault.reason, Reason::Corruption | Reason::Internal) {
+        return fault;
     }
-    let elsewhere = error::from_group(map, shard, None, GroupError::TooStale);
-    Fault { message: refused.message, ..elsewhere }
+    let too_stale = error::from_group(map, shard, None, GroupError::TooStale);
+    Fault { message: fault.message, ..too_stale }
 }
 
 fn only_deletes(write: &command::Write) -> bool {
@@ -286,12 +292,12 @@ mod tests {
 
     #[test]
     fn storage_failure_on_a_follower_is_retried_on_the_leader() {
-        let reason = |refusal: ServeError| {
-            let refused = refusal.fault(None, ShardId(1), None);
-            defer_to_leader(None, ShardId(1), refused).reason
+        let reason = |error: ServeError| {
+            let fault = error.into_fault(None, ShardId(1), None);
+            defer_to_leader(None, ShardId(1), fault).reason
         };
         assert_eq!(reason(GroupError::Storage("EMFILE".into()).into()), Reason::TooStale);
         assert_eq!(reason(Fault::new(Reason::Corruption, "checksum").into()), Reason::TooStale);
-        assert_eq!(reason(ServeError::Gone { oldest: 7 }), Reason::VersionGone);
+        assert_eq!(reason(ServeError::VersionGone { oldest: 7 }), Reason::VersionGone);
     }
 }

@@ -22,10 +22,11 @@ impl Router {
     ) -> Option<NewerOwner> {
         let map = self.parts.map.current()?;
         let request = shard_request::resolve(&map, operation, ctx.origin).ok()?;
-        let position =
-            request.position.filter(|_| request.has_one_key() && !request.differs_from(&map))?;
+        let position = request
+            .position
+            .filter(|_| request.is_single_entity() && !request.differs_from(&map))?;
         let groups = self.parts.host.groups();
-        let holds = |group: &std::sync::Arc<Group>| {
+        let as_owner = |group: &std::sync::Arc<Group>| {
             let serves =
                 group.shard() != request.shard && group.status().state != RaftRole::Stopped;
             let descriptor = group.descriptor().filter(|_| serves)?;
@@ -34,7 +35,7 @@ impl Router {
             let owns = is_later && descriptor.owns(request.keyspace.0, position);
             owns.then(|| NewerOwner { shard: group.shard(), epoch: descriptor.epoch })
         };
-        let owner = newest_owner(groups.iter().filter_map(holds))?;
+        let owner = newest_owner(groups.iter().filter_map(as_owner))?;
         differs_from_map(&map, owner.shard, position).then_some(owner)
     }
 }

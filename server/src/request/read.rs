@@ -40,15 +40,15 @@ const CACHED_KEYS_MAX: usize = GET_BATCH_MAX;
 pub(crate) struct ReadResult {
     /// In the order of the keys; `None` where the key is absent.
     pub(crate) entries: Vec<Option<Versioned>>,
-    pub(crate) at: Position,
+    pub(crate) position: Position,
     /// The shard's arc in the view.
     pub(crate) arc: Option<(u64, u64)>,
     /// The group clock in the view.
     pub(crate) clock: u64,
     /// Version at which expiry was evaluated, for the session mark.
-    pub(crate) judged_at: u64,
+    pub(crate) expiry_version: u64,
     /// Upper bound of the staleness; `None` if only the group clock gives one.
-    pub(crate) age: Option<Duration>,
+    pub(crate) staleness: Option<Duration>,
 }
 
 /// Keys to read from a view.
@@ -89,8 +89,8 @@ async fn look_up_once(
 ) -> Result<ReadResult, ServeError> {
     let query = KeyQuery { keyspace, keys: Arc::new(lookup.keys.clone()) };
     match lookup.consistency.clone() {
-        ReadConsistency::Newest { expiry_from } => {
-            newest(group, query, expiry_from, deadline).await
+        ReadConsistency::Linearizable { expiry_version_min } => {
+            linearizable(group, query, expiry_version_min, deadline).await
         }
         other => Box::pin(look_up_relaxed(group, query, other, now_ms, deadline)).await,
     }
@@ -108,122 +108,130 @@ async fn look_up_relaxed(
 ) -> Result<ReadResult, ServeError> {
     match consistency {
         ReadConsistency::Any => {
-            let look = move |state: &ReadView| query.read(state, u64::MAX);
-            let mut found = group.read_local(0, deadline, look).await??;
-            let judged_at = found.clock.max(HybridTime::at_ms(now_ms).0);
-            found.drop_absent(judged_at);
+            let read_fn = move |view: &ReadView| query.read(view, u64::MAX);
+            let mut found = group.read_local(0, deadline, read_fn).await??;
+            let expiry_version = found.clock.max(HybridTime::at_ms(now_ms).0);
+            found.drop_absent(expiry_version);
             Ok(found)
         }
-        ReadConsistency::Session { index, expiry_from, epoch } => {
+        ReadConsistency::Session { index, expiry_version_min, epoch } => {
             let leads = group.status().state == RaftRole::Leader;
             // A leader waits only for committed entries, through the linearizable path.
             let wait = if leads { Duration::ZERO } else { CATCH_UP_MAX };
             let until = deadline.min(Instant::now() + wait);
             let local = query.clone();
-            let look = move |state: &ReadView| {
+            let read_fn = move |view: &ReadView| {
                 // The read itself rejects a view without a descriptor.
-                let is_there = state.descriptor.as_ref().is_none_or(|at| at.epoch >= epoch);
-                is_there.then(|| local.read(state, u64::MAX)).transpose()
+                let has_epoch = view.descriptor.as_ref().is_none_or(|shard| shard.epoch >= epoch);
+                has_epoch.then(|| local.read(view, u64::MAX)).transpose()
             };
             let index = if Mutant::ForgetsSessions.enabled() { 0 } else { index };
-            let found = match group.read_local(index, until, look).await {
+            let found = match group.read_local(index, until, read_fn).await {
                 Err(GroupError::TooStale) if leads => None,
                 read => read??,
             };
-            let judged = found.and_then(|mut found| {
-                found.try_expire_locally(expiry_from, now_ms).then_some(found)
+            let resolved = found.and_then(|mut found| {
+                found.try_expire_locally(expiry_version_min, now_ms).then_some(found)
             });
-            let found = match judged {
+            let found = match resolved {
                 Some(found) => found,
-                None => newest(group, query, expiry_from, deadline).await?,
+                None => linearizable(group, query, expiry_version_min, deadline).await?,
             };
-            check_session_index(index, found.at.index)?;
+            check_session_index(index, found.position.index)?;
             Ok(found)
         }
         ReadConsistency::Bounded { bound } => {
             let local = query.clone();
-            let look = move |state: &ReadView| local.read(state, u64::MAX);
-            let (found, age) = group.read_bounded(bound, deadline, look).await?;
+            let read_fn = move |view: &ReadView| local.read(view, u64::MAX);
+            let (found, staleness) = group.read_bounded(bound, deadline, read_fn).await?;
             let mut found = found?;
-            found.age = Some(age);
+            found.staleness = Some(staleness);
             match found.try_expire_locally(0, now_ms) {
                 true => Ok(found),
-                false => newest(group, query, 0, deadline).await,
+                false => linearizable(group, query, 0, deadline).await,
             }
         }
         ReadConsistency::AtVersion(version) => {
             let mut found = query.read_at(group, Some(version), deadline).await?;
             found.drop_absent(version);
-            found.judged_at = version;
+            found.expiry_version = version;
             check_retained(group, query.keyspace, version, found.arc)?;
             Ok(found)
         }
-        ReadConsistency::Newest { expiry_from } => {
-            newest(group, query, expiry_from, deadline).await
+        ReadConsistency::Linearizable { expiry_version_min } => {
+            linearizable(group, query, expiry_version_min, deadline).await
         }
     }
 }
 
 /// Rejects a session that is ahead of the latest state. Sessions see only committed entries, so it
 /// comes from elsewhere and waiting would not help.
-fn check_session_index(seen: u64, newest: u64) -> Result<(), Fault> {
-    if seen <= newest {
+fn check_session_index(session_index: u64, latest: u64) -> Result<(), Fault> {
+    if session_index <= latest {
         return Ok(());
     }
     let message = format!(
-        "the session has seen entry {seen} of a shard whose latest entry is {newest}: it \
+        "the session has seen entry {session_index} of a shard whose latest entry is {latest}: it \
          belongs to another cluster, or predates a restore of this one; begin a new session"
     );
     Err(Fault::invalid("read.session", message))
 }
 
 /// Performs a linearizable read; see the module documentation.
-async fn newest(
+async fn linearizable(
     group: &Group,
     query: KeyQuery,
-    expiry_from: u64,
+    expiry_version_min: u64,
     deadline: Instant,
 ) -> Result<ReadResult, ServeError> {
-    let newest = query.clone();
-    let look = move |state: &ReadView| newest.read(state, u64::MAX);
+    let local = query.clone();
+    let read_fn = move |view: &ReadView| local.read(view, u64::MAX);
     let mut found = match query.keys.len() {
-        ..=CACHED_KEYS_MAX => group.read_keys(deadline, look).await??,
-        _ => group.read(deadline, look).await??,
+        ..=CACHED_KEYS_MAX => group.read_cached_first(deadline, read_fn).await??,
+        _ => group.read(deadline, read_fn).await??,
     };
-    found.age = Some(Duration::ZERO);
+    found.staleness = Some(Duration::ZERO);
     match found.first_expiry_after(0) {
         None => {
             found.drop_absent(0);
             Ok(found)
         }
         Some(expiry) => {
-            Box::pin(newest_with_expiry(group, query, found, expiry, expiry_from, deadline)).await
+            Box::pin(linearizable_with_expiry(
+                group,
+                query,
+                found,
+                expiry,
+                expiry_version_min,
+                deadline,
+            ))
+            .await
         }
     }
 }
 
 /// Completes a linearizable read that found an entry with an expiry.
-async fn newest_with_expiry(
+async fn linearizable_with_expiry(
     group: &Group,
     query: KeyQuery,
     mut found: ReadResult,
     expiry: u64,
-    expiry_from: u64,
+    expiry_version_min: u64,
     deadline: Instant,
 ) -> Result<ReadResult, ServeError> {
     let mut fixed = fix(group, None, deadline).await?;
-    if fixed.version < expiry_from {
-        fixed = fix(group, Some(expiry_from), deadline).await?;
+    if fixed.version < expiry_version_min {
+        fixed = fix(group, Some(expiry_version_min), deadline).await?;
     }
     if fixed.version >= expiry {
         found = query.read_fixed(group, fixed, deadline).await?;
         match check_retained(group, query.keyspace, fixed.version, found.arc) {
-            Err(ServeError::Gone { .. }) => return Err(ServeError::CompactionRace),
+            Err(ServeError::VersionGone { .. }) => return Err(ServeError::CompactionRace),
             checked => checked?,
         }
     }
     found.drop_absent(fixed.version);
-    found.judged_at = fixed.version;
+    found.expiry_version = fixed.version;
     Ok(found)
 }
 
@@ -246,12 +254,12 @@ pub(crate) fn check_retained(
     version: u64,
     arc: Option<(u64, u64)>,
 ) -> Result<(), ServeError> {
-    let (oldest, held) = group.threshold_and_descriptor(keyspace);
-    if held.as_ref().is_none_or(|held| held.arc != arc) {
-        return Err(ServeError::Stale(held));
+    let (oldest, descriptor) = group.threshold_and_descriptor(keyspace);
+    if descriptor.as_ref().is_none_or(|descriptor| descriptor.arc != arc) {
+        return Err(ServeError::StaleRoute(descriptor));
     }
     if version < oldest && !Mutant::ServesWhatIsGone.enabled() {
-        return Err(ServeError::Gone { oldest });
+        return Err(ServeError::VersionGone { oldest });
     }
     Ok(())
 }
@@ -274,13 +282,13 @@ impl KeyQuery {
         deadline: Instant,
     ) -> Result<ReadResult, ServeError> {
         let query = self.clone();
-        let look = move |state: &ReadView| query.read(state, fixed.version);
-        let mut found: ReadResult = group.read_at(fixed, deadline, look).await??;
-        found.age = Some(Duration::ZERO);
+        let read_fn = move |view: &ReadView| query.read(view, fixed.version);
+        let mut found: ReadResult = group.read_at(fixed, deadline, read_fn).await??;
+        found.staleness = Some(Duration::ZERO);
         Ok(found)
     }
 
-    fn read(&self, state: &ReadView, version: u64) -> Result<ReadResult, ServeError> {
+    fn read(&self, view: &ReadView, version: u64) -> Result<ReadResult, ServeError> {
         let mut entries = Vec::with_capacity(self.keys.len());
         let mut bytes = 0;
         for (position, key) in self.keys.iter() {
@@ -288,49 +296,49 @@ impl KeyQuery {
             let owns = |descriptor: &coracle_raft::command::descriptor::Descriptor| {
                 descriptor.owns(self.keyspace, *position)
             };
-            if !state.descriptor.as_ref().is_some_and(owns) {
-                return Err(ServeError::Stale(state.descriptor.clone()));
+            if !view.descriptor.as_ref().is_some_and(owns) {
+                return Err(ServeError::StaleRoute(view.descriptor.clone()));
             }
-            let found = state.reader.get_at(self.keyspace, key, version)?;
+            let found = view.reader.get_at(self.keyspace, key, version)?;
             bytes += found.as_ref().map_or(0, |found| found.value.len());
             limits::check_batch_get_answer(bytes).map_err(Fault::from)?;
             entries.push(found);
         }
-        if !state.is_complete(self.keyspace) {
+        if !view.is_complete(self.keyspace) {
             return Err(ServeError::CompactionRace);
         }
-        let arc = state.descriptor.as_ref().and_then(|descriptor| descriptor.arc);
-        let (at, clock) = (state.position, state.clock);
-        Ok(ReadResult { entries, at, arc, clock, judged_at: 0, age: None })
+        let arc = view.descriptor.as_ref().and_then(|descriptor| descriptor.arc);
+        let (position, clock) = (view.position, view.clock);
+        Ok(ReadResult { entries, position, arc, clock, expiry_version: 0, staleness: None })
     }
 }
 
 impl ReadResult {
-    /// Returns the entries' earliest expiry above `past`.
-    fn first_expiry_after(&self, past: u64) -> Option<u64> {
+    /// Returns the entries' earliest expiry above `version`.
+    fn first_expiry_after(&self, version: u64) -> Option<u64> {
         let expiries = self.entries.iter().flatten().filter(|found| !found.tombstone);
-        expiries.map(|found| found.expires_at_version).filter(|expiry| *expiry > past).min()
+        expiries.map(|found| found.expires_at_version).filter(|expiry| *expiry > version).min()
     }
 
     /// Evaluates expiry locally if the result is certain; otherwise changes nothing and returns
     /// false.
     ///
     /// An entry has expired once the group clock has passed its expiry. The session's version
-    /// (`expiry_from`) proves less: a lagging replica may lack the write that renewed the key. An
-    /// entry is live if it expires after `expiry_from` and after any possible leader timestamp:
+    /// (`expiry_version_min`) proves less: a lagging replica may lack the write that renewed the key. An
+    /// entry is live if it expires after `expiry_version_min` and after any possible leader timestamp:
     /// this clock and the leader's may each be one bound off the median, and a reader can push a
     /// leader one bound further. `now_ms` is 0 if this node's clock is out of bounds.
-    fn try_expire_locally(&mut self, expiry_from: u64, now_ms: u64) -> bool {
-        let past = self.clock.max(expiry_from);
+    fn try_expire_locally(&mut self, expiry_version_min: u64, now_ms: u64) -> bool {
+        let version = self.clock.max(expiry_version_min);
         let now = HybridTime::at_ms(now_ms).0.max(self.clock);
-        let horizon = now.saturating_add(3 * HybridTime::BOUND).max(expiry_from);
+        let horizon = now.saturating_add(3 * HybridTime::BOUND).max(expiry_version_min);
         let expiry = self.first_expiry_after(self.clock);
         if expiry.is_some_and(|expiry| expiry <= horizon || now_ms == 0) {
             // Only the leader can decide the expiry in a way that binds all replicas.
             return false;
         }
-        self.drop_absent(past);
-        self.judged_at = past;
+        self.drop_absent(version);
+        self.expiry_version = version;
         true
     }
 
@@ -351,13 +359,13 @@ mod tests {
     }
 
     fn found(entries: Vec<Option<Versioned>>) -> ReadResult {
-        let at = Position::default();
-        ReadResult { entries, at, arc: None, clock: 0, judged_at: 0, age: None }
+        let position = Position::default();
+        ReadResult { entries, position, arc: None, clock: 0, expiry_version: 0, staleness: None }
     }
 
     #[test]
     fn only_expiring_entries_need_a_version() {
-        let first = |entries, past| found(entries).first_expiry_after(past);
+        let first = |entries, version| found(entries).first_expiry_after(version);
         assert_eq!(first(vec![None, entry(0, false), entry(9, true)], 0), None);
         assert_eq!(first(vec![entry(9, false), entry(7, false)], 0), Some(7));
         assert_eq!(first(vec![entry(9, false), entry(7, false)], 7), Some(9));
@@ -366,33 +374,33 @@ mod tests {
     #[test]
     fn uncertain_expiry_is_left_to_the_leader() {
         let at = |ms| HybridTime::at_ms(ms).0;
-        let judged = |expires_at, clock, expiry_from, now_ms| {
+        let is_live = |expires_at, clock, expiry_version_min, now_ms| {
             let mut found = ReadResult { clock, ..found(vec![entry(expires_at, false)]) };
-            let surely = found.try_expire_locally(expiry_from, now_ms);
-            surely.then(|| found.entries[0].is_some())
+            let is_certain = found.try_expire_locally(expiry_version_min, now_ms);
+            is_certain.then(|| found.entries[0].is_some())
         };
-        assert_eq!(judged(at(5_000), at(5_000), 0, 4_000), Some(false), "past on the group clock");
+        assert_eq!(is_live(at(5_000), at(5_000), 0, 4_000), Some(false), "past on the group clock");
         assert_eq!(
-            judged(at(5_000), at(1_000), at(6_000), 4_000),
+            is_live(at(5_000), at(1_000), at(6_000), 4_000),
             None,
             "a renewal may be missing"
         );
-        assert_eq!(judged(at(5_000), at(1_000), at(6_000), 1_000), None, "the session is ahead");
-        assert_eq!(judged(at(5_000), at(1_000), 0, 3_499), Some(true), "beyond every clock");
-        assert_eq!(judged(at(5_000), at(1_000), 0, 3_500), None);
-        assert_eq!(judged(at(5_000), at(1_000), 0, 9_000), None);
-        assert_eq!(judged(at(5_000), at(1_000), 0, 0), None, "the clock is out of bounds");
-        assert_eq!(judged(0, at(1_000), 0, 0), Some(true), "it never expires");
+        assert_eq!(is_live(at(5_000), at(1_000), at(6_000), 1_000), None, "the session is ahead");
+        assert_eq!(is_live(at(5_000), at(1_000), 0, 3_499), Some(true), "beyond every clock");
+        assert_eq!(is_live(at(5_000), at(1_000), 0, 3_500), None);
+        assert_eq!(is_live(at(5_000), at(1_000), 0, 9_000), None);
+        assert_eq!(is_live(at(5_000), at(1_000), 0, 0), None, "the clock is out of bounds");
+        assert_eq!(is_live(0, at(1_000), 0, 0), Some(true), "it never expires");
     }
 
     #[test]
     fn entry_is_gone_from_its_expiry_on() {
-        let judged = |version| {
+        let is_live = |version| {
             let mut found = found(vec![entry(0, true), entry(0, false), entry(7, false)]);
             found.drop_absent(version);
             found.entries.iter().map(Option::is_some).collect::<Vec<_>>()
         };
-        assert_eq!(judged(6), [false, true, true]);
-        assert_eq!(judged(7), [false, true, false]);
+        assert_eq!(is_live(6), [false, true, true]);
+        assert_eq!(is_live(7), [false, true, false]);
     }
 }

@@ -16,13 +16,13 @@ use parking_lot::Mutex;
 /// Invariant: `lowest_unanswered` never exceeds an unanswered sequence number.
 pub struct RequestIds {
     clock: Arc<dyn Clock>,
-    open: Mutex<Sequences>,
+    sequences: Mutex<Sequences>,
 }
 
 /// The id of one logical write, including its retries. Dropping it marks the write as answered.
 pub(crate) struct IssuedId {
     ids: Arc<RequestIds>,
-    numbered: OpenSequence,
+    open_sequence: OpenSequence,
     pub(crate) id: v1::RequestId,
 }
 
@@ -30,24 +30,24 @@ impl RequestIds {
     /// Creates a generator. `client` must be random for every start, because sequence numbers
     /// restart.
     pub fn new(client: u64, clock: Arc<dyn Clock>) -> Arc<RequestIds> {
-        Arc::new(RequestIds { clock, open: Mutex::new(Sequences::new(client)) })
+        Arc::new(RequestIds { clock, sequences: Mutex::new(Sequences::new(client)) })
     }
 
     /// Issues an id for a write that is expected to go to `shard`.
     pub(crate) fn issue(self: &Arc<Self>, shard: ShardId) -> IssuedId {
-        let mut open = self.open.lock();
-        let numbered = open.open(shard);
-        let lowest_unanswered = open.lowest_unanswered(&numbered);
-        drop(open);
-        let (birth, OpenSequence { client, sequence, .. }) = (self.clock.now_ms(), numbered);
+        let mut sequences = self.sequences.lock();
+        let open_sequence = sequences.open(shard);
+        let lowest_unanswered = sequences.lowest_unanswered(&open_sequence);
+        drop(sequences);
+        let (birth, OpenSequence { client, sequence, .. }) = (self.clock.now_ms(), open_sequence);
         let id = v1::RequestId { client, sequence, birth, lowest_unanswered };
-        IssuedId { ids: self.clone(), numbered, id }
+        IssuedId { ids: self.clone(), open_sequence, id }
     }
 }
 
 impl Drop for IssuedId {
     fn drop(&mut self) {
-        self.ids.open.lock().close(&self.numbered);
+        self.ids.sequences.lock().close(&self.open_sequence);
     }
 }
 
@@ -70,9 +70,9 @@ mod tests {
 
     use super::*;
 
-    struct At(u64);
+    struct FixedClock(u64);
 
-    impl Clock for At {
+    impl Clock for FixedClock {
         fn now_ms(&self) -> u64 {
             self.0
         }
@@ -84,7 +84,7 @@ mod tests {
 
     #[test]
     fn watermark_never_passes_an_unanswered_write() {
-        let ids = RequestIds::new(7, Arc::new(At(42)));
+        let ids = RequestIds::new(7, Arc::new(FixedClock(42)));
         let issue = |shard| ids.issue(ShardId(shard));
         let (first, second, elsewhere) = (issue(1), issue(1), issue(2));
         assert_eq!((first.id.sequence, first.id.lowest_unanswered), (1, 1));

@@ -25,16 +25,17 @@ pub(crate) enum WriteKind {
 }
 
 /// Converts a stored entry to its wire form.
-pub(crate) fn entry(found: Versioned) -> v1::Entry {
+pub(crate) fn entry(stored: Versioned) -> v1::Entry {
     v1::Entry {
-        value: found.value,
-        version: found.version,
-        expires_at_ms: HybridTime(found.expires_at_version).ms(),
+        value: stored.value,
+        version: stored.version,
+        expires_at_ms: HybridTime(stored.expires_at_version).ms(),
     }
 }
 
-/// Adds the log position at which a write was decided.
-fn decided(reply: &apply::Reply, served: v1::Served) -> v1::Served {
+/// Adds the log position at which a write was decided. `decided_before` marks a retry that got the
+/// stored result.
+fn served_at(reply: &apply::Reply, served: v1::Served) -> v1::Served {
     let apply::Reply { term, index, or_earlier, duplicate: decided_before, .. } = *reply;
     v1::Served { term, index, decided_before, or_earlier, ..served }
 }
@@ -46,11 +47,11 @@ pub(crate) fn write_response(
     served: v1::Served,
     map: &ShardMap,
 ) -> Result<Answer, Fault> {
-    let served = decided(&reply, served);
+    let served = served_at(&reply, served);
     let (applied, version, results) = match reply.outcome {
         apply::Outcome::Applied { version, results } => (true, version, results),
         apply::Outcome::ConditionFailed { results } => (false, 0, results),
-        refused => return Err(refusal(refused, map, served)),
+        rejected => return Err(rejection(rejected, map, served)),
     };
     let (at, served) = (served, Some(served));
     Ok(match kind {
@@ -76,17 +77,17 @@ pub(crate) fn range_deleted(
     served: v1::Served,
     map: &ShardMap,
 ) -> Result<Answer, Fault> {
-    let served = decided(&reply, served);
+    let served = served_at(&reply, served);
     match reply.outcome {
         apply::Outcome::RangeDeleted { version, deleted, next, arc } => {
-            let left = spec.left(next, arc);
-            let left = left.ok_or_else(|| {
+            let remaining = spec.remaining(next, arc);
+            let remaining = remaining.ok_or_else(|| {
                 Fault::new(Reason::Internal, "a step covered a different arc than requested")
             })?;
             Ok(Answer::DeleteRange(v1::DeleteRangeResponse {
                 deleted: deleted.into(),
-                done: left.as_ref().is_none_or(DeleteToken::is_done),
-                resume_token: left.map_or_else(Bytes::new, |left| left.encode()),
+                done: remaining.as_ref().is_none_or(DeleteToken::is_done),
+                resume_token: remaining.map_or_else(Bytes::new, |remaining| remaining.encode()),
                 version,
                 served: Some(served),
                 steps: vec![served],
@@ -102,7 +103,7 @@ pub(crate) fn range_deleted(
             ))
         }
         apply::Outcome::Applied { .. } | apply::Outcome::ConditionFailed { .. } => Err(reused_id()),
-        refused => Err(refusal(refused, map, served)),
+        rejected => Err(rejection(rejected, map, served)),
     }
 }
 
@@ -119,7 +120,7 @@ fn with_position(fault: Fault, served: v1::Served) -> Fault {
 }
 
 /// Converts a rejection by `apply`. This entry applied no part of the write.
-fn refusal(outcome: apply::Outcome, map: &ShardMap, served: v1::Served) -> Fault {
+fn rejection(outcome: apply::Outcome, map: &ShardMap, served: v1::Served) -> Fault {
     let (shard, now_ms) = (ShardId(served.shard), served.server_time_ms);
     match outcome {
         apply::Outcome::StaleRoute { descriptor } => {
@@ -202,16 +203,16 @@ fn operation_results(results: Vec<apply::OperationResult>) -> Vec<v1::OperationR
 }
 
 /// Wraps a response or an error in a `PipelineResponse`.
-pub(crate) fn pipelined(id: u64, result: Result<Answer, Fault>) -> v1::PipelineResponse {
+pub(crate) fn to_pipeline(id: u64, result: Result<Answer, Fault>) -> v1::PipelineResponse {
     let result = result.unwrap_or_else(|fault| Answer::Error(fault.to_pipeline()));
     v1::PipelineResponse { id, result: Some(result) }
 }
 
 /// Unwraps another node's `PipelineResponse`.
-pub(crate) fn unpipelined(response: v1::PipelineResponse) -> Result<Answer, Fault> {
+pub(crate) fn from_pipeline(response: v1::PipelineResponse) -> Result<Answer, Fault> {
     match response.result {
         Some(Answer::Error(error)) => Err(Fault::from_pipeline(&error)),
-        Some(answer) => Ok(answer),
+        Some(response) => Ok(response),
         None => {
             let message = "the peer's response kind is unknown to this version";
             Err(Fault::new(Reason::Internal, message).with_outcome(Outcome::Unknown))
@@ -229,17 +230,19 @@ fn page_bytes(page: &v1::ScanResponse) -> usize {
 }
 
 /// Returns the bytes that admission control counts for a response until it is sent.
-pub(crate) fn answer_bytes(answer: &Answer) -> u64 {
+pub(crate) fn payload_bytes(response: &Answer) -> u64 {
     let entry = value_bytes;
-    let bytes = match answer {
-        Answer::Get(answer) => entry(&answer.entry),
-        Answer::Put(answer) => entry(&answer.current),
-        Answer::Delete(answer) => entry(&answer.current),
-        Answer::BatchGet(answer) => answer.items.iter().map(|item| entry(&item.entry)).sum(),
-        Answer::Write(answer) => answer.results.iter().map(|result| entry(&result.current)).sum(),
+    let bytes = match response {
+        Answer::Get(response) => entry(&response.entry),
+        Answer::Put(response) => entry(&response.current),
+        Answer::Delete(response) => entry(&response.current),
+        Answer::BatchGet(response) => response.items.iter().map(|item| entry(&item.entry)).sum(),
+        Answer::Write(response) => {
+            response.results.iter().map(|result| entry(&result.current)).sum()
+        }
         Answer::Scan(page) => page_bytes(page),
-        Answer::FixVersion(answer) => answer.page.as_deref().map_or(0, page_bytes),
-        Answer::DeleteRange(answer) => answer.resume_token.len(),
+        Answer::FixVersion(response) => response.page.as_deref().map_or(0, page_bytes),
+        Answer::DeleteRange(response) => response.resume_token.len(),
         Answer::PinVersion(_) | Answer::Error(_) => 0,
     };
     bytes as u64
@@ -257,9 +260,9 @@ mod tests {
 
     #[test]
     fn current_values_over_the_limit_are_omitted_and_flagged() {
-        let most = BATCH_CURRENT_BYTES_MAX;
+        let max = BATCH_CURRENT_BYTES_MAX;
         let results = operation_results(vec![
-            failed(Some(most - 1)),
+            failed(Some(max - 1)),
             failed(Some(2)),
             failed(Some(1)),
             failed(None),
@@ -269,8 +272,7 @@ mod tests {
             .iter()
             .map(|result| (result.current.as_ref().map(|c| c.value.len()), result.value_left_out))
             .collect();
-        let expected =
-            [(Some(most - 1), false), (Some(0), true), (Some(1), false), (Some(0), true)];
+        let expected = [(Some(max - 1), false), (Some(0), true), (Some(1), false), (Some(0), true)];
         assert_eq!(lengths[..4], expected);
         assert_eq!(lengths[4], (None, false));
         let current = results[..4].iter().map(|result| result.current.as_ref().expect("an entry"));
@@ -292,10 +294,10 @@ mod tests {
     #[test]
     fn error_round_trips_between_nodes() {
         let fault = error::no_quorum(None, ShardId(3)).with_outcome(Outcome::Unknown);
-        let carried = pipelined(5, Err(fault.clone()));
-        assert_eq!(carried.id, 5);
-        assert_eq!(unpipelined(carried), Err(Fault { reason: Reason::OutcomeUnknown, ..fault }));
-        let unknown = unpipelined(v1::PipelineResponse::default()).unwrap_err();
+        let response = to_pipeline(5, Err(fault.clone()));
+        assert_eq!(response.id, 5);
+        assert_eq!(from_pipeline(response), Err(Fault { reason: Reason::OutcomeUnknown, ..fault }));
+        let unknown = from_pipeline(v1::PipelineResponse::default()).unwrap_err();
         assert_eq!(unknown.outcome, Outcome::Unknown);
     }
 }

@@ -28,7 +28,7 @@ use super::consistency::required_consistency;
 use super::context::{Origin, RequestContext};
 use super::error::{self, LeaderHint, mismatched};
 use super::request_ids::{IssuedId, RequestIds};
-use super::response::{self, answer_bytes};
+use super::response::{self, payload_bytes};
 use super::retry::{RetryAction, RetryState};
 use super::shard_request::{self, NewerOwner, ShardRequest};
 use super::target::{AttemptHistory, RouteTarget, choose_target, leader_in, leads, reads_locally};
@@ -38,7 +38,7 @@ use crate::metrics::{Metrics, ReadCounters, Stage, Stages};
 use crate::shard_map::{MapCache, MapSource};
 
 /// Timeout for refreshing the shard map.
-const REFRESH_MAX: Duration = Duration::from_secs(1);
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum shards that one `BatchGet` reads concurrently.
 const SHARD_CONCURRENCY: usize = 32;
 /// Maximum times that a `BatchGet` is partitioned by shard while ownership keeps changing.
@@ -100,7 +100,7 @@ pub struct RouterParts {
     /// Load counters of the local replicas.
     pub loads: Arc<Loads>,
     /// Requests that take longer are logged (`observability.slow_request`).
-    pub slow: Duration,
+    pub slow_threshold: Duration,
 }
 
 /// Entry point of a node's data plane.
@@ -129,8 +129,8 @@ impl Router {
                 request.map_err(|error| format!("invalid request from node {from}: {error}"))?;
             let ctx = RequestContext::forwarded(request.timeout_ms).with_features(request.needs);
             let served = router.admit_and_execute(size, request.operation, &ctx).await;
-            let result = served.map(|(answer, _permit)| answer);
-            Ok(response::pipelined(request.id, result).encode_to_vec().into())
+            let result = served.map(|(response, _permit)| response);
+            Ok(response::to_pipeline(request.id, result).encode_to_vec().into())
         })
     }
 
@@ -142,18 +142,18 @@ impl Router {
         operation: Option<Operation>,
         ctx: &RequestContext,
     ) -> Result<(Answer, Permit), Fault> {
-        features::check(ctx.needs)?;
+        features::check(ctx.required_features)?;
         let mut permit = self.parts.admission.admit(bytes)?;
         let operation = operation.ok_or_else(|| {
             let message = "the operation kind is missing or unknown to this version";
             Fault::new(Reason::Unsupported, message)
         })?;
         let write = is_write(&operation);
-        let answer = self.execute(operation, ctx).await?;
+        let response = self.execute(operation, ctx).await?;
         // Return an applied write's response even over budget: it is the caller's only proof.
-        match permit.charge(answer_bytes(&answer)) {
+        match permit.charge(payload_bytes(&response)) {
             Err(fault) if !write => Err(fault),
-            _ => Ok((answer, permit)),
+            _ => Ok((response, permit)),
         }
     }
 
@@ -207,39 +207,41 @@ impl Router {
         &self,
         operation: &Operation,
         ctx: &RequestContext,
-        own_id: bool,
+        id_assigned_here: bool,
         trace: &mut RequestTrace,
     ) -> Result<Answer, Fault> {
-        let retries = ctx.origin != Origin::Peer && ctx.may_forward;
-        let route_named = shard_request::has_route(operation);
-        let mut attempts = RetryState::new(is_write(operation), own_id, retries, route_named);
+        let may_retry = ctx.origin != Origin::Peer && ctx.may_forward;
+        let caller_routed = shard_request::has_route(operation);
+        let mut retry =
+            RetryState::new(is_write(operation), id_assigned_here, may_retry, caller_routed);
         let mut history = AttemptHistory::default();
         loop {
-            let fault = match self.attempt(operation, ctx, &history, attempts.made(), trace).await {
-                Ok(answer) => return Ok(answer),
+            let fault = match self.attempt(operation, ctx, &history, retry.failures(), trace).await
+            {
+                Ok(response) => return Ok(response),
                 Err(fault) => fault,
             };
             let shard = fault.number(metadata::SHARD).map(ShardId);
-            let learned = self.learn(&fault, &mut history);
+            let new_leader = self.update_hints(&fault, &mut history);
             // A leader without a quorum fails fast, so that a routing client tries another replica
             // immediately.
-            let (retries, left) = match route_named && self.leads_without_quorum(shard) {
+            let (may_retry, remaining) = match caller_routed && self.leads_without_quorum(shard) {
                 true => (false, Duration::ZERO),
-                false => (retries, ctx.remaining()),
+                false => (may_retry, ctx.remaining()),
             };
             let stale = fault.reason == Reason::StaleRoute;
-            match attempts.failed(fault, learned, left) {
-                RetryAction::Fail(fault) => return Err(self.final_error(fault, retries)),
-                RetryAction::Again { pause } => {
+            match retry.on_failure(fault, new_leader, remaining) {
+                RetryAction::Fail(fault) => return Err(self.final_error(fault, may_retry)),
+                RetryAction::Retry { backoff } => {
                     let began = Instant::now();
                     Box::pin(async {
                         if stale {
                             self.refresh(ctx.deadline).await;
                         }
-                        self.pause(shard, pause).await;
+                        self.back_off(shard, backoff).await;
                     })
                     .await;
-                    trace.add(TraceStep::Pause, began.elapsed());
+                    trace.add(TraceStep::Backoff, began.elapsed());
                 }
             }
         }
@@ -252,15 +254,17 @@ impl Router {
         operation: &Operation,
         ctx: &RequestContext,
         history: &AttemptHistory,
-        number: u32,
+        attempt: u32,
         trace: &mut RequestTrace,
     ) -> Result<Answer, Fault> {
-        let asked = self.attempt_at(None, operation, ctx, history, number, trace).await;
-        let Err(Fault { reason: Reason::StaleRoute, .. }) = &asked else { return asked };
+        let result = self.attempt_at(None, operation, ctx, history, attempt, trace).await;
+        let Err(Fault { reason: Reason::StaleRoute, .. }) = &result else { return result };
         Box::pin(self.refresh(ctx.deadline)).await;
         match self.newer_owner(operation, ctx) {
-            None => asked,
-            owner => Box::pin(self.attempt_at(owner, operation, ctx, history, number, trace)).await,
+            None => result,
+            owner => {
+                Box::pin(self.attempt_at(owner, operation, ctx, history, attempt, trace)).await
+            }
         }
     }
 
@@ -271,11 +275,11 @@ impl Router {
         operation: &Operation,
         ctx: &RequestContext,
         history: &AttemptHistory,
-        number: u32,
+        attempt: u32,
         trace: &mut RequestTrace,
     ) -> Result<Answer, Fault> {
         if ctx.remaining().is_zero() {
-            self.stages.drop_late(Stage::Queue);
+            self.stages.count_expired(Stage::Queue);
             return Err(error::expired());
         }
         let (map, request) = self.resolve(owner, operation, ctx).await?;
@@ -287,14 +291,15 @@ impl Router {
         let status = group.as_deref().map(Group::status);
         // After a restart, a replica that has had no contact with its leader would only block the
         // read.
-        let waits = self.parts.admission.is_starting() && !request.accepts_stale();
-        let is_known = map.shard(request.shard).is_some();
-        let relays = request.is_for_leader() && ctx.may_forward && is_known;
-        let is_local =
-            request.any_replica() && !relays && reads_locally(status.as_ref(), history, waits);
+        let would_block = self.parts.admission.is_starting() && !request.accepts_stale();
+        let in_map = map.shard(request.shard).is_some();
+        let relays = request.is_for_leader() && ctx.may_forward && in_map;
+        let is_local = request.allows_follower()
+            && !relays
+            && reads_locally(status.as_ref(), history, would_block);
         let target = match map.shard(request.shard) {
             _ if is_local => RouteTarget::Local,
-            Some(shard) => choose_target(shard, self.parts.node, status.as_ref(), history, number),
+            Some(shard) => choose_target(shard, self.parts.node, status.as_ref(), history, attempt),
             None if status.as_ref().is_some_and(leads) => RouteTarget::Local,
             None => RouteTarget::Unknown,
         };
@@ -305,9 +310,9 @@ impl Router {
             }
             (RouteTarget::Node(node), _) if ctx.may_forward => {
                 let operation = shard_request::with_route(operation, &request);
-                let answer = Box::pin(self.forward(node, operation, request.shard, ctx)).await;
+                let response = Box::pin(self.forward(node, operation, request.shard, ctx)).await;
                 trace.add(TraceStep::Forward(node), began.elapsed());
-                answer
+                response
             }
             (_, _) => {
                 let hinted = map.shard(request.shard).and_then(|shard| {
@@ -363,13 +368,13 @@ impl Router {
 impl Router {
     /// Updates the known leader and the node to avoid from an error. Returns whether the next
     /// attempt goes to a leader that is new to this request.
-    fn learn(&self, fault: &Fault, history: &mut AttemptHistory) -> bool {
+    fn update_hints(&self, fault: &Fault, history: &mut AttemptHistory) -> bool {
         let unusable =
             matches!(fault.reason, Reason::Unreachable | Reason::Draining | Reason::NotLeader);
         history.avoid = fault.number(metadata::NODE).map(NodeId).filter(|_| unusable);
-        history.follow = None;
+        history.leader_hint = None;
         // The local replica lags too far or cannot get a read index, so go to the leader.
-        history.behind |= matches!(fault.reason, Reason::TooStale | Reason::NotLeader);
+        history.local_failed |= matches!(fault.reason, Reason::TooStale | Reason::NotLeader);
         let Some(leader) = error::leader_of(fault) else {
             return false;
         };
@@ -378,14 +383,14 @@ impl Router {
         }
         let is_new = leader.term > history.term && leader.node != self.parts.node;
         if is_new {
-            (history.follow, history.term) = (Some(leader.node), leader.term);
+            (history.leader_hint, history.term) = (Some(leader.node), leader.term);
         }
         is_new
     }
 
-    /// Sleeps for `pause`, or until a new leader of the shard is known.
-    pub(super) async fn pause(&self, shard: Option<ShardId>, pause: Duration) {
-        if pause.is_zero() {
+    /// Sleeps for `backoff`, or until a new leader of the shard is known.
+    pub(super) async fn back_off(&self, shard: Option<ShardId>, backoff: Duration) {
+        if backoff.is_zero() {
             return;
         }
         let hint = || {
@@ -402,22 +407,22 @@ impl Router {
                 None => std::future::pending().await,
             }
         };
-        tokio::select! { () = hinted => {}, () = elected => {}, () = tokio::time::sleep(pause) => {} }
+        tokio::select! { () = hinted => {}, () = elected => {}, () = tokio::time::sleep(backoff) => {} }
     }
 
     /// Refreshes the shard map. A caller that arrives during a refresh waits for the next one, so
     /// it sees every change made before its call.
     pub async fn refresh(&self, deadline: Instant) {
-        let asked = Instant::now();
+        let called_at = Instant::now();
         let refresh = async {
             let mut last = self.refreshing.lock().await;
-            if last.is_none_or(|last| last < asked) {
+            if last.is_none_or(|last| last < called_at) {
                 *last = Some(Instant::now());
                 self.parts.source.refresh().await;
             }
         };
         // On timeout the caller uses the cached map.
-        let _ = tokio::time::timeout_at(deadline.min(asked + REFRESH_MAX), refresh).await;
+        let _ = tokio::time::timeout_at(deadline.min(called_at + REFRESH_TIMEOUT), refresh).await;
     }
 
     /// Returns whether this node leads the shard but cannot reach a quorum.
@@ -428,9 +433,9 @@ impl Router {
 
     /// Finalizes an error: if retries found no leader, `NOT_LEADER` becomes `NO_QUORUM`.
     fn final_error(&self, fault: Fault, retried: bool) -> Fault {
-        let nowhere = fault.reason == Reason::NotLeader && error::leader_of(&fault).is_none();
+        let no_leader = fault.reason == Reason::NotLeader && error::leader_of(&fault).is_none();
         match fault.number(metadata::SHARD) {
-            Some(shard) if nowhere && retried => {
+            Some(shard) if no_leader && retried => {
                 let map = self.parts.map.current();
                 error::no_quorum(map.as_deref(), ShardId(shard)).with_outcome(fault.outcome)
             }
@@ -478,25 +483,25 @@ impl Router {
             parts.entry(map.locate_key(keyspace, key).id).or_default().push(index);
         }
         let parts: Vec<_> = parts.into_values().collect();
-        let ask = |indexes: Vec<usize>| async move {
+        let read_part = |indexes: Vec<usize>| async move {
             let keys = indexes.iter().map(|index| request.keys[*index].clone()).collect();
             let (keyspace, read) = (request.keyspace.clone(), request.read.clone());
             let part = Operation::BatchGet(v1::BatchGetRequest { keyspace, keys, read });
             let mut trace = RequestTrace::default();
-            let answer = self.execute_with_retries(&part, ctx, false, &mut trace).await;
-            answer.map(|answer| (indexes, answer, trace))
+            let response = self.execute_with_retries(&part, ctx, false, &mut trace).await;
+            response.map(|response| (indexes, response, trace))
         };
-        let mut answers =
-            stream::iter(parts.into_iter().map(ask)).buffer_unordered(SHARD_CONCURRENCY);
+        let mut responses =
+            stream::iter(parts.into_iter().map(read_part)).buffer_unordered(SHARD_CONCURRENCY);
         let mut items = vec![v1::BatchGetItem::default(); request.keys.len()];
         let mut bytes = 0;
-        while let Some(part) = answers.next().await {
-            let (indexes, answer, part_trace) = part?;
+        while let Some(part) = responses.next().await {
+            let (indexes, response, part_trace) = part?;
             // Keep the trace of the slowest part.
             *trace = part_trace;
-            bytes += answer_bytes(&answer) as usize;
+            bytes += payload_bytes(&response) as usize;
             limits::check_batch_get_answer(bytes)?;
-            let Answer::BatchGet(found) = answer else {
+            let Answer::BatchGet(found) = response else {
                 return Err(mismatched());
             };
             if found.items.len() != indexes.len() {
@@ -582,7 +587,7 @@ impl Router {
         trace: &RequestTrace,
     ) {
         let took = began.elapsed();
-        if took >= self.parts.slow {
+        if took >= self.parts.slow_threshold {
             self.parts.metrics.slow_requests.inc();
             let Some(left_out) = self.slow_log.take_line(Instant::now()) else { return };
             let (reason, origin) = (failed.map(|reason| reason.as_str()), ctx.origin);

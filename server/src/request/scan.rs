@@ -17,7 +17,7 @@
 //! reader whose node fails resumes from the last step.
 //!
 //! **Slow readers.** A scan counts as a request in flight only while it builds a requested page, or
-//! prefetches one for a returning reader ([`Scan::read_ahead`]). Prefetched data counts against the
+//! prefetches one for a returning reader ([`Scan::prefetch`]). Prefetched data counts against the
 //! byte budget; an idle scan drops it ([`Scan::release`]) and rereads it later. No iterator or view
 //! outlives a page, so a scan retains no file or log. After [`IDLE_MAX`] without a read the scan
 //! ends, and its token resumes it.
@@ -59,7 +59,7 @@ pub use stream::{IDLE_MAX, Pins, PinsFactory, RELEASE_AFTER, ScanStream, open};
 /// Key and value bytes that a scan prefetches across all shards; up to 50 % more while pages
 /// overlap. Small entries take twice that in memory, and as much again in transit. With many
 /// shards, pages shrink down to [`PAGE_BYTES_MIN`].
-const AHEAD_BYTES: usize = 2 << 20;
+const PREFETCH_BYTES: usize = 2 << 20;
 /// Key limit up to which the first pages usually complete a scan. Such a scan refills only empty
 /// lanes; a longer one refills all low lanes together.
 const SHORT_SCAN_KEYS: u64 = 128;
@@ -72,8 +72,8 @@ pub const PAGE_TIME: Duration = Duration::from_millis(250);
 const REOPEN_TIME: Duration = Duration::from_secs(1);
 /// Backoff from the second stale route on, doubling up to the maximum. A newer shard map ends it
 /// early; a split takes a moment to reach the map.
-const REOPEN_PAUSE_MIN: Duration = Duration::from_millis(10);
-const REOPEN_PAUSE_MAX: Duration = Duration::from_millis(200);
+const REOPEN_BACKOFF_MIN: Duration = Duration::from_millis(10);
+const REOPEN_BACKOFF_MAX: Duration = Duration::from_millis(200);
 
 /// A scan in progress. It holds no iterator or pin, so dropping it is free.
 pub struct Scan {
@@ -84,40 +84,40 @@ pub struct Scan {
     token: ScanToken,
     /// The prefetched page, and the scan position before it.
     prefetched: Option<(v1::ScanResponse, ScanToken)>,
-    shape: ScanScope,
+    scope: ScanScope,
     page_bytes: usize,
     /// The scan's version, published as soon as it is fixed, before the first page completes.
     version: watch::Sender<Option<u64>>,
     /// Reservation for the lanes' buffers and the prefetched page.
-    ahead: Reservation,
+    reservation: Reservation,
     done: bool,
     _slot: ScanSlot,
 }
 
 enum ScanScope {
     /// The range is on one shard, whose pages are returned unchanged.
-    One,
+    OneShard,
     /// The range spans all shards; `None` until the lanes are opened.
-    All(Option<Lanes>),
+    AllShards(Option<Lanes>),
 }
 
 struct Lanes {
     merge: ScanMerge,
-    lanes: Vec<Lane>,
+    cursors: Vec<ShardCursor>,
     page_bytes: u32,
     /// Whether so few keys remain that only empty lanes are refilled.
     short: bool,
     /// Log positions of the shard pages received since the last merged page, for the session mark.
-    steps: Vec<v1::Served>,
+    positions: Vec<v1::Served>,
 }
 
 /// Scan cursor on one shard.
-struct Lane {
+struct ShardCursor {
     shard: u64,
     epoch: u64,
     token: ScanToken,
     /// Entry limit of the next page; 0 selects the default.
-    entries: u32,
+    page_entries: u32,
 }
 
 impl Scan {
@@ -130,42 +130,43 @@ impl Scan {
         limits::check_scan(&request)?;
         limits::check_read(request.read.as_ref())?;
         request.read.iter().try_for_each(|read| router.check_read_version(read))?;
-        let plan = || {
+        let resolve = || {
             let map = router.current_map()?;
             let keyspace = open_keyspace(&map, &request.keyspace, ctx.origin)?;
             let spec = PageSpec::new(&map, keyspace, &request)?;
-            let named = request.only_shard.is_some_and(|route| route.shard != 0);
+            let has_route = request.only_shard.is_some_and(|route| route.shard != 0);
             // The cluster's own records are one entity by definition, outside the ring.
-            let one = named || keyspace.id == SYSTEM_KEYSPACE || spec.entity(keyspace).is_some();
-            Ok((one, spec))
+            let one_shard =
+                has_route || keyspace.id == SYSTEM_KEYSPACE || spec.entity(keyspace).is_some();
+            Ok((one_shard, spec))
         };
-        let (one, spec) = match plan() {
+        let (one_shard, spec) = match resolve() {
             Err(Fault { reason: Reason::UnknownKeyspace, .. }) => {
                 router.refresh(ctx.deadline).await;
-                plan()?
+                resolve()?
             }
-            planned => planned?,
+            resolved => resolved?,
         };
         let page_bytes = match request.page_bytes as usize {
             0 => SCAN_PAGE_BYTES,
-            asked => asked.clamp(PAGE_BYTES_MIN, SCAN_PAGE_BYTES),
+            requested => requested.clamp(PAGE_BYTES_MIN, SCAN_PAGE_BYTES),
         };
         // A node that is shutting down would not reach the second page.
         router.admission().admit_part(0, ctx.origin)?;
-        let (slot, ahead) =
-            (router.admission().open_scan(ctx.origin)?, router.admission().account(0));
+        let (slot, reservation) =
+            (router.admission().open_scan(ctx.origin)?, router.admission().force_reserve(0));
         let token = spec.token().clone();
         Ok(Scan {
-            done: spec.is_over(),
+            done: spec.is_exhausted(),
             version: watch::Sender::new((token.version > 0).then_some(token.version)),
             token,
             prefetched: None,
-            shape: if one { ScanScope::One } else { ScanScope::All(None) },
+            scope: if one_shard { ScanScope::OneShard } else { ScanScope::AllShards(None) },
             router,
             request,
             ctx,
             page_bytes,
-            ahead,
+            reservation,
             _slot: slot,
         })
     }
@@ -178,8 +179,8 @@ impl Scan {
         }
         let page = match self.prefetched.take() {
             Some((page, _)) => {
-                let held = self.held_by_lanes() as u64;
-                self.ahead.set(held).expect("shrinking always succeeds");
+                let bytes = self.buffered_bytes() as u64;
+                self.reservation.resize(bytes).expect("shrinking always succeeds");
                 Ok(page)
             }
             None => self.admitted_page(&self.ctx.next_page()).await,
@@ -194,7 +195,7 @@ impl Scan {
     /// Prefetches the next page. Returns false on any failure, including an exhausted budget. After
     /// failure or cancellation the caller must call [`Scan::release`]; the page is then rebuilt on
     /// demand.
-    pub async fn read_ahead(&mut self) -> bool {
+    pub async fn prefetch(&mut self) -> bool {
         if self.done || self.prefetched.is_some() {
             return true;
         }
@@ -202,15 +203,15 @@ impl Scan {
         let Ok(page) = self.admitted_page(&self.ctx.next_page()).await else {
             return false;
         };
-        let held = page.entries.iter().map(|entry| entry_bytes(entry) + ENTRY_OVERHEAD_BYTES);
-        let held = held.sum::<usize>() + self.held_by_lanes();
+        let bytes = page.entries.iter().map(|entry| entry_bytes(entry) + ENTRY_OVERHEAD_BYTES);
+        let bytes = bytes.sum::<usize>() + self.buffered_bytes();
         self.prefetched = Some((page, before));
-        self.ahead.set(held as u64).is_ok()
+        self.reservation.resize(bytes as u64).is_ok()
     }
 
-    fn held_by_lanes(&self) -> usize {
-        match &self.shape {
-            ScanScope::All(Some(lanes)) => lanes.merge.held_bytes(),
+    fn buffered_bytes(&self) -> usize {
+        match &self.scope {
+            ScanScope::AllShards(Some(lanes)) => lanes.merge.buffered_bytes(),
             _ => 0,
         }
     }
@@ -220,10 +221,10 @@ impl Scan {
         if let Some((_, before)) = self.prefetched.take() {
             self.token = before;
         }
-        if let ScanScope::All(lanes) = &mut self.shape {
+        if let ScanScope::AllShards(lanes) = &mut self.scope {
             *lanes = None;
         }
-        self.ahead.set(0).expect("shrinking always succeeds");
+        self.reservation.resize(0).expect("shrinking always succeeds");
     }
 
     /// Subscribes to the scan's version.
@@ -233,44 +234,44 @@ impl Scan {
 
     /// Returns whether the version is pinned if the scan takes long. Single-shard scans never pin.
     fn pinnable(&self) -> bool {
-        matches!(self.shape, ScanScope::All(_))
+        matches!(self.scope, ScanScope::AllShards(_))
     }
 
     async fn admitted_page(&mut self, ctx: &RequestContext) -> Result<v1::ScanResponse, Fault> {
-        let room = self.page_bytes as u64;
-        let _permit = self.router.admission().admit_part(room, ctx.origin)?;
-        match self.shape {
-            ScanScope::One => self.page_of_one(ctx).await,
-            ScanScope::All(_) => self.page_of_all(ctx).await,
+        let bytes = self.page_bytes as u64;
+        let _permit = self.router.admission().admit_part(bytes, ctx.origin)?;
+        match self.scope {
+            ScanScope::OneShard => self.single_shard_page(ctx).await,
+            ScanScope::AllShards(_) => self.multi_shard_page(ctx).await,
         }
     }
 
-    async fn page_of_one(&mut self, ctx: &RequestContext) -> Result<v1::ScanResponse, Fault> {
+    async fn single_shard_page(&mut self, ctx: &RequestContext) -> Result<v1::ScanResponse, Fault> {
         let mut request =
             v1::ScanRequest { page_bytes: self.page_bytes as u32, ..self.request.clone() };
         if self.token.version > 0 {
             request.resume_token = self.token.encode();
         }
         let page = fetch_page(&self.router, request, ctx).await?;
-        self.token = position_of(&page)?;
+        self.token = token_of(&page)?;
         Ok(page)
     }
 
-    async fn page_of_all(&mut self, ctx: &RequestContext) -> Result<v1::ScanResponse, Fault> {
-        let (began, mut pause) = (Instant::now(), Duration::ZERO);
+    async fn multi_shard_page(&mut self, ctx: &RequestContext) -> Result<v1::ScanResponse, Fault> {
+        let (began, mut backoff) = (Instant::now(), Duration::ZERO);
         loop {
             let epoch = self.router.map().epoch();
             match self.merged_page(ctx).await {
                 Err(fault) if fault.reason == Reason::StaleRoute => {
-                    self.shape = ScanScope::All(None);
-                    if ctx.remaining() <= pause || began.elapsed() >= REOPEN_TIME {
+                    self.scope = ScanScope::AllShards(None);
+                    if ctx.remaining() <= backoff || began.elapsed() >= REOPEN_TIME {
                         return Err(fault);
                     }
                     self.router.refresh(ctx.deadline).await;
                     // The first retry does not wait: usually only a shard's membership changed, and
                     // its new epoch works.
-                    self.router.map().wait_for_newer(epoch, pause).await;
-                    pause = (pause * 2).clamp(REOPEN_PAUSE_MIN, REOPEN_PAUSE_MAX);
+                    self.router.map().wait_for_newer(epoch, backoff).await;
+                    backoff = (backoff * 2).clamp(REOPEN_BACKOFF_MIN, REOPEN_BACKOFF_MAX);
                 }
                 result => return result,
             }
@@ -278,7 +279,7 @@ impl Scan {
     }
 
     async fn merged_page(&mut self, ctx: &RequestContext) -> Result<v1::ScanResponse, Fault> {
-        let ScanScope::All(slot) = &mut self.shape else {
+        let ScanScope::AllShards(slot) = &mut self.scope else {
             unreachable!("only multi-shard scans merge")
         };
         let until = Instant::now() + PAGE_TIME;
@@ -290,20 +291,22 @@ impl Scan {
                 self.token.version = version;
                 self.version.send_replace(Some(version));
                 let lanes = open_lanes(router, &self.token, request, fixed, ctx).await?;
-                self.ahead.set(lanes.merge.held_bytes() as u64)?;
+                self.reservation.resize(lanes.merge.buffered_bytes() as u64)?;
                 slot.insert(lanes)
             }
         };
-        let most = self.token.remaining.and_then(|left| usize::try_from(left).ok());
+        let entries_max =
+            self.token.remaining.and_then(|remaining| usize::try_from(remaining).ok());
         let page_entries = page_entries(&self.request);
-        let most = most.map_or(page_entries, |left| left.min(page_entries));
-        let (mut entries, mut bytes) = (Vec::with_capacity(lanes.merge.held().min(most)), 0);
+        let entries_max = entries_max.map_or(page_entries, |remaining| remaining.min(page_entries));
+        let (mut entries, mut bytes) =
+            (Vec::with_capacity(lanes.merge.buffered().min(entries_max)), 0);
         // Whether the page contains every entry that can be emitted so far.
         let drained = loop {
-            if entries.len() >= most || bytes >= self.page_bytes {
+            if entries.len() >= entries_max || bytes >= self.page_bytes {
                 break false;
             }
-            if let Some(entry) = lanes.merge.next().map_err(broken)? {
+            if let Some(entry) = lanes.merge.next().map_err(out_of_order)? {
                 bytes += entry_bytes(&entry);
                 entries.push(entry);
             } else if !lanes.merge.starved()
@@ -312,10 +315,10 @@ impl Scan {
                 break true;
             } else {
                 lanes.refill(&self.router, &self.request, ctx).await?;
-                self.ahead.set(lanes.merge.held_bytes() as u64)?;
+                self.reservation.resize(lanes.merge.buffered_bytes() as u64)?;
             }
         };
-        self.ahead.set(lanes.merge.held_bytes() as u64)?;
+        self.reservation.resize(lanes.merge.buffered_bytes() as u64)?;
         // Entries still buffered in the merge come after the token.
         let examined = lanes.merge.frontier().filter(|_| drained).cloned();
         if let Some(last) = examined.or_else(|| entries.last().map(|last| last.key.clone())) {
@@ -327,7 +330,7 @@ impl Scan {
             version: self.token.version,
             resume_token: self.token.encode(),
             served: None,
-            steps: std::mem::take(&mut lanes.steps),
+            steps: std::mem::take(&mut lanes.positions),
         })
     }
 }
@@ -340,35 +343,35 @@ impl Lanes {
         request: &v1::ScanRequest,
         ctx: &RequestContext,
     ) -> Result<(), Fault> {
-        let ask = |at: usize| {
-            let lane = &self.lanes[at];
+        let fetch = |index: usize| {
+            let cursor = &self.cursors[index];
             let request = v1::ScanRequest {
-                only_shard: Some(v1::Route { shard: lane.shard, shard_epoch: lane.epoch }),
-                resume_token: lane.token.encode(),
+                only_shard: Some(v1::Route { shard: cursor.shard, shard_epoch: cursor.epoch }),
+                resume_token: cursor.token.encode(),
                 page_bytes: self.page_bytes,
-                page_entries: lane.entries,
+                page_entries: cursor.page_entries,
                 ..request.clone()
             };
-            async move { fetch_page(router, request, ctx).await.map(|page| (at, page)) }
+            async move { fetch_page(router, request, ctx).await.map(|page| (index, page)) }
         };
         let low = if self.short { 0 } else { self.page_bytes as usize / 2 };
         let to_refill = self.merge.needs_refill(low);
-        let pages = futures_util::stream::iter(to_refill.into_iter().map(ask))
+        let pages = futures_util::stream::iter(to_refill.into_iter().map(fetch))
             .buffer_unordered(FAN_OUT_MAX);
         let pages: Vec<_> = pages.try_collect().await?;
-        for (at, page) in pages {
-            self.push_page(at, page)?;
+        for (index, page) in pages {
+            self.push_page(index, page)?;
         }
         Ok(())
     }
 
     /// Adds a lane's next page to the merge.
-    fn push_page(&mut self, at: usize, page: v1::ScanResponse) -> Result<(), Fault> {
-        let lane = &mut self.lanes[at];
-        (lane.token, lane.entries) = (position_of(&page)?, 0);
-        self.steps.extend(page.served);
-        let examined = lane.token.last_key.clone();
-        self.merge.push_page(at, page.entries, !page.done, examined).map_err(broken)
+    fn push_page(&mut self, index: usize, page: v1::ScanResponse) -> Result<(), Fault> {
+        let cursor = &mut self.cursors[index];
+        (cursor.token, cursor.page_entries) = (token_of(&page)?, 0);
+        self.positions.extend(page.served);
+        let examined = cursor.token.last_key.clone();
+        self.merge.push_page(index, page.entries, !page.done, examined).map_err(out_of_order)
     }
 }
 
@@ -381,12 +384,12 @@ async fn fix(
     ctx: &RequestContext,
 ) -> Result<(u64, Vec<ShardVersion>), Fault> {
     let from = if token.version > 0 { 0 } else { router.newest_version() };
-    let question = |map: &ShardMap, shard: &Shard| {
+    let request_for = |map: &ShardMap, shard: &Shard| {
         let length = shard.arc.map_or(0, |arc| arc.end().wrapping_sub(arc.start().0));
         let page = Some(Box::new(first_page(token, request, map.shards().len(), length)));
         v1::FixVersionRequest { route: None, version: token.version, from, page }
     };
-    let fixed = fix_version::fix_on_ring(router, question, ctx).await?;
+    let fixed = fix_version::fix_on_ring(router, request_for, ctx).await?;
     let highest = fixed.iter().map(|(_, fixed)| fixed.version).max().unwrap_or(0);
     Ok((if token.version > 0 { token.version } else { highest }, fixed))
 }
@@ -399,38 +402,40 @@ async fn open_lanes(
     fixed: Vec<ShardVersion>,
     ctx: &RequestContext,
 ) -> Result<Lanes, Fault> {
-    let (count, left, version) = (fixed.len(), token.remaining, token.version);
+    let (count, remaining, version) = (fixed.len(), token.remaining, token.version);
     // If one shard chose a higher version, the other shards' leaders read again. A follower would
     // first have to catch up with its leader.
     let is_read =
         |(_, fixed): &ShardVersion| fixed.page.as_ref().is_some_and(|page| page.version == version);
     let (mut read, others): (Vec<ShardVersion>, Vec<ShardVersion>) =
         fixed.into_iter().partition(is_read);
-    let again = others.into_iter().map(|(shard, fixed)| {
+    let rereads = others.into_iter().map(|(shard, fixed)| {
         let length = fixed.end.wrapping_sub(fixed.start);
         let page = Some(Box::new(first_page(token, request, count, length)));
         let route = Some(v1::Route { shard, shard_epoch: fixed.epoch });
         v1::FixVersionRequest { route, version, from: 0, page }
     });
-    read.extend(fix_version::fix(router, again.collect(), ctx).await?);
+    read.extend(fix_version::fix(router, rereads.collect(), ctx).await?);
     read.sort_by_key(|(_, fixed)| fixed.start);
 
     let mut lanes = Lanes {
         merge: ScanMerge::new(count, request.reverse),
-        lanes: Vec::with_capacity(count),
+        cursors: Vec::with_capacity(count),
         page_bytes: lane_page_bytes(count),
-        short: left.is_some_and(|left| left <= SHORT_SCAN_KEYS),
-        steps: Vec::with_capacity(count),
+        short: remaining.is_some_and(|remaining| remaining <= SHORT_SCAN_KEYS),
+        positions: Vec::with_capacity(count),
     };
-    for (at, (shard, fixed)) in read.into_iter().enumerate() {
-        lanes.lanes.push(Lane {
+    for (index, (shard, fixed)) in read.into_iter().enumerate() {
+        lanes.cursors.push(ShardCursor {
             shard,
             epoch: fixed.epoch,
             token: token.clone(),
-            entries: left.map_or(0, |left| share(left, fixed.end.wrapping_sub(fixed.start))),
+            page_entries: remaining.map_or(0, |remaining| {
+                expected_keys(remaining, fixed.end.wrapping_sub(fixed.start))
+            }),
         });
         if let Some(page) = fixed.page {
-            lanes.push_page(at, *page)?;
+            lanes.push_page(index, *page)?;
         }
     }
     Ok(lanes)
@@ -446,22 +451,22 @@ fn first_page(
     v1::ScanRequest {
         resume_token: token.encode(),
         page_bytes: lane_page_bytes(lanes),
-        page_entries: token.remaining.map_or(0, |left| share(left, length)),
+        page_entries: token.remaining.map_or(0, |remaining| expected_keys(remaining, length)),
         ..request.clone()
     }
 }
 
 /// Returns the page size per lane.
 fn lane_page_bytes(lanes: usize) -> u32 {
-    (AHEAD_BYTES / lanes).clamp(PAGE_BYTES_MIN, SCAN_PAGE_BYTES) as u32
+    (PREFETCH_BYTES / lanes).clamp(PAGE_BYTES_MIN, SCAN_PAGE_BYTES) as u32
 }
 
 /// Estimates a likely upper bound of how many of the next `remaining` keys fall in an arc, given
 /// that entities are hashed uniformly. Later pages fetch clustered keys, such as those of one
 /// entity. A `length` of 0 is the whole ring.
-fn share(left: u64, length: u64) -> u32 {
+fn expected_keys(remaining: u64, length: u64) -> u32 {
     let part = if length == 0 { 1.0 } else { length as f64 / 2_f64.powi(64) };
-    let mean = left as f64 * part;
+    let mean = remaining as f64 * part;
     (mean + 3.0 * mean.sqrt() + 3.0).ceil() as u32
 }
 
@@ -477,12 +482,12 @@ async fn fetch_page(
 }
 
 /// Decodes the scan position after a page.
-fn position_of(page: &v1::ScanResponse) -> Result<ScanToken, Fault> {
+fn token_of(page: &v1::ScanResponse) -> Result<ScanToken, Fault> {
     ScanToken::decode(&page.resume_token).map_err(|_| mismatched())
 }
 
 /// Builds the error for a shard that returned out-of-range or unordered keys.
-fn broken(_: OutOfOrder) -> Fault {
+fn out_of_order(_: OutOfOrder) -> Fault {
     let message =
         "two shards returned the same key, or one returned unordered keys or made no progress";
     Fault::new(Reason::Internal, message).with_outcome(Outcome::NotApplied)

@@ -49,7 +49,7 @@ pub(crate) struct PageSpec {
     /// Key range of the whole scan.
     range: Range,
     /// Part of the range that remains after the token.
-    rest: Range,
+    remaining: Range,
     keys_only: bool,
     page_bytes: usize,
     page_entries: usize,
@@ -63,7 +63,7 @@ pub(crate) struct FixSpec {
     /// Version to fix; 0 lets the leader choose.
     pub(crate) version: u64,
     /// Proposed version, which the leader uses if it is high enough; 0 means the leader's clock.
-    pub(crate) from: u64,
+    pub(crate) proposed: u64,
     /// Page to read, only if the requested version is the one fixed.
     pub(crate) page: Option<PageSpec>,
 }
@@ -80,7 +80,7 @@ struct Range {
 pub(crate) struct Page {
     entries: Vec<v1::KeyValue>,
     /// Last key examined, visible or not; empty if there was none.
-    last: Bytes,
+    last_key: Bytes,
     /// Whether the page reached the end of the range.
     done: bool,
     version: u64,
@@ -90,10 +90,10 @@ impl Range {
     fn of(request: &v1::ScanRequest) -> Range {
         let start = request.start.clone().max(request.prefix.clone()).to_vec();
         let end = (!request.end.is_empty()).then(|| request.end.to_vec());
-        let behind = successor(&request.prefix).filter(|_| !request.prefix.is_empty());
-        let end = match (end, behind) {
-            (Some(end), Some(behind)) => Some(end.min(behind)),
-            (end, behind) => end.or(behind),
+        let prefix_end = successor(&request.prefix).filter(|_| !request.prefix.is_empty());
+        let end = match (end, prefix_end) {
+            (Some(end), Some(prefix_end)) => Some(end.min(prefix_end)),
+            (end, prefix_end) => end.or(prefix_end),
         };
         Range { start, end }
     }
@@ -127,25 +127,25 @@ impl PageSpec {
         let range = Range::of(request);
         let token = if request.resume_token.is_empty() {
             let at_version = request.read.as_ref().map_or(0, |read| read.at_version);
-            ScanToken::begin(request, keyspace.id, at_version)
+            ScanToken::begin_frame(request, keyspace.id, at_version)
         } else {
             let invalid = |error: TokenError| Fault::invalid("resume_token", error.to_string());
             let token = ScanToken::decode(&request.resume_token).map_err(invalid)?;
             token.check(request, keyspace.id).map_err(invalid)?;
             token
         };
-        let asked = match request.page_bytes as usize {
+        let requested = match request.page_bytes as usize {
             0 => SCAN_PAGE_BYTES,
-            asked => asked,
+            requested => requested,
         };
         Ok(PageSpec {
             keyspace: keyspace.id.0,
             rule: keyspace.rule,
             hash_seed: map.hash_seed(),
-            rest: range.after(&token.last_key, request.reverse),
+            remaining: range.after(&token.last_key, request.reverse),
             range,
             keys_only: request.keys_only,
-            page_bytes: asked.clamp(PAGE_BYTES_MIN, SCAN_PAGE_BYTES),
+            page_bytes: requested.clamp(PAGE_BYTES_MIN, SCAN_PAGE_BYTES),
             page_entries: page_entries(request),
             token,
         })
@@ -163,18 +163,19 @@ impl PageSpec {
     }
 
     /// Returns whether the range or the limit is exhausted.
-    pub(crate) fn is_over(&self) -> bool {
-        self.rest.is_empty() || self.token.remaining == Some(0)
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.remaining.is_empty() || self.token.remaining == Some(0)
     }
 
     /// Returns the load that a page counts as, in keys.
-    pub(crate) fn keys(page: &Page) -> u64 {
+    pub(crate) fn load_keys(page: &Page) -> u64 {
         1 + page.entries.len() as u64
     }
 
     /// Converts a page into a response.
     pub(crate) fn response(&self, page: Page, served: v1::Served) -> v1::ScanResponse {
-        let last = if page.last.is_empty() { self.token.last_key.clone() } else { page.last };
+        let last =
+            if page.last_key.is_empty() { self.token.last_key.clone() } else { page.last_key };
         let mut token = self.token.advance(last, page.entries.len() as u64);
         token.version = page.version;
         v1::ScanResponse {
@@ -188,8 +189,8 @@ impl PageSpec {
     }
 
     fn entries_max(&self) -> usize {
-        let remaining = self.token.remaining.and_then(|left| usize::try_from(left).ok());
-        remaining.map_or(self.page_entries, |left| left.min(self.page_entries))
+        let remaining = self.token.remaining.and_then(|count| usize::try_from(count).ok());
+        remaining.map_or(self.page_entries, |count| count.min(self.page_entries))
     }
 }
 
@@ -203,24 +204,25 @@ pub(crate) async fn read_page(
     position: Option<u64>,
     deadline: Instant,
 ) -> Result<(Page, Position), ServeError> {
-    let asked = spec.token.version;
+    let requested = spec.token.version;
     let fixed = match fixed {
         Some(fixed) => fixed,
-        None => fix(group, (asked > 0).then_some(asked), deadline).await?,
+        None => fix(group, (requested > 0).then_some(requested), deadline).await?,
     };
     let version = fixed.version;
-    let wanted = spec.clone();
-    let look = move |state: &ReadView| {
+    let page_spec = spec.clone();
+    let read_fn = move |view: &ReadView| {
         let serves = |descriptor: &&Descriptor| match position {
-            Some(position) => descriptor.owns(wanted.keyspace, position),
+            Some(position) => descriptor.owns(page_spec.keyspace, position),
             None => descriptor.arc.is_some() && (epoch == 0 || epoch == descriptor.epoch),
         };
-        let descriptor = state.descriptor.as_ref().filter(serves);
-        let descriptor = descriptor.ok_or_else(|| ServeError::Stale(state.descriptor.clone()))?;
-        let page = wanted.read(state.reader.view(), descriptor, version)?;
-        Ok::<_, ServeError>((page, state.position, descriptor.arc))
+        let descriptor = view.descriptor.as_ref().filter(serves);
+        let descriptor =
+            descriptor.ok_or_else(|| ServeError::StaleRoute(view.descriptor.clone()))?;
+        let page = page_spec.read(view.reader.view(), descriptor, version)?;
+        Ok::<_, ServeError>((page, view.position, descriptor.arc))
     };
-    let (page, at, arc) = group.read_at(fixed, deadline, look).await??;
+    let (page, at, arc) = group.read_at(fixed, deadline, read_fn).await??;
     check_retained(group, spec.keyspace, version, arc)?;
     Ok((page, at))
 }
@@ -234,14 +236,15 @@ pub(crate) async fn fix_version(
     deadline: Instant,
 ) -> Result<(v1::FixVersionResponse, Option<Page>, Position), ServeError> {
     let (_, before) = group.threshold_and_descriptor(DEFAULT_KEYSPACE.0);
-    let known = before.as_ref().filter(|known| epoch == 0 || epoch == known.epoch);
-    let Some((epoch, (start, end))) = known.and_then(|known| Some((known.epoch, known.arc?)))
+    let current = before.as_ref().filter(|current| epoch == 0 || epoch == current.epoch);
+    let Some((epoch, (start, end))) =
+        current.and_then(|current| Some((current.epoch, current.arc?)))
     else {
-        return Err(ServeError::Stale(before));
+        return Err(ServeError::StaleRoute(before));
     };
-    let fixed = match (spec.version, spec.from) {
-        (0, from) if from > 0 && group.leads() => {
-            let fixed = tokio::time::timeout_at(deadline, group.fix_version_from(from)).await;
+    let fixed = match (spec.version, spec.proposed) {
+        (0, proposed) if proposed > 0 && group.leads() => {
+            let fixed = tokio::time::timeout_at(deadline, group.fix_version_from(proposed)).await;
             fixed.unwrap_or(Err(GroupError::Expired))?
         }
         (0, _) => fix(group, None, deadline).await?,
@@ -250,8 +253,8 @@ pub(crate) async fn fix_version(
     // Epochs only rise, so an equal epoch before and after also held when the version was fixed.
     // The child of a split in between would not know the fixed version. Later ownership changes are
     // caught by the epoch in each page request.
-    let wanted = spec.page.as_ref().filter(|_| fixed.version == spec.version.max(spec.from));
-    let (page, at) = match wanted {
+    let page_spec = spec.page.as_ref().filter(|_| fixed.version == spec.version.max(spec.proposed));
+    let (page, at) = match page_spec {
         Some(page) => {
             let (page, at) = read_page(group, page, Some(fixed), epoch, None, deadline).await?;
             (Some(page), at)
@@ -259,8 +262,8 @@ pub(crate) async fn fix_version(
         None => (None, group.wait_for_version(fixed, deadline).await?),
     };
     let (_, descriptor) = group.threshold_and_descriptor(DEFAULT_KEYSPACE.0);
-    if descriptor.as_ref().is_none_or(|now| now.epoch != epoch) {
-        return Err(ServeError::Stale(descriptor));
+    if descriptor.as_ref().is_none_or(|after| after.epoch != epoch) {
+        return Err(ServeError::StaleRoute(descriptor));
     }
     let version = fixed.version;
     Ok((v1::FixVersionResponse { version, start, end, epoch, served: None, page: None }, page, at))
@@ -274,11 +277,12 @@ impl PageSpec {
         version: u64,
     ) -> Result<Page, StorageError> {
         let mut page = Page { version, ..Page::default() };
-        if self.is_over() {
+        if self.is_exhausted() {
             page.done = true;
             return Ok(page);
         }
-        let range = key::data_range(self.keyspace, &self.rest.start, self.rest.end.as_deref());
+        let range =
+            key::data_range(self.keyspace, &self.remaining.start, self.remaining.end.as_deref());
         let cursor = view.seek(range, self.token.reverse)?;
         let mut keys = KeyIter::new(view, cursor, self.token.reverse, version);
         let mut bytes = 0;
@@ -309,8 +313,8 @@ impl PageSpec {
                 hidden = Some(user_key);
             }
         }
-        let shown = || page.entries.last().map(|entry| entry.key.clone());
-        page.last = hidden.or_else(shown).unwrap_or_default();
+        let last_visible = || page.entries.last().map(|entry| entry.key.clone());
+        page.last_key = hidden.or_else(last_visible).unwrap_or_default();
         Ok(page)
     }
 }
@@ -376,7 +380,12 @@ impl<'a> KeyIter<'a> {
             // Versions sort newest first, so the first match wins going forward and the last in
             // reverse.
             if version <= self.version && (self.reverse || found.is_none()) {
-                found = Some(look((physical, version), stored, self.version, &mut self.values)?);
+                found = Some(decode_version(
+                    (physical, version),
+                    stored,
+                    self.version,
+                    &mut self.values,
+                )?);
             }
             self.cursor.advance();
             if steps > STEPS_BEFORE_SEEK {
@@ -388,7 +397,7 @@ impl<'a> KeyIter<'a> {
             return Ok(None);
         }
         let keyspace = key::decode_prefix_into(&self.prefix, &mut self.keys);
-        keyspace.ok_or_else(|| damaged(&self.prefix))?;
+        keyspace.ok_or_else(|| corruption(&self.prefix))?;
         Ok(Some((self.keys.split().freeze(), found.filter(|found| !found.absent))))
     }
 
@@ -400,7 +409,12 @@ impl<'a> KeyIter<'a> {
             *found = match first {
                 Some((physical, stored)) => {
                     let (_, version) = split(&physical)?;
-                    Some(look((&physical, version), &stored, self.version, &mut self.values)?)
+                    Some(decode_version(
+                        (&physical, version),
+                        &stored,
+                        self.version,
+                        &mut self.values,
+                    )?)
                 }
                 None => None,
             };
@@ -422,26 +436,26 @@ impl<'a> KeyIter<'a> {
 
 /// Decodes a stored version as seen at version `at`. Replaces the contents of `values` with its
 /// value.
-fn look(
+fn decode_version(
     (physical, version): (&[u8], u64),
     stored: &[u8],
-    at: u64,
+    read_version: u64,
     values: &mut BytesMut,
 ) -> Result<VisibleVersion, StorageError> {
-    let (tombstone, expires_at) = decode_header(stored).map_err(|_| damaged(physical))?;
+    let (tombstone, expires_at) = decode_header(stored).map_err(|_| corruption(physical))?;
     values.clear();
     values.extend_from_slice(&stored[HEADER_BYTES..]);
-    let absent = is_absent_at(tombstone, expires_at, at);
+    let absent = is_absent_at(tombstone, expires_at, read_version);
     Ok(VisibleVersion { version, expires_at, absent })
 }
 
 fn split(physical: &[u8]) -> Result<(&[u8], u64), StorageError> {
-    key::split_data(physical).ok_or_else(|| damaged(physical))
+    key::split_data(physical).ok_or_else(|| corruption(physical))
 }
 
 /// Builds a corruption error without revealing the key. The file is unknown, because the store's
 /// checksums matched.
-fn damaged(physical: &[u8]) -> StorageError {
+fn corruption(physical: &[u8]) -> StorageError {
     StorageError::Corruption {
         file: "state".into(),
         offset: 0,
@@ -453,7 +467,7 @@ fn damaged(physical: &[u8]) -> StorageError {
 pub(crate) fn page_entries(request: &v1::ScanRequest) -> usize {
     match request.page_entries as usize {
         0 => SCAN_PAGE_ENTRIES,
-        asked => asked.min(SCAN_PAGE_ENTRIES),
+        requested => requested.min(SCAN_PAGE_ENTRIES),
     }
 }
 

@@ -55,7 +55,7 @@ pub(super) struct NewerOwner {
 impl ShardRequest {
     /// Returns whether any replica may serve this. A follower gets a read index or fixed version
     /// from the leader when needed.
-    pub(crate) fn any_replica(&self) -> bool {
+    pub(crate) fn allows_follower(&self) -> bool {
         !matches!(self.op, ShardOp::Write { .. } | ShardOp::DeleteRange(_) | ShardOp::Pin { .. })
     }
 
@@ -93,7 +93,7 @@ impl ShardRequest {
     }
 
     /// Returns whether this addresses a single entity, so that it can follow a change of owner.
-    pub(super) fn has_one_key(&self) -> bool {
+    pub(super) fn is_single_entity(&self) -> bool {
         matches!(self.op, ShardOp::Get(_) | ShardOp::Write { .. })
     }
 
@@ -105,8 +105,8 @@ impl ShardRequest {
             ShardOp::Write { write, .. } => write.epoch = epoch,
             // The session's index refers to the old shard's log.
             ShardOp::Get(lookup) => {
-                if let ReadConsistency::Session { expiry_from, .. } = lookup.consistency {
-                    lookup.consistency = ReadConsistency::Newest { expiry_from };
+                if let ReadConsistency::Session { expiry_version_min, .. } = lookup.consistency {
+                    lookup.consistency = ReadConsistency::Linearizable { expiry_version_min };
                 }
             }
             _ => {}
@@ -125,20 +125,23 @@ pub(crate) fn resolve(
         Operation::Get(request) => {
             limits::check_key(&request.key)?;
             let keyspace = open_keyspace(map, &request.keyspace, origin)?;
-            let at = locate(map, keyspace, &request.key, request.route.as_ref());
-            let consistency =
-                required_consistency(request.read.as_ref(), (at.shard, at.epoch), Some(map))?;
-            let keys = vec![(at.position.unwrap_or(0), request.key.clone())];
-            Ok(at.with_op(ShardOp::Get(Lookup { keys, consistency })))
+            let location = locate(map, keyspace, &request.key, request.route.as_ref());
+            let consistency = required_consistency(
+                request.read.as_ref(),
+                (location.shard, location.epoch),
+                Some(map),
+            )?;
+            let keys = vec![(location.position.unwrap_or(0), request.key.clone())];
+            Ok(location.with_op(ShardOp::Get(Lookup { keys, consistency })))
         }
         Operation::BatchGet(request) => batch_get(map, request, origin),
         Operation::Put(request) => {
             limits::check_put(request)?;
             let change = Change::Put { value: request.value.clone(), ttl_ms: request.ttl_ms };
-            let one = one(&request.key, request.condition.as_ref(), change)?;
+            let operations = single_operation(&request.key, request.condition.as_ref(), change)?;
             let write = UnroutedWrite {
                 keyspace: open_keyspace(map, &request.keyspace, origin)?,
-                operations: one,
+                operations,
                 id: request.request_id.as_ref(),
                 route: request.route.as_ref(),
             };
@@ -148,7 +151,11 @@ pub(crate) fn resolve(
             limits::check_delete(request)?;
             let write = UnroutedWrite {
                 keyspace: open_keyspace(map, &request.keyspace, origin)?,
-                operations: one(&request.key, request.condition.as_ref(), Change::Delete)?,
+                operations: single_operation(
+                    &request.key,
+                    request.condition.as_ref(),
+                    Change::Delete,
+                )?,
                 id: request.request_id.as_ref(),
                 route: request.route.as_ref(),
             };
@@ -157,7 +164,7 @@ pub(crate) fn resolve(
         Operation::Write(request) => {
             limits::check_batch(&request.operations)?;
             let keyspace = open_keyspace(map, &request.keyspace, origin)?;
-            one_entity(keyspace, &request.operations)?;
+            check_one_entity(keyspace, &request.operations)?;
             let write = UnroutedWrite {
                 keyspace,
                 operations: request
@@ -183,11 +190,11 @@ pub(crate) fn open_keyspace<'a>(
     name: &str,
     origin: Origin,
 ) -> Result<&'a Keyspace, Fault> {
-    let closed = |there: &&Keyspace| there.is_deleted() && origin == Origin::Client;
-    let Some(keyspace) = map.keyspace(name).filter(|there| !closed(there)) else {
+    let is_hidden = |keyspace: &&Keyspace| keyspace.is_deleted() && origin == Origin::Client;
+    let Some(keyspace) = map.keyspace(name).filter(|there| !is_hidden(there)) else {
         let fault = Fault::new(Reason::UnknownKeyspace, "there is no keyspace of this name");
-        let known: String = name.chars().take(limits::KEYSPACE_NAME_MAX).collect();
-        return Err(fault.with(metadata::KEYSPACE, known));
+        let truncated: String = name.chars().take(limits::KEYSPACE_NAME_MAX).collect();
+        return Err(fault.with(metadata::KEYSPACE, truncated));
     };
     if keyspace.id == SYSTEM_KEYSPACE && origin == Origin::Client {
         let message = "the keyspace system is reserved for the cluster";
@@ -245,7 +252,7 @@ fn fix_version(
         PageSpec::new(map, open_keyspace(map, &page.keyspace, origin)?, page)
     };
     let page = request.page.as_deref().map(page).transpose()?;
-    let op = ShardOp::Fix(FixSpec { version: request.version, from: request.from, page });
+    let op = ShardOp::Fix(FixSpec { version: request.version, proposed: request.from, page });
     // Never sent to the meta group.
     let keyspace = coracle_proto::shard_map::DEFAULT_KEYSPACE;
     Ok(ShardRequest { shard, epoch, position: None, keyspace, op })
@@ -360,10 +367,11 @@ fn batch_get(
     let keyspace = open_keyspace(map, &request.keyspace, origin)?;
     let first = request.keys.first();
     let first = first.ok_or_else(|| Fault::invalid("keys", "the batch has no keys"))?;
-    let at = locate(map, keyspace, first, None);
-    let consistency = required_consistency(request.read.as_ref(), (at.shard, at.epoch), Some(map))?;
+    let location = locate(map, keyspace, first, None);
+    let consistency =
+        required_consistency(request.read.as_ref(), (location.shard, location.epoch), Some(map))?;
     let keys = request.keys.iter().map(|key| (map.position_of(keyspace, key).0, key.clone()));
-    Ok(at.with_op(ShardOp::BatchGet(Lookup { keys: keys.collect(), consistency })))
+    Ok(location.with_op(ShardOp::BatchGet(Lookup { keys: keys.collect(), consistency })))
 }
 
 fn page(map: &ShardMap, request: &v1::ScanRequest, origin: Origin) -> Result<ShardRequest, Fault> {
@@ -372,7 +380,7 @@ fn page(map: &ShardMap, request: &v1::ScanRequest, origin: Origin) -> Result<Sha
     let spec = PageSpec::new(map, keyspace, request)?;
     let entity = spec.entity(keyspace);
     let route = request.only_shard.as_ref().filter(|route| route.shard != 0);
-    let at = match (&entity, route) {
+    let location = match (&entity, route) {
         (Some(entity), route) => locate(map, keyspace, entity, route),
         (None, _) if keyspace.id == SYSTEM_KEYSPACE => locate(map, keyspace, b"", None),
         (None, Some(route)) => {
@@ -385,7 +393,7 @@ fn page(map: &ShardMap, request: &v1::ScanRequest, origin: Origin) -> Result<Sha
             return Err(Fault::invalid("only_shard", message));
         }
     };
-    Ok(at.with_op(ShardOp::Page(spec)))
+    Ok(location.with_op(ShardOp::Page(spec)))
 }
 
 /// A write whose shard is not resolved yet.
@@ -399,19 +407,19 @@ struct UnroutedWrite<'a> {
 impl UnroutedWrite<'_> {
     fn resolve(self, map: &ShardMap, kind: WriteKind) -> Result<ShardRequest, Fault> {
         let id = required_id(self.id)?;
-        let at = locate(map, self.keyspace, &self.operations[0].key, self.route);
+        let location = locate(map, self.keyspace, &self.operations[0].key, self.route);
         let write = command::Write {
             id,
             keyspace: self.keyspace.id.0,
-            position: at.position.unwrap_or(0),
-            epoch: at.epoch,
+            position: location.position.unwrap_or(0),
+            epoch: location.epoch,
             operations: self.operations,
         };
-        Ok(at.with_op(ShardOp::Write { write, kind }))
+        Ok(location.with_op(ShardOp::Write { write, kind }))
     }
 }
 
-fn one(
+fn single_operation(
     key: &Bytes,
     condition: Option<&v1::Condition>,
     change: Change,
@@ -455,22 +463,22 @@ fn condition_of(condition: &v1::Condition) -> Result<Condition, Fault> {
 }
 
 /// Checks that all operations of an atomic batch belong to one entity.
-fn one_entity(keyspace: &Keyspace, operations: &[v1::Operation]) -> Result<(), Fault> {
+fn check_one_entity(keyspace: &Keyspace, operations: &[v1::Operation]) -> Result<(), Fault> {
     let Some(first) = operations.first() else {
         return Ok(());
     };
     let entity = keyspace.rule.entity(&first.key);
     let other = operations.iter().find(|other| keyspace.rule.entity(&other.key) != entity);
     let Some(other) = other else { return Ok(()) };
-    let shown = |key: &[u8]| {
-        let cut = &key[..key.len().min(64)];
-        let more = if key.len() > cut.len() { "…" } else { "" };
-        format!("\"{}{more}\"", cut.escape_ascii())
+    let quote = |key: &[u8]| {
+        let prefix = &key[..key.len().min(64)];
+        let more = if key.len() > prefix.len() { "…" } else { "" };
+        format!("\"{}{more}\"", prefix.escape_ascii())
     };
     let message = format!(
         "the keys {} and {} belong to different entities of keyspace {}",
-        shown(&first.key),
-        shown(&other.key),
+        quote(&first.key),
+        quote(&other.key),
         keyspace.name
     );
     Err(Fault::new(Reason::CrossEntity, message)
@@ -483,12 +491,12 @@ fn one_entity(keyspace: &Keyspace, operations: &[v1::Operation]) -> Result<(), F
 pub(crate) fn check_epoch(
     map: &ShardMap,
     resolved: &ShardRequest,
-    known: Option<u64>,
+    current: Option<u64>,
 ) -> Result<(), Fault> {
-    match known {
+    match current {
         _ if resolved.reads_keys() => Ok(()),
-        Some(known) if resolved.epoch != 0 && resolved.epoch < known => {
-            Err(error::stale_route(Some(map), resolved.shard, None).with(metadata::EPOCH, known))
+        Some(current) if resolved.epoch != 0 && resolved.epoch < current => {
+            Err(error::stale_route(Some(map), resolved.shard, None).with(metadata::EPOCH, current))
         }
         _ => Ok(()),
     }

@@ -21,41 +21,41 @@ pub(crate) enum RouteTarget {
 #[derive(Default)]
 pub(crate) struct AttemptHistory {
     /// Leader hint from the last attempt.
-    pub(crate) follow: Option<NodeId>,
+    pub(crate) leader_hint: Option<NodeId>,
     /// Node that did not respond to the last attempt, or knew no leader.
     pub(crate) avoid: Option<NodeId>,
     /// Highest term of any leader hint.
     pub(crate) term: u64,
     /// Whether the local replica failed to serve a follower read.
-    pub(crate) behind: bool,
+    pub(crate) local_failed: bool,
 }
 
 /// Chooses the target for a shard. Prefers the local replica's knowledge, and uses the map's hint
 /// if it has a higher term or there is no local replica. As a last resort picks a voter, which can
-/// redirect to the leader. `number` counts the earlier attempts.
+/// redirect to the leader. `attempt` counts the earlier attempts.
 pub(crate) fn choose_target(
     shard: &Shard,
-    own: NodeId,
+    local_node: NodeId,
     local: Option<&GroupStatus>,
     history: &AttemptHistory,
-    number: u32,
+    attempt: u32,
 ) -> RouteTarget {
     let local = local.filter(|status| status.state != RaftRole::Stopped);
     if local.is_some_and(|status| leads(status) && status.term >= history.term) {
         return RouteTarget::Local;
     }
-    if let Some(follow) = history.follow {
-        return RouteTarget::Node(follow);
+    if let Some(leader) = history.leader_hint {
+        return RouteTarget::Node(leader);
     }
-    let usable = |node: &NodeId| *node != own && Some(*node) != history.avoid;
+    let usable = |node: &NodeId| *node != local_node && Some(*node) != history.avoid;
     let hint = shard.leader.map(|node| LeaderHint { node, term: shard.leader_term });
-    let named = match local {
+    let hinted = match local {
         // The hint is outdated: an election is in progress, or this replica knows its winner.
         Some(status) if status.term > shard.leader_term => leader_in(status),
         Some(status) => hint.or(leader_in(status)),
         None => hint,
     };
-    if let Some(leader) = named.filter(|leader| usable(&leader.node)) {
+    if let Some(leader) = hinted.filter(|leader| usable(&leader.node)) {
         return RouteTarget::Node(leader.node);
     }
     if local.is_some() && history.avoid.is_none() {
@@ -68,19 +68,19 @@ pub(crate) fn choose_target(
             .avoid
             .filter(|node| shard.replica_on(*node).is_some())
             .map_or(RouteTarget::Unknown, RouteTarget::Node),
-        len => RouteTarget::Node(others[number as usize % len]),
+        len => RouteTarget::Node(others[attempt as usize % len]),
     }
 }
 
-/// Returns whether the local replica should serve a read that any replica may. `waits` means that
+/// Returns whether the local replica should serve a read that any replica may. `would_block` means that
 /// it has not reached its leader since the restart and would block the read.
 pub(crate) fn reads_locally(
     local: Option<&GroupStatus>,
     history: &AttemptHistory,
-    waits: bool,
+    would_block: bool,
 ) -> bool {
-    let runs = local.is_some_and(|status| status.state != RaftRole::Stopped);
-    runs && !history.behind && !waits
+    let is_running = local.is_some_and(|status| status.state != RaftRole::Stopped);
+    is_running && !history.local_failed && !would_block
 }
 
 /// Whether a replica leads.
@@ -127,7 +127,11 @@ mod tests {
         }
     }
 
-    fn asked(shard: &Shard, local: Option<GroupStatus>, history: &AttemptHistory) -> RouteTarget {
+    fn target_of(
+        shard: &Shard,
+        local: Option<GroupStatus>,
+        history: &AttemptHistory,
+    ) -> RouteTarget {
         choose_target(shard, OWN, local.as_ref(), history, 0)
     }
 
@@ -135,28 +139,28 @@ mod tests {
     fn local_status_wins_unless_the_hint_has_a_higher_term() {
         let history = AttemptHistory::default();
         let leads = replica(RaftRole::Leader, 5, Some(1));
-        assert_eq!(asked(&shard(2, 4), Some(leads), &history), RouteTarget::Local);
-        let follows = replica(RaftRole::Follower, 5, Some(3));
+        assert_eq!(target_of(&shard(2, 4), Some(leads), &history), RouteTarget::Local);
+        let follower = replica(RaftRole::Follower, 5, Some(3));
         assert_eq!(
-            asked(&shard(2, 4), Some(follows.clone()), &history),
+            target_of(&shard(2, 4), Some(follower.clone()), &history),
             RouteTarget::Node(NodeId(3))
         );
-        assert_eq!(asked(&shard(2, 6), Some(follows), &history), RouteTarget::Node(NodeId(2)));
-        let campaigns = replica(RaftRole::Candidate, 5, None);
-        assert_eq!(asked(&shard(2, 4), Some(campaigns), &history), RouteTarget::Unknown);
+        assert_eq!(target_of(&shard(2, 6), Some(follower), &history), RouteTarget::Node(NodeId(2)));
+        let candidate = replica(RaftRole::Candidate, 5, None);
+        assert_eq!(target_of(&shard(2, 4), Some(candidate), &history), RouteTarget::Unknown);
     }
 
     #[test]
     fn falls_back_to_the_hint_and_then_to_any_voter() {
         let history = AttemptHistory::default();
-        assert_eq!(asked(&shard(3, 4), None, &history), RouteTarget::Node(NodeId(3)));
-        assert_eq!(asked(&shard(0, 0), None, &history), RouteTarget::Node(NodeId(2)));
+        assert_eq!(target_of(&shard(3, 4), None, &history), RouteTarget::Node(NodeId(3)));
+        assert_eq!(target_of(&shard(0, 0), None, &history), RouteTarget::Node(NodeId(2)));
         assert_eq!(
             choose_target(&shard(0, 0), OWN, None, &history, 1),
             RouteTarget::Node(NodeId(3))
         );
         let stopped = replica(RaftRole::Stopped, 9, None);
-        assert_eq!(asked(&shard(3, 4), Some(stopped), &history), RouteTarget::Node(NodeId(3)));
+        assert_eq!(target_of(&shard(3, 4), Some(stopped), &history), RouteTarget::Node(NodeId(3)));
     }
 
     #[test]
@@ -165,12 +169,12 @@ mod tests {
         assert!(reads_locally(Some(&fresh), &history, false));
         assert!(!reads_locally(Some(&fresh), &history, true), "goes directly to the leader");
         assert_eq!(
-            asked(&shard(3, 5), Some(fresh.clone()), &history),
+            target_of(&shard(3, 5), Some(fresh.clone()), &history),
             RouteTarget::Node(NodeId(3))
         );
         assert!(!reads_locally(
             Some(&fresh),
-            &AttemptHistory { behind: true, ..AttemptHistory::default() },
+            &AttemptHistory { local_failed: true, ..AttemptHistory::default() },
             false
         ));
         assert!(!reads_locally(Some(&replica(RaftRole::Stopped, 5, None)), &history, false));
@@ -179,17 +183,20 @@ mod tests {
 
     #[test]
     fn named_leader_is_followed_and_a_silent_one_avoided() {
-        let named =
-            AttemptHistory { follow: Some(NodeId(3)), term: 7, ..AttemptHistory::default() };
-        assert_eq!(asked(&shard(2, 4), None, &named), RouteTarget::Node(NodeId(3)));
+        let hinted =
+            AttemptHistory { leader_hint: Some(NodeId(3)), term: 7, ..AttemptHistory::default() };
+        assert_eq!(target_of(&shard(2, 4), None, &hinted), RouteTarget::Node(NodeId(3)));
         let deposed = replica(RaftRole::Leader, 5, Some(1));
-        assert_eq!(asked(&shard(1, 5), Some(deposed), &named), RouteTarget::Node(NodeId(3)));
-        let silent = AttemptHistory { avoid: Some(NodeId(2)), ..AttemptHistory::default() };
-        assert_eq!(asked(&shard(2, 4), None, &silent), RouteTarget::Node(NodeId(3)));
-        let follows = replica(RaftRole::Follower, 4, Some(2));
-        assert_eq!(asked(&shard(2, 4), Some(follows), &silent), RouteTarget::Node(NodeId(3)));
+        assert_eq!(target_of(&shard(1, 5), Some(deposed), &hinted), RouteTarget::Node(NodeId(3)));
+        let unreachable = AttemptHistory { avoid: Some(NodeId(2)), ..AttemptHistory::default() };
+        assert_eq!(target_of(&shard(2, 4), None, &unreachable), RouteTarget::Node(NodeId(3)));
+        let follower = replica(RaftRole::Follower, 4, Some(2));
+        assert_eq!(
+            target_of(&shard(2, 4), Some(follower), &unreachable),
+            RouteTarget::Node(NodeId(3))
+        );
         let mut alone = shard(2, 4);
         alone.replicas.retain(|replica| replica.node == NodeId(2));
-        assert_eq!(asked(&alone, None, &silent), RouteTarget::Node(NodeId(2)));
+        assert_eq!(target_of(&alone, None, &unreachable), RouteTarget::Node(NodeId(2)));
     }
 }

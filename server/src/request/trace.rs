@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Maximum steps kept. After many retries, the last steps show what blocked the request.
-const KEPT_MAX: usize = 12;
+const STEPS_MAX: usize = 12;
 
 /// Maximum lines per second. Under overload all requests are slow, and logging each would slow them
 /// further and fill the disk. `coracle_slow_requests_total` counts all of them.
@@ -25,11 +25,11 @@ pub(crate) enum TraceStep {
     /// The state was read, once the replica was known to be fresh enough.
     Read,
     /// A local attempt failed.
-    Tried,
+    FailedAttempt,
     /// The request was forwarded to this peer.
     Forward(NodeId),
     /// Backoff between attempts.
-    Pause,
+    Backoff,
 }
 
 /// The steps of one request.
@@ -41,12 +41,12 @@ pub(crate) struct RequestTrace {
 
 impl RequestTrace {
     /// Records a completed step.
-    pub(crate) fn add(&mut self, step: TraceStep, took: Duration) {
-        if self.steps.len() == KEPT_MAX {
+    pub(crate) fn add(&mut self, step: TraceStep, elapsed: Duration) {
+        if self.steps.len() == STEPS_MAX {
             self.steps.remove(0);
             self.dropped += 1;
         }
-        self.steps.push((step, took));
+        self.steps.push((step, elapsed));
     }
 }
 
@@ -55,16 +55,16 @@ impl fmt::Display for RequestTrace {
         if self.dropped > 0 {
             write!(f, "{} earlier, ", self.dropped)?;
         }
-        for (at, (step, took)) in self.steps.iter().enumerate() {
+        for (at, (step, elapsed)) in self.steps.iter().enumerate() {
             let comma = if at > 0 { ", " } else { "" };
-            let ms = took.as_secs_f64() * 1e3;
+            let ms = elapsed.as_secs_f64() * 1e3;
             match step {
                 TraceStep::Queue => write!(f, "{comma}queue {ms:.1} ms")?,
                 TraceStep::Replicate => write!(f, "{comma}replicate {ms:.1} ms")?,
                 TraceStep::Read => write!(f, "{comma}read {ms:.1} ms")?,
-                TraceStep::Tried => write!(f, "{comma}tried {ms:.1} ms")?,
+                TraceStep::FailedAttempt => write!(f, "{comma}tried {ms:.1} ms")?,
                 TraceStep::Forward(node) => write!(f, "{comma}forwarded to n{node} {ms:.1} ms")?,
-                TraceStep::Pause => write!(f, "{comma}pause {ms:.1} ms")?,
+                TraceStep::Backoff => write!(f, "{comma}pause {ms:.1} ms")?,
             }
         }
         Ok(())
@@ -73,31 +73,31 @@ impl fmt::Display for RequestTrace {
 
 /// Rate limiter for one node's slow-request log.
 #[derive(Default)]
-pub(super) struct SlowLog(Mutex<Lines>);
+pub(super) struct SlowLog(Mutex<LogWindow>);
 
 #[derive(Default)]
-struct Lines {
+struct LogWindow {
     /// Start of the current one-second window.
     since: Option<Instant>,
     /// Lines logged in this window.
     written: u64,
     /// Requests suppressed since the last line.
-    left_out: u64,
+    suppressed: u64,
 }
 
 impl SlowLog {
     /// If another line is allowed, returns the number suppressed since the last one.
     pub(super) fn take_line(&self, now: Instant) -> Option<u64> {
-        let mut lines = self.0.lock();
-        if lines.since.is_none_or(|since| now.saturating_duration_since(since) >= SECOND) {
-            (lines.since, lines.written) = (Some(now), 0);
+        let mut window = self.0.lock();
+        if window.since.is_none_or(|since| now.saturating_duration_since(since) >= SECOND) {
+            (window.since, window.written) = (Some(now), 0);
         }
-        if lines.written == LINES_MAX {
-            lines.left_out += 1;
+        if window.written == LINES_MAX {
+            window.suppressed += 1;
             return None;
         }
-        lines.written += 1;
-        Some(std::mem::take(&mut lines.left_out))
+        window.written += 1;
+        Some(std::mem::take(&mut window.suppressed))
     }
 }
 
@@ -107,14 +107,14 @@ mod tests {
 
     #[test]
     fn last_steps_are_shown_in_order() {
-        let mut steps = RequestTrace::default();
-        steps.add(TraceStep::Forward(NodeId(3)), Duration::from_micros(2_500));
-        steps.add(TraceStep::Queue, Duration::from_millis(1));
-        assert_eq!(steps.to_string(), "forwarded to n3 2.5 ms, queue 1.0 ms");
-        for _ in 0..KEPT_MAX {
-            steps.add(TraceStep::Pause, Duration::from_millis(20));
+        let mut trace = RequestTrace::default();
+        trace.add(TraceStep::Forward(NodeId(3)), Duration::from_micros(2_500));
+        trace.add(TraceStep::Queue, Duration::from_millis(1));
+        assert_eq!(trace.to_string(), "forwarded to n3 2.5 ms, queue 1.0 ms");
+        for _ in 0..STEPS_MAX {
+            trace.add(TraceStep::Backoff, Duration::from_millis(20));
         }
-        let text = steps.to_string();
+        let text = trace.to_string();
         assert!(text.starts_with("2 earlier, pause 20.0 ms, pause"), "{text}");
     }
 

@@ -27,7 +27,7 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Timeout of a controller request. Allows for a meta group election, yet is shorter than callers
 /// wait, so that they get the cause of a failure.
-const SET_TIMEOUT: Duration = Duration::from_secs(8);
+const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The node functions behind the admin service.
 #[tonic::async_trait]
@@ -48,13 +48,13 @@ pub(crate) trait Operator: Send + Sync + 'static {
     ) -> Result<v1::SetReadReplicasResponse, Fault>;
 
     /// Sends a request about replicas or nodes to the controller. Returns the encoded response.
-    async fn elastic(&self, asked: elastic::Kind, deadline: Instant) -> Result<Bytes, Fault>;
+    async fn admin_request(&self, args: elastic::Kind, deadline: Instant) -> Result<Bytes, Fault>;
 
     /// Returns the node's groups once it is in a cluster.
     fn host(&self) -> Option<Arc<Host>>;
 
     /// Partitions this node from exactly `nodes`. Returns false if fault injection is disabled.
-    fn cut(&self, nodes: BTreeSet<NodeId>) -> bool;
+    fn partition_from(&self, nodes: BTreeSet<NodeId>) -> bool;
 
     /// Returns the node's status, from local state only.
     fn status(&self) -> v1::NodeStatusResponse;
@@ -70,12 +70,12 @@ impl AdminService for Admin {
         &self,
         request: Request<v1::InitRequest>,
     ) -> Result<Response<v1::InitResponse>, Status> {
-        let asked = request.into_inner();
+        let args = request.into_inner();
         let options =
-            InitOptions { shards: asked.shards, replicas: asked.replicas, nodes: asked.nodes };
+            InitOptions { shards: args.shards, replicas: args.replicas, nodes: args.nodes };
         coracle_proto::limits::check_shards(options.shards.max(1)).map_err(Fault::from)?;
-        let made = self.0.init(options, Instant::now() + INIT_TIMEOUT).await;
-        let (map, warnings) = made.map_err(init_fault)?;
+        let result = self.0.init(options, Instant::now() + INIT_TIMEOUT).await;
+        let (map, warnings) = result.map_err(init_fault)?;
         let replicas = map.shards.iter().map(|shard| shard.replicas.len()).max().unwrap_or(0);
         Ok(Response::new(v1::InitResponse {
             cluster_id: map.cluster_id,
@@ -96,8 +96,8 @@ impl AdminService for Admin {
         &self,
         request: Request<v1::TransferLeaderRequest>,
     ) -> Result<Response<v1::TransferLeaderResponse>, Status> {
-        let asked = request.into_inner();
-        let shard = ShardId(asked.shard);
+        let args = request.into_inner();
+        let shard = ShardId(args.shard);
         let host = self.0.host().ok_or_else(not_initialized)?;
         let group = host.group(shard).ok_or_else(|| no_local_replica(shard))?;
         if group.status().state != RaftRole::Leader {
@@ -105,9 +105,9 @@ impl AdminService for Admin {
                 format!("this node does not lead shard {shard}: send the request to its leader");
             return Err(Fault::new(Reason::NotLeader, message).into());
         }
-        let to = (asked.to_node != 0).then_some(NodeId(asked.to_node));
-        let handed = group.transfer_leadership(to, Instant::now() + TRANSFER_TIMEOUT).await;
-        let leader = handed.map_err(|error| {
+        let to = (args.to_node != 0).then_some(NodeId(args.to_node));
+        let result = group.transfer_leadership(to, Instant::now() + TRANSFER_TIMEOUT).await;
+        let leader = result.map_err(|error| {
             let message = format!("leadership transfer of shard {shard} failed: {error}");
             Fault::new(Reason::Conflict, message)
         })?;
@@ -141,95 +141,96 @@ impl AdminService for Admin {
         &self,
         request: Request<v1::SetReadReplicasRequest>,
     ) -> Result<Response<v1::SetReadReplicasResponse>, Status> {
-        let asked = request.into_inner();
-        coracle_proto::limits::check_learners(asked.learners.into()).map_err(Fault::from)?;
-        let set = self.0.set_read_replicas(asked, Instant::now() + SET_TIMEOUT).await;
-        Ok(Response::new(set?))
+        let args = request.into_inner();
+        coracle_proto::limits::check_learners(args.learners.into()).map_err(Fault::from)?;
+        let result = self.0.set_read_replicas(args, Instant::now() + CONTROLLER_TIMEOUT).await;
+        Ok(Response::new(result?))
     }
 
     async fn plan_rebalance(
         &self,
         request: Request<v1::PlanRebalanceRequest>,
     ) -> Result<Response<v1::PlanRebalanceResponse>, Status> {
-        self.ask(elastic::Kind::Plan, request).await
+        self.call_controller(elastic::Kind::Plan, request).await
     }
 
     async fn start_rebalance(
         &self,
         request: Request<v1::StartRebalanceRequest>,
     ) -> Result<Response<v1::StartRebalanceResponse>, Status> {
-        self.ask(elastic::Kind::Start, request).await
+        self.call_controller(elastic::Kind::Start, request).await
     }
 
     async fn move_replica(
         &self,
         request: Request<v1::MoveReplicaRequest>,
     ) -> Result<Response<v1::MoveReplicaResponse>, Status> {
-        self.ask(elastic::Kind::Move, request).await
+        self.call_controller(elastic::Kind::Move, request).await
     }
 
     async fn set_node_state(
         &self,
         request: Request<v1::SetNodeStateRequest>,
     ) -> Result<Response<v1::SetNodeStateResponse>, Status> {
-        self.ask(elastic::Kind::NodeState, request).await
+        self.call_controller(elastic::Kind::NodeState, request).await
     }
 
     async fn split_shard(
         &self,
         request: Request<v1::SplitShardRequest>,
     ) -> Result<Response<v1::SplitShardResponse>, Status> {
-        self.ask(elastic::Kind::Split, request).await
+        self.call_controller(elastic::Kind::Split, request).await
     }
 
     async fn merge_shards(
         &self,
         request: Request<v1::MergeShardsRequest>,
     ) -> Result<Response<v1::MergeShardsResponse>, Status> {
-        self.ask(elastic::Kind::Merge, request).await
+        self.call_controller(elastic::Kind::Merge, request).await
     }
 
     async fn add_node(
         &self,
         request: Request<v1::AddNodeRequest>,
     ) -> Result<Response<v1::AddNodeResponse>, Status> {
-        self.ask(elastic::Kind::AddNode, request).await
+        self.call_controller(elastic::Kind::AddNode, request).await
     }
 
     async fn set_node_weight(
         &self,
         request: Request<v1::SetNodeWeightRequest>,
     ) -> Result<Response<v1::SetNodeWeightResponse>, Status> {
-        self.ask(elastic::Kind::NodeWeight, request).await
+        self.call_controller(elastic::Kind::NodeWeight, request).await
     }
 
     async fn list_operations(
         &self,
         request: Request<v1::ListOperationsRequest>,
     ) -> Result<Response<v1::ListOperationsResponse>, Status> {
-        self.ask(elastic::Kind::Operations, request).await
+        self.call_controller(elastic::Kind::Operations, request).await
     }
 
     async fn control_operation(
         &self,
         request: Request<v1::ControlOperationRequest>,
     ) -> Result<Response<v1::ControlOperationResponse>, Status> {
-        self.ask(elastic::Kind::Control, request).await
+        self.call_controller(elastic::Kind::Control, request).await
     }
 
     async fn set_balancing(
         &self,
         request: Request<v1::SetBalancingRequest>,
     ) -> Result<Response<v1::SetBalancingResponse>, Status> {
-        self.ask(elastic::Kind::Balancing, request).await
+        self.call_controller(elastic::Kind::Balancing, request).await
     }
 
     async fn inject_fault(
         &self,
         request: Request<v1::InjectFaultRequest>,
     ) -> Result<Response<v1::InjectFaultResponse>, Status> {
-        let cut: BTreeSet<NodeId> = request.into_inner().cut_from.into_iter().map(NodeId).collect();
-        if !self.0.cut(cut) {
+        let nodes: BTreeSet<NodeId> =
+            request.into_inner().cut_from.into_iter().map(NodeId).collect();
+        if !self.0.partition_from(nodes) {
             let message = "this server was not started with test.fault_injection";
             return Err(Fault::new(Reason::NotAllowed, message).into());
         }
@@ -238,17 +239,17 @@ impl AdminService for Admin {
 }
 
 impl Admin {
-    async fn ask<Q: Message, A: Message + Default>(
+    async fn call_controller<Q: Message, A: Message + Default>(
         &self,
         kind: fn(Bytes) -> elastic::Kind,
         request: Request<Q>,
     ) -> Result<Response<A>, Status> {
-        let asked = kind(request.into_inner().encode_to_vec().into());
-        let body = self.0.elastic(asked, Instant::now() + SET_TIMEOUT).await?;
-        let answer = A::decode(body).map_err(|error| {
+        let args = kind(request.into_inner().encode_to_vec().into());
+        let body = self.0.admin_request(args, Instant::now() + CONTROLLER_TIMEOUT).await?;
+        let response = A::decode(body).map_err(|error| {
             Fault::new(Reason::Internal, format!("invalid response from the controller: {error}"))
         })?;
-        Ok(Response::new(answer))
+        Ok(Response::new(response))
     }
 }
 
@@ -264,7 +265,7 @@ fn no_local_replica(shard: ShardId) -> Fault {
 
 fn init_fault(error: InitError) -> Fault {
     let reason = match error {
-        InitError::Already => Reason::AlreadyInitialized,
+        InitError::AlreadyInitialized => Reason::AlreadyInitialized,
         InitError::TimedOut(_) => Reason::DeadlineNotApplied,
         InitError::Failed(_) => Reason::Conflict,
     };

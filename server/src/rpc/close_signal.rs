@@ -10,9 +10,9 @@ use tonic::Request;
 pub(crate) struct CloseSignal(pub(crate) CancellationToken);
 
 impl CloseSignal {
-    /// Returns the token of the request's connection, or `otherwise` if none is attached.
-    pub(crate) fn of<T>(request: &Request<T>, otherwise: &CancellationToken) -> CancellationToken {
+    /// Returns the token of the request's connection, or `fallback` if none is attached.
+    pub(crate) fn of<T>(request: &Request<T>, fallback: &CancellationToken) -> CancellationToken {
         let attached = request.extensions().get::<CloseSignal>();
-        attached.map_or(otherwise, |ending| &ending.0).clone()
+        attached.map_or(fallback, |signal| &signal.0).clone()
     }
 }

@@ -72,14 +72,14 @@ impl ClusterService for ClusterApi {
         &self,
         request: Request<v1::WatchMapRequest>,
     ) -> Result<Response<Self::WatchMapStream>, Status> {
-        let ending = CloseSignal::of(&request, self.router.admission().ending());
+        let closing = CloseSignal::of(&request, self.router.admission().shutdown());
         let (router, from_epoch) = (self.router.clone(), request.into_inner().from_epoch);
         let watcher = MapWatcher { changes: router.map().watch(), router, from_epoch, sent: None };
         let maps = stream::unfold(watcher, |mut watcher| async move {
             let map = watcher.next().await?;
             Some((Ok(v1::WatchMapResponse { map: Some(map) }), watcher))
         });
-        Ok(Response::new(maps.take_until(ending.cancelled_owned()).boxed()))
+        Ok(Response::new(maps.take_until(closing.cancelled_owned()).boxed()))
     }
 
     async fn get_map(
@@ -94,8 +94,8 @@ impl ClusterService for ClusterApi {
         _: Request<v1::ListKeyspacesRequest>,
     ) -> Result<Response<v1::ListKeyspacesResponse>, Status> {
         let map = self.router.current_map()?;
-        let there = map.keyspaces().filter(|there| !there.is_deleted());
-        let mut keyspaces: Vec<v1::Keyspace> = there.map(Keyspace::to_proto).collect();
+        let live = map.keyspaces().filter(|live| !live.is_deleted());
+        let mut keyspaces: Vec<v1::Keyspace> = live.map(Keyspace::to_proto).collect();
         keyspaces.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(Response::new(v1::ListKeyspacesResponse { keyspaces }))
     }
@@ -106,7 +106,7 @@ impl ClusterService for ClusterApi {
     ) -> Result<Response<v1::CreateKeyspaceResponse>, Status> {
         let ctx = RequestContext::from_metadata(request.metadata())?;
         let request = request.into_inner();
-        check(&request)?;
+        check_create(&request)?;
         self.router.current_map()?;
         let _permit = self.router.admission().admit(0)?;
         let keyspace = self.keyspaces.create(request, ctx).await?;
@@ -156,13 +156,13 @@ impl MapWatcher {
         loop {
             self.changes.borrow_and_update();
             if let Some(map) = self.router.map().current() {
-                let wanted = match &self.sent {
+                let is_new = match &self.sent {
                     None => self.from_epoch == 0 || map.epoch().0 > self.from_epoch,
                     Some(sent) => !Arc::ptr_eq(sent, &map),
                 };
                 // From now on, leader changes within the subscriber's epoch are sent too.
                 self.sent = Some(map.clone());
-                if wanted {
+                if is_new {
                     return Some(with_server_time(&self.router, &map));
                 }
             }
@@ -178,7 +178,7 @@ fn with_server_time(router: &Router, map: &ShardMap) -> v1::ShardMap {
 }
 
 /// Validates a create request, independently of existing keyspaces.
-fn check(request: &v1::CreateKeyspaceRequest) -> Result<(), Fault> {
+fn check_create(request: &v1::CreateKeyspaceRequest) -> Result<(), Fault> {
     limits::check_keyspace_name(&request.name)?;
     if request.name.starts_with(DELETED_KEYSPACE_PREFIX) {
         let message = format!(
@@ -209,12 +209,12 @@ fn check_update(request: &v1::UpdateKeyspaceRequest) -> Result<(), Fault> {
 /// Validates a delete request, independently of existing keyspaces.
 fn check_delete(request: &v1::DeleteKeyspaceRequest) -> Result<(), Fault> {
     limits::check_keyspace_name(&request.name)?;
-    let stays = match request.name.as_str() {
+    let message = match request.name.as_str() {
         SYSTEM_KEYSPACE_NAME => "the keyspace system is reserved for the cluster",
         DEFAULT_KEYSPACE_NAME => {
             "the keyspace default cannot be deleted: delete its keys with delete-range"
         }
         _ => return Ok(()),
     };
-    Err(Fault::new(Reason::NotAllowed, stays))
+    Err(Fault::new(Reason::NotAllowed, message))
 }

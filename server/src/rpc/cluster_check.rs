@@ -9,11 +9,11 @@ use coracle_proto::cluster;
 use tonic::service::Routes;
 
 /// Wraps `routes` with the cluster id check; see [`cluster::HEADER`].
-pub fn only(routes: Routes, cluster_id: &str) -> Routes {
-    let own: Arc<str> = Arc::from(cluster_id);
+pub fn require_cluster(routes: Routes, cluster_id: &str) -> Routes {
+    let expected: Arc<str> = Arc::from(cluster_id);
     let check = move |request: Request, next: Next| {
         let header = request.headers().get(cluster::HEADER);
-        let checked = cluster::check(header.map(|id| id.as_bytes()), &own);
+        let checked = cluster::check(header.map(|id| id.as_bytes()), &expected);
         async move {
             match checked {
                 Ok(()) => next.run(request).await,

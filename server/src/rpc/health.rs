@@ -42,8 +42,8 @@ impl Health {
     }
 
     /// Publishes a new status.
-    pub async fn set(&self, condition: HealthStatus) {
-        let HealthStatus { alive, ready, stopping } = condition;
+    pub async fn set(&self, health: HealthStatus) {
+        let HealthStatus { alive, ready, stopping } = health;
         let ready = ready && !stopping;
         for (service, serving) in [
             (SERVICE_NAME, ready),
@@ -69,6 +69,6 @@ pub fn reflection() -> (
             // Types of the error details.
             .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
     };
-    let whole = "the descriptors are generated, and a test compares them";
-    (builder().build_v1().expect(whole), builder().build_v1alpha().expect(whole))
+    let why_valid = "the descriptors are generated, and a test compares them";
+    (builder().build_v1().expect(why_valid), builder().build_v1alpha().expect(why_valid))
 }

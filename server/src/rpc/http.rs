@@ -36,7 +36,7 @@ const CONNECTION_AGE_MAX: Duration = Duration::from_secs(600);
 const GRACE: Duration = Duration::from_secs(1);
 
 /// Backoff after an accept error, such as running out of file descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Source of health and metrics. Called on the async threads for every request, so it must not
 /// block.
@@ -92,7 +92,7 @@ pub async fn serve(
             }
             Err(error) => {
                 tracing::warn!(%error, "the http listener could not accept a connection");
-                stop.run_until_cancelled(tokio::time::sleep(ACCEPT_PAUSE)).await;
+                stop.run_until_cancelled(tokio::time::sleep(ACCEPT_BACKOFF)).await;
             }
         }
     }
@@ -153,16 +153,16 @@ async fn readyz(State(probe): State<Arc<dyn Probe>>, RawQuery(query): RawQuery) 
     let ready = checks.iter().all(|check| check.ok);
     plain(
         if ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE },
-        verdict(&checks, ready, verbose),
+        render_checks(&checks, ready, verbose),
     )
 }
 
 /// Lists the failed checks (all checks if `verbose`), followed by the overall result.
-fn verdict(checks: &[Check], ready: bool, verbose: bool) -> String {
+fn render_checks(checks: &[Check], ready: bool, verbose: bool) -> String {
     let mut out = String::new();
     for check in checks.iter().filter(|check| verbose || !check.ok) {
-        let mark = if check.ok { '+' } else { '-' };
-        let _ = writeln!(out, "[{mark}] {}: {}", check.name, check.detail);
+        let sign = if check.ok { '+' } else { '-' };
+        let _ = writeln!(out, "[{sign}] {}: {}", check.name, check.detail);
     }
     out.push_str(if ready { "ready\n" } else { "not ready\n" });
     out

@@ -51,8 +51,8 @@ impl KvService for Kv {
         &self,
         request: Request<v1::GetRequest>,
     ) -> Result<Response<v1::GetResponse>, Status> {
-        self.unary(request, &self.metrics.get, Operation::Get, |answer| match answer {
-            Answer::Get(answer) => Some(answer),
+        self.unary(request, &self.metrics.get, Operation::Get, |response| match response {
+            Answer::Get(response) => Some(response),
             _ => None,
         })
         .await
@@ -62,8 +62,9 @@ impl KvService for Kv {
         &self,
         request: Request<v1::BatchGetRequest>,
     ) -> Result<Response<v1::BatchGetResponse>, Status> {
-        self.unary(request, &self.metrics.batch_get, Operation::BatchGet, |answer| match answer {
-            Answer::BatchGet(answer) => Some(answer),
+        self.unary(request, &self.metrics.batch_get, Operation::BatchGet, |response| match response
+        {
+            Answer::BatchGet(response) => Some(response),
             _ => None,
         })
         .await
@@ -73,8 +74,8 @@ impl KvService for Kv {
         &self,
         request: Request<v1::PutRequest>,
     ) -> Result<Response<v1::PutResponse>, Status> {
-        self.unary(request, &self.metrics.put, Operation::Put, |answer| match answer {
-            Answer::Put(answer) => Some(answer),
+        self.unary(request, &self.metrics.put, Operation::Put, |response| match response {
+            Answer::Put(response) => Some(response),
             _ => None,
         })
         .await
@@ -84,8 +85,8 @@ impl KvService for Kv {
         &self,
         request: Request<v1::DeleteRequest>,
     ) -> Result<Response<v1::DeleteResponse>, Status> {
-        self.unary(request, &self.metrics.delete, Operation::Delete, |answer| match answer {
-            Answer::Delete(answer) => Some(answer),
+        self.unary(request, &self.metrics.delete, Operation::Delete, |response| match response {
+            Answer::Delete(response) => Some(response),
             _ => None,
         })
         .await
@@ -95,8 +96,8 @@ impl KvService for Kv {
         &self,
         request: Request<v1::WriteRequest>,
     ) -> Result<Response<v1::WriteResponse>, Status> {
-        self.unary(request, &self.metrics.write, Operation::Write, |answer| match answer {
-            Answer::Write(answer) => Some(answer),
+        self.unary(request, &self.metrics.write, Operation::Write, |response| match response {
+            Answer::Write(response) => Some(response),
             _ => None,
         })
         .await
@@ -108,8 +109,8 @@ impl KvService for Kv {
     ) -> Result<Response<Self::DeleteRangeStream>, Status> {
         let ctx = RequestContext::from_metadata(request.metadata())?;
         let timer = RequestTimer::begin(&self.metrics.delete_range, Consistency::None, 1);
-        let begun = DeleteRange::begin(self.router.clone(), request.into_inner(), ctx).await;
-        let delete = match begun {
+        let result = DeleteRange::begin(self.router.clone(), request.into_inner(), ctx).await;
+        let delete = match result {
             Ok(delete) => delete,
             Err(fault) => return timer.end(Err(fault)).map_err(Status::from),
         };
@@ -137,10 +138,10 @@ impl KvService for Kv {
         request: Request<Streaming<v1::PipelineRequests>>,
     ) -> Result<Response<Self::PipelineStream>, Status> {
         let ctx = RequestContext::from_metadata(request.metadata())?;
-        let ending = CloseSignal::of(&request, self.router.admission().ending());
+        let closing = CloseSignal::of(&request, self.router.admission().shutdown());
         let requests = request.into_inner();
         let pipeline = Pipeline { router: self.router.clone(), metrics: self.metrics.clone() };
-        let responses = pipeline::open(pipeline, &*self.exec, requests, ctx, ending);
+        let responses = pipeline::open(pipeline, &*self.exec, requests, ctx, closing);
         Ok(Response::new(responses))
     }
 }
@@ -152,16 +153,16 @@ impl Kv {
         request: Request<T>,
         method: &Arc<Method>,
         operation: impl FnOnce(T) -> Operation,
-        take: impl FnOnce(Answer) -> Option<A>,
+        extract: impl FnOnce(Answer) -> Option<A>,
     ) -> Result<Response<A>, Status> {
         let size = request.get_ref().encoded_len() as u64;
         let ctx = RequestContext::from_metadata(request.metadata());
         let operation = operation(request.into_inner());
         let timer = RequestTimer::begin(method, consistency_of(&operation), 1);
         let served = async {
-            let (answer, _permit) =
+            let (response, _permit) =
                 self.router.admit_and_execute(size, Some(operation), &ctx?).await?;
-            take(answer).ok_or_else(mismatched)
+            extract(response).ok_or_else(mismatched)
         };
         timer.end(served.await).map(Response::new).map_err(Status::from)
     }

@@ -82,11 +82,11 @@ impl RequestTimer {
 
     pub(super) fn end<T>(mut self, result: Result<T, Fault>) -> Result<T, Fault> {
         self.ended = true;
-        let took = self.began.elapsed();
+        let elapsed = self.began.elapsed();
         for _ in 0..self.requests {
             match &result {
-                Ok(_) => self.method.succeed(self.consistency, took),
-                Err(fault) => self.method.fail(fault.sent_as(), self.consistency, took),
+                Ok(_) => self.method.succeed(self.consistency, elapsed),
+                Err(fault) => self.method.fail(fault.sent_as(), self.consistency, elapsed),
             }
         }
         result
@@ -96,8 +96,8 @@ impl RequestTimer {
 impl Drop for RequestTimer {
     fn drop(&mut self) {
         if !self.ended {
-            let took = self.began.elapsed();
-            (0..self.requests).for_each(|_| self.method.cancel(self.consistency, took));
+            let elapsed = self.began.elapsed();
+            (0..self.requests).for_each(|_| self.method.cancel(self.consistency, elapsed));
         }
     }
 }

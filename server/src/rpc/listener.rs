@@ -33,17 +33,17 @@ use crate::net::{Listener, Stream};
 pub(crate) use connection::GOAWAY_WAIT;
 use connection::{CallCounter, Connection};
 use limiter::ConnectionSlot;
-pub(crate) use limiter::{ConnectionLimiter, spare};
+pub(crate) use limiter::{ConnectionLimiter, spare_fds};
 
 /// Backoff after an accept error, such as running out of file descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// Idle time after which a connection is pinged.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 /// Wait for the ping response before the connection is closed.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum HTTP/2 frame size for requests. Above the default, because each frame of a pipelined
 /// batch costs both sides a system call.
-const FRAME: u32 = 64 << 10;
+const FRAME_BYTES_MAX: u32 = 64 << 10;
 /// Flow-control window of a stream. A pipeline is not read while its caller consumes no responses.
 const STREAM_WINDOW: u32 = 1 << 20;
 /// Flow-control window of a connection. It takes eight stalled streams to block the others, until
@@ -62,12 +62,12 @@ pub(crate) struct Settings {
     /// `limits.connection_age`, and the seed for its per-connection jitter.
     pub(crate) age: Option<(Duration, u64)>,
     /// Cancelled to close the listener and drain the connections.
-    pub(crate) ending: CancellationToken,
+    pub(crate) closing: CancellationToken,
 }
 
 /// Handle to the client listener.
 pub(crate) struct ClientListener {
-    served: SharedRoutes,
+    routes: SharedRoutes,
     limiter: ConnectionLimiter,
 }
 
@@ -79,14 +79,14 @@ impl ClientListener {
         exec: Arc<dyn Exec>,
         routes: Routes,
     ) -> (Self, impl Future<Output = ()> + Send + 'static) {
-        let served = Arc::new(ArcSwap::from_pointee(routes.prepare().into_axum_router()));
-        let front = Self { served: served.clone(), limiter: settings.limiter.clone() };
-        (front, accept(listener, settings, exec, served))
+        let shared = Arc::new(ArcSwap::from_pointee(routes.prepare().into_axum_router()));
+        let handle = Self { routes: shared.clone(), limiter: settings.limiter.clone() };
+        (handle, accept(listener, settings, exec, shared))
     }
 
     /// Replaces the routes, also on existing connections. Calls in flight finish on the old ones.
-    pub(crate) fn serve(&self, routes: Routes) {
-        self.served.store(Arc::new(routes.prepare().into_axum_router()));
+    pub(crate) fn set_routes(&self, routes: Routes) {
+        self.routes.store(Arc::new(routes.prepare().into_axum_router()));
     }
 
     /// Whether no client is connected.
@@ -99,12 +99,12 @@ async fn accept(
     mut listener: Box<dyn Listener>,
     settings: Settings,
     exec: Arc<dyn Exec>,
-    served: SharedRoutes,
+    routes: SharedRoutes,
 ) {
-    let Settings { mut limiter, age, ending } = settings;
+    let Settings { mut limiter, age, closing } = settings;
     let mut ages = age.map(|(age, seed)| (age, StdRng::seed_from_u64(seed)));
     loop {
-        let Some(accepted) = ending.run_until_cancelled(listener.accept()).await else {
+        let Some(accepted) = closing.run_until_cancelled(listener.accept()).await else {
             // Returning drops and closes the listener.
             return;
         };
@@ -116,12 +116,12 @@ async fn accept(
                 // Jitter keeps clients that connected together from reconnecting together.
                 let age =
                     ages.as_mut().map(|(age, random)| age.mul_f64(random.random_range(0.9..1.1)));
-                let connection = serve(stream, slot, served.clone(), age, ending.clone());
+                let connection = serve(stream, slot, routes.clone(), age, closing.clone());
                 exec.spawn("client connection", Box::pin(connection));
             }
             Err(error) => {
                 limiter.warn(&format!("accept failed: {error}"));
-                ending.run_until_cancelled(tokio::time::sleep(ACCEPT_PAUSE)).await;
+                closing.run_until_cancelled(tokio::time::sleep(ACCEPT_BACKOFF)).await;
             }
         }
     }
@@ -135,26 +135,26 @@ async fn accept(
 async fn serve(
     stream: Box<dyn Stream>,
     slot: ConnectionSlot,
-    served: SharedRoutes,
+    routes: SharedRoutes,
     age: Option<Duration>,
-    ending: CancellationToken,
+    closing: CancellationToken,
 ) {
-    let (connection, end) = Connection::new(stream, slot);
-    let current = Dispatcher { served, calls: end.calls.clone() };
-    let shutdown = end.wait(age, ending);
+    let (connection, closer) = Connection::new(stream, slot);
+    let dispatcher = Dispatcher { routes, calls: closer.calls.clone() };
+    let shutdown = closer.wait(age, closing);
     let incoming = stream::iter([Ok::<_, io::Error>(connection)]).chain(stream::pending());
-    let ended = Server::builder()
+    let result = Server::builder()
         .max_concurrent_streams(PIPELINE_IN_FLIGHT_MAX as u32)
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
         .http2_max_header_list_size(16 << 10)
-        .max_frame_size(FRAME)
-        .add_routes(Routes::from(axum::Router::new().fallback_service(current)))
+        .max_frame_size(FRAME_BYTES_MAX)
+        .add_routes(Routes::from(axum::Router::new().fallback_service(dispatcher)))
         .serve_with_incoming_shutdown(incoming, shutdown)
         .await;
-    if let Err(error) = ended {
+    if let Err(error) = result {
         tracing::error!(%error, "client connection failed");
     }
 }
@@ -162,7 +162,7 @@ async fn serve(
 /// Service that dispatches each request to the routes current at its arrival.
 #[derive(Clone)]
 struct Dispatcher {
-    served: SharedRoutes,
+    routes: SharedRoutes,
     calls: CallCounter,
 }
 
@@ -176,16 +176,16 @@ impl Service<Request<Body>> for Dispatcher {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let lasts = LONG_LIVED.iter().any(|call| request.uri().path().ends_with(call));
-        let open = (!lasts).then(|| self.calls.begin());
-        let serving = axum::Router::clone(&self.served.load()).call(request);
+        let is_long_lived = LONG_LIVED.iter().any(|call| request.uri().path().ends_with(call));
+        let guard = (!is_long_lived).then(|| self.calls.begin());
+        let serving = axum::Router::clone(&self.routes.load()).call(request);
         Box::pin(async move {
             // The call is in flight until its whole response is handed to the connection.
-            let held = move |frame| {
-                let _until_dropped = &open;
+            let keep_guard = move |frame| {
+                let _until_dropped = &guard;
                 frame
             };
-            serving.await.map(|response| response.map(|body| Body::new(body.map_frame(held))))
+            serving.await.map(|response| response.map(|body| Body::new(body.map_frame(keep_guard))))
         })
     }
 }

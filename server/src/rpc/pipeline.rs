@@ -38,7 +38,7 @@ use crate::metrics::Stage;
 use crate::request::admission::{Permit, Reservation};
 use crate::request::context::{Origin, RequestContext};
 use crate::request::get_batch::GetBatch;
-use crate::request::response::{answer_bytes, pipelined, value_bytes};
+use crate::request::response::{payload_bytes, to_pipeline, value_bytes};
 use crate::request::router::Router;
 
 /// How long responses may stay unread; all their deadlines have passed by then. The stream then
@@ -63,18 +63,18 @@ pub(super) struct Pipeline {
 }
 
 /// Returns the response stream for `requests`. It ends once all accepted operations are answered
-/// and the input has ended or failed, or `ending` is cancelled.
+/// and the input has ended or failed, or `closing` is cancelled.
 pub(super) fn open(
     pipeline: Pipeline,
     exec: &dyn Exec,
     requests: impl Stream<Item = Result<v1::PipelineRequests, Status>> + Send + 'static,
     ctx: RequestContext,
-    ending: CancellationToken,
+    closing: CancellationToken,
 ) -> BoxStream<'static, Result<v1::PipelineResponses, Status>> {
     let (unread, stop) = (Arc::new(Mutex::new(ResponseQueue::default())), CancellationToken::new());
     let (queue, stopped) = (unread.clone(), stop.clone());
     let drive = async move {
-        stopped.run_until_cancelled(drive(pipeline, requests, (ctx, ending), queue)).await;
+        stopped.run_until_cancelled(drive(pipeline, requests, (ctx, closing), queue)).await;
     };
     exec.spawn("pipeline", Box::pin(drive));
     ResponseStream { unread, _stop: stop.drop_guard() }.boxed()
@@ -84,16 +84,16 @@ pub(super) fn open(
 async fn drive(
     pipeline: Pipeline,
     requests: impl Stream<Item = Result<v1::PipelineRequests, Status>> + Send + 'static,
-    (ctx, ending): (RequestContext, CancellationToken),
+    (ctx, closing): (RequestContext, CancellationToken),
     queue: Arc<Mutex<ResponseQueue>>,
 ) {
     let slots = Arc::new(Semaphore::new(PIPELINE_IN_FLIGHT_MAX));
     let all_slots = slots.clone();
     let ended = async move {
-        ending.cancelled().await;
+        closing.cancelled().await;
         wait_until_idle(&all_slots).await;
     };
-    let (ending, broken) = (EndGuard(queue.clone()), queue.clone());
+    let (closing, error_queue) = (EndGuard(queue.clone()), queue.clone());
     let stages = pipeline.router.metrics().stages();
     let admitting = pipeline.clone();
     let serve = requests
@@ -101,7 +101,7 @@ async fn drive(
         // Stop reading after a stream error, but finish the operations already received.
         .take_while(|request| std::future::ready(request.is_ok()))
         .filter_map(|request| std::future::ready(request.ok()))
-        .take_while(move |batch| std::future::ready(is_allowed(batch, &broken)))
+        .take_while(move |batch| std::future::ready(check_message(batch, &error_queue)))
         .flat_map(move |batch| {
             let arrived = Instant::now();
             let jobs = admit_message(&admitting, batch, ctx.origin);
@@ -124,7 +124,7 @@ async fn drive(
         serve.await;
         // Signal the end, but keep the timeout running for unread responses.
         queue.lock().end();
-        all_taken(&queue).await;
+        wait_until_read(&queue).await;
     };
     tokio::select! {
         () = served => {}
@@ -133,7 +133,7 @@ async fn drive(
             queue.lock().abort(Fault::new(Reason::OutcomeUnknown, message));
         }
     }
-    drop(ending);
+    drop(closing);
 }
 
 /// Waits up to [`IDLE_WAIT_MAX`] until all slots are free, that is, every response has been read.
@@ -145,13 +145,13 @@ async fn wait_until_idle(slots: &Semaphore) {
 }
 
 /// Checks the number of operations in a message. Exceeding the limit fails the stream.
-fn is_allowed(batch: &v1::PipelineRequests, queue: &Mutex<ResponseQueue>) -> bool {
-    let got = batch.requests.len();
-    let allowed = got <= PIPELINE_IN_FLIGHT_MAX;
+fn check_message(batch: &v1::PipelineRequests, queue: &Mutex<ResponseQueue>) -> bool {
+    let count = batch.requests.len();
+    let allowed = count <= PIPELINE_IN_FLIGHT_MAX;
     if !allowed {
         let message =
-            format!("{got} operations in one message, the limit is {PIPELINE_IN_FLIGHT_MAX}");
-        queue.lock().refused = Some(Fault::invalid("requests", message));
+            format!("{count} operations in one message, the limit is {PIPELINE_IN_FLIGHT_MAX}");
+        queue.lock().input_error = Some(Fault::invalid("requests", message));
     }
     allowed
 }
@@ -186,9 +186,9 @@ fn admit_message(pipeline: &Pipeline, batch: v1::PipelineRequests, origin: Origi
     for gets in batches {
         let batched: Vec<_> =
             gets.indexes.iter().filter_map(|index| requests[*index].take()).collect();
-        let mut charge = pipeline.router.admission().account(0);
-        match charge.set(batched.iter().map(queued_bytes).sum()) {
-            Ok(()) => jobs.push(Job::Gets(gets, batched, charge)),
+        let mut reserved = pipeline.router.admission().force_reserve(0);
+        match reserved.resize(batched.iter().map(queued_bytes).sum()) {
+            Ok(()) => jobs.push(Job::Gets(gets, batched, reserved)),
             // Some of them may fit individually.
             Err(_) => {
                 jobs.extend(batched.into_iter().map(|request| Job::One(enqueue(pipeline, request))))
@@ -200,10 +200,10 @@ fn admit_message(pipeline: &Pipeline, batch: v1::PipelineRequests, origin: Origi
 }
 
 fn enqueue(pipeline: &Pipeline, request: v1::PipelineRequest) -> QueuedRequest {
-    let mut charge = pipeline.router.admission().account(0);
+    let mut reserved = pipeline.router.admission().force_reserve(0);
     let id = request.id;
-    let operation = match charge.set(queued_bytes(&request)) {
-        Ok(()) => Ok((request, charge)),
+    let operation = match reserved.resize(queued_bytes(&request)) {
+        Ok(()) => Ok((request, reserved)),
         Err(fault) => match &request.operation {
             Some(operation) => pipeline.metrics.start_timer(operation).end(Err(fault)),
             None => Err(fault),
@@ -227,32 +227,34 @@ async fn run_job(
 ) {
     let (gets, requests, reservation) = match job {
         Job::One(queued) => {
-            let finished = serve_queued(pipeline, queued, slots, ctx).await;
-            return queue.lock().push([finished]);
+            let ready = serve_queued(pipeline, queued, slots, ctx).await;
+            return queue.lock().push([ready]);
         }
         Job::Gets(gets, requests, reservation) => (gets, requests, reservation),
     };
     let mut slot = || slots.split(1).expect("one slot per operation");
     let began = Instant::now();
-    let Some(answers) = serve_get_batch(&pipeline, &gets, &requests, reservation, ctx).await else {
+    let Some(responses) = serve_get_batch(&pipeline, &gets, &requests, reservation, ctx).await
+    else {
         let spent_ms = began.elapsed().as_millis() as u64;
-        let alone = requests.into_iter().map(|request| {
+        let singles = requests.into_iter().map(|request| {
             let timeout_ms = timeout_ms(&request).saturating_sub(spent_ms).max(1);
             let request = v1::PipelineRequest { timeout_ms, ..request };
             serve_queued(pipeline.clone(), enqueue(&pipeline, request), slot(), ctx)
         });
-        let mut alone: FuturesUnordered<_> = alone.collect();
-        while let Some(finished) = alone.next().await {
-            queue.lock().push([finished]);
+        let mut singles: FuturesUnordered<_> = singles.collect();
+        while let Some(ready) = singles.next().await {
+            queue.lock().push([ready]);
         }
         return;
     };
-    let finished = requests.iter().zip(answers).map(|(request, (answer, charge))| ReadyResponse {
-        answer: pipelined(request.id, Ok(Answer::Get(answer))),
-        _slot: slot(),
-        _charge: Some(charge),
-    });
-    queue.lock().push(finished);
+    let ready =
+        requests.iter().zip(responses).map(|(request, (response, reserved))| ReadyResponse {
+            response: to_pipeline(request.id, Ok(Answer::Get(response))),
+            _slot: slot(),
+            _reservation: Some(reserved),
+        });
+    queue.lock().push(ready);
 }
 
 /// Returns an operation's timeout; 0 in the request selects the maximum.
@@ -277,20 +279,20 @@ async fn serve_get_batch(
     let timer = pipeline.metrics.start_batch_timer(requests.len());
     // The request permit accounts for the bytes from here on.
     drop(reservation);
-    let Some((answers, permit)) = pipeline.router.serve_get_batch(gets, bytes, &ctx).await else {
+    let Some((responses, permit)) = pipeline.router.serve_get_batch(gets, bytes, &ctx).await else {
         timer.discard();
         return None;
     };
     // Record the success; the returned value is not needed.
     let _ = timer.end(Ok(()));
     let admission = pipeline.router.admission();
-    let held = |answer: v1::GetResponse| {
-        let charge = admission.account(value_bytes(&answer.entry) as u64);
-        (answer, charge)
+    let reserve = |response: v1::GetResponse| {
+        let reserved = admission.force_reserve(value_bytes(&response.entry) as u64);
+        (response, reserved)
     };
-    let answers = answers.into_iter().map(held).collect();
+    let responses = responses.into_iter().map(reserve).collect();
     drop(permit);
-    Some(answers)
+    Some(responses)
 }
 
 async fn serve_queued(
@@ -299,18 +301,22 @@ async fn serve_queued(
     slot: OwnedSemaphorePermit,
     ctx: RequestContext,
 ) -> ReadyResponse {
-    let mut charge = None;
-    let answer = match queued.operation {
+    let mut reserved = None;
+    let response = match queued.operation {
         Ok((request, reservation)) => {
             let served = serve_one(pipeline, request, reservation, ctx).await;
-            served.map(|(answer, permit)| {
-                charge = Some(permit.end(answer_bytes(&answer)));
-                answer
+            served.map(|(response, permit)| {
+                reserved = Some(permit.end(payload_bytes(&response)));
+                response
             })
         }
         Err(fault) => Err(fault),
     };
-    ReadyResponse { answer: pipelined(queued.id, answer), _slot: slot, _charge: charge }
+    ReadyResponse {
+        response: to_pipeline(queued.id, response),
+        _slot: slot,
+        _reservation: reserved,
+    }
 }
 
 async fn serve_one(
@@ -334,25 +340,25 @@ async fn serve_one(
 
 /// A response that the caller has not read yet.
 struct ReadyResponse {
-    answer: v1::PipelineResponse,
+    response: v1::PipelineResponse,
     _slot: OwnedSemaphorePermit,
-    _charge: Option<Reservation>,
+    _reservation: Option<Reservation>,
 }
 
 /// Queue of a pipeline's unread responses.
 ///
-/// Invariant: `finished` has at most [`PIPELINE_IN_FLIGHT_MAX`] responses; each holds a slot.
+/// Invariant: `ready` has at most [`PIPELINE_IN_FLIGHT_MAX`] responses; each holds a slot.
 #[derive(Default)]
 struct ResponseQueue {
-    finished: VecDeque<ReadyResponse>,
+    ready: VecDeque<ReadyResponse>,
     /// Number of responses read so far.
     taken: u64,
     /// Whether the last response has been queued.
     ended: bool,
     /// Error that aborts the stream and discards unread responses.
-    broken: Option<Fault>,
+    abort_error: Option<Fault>,
     /// Error for an invalid message, sent after the pending responses.
-    refused: Option<Fault>,
+    input_error: Option<Fault>,
     /// Notified when the queue becomes empty.
     emptied: Arc<Notify>,
     /// Waker of the response stream, set when it finds the queue empty.
@@ -360,8 +366,8 @@ struct ResponseQueue {
 }
 
 impl ResponseQueue {
-    fn push(&mut self, finished: impl IntoIterator<Item = ReadyResponse>) {
-        self.finished.extend(finished);
+    fn push(&mut self, ready: impl IntoIterator<Item = ReadyResponse>) {
+        self.ready.extend(ready);
         self.wake();
     }
 
@@ -369,12 +375,12 @@ impl ResponseQueue {
     fn take(&mut self) -> Vec<v1::PipelineResponse> {
         let (mut responses, mut bytes) = (Vec::new(), 0);
         while bytes < PIPELINE_FRAME_BYTES {
-            let Some(ReadyResponse { answer, .. }) = self.finished.pop_front() else { break };
-            bytes += answer.encoded_len();
-            responses.push(answer);
+            let Some(ReadyResponse { response, .. }) = self.ready.pop_front() else { break };
+            bytes += response.encoded_len();
+            responses.push(response);
         }
         self.taken += responses.len() as u64;
-        if self.finished.is_empty() {
+        if self.ready.is_empty() {
             self.emptied.notify_one();
         }
         responses
@@ -386,8 +392,8 @@ impl ResponseQueue {
     }
 
     fn abort(&mut self, fault: Fault) {
-        self.finished.clear();
-        self.broken = Some(fault);
+        self.ready.clear();
+        self.abort_error = Some(fault);
     }
 
     fn wake(&mut self) {
@@ -398,23 +404,23 @@ impl ResponseQueue {
 }
 
 /// Waits until the caller has read all responses.
-async fn all_taken(unread: &Mutex<ResponseQueue>) {
-    let emptied = unread.lock().emptied.clone();
-    while !unread.lock().finished.is_empty() {
+async fn wait_until_read(queue: &Mutex<ResponseQueue>) {
+    let emptied = queue.lock().emptied.clone();
+    while !queue.lock().ready.is_empty() {
         emptied.notified().await;
     }
 }
 
 /// Returns once responses have been pending for [`UNREAD_TIMEOUT`] without any being read.
-async fn reader_stalled(unread: &Mutex<ResponseQueue>) {
-    let look = || {
-        let unread = unread.lock();
-        (unread.taken, unread.finished.is_empty())
+async fn reader_stalled(queue: &Mutex<ResponseQueue>) {
+    let progress = || {
+        let queue = queue.lock();
+        (queue.taken, queue.ready.is_empty())
     };
-    let mut before = look();
+    let mut before = progress();
     loop {
         tokio::time::sleep(UNREAD_TIMEOUT).await;
-        let now = look();
+        let now = progress();
         if now.0 == before.0 && !before.1 {
             return;
         }
@@ -442,7 +448,7 @@ impl Stream for ResponseStream {
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let mut unread = self.unread.lock();
-        if let Some(fault) = unread.broken.take() {
+        if let Some(fault) = unread.abort_error.take() {
             return Poll::Ready(Some(Err(fault.to_status())));
         }
         let responses = unread.take();
@@ -450,8 +456,8 @@ impl Stream for ResponseStream {
             return Poll::Ready(Some(Ok(v1::PipelineResponses { responses })));
         }
         if unread.ended {
-            let refused = unread.refused.take();
-            return Poll::Ready(refused.map(|fault| Err(fault.to_status())));
+            let input_error = unread.input_error.take();
+            return Poll::Ready(input_error.map(|fault| Err(fault.to_status())));
         }
         unread.waker = Some(context.waker().clone());
         Poll::Pending
@@ -468,9 +474,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_a_stalled_reader_is_aborted() {
         let slots = Arc::new(Semaphore::new(PIPELINE_IN_FLIGHT_MAX));
-        let finished = || {
+        let ready = || {
             let slot = slots.clone().try_acquire_owned().expect("room");
-            ReadyResponse { answer: v1::PipelineResponse::default(), _slot: slot, _charge: None }
+            ReadyResponse {
+                response: v1::PipelineResponse::default(),
+                _slot: slot,
+                _reservation: None,
+            }
         };
         let unread = Arc::new(Mutex::new(ResponseQueue::default()));
         let stop = CancellationToken::new();
@@ -478,19 +488,19 @@ mod tests {
             ResponseStream { unread: unread.clone(), _stop: stop.clone().drop_guard() };
         let mut stalled = std::pin::pin!(reader_stalled(&unread));
         for _ in 0..5 {
-            unread.lock().push([finished()]);
-            unread.lock().push([finished()]);
+            unread.lock().push([ready()]);
+            unread.lock().push([ready()]);
             tokio::time::advance(UNREAD_TIMEOUT).await;
             assert!((&mut stalled).now_or_never().is_none(), "the caller is reading");
             let taken = caller.next().await.expect("not the end").expect("answers");
             assert_eq!(taken.responses.len(), 2, "ready responses share a message");
         }
-        unread.lock().push([finished()]);
+        unread.lock().push([ready()]);
         let gave_up = tokio::time::timeout(3 * UNREAD_TIMEOUT, &mut stalled).await;
         gave_up.expect("the caller stopped reading");
         unread.lock().abort(Fault::new(Reason::OutcomeUnknown, "not read"));
         assert_eq!(slots.available_permits(), PIPELINE_IN_FLIGHT_MAX, "all slots are released");
-        assert!(caller.next().await.is_some_and(|answer| answer.is_err()));
+        assert!(caller.next().await.is_some_and(|response| response.is_err()));
         drop(EndGuard(unread.clone()));
         assert!(caller.next().await.is_none());
         drop(caller);

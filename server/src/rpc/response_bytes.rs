@@ -21,11 +21,11 @@ pub fn counted(routes: Routes, admission: &Arc<Admission>) -> Routes {
         let admission = admission.clone();
         async move {
             response.map(|body| {
-                let held = move |data: Bytes| {
-                    let charge = admission.account(data.len() as u64);
-                    Bytes::from_owner(ReservedChunk { data, _charge: charge })
+                let reserve = move |data: Bytes| {
+                    let reservation = admission.force_reserve(data.len() as u64);
+                    Bytes::from_owner(ReservedChunk { data, _reservation: reservation })
                 };
-                Body::new(body.map_frame(move |frame| frame.map_data(&held)))
+                Body::new(body.map_frame(move |frame| frame.map_data(&reserve)))
             })
         }
     };
@@ -35,7 +35,7 @@ pub fn counted(routes: Routes, admission: &Arc<Admission>) -> Routes {
 /// A response chunk with its reservation. The connection drops it after writing it.
 struct ReservedChunk {
     data: Bytes,
-    _charge: Reservation,
+    _reservation: Reservation,
 }
 
 impl AsRef<[u8]> for ReservedChunk {

@@ -34,7 +34,7 @@ const GUESTS_MAX: usize = 128;
 /// observes the same limit.
 const PENDING_MAX: usize = IN_FLIGHT_MAX;
 /// Backoff after an accept error, usually a lack of file descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Accepts until the transport ends.
 pub(crate) async fn run(hub: Arc<Hub>, mut listener: Box<dyn Listener>) {
@@ -44,11 +44,11 @@ pub(crate) async fn run(hub: Arc<Hub>, mut listener: Box<dyn Listener>) {
             Ok(accepted) => accepted,
             Err(error) => {
                 tracing::warn!(%error, "failed to accept a peer connection");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
                 continue;
             }
         };
-        let Some(guest) = GuestSlot::enter(&guests) else {
+        let Some(guest) = GuestSlot::try_acquire(&guests) else {
             tracing::warn!(address, "closing a connection: {GUESTS_MAX} are already unidentified");
             continue;
         };
@@ -63,9 +63,9 @@ pub(crate) async fn run(hub: Arc<Hub>, mut listener: Box<dyn Listener>) {
 struct GuestSlot(Arc<AtomicUsize>);
 
 impl GuestSlot {
-    fn enter(guests: &Arc<AtomicUsize>) -> Option<Self> {
-        let place = Self(guests.clone());
-        (guests.fetch_add(1, Ordering::Relaxed) < GUESTS_MAX).then_some(place)
+    fn try_acquire(guests: &Arc<AtomicUsize>) -> Option<Self> {
+        let slot = Self(guests.clone());
+        (guests.fetch_add(1, Ordering::Relaxed) < GUESTS_MAX).then_some(slot)
     }
 }
 
@@ -81,7 +81,7 @@ async fn serve(hub: &Arc<Hub>, stream: Box<dyn Stream>, address: &str, guest: Gu
         Err(why) => {
             // Omit the port, which changes with every attempt.
             let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-            hub.note_refusal(&format!("from {host}"), &why);
+            hub.log_refusal(&format!("from {host}"), &why);
             tracing::debug!(address, %why, "handshake failed");
             return;
         }
@@ -105,16 +105,16 @@ async fn serve(hub: &Arc<Hub>, stream: Box<dyn Stream>, address: &str, guest: Gu
 async fn serve_member(hub: &Arc<Hub>, peer: &Peer, mut link: Link) {
     let connection = link.connection;
     let start_count = link.from.start_count;
-    let entered = hub.gates.register(peer.node, connection, start_count, &hub.ended);
-    peer.note_connected();
+    let registration = hub.gates.register(peer.node, connection, start_count, &hub.stop);
+    peer.mark_connected();
     // The peer is up, so lanes in backoff can redial now.
     peer.skip_backoff();
-    let gate = entered.gate.clone();
+    let gate = registration.gate.clone();
     let why = tokio::select! {
         biased;
-        () = gate.closed.cancelled() => hub.ended_by_us(peer.node),
+        () = gate.closed.cancelled() => hub.close_reason(peer.node),
         // The peer was removed during the handshake, before this gate existed to be closed.
-        () = peer.ended.cancelled() => LinkError::Replaced,
+        () = peer.stop.cancelled() => LinkError::Replaced,
         why = async {
             match handshake::send_hello(hub, &mut link).await {
                 Ok(()) => run_connection(hub, Some((peer, &gate)), &mut link).await,
@@ -122,7 +122,7 @@ async fn serve_member(hub: &Arc<Hub>, peer: &Peer, mut link: Link) {
             }
         } => why,
     };
-    drop(entered);
+    drop(registration);
     if !matches!(why, LinkError::Replaced) {
         hub.on_disconnect(peer, connection, &why);
     }
@@ -133,17 +133,17 @@ type Member<'a> = Option<(&'a Peer, &'a Gate)>;
 
 /// Serves the connection until it breaks.
 async fn run_connection(hub: &Arc<Hub>, member: Member<'_>, link: &mut Link) -> LinkError {
-    let Link { reader, writer, pulse, from, .. } = link;
+    let Link { reader, writer, activity, from, .. } = link;
     let outbox = Outbox::default();
     let inbound = InboundConnection { hub, member, from, outbox: &outbox };
     let read = async {
-        match inbound.read_requests(reader, pulse).await {
+        match inbound.read_requests(reader, activity).await {
             Err(why) => why,
             Ok(never) => match never {},
         }
     };
     let write = async {
-        match outbox.write_responses(hub, writer, pulse).await {
+        match outbox.write_responses(hub, writer, activity).await {
             Err(why) => why,
             Ok(never) => match never {},
         }
@@ -152,7 +152,7 @@ async fn run_connection(hub: &Arc<Hub>, member: Member<'_>, link: &mut Link) -> 
         biased;
         why = read => why,
         why = write => why,
-        why = pulse.watch(|| outbox.force_send()) => why,
+        why = activity.watch(|| outbox.force_send()) => why,
     }
 }
 
@@ -164,15 +164,15 @@ struct InboundConnection<'a> {
     outbox: &'a Outbox,
 }
 
-type Answers = FuturesUnordered<PendingResponse>;
+type PendingResponses = FuturesUnordered<PendingResponse>;
 
 /// A pending response.
 struct PendingResponse {
     call: u64,
-    answer: Answer,
+    response: HandlerFuture,
 }
 
-enum Answer {
+enum HandlerFuture {
     Group(BoxFuture<'static, Result<Bytes, String>>),
     Forward(BoxFuture<'static, Result<Bytes, String>>),
     Command(BoxFuture<'static, Kind>),
@@ -183,15 +183,15 @@ impl Future for PendingResponse {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Item> {
         let call = self.call;
-        match &mut self.answer {
-            Answer::Group(answer) => {
-                answer.poll_unpin(context).map(|answer| group_answer(call, answer))
+        match &mut self.response {
+            HandlerFuture::Group(response) => {
+                response.poll_unpin(context).map(|response| group_response(call, response))
             }
-            Answer::Forward(answer) => {
-                answer.poll_unpin(context).map(|answer| forward_answer(call, answer))
+            HandlerFuture::Forward(response) => {
+                response.poll_unpin(context).map(|response| forward_response(call, response))
             }
-            Answer::Command(answer) => {
-                answer.poll_unpin(context).map(|kind| command_answer(call, kind))
+            HandlerFuture::Command(response) => {
+                response.poll_unpin(context).map(|kind| command_response(call, kind))
             }
         }
     }
@@ -201,73 +201,79 @@ impl InboundConnection<'_> {
     async fn read_requests(
         &self,
         reader: &mut Reader,
-        pulse: &Activity,
+        activity: &Activity,
     ) -> Result<Infallible, LinkError> {
-        let mut answers = Answers::new();
+        let mut pending = PendingResponses::new();
         loop {
             // Backpressure: stop reading requests while responses pile up.
-            let room = self.outbox.has_capacity();
+            let has_capacity = self.outbox.has_capacity();
             tokio::select! {
                 biased;
-                Some(answer) = answers.next(), if !answers.is_empty() => self.outbox.push(answer),
-                () = self.outbox.drained.notified(), if !room => {}
-                envelope = reader.next::<Envelope>(pulse), if room => {
-                    self.dispatch(envelope?, &mut answers)?;
+                Some(response) = pending.next(), if !pending.is_empty() => self.outbox.push(response),
+                () = self.outbox.drained.notified(), if !has_capacity => {}
+                envelope = reader.next::<Envelope>(activity), if has_capacity => {
+                    self.dispatch(envelope?, &mut pending)?;
                 }
             }
         }
     }
 
     /// Dispatches an envelope's requests in order.
-    fn dispatch(&self, mut envelope: Envelope, answers: &mut Answers) -> Result<(), LinkError> {
+    fn dispatch(
+        &self,
+        mut envelope: Envelope,
+        pending: &mut PendingResponses,
+    ) -> Result<(), LinkError> {
         let Some((peer, gate)) = self.member else {
             if !envelope.messages.is_empty() || !envelope.forwards.is_empty() {
                 return Err(LinkError::Refused("a guest may send only cluster commands".into()));
             }
-            self.dispatch_command(envelope.cluster, answers);
+            self.dispatch_command(envelope.cluster, pending);
             return Ok(());
         };
         let with_facts = envelope.facts.is_some();
         self.hub.on_envelope(peer, self.from, &mut envelope);
-        gate.pass(|| {
+        gate.run_if_open(|| {
             let inbound = &self.hub.handlers().inbound;
             for request in envelope.messages {
                 let call = request.call;
-                if !self.busy(answers, || group_answer(call, Err(busy()))) {
-                    let answer = inbound.question(peer.node, request);
-                    answers.push(PendingResponse { call, answer: Answer::Group(answer) });
+                if !self.reject_if_busy(pending, || group_response(call, Err(busy()))) {
+                    let response = inbound.group_request(peer.node, request);
+                    pending
+                        .push(PendingResponse { call, response: HandlerFuture::Group(response) });
                 }
             }
             for Forward { call, body, .. } in envelope.forwards {
-                if !self.busy(answers, || forward_answer(call, Err(busy()))) {
-                    let answer = inbound.forward(peer.node, body);
-                    answers.push(PendingResponse { call, answer: Answer::Forward(answer) });
+                if !self.reject_if_busy(pending, || forward_response(call, Err(busy()))) {
+                    let response = inbound.forward(peer.node, body);
+                    pending
+                        .push(PendingResponse { call, response: HandlerFuture::Forward(response) });
                 }
             }
-            self.dispatch_command(envelope.cluster, answers);
+            self.dispatch_command(envelope.cluster, pending);
             if with_facts {
-                self.outbox.owe_facts();
+                self.outbox.attach_facts();
             }
         })
     }
 
-    fn dispatch_command(&self, command: Option<ClusterCommand>, answers: &mut Answers) {
+    fn dispatch_command(&self, command: Option<ClusterCommand>, pending: &mut PendingResponses) {
         let Some(ClusterCommand { call, kind }) = command else {
             return;
         };
         let Some(kind) = kind else {
-            self.outbox.push(command_answer(call, failed("unknown cluster command".into())));
+            self.outbox.push(command_response(call, failed("unknown cluster command".into())));
             return;
         };
-        if !self.busy(answers, || command_answer(call, failed(busy()))) {
-            let answer = self.hub.handlers().inbound.command(self.from.clone(), kind);
-            answers.push(PendingResponse { call, answer: Answer::Command(answer) });
+        if !self.reject_if_busy(pending, || command_response(call, failed(busy()))) {
+            let response = self.hub.handlers().inbound.command(self.from.clone(), kind);
+            pending.push(PendingResponse { call, response: HandlerFuture::Command(response) });
         }
     }
 
     /// Rejects the request and returns true if too many are in progress.
-    fn busy(&self, answers: &Answers, refusal: impl FnOnce() -> Item) -> bool {
-        let busy = answers.len() >= PENDING_MAX;
+    fn reject_if_busy(&self, pending: &PendingResponses, refusal: impl FnOnce() -> Item) -> bool {
+        let busy = pending.len() >= PENDING_MAX;
         if busy {
             self.outbox.push(refusal());
         }
@@ -285,8 +291,8 @@ fn busy() -> String {
 
 /// Splits a result into body and error text. An error's text is never empty, and a body always fits
 /// a frame.
-fn parts(answer: Result<Bytes, String>) -> (Bytes, String) {
-    match answer {
+fn split_result(response: Result<Bytes, String>) -> (Bytes, String) {
+    match response {
         Ok(body) if body.len() > MESSAGE_BYTES_MAX => (
             Bytes::new(),
             format!("a response of {} bytes is over {MESSAGE_BYTES_MAX}", body.len()),
@@ -297,16 +303,16 @@ fn parts(answer: Result<Bytes, String>) -> (Bytes, String) {
     }
 }
 
-fn group_answer(call: u64, answer: Result<Bytes, String>) -> Item {
-    let (body, unreachable) = parts(answer);
+fn group_response(call: u64, response: Result<Bytes, String>) -> Item {
+    let (body, unreachable) = split_result(response);
     Item::Group(GroupMessage { call, answer: true, body, unreachable, ..Default::default() })
 }
 
-fn forward_answer(call: u64, answer: Result<Bytes, String>) -> Item {
-    let (body, unreachable) = parts(answer);
+fn forward_response(call: u64, response: Result<Bytes, String>) -> Item {
+    let (body, unreachable) = split_result(response);
     Item::Forward(Forward { call, answer: true, body, unreachable })
 }
 
-fn command_answer(call: u64, kind: Kind) -> Item {
+fn command_response(call: u64, kind: Kind) -> Item {
     Item::Command(ClusterCommand { call, kind: Some(kind) })
 }

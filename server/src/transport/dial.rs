@@ -22,8 +22,8 @@ use super::message::Connection;
 use super::peer::Peer;
 
 /// Reconnect backoff, doubling with each failure up to the maximum.
-const PAUSE_MIN: Duration = Duration::from_millis(20);
-const PAUSE_MAX: Duration = Duration::from_millis(500);
+const BACKOFF_MIN: Duration = Duration::from_millis(20);
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// Interval for sending node status, above all the clock, between nodes that share no shard and so
 /// exchange no heartbeats. It is attached to the next message; an idle connection sends one every
 /// half second.
@@ -51,10 +51,10 @@ fn spawn(hub: &Arc<Hub>, peer: &Arc<Peer>) {
     for lane in peer.lanes() {
         let (task_hub, peer, lane) = (hub.clone(), peer.clone(), lane.clone());
         hub.spawn("connection to a peer", async move {
-            let closes = CloseGuard(&lane);
-            let ended = peer.ended.clone();
-            ended.run_until_cancelled(keep_connected(&task_hub, &peer, &lane)).await;
-            drop(closes);
+            let guard = CloseGuard(&lane);
+            let stop = peer.stop.clone();
+            stop.run_until_cancelled(keep_connected(&task_hub, &peer, &lane)).await;
+            drop(guard);
         });
     }
 }
@@ -78,44 +78,44 @@ async fn keep_connected(hub: &Arc<Hub>, peer: &Arc<Peer>, lane: &Lane) {
     );
     let mut failures = 0;
     loop {
-        lane.wanted().await;
+        lane.wait_until_used().await;
         match connect(hub, peer, connection).await {
             Ok((mut link, closed)) => {
                 failures = 0;
-                peer.note_connected();
-                lane.up();
+                peer.mark_connected();
+                lane.set_up();
                 if connection == Connection::Control {
                     // Exchange clock samples before anything depends on them.
                     lane.force_send();
                 }
                 let why = tokio::select! {
                     biased;
-                    () = closed.cancelled() => hub.ended_by_us(peer.node),
+                    () = closed.cancelled() => hub.close_reason(peer.node),
                     why = run_connection(hub, peer, lane, &mut link) => why,
                 };
-                if peer.ended.is_cancelled() {
+                if peer.stop.is_cancelled() {
                     return;
                 }
-                lane.down(&format!("the connection to node {} broke: {why}", peer.node));
+                lane.set_down(&format!("the connection to node {} broke: {why}", peer.node));
                 hub.on_disconnect(peer, connection, &why);
             }
             Err(why) => {
-                hub.note_refusal(&format!("by node {}", peer.node), &why);
-                lane.down(&format!("node {} is unreachable: {why}", peer.node));
+                hub.log_refusal(&format!("by node {}", peer.node), &why);
+                lane.set_down(&format!("node {} is unreachable: {why}", peer.node));
             }
         }
         // Contact from the peer shortens the backoff, but never to zero: a connection that breaks
         // immediately would cause a busy loop.
-        tokio::time::sleep(PAUSE_MIN / 2).await;
-        lane.back_off(pause(failures, rng.random_range(0.5..1.0))).await;
+        tokio::time::sleep(BACKOFF_MIN / 2).await;
+        lane.back_off(backoff(failures, rng.random_range(0.5..1.0))).await;
         failures += 1;
     }
 }
 
-/// Computes the exponential backoff between `PAUSE_MIN` and `PAUSE_MAX`. The jitter `draw` keeps
+/// Computes the exponential backoff between `BACKOFF_MIN` and `BACKOFF_MAX`. The jitter `jitter` keeps
 /// nodes from dialling in lockstep.
-fn pause(failures: u32, draw: f64) -> Duration {
-    PAUSE_MIN.saturating_mul(1 << failures.min(10)).min(PAUSE_MAX).mul_f64(draw)
+fn backoff(failures: u32, jitter: f64) -> Duration {
+    BACKOFF_MIN.saturating_mul(1 << failures.min(10)).min(BACKOFF_MAX).mul_f64(jitter)
 }
 
 /// Connects to the peer's latest start. Also returns the token that closes the connection from this
@@ -125,7 +125,7 @@ async fn connect(
     peer: &Peer,
     connection: Connection,
 ) -> Result<(Link, CancellationToken), LinkError> {
-    if hub.is_cut(peer.node) {
+    if hub.is_partitioned(peer.node) {
         return Err(LinkError::Cut);
     }
     let address =
@@ -140,11 +140,11 @@ async fn connect(
     }
     // Take the token before checking the conditions that cancel it, so that no change is missed.
     let closed = peer.close_token();
-    let newest = hub.directory(|directory| {
+    let is_latest = hub.directory(|directory| {
         directory.get(peer.node).is_some_and(|known| known.start_count == link.from.start_count)
     });
-    if !newest || hub.is_cut(peer.node) {
-        return Err(hub.ended_by_us(peer.node));
+    if !is_latest || hub.is_partitioned(peer.node) {
+        return Err(hub.close_reason(peer.node));
     }
     hub.clear_refusal(&format!("by node {}", peer.node));
     Ok((link, closed))
@@ -152,15 +152,15 @@ async fn connect(
 
 /// Runs the connection until it breaks.
 async fn run_connection(hub: &Arc<Hub>, peer: &Peer, lane: &Lane, link: &mut Link) -> LinkError {
-    let Link { reader, writer, pulse, gossiped, from, .. } = link;
+    let Link { reader, writer, activity, gossip_version, from, .. } = link;
     let read = async {
-        match read_responses(hub, (peer, from), lane, reader, pulse).await {
+        match read_responses(hub, (peer, from), lane, reader, activity).await {
             Err(why) => why,
             Ok(never) => match never {},
         }
     };
     let write = async {
-        match write_requests(hub, lane, writer, pulse, *gossiped).await {
+        match write_requests(hub, lane, writer, activity, *gossip_version).await {
             Err(why) => why,
             Ok(never) => match never {},
         }
@@ -169,7 +169,7 @@ async fn run_connection(hub: &Arc<Hub>, peer: &Peer, lane: &Lane, link: &mut Lin
         biased;
         why = read => why,
         why = write => why,
-        why = pulse.watch(|| lane.force_send()) => why,
+        why = activity.watch(|| lane.force_send()) => why,
     }
 }
 
@@ -178,12 +178,12 @@ async fn read_responses(
     (peer, from): (&Peer, &KnownNode),
     lane: &Lane,
     reader: &mut Reader,
-    pulse: &Activity,
+    activity: &Activity,
 ) -> Result<Infallible, LinkError> {
     loop {
-        let mut envelope: Envelope = reader.next(pulse).await?;
+        let mut envelope: Envelope = reader.next(activity).await?;
         hub.on_envelope(peer, from, &mut envelope);
-        lane.answered(envelope);
+        lane.deliver_responses(envelope);
     }
 }
 
@@ -191,8 +191,8 @@ async fn write_requests(
     hub: &Arc<Hub>,
     lane: &Lane,
     writer: &mut Writer,
-    pulse: &Activity,
-    mut gossiped: u64,
+    activity: &Activity,
+    mut gossip_version: u64,
 ) -> Result<Infallible, LinkError> {
     let is_control = lane.connection() == Connection::Control;
     let mut facts_due = Instant::now();
@@ -204,11 +204,11 @@ async fn write_requests(
             facts_due = now + FACTS_INTERVAL;
         }
         if is_control {
-            (envelope.known, gossiped) =
-                hub.directory(|directory| directory.changed_since(gossiped));
+            (envelope.known, gossip_version) =
+                hub.directory(|directory| directory.changed_since(gossip_version));
         }
         envelope.log_end = hub.handlers().events.log_end();
-        writer.send(&envelope, pulse).await?;
+        writer.send(&envelope, activity).await?;
     }
 }
 
@@ -217,9 +217,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_double_and_are_bounded() {
-        let at = |failures| pause(failures, 1.0).as_millis();
+    fn backoff_doubles_and_is_bounded() {
+        let at = |failures| backoff(failures, 1.0).as_millis();
         assert_eq!([at(0), at(1), at(4), at(5), at(1000)], [20, 40, 320, 500, 500]);
-        assert_eq!(pause(0, 0.5), PAUSE_MIN / 2);
+        assert_eq!(backoff(0, 0.5), BACKOFF_MIN / 2);
     }
 }

@@ -50,7 +50,7 @@ struct Entry {
 
 struct UnjoinedNode {
     known: KnownNode,
-    seen: Instant,
+    last_seen: Instant,
     /// Whether it is known from a direct handshake. Only such nodes are gossiped; otherwise two
     /// nodes could keep a dead one alive by echoing it.
     direct: bool,
@@ -60,16 +60,16 @@ struct UnjoinedNode {
 struct JoinTarget {
     known: KnownNode,
     cluster_id: String,
-    seen: Instant,
+    last_seen: Instant,
 }
 
 /// The known nodes.
 ///
 /// Invariants: `nodes` holds each node's highest start count seen, and for equal counts the first
-/// incarnation seen. It never contains this node or one in `forgotten`.
+/// incarnation seen. It never contains this node or one in `removed`.
 pub(crate) struct Directory {
     cluster_id: String,
-    own: KnownNode,
+    local: KnownNode,
     nodes: BTreeMap<u64, Entry>,
     /// Nodes without an id, by peer address.
     unjoined: BTreeMap<String, UnjoinedNode>,
@@ -77,20 +77,20 @@ pub(crate) struct Directory {
     /// for join requests, not yet peers.
     join_targets: BTreeMap<String, JoinTarget>,
     /// Ids are never reused, so a removed node stays out.
-    forgotten: BTreeSet<u64>,
+    removed: BTreeSet<u64>,
     version: u64,
 }
 
 impl Directory {
-    pub(crate) fn new(cluster_id: String, own: KnownNode) -> Self {
-        assert!(own.incarnation != 0, "incarnation 0 means unknown");
+    pub(crate) fn new(cluster_id: String, local: KnownNode) -> Self {
+        assert!(local.incarnation != 0, "incarnation 0 means unknown");
         Self {
             cluster_id,
-            own,
+            local,
             nodes: BTreeMap::new(),
             unjoined: BTreeMap::new(),
             join_targets: BTreeMap::new(),
-            forgotten: BTreeSet::new(),
+            removed: BTreeSet::new(),
             version: 0,
         }
     }
@@ -99,8 +99,8 @@ impl Directory {
         &self.cluster_id
     }
 
-    pub(crate) fn own(&self) -> &KnownNode {
-        &self.own
+    pub(crate) fn local(&self) -> &KnownNode {
+        &self.local
     }
 
     /// Sets the identity and turns the discovered members into peers, since the node may know no
@@ -110,13 +110,13 @@ impl Directory {
             self.cluster_id.is_empty() || self.cluster_id == cluster_id,
             "a node never changes its cluster"
         );
-        assert!(self.own.node == 0 || self.own.node == node.0, "a node never changes its id");
+        assert!(self.local.node == 0 || self.local.node == node.0, "a node never changes its id");
         self.cluster_id = cluster_id.to_owned();
-        self.own.node = node.0;
+        self.local.node = node.0;
         let mut changes = DirectoryChanges::default();
-        for host in std::mem::take(&mut self.join_targets).into_values() {
-            if host.cluster_id == cluster_id {
-                self.learn(&host.known, &mut changes);
+        for target in std::mem::take(&mut self.join_targets).into_values() {
+            if target.cluster_id == cluster_id {
+                self.learn(&target.known, &mut changes);
             }
         }
         changes
@@ -124,9 +124,9 @@ impl Directory {
 
     /// Raises this node's start count. Returns whether it changed.
     pub(crate) fn raise_start_count(&mut self, start_count: u64) -> bool {
-        let is_news = start_count > self.own.start_count;
-        self.own.start_count = self.own.start_count.max(start_count);
-        is_news
+        let raised = start_count > self.local.start_count;
+        self.local.start_count = self.local.start_count.max(start_count);
+        raised
     }
 
     pub(crate) fn version(&self) -> u64 {
@@ -144,41 +144,42 @@ impl Directory {
     pub(crate) fn unjoined(&self, now: Instant) -> Vec<KnownNode> {
         self.unjoined
             .values()
-            .filter(|stranger| now - stranger.seen < DISCOVERY_TTL)
-            .map(|stranger| stranger.known.clone())
+            .filter(|entry| now - entry.last_seen < DISCOVERY_TTL)
+            .map(|entry| entry.known.clone())
             .collect()
     }
 
     /// Returns the recently discovered cluster members; empty once this node has joined.
     pub(crate) fn join_targets(&self, now: Instant) -> Vec<KnownNode> {
-        let fresh = self.join_targets.values().filter(|host| now - host.seen < DISCOVERY_TTL);
-        fresh.map(|host| host.known.clone()).collect()
+        let fresh =
+            self.join_targets.values().filter(|target| now - target.last_seen < DISCOVERY_TTL);
+        fresh.map(|target| target.known.clone()).collect()
     }
 
     /// Removes a node permanently, unless it is this node. Returns whether anything changed.
     pub(crate) fn forget(&mut self, node: NodeId) -> bool {
-        if node.0 == self.own.node {
+        if node.0 == self.local.node {
             return false;
         }
         self.nodes.remove(&node.0);
-        self.forgotten.insert(node.0)
+        self.removed.insert(node.0)
     }
 
     /// Builds the first frame of a connection. `refused` is empty unless the connection is
     /// rejected.
     pub(crate) fn hello(&self, to_node: u64, lane: i32, now: Instant, refused: String) -> Hello {
-        let strangers = self
+        let unjoined = self
             .unjoined
             .values()
-            .filter(|stranger| stranger.direct && now - stranger.seen < DISCOVERY_TTL)
-            .map(|stranger| stranger.known.clone());
+            .filter(|entry| entry.direct && now - entry.last_seen < DISCOVERY_TTL)
+            .map(|entry| entry.known.clone());
         Hello {
             protocol: PROTOCOL,
             cluster_id: self.cluster_id.clone(),
-            from: Some(self.own.clone()),
+            from: Some(self.local.clone()),
             to_node,
             lane,
-            known: self.nodes().cloned().chain(strangers).collect(),
+            known: self.nodes().cloned().chain(unjoined).collect(),
             refused,
             ..Default::default()
         }
@@ -191,7 +192,7 @@ impl Directory {
         let Some(from) = &hello.from else {
             return refuse("a Hello without a sender".into());
         };
-        if from.incarnation == self.own.incarnation {
+        if from.incarnation == self.local.incarnation {
             return Err(LinkError::Myself);
         }
         if !hello.refused.is_empty() {
@@ -212,9 +213,9 @@ impl Directory {
                 self.cluster_id, hello.cluster_id
             ));
         }
-        let standing =
+        let access =
             self.check_member(from, hello.to_node, expected).map_err(LinkError::Refused)?;
-        Ok(if hello.copied { Access::Guest } else { standing })
+        Ok(if hello.copied { Access::Guest } else { access })
     }
 
     /// Checks a sender from the same cluster.
@@ -224,8 +225,8 @@ impl Directory {
         to_node: u64,
         expected: u64,
     ) -> Result<Access, String> {
-        if to_node != 0 && to_node != self.own.node {
-            return Err(format!("this is node {}, not {to_node}", self.own.node));
+        if to_node != 0 && to_node != self.local.node {
+            return Err(format!("this is node {}, not {to_node}", self.local.node));
         }
         if expected != 0 && from.node != expected {
             return Err(format!("node {} answered instead of {expected}", from.node));
@@ -233,10 +234,10 @@ impl Directory {
         if from.node == 0 {
             return Err("a node of this cluster without an id".into());
         }
-        if from.node == self.own.node {
+        if from.node == self.local.node {
             return Err(format!("this is node {}: another process uses its id", from.node));
         }
-        if self.forgotten.contains(&from.node) {
+        if self.removed.contains(&from.node) {
             return Err(format!("node {} was removed from the cluster", from.node));
         }
         if let Some(known) = self.get(NodeId(from.node)) {
@@ -248,7 +249,7 @@ impl Directory {
                     known.start_count
                 ));
             }
-            if same_start_of_another(known, from) {
+            if is_duplicate_start(known, from) {
                 return Err(format!(
                     "start {claimed} of node {node} was seen from another process: its directory \
                      was copied"
@@ -269,12 +270,12 @@ impl Directory {
     ) -> DirectoryChanges {
         let mut changes = DirectoryChanges::default();
         if self.cluster_id.is_empty() && !hello.cluster_id.is_empty() && admitted {
-            self.join_targets.retain(|_, host| now - host.seen < DISCOVERY_TTL);
+            self.join_targets.retain(|_, target| now - target.last_seen < DISCOVERY_TTL);
             for known in hello.from.iter().chain(&hello.known).filter(|known| known.node != 0) {
                 if self.join_targets.len() < KNOWN_MAX {
                     let (known, cluster_id) = (known.clone(), hello.cluster_id.clone());
-                    let host = JoinTarget { known, cluster_id, seen: now };
-                    self.join_targets.insert(host.known.peer_address.clone(), host);
+                    let target = JoinTarget { known, cluster_id, last_seen: now };
+                    self.join_targets.insert(target.known.peer_address.clone(), target);
                 }
             }
             return changes;
@@ -283,7 +284,7 @@ impl Directory {
         if let Some(from) = &hello.from {
             if from.node == 0 && admitted {
                 self.record_unjoined(from, true, now);
-            } else if same_cluster && !hello.copied && from.node != self.own.node {
+            } else if same_cluster && !hello.copied && from.node != self.local.node {
                 // A handshake from a copy of this node does not mean that it was superseded; peers
                 // report when it is.
                 self.learn(from, &mut changes);
@@ -312,14 +313,13 @@ impl Directory {
     }
 
     fn learn(&mut self, claimed: &KnownNode, changes: &mut DirectoryChanges) {
-        if claimed.node == 0 || self.cluster_id.is_empty() || self.forgotten.contains(&claimed.node)
-        {
+        if claimed.node == 0 || self.cluster_id.is_empty() || self.removed.contains(&claimed.node) {
             return;
         }
-        if claimed.node == self.own.node {
-            let is_another = claimed.incarnation != self.own.incarnation;
-            let beside = same_start_of_another(&self.own, claimed);
-            if is_another && claimed.start_count > self.own.start_count || beside {
+        if claimed.node == self.local.node {
+            let other_process = claimed.incarnation != self.local.incarnation;
+            let is_duplicate = is_duplicate_start(&self.local, claimed);
+            if other_process && claimed.start_count > self.local.start_count || is_duplicate {
                 changes.superseded = Some(claimed.clone());
             }
             return;
@@ -342,22 +342,22 @@ impl Directory {
     }
 
     fn record_unjoined(&mut self, claimed: &KnownNode, direct: bool, now: Instant) {
-        let own = claimed.incarnation == self.own.incarnation;
+        let is_self = claimed.incarnation == self.local.incarnation;
         let member = self.nodes().any(|known| known.peer_address == claimed.peer_address);
-        if own || (member && !direct) {
+        if is_self || (member && !direct) {
             return;
         }
-        self.unjoined.retain(|_, stranger| now - stranger.seen < DISCOVERY_TTL);
+        self.unjoined.retain(|_, entry| now - entry.last_seen < DISCOVERY_TTL);
         if self.unjoined.len() >= KNOWN_MAX && !self.unjoined.contains_key(&claimed.peer_address) {
             return;
         }
         let direct_before =
-            self.unjoined.get(&claimed.peer_address).is_some_and(|stranger| stranger.direct);
+            self.unjoined.get(&claimed.peer_address).is_some_and(|entry| entry.direct);
         if !direct && direct_before {
             return;
         }
-        let stranger = UnjoinedNode { known: claimed.clone(), seen: now, direct };
-        self.unjoined.insert(claimed.peer_address.clone(), stranger);
+        let entry = UnjoinedNode { known: claimed.clone(), last_seen: now, direct };
+        self.unjoined.insert(claimed.peer_address.clone(), entry);
     }
 
     /// Returns a batch of the nodes changed after `version`, and the version that the batch
@@ -375,7 +375,7 @@ impl Directory {
     }
 }
 
-fn same_start_of_another(known: &KnownNode, claimed: &KnownNode) -> bool {
+fn is_duplicate_start(known: &KnownNode, claimed: &KnownNode) -> bool {
     claimed.start_count == known.start_count
         && claimed.incarnation != known.incarnation
         && claimed.incarnation != 0
@@ -396,8 +396,8 @@ mod tests {
         }
     }
 
-    fn directory(own: u64) -> Directory {
-        Directory::new(if own == 0 { "" } else { "c" }.into(), node(own, 1, 1000 + own))
+    fn directory(id: u64) -> Directory {
+        Directory::new(if id == 0 { "" } else { "c" }.into(), node(id, 1, 1000 + id))
     }
 
     fn hello(from: KnownNode, to_node: u64) -> Hello {
@@ -432,12 +432,12 @@ mod tests {
         assert!(refusal(directory.check_hello(&other_cluster, 0)).contains("cluster c, not d"));
         let newer = Hello { protocol: PROTOCOL + 1, ..from_2.clone() };
         assert!(refusal(directory.check_hello(&newer, 0)).contains("protocol"));
-        let astray = hello(node(2, 1, 7), 3);
-        assert!(refusal(directory.check_hello(&astray, 0)).contains("this is node 1, not 3"));
+        let misdirected = hello(node(2, 1, 7), 3);
+        assert!(refusal(directory.check_hello(&misdirected, 0)).contains("this is node 1, not 3"));
         assert!(refusal(directory.check_hello(&from_2, 3)).contains("instead of 3"));
-        let twin = hello(node(1, 9, 7), 0);
-        assert!(refusal(directory.check_hello(&twin, 0)).contains("uses its id"));
-        let own = hello(directory.own().clone(), 0);
+        let duplicate = hello(node(1, 9, 7), 0);
+        assert!(refusal(directory.check_hello(&duplicate, 0)).contains("uses its id"));
+        let own = hello(directory.local().clone(), 0);
         assert!(matches!(directory.check_hello(&own, 0), Err(LinkError::Myself)));
         assert!(refusal(directory.check_hello(&Hello::default(), 0)).contains("without a sender"));
     }
@@ -476,7 +476,7 @@ mod tests {
         let now = Instant::now();
         for (claimed, superseded) in [
             (node(1, 0, 9), false),
-            (directory.own().clone(), false),
+            (directory.local().clone(), false),
             (node(1, 1, 9), true),
             (node(1, 2, 9), true),
         ] {
@@ -504,9 +504,9 @@ mod tests {
         directory.learn_all(&all, Instant::now(), &mut DirectoryChanges::default());
         let (mut received, mut version) = (Vec::new(), 0);
         while version < directory.version() {
-            let (some, upto) = directory.changed_since(version);
-            assert!(!some.is_empty() && some.len() <= GOSSIP_MAX && upto > version);
-            received.extend(some);
+            let (batch, upto) = directory.changed_since(version);
+            assert!(!batch.is_empty() && batch.len() <= GOSSIP_MAX && upto > version);
+            received.extend(batch);
             version = upto;
         }
         assert_eq!(received, all);
@@ -515,16 +515,16 @@ mod tests {
     #[test]
     fn unjoined_nodes_are_gossiped_one_hop_and_expire() {
         let mut directory = directory(0);
-        let met = Instant::now();
+        let now = Instant::now();
         let mut from = hello(node(0, 1, 7), 0);
         from.from.as_mut().expect("set above").peer_address = "direct:1".into();
         from.known = vec![KnownNode { peer_address: "gossiped:1".into(), ..node(0, 1, 8) }];
-        directory.learn_hello(&from, true, met);
-        let known: Vec<_> = directory.unjoined(met).into_iter().map(|s| s.peer_address).collect();
+        directory.learn_hello(&from, true, now);
+        let known: Vec<_> = directory.unjoined(now).into_iter().map(|s| s.peer_address).collect();
         assert_eq!(known, ["direct:1", "gossiped:1"]);
-        let claimed = directory.hello(0, 1, met, String::new()).known;
+        let claimed = directory.hello(0, 1, now, String::new()).known;
         assert_eq!(claimed.len(), 1, "only the direct contact");
-        assert!(directory.unjoined(met + DISCOVERY_TTL).is_empty());
+        assert!(directory.unjoined(now + DISCOVERY_TTL).is_empty());
     }
 
     #[test]
@@ -533,24 +533,24 @@ mod tests {
         let mut from = hello(node(2, 5, 7), 0);
         from.known = vec![node(3, 1, 8), node(0, 1, 9)];
         assert_eq!(directory.check_hello(&from, 0).expect("a guest"), Access::Guest);
-        let met = Instant::now();
-        let changes = directory.learn_hello(&from, true, met);
+        let now = Instant::now();
+        let changes = directory.learn_hello(&from, true, now);
         assert!(changes.changed.is_empty() && directory.nodes().next().is_none(), "no peers");
-        let hosts = |directory: &Directory, at| {
+        let targets = |directory: &Directory, at| {
             directory.join_targets(at).into_iter().map(|known| known.node).collect::<Vec<_>>()
         };
-        assert_eq!(hosts(&directory, met), [2, 3]);
-        assert_eq!(hosts(&directory, met + DISCOVERY_TTL), []);
-        directory.learn_hello(&hello(node(4, 1, 9), 0), false, met);
-        assert_eq!(hosts(&directory, met), [2, 3], "not one that was refused");
+        assert_eq!(targets(&directory, now), [2, 3]);
+        assert_eq!(targets(&directory, now + DISCOVERY_TTL), []);
+        directory.learn_hello(&hello(node(4, 1, 9), 0), false, now);
+        assert_eq!(targets(&directory, now), [2, 3], "not one that was refused");
         let mut of_another = hello(node(5, 1, 3), 0);
         of_another.cluster_id = "d".into();
-        directory.learn_hello(&of_another, true, met);
+        directory.learn_hello(&of_another, true, now);
         let changes = directory.set_identity("c", NodeId(9));
         assert_eq!(changes.changed.iter().map(|known| known.node).collect::<Vec<_>>(), [2, 3]);
-        assert_eq!(hosts(&directory, met), [], "it has joined");
-        directory.learn_hello(&from, true, met);
+        assert_eq!(targets(&directory, now), [], "it has joined");
+        directory.learn_hello(&from, true, now);
         assert_eq!(directory.nodes().count(), 2);
-        assert_eq!(hosts(&directory, met), []);
+        assert_eq!(targets(&directory, now), []);
     }
 }

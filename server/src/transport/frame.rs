@@ -107,7 +107,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     /// memory with other frames unless it is larger than one read.
     pub(crate) async fn next<M: Message + Default>(
         &mut self,
-        pulse: &Activity,
+        activity: &Activity,
     ) -> Result<M, LinkError> {
         loop {
             if let Some(body) = self.parse()? {
@@ -117,7 +117,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             if read == 0 {
                 return Err(LinkError::Closed);
             }
-            pulse.received.fetch_add(1, Ordering::Relaxed);
+            activity.received.fetch_add(1, Ordering::Relaxed);
         }
     }
 
@@ -133,22 +133,22 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         if bytes > self.bytes_max {
             return Err(LinkError::TooLarge { bytes, max: self.bytes_max });
         }
-        let whole = HEADER_BYTES + bytes;
-        if self.buffer.len() < whole {
-            self.buffer.reserve((whole - self.buffer.len()).max(READ_BYTES));
+        let frame_len = HEADER_BYTES + bytes;
+        if self.buffer.len() < frame_len {
+            self.buffer.reserve((frame_len - self.buffer.len()).max(READ_BYTES));
             return Ok(None);
         }
-        if crc32fast::hash(&self.buffer[HEADER_BYTES..whole]) != crc {
+        if crc32fast::hash(&self.buffer[HEADER_BYTES..frame_len]) != crc {
             return Err(LinkError::Damaged);
         }
-        if whole < READ_BYTES {
+        if frame_len < READ_BYTES {
             // Copy small frames: a long-lived slice, such as an entry in the log cache, would
             // retain the whole read buffer.
-            let body = Bytes::copy_from_slice(&self.buffer[HEADER_BYTES..whole]);
-            self.buffer.advance(whole);
+            let body = Bytes::copy_from_slice(&self.buffer[HEADER_BYTES..frame_len]);
+            self.buffer.advance(frame_len);
             return Ok(Some(body));
         }
-        let mut body = self.buffer.split_to(whole).freeze();
+        let mut body = self.buffer.split_to(frame_len).freeze();
         body.advance(HEADER_BYTES);
         Ok(Some(body))
     }
@@ -173,7 +173,7 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
     pub(crate) async fn send<M: Message>(
         &mut self,
         message: &M,
-        pulse: &Activity,
+        activity: &Activity,
     ) -> Result<(), LinkError> {
         let bytes = message.encoded_len();
         if bytes > FRAME_BYTES_MAX {
@@ -188,7 +188,7 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
         self.buffer[4..HEADER_BYTES].copy_from_slice(&crc.to_be_bytes());
         self.stream.write_all(&self.buffer).await?;
         self.stream.flush().await?;
-        pulse.sent.fetch_add(1, Ordering::Relaxed);
+        activity.sent.fetch_add(1, Ordering::Relaxed);
         if self.buffer.capacity() > WRITE_BUFFER_BYTES_MAX {
             self.buffer = Vec::new();
         }
@@ -243,17 +243,17 @@ mod tests {
         for message in &sent {
             bytes.extend(framed(message).await);
         }
-        for room in [1, 3, 7, 8, 9, 1024] {
-            let (mut into, from) = tokio::io::duplex(room);
+        for capacity in [1, 3, 7, 8, 9, 1024] {
+            let (mut into, from) = tokio::io::duplex(capacity);
             let bytes = bytes.clone();
             let write = async move { into.write_all(&bytes).await.expect("read below") };
             let read = async {
                 let mut reader = FrameReader::new(from, FRAME_BYTES_MAX);
-                let pulse = Activity::default();
+                let activity = Activity::default();
                 for message in &sent {
-                    assert_eq!(reader.next::<Envelope>(&pulse).await.expect("whole"), *message);
+                    assert_eq!(reader.next::<Envelope>(&activity).await.expect("whole"), *message);
                 }
-                assert!(matches!(reader.next::<Envelope>(&pulse).await, Err(LinkError::Closed)));
+                assert!(matches!(reader.next::<Envelope>(&activity).await, Err(LinkError::Closed)));
             };
             tokio::join!(write, read);
         }
@@ -279,14 +279,14 @@ mod tests {
             bytes.extend(framed(&envelope(&[b"a small entry"])).await);
         }
         let mut reader = FrameReader::new(&bytes[..], FRAME_BYTES_MAX);
-        let pulse = Activity::default();
+        let activity = Activity::default();
         reader.buffer.reserve(READ_BYTES);
         let buffer = reader.buffer.as_ptr() as usize;
         let buffer = buffer..buffer + reader.buffer.capacity();
         for _ in 0..1_000 {
-            let kept = reader.next::<Envelope>(&pulse).await.expect("whole");
-            let kept = kept.messages[0].body.as_ptr() as usize;
-            assert!(!buffer.contains(&kept), "the body points into the read buffer");
+            let received = reader.next::<Envelope>(&activity).await.expect("whole");
+            let received = received.messages[0].body.as_ptr() as usize;
+            assert!(!buffer.contains(&received), "the body points into the read buffer");
         }
     }
 

@@ -21,13 +21,13 @@ pub(crate) struct Gate {
 }
 
 impl Gate {
-    /// Runs `pass` if the gate is open, and keeps it open meanwhile.
-    pub(crate) fn pass(&self, pass: impl FnOnce()) -> Result<(), LinkError> {
+    /// Runs `dispatch` if the gate is open, and keeps it open meanwhile.
+    pub(crate) fn run_if_open(&self, dispatch: impl FnOnce()) -> Result<(), LinkError> {
         let open = self.open.lock();
         if !*open {
             return Err(LinkError::Replaced);
         }
-        pass();
+        dispatch();
         Ok(())
     }
 
@@ -48,10 +48,10 @@ impl Gates {
         node: NodeId,
         lane: Connection,
         start_count: u64,
-        ended: &CancellationToken,
+        stop: &CancellationToken,
     ) -> GateGuard<'_> {
         let gate =
-            Arc::new(Gate { start_count, open: Mutex::new(true), closed: ended.child_token() });
+            Arc::new(Gate { start_count, open: Mutex::new(true), closed: stop.child_token() });
         let replaced = self.0.lock().insert((node, lane), gate.clone());
         if let Some(replaced) = replaced {
             replaced.close();
@@ -60,13 +60,13 @@ impl Gates {
     }
 
     /// Returns the lanes on which a node is connected.
-    pub(crate) fn of(&self, node: NodeId) -> Vec<Connection> {
+    pub(crate) fn lanes_of(&self, node: NodeId) -> Vec<Connection> {
         let gates = self.0.lock();
         Connection::ALL.into_iter().filter(|lane| gates.contains_key(&(node, *lane))).collect()
     }
 
     /// Whether this start of a node is connected.
-    pub(crate) fn holds(&self, node: NodeId, start_count: u64) -> bool {
+    pub(crate) fn is_connected(&self, node: NodeId, start_count: u64) -> bool {
         let gates = self.0.lock();
         let of_lane = |lane| gates.get(&(node, lane)).is_some_and(|g| g.start_count == start_count);
         Connection::ALL.into_iter().any(of_lane)
@@ -111,23 +111,25 @@ mod tests {
 
     #[test]
     fn replaced_connection_dispatches_nothing() {
-        let (gates, ended) = (Gates::default(), CancellationToken::new());
-        let enter = |lane, start_count| gates.register(NodeId(2), lane, start_count, &ended);
-        let older = enter(Connection::Appends, 5);
-        let other_lane = enter(Connection::Control, 5);
-        assert!(older.gate.pass(|| {}).is_ok());
-        let newer = enter(Connection::Appends, 5);
-        let late = older.gate.pass(|| panic!("a late request was dispatched"));
+        let (gates, stop) = (Gates::default(), CancellationToken::new());
+        let register = |lane, start_count| gates.register(NodeId(2), lane, start_count, &stop);
+        let older = register(Connection::Appends, 5);
+        let other_lane = register(Connection::Control, 5);
+        assert!(older.gate.run_if_open(|| {}).is_ok());
+        let newer = register(Connection::Appends, 5);
+        let late = older.gate.run_if_open(|| panic!("a late request was dispatched"));
         assert!(matches!(late, Err(LinkError::Replaced)) && older.gate.closed.is_cancelled());
-        assert!(newer.gate.pass(|| {}).is_ok() && other_lane.gate.pass(|| {}).is_ok());
+        assert!(
+            newer.gate.run_if_open(|| {}).is_ok() && other_lane.gate.run_if_open(|| {}).is_ok()
+        );
 
         drop(older);
-        assert_eq!(gates.of(NodeId(2)), [Connection::Control, Connection::Appends]);
+        assert_eq!(gates.lanes_of(NodeId(2)), [Connection::Control, Connection::Appends]);
         gates.close(NodeId(2), 5);
-        assert!(newer.gate.pass(|| {}).is_ok(), "the current start stays open");
+        assert!(newer.gate.run_if_open(|| {}).is_ok(), "the current start stays open");
         gates.close(NodeId(2), 6);
         assert!(newer.gate.closed.is_cancelled() && other_lane.gate.closed.is_cancelled());
         drop((newer, other_lane));
-        assert!(gates.of(NodeId(2)).is_empty());
+        assert!(gates.lanes_of(NodeId(2)).is_empty());
     }
 }

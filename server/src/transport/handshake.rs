@@ -34,18 +34,18 @@ pub(crate) type Writer = FrameWriter<WriteHalf<Box<dyn Stream>>>;
 pub(crate) struct Link {
     pub(crate) reader: Reader,
     pub(crate) writer: Writer,
-    pub(crate) pulse: Activity,
+    pub(crate) activity: Activity,
     pub(crate) from: KnownNode,
     pub(crate) access: Access,
     pub(crate) connection: Connection,
     /// Directory version sent in this node's Hello.
-    pub(crate) gossiped: u64,
+    pub(crate) gossip_version: u64,
 }
 
 /// Resolves `host:port`. A name may yield several nodes, including this one.
 pub(crate) async fn resolve(hub: &Hub, address: &str) -> Result<Vec<String>, LinkError> {
-    let found = timeout(RESOLVE_TIMEOUT, hub.net.resolve(address)).await;
-    let mut addresses = found.map_err(|_| LinkError::Slow("name"))??;
+    let resolved = timeout(RESOLVE_TIMEOUT, hub.net.resolve(address)).await;
+    let mut addresses = resolved.map_err(|_| LinkError::Slow("name"))??;
     addresses.truncate(RESOLVED_MAX);
     Ok(addresses)
 }
@@ -58,16 +58,16 @@ pub(crate) async fn dial(
     to_node: u64,
     connection: Connection,
 ) -> Result<Link, LinkError> {
-    let mut failed = None;
+    let mut last_error = None;
     for address in resolve(hub, address).await? {
         match dial_one(hub, &address, to_node, connection).await {
             Ok(link) => return Ok(link),
             // Keep the earlier error, which is more informative than reaching this node itself.
-            Err(LinkError::Myself) if failed.is_some() => {}
-            Err(why) => failed = Some(why),
+            Err(LinkError::Myself) if last_error.is_some() => {}
+            Err(why) => last_error = Some(why),
         }
     }
-    Err(failed.unwrap_or_else(|| std::io::Error::from(std::io::ErrorKind::NotFound).into()))
+    Err(last_error.unwrap_or_else(|| std::io::Error::from(std::io::ErrorKind::NotFound).into()))
 }
 
 /// Connects to one resolved address and shakes hands.
@@ -82,19 +82,19 @@ pub(crate) async fn dial_one(
         .map_err(|_| LinkError::Slow("connection"))??;
     let exchange = async {
         let (mut reader, mut writer) = halves(stream);
-        let pulse = Activity::default();
-        let (mut hello, gossiped) = hub.directory(|directory| {
+        let activity = Activity::default();
+        let (mut hello, gossip_version) = hub.directory(|directory| {
             let now = Instant::now();
-            let hello = directory.hello(to_node, connection.wire(), now, String::new());
+            let hello = directory.hello(to_node, connection.to_wire(), now, String::new());
             (hello, directory.version())
         });
         hub.complete_hello(&mut hello, to_node);
-        writer.send(&hello, &pulse).await?;
-        let answer: Hello = reader.next(&pulse).await?;
-        let access = hub.admit(&answer, to_node)?;
+        writer.send(&hello, &activity).await?;
+        let reply: Hello = reader.next(&activity).await?;
+        let access = hub.admit(&reply, to_node)?;
         reader.set_bytes_max(FRAME_BYTES_MAX);
-        let from = answer.from.unwrap_or_default();
-        Ok(Link { reader, writer, pulse, from, access, connection, gossiped })
+        let from = reply.from.unwrap_or_default();
+        Ok(Link { reader, writer, activity, from, access, connection, gossip_version })
     };
     timeout(HELLO_TIMEOUT, exchange).await.map_err(|_| LinkError::Slow("greeting"))?
 }
@@ -103,21 +103,21 @@ pub(crate) async fn dial_one(
 pub(crate) async fn receive(hub: &Arc<Hub>, stream: Box<dyn Stream>) -> Result<Link, LinkError> {
     let receive = async {
         let (mut reader, mut writer) = halves(stream);
-        let pulse = Activity::default();
-        let hello: Hello = reader.next(&pulse).await?;
-        let judged =
+        let activity = Activity::default();
+        let hello: Hello = reader.next(&activity).await?;
+        let admitted =
             hub.admit(&hello, 0).and_then(|access| match Connection::from_wire(hello.lane) {
                 Some(connection) => Ok((access, connection)),
                 None => Err(LinkError::Refused(format!("lane {} is unknown", hello.lane))),
             });
-        match judged {
+        match admitted {
             Ok((access, connection)) => {
                 reader.set_bytes_max(FRAME_BYTES_MAX);
                 let from = hello.from.unwrap_or_default();
-                Ok(Link { reader, writer, pulse, from, access, connection, gossiped: 0 })
+                Ok(Link { reader, writer, activity, from, access, connection, gossip_version: 0 })
             }
             Err(why) => {
-                refuse(hub, &hello, &why, &mut writer, &pulse).await?;
+                refuse(hub, &hello, &why, &mut writer, &activity).await?;
                 Err(why)
             }
         }
@@ -132,10 +132,10 @@ pub(crate) async fn send_hello(hub: &Arc<Hub>, link: &mut Link) -> Result<(), Li
         Access::Guest => 0,
     };
     let mut hello = hub.directory(|directory| {
-        directory.hello(to_node, link.connection.wire(), Instant::now(), String::new())
+        directory.hello(to_node, link.connection.to_wire(), Instant::now(), String::new())
     });
     hub.complete_hello(&mut hello, link.from.node);
-    timeout(HELLO_TIMEOUT, link.writer.send(&hello, &link.pulse))
+    timeout(HELLO_TIMEOUT, link.writer.send(&hello, &link.activity))
         .await
         .map_err(|_| LinkError::Slow("greeting"))?
 }
@@ -146,21 +146,21 @@ async fn refuse(
     hello: &Hello,
     why: &LinkError,
     writer: &mut Writer,
-    pulse: &Activity,
+    activity: &Activity,
 ) -> Result<(), LinkError> {
     let reason = match why {
         LinkError::Cut => return Ok(()),
         LinkError::Refused(why) => why.clone(),
         other => other.to_string(),
     };
-    let mut answer =
+    let mut reply =
         hub.directory(|directory| directory.hello(0, hello.lane, Instant::now(), reason));
-    if answer.cluster_id != hello.cluster_id {
-        answer.known.clear();
+    if reply.cluster_id != hello.cluster_id {
+        reply.known.clear();
     } else {
-        hub.complete_hello(&mut answer, hello.from.as_ref().map_or(0, |from| from.node));
+        hub.complete_hello(&mut reply, hello.from.as_ref().map_or(0, |from| from.node));
     }
-    writer.send(&answer, pulse).await
+    writer.send(&reply, activity).await
 }
 
 fn halves(stream: Box<dyn Stream>) -> (Reader, Writer) {

@@ -34,14 +34,14 @@ const REFUSALS_MAX: usize = 1024;
 /// Methods are called in each connection's arrival order and must not block: the call enqueues the
 /// request, and the returned future awaits the response. All futures of a connection run on one
 /// task, so long computations belong elsewhere. A future is dropped when its connection breaks. The
-/// call itself, unlike the future, must not use `set_known`, `forget` or `cut`, which would
+/// call itself, unlike the future, must not use `learn_node`, `forget` or `partition`, which would
 /// deadlock.
 pub trait Inbound: Send + Sync + 'static {
     /// Handles a request to a replica. The sender sees an error as `Unreachable`.
-    fn question(
+    fn group_request(
         &self,
         from: NodeId,
-        question: GroupMessage,
+        request: GroupMessage,
     ) -> BoxFuture<'static, Result<Bytes, String>>;
 
     /// Handles a forwarded client request.
@@ -55,16 +55,16 @@ pub trait Inbound: Send + Sync + 'static {
 /// Callbacks for peer events. They run on the connections' tasks and must not block.
 pub trait PeerEvents: Send + Sync + 'static {
     /// Reports a broken control or appends connection. Called once until the node reconnects.
-    fn lost(&self, node: NodeId);
+    fn on_disconnect(&self, node: NodeId);
 
     /// Reports a new or restarted node. Persist it, and pass it in
-    /// [`Settings::known`](super::Settings::known) after a restart. Calls can arrive out of order;
+    /// [`Settings::known_peers`](super::Settings::known_peers) after a restart. Calls can arrive out of order;
     /// the higher start count is newer.
-    fn known(&self, node: &KnownNode);
+    fn on_discovered(&self, node: &KnownNode);
 
     /// Reports a node's removal ([`PeerTransport::forget`](super::PeerTransport::forget)). Its
     /// state can be dropped, since ids are never reused.
-    fn forgotten(&self, node: NodeId);
+    fn on_removed(&self, node: NodeId);
 
     /// Returns the status to send with heartbeats.
     fn facts(&self) -> NodeFacts;
@@ -84,11 +84,11 @@ pub trait PeerEvents: Send + Sync + 'static {
     }
 
     /// Handles a peer's record of this node's starts.
-    fn on_start_history(&self, _by: NodeId, _memory: &Memory) {}
+    fn on_start_history(&self, _by: NodeId, _history: &Memory) {}
 
     /// Reports another process with this node's id and an equal or higher start count. One of the
     /// two directories is a copy, and peers reject one of them.
-    fn superseded(&self, by: &KnownNode);
+    fn on_superseded(&self, by: &KnownNode);
 }
 
 pub(crate) struct Handlers {
@@ -100,20 +100,20 @@ pub(crate) struct Hub {
     pub(crate) net: Arc<dyn Net>,
     exec: Arc<dyn Exec>,
     pub(crate) seed: u64,
-    pub(crate) ended: CancellationToken,
+    pub(crate) stop: CancellationToken,
     /// Wakes the seed tasks, which can connect as a member once the node has an identity.
-    pub(crate) identity_given: Notify,
+    pub(crate) identity_set: Notify,
     tasks: TaskTracker,
     handlers: OnceLock<Handlers>,
     directory: Mutex<Directory>,
     peers: ArcSwap<BTreeMap<NodeId, Arc<Peer>>>,
     /// Held while `peers` changes.
-    peers_change: Mutex<()>,
+    peers_lock: Mutex<()>,
     pub(crate) gates: Gates,
-    cut: Mutex<BTreeSet<NodeId>>,
+    partition: Mutex<BTreeSet<NodeId>>,
     refusals: Mutex<BTreeMap<String, String>>,
     /// Peers' start histories loaded at startup.
-    pub(crate) seen: Mutex<Vec<(NodeId, Start)>>,
+    pub(crate) restored_starts: Mutex<Vec<(NodeId, Start)>>,
 }
 
 impl Hub {
@@ -122,23 +122,23 @@ impl Hub {
         net: Arc<dyn Net>,
         exec: Arc<dyn Exec>,
         seed: u64,
-        ended: CancellationToken,
+        stop: CancellationToken,
     ) -> Self {
         Self {
             net,
             exec,
             seed,
-            ended,
-            identity_given: Notify::new(),
+            stop,
+            identity_set: Notify::new(),
             tasks: TaskTracker::new(),
             handlers: OnceLock::new(),
             directory: Mutex::new(directory),
             peers: ArcSwap::default(),
-            peers_change: Mutex::new(()),
+            peers_lock: Mutex::new(()),
             gates: Gates::default(),
-            cut: Mutex::new(BTreeSet::new()),
+            partition: Mutex::new(BTreeSet::new()),
             refusals: Mutex::new(BTreeMap::new()),
-            seen: Mutex::default(),
+            restored_starts: Mutex::default(),
         }
     }
 
@@ -160,9 +160,9 @@ impl Hub {
         name: &'static str,
         task: impl Future<Output = ()> + Send + 'static,
     ) {
-        let ended = self.ended.clone();
+        let stop = self.stop.clone();
         let task = async move {
-            ended.run_until_cancelled(task).await;
+            stop.run_until_cancelled(task).await;
         };
         self.exec.spawn(name, Box::pin(self.tasks.track_future(task)));
     }
@@ -173,8 +173,8 @@ impl Hub {
         self.tasks.wait().await;
     }
 
-    pub(crate) fn directory<T>(&self, of: impl FnOnce(&mut Directory) -> T) -> T {
-        of(&mut self.directory.lock())
+    pub(crate) fn directory<T>(&self, access: impl FnOnce(&mut Directory) -> T) -> T {
+        access(&mut self.directory.lock())
     }
 
     pub(crate) fn peer(&self, node: NodeId) -> Option<Arc<Peer>> {
@@ -192,15 +192,15 @@ impl Hub {
         hello: &Hello,
         expected: u64,
     ) -> Result<Access, LinkError> {
-        if hello.from.as_ref().is_some_and(|from| self.is_cut(NodeId(from.node))) {
+        if hello.from.as_ref().is_some_and(|from| self.is_partitioned(NodeId(from.node))) {
             return Err(LinkError::Cut);
         }
         let now = Instant::now();
-        let waits = self.has_to_wait(hello);
-        let filtered = &self.without_duplicates(hello, waits.is_some());
+        let wait_reason = self.wait_reason(hello);
+        let filtered = &self.without_duplicates(hello, wait_reason.is_some());
         let (access, changes) = self.directory(|directory| {
             let access = directory.check_hello(hello, expected);
-            let access = waits.map_or(access, |why| Err(LinkError::Refused(why)));
+            let access = wait_reason.map_or(access, |why| Err(LinkError::Refused(why)));
             let changes = directory.learn_hello(filtered, access.is_ok(), now);
             (access, changes)
         });
@@ -218,7 +218,7 @@ impl Hub {
         from: &KnownNode,
         envelope: &mut Envelope,
     ) {
-        peer.note_start(from, envelope.log_end);
+        peer.record_start(from, envelope.log_end);
         envelope.known.retain(|known| self.connected_start(known).is_none());
         if !envelope.known.is_empty() {
             let mut changes = DirectoryChanges::default();
@@ -226,7 +226,7 @@ impl Hub {
             self.directory(|directory| directory.learn_all(&envelope.known, now, &mut changes));
             self.apply_changes(&changes);
         }
-        peer.note_contact();
+        peer.record_contact();
         if let Some(facts) = envelope.facts.take() {
             self.handlers().events.on_facts(peer.node, facts, Instant::now());
         }
@@ -238,13 +238,13 @@ impl Hub {
             return;
         }
         if let Some(by) = &changes.superseded {
-            self.handlers().events.superseded(by);
+            self.handlers().events.on_superseded(by);
         }
         if changes.changed.is_empty() {
             return;
         }
         for known in &changes.changed {
-            self.handlers().events.known(known);
+            self.handlers().events.on_discovered(known);
             self.gates.close(NodeId(known.node), known.start_count);
             match self.peer(NodeId(known.node)) {
                 Some(peer) => peer.redial(),
@@ -258,14 +258,14 @@ impl Hub {
 
     /// Creates the peer of a known node. Returns `None` if it exists or the node is unknown.
     pub(super) fn insert_peer(&self, node: NodeId) -> Option<Arc<Peer>> {
-        let _change = self.peers_change.lock();
+        let _guard = self.peers_lock.lock();
         let mut peers = BTreeMap::clone(&self.peers.load());
         // The node may have been removed meanwhile.
         let is_known = self.directory(|directory| directory.get(node).is_some());
         if peers.contains_key(&node) || !is_known {
             return None;
         }
-        let peer = Arc::new(Peer::new(node, self.ended.child_token(), self.seen(node)));
+        let peer = Arc::new(Peer::new(node, self.stop.child_token(), self.restored_starts(node)));
         peers.insert(node, peer.clone());
         self.peers.store(Arc::new(peers));
         Some(peer)
@@ -278,18 +278,18 @@ impl Hub {
             return;
         }
         let removed = {
-            let _change = self.peers_change.lock();
+            let _guard = self.peers_lock.lock();
             let mut peers = BTreeMap::clone(&self.peers.load());
             let removed = peers.remove(&node);
             self.peers.store(Arc::new(peers));
             removed
         };
         if let Some(peer) = removed {
-            peer.ended.cancel();
+            peer.stop.cancel();
         }
         self.gates.close(node, u64::MAX);
         if let Some(handlers) = self.handlers.get() {
-            handlers.events.forgotten(node);
+            handlers.events.on_removed(node);
         }
     }
 
@@ -297,21 +297,21 @@ impl Hub {
     pub(crate) fn on_disconnect(&self, peer: &Peer, lane: Connection, why: &LinkError) {
         let is_reported = matches!(lane, Connection::Control | Connection::Appends);
         if is_reported
-            && !self.ended.is_cancelled()
-            && !peer.ended.is_cancelled()
-            && peer.note_lost()
+            && !self.stop.is_cancelled()
+            && !peer.stop.is_cancelled()
+            && peer.mark_disconnected()
         {
             tracing::info!(node = %peer.node, connection = ?lane, %why, "connection lost");
-            self.handlers().events.lost(peer.node);
+            self.handlers().events.on_disconnect(peer.node);
         }
     }
 
-    pub(crate) fn is_cut(&self, node: NodeId) -> bool {
-        self.cut.lock().contains(&node)
+    pub(crate) fn is_partitioned(&self, node: NodeId) -> bool {
+        self.partition.lock().contains(&node)
     }
 
-    pub(crate) fn cut(&self, nodes: BTreeSet<NodeId>) {
-        let before = std::mem::replace(&mut *self.cut.lock(), nodes.clone());
+    pub(crate) fn partition(&self, nodes: BTreeSet<NodeId>) {
+        let before = std::mem::replace(&mut *self.partition.lock(), nodes.clone());
         for node in nodes.union(&before) {
             if nodes.contains(node) {
                 self.gates.close(*node, u64::MAX);
@@ -323,12 +323,12 @@ impl Hub {
     }
 
     /// Returns why this side closed a connection.
-    pub(crate) fn ended_by_us(&self, node: NodeId) -> LinkError {
-        if self.is_cut(node) { LinkError::Cut } else { LinkError::Replaced }
+    pub(crate) fn close_reason(&self, node: NodeId) -> LinkError {
+        if self.is_partitioned(node) { LinkError::Cut } else { LinkError::Replaced }
     }
 
     /// Logs a refusal, once for each reason.
-    pub(crate) fn note_refusal(&self, who: &str, why: &LinkError) {
+    pub(crate) fn log_refusal(&self, who: &str, why: &LinkError) {
         let LinkError::Refused(why) = why else { return };
         let mut refusals = self.refusals.lock();
         if refusals.get(who) == Some(why) {

@@ -22,11 +22,11 @@ use super::message::{
 /// How long a heartbeat waits for those of other groups: a twentieth of the heartbeat interval.
 const LINGER: Duration = Duration::from_millis(5);
 
-type Answer = Result<PeerResponse, TransportError>;
+type CallResult = Result<PeerResponse, TransportError>;
 
 enum Phase {
     /// The first connection attempt has not finished: requests wait for it.
-    Fresh,
+    Connecting,
     Up,
     /// The last connection or attempt failed: requests fail immediately with this reason.
     Down(Arc<str>),
@@ -43,18 +43,18 @@ struct QueuedCall {
 
 struct PendingCall {
     bytes: usize,
-    answer: oneshot::Sender<Answer>,
+    reply: oneshot::Sender<CallResult>,
 }
 
 /// Invariants:
 /// - call ids increase along `queue`;
-/// - every live item in `queue` has an entry in `waiting`;
-/// - `bytes` is the sum over `waiting`;
-/// - both are empty unless the phase is `Fresh` or `Up`.
+/// - every live item in `queue` has an entry in `pending`;
+/// - `bytes` is the sum over `pending`;
+/// - both are empty unless the phase is `Connecting` or `Up`.
 struct LaneState {
     phase: Phase,
     queue: VecDeque<QueuedCall>,
-    waiting: BTreeMap<u64, PendingCall>,
+    pending: BTreeMap<u64, PendingCall>,
     bytes: usize,
     last_call: u64,
     /// Live items in the queue that do not linger.
@@ -62,9 +62,9 @@ struct LaneState {
     /// Deadline for sending lingering items.
     linger_until: Option<Instant>,
     /// Whether an envelope must be sent, even an empty one.
-    due: bool,
+    force_send: bool,
     /// Whether the lane has been used and should stay connected.
-    wanted: bool,
+    in_use: bool,
     /// Whether to skip the backoff, because the peer is known to be up.
     skip_backoff: bool,
 }
@@ -87,16 +87,16 @@ pub(crate) struct Lane {
 impl Lane {
     pub(crate) fn new(connection: Connection) -> Self {
         let state = LaneState {
-            phase: Phase::Fresh,
+            phase: Phase::Connecting,
             queue: VecDeque::new(),
-            waiting: BTreeMap::new(),
+            pending: BTreeMap::new(),
             bytes: 0,
             last_call: 0,
             urgent: 0,
             linger_until: None,
-            due: false,
+            force_send: false,
             // Always keep the control connection: gossip and failure detection depend on it.
-            wanted: connection == Connection::Control,
+            in_use: connection == Connection::Control,
             skip_backoff: false,
         };
         Self { connection, state: Mutex::new(state), wake: Notify::new() }
@@ -113,19 +113,19 @@ impl Lane {
     /// Returns the number and bytes of unanswered requests.
     pub(crate) fn in_flight(&self) -> [u64; 2] {
         let state = self.state.lock();
-        [state.waiting.len() as u64, state.bytes as u64]
+        [state.pending.len() as u64, state.bytes as u64]
     }
 
     /// Enqueues a request and returns a handle for its response. Dropping the handle cancels the
     /// request if it is still unsent.
-    pub(crate) fn ask(
+    pub(crate) fn enqueue(
         self: &Arc<Self>,
         request: PeerRequest,
         timeout: Duration,
     ) -> Result<ResponseHandle, TransportError> {
         let now = Instant::now();
         let lingers = matches!(request, PeerRequest::Group { lingers: true, .. });
-        let (sender, answer) = oneshot::channel();
+        let (sender, response) = oneshot::channel();
         let (call, wake) = {
             let mut state = self.state.lock();
             let call = state.last_call + 1;
@@ -134,28 +134,28 @@ impl Lane {
             state.check(bytes, self.connection)?;
             state.last_call = call;
             state.bytes += bytes;
-            state.waiting.insert(call, PendingCall { bytes, answer: sender });
+            state.pending.insert(call, PendingCall { bytes, reply: sender });
             state.queue.push_back(QueuedCall { call, lingers, item: Some(item) });
-            let wake = state.note_queued(lingers, now);
+            let wake = state.record_queued(lingers, now);
             (call, wake)
         };
         if wake {
             self.wake.notify_one();
         }
         let deadline = now + timeout;
-        Ok(ResponseHandle { lane: self.clone(), call, answer, deadline, timeout, open: true })
+        Ok(ResponseHandle { lane: self.clone(), call, response, deadline, timeout, open: true })
     }
 
     /// Waits until the lane needs a connection.
-    pub(crate) async fn wanted(&self) {
-        while !self.state.lock().wanted {
+    pub(crate) async fn wait_until_used(&self) {
+        while !self.state.lock().in_use {
             self.wake.notified().await;
         }
     }
 
-    /// Sleeps for `pause`, or until the peer is known to be up.
-    pub(crate) async fn back_off(&self, pause: Duration) {
-        let until = Instant::now() + pause;
+    /// Sleeps for `backoff`, or until the peer is known to be up.
+    pub(crate) async fn back_off(&self, backoff: Duration) {
+        let until = Instant::now() + backoff;
         while !std::mem::take(&mut self.state.lock().skip_backoff) {
             if tokio::time::timeout_at(until, self.wake.notified()).await.is_err() {
                 return;
@@ -171,11 +171,11 @@ impl Lane {
 
     /// Forces an envelope even if nothing is queued, for gossip or as a keepalive.
     pub(crate) fn force_send(&self) {
-        self.state.lock().due = true;
+        self.state.lock().force_send = true;
         self.wake.notify_one();
     }
 
-    pub(crate) fn up(&self) {
+    pub(crate) fn set_up(&self) {
         let mut state = self.state.lock();
         state.skip_backoff = false;
         if !matches!(state.phase, Phase::Closed) {
@@ -184,7 +184,7 @@ impl Lane {
     }
 
     /// Fails all pending requests; unsent ones get `NotSent`.
-    pub(crate) fn down(&self, why: &str) {
+    pub(crate) fn set_down(&self, why: &str) {
         self.fail_all(Phase::Down(why.into()), why);
     }
 
@@ -193,7 +193,7 @@ impl Lane {
     }
 
     fn fail_all(&self, phase: Phase, why: &str) {
-        let (waiting, queue) = {
+        let (pending, queue) = {
             let mut state = self.state.lock();
             if !matches!(state.phase, Phase::Closed) {
                 state.phase = phase;
@@ -201,16 +201,16 @@ impl Lane {
             state.bytes = 0;
             state.urgent = 0;
             state.linger_until = None;
-            state.due = false;
-            (std::mem::take(&mut state.waiting), std::mem::take(&mut state.queue))
+            state.force_send = false;
+            (std::mem::take(&mut state.pending), std::mem::take(&mut state.queue))
         };
-        for (call, waiting) in waiting {
+        for (call, pending) in pending {
             let error = match queue.binary_search_by_key(&call, |queued| queued.call) {
                 Ok(_) => TransportError::NotSent(why.to_owned()),
                 Err(_) => TransportError::Unreachable(why.to_owned()),
             };
             // The caller may have timed out.
-            let _ = waiting.answer.send(Err(error));
+            let _ = pending.reply.send(Err(error));
         }
     }
 
@@ -236,33 +236,34 @@ impl Lane {
     }
 
     /// Delivers an envelope's responses to their callers, and drops late ones.
-    pub(crate) fn answered(&self, envelope: Envelope) {
+    pub(crate) fn deliver_responses(&self, envelope: Envelope) {
         let Envelope { messages, forwards, cluster, .. } = envelope;
         let count = messages.len() + forwards.len() + usize::from(cluster.is_some());
         if count == 0 {
             return;
         }
-        let groups = messages.into_iter().map(|m| (m.call, answer(m.body, m.unreachable)));
-        let forwards = forwards.into_iter().map(|m| (m.call, answer(m.body, m.unreachable)));
-        let commands = cluster.into_iter().map(|c| (c.call, command_answer(c.kind)));
-        let mut taken = Vec::with_capacity(count);
+        let groups = messages.into_iter().map(|m| (m.call, bytes_response(m.body, m.unreachable)));
+        let forwards =
+            forwards.into_iter().map(|m| (m.call, bytes_response(m.body, m.unreachable)));
+        let commands = cluster.into_iter().map(|c| (c.call, command_response(c.kind)));
+        let mut completed = Vec::with_capacity(count);
         {
             let mut state = self.state.lock();
-            for (call, answer) in groups.chain(forwards).chain(commands) {
-                if let Some(waiting) = state.waiting.remove(&call) {
-                    state.bytes -= waiting.bytes;
-                    taken.push((waiting.answer, answer));
+            for (call, response) in groups.chain(forwards).chain(commands) {
+                if let Some(pending) = state.pending.remove(&call) {
+                    state.bytes -= pending.bytes;
+                    completed.push((pending.reply, response));
                 }
             }
         }
-        for (waiting, answer) in taken {
+        for (pending, response) in completed {
             // The caller may have timed out.
-            let _ = waiting.send(answer);
+            let _ = pending.send(response);
         }
     }
 }
 
-fn answer(body: Bytes, unreachable: String) -> Answer {
+fn bytes_response(body: Bytes, unreachable: String) -> CallResult {
     if unreachable.is_empty() {
         Ok(PeerResponse::Bytes(body))
     } else {
@@ -270,7 +271,7 @@ fn answer(body: Bytes, unreachable: String) -> Answer {
     }
 }
 
-fn command_answer(kind: Option<Kind>) -> Answer {
+fn command_response(kind: Option<Kind>) -> CallResult {
     match kind {
         Some(kind) => Ok(PeerResponse::Command(kind)),
         None => Err(TransportError::Unreachable("unknown response to a cluster command".into())),
@@ -281,7 +282,7 @@ impl LaneState {
     fn check(&self, bytes: usize, connection: Connection) -> Result<(), TransportError> {
         let refuse = |why: String| Err(TransportError::NotSent(why));
         match &self.phase {
-            Phase::Fresh | Phase::Up => {}
+            Phase::Connecting | Phase::Up => {}
             Phase::Down(why) => return refuse(why.to_string()),
             Phase::Closed => return refuse("the transport to this node has ended".into()),
         }
@@ -292,15 +293,15 @@ impl LaneState {
         if self.bytes > 0 && self.bytes + bytes > connection.bytes_max() {
             return refuse(format!("{connection:?} has {} bytes in flight", self.bytes));
         }
-        if self.waiting.len() >= IN_FLIGHT_MAX || self.queue.len() >= IN_FLIGHT_MAX {
+        if self.pending.len() >= IN_FLIGHT_MAX || self.queue.len() >= IN_FLIGHT_MAX {
             return refuse(format!("{connection:?} has {IN_FLIGHT_MAX} requests in flight"));
         }
         Ok(())
     }
 
     /// Accounts for a queued item. Returns whether to wake the writer.
-    fn note_queued(&mut self, lingers: bool, now: Instant) -> bool {
-        let first = !std::mem::replace(&mut self.wanted, true);
+    fn record_queued(&mut self, lingers: bool, now: Instant) -> bool {
+        let first = !std::mem::replace(&mut self.in_use, true);
         if !lingers {
             self.urgent += 1;
             return true;
@@ -311,15 +312,15 @@ impl LaneState {
     }
 
     fn take(&mut self, now: Instant) -> Result<(Envelope, bool), Idle> {
-        self.drop_withdrawn();
-        if !self.due && self.urgent == 0 {
+        self.drop_cancelled();
+        if !self.force_send && self.urgent == 0 {
             match self.linger_until {
                 Some(until) if until > now => return Err(Idle::Until(until)),
                 Some(_) => {}
                 None => return Err(Idle::Forever),
             }
         }
-        self.due = false;
+        self.force_send = false;
         let mut packer = Packer::default();
         let mut heartbeats = false;
         while let Some(front) = self.queue.front() {
@@ -333,11 +334,11 @@ impl LaneState {
             self.urgent -= usize::from(!lingers);
             packer.add(item);
         }
-        self.drop_withdrawn();
+        self.drop_cancelled();
         Ok((packer.envelope, heartbeats))
     }
 
-    fn drop_withdrawn(&mut self) {
+    fn drop_cancelled(&mut self) {
         while self.queue.front().is_some_and(|front| front.item.is_none()) {
             self.queue.pop_front();
         }
@@ -347,11 +348,11 @@ impl LaneState {
     }
 
     /// Cancels a request. Returns true if it was unsent, in which case it never will be sent.
-    fn withdraw(&mut self, call: u64) -> bool {
-        let Some(waiting) = self.waiting.remove(&call) else {
+    fn cancel(&mut self, call: u64) -> bool {
+        let Some(pending) = self.pending.remove(&call) else {
             return false;
         };
-        self.bytes -= waiting.bytes;
+        self.bytes -= pending.bytes;
         let Ok(at) = self.queue.binary_search_by_key(&call, |queued| queued.call) else {
             return false;
         };
@@ -367,7 +368,7 @@ impl LaneState {
 pub(crate) struct ResponseHandle {
     lane: Arc<Lane>,
     call: u64,
-    answer: oneshot::Receiver<Answer>,
+    response: oneshot::Receiver<CallResult>,
     deadline: Instant,
     timeout: Duration,
     /// Whether the lane may still hold the call.
@@ -376,18 +377,18 @@ pub(crate) struct ResponseHandle {
 
 impl ResponseHandle {
     /// Waits for the response. On timeout, the error says whether the request was sent.
-    pub(crate) async fn answer(mut self) -> Answer {
-        let answer = tokio::time::timeout_at(self.deadline, &mut self.answer).await;
-        match answer {
-            Ok(answer) => {
+    pub(crate) async fn response(mut self) -> CallResult {
+        let response = tokio::time::timeout_at(self.deadline, &mut self.response).await;
+        match response {
+            Ok(response) => {
                 self.open = false;
-                answer.unwrap_or_else(|_| {
+                response.unwrap_or_else(|_| {
                     Err(TransportError::Unreachable("the transport has ended".into()))
                 })
             }
             Err(_) => {
                 self.open = false;
-                Err(match self.lane.state.lock().withdraw(self.call) {
+                Err(match self.lane.state.lock().cancel(self.call) {
                     true => {
                         TransportError::NotSent(format!("still queued after {:?}", self.timeout))
                     }
@@ -401,7 +402,7 @@ impl ResponseHandle {
 impl Drop for ResponseHandle {
     fn drop(&mut self) {
         if self.open {
-            self.lane.state.lock().withdraw(self.call);
+            self.lane.state.lock().cancel(self.call);
         }
     }
 }

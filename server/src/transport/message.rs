@@ -53,7 +53,7 @@ impl Connection {
         }
     }
 
-    pub(crate) const fn wire(self) -> i32 {
+    pub(crate) const fn to_wire(self) -> i32 {
         (match self {
             Self::Control => peer::Lane::Control,
             Self::Appends => peer::Lane::Appends,
@@ -63,7 +63,7 @@ impl Connection {
     }
 
     pub(crate) fn from_wire(lane: i32) -> Option<Self> {
-        Self::ALL.into_iter().find(|connection| connection.wire() == lane)
+        Self::ALL.into_iter().find(|connection| connection.to_wire() == lane)
     }
 }
 

@@ -32,9 +32,9 @@ struct OutboxState {
     items: VecDeque<Item>,
     bytes: usize,
     /// Whether the next envelope carries this node's status, in reply to the peer's.
-    facts: bool,
+    with_facts: bool,
     /// Whether an envelope must be sent, even an empty one.
-    due: bool,
+    force_send: bool,
 }
 
 impl Outbox {
@@ -47,12 +47,12 @@ impl Outbox {
     }
 
     /// Attaches this node's status to the next response or keepalive.
-    pub(crate) fn owe_facts(&self) {
-        self.state.lock().facts = true;
+    pub(crate) fn attach_facts(&self) {
+        self.state.lock().with_facts = true;
     }
 
     pub(crate) fn force_send(&self) {
-        self.state.lock().due = true;
+        self.state.lock().force_send = true;
         self.wake.notify_one();
     }
 
@@ -64,10 +64,10 @@ impl Outbox {
         &self,
         hub: &Hub,
         writer: &mut Writer,
-        pulse: &Activity,
+        activity: &Activity,
     ) -> Result<Infallible, LinkError> {
         loop {
-            let (mut envelope, facts) = loop {
+            let (mut envelope, with_facts) = loop {
                 if let Some(taken) = self.take() {
                     break taken;
                 }
@@ -75,18 +75,18 @@ impl Outbox {
                 // Yield so that requests from one message or one sync are answered in one envelope.
                 tokio::task::yield_now().await;
             };
-            if facts {
+            if with_facts {
                 envelope.facts = Some(hub.handlers().events.facts());
             }
             // Read last, so that it covers everything that this envelope acknowledges.
             envelope.log_end = hub.handlers().events.log_end();
-            writer.send(&envelope, pulse).await?;
+            writer.send(&envelope, activity).await?;
         }
     }
 
     fn take(&self) -> Option<(Envelope, bool)> {
         let mut state = self.state.lock();
-        if state.items.is_empty() && !state.due {
+        if state.items.is_empty() && !state.force_send {
             return None;
         }
         let had_capacity = state.has_capacity();
@@ -99,12 +99,12 @@ impl Outbox {
             state.bytes -= item.bytes();
             packer.add(item);
         }
-        state.due = false;
-        let facts = std::mem::take(&mut state.facts);
+        state.force_send = false;
+        let with_facts = std::mem::take(&mut state.with_facts);
         if !had_capacity && state.has_capacity() {
             self.drained.notify_one();
         }
-        Some((packer.envelope, facts))
+        Some((packer.envelope, with_facts))
     }
 }
 

@@ -29,14 +29,14 @@ pub struct PeerStatus {
     /// Open inbound connections.
     pub accepted: Vec<Connection>,
     /// Monotonic time since the last message; `None` if there was none since startup.
-    pub silence: Option<Duration>,
+    pub since_contact: Option<Duration>,
 }
 
 pub(crate) struct Peer {
     pub(crate) node: NodeId,
     lanes: [Arc<Lane>; Connection::ALL.len()],
     /// Ends the tasks of the lanes: the node was forgotten, or the transport ends.
-    pub(crate) ended: CancellationToken,
+    pub(crate) stop: CancellationToken,
     /// Closes the current connections; the lanes' tasks then redial.
     close_token: Mutex<CancellationToken>,
     created: Instant,
@@ -44,23 +44,23 @@ pub(crate) struct Peer {
     last_contact_ms: AtomicU64,
     /// Recent starts, oldest first.
     starts: Mutex<Vec<Start>>,
-    /// Whether its loss was reported and it has not reconnected since.
-    lost: AtomicBool,
+    /// Whether its disconnect was reported and it has not reconnected since.
+    disconnected: AtomicBool,
     /// Whether it has reported a copied data directory.
     copied: AtomicBool,
 }
 
 impl Peer {
-    pub(crate) fn new(node: NodeId, ended: CancellationToken, starts: Vec<Start>) -> Self {
+    pub(crate) fn new(node: NodeId, stop: CancellationToken, starts: Vec<Start>) -> Self {
         Self {
             node,
             lanes: Connection::ALL.map(|connection| Arc::new(Lane::new(connection))),
-            close_token: Mutex::new(ended.child_token()),
-            ended,
+            close_token: Mutex::new(stop.child_token()),
+            stop,
             created: Instant::now(),
             last_contact_ms: AtomicU64::new(0),
             starts: Mutex::new(starts),
-            lost: AtomicBool::new(false),
+            disconnected: AtomicBool::new(false),
             copied: AtomicBool::new(false),
         }
     }
@@ -81,7 +81,7 @@ impl Peer {
     /// Closes the outbound connections and redials immediately, after a peer restart or an injected
     /// partition.
     pub(crate) fn redial(&self) {
-        let old = std::mem::replace(&mut *self.close_token.lock(), self.ended.child_token());
+        let old = std::mem::replace(&mut *self.close_token.lock(), self.stop.child_token());
         old.cancel();
         self.skip_backoff();
     }
@@ -93,13 +93,13 @@ impl Peer {
         }
     }
 
-    pub(crate) fn note_contact(&self) {
+    pub(crate) fn record_contact(&self) {
         let ms = self.created.elapsed().as_millis();
         self.last_contact_ms
             .store(u64::try_from(ms).unwrap_or(u64::MAX - 1) + 1, Ordering::Relaxed);
     }
 
-    pub(crate) fn silence(&self) -> Option<Duration> {
+    pub(crate) fn since_contact(&self) -> Option<Duration> {
         let ms = self.last_contact_ms.load(Ordering::Relaxed).checked_sub(1)?;
         Some(self.created.elapsed().saturating_sub(Duration::from_millis(ms)))
     }
@@ -110,7 +110,7 @@ impl Peer {
     }
 
     /// Records the last durable log batch that this start of the peer reported.
-    pub(crate) fn note_start(&self, from: &KnownNode, log_end: u64) {
+    pub(crate) fn record_start(&self, from: &KnownNode, log_end: u64) {
         let (start_count, incarnation) = (from.start_count, from.incarnation);
         let mut starts = self.starts.lock();
         match starts.iter_mut().find(|start| start.start_count == start_count) {
@@ -121,8 +121,8 @@ impl Peer {
             None => {
                 starts.push(Start { start_count, incarnation, log_end });
                 starts.sort_by_key(|start| start.start_count);
-                let over = starts.len().saturating_sub(STARTS_MAX);
-                starts.drain(..over);
+                let excess = starts.len().saturating_sub(STARTS_MAX);
+                starts.drain(..excess);
             }
         }
     }
@@ -131,7 +131,7 @@ impl Peer {
         self.starts.lock().clone()
     }
 
-    pub(crate) fn note_copied(&self) {
+    pub(crate) fn mark_copied(&self) {
         self.copied.store(true, Ordering::Relaxed);
     }
 
@@ -139,13 +139,12 @@ impl Peer {
         self.copied.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn note_connected(&self) {
-        self.lost.store(false, Ordering::Relaxed);
+    pub(crate) fn mark_connected(&self) {
+        self.disconnected.store(false, Ordering::Relaxed);
     }
 
-    /// Marks the peer as lost. Returns true once per loss, although its connections break one by
-    /// one.
-    pub(crate) fn note_lost(&self) -> bool {
-        !self.lost.swap(true, Ordering::Relaxed)
+    /// Marks the peer as disconnected. Returns true only for the first of its connections to break.
+    pub(crate) fn mark_disconnected(&self) -> bool {
+        !self.disconnected.swap(true, Ordering::Relaxed)
     }
 }

@@ -17,10 +17,10 @@ use super::hub::Hub;
 use super::message::Connection;
 
 /// Interval between attempts at a seed, and between the handshakes of a node without a cluster.
-const PAUSE: Duration = Duration::from_secs(1);
+const DIAL_INTERVAL: Duration = Duration::from_secs(1);
 /// Shorter initial intervals until a node answers, so that nodes started together find each other
 /// quickly.
-const FIRST_PAUSES_MS: [u64; 4] = [50, 100, 200, 400];
+const FIRST_INTERVALS_MS: [u64; 4] = [50, 100, 200, 400];
 /// Keepalive interval while a command waits for its response.
 const KEEPALIVE: Duration = Duration::from_millis(500);
 
@@ -28,19 +28,21 @@ const KEEPALIVE: Duration = Duration::from_millis(500);
 /// name can resolve to a changing set of nodes, so it is resolved every time, and reaching this
 /// node itself does not end the search.
 pub(crate) async fn run(hub: Arc<Hub>, address: String) {
-    let mut pauses = FIRST_PAUSES_MS.iter();
+    let mut intervals = FIRST_INTERVALS_MS.iter();
     loop {
         match dial_all(&hub, &address).await {
             Ok(SeedContact::Member) => return,
-            Ok(SeedContact::NonMember) => pauses = [].iter(),
+            Ok(SeedContact::NonMember) => intervals = [].iter(),
             Ok(SeedContact::Unresolved) => {}
             // No other node can appear at this node's own advertised address.
-            Err(LinkError::Myself) if hub.directory(|d| d.own().peer_address == address) => return,
-            Err(why) => hub.note_refusal(&address, &why),
+            Err(LinkError::Myself) if hub.directory(|d| d.local().peer_address == address) => {
+                return;
+            }
+            Err(why) => hub.log_refusal(&address, &why),
         }
-        let pause = pauses.next().map_or(PAUSE, |ms| Duration::from_millis(*ms));
+        let interval = intervals.next().map_or(DIAL_INTERVAL, |ms| Duration::from_millis(*ms));
         // Retry after the pause, or as soon as the node gets its identity.
-        let _ = timeout(pause, hub.identity_given.notified()).await;
+        let _ = timeout(interval, hub.identity_set.notified()).await;
     }
 }
 
@@ -56,29 +58,29 @@ enum SeedContact {
 
 /// Shakes hands with each address of a seed. Fails if every handshake fails.
 async fn dial_all(hub: &Arc<Hub>, address: &str) -> Result<SeedContact, LinkError> {
-    let (mut met, mut failed) = (SeedContact::Unresolved, None);
-    for one in handshake::resolve(hub, address).await? {
-        match handshake::dial_one(hub, &one, 0, Connection::Control).await {
+    let (mut contact, mut last_error) = (SeedContact::Unresolved, None);
+    for resolved in handshake::resolve(hub, address).await? {
+        match handshake::dial_one(hub, &resolved, 0, Connection::Control).await {
             Ok(Link { from, .. }) => {
                 hub.clear_refusal(address);
                 // Keep dialling a copy: its new address is recorded only once it replaces the
                 // original.
-                let is_known_there = hub.directory(|directory| {
+                let address_matches = hub.directory(|directory| {
                     let known = directory.get(NodeId(from.node));
                     known.is_some_and(|known| known.peer_address == from.peer_address)
                 });
-                if is_known_there {
+                if address_matches {
                     return Ok(SeedContact::Member);
                 }
-                met = SeedContact::NonMember;
+                contact = SeedContact::NonMember;
             }
-            Err(LinkError::Myself) if failed.is_some() => {}
-            Err(why) => failed = Some(why),
+            Err(LinkError::Myself) if last_error.is_some() => {}
+            Err(why) => last_error = Some(why),
         }
     }
-    match (met, failed) {
+    match (contact, last_error) {
         (SeedContact::Unresolved, Some(why)) => Err(why),
-        (met, _) => Ok(met),
+        (contact, _) => Ok(contact),
     }
 }
 
@@ -87,29 +89,32 @@ pub(crate) async fn command(
     hub: &Arc<Hub>,
     address: &str,
     kind: Kind,
-    within: Duration,
+    time_limit: Duration,
 ) -> Result<Kind, TransportError> {
-    match timeout(within, ask(hub, address, kind)).await {
+    match timeout(time_limit, send_command(hub, address, kind)).await {
         Ok(Ok(kind)) => Ok(kind),
         Ok(Err(why)) => Err(TransportError::Unreachable(format!("{address}: {why}"))),
-        Err(_) => Err(TransportError::Timeout(within)),
+        Err(_) => Err(TransportError::Timeout(time_limit)),
     }
 }
 
-async fn ask(hub: &Arc<Hub>, address: &str, kind: Kind) -> Result<Kind, LinkError> {
-    let Link { mut reader, mut writer, pulse, .. } =
+async fn send_command(hub: &Arc<Hub>, address: &str, kind: Kind) -> Result<Kind, LinkError> {
+    let Link { mut reader, mut writer, activity, .. } =
         handshake::dial(hub, address, 0, Connection::Control).await?;
-    let question = ClusterCommand { call: 1, kind: Some(kind) };
-    let mut envelope = Envelope { cluster: Some(question), ..Default::default() };
+    let request = ClusterCommand { call: 1, kind: Some(kind) };
+    let mut envelope = Envelope { cluster: Some(request), ..Default::default() };
     loop {
-        writer.send(&envelope, &pulse).await?;
+        writer.send(&envelope, &activity).await?;
         envelope = Envelope::default();
-        let quiet_until = Instant::now() + KEEPALIVE;
-        while let Ok(answer) = timeout_at(quiet_until, reader.next::<Envelope>(&pulse)).await {
-            let Some(answer) = answer?.cluster else {
+        let keepalive_at = Instant::now() + KEEPALIVE;
+        while let Ok(response) = timeout_at(keepalive_at, reader.next::<Envelope>(&activity)).await
+        {
+            let Some(response) = response?.cluster else {
                 continue;
             };
-            return answer.kind.ok_or_else(|| LinkError::Malformed("unknown response kind".into()));
+            return response
+                .kind
+                .ok_or_else(|| LinkError::Malformed("unknown response kind".into()));
         }
     }
 }

@@ -19,8 +19,13 @@ const GONE_AFTER_START: Duration = Duration::from_secs(2);
 
 impl Hub {
     /// Returns a node's start history as loaded at startup.
-    pub(crate) fn seen(&self, node: NodeId) -> Vec<Start> {
-        self.seen.lock().iter().filter(|(seen, _)| *seen == node).map(|(_, start)| *start).collect()
+    pub(crate) fn restored_starts(&self, node: NodeId) -> Vec<Start> {
+        self.restored_starts
+            .lock()
+            .iter()
+            .filter(|(id, _)| *id == node)
+            .map(|(_, start)| *start)
+            .collect()
     }
 
     /// Adds the copy flag to a Hello, and the recipient's start history if the recipient is known.
@@ -29,13 +34,13 @@ impl Hub {
         // then.
         hello.copied = self.started() && self.handlers().events.is_copy();
         if to != 0 && !hello.cluster_id.is_empty() {
-            hello.memory = Some(self.memory(NodeId(to)));
+            hello.memory = Some(self.start_history(NodeId(to)));
         }
     }
 
-    fn memory(&self, node: NodeId) -> Memory {
+    fn start_history(&self, node: NodeId) -> Memory {
         let Some(known) = self.directory(|directory| directory.get(node).cloned()) else {
-            return Memory { starts: self.seen(node), connected: false, gone: true };
+            return Memory { starts: self.restored_starts(node), connected: false, gone: true };
         };
         let peer = self.peer(node);
         let mut starts = peer.as_ref().map_or_else(Vec::new, |peer| peer.starts());
@@ -44,17 +49,17 @@ impl Hub {
             starts.push(Start { start_count, incarnation, log_end: 0 });
         }
         let connected = self.is_connected(node, known.start_count);
-        let is_silent = peer.is_none_or(|peer| match peer.silence() {
+        let is_unreachable = peer.is_none_or(|peer| match peer.since_contact() {
             Some(silence) => silence >= GONE_AFTER,
             None => peer.age() >= GONE_AFTER_START,
         });
-        Memory { starts, connected, gone: !connected && is_silent }
+        Memory { starts, connected, gone: !connected && is_unreachable }
     }
 
     fn is_connected(&self, node: NodeId, start_count: u64) -> bool {
         let dialled =
             || self.peer(node).is_some_and(|peer| peer.lanes().iter().any(|lane| lane.is_up()));
-        self.gates.holds(node, start_count) || dialled()
+        self.gates.is_connected(node, start_count) || dialled()
     }
 
     /// Returns the start count of the connected process, if `claimed` claims a later start of the
@@ -64,14 +69,14 @@ impl Hub {
     pub(crate) fn connected_start(&self, claimed: &KnownNode) -> Option<u64> {
         let node = NodeId(claimed.node);
         let known = self.directory(|directory| directory.get(node).cloned())?;
-        let is_another = claimed.incarnation == 0 || claimed.incarnation != known.incarnation;
-        let is_later = claimed.start_count > known.start_count && is_another;
+        let other_process = claimed.incarnation == 0 || claimed.incarnation != known.incarnation;
+        let is_later = claimed.start_count > known.start_count && other_process;
         (is_later && self.is_connected(node, known.start_count)).then_some(known.start_count)
     }
 
     /// Returns why the sender may not replace the connected start yet. An unverified copy connects
     /// as a guest and never waits.
-    pub(crate) fn has_to_wait(&self, hello: &Hello) -> Option<String> {
+    pub(crate) fn wait_reason(&self, hello: &Hello) -> Option<String> {
         let from = hello.from.as_ref().filter(|_| self.is_same_cluster(hello) && !hello.copied)?;
         self.connected_start(from).map(|start| {
             let node = from.node;
@@ -83,13 +88,17 @@ impl Hub {
 
     /// Removes from a Hello all starts that would displace a connected one, including the sender if
     /// it has to wait.
-    pub(crate) fn without_duplicates<'a>(&self, hello: &'a Hello, waits: bool) -> Cow<'a, Hello> {
+    pub(crate) fn without_duplicates<'a>(
+        &self,
+        hello: &'a Hello,
+        must_wait: bool,
+    ) -> Cow<'a, Hello> {
         let is_duplicate = |known: &KnownNode| self.connected_start(known).is_some();
-        if !waits && (!self.is_same_cluster(hello) || !hello.known.iter().any(is_duplicate)) {
+        if !must_wait && (!self.is_same_cluster(hello) || !hello.known.iter().any(is_duplicate)) {
             return Cow::Borrowed(hello);
         }
         let mut hello = hello.clone();
-        hello.from = hello.from.filter(|_| !waits);
+        hello.from = hello.from.filter(|_| !must_wait);
         hello.known.retain(|known| !is_duplicate(known));
         Cow::Owned(hello)
     }
@@ -98,16 +107,16 @@ impl Hub {
     /// earlier node at this address, and those from this node itself (through a seed) or from a
     /// copy of it.
     pub(crate) fn report_start_history(&self, hello: &Hello) {
-        let own = self.directory(|directory| directory.own().node);
-        if let (true, Some(memory), Some(from)) = (self.started(), &hello.memory, &hello.from)
+        let local_node = self.directory(|directory| directory.local().node);
+        if let (true, Some(history), Some(from)) = (self.started(), &hello.memory, &hello.from)
             && self.is_same_cluster(hello)
-            && (hello.to_node == 0 || hello.to_node == own)
-            && from.node != own
+            && (hello.to_node == 0 || hello.to_node == local_node)
+            && from.node != local_node
         {
             if let Some(peer) = self.peer(NodeId(from.node)).filter(|_| hello.copied) {
-                peer.note_copied();
+                peer.mark_copied();
             }
-            self.handlers().events.on_start_history(NodeId(from.node), memory);
+            self.handlers().events.on_start_history(NodeId(from.node), history);
         }
     }
 

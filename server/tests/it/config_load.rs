@@ -234,7 +234,7 @@ fn invalid_values_are_refused_with_a_fix() {
         let message = found[0].to_string();
         assert_eq!(found[0].code, code, "{message}");
         assert!(found[0].fix.contains(fix), "{message}");
-        assert!(found[0].what.starts_with(key) && !found[0].allowed.is_empty(), "{message}");
+        assert!(found[0].message.starts_with(key) && !found[0].allowed.is_empty(), "{message}");
     }
     let mixed = file("[cluster]\njoin = [\"n1:7500\", 7]\n");
     assert_eq!(codes(&mixed), [Code::Type]);

@@ -26,7 +26,7 @@ fn open(dir: &Path) -> Result<Identity, Error> {
 /// Records a start that is announced to peers.
 fn start(dir: &Path) -> Identity {
     let mut identity = open(dir).expect("opens");
-    identity.begin(7, 100).expect("a healthy disk");
+    identity.record_start(7, 100).expect("a healthy disk");
     identity
 }
 
@@ -84,7 +84,7 @@ fn lost_replicas_and_raised_start_count_persist() {
     drop(identity);
     let identity = start(scratch.path());
     assert_eq!(identity.start_count(), 10);
-    assert_eq!(identity.starts().lost, [4, 5, 6].map(ReplicaId));
+    assert_eq!(identity.starts().lost_replicas, [4, 5, 6].map(ReplicaId));
     assert_eq!(identity.starts().lost_epoch, 21);
     assert!(!identity.starts().is_unverified);
 }
@@ -107,11 +107,11 @@ fn suspect_copy_keeps_its_original_start_history() {
     let scratch = tempfile::tempdir().expect("a scratch directory");
     let dir = |name: &str| scratch.path().join(name);
     let open = |dir: &Path| DataDir::open(Arc::new(RealFs), dir, Locking::Process).expect("opens");
-    let begin = |home: &DataDir| home.begin(7, 100, &[]).expect("a healthy disk");
+    let begin = |home: &DataDir| home.record_start(7, 100, &[]).expect("a healthy disk");
     let learn_start = |home: &DataDir, start_count| {
-        home.remember(&KnownNode { node: 1, start_count, ..Default::default() });
+        home.save_peer(&KnownNode { node: 1, start_count, ..Default::default() });
     };
-    let known_start = |home: &DataDir| home.known()[0].start_count;
+    let known_start = |home: &DataDir| home.known_peers()[0].start_count;
 
     let running = open(&dir("n3"));
     let cluster_id = "00000000-0000-4000-8000-000000000000".to_owned();

@@ -234,17 +234,17 @@ fn invalid_fields_are_damage() {
 #[test]
 fn another_cluster_or_node_is_refused() {
     let identity = existing(open(&adopted()).expect("opens"));
-    identity.expect(Some(&cluster()), Some(NodeId(3))).expect("the identity matches");
-    identity.expect(None, None).expect("any");
+    identity.check_matches(Some(&cluster()), Some(NodeId(3))).expect("the identity matches");
+    identity.check_matches(None, None).expect("any");
     let other = ClusterId::parse("ffffffff-1c7d-4f00-8a11-5e5e5e5e5e5e").expect("an id");
-    let error = identity.expect(Some(&other), None).expect_err("another cluster");
+    let error = identity.check_matches(Some(&other), None).expect_err("another cluster");
     assert_eq!(
         error.to_string(),
         "/srv/data belongs to cluster 0b6b2a3e-1c7d-4f00-8a11-5e5e5e5e5e5e, not to \
          ffffffff-1c7d-4f00-8a11-5e5e5e5e5e5e: --data-dir or --join is wrong. A node never changes \
          its cluster; to join this one, start it in an empty directory"
     );
-    let error = identity.expect(None, Some(NodeId(4))).expect_err("another node");
+    let error = identity.check_matches(None, Some(NodeId(4))).expect_err("another node");
     assert_eq!(
         error.to_string(),
         "/srv/data belongs to node n3, not to n4: --data-dir is wrong, or the directory was copied. \
@@ -270,8 +270,8 @@ fn start_proceeds_on_a_full_disk() {
     let fs = adopted();
     let mut identity = existing(open(&fs).expect("opens"));
     fs.set_capacity(fs.used_bytes());
-    identity.begin(7, 100).expect("a node starts on a full disk");
-    assert_eq!(identity.starts().own.incarnation, 7);
+    identity.record_start(7, 100).expect("a node starts on a full disk");
+    assert_eq!(identity.starts().current.incarnation, 7);
 }
 
 #[test]

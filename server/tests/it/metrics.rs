@@ -28,7 +28,7 @@ fn touch(metrics: &Metrics) {
     metrics.identify("n1", "a");
     let get = metrics.method("Get");
     get.succeed(Consistency::Linearizable, Duration::from_millis(3));
-    metrics.stages().drop_late(Stage::Queue);
+    metrics.stages().count_expired(Stage::Queue);
     metrics.log_fsync_duration_seconds.observe(0.001);
     metrics.shard_size_bytes.with(["s1"]).set(7);
     metrics.clock_offset_seconds.with(["n2"]).set(-0.25);
@@ -99,7 +99,7 @@ fn stages_are_preregistered_and_counted_separately() {
     let metrics = Metrics::new(&build());
     let stages = metrics.stages();
     stages.observe(Stage::LogSync, Duration::from_millis(2));
-    stages.drop_late(Stage::Propose);
+    stages.count_expired(Stage::Propose);
     let text = metrics.render();
     for stage in Stage::ALL {
         let count = u64::from(stage == Stage::LogSync);

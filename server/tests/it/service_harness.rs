@@ -342,7 +342,7 @@ async fn start(id: u64, dir: &Path, net: &Arc<TestNet>, clock: &Arc<TestClock>) 
         admission: Admission::new(4_000, 64 << 20, draining.clone()),
         metrics: metrics.clone(),
         loads: Loads::new(),
-        slow: Duration::from_secs(60),
+        slow_threshold: Duration::from_secs(60),
     });
     net.routers.lock().insert(node, router.clone());
     Node { router, map: cache, source, gate, draining, metrics, host, log, stop }

@@ -84,7 +84,7 @@ pub(crate) async fn serve(nodes: &Nodes) -> (Channel, Health) {
         .add_service(health_service)
         .add_service(reflection)
         .add_service(older);
-    let routes = cluster_check::only(routes, "test");
+    let routes = cluster_check::require_cluster(routes, "test");
     let routes = response_bytes::counted(routes, nodes.one.router.admission());
     let server = Server::builder().add_routes(routes);
     tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));

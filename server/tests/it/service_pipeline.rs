@@ -136,7 +136,7 @@ async fn operations_over_the_byte_budget_are_refused_on_arrival() {
         nodes.one.metrics.render().contains(&line)
     };
     until(|| counted("method=\"Get\",code=\"OK\",reason=\"", ALL)).await;
-    let full = admission.account(64 << 20);
+    let full = admission.force_reserve(64 << 20);
     go.send(()).expect("the stream is waiting");
     let refused = "method=\"Put\",code=\"RESOURCE_EXHAUSTED\",reason=\"OVERLOADED";
     until(|| counted(refused, ALL)).await;

@@ -180,7 +180,7 @@ async fn read_ahead_returns_each_key_once() {
             let Some(page) = scan.next_page().await.unwrap() else { break };
             found.push(page);
             if turn % 4 > 0 {
-                assert!(scan.read_ahead().await);
+                assert!(scan.prefetch().await);
             }
             if turn % 4 == 2 {
                 scan.release();

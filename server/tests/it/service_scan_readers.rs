@@ -157,7 +157,7 @@ struct PinLog {
 struct LoggedPins(Arc<Mutex<PinLog>>);
 
 impl Pins for LoggedPins {
-    fn keep<'a>(
+    fn pin_if_due<'a>(
         &'a mut self,
         _: &'a Arc<Router>,
         shards: &'a [v1::Route],
@@ -252,7 +252,7 @@ async fn version_is_pinned_before_the_first_page() {
 struct CountedPins(Box<dyn Pins>, Arc<AtomicUsize>);
 
 impl Pins for CountedPins {
-    fn keep<'a>(
+    fn pin_if_due<'a>(
         &'a mut self,
         router: &'a Arc<Router>,
         shards: &'a [v1::Route],
@@ -260,7 +260,7 @@ impl Pins for CountedPins {
         version: u64,
         call: &'a RequestContext,
     ) -> BoxFuture<'a, Result<(), Fault>> {
-        let kept = self.0.keep(router, shards, keyspace, version, call);
+        let kept = self.0.pin_if_due(router, shards, keyspace, version, call);
         let count = self.1.clone();
         Box::pin(async move {
             let result = kept.await;

@@ -114,7 +114,7 @@ async fn fresh_nodes_discover_each_other_and_join() {
     // Init runs on the third node, which takes an identity and assigns the others theirs.
     for (node, id) in [(&nodes[2], 1), (&nodes[0], 2), (&nodes[1], 3)] {
         if id > 1 {
-            let address = node.transport.own().peer_address;
+            let address = node.transport.local_node().peer_address;
             let adopt = Adopt { cluster_id: "c".into(), node: id, hash_seed: 0 };
             let to = Target::Address(address);
             let answer = nodes[2].transport.command(to, Kind::Adopt(adopt), LONG).await;
@@ -183,11 +183,11 @@ async fn removed_peer_stays_removed_and_frees_its_entry() {
     assert_eq!((ids_of(0), ids_of(1)), (vec![2], vec![1, 3]));
     unreachable(nodes[2].ask(1, Lane::Appends, "hello", LONG).await);
     unreachable(nodes[0].ask(3, Lane::Appends, "hello", LONG).await);
-    assert!(nodes[0].transport.silence(NodeId(3)).is_none());
+    assert!(nodes[0].transport.since_contact(NodeId(3)).is_none());
 
     // Add and remove more nodes than the peer directory holds.
     for id in 10..2_000 {
-        nodes[0].transport.set_known(&known(id, 1));
+        nodes[0].transport.learn_node(&known(id, 1));
         assert!(ids_of(0).contains(&id), "{id}");
         nodes[0].transport.forget(NodeId(id));
     }
@@ -232,7 +232,7 @@ async fn commands_reach_nodes_and_addresses() {
         let answer = from.transport.command(to, join(), LONG).await;
         assert!(matches!(answer, Ok(Kind::Done(done)) if done.error == "from 2"));
         let (asker, _) = nodes[1].recorder.commands.lock().pop().expect("heard");
-        assert_eq!(asker, from.transport.own());
+        assert_eq!(asker, from.transport.local_node());
     }
     let unknown = Target::Address("n9:1".into());
     let answer = nodes[0].transport.command(unknown, join(), LONG).await;
@@ -252,7 +252,7 @@ async fn partition_lasts_until_healed() {
     let nodes = cluster(&net, 3).await;
     let waits = nodes[1].ask(1, Lane::Appends, "never", LONG);
     until("the request arrives", || nodes[0].recorder.received().contains(&"never".into())).await;
-    assert!(nodes[0].transport.cut(BTreeSet::from([NodeId(2)])));
+    assert!(nodes[0].transport.partition_from(BTreeSet::from([NodeId(2)])));
     unreachable(waits.await);
     tokio::time::sleep(Duration::from_secs(5)).await;
     for (from, to) in [(0, 2), (1, 1)] {
@@ -263,7 +263,7 @@ async fn partition_lasts_until_healed() {
     nodes[0].reach(3).await;
     nodes[1].reach(3).await;
     let healed = Instant::now();
-    nodes[0].transport.cut(BTreeSet::new());
+    nodes[0].transport.partition_from(BTreeSet::new());
     nodes[0].reach(2).await;
     nodes[1].reach(1).await;
     assert!(healed.elapsed() < Duration::from_secs(1), "{:?}", healed.elapsed());
@@ -277,7 +277,7 @@ async fn without_fault_injection_nothing_is_cut() {
     let safe = Node::start(&net, safe).await;
     let _other = Node::start(&net, settings(known(2, 1), &[])).await;
     safe.reach(2).await;
-    assert!(!safe.transport.cut(BTreeSet::from([NodeId(2)])));
+    assert!(!safe.transport.partition_from(BTreeSet::from([NodeId(2)])));
     safe.ask(2, Lane::Appends, "still there?", LONG).await.expect("answered");
 }
 

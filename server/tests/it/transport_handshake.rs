@@ -150,7 +150,7 @@ async fn suspect_copy_is_a_guest_until_cleared() {
     let here = Node::start(&net, settings(known(1, 1), &[])).await;
     let (mut original, _) = handshake(&net, &hello(known(2, 5), 1)).await;
     original.write_all(&frame(&Envelope::default())).await.expect("open");
-    until("the frame arrives", || here.transport.silence(NodeId(2)).is_some()).await;
+    until("the frame arrives", || here.transport.since_contact(NodeId(2)).is_some()).await;
     let copy = Hello { copied: true, ..hello(known(2, 6), 1) };
     let ask = async || {
         let (_stream, answer) = handshake(&net, &copy).await;
@@ -287,7 +287,7 @@ async fn raising_the_start_count_keeps_connections() {
     for node in &nodes {
         assert_eq!(*node.recorder.superseded.lock(), []);
         let reminded = node.recorder.histories.lock();
-        let own = node.transport.own().incarnation;
+        let own = node.transport.local_node().incarnation;
         let is_another = |memory: &Memory| memory.starts.iter().any(|it| it.incarnation != own);
         assert!(!reminded.iter().any(|(_, memory)| memory.connected && is_another(memory)));
     }

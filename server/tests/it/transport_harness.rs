@@ -46,7 +46,7 @@ pub(crate) struct Recorder {
 impl Inbound for Recorder {
     /// Echoes the request, except that "hold…" waits for `release`, "never…" hangs, and "refuse…"
     /// fails.
-    fn question(
+    fn group_request(
         &self,
         from: NodeId,
         question: GroupMessage,
@@ -103,15 +103,15 @@ impl Recorder {
 }
 
 impl PeerEvents for Recorder {
-    fn lost(&self, node: NodeId) {
+    fn on_disconnect(&self, node: NodeId) {
         self.lost.lock().push(node);
     }
 
-    fn known(&self, node: &KnownNode) {
+    fn on_discovered(&self, node: &KnownNode) {
         self.known.lock().push(node.clone());
     }
 
-    fn forgotten(&self, node: NodeId) {
+    fn on_removed(&self, node: NodeId) {
         self.forgotten.lock().push(node);
     }
 
@@ -132,7 +132,7 @@ impl PeerEvents for Recorder {
         self.histories.lock().push((by, memory.clone()));
     }
 
-    fn superseded(&self, by: &KnownNode) {
+    fn on_superseded(&self, by: &KnownNode) {
         self.superseded.lock().push(by.clone());
     }
 }
@@ -160,8 +160,8 @@ pub(crate) fn known(node: u64, start_count: u64) -> KnownNode {
 pub(crate) fn settings(own: KnownNode, others: &[KnownNode]) -> Settings {
     Settings {
         cluster_id: if own.node == 0 { "" } else { "c" }.to_owned(),
-        own,
-        known: others.to_vec(),
+        local: own,
+        known_peers: others.to_vec(),
         seed: 7,
         fault_injection: true,
     }
@@ -170,7 +170,7 @@ pub(crate) fn settings(own: KnownNode, others: &[KnownNode]) -> Settings {
 impl Node {
     /// Starts a node on the host named in its peer address.
     pub(crate) async fn start(net: &MemoryNet, settings: Settings) -> Self {
-        let address = settings.own.peer_address.clone();
+        let address = settings.local.peer_address.clone();
         let host = net.host(address.split(':').next().expect("the part before the port"));
         let listener = host.listen(&address).await.expect("an in-memory listener");
         Self::start_on(host, listener, settings)
@@ -181,7 +181,7 @@ impl Node {
         listener: Box<dyn Listener>,
         settings: Settings,
     ) -> Self {
-        let recorder = Arc::new(Recorder { node: settings.own.node, ..Default::default() });
+        let recorder = Arc::new(Recorder { node: settings.local.node, ..Default::default() });
         let exec = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 1));
         let ended = CancellationToken::new();
         let transport = PeerTransport::new(settings, net, exec, ended.clone());
@@ -217,7 +217,7 @@ pub(crate) async fn cluster(net: &MemoryNet, count: u64) -> Vec<Node> {
         nodes.push(Node::start(net, settings(own.clone(), &all)).await);
     }
     for from in &nodes {
-        for to in (1..=count).filter(|to| *to != from.transport.own().node) {
+        for to in (1..=count).filter(|to| *to != from.transport.local_node().node) {
             from.reach(to).await;
         }
     }

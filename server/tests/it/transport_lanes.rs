@@ -169,7 +169,7 @@ async fn an_idle_connection_stays() {
     assert_eq!(status.known, known(2, 1));
     assert_eq!(status.dialled, [Connection::Control, Connection::Appends]);
     assert_eq!(status.accepted, [Connection::Control, Connection::Appends]);
-    assert!(status.silence.expect("heard") <= Duration::from_secs(1));
+    assert!(status.since_contact.expect("heard") <= Duration::from_secs(1));
 }
 
 #[tokio::test(start_paused = true)]

@@ -17,7 +17,7 @@ async fn two_nodes_over_tcp() {
     for id in 1..=2 {
         let listener = RealNet.listen("127.0.0.1:0").await.expect("a free port");
         let own = KnownNode { peer_address: listener.local_address(), ..known(id, 1) };
-        let others: Vec<_> = nodes.iter().map(|node| node.transport.own()).collect();
+        let others: Vec<_> = nodes.iter().map(|node| node.transport.local_node()).collect();
         nodes.push(Node::start_on(Arc::new(RealNet), listener, settings(own, &others)));
     }
     nodes[1].reach(1).await;

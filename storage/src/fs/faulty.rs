@@ -115,9 +115,9 @@ impl FaultyFs {
         } else {
             let disk = &mut *disk;
             let changes = std::mem::take(&mut disk.changes);
-            let left = names::after_crash(&disk.durable_names, changes, loss, &mut disk.rng);
+            let surviving = names::after_crash(&disk.durable_names, changes, loss, &mut disk.rng);
             let mut crash = |inode: &Inode| inode.after_crash(loss, &mut disk.rng);
-            let names = InodeCopier::default().names(&left, &mut crash);
+            let names = InodeCopier::default().copy_names(&surviving, &mut crash);
             after_disk.durable_names = names.clone();
             after_disk.names = names;
         }
@@ -129,14 +129,14 @@ impl FaultyFs {
     pub fn fork(&self) -> FaultyFs {
         let mut disk = self.0.lock();
         let fork = FaultyFs::new(disk.rng.next_u64());
-        let mut copies = InodeCopier::default();
+        let mut copier = InodeCopier::default();
         let mut copy = |inode: &Inode| inode.clone();
-        let names = copies.names(&disk.names, &mut copy);
-        let durable_names = copies.names(&disk.durable_names, &mut copy);
+        let names = copier.copy_names(&disk.names, &mut copy);
+        let durable_names = copier.copy_names(&disk.durable_names, &mut copy);
         let changes = disk.changes.iter().map(|(dir, change)| {
             let change = match change {
-                NameChange::Put(name, node) => {
-                    NameChange::Put(name.clone(), copies.node(node, &mut copy))
+                NameChange::Put(name, entry) => {
+                    NameChange::Put(name.clone(), copier.copy_entry(entry, &mut copy))
                 }
                 other => other.clone(),
             };
@@ -249,8 +249,8 @@ impl DiskState {
     fn used_bytes(&self) -> u64 {
         let mut seen: Vec<*const Mutex<Inode>> = Vec::new();
         let mut used = 0;
-        for node in self.names.values() {
-            if let DirEntry::File(inode) = node
+        for entry in self.names.values() {
+            if let DirEntry::File(inode) = entry
                 && !seen.contains(&Arc::as_ptr(inode))
             {
                 seen.push(Arc::as_ptr(inode));
@@ -261,8 +261,8 @@ impl DiskState {
     }
 
     /// Counts a mutating operation. Returns true if the machine crashes during it.
-    fn count(&mut self) -> io::Result<bool> {
-        self.alive()?;
+    fn count_op(&mut self) -> io::Result<bool> {
+        self.check_alive()?;
         self.ops += 1;
         if self.crash_at.is_some_and(|at| self.ops >= at) {
             self.crashed = true;
@@ -271,15 +271,15 @@ impl DiskState {
         Ok(false)
     }
 
-    fn alive(&self) -> io::Result<()> {
+    fn check_alive(&self) -> io::Result<()> {
         if self.crashed { Err(crashed_error()) } else { Ok(()) }
     }
 
     fn change(&mut self, dir: &Path, change: NameChange) -> io::Result<()> {
-        let dies = self.count()?;
+        let crashes = self.count_op()?;
         apply_change(&mut self.names, &change);
         self.changes.push((dir.to_path_buf(), change));
-        if dies { Err(crashed_error()) } else { Ok(()) }
+        if crashes { Err(crashed_error()) } else { Ok(()) }
     }
 
     fn existing_parent(&self, path: &Path) -> io::Result<PathBuf> {
@@ -304,7 +304,7 @@ fn injected(what: &str) -> io::Error {
 }
 
 /// Counts down to a scheduled failure. Returns true when it is due.
-fn due(countdown: &mut Option<u64>) -> bool {
+fn count_down(countdown: &mut Option<u64>) -> bool {
     match countdown {
         Some(1) => {
             *countdown = None;
@@ -319,7 +319,7 @@ fn due(countdown: &mut Option<u64>) -> bool {
 }
 
 impl FaultyFs {
-    fn hook(&self, op: FsOp, path: &Path) {
+    fn run_hook(&self, op: FsOp, path: &Path) {
         let hook = self.0.lock().hook.clone();
         if let Some(hook) = hook {
             hook(op, path);
@@ -329,9 +329,9 @@ impl FaultyFs {
 
 impl Fs for FaultyFs {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
-        self.hook(if mode == OpenMode::CreateNew { FsOp::Name } else { FsOp::Read }, path);
+        self.run_hook(if mode == OpenMode::CreateNew { FsOp::Name } else { FsOp::Read }, path);
         let mut disk = self.0.lock();
-        disk.alive()?;
+        disk.check_alive()?;
         let inode = if mode == OpenMode::CreateNew {
             let dir = disk.existing_parent(path)?;
             if disk.names.contains_key(path) {
@@ -349,9 +349,9 @@ impl Fs for FaultyFs {
     }
 
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
-        self.hook(FsOp::Name, path);
+        self.run_hook(FsOp::Name, path);
         let mut disk = self.0.lock();
-        disk.alive()?;
+        disk.check_alive()?;
         let mut missing: Vec<&Path> =
             path.ancestors().take_while(|dir| !disk.names.contains_key(*dir)).collect();
         missing.reverse();
@@ -366,18 +366,18 @@ impl Fs for FaultyFs {
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
-        self.hook(FsOp::Name, path);
+        self.run_hook(FsOp::Name, path);
         let mut disk = self.0.lock();
-        disk.alive()?;
+        disk.check_alive()?;
         disk.inode(path)?;
         let dir = disk.existing_parent(path)?;
         disk.change(&dir, NameChange::Remove(path.to_path_buf()))
     }
 
     fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
-        self.hook(FsOp::Name, path);
+        self.run_hook(FsOp::Name, path);
         let mut disk = self.0.lock();
-        disk.alive()?;
+        disk.check_alive()?;
         if !matches!(disk.names.get(path), Some(DirEntry::Dir)) {
             return Err(not_found(path));
         }
@@ -389,15 +389,15 @@ impl Fs for FaultyFs {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.hook(FsOp::Name, from);
+        self.run_hook(FsOp::Name, from);
         let mut disk = self.0.lock();
-        disk.alive()?;
-        let Some(node) = disk.names.get(from).cloned() else {
+        disk.check_alive()?;
+        let Some(entry) = disk.names.get(from).cloned() else {
             return Err(not_found(from));
         };
         let replaces_dir = matches!(disk.names.get(to), Some(DirEntry::Dir));
         let occupied = disk.names.keys().any(|name| name != to && name.starts_with(to));
-        match (node, replaces_dir) {
+        match (entry, replaces_dir) {
             (DirEntry::File(_), true) => return Err(io::ErrorKind::IsADirectory.into()),
             (DirEntry::Dir, true) if occupied => {
                 return Err(io::ErrorKind::DirectoryNotEmpty.into());
@@ -409,16 +409,16 @@ impl Fs for FaultyFs {
         }
         let dir = disk.existing_parent(to)?;
         for (dir, change) in disk.changes.iter_mut().filter(|(dir, _)| dir.starts_with(from)) {
-            *dir = names::moved(dir, from, to);
-            change.move_into(from, to);
+            *dir = names::rebased(dir, from, to);
+            change.rebase(from, to);
         }
         disk.change(&dir, NameChange::Rename(from.to_path_buf(), to.to_path_buf()))
     }
 
     fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.hook(FsOp::Name, to);
+        self.run_hook(FsOp::Name, to);
         let mut disk = self.0.lock();
-        disk.alive()?;
+        disk.check_alive()?;
         let inode = disk.inode(from)?;
         if disk.names.contains_key(to) {
             return Err(io::ErrorKind::AlreadyExists.into());
@@ -428,15 +428,15 @@ impl Fs for FaultyFs {
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        self.hook(FsOp::Sync, path);
+        self.run_hook(FsOp::Sync, path);
         let mut disk = self.0.lock();
-        if disk.count()? {
+        if disk.count_op()? {
             return Err(crashed_error());
         }
         if !matches!(disk.names.get(path), Some(DirEntry::Dir)) {
             return Err(not_found(path));
         }
-        if due(&mut disk.fail_sync_in) {
+        if count_down(&mut disk.fail_sync_in) {
             return Err(injected("sync of a directory failed"));
         }
         if let Some(kind) = disk.dir_sync_error.take() {
@@ -456,9 +456,9 @@ impl Fs for FaultyFs {
     }
 
     fn read_dir(&self, path: &Path) -> io::Result<Vec<String>> {
-        self.hook(FsOp::Read, path);
+        self.run_hook(FsOp::Read, path);
         let disk = self.0.lock();
-        disk.alive()?;
+        disk.check_alive()?;
         if !matches!(disk.names.get(path), Some(DirEntry::Dir)) {
             return Err(not_found(path));
         }
@@ -476,7 +476,7 @@ impl Fs for FaultyFs {
 
     fn space(&self, _path: &Path) -> io::Result<Space> {
         let disk = self.0.lock();
-        disk.alive()?;
+        disk.check_alive()?;
         let used = disk.used_bytes();
         Ok(Space { free_bytes: disk.capacity.saturating_sub(used), total_bytes: disk.capacity })
     }
@@ -484,35 +484,35 @@ impl Fs for FaultyFs {
 
 impl FaultyFile {
     /// Counts a change to the file, then fails it or applies it as unsynced.
-    fn write(&self, grows_to: u64, change: impl FnOnce(&mut Inode)) -> io::Result<()> {
-        self.disk.hook(FsOp::Write, &self.path);
+    fn write(&self, new_len: u64, change: impl FnOnce(&mut Inode)) -> io::Result<()> {
+        self.disk.run_hook(FsOp::Write, &self.path);
         let mut disk = self.disk.0.lock();
         if !self.writable {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
-        let dies = disk.count()?;
-        if due(&mut disk.fail_write_in) {
+        let crashes = disk.count_op()?;
+        if count_down(&mut disk.fail_write_in) {
             return Err(injected("write failed"));
         }
-        let more = grows_to.saturating_sub(self.inode.lock().len());
-        if more > 0 && disk.used_bytes() + more > disk.capacity {
+        let growth = new_len.saturating_sub(self.inode.lock().len());
+        if growth > 0 && disk.used_bytes() + growth > disk.capacity {
             return Err(io::ErrorKind::StorageFull.into());
         }
         change(&mut self.inode.lock());
-        if dies { Err(crashed_error()) } else { Ok(()) }
+        if crashes { Err(crashed_error()) } else { Ok(()) }
     }
 }
 
 impl File for FaultyFile {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
-        self.disk.hook(FsOp::Read, &self.path);
+        self.disk.run_hook(FsOp::Read, &self.path);
         let disk = self.disk.0.lock();
-        disk.alive()?;
+        disk.check_alive()?;
         let end = offset + buf.len() as u64;
-        let broken = |(path, range): &(PathBuf, Range<u64>)| {
+        let overlaps = |(path, range): &(PathBuf, Range<u64>)| {
             *path == self.path && range.start < end && offset < range.end
         };
-        if disk.fail_reads.iter().any(broken) {
+        if disk.fail_reads.iter().any(overlaps) {
             return Err(injected("read failed"));
         }
         Ok(self.inode.lock().read(buf, offset))
@@ -531,13 +531,13 @@ impl File for FaultyFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.disk.hook(FsOp::Sync, &self.path);
+        self.disk.run_hook(FsOp::Sync, &self.path);
         let mut disk = self.disk.0.lock();
-        if disk.count()? {
+        if disk.count_op()? {
             return Err(crashed_error());
         }
-        if due(&mut disk.fail_sync_in) {
-            self.inode.lock().forget_pending();
+        if count_down(&mut disk.fail_sync_in) {
+            self.inode.lock().drop_unsynced();
             return Err(injected("sync failed"));
         }
         if !disk.lie_about_sync {
@@ -547,7 +547,7 @@ impl File for FaultyFile {
     }
 
     fn len(&self) -> io::Result<u64> {
-        self.disk.0.lock().alive()?;
+        self.disk.0.lock().check_alive()?;
         Ok(self.inode.lock().len())
     }
 

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use super::record::ReplicaId;
 
-/// Identity of an appended entry: replica, index, and the ticket of the append.
+/// Identity of an appended entry: replica, index, and the append's sequence number.
 pub(crate) type CacheKey = (ReplicaId, u64, u64);
 
 /// Cache state of one payload.

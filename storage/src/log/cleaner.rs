@@ -29,41 +29,46 @@ use crate::options::LogOptions;
 
 /// The cleaner shortens a long log only if at most a quarter of it is live. Otherwise a log full of
 /// live data would copy itself forever.
-const LIVE_SHARE: u64 = 4;
+const LIVE_DIVISOR: u64 = 4;
 
 /// Advances `log_start` and queues copies; runs after each batch. Returns the segments to remove.
 pub(crate) fn advance(state: &mut LogState, options: &LogOptions) -> Vec<Segment> {
-    if let Some((planned, ticket)) = state.log_start_planned
-        && ticket <= state.durable
+    if let Some((planned, seq)) = state.log_start_planned
+        && seq <= state.durable_seq
     {
         state.log_start = state.log_start.max(planned);
         state.log_start_planned = None;
     }
-    if state.rewriting.is_some_and(|ticket| ticket <= state.durable) {
-        state.rewriting = None;
+    if state.rewrite_seq.is_some_and(|seq| seq <= state.durable_seq) {
+        state.rewrite_seq = None;
     }
     let newest = *state.segments.keys().next_back().expect("there is always an active segment");
     let needed = state.index.live.oldest().map_or(newest, |oldest| oldest.min(newest));
     if needed > state.log_start && state.log_start_planned.is_none() {
-        if state.durable == state.ticket {
+        if state.durable_seq == state.last_seq {
             state.log_start = needed;
         } else {
-            state.log_start_planned = Some((needed, state.ticket));
+            state.log_start_planned = Some((needed, state.last_seq));
         }
     }
     queue_rewrite(state, options, newest);
     if state.log_start > state.log_start_durable && state.queue.is_empty() {
         // No other batch is queued that could record the new log start.
-        let ticket = state.next_ticket();
-        state.push_internal(ReplicaId(0), Change::Probe, ticket);
+        let seq = state.next_seq();
+        state.push_internal(ReplicaId(0), Change::Probe, seq);
     }
     let kept = state.segments.split_off(&state.log_start_durable);
     let freed = std::mem::replace(&mut state.segments, kept);
-    freed.into_values().map(|filled| filled.segment).collect()
+    freed.into_values().map(|used| used.segment).collect()
 }
 
 /// Updates the copy credit for a batch of `batch_bytes`: callers' bytes add, copies subtract.
-pub(crate) fn account(state: &mut LogState, ops: &[LogOp], batch_bytes: u64, options: &LogOptions) {
+pub(crate) fn update_credit(
+    state: &mut LogState,
+    ops: &[LogOp],
+    batch_bytes: u64,
+    options: &LogOptions,
+) {
     let copied: u64 = ops
         .iter()
         .filter_map(|op| match &op.change {
@@ -81,32 +86,32 @@ pub(crate) fn account(state: &mut LogState, ops: &[LogOp], batch_bytes: u64, opt
 }
 
 fn queue_rewrite(state: &mut LogState, options: &LogOptions, newest: u64) {
-    if state.rewriting.is_some() {
+    if state.rewrite_seq.is_some() {
         return;
     }
     let Some(oldest) = state.index.live.oldest().filter(|&oldest| oldest < newest) else {
         return;
     };
-    let pays = if state.full {
+    let is_worthwhile = if state.full {
         frees_space(state, oldest)
     } else {
         state.copy_credit > 0 && should_copy(state, oldest, options)
     };
-    if !pays {
+    if !is_worthwhile {
         return;
     }
-    let rewrites = collect(state, oldest, options.rewrite_step_bytes);
+    let rewrites = collect_live(state, oldest, options.rewrite_step_bytes);
     assert!(!rewrites.is_empty(), "a segment with live bytes has live records");
-    let ticket = state.next_ticket();
-    state.rewriting = Some(ticket);
-    state.push_internal(ReplicaId(0), Change::Rewrite(rewrites), ticket);
+    let seq = state.next_seq();
+    state.rewrite_seq = Some(seq);
+    state.push_internal(ReplicaId(0), Change::Rewrite(rewrites), seq);
 }
 
 fn should_copy(state: &LogState, oldest: u64, options: &LogOptions) -> bool {
     let log_bytes = state.bytes_on_disk();
     let nearly_free = state.index.live.bytes_in(oldest) <= options.rewrite_small_bytes;
     let too_long = log_bytes > options.log_bytes_target
-        && state.index.live.total().saturating_mul(LIVE_SHARE) <= log_bytes;
+        && state.index.live.total().saturating_mul(LIVE_DIVISOR) <= log_bytes;
     nearly_free || too_long
 }
 
@@ -114,20 +119,20 @@ fn should_copy(state: &LogState, oldest: u64, options: &LogOptions) -> bool {
 /// most of the last segment free and reclaim much more than they use. They all go to the last
 /// segment, so none is copied twice.
 fn frees_space(state: &LogState, oldest: u64) -> bool {
-    let live = state.index.live.bytes_in(oldest).saturating_mul(LIVE_SHARE);
+    let live = state.index.live.bytes_in(oldest).saturating_mul(LIVE_DIVISOR);
     live <= state.space_in_last() && live <= state.segments[&oldest].segment.capacity
 }
 
 /// Collects a segment's live records up to `bytes_max`, but at least one.
-fn collect(state: &LogState, segment: u64, bytes_max: u64) -> Vec<Rewrite> {
-    let mut picked = CopySet { rewrites: Vec::new(), segment, bytes: 0, bytes_max };
+fn collect_live(state: &LogState, segment: u64, bytes_max: u64) -> Vec<Rewrite> {
+    let mut copies = CopySet { rewrites: Vec::new(), segment, bytes: 0, bytes_max };
     for (&id, stored) in &state.index.destroyed {
-        picked.stored(id, Kind::Destroy, 0, stored, |()| Bytes::new());
+        copies.add_stored(id, Kind::Destroy, 0, stored, |()| Bytes::new());
     }
     for (&id, replica) in &state.index.replicas {
-        picked.replica(id, replica);
+        copies.add_replica(id, replica);
     }
-    picked.rewrites
+    copies.rewrites
 }
 
 struct CopySet {
@@ -138,21 +143,23 @@ struct CopySet {
 }
 
 impl CopySet {
-    fn replica(&mut self, id: ReplicaId, replica: &ReplicaLog) {
-        self.stored(id, Kind::Create, replica.created.value, &replica.created, |_| Bytes::new());
+    fn add_replica(&mut self, id: ReplicaId, replica: &ReplicaLog) {
+        self.add_stored(id, Kind::Create, replica.created.value, &replica.created, |_| {
+            Bytes::new()
+        });
         if let Some(vote) = &replica.vote {
-            self.stored(id, Kind::Vote, 0, vote, Bytes::clone);
+            self.add_stored(id, Kind::Vote, 0, vote, Bytes::clone);
         }
         if let Some(committed) = &replica.committed {
-            self.stored(id, Kind::Committed, 0, committed, Bytes::clone);
+            self.add_stored(id, Kind::Committed, 0, committed, Bytes::clone);
         }
         if let Some(purged) = &replica.purged {
             let copy = |purged: &(u64, [u8; 16])| Bytes::copy_from_slice(&purged.1);
-            self.stored(id, Kind::Purge, purged.value.0, purged, copy);
+            self.add_stored(id, Kind::Purge, purged.value.0, purged, copy);
         }
         if let Some(damage) = &replica.damage {
             let copy = |damage: &Damage| Bytes::from(damage.encode());
-            self.stored(id, Kind::Damaged, 0, damage, copy);
+            self.add_stored(id, Kind::Damaged, 0, damage, copy);
         }
         if replica.entries_live.bytes_in(self.segment) == 0 {
             return;
@@ -161,14 +168,16 @@ impl CopySet {
             if self.is_full() {
                 return;
             }
-            if let Some(place) = slot.location.filter(|place| place.segment == self.segment) {
-                let (index, ticket) = (replica.first + at as u64, slot.ticket);
-                self.pick(id, Kind::Entry, index, ticket, place, entry_body(slot));
+            if let Some(location) =
+                slot.location.filter(|location| location.segment == self.segment)
+            {
+                let (index, seq) = (replica.first + at as u64, slot.seq);
+                self.add(id, Kind::Entry, index, seq, location, entry_body(slot));
             }
         }
     }
 
-    fn stored<T>(
+    fn add_stored<T>(
         &mut self,
         id: ReplicaId,
         kind: Kind,
@@ -176,23 +185,24 @@ impl CopySet {
         stored: &Stored<T>,
         body: impl FnOnce(&T) -> Bytes,
     ) {
-        if let Some(place) = stored.location.filter(|place| place.segment == self.segment) {
-            self.pick(id, kind, index, stored.ticket, place, Some(body(&stored.value)));
+        if let Some(location) = stored.location.filter(|location| location.segment == self.segment)
+        {
+            self.add(id, kind, index, stored.seq, location, Some(body(&stored.value)));
         }
     }
 
-    fn pick(
+    fn add(
         &mut self,
         replica: ReplicaId,
         kind: Kind,
         index: u64,
-        ticket: u64,
+        seq: u64,
         from: Location,
         body: Option<Bytes>,
     ) {
         if !self.is_full() {
             self.bytes += u64::from(from.body_len);
-            self.rewrites.push(Rewrite { replica, kind, index, ticket, from, body });
+            self.rewrites.push(Rewrite { replica, kind, index, seq, from, body });
         }
     }
 

@@ -26,7 +26,7 @@ pub struct Damage {
 
 impl Damage {
     /// Extracts the damage from an error.
-    pub(crate) fn of(replica: ReplicaId, error: &Error) -> Damage {
+    pub(crate) fn from_error(replica: ReplicaId, error: &Error) -> Damage {
         let (file, offset, why) = match error {
             Error::Corruption { file, offset, why } => (file.clone(), *offset, why.clone()),
             Error::Io { path, source } => (path.clone(), 0, source.to_string()),
@@ -60,7 +60,7 @@ impl Damage {
 }
 
 /// Sequence number of a queued operation.
-pub(crate) type Ticket = u64;
+pub(crate) type OpSeq = u64;
 
 /// Location of a record on disk.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
@@ -91,9 +91,9 @@ impl Location {
 pub(crate) struct Slot {
     pub(crate) id: [u8; 16],
     pub(crate) payload_len: u32,
-    /// Ticket of the append. Distinguishes entries at an index that was truncated and appended
-    /// again.
-    pub(crate) ticket: Ticket,
+    /// Sequence number of the append. Distinguishes entries at an index that was truncated and
+    /// appended again.
+    pub(crate) seq: OpSeq,
     /// None until it is written.
     pub(crate) location: Option<Location>,
     /// None once evicted, which happens only after the entry is written.
@@ -109,14 +109,14 @@ const SLOTS_KEPT: usize = 1024;
 #[derive(Clone, Debug)]
 pub(crate) struct Stored<T> {
     pub(crate) value: T,
-    pub(crate) ticket: Ticket,
+    pub(crate) seq: OpSeq,
     /// None until it is written.
     pub(crate) location: Option<Location>,
 }
 
 impl<T> Stored<T> {
-    pub(crate) fn queued(value: T, ticket: Ticket) -> Stored<T> {
-        Stored { value, ticket, location: None }
+    pub(crate) fn queued(value: T, seq: OpSeq) -> Stored<T> {
+        Stored { value, seq, location: None }
     }
 }
 
@@ -250,13 +250,13 @@ impl Index {
         self.replicas.get_mut(&id).expect("the caller has checked that the replica is known")
     }
 
-    pub(crate) fn create(&mut self, id: ReplicaId, ticket: Ticket) {
-        let before = self.replicas.insert(id, ReplicaLog::new(Stored::queued(0, ticket)));
-        assert!(before.is_none(), "a replica is created once");
+    pub(crate) fn create(&mut self, id: ReplicaId, seq: OpSeq) {
+        let previous = self.replicas.insert(id, ReplicaLog::new(Stored::queued(0, seq)));
+        assert!(previous.is_none(), "a replica is created once");
     }
 
     /// Adds a replica recovered from disk.
-    pub(crate) fn adopt(&mut self, id: ReplicaId, replica: ReplicaLog) {
+    pub(crate) fn restore(&mut self, id: ReplicaId, replica: ReplicaLog) {
         for location in replica.locations() {
             self.live.add(location);
         }
@@ -267,18 +267,18 @@ impl Index {
         self.replicas.insert(id, replica);
     }
 
-    pub(crate) fn adopt_destroyed(&mut self, id: ReplicaId, location: Location) {
+    pub(crate) fn restore_destroyed(&mut self, id: ReplicaId, location: Location) {
         self.live.add(location);
-        self.destroyed.insert(id, Stored { value: (), ticket: 0, location: Some(location) });
+        self.destroyed.insert(id, Stored { value: (), seq: 0, location: Some(location) });
     }
 
-    pub(crate) fn destroy(&mut self, id: ReplicaId, ticket: Ticket) {
+    pub(crate) fn destroy(&mut self, id: ReplicaId, seq: OpSeq) {
         self.truncate(id, 0);
         let replica = self.replicas.remove(&id).expect("the caller has checked that it is known");
         for location in replica.locations() {
             self.live.remove(Some(location));
         }
-        self.destroyed.insert(id, Stored::queued((), ticket));
+        self.destroyed.insert(id, Stored::queued((), seq));
     }
 
     pub(crate) fn forget(&mut self, id: ReplicaId) {
@@ -287,7 +287,7 @@ impl Index {
         }
     }
 
-    pub(crate) fn append(&mut self, id: ReplicaId, entries: &[LogEntry], ticket: Ticket) {
+    pub(crate) fn append(&mut self, id: ReplicaId, entries: &[LogEntry], seq: OpSeq) {
         let replica =
             self.replicas.get_mut(&id).expect("the caller has checked that the replica is known");
         for entry in entries {
@@ -299,11 +299,11 @@ impl Index {
             replica.entries.push_back(Slot {
                 id: entry.id,
                 payload_len: entry.payload.len() as u32,
-                ticket,
+                seq,
                 location: None,
                 payload: Some(entry.payload.clone()),
             });
-            self.cache.added((id, entry.index, ticket), entry.payload.len() as u64);
+            self.cache.added((id, entry.index, seq), entry.payload.len() as u64);
         }
     }
 
@@ -319,8 +319,8 @@ impl Index {
         }
     }
 
-    pub(crate) fn purge(&mut self, id: ReplicaId, upto: (u64, [u8; 16]), ticket: Ticket) {
-        let old = self.replica_mut(id).purged.replace(Stored::queued(upto, ticket));
+    pub(crate) fn purge(&mut self, id: ReplicaId, upto: (u64, [u8; 16]), seq: OpSeq) {
+        let old = self.replica_mut(id).purged.replace(Stored::queued(upto, seq));
         self.live.remove(old.and_then(|old| old.location));
         while self.replica_mut(id).entries.front().is_some() && self.replica_mut(id).first <= upto.0
         {
@@ -352,21 +352,21 @@ impl Index {
         replica.payload_bytes -= u64::from(slot.payload_len);
     }
 
-    pub(crate) fn set_vote(&mut self, id: ReplicaId, vote: Bytes, ticket: Ticket) {
-        let old = self.replica_mut(id).vote.replace(Stored::queued(vote, ticket));
+    pub(crate) fn set_vote(&mut self, id: ReplicaId, vote: Bytes, seq: OpSeq) {
+        let old = self.replica_mut(id).vote.replace(Stored::queued(vote, seq));
         self.live.remove(old.and_then(|old| old.location));
     }
 
-    pub(crate) fn set_committed(&mut self, id: ReplicaId, committed: Bytes, ticket: Ticket) {
+    pub(crate) fn set_committed(&mut self, id: ReplicaId, committed: Bytes, seq: OpSeq) {
         let stored = &mut self.replica_mut(id).committed;
         // The previous record stays live until this one is written, which may take long because no
         // caller waits for it.
         let location = stored.as_ref().and_then(|stored| stored.location);
-        *stored = Some(Stored { value: committed, ticket, location });
+        *stored = Some(Stored { value: committed, seq, location });
     }
 
     /// Marks a replica as damaged and drops everything but its id and the reason.
-    pub(crate) fn set_damage(&mut self, damage: Damage, ticket: Ticket) {
+    pub(crate) fn set_damage(&mut self, damage: Damage, seq: OpSeq) {
         let id = damage.replica;
         self.truncate(id, 0);
         let replica = self.replica_mut(id);
@@ -374,10 +374,7 @@ impl Index {
             replica.vote.take().and_then(|stored| stored.location),
             replica.committed.take().and_then(|stored| stored.location),
             replica.purged.take().and_then(|stored| stored.location),
-            replica
-                .damage
-                .replace(Stored::queued(damage, ticket))
-                .and_then(|stored| stored.location),
+            replica.damage.replace(Stored::queued(damage, seq)).and_then(|stored| stored.location),
         ];
         for location in old {
             self.live.remove(location);
@@ -385,11 +382,11 @@ impl Index {
     }
 
     /// Stores the location of a written record and marks the record it replaces as dead. A record
-    /// that a newer ticket has already superseded is dead immediately.
+    /// that a newer operation has already superseded is dead immediately.
     pub(crate) fn set_location(&mut self, written: &WrittenRecord, batch: u64) {
-        let WrittenRecord { replica: id, kind, index, ticket, location } = *written;
+        let WrittenRecord { replica: id, kind, index, seq, location } = *written;
         if kind == Kind::Destroy {
-            let stored = self.destroyed.get_mut(&id).filter(|stored| stored.ticket == ticket);
+            let stored = self.destroyed.get_mut(&id).filter(|stored| stored.seq == seq);
             if let Some(stored) = stored {
                 self.live.remove(stored.location.replace(location));
                 self.live.add(location);
@@ -399,31 +396,29 @@ impl Index {
         let Some(replica) = self.replicas.get_mut(&id) else {
             return;
         };
-        let spot = match kind {
-            Kind::Entry => replica.slot_mut(index).map(|slot| (slot.ticket, &mut slot.location)),
-            Kind::Vote => replica.vote.as_mut().map(|stored| (stored.ticket, &mut stored.location)),
+        let target = match kind {
+            Kind::Entry => replica.slot_mut(index).map(|slot| (slot.seq, &mut slot.location)),
+            Kind::Vote => replica.vote.as_mut().map(|stored| (stored.seq, &mut stored.location)),
             Kind::Committed => {
-                replica.committed.as_mut().map(|stored| (stored.ticket, &mut stored.location))
+                replica.committed.as_mut().map(|stored| (stored.seq, &mut stored.location))
             }
-            Kind::Purge => {
-                replica.purged.as_mut().map(|stored| (stored.ticket, &mut stored.location))
-            }
+            Kind::Purge => replica.purged.as_mut().map(|stored| (stored.seq, &mut stored.location)),
             Kind::Damaged => {
-                replica.damage.as_mut().map(|stored| (stored.ticket, &mut stored.location))
+                replica.damage.as_mut().map(|stored| (stored.seq, &mut stored.location))
             }
             Kind::Create => {
                 if replica.created.value == 0 {
                     replica.created.value = batch;
                 }
-                Some((replica.created.ticket, &mut replica.created.location))
+                Some((replica.created.seq, &mut replica.created.location))
             }
             Kind::Batch | Kind::Truncate | Kind::Destroy | Kind::Forget => None,
         };
-        let Some((newest, spot)) = spot else { return };
-        if newest != ticket {
+        let Some((newest_seq, target)) = target else { return };
+        if newest_seq != seq {
             return;
         }
-        let old = spot.replace(location);
+        let old = target.replace(location);
         self.live.remove(old);
         self.live.add(location);
         if kind == Kind::Entry {
@@ -439,18 +434,18 @@ impl Index {
 }
 
 impl Payloads for BTreeMap<ReplicaId, ReplicaLog> {
-    fn state(&self, (id, index, ticket): CacheKey) -> PayloadState {
+    fn state(&self, (id, index, seq): CacheKey) -> PayloadState {
         let slot = self.get(&id).and_then(|replica| replica.slot(index));
-        match slot.filter(|slot| slot.ticket == ticket && slot.payload.is_some()) {
+        match slot.filter(|slot| slot.seq == seq && slot.payload.is_some()) {
             None => PayloadState::Gone,
             Some(slot) if slot.location.is_none() => PayloadState::Pinned,
             Some(slot) => PayloadState::Cached(u64::from(slot.payload_len)),
         }
     }
 
-    fn release(&mut self, (id, index, ticket): CacheKey) {
+    fn release(&mut self, (id, index, seq): CacheKey) {
         let slot = self.get_mut(&id).and_then(|replica| replica.slot_mut(index));
-        if let Some(slot) = slot.filter(|slot| slot.ticket == ticket) {
+        if let Some(slot) = slot.filter(|slot| slot.seq == seq) {
             slot.payload = None;
         }
     }
@@ -462,6 +457,6 @@ pub(crate) struct WrittenRecord {
     pub(crate) replica: ReplicaId,
     pub(crate) kind: Kind,
     pub(crate) index: u64,
-    pub(crate) ticket: Ticket,
+    pub(crate) seq: OpSeq,
     pub(crate) location: Location,
 }

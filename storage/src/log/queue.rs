@@ -10,7 +10,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::index::{Index, Location, Ticket};
+use super::index::{Index, Location, OpSeq};
 use super::record::{Kind, LogEntry, ReplicaId};
 use super::segment::Segment;
 use crate::error::Error;
@@ -48,7 +48,7 @@ pub(crate) struct Rewrite {
     pub(crate) replica: ReplicaId,
     pub(crate) kind: Kind,
     pub(crate) index: u64,
-    pub(crate) ticket: Ticket,
+    pub(crate) seq: OpSeq,
     pub(crate) from: Location,
     /// Record body; None until it is read from `from`.
     pub(crate) body: Option<Bytes>,
@@ -56,7 +56,7 @@ pub(crate) struct Rewrite {
 
 /// An operation queued for the writer.
 pub(crate) struct LogOp {
-    pub(crate) ticket: Ticket,
+    pub(crate) seq: OpSeq,
     pub(crate) replica: ReplicaId,
     pub(crate) change: Change,
     /// Bytes charged against the queue limit.
@@ -90,10 +90,10 @@ pub(crate) struct LogState {
     pub(crate) queue_bytes: u64,
     /// Size of the batch in flight, which counts neither in `queue_bytes` nor as used space.
     pub(crate) in_flight_bytes: u64,
-    /// Ticket of the newest operation.
-    pub(crate) ticket: Ticket,
-    /// Ticket of the newest durable operation.
-    pub(crate) durable: Ticket,
+    /// Sequence number of the newest operation.
+    pub(crate) last_seq: OpSeq,
+    /// Sequence number of the newest durable operation.
+    pub(crate) durable_seq: OpSeq,
     /// Replicas whose committed position is not written yet.
     pub(crate) committed_dirty: BTreeSet<ReplicaId>,
     pub(crate) segments: BTreeMap<u64, UsedSegment>,
@@ -101,10 +101,10 @@ pub(crate) struct LogState {
     pub(crate) log_start: u64,
     /// Log start as recorded on disk. Older segments may be removed.
     pub(crate) log_start_durable: u64,
-    /// The oldest segment that is needed once everything up to the ticket is durable.
-    pub(crate) log_start_planned: Option<(u64, Ticket)>,
-    /// Ticket of the copy in progress.
-    pub(crate) rewriting: Option<Ticket>,
+    /// Next log start, and the operation that must be durable before it takes effect.
+    pub(crate) log_start_planned: Option<(u64, OpSeq)>,
+    /// Sequence number of the copy in progress.
+    pub(crate) rewrite_seq: Option<OpSeq>,
     /// Bytes that may still be copied forward; callers' batches earn them, see `cleaner`.
     pub(crate) copy_credit: i64,
     /// No spare segment could be reserved; the last segment is kept for records that free the log,
@@ -135,9 +135,9 @@ pub(crate) struct PendingBatch {
     pub(crate) ops: Vec<LogOp>,
     /// Piggybacked committed positions. Included only if the batch drains the queue: a position
     /// must never reach the disk before its entries.
-    pub(crate) committed: Vec<(ReplicaId, Bytes, Ticket)>,
+    pub(crate) committed: Vec<(ReplicaId, Bytes, OpSeq)>,
     pub(crate) log_start: u64,
-    pub(crate) moves_start: bool,
+    pub(crate) advances_start: bool,
 }
 
 impl LogState {
@@ -147,15 +147,15 @@ impl LogState {
             queue: VecDeque::new(),
             queue_bytes: 0,
             in_flight_bytes: 0,
-            ticket: 0,
-            durable: 0,
+            last_seq: 0,
+            durable_seq: 0,
             committed_dirty: BTreeSet::new(),
-            segments: segments.into_iter().map(|filled| (filled.segment.number, filled)).collect(),
+            segments: segments.into_iter().map(|used| (used.segment.number, used)).collect(),
             log_start,
             // The first batch records it again.
             log_start_durable: 0,
             log_start_planned: None,
-            rewriting: None,
+            rewrite_seq: None,
             copy_credit: 0,
             full: false,
             waits_for_space: false,
@@ -166,9 +166,9 @@ impl LogState {
         }
     }
 
-    pub(crate) fn next_ticket(&mut self) -> Ticket {
-        self.ticket += 1;
-        self.ticket
+    pub(crate) fn next_seq(&mut self) -> OpSeq {
+        self.last_seq += 1;
+        self.last_seq
     }
 
     pub(crate) fn push(&mut self, op: LogOp) {
@@ -177,12 +177,12 @@ impl LogState {
     }
 
     /// Queues an internal operation, which does not count against the queue limit.
-    pub(crate) fn push_internal(&mut self, replica: ReplicaId, change: Change, ticket: Ticket) {
-        self.push(LogOp { ticket, replica, change, bytes: 0, done: None });
+    pub(crate) fn push_internal(&mut self, replica: ReplicaId, change: Change, seq: OpSeq) {
+        self.push(LogOp { seq, replica, change, bytes: 0, done: None });
     }
 
     /// Dequeues as many operations as fit into one batch, but at least one.
-    pub(crate) fn take(&mut self, batch_bytes: u64) -> Option<PendingBatch> {
+    pub(crate) fn take_batch(&mut self, batch_bytes: u64) -> Option<PendingBatch> {
         let batch_bytes =
             if self.full { batch_bytes.min(self.space_in_last()) } else { batch_bytes };
         let mut ops = Vec::new();
@@ -204,30 +204,30 @@ impl LogState {
             for id in std::mem::take(&mut self.committed_dirty) {
                 let replica = self.index.replicas.get(&id);
                 if let Some(stored) = replica.and_then(|replica| replica.committed.as_ref()) {
-                    committed.push((id, stored.value.clone(), stored.ticket));
+                    committed.push((id, stored.value.clone(), stored.seq));
                 }
             }
         }
-        let moves_start = self.log_start > self.log_start_durable;
-        Some(PendingBatch { ops, committed, log_start: self.log_start, moves_start })
+        let advances_start = self.log_start > self.log_start_durable;
+        Some(PendingBatch { ops, committed, log_start: self.log_start, advances_start })
     }
 
-    /// Undoes a `take` after the batch could not be written.
-    pub(crate) fn requeue(&mut self, taken: PendingBatch) {
+    /// Puts a batch that could not be written back at the front of the queue.
+    pub(crate) fn requeue(&mut self, pending: PendingBatch) {
         self.in_flight_bytes = 0;
-        for op in taken.ops.into_iter().rev() {
+        for op in pending.ops.into_iter().rev() {
             self.queue_bytes += op.bytes;
             self.queue.push_front(op);
         }
-        self.committed_dirty.extend(taken.committed.into_iter().map(|(id, ..)| id));
+        self.committed_dirty.extend(pending.committed.into_iter().map(|(id, ..)| id));
     }
 
     /// Returns the space left for operations in the last segment. An eighth is kept for batch
     /// headers and committed positions.
     pub(crate) fn space_in_last(&self) -> u64 {
         let (_, last) = self.segments.last_key_value().expect("there is always an active segment");
-        let left = last.segment.capacity.saturating_sub(last.used);
-        left.saturating_sub(last.segment.capacity / 8)
+        let remaining = last.segment.capacity.saturating_sub(last.used);
+        remaining.saturating_sub(last.segment.capacity / 8)
     }
 
     /// Returns whether callers should append entries. On a full disk, only until `quarters`
@@ -235,14 +235,14 @@ impl LogState {
     /// purges, votes and entries in flight.
     pub(crate) fn accepts_entries(&self, quarters: u64) -> bool {
         let (_, last) = self.segments.last_key_value().expect("there is always an active segment");
-        let has_some_left =
+        let is_below_limit =
             last.used + self.pending_bytes() <= last.segment.capacity / 4 * quarters;
-        !self.full || has_some_left && !self.waits_for_space
+        !self.full || is_below_limit && !self.waits_for_space
     }
 
     /// Returns whether the queue is blocked for lack of space. A full disk fails immediately; a
     /// slow attempt means a hung disk and must be reported as one.
-    pub(crate) fn lacks_space(&self) -> bool {
+    pub(crate) fn is_out_of_space(&self) -> bool {
         let hangs = self.retry_since.is_some_and(|since| since.elapsed() >= RETRY_HANG_TIMEOUT);
         self.waits_for_space && !hangs
     }
@@ -254,6 +254,6 @@ impl LogState {
 
     /// Returns the total size of all segment files.
     pub(crate) fn bytes_on_disk(&self) -> u64 {
-        self.segments.values().map(|filled| filled.segment.capacity).sum()
+        self.segments.values().map(|used| used.segment.capacity).sum()
     }
 }

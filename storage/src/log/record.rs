@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_reads_back_only_at_its_place_and_after_its_chain() {
+    fn record_decodes_only_with_its_origin_and_chain() {
         let mut out = Vec::new();
         let header = entry(&mut out, 77);
         assert_eq!(decode_header(&out, ORIGIN, 77), Some(header));
@@ -319,8 +319,8 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_head_reads_back_and_refuses_other_lengths() {
-        let head = BatchHeader {
+    fn batch_header_round_trips_and_rejects_other_lengths() {
+        let header = BatchHeader {
             number: 1,
             len: 2,
             records: 3,
@@ -330,9 +330,9 @@ mod tests {
             chain: 7,
             replicas: vec![ReplicaId(8), ReplicaId(9)],
         };
-        let body = head.encode();
+        let body = header.encode();
         assert_eq!(HEADER_LEN + body.len(), BatchHeader::record_len(2));
-        assert_eq!(BatchHeader::decode(&body), Some(head));
+        assert_eq!(BatchHeader::decode(&body), Some(header));
         for len in 0..body.len() {
             assert_eq!(BatchHeader::decode(&body[..len]), None);
         }

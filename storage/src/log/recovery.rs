@@ -75,20 +75,20 @@ pub(crate) fn open(
     dir: &Path,
     options: LogOptions,
 ) -> Result<(Writer, Recovery), Error> {
-    let at_dir = |error| Error::io(dir, error);
-    create_dir_durable(&*fs, dir).map_err(at_dir)?;
-    Spare::release_for_startup(&*fs, dir).map_err(at_dir)?;
-    let mut found = read(&*fs, dir, &options)?;
+    let dir_error = |error| Error::io(dir, error);
+    create_dir_durable(&*fs, dir).map_err(dir_error)?;
+    Spare::release_for_startup(&*fs, dir).map_err(dir_error)?;
+    let mut recovered = read_log(&*fs, dir, &options)?;
     let mut recovery = Recovery {
-        replicas: found.index.replicas.keys().copied().collect(),
-        destroyed: found.index.destroyed.keys().copied().collect(),
-        recovering: found.damages.clone(),
-        lossy: found.lossy,
-        torn_bytes: found.tail.as_ref().map_or(0, |tail| tail.torn_bytes),
-        last_batch: found.next_batch - 1,
+        replicas: recovered.index.replicas.keys().copied().collect(),
+        destroyed: recovered.index.destroyed.keys().copied().collect(),
+        recovering: recovered.damages.clone(),
+        lossy: recovered.lossy,
+        torn_bytes: recovered.tail.as_ref().map_or(0, |tail| tail.torn_bytes),
+        last_batch: recovered.next_batch - 1,
     };
-    recovery.replicas.retain(|id| found.damages.iter().all(|damage| damage.replica != *id));
-    for damage in &found.damages {
+    recovery.replicas.retain(|id| recovered.damages.iter().all(|damage| damage.replica != *id));
+    for damage in &recovered.damages {
         tracing::error!(
             replica = %damage.replica,
             file = %damage.file.display(),
@@ -97,24 +97,24 @@ pub(crate) fn open(
             "a replica has lost acknowledged log data: rebuild it under a fresh id"
         );
     }
-    let freed = std::mem::take(&mut found.freed);
-    let mut writer = if found.segments.is_empty() {
-        create((fs.clone(), exec.clone()), dir, options, found)?
+    let freed = std::mem::take(&mut recovered.freed);
+    let mut writer = if recovered.segments.is_empty() {
+        create((fs.clone(), exec.clone()), dir, options, recovered)?
     } else {
-        sync_tail(&*fs, dir, &found)?;
+        sync_tail(&*fs, dir, &recovered)?;
         if recovery.torn_bytes > 0 {
-            exec.sync_failpoint(Failpoint::TornTailCut, 0).map_err(at_dir)?;
+            exec.sync_failpoint(Failpoint::TornTailCut, 0).map_err(dir_error)?;
         }
-        resume((fs.clone(), exec.clone()), dir, options, found)
+        resume((fs.clone(), exec.clone()), dir, options, recovered)
     };
-    let marked = writer.write_marker()?;
+    let wrote_marker = writer.write_marker()?;
     // Only after the marker: the second-to-last batch may still record an older log start.
     for &number in &freed {
-        fs.remove_file(&segment_path(dir, number)).map_err(at_dir)?;
+        fs.remove_file(&segment_path(dir, number)).map_err(dir_error)?;
     }
     if !freed.is_empty() {
-        fs.sync_dir(dir).map_err(at_dir)?;
-        if !marked {
+        fs.sync_dir(dir).map_err(dir_error)?;
+        if !wrote_marker {
             writer.write_marker()?;
         }
     }
@@ -139,18 +139,18 @@ fn roll_if_exhausted(writer: &mut Writer) -> Result<(), Error> {
     if !is_exhausted || check_space(&*shared.fs, &shared.dir, bytes, 2 * bytes).is_err() {
         return Ok(());
     }
-    match writer.next_segment(bytes) {
+    match writer.roll_segment(bytes) {
         Err(Error::Full { .. }) => Ok(()),
         rolled => rolled,
     }
 }
 
-fn read(fs: &dyn Fs, dir: &Path, options: &LogOptions) -> Result<RecoveredLog, Error> {
+fn read_log(fs: &dyn Fs, dir: &Path, options: &LogOptions) -> Result<RecoveredLog, Error> {
     let names = fs.read_dir(dir).map_err(|error| Error::io(dir, error))?;
     let mut numbers: Vec<u64> = names.iter().filter_map(|name| segment_number(name)).collect();
     numbers.sort_unstable();
     // Used three times but read once, to keep startup fast.
-    let newest = numbers.last().map(|&last| content(fs, dir, last, options)).transpose()?;
+    let newest = numbers.last().map(|&last| read_segment(fs, dir, last, options)).transpose()?;
     let mut newest = newest.filter(|newest| !newest.is_torn_creation());
     if newest.is_none()
         && let Some(last) = numbers.pop()
@@ -166,28 +166,28 @@ fn read(fs: &dyn Fs, dir: &Path, options: &LogOptions) -> Result<RecoveredLog, E
     let freed: Vec<u64> = numbers.extract_if(.., |number| *number < log_start).collect();
 
     let mut replay = Replay::default();
-    let mut scan = LogScanner::new(&mut replay, dir);
+    let mut scanner = LogScanner::new(&mut replay, dir);
     if numbers.first().is_some_and(|&first| first > log_start) {
-        scan.missing(log_start);
+        scanner.record_missing(log_start);
     }
     let mut segments: Vec<UsedSegment> = Vec::new();
     let mut tail = None;
     for (at, &number) in numbers.iter().enumerate() {
-        let content = match newest.take_if(|newest| newest.segment.number == number) {
+        let data = match newest.take_if(|newest| newest.segment.number == number) {
             Some(newest) => newest,
-            None => content(fs, dir, number, options)?,
+            None => read_segment(fs, dir, number, options)?,
         };
-        scan.segment(&content, at.checked_sub(1).map(|before| numbers[before]))?;
+        scanner.scan_segment(&data, at.checked_sub(1).map(|before| numbers[before]))?;
         if at + 1 == numbers.len() {
-            scan.finish();
-            tail = Some(find_tail(&content, &scan)?);
+            scanner.finish();
+            tail = Some(find_tail(&data, &scanner)?);
         }
-        segments.push(UsedSegment { segment: content.segment, used: scan.end });
+        segments.push(UsedSegment { segment: data.segment, used: scanner.end });
     }
-    let losses: Vec<LostRange> = std::mem::take(&mut scan.losses);
+    let losses: Vec<LostRange> = std::mem::take(&mut scanner.losses);
     let lossy = !losses.is_empty();
-    let seal = scan.bad_header || lossy;
-    let (next_batch, chain) = (scan.next_batch.unwrap_or(1), scan.chain.unwrap_or(0));
+    let seal = scanner.bad_header || lossy;
+    let (next_batch, chain) = (scanner.next_batch.unwrap_or(1), scanner.chain.unwrap_or(0));
     let (index, damages) = replay.finish(dir, &losses, options.cache_bytes);
     Ok(RecoveredLog {
         segments,
@@ -203,7 +203,7 @@ fn read(fs: &dyn Fs, dir: &Path, options: &LogOptions) -> Result<RecoveredLog, E
     })
 }
 
-fn content(
+fn read_segment(
     fs: &dyn Fs,
     dir: &Path,
     number: u64,
@@ -212,17 +212,17 @@ fn content(
     let path = segment_path(dir, number);
     let opened = fs.open(&path, OpenMode::ReadWrite).and_then(|file| Ok((file.len()?, file)));
     let (capacity, file) = opened.map_err(|error| Error::io(&path, error))?;
-    let mut content = SegmentData::read(Segment {
+    let mut data = SegmentData::read(Segment {
         number,
         salt: options.salt,
         path: path.into(),
         file,
         capacity,
     })?;
-    if let HeaderRead::Good(header) = &content.header {
-        content.segment.salt = header.salt;
+    if let HeaderRead::Good(header) = &data.header {
+        data.segment.salt = header.salt;
     }
-    Ok(content)
+    Ok(data)
 }
 
 /// Returns the log start recorded in the newest readable batch.
@@ -233,7 +233,7 @@ fn find_log_start(
     options: &LogOptions,
 ) -> Result<u64, Error> {
     for &number in numbers.iter().rev() {
-        if let Some(log_start) = content(fs, dir, number, options)?.log_start()? {
+        if let Some(log_start) = read_segment(fs, dir, number, options)?.log_start()? {
             return Ok(log_start);
         }
     }
@@ -241,28 +241,28 @@ fn find_log_start(
 }
 
 /// Finds the bytes to rewrite and to zero in the last segment.
-fn find_tail(content: &SegmentData, scan: &LogScanner<'_>) -> Result<Tail, Error> {
-    let end = scan.end;
-    if let Some((offset, error)) = &content.unreadable
+fn find_tail(data: &SegmentData, scanner: &LogScanner<'_>) -> Result<Tail, Error> {
+    let end = scanner.end;
+    if let Some((offset, error)) = &data.unreadable
         && *offset >= end
     {
         // It may be an acknowledged batch: a read error must not be treated as a torn write.
         let source = io::Error::new(error.kind(), format!("reading at byte {offset}: {error}"));
-        return Err(Error::io(&content.segment.path, source));
+        return Err(Error::io(&data.segment.path, source));
     }
     let mut rewrites = Vec::new();
-    if matches!(content.header, HeaderRead::Good(_)) {
-        rewrites.push((0, content.bytes[..BLOCK as usize].to_vec()));
+    if matches!(data.header, HeaderRead::Good(_)) {
+        rewrites.push((0, data.bytes[..BLOCK as usize].to_vec()));
     }
-    let last = scan.last.as_ref().filter(|last| last.segment == content.segment.number);
+    let last = scanner.last_intact.as_ref().filter(|last| last.segment == data.segment.number);
     if let Some(last) = last {
         let range = last.offset as usize..(last.offset + last.len) as usize;
-        rewrites.push((last.offset, content.bytes[range].to_vec()));
+        rewrites.push((last.offset, data.bytes[range].to_vec()));
     }
     // Zero only non-empty blocks: most of the segment was never written.
     let mut torn_bytes = 0;
-    for start in (end as usize..content.bytes.len()).step_by(BLOCK as usize) {
-        let block = &content.bytes[start..content.bytes.len().min(start + BLOCK as usize)];
+    for start in (end as usize..data.bytes.len()).step_by(BLOCK as usize) {
+        let block = &data.bytes[start..data.bytes.len().min(start + BLOCK as usize)];
         if let Some(last) = block.iter().rposition(|&byte| byte != 0) {
             torn_bytes = (start + last + 1) as u64 - end;
             rewrites.push((start as u64, vec![0; block.len()]));
@@ -272,9 +272,9 @@ fn find_tail(content: &SegmentData, scan: &LogScanner<'_>) -> Result<Tail, Error
 }
 
 /// Makes the recovered data durable and erases the torn tail.
-fn sync_tail(fs: &dyn Fs, dir: &Path, found: &RecoveredLog) -> Result<(), Error> {
-    let last = &found.segments.last().expect("the caller has checked for a segment").segment;
-    let tail = found.tail.as_ref().expect("a last segment has a tail");
+fn sync_tail(fs: &dyn Fs, dir: &Path, recovered: &RecoveredLog) -> Result<(), Error> {
+    let last = &recovered.segments.last().expect("the caller has checked for a segment").segment;
+    let tail = recovered.tail.as_ref().expect("a last segment has a tail");
     let rewrite = || {
         for (offset, bytes) in &tail.rewrites {
             last.file.write_at(bytes, *offset)?;
@@ -292,26 +292,32 @@ fn create(
     env: WriterEnv,
     dir: &Path,
     options: LogOptions,
-    found: RecoveredLog,
+    recovered: RecoveredLog,
 ) -> Result<Writer, Error> {
     let header = SegmentHeader {
-        number: found.log_start,
+        number: recovered.log_start,
         salt: options.salt,
-        first_batch: found.next_batch,
-        chain: found.chain,
+        first_batch: recovered.next_batch,
+        chain: recovered.chain,
         durable_segment: 0,
         durable_offset: 0,
     };
     let capacity = align(options.segment_bytes);
     let segment = Segment::create(&*env.0, dir, header, capacity)
         .map_err(|error| Error::io(&segment_path(dir, header.number), error))?;
-    let filled = UsedSegment { segment, used: BLOCK };
-    Ok(resume(env, dir, options, RecoveredLog { segments: vec![filled], ..found }))
+    let first = UsedSegment { segment, used: BLOCK };
+    Ok(resume(env, dir, options, RecoveredLog { segments: vec![first], ..recovered }))
 }
 
 /// Creates a writer at the end of the recovered log and queues its first batch.
-fn resume((fs, exec): WriterEnv, dir: &Path, options: LogOptions, found: RecoveredLog) -> Writer {
-    let RecoveredLog { segments, index, damages, seal, log_start, next_batch, chain, .. } = found;
+fn resume(
+    (fs, exec): WriterEnv,
+    dir: &Path,
+    options: LogOptions,
+    recovered: RecoveredLog,
+) -> Writer {
+    let RecoveredLog { segments, index, damages, seal, log_start, next_batch, chain, .. } =
+        recovered;
     let last = segments.last().expect("there is a segment by now");
     let (active, offset) = (last.segment.clone(), last.used);
     let state = LogState::new(index, segments, log_start);
@@ -322,12 +328,12 @@ fn resume((fs, exec): WriterEnv, dir: &Path, options: LogOptions, found: Recover
     {
         let mut state = shared.state.lock();
         for damage in damages {
-            let known = state.index.replicas.get(&damage.replica);
-            if known.is_some_and(|replica| replica.damage.is_none()) {
+            let log = state.index.replicas.get(&damage.replica);
+            if log.is_some_and(|replica| replica.damage.is_none()) {
                 set_damaged(&mut state, damage);
             }
         }
-        let ticket = state.next_ticket();
+        let ticket = state.next_seq();
         state.push_internal(ReplicaId(0), Change::Probe, ticket);
     }
     Writer {
@@ -339,8 +345,8 @@ fn resume((fs, exec): WriterEnv, dir: &Path, options: LogOptions, found: Recover
         next_batch,
         chain,
         last_empty: None,
-        zeroed: 0,
-        torn_to: 0,
+        zeroed_end: 0,
+        torn_end: 0,
         unsynced: None,
         exec: Arc::downgrade(&exec),
     }

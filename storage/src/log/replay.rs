@@ -50,9 +50,9 @@ struct ReplicaReplay {
     entries: BTreeMap<u64, (Option<[u8; 16]>, Location)>,
     /// Expected index of the next appended entry, if known. Earlier entries may still be missing,
     /// because their copies come later in the log.
-    next: Option<u64>,
+    next_index: Option<u64>,
     /// A record that contradicts the ones before it.
-    broken: Option<(Location, &'static str)>,
+    conflict: Option<(Location, &'static str)>,
 }
 
 /// State built from the records replayed so far.
@@ -64,9 +64,9 @@ pub(crate) struct Replay {
 }
 
 impl Replay {
-    pub(crate) fn record(&mut self, found: &ScannedRecord<'_>) {
-        let id = found.header.replica;
-        match found.kind {
+    pub(crate) fn apply(&mut self, record: &ScannedRecord<'_>) {
+        let id = record.header.replica;
+        match record.kind {
             Kind::Batch => {}
             Kind::Forget => {
                 self.replicas.remove(&id);
@@ -75,10 +75,10 @@ impl Replay {
             }
             Kind::Destroy => {
                 self.replicas.remove(&id);
-                self.destroyed.insert(id, found.location);
+                self.destroyed.insert(id, record.location);
             }
             _ if self.destroyed.contains_key(&id) || self.forgotten.contains(&id) => {}
-            _ => self.replicas.entry(id).or_default().record(found),
+            _ => self.replicas.entry(id).or_default().apply(record),
         }
     }
 
@@ -100,12 +100,12 @@ impl Replay {
         let mut index = Index::new(cache_bytes);
         let mut damages = Vec::new();
         for (id, location) in self.destroyed {
-            index.adopt_destroyed(id, location);
+            index.restore_destroyed(id, location);
         }
         for (id, replayed) in self.replicas {
-            let known = replayed.damage.as_ref().map(|(damage, _)| damage.clone());
-            let damage = known.or_else(|| replayed.find_damage(id, dir, losses));
-            index.adopt(id, replayed.replica(damage.is_some()));
+            let recorded = replayed.damage.as_ref().map(|(damage, _)| damage.clone());
+            let damage = recorded.or_else(|| replayed.find_damage(id, dir, losses));
+            index.restore(id, replayed.into_log(damage.is_some()));
             damages.extend(damage);
         }
         (index, damages)
@@ -113,55 +113,61 @@ impl Replay {
 }
 
 impl ReplicaReplay {
-    fn record(&mut self, found: &ScannedRecord<'_>) {
-        let ScannedRecord { header, location, .. } = *found;
-        match found.kind {
+    fn apply(&mut self, record: &ScannedRecord<'_>) {
+        let ScannedRecord { header, location, .. } = *record;
+        match record.kind {
             Kind::Create => {
-                let created_in = if header.rewritten { header.index } else { found.batch };
+                let created_in = if header.rewritten { header.index } else { record.batch };
                 self.created = Some((created_in, location));
             }
-            Kind::Vote => self.vote = Some((found.body.map(Bytes::copy_from_slice), location)),
+            Kind::Vote => self.vote = Some((record.body.map(Bytes::copy_from_slice), location)),
             // Only a hint, so a damaged one is dropped.
             Kind::Committed => {
-                self.committed = found.body.map(|body| (Bytes::copy_from_slice(body), location));
+                self.committed = record.body.map(|body| (Bytes::copy_from_slice(body), location));
             }
             Kind::Truncate => {
                 self.entries.split_off(&header.index);
-                self.next = None;
+                self.next_index = None;
             }
             Kind::Purge => {
-                self.next = self.next.map(|next| next.max(header.index + 1));
-                let id = found.body.and_then(split_id).map(|(id, _)| id);
+                self.next_index = self.next_index.map(|next| next.max(header.index + 1));
+                let id = record.body.and_then(split_id).map(|(id, _)| id);
                 self.purged = Some((header.index, id, location));
                 self.entries = self.entries.split_off(&(header.index + 1));
             }
             Kind::Damaged => {
-                let damage = Damage::decode(header.replica, found.body.unwrap_or_default());
+                let damage = Damage::decode(header.replica, record.body.unwrap_or_default());
                 self.damage = Some((damage, location));
             }
             Kind::Entry => {
-                let id = found.body.and_then(split_id).map(|(id, _)| id);
-                self.entry(header.index, id, location, header.rewritten);
+                let id = record.body.and_then(split_id).map(|(id, _)| id);
+                self.apply_entry(header.index, id, location, header.rewritten);
             }
             Kind::Batch | Kind::Destroy | Kind::Forget => {}
         }
     }
 
-    fn entry(&mut self, index: u64, id: Option<[u8; 16]>, location: Location, rewritten: bool) {
+    fn apply_entry(
+        &mut self,
+        index: u64,
+        id: Option<[u8; 16]>,
+        location: Location,
+        rewritten: bool,
+    ) {
         let purged = self.purged.is_some_and(|(purged, ..)| index <= purged);
         let last = self.entries.last_key_value().map(|(&last, _)| last);
-        let broken = if rewritten {
-            let other = self.entries.get(&index).and_then(|(known, _)| *known);
+        let conflict = if rewritten {
+            let other = self.entries.get(&index).and_then(|(existing, _)| *existing);
             let differs = other.is_some_and(|other| id.is_some_and(|id| id != other));
             (purged || differs).then_some("a copied record does not match the live entry")
         } else {
-            let gap = self.next.is_some_and(|next| index != next);
-            let known = last.is_some_and(|last| index <= last);
-            self.next = Some(index + 1);
-            (purged || gap || known).then_some("an entry does not follow the one before it")
+            let gap = self.next_index.is_some_and(|next| index != next);
+            let existing = last.is_some_and(|last| index <= last);
+            self.next_index = Some(index + 1);
+            (purged || gap || existing).then_some("an entry does not follow the one before it")
         };
-        match broken {
-            Some(why) => self.broken = self.broken.or(Some((location, why))),
+        match conflict {
+            Some(why) => self.conflict = self.conflict.or(Some((location, why))),
             None => {
                 self.entries.insert(index, (id, location));
             }
@@ -169,7 +175,7 @@ impl ReplicaReplay {
     }
 
     fn find_damage(&self, id: ReplicaId, dir: &Path, losses: &[LostRange]) -> Option<Damage> {
-        let at = |location: Location, why: &str| Damage {
+        let damage_at = |location: Location, why: &str| Damage {
             replica: id,
             file: segment_path(dir, location.segment),
             offset: location.offset,
@@ -185,22 +191,25 @@ impl ReplicaReplay {
             let (file, offset, why) = (loss.file.clone(), loss.offset, loss.why.clone());
             return Some(Damage { replica: id, file, offset, why });
         }
-        if let Some((location, why)) = self.broken {
-            return Some(at(location, why));
+        if let Some((location, why)) = self.conflict {
+            return Some(damage_at(location, why));
         }
         if let Some((None, location)) = self.vote {
-            return Some(at(location, "the vote does not match its checksum"));
+            return Some(damage_at(location, "the vote does not match its checksum"));
         }
         if let Some((_, None, location)) = self.purged {
-            return Some(at(location, "the purge position does not match its checksum"));
+            return Some(damage_at(location, "the purge position does not match its checksum"));
         }
         let mut expected = self.purged.map(|(purged, ..)| purged + 1);
         for (&index, &(entry_id, location)) in &self.entries {
             if entry_id.is_none() {
-                return Some(at(location, &format!("entry {index} does not match its checksum")));
+                return Some(damage_at(
+                    location,
+                    &format!("entry {index} does not match its checksum"),
+                ));
             }
             if expected.is_some_and(|expected| expected != index) {
-                return Some(at(
+                return Some(damage_at(
                     location,
                     &format!("the entries before entry {index} are missing"),
                 ));
@@ -214,24 +223,24 @@ impl ReplicaReplay {
         None
     }
 
-    fn replica(self, damaged: bool) -> ReplicaLog {
+    fn into_log(self, damaged: bool) -> ReplicaLog {
         fn stored<T>(value: T, location: Location) -> Stored<T> {
-            Stored { value, ticket: 0, location: Some(location) }
+            Stored { value, seq: 0, location: Some(location) }
         }
         let created = match self.created {
             Some((batch, location)) => stored(batch, location),
-            None => Stored { value: 0, ticket: 0, location: None },
+            None => Stored { value: 0, seq: 0, location: None },
         };
         let mut replica = ReplicaLog::new(created);
         replica.damage = self.damage.map(|(damage, location)| stored(damage, location));
         if damaged {
             return replica;
         }
-        let sound = "a replica without damage has no damaged record";
-        replica.vote = self.vote.map(|(vote, location)| stored(vote.expect(sound), location));
+        let intact = "a replica without damage has no damaged record";
+        replica.vote = self.vote.map(|(vote, location)| stored(vote.expect(intact), location));
         replica.committed = self.committed.map(|(committed, location)| stored(committed, location));
         replica.purged =
-            self.purged.map(|(index, id, location)| stored((index, id.expect(sound)), location));
+            self.purged.map(|(index, id, location)| stored((index, id.expect(intact)), location));
         replica.first = self.entries.keys().next().copied().unwrap_or(0);
         let mut live = LiveBytes::default();
         for (_, (id, location)) in self.entries {
@@ -239,9 +248,9 @@ impl ReplicaReplay {
             let payload_len = location.body_len - 16;
             replica.payload_bytes += u64::from(payload_len);
             replica.entries.push_back(Slot {
-                id: id.expect(sound),
+                id: id.expect(intact),
                 payload_len,
-                ticket: 0,
+                seq: 0,
                 location: Some(location),
                 payload: None,
             });

@@ -42,15 +42,16 @@ pub(crate) struct BatchExtent {
     pub(crate) len: u64,
 }
 
-/// A damaged batch. It counts as torn if nothing valid follows.
-struct SuspectBatch {
-    batch: BatchExtent,
-    head: BatchHeader,
+/// A batch with a valid header. If its records are damaged it is suspect, and counts as torn if
+/// nothing valid follows.
+struct ScannedBatch {
+    extent: BatchExtent,
+    header: BatchHeader,
     /// The batch's bytes.
     bytes: Vec<u8>,
     records: Vec<(RecordHeader, Kind, Location, bool)>,
     /// Offset at which the framing breaks, if it does.
-    broken: Option<u64>,
+    broken_at: Option<u64>,
     file: PathBuf,
 }
 
@@ -61,13 +62,13 @@ pub(crate) struct LogScanner<'a> {
     pub(crate) losses: Vec<LostRange>,
     /// A loss whose next valid batch has not been found yet.
     open_loss: Option<LostRange>,
-    suspect: Option<SuspectBatch>,
+    suspect: Option<ScannedBatch>,
     /// Header checksum of the last record; None when it is not known.
     pub(crate) chain: Option<u32>,
     /// Expected number of the next batch; None if unknown.
     pub(crate) next_batch: Option<u64>,
     /// The last intact batch.
-    pub(crate) last: Option<BatchExtent>,
+    pub(crate) last_intact: Option<BatchExtent>,
     /// A segment header is damaged, with or without data loss.
     pub(crate) bad_header: bool,
     /// End offset of the last segment's batches.
@@ -100,7 +101,7 @@ impl SegmentData {
             return Ok(None);
         };
         if header.version != RECORD_VERSION {
-            return Err(self.format(&header));
+            return Err(self.format_error(&header));
         }
         let Some(body) = bytes.get(HEADER_LEN..header.record_len() as usize) else {
             return Ok(None);
@@ -108,11 +109,11 @@ impl SegmentData {
         if header.kind != Kind::Batch as u8 || crc32fast::hash(body) != header.body_crc {
             return Ok(None);
         }
-        let head = BatchHeader::decode(body);
-        Ok(head
-            .filter(|head| u64::from(head.len) >= header.record_len())
-            .filter(|head| head.len as usize <= bytes.len())
-            .map(|head| (head, header)))
+        let batch_header = BatchHeader::decode(body);
+        Ok(batch_header
+            .filter(|batch_header| u64::from(batch_header.len) >= header.record_len())
+            .filter(|batch_header| batch_header.len as usize <= bytes.len())
+            .map(|batch_header| (batch_header, header)))
     }
 
     /// Finds the first valid batch at or after `from`.
@@ -130,10 +131,10 @@ impl SegmentData {
     /// Returns whether a crash interrupted the segment's creation: its header is invalid and only
     /// zeros follow.
     pub(crate) fn is_torn_creation(&self) -> bool {
-        let behind = self.bytes.get(BLOCK as usize..).unwrap_or_default();
+        let rest = self.bytes.get(BLOCK as usize..).unwrap_or_default();
         matches!(self.header, HeaderRead::Bad(_))
             && self.unreadable.is_none()
-            && behind.iter().all(|&byte| byte == 0)
+            && rest.iter().all(|&byte| byte == 0)
     }
 
     /// Returns the newest `log_start` recorded in this segment.
@@ -141,13 +142,13 @@ impl SegmentData {
         let mut newest = None;
         let mut offset = BLOCK;
         while let Some(at) = self.next_batch(offset)? {
-            newest = newest.max(self.batch_at(at)?.map(|(head, _)| head.log_start));
+            newest = newest.max(self.batch_at(at)?.map(|(batch_header, _)| batch_header.log_start));
             offset = at + BLOCK;
         }
         Ok(newest)
     }
 
-    fn format(&self, header: &RecordHeader) -> Error {
+    fn format_error(&self, header: &RecordHeader) -> Error {
         Error::Format {
             file: self.segment.path.to_path_buf(),
             found: u32::from(header.version),
@@ -182,14 +183,14 @@ impl<'a> LogScanner<'a> {
             suspect: None,
             chain: None,
             next_batch: None,
-            last: None,
+            last_intact: None,
             bad_header: false,
             end: BLOCK,
         }
     }
 
     /// Records that a required segment file is missing.
-    pub(crate) fn missing(&mut self, number: u64) {
+    pub(crate) fn record_missing(&mut self, number: u64) {
         self.record_loss(&segment_path(&self.dir, number), 0, "the segment is missing");
     }
 
@@ -217,37 +218,37 @@ impl<'a> LogScanner<'a> {
         }
     }
 
-    fn replay_batch(&mut self, suspect: SuspectBatch) {
-        for &(header, kind, location, valid) in &suspect.records {
-            let start = (location.body_offset() - suspect.batch.offset) as usize;
-            let body = &suspect.bytes[start..start + location.body_len as usize];
+    fn replay_batch(&mut self, scanned: ScannedBatch) {
+        for &(header, kind, location, valid) in &scanned.records {
+            let start = (location.body_offset() - scanned.extent.offset) as usize;
+            let body = &scanned.bytes[start..start + location.body_len as usize];
             let body = valid.then_some(body);
-            let batch = suspect.head.number;
-            self.replay.record(&ScannedRecord { header, kind, location, batch, body });
+            let batch = scanned.header.number;
+            self.replay.apply(&ScannedRecord { header, kind, location, batch, body });
         }
-        if let Some(offset) = suspect.broken {
+        if let Some(offset) = scanned.broken_at {
             self.losses.push(LostRange {
-                file: suspect.file,
+                file: scanned.file,
                 offset,
                 why: "the header of a record does not match its checksum".to_owned(),
-                next_batch: suspect.head.number + 1,
-                replicas: Some(suspect.head.replicas),
+                next_batch: scanned.header.number + 1,
+                replicas: Some(scanned.header.replicas),
             });
         }
     }
 
     /// Scans one segment. Call in order.
-    pub(crate) fn segment(
+    pub(crate) fn scan_segment(
         &mut self,
-        content: &SegmentData,
+        data: &SegmentData,
         previous: Option<u64>,
     ) -> Result<(), Error> {
-        let path = &content.segment.path;
-        let number = content.segment.number;
-        match &content.header {
+        let path = &data.segment.path;
+        let number = data.segment.number;
+        match &data.header {
             HeaderRead::Bad(why) => {
                 self.bad_header = true;
-                if !self.continues_chain(content, previous)? {
+                if !self.continues_chain(data, previous)? {
                     self.record_loss(path, 0, why);
                 }
             }
@@ -255,7 +256,9 @@ impl<'a> LogScanner<'a> {
                 let end = previous.map(|previous| (previous, self.end));
                 match end {
                     None => {}
-                    Some((previous, _)) if previous + 1 != number => self.missing(previous + 1),
+                    Some((previous, _)) if previous + 1 != number => {
+                        self.record_missing(previous + 1)
+                    }
                     Some(end) if end == (header.durable_segment, header.durable_offset) => {}
                     Some((previous, end)) => {
                         let file = segment_path(&self.dir, previous);
@@ -269,9 +272,9 @@ impl<'a> LogScanner<'a> {
         }
         let mut offset = BLOCK;
         loop {
-            if let Some((head, header)) = content.batch_at(offset)? {
-                offset = self.batch(content, offset, head, &header)?;
-            } else if let Some(next) = content.next_batch(offset)? {
+            if let Some((batch_header, header)) = data.batch_at(offset)? {
+                offset = self.scan_batch(data, offset, batch_header, &header)?;
+            } else if let Some(next) = data.next_batch(offset)? {
                 self.record_loss(path, offset, "the header of a batch does not match its checksum");
                 offset = next;
             } else {
@@ -284,103 +287,103 @@ impl<'a> LogScanner<'a> {
 
     /// Returns whether the first batch of a segment with a damaged header continues the chain, in
     /// which case nothing is lost.
-    fn continues_chain(&self, content: &SegmentData, previous: Option<u64>) -> Result<bool, Error> {
-        let Some((head, _)) = content.batch_at(BLOCK)? else {
+    fn continues_chain(&self, data: &SegmentData, previous: Option<u64>) -> Result<bool, Error> {
+        let Some((batch_header, _)) = data.batch_at(BLOCK)? else {
             return Ok(false);
         };
         Ok(match previous {
             // Earlier segments were freed.
             None => self.open_loss.is_none(),
             Some(previous) => {
-                previous + 1 == content.segment.number
-                    && self.chain == Some(head.chain)
-                    && self.next_batch == Some(head.number)
+                previous + 1 == data.segment.number
+                    && self.chain == Some(batch_header.chain)
+                    && self.next_batch == Some(batch_header.number)
             }
         })
     }
 
     /// Processes a batch with a valid header and returns the next batch's offset.
-    fn batch(
+    fn scan_batch(
         &mut self,
-        content: &SegmentData,
+        data: &SegmentData,
         offset: u64,
-        head: BatchHeader,
+        batch_header: BatchHeader,
         header: &RecordHeader,
     ) -> Result<u64, Error> {
-        let follows = self.chain.is_none_or(|chain| chain == head.chain)
-            && self.next_batch.is_none_or(|next| next == head.number);
+        let follows = self.chain.is_none_or(|chain| chain == batch_header.chain)
+            && self.next_batch.is_none_or(|next| next == batch_header.number);
         if !follows {
-            self.record_loss(&content.segment.path, offset, "a batch before this one is missing");
+            self.record_loss(&data.segment.path, offset, "a batch before this one is missing");
         }
-        self.confirm_losses(head.number);
-        let batch =
-            BatchExtent { segment: content.segment.number, offset, len: u64::from(head.len) };
-        let next = offset + align(batch.len);
-        let suspect = self.records(content, batch.clone(), &head, header)?;
-        self.next_batch = Some(head.number + 1);
-        if suspect.broken.is_none() && suspect.records.iter().all(|(.., valid)| *valid) {
-            self.replay_batch(suspect);
-            self.last = Some(batch);
+        self.confirm_losses(batch_header.number);
+        let extent =
+            BatchExtent { segment: data.segment.number, offset, len: u64::from(batch_header.len) };
+        let next = offset + align(extent.len);
+        let scanned = self.scan_records(data, extent.clone(), &batch_header, header)?;
+        self.next_batch = Some(batch_header.number + 1);
+        if scanned.broken_at.is_none() && scanned.records.iter().all(|(.., valid)| *valid) {
+            self.replay_batch(scanned);
+            self.last_intact = Some(extent);
         } else {
-            self.suspect = Some(suspect);
+            self.suspect = Some(scanned);
         }
         Ok(next)
     }
 
     /// Reads the records of a batch and advances the checksum chain.
-    fn records(
+    fn scan_records(
         &mut self,
-        content: &SegmentData,
-        batch: BatchExtent,
-        head: &BatchHeader,
+        data: &SegmentData,
+        extent: BatchExtent,
+        batch_header: &BatchHeader,
         header: &RecordHeader,
-    ) -> Result<SuspectBatch, Error> {
-        let range = batch.offset as usize..(batch.offset + batch.len) as usize;
-        let bytes = &content.bytes[range];
+    ) -> Result<ScannedBatch, Error> {
+        let range = extent.offset as usize..(extent.offset + extent.len) as usize;
+        let bytes = &data.bytes[range];
         let mut records = Vec::new();
         let mut chain = header.header_crc;
         let mut at = header.record_len();
-        let mut broken = None;
-        while records.len() < head.records as usize {
+        let mut broken_at = None;
+        while records.len() < batch_header.records as usize {
             let origin =
-                Origin { salt: content.salt(), segment: batch.segment, offset: batch.offset + at };
+                Origin { salt: data.salt(), segment: extent.segment, offset: extent.offset + at };
             let rest = bytes.get(at as usize..).unwrap_or_default();
-            let read = decode_header(rest, origin, chain)
-                .filter(|read| read.record_len() <= rest.len() as u64);
-            let Some(read) = read else {
-                broken = Some(origin.offset);
+            let decoded = decode_header(rest, origin, chain)
+                .filter(|decoded| decoded.record_len() <= rest.len() as u64);
+            let Some(decoded) = decoded else {
+                broken_at = Some(origin.offset);
                 break;
             };
-            let kind = Kind::from_byte(read.kind).filter(|_| read.version == RECORD_VERSION);
+            let kind = Kind::from_byte(decoded.kind).filter(|_| decoded.version == RECORD_VERSION);
             let Some(kind) = kind else {
-                return Err(content.format(&read));
+                return Err(data.format_error(&decoded));
             };
-            let body = &rest[HEADER_LEN..read.record_len() as usize];
-            let location = Location::new(batch.segment, origin.offset, &read);
-            records.push((read, kind, location, crc32fast::hash(body) == read.body_crc));
-            chain = read.header_crc;
-            at += read.record_len();
+            let body = &rest[HEADER_LEN..decoded.record_len() as usize];
+            let location = Location::new(extent.segment, origin.offset, &decoded);
+            records.push((decoded, kind, location, crc32fast::hash(body) == decoded.body_crc));
+            chain = decoded.header_crc;
+            at += decoded.record_len();
         }
-        if broken.is_none() && at != batch.len {
-            broken = Some(batch.offset + at);
+        if broken_at.is_none() && at != extent.len {
+            broken_at = Some(extent.offset + at);
         }
-        self.chain = broken.is_none().then_some(chain);
-        Ok(SuspectBatch {
-            batch,
-            head: head.clone(),
+        self.chain = broken_at.is_none().then_some(chain);
+        Ok(ScannedBatch {
+            extent,
+            header: batch_header.clone(),
             bytes: bytes.to_vec(),
             records,
-            broken,
-            file: content.segment.path.to_path_buf(),
+            broken_at,
+            file: data.segment.path.to_path_buf(),
         })
     }
 
     /// Ends the scan. A batch that is still suspect is torn, and the log ends before it.
     pub(crate) fn finish(&mut self) {
         if let Some(suspect) = self.suspect.take() {
-            self.end = suspect.batch.offset;
-            self.chain = Some(suspect.head.chain);
-            self.next_batch = Some(suspect.head.number);
+            self.end = suspect.extent.offset;
+            self.chain = Some(suspect.header.chain);
+            self.next_batch = Some(suspect.header.number);
         }
         self.losses.extend(self.open_loss.take());
     }

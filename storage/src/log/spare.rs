@@ -36,8 +36,8 @@ impl Spare {
         let file = fs.open(&path, mode)?;
         let len = file.len()?;
         if len < capacity {
-            let missing = check_space(fs, dir, capacity - len, capacity);
-            let extended = missing.and_then(|()| file.allocate(capacity));
+            let space_check = check_space(fs, dir, capacity - len, capacity);
+            let extended = space_check.and_then(|()| file.allocate(capacity));
             if let Err(error) = extended
                 && len < 2 * BLOCK
             {
@@ -83,11 +83,11 @@ impl Spare {
             return Ok(false);
         }
         let reserved = fs.open(&path, OpenMode::Read)?.len()?;
-        let is_needed = fs.space(dir)?.free_bytes < reserved / STARTUP_DIVISOR;
-        if is_needed {
+        let needs_space = fs.space(dir)?.free_bytes < reserved / STARTUP_DIVISOR;
+        if needs_space {
             fs.remove_file(&path)?;
         }
-        Ok(is_needed)
+        Ok(needs_space)
     }
 
     /// Deletes the spare to free its space.

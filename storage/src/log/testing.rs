@@ -44,11 +44,11 @@ impl StepExec {
 
     /// Runs every worker that was woken and every job, until none is left.
     pub fn run(&self) {
-        while self.turn() {}
+        while self.run_once() {}
     }
 
     /// Runs the queued jobs and one step of each woken worker. Returns false if there were none.
-    pub fn turn(&self) -> bool {
+    pub fn run_once(&self) -> bool {
         let jobs = std::mem::take(&mut *self.jobs.lock());
         let ran = !jobs.is_empty();
         jobs.into_iter().for_each(|job| job());
@@ -118,8 +118,8 @@ pub struct HistoryReport {
 }
 
 /// Runs the history of a seed. The error names the violation and the seed.
-pub fn run_history(seed: u64, sabotage: Option<Mutant>) -> Result<HistoryReport, String> {
-    let outcome = catch_unwind(AssertUnwindSafe(|| CrashHistory::new(seed, sabotage).run()));
+pub fn run_history(seed: u64, mutant: Option<Mutant>) -> Result<HistoryReport, String> {
+    let outcome = catch_unwind(AssertUnwindSafe(|| CrashHistory::new(seed, mutant).run()));
     let outcome = outcome.unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| text.to_string()));
@@ -136,7 +136,7 @@ struct CrashHistory {
     rng: SeededRng,
     fs: FaultyFs,
     options: LogOptions,
-    fatal: Arc<AtomicUsize>,
+    fatal_calls: Arc<AtomicUsize>,
     /// State known to be durable.
     base: Model,
     /// Operations submitted since `base`, in order.
@@ -150,18 +150,18 @@ struct CrashHistory {
     out_of_order: Arc<AtomicBool>,
     next_replica: u64,
     /// Newest batch reported as durable, across restarts.
-    reported: u64,
+    durable_batch: u64,
     /// Whether the log was full at the previous step.
     was_full: bool,
-    waited: bool,
+    was_blocked: bool,
     report: HistoryReport,
 }
 
 impl CrashHistory {
-    fn new(seed: u64, sabotage: Option<Mutant>) -> CrashHistory {
+    fn new(seed: u64, mutant: Option<Mutant>) -> CrashHistory {
         let mut rng = SeededRng::new(seed);
-        let fatal = Arc::new(AtomicUsize::new(0));
-        let counted = fatal.clone();
+        let fatal_calls = Arc::new(AtomicUsize::new(0));
+        let counter = fatal_calls.clone();
         let options = LogOptions {
             segment_bytes: [16 << 10, 32 << 10, 64 << 10][rng.below(3) as usize],
             log_bytes_target: [48 << 10, 128 << 10][rng.below(2) as usize],
@@ -169,9 +169,9 @@ impl CrashHistory {
             batch_bytes: [8 << 10, 64 << 10][rng.below(2) as usize],
             salt: rng.next_u64(),
             on_fatal: Arc::new(move |_| {
-                counted.fetch_add(1, Ordering::SeqCst);
+                counter.fetch_add(1, Ordering::SeqCst);
             }),
-            sabotage,
+            mutant,
             ..LogOptions::test_min()
         };
         let fs = FaultyFs::new(rng.next_u64());
@@ -179,7 +179,7 @@ impl CrashHistory {
             rng,
             fs,
             options,
-            fatal,
+            fatal_calls,
             base: Model::default(),
             submitted: Vec::new(),
             hints: Vec::new(),
@@ -187,9 +187,9 @@ impl CrashHistory {
             acknowledged: Arc::new(AtomicUsize::new(0)),
             out_of_order: Arc::new(AtomicBool::new(false)),
             next_replica: 1,
-            reported: 0,
+            durable_batch: 0,
             was_full: false,
-            waited: false,
+            was_blocked: false,
             report: HistoryReport::default(),
         }
     }
@@ -246,12 +246,12 @@ impl CrashHistory {
     }
 
     /// Fills the disk, now or soon, or fails writes to preallocated space.
-    fn fill(&mut self) {
-        let left = self.rng.below(3 * self.options.segment_bytes);
+    fn fill_disk(&mut self) {
+        let free_bytes = self.rng.below(3 * self.options.segment_bytes);
         if self.rng.one_in(4) {
             self.fs.fail_writes_as_full(1 + self.rng.below(3));
         } else {
-            self.fs.set_capacity(self.fs.used_bytes() + left);
+            self.fs.set_capacity(self.fs.used_bytes() + free_bytes);
         }
     }
 
@@ -272,11 +272,13 @@ impl CrashHistory {
         let fs = Arc::new(self.fs.clone());
         let opened = Log::open(fs, exec, Path::new(DIR), self.options.clone());
         let (log, recovery) = opened.map_err(|error| error.to_string())?;
-        if recovery.last_batch < self.reported {
-            let (has, reported) = (recovery.last_batch, self.reported);
-            return Err(format!("the log ends at batch {has}, but reported {reported} as durable"));
+        if recovery.last_batch < self.durable_batch {
+            let (last, reported) = (recovery.last_batch, self.durable_batch);
+            return Err(format!(
+                "the log ends at batch {last}, but reported {reported} as durable"
+            ));
         }
-        self.reported = log.durable_batch();
+        self.durable_batch = log.durable_batch();
         self.report.opened_full += u64::from(log.stats().full);
         self.report.torn_bytes += recovery.torn_bytes;
         if !recovery.recovering.is_empty() {
@@ -326,15 +328,15 @@ impl CrashHistory {
             0..=1 => exec.run(),
             // Leaves a batch written but not synced for the next step.
             2..=3 => {
-                exec.turn();
+                exec.run_once();
             }
-            4 => self.check(log)?,
+            4 => self.check_reads(log)?,
             5 => {
                 log.probe(Box::new(|_| {}));
             }
-            6 => self.hint(log),
+            6 => self.save_hint(log),
             7 => self.check_rejections(log)?,
-            8 if self.rng.one_in(4) => self.fill(),
+            8 if self.rng.one_in(4) => self.fill_disk(),
             8 if self.rng.one_in(3) => self.free_space(log, exec)?,
             _ => {
                 if let Some(change) =
@@ -347,21 +349,21 @@ impl CrashHistory {
         if self.out_of_order.load(Ordering::SeqCst) {
             return Err("operations completed out of order".to_owned());
         }
-        let fatal = self.fatal.load(Ordering::SeqCst);
-        if fatal > usize::from(self.fs.crashed()) {
-            return Err(format!("on_fatal was called {fatal} times"));
+        let fatal_calls = self.fatal_calls.load(Ordering::SeqCst);
+        if fatal_calls > usize::from(self.fs.crashed()) {
+            return Err(format!("on_fatal was called {fatal_calls} times"));
         }
-        let reported = std::mem::replace(&mut self.reported, log.durable_batch());
-        if self.reported < reported {
+        let reported = std::mem::replace(&mut self.durable_batch, log.durable_batch());
+        if self.durable_batch < reported {
             return Err(format!(
                 "the durable batch went back from {reported} to {}",
-                self.reported
+                self.durable_batch
             ));
         }
         let stats = log.stats();
         self.report.full += u64::from(stats.full && !self.was_full);
-        self.report.waited += u64::from(stats.waits_for_space && !self.waited);
-        (self.was_full, self.waited) = (stats.full, stats.waits_for_space);
+        self.report.waited += u64::from(stats.waits_for_space && !self.was_blocked);
+        (self.was_full, self.was_blocked) = (stats.full, stats.waits_for_space);
         self.report.freed = self.report.freed.max(stats.oldest_segment.saturating_sub(1));
         Ok(())
     }
@@ -369,7 +371,7 @@ impl CrashHistory {
     fn submit(&mut self, log: &Log, change: Change) {
         let at = self.submitted.len();
         let (acknowledged, out_of_order) = (self.acknowledged.clone(), self.out_of_order.clone());
-        let crashed = self.fs.clone();
+        let fs = self.fs.clone();
         let done: Done = Box::new(move |outcome| match outcome {
             Ok(()) => {
                 let before = acknowledged.swap(at + 1, Ordering::SeqCst);
@@ -377,7 +379,7 @@ impl CrashHistory {
                     out_of_order.store(true, Ordering::SeqCst);
                 }
             }
-            Err(error) => assert!(crashed.crashed(), "unexpected error: {error}"),
+            Err(error) => assert!(fs.crashed(), "unexpected error: {error}"),
         });
         self.report.submitted += 1;
         change.submit(log, done);
@@ -386,7 +388,7 @@ impl CrashHistory {
     }
 
     /// Saves a committed position, which has no callback.
-    fn hint(&mut self, log: &Log) {
+    fn save_hint(&mut self, log: &Log) {
         if let Some(id) = self.current.random_replica(&mut self.rng) {
             let hint = Bytes::copy_from_slice(&self.rng.next_u64().to_le_bytes());
             log.save_committed(id, hint.clone());
@@ -400,15 +402,15 @@ impl CrashHistory {
         let Some(id) = self.current.random_replica(&mut self.rng) else {
             return Ok(());
         };
-        let refused = Arc::new(AtomicUsize::new(0));
+        let rejected = Arc::new(AtomicUsize::new(0));
         let done = || -> Done {
-            let refused = refused.clone();
+            let rejected = rejected.clone();
             Box::new(move |outcome| {
                 let expected = matches!(
                     outcome.as_ref().map_err(|error| &**error),
                     Err(Error::Invalid { .. } | Error::UnknownReplica(_) | Error::Stopped { .. })
                 );
-                refused.fetch_add(usize::from(expected), Ordering::SeqCst);
+                rejected.fetch_add(usize::from(expected), Ordering::SeqCst);
             })
         };
         let next = self.current.next_index(id).unwrap_or(7);
@@ -416,19 +418,19 @@ impl CrashHistory {
         log.append(id, vec![entry(next), entry(next + 2)], done());
         log.create(id, done());
         log.save_vote(ReplicaId(u64::MAX), Bytes::new(), done());
-        match refused.load(Ordering::SeqCst) {
+        match rejected.load(Ordering::SeqCst) {
             3 => Ok(()),
-            refused => Err(format!("{refused} of 3 invalid calls were rejected")),
+            rejected => Err(format!("{rejected} of 3 invalid calls were rejected")),
         }
     }
 
     /// Checks that readers see all submitted operations.
-    fn check(&mut self, log: &Log) -> Result<(), String> {
-        let seen = Model::observe_replicas(log, self.current.replica_ids(), &mut self.rng);
-        match seen {
-            Ok(mut seen) => {
-                seen.destroyed = self.current.destroyed.clone();
-                match self.current.difference_with_hints(&seen) {
+    fn check_reads(&mut self, log: &Log) -> Result<(), String> {
+        let observed = Model::observe_replicas(log, self.current.replica_ids(), &mut self.rng);
+        match observed {
+            Ok(mut observed) => {
+                observed.destroyed = self.current.destroyed.clone();
+                match self.current.difference_with_hints(&observed) {
                     Some(why) => Err(format!("reads differ from the model: {why}")),
                     None => Ok(()),
                 }
@@ -453,7 +455,7 @@ impl CrashHistory {
             [Loss::All, Loss::Subset, Loss::Subset, Loss::Nothing][self.rng.below(4) as usize];
         self.report.crashes += 1;
         self.fs = self.fs.crash(loss);
-        self.fatal.store(0, Ordering::SeqCst);
+        self.fatal_calls.store(0, Ordering::SeqCst);
         self.report.acknowledged += self.acknowledged.load(Ordering::SeqCst) as u64;
     }
 }

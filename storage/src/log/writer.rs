@@ -32,7 +32,7 @@ use std::sync::{Arc, Weak};
 use tokio::time::Instant;
 
 use super::cleaner;
-use super::index::{Damage, Location, Ticket, WrittenRecord};
+use super::index::{Damage, Location, OpSeq, WrittenRecord};
 use super::queue::{Change, Done, LogOp, LogShared, LogState, PendingBatch, Rewrite, UsedSegment};
 use super::record::{self, BLOCK, BatchHeader, Draft, HEADER_LEN, Kind, Origin, ReplicaId, align};
 use super::segment::{Segment, SegmentHeader, segment_path};
@@ -59,9 +59,9 @@ pub(crate) struct Writer {
     /// Offset and bytes of the last batch, if it was empty.
     pub(crate) last_empty: Option<(u64, Vec<u8>)>,
     /// End of the written part of the active segment, including zero padding.
-    pub(crate) zeroed: u64,
+    pub(crate) zeroed_end: u64,
     /// End of any partial data from a write that ran out of space; 0 if none.
-    pub(crate) torn_to: u64,
+    pub(crate) torn_end: u64,
     /// The batch that is written but not synced.
     pub(crate) unsynced: Option<Unsynced>,
     /// For failpoints. Weak, because the executor may own this writer.
@@ -70,13 +70,13 @@ pub(crate) struct Writer {
 
 /// A batch between its write and its sync.
 pub(crate) struct Unsynced {
-    taken: PendingBatch,
-    wrote: BatchWrite,
+    pending: PendingBatch,
+    write: BatchWrite,
     unreadable: Vec<(ReplicaId, Error)>,
 }
 
 /// Zero padding per write: enough for dozens of small batches, and cheap next to a sync.
-const ZEROS_AHEAD: u64 = 256 << 10;
+const PADDING_BYTES: u64 = 256 << 10;
 /// Fraction (1/n) of a segment to allocate if a whole one does not fit on the disk.
 const SHORT_DIVISOR: u64 = 16;
 
@@ -101,13 +101,13 @@ struct BatchWrite {
     /// Space used in the segment.
     bytes: u64,
     /// Whether there is anything to sync.
-    touched: bool,
+    needs_sync: bool,
 }
 
 /// A record to encode into a batch.
 struct NewRecord<'a> {
     draft: Draft<'a>,
-    ticket: Ticket,
+    seq: OpSeq,
 }
 
 impl Writer {
@@ -116,7 +116,7 @@ impl Writer {
     pub(crate) fn step(&mut self) -> NextStep {
         let _guard = StopOnPanic(self.shared.clone());
         loop {
-            match self.turn() {
+            match self.run_once() {
                 Progress::Done => {}
                 Progress::Written => return NextStep::Immediately,
                 Progress::Idle | Progress::Full => return NextStep::AfterWake,
@@ -125,27 +125,27 @@ impl Writer {
         }
     }
 
-    fn turn(&mut self) -> Progress {
-        if let Some(Unsynced { taken, wrote, unreadable }) = self.unsynced.take() {
-            return match self.sync_written(&wrote) {
+    fn run_once(&mut self) -> Progress {
+        if let Some(Unsynced { pending, write, unreadable }) = self.unsynced.take() {
+            return match self.sync_written(&write) {
                 Ok(()) => {
-                    self.finish(taken, wrote, unreadable);
+                    self.finish(pending, write, unreadable);
                     Progress::Done
                 }
                 Err(error) => {
-                    self.stop(taken, error);
+                    self.stop(pending, error);
                     Progress::Ended
                 }
             };
         }
-        let mut taken = {
+        let mut pending = {
             let mut state = self.shared.state.lock();
             if state.stopped.is_some() {
                 return Progress::Ended;
             }
             state.retry_since = state.waits_for_space.then(Instant::now);
-            match state.take(self.shared.options.batch_bytes) {
-                Some(taken) => taken,
+            match state.take_batch(self.shared.options.batch_bytes) {
+                Some(pending) => pending,
                 None if state.closing => {
                     state.stopped = Some("the log was closed".to_owned());
                     return Progress::Ended;
@@ -153,26 +153,26 @@ impl Writer {
                 None => return Progress::Idle,
             }
         };
-        let unreadable = self.read_rewrites(&mut taken);
-        match self.write(&mut taken) {
-            Ok(wrote) => {
-                self.unsynced = Some(Unsynced { taken, wrote, unreadable });
+        let unreadable = self.read_rewrites(&mut pending);
+        match self.write(&mut pending) {
+            Ok(write) => {
+                self.unsynced = Some(Unsynced { pending, write, unreadable });
                 Progress::Written
             }
-            Err(error @ Error::Full { .. }) => self.wait_for_space(taken, error),
+            Err(error @ Error::Full { .. }) => self.wait_for_space(pending, error),
             Err(error) => {
-                self.stop(taken, error);
+                self.stop(pending, error);
                 Progress::Ended
             }
         }
     }
 
     /// Requeues a batch that ran out of disk space.
-    fn wait_for_space(&mut self, taken: PendingBatch, error: Error) -> Progress {
+    fn wait_for_space(&mut self, pending: PendingBatch, error: Error) -> Progress {
         if let Some(spare) = self.spare.take() {
             // A copy-on-write file system needs free space even to write into a preallocated
             // segment. Releasing the spare provides some.
-            self.shared.state.lock().requeue(taken);
+            self.shared.state.lock().requeue(pending);
             // If this fails, the next attempt reports the full disk.
             let _ = spare.release(&*self.shared.fs);
             return Progress::Done;
@@ -180,14 +180,14 @@ impl Writer {
         let mut state = self.shared.state.lock();
         if state.closing {
             drop(state);
-            self.stop(taken, error);
+            self.stop(pending, error);
             return Progress::Ended;
         }
         if !state.waits_for_space {
             tracing::error!(%error, "the disk is full: the log is waiting for free space");
         }
         (state.full, state.waits_for_space, state.retry_since) = (true, true, None);
-        state.requeue(taken);
+        state.requeue(pending);
         Progress::Full
     }
 
@@ -195,16 +195,16 @@ impl Writer {
     /// `open`. On a full disk it stays queued and this returns false, which only extends the time
     /// in which damage to the last batch looks like a torn write.
     pub(crate) fn write_marker(&mut self) -> Result<bool, Error> {
-        let taken = self.shared.state.lock().take(u64::MAX);
-        let mut taken = taken.expect("open has queued a probe");
-        match self.write(&mut taken) {
-            Ok(wrote) => {
-                self.sync_written(&wrote)?;
-                self.finish(taken, wrote, Vec::new());
+        let pending = self.shared.state.lock().take_batch(u64::MAX);
+        let mut pending = pending.expect("open has queued a probe");
+        match self.write(&mut pending) {
+            Ok(write) => {
+                self.sync_written(&write)?;
+                self.finish(pending, write, Vec::new());
                 Ok(true)
             }
             Err(error @ Error::Full { .. }) => {
-                self.wait_for_space(taken, error);
+                self.wait_for_space(pending, error);
                 Ok(false)
             }
             Err(error) => Err(error),
@@ -212,9 +212,9 @@ impl Writer {
     }
 
     /// Reads the uncached records to copy forward. Skips and returns unreadable ones.
-    fn read_rewrites(&self, taken: &mut PendingBatch) -> Vec<(ReplicaId, Error)> {
+    fn read_rewrites(&self, pending: &mut PendingBatch) -> Vec<(ReplicaId, Error)> {
         let mut unreadable = Vec::new();
-        for op in &mut taken.ops {
+        for op in &mut pending.ops {
             let Change::Rewrite(rewrites) = &mut op.change else {
                 continue;
             };
@@ -231,67 +231,71 @@ impl Writer {
     fn read(&self, location: Location) -> Result<Vec<u8>, Error> {
         let segment = {
             let state = self.shared.state.lock();
-            let filled = state.segments.get(&location.segment);
-            filled.expect("a segment stays until its copies are durable").segment.clone()
+            let used = state.segments.get(&location.segment);
+            used.expect("a segment stays until its copies are durable").segment.clone()
         };
         segment.read_body(location.body_offset(), location.body_len, location.body_crc)
     }
 
     /// Writes one batch. After `Error::Full` the whole batch counts as unwritten.
-    fn write(&mut self, taken: &mut PendingBatch) -> Result<BatchWrite, Error> {
-        let sabotage = self.shared.options.sabotage;
-        let pieces = pieces(taken, sabotage);
-        let probes = taken.ops.iter().any(|op| matches!(op.change, Change::Probe));
-        if pieces.is_empty() && !probes {
+    fn write(&mut self, pending: &mut PendingBatch) -> Result<BatchWrite, Error> {
+        let mutant = self.shared.options.mutant;
+        let records = batch_records(pending, mutant);
+        let has_probe = pending.ops.iter().any(|op| matches!(op.change, Change::Probe));
+        if records.is_empty() && !has_probe {
             return Ok(BatchWrite::default());
         }
-        if pieces.is_empty() && !taken.moves_start && !self.sealed && self.last_empty.is_some() {
-            self.write_last_again()?;
-            return Ok(BatchWrite { touched: true, ..BatchWrite::default() });
+        if records.is_empty()
+            && !pending.advances_start
+            && !self.sealed
+            && self.last_empty.is_some()
+        {
+            self.rewrite_last()?;
+            return Ok(BatchWrite { needs_sync: true, ..BatchWrite::default() });
         }
         let replicas: BTreeSet<ReplicaId> =
-            pieces.iter().map(|piece| piece.draft.replica).collect();
+            records.iter().map(|record| record.draft.replica).collect();
         let body_bytes =
-            |piece: &NewRecord<'_>| piece.draft.body.0.len() + piece.draft.body.1.len();
-        let records_len: usize = pieces.iter().map(|piece| HEADER_LEN + body_bytes(piece)).sum();
+            |record: &NewRecord<'_>| record.draft.body.0.len() + record.draft.body.1.len();
+        let records_len: usize = records.iter().map(|record| HEADER_LEN + body_bytes(record)).sum();
         let len = BatchHeader::record_len(replicas.len()) + records_len;
         if self.sealed || self.offset + align(len as u64) > self.active.capacity {
-            self.next_segment(len as u64)?;
+            self.roll_segment(len as u64)?;
         }
-        let head = BatchHeader {
+        let batch_header = BatchHeader {
             number: self.next_batch,
             len: u32::try_from(len).expect("the options bound a batch far below 4 GiB"),
-            records: pieces.len() as u32,
+            records: records.len() as u32,
             durable_segment: self.active.number,
             durable_offset: self.offset,
-            log_start: taken.log_start,
+            log_start: pending.log_start,
             chain: self.chain,
             replicas: replicas.into_iter().collect(),
         };
-        let (mut bytes, written, chain) = self.encode(&head, &pieces);
-        let is_empty = pieces.is_empty();
-        drop(pieces);
+        let (mut bytes, written, chain) = self.encode(&batch_header, &records);
+        let is_empty = records.is_empty();
+        drop(records);
         self.pad(&mut bytes);
         let end = self.offset + bytes.len() as u64;
         if let Err(error) = self.write_at(&bytes, self.offset) {
             // Part of it may be on disk. The next batch may be shorter, and only zeros may follow
             // it.
-            self.torn_to = self.torn_to.max(end);
+            self.torn_end = self.torn_end.max(end);
             return Err(error);
         }
-        self.torn_to = 0;
+        self.torn_end = 0;
         bytes.truncate(len);
-        if sabotage == Some(Mutant::AcknowledgesBeforeSync)
+        if mutant == Some(Mutant::AcknowledgesBeforeSync)
             || Mutant::AcknowledgesBeforeSync.enabled()
         {
-            complete(callbacks(&mut taken.ops), &Ok(()));
+            complete(take_callbacks(&mut pending.ops), &Ok(()));
         }
         self.last_empty = is_empty.then_some((self.offset, bytes));
         let bytes = align(len as u64);
         self.offset += bytes;
         self.next_batch += 1;
         self.chain = chain;
-        Ok(BatchWrite { records: written, bytes, touched: true })
+        Ok(BatchWrite { records: written, bytes, needs_sync: true })
     }
 
     /// Pads a batch with zeros if it extends the written part of the segment.
@@ -301,11 +305,11 @@ impl Writer {
     /// content is unchanged, since preallocated blocks also read as zeros.
     fn pad(&mut self, bytes: &mut Vec<u8>) {
         let end = self.offset + align(bytes.len() as u64);
-        if end > self.zeroed {
-            self.zeroed = (end + ZEROS_AHEAD).min(self.active.capacity);
-            bytes.resize((self.zeroed - self.offset) as usize, 0);
+        if end > self.zeroed_end {
+            self.zeroed_end = (end + PADDING_BYTES).min(self.active.capacity);
+            bytes.resize((self.zeroed_end - self.offset) as usize, 0);
         }
-        let torn = self.torn_to.saturating_sub(self.offset) as usize;
+        let torn = self.torn_end.saturating_sub(self.offset) as usize;
         if torn > bytes.len() {
             bytes.resize(torn, 0);
         }
@@ -313,41 +317,41 @@ impl Writer {
 
     fn encode(
         &self,
-        head: &BatchHeader,
-        pieces: &[NewRecord<'_>],
+        batch_header: &BatchHeader,
+        records: &[NewRecord<'_>],
     ) -> (Vec<u8>, Vec<WrittenRecord>, u32) {
-        let mut bytes = Vec::with_capacity(head.len as usize);
+        let mut bytes = Vec::with_capacity(batch_header.len as usize);
         let mut origin =
             Origin { salt: self.active.salt, segment: self.active.number, offset: self.offset };
-        let body = head.encode();
+        let body = batch_header.encode();
         let draft = Draft {
             kind: Kind::Batch,
             rewritten: false,
             replica: ReplicaId(0),
-            index: head.number,
+            index: batch_header.number,
             body: (&body, &[]),
         };
         let mut chain = record::encode(&mut bytes, origin, 0, draft).header_crc;
-        let mut written = Vec::with_capacity(pieces.len());
-        for piece in pieces {
+        let mut written = Vec::with_capacity(records.len());
+        for record in records {
             origin.offset = self.offset + bytes.len() as u64;
-            let header = record::encode(&mut bytes, origin, chain, piece.draft);
+            let header = record::encode(&mut bytes, origin, chain, record.draft);
             chain = header.header_crc;
             written.push(WrittenRecord {
-                replica: piece.draft.replica,
-                kind: piece.draft.kind,
-                index: piece.draft.index,
-                ticket: piece.ticket,
+                replica: record.draft.replica,
+                kind: record.draft.kind,
+                index: record.draft.index,
+                seq: record.seq,
                 location: Location::new(origin.segment, origin.offset, &header),
             });
         }
-        assert_eq!(bytes.len(), head.len as usize, "the batch length matches its header");
+        assert_eq!(bytes.len(), batch_header.len as usize, "the batch length matches its header");
         (bytes, written, chain)
     }
 
     /// Probes an idle log by rewriting its empty last batch in place, so that the log does not
     /// grow.
-    fn write_last_again(&mut self) -> Result<(), Error> {
+    fn rewrite_last(&mut self) -> Result<(), Error> {
         let (offset, bytes) = self.last_empty.as_ref().expect("the last batch is empty");
         self.write_at(bytes, *offset)
     }
@@ -361,35 +365,36 @@ impl Writer {
 
     fn failpoint(&self, point: Failpoint) -> Result<(), Error> {
         let exec = self.exec.upgrade();
-        exec.map_or(Ok(()), |exec| exec.sync_failpoint(point, 0)).map_err(|source| self.io(source))
+        exec.map_or(Ok(()), |exec| exec.sync_failpoint(point, 0))
+            .map_err(|source| self.io_error(source))
     }
 
-    fn sync_written(&self, wrote: &BatchWrite) -> Result<(), Error> {
-        if !wrote.touched {
+    fn sync_written(&self, write: &BatchWrite) -> Result<(), Error> {
+        if !write.needs_sync {
             return Ok(());
         }
         self.failpoint(Failpoint::LogSync)?;
-        let begun = Instant::now();
-        self.active.file.sync().map_err(|source| self.io(source))?;
-        let took = begun.elapsed();
-        self.shared.state.lock().last_sync = took;
-        (self.shared.options.on_sync)(took);
+        let started = Instant::now();
+        self.active.file.sync().map_err(|source| self.io_error(source))?;
+        let elapsed = started.elapsed();
+        self.shared.state.lock().last_sync = elapsed;
+        (self.shared.options.on_sync)(elapsed);
         self.failpoint(Failpoint::LogSynced)
     }
 
-    fn io(&self, source: io::Error) -> Error {
+    fn io_error(&self, source: io::Error) -> Error {
         Error::Io { path: self.active.path.to_path_buf(), source }
     }
 
     /// Rolls over to a new segment that fits a batch of `len` bytes.
-    pub(crate) fn next_segment(&mut self, len: u64) -> Result<(), Error> {
+    pub(crate) fn roll_segment(&mut self, len: u64) -> Result<(), Error> {
         self.failpoint(Failpoint::LogSegment)?;
-        if self.torn_to > self.offset {
+        if self.torn_end > self.offset {
             // Recovery would mistake a partial write at the end of an older segment for a lost
             // batch.
-            self.write_at(&vec![0; (self.torn_to - self.offset) as usize], self.offset)?;
-            self.active.file.sync().map_err(|source| self.io(source))?;
-            self.torn_to = 0;
+            self.write_at(&vec![0; (self.torn_end - self.offset) as usize], self.offset)?;
+            self.active.file.sync().map_err(|source| self.io_error(source))?;
+            self.torn_end = 0;
         }
         let shared = &self.shared;
         let header = SegmentHeader {
@@ -404,15 +409,15 @@ impl Writer {
             .map_err(|error| Error::io(&segment_path(&shared.dir, header.number), error))?;
         let mut state = shared.state.lock();
         state.waits_for_space = false;
-        if let Some(filled) = state.segments.get_mut(&self.active.number) {
-            filled.used = self.offset;
+        if let Some(used) = state.segments.get_mut(&self.active.number) {
+            used.used = self.offset;
         }
-        let filled = UsedSegment { segment: segment.clone(), used: BLOCK };
-        state.segments.insert(segment.number, filled);
+        let used = UsedSegment { segment: segment.clone(), used: BLOCK };
+        state.segments.insert(segment.number, used);
         drop(state);
         self.active = segment;
         self.offset = BLOCK;
-        (self.zeroed, self.torn_to) = (0, 0);
+        (self.zeroed_end, self.torn_end) = (0, 0);
         (self.sealed, self.last_empty) = (false, None);
         Ok(())
     }
@@ -444,42 +449,42 @@ impl Writer {
     /// Completes a durable batch: updates the index, runs callbacks and removes freed segments.
     fn finish(
         &mut self,
-        mut taken: PendingBatch,
-        wrote: BatchWrite,
+        mut pending: PendingBatch,
+        write: BatchWrite,
         unreadable: Vec<(ReplicaId, Error)>,
     ) {
         let shared = self.shared.clone();
         let freed = {
             let mut state = shared.state.lock();
-            state.durable = taken.ops.last().expect("a batch has operations").ticket;
-            if taken.moves_start {
-                state.log_start_durable = taken.log_start;
+            state.durable_seq = pending.ops.last().expect("a batch has operations").seq;
+            if pending.advances_start {
+                state.log_start_durable = pending.log_start;
             }
             let batch = self.next_batch - 1;
             // An empty last batch does not count, because probes overwrite it.
             let durable = batch - u64::from(self.last_empty.is_some());
             shared.durable_batch.store(durable, Ordering::Release);
-            for written in &wrote.records {
+            for written in &write.records {
                 state.index.set_location(written, batch);
             }
             state.index.evict();
             state.in_flight_bytes = 0;
-            if let Some(filled) = state.segments.get_mut(&self.active.number) {
-                filled.used = self.offset;
+            if let Some(used) = state.segments.get_mut(&self.active.number) {
+                used.used = self.offset;
             }
             state.waits_for_space = false;
             for (replica, error) in unreadable {
                 mark_damaged(&mut state, replica, &error);
             }
-            cleaner::account(&mut state, &taken.ops, wrote.bytes, &shared.options);
+            cleaner::update_credit(&mut state, &pending.ops, write.bytes, &shared.options);
             cleaner::advance(&mut state, &shared.options)
         };
-        complete(callbacks(&mut taken.ops), &Ok(()));
-        self.remove(&freed);
+        complete(take_callbacks(&mut pending.ops), &Ok(()));
+        self.remove_segments(&freed);
         self.reserve_spare();
     }
 
-    fn remove(&self, freed: &[Segment]) {
+    fn remove_segments(&self, freed: &[Segment]) {
         if freed.is_empty() {
             return;
         }
@@ -498,8 +503,8 @@ impl Writer {
     }
 
     /// Stops the log, fails all pending operations and notifies the node once.
-    fn stop(&self, mut taken: PendingBatch, error: Error) {
-        let waiting = {
+    fn stop(&self, mut pending: PendingBatch, error: Error) {
+        let queued = {
             let mut state = self.shared.state.lock();
             state.stopped = Some(error.to_string());
             state.queue_bytes = 0;
@@ -507,8 +512,8 @@ impl Writer {
         };
         (self.shared.options.on_fatal)(&error);
         let error = Err(Arc::new(error));
-        complete(callbacks(&mut taken.ops), &error);
-        complete(callbacks(&mut Vec::from(waiting)), &error);
+        complete(take_callbacks(&mut pending.ops), &error);
+        complete(take_callbacks(&mut Vec::from(queued)), &error);
     }
 }
 
@@ -520,22 +525,22 @@ fn begin_segment(
     needed: u64,
 ) -> io::Result<Segment> {
     let (fs, dir) = (&*shared.fs, &shared.dir);
-    let whole = align(shared.options.segment_bytes).max(needed);
-    if let Some(spare) = spare.or_else(|| Spare::reserve(fs, dir, whole).ok()) {
+    let full_len = align(shared.options.segment_bytes).max(needed);
+    if let Some(spare) = spare.or_else(|| Spare::reserve(fs, dir, full_len).ok()) {
         match spare.activate(fs, dir, header, needed) {
             // The spare is too small, or preallocation has no effect (see `wait_for_space`).
             Err(error) if is_full(&error) => drop(spare.release(fs)),
             // Another process deleted the spare during a failed start.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            begun => return begun,
+            activated => return activated,
         }
     }
-    let create = |capacity, left| {
-        check_space(fs, dir, capacity, left)?;
+    let create = |capacity, headroom| {
+        check_space(fs, dir, capacity, headroom)?;
         Segment::create(fs, dir, header, capacity)
     };
-    match create(whole, whole) {
-        Err(error) if is_full(&error) => create((whole / SHORT_DIVISOR).max(needed), 0),
+    match create(full_len, full_len) {
+        Err(error) if is_full(&error) => create((full_len / SHORT_DIVISOR).max(needed), 0),
         created => created,
     }
 }
@@ -551,34 +556,34 @@ impl Drop for StopOnPanic {
             return;
         }
         let error = Error::Stopped { why: "the log writer panicked".to_owned() };
-        let waiting = {
+        let queued = {
             let mut state = self.0.state.lock();
             state.stopped = Some("the log writer panicked".to_owned());
             std::mem::take(&mut state.queue)
         };
         (self.0.options.on_fatal)(&error);
-        complete(callbacks(&mut Vec::from(waiting)), &Err(Arc::new(error)));
+        complete(take_callbacks(&mut Vec::from(queued)), &Err(Arc::new(error)));
     }
 }
 
 /// Marks a replica as recovering after one of its records proved unreadable at run time.
 pub(crate) fn mark_damaged(state: &mut LogState, replica: ReplicaId, error: &Error) {
-    let healthy = state.index.replicas.get(&replica).is_some_and(|known| known.damage.is_none());
+    let healthy = state.index.replicas.get(&replica).is_some_and(|log| log.damage.is_none());
     if healthy {
         tracing::error!(%replica, %error, "a replica has lost log data and is recovering");
-        set_damaged(state, Damage::of(replica, error));
+        set_damaged(state, Damage::from_error(replica, error));
     }
 }
 
 /// Marks a replica as recovering in the index and queues the record.
 pub(crate) fn set_damaged(state: &mut LogState, damage: Damage) {
-    let ticket = state.next_ticket();
-    state.push_internal(damage.replica, Change::Damaged(damage.encode()), ticket);
-    state.index.set_damage(damage, ticket);
+    let seq = state.next_seq();
+    state.push_internal(damage.replica, Change::Damaged(damage.encode()), seq);
+    state.index.set_damage(damage, seq);
 }
 
 /// Takes the callbacks out, in order.
-fn callbacks(ops: &mut [LogOp]) -> Vec<Done> {
+fn take_callbacks(ops: &mut [LogOp]) -> Vec<Done> {
     ops.iter_mut().filter_map(|op| op.done.take()).collect()
 }
 
@@ -589,12 +594,12 @@ fn complete(callbacks: Vec<Done>, outcome: &Result<(), Arc<Error>>) {
 }
 
 /// Returns the records of a batch, in order.
-fn pieces(taken: &PendingBatch, sabotage: Option<Mutant>) -> Vec<NewRecord<'_>> {
-    let mut pieces = Vec::new();
-    for op in &taken.ops {
+fn batch_records(pending: &PendingBatch, mutant: Option<Mutant>) -> Vec<NewRecord<'_>> {
+    let mut records = Vec::new();
+    for op in &pending.ops {
         let draft =
             |kind, index, body| Draft { kind, rewritten: false, replica: op.replica, index, body };
-        let mut add = |draft| pieces.push(NewRecord { draft, ticket: op.ticket });
+        let mut add = |draft| records.push(NewRecord { draft, seq: op.seq });
         match &op.change {
             Change::Create => add(draft(Kind::Create, 0, (&[], &[]))),
             Change::Destroy => add(draft(Kind::Destroy, 0, (&[], &[]))),
@@ -605,19 +610,19 @@ fn pieces(taken: &PendingBatch, sabotage: Option<Mutant>) -> Vec<NewRecord<'_>> 
                 }
             }
             Change::Vote(_)
-                if sabotage == Some(Mutant::ForgetsVotes) || Mutant::ForgetsVotes.enabled() => {}
+                if mutant == Some(Mutant::ForgetsVotes) || Mutant::ForgetsVotes.enabled() => {}
             Change::Vote(vote) => add(draft(Kind::Vote, 0, (vote, &[]))),
             Change::Truncate(_)
-                if sabotage == Some(Mutant::ForgetsTruncations)
+                if mutant == Some(Mutant::ForgetsTruncations)
                     || Mutant::ForgetsTruncations.enabled() => {}
             Change::Truncate(from) => add(draft(Kind::Truncate, *from, (&[], &[]))),
             Change::Purge(index, id) => add(draft(Kind::Purge, *index, (id, &[]))),
             Change::Damaged(why) => add(draft(Kind::Damaged, 0, (why, &[]))),
-            Change::Rewrite(rewrites) => pieces.extend(rewrites.iter().filter_map(rewritten)),
+            Change::Rewrite(rewrites) => records.extend(rewrites.iter().filter_map(copied_record)),
             Change::Barrier | Change::Probe => {}
         }
     }
-    for (replica, committed, ticket) in &taken.committed {
+    for (replica, committed, seq) in &pending.committed {
         let draft = Draft {
             kind: Kind::Committed,
             rewritten: false,
@@ -625,12 +630,12 @@ fn pieces(taken: &PendingBatch, sabotage: Option<Mutant>) -> Vec<NewRecord<'_>> 
             index: 0,
             body: (committed, &[]),
         };
-        pieces.push(NewRecord { draft, ticket: *ticket });
+        records.push(NewRecord { draft, seq: *seq });
     }
-    pieces
+    records
 }
 
-fn rewritten(rewrite: &Rewrite) -> Option<NewRecord<'_>> {
+fn copied_record(rewrite: &Rewrite) -> Option<NewRecord<'_>> {
     let body = rewrite.body.as_ref()?;
     let draft = Draft {
         kind: rewrite.kind,
@@ -639,5 +644,5 @@ fn rewritten(rewrite: &Rewrite) -> Option<NewRecord<'_>> {
         index: rewrite.index,
         body: (body, &[]),
     };
-    Some(NewRecord { draft, ticket: rewrite.ticket })
+    Some(NewRecord { draft, seq: rewrite.seq })
 }

@@ -52,11 +52,11 @@ impl Batch {
 
     /// Returns the size of keys and values, without overhead.
     pub fn bytes(&self) -> u64 {
-        let of_op = |op: &BatchOp| match op {
+        let op_bytes = |op: &BatchOp| match op {
             BatchOp::Put(key, value) | BatchOp::PutNew(key, value) => key.len() + value.len(),
             BatchOp::Delete(key) => key.len(),
             BatchOp::DeleteRange(from, to) => from.len() + to.len(),
         };
-        self.ops.iter().map(|op| of_op(op) as u64).sum()
+        self.ops.iter().map(|op| op_bytes(op) as u64).sum()
     }
 }

@@ -57,11 +57,11 @@ impl CachedView {
 
 impl View for CachedView {
     fn first(&self, from: &[u8], prefix: &[u8]) -> Result<Option<(Bytes, Bytes)>, Error> {
-        let left = self.seeks_left.load(Ordering::Relaxed);
-        let engine = if left > 0 { self.engine.upgrade() } else { None };
+        let seeks_left = self.seeks_left.load(Ordering::Relaxed);
+        let engine = if seeks_left > 0 { self.engine.upgrade() } else { None };
         let Some(engine) = engine else { return self.miss() };
         // Only one thread uses this view.
-        self.seeks_left.store(left - 1, Ordering::Relaxed);
+        self.seeks_left.store(seeks_left - 1, Ordering::Relaxed);
         let Some(first) = engine.first_cached(from, prefix)? else { return self.miss() };
         match first.as_ref().and_then(|(physical, _)| key::split_data(physical)) {
             Some((_, version)) if version > self.clock => self.miss(),

@@ -82,7 +82,7 @@ impl Changes {
     }
 
     /// Discards the changes in a range that the store deletes.
-    pub(crate) fn forget_range(&mut self, from: &[u8], to: &[u8]) {
+    pub(crate) fn discard_range(&mut self, from: &[u8], to: &[u8]) {
         let bounds = (Bound::Included(from), Bound::Excluded(to));
         if is_empty(bounds) {
             return;
@@ -96,19 +96,19 @@ impl Changes {
     fn change(
         &mut self,
         key: PhysicalKey,
-        to: impl FnOnce(Option<&KeyChange>) -> Option<KeyChange>,
+        update: impl FnOnce(Option<&KeyChange>) -> Option<KeyChange>,
     ) {
         let key_bytes = key.len();
         match self.changes.entry(key) {
             Entry::Vacant(slot) => {
-                if let Some(change) = to(None) {
+                if let Some(change) = update(None) {
                     self.bytes += key_bytes + change.bytes();
                     slot.insert(change);
                 }
             }
             Entry::Occupied(mut slot) => {
                 self.bytes -= key_bytes + slot.get().bytes();
-                match to(Some(slot.get())) {
+                match update(Some(slot.get())) {
                     Some(change) => {
                         self.bytes += key_bytes + change.bytes();
                         slot.insert(change);
@@ -145,26 +145,26 @@ impl Changes {
     }
 
     /// Returns the first entry at or after `from` with this prefix, with the changes overlaid on
-    /// `below`.
+    /// `base`.
     pub(crate) fn first(
         &self,
         from: &[u8],
         prefix: &[u8],
-        below: impl Fn(&[u8]) -> Result<Option<(Bytes, Bytes)>, Error>,
+        base: impl Fn(&[u8]) -> Result<Option<(Bytes, Bytes)>, Error>,
     ) -> Result<Option<(Bytes, Bytes)>, Error> {
         let in_prefix = (Bound::Included(from), Bound::Unbounded);
-        let here = self.changes.range::<[u8], _>(in_prefix);
-        let mut here = here.take_while(|(key, _)| key.starts_with(prefix));
+        let pending = self.changes.range::<[u8], _>(in_prefix);
+        let mut pending = pending.take_while(|(key, _)| key.starts_with(prefix));
         let put =
-            here.find_map(|(key, change)| Some((key.clone().into(), change.value()?.clone())));
-        let mut stored = below(from)?;
+            pending.find_map(|(key, change)| Some((key.clone().into(), change.value()?.clone())));
+        let mut stored = base(from)?;
         while let Some((key, _)) = &stored
             && self.changes.contains_key(&key[..])
         {
             // Overwritten or deleted: continue in the store right after this key.
-            let mut behind = key.to_vec();
-            behind.push(0);
-            stored = below(&behind)?;
+            let mut next_key = key.to_vec();
+            next_key.push(0);
+            stored = base(&next_key)?;
         }
         Ok(match (put, stored) {
             (Some(put), Some(stored)) if stored.0 < put.0 => Some(stored),
@@ -177,23 +177,23 @@ impl Changes {
 /// A store view with pending changes overlaid.
 pub(crate) struct OverlayView<C> {
     pub(crate) changes: C,
-    pub(crate) below: Box<dyn View>,
+    pub(crate) base: Box<dyn View>,
 }
 
 impl<C: Deref<Target = Changes> + Send> View for OverlayView<C> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
         match self.changes.get(key) {
             Some(value) => Ok(value.cloned()),
-            None => self.below.get(key),
+            None => self.base.get(key),
         }
     }
 
     fn first(&self, from: &[u8], prefix: &[u8]) -> Result<Option<(Bytes, Bytes)>, Error> {
-        self.changes.first(from, prefix, |from| self.below.first(from, prefix))
+        self.changes.first(from, prefix, |from| self.base.first(from, prefix))
     }
 
     fn seek(&self, range: Range<Vec<u8>>, reverse: bool) -> Result<Box<dyn Cursor + '_>, Error> {
-        let below = self.below.seek(range.clone(), reverse)?;
+        let base = self.base.seek(range.clone(), reverse)?;
         Ok(Box::new(OverlayCursor {
             changes: &self.changes,
             next_change: if reverse {
@@ -203,7 +203,7 @@ impl<C: Deref<Target = Changes> + Send> View for OverlayView<C> {
             },
             range,
             reverse,
-            below,
+            base,
             source: None,
         }))
     }
@@ -215,7 +215,7 @@ struct OverlayCursor<'a> {
     reverse: bool,
     /// Lower bound (in reverse: upper bound) of the remaining changes.
     next_change: Bound<Vec<u8>>,
-    below: Box<dyn Cursor + 'a>,
+    base: Box<dyn Cursor + 'a>,
     /// Source of the current entry, once resolved.
     source: Option<Source<'a>>,
 }
@@ -223,17 +223,17 @@ struct OverlayCursor<'a> {
 #[derive(Clone, Copy)]
 enum Source<'a> {
     /// A pending key and value.
-    KeyChange(&'a [u8], &'a Bytes),
+    Change(&'a [u8], &'a Bytes),
     /// The store's entry, or the end of the range.
-    Below,
+    Base,
 }
 
 impl<'a> OverlayCursor<'a> {
     fn peek_change(&self) -> Option<(&'a PhysicalKey, &'a KeyChange)> {
         let (start, end) =
             (Bound::Included(&self.range.start[..]), Bound::Excluded(&self.range.end[..]));
-        let own = self.next_change.as_ref().map(|key| &key[..]);
-        let bounds = if self.reverse { (start, own) } else { (own, end) };
+        let next = self.next_change.as_ref().map(|key| &key[..]);
+        let bounds = if self.reverse { (start, next) } else { (next, end) };
         if is_empty(bounds) {
             return None;
         }
@@ -245,17 +245,17 @@ impl<'a> OverlayCursor<'a> {
     fn next_source(&mut self) -> Result<Source<'a>, Error> {
         loop {
             let Some((key, change)) = self.peek_change() else {
-                return Ok(Source::Below);
+                return Ok(Source::Base);
             };
-            let below = self.below.entry()?.map(|(below, _)| below.cmp(&key[..]));
-            match below.map(|order| if self.reverse { order.reverse() } else { order }) {
-                Some(Ordering::Less) => return Ok(Source::Below),
-                Some(Ordering::Equal) => self.below.advance(),
+            let base = self.base.entry()?.map(|(base, _)| base.cmp(&key[..]));
+            match base.map(|order| if self.reverse { order.reverse() } else { order }) {
+                Some(Ordering::Less) => return Ok(Source::Base),
+                Some(Ordering::Equal) => self.base.advance(),
                 Some(Ordering::Greater) | None => {}
             }
             self.next_change = Bound::Excluded(key.to_vec());
             if let Some(value) = change.value() {
-                return Ok(Source::KeyChange(key, value));
+                return Ok(Source::Change(key, value));
             }
         }
     }
@@ -269,20 +269,20 @@ impl Cursor for OverlayCursor<'_> {
         };
         self.source = Some(source);
         match source {
-            Source::KeyChange(key, value) => Ok(Some((key, value))),
-            Source::Below => self.below.entry(),
+            Source::Change(key, value) => Ok(Some((key, value))),
+            Source::Base => self.base.entry(),
         }
     }
 
     fn advance(&mut self) {
-        if let Some(Source::Below) = self.source.take() {
-            self.below.advance();
+        if let Some(Source::Base) = self.source.take() {
+            self.base.advance();
         }
     }
 
     fn seek_to(&mut self, key: &[u8]) -> Result<(), Error> {
         self.source = None;
-        self.below.seek_to(key)?;
+        self.base.seek_to(key)?;
         self.next_change = if self.reverse {
             if key < &self.range.end[..] {
                 Bound::Included(key.to_vec())
@@ -318,9 +318,9 @@ mod tests {
 
     const VALUE: Bytes = Bytes::from_static(b"value");
 
-    fn steps(make: impl Fn(&mut Changes)) -> Vec<BatchOp> {
+    fn ops_after(edit: impl Fn(&mut Changes)) -> Vec<BatchOp> {
         let mut changes = Changes::default();
-        make(&mut changes);
+        edit(&mut changes);
         let memory = changes.memory_bytes();
         let ops: Vec<_> = changes.into_ops().collect();
         assert_eq!(memory > 0, !ops.is_empty());
@@ -329,13 +329,13 @@ mod tests {
 
     #[test]
     fn delete_cancels_put_of_new_key() {
-        let came_to_nothing = steps(|changes| {
+        let cancelled = ops_after(|changes| {
             changes.put_new(key(), VALUE);
             changes.put(key(), VALUE);
             changes.delete(key());
         });
-        assert_eq!(came_to_nothing, []);
-        let may_be_stored = steps(|changes| {
+        assert_eq!(cancelled, []);
+        let may_be_stored = ops_after(|changes| {
             changes.put(key(), VALUE);
             changes.delete(key());
         });
@@ -344,22 +344,22 @@ mod tests {
 
     #[test]
     fn put_after_delete_is_not_new() {
-        let steps = steps(|changes| {
+        let ops = ops_after(|changes| {
             changes.delete(key());
             changes.put_new(key(), VALUE);
             changes.delete(key());
         });
-        assert_eq!(steps, [BatchOp::Delete(key())]);
+        assert_eq!(ops, [BatchOp::Delete(key())]);
     }
 
     #[test]
     fn discarded_changes_use_no_memory() {
-        let steps = steps(|changes| {
+        let ops = ops_after(|changes| {
             changes.put(key(), VALUE);
             changes.delete(b"kez"[..].into());
-            changes.forget_range(b"kez", b"key");
-            changes.forget_range(b"key", b"kez\0");
+            changes.discard_range(b"kez", b"key");
+            changes.discard_range(b"key", b"kez\0");
         });
-        assert_eq!(steps, []);
+        assert_eq!(ops, []);
     }
 }

@@ -86,9 +86,9 @@ impl Manifest {
     /// Checks that a directory has exactly these files and contents. Errors name file and offset.
     pub fn verify(&self, fs: &dyn Fs, dir: &Path) -> Result<(), Error> {
         let names = fs.read_dir(dir).map_err(|error| Error::io(dir, error))?;
-        let here: BTreeSet<&str> = names.iter().map(String::as_str).collect();
+        let actual: BTreeSet<&str> = names.iter().map(String::as_str).collect();
         let listed: BTreeSet<&str> = self.files.iter().map(|file| &*file.name).collect();
-        if let Some(name) = here.symmetric_difference(&listed).next() {
+        if let Some(name) = actual.symmetric_difference(&listed).next() {
             let why = if listed.contains(name) {
                 "the file is missing"
             } else {
@@ -104,7 +104,7 @@ impl Manifest {
                 return Err(Error::corruption(&path, bytes.min(file.bytes), why));
             }
             if let Some(chunk) =
-                crcs.iter().zip(&file.chunk_crcs).position(|(here, listed)| here != listed)
+                crcs.iter().zip(&file.chunk_crcs).position(|(actual, listed)| actual != listed)
             {
                 let offset = CHUNK_BYTES * chunk as u64;
                 return Err(Error::corruption(
@@ -138,8 +138,8 @@ impl Manifest {
     /// Decodes the output of [`Manifest::encode`]. Rejects names that could escape the directory.
     /// Errors name `origin`.
     pub fn decode(origin: &Path, bytes: &[u8]) -> Result<Manifest, Error> {
-        let mut reader = ManifestDecoder { origin, bytes, at: 0 };
-        let crc_at = bytes.len().checked_sub(4).ok_or_else(|| reader.damaged("truncated"))?;
+        let mut decoder = ManifestDecoder { origin, bytes, offset: 0 };
+        let crc_at = bytes.len().checked_sub(4).ok_or_else(|| decoder.damaged("truncated"))?;
         if bytes[crc_at..] != crc32fast::hash(&bytes[..crc_at]).to_le_bytes() {
             return Err(Error::corruption(
                 origin,
@@ -147,28 +147,28 @@ impl Manifest {
                 "the manifest's checksum does not match",
             ));
         }
-        reader.bytes = &bytes[..crc_at];
-        if reader.array::<8>()? != *MAGIC {
-            return Err(reader.damaged("wrong magic number"));
+        decoder.bytes = &bytes[..crc_at];
+        if decoder.array::<8>()? != *MAGIC {
+            return Err(decoder.damaged("wrong magic number"));
         }
-        let format = u32::from_le_bytes(reader.array()?);
+        let format = u32::from_le_bytes(decoder.array()?);
         if format != FORMAT {
             return Err(Error::Format { file: origin.to_path_buf(), found: format, known: FORMAT });
         }
-        let count = u32::from_le_bytes(reader.array()?);
+        let count = u32::from_le_bytes(decoder.array()?);
         if count > FILES_MAX {
-            return Err(reader.damaged("too many files"));
+            return Err(decoder.damaged("too many files"));
         }
         let mut manifest = Manifest::default();
         for _ in 0..count {
-            let file = reader.file()?;
+            let file = decoder.file()?;
             if manifest.files.last().is_some_and(|last| last.name >= file.name) {
-                return Err(reader.damaged("files are not sorted"));
+                return Err(decoder.damaged("files are not sorted"));
             }
             manifest.files.push(file);
         }
-        if reader.at != crc_at {
-            return Err(reader.damaged("trailing bytes after the last file"));
+        if decoder.offset != crc_at {
+            return Err(decoder.damaged("trailing bytes after the last file"));
         }
         Ok(manifest)
     }
@@ -177,19 +177,19 @@ impl Manifest {
 struct ManifestDecoder<'a> {
     origin: &'a Path,
     bytes: &'a [u8],
-    at: usize,
+    offset: usize,
 }
 
 impl ManifestDecoder<'_> {
     fn damaged(&self, why: &str) -> Error {
-        Error::corruption(self.origin, self.at as u64, format!("manifest: {why}"))
+        Error::corruption(self.origin, self.offset as u64, format!("manifest: {why}"))
     }
 
     fn slice(&mut self, len: usize) -> Result<&[u8], Error> {
-        let end = self.at.checked_add(len).filter(|end| *end <= self.bytes.len());
+        let end = self.offset.checked_add(len).filter(|end| *end <= self.bytes.len());
         let end = end.ok_or_else(|| self.damaged("truncated"))?;
-        let slice = &self.bytes[self.at..end];
-        self.at = end;
+        let slice = &self.bytes[self.offset..end];
+        self.offset = end;
         Ok(slice)
     }
 
@@ -204,7 +204,7 @@ impl ManifestDecoder<'_> {
         let name = name.ok_or_else(|| self.damaged("invalid file name"))?;
         let bytes = u64::from_le_bytes(self.array()?);
         let chunks = bytes.div_ceil(CHUNK_BYTES);
-        if chunks > (self.bytes.len() - self.at) as u64 / 4 {
+        if chunks > (self.bytes.len() - self.offset) as u64 / 4 {
             return Err(self.damaged("truncated checksums"));
         }
         let crcs = (0..chunks).map(|_| Ok(u32::from_le_bytes(self.array()?)));
@@ -248,8 +248,8 @@ impl IncomingCheckpoint {
     pub fn check_space(fs: &dyn Fs, dir: &Path, bytes: u64) -> Result<(), Error> {
         let parent = dir.parent().unwrap_or(dir);
         let space = fs.space(parent).map_err(|error| Error::io(parent, error))?;
-        let left = (space.total_bytes / HEADROOM_DIVISOR).min(HEADROOM_BYTES_MAX);
-        fs::check_space(fs, parent, bytes, left).map_err(|error| Error::io(dir, error))
+        let headroom = (space.total_bytes / HEADROOM_DIVISOR).min(HEADROOM_BYTES_MAX);
+        fs::check_space(fs, parent, bytes, headroom).map_err(|error| Error::io(dir, error))
     }
 
     /// Starts receiving into `dir`, removing its previous content. [`Error::Full`] leaves nothing
@@ -324,7 +324,7 @@ impl IncomingCheckpoint {
 /// Replaces the closed or missing store `live` with its verified, synced sibling `incoming`.
 /// Durable when it returns. After an earlier crash, [`recover`] leaves one of the two intact.
 pub fn swap_in(fs: &dyn Fs, incoming: &Path, live: &Path) -> Result<(), Error> {
-    let (parent, name) = split(live)?;
+    let (parent, name) = parent_and_name(live)?;
     if incoming.parent() != Some(parent) || !exists(fs, incoming)? {
         return Err(Error::invalid(format!(
             "{}: not a sibling directory of the live store",
@@ -346,24 +346,24 @@ pub fn swap_in(fs: &dyn Fs, incoming: &Path, live: &Path) -> Result<(), Error> {
 /// Marks `live`, which does not exist yet, as being created in place. A crash before [`finish_create`]
 /// removes it. Durable when it returns.
 pub fn mark_incomplete(fs: &dyn Fs, live: &Path) -> Result<(), Error> {
-    let (parent, name) = split(live)?;
-    let mark = parent.join(format!("{name}.making"));
-    let marked = fs.create_dir_all(&mark).and_then(|()| fs.sync_dir(parent));
-    marked.map_err(|error| Error::io(&mark, error))
+    let (parent, name) = parent_and_name(live)?;
+    let marker = parent.join(format!("{name}.making"));
+    let marked = fs.create_dir_all(&marker).and_then(|()| fs.sync_dir(parent));
+    marked.map_err(|error| Error::io(&marker, error))
 }
 
 /// Returns whether the creation of `live` started but never completed.
 pub fn is_incomplete(fs: &dyn Fs, live: &Path) -> Result<bool, Error> {
-    let (parent, name) = split(live)?;
+    let (parent, name) = parent_and_name(live)?;
     exists(fs, &parent.join(format!("{name}.making")))
 }
 
 /// Marks the synced store `live` as complete. Durable when it returns.
 pub fn finish_create(fs: &dyn Fs, live: &Path) -> Result<(), Error> {
-    let (parent, name) = split(live)?;
-    let mark = parent.join(format!("{name}.making"));
-    let removed = fs.remove_dir_all(&mark).and_then(|()| fs.sync_dir(parent));
-    removed.map_err(|error| Error::io(&mark, error))
+    let (parent, name) = parent_and_name(live)?;
+    let marker = parent.join(format!("{name}.making"));
+    let removed = fs.remove_dir_all(&marker).and_then(|()| fs.sync_dir(parent));
+    removed.map_err(|error| Error::io(&marker, error))
 }
 
 /// Finishes or undoes interrupted work in the stores' parent directory and returns the live names.
@@ -371,7 +371,7 @@ pub fn finish_create(fs: &dyn Fs, live: &Path) -> Result<(), Error> {
 pub fn recover(fs: &dyn Fs, parent: &Path) -> Result<Vec<String>, Error> {
     let io = |error| Error::io(parent, error);
     let names = fs.read_dir(parent).map_err(io)?;
-    let unmade: BTreeSet<&str> =
+    let incomplete: BTreeSet<&str> =
         names.iter().filter_map(|name| name.strip_suffix(".making")).collect();
     let mut live = BTreeSet::new();
     for name in &names {
@@ -379,14 +379,14 @@ pub fn recover(fs: &dyn Fs, parent: &Path) -> Result<Vec<String>, Error> {
             None => {
                 live.insert(name.clone());
             }
-            Some((of, "ready")) => {
-                live.insert(of.to_owned());
+            Some((store, "ready")) => {
+                live.insert(store.to_owned());
             }
             Some((_, "making")) => {}
             Some(_) => fs.remove_dir_all(&parent.join(name)).map_err(io)?,
         }
     }
-    for name in unmade {
+    for name in incomplete {
         remove_dir(fs, &parent.join(name))?;
         finish_create(fs, &parent.join(name))?;
         live.remove(name);
@@ -435,7 +435,7 @@ fn exists(fs: &dyn Fs, path: &Path) -> Result<bool, Error> {
     fs.try_exists(path).map_err(|error| Error::io(path, error))
 }
 
-fn split(live: &Path) -> Result<(&Path, String), Error> {
+fn parent_and_name(live: &Path) -> Result<(&Path, String), Error> {
     let name = live.file_name().and_then(|name| name.to_str()).filter(|name| !name.contains('.'));
     match (live.parent(), name) {
         (Some(parent), Some(name)) => Ok((parent, name.to_owned())),

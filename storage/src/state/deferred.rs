@@ -53,7 +53,7 @@ impl Deferred {
                 BatchOp::Put(key, value) | BatchOp::PutNew(key, value) => rest.put(key, value),
                 BatchOp::Delete(key) => rest.delete(key),
                 BatchOp::DeleteRange(from, to) if from < to => {
-                    self.changes_mut().forget_range(&from, &to);
+                    self.changes_mut().discard_range(&from, &to);
                     rest.delete_range(from, to);
                 }
                 BatchOp::DeleteRange(..) => {}
@@ -82,12 +82,12 @@ impl Deferred {
     /// Adds the marker that flags RocksDB's state as incomplete, if records are deferred. Its
     /// deletion is deferred too, so readers never see it.
     pub(crate) fn add_marker(&mut self, ops: &mut WriteBatch) {
-        let mark = key::meta(MetaName::DEFERRED);
-        if self.changes.is_empty() || self.changes.get(&mark).is_some() {
+        let marker = key::meta(MetaName::DEFERRED);
+        if self.changes.is_empty() || self.changes.get(&marker).is_some() {
             return;
         }
-        ops.put(&mark, b"");
-        self.changes_mut().delete(mark);
+        ops.put(&marker, b"");
+        self.changes_mut().delete(marker);
     }
 
     /// Returns the pending value of a key; `None` if nothing is deferred for it.

@@ -28,7 +28,7 @@ use crate::state::rocks_view::is_disk_full;
 /// reserve would keep a nearly full node from reclaiming garbage.
 const RESERVE_BYTES_MAX: u64 = 128 << 20;
 /// Space that a flush leaves free.
-const SPARE_BYTES: u64 = 4 << 20;
+const FLUSH_HEADROOM_BYTES: u64 = 4 << 20;
 
 /// Disk space accounting for a node's RocksDB stores.
 #[derive(Clone)]
@@ -45,15 +45,15 @@ struct Flush {
     /// Directory of the store.
     dir: PathBuf,
     /// Sequence number of the last write that it is sure to cover.
-    last_write: u64,
+    last_seq: u64,
     /// The store's unflushed bytes at the start; overlaps with the store's other flushes.
     bytes: u64,
 }
 
-/// Returns the bytes being flushed by all stores except `but`.
-fn flushing(flushes: &[Arc<Flush>], but: Option<&Path>) -> u64 {
+/// Returns the bytes being flushed by all stores except `except`.
+fn flushing_bytes(flushes: &[Arc<Flush>], except: Option<&Path>) -> u64 {
     let mut stores = BTreeMap::<&Path, u64>::new();
-    for flush in flushes.iter().filter(|flush| Some(&*flush.dir) != but) {
+    for flush in flushes.iter().filter(|flush| Some(&*flush.dir) != except) {
         let bytes = stores.entry(&flush.dir).or_default();
         *bytes = flush.bytes.max(*bytes);
     }
@@ -91,11 +91,11 @@ impl SpaceManager {
     /// Updates RocksDB's space limit. Every health check calls it, since other writers share the
     /// disk.
     pub(crate) fn update_limit(&self, dir: &Path) {
-        let flushing = flushing(&self.flushes.lock(), None);
+        let flushing = flushing_bytes(&self.flushes.lock(), None);
         if let Ok(space) = self.fs.space(dir) {
-            let left = space.free_bytes.saturating_sub(reserve(&space) + flushing);
+            let usable = space.free_bytes.saturating_sub(reserve(&space) + flushing);
             // 0 would be no limit.
-            self.files.set_max_allowed_space_usage((self.files.get_total_size() + left).max(1));
+            self.files.set_max_allowed_space_usage((self.files.get_total_size() + usable).max(1));
         }
     }
 
@@ -104,13 +104,13 @@ impl SpaceManager {
     pub(crate) fn begin_flush(
         &self,
         dir: &Path,
-        last_write: u64,
+        last_seq: u64,
         bytes: u64,
     ) -> Result<FlushReservation, Error> {
-        let flush = Arc::new(Flush { dir: dir.to_path_buf(), last_write, bytes });
+        let flush = Arc::new(Flush { dir: dir.to_path_buf(), last_seq, bytes });
         {
             let mut flushes = self.flushes.lock();
-            self.check(dir, flushing(&flushes, Some(dir)) + bytes)?;
+            self.check(dir, flushing_bytes(&flushes, Some(dir)) + bytes)?;
             flushes.push(flush.clone());
         }
         // Lower the limit, so that running compactions stop before they use this space.
@@ -118,15 +118,15 @@ impl SpaceManager {
         Ok(FlushReservation { flush, flushes: self.flushes.clone(), detached: false })
     }
 
-    /// Releases a store's reservations up to `last_write`.
-    pub(crate) fn end_flushes(&self, dir: &Path, last_write: u64) {
-        self.flushes.lock().retain(|flush| flush.dir != dir || flush.last_write > last_write);
+    /// Releases a store's reservations up to `last_seq`.
+    pub(crate) fn end_flushes(&self, dir: &Path, last_seq: u64) {
+        self.flushes.lock().retain(|flush| flush.dir != dir || flush.last_seq > last_seq);
     }
 
     /// Fails if the disk has no space for `bytes`.
     pub(crate) fn check(&self, dir: &Path, bytes: u64) -> Result<(), Error> {
         match self.fs.space(dir) {
-            Ok(space) if space.free_bytes < bytes + SPARE_BYTES => {
+            Ok(space) if space.free_bytes < bytes + FLUSH_HEADROOM_BYTES => {
                 Err(Error::Full { path: dir.to_path_buf() })
             }
             // If free space is unknown, let the flush find out.
@@ -196,9 +196,9 @@ impl EventListener for RocksListener {
         &self,
         _: DBBackgroundErrorReason,
         _: &BackgroundErrorStatus,
-        recovers: &mut bool,
+        auto_recover: &mut bool,
     ) {
-        *recovers = false;
+        *auto_recover = false;
     }
 }
 
@@ -254,7 +254,7 @@ mod tests {
         put_mib(&*engine, 3, 2);
         engine.flush().expect("enough space");
         // Enough for a flush, too little for a compaction with the bottom level.
-        disk.set_capacity(SPARE_BYTES + (2 << 20));
+        disk.set_capacity(FLUSH_HEADROOM_BYTES + (2 << 20));
         engine.health().expect("waiting is not a failure");
         let (ended, end) = mpsc::channel();
         std::thread::spawn(move || {
@@ -267,9 +267,9 @@ mod tests {
             }
             // RocksDB's throttle would be down to 16 KiB/s by now.
             engine.health().expect("waiting is not a failure");
-            let began = Instant::now();
+            let started = Instant::now();
             (0..4).for_each(|user_key| put_mib(&*engine, user_key, 63));
-            assert!(began.elapsed() >= Duration::from_millis(200), "writes are throttled");
+            assert!(started.elapsed() >= Duration::from_millis(200), "writes are throttled");
             let _ = ended.send(engine.file_ranges().expect("readable").len());
         });
         let files = end.recv_timeout(Duration::from_secs(60)).expect("writes continue");
@@ -349,18 +349,18 @@ mod tests {
         // Each write exceeds a write buffer.
         (1..20).for_each(|version| put_mib(&*engine, 1, version));
         let manager = engines.space.as_ref().expect("set above");
-        let (until, is_taken) =
+        let (deadline, is_reserved) =
             (Instant::now() + Duration::from_secs(30), || !manager.flushes.lock().is_empty());
-        while is_taken() && Instant::now() < until {
+        while is_reserved() && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(5));
         }
-        assert!(!is_taken(), "leaked reservations would block flushes on a nearly full disk");
+        assert!(!is_reserved(), "leaked reservations would block flushes on a nearly full disk");
     }
 
     #[test]
     fn stores_cannot_reserve_the_same_space() {
         let disk = FaultyFs::new(0);
-        disk.set_capacity(SPARE_BYTES + 100);
+        disk.set_capacity(FLUSH_HEADROOM_BYTES + 100);
         let manager = SpaceManager::new(Arc::new(disk));
         let [one, two] = ["1", "2"].map(Path::new);
         let first = manager.begin_flush(one, 1, 60).expect("nothing is reserved");
@@ -374,7 +374,7 @@ mod tests {
     #[test]
     fn reservation_lasts_until_its_own_flush_ends() {
         let disk = FaultyFs::new(0);
-        disk.set_capacity(SPARE_BYTES + 100);
+        disk.set_capacity(FLUSH_HEADROOM_BYTES + 100);
         let manager = SpaceManager::new(Arc::new(disk));
         let [one, two] = ["1", "2"].map(Path::new);
         let has_space = || manager.begin_flush(two, 1, 60).is_ok();

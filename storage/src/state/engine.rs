@@ -204,12 +204,12 @@ pub struct EngineMemory {
 }
 
 /// Returns the error for a missing store that must not be created.
-pub(crate) fn missing(dir: &Path) -> Error {
+pub(crate) fn missing_error(dir: &Path) -> Error {
     let why = "the state store is missing and must not be created";
     Error::io(dir, std::io::Error::new(std::io::ErrorKind::NotFound, why))
 }
 
 /// Returns the error for a checkpoint directory that already exists.
-pub(crate) fn exists(dir: &Path) -> Error {
+pub(crate) fn exists_error(dir: &Path) -> Error {
     Error::invalid(format!("{}: already exists; a checkpoint needs a new directory", dir.display()))
 }

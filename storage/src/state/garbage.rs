@@ -16,7 +16,7 @@ use crate::state::value::HEADER_BYTES;
 /// Sample points per 32 MiB of a part, and entries per point. This reads about 1% of the part.
 const SAMPLES: u64 = 3;
 const SAMPLED_SPAN_BYTES: u64 = 32 << 20;
-const ENTRIES: usize = 16;
+const SAMPLE_ENTRIES: usize = 16;
 /// Minimum garbage ratio for compacting a part, in bytes per thousand.
 const GARBAGE_MIN: u64 = 200;
 /// Maximum bytes rewritten per byte reclaimed.
@@ -56,13 +56,13 @@ struct Part {
 pub(crate) fn ranges(
     files: &[SstFile],
     view: &dyn View,
-    bytes: impl Fn(&[u8], &[u8]) -> Result<u64, Error>,
-    mut pass: impl FnMut() -> Result<FilterPass, Error>,
+    size_between: impl Fn(&[u8], &[u8]) -> Result<u64, Error>,
+    mut new_pass: impl FnMut() -> Result<FilterPass, Error>,
 ) -> Result<Vec<Range<Vec<u8>>>, Error> {
     let mut parts = parts(files);
-    add_gaps(&mut parts, files, bytes)?;
+    add_gaps(&mut parts, files, size_between)?;
     for part in &mut parts {
-        part.garbage = garbage_ratio(part, view, &mut pass()?)?;
+        part.garbage = garbage_ratio(part, view, &mut new_pass()?)?;
     }
     Ok(select_ranges(&parts, files))
 }
@@ -107,7 +107,7 @@ fn parts(files: &[SstFile]) -> Vec<Part> {
 fn add_gaps(
     parts: &mut Vec<Part>,
     files: &[SstFile],
-    bytes: impl Fn(&[u8], &[u8]) -> Result<u64, Error>,
+    size_between: impl Fn(&[u8], &[u8]) -> Result<u64, Error>,
 ) -> Result<(), Error> {
     // A gap is identified by the number of parts before it.
     let mut gaps = BTreeSet::new();
@@ -125,12 +125,12 @@ fn add_gaps(
     }
     for before in gaps.into_iter().rev() {
         let first = before.checked_sub(1).map(|before| &parts[before].last).or(lowest.as_ref());
-        let last = parts.get(before).map(|behind| &behind.first).or(highest);
+        let last = parts.get(before).map(|next| &next.first).or(highest);
         let (Some(first), Some(last)) = (first, last) else { continue };
         let gap = Part {
             first: first.clone(),
             last: last.clone(),
-            bytes: bytes(first, last)?,
+            bytes: size_between(first, last)?,
             garbage: 0,
         };
         parts.insert(before, gap);
@@ -141,14 +141,14 @@ fn add_gaps(
 fn garbage_ratio(part: &Part, view: &dyn View, pass: &mut FilterPass) -> Result<u64, Error> {
     let end = [&part.last[..], &[0]].concat();
     let mut cursor = view.seek(part.first.clone()..end, false)?;
-    let (mut met, mut garbage) = (0, 0);
-    let places = SAMPLES * (part.bytes / SAMPLED_SPAN_BYTES).max(1);
-    for place in 0..places {
-        cursor.seek_to(&interpolate(&part.first, &part.last, place, places))?;
-        for _ in 0..ENTRIES {
+    let (mut sampled, mut garbage) = (0, 0);
+    let samples = SAMPLES * (part.bytes / SAMPLED_SPAN_BYTES).max(1);
+    for sample in 0..samples {
+        cursor.seek_to(&interpolate(&part.first, &part.last, sample, samples))?;
+        for _ in 0..SAMPLE_ENTRIES {
             let Some((physical, stored)) = cursor.entry()? else { break };
             let bytes = physical.len() + stored.len();
-            met += bytes;
+            sampled += bytes;
             garbage += match pass.decide(physical, stored) {
                 FilterDecision::Keep => 0,
                 FilterDecision::Tombstone => stored.len() - HEADER_BYTES,
@@ -157,22 +157,22 @@ fn garbage_ratio(part: &Part, view: &dyn View, pass: &mut FilterPass) -> Result<
             cursor.advance();
         }
     }
-    Ok((garbage * 1_000 / met.max(1)) as u64)
+    Ok((garbage * 1_000 / sampled.max(1)) as u64)
 }
 
-/// Interpolates the key at `part`/`of` of the way from `first` to `last`.
-fn interpolate(first: &[u8], last: &[u8], part: u64, of: u64) -> Vec<u8> {
-    let same = first.iter().zip(last).take_while(|(one, other)| one == other).count();
+/// Interpolates the key at `part`/`count` of the way from `first` to `last`.
+fn interpolate(first: &[u8], last: &[u8], index: u64, count: u64) -> Vec<u8> {
+    let common = first.iter().zip(last).take_while(|(one, other)| one == other).count();
     let number = |key: &[u8]| {
         let mut bytes = [0; 8];
-        let rest = &key[same..];
+        let rest = &key[common..];
         let len = rest.len().min(8);
         bytes[..len].copy_from_slice(&rest[..len]);
         u64::from_be_bytes(bytes)
     };
     let (from, to) = (number(first), number(last));
-    let way = u128::from(to.saturating_sub(from)) * u128::from(part) / u128::from(of);
-    let at = [&first[..same], &(from + way as u64).to_be_bytes()].concat();
+    let offset = u128::from(to.saturating_sub(from)) * u128::from(index) / u128::from(count);
+    let at = [&first[..common], &(from + offset as u64).to_be_bytes()].concat();
     at.max(first.to_vec())
 }
 
@@ -194,10 +194,10 @@ fn select_ranges(parts: &[Part], files: &[SstFile]) -> Vec<Range<Vec<u8>>> {
                 bytes += part.bytes;
                 bytes <= RANGE_BYTES
             };
-            let taken = rest.iter().take_while(fits).count().max(1);
-            let end = [&rest[taken - 1].last[..], &[0]].concat();
+            let count = rest.iter().take_while(fits).count().max(1);
+            let end = [&rest[count - 1].last[..], &[0]].concat();
             ranges.push(first.first.clone()..end);
-            rest = &rest[taken..];
+            rest = &rest[count..];
         }
     }
     ranges
@@ -216,7 +216,7 @@ mod tests {
 
     /// Returns the ranges chosen in a store of 100 bottom-level files, as first and last file
     /// numbers.
-    fn found(garbage: impl Fn(u32) -> u64, above: &[SstFile]) -> Vec<(u32, u32)> {
+    fn selected(garbage: impl Fn(u32) -> u64, above: &[SstFile]) -> Vec<(u32, u32)> {
         let mut files: Vec<SstFile> =
             (0..100).map(|n| file(6, n * 10, n * 10 + 9, 32 * MIB)).collect();
         files.extend_from_slice(above);
@@ -231,17 +231,17 @@ mod tests {
 
     #[test]
     fn garbage_is_compacted_in_bounded_ranges() {
-        assert_eq!(found(|_| 150, &[]), []);
-        assert_eq!(found(|n| if n == 7 { 900 } else { 0 }, &[]), [(7, 7)]);
-        assert_eq!(found(|_| 250, &[]), [(0, 31), (32, 63), (64, 95), (96, 99)]);
-        assert_eq!(found(|n| if n < 40 { 1_000 } else { 10 }, &[]), [(0, 31), (32, 39)]);
+        assert_eq!(selected(|_| 150, &[]), []);
+        assert_eq!(selected(|n| if n == 7 { 900 } else { 0 }, &[]), [(7, 7)]);
+        assert_eq!(selected(|_| 250, &[]), [(0, 31), (32, 63), (64, 95), (96, 99)]);
+        assert_eq!(selected(|n| if n < 40 { 1_000 } else { 10 }, &[]), [(0, 31), (32, 39)]);
     }
 
     #[test]
     fn files_above_are_rewritten_too_and_count() {
         let above = [file(0, 0, 999, 100 * MIB), file(0, 0, 999, 100 * MIB)];
-        assert_eq!(found(|n| if n == 7 { 900 } else { 0 }, &above), []);
-        assert_eq!(found(|n| if n / 2 == 7 { 900 } else { 0 }, &above), [(14, 15)]);
+        assert_eq!(selected(|n| if n == 7 { 900 } else { 0 }, &above), []);
+        assert_eq!(selected(|n| if n / 2 == 7 { 900 } else { 0 }, &above), [(14, 15)]);
     }
 
     #[test]
@@ -266,10 +266,10 @@ mod tests {
     #[test]
     fn sample_points_are_ordered_and_in_range() {
         let (first, last) = (&b"\x10abc0017"[..], &b"\x10abc0921zz"[..]);
-        let places: Vec<_> =
-            (0..SAMPLES).map(|place| interpolate(first, last, place, SAMPLES)).collect();
-        assert!(places[0].starts_with(first));
-        assert!(places.is_sorted() && places[SAMPLES as usize - 1][..] < *last, "{places:?}");
+        let samples: Vec<_> =
+            (0..SAMPLES).map(|sample| interpolate(first, last, sample, SAMPLES)).collect();
+        assert!(samples[0].starts_with(first));
+        assert!(samples.is_sorted() && samples[SAMPLES as usize - 1][..] < *last, "{samples:?}");
         assert!(interpolate(first, first, 2, 3).starts_with(first));
     }
 }

@@ -55,7 +55,7 @@ pub(crate) fn read(fs: &dyn Fs, dir: &Path) -> Result<Option<Entries>, Error> {
 
 /// Checks that the image in `dir` exists and is intact.
 pub(crate) fn verify(fs: &dyn Fs, dir: &Path) -> Result<(), Error> {
-    read(fs, dir)?.map(drop).ok_or_else(|| engine::missing(dir))
+    read(fs, dir)?.map(drop).ok_or_else(|| engine::missing_error(dir))
 }
 
 /// Writes an image into a new directory atomically: temporary name, sync, rename.
@@ -65,7 +65,7 @@ pub(crate) fn write_dir(fs: &dyn Fs, dir: &Path, entries: &Entries) -> Result<()
     let temporary = PathBuf::from(temporary);
     let parent =
         dir.parent().ok_or_else(|| Error::invalid("a checkpoint needs a parent directory"))?;
-    let steps = || {
+    let create = || {
         if fs.exists(&temporary) {
             fs.remove_dir_all(&temporary)?;
         }
@@ -74,7 +74,7 @@ pub(crate) fn write_dir(fs: &dyn Fs, dir: &Path, entries: &Entries) -> Result<()
         fs.rename(&temporary, dir)?;
         fs.sync_dir(parent)
     };
-    steps().map_err(|error| Error::io(dir, error))
+    create().map_err(|error| Error::io(dir, error))
 }
 
 fn encode(entries: &Entries) -> Vec<u8> {
@@ -107,13 +107,13 @@ fn decode(file: &Path, image: Bytes) -> Result<Entries, Error> {
     if image[body.len()..] != crc32fast::hash(&body).to_le_bytes() {
         return Err(damaged(body.len(), "the image's checksum does not match"));
     }
-    let (format, rest) =
+    let (format, count_at) =
         take_u32(&body, 8).ok_or_else(|| damaged(8, "the format version is missing"))?;
     if format != FORMAT {
         return Err(Error::Format { file: file.to_path_buf(), found: format, known: FORMAT });
     }
     let count = body
-        .get(rest..HEADER_BYTES)
+        .get(count_at..HEADER_BYTES)
         .and_then(|bytes| bytes.try_into().ok())
         .map(u64::from_le_bytes);
     let mut entries = Entries::new();

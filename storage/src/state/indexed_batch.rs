@@ -58,8 +58,8 @@ impl IndexedBatch {
         let prefix = key::data_prefix(keyspace, user_key);
         let from = key::data_at(&prefix, version_max);
         self.update_index();
-        let below = |from: &[u8]| self.engine.first(from, &prefix);
-        let first = self.indexed.first(&from, &prefix, below)?;
+        let base = |from: &[u8]| self.engine.first(from, &prefix);
+        let first = self.indexed.first(&from, &prefix, base)?;
         first.map(|(physical, stored)| versioned(&physical, &stored)).transpose()
     }
 
@@ -158,6 +158,6 @@ impl IndexedBatch {
 
     fn view(&mut self) -> Result<OverlayView<&Changes>, Error> {
         self.update_index();
-        Ok(OverlayView { changes: &self.indexed, below: self.engine.view()? })
+        Ok(OverlayView { changes: &self.indexed, base: self.engine.view()? })
     }
 }

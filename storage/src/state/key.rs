@@ -65,8 +65,8 @@ impl MetaName {
     pub const LINEAGE: MetaName = MetaName(0x0d);
     /// The keyspaces' entity rules.
     pub const RULES: MetaName = MetaName(0x0e);
-    /// Marks that RocksDB lacks deferred records. Valid only in memory: a store that opens with it
-    /// is damaged.
+    /// Marks that deferred records are missing from RocksDB. Valid only in memory: a store that
+    /// opens with it is damaged.
     pub(crate) const DEFERRED: MetaName = MetaName(0x0f);
 }
 

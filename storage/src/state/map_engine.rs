@@ -22,7 +22,7 @@ use crate::state::row_cache::RowCache;
 use crate::state::value;
 
 /// Row cache size, small so that simulation causes evictions.
-const ROWS_BYTES: u64 = 64 << 10;
+const ROW_CACHE_BYTES: u64 = 64 << 10;
 
 /// The factory of map engines.
 pub struct MapEngines {
@@ -36,7 +36,7 @@ pub struct MapEngines {
 impl MapEngines {
     /// Creates a factory whose stores flush to `fs`.
     pub fn new(fs: Arc<dyn Fs>) -> MapEngines {
-        let (on_fatal, rows) = (Arc::new(|_: &Error| {}), RowCache::new(ROWS_BYTES, 0));
+        let (on_fatal, rows) = (Arc::new(|_: &Error| {}), RowCache::new(ROW_CACHE_BYTES, 0));
         MapEngines { fs, on_fatal, open: Mutex::new(BTreeMap::new()), rows }
     }
 
@@ -59,7 +59,7 @@ impl Engines for MapEngines {
         let entries = match image::read(&*self.fs, dir)? {
             Some(entries) => entries,
             None if options.create => create(&*self.fs, dir)?,
-            None => return Err(engine::missing(dir)),
+            None => return Err(engine::missing_error(dir)),
         };
         let engine = Arc::new(MapEngine {
             fs: self.fs.clone(),
@@ -72,7 +72,7 @@ impl Engines for MapEngines {
                 failed: None,
                 closing: false,
             }),
-            open: Arc::default(),
+            open_marker: Arc::default(),
         });
         open.insert(dir.to_path_buf(), Arc::downgrade(&engine));
         Ok(engine)
@@ -112,7 +112,7 @@ struct MapEngine {
     filter: Arc<Filter>,
     inner: Mutex<Inner>,
     /// Views are copies and touch no file, so the engine alone keeps the store open.
-    open: Arc<()>,
+    open_marker: Arc<()>,
 }
 
 struct Inner {
@@ -149,8 +149,8 @@ impl Engine for MapEngine {
         from: &[u8],
         prefix: &[u8],
     ) -> Result<Option<Option<(Bytes, Bytes)>>, Error> {
-        let is_in_memory = crc32fast::hash(prefix).is_multiple_of(2);
-        is_in_memory.then(|| self.first(from, prefix)).transpose()
+        let is_cached = crc32fast::hash(prefix).is_multiple_of(2);
+        is_cached.then(|| self.first(from, prefix)).transpose()
     }
 
     fn view(&self) -> Result<Box<dyn View>, Error> {
@@ -217,7 +217,7 @@ impl Engine for MapEngine {
 
     fn checkpoint(&self, dir: &Path) -> Result<(), Error> {
         if self.fs.exists(dir) {
-            return Err(engine::exists(dir));
+            return Err(engine::exists_error(dir));
         }
         self.flush()?;
         let entries = self.inner.lock().entries.clone();
@@ -239,13 +239,13 @@ impl Engine for MapEngine {
         };
         let mut dropped = 0;
         Arc::make_mut(&mut inner.entries).retain(|key, value| {
-            let verdict =
+            let decision =
                 if in_range(key) { pass.evaluate(key, value) } else { FilterDecision::Keep };
-            if verdict == FilterDecision::Tombstone {
+            if decision == FilterDecision::Tombstone {
                 *value = Bytes::from_static(&value::TOMBSTONE);
             }
-            dropped += if verdict == FilterDecision::Keep { 0 } else { key.len() as u64 };
-            verdict != FilterDecision::Drop
+            dropped += if decision == FilterDecision::Keep { 0 } else { key.len() as u64 };
+            decision != FilterDecision::Drop
         });
         inner.unflushed_bytes += dropped;
         drop(inner);
@@ -278,7 +278,7 @@ impl Engine for MapEngine {
     }
 
     fn open_marker(&self) -> Weak<()> {
-        Arc::downgrade(&self.open)
+        Arc::downgrade(&self.open_marker)
     }
 }
 
@@ -373,9 +373,9 @@ mod tests {
         let engines = MapEngines::new(Arc::new(disk.clone())).with_on_fatal(on_fatal);
         let open = |create| engines.open(Path::new("/1"), OpenState { create });
         let engine = open(true).expect("a healthy disk");
-        let at = key::data(1, b"k", 1);
+        let physical = key::data(1, b"k", 1);
         let mut batch = Batch::new();
-        batch.put(at.clone(), vec![7; 1_000]);
+        batch.put(physical.clone(), vec![7; 1_000]);
         engine.write(batch).expect("a write needs no disk space");
         disk.set_capacity(disk.used_bytes());
         assert!(matches!(engine.check_space_for(1), Err(Error::Full { .. })));
@@ -383,7 +383,7 @@ mod tests {
         disk.set_capacity(1 << 30);
         engine.flush().expect("the disk has space");
         drop(engine);
-        let found = open(false).expect("the store exists").get(&at).expect("readable");
+        let found = open(false).expect("the store exists").get(&physical).expect("readable");
         assert_eq!(found.map(|stored| stored.len()), Some(1_000));
     }
 }

@@ -31,10 +31,10 @@ impl PhysicalKey {
             fill(&mut bytes);
             return PhysicalKey(Repr::Heap(bytes.into()));
         }
-        let mut short = InlineKey::default();
-        fill(&mut short[..len]);
-        short[INLINE_MAX] = len as u8;
-        PhysicalKey(Repr::Inline(short))
+        let mut inline = InlineKey::default();
+        fill(&mut inline[..len]);
+        inline[INLINE_MAX] = len as u8;
+        PhysicalKey(Repr::Inline(inline))
     }
 }
 
@@ -43,7 +43,7 @@ impl Deref for PhysicalKey {
 
     fn deref(&self) -> &[u8] {
         match &self.0 {
-            Repr::Inline(short) => &short[..short[INLINE_MAX] as usize],
+            Repr::Inline(inline) => &inline[..inline[INLINE_MAX] as usize],
             Repr::Heap(bytes) => bytes,
         }
     }
@@ -73,8 +73,8 @@ impl Ord for PhysicalKey {
 }
 
 /// Converts an inline key to integers with the same order.
-fn sort_key(short: &InlineKey) -> [u128; 2] {
-    let (halves, _) = short.as_chunks();
+fn sort_key(inline: &InlineKey) -> [u128; 2] {
+    let (halves, _) = inline.as_chunks();
     [u128::from_be_bytes(halves[0]), u128::from_be_bytes(halves[1])]
 }
 

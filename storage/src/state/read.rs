@@ -150,21 +150,21 @@ impl<'a> Reader<'a> {
         for kind in [Kind::Result, Kind::Watermark] {
             let mut cursor = self.view.seek(kind.range(), false)?;
             while let Some((key, value)) = cursor.next()? {
-                hash.part(&key);
-                hash.part(&value);
+                hash.update(&key);
+                hash.update(&value);
             }
         }
         let mut scan = Scan::new(&*self.view, Kind::Data.range(), false, version)?;
-        while let Some((prefix, found)) = scan.step()? {
+        while let Some((prefix, found)) = scan.next_visible()? {
             let (keyspace, user_key) =
                 key::decode_prefix(&prefix).expect("a scan returns valid prefixes");
-            if arc.is_some_and(|inside| !inside(keyspace, &user_key)) {
+            if arc.is_some_and(|in_arc| !in_arc(keyspace, &user_key)) {
                 continue;
             }
-            hash.part(&prefix);
-            hash.part(&found.version.to_be_bytes());
-            hash.part(&found.expires_at_version.to_be_bytes());
-            hash.part(&found.value);
+            hash.update(&prefix);
+            hash.update(&found.version.to_be_bytes());
+            hash.update(&found.expires_at_version.to_be_bytes());
+            hash.update(&found.value);
         }
         Ok(hash.0)
     }
@@ -177,7 +177,7 @@ pub struct Scan<'a> {
     reverse: bool,
     version_max: u64,
     /// Lookahead: the first entry of the next key, if already read.
-    ahead: Option<(Bytes, Bytes)>,
+    lookahead: Option<(Bytes, Bytes)>,
 }
 
 impl<'a> Scan<'a> {
@@ -187,11 +187,11 @@ impl<'a> Scan<'a> {
         reverse: bool,
         version_max: u64,
     ) -> Result<Scan<'a>, Error> {
-        Ok(Scan { view, cursor: view.seek(range, reverse)?, reverse, version_max, ahead: None })
+        Ok(Scan { view, cursor: view.seek(range, reverse)?, reverse, version_max, lookahead: None })
     }
 
     /// Returns the data prefix and version of the next visible key.
-    fn step(&mut self) -> Result<Option<(Bytes, Versioned)>, Error> {
+    fn next_visible(&mut self) -> Result<Option<(Bytes, Versioned)>, Error> {
         loop {
             let Some((prefix, newest)) =
                 (if self.reverse { self.previous_key()? } else { self.next_key()? })
@@ -231,7 +231,7 @@ impl<'a> Scan<'a> {
             match self.cursor.next()? {
                 Some(next) if next.0.starts_with(&prefix) => entry = next,
                 other => {
-                    self.ahead = other;
+                    self.lookahead = other;
                     break;
                 }
             }
@@ -249,12 +249,12 @@ impl<'a> Scan<'a> {
         let mut entry = (physical, stored);
         for steps in 0.. {
             let found = versioned(&entry.0, &entry.1)?;
-            let beyond = found.version > self.version_max;
-            if !beyond {
+            let too_new = found.version > self.version_max;
+            if !too_new {
                 newest = Some(found);
             }
-            if beyond || steps >= STEPS_BEFORE_SEEK {
-                if !beyond {
+            if too_new || steps >= STEPS_BEFORE_SEEK {
+                if !too_new {
                     let first =
                         self.view.first(&key::data_at(&prefix, self.version_max), &prefix)?;
                     newest = first
@@ -268,7 +268,7 @@ impl<'a> Scan<'a> {
             match self.cursor.next()? {
                 Some(next) if next.0.starts_with(&prefix) => entry = next,
                 other => {
-                    self.ahead = other;
+                    self.lookahead = other;
                     break;
                 }
             }
@@ -277,7 +277,7 @@ impl<'a> Scan<'a> {
     }
 
     fn next_entry(&mut self) -> Result<Option<(Bytes, Bytes)>, Error> {
-        match self.ahead.take() {
+        match self.lookahead.take() {
             Some(entry) => Ok(Some(entry)),
             None => self.cursor.next(),
         }
@@ -288,7 +288,7 @@ impl Iterator for Scan<'_> {
     type Item = Result<ScanItem, Error>;
 
     fn next(&mut self) -> Option<Result<ScanItem, Error>> {
-        let (prefix, found) = match self.step() {
+        let (prefix, found) = match self.next_visible() {
             Ok(step) => step?,
             Err(error) => return Some(Err(error)),
         };
@@ -317,7 +317,7 @@ impl Fnv64 {
         Fnv64(0xcbf2_9ce4_8422_2325)
     }
 
-    fn part(&mut self, bytes: &[u8]) {
+    fn update(&mut self, bytes: &[u8]) {
         for byte in (bytes.len() as u64).to_le_bytes().iter().chain(bytes) {
             self.0 = (self.0 ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3);
         }
@@ -348,12 +348,12 @@ mod tests {
     #[test]
     fn hash_is_fixed() {
         let mut hash = Fnv64::new();
-        hash.part(b"a");
+        hash.update(b"a");
         // FNV-1a of 01 00 00 00 00 00 00 00 61.
-        let by_hand =
+        let expected =
             [1u8, 0, 0, 0, 0, 0, 0, 0, b'a'].iter().fold(0xcbf2_9ce4_8422_2325u64, |h, b| {
                 (h ^ u64::from(*b)).wrapping_mul(0x100_0000_01b3)
             });
-        assert_eq!(hash.0, by_hand);
+        assert_eq!(hash.0, expected);
     }
 }

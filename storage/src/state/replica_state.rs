@@ -131,9 +131,9 @@ impl ReplicaState {
 
     /// See [`Engine::compact`].
     pub fn compact(&self, range: Option<Range<Vec<u8>>>) -> Result<(), Error> {
-        let is_whole = range.is_none();
+        let is_full = range.is_none();
         let compacted = self.engine.compact(range);
-        if is_whole {
+        if is_full {
             // Out-of-range keys may be gone now, and a merge may bring them back with other values.
             // Each merge runs a full compaction first.
             self.rows.invalidate();

@@ -43,11 +43,11 @@ const ENTRY_OVERHEAD_BYTES: usize = 32;
 const DEFERRED_BYTES_MAX: u64 = 1 << 20;
 
 /// Open file limit while verifying a checkpoint.
-const CHECKED_FILES_MAX: i32 = 16;
+const VERIFY_FILES_MAX: i32 = 16;
 
 /// Factory for RocksDB stores that share one budget.
 pub struct RocksEngines {
-    budget: RocksResources,
+    resources: RocksResources,
     backend: Backend,
     /// Disk space accounting, for stores on a real disk.
     pub(super) space: Option<SpaceManager>,
@@ -81,7 +81,7 @@ impl RocksEngines {
         on_fatal: OnFatal,
     ) -> Result<RocksEngines, Error> {
         Ok(RocksEngines {
-            budget: RocksResources::new(options, env)?,
+            resources: RocksResources::new(options, env)?,
             backend: Backend::Disk,
             space: None,
             fs: Arc::new(RealFs),
@@ -99,7 +99,7 @@ impl RocksEngines {
         let env = Env::mem_env()
             .map_err(|error| map_error(Path::new("RocksDB memory environment"), &error))?;
         Ok(RocksEngines {
-            budget: RocksResources::new(options, env)?,
+            resources: RocksResources::new(options, env)?,
             backend: Backend::Memory(Mutex::default()),
             space: None,
             fs,
@@ -109,10 +109,10 @@ impl RocksEngines {
 
     fn open_db(&self, dir: &Path, create: bool) -> Result<RocksEngine, Error> {
         let filter = Arc::new(Filter::default());
-        let mut options = self.budget.options(dir);
+        let mut options = self.resources.options(dir);
         options.create_if_missing(create);
-        let (opened, failure) = (Arc::new(OnceLock::new()), Arc::new(BackgroundError::default()));
-        let factory = FilterFactory { filter: filter.clone(), db: opened.clone() };
+        let (db_slot, failure) = (Arc::new(OnceLock::new()), Arc::new(BackgroundError::default()));
+        let factory = FilterFactory { filter: filter.clone(), db: db_slot.clone() };
         options.set_compaction_filter_factory(factory);
         options.add_event_listener(RocksListener {
             dir: dir.to_path_buf(),
@@ -129,8 +129,8 @@ impl RocksEngines {
             // RocksDB counts the store's existing files as newly used space.
             space.update_limit(dir);
         }
-        opened.get_or_init(|| Arc::downgrade(&db));
-        if db.newest(&key::meta(MetaName::DEFERRED))?.is_some() {
+        db_slot.get_or_init(|| Arc::downgrade(&db));
+        if db.get_latest(&key::meta(MetaName::DEFERRED))?.is_some() {
             let why = "RocksDB flushed on its own while records were deferred";
             return Err(Error::corruption(dir, 0, why));
         }
@@ -139,7 +139,7 @@ impl RocksEngines {
         write_options.set_protection_bytes_per_key(PROTECTION_BYTES as usize);
         Ok(RocksEngine {
             db,
-            write_buffer: self.budget.write_buffer(dir),
+            write_buffer: self.resources.write_buffer(dir),
             dir: dir.to_path_buf(),
             space: self.space.clone(),
             failure,
@@ -159,7 +159,7 @@ impl RocksEngines {
             return self.open_db(dir, false);
         }
         if !options.create {
-            return Err(engine::missing(dir));
+            return Err(engine::missing_error(dir));
         }
         self.fs.create_dir_all(dir).map_err(io)?;
         if let Some(parent) = dir.parent() {
@@ -170,35 +170,35 @@ impl RocksEngines {
 
     fn open_in_memory(
         &self,
-        known: &Mutex<BTreeSet<PathBuf>>,
+        dirs: &Mutex<BTreeSet<PathBuf>>,
         dir: &Path,
         options: OpenState,
     ) -> Result<RocksEngine, Error> {
         let io = |error| Error::io(dir, error);
         let image = image::read(&*self.fs, dir)?;
-        let is_known = known.lock().contains(dir);
+        let exists = dirs.lock().contains(dir);
         if let Some(entries) = image {
             // A swapped-in checkpoint replaces the in-memory database.
-            if is_known {
-                DB::destroy(&self.budget.options(dir), dir)
+            if exists {
+                DB::destroy(&self.resources.options(dir), dir)
                     .map_err(|error| map_error(dir, &error))?;
             }
             let engine = self.open_db(dir, true)?;
             engine.load(entries)?;
-            known.lock().insert(dir.to_path_buf());
+            dirs.lock().insert(dir.to_path_buf());
             self.fs.remove_file(&image::path(dir)).map_err(io)?;
             return Ok(engine);
         }
-        if is_known {
+        if exists {
             return self.open_db(dir, false);
         }
         if !options.create {
-            return Err(engine::missing(dir));
+            return Err(engine::missing_error(dir));
         }
         // The directory must be listable and swappable like one on disk.
         self.fs.create_dir_all(dir).map_err(io)?;
         let engine = self.open_db(dir, true)?;
-        known.lock().insert(dir.to_path_buf());
+        dirs.lock().insert(dir.to_path_buf());
         Ok(engine)
     }
 }
@@ -207,30 +207,31 @@ impl Engines for RocksEngines {
     fn open(&self, dir: &Path, options: OpenState) -> Result<Arc<dyn Engine>, Error> {
         let engine = match &self.backend {
             Backend::Disk => self.open_on_disk(dir, options)?,
-            Backend::Memory(known) => self.open_in_memory(known, dir, options)?,
+            Backend::Memory(dirs) => self.open_in_memory(dirs, dir, options)?,
         };
         Ok(Arc::new(engine))
     }
 
     fn destroy(&self, dir: &Path) -> Result<(), Error> {
-        if let Backend::Memory(known) = &self.backend
-            && known.lock().remove(dir)
+        if let Backend::Memory(dirs) = &self.backend
+            && dirs.lock().remove(dir)
         {
-            DB::destroy(&self.budget.options(dir), dir).map_err(|error| map_error(dir, &error))?;
+            DB::destroy(&self.resources.options(dir), dir)
+                .map_err(|error| map_error(dir, &error))?;
         }
         checkpoint::remove_dir(&*self.fs, dir)
     }
 
     fn memory(&self) -> EngineMemory {
         EngineMemory {
-            cache_bytes: self.budget.cache_bytes_used(),
-            write_buffer_bytes: self.budget.write_buffer_bytes_used(),
-            row_bytes: self.budget.rows().bytes(),
+            cache_bytes: self.resources.cache_bytes_used(),
+            write_buffer_bytes: self.resources.write_buffer_bytes_used(),
+            row_bytes: self.resources.rows().bytes(),
         }
     }
 
     fn rows(&self) -> &Arc<RowCache> {
-        self.budget.rows()
+        self.resources.rows()
     }
 
     fn fs(&self) -> Arc<dyn Fs> {
@@ -270,7 +271,7 @@ impl RocksEngine {
     fn check(&self) -> Result<(), Error> {
         self.check_not_failed()?;
         match self.failure.get() {
-            Some(error) => Err(self.fail(self.db.map(&error))),
+            Some(error) => Err(self.fail(self.db.map_error(&error))),
             None => Ok(()),
         }
     }
@@ -278,10 +279,10 @@ impl RocksEngine {
     /// Reserves disk space for a flush until the result is dropped. A flush that ran out of space
     /// would leave the durable state unknown.
     fn reserve_flush(&self) -> Result<Option<FlushReservation>, Error> {
-        let last_write = self.db.latest_sequence_number();
+        let last_seq = self.db.latest_sequence_number();
         match (&self.space, self.unflushed_bytes()) {
             (None, _) | (_, 0) => Ok(None),
-            (Some(space), bytes) => space.begin_flush(&self.dir, last_write, bytes).map(Some),
+            (Some(space), bytes) => space.begin_flush(&self.dir, last_seq, bytes).map(Some),
         }
     }
 
@@ -304,21 +305,21 @@ impl RocksEngine {
         error
     }
 
-    fn map<T>(&self, result: Result<T, rocksdb::Error>) -> Result<T, Error> {
-        result.map_err(|error| self.db.map(&error))
+    fn map_err<T>(&self, result: Result<T, rocksdb::Error>) -> Result<T, Error> {
+        result.map_err(|error| self.db.map_error(&error))
     }
 
     fn map_fatal<T>(&self, result: Result<T, rocksdb::Error>) -> Result<T, Error> {
-        self.map(result).map_err(|error| self.fail(error))
+        self.map_err(result).map_err(|error| self.fail(error))
     }
 
     /// Writes a batch, with the deferred records if a memtable may be sealed or flushed. Then
     /// flushes a full write buffer in the background. `deferred` must be locked since before the
     /// batch was split.
     fn write_ops(&self, deferred: &mut Deferred, mut ops: WriteBatch) -> Result<(), Error> {
-        let taken =
+        let size_of_ops =
             |ops: &WriteBatch| (ops.size_in_bytes() + ops.len() * ENTRY_OVERHEAD_BYTES) as u64;
-        let (added, waiting) = (taken(&ops), deferred.memory_bytes());
+        let (added, deferred_bytes) = (size_of_ops(&ops), deferred.memory_bytes());
         let allocated = self.db.property_int_value(properties::CUR_SIZE_ACTIVE_MEM_TABLE);
         let may_seal = allocated.ok().flatten().is_none_or(|allocated| {
             // Include the deferral marker.
@@ -329,23 +330,23 @@ impl RocksEngine {
                 || self.property(properties::NUM_RUNNING_FLUSHES) > 0
         };
         let written = self.write_buffer.written.get();
-        let is_full = self.write_buffer.is_full(written + added + waiting, is_flushing);
-        if is_full || may_seal || deferred.bypasses > 0 || waiting >= DEFERRED_BYTES_MAX {
+        let is_full = self.write_buffer.is_full(written + added + deferred_bytes, is_flushing);
+        if is_full || may_seal || deferred.bypasses > 0 || deferred_bytes >= DEFERRED_BYTES_MAX {
             deferred.drain_into(&mut ops);
         } else if !ops.is_empty() {
             deferred.add_marker(&mut ops);
         }
         self.write_buffer.deferred.set(deferred.memory_bytes());
-        self.write_buffer.written.set(written + taken(&ops));
+        self.write_buffer.written.set(written + size_of_ops(&ops));
         if !ops.is_empty() {
-            self.write_buffer.throttle.wait(taken(&ops));
+            self.write_buffer.throttle.wait(size_of_ops(&ops));
             self.map_fatal(self.db.write_opt(&ops, &self.write_options))?;
         }
         // Without disk space the data stays buffered, and the next write retries.
-        if is_full && let Ok(space) = self.reserve_flush() {
+        if is_full && let Ok(reservation) = self.reserve_flush() {
             let mut options = FlushOptions::default();
             let unflushed = self.property(properties::CUR_SIZE_ALL_MEM_TABLES);
-            options.set_wait(self.write_buffer.is_behind(unflushed));
+            options.set_wait(self.write_buffer.has_flush_backlog(unflushed));
             options.set_allow_write_stall(true);
             match self.db.flush_opt(&options) {
                 // Writes are stalled. The data is buffered; the next write retries.
@@ -353,10 +354,10 @@ impl RocksEngine {
                 flushed => {
                     self.map_fatal(flushed)?;
                     self.write_buffer.written.set(0);
-                    if let Some(space) = space
+                    if let Some(reservation) = reservation
                         && is_flushing()
                     {
-                        space.detach();
+                        reservation.detach();
                     }
                 }
             }
@@ -368,24 +369,24 @@ impl RocksEngine {
     /// RocksDB may flush at any time.
     fn write_through(&self) -> Result<WriteThrough<'_>, Error> {
         self.db.deferred.lock().bypasses += 1;
-        let through = WriteThrough(&self.db);
+        let guard = WriteThrough(&self.db);
         let mut deferred = self.db.deferred.lock();
         self.check_not_failed()?;
         self.write_ops(&mut deferred, WriteBatch::default())?;
         // Every caller flushes immediately.
         self.write_buffer.written.set(0);
         drop(deferred);
-        Ok(through)
+        Ok(guard)
     }
 
     /// Runs a RocksDB operation that implicitly flushes all earlier writes.
-    fn with_auto_flush<T>(&self, act: impl FnOnce() -> T) -> T {
+    fn with_auto_flush<T>(&self, operation: impl FnOnce() -> T) -> T {
         let before = self.write_buffer.written.get();
-        let done = act();
+        let result = operation();
         let _writer = self.db.deferred.lock();
         let written = &self.write_buffer.written;
         written.set(written.get().saturating_sub(before));
-        done
+        result
     }
 
     fn load(&self, entries: Entries) -> Result<(), Error> {
@@ -428,7 +429,7 @@ impl Drop for WriteThrough<'_> {
 
 impl Engine for RocksEngine {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        self.db.newest(key)
+        self.db.get_latest(key)
     }
 
     fn first(&self, from: &[u8], prefix: &[u8]) -> Result<Option<(Bytes, Bytes)>, Error> {
@@ -446,7 +447,7 @@ impl Engine for RocksEngine {
     fn view(&self) -> Result<Box<dyn View>, Error> {
         let deferred = self.db.deferred.lock();
         let below = Box::new(RocksView::new(self.db.clone()));
-        Ok(Box::new(OverlayView { changes: deferred.changes(), below }))
+        Ok(Box::new(OverlayView { changes: deferred.changes(), base: below }))
     }
 
     fn data_view(&self) -> Result<Box<dyn View>, Error> {
@@ -464,8 +465,8 @@ impl Engine for RocksEngine {
 
     fn flush(&self) -> Result<(), Error> {
         self.check()?;
-        let _space = self.reserve_flush()?;
-        let _through = self.write_through()?;
+        let _reservation = self.reserve_flush()?;
+        let _write_through = self.write_through()?;
         let mut options = FlushOptions::default();
         options.set_wait(true);
         // Prefer slowing down writers to delaying the flush.
@@ -480,19 +481,19 @@ impl Engine for RocksEngine {
 
     fn checkpoint(&self, dir: &Path) -> Result<(), Error> {
         if self.fs.exists(dir) {
-            return Err(engine::exists(dir));
+            return Err(engine::exists_error(dir));
         }
         if self.in_memory {
             self.check_not_failed()?;
             return image::write_dir(&*self.fs, dir, &image::entries(&*self.view()?)?);
         }
         // Without a WAL only flushed data can be linked.
-        let _through = self.write_through()?;
+        let _write_through = self.write_through()?;
         self.flush()?;
-        let maker = self.map(Checkpoint::new(&*self.db))?;
+        let checkpoint = self.map_err(Checkpoint::new(&*self.db))?;
         // Covers writes since the flush.
-        let _space = self.reserve_flush()?;
-        self.map(self.with_auto_flush(|| maker.create_checkpoint(dir)))?;
+        let _reservation = self.reserve_flush()?;
+        self.map_err(self.with_auto_flush(|| checkpoint.create_checkpoint(dir)))?;
         // RocksDB syncs the files and the new directory, but not its final rename.
         let parent =
             dir.parent().ok_or_else(|| Error::invalid("a checkpoint needs a parent directory"))?;
@@ -515,11 +516,11 @@ impl Engine for RocksEngine {
     }
 
     fn file_ranges(&self) -> Result<Vec<FileRange>, Error> {
-        let part = |file: LiveFile| {
+        let to_range = |file: LiveFile| {
             let (first, last) = (file.start_key?.into(), file.end_key?.into());
             Some(FileRange { first, last, bytes: file.size as u64 })
         };
-        Ok(self.map(self.db.live_files())?.into_iter().filter_map(part).collect())
+        Ok(self.map_err(self.db.live_files())?.into_iter().filter_map(to_range).collect())
     }
 
     fn approximate_bytes(&self) -> u64 {
@@ -528,15 +529,15 @@ impl Engine for RocksEngine {
 
     fn unflushed_bytes(&self) -> u64 {
         // Read this first: deferred records may move to the memtable meanwhile.
-        let waiting = self.write_buffer.deferred.get();
+        let deferred_bytes = self.write_buffer.deferred.get();
         let entries = self.property(properties::NUM_ENTRIES_ACTIVE_MEM_TABLE)
             + self.property(properties::NUM_ENTRIES_IMM_MEM_TABLES)
             + self.property(properties::NUM_DELETES_ACTIVE_MEM_TABLE)
             + self.property(properties::NUM_DELETES_IMM_MEM_TABLES);
         // An empty write buffer takes memory as well.
         match entries {
-            0 => waiting,
-            _ => waiting + self.property(properties::CUR_SIZE_ALL_MEM_TABLES).max(1),
+            0 => deferred_bytes,
+            _ => deferred_bytes + self.property(properties::CUR_SIZE_ALL_MEM_TABLES).max(1),
         }
     }
 
@@ -544,14 +545,14 @@ impl Engine for RocksEngine {
         if let Some(space) = &self.space {
             space.update_limit(&self.dir);
         }
-        self.write_buffer.throttle.set_files(self.property(&properties::num_files_at_level(0)));
+        self.write_buffer.throttle.set_l0_files(self.property(&properties::num_files_at_level(0)));
         self.db.damage().map_or_else(|| self.check(), Err)
     }
 
     fn verify(&self) -> Result<(), Error> {
         let mut options = ReadOptions::default();
         options.fill_cache(false);
-        self.map(self.db.verify_checksum_opt(&options))?;
+        self.map_err(self.db.verify_checksum_opt(&options))?;
         self.health()
     }
 
@@ -564,7 +565,7 @@ impl Engine for RocksEngine {
         table.disable_cache();
         let mut options = Options::default();
         options.set_block_based_table_factory(&table);
-        options.set_max_open_files(CHECKED_FILES_MAX);
+        options.set_max_open_files(VERIFY_FILES_MAX);
         let checkpoint = DB::open_for_read_only(&options, dir, false);
         let verified = checkpoint.and_then(|checkpoint| checkpoint.verify_checksum());
         verified.map_err(|error| map_error(dir, &error))
@@ -575,7 +576,7 @@ impl Engine for RocksEngine {
     }
 
     fn open_marker(&self) -> Weak<()> {
-        self.db.marker()
+        self.db.open_marker()
     }
 }
 
@@ -593,29 +594,29 @@ mod tests {
         let engines = engines.expect("valid options");
         let engine = engines.open_on_disk(&temporary.path().join("1"), OpenState { create: true });
         let engine = engine.expect("new");
-        let mut random = SmallRng::seed_from_u64(1);
-        let (mut ended, mut waited) = (0, 0);
+        let mut rng = SmallRng::seed_from_u64(1);
+        let (mut sealed, mut deferrals) = (0, 0);
         for round in 0..4_000_u64 {
             // Some of the largest values get their own arena blocks.
-            let most = [40, 400, 4_000, 20_000][round as usize / 50 % 4];
+            let bytes_max = [40, 400, 4_000, 20_000][round as usize / 50 % 4];
             let mut batch = Batch::new();
             batch.put(key::meta(MetaName::APPLIED), vec![0; 8]);
-            for _ in 0..random.random_range(1..20) {
-                let (user_key, bytes) = (random.random::<u64>(), random.random_range(0..most));
+            for _ in 0..rng.random_range(1..20) {
+                let (user_key, bytes) = (rng.random::<u64>(), rng.random_range(0..bytes_max));
                 batch.put(key::data(1, &user_key.to_be_bytes(), round), vec![7; bytes]);
             }
-            let waits = !engine.db.deferred.lock().changes().is_empty();
+            let has_deferred = !engine.db.deferred.lock().changes().is_empty();
             let before = engine.property(properties::NUM_ENTRIES_ACTIVE_MEM_TABLE);
             engine.write(batch).expect("a write");
             let after = engine.property(properties::NUM_ENTRIES_ACTIVE_MEM_TABLE);
             // After an explicit flush the new memtable is empty.
             if after > 0 && after < before {
-                assert!(!waits, "in round {round}");
-                ended += 1;
+                assert!(!has_deferred, "in round {round}");
+                sealed += 1;
             }
-            waited += u64::from(waits);
+            deferrals += u64::from(has_deferred);
         }
-        assert!(ended > 20 && waited > 500, "{ended} memtables sealed, {waited} deferrals");
+        assert!(sealed > 20 && deferrals > 500, "{sealed} memtables sealed, {deferrals} deferrals");
     }
 
     /// Tests the safety net for a case that `deferred` should prevent.
@@ -624,7 +625,7 @@ mod tests {
         let temporary = tempfile::tempdir().expect("a temporary directory");
         let engines = RocksEngines::on_disk(&StateOptions::test_min(), Arc::new(|_| {}));
         let engines = engines.expect("valid options");
-        let survives = |by_itself: bool, name: &str| {
+        let survives = |raw_flush: bool, name: &str| {
             let dir = temporary.path().join(name);
             let engine = engines.open_on_disk(&dir, OpenState { create: true }).expect("new");
             for value in ["1", "2"] {
@@ -633,7 +634,7 @@ mod tests {
                 batch.put(key::data(1, b"k", 1), value);
                 engine.write(batch).expect("a write");
             }
-            match by_itself {
+            match raw_flush {
                 true => engine.db.flush().expect("a flush"),
                 false => engine.flush().expect("a flush"),
             }

@@ -15,7 +15,7 @@ use crate::state::value;
 
 const FILTER_NAME: &CStr = c"coracle.filter.1";
 /// The last of RocksDB's seven levels, where every manual compaction ends.
-const BOTTOM: u32 = 6;
+const BOTTOM_LEVEL: u32 = 6;
 
 /// Factory that creates a filter pass for each compaction.
 pub(crate) struct FilterFactory {
@@ -51,7 +51,7 @@ pub(crate) struct RocksFilter(FilterPass);
 
 impl CompactionFilter for RocksFilter {
     fn filter(&mut self, level: u32, key: &[u8], value: &[u8]) -> Decision {
-        if level != BOTTOM {
+        if level != BOTTOM_LEVEL {
             // Hidden versions are usually in lower levels, and each lookup would read a block.
             self.0.disable_lookups();
         }
@@ -109,13 +109,13 @@ mod tests {
     fn lookups_happen_only_at_the_bottom_level() {
         let filter = Arc::new(Filter::default());
         filter.set(FilterState { clock: 9, threshold: 9, ..FilterState::default() });
-        for (level, asked) in [(0, 0), (5, 0), (BOTTOM, 1)] {
-            let questions = Arc::new(AtomicU32::new(0));
-            let coverage = Coverage::Lookup(Box::new(CountingLookup(questions.clone())));
+        for (level, expected) in [(0, 0), (5, 0), (BOTTOM_LEVEL, 1)] {
+            let lookups = Arc::new(AtomicU32::new(0));
+            let coverage = Coverage::Lookup(Box::new(CountingLookup(lookups.clone())));
             let mut pass = RocksFilter(filter.pass(coverage));
             let decision = pass.filter(level, &key::data(1, b"k", 5), &value::TOMBSTONE);
-            assert_eq!(matches!(decision, Decision::Remove), asked > 0, "level {level}");
-            assert_eq!(questions.load(Ordering::Relaxed), asked, "level {level}");
+            assert_eq!(matches!(decision, Decision::Remove), expected > 0, "level {level}");
+            assert_eq!(lookups.load(Ordering::Relaxed), expected, "level {level}");
         }
     }
 }

@@ -71,7 +71,7 @@ impl StateOptions {
 
     /// Returns the row cache size: a quarter of the memory. A point read caches only its own bytes
     /// there, against 16 KiB in the block cache.
-    pub fn rows_bytes(&self) -> u64 {
+    pub fn row_cache_bytes(&self) -> u64 {
         self.memory_bytes / 4
     }
 
@@ -164,11 +164,11 @@ pub(crate) struct RocksResources {
 pub(crate) struct WriteBuffer {
     manager: WriteBufferManager,
     /// Size limit of one write buffer.
-    each_bytes: u64,
+    bytes_max: u64,
     /// Size at which this one is flushed.
-    full_bytes: u64,
+    flush_at: u64,
     /// Size limit of all write buffers together.
-    all_bytes: u64,
+    total_max: u64,
     /// Bytes written since the last flush started.
     pub(crate) written: SharedCounter,
     /// Bytes of deferred records (see `deferred`).
@@ -182,17 +182,16 @@ impl WriteBuffer {
     /// several flushes would stall its writes.
     pub(crate) fn is_full(&self, bytes: u64, is_flushing: impl FnOnce() -> bool) -> bool {
         let active = self.written.total() + self.deferred.total();
-        let all = self.manager.get_usage() as u64 + self.deferred.total();
+        let total = self.manager.get_usage() as u64 + self.deferred.total();
         // If half of the memory is already being flushed, more flushes would not help.
-        let all_are_full = active > self.all_bytes / 8 * 7
-            || (all >= self.all_bytes && active >= self.all_bytes / 2);
-        bytes >= self.full_bytes
-            || (all_are_full && bytes >= self.each_bytes / 16 && !is_flushing())
+        let is_over_budget = active > self.total_max / 8 * 7
+            || (total >= self.total_max && active >= self.total_max / 2);
+        bytes >= self.flush_at || (is_over_budget && bytes >= self.bytes_max / 16 && !is_flushing())
     }
 
     /// Returns whether flushes are falling behind, given the `unflushed` bytes.
-    pub(crate) fn is_behind(&self, unflushed: u64) -> bool {
-        unflushed >= (WRITE_BUFFERS_MAX - 1) * self.each_bytes
+    pub(crate) fn has_flush_backlog(&self, unflushed: u64) -> bool {
+        unflushed >= (WRITE_BUFFERS_MAX - 1) * self.bytes_max
     }
 
     /// Returns whether RocksDB may seal a memtable of `allocated` bytes after `added` more are
@@ -205,33 +204,33 @@ impl WriteBuffer {
     /// Assumes a single writer, so that blocks are not sharded, and that RocksDB counts blocks at
     /// their requested size (`ROCKSDB_MALLOC_USABLE_SIZE` is off).
     pub(crate) fn may_seal(&self, allocated: u64, added: u64) -> bool {
-        let part = memtable_bytes(self.each_bytes);
-        allocated + added / 3 * 4 + 3 * (part / ARENA_BLOCKS) > part
+        let memtable_max = memtable_bytes(self.bytes_max);
+        allocated + added / 3 * 4 + 3 * (memtable_max / ARENA_BLOCKS) > memtable_max
     }
 }
 
 /// One database's byte count, which also feeds a total over all databases.
 pub(crate) struct SharedCounter {
-    own: AtomicU64,
-    all: Arc<AtomicU64>,
+    local: AtomicU64,
+    total: Arc<AtomicU64>,
 }
 
 impl SharedCounter {
-    fn of(all: &Arc<AtomicU64>) -> SharedCounter {
-        SharedCounter { own: AtomicU64::new(0), all: all.clone() }
+    fn new(total: &Arc<AtomicU64>) -> SharedCounter {
+        SharedCounter { local: AtomicU64::new(0), total: total.clone() }
     }
 
     pub(crate) fn set(&self, bytes: u64) {
-        let before = self.own.swap(bytes, Ordering::Relaxed);
-        self.all.fetch_add(bytes.wrapping_sub(before), Ordering::Relaxed);
+        let before = self.local.swap(bytes, Ordering::Relaxed);
+        self.total.fetch_add(bytes.wrapping_sub(before), Ordering::Relaxed);
     }
 
     pub(crate) fn get(&self) -> u64 {
-        self.own.load(Ordering::Relaxed)
+        self.local.load(Ordering::Relaxed)
     }
 
     fn total(&self) -> u64 {
-        self.all.load(Ordering::Relaxed)
+        self.total.load(Ordering::Relaxed)
     }
 }
 
@@ -241,20 +240,21 @@ impl Drop for SharedCounter {
     }
 }
 
-/// Returns the memtable size for a write buffer of `each_bytes`.
-fn memtable_bytes(each_bytes: u64) -> u64 {
-    (each_bytes / MEMTABLES_PER_BUFFER).max(MEMTABLE_BYTES_MIN)
+/// Returns the memtable size for a write buffer of `bytes_max`.
+fn memtable_bytes(bytes_max: u64) -> u64 {
+    (bytes_max / MEMTABLES_PER_BUFFER).max(MEMTABLE_BYTES_MIN)
 }
 
 impl RocksResources {
     pub(crate) fn new(settings: &StateOptions, mut env: Env) -> Result<RocksResources, Error> {
         settings.check()?;
-        let rows = RowCache::new(settings.rows_bytes(), settings.seed);
+        let rows = RowCache::new(settings.row_cache_bytes(), settings.seed);
         // RocksDB's clock cache is slower: 87,000 gets/s against 104,000 to 117,000. Lending this
         // cache the unused memory of the row cache and the log index costs 240 MiB and does not
         // speed up scans (254 against 251 MB/s): they are limited by old versions that await level
         // 0 compaction.
-        let cache = Cache::new_lru_cache((settings.memory_bytes - settings.rows_bytes()) as usize);
+        let cache =
+            Cache::new_lru_cache((settings.memory_bytes - settings.row_cache_bytes()) as usize);
         // No stalls: the host bounds unflushed state by flushing the replica with the oldest log
         // entries. A stall here would block apply and all reads that wait for it.
         let write_buffers = WriteBufferManager::new_write_buffer_manager_with_cache(
@@ -262,7 +262,7 @@ impl RocksResources {
             false,
             cache.clone(),
         );
-        let each_bytes = settings.write_buffer_bytes();
+        let bytes_max = settings.write_buffer_bytes();
         let flushers = (settings.background_threads / 4).max(1);
         env.set_high_priority_background_threads(flushers as i32);
         // Compactions are background work: no request waits for one.
@@ -282,7 +282,7 @@ impl RocksResources {
         }
         options.set_max_background_jobs(settings.background_threads as i32);
         options.set_max_open_files(settings.open_files_max as i32);
-        let memtable_bytes = memtable_bytes(each_bytes);
+        let memtable_bytes = memtable_bytes(bytes_max);
         // Memtable insert hints stay off: they have no measurable effect on the cost of a put.
         options.set_write_buffer_size(memtable_bytes as usize);
         options.set_arena_block_size((memtable_bytes / ARENA_BLOCKS) as usize);
@@ -291,13 +291,13 @@ impl RocksResources {
         options.set_min_write_buffer_number_to_merge(MEMTABLES_MAX - 1);
         set_integrity(&mut options);
         set_lsm_options(&mut options);
-        options.set_block_based_table_factory(&table(&cache));
+        options.set_block_based_table_factory(&table_options(&cache));
         options.set_prefix_extractor(SliceTransform::create(
             "coracle.prefix.1",
             prefix,
             Some(has_prefix),
         ));
-        let write_buffer_bytes = [each_bytes, settings.write_buffers_bytes()];
+        let write_buffer_bytes = [bytes_max, settings.write_buffers_bytes()];
         let (written, deferred, seed) = (Arc::default(), Arc::default(), settings.seed);
         Ok(RocksResources {
             options,
@@ -326,8 +326,8 @@ impl RocksResources {
     /// `dir`.
     fn jittered_triggers(&self, dir: &Path) -> (i32, u64) {
         let dir = u64::from(crc32fast::hash(dir.as_os_str().as_encoded_bytes()));
-        let mut random = SmallRng::seed_from_u64(self.seed ^ dir);
-        (random.random_range(LEVEL_ZERO_FILES), random.random_range(FLUSHED_AT_PERCENT))
+        let mut rng = SmallRng::seed_from_u64(self.seed ^ dir);
+        (rng.random_range(LEVEL_ZERO_FILES), rng.random_range(FLUSHED_AT_PERCENT))
     }
 
     pub(crate) fn rows(&self) -> &Arc<RowCache> {
@@ -344,15 +344,15 @@ impl RocksResources {
 
     /// Creates the write buffer accounting for the database in `dir`.
     pub(crate) fn write_buffer(&self, dir: &Path) -> WriteBuffer {
-        let [each_bytes, all_bytes] = self.write_buffer_bytes;
+        let [bytes_max, total_max] = self.write_buffer_bytes;
         let (_, percent) = self.jittered_triggers(dir);
         WriteBuffer {
             manager: self.write_buffers.clone(),
-            each_bytes,
-            full_bytes: each_bytes / 100 * percent,
-            all_bytes,
-            written: SharedCounter::of(&self.written),
-            deferred: SharedCounter::of(&self.deferred),
+            bytes_max,
+            flush_at: bytes_max / 100 * percent,
+            total_max,
+            written: SharedCounter::new(&self.written),
+            deferred: SharedCounter::new(&self.deferred),
             throttle: WriteThrottle::default(),
         }
     }
@@ -397,7 +397,7 @@ fn set_lsm_options(options: &mut Options) {
     options.set_memtable_prefix_bloom_ratio(0.01);
 }
 
-fn table(cache: &Cache) -> BlockBasedOptions {
+fn table_options(cache: &Cache) -> BlockBasedOptions {
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(cache);
     table.set_block_size(BLOCK_BYTES);
@@ -436,7 +436,9 @@ mod tests {
             let options = StateOptions { memory_bytes, ..StateOptions::default() };
             assert!(options.check().is_ok());
             assert!(options.write_buffer_bytes() <= options.write_buffers_bytes());
-            assert!(options.write_buffers_bytes() + options.rows_bytes() < options.memory_bytes);
+            assert!(
+                options.write_buffers_bytes() + options.row_cache_bytes() < options.memory_bytes
+            );
         }
         assert!(StateOptions { memory_bytes: MIB, ..StateOptions::default() }.check().is_err());
         assert!(StateOptions { background_threads: 1, ..StateOptions::default() }.check().is_err());

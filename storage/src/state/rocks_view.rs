@@ -23,7 +23,7 @@ pub(crate) fn first(
     from: &[u8],
     prefix: &[u8],
 ) -> Result<Option<(Bytes, Bytes)>, Error> {
-    seek_first(db, ReadOptions::default(), from, prefix).map_err(|error| db.map(&error))
+    seek_first(db, ReadOptions::default(), from, prefix).map_err(|error| db.map_error(&error))
 }
 
 /// Runs the same seek as a cached read; `None` if it needs file I/O.
@@ -38,7 +38,7 @@ pub(crate) fn first_cached(
     options.set_background_purge_on_iterator_cleanup(true);
     match seek_first(db, options, from, prefix) {
         Err(error) if error.kind() == ErrorKind::Incomplete => Ok(None),
-        found => found.map(Some).map_err(|error| db.map(&error)),
+        found => found.map(Some).map_err(|error| db.map_error(&error)),
     }
 }
 
@@ -62,7 +62,7 @@ fn seek_first(
 fn get(db: &OpenDb, key: &[u8], options: &ReadOptions) -> Result<Option<Bytes>, Error> {
     match db.get_pinned_opt(key, options) {
         Ok(value) => Ok(value.map(|value| Bytes::copy_from_slice(&value))),
-        Err(error) => Err(db.map(&error)),
+        Err(error) => Err(db.map_error(&error)),
     }
 }
 
@@ -77,16 +77,21 @@ pub(crate) struct OpenDb {
     damage: OnceLock<(PathBuf, u64, String)>,
     /// Deferred records. The writer holds the lock for the whole write.
     pub(crate) deferred: Mutex<Deferred>,
-    open: Arc<()>,
+    open_marker: Arc<()>,
 }
 
 impl OpenDb {
     pub(crate) fn new(db: DB) -> OpenDb {
-        OpenDb { db, damage: OnceLock::new(), deferred: Mutex::default(), open: Arc::new(()) }
+        OpenDb {
+            db,
+            damage: OnceLock::new(),
+            deferred: Mutex::default(),
+            open_marker: Arc::new(()),
+        }
     }
 
     /// Maps a RocksDB error and records corruption.
-    pub(crate) fn map(&self, error: &rocksdb::Error) -> Error {
+    pub(crate) fn map_error(&self, error: &rocksdb::Error) -> Error {
         let error = map_error(self.db.path(), error);
         if let Error::Corruption { file, offset, why } = &error {
             self.damage.get_or_init(|| (file.clone(), *offset, why.clone()));
@@ -100,7 +105,7 @@ impl OpenDb {
     }
 
     /// Returns the latest value of a key, including deferred writes.
-    pub(crate) fn newest(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
+    pub(crate) fn get_latest(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
         if is_deferred(key)
             && let Some(value) = self.deferred.lock().get(key)
         {
@@ -110,8 +115,8 @@ impl OpenDb {
     }
 
     /// See [`crate::state::Engine::open_marker`].
-    pub(crate) fn marker(&self) -> Weak<()> {
-        Arc::downgrade(&self.open)
+    pub(crate) fn open_marker(&self) -> Weak<()> {
+        Arc::downgrade(&self.open_marker)
     }
 }
 
@@ -144,7 +149,7 @@ pub(crate) struct RocksView {
 struct Mailbox {
     /// Seek key and prefix length of a point read. The buffer is reused.
     from: Vec<u8>,
-    prefix: usize,
+    prefix_len: usize,
     wants_seek: bool,
     options: Option<ReadOptions>,
     first: Option<Result<Option<(Bytes, Bytes)>, rocksdb::Error>>,
@@ -163,7 +168,7 @@ impl RocksView {
     fn create(db: Arc<OpenDb>, fills_cache: bool) -> RocksView {
         let mailbox: Arc<Mutex<Mailbox>> = Arc::default();
         let mut holder: Pin<Box<dyn Future<Output = ()> + Send>> =
-            Box::pin(hold(db.clone(), mailbox.clone(), fills_cache));
+            Box::pin(hold_snapshot(db.clone(), mailbox.clone(), fills_cache));
         let options = next_options(&mut holder, &mailbox);
         RocksView { holder: Mutex::new(holder), mailbox, options, db }
     }
@@ -175,9 +180,9 @@ impl RocksView {
     }
 }
 
-async fn hold(db: Arc<OpenDb>, mailbox: Arc<Mutex<Mailbox>>, fills_cache: bool) {
+async fn hold_snapshot(db: Arc<OpenDb>, mailbox: Arc<Mutex<Mailbox>>, fills_cache: bool) {
     let snapshot = db.snapshot();
-    let mut points: Option<DBRawIterator<'_>> = None;
+    let mut iterator: Option<DBRawIterator<'_>> = None;
     loop {
         {
             let mut mailbox = mailbox.lock();
@@ -189,16 +194,16 @@ async fn hold(db: Arc<OpenDb>, mailbox: Arc<Mutex<Mailbox>>, fills_cache: bool) 
                 options
             };
             if std::mem::take(&mut mailbox.wants_seek) {
-                let points = points.get_or_insert_with(|| {
+                let iterator = iterator.get_or_insert_with(|| {
                     let mut options = snapshot_options();
                     options.set_prefix_same_as_start(true);
                     db.raw_iterator_opt(options)
                 });
-                points.seek(&mailbox.from);
-                let prefix = &mailbox.from[..mailbox.prefix];
-                let found = match points.item() {
+                iterator.seek(&mailbox.from);
+                let prefix = &mailbox.from[..mailbox.prefix_len];
+                let found = match iterator.item() {
                     Some((key, value)) => Ok(key.starts_with(prefix).then(|| copy(key, value))),
-                    None => points.status().map(|()| None),
+                    None => iterator.status().map(|()| None),
                 };
                 mailbox.first = Some(found);
             } else {
@@ -238,11 +243,11 @@ impl View for RocksView {
             let mut mailbox = self.mailbox.lock();
             mailbox.from.clear();
             mailbox.from.extend_from_slice(from);
-            (mailbox.prefix, mailbox.wants_seek) = (prefix.len(), true);
+            (mailbox.prefix_len, mailbox.wants_seek) = (prefix.len(), true);
         }
         poll_holder(&mut holder);
         let found = self.mailbox.lock().first.take().expect("the holder answers at every poll");
-        found.map_err(|error| self.db.map(&error))
+        found.map_err(|error| self.db.map_error(&error))
     }
 
     fn seek(&self, range: Range<Vec<u8>>, reverse: bool) -> Result<Box<dyn Cursor + '_>, Error> {
@@ -258,7 +263,7 @@ impl View for RocksView {
         } else {
             iterator.seek_to_first();
         }
-        Ok(Box::new(RocksCursor { iterator, reverse, passed: false, db: &self.db }))
+        Ok(Box::new(RocksCursor { iterator, reverse, consumed: false, db: &self.db }))
     }
 }
 
@@ -267,7 +272,7 @@ pub(crate) struct DataView(pub(crate) RocksView);
 
 impl View for DataView {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        if is_deferred(key) { self.0.db.newest(key) } else { self.0.get(key) }
+        if is_deferred(key) { self.0.db.get_latest(key) } else { self.0.get(key) }
     }
 
     fn first(&self, from: &[u8], prefix: &[u8]) -> Result<Option<(Bytes, Bytes)>, Error> {
@@ -299,13 +304,13 @@ struct RocksCursor<'a> {
     iterator: DBRawIterator<'a>,
     reverse: bool,
     /// Whether the iterator's entry is consumed. The iterator advances lazily.
-    passed: bool,
+    consumed: bool,
     db: &'a OpenDb,
 }
 
 impl Cursor for RocksCursor<'_> {
     fn entry(&mut self) -> Result<Option<Entry<'_>>, Error> {
-        if std::mem::take(&mut self.passed) {
+        if std::mem::take(&mut self.consumed) {
             if self.reverse {
                 self.iterator.prev();
             } else {
@@ -314,12 +319,14 @@ impl Cursor for RocksCursor<'_> {
         }
         match self.iterator.item() {
             Some(entry) => Ok(Some(entry)),
-            None => self.iterator.status().map(|()| None).map_err(|error| self.db.map(&error)),
+            None => {
+                self.iterator.status().map(|()| None).map_err(|error| self.db.map_error(&error))
+            }
         }
     }
 
     fn advance(&mut self) {
-        self.passed = true;
+        self.consumed = true;
     }
 
     fn seek_to(&mut self, key: &[u8]) -> Result<(), Error> {
@@ -328,7 +335,7 @@ impl Cursor for RocksCursor<'_> {
         } else {
             self.iterator.seek(key);
         }
-        self.passed = false;
+        self.consumed = false;
         Ok(())
     }
 }

@@ -47,7 +47,7 @@ const STRIPES: usize = 256;
 pub struct RowCache {
     rows: Cache<RowKey, Row, RowWeighter, IdentityHasher>,
     seed: u64,
-    stores: AtomicU64,
+    next_store: AtomicU64,
 }
 
 impl RowCache {
@@ -66,7 +66,7 @@ impl RowCache {
             IdentityHasher::default(),
             DefaultLifecycle::default(),
         );
-        Arc::new(RowCache { rows, seed, stores: AtomicU64::new(0) })
+        Arc::new(RowCache { rows, seed, next_store: AtomicU64::new(0) })
     }
 
     /// Returns the memory used by all rows.
@@ -80,9 +80,9 @@ pub(crate) struct Rows {
     cache: Arc<RowCache>,
     store: u64,
     /// Number of the last batch; locked during its write.
-    last: Mutex<u64>,
+    last_batch: Mutex<u64>,
     /// Number of the last completed batch.
-    done: AtomicU64,
+    completed: AtomicU64,
     /// Rows from before this batch are invalid.
     valid_from: AtomicU64,
     /// Last batch that touched each key stripe.
@@ -91,10 +91,10 @@ pub(crate) struct Rows {
 
 impl Rows {
     pub(crate) fn new(cache: Arc<RowCache>) -> Arc<Rows> {
-        let store = cache.stores.fetch_add(1, Ordering::Relaxed);
+        let store = cache.next_store.fetch_add(1, Ordering::Relaxed);
         let stripes = (0..STRIPES).map(|_| Mutex::default()).collect();
-        let (last, done, valid_from) = Default::default();
-        Arc::new(Rows { cache, store, last, done, valid_from, stripes })
+        let (last_batch, completed, valid_from) = Default::default();
+        Arc::new(Rows { cache, store, last_batch, completed, valid_from, stripes })
     }
 
     /// Returns a handle for a view taken after this call.
@@ -102,9 +102,13 @@ impl Rows {
         self.up_to(u64::MAX)
     }
 
-    /// Returns a handle for reads at `newest`. All later writes must have higher versions.
-    pub(crate) fn up_to(self: &Arc<Self>, newest: u64) -> ViewedRows {
-        ViewedRows { rows: self.clone(), known: self.done.load(Ordering::Acquire), newest }
+    /// Returns a handle for reads at `version_max`. All later writes must have higher versions.
+    pub(crate) fn up_to(self: &Arc<Self>, version_max: u64) -> ViewedRows {
+        ViewedRows {
+            rows: self.clone(),
+            batch: self.completed.load(Ordering::Acquire),
+            version_max,
+        }
     }
 
     /// Updates the cached rows and writes the batch with `write`.
@@ -113,36 +117,36 @@ impl Rows {
         batch: Batch,
         write: impl FnOnce(Batch) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let mut last = self.last.lock();
-        *last += 1;
+        let mut last_batch = self.last_batch.lock();
+        *last_batch += 1;
         if batch.ops.iter().any(|op| matches!(op, BatchOp::DeleteRange(..))) {
-            self.valid_from.store(*last, Ordering::Release);
+            self.valid_from.store(*last_batch, Ordering::Release);
         } else {
-            batch.ops.iter().for_each(|op| self.update_row(op, *last));
+            batch.ops.iter().for_each(|op| self.update_row(op, *last_batch));
         }
         let written = write(batch);
         if written.is_err() {
             // The cache may now hold values that the store lacks.
-            self.invalidate_locked(&mut last);
+            self.invalidate_locked(&mut last_batch);
         }
-        self.done.store(*last, Ordering::Release);
+        self.completed.store(*last_batch, Ordering::Release);
         written
     }
 
     /// Invalidates all rows, after the store may have dropped their entries.
     pub(crate) fn invalidate(&self) {
-        let mut last = self.last.lock();
-        self.invalidate_locked(&mut last);
-        self.done.store(*last, Ordering::Release);
+        let mut last_batch = self.last_batch.lock();
+        self.invalidate_locked(&mut last_batch);
+        self.completed.store(*last_batch, Ordering::Release);
     }
 
-    fn invalidate_locked(&self, last: &mut u64) {
-        *last += 1;
-        self.valid_from.store(*last, Ordering::Release);
+    fn invalidate_locked(&self, last_batch: &mut u64) {
+        *last_batch += 1;
+        self.valid_from.store(*last_batch, Ordering::Release);
     }
 
     /// Updates a written key's row, if cached: a key that was read once is usually read again.
-    fn update_row(&self, op: &BatchOp, number: u64) {
+    fn update_row(&self, op: &BatchOp, batch: u64) {
         let (physical, stored) = match op {
             BatchOp::Put(physical, stored) | BatchOp::PutNew(physical, stored) => {
                 (physical, Some(stored))
@@ -154,21 +158,21 @@ impl Rows {
         if Mutant::KeepsOldRows.enabled() {
             return;
         }
-        let at = self.key_ref(prefix);
-        let mut stripe = self.stripe(&at).lock();
-        *stripe = number;
-        let Some(row) = self.cache.rows.peek(&at) else { return };
+        let row_key = self.key_ref(prefix);
+        let mut stripe = self.stripe(&row_key).lock();
+        *stripe = batch;
+        let Some(row) = self.cache.rows.peek(&row_key) else { return };
         let written = stored.and_then(|stored| versioned(physical, stored).ok());
         let written = written.filter(|written| written.value.len() <= VALUE_BYTES_MAX);
-        match written.filter(|_| row.since >= self.valid_from.load(Ordering::Acquire)) {
+        match written.filter(|_| row.batch >= self.valid_from.load(Ordering::Acquire)) {
             // An older version does not replace the row.
-            Some(older) if older.version < row.found.version => {}
-            Some(found) => {
+            Some(older) if older.version < row.newest.version => {}
+            Some(newest) => {
                 // A soft replace does not count as an access and does not reinsert an evicted row.
-                let _ = self.cache.rows.replace(at.to_key(), Row { since: number, found }, true);
+                let _ = self.cache.rows.replace(row_key.to_key(), Row { batch, newest }, true);
             }
             None => {
-                self.cache.rows.remove(&at);
+                self.cache.rows.remove(&row_key);
             }
         }
     }
@@ -178,8 +182,8 @@ impl Rows {
         RowKeyRef { hash, store: self.store, prefix }
     }
 
-    fn stripe(&self, at: &RowKeyRef<'_>) -> &Mutex<u64> {
-        &self.stripes[at.hash as usize % STRIPES]
+    fn stripe(&self, row_key: &RowKeyRef<'_>) -> &Mutex<u64> {
+        &self.stripes[row_key.hash as usize % STRIPES]
     }
 }
 
@@ -187,29 +191,31 @@ impl Rows {
 pub(crate) struct ViewedRows {
     rows: Arc<Rows>,
     /// Last batch that the view is sure to see.
-    known: u64,
+    batch: u64,
     /// Highest visible version.
-    newest: u64,
+    version_max: u64,
 }
 
 impl ViewedRows {
     /// Returns the view's newest version at or below `version_max` for a data `prefix`; `None` on a
     /// cache miss.
     pub(crate) fn get(&self, prefix: &[u8], version_max: u64) -> Option<Versioned> {
-        let Row { since, found } = self.rows.cache.rows.get(&self.rows.key_ref(prefix))?;
-        let holds = since <= self.known && since >= self.rows.valid_from.load(Ordering::Acquire);
-        (holds && found.version <= version_max.min(self.newest)).then_some(found)
+        let Row { batch, newest } = self.rows.cache.rows.get(&self.rows.key_ref(prefix))?;
+        let is_valid = batch <= self.batch && batch >= self.rows.valid_from.load(Ordering::Acquire);
+        (is_valid && newest.version <= version_max.min(self.version_max)).then_some(newest)
     }
 
     /// Caches the newest version of a key, as read through the view.
-    pub(crate) fn insert(&self, prefix: &[u8], found: &Versioned) {
-        if found.value.len() > VALUE_BYTES_MAX {
+    pub(crate) fn insert(&self, prefix: &[u8], newest: &Versioned) {
+        if newest.value.len() > VALUE_BYTES_MAX {
             return;
         }
-        let (rows, at) = (&*self.rows, self.rows.key_ref(prefix));
-        let stripe = rows.stripe(&at).lock();
-        if *stripe <= self.known && rows.valid_from.load(Ordering::Acquire) <= self.known {
-            rows.cache.rows.insert(at.to_key(), Row { since: self.known, found: found.clone() });
+        let (rows, row_key) = (&*self.rows, self.rows.key_ref(prefix));
+        let stripe = rows.stripe(&row_key).lock();
+        if *stripe <= self.batch && rows.valid_from.load(Ordering::Acquire) <= self.batch {
+            rows.cache
+                .rows
+                .insert(row_key.to_key(), Row { batch: self.batch, newest: newest.clone() });
         }
     }
 }
@@ -217,8 +223,8 @@ impl ViewedRows {
 #[derive(Clone)]
 struct Row {
     /// Number of the batch that wrote the row, or of the view that read it.
-    since: u64,
-    found: Versioned,
+    batch: u64,
+    newest: Versioned,
 }
 
 struct RowKey {
@@ -297,7 +303,7 @@ struct RowWeighter;
 
 impl Weighter<RowKey, Row> for RowWeighter {
     fn weight(&self, key: &RowKey, row: &Row) -> u64 {
-        (key.prefix.len() + row.found.value.len()) as u64 + ROW_OVERHEAD_BYTES
+        (key.prefix.len() + row.newest.value.len()) as u64 + ROW_OVERHEAD_BYTES
     }
 }
 
@@ -363,15 +369,15 @@ mod tests {
 
     #[test]
     fn invalidated_rows_are_not_revived_by_writes() {
-        let ranged = |rows: &Rows| {
+        let delete_range = |rows: &Rows| {
             let mut range = put(10);
             range.delete_range(key::data_prefix(1, b"a"), key::data_prefix(1, b"b"));
             rows.write(range, |_| Ok(())).expect("a write");
         };
-        for drops in [Rows::invalidate, ranged] {
+        for invalidate in [Rows::invalidate, delete_range] {
             let (rows, prefix) = read_once();
             let before = rows.for_next_view();
-            drops(&rows);
+            invalidate(&rows);
             before.insert(&prefix, &found(5));
             assert_eq!(version(&before, &prefix), None);
             assert_eq!(version(&rows.for_next_view(), &prefix), None);

@@ -23,33 +23,34 @@ pub struct Sample {
 /// Samples about `max` data entries across the store's files.
 pub(crate) fn sample(engine: &dyn Engine, max: usize) -> Result<Vec<Sample>, Error> {
     let data = Kind::Data.range();
-    let mut parts = engine.file_ranges()?;
-    parts.retain(|part| part.last[..] >= data.start[..]);
-    if parts.is_empty() {
-        let whole = engine.approximate_bytes();
+    let mut files = engine.file_ranges()?;
+    files.retain(|file| file.last[..] >= data.start[..]);
+    if files.is_empty() {
+        let total = engine.approximate_bytes();
         let (first, last) = (data.start.clone().into(), data.end.clone().into());
-        parts.push(FileRange { first, last, bytes: whole });
+        files.push(FileRange { first, last, bytes: total });
     }
-    let each = (max / parts.len()).max(FILE_SAMPLES_MIN);
+    let per_file = (max / files.len()).max(FILE_SAMPLES_MIN);
     let view = engine.data_view()?;
     let mut samples = Vec::new();
-    for part in parts {
-        let from = part.first.to_vec().max(data.start.clone());
+    for file in files {
+        let from = file.first.to_vec().max(data.start.clone());
         let mut cursor = view.seek(from..data.end.clone(), false)?;
-        let (begin, mut met) = (samples.len(), 0);
-        while samples.len() - begin < each
+        let (begin, mut sampled) = (samples.len(), 0);
+        while samples.len() - begin < per_file
             && let Some((physical, stored)) = cursor.next()?
-            && physical[..] <= part.last[..]
+            && physical[..] <= file.last[..]
         {
             let bytes = (physical.len() + stored.len()) as u64;
             let prefix =
                 key::split_data(&physical).and_then(|(prefix, _)| key::decode_prefix(prefix));
             let Some((keyspace, key)) = prefix else { continue };
-            met += bytes;
+            sampled += bytes;
             samples.push(Sample { keyspace, key, bytes });
         }
         for sample in &mut samples[begin..] {
-            let share = u128::from(sample.bytes) * u128::from(part.bytes) / u128::from(met.max(1));
+            let share =
+                u128::from(sample.bytes) * u128::from(file.bytes) / u128::from(sampled.max(1));
             // A small, fully sampled file may be smaller than its entries because of compression.
             sample.bytes = (share as u64).max(1);
         }
@@ -61,11 +62,11 @@ pub(crate) fn sample(engine: &dyn Engine, max: usize) -> Result<Vec<Sample>, Err
 pub(crate) fn keyspaces(engine: &dyn Engine) -> Result<BTreeSet<u32>, Error> {
     let view = engine.data_view()?;
     let mut cursor = view.seek(Kind::Data.range(), false)?;
-    let mut found = BTreeSet::new();
+    let mut keyspaces = BTreeSet::new();
     while let Some((physical, _)) = cursor.next()? {
         let Some(keyspace) = key::keyspace_of(&physical) else { continue };
-        found.insert(keyspace);
+        keyspaces.insert(keyspace);
         cursor.seek_to(&key::data_range(keyspace, b"", None).end)?;
     }
-    Ok(found)
+    Ok(keyspaces)
 }

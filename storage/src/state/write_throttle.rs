@@ -10,7 +10,7 @@ use std::time::Duration;
 
 /// Level 0 file count at which throttling starts. It allows for the small files that the host
 /// flushes to free the log.
-const FILES_MAX: u64 = 24;
+const SLOWDOWN_FILES: u64 = 24;
 /// Write rate at that file count. The rate is inversely proportional to the count.
 const BYTES_PER_SECOND: u64 = 32 << 20;
 /// Maximum slowdown factor. Compactions keep up with that rate unless they are blocked.
@@ -22,15 +22,15 @@ const PAUSE_MIN: Duration = Duration::from_millis(1);
 #[derive(Default)]
 pub(crate) struct WriteThrottle {
     /// Last reported level 0 file count.
-    files: AtomicU64,
+    l0_files: AtomicU64,
     /// Accumulated delay not yet slept, in microseconds.
-    owed: AtomicU64,
+    debt_us: AtomicU64,
 }
 
 impl WriteThrottle {
     /// Updates the level 0 file count.
-    pub(crate) fn set_files(&self, files: u64) {
-        self.files.store(files, Ordering::Relaxed);
+    pub(crate) fn set_l0_files(&self, files: u64) {
+        self.l0_files.store(files, Ordering::Relaxed);
     }
 
     /// Sleeps as needed for a write of `bytes`.
@@ -43,14 +43,15 @@ impl WriteThrottle {
     }
 
     fn pause(&self, bytes: u64) -> Duration {
-        let files = self.files.load(Ordering::Relaxed).min(FILES_MAX * SLOWDOWN_MAX);
-        if files < FILES_MAX {
+        let files = self.l0_files.load(Ordering::Relaxed).min(SLOWDOWN_FILES * SLOWDOWN_MAX);
+        if files < SLOWDOWN_FILES {
             return Duration::ZERO;
         }
-        let takes = bytes.saturating_mul(files * 1_000_000) / (FILES_MAX * BYTES_PER_SECOND);
-        let owed = Duration::from_micros(self.owed.load(Ordering::Relaxed) + takes);
-        let pause = if owed < PAUSE_MIN { Duration::ZERO } else { owed };
-        self.owed.store((owed - pause).as_micros() as u64, Ordering::Relaxed);
+        let delay_us =
+            bytes.saturating_mul(files * 1_000_000) / (SLOWDOWN_FILES * BYTES_PER_SECOND);
+        let debt = Duration::from_micros(self.debt_us.load(Ordering::Relaxed) + delay_us);
+        let pause = if debt < PAUSE_MIN { Duration::ZERO } else { debt };
+        self.debt_us.store((debt - pause).as_micros() as u64, Ordering::Relaxed);
         pause
     }
 }
@@ -64,7 +65,7 @@ mod tests {
         let throttle = WriteThrottle::default();
         // Many small writes pause as long as one large one.
         for (files, millis) in [(0, 0), (23, 0), (24, 1_000), (48, 2_000), (100_000, 8_000)] {
-            throttle.set_files(files);
+            throttle.set_l0_files(files);
             assert_eq!(throttle.pause(BYTES_PER_SECOND).as_millis(), millis, "{files} files");
             let small: Duration =
                 (0..1 << 15).map(|_| throttle.pause(BYTES_PER_SECOND >> 15)).sum();

@@ -179,7 +179,7 @@ fn full_log_counts_the_batch_in_flight() {
     let (node, next) = restarted_on_a_full_disk(100);
     assert!(node.log.accepts_entries() && node.log.accepts_first_entries(400_000));
     node.log.append(A, entries(next..next + 20, 10_000), expect_ok());
-    node.exec.turn();
+    node.exec.run_once();
     assert_eq!(node.log.stats().queue_bytes, 0, "the batch is written but not synced");
     assert!(!node.log.accepts_entries() && !node.log.accepts_first_entries(400_000));
     node.exec.run();

@@ -60,7 +60,7 @@ pub(super) fn find(cluster: &ClusterState) -> Vec<SickNode> {
         reported.map(|(node, problem)| SickNode::new(*node, problem)).collect();
     for found in isolated(cluster).into_iter().chain(lagging(cluster)) {
         // A problem that the node reports itself explains the symptoms that its peers observe.
-        if !sick.iter().any(|known| known.node == found.node && !known.can_write()) {
+        if !sick.iter().any(|listed| listed.node == found.node && !listed.can_write()) {
             sick.push(found);
         }
     }
@@ -69,7 +69,7 @@ pub(super) fn find(cluster: &ClusterState) -> Vec<SickNode> {
 }
 
 /// Returns the shards whose leader reports that it rejects writes.
-pub(super) fn refusing(cluster: &ClusterState) -> impl Iterator<Item = u64> {
+pub(super) fn shards_rejecting_writes(cluster: &ClusterState) -> impl Iterator<Item = u64> {
     let refused = cluster.problems.iter().filter(|(_, problem)| problem.name == WRITES_REFUSED);
     refused.flat_map(|(_, problem)| problem.shards.iter().map(|shard| shard.0))
 }
@@ -78,10 +78,10 @@ pub(super) fn refusing(cluster: &ClusterState) -> impl Iterator<Item = u64> {
 /// not per replica.
 pub(super) fn recovering(cluster: &ClusterState) -> Vec<String> {
     let texts = cluster.nodes.iter().flat_map(|(node, status)| {
-        let its = cluster.problems.iter().filter(move |(of, _)| of == node);
-        let is_named =
-            move |text: &&String| its.clone().any(|(_, problem)| problem.detail == **text);
-        let texts = status.recovering.iter().filter(move |text| !is_named(text));
+        let problems = cluster.problems.iter().filter(move |(reporter, _)| reporter == node);
+        let is_reported =
+            move |text: &&String| problems.clone().any(|(_, problem)| problem.detail == **text);
+        let texts = status.recovering.iter().filter(move |text| !is_reported(text));
         texts.map(move |text| format!("n{node}: {text}"))
     });
     texts.collect()
@@ -98,7 +98,7 @@ fn isolated(cluster: &ClusterState) -> Vec<SickNode> {
         let cut_off = cluster.nodes.keys().filter(|other| **other != node && !reaches(other));
         cut_off.map(|other| format!("n{other}")).collect::<Vec<_>>()
     };
-    let cut = |node: &NodeId| {
+    let check_node = |node: &NodeId| {
         let cut_off = cut_off_from(*node);
         let next = format!("fix the network between n{node} and its peers");
         let detail =
@@ -106,16 +106,16 @@ fn isolated(cluster: &ClusterState) -> Vec<SickNode> {
         (cut_off.len() * 2 > others)
             .then(|| SickNode::new(*node, &NodeProblem::new("isolated", detail, next)))
     };
-    cluster.nodes.keys().filter_map(cut).collect()
+    cluster.nodes.keys().filter_map(check_node).collect()
 }
 
 /// Finds nodes whose voters lag far behind their leaders.
 fn lagging(cluster: &ClusterState) -> Vec<SickNode> {
-    let mut behind: BTreeMap<NodeId, (usize, Duration)> = BTreeMap::new();
+    let mut lag_by_node: BTreeMap<NodeId, (usize, Duration)> = BTreeMap::new();
     let groups = cluster.nodes.values().flat_map(|status| &status.groups);
     for member in groups.filter(|group| group.role == "leader").flat_map(|group| &group.members) {
         if member.voter && member.lag > LAG_MAX && cluster.nodes.contains_key(&member.node) {
-            let (shards, lag) = behind.entry(member.node).or_default();
+            let (shards, lag) = lag_by_node.entry(member.node).or_default();
             (*shards, *lag) = (*shards + 1, member.lag.max(*lag));
         }
     }
@@ -124,7 +124,7 @@ fn lagging(cluster: &ClusterState) -> Vec<SickNode> {
         let next = format!("check the load and disk of n{node}; see coracle replica ls");
         SickNode::new(node, &NodeProblem::new("replica_lagging", detail, next))
     };
-    behind.into_iter().map(sick).collect()
+    lag_by_node.into_iter().map(sick).collect()
 }
 
 #[cfg(test)]

@@ -10,58 +10,59 @@ use crate::admin::cluster_state::ClusterState;
 
 /// Returns one message per unreachable member. A node is replaced after `down_after` without
 /// contact. Call only if every shard has a quorum, because replacement requires one.
-pub fn outlook(cluster: &ClusterState, down_after: Duration) -> Vec<String> {
+pub fn replacement_notices(cluster: &ClusterState, down_after: Duration) -> Vec<String> {
     let ClusterState { map, nodes, .. } = cluster;
-    let is_silent = |node: &&Node| !node.state.has_left() && !nodes.contains_key(&node.id);
-    let takes = |node: &&Node| node.state == NodeState::Active && nodes.contains_key(&node.id);
+    let is_unreachable = |node: &&Node| !node.state.has_left() && !nodes.contains_key(&node.id);
+    let can_host = |node: &&Node| node.state == NodeState::Active && nodes.contains_key(&node.id);
     // A node holds at most one replica per shard.
     let voters = map.shards.iter().map(|shard| super::voters(shard).count()).max();
     let is_replaceable =
-        map.nodes.iter().filter(takes).count() >= voters.unwrap_or(0).max(map.voters_wanted);
-    let one = |node: &Node| {
+        map.nodes.iter().filter(can_host).count() >= voters.unwrap_or(0).max(map.voters_wanted);
+    let notice = |node: &Node| {
         let id = node.id;
         let downtime = downtime(cluster, id);
-        let since = downtime.map_or_else(
+        let condition = downtime.map_or_else(
             || "is unreachable".to_owned(),
-            |downtime| format!("has been unreachable for {}", span(downtime)),
+            |downtime| format!("has been unreachable for {}", format_wait(downtime)),
         );
-        let holds = map.shards.iter().any(|shard| shard.replicas.iter().any(|it| it.node == id));
-        let left = down_after.saturating_sub(downtime.unwrap_or_default());
+        let has_replicas =
+            map.shards.iter().any(|shard| shard.replicas.iter().any(|it| it.node == id));
+        let remaining = down_after.saturating_sub(downtime.unwrap_or_default());
         match () {
-            () if !holds => {
+            () if !has_replicas => {
                 format!(
-                    "n{id} {since}; it holds no replicas. To remove it: coracle node gone n{id}"
+                    "n{id} {condition}; it holds no replicas. To remove it: coracle node gone n{id}"
                 )
             }
             () if !is_replaceable => format!(
-                "n{id} {since}; no other node can take its replicas. Restart it, or start \
+                "n{id} {condition}; no other node can take its replicas. Restart it, or start \
                  another node with --join"
             ),
-            () if left.is_zero() => {
-                format!("n{id} {since}; its replicas are being replaced: coracle operation ls")
+            () if remaining.is_zero() => {
+                format!("n{id} {condition}; its replicas are being replaced: coracle operation ls")
             }
             () => format!(
-                "n{id} {since}; its replicas will be replaced in {}. To replace them now: \
+                "n{id} {condition}; its replicas will be replaced in {}. To replace them now: \
                  coracle node gone n{id}",
-                span(left)
+                format_wait(remaining)
             ),
         }
     };
-    map.nodes.iter().filter(is_silent).map(one).collect()
+    map.nodes.iter().filter(is_unreachable).map(notice).collect()
 }
 
 /// Returns one message per node that was marked as gone but is running again.
-pub fn returned(cluster: &ClusterState) -> Vec<String> {
+pub fn running_gone_nodes(cluster: &ClusterState) -> Vec<String> {
     let is_gone =
         |node: &&Node| node.state == NodeState::Gone && cluster.nodes.contains_key(&node.id);
     let gone = cluster.map.nodes.iter().filter(is_gone);
-    let votes = |id: NodeId| {
+    let is_voter = |id: NodeId| {
         cluster.map.shards.iter().any(|shard| super::voters(shard).any(|voter| voter == id))
     };
     gone.map(|node| {
         let id = node.id;
         // Stopping it earlier could cost shards their quorum.
-        let first = match votes(id) {
+        let first_step = match is_voter(id) {
             true => {
                 "It votes until its replicas are replaced: if there are too few nodes, start \
                  another with --join. Then stop it"
@@ -69,7 +70,7 @@ pub fn returned(cluster: &ClusterState) -> Vec<String> {
             false => "Stop it",
         };
         format!(
-            "n{id} was marked as gone but is running: it cannot rejoin. {first}, and start \
+            "n{id} was marked as gone but is running: it cannot rejoin. {first_step}, and start \
              it with an empty data directory"
         )
     })
@@ -79,16 +80,16 @@ pub fn returned(cluster: &ClusterState) -> Vec<String> {
 /// Returns the time since any peer last had contact with `node`, or `None` if unknown.
 fn downtime(cluster: &ClusterState, node: NodeId) -> Option<Duration> {
     let peers = cluster.nodes.values().flat_map(|status| &status.peers);
-    let silences = peers.filter(|peer| peer.node == node).map(|peer| peer.silent);
+    let contact_ages = peers.filter(|peer| peer.node == node).map(|peer| peer.silent);
     // A peer that started after the node went down has never had contact with it.
-    silences.min().filter(|downtime| *downtime < NEVER)
+    contact_ages.min().filter(|downtime| *downtime < NEVER)
 }
 
 /// Times since last contact above this value mean that there never was any.
 const NEVER: Duration = Duration::from_secs(10 * 365 * 86_400);
 
 /// Formats a waiting time in minutes and seconds.
-fn span(span: Duration) -> String {
+fn format_wait(span: Duration) -> String {
     match (span.as_secs() / 60, span.as_secs() % 60) {
         (0, seconds) => format!("{seconds} s"),
         (minutes, 0) => format!("{minutes} min"),
@@ -107,14 +108,14 @@ mod tests {
     const DOWN_AFTER: Duration = Duration::from_secs(300);
 
     /// Returns the messages when n2 has been unreachable for `silent` and the given nodes respond.
-    fn notices(answering: &[u64], silent: Duration) -> Vec<String> {
+    fn notices(reachable: &[u64], silent: Duration) -> Vec<String> {
         let map = map();
-        let mut nodes = statuses(&map, answering, 1);
+        let mut nodes = statuses(&map, reachable, 1);
         for status in nodes.values_mut() {
             let (node, address) = (NodeId(2), String::new());
             status.peers = vec![PeerStatus { node, address, connected: false, silent }];
         }
-        outlook(&ClusterState { map, nodes, problems: Vec::new() }, DOWN_AFTER)
+        replacement_notices(&ClusterState { map, nodes, problems: Vec::new() }, DOWN_AFTER)
     }
 
     #[test]
@@ -144,8 +145,8 @@ mod tests {
         map.nodes[4].state = NodeState::Gone;
         let nodes = statuses(&map, &[1, 2, 3, 4], 1);
         let cluster = ClusterState { map, nodes, problems: Vec::new() };
-        assert_eq!(outlook(&cluster, DOWN_AFTER), Vec::<String>::new());
-        assert_eq!(returned(&cluster), Vec::<String>::new());
+        assert_eq!(replacement_notices(&cluster, DOWN_AFTER), Vec::<String>::new());
+        assert_eq!(running_gone_nodes(&cluster), Vec::<String>::new());
     }
 
     #[test]
@@ -153,13 +154,14 @@ mod tests {
         let mut map = map();
         map.nodes[4].state = NodeState::Gone;
         let nodes = statuses(&map, &[1, 2, 3, 4, 5], 1);
-        let notices = returned(&ClusterState { map: map.clone(), nodes, problems: Vec::new() });
+        let notices =
+            running_gone_nodes(&ClusterState { map: map.clone(), nodes, problems: Vec::new() });
         assert!(notices[0].starts_with("n5 was marked as gone but is running"), "{notices:?}");
         assert!(notices[0].contains("cannot rejoin. Stop it"), "{notices:?}");
         assert_eq!(notices.len(), 1);
         map.nodes[2].state = NodeState::Gone;
         let nodes = statuses(&map, &[1, 2, 3, 4], 1);
-        let notices = returned(&ClusterState { map, nodes, problems: Vec::new() });
+        let notices = running_gone_nodes(&ClusterState { map, nodes, problems: Vec::new() });
         assert!(notices[0].contains("It votes until its replicas are replaced"), "{notices:?}");
     }
 }

@@ -16,13 +16,13 @@ fn table(key: &str, value: &str) -> Table {
 
 /// Returns `key=value` for each good record and the line number for each bad one.
 fn read(name: &str, text: &[u8], table: &Table) -> Result<Vec<String>, String> {
-    let layout = recognise(text, Path::new(name), None, table)?;
+    let layout = detect_layout(text, Path::new(name), None, table)?;
     let records = Records::new(BufReader::with_capacity(3, text), layout, Position::default());
-    let lines = records.map(|step| {
-        let step = step.expect("in-memory reads succeed");
-        match step.record {
+    let lines = records.map(|parsed| {
+        let parsed = parsed.expect("in-memory reads succeed");
+        match parsed.record {
             Ok(record) => format!("{}={}", escape(&record.key), escape(&record.value)),
-            Err(_) => format!("{}", step.line),
+            Err(_) => format!("{}", parsed.line),
         }
     });
     Ok(lines.collect())
@@ -83,14 +83,14 @@ fn format_is_detected_from_content() {
         ("key,value\na,b\n", RecordFormat::Csv),
     ] {
         for name in ["-", "a.txt", "a"] {
-            let layout = recognise(text.as_bytes(), Path::new(name), None, &none);
+            let layout = detect_layout(text.as_bytes(), Path::new(name), None, &none);
             assert_eq!(layout.map(|layout| layout.format), Ok(format), "{name}: {text}");
         }
     }
     // An export to a `.csv` file contains NDJSON.
-    let layout = recognise(b"{\"key\":\"a\",\"value\":\"b\"}", Path::new("a.csv"), None, &none);
+    let layout = detect_layout(b"{\"key\":\"a\",\"value\":\"b\"}", Path::new("a.csv"), None, &none);
     assert_eq!(layout.map(|layout| layout.format), Ok(RecordFormat::Ndjson));
-    let layout = recognise(b"[Report]\nkey,value\na,b\n", Path::new("a.csv"), None, &none);
+    let layout = detect_layout(b"[Report]\nkey,value\na,b\n", Path::new("a.csv"), None, &none);
     assert_eq!(layout.map(|layout| layout.lines_before), Ok(2));
 }
 
@@ -120,8 +120,8 @@ fn errors_name_the_cause_and_the_flag() {
 #[test]
 fn spreadsheet_syntax_in_tsv_fails_or_warns() {
     let none = Table::default();
-    let steps = |text: &[u8], format| {
-        let layout = recognise(text, Path::new("a.tsv"), format, &none).unwrap();
+    let parse = |text: &[u8], format| {
+        let layout = detect_layout(text, Path::new("a.tsv"), format, &none).unwrap();
         let records = Records::new(text, layout, Position::default());
         records.map(Result::unwrap).collect::<Vec<_>>()
     };
@@ -130,27 +130,30 @@ fn spreadsheet_syntax_in_tsv_fails_or_warns() {
         b"\xef\xbb\xbfa\tb\nc\t\"{\"\"d\"\":1}\"\n",
         b"a\tb\r\nc\t\"two\nlines\"\n",
     ] {
-        let refused = steps(text, None);
+        let refused = parse(text, None);
         assert!(refused[0].record.is_ok());
         let why = refused[1].record.as_ref().unwrap_err();
         assert!(why.contains("--key-column 1") && why.contains("--format tsv"), "{why}");
         // With an explicit format the field is read literally, with one warning.
-        let read = steps(text, Some(RecordFormat::Tsv));
+        let read = parse(text, Some(RecordFormat::Tsv));
         assert!(read[1].record.is_ok() && read[1].warning.is_some(), "{read:?}");
     }
     // Excel saves "Text (tab delimited)" in the Windows code page.
-    let foreign = steps(b"a\tM\xfcller\n", None).remove(0).record;
-    assert!(foreign.is_err_and(|why| why.contains("UTF-8") && why.contains("--format tsv")));
+    let non_utf8 = parse(b"a\tM\xfcller\n", None).remove(0).record;
+    assert!(non_utf8.is_err_and(|why| why.contains("UTF-8") && why.contains("--format tsv")));
     for text in [&b"a\tC:\\temp\\new\n"[..], b"a\t\"Bonn, Rhein\"\n"] {
-        let read = steps(&text.repeat(2), None);
+        let read = parse(&text.repeat(2), None);
         assert!(read[0].record.is_ok() && read[0].warning.is_some() && read[1].warning.is_none());
     }
     // Exported forms of such a path, of a value with a tab, and of JSON.
     for exported in
         [&b"a\tC:\\\\temp\n"[..], b"a\tb\\tc\n", b"C:\\n\t1\n", b"b\t\"d\"\nc\t{\"d\":\"\"}\n"]
     {
-        let read = steps(exported, None);
-        assert!(read.iter().all(|step| step.record.is_ok() && step.warning.is_none()), "{read:?}");
+        let read = parse(exported, None);
+        assert!(
+            read.iter().all(|parsed| parsed.record.is_ok() && parsed.warning.is_none()),
+            "{read:?}"
+        );
     }
 }
 
@@ -162,7 +165,7 @@ fn exports_of_the_first_release_import_without_flags() {
         assert_eq!(write(RecordFormat::Tsv, key.as_bytes(), value.as_bytes(), None), line);
         assert_eq!(read("a.tsv", line.as_bytes(), &none), Ok(vec![format!("{key}={value}")]));
         // A spreadsheet on Linux saves the same bytes, so the import warns.
-        let layout = recognise(line.as_bytes(), Path::new("a.tsv"), None, &none).unwrap();
+        let layout = detect_layout(line.as_bytes(), Path::new("a.tsv"), None, &none).unwrap();
         let first = Records::new(line.as_bytes(), layout, Position::default()).next().unwrap();
         assert!(first.unwrap().warning.unwrap().contains("--key-column 1"), "{line}");
     }
@@ -186,9 +189,12 @@ fn a_spreadsheets_tsv_has_quotes_where_columns_are_chosen() {
 #[test]
 fn tsv_title_causes_a_warning() {
     for text in ["Key\tValue\na\t1\n", "Report\t\n\t\na\t1\nb\t2\n"] {
-        assert!(title(text.as_bytes()).unwrap_or_default().contains("--skip-header"), "{text}");
+        assert!(
+            title_warning(text.as_bytes()).unwrap_or_default().contains("--skip-header"),
+            "{text}"
+        );
     }
     for text in ["", "a\t1\nb\t2\n", "a\t\nb\t\nc\t1\n"] {
-        assert_eq!(title(text.as_bytes()), None);
+        assert_eq!(title_warning(text.as_bytes()), None);
     }
 }

@@ -108,7 +108,7 @@ async fn a_directory_that_cannot_be_used_is_named() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_directory_that_is_in_use_is_refused() {
     let mut bench = Testbed::start(1).await;
-    let data_dir = bench.cluster.process(0).plan().data_dir.clone();
+    let data_dir = bench.cluster.process(0).spec().data_dir.clone();
     // Use a symlink so that the second process gets its own log file.
     let alias = bench.home.path().join("alias");
     std::os::unix::fs::symlink(&data_dir, &alias).unwrap();
@@ -129,7 +129,7 @@ async fn node_of_another_cluster_is_rejected() {
 
     let here = bench.cluster.client().admin().map().await.unwrap();
     let mut stray = node(&other_dir.join("node1"));
-    stray.join = vec![bench.cluster.process(0).plan().ports.peer.to_string()];
+    stray.join = vec![bench.cluster.process(0).spec().ports.peer.to_string()];
     stray.settings.push("observability.log_filter=warn,openraft=off".to_owned());
     let address = stray.ports.client.to_string();
     let mut stray = NodeProcess::new(stray);

@@ -34,7 +34,7 @@ async fn next_step_is_printed_before_bootstrap() {
     let mut lines = BufReader::new(init.stderr.take().unwrap()).lines();
     let line = tokio::time::timeout(TIMEOUT, lines.next_line()).await;
     let line = line.expect("init reports what it waits for").unwrap().unwrap_or_default();
-    let peer = bench.cluster.process(0).plan().ports.peer.to_string();
+    let peer = bench.cluster.process(0).spec().ports.peer.to_string();
     assert!(line.contains("2 nodes") && line.ends_with(&format!("--join {peer}")), "{line}");
 
     let second = bench.cluster.process(1);

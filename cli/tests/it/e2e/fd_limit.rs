@@ -44,7 +44,7 @@ async fn node_survives_more_clients_than_descriptors() {
     let home = tempfile::tempdir().unwrap();
     let mut bench = Testbed { cluster, home, _alone: alone };
     bench.cluster.start(|_, _| {}).await.unwrap_or_else(|failure| panic!("{failure:?}"));
-    let ports = bench.cluster.process(0).plan().ports;
+    let ports = bench.cluster.process(0).spec().ports;
     assert_eq!(gauge(ports.http, "process_max_fds").await, HARD, "the soft limit is raised");
 
     let known = bench.cluster.client().keyspace("default");
@@ -68,6 +68,6 @@ async fn node_survives_more_clients_than_descriptors() {
     drop(flood);
     let free = async || bench.run_with(&["get", "before"], b"").await.stdout == b"1";
     until("new clients are served again", TIMEOUT, free).await;
-    assert!(bench.cluster.process(0).ended().is_none());
+    assert!(bench.cluster.process(0).exit_report().is_none());
     bench.stop().await;
 }

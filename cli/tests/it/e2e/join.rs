@@ -14,7 +14,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 impl Testbed {
     /// Prepares a new node that joins through one existing node.
     pub(super) fn joining_node(&mut self, data_dir: &Path) -> NodeProcess {
-        let other = self.cluster.process(1).plan().clone();
+        let other = self.cluster.process(1).spec().clone();
         NodeProcess::new(NodeSpec {
             data_dir: data_dir.to_owned(),
             ports: free_ports(),
@@ -29,7 +29,7 @@ impl Testbed {
 async fn node_without_seeds_can_be_added() {
     let mut bench = Testbed::start(3).await;
     let dir = tempfile::tempdir().expect("a scratch directory");
-    let plan = bench.joining_node(&dir.path().join("n4")).plan().clone();
+    let plan = bench.joining_node(&dir.path().join("n4")).spec().clone();
     let address = plan.ports.peer.to_string();
     let (_, err) = bench.expect(&["node", "add", &address], 8).await;
     assert!(err.contains("no node without a cluster answers"), "{err}");
@@ -60,8 +60,8 @@ async fn node_without_seeds_can_be_added() {
 async fn client_address_in_join_causes_a_warning() {
     let mut bench = Testbed::start(2).await;
     let dir = tempfile::tempdir().expect("a scratch directory");
-    let plan = bench.joining_node(&dir.path().join("n3")).plan().clone();
-    let ports = bench.cluster.process(1).plan().ports;
+    let plan = bench.joining_node(&dir.path().join("n3")).spec().clone();
+    let ports = bench.cluster.process(1).spec().ports;
     let mut node = NodeProcess::new(NodeSpec { join: vec![ports.client.to_string()], ..plan });
     node.start().unwrap_or_else(|failure| panic!("{failure:?}"));
     let meant = format!("restart this node with --join {}", ports.peer);
@@ -76,7 +76,7 @@ async fn a_node_joins_a_running_cluster() {
     bench.expect(&["put", "early", "1"], 0).await;
     let dir = tempfile::tempdir().expect("a scratch directory");
     let mut node = bench.joining_node(&dir.path().join("n4"));
-    let endpoint = node.plan().ports.client.to_string();
+    let endpoint = node.spec().ports.client.to_string();
     for round in 0..2 {
         node.start().unwrap_or_else(|failure| panic!("{failure:?}"));
         until("the node is listed once", TIMEOUT, async || {

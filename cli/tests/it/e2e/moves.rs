@@ -32,7 +32,7 @@ async fn holds(client: &Client, node: u64) -> usize {
 
 impl Testbed {
     fn directories_of(&mut self, at: usize) -> usize {
-        let dir = self.cluster.process(at).plan().data_dir.join("shards");
+        let dir = self.cluster.process(at).spec().data_dir.join("shards");
         std::fs::read_dir(dir).expect("the directory exists").count()
     }
 

@@ -38,7 +38,7 @@ impl Testbed {
     fn directories(&mut self) -> usize {
         let mut count = 0;
         for at in 0..self.cluster.nodes().len() {
-            let dir = self.cluster.process(at).plan().data_dir.join("shards");
+            let dir = self.cluster.process(at).spec().data_dir.join("shards");
             count += std::fs::read_dir(dir).expect("the directory exists").count();
         }
         count
@@ -147,7 +147,7 @@ async fn damaged_read_replica_is_replaced() {
     let (shard, damaged) = learner_on(&replicas, node).expect("n4 has a learner");
     bench.cluster.kill(at);
     bench.cluster.reap(at).await;
-    let shards = bench.cluster.process(at).plan().data_dir.join("shards");
+    let shards = bench.cluster.process(at).spec().data_dir.join("shards");
     let store = shards.join(format!("{damaged:016x}"));
     std::fs::remove_dir_all(&store).expect("the directory exists");
     bench.cluster.restart(&[at]).await.unwrap_or_else(|failure| panic!("{failure:?}"));

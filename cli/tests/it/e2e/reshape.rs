@@ -53,7 +53,7 @@ async fn leftovers(bench: &mut Testbed, client: &Client) -> (usize, usize) {
     let wanted = map.shards.iter().map(|shard| shard.replicas.len()).sum();
     let nodes = bench.cluster.nodes().len();
     let dirs = (0..nodes).map(|at| {
-        let dir = bench.cluster.process(at).plan().data_dir.join("shards");
+        let dir = bench.cluster.process(at).spec().data_dir.join("shards");
         std::fs::read_dir(dir).expect("the directory exists").count()
     });
     (dirs.sum(), wanted)

@@ -88,7 +88,7 @@ async fn restarts_and_old_connections_fail_no_call() {
     let settings = ["node.stop_delay=1500ms", "limits.connection_age=500ms"];
     let mut bench = Testbed::prepare(3, &settings).await;
     bench.cluster.start(|_, _| {}).await.unwrap_or_else(|failure| panic!("{failure:?}"));
-    let ports = (0..3).map(|at| bench.cluster.process(at).plan().ports);
+    let ports = (0..3).map(|at| bench.cluster.process(at).spec().ports);
     let balancer = Balancer::start(ports.map(|ports| (ports.client, ports.http)).collect()).await;
 
     let mut plain = tokio::process::Command::from(clean(&python));

@@ -20,7 +20,7 @@ const HISTORY_KEYSPACE: &str = "conformance-history";
 /// Time allowed for shards to adopt a setting and for the minimum history to pass.
 const GC_TIMEOUT: Duration = Duration::from_secs(60);
 
-async fn found(kv: &Keyspace, prefix: &str, at: Option<Version>) -> Vec<String> {
+async fn scan_keys(kv: &Keyspace, prefix: &str, at: Option<Version>) -> Vec<String> {
     let scan = kv.scan(..).prefix(prefix.to_owned());
     let scan = match at {
         Some(version) => scan.at(version),
@@ -38,7 +38,7 @@ pub(super) async fn stepwise_delete_range(kv: &Client) {
             ok(kv.put(key.clone(), "x").await);
         }
     };
-    let left: Vec<String> = all[..5].iter().chain(&all[35..]).cloned().collect();
+    let outside: Vec<String> = all[..5].iter().chain(&all[35..]).cloned().collect();
     let range = || kv.delete_range("d05/k".."d35").step_keys(1);
     fill().await;
     let mut steps = range().stream();
@@ -55,14 +55,14 @@ pub(super) async fn stepwise_delete_range(kv: &Client) {
     assert!(ok(steps.try_next().await).is_none(), "the stream ends after done");
     assert!(rounds > 1, "30 keys in steps of one");
     assert_eq!(reported, 30, "each key once");
-    assert_eq!(found(&kv, "d", None).await, left, "nothing beyond the range");
+    assert_eq!(scan_keys(&kv, "d", None).await, outside, "nothing beyond the range");
     assert_eq!(ok(range().await).deleted, 0, "deleted keys are not counted again");
 
     fill().await;
     let mut steps = range().stream();
     let first = ok(steps.try_next().await).expect("a progress");
     assert!(first.deleted == 0 && !first.done, "the first report deletes nothing: {first:?}");
-    let early = first.resume_token;
+    let first_token = first.resume_token;
     ok(kv.put("d34/k", "newer").await);
     let second = ok(steps.try_next().await).expect("a progress");
     assert!((1..29).contains(&second.deleted) && !second.done, "{second:?}");
@@ -70,19 +70,19 @@ pub(super) async fn stepwise_delete_range(kv: &Client) {
     let token = second.resume_token;
     let rest = ok(range().resume(token.clone()).await);
     assert!(second.deleted + rest.deleted <= 29, "{} and {}", second.deleted, rest.deleted);
-    let and_newer: Vec<String> = all[..5].iter().chain(&all[34..]).cloned().collect();
-    assert_eq!(found(&kv, "d", None).await, and_newer, "newer and outside keys survive");
+    let survivors: Vec<String> = all[..5].iter().chain(&all[34..]).cloned().collect();
+    assert_eq!(scan_keys(&kv, "d", None).await, survivors, "newer and outside keys survive");
     ok(kv.put("d20/k", "newer").await);
-    assert_eq!(ok(range().resume(early).await).deleted, 0, "an old token spares new keys");
+    assert_eq!(ok(range().resume(first_token).await).deleted, 0, "an old token spares new keys");
     ok(kv.delete("d20/k").await);
     ok(kv.delete("d34/k").await);
     let other = kv.delete_range("d05/k".."d36").resume(token).await;
     refused(other, ErrorKind::InvalidArgument);
 
     assert_eq!(ok(kv.delete_range("d05".."d01").await).deleted, 0, "an empty range");
-    assert_eq!(found(&kv, "d", None).await, left);
+    assert_eq!(scan_keys(&kv, "d", None).await, outside);
     assert_eq!(ok(kv.delete_range(..).prefix("d0").await).deleted, 5);
-    assert_eq!(found(&kv, "d", None).await, left[5..]);
+    assert_eq!(scan_keys(&kv, "d", None).await, outside[5..]);
     ok(kv.delete_range(..).prefix("d").await);
 }
 
@@ -95,15 +95,15 @@ pub(super) async fn atomic_delete_range(kv: &Client) {
     refused(crossing, ErrorKind::CrossEntity);
     let resumed = kv.delete_range(..).prefix("x/").atomic().resume("a token").await;
     refused(resumed, ErrorKind::InvalidArgument);
-    assert_eq!(found(&kv, "x/", None).await.len(), 6, "nothing has changed");
+    assert_eq!(scan_keys(&kv, "x/", None).await.len(), 6, "nothing has changed");
 
     let done = ok(kv.delete_range("x/1".."x/4").atomic().await);
     assert_eq!(done.deleted, 3);
     assert!(done.version > before, "the delete gets a new version");
-    assert_eq!(found(&kv, "x/", None).await, ["x/0", "x/4", "x/5"]);
+    assert_eq!(scan_keys(&kv, "x/", None).await, ["x/0", "x/4", "x/5"]);
     let just_before = Version(done.version.0 - 1);
-    assert_eq!(found(&kv, "x/", Some(just_before)).await.len(), 6, "all at one version");
-    assert_eq!(found(&kv, "x/", Some(done.version)).await.len(), 3);
+    assert_eq!(scan_keys(&kv, "x/", Some(just_before)).await.len(), 6, "all at one version");
+    assert_eq!(scan_keys(&kv, "x/", Some(done.version)).await.len(), 3);
     let again = ok(kv.delete_range("x/1".."x/4").atomic().await);
     assert_eq!(again.deleted, 0);
     assert!(again.version > done.version, "deleting nothing is a write too");
@@ -124,10 +124,10 @@ pub(super) async fn atomic_delete_range_limit(kv: &Client) {
     let all = || kv.delete_range(..).prefix(entity.clone()).atomic();
     let error = refused(all().await, ErrorKind::TooLarge);
     assert_eq!(error.limit(), Some("DELETE_RANGE_KEYS_MAX"), "{error}");
-    assert_eq!(found(&kv, &entity, None).await.len(), 10_001, "all or nothing");
+    assert_eq!(scan_keys(&kv, &entity, None).await.len(), 10_001, "all or nothing");
     ok(kv.delete(format!("{entity}00000")).await);
     assert_eq!(ok(all().await).deleted, 10_000, "exactly the limit is allowed");
-    assert!(found(&kv, &entity, None).await.is_empty());
+    assert!(scan_keys(&kv, &entity, None).await.is_empty());
 }
 
 pub(super) async fn historical_reads(kv: &Client) {
@@ -154,8 +154,8 @@ pub(super) async fn historical_reads(kv: &Client) {
             assert_eq!(many, [entry.clone(), entry], "at {version}");
         }
     }
-    let at_all = refused(kv.get(key).at(Version(0)).await, ErrorKind::InvalidArgument);
-    assert_eq!(at_all.attempts(), 0, "there is no version 0");
+    let error = refused(kv.get(key).at(Version(0)).await, ErrorKind::InvalidArgument);
+    assert_eq!(error.attempts(), 0, "there is no version 0");
     refused(kv.get(key).at(Version(1)).await, ErrorKind::VersionGone);
     refused(kv.multi_get([key]).at(Version(1)).await, ErrorKind::VersionGone);
     let scanned = kv.scan(..).prefix(key).at(Version(1)).stream().try_next().await;
@@ -178,8 +178,8 @@ pub(super) async fn historical_scans(kv: &Client) {
     ] {
         let pairs: Vec<_> = ok(kv.scan(..).prefix("p/").at(version).stream().try_collect().await);
         let text = |part: &[u8]| String::from_utf8_lossy(part).into_owned();
-        let shown = pairs.iter().map(|pair| format!("{}={}", text(&pair.key), text(&pair.value)));
-        assert_eq!(shown.collect::<Vec<_>>(), expected, "at {version}");
+        let actual = pairs.iter().map(|pair| format!("{}={}", text(&pair.key), text(&pair.value)));
+        assert_eq!(actual.collect::<Vec<_>>(), expected, "at {version}");
         let mut pages = kv.scan(..).prefix("p/").at(version).pages();
         let page = ok(pages.try_next().await).expect("a page");
         assert_eq!(page.version, version, "the page reports the requested version");
@@ -189,43 +189,51 @@ pub(super) async fn historical_scans(kv: &Client) {
 
 pub(super) async fn history_is_set(kv: &Client) {
     let admin = kv.admin();
-    let made = ok(admin.create_keyspace(NewKeyspace::new(HISTORY_KEYSPACE)).await);
-    let shown = async || {
+    let created = ok(admin.create_keyspace(NewKeyspace::new(HISTORY_KEYSPACE)).await);
+    let listed = async || {
         let keyspaces = ok(admin.keyspaces().await);
         keyspaces.into_iter().find(|known| known.name == HISTORY_KEYSPACE).expect("created above")
     };
-    let none = Duration::ZERO;
-    let tried = ok(admin.set_history(HISTORY_KEYSPACE, none, true).await);
-    assert_eq!((tried.history, shown().await.history), (none, made.history), "only validated");
-    let past = kv.keyspace(HISTORY_KEYSPACE);
-    let old = ok(past.put("k", "old").await).version;
-    ok(past.put("k", "new").await);
-    let entry = ok(past.get("k").at(old).await).expect("within its history");
+    let zero = Duration::ZERO;
+    let dry_run = ok(admin.set_history(HISTORY_KEYSPACE, zero, true).await);
+    assert_eq!(
+        (dry_run.history, listed().await.history),
+        (zero, created.history),
+        "only validated"
+    );
+    let keyspace = kv.keyspace(HISTORY_KEYSPACE);
+    let old = ok(keyspace.put("k", "old").await).version;
+    ok(keyspace.put("k", "new").await);
+    let entry = ok(keyspace.get("k").at(old).await).expect("within its history");
     assert_eq!(&entry.value[..], b"old");
 
-    let set = ok(admin.set_history(HISTORY_KEYSPACE, none, false).await);
-    assert_eq!((set.id, set.history, shown().await.history), (made.id, none, none));
-    let again = ok(admin.set_history(HISTORY_KEYSPACE, none, false).await);
-    assert_eq!(again.history, none, "the call is idempotent");
+    let set = ok(admin.set_history(HISTORY_KEYSPACE, zero, false).await);
+    assert_eq!((set.id, set.history, listed().await.history), (created.id, zero, zero));
+    let again = ok(admin.set_history(HISTORY_KEYSPACE, zero, false).await);
+    assert_eq!(again.history, zero, "the call is idempotent");
     let deadline = Instant::now() + GC_TIMEOUT;
     let gone = |read: Result<_, Error>| match read {
         Ok(_) => false,
         Err(error) if error.kind() == ErrorKind::VersionGone => true,
         Err(error) => panic!("unexpected error: {error}"),
     };
-    while !gone(past.get("k").at(old).await) {
+    while !gone(keyspace.get("k").at(old).await) {
         assert!(Instant::now() < deadline, "the old version was never dropped");
         sleep(Duration::from_millis(100)).await;
         // Writes advance the shard's clock.
-        ok(past.put("k", "new").await);
+        ok(keyspace.put("k", "new").await);
     }
-    assert_eq!(value(&past, "k").await.as_deref(), Some(&b"new"[..]), "the latest value is kept");
+    assert_eq!(
+        value(&keyspace, "k").await.as_deref(),
+        Some(&b"new"[..]),
+        "the latest value is kept"
+    );
 
-    let back = ok(admin.set_history(HISTORY_KEYSPACE, made.history, false).await);
-    assert_eq!((back.history, shown().await.history), (made.history, made.history));
-    refused(past.get("k").at(old).await, ErrorKind::VersionGone);
-    refused(admin.set_history("conformance-none", none, false).await, ErrorKind::NotFound);
+    let restored = ok(admin.set_history(HISTORY_KEYSPACE, created.history, false).await);
+    assert_eq!((restored.history, listed().await.history), (created.history, created.history));
+    refused(keyspace.get("k").at(old).await, ErrorKind::VersionGone);
+    refused(admin.set_history("conformance-none", zero, false).await, ErrorKind::NotFound);
     let longer = HISTORY_MAX + Duration::from_millis(1);
     refused(admin.set_history(HISTORY_KEYSPACE, longer, false).await, ErrorKind::TooLarge);
-    assert_eq!(shown().await.history, made.history, "a refusal changes nothing");
+    assert_eq!(listed().await.history, created.history, "a refusal changes nothing");
 }

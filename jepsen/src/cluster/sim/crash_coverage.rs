@@ -19,36 +19,36 @@ const SIMULTANEOUS: Duration = Duration::from_millis(100);
 impl SimCluster {
     /// Records a crash's situations. Must be called before the node is killed.
     pub(super) fn record_crash(&self, at: usize, loss: Loss) {
-        let coverage = &self.points.coverage;
-        let unfinished = coverage.died(at);
+        let coverage = &self.failpoints.coverage;
+        let unfinished = coverage.record_crash(at);
         let Some(host) = self.node(at).and_then(|node| node.host()) else { return };
         unfinished.situations.iter().for_each(|situation| coverage.record(*situation));
-        let led =
+        let is_leader =
             |status: &coracle_raft::raft_status::GroupStatus| status.state == RaftRole::Leader;
         for group in host.groups() {
             let (shard, status) = (group.shard(), group.status());
-            if !led(&status) {
+            if !is_leader(&status) {
                 continue;
             }
             let others = (0..self.len()).filter(|other| *other != at);
             let followers = others.filter_map(|other| self.node(other)?.host()?.group(shard));
-            let has_all = |last: Option<u64>| last >= status.last_index;
+            let is_caught_up = |last: Option<u64>| last >= status.last_index;
             if unfinished.unsynced.contains(&group.replica().0) && { followers }
-                .any(|follower| has_all(follower.status().last_index))
+                .any(|follower| is_caught_up(follower.status().last_index))
             {
                 coverage.record(Situation::DiesBeforeItsOwnSync);
             }
-            let answered = coverage.last_ack(shard.0).map(|answered| answered.elapsed());
-            if loss != Loss::Nothing && answered.is_some_and(|age| age <= ACK_WINDOW) {
+            let last_ack = coverage.last_ack(shard.0).map(|last_ack| last_ack.elapsed());
+            if loss != Loss::Nothing && last_ack.is_some_and(|age| age <= ACK_WINDOW) {
                 coverage.record(Situation::PowerLostBehindAnAnswer);
             }
         }
         if loss != Loss::Nothing {
             let mut power_losses = self.power_losses.borrow_mut();
             power_losses.insert(at, Instant::now());
-            let together =
+            let simultaneous =
                 power_losses.values().filter(|died| died.elapsed() <= SIMULTANEOUS).count();
-            if together == self.len() / 2 + 1 {
+            if simultaneous == self.len() / 2 + 1 {
                 coverage.record(Situation::MajorityLosesPower);
             }
         }

@@ -29,18 +29,18 @@ fn nodes_keep_their_identity_at_swapped_addresses() {
         run(seed, 4, async |cluster, client| {
             // Zones belong to machines, so the balancer would move replicas after the disks are
             // swapped.
-            let manual = BalancingChange { automatic: Some(false), ..Default::default() };
-            client.admin().set_balancing(manual).await.expect("a majority is up");
+            let balancing_off = BalancingChange { automatic: Some(false), ..Default::default() };
+            client.admin().set_balancing(balancing_off).await.expect("a majority is up");
             put(&client, 0..20).await;
             let before: Vec<_> = (0..4).map(|at| replicas(cluster, at)).collect();
-            let mut stays: Vec<usize> = (0..4).collect();
+            let mut unmoved: Vec<usize> = (0..4).collect();
             for (from, to) in &moves {
                 for at in [*from, *to] {
                     if cluster.node(at).is_some() {
                         cluster.crash(at, Down::Process, Loss::All);
                     }
                 }
-                stays.retain(|at| at != from && at != to);
+                unmoved.retain(|at| at != from && at != to);
             }
             let disks: Vec<_> = (0..4).map(|at| cluster.files(at)).collect();
             for (from, to) in &moves {
@@ -49,12 +49,12 @@ fn nodes_keep_their_identity_at_swapped_addresses() {
             let machines: Vec<usize> = moves.iter().map(|(_, to)| *to).collect();
             boot_all(cluster, &machines).await;
             tokio::time::sleep(LONG).await;
-            let done = client.admin().operations().await.expect("a list").operations;
-            let runs = moves.iter().copied().chain(stays.into_iter().map(|at| (at, at)));
+            let operations = client.admin().operations().await.expect("a list").operations;
+            let runs = moves.iter().copied().chain(unmoved.into_iter().map(|at| (at, at)));
             for (disk, at) in runs {
-                assert_eq!(cluster.why_stopped(at), None, "machine {at}, seed {seed}");
+                assert_eq!(cluster.stop_reason(at), None, "machine {at}, seed {seed}");
                 let now = replicas(cluster, at);
-                assert_eq!(now, before[disk], "machine {at}, seed {seed}: {done:?}");
+                assert_eq!(now, before[disk], "machine {at}, seed {seed}: {operations:?}");
             }
             assert_eq!(missing(&client, 0..20).await, [0; 0]);
         });

@@ -38,7 +38,7 @@ pub struct SimDisk {
     rng: Arc<Mutex<SeededRng>>,
     stalled: watch::Sender<bool>,
     /// Latency multiplier.
-    times: Arc<AtomicU64>,
+    slowdown: Arc<AtomicU64>,
 }
 
 impl SimDisk {
@@ -48,7 +48,7 @@ impl SimDisk {
             speed,
             rng: Arc::new(Mutex::new(SeededRng::new(seed))),
             stalled: watch::Sender::new(false),
-            times: Arc::new(AtomicU64::new(1)),
+            slowdown: Arc::new(AtomicU64::new(1)),
         }
     }
 
@@ -63,13 +63,13 @@ impl SimDisk {
     }
 
     /// Sets the latency multiplier; 1 is normal.
-    pub fn slow(&self, times: u64) {
-        self.times.store(times, Ordering::Relaxed);
+    pub fn slow(&self, slowdown: u64) {
+        self.slowdown.store(slowdown, Ordering::Relaxed);
     }
 
     async fn wait(&self, draw: impl FnOnce(&mut SeededRng, &DiskSpeed) -> u64) {
-        let times = self.times.load(Ordering::Relaxed);
-        let ms = times * draw(&mut self.rng.lock(), &self.speed);
+        let slowdown = self.slowdown.load(Ordering::Relaxed);
+        let ms = slowdown * draw(&mut self.rng.lock(), &self.speed);
         if ms > 0 {
             tokio::time::sleep(Duration::from_millis(ms)).await;
         }
@@ -101,20 +101,20 @@ pub struct SimExec {
     runtime: Handle,
     machine: Machine,
     dead: Arc<AtomicBool>,
-    ended: watch::Sender<bool>,
+    killed: watch::Sender<bool>,
     tasks: Mutex<JoinSet<()>>,
 }
 
 /// The machine that a process runs on.
 pub struct Machine {
     /// The machine's index.
-    pub at: usize,
+    pub index: usize,
     /// The host name.
     pub name: String,
     /// The disk's latency model.
     pub disk: SimDisk,
     /// The cluster's failpoints.
-    pub points: Failpoints,
+    pub failpoints: Failpoints,
     /// Disconnects disk and network from a node killed at a failpoint. The harness cleans the node
     /// up later.
     pub unplug: Box<dyn Fn(Failpoint) + Send + Sync>,
@@ -127,15 +127,15 @@ impl SimExec {
             runtime: Handle::current(),
             machine,
             dead: Arc::new(AtomicBool::new(false)),
-            ended: watch::Sender::new(false),
+            killed: watch::Sender::new(false),
             tasks: Mutex::new(JoinSet::new()),
         }
     }
 
     /// Waits until the process is killed.
-    pub async fn ended(&self) {
+    pub async fn killed(&self) {
         // Cannot fail: `self` holds the sender.
-        let _ = self.ended.subscribe().wait_for(|ended| *ended).await;
+        let _ = self.killed.subscribe().wait_for(|killed| *killed).await;
     }
 
     /// Kills the process: aborts all tasks, halts all workers and jobs, and ignores work submitted
@@ -143,7 +143,7 @@ impl SimExec {
     pub fn kill(&self) {
         self.dead.store(true, Ordering::SeqCst);
         self.tasks.lock().abort_all();
-        self.ended.send_replace(true);
+        self.killed.send_replace(true);
     }
 
     fn spawn_tracked(&self, task: impl Future<Output = ()> + Send + 'static) {
@@ -209,13 +209,13 @@ impl Exec for SimExec {
         self.spawn_tracked(task);
     }
 
-    fn failpoint_action(&self, point: Failpoint, of: u64) -> FailAction {
+    fn failpoint_action(&self, failpoint: Failpoint, subject: u64) -> FailAction {
         if self.dead.load(Ordering::SeqCst) {
             return FailAction::End;
         }
-        let action = self.machine.points.evaluate(self.machine.at, point, of);
+        let action = self.machine.failpoints.evaluate(self.machine.index, failpoint, subject);
         if action == FailAction::End {
-            (self.machine.unplug)(point);
+            (self.machine.unplug)(failpoint);
             self.kill();
         }
         action

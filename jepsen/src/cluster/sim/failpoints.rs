@@ -16,7 +16,7 @@ use crate::situation::Coverage;
 #[derive(Clone, Debug)]
 pub struct Trigger {
     /// Fires at the first of these failpoints that is reached.
-    pub points: BTreeSet<Failpoint>,
+    pub failpoints: BTreeSet<Failpoint>,
     /// The target machine; `None` for any.
     pub node: Option<usize>,
     /// Number of hits to skip before firing.
@@ -38,31 +38,33 @@ pub struct Failpoints {
 
 #[derive(Default)]
 struct FailpointState {
-    tally: HitCounts,
+    hit_counts: HitCounts,
     trigger: Option<Trigger>,
     /// A delay for the next node that reaches one of these failpoints.
     delay: Option<(Vec<Failpoint>, Duration)>,
     fired: Option<(usize, Failpoint)>,
     /// Machines that got an injected error since their last boot.
-    refused: BTreeSet<usize>,
+    injected_errors: BTreeSet<usize>,
     /// Machines whose disk is full; survives restarts.
-    full: BTreeSet<usize>,
+    full_disks: BTreeSet<usize>,
     /// When each failpoint was last reached.
-    passed: BTreeMap<Failpoint, Instant>,
+    last_hit: BTreeMap<Failpoint, Instant>,
 }
 
 impl Failpoints {
     /// Records that a node reached a failpoint, and returns the action to take.
-    pub(super) fn evaluate(&self, node: usize, point: Failpoint, of: u64) -> FailAction {
-        self.coverage.passed(node, point, of);
+    pub(super) fn evaluate(&self, node: usize, failpoint: Failpoint, subject: u64) -> FailAction {
+        self.coverage.record_hit(node, failpoint, subject);
         let mut state = self.state.lock();
-        state.tally.entry(point).or_default()[0] += 1;
-        state.passed.insert(point, Instant::now());
-        if let Some((_, lasts)) = state.delay.take_if(|(points, _)| points.contains(&point)) {
-            return FailAction::Wait(lasts);
+        state.hit_counts.entry(failpoint).or_default()[0] += 1;
+        state.last_hit.insert(failpoint, Instant::now());
+        if let Some((_, duration)) =
+            state.delay.take_if(|(failpoints, _)| failpoints.contains(&failpoint))
+        {
+            return FailAction::Wait(duration);
         }
         let applies = |trigger: &&mut Trigger| {
-            trigger.points.contains(&point) && trigger.node.is_none_or(|only| only == node)
+            trigger.failpoints.contains(&failpoint) && trigger.node.is_none_or(|only| only == node)
         };
         let Some(trigger) = state.trigger.as_mut().filter(applies) else {
             return FailAction::GoOn;
@@ -73,27 +75,27 @@ impl Failpoints {
         }
         let action = trigger.action;
         state.trigger = None;
-        state.fired = Some((node, point));
-        state.tally.entry(point).or_default()[1] += 1;
+        state.fired = Some((node, failpoint));
+        state.hit_counts.entry(failpoint).or_default()[1] += 1;
         if action == FailAction::Fail {
-            state.refused.insert(node);
+            state.injected_errors.insert(node);
         }
         action
     }
 
     /// Returns when a failpoint was last reached.
-    pub fn last_hit(&self, point: Failpoint) -> Option<Instant> {
-        self.state.lock().passed.get(&point).copied()
+    pub fn last_hit(&self, failpoint: Failpoint) -> Option<Instant> {
+        self.state.lock().last_hit.get(&failpoint).copied()
     }
 
     /// Delays the next node that reaches one of these failpoints, independently of the trigger. An
     /// empty list cancels the delay.
-    pub fn delay(&self, points: &[Failpoint], lasts: Duration) {
-        self.state.lock().delay = Some((points.to_vec(), lasts));
+    pub fn delay(&self, failpoints: &[Failpoint], duration: Duration) {
+        self.state.lock().delay = Some((failpoints.to_vec(), duration));
     }
 
     /// Arms a trigger, replacing the previous one.
-    pub fn trigger(&self, trigger: Trigger) {
+    pub fn arm(&self, trigger: Trigger) {
         let mut state = self.state.lock();
         (state.trigger, state.fired) = (Some(trigger), None);
     }
@@ -110,31 +112,31 @@ impl Failpoints {
 
     /// Marks a machine's disk as full or not. The machine still counts as having had injected
     /// errors afterwards.
-    pub fn fill(&self, node: usize, is_full: bool) {
+    pub fn set_disk_full(&self, node: usize, is_full: bool) {
         let mut state = self.state.lock();
         let was_full = match is_full {
-            true => !state.full.insert(node),
-            false => state.full.remove(&node),
+            true => !state.full_disks.insert(node),
+            false => state.full_disks.remove(&node),
         };
         if is_full || was_full {
-            state.refused.insert(node);
+            state.injected_errors.insert(node);
         }
     }
 
     /// Returns whether a node got an injected error, which may stop it.
-    pub fn was_refused(&self, node: usize) -> bool {
+    pub fn had_injected_error(&self, node: usize) -> bool {
         let state = self.state.lock();
-        state.refused.contains(&node) || state.full.contains(&node)
+        state.injected_errors.contains(&node) || state.full_disks.contains(&node)
     }
 
     /// Clears a machine's injected errors when it boots.
-    pub(super) fn forget_refusals(&self, node: usize) {
-        self.state.lock().refused.remove(&node);
+    pub(super) fn clear_injected_errors(&self, node: usize) {
+        self.state.lock().injected_errors.remove(&node);
     }
 
     /// Returns how often each failpoint was reached and triggered.
-    pub fn tally(&self) -> HitCounts {
-        self.state.lock().tally.clone()
+    pub fn hit_counts(&self) -> HitCounts {
+        self.state.lock().hit_counts.clone()
     }
 }
 
@@ -144,25 +146,29 @@ mod tests {
 
     #[test]
     fn trigger_fires_once_at_its_target() {
-        let points = Failpoints::default();
-        points.trigger(Trigger {
-            points: [Failpoint::LogSync, Failpoint::VoteSave].into(),
+        let failpoints = Failpoints::default();
+        failpoints.arm(Trigger {
+            failpoints: [Failpoint::LogSync, Failpoint::VoteSave].into(),
             node: Some(1),
             skips: 1,
             action: FailAction::Fail,
         });
-        assert_eq!(points.evaluate(0, Failpoint::LogSync, 0), FailAction::GoOn, "another node");
-        assert_eq!(points.evaluate(1, Failpoint::Apply, 0), FailAction::GoOn, "another failpoint");
-        assert_eq!(points.evaluate(1, Failpoint::LogSync, 0), FailAction::GoOn, "skipped");
-        assert_eq!(points.evaluate(1, Failpoint::VoteSave, 0), FailAction::Fail);
-        assert_eq!(points.evaluate(1, Failpoint::VoteSave, 0), FailAction::GoOn, "once");
-        assert_eq!(points.fired(), Some((1, Failpoint::VoteSave)));
-        assert!(points.was_refused(1) && !points.was_refused(0));
-        assert_eq!(points.tally()[&Failpoint::VoteSave], [2, 1]);
-        let lasts = Duration::from_millis(5);
-        points.delay(&[Failpoint::Split], lasts);
-        assert_eq!(points.evaluate(0, Failpoint::Apply, 0), FailAction::GoOn);
-        assert_eq!(points.evaluate(0, Failpoint::Split, 0), FailAction::Wait(lasts));
-        assert_eq!(points.evaluate(0, Failpoint::Split, 0), FailAction::GoOn, "once");
+        assert_eq!(failpoints.evaluate(0, Failpoint::LogSync, 0), FailAction::GoOn, "another node");
+        assert_eq!(
+            failpoints.evaluate(1, Failpoint::Apply, 0),
+            FailAction::GoOn,
+            "another failpoint"
+        );
+        assert_eq!(failpoints.evaluate(1, Failpoint::LogSync, 0), FailAction::GoOn, "skipped");
+        assert_eq!(failpoints.evaluate(1, Failpoint::VoteSave, 0), FailAction::Fail);
+        assert_eq!(failpoints.evaluate(1, Failpoint::VoteSave, 0), FailAction::GoOn, "once");
+        assert_eq!(failpoints.fired(), Some((1, Failpoint::VoteSave)));
+        assert!(failpoints.had_injected_error(1) && !failpoints.had_injected_error(0));
+        assert_eq!(failpoints.hit_counts()[&Failpoint::VoteSave], [2, 1]);
+        let duration = Duration::from_millis(5);
+        failpoints.delay(&[Failpoint::Split], duration);
+        assert_eq!(failpoints.evaluate(0, Failpoint::Apply, 0), FailAction::GoOn);
+        assert_eq!(failpoints.evaluate(0, Failpoint::Split, 0), FailAction::Wait(duration));
+        assert_eq!(failpoints.evaluate(0, Failpoint::Split, 0), FailAction::GoOn, "once");
     }
 }

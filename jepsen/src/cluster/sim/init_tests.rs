@@ -11,7 +11,7 @@ use coracle_storage::fs::faulty::Loss;
 
 use super::net::Down;
 use super::tests::SETTINGS;
-use super::{SimCluster, listen};
+use super::{SimCluster, listen_address};
 use crate::trace::{Detail, Trace};
 
 async fn boot_all(cluster: &SimCluster) {
@@ -21,13 +21,13 @@ async fn boot_all(cluster: &SimCluster) {
 }
 
 /// Requests an init at one node; returns `None` on timeout.
-async fn init(cluster: &SimCluster, at: usize, within: Duration) -> Option<Result<(), String>> {
-    let client = cluster.client("init").seeds([listen(at, 7400)]);
+async fn init(cluster: &SimCluster, at: usize, timeout: Duration) -> Option<Result<(), String>> {
+    let client = cluster.client("init").seeds([listen_address(at, 7400)]);
     let client = client.connect_lazy().expect("valid settings");
-    let asked = Init { shards: 4, replicas: 3, nodes: 3 };
-    let made = tokio::time::timeout(within, client.admin().init(asked)).await;
+    let request = Init { shards: 4, replicas: 3, nodes: 3 };
+    let result = tokio::time::timeout(timeout, client.admin().init(request)).await;
     let reason = |error: &coracle_client::Error| error.reason().unwrap_or_default().to_owned();
-    made.ok().map(|made| match made {
+    result.ok().map(|result| match result {
         Err(error) if reason(&error) != "ALREADY_INITIALIZED" => Err(error.to_string()),
         _ => Ok(()),
     })
@@ -35,7 +35,7 @@ async fn init(cluster: &SimCluster, at: usize, within: Duration) -> Option<Resul
 
 #[test]
 fn any_node_finishes_an_interrupted_init() {
-    let mut cut = 0;
+    let mut interrupted = 0;
     for seed in 0..36 {
         coracle_raft::runtime::seed_thread(Some(seed));
         let runtime = tokio::runtime::Builder::new_current_thread();
@@ -44,14 +44,14 @@ fn any_node_finishes_an_interrupted_init() {
             let cluster = SimCluster::new(SETTINGS, seed, Trace::begin(Detail::Silent));
             boot_all(&cluster).await;
             let (first, second) = (seed as usize % 3, seed as usize / 3 % 3);
-            let soon = Duration::from_millis(5 + 15 * seed);
-            cut += usize::from(init(&cluster, first, soon).await.is_none());
+            let timeout = Duration::from_millis(5 + 15 * seed);
+            interrupted += usize::from(init(&cluster, first, timeout).await.is_none());
             for at in 0..3 {
                 cluster.crash(at, Down::Power, Loss::All);
             }
             boot_all(&cluster).await;
-            let made = init(&cluster, second, Duration::from_secs(60)).await;
-            assert_eq!(made, Some(Ok(())), "seed {seed}, n{} after n{}", second + 1, first + 1);
+            let result = init(&cluster, second, Duration::from_secs(60)).await;
+            assert_eq!(result, Some(Ok(())), "seed {seed}, n{} after n{}", second + 1, first + 1);
             let client = cluster.client("load").connect().await.expect("a client");
             client.put("k", "v").await.expect("the cluster serves writes");
             // A leftover plan would give a later node an old identity.
@@ -65,7 +65,7 @@ fn any_node_finishes_an_interrupted_init() {
             panic!("an init plan is left over, seed {seed}");
         });
     }
-    assert!(cut > 12, "only {cut} inits were interrupted");
+    assert!(interrupted > 12, "only {interrupted} inits were interrupted");
 }
 
 /// Waits until a running node's replica of the shard is in `state`, and returns that node.

@@ -66,11 +66,11 @@ struct NetState {
     /// Hosts without power.
     powered_off: BTreeSet<String>,
     blocked: BTreeSet<(String, String)>,
-    slow: BTreeMap<(String, String), u64>,
+    slowdowns: BTreeMap<(String, String), u64>,
     /// Dial counts by host and address; they seed each connection's RNG.
-    dialled: BTreeMap<(String, String), u64>,
+    dial_counts: BTreeMap<(String, String), u64>,
     connections: BTreeMap<u64, Connection>,
-    last: u64,
+    last_connection_id: u64,
     stats: NetStats,
 }
 
@@ -86,10 +86,10 @@ impl SimNet {
             generations: BTreeMap::new(),
             powered_off: BTreeSet::new(),
             blocked: BTreeSet::new(),
-            slow: BTreeMap::new(),
-            dialled: BTreeMap::new(),
+            slowdowns: BTreeMap::new(),
+            dial_counts: BTreeMap::new(),
             connections: BTreeMap::new(),
-            last: 0,
+            last_connection_id: 0,
             stats: NetStats::default(),
         };
         SimNet { state: Arc::new(Mutex::new(state)), changes: Arc::new(watch::Sender::new(0)) }
@@ -101,14 +101,14 @@ impl SimNet {
     }
 
     /// Sets the latency multiplier of one direction; 1 is normal.
-    pub fn slow(&self, from: &str, to: &str, times: u64) {
-        self.state.lock().slow.insert((from.to_owned(), to.to_owned()), times);
+    pub fn slow(&self, from: &str, to: &str, slowdown: u64) {
+        self.state.lock().slowdowns.insert((from.to_owned(), to.to_owned()), slowdown);
     }
 
     /// Returns whether no link is blocked or slow.
     pub fn is_healthy(&self) -> bool {
         let state = self.state.lock();
-        state.blocked.is_empty() && state.slow.values().all(|times| *times == 1)
+        state.blocked.is_empty() && state.slowdowns.values().all(|slowdown| *slowdown == 1)
     }
 
     /// Unblocks all links and retransmits held data. Slow links stay slow.
@@ -127,15 +127,15 @@ impl SimNet {
             let mut woken = Vec::new();
             for connection in state.connections.values_mut() {
                 for side in 0..2 {
-                    let way = connection.direction(side);
-                    if blocked.contains(&way) {
+                    let direction = connection.direction(side);
+                    if blocked.contains(&direction) {
                         woken.extend(connection.pipes[side].retransmit());
                     }
                 }
             }
             woken
         };
-        self.changed(woken);
+        self.notify(woken);
     }
 
     /// Resets every connection between two hosts, at both ends.
@@ -154,7 +154,7 @@ impl SimNet {
             }
             state.stats.resets += resets;
         }
-        self.changed(woken);
+        self.notify(woken);
     }
 
     /// Takes a host down with its listeners and connections. Its remaining streams can neither send
@@ -171,13 +171,13 @@ impl SimNet {
             for connection in state.connections.values_mut() {
                 for side in 0..2 {
                     if connection.hosts[side] == host {
-                        woken.extend(connection.die(side, how == Down::Process));
+                        woken.extend(connection.kill_end(side, how == Down::Process));
                     }
                 }
             }
-            state.sweep();
+            state.remove_closed();
         }
-        self.changed(woken);
+        self.notify(woken);
     }
 
     /// Restores a host's power. It answers traffic on its old connections with resets.
@@ -196,7 +196,7 @@ impl SimNet {
                 }
             }
         }
-        self.changed(woken);
+        self.notify(woken);
     }
 
     /// Returns the current counters.
@@ -204,15 +204,15 @@ impl SimNet {
         self.state.lock().stats
     }
 
-    fn changed(&self, woken: Vec<Waker>) {
+    fn notify(&self, woken: Vec<Waker>) {
         woken.into_iter().for_each(Waker::wake);
         self.changes.send_modify(|changes| *changes += 1);
     }
 
-    fn pull(&self, number: u64, side: usize, capacity: usize, context: &mut Context<'_>) -> Pull {
+    fn pull(&self, id: u64, side: usize, capacity: usize, context: &mut Context<'_>) -> Pull {
         let mut state = self.state.lock();
         let state = &mut *state;
-        let Some(connection) = state.connections.get_mut(&number) else {
+        let Some(connection) = state.connections.get_mut(&id) else {
             return Pull::Broken;
         };
         let is_blocked = state.blocked.contains(&connection.direction(1 - side));
@@ -220,7 +220,7 @@ impl SimNet {
         if let Pull::Bytes(_, true) = &pulled {
             // Trace neither sizes nor read counts: gRPC responses carry the real time of day,
             // compressed, so their length varies by a byte.
-            state.trace.message(&[number, side as u64]);
+            state.trace.message(&[id, side as u64]);
         }
         if let Some(waker) = woken {
             waker.wake();
@@ -228,28 +228,29 @@ impl SimNet {
         pulled
     }
 
-    fn push(&self, number: u64, side: usize, data: &[u8], context: &mut Context<'_>) -> Push {
+    fn push(&self, id: u64, side: usize, data: &[u8], context: &mut Context<'_>) -> Push {
         let mut state = self.state.lock();
         let state = &mut *state;
-        let Some(connection) = state.connections.get_mut(&number) else {
+        let Some(connection) = state.connections.get_mut(&id) else {
             return Push::Broken;
         };
-        let (there, back) = (connection.direction(side), connection.direction(1 - side));
-        let is_reachable = !state.blocked.contains(&there) && !state.blocked.contains(&back);
-        let is_off = state.powered_off.contains(&there.1);
+        let (outbound, inbound) = (connection.direction(side), connection.direction(1 - side));
+        let is_reachable = !state.blocked.contains(&outbound) && !state.blocked.contains(&inbound);
+        let is_off = state.powered_off.contains(&outbound.1);
         state.stats.half_open += u64::from(is_off);
-        let times = state.slow.get(&there).copied().unwrap_or(1);
-        let item = Packet::Data(Bytes::copy_from_slice(data));
-        let (pushed, woken) = connection.push(side, item, times, is_reachable, is_off, context);
+        let slowdown = state.slowdowns.get(&outbound).copied().unwrap_or(1);
+        let packet = Packet::Data(Bytes::copy_from_slice(data));
+        let (pushed, woken) =
+            connection.push(side, packet, slowdown, is_reachable, is_off, context);
         if let Some(waker) = woken {
             waker.wake();
         }
         pushed
     }
 
-    fn finish(&self, number: u64, side: usize) {
+    fn finish(&self, id: u64, side: usize) {
         let mut state = self.state.lock();
-        let woken = match state.connections.get_mut(&number) {
+        let woken = match state.connections.get_mut(&id) {
             Some(connection) => connection.finish(side),
             None => None,
         };
@@ -259,14 +260,14 @@ impl SimNet {
         }
     }
 
-    fn close(&self, number: u64, side: usize) {
-        self.finish(number, side);
+    fn close(&self, id: u64, side: usize) {
+        self.finish(id, side);
         let mut state = self.state.lock();
         let mut woken = None;
-        if let Some(connection) = state.connections.get_mut(&number) {
+        if let Some(connection) = state.connections.get_mut(&id) {
             woken = connection.close(side);
         }
-        state.sweep();
+        state.remove_closed();
         drop(state);
         if let Some(waker) = woken {
             waker.wake();
@@ -276,8 +277,8 @@ impl SimNet {
 
 impl NetState {
     /// Removes connections whose ends are both closed or dead.
-    fn sweep(&mut self) {
-        self.connections.retain(|_, connection| !connection.is_over());
+    fn remove_closed(&mut self) {
+        self.connections.retain(|_, connection| !connection.is_closed());
     }
 }
 
@@ -301,16 +302,17 @@ mod tests {
             let net = SimNet::new(1, speed, Trace::begin(Detail::Silent));
             let (server, client) = (net.host("server"), net.host("client"));
             let mut listener = Net::listen(&*server, "server:1").await.expect("a free port");
-            let mut asks = Net::connect(&*client, "server:1").await.expect("the server listens");
-            let (mut answers, _) = listener.accept().await.expect("a connection is pending");
-            answers.write_all(b"answer").await.expect("the connection is open");
-            drop(answers);
-            asks.write_all(b"ping").await.expect("the close has not arrived yet");
+            let mut client_end =
+                Net::connect(&*client, "server:1").await.expect("the server listens");
+            let (mut server_end, _) = listener.accept().await.expect("a connection is pending");
+            server_end.write_all(b"answer").await.expect("the connection is open");
+            drop(server_end);
+            client_end.write_all(b"ping").await.expect("the close has not arrived yet");
             let mut answer = Vec::new();
-            asks.read_to_end(&mut answer).await.expect("all data, then EOF");
+            client_end.read_to_end(&mut answer).await.expect("all data, then EOF");
             assert_eq!(answer, b"answer");
             tokio::time::sleep(Duration::from_millis(10)).await;
-            assert!(asks.write_all(b"ping").await.is_err(), "the reset has arrived");
+            assert!(client_end.write_all(b"ping").await.is_err(), "the reset has arrived");
         });
     }
 }

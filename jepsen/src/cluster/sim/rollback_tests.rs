@@ -11,10 +11,10 @@ use coracle_storage::fs::faulty::Loss;
 use super::net::Down;
 use super::tests::SETTINGS;
 use super::{Settings, SimCluster};
-use crate::trace::{Detail, Trace, log_by_env};
+use crate::trace::{Detail, Trace, init_logging};
 
 pub(super) fn run(seed: u64, nodes: usize, test: impl AsyncFnOnce(&SimCluster, Client)) {
-    log_by_env();
+    init_logging();
     coracle_raft::runtime::seed_thread(Some(seed));
     let runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = { runtime }.enable_time().start_paused(true).build().expect("a runtime");
@@ -49,12 +49,12 @@ pub(super) fn replicas(cluster: &SimCluster, at: usize) -> BTreeSet<u64> {
 }
 
 /// Returns whether all replicas of a node are voters and none is in a joint configuration.
-fn votes(cluster: &SimCluster, at: usize) -> bool {
+fn all_are_voters(cluster: &SimCluster, at: usize) -> bool {
     let host = cluster.node(at).and_then(|node| node.host());
     host.iter().flat_map(|host| host.groups()).all(|group| {
         let status = group.status();
-        let own = status.members.get(&group.replica().0);
-        own.is_some_and(|own| own.role == Role::Voter) && !status.joint
+        let member = status.members.get(&group.replica().0);
+        member.is_some_and(|member| member.role == Role::Voter) && !status.joint
     })
 }
 
@@ -66,7 +66,7 @@ async fn await_rebuild(cluster: &SimCluster, at: usize, before: &BTreeSet<u64>) 
         let now = replicas(cluster, at);
         if now.len() == before.len()
             && now.is_disjoint(before)
-            && votes(cluster, at)
+            && all_are_voters(cluster, at)
             && node.status().recovering.is_empty()
         {
             return;
@@ -80,10 +80,10 @@ async fn await_rebuild(cluster: &SimCluster, at: usize, before: &BTreeSet<u64>) 
 fn disk_rollback_loses_no_write_and_stops_no_node() {
     // The copy is from the same start or an earlier one, and may restart repeatedly before it
     // reaches a peer.
-    for (seed, restarts, alone) in [(1, 0, 0), (2, 1, 0), (3, 2, 4)] {
+    for (seed, restarts, isolated_boots) in [(1, 0, 0), (2, 1, 0), (3, 2, 4)] {
         run(seed, 3, async |cluster, client| {
             put(&client, 0..10).await;
-            let snapshot = cluster.files(2).fork();
+            let disk_copy = cluster.files(2).fork();
             put(&client, 10..30).await;
             for _ in 0..restarts {
                 cluster.crash(2, Down::Process, Loss::All);
@@ -93,8 +93,8 @@ fn disk_rollback_loses_no_write_and_stops_no_node() {
             }
             let before = replicas(cluster, 2);
             cluster.crash(2, Down::Process, Loss::All);
-            cluster.replace_files(2, snapshot);
-            for _ in 0..alone {
+            cluster.replace_files(2, disk_copy);
+            for _ in 0..isolated_boots {
                 for other in [0, 1].map(|at| cluster.name(at)) {
                     cluster.net.block(&cluster.name(2), &other);
                     cluster.net.block(&other, &cluster.name(2));
@@ -107,7 +107,7 @@ fn disk_rollback_loses_no_write_and_stops_no_node() {
             cluster.boot(2).await.expect("the node starts");
             await_rebuild(cluster, 2, &before).await;
             for at in 0..3 {
-                assert_eq!(cluster.why_stopped(at), None, "n{}", at + 1);
+                assert_eq!(cluster.stop_reason(at), None, "n{}", at + 1);
                 let host = cluster.node(at).and_then(|node| node.host()).expect("a member");
                 assert_eq!(host.failed(), Vec::<String>::new(), "n{}", at + 1);
             }
@@ -128,15 +128,15 @@ fn clone_stops_and_original_continues() {
         put(&client, 0..10).await;
         let (original, machine) = (2, 3);
         let before = replicas(cluster, original);
-        let snapshot = cluster.files(original).fork();
+        let disk_copy = cluster.files(original).fork();
         put(&client, 10..20).await;
         cluster.crash(machine, Down::Process, Loss::All);
-        cluster.replace_files(machine, snapshot);
+        cluster.replace_files(machine, disk_copy);
         cluster.boot(machine).await.expect("the clone has not contacted a peer yet");
         let mut why = None;
         for _ in 0..200 {
             tokio::time::sleep(Duration::from_millis(100)).await;
-            why = cluster.why_stopped(machine);
+            why = cluster.stop_reason(machine);
             if why.is_some() {
                 break;
             }
@@ -148,7 +148,7 @@ fn clone_stops_and_original_continues() {
             assert!(refused.contains("must not be started"), "{refused}");
         }
         put(&client, 20..30).await;
-        assert_eq!(cluster.why_stopped(original), None);
+        assert_eq!(cluster.stop_reason(original), None);
         assert_eq!(replicas(cluster, original), before);
         assert_eq!(missing(&client, 0..30).await, [0; 0]);
     });

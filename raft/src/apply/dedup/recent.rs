@@ -100,10 +100,10 @@ impl DedupCache {
     }
 
     /// Returns whether the cache proves that no result with this sequence is stored.
-    pub(super) fn lacks(&self, client: u64, sequence: u64) -> bool {
+    pub(super) fn proves_absent(&self, client: u64, sequence: u64) -> bool {
         self.0.lock().clients.get(&client).is_some_and(|client| {
-            let at = client.results.partition_point(|known| known.sequence < sequence);
-            let found = client.results.get(at).is_some_and(|known| known.sequence == sequence);
+            let at = client.results.partition_point(|info| info.sequence < sequence);
+            let found = client.results.get(at).is_some_and(|info| info.sequence == sequence);
             sequence >= client.complete_from && !found
         })
     }
@@ -121,8 +121,8 @@ impl DedupCache {
         if sequences.start < *complete_from {
             return None;
         }
-        let from = results.partition_point(|known| known.sequence < sequences.start);
-        let found = results.range(from..).take_while(|known| known.sequence < sequences.end);
+        let from = results.partition_point(|info| info.sequence < sequences.start);
+        let found = results.range(from..).take_while(|info| info.sequence < sequences.end);
         Some(found.take(max).copied().collect())
     }
 
@@ -134,12 +134,12 @@ impl DedupCache {
             && !clients
                 .deferred
                 .iter()
-                .any(|(of, until)| *of == id && watermark.lowest_unanswered < *until)
+                .any(|(client, until)| *client == id && watermark.lowest_unanswered < *until)
     }
 
     /// Caches a client's records. `results` must be all that have not been deleted, in order.
     pub(super) fn load(&mut self, id: u64, watermark: ClientWatermark, results: Vec<ResultInfo>) {
-        self.forget(id);
+        self.remove_client(id);
         let clients = self.0.get_mut();
         if results.len() > LOADED_MAX {
             return clients.deferred(id, watermark, results.len());
@@ -174,19 +174,19 @@ impl DedupCache {
     }
 
     /// Removes a deleted result.
-    pub(super) fn forget_result(&mut self, client: u64, (sequence, created_ms): (u64, u64)) {
+    pub(super) fn remove_result(&mut self, client: u64, (sequence, created_ms): (u64, u64)) {
         let clients = self.0.get_mut();
         let Some(client) = clients.clients.get_mut(&client) else { return };
         let at = client.index_of(sequence, created_ms);
         let found = client.results.get(at);
-        if found.is_some_and(|known| (known.sequence, known.created_ms) == (sequence, created_ms)) {
+        if found.is_some_and(|info| (info.sequence, info.created_ms) == (sequence, created_ms)) {
             client.results.remove(at);
             client.shrink();
             clients.results -= 1;
         }
     }
 
-    pub(super) fn forget(&mut self, client: u64) {
+    pub(super) fn remove_client(&mut self, client: u64) {
         let clients = self.0.get_mut();
         if let Some(client) = clients.clients.remove(&client) {
             clients.results -= client.results.len();
@@ -198,7 +198,7 @@ impl CachedClient {
     /// Returns a result's index or insertion point.
     fn index_of(&self, sequence: u64, created_ms: u64) -> usize {
         let key = (sequence, created_ms);
-        self.results.partition_point(|known| (known.sequence, known.created_ms) < key)
+        self.results.partition_point(|info| (info.sequence, info.created_ms) < key)
     }
 
     /// Keeps the newer half of the results and returns the number removed.
@@ -209,9 +209,9 @@ impl CachedClient {
         // Results that share a sequence are kept or removed together.
         self.complete_from = sequence + 1;
         let older = self.index_of(self.complete_from, 0);
-        let gone = self.results.drain(..older).len();
+        let removed = self.results.drain(..older).len();
         self.shrink();
-        gone
+        removed
     }
 
     /// Halves the capacity if it is mostly unused.
@@ -236,8 +236,8 @@ impl Clients {
             self.deferred(id, watermark, results.len());
         }
         while self.results > RESULTS_MAX {
-            let most = self.clients.values_mut().max_by_key(|client| client.results.len());
-            self.results -= most.expect("some client has results").halve();
+            let largest = self.clients.values_mut().max_by_key(|client| client.results.len());
+            self.results -= largest.expect("some client has results").halve();
         }
     }
 
@@ -246,7 +246,7 @@ impl Clients {
         if (results as u64) < DROP_STEP {
             return;
         }
-        self.deferred.retain(|(of, _)| *of != id);
+        self.deferred.retain(|(client, _)| *client != id);
         self.deferred.push_back((id, watermark.lowest_unanswered.saturating_add(results as u64)));
         if self.deferred.len() > CLIENTS_MAX {
             self.deferred.pop_front();
@@ -271,59 +271,59 @@ mod tests {
 
     #[test]
     fn reload_waits_one_write_per_result() {
-        let (mut recent, max) = (DedupCache::default(), LOADED_MAX as u64);
-        recent.load(1, watermark(0), results(0..max + 1));
-        assert!(!recent.lacks(1, 0), "a client above the load limit is not cached");
-        assert!(!recent.should_load(1, watermark(max)));
-        assert!(recent.should_load(1, watermark(max + 1)));
-        assert!(recent.should_load(2, watermark(0)));
+        let (mut cache, max) = (DedupCache::default(), LOADED_MAX as u64);
+        cache.load(1, watermark(0), results(0..max + 1));
+        assert!(!cache.proves_absent(1, 0), "a client above the load limit is not cached");
+        assert!(!cache.should_load(1, watermark(max)));
+        assert!(cache.should_load(1, watermark(max + 1)));
+        assert!(cache.should_load(2, watermark(0)));
 
         // One client too many: one is evicted, and reloaded once its watermark has advanced by its
         // number of results.
         for id in 1..=CLIENTS_MAX as u64 + 1 {
-            recent.load(id, watermark(0), results(0..if id == 1 { 100 } else { 0 }));
+            cache.load(id, watermark(0), results(0..if id == 1 { 100 } else { 0 }));
         }
-        assert!(recent.watermark(1).is_none() && recent.results(1, 0..1, 1).is_none());
-        assert!(!recent.should_load(1, watermark(99)) && recent.should_load(1, watermark(100)));
-        assert!(recent.lacks(2, 0) && recent.lacks(CLIENTS_MAX as u64 + 1, 0));
+        assert!(cache.watermark(1).is_none() && cache.results(1, 0..1, 1).is_none());
+        assert!(!cache.should_load(1, watermark(99)) && cache.should_load(1, watermark(100)));
+        assert!(cache.proves_absent(2, 0) && cache.proves_absent(CLIENTS_MAX as u64 + 1, 0));
     }
 
     /// Compares with a model: every answer is correct, and the newest results stay cached at any
     /// count.
     #[test]
     fn newest_results_stay_cached() {
-        let (mut recent, mut all) = (DedupCache::default(), std::collections::BTreeSet::new());
+        let (mut cache, mut all) = (DedupCache::default(), std::collections::BTreeSet::new());
         let mut random = SmallRng::seed_from_u64(1);
-        recent.load(1, watermark(0), Vec::new());
-        recent.load(2, watermark(0), results(0..100));
+        cache.load(1, watermark(0), Vec::new());
+        cache.load(2, watermark(0), results(0..100));
         let count = 3 * RESULTS_MAX as u64;
         for at in 0..count {
             // Nearly in order, with some sequences repeated at other creation times.
             let (sequence, created_ms) =
                 (at + random.random_range(0..50), random.random_range(1..3));
             if all.insert((sequence, created_ms)) {
-                recent.store(1, ResultInfo { sequence, created_ms, bytes: 100 });
+                cache.store(1, ResultInfo { sequence, created_ms, bytes: 100 });
             }
             if random.random_ratio(1, 4) {
                 let old = *all.iter().nth(random.random_range(0..all.len().min(30))).unwrap();
                 all.remove(&old);
-                recent.forget_result(1, old);
+                cache.remove_result(1, old);
             }
-            let asked = random.random_range(0..at + 100);
+            let probe = random.random_range(0..at + 100);
             let is_stored = |sequence| all.range((sequence, 0)..(sequence + 1, 0)).next().is_some();
-            assert!(!recent.lacks(1, asked) || !is_stored(asked), "{asked} is stored");
-            assert!(recent.lacks(1, at + 50), "{at}: a higher sequence is known to be new");
-            if let Some(found) = recent.results(1, asked..asked + 64, 8) {
+            assert!(!cache.proves_absent(1, probe) || !is_stored(probe), "{probe} is stored");
+            assert!(cache.proves_absent(1, at + 50), "{at}: a higher sequence is known to be new");
+            if let Some(found) = cache.results(1, probe..probe + 64, 8) {
                 let found: Vec<_> = found.iter().map(|it| (it.sequence, it.created_ms)).collect();
-                let stored = all.range((asked, 0)..(asked + 64, 0)).take(8).copied();
-                assert_eq!(found, stored.collect::<Vec<_>>(), "{asked}");
+                let stored = all.range((probe, 0)..(probe + 64, 0)).take(8).copied();
+                assert_eq!(found, stored.collect::<Vec<_>>(), "{probe}");
             }
         }
-        assert!(all.len() > RESULTS_MAX && recent.results(1, 0..64, 8).is_none());
+        assert!(all.len() > RESULTS_MAX && cache.results(1, 0..64, 8).is_none());
         assert!(
-            !recent.should_load(1, watermark(count)),
+            !cache.should_load(1, watermark(count)),
             "the watermark will pass the uncached results"
         );
-        assert_eq!(recent.results(2, 0..200, 200).unwrap().len(), 100, "other clients stay cached");
+        assert_eq!(cache.results(2, 0..200, 200).unwrap().len(), 100, "other clients stay cached");
     }
 }

@@ -13,9 +13,9 @@ use tokio::time::Instant;
 use v1::{NodeState, OperationControl, OperationKind, OperationState};
 
 use crate::control::controller::Controller;
-use crate::control::decide::balancer::{balancing, schedule};
+use crate::control::decide::balancer::{balancer_status, schedule};
 use crate::control::decide::operations::{self, OperationSpec};
-use crate::control::decide::planning::{self, plan_within, planned, settings, to_proto, view};
+use crate::control::decide::planning::{self, make_plan, plan_within, settings, to_proto, view};
 use crate::control::decide::{merge_step, reshape, reshape_records};
 use crate::control::failpoints::Failpoint;
 use crate::control::observed::UNREACHABLE_AFTER;
@@ -29,20 +29,23 @@ impl Controller {
     /// Sends an operator's request to the controller. Callable on any node.
     pub async fn admin_request(
         &self,
-        asked: Asked,
+        command: Asked,
         deadline: Instant,
     ) -> Result<Bytes, peer::CommandDone> {
-        let request = self.records.new_request();
-        let asked = peer::Elastic { kind: Some(asked), request };
-        self.call_controller(Kind::Elastic(asked), deadline).await
+        let request = self.records.new_request_id();
+        let command = peer::Elastic { kind: Some(command), request };
+        self.call_controller(Kind::Elastic(command), deadline).await
     }
 
-    pub(in crate::control) async fn handle_admin(&self, asked: peer::Elastic) -> peer::CommandDone {
-        let Some(kind) = asked.kind else {
+    pub(in crate::control) async fn handle_admin(
+        &self,
+        command: peer::Elastic,
+    ) -> peer::CommandDone {
+        let Some(kind) = command.kind else {
             return refused("request has no kind".to_owned());
         };
-        let request = asked.request;
-        let answered = match kind {
+        let request = command.request;
+        let result = match kind {
             Asked::Plan(bytes) => self.handle_plan(bytes).await,
             Asked::Operations(bytes) => self.handle_operations(bytes).await,
             Asked::Start(bytes) => self.handle_start(bytes, request).await,
@@ -55,50 +58,54 @@ impl Controller {
             Asked::Split(bytes) => self.handle_split(decode(bytes), request).await,
             Asked::Merge(bytes) => self.handle_merge(decode(bytes), request).await,
         };
-        match answered {
+        match result {
             Ok(body) => peer::CommandDone { body, ..Default::default() },
-            Err(failed) => failed,
+            Err(refusal) => refusal,
         }
     }
 
     async fn handle_plan(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
         let request: v1::PlanRebalanceRequest = decode(bytes)?;
-        let snapshot = self.records.load().await.map_err(|error| self.reply(Err(error)))?;
-        let (known, now) = (self.observed.lock().clone(), Instant::now());
-        let mut view = view(&snapshot, &known, now, false);
-        for asked in &request.weights {
-            check_weight(asked)?;
-            let node = view.nodes.iter_mut().find(|node| node.id.0 == asked.node);
-            let node = node.ok_or_else(|| unknown_node(asked.node))?;
-            node.weight = planning::weight(asked.weight);
+        let records = self.records.load().await.map_err(|error| self.reply(Err(error)))?;
+        let (observed, now) = (self.observed.lock().clone(), Instant::now());
+        let mut view = view(&records, &observed, now, false);
+        for weight in &request.weights {
+            check_weight(weight)?;
+            let node = view.nodes.iter_mut().find(|node| node.id.0 == weight.node);
+            let node = node.ok_or_else(|| unknown_node(weight.node))?;
+            node.weight = planning::weight(weight.weight);
         }
-        let threshold = request.threshold.unwrap_or(snapshot.operations.threshold);
-        let settings = settings(&snapshot, &known, Goal::Balance);
+        let threshold = request.threshold.unwrap_or(records.operations.threshold);
+        let settings = settings(&records, &observed, Goal::Balance);
         let mut plan = plan_within(&view, &settings, u64::from(threshold));
         if request.moves_max > 0 {
             plan = truncate_plan(&view, &plan, &settings, request.moves_max as usize);
         }
-        let plan = Some(to_proto(&snapshot, &view, &plan));
+        let plan = Some(to_proto(&records, &view, &plan));
         encode(&v1::PlanRebalanceResponse { plan })
     }
 
     async fn handle_operations(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
         let request: v1::ListOperationsRequest = decode(bytes)?;
-        let snapshot = self.records.load().await.map_err(|error| self.reply(Err(error)))?;
+        let records = self.records.load().await.map_err(|error| self.reply(Err(error)))?;
         let wanted =
             |operation: &&v1::ClusterOperation| request.id == 0 || operation.id == request.id;
-        let operations = snapshot.operations.list.iter().rev().filter(wanted).cloned().collect();
-        let known = self.observed.lock().clone();
-        let balancing = balancing(&snapshot, &known, Instant::now());
+        let operations = records.operations.list.iter().rev().filter(wanted).cloned().collect();
+        let observed = self.observed.lock().clone();
+        let balancing = balancer_status(&records, &observed, Instant::now());
         encode(&v1::ListOperationsResponse { operations, balancing: Some(balancing) })
     }
 
-    async fn handle_start(&self, bytes: Bytes, id: u64) -> Result<Bytes, peer::CommandDone> {
+    async fn handle_start(
+        &self,
+        bytes: Bytes,
+        request_id: u64,
+    ) -> Result<Bytes, peer::CommandDone> {
         let request: v1::StartRebalanceRequest = decode(bytes)?;
         let plan = request.plan.ok_or_else(|| refused_for(Reason::InvalidArgument, "no plan"))?;
         let now_ms = self.records.now_ms();
-        let begun = self.change_once(id, |snapshot| {
-            let map = &snapshot.map;
+        let started = self.change_once(request_id, |records| {
+            let map = &records.map;
             if plan.cluster_id != map.cluster_id {
                 return Err(conflict("plan is for another cluster"));
             }
@@ -108,32 +115,32 @@ impl Controller {
                     plan.epoch, map.epoch
                 )));
             }
-            let work = OperationSpec {
+            let spec = OperationSpec {
                 kind: OperationKind::Rebalance,
                 moves: plan.moves.clone(),
                 transfers: plan.transfers.clone(),
                 ..OperationSpec::default()
             };
-            operations::begin(snapshot, work, now_ms).map_err(conflict)
+            operations::begin(records, spec, now_ms).map_err(conflict)
         });
-        let operation = Some(begun.await?);
+        let operation = Some(started.await?);
         encode(&v1::StartRebalanceResponse { operation })
     }
 
-    async fn handle_move(&self, bytes: Bytes, id: u64) -> Result<Bytes, peer::CommandDone> {
+    async fn handle_move(&self, bytes: Bytes, request_id: u64) -> Result<Bytes, peer::CommandDone> {
         let request: v1::MoveReplicaRequest = decode(bytes)?;
         let now_ms = self.records.now_ms();
-        let copies = self.observed.lock().bytes.get(&request.shard).copied().unwrap_or(0);
+        let shard_bytes = self.observed.lock().bytes.get(&request.shard).copied().unwrap_or(0);
         let is_full = self.observed.lock().full.contains(&request.to_node);
-        let begun = self.change_once(id, |snapshot| {
-            let shard = snapshot.map.shards.iter().find(|shard| shard.id == request.shard);
+        let started = self.change_once(request_id, |records| {
+            let shard = records.map.shards.iter().find(|shard| shard.id == request.shard);
             let Some(shard) = shard else {
                 return Err((
                     Reason::UnknownShard,
                     format!("there is no shard s{}", request.shard),
                 ));
             };
-            let node = snapshot.map.nodes.iter().find(|node| node.id == request.to_node);
+            let node = records.map.nodes.iter().find(|node| node.id == request.to_node);
             match node.map(v1::Node::state) {
                 None => {
                     return Err((Reason::UnknownNode, format!("there is no n{}", request.to_node)));
@@ -155,57 +162,61 @@ impl Controller {
                 shard: request.shard,
                 from_node: request.from_node,
                 to_node: request.to_node,
-                bytes: copies,
+                bytes: shard_bytes,
             }];
-            let work =
+            let spec =
                 OperationSpec { kind: OperationKind::Move, moves, ..OperationSpec::default() };
-            operations::begin(snapshot, work, now_ms).map_err(conflict)
+            operations::begin(records, spec, now_ms).map_err(conflict)
         });
-        let operation = Some(begun.await?);
+        let operation = Some(started.await?);
         encode(&v1::MoveReplicaResponse { operation })
     }
 
     async fn handle_node_state(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
         let request: v1::SetNodeStateRequest = decode(bytes)?;
         let (now, now_ms) = (Instant::now(), self.records.now_ms());
-        let known = self.observed.lock().clone();
-        let silence = self.commands.since_contact(NodeId(request.node));
-        let is_reachable = silence.is_some_and(|silence| silence < UNREACHABLE_AFTER);
+        let observed = self.observed.lock().clone();
+        let age = self.commands.since_contact(NodeId(request.node));
+        let is_reachable = age.is_some_and(|age| age < UNREACHABLE_AFTER);
         let mut node = v1::Node::default();
-        let mut begun = None;
-        let changed = self.records.change_all(|snapshot| {
-            let refusal = set_node_state(snapshot, &request, is_reachable).err();
+        let mut started = None;
+        let changed = self.records.change_all(|records| {
+            let refusal = set_node_state(records, &request, is_reachable).err();
             if let Some(refusal) = refusal {
-                return Err(packed(refusal));
+                return Err(pack_refusal(refusal));
             }
             if request.state() == NodeState::Decommissioning {
-                let plan = planned(snapshot, &known, Goal::Repair, now);
-                let stays = |stall: &&Stall| {
+                let plan = make_plan(records, &observed, Goal::Repair, now);
+                let is_blocked = |stall: &&Stall| {
                     matches!(stall, Stall::NotEmptied { node, .. } if node.0 == request.node)
                 };
-                if plan.stalls.iter().any(|stall| stays(&stall)) {
+                if plan.stalls.iter().any(|stall| is_blocked(&stall)) {
                     let why: Vec<String> = plan.stalls.iter().map(ToString::to_string).collect();
-                    return Err(packed(conflict(format!(
+                    return Err(pack_refusal(conflict(format!(
                         "n{} can't be emptied: {}",
                         request.node,
                         why.join("; ")
                     ))));
                 }
             }
-            schedule(snapshot, &known, now, now_ms);
-            node = find_node(snapshot, request.node).cloned().unwrap_or_default();
-            begun = snapshot.operations.active().find(|known| known.node == request.node).cloned();
+            schedule(records, &observed, now, now_ms);
+            node = find_node(records, request.node).cloned().unwrap_or_default();
+            started = records.operations.active().find(|it| it.node == request.node).cloned();
             Ok(true)
         });
-        let snapshot = changed.await.map_err(|error| self.error_reply(error))?;
-        self.publish(&snapshot.map).await;
-        encode(&v1::SetNodeStateResponse { node: Some(node), operation: begun })
+        let records = changed.await.map_err(|error| self.error_reply(error))?;
+        self.publish(&records.map).await;
+        encode(&v1::SetNodeStateResponse { node: Some(node), operation: started })
     }
 
-    async fn handle_control(&self, bytes: Bytes, id: u64) -> Result<Bytes, peer::CommandDone> {
+    async fn handle_control(
+        &self,
+        bytes: Bytes,
+        request_id: u64,
+    ) -> Result<Bytes, peer::CommandDone> {
         let request: v1::ControlOperationRequest = decode(bytes)?;
         let now_ms = self.records.now_ms();
-        let changed = self.change_once(id, |snapshot| control(snapshot, &request, now_ms));
+        let changed = self.change_once(request_id, |records| control(records, &request, now_ms));
         let operation = Some(changed.await?);
         encode(&v1::ControlOperationResponse { operation })
     }
@@ -229,9 +240,9 @@ impl Controller {
             let why = "the disk fill limit must be above 0 and at most 100 %";
             return Err(refused_for(Reason::InvalidArgument, why));
         }
-        let changed = self.records.change_all(|snapshot| {
-            let operations = &mut snapshot.operations;
-            operations.manual = request.automatic.map_or(operations.manual, |on| !on);
+        let changed = self.records.change_all(|records| {
+            let operations = &mut records.operations;
+            operations.balancing_off = request.automatic.map_or(operations.balancing_off, |on| !on);
             operations.moves_at_a_time =
                 request.moves_at_a_time.unwrap_or(operations.moves_at_a_time);
             operations.down_after_ms = request.down_after_ms.unwrap_or(operations.down_after_ms);
@@ -242,26 +253,26 @@ impl Controller {
             operations.split_pause_ms = request.split_pause_ms.or(operations.split_pause_ms);
             Ok(true)
         });
-        let snapshot = changed.await.map_err(|error| self.error_reply(error))?;
-        let known = self.observed.lock().clone();
-        let balancing = Some(balancing(&snapshot, &known, Instant::now()));
+        let records = changed.await.map_err(|error| self.error_reply(error))?;
+        let observed = self.observed.lock().clone();
+        let balancing = Some(balancer_status(&records, &observed, Instant::now()));
         encode(&v1::SetBalancingResponse { balancing })
     }
 
     async fn handle_node_weight(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
         let request: v1::SetNodeWeightRequest = decode(bytes)?;
-        let asked = request.weight.unwrap_or_default();
-        check_weight(&asked)?;
-        let changed = self.records.change_all(|snapshot| {
-            let node = snapshot.map.nodes.iter_mut().find(|node| node.id == asked.node);
+        let weight = request.weight.unwrap_or_default();
+        check_weight(&weight)?;
+        let changed = self.records.change_all(|records| {
+            let node = records.map.nodes.iter_mut().find(|node| node.id == weight.node);
             let node = node.ok_or_else(|| {
-                packed((Reason::UnknownNode, format!("there is no n{}", asked.node)))
+                pack_refusal((Reason::UnknownNode, format!("there is no n{}", weight.node)))
             })?;
-            Ok(std::mem::replace(&mut node.weight, asked.weight) != asked.weight)
+            Ok(std::mem::replace(&mut node.weight, weight.weight) != weight.weight)
         });
-        let snapshot = changed.await.map_err(|error| self.error_reply(error))?;
-        self.publish(&snapshot.map).await;
-        let node = find_node(&snapshot, asked.node).cloned();
+        let records = changed.await.map_err(|error| self.error_reply(error))?;
+        self.publish(&records.map).await;
+        let node = find_node(&records, weight.node).cloned();
         encode(&v1::SetNodeWeightResponse { node })
     }
 
@@ -273,19 +284,19 @@ impl Controller {
         mut change: impl FnMut(&mut RecordSet) -> Result<u64, Refusal> + Send,
     ) -> Result<v1::ClusterOperation, peer::CommandDone> {
         let mut id = 0;
-        let changed = self.records.change_all(|snapshot| {
-            if let Some(known) = snapshot.operations.find_request(request) {
-                id = known;
+        let changed = self.records.change_all(|records| {
+            if let Some(existing) = records.operations.find_request(request) {
+                id = existing;
                 return Ok(false);
             }
-            id = change(snapshot).map_err(packed)?;
-            snapshot.operations.remember(request, id);
+            id = change(records).map_err(pack_refusal)?;
+            records.operations.record_request(request, id);
             Ok(true)
         });
-        let snapshot = changed.await.map_err(|error| self.error_reply(error))?;
+        let records = changed.await.map_err(|error| self.error_reply(error))?;
         self.failpoints.at(Failpoint::OperationRecorded, 0, 0).await;
-        self.publish(&snapshot.map).await;
-        let operation = snapshot.operations.find(id).cloned();
+        self.publish(&records.map).await;
+        let operation = records.operations.find(id).cloned();
         operation.ok_or_else(|| refused_for(Reason::Internal, "the operation is not recorded"))
     }
 
@@ -304,7 +315,7 @@ impl Controller {
 }
 
 /// Encodes a refusal as a string, the only error type of a records change.
-fn packed((reason, why): Refusal) -> String {
+fn pack_refusal((reason, why): Refusal) -> String {
     format!("{}\n{why}", reason.as_str())
 }
 
@@ -313,8 +324,8 @@ fn unknown_node(id: u64) -> peer::CommandDone {
 }
 
 /// Checks that a weight fits 16 bits, which lets shares be compared exactly.
-fn check_weight(asked: &v1::NodeWeight) -> Result<(), peer::CommandDone> {
-    match asked.weight {
+fn check_weight(weight: &v1::NodeWeight) -> Result<(), peer::CommandDone> {
+    match weight.weight {
         1..=0xffff => Ok(()),
         _ => Err(refused_for(Reason::InvalidArgument, "weight must be between 0.001 and 65.535")),
     }
@@ -325,19 +336,19 @@ fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, peer::CommandDone> {
         .map_err(|error| refused_for(Reason::InvalidArgument, &format!("not a request: {error}")))
 }
 
-fn find_node(snapshot: &RecordSet, id: u64) -> Option<&v1::Node> {
-    snapshot.map.nodes.iter().find(|node| node.id == id)
+fn find_node(records: &RecordSet, id: u64) -> Option<&v1::Node> {
+    records.map.nodes.iter().find(|node| node.id == id)
 }
 
 /// Records a node's new state if the transition is allowed.
 fn set_node_state(
-    snapshot: &mut RecordSet,
+    records: &mut RecordSet,
     request: &v1::SetNodeStateRequest,
     is_reachable: bool,
 ) -> Result<(), Refusal> {
     use NodeState::{Active, Decommissioned, Decommissioning, Draining, Gone};
     let id = request.node;
-    let Some(node) = snapshot.map.nodes.iter_mut().find(|node| node.id == id) else {
+    let Some(node) = records.map.nodes.iter_mut().find(|node| node.id == id) else {
         return Err((Reason::UnknownNode, format!("there is no n{id}")));
     };
     match (node.state(), request.state()) {
@@ -362,19 +373,19 @@ fn set_node_state(
         node.state = request.state;
     }
     if matches!(request.state(), Active | Draining) {
-        let its = snapshot.operations.list.iter_mut().filter(|operation| {
+        let decommissions = records.operations.list.iter_mut().filter(|operation| {
             is_active(operation)
                 && operation.node == id
                 && operation.kind() == OperationKind::Decommission
         });
-        its.for_each(|operation| operation.cancelling = true);
+        decommissions.for_each(|operation| operation.cancelling = true);
     }
     Ok(())
 }
 
 /// Starts the operation that undoes a finished one.
 fn begin_undo(
-    snapshot: &mut RecordSet,
+    records: &mut RecordSet,
     found: &v1::ClusterOperation,
     now_ms: u64,
 ) -> Result<u64, Refusal> {
@@ -383,11 +394,11 @@ fn begin_undo(
         return Err(conflict(why));
     }
     if found.split.is_some() || found.merge.is_some() {
-        snapshot.operations.manual = true;
-        return reshape_records::begin_undo(snapshot, found, now_ms).map_err(conflict);
+        records.operations.balancing_off = true;
+        return reshape_records::begin_undo(records, found, now_ms).map_err(conflict);
     }
-    let work = operations::reversed(found);
-    if work.moves.is_empty() {
+    let spec = operations::reversed(found);
+    if spec.moves.is_empty() {
         let why = match found.moves_done > 0 {
             true => "can't be undone any more: only the newest that moved something can",
             false => "moved nothing",
@@ -395,24 +406,24 @@ fn begin_undo(
         return Err(conflict(format!("operation {} {why}", found.id)));
     }
     // Otherwise the balancer would redo the moves.
-    snapshot.operations.manual = true;
-    operations::begin(snapshot, work, now_ms).map_err(conflict)
+    records.operations.balancing_off = true;
+    operations::begin(records, spec, now_ms).map_err(conflict)
 }
 
 pub(in crate::control) fn control(
-    snapshot: &mut RecordSet,
+    records: &mut RecordSet,
     request: &v1::ControlOperationRequest,
     now_ms: u64,
 ) -> Result<u64, Refusal> {
     let undo = request.control() == OperationControl::Undo;
-    let list = &snapshot.operations.list;
-    let fits = |operation: &&v1::ClusterOperation| match request.id {
+    let list = &records.operations.list;
+    let is_match = |operation: &&v1::ClusterOperation| match request.id {
         0 => is_active(operation) != undo,
         id => operation.id == id,
     };
     let found = match undo {
-        true => list.iter().rev().find(fits),
-        false => list.iter().find(fits),
+        true => list.iter().rev().find(is_match),
+        false => list.iter().find(is_match),
     };
     let Some(found) = found.cloned() else {
         return Err(conflict(match request.id {
@@ -422,7 +433,7 @@ pub(in crate::control) fn control(
     };
     let ended = || conflict(format!("operation {} has ended", found.id));
     let state = match request.control() {
-        OperationControl::Undo => return begin_undo(snapshot, &found, now_ms),
+        OperationControl::Undo => return begin_undo(records, &found, now_ms),
         _ if !is_active(&found) => return Err(ended()),
         OperationControl::Pause => OperationState::Paused,
         OperationControl::Resume | OperationControl::Cancel => OperationState::Running,
@@ -433,7 +444,7 @@ pub(in crate::control) fn control(
     if found.kind() == OperationKind::Decommission && request.control() == OperationControl::Cancel
     {
         // Otherwise the operation would restart. The same holds for balancing below.
-        let nodes = snapshot
+        let nodes = records
             .map
             .nodes
             .iter_mut()
@@ -441,13 +452,13 @@ pub(in crate::control) fn control(
         nodes.for_each(|node| node.state = NodeState::Active.into());
     }
     if found.kind() == OperationKind::Balance && request.control() == OperationControl::Cancel {
-        snapshot.operations.manual = true;
+        records.operations.balancing_off = true;
     }
-    if request.control() == OperationControl::Cancel && merge_step::is_decided(&found) {
+    if request.control() == OperationControl::Cancel && merge_step::is_committed(&found) {
         let why = format!("operation {} can no longer be cancelled", found.id);
         return Err(conflict(why));
     }
-    let list = &mut snapshot.operations.list;
+    let list = &mut records.operations.list;
     let operation = list.iter_mut().find(|operation| operation.id == found.id);
     let operation = operation.ok_or_else(ended)?;
     operation.state = state.into();

@@ -13,7 +13,7 @@ use peer::cluster_command::Kind;
 use prost::Message;
 use tokio::time::Instant;
 
-use super::keyspaces::keyspace_of;
+use super::keyspaces::decode_keyspace;
 use crate::control::controller::{Controller, PUBLISH_TIMEOUT};
 use crate::control::observed::UNREACHABLE_AFTER;
 use crate::control::records::RecordsError;
@@ -27,7 +27,7 @@ impl Controller {
         deadline: Instant,
     ) -> Result<v1::Keyspace, peer::CommandDone> {
         let kind = Kind::DeleteKeyspace(Bytes::from(request.encode_to_vec()));
-        keyspace_of(self.call_controller(kind, deadline).await?)
+        decode_keyspace(self.call_controller(kind, deadline).await?)
     }
 
     pub(in crate::control) async fn handle_delete_keyspace(
@@ -40,16 +40,16 @@ impl Controller {
         };
         let mut deleted = None;
         let changed = self.records.change(|map, ids| {
-            let known = delete(map, ids.next_keyspace, &request)?;
-            let changes = known.is_some() && !request.validate_only;
+            let previous = delete(map, ids.next_keyspace, &request)?;
+            let is_change = previous.is_some() && !request.validate_only;
             let gone = || v1::Keyspace { id: request.id, ..Default::default() };
-            deleted = Some(known.unwrap_or_else(gone));
-            Ok(changes)
+            deleted = Some(previous.unwrap_or_else(gone));
+            Ok(is_change)
         });
         let changed = changed.await;
         let why = format!("there is no keyspace named {}", request.name);
-        let map = changed.map(|snapshot| snapshot.map);
-        self.keyspace_changed(map, deleted, request.validate_only, why).await
+        let map = changed.map(|records| records.map);
+        self.keyspace_reply(map, deleted, request.validate_only, why).await
     }
 
     /// Ensures that all reachable nodes know which keyspaces are deleted. A stale node would send
@@ -57,13 +57,13 @@ impl Controller {
     /// error is retryable.
     pub(in crate::control) async fn publish_deletions(&self) -> Result<(), peer::CommandDone> {
         let map = self.records.load().await.map_err(|error| self.reply(Err(error)))?.map;
-        if map.keyspaces.iter().all(|there| there.revision != REVISION_DELETED) {
+        if map.keyspaces.iter().all(|keyspace| keyspace.revision != REVISION_DELETED) {
             return Ok(());
         }
         self.broadcast_map(&map, PUBLISH_TIMEOUT).await;
         let is_reachable = |node: u64| {
-            let silence = self.commands.since_contact(NodeId(node));
-            silence.is_some_and(|silence| silence < UNREACHABLE_AFTER)
+            let age = self.commands.since_contact(NodeId(node));
+            age.is_some_and(|age| age < UNREACHABLE_AFTER)
         };
         match self.stale_nodes(&map).into_iter().find(|(node, _)| is_reachable(*node)) {
             None => Ok(()),
@@ -78,11 +78,11 @@ impl Controller {
         let name = Keyspace::deleted_name(id);
         let changed = self.records.change(|map, _| {
             let before = map.keyspaces.len();
-            map.keyspaces.retain(|there| (there.id, &there.name) != (id.0, &name));
+            map.keyspaces.retain(|keyspace| (keyspace.id, &keyspace.name) != (id.0, &name));
             Ok(map.keyspaces.len() < before)
         });
-        let snapshot = changed.await?;
-        self.publish(&snapshot.map).await;
+        let records = changed.await?;
+        self.publish(&records.map).await;
         Ok(())
     }
 }
@@ -94,24 +94,25 @@ fn delete(
     next_id: u32,
     request: &v1::DeleteKeyspaceRequest,
 ) -> Result<Option<v1::Keyspace>, String> {
-    let asked = |there: &&mut v1::Keyspace| {
-        there.name == request.name && [0, there.id].contains(&request.id)
+    let is_match = |keyspace: &&mut v1::Keyspace| {
+        keyspace.name == request.name && [0, keyspace.id].contains(&request.id)
     };
-    let Some(there) = map.keyspaces.iter_mut().find(asked) else {
+    let Some(keyspace) = map.keyspaces.iter_mut().find(is_match) else {
         let id = KeyspaceId(request.id);
-        let lives =
-            |there: &v1::Keyspace| there.id == id.0 && there.name != Keyspace::deleted_name(id);
+        let is_live = |keyspace: &v1::Keyspace| {
+            keyspace.id == id.0 && keyspace.name != Keyspace::deleted_name(id)
+        };
         return match request.id {
             // Already deleted: this may be a retry after a lost reply.
-            1.. if request.id < next_id && !map.keyspaces.iter().any(lives) => Ok(None),
+            1.. if request.id < next_id && !map.keyspaces.iter().any(is_live) => Ok(None),
             _ => Err(Reason::UnknownKeyspace.as_str().to_owned()),
         };
     };
-    let known = there.clone();
-    there.name = Keyspace::deleted_name(KeyspaceId(there.id));
+    let previous = keyspace.clone();
+    keyspace.name = Keyspace::deleted_name(KeyspaceId(keyspace.id));
     // Groups soon drop its old versions, and evict its settings if a new keyspace needs the slot.
-    (there.history_ms, there.revision) = (0, REVISION_DELETED);
-    Ok(Some(known))
+    (keyspace.history_ms, keyspace.revision) = (0, REVISION_DELETED);
+    Ok(Some(previous))
 }
 
 #[cfg(test)]

@@ -22,18 +22,18 @@ impl Controller {
         kind: Kind,
         deadline: Instant,
     ) -> Result<Bytes, peer::CommandDone> {
-        let (mut ask, mut failed) = (None, 0);
-        let mut open = CommandOutcome { changes: changes(&kind), unknown: false };
+        let (mut redirect, mut attempts) = (None, 0);
+        let mut outcome = CommandOutcome { is_mutation: is_mutation(&kind), unknown: false };
         loop {
-            let own = self.membership.identity().map(|(_, node)| node);
+            let local_id = self.identity_store.identity().map(|(_, node)| node);
             // Without a meta replica, this node's leader hint may be missing or stale. Any meta
             // voter can redirect.
-            let known = ask.take().or_else(|| self.meta_leader().filter(|_| failed % 2 == 0));
-            let leader = known.or_else(|| self.meta_voter(failed));
-            failed += 1;
-            let asked = async {
+            let hint = redirect.take().or_else(|| self.meta_leader().filter(|_| attempts % 2 == 0));
+            let leader = hint.or_else(|| self.meta_voter(attempts));
+            attempts += 1;
+            let call = async {
                 match leader {
-                    Some(leader) if Some(leader) != own => {
+                    Some(leader) if Some(leader) != local_id => {
                         let target = CommandTarget::Node(leader);
                         self.commands.command(target, kind.clone(), COMMAND_TIMEOUT).await
                     }
@@ -41,47 +41,48 @@ impl Controller {
                 }
             };
             // Reply to the caller by its deadline, even if the command is still in flight.
-            let left = deadline.saturating_duration_since(Instant::now()).max(RECONCILE_INTERVAL);
-            let answer = tokio::time::timeout(left, asked).await.unwrap_or_else(|_| {
+            let remaining =
+                deadline.saturating_duration_since(Instant::now()).max(RECONCILE_INTERVAL);
+            let reply = tokio::time::timeout(remaining, call).await.unwrap_or_else(|_| {
                 Err(CommandError { why: "no answer in time".to_owned(), was_sent: true })
             });
-            let refused = match answer {
+            let refusal = match reply {
                 Ok(done) if done.error.is_empty() => return Ok(done.body),
                 Ok(done) => done,
-                Err(lost) => lost.into(),
+                Err(error) => error.into(),
             };
-            let (is_final, ask_node) = (!refused.reason.is_empty(), refused.ask_node);
-            let settled = open.settle(refused);
+            let (is_final, ask_node) = (!refusal.reason.is_empty(), refusal.ask_node);
+            let failure = outcome.annotate(refusal);
             if is_final || Instant::now() >= deadline {
-                return Err(settled);
+                return Err(failure);
             }
-            ask = (ask_node != 0).then_some(NodeId(ask_node));
+            redirect = (ask_node != 0).then_some(NodeId(ask_node));
             tokio::time::sleep(RECONCILE_INTERVAL).await;
         }
     }
 
-    fn meta_voter(&self, number: usize) -> Option<NodeId> {
+    fn meta_voter(&self, attempt: usize) -> Option<NodeId> {
         let map = self.map.current()?;
         let voters: Vec<NodeId> = map.meta().voters().map(|replica| replica.node).collect();
-        voters.get(number % voters.len().max(1)).copied()
+        voters.get(attempt % voters.len().max(1)).copied()
     }
 
     /// Returns the meta group's leader according to the local replica or the cached map.
     pub fn meta_leader(&self) -> Option<NodeId> {
-        let here = self.host.group(META_SHARD).and_then(|group| group.status().leader);
-        here.or_else(|| self.map.current()?.shard(META_SHARD)?.leader)
+        let local = self.host.group(META_SHARD).and_then(|group| group.status().leader);
+        local.or_else(|| self.map.current()?.shard(META_SHARD)?.leader)
     }
 }
 
 /// Returns whether a command changes state.
-fn changes(kind: &Kind) -> bool {
-    let Kind::Elastic(asked) = kind else { return true };
-    !matches!(asked.kind, Some(Elastic::Plan(_) | Elastic::Operations(_)))
+fn is_mutation(kind: &Kind) -> bool {
+    let Kind::Elastic(admin) = kind else { return true };
+    !matches!(admin.kind, Some(Elastic::Plan(_) | Elastic::Operations(_)))
 }
 
 /// Outcome of a command across its attempts.
 struct CommandOutcome {
-    changes: bool,
+    is_mutation: bool,
     /// An attempt may have been delivered, and its outcome is unknown.
     unknown: bool,
 }
@@ -89,18 +90,18 @@ struct CommandOutcome {
 impl CommandOutcome {
     /// Marks a refusal as outcome-unknown if any attempt may have been applied. The last refusal
     /// says nothing about earlier lost replies.
-    fn settle(&mut self, refused: peer::CommandDone) -> peer::CommandDone {
-        self.unknown |= self.changes && refused.unknown;
+    fn annotate(&mut self, refusal: peer::CommandDone) -> peer::CommandDone {
+        self.unknown |= self.is_mutation && refusal.unknown;
         if !self.unknown {
-            return refused;
+            return refusal;
         }
         let error = format!(
             "the change may have been applied, or may still be: check before you retry. Last \
              error: {}",
-            refused.error
+            refusal.error
         );
         let reason = Reason::OutcomeUnknown.as_str().to_owned();
-        peer::CommandDone { error, reason, unknown: true, ..refused }
+        peer::CommandDone { error, reason, unknown: true, ..refusal }
     }
 }
 
@@ -108,7 +109,7 @@ impl CommandOutcome {
 mod tests {
     use super::*;
 
-    fn lost(was_sent: bool) -> peer::CommandDone {
+    fn transport_error(was_sent: bool) -> peer::CommandDone {
         CommandError { why: "gone".to_owned(), was_sent }.into()
     }
 
@@ -123,18 +124,22 @@ mod tests {
             kind: Some(Elastic::Start(Bytes::new())),
             ..Default::default()
         });
-        let mut open = CommandOutcome { changes: changes(&start), unknown: false };
-        assert_eq!(open.settle(lost(false)).reason, "", "the command was never sent");
-        assert_eq!(open.settle(conflict()), conflict());
-        assert_eq!(open.settle(lost(true)).reason, "OUTCOME_UNKNOWN");
-        let reply = open.settle(conflict());
+        let mut outcome = CommandOutcome { is_mutation: is_mutation(&start), unknown: false };
+        assert_eq!(
+            outcome.annotate(transport_error(false)).reason,
+            "",
+            "the command was never sent"
+        );
+        assert_eq!(outcome.annotate(conflict()), conflict());
+        assert_eq!(outcome.annotate(transport_error(true)).reason, "OUTCOME_UNKNOWN");
+        let reply = outcome.annotate(conflict());
         assert_eq!(reply.reason, "OUTCOME_UNKNOWN", "a retry may conflict with itself");
         assert!(reply.error.contains("operation 3 is in progress"), "{}", reply.error);
         let list = Kind::Elastic(peer::Elastic {
             kind: Some(Elastic::Operations(Bytes::new())),
             ..Default::default()
         });
-        let mut open = CommandOutcome { changes: changes(&list), unknown: false };
-        assert_eq!(open.settle(lost(true)).reason, "", "a query changes nothing");
+        let mut outcome = CommandOutcome { is_mutation: is_mutation(&list), unknown: false };
+        assert_eq!(outcome.annotate(transport_error(true)).reason, "", "a query changes nothing");
     }
 }

@@ -23,7 +23,7 @@ impl Controller {
         deadline: Instant,
     ) -> Result<v1::Keyspace, peer::CommandDone> {
         let kind = Kind::CreateKeyspace(Bytes::from(request.encode_to_vec()));
-        keyspace_of(self.call_controller(kind, deadline).await?)
+        decode_keyspace(self.call_controller(kind, deadline).await?)
     }
 
     /// Updates a keyspace's settings through the controller. Callable on any node.
@@ -33,7 +33,7 @@ impl Controller {
         deadline: Instant,
     ) -> Result<v1::Keyspace, peer::CommandDone> {
         let kind = Kind::UpdateKeyspace(Bytes::from(request.encode_to_vec()));
-        keyspace_of(self.call_controller(kind, deadline).await?)
+        decode_keyspace(self.call_controller(kind, deadline).await?)
     }
 
     pub(in crate::control) async fn handle_create_keyspace(
@@ -50,21 +50,23 @@ impl Controller {
         }
         let mut created = None;
         let changed = self.records.change(|map, ids| {
-            let asked = requested_history(request.has_history, request.history_ms);
+            let requested = requested_history(request.has_history, request.history_ms);
             let whole =
                 v1::EntityRule { kind: Some(v1::entity_rule::Kind::Whole(v1::WholeKey {})) };
             let keyspace = v1::Keyspace {
                 id: ids.next_keyspace,
                 name: request.name.clone(),
                 entity_rule: request.entity_rule.or(Some(whole)),
-                history_ms: asked.unwrap_or(HISTORY_DEFAULT.as_millis() as u64),
+                history_ms: requested.unwrap_or(HISTORY_DEFAULT.as_millis() as u64),
                 revision: 1,
             };
-            if let Some(there) = map.keyspaces.iter().find(|there| there.name == request.name) {
+            if let Some(existing) =
+                map.keyspaces.iter().find(|existing| existing.name == request.name)
+            {
                 // This may be a retry after a lost reply.
-                let (id, revision) = (there.id, there.revision);
-                if (v1::Keyspace { id, revision, ..keyspace }) == *there {
-                    created = Some(there.clone());
+                let (id, revision) = (existing.id, existing.revision);
+                if (v1::Keyspace { id, revision, ..keyspace }) == *existing {
+                    created = Some(existing.clone());
                     return Ok(false);
                 }
                 return Err(Reason::KeyspaceExists.as_str().to_owned());
@@ -76,8 +78,8 @@ impl Controller {
         });
         let changed = changed.await;
         let why = format!("a keyspace named {} exists, with other settings", request.name);
-        let map = changed.map(|snapshot| snapshot.map);
-        self.keyspace_changed(map, created, validate_only, why).await
+        let map = changed.map(|records| records.map);
+        self.keyspace_reply(map, created, validate_only, why).await
     }
 
     pub(in crate::control) async fn handle_update_keyspace(
@@ -90,30 +92,30 @@ impl Controller {
         };
         let mut updated = None;
         let changed = self.records.change(|map, _| {
-            let named = |there: &&mut v1::Keyspace| there.name == request.name;
+            let named = |existing: &&mut v1::Keyspace| existing.name == request.name;
             let named = map.keyspaces.iter_mut().find(named);
-            let Some(there) = named.filter(|there| may_change(there)) else {
+            let Some(existing) = named.filter(|existing| may_change(existing)) else {
                 return Err(Reason::UnknownKeyspace.as_str().to_owned());
             };
-            let asked = requested_history(request.has_history, request.history_ms);
-            let history_ms = asked.unwrap_or(there.history_ms);
-            let changes = history_ms != there.history_ms;
-            if changes {
-                there.history_ms = history_ms;
-                there.revision += 1;
+            let requested = requested_history(request.has_history, request.history_ms);
+            let history_ms = requested.unwrap_or(existing.history_ms);
+            let is_change = history_ms != existing.history_ms;
+            if is_change {
+                existing.history_ms = history_ms;
+                existing.revision += 1;
             }
-            updated = Some(there.clone());
-            Ok(changes && !request.validate_only)
+            updated = Some(existing.clone());
+            Ok(is_change && !request.validate_only)
         });
         let changed = changed.await;
         let why = format!("there is no keyspace named {}", request.name);
-        let map = changed.map(|snapshot| snapshot.map);
-        self.keyspace_changed(map, updated, request.validate_only, why).await
+        let map = changed.map(|records| records.map);
+        self.keyspace_reply(map, updated, request.validate_only, why).await
     }
 
     /// Builds the reply to a keyspace change. `why` is the message if the change itself was
     /// refused.
-    pub(in crate::control) async fn keyspace_changed(
+    pub(in crate::control) async fn keyspace_reply(
         &self,
         changed: Result<v1::ShardMap, RecordsError>,
         keyspace: Option<v1::Keyspace>,
@@ -147,7 +149,7 @@ fn may_change(keyspace: &v1::Keyspace) -> bool {
     keyspace.name != SYSTEM_KEYSPACE_NAME && !keyspace.name.starts_with(DELETED_KEYSPACE_PREFIX)
 }
 
-pub(in crate::control) fn keyspace_of(body: Bytes) -> Result<v1::Keyspace, peer::CommandDone> {
+pub(in crate::control) fn decode_keyspace(body: Bytes) -> Result<v1::Keyspace, peer::CommandDone> {
     v1::Keyspace::decode(body).map_err(|error| refused(error.to_string()))
 }
 

@@ -11,7 +11,7 @@ use prost::Message;
 use tokio::time::Instant;
 
 use crate::control::controller::Controller;
-use crate::control::decide::replica_records::{Constraints, planned, to_proto};
+use crate::control::decide::replica_records::{Constraints, plan_learners, to_proto};
 use crate::control::observed::UNREACHABLE_AFTER;
 use crate::control::records::{RecordSet, RecordsError};
 use crate::control::reply::refused;
@@ -33,16 +33,16 @@ impl Controller {
         request: v1::SetReadReplicasRequest,
     ) -> peer::CommandDone {
         let mut response = v1::SetReadReplicasResponse::default();
-        let silent = |snapshot: &RecordSet| {
-            let nodes = snapshot.map.nodes.iter().filter(|node| {
-                let silence = self.commands.since_contact(NodeId(node.id));
-                silence.is_none_or(|silence| silence >= UNREACHABLE_AFTER)
+        let unreachable = |records: &RecordSet| {
+            let nodes = records.map.nodes.iter().filter(|node| {
+                let age = self.commands.since_contact(NodeId(node.id));
+                age.is_none_or(|age| age >= UNREACHABLE_AFTER)
             });
-            let silent = nodes.map(|node| (node.id, Instant::now())).collect();
-            Constraints { silent, ..Constraints::default() }
+            let unreachable = nodes.map(|node| (node.id, Instant::now())).collect();
+            Constraints { unreachable, ..Constraints::default() }
         };
-        let changed = self.records.change_all(|snapshot| {
-            let rules = &mut snapshot.map.read_replicas;
+        let changed = self.records.change_all(|records| {
+            let rules = &mut records.map.read_replicas;
             let before = rules.clone();
             rules.retain(|rule| rule.zone != request.zone);
             if request.learners > 0 {
@@ -50,18 +50,18 @@ impl Controller {
                 rules.push(v1::ReadReplicas { zone, learners });
             }
             rules.sort_by(|a, b| a.zone.cmp(&b.zone));
-            let wanted = rules.iter().map(|rule| u64::from(rule.learners)).sum();
-            if limits::check_learners(wanted).is_err() {
+            let total = rules.iter().map(|rule| u64::from(rule.learners)).sum();
+            if limits::check_learners(total).is_err() {
                 return Err(Reason::TooLarge.as_str().to_owned());
             }
             let changed = before != *rules;
-            response = to_proto(&planned(snapshot, &silent(snapshot)));
+            response = to_proto(&plan_learners(records, &unreachable(records)));
             Ok(changed && !request.validate_only)
         });
         match changed.await {
-            Ok(snapshot) => {
+            Ok(records) => {
                 if !request.validate_only {
-                    self.publish(&snapshot.map).await;
+                    self.publish(&records.map).await;
                 }
                 let body = response.encode_to_vec().into();
                 peer::CommandDone { body, ..Default::default() }

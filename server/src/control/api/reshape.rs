@@ -17,15 +17,15 @@ impl Controller {
     pub(in crate::control) async fn handle_split(
         &self,
         request: Result<v1::SplitShardRequest, peer::CommandDone>,
-        id: u64,
+        request_id: u64,
     ) -> Result<Bytes, peer::CommandDone> {
         let request = request?;
-        let snapshot = self.records.load().await.map_err(|error| self.reply(Err(error)))?;
-        if let Some(operation) = begun_before(&snapshot, id) {
-            return encode(&split_retry_reply(&snapshot, operation));
+        let records = self.records.load().await.map_err(|error| self.reply(Err(error)))?;
+        if let Some(operation) = already_started(&records, request_id) {
+            return encode(&split_retry_reply(&records, operation));
         }
-        let shard = find(&snapshot, request.shard)?;
-        let points = self.split_points(&snapshot, shard.id).await;
+        let shard = find(&records, request.shard)?;
+        let points = self.split_points(&records, shard.id).await;
         let bytes = points.as_ref().map_or(0, |points| points.bytes);
         let by = match (request.at, request.by()) {
             (Some(_), _) => v1::SplitBy::Unspecified,
@@ -35,7 +35,7 @@ impl Controller {
         let at = match request.at {
             Some(at) => at,
             None => points
-                .and_then(|points| auto_split::position(shard, &points, by))
+                .and_then(|points| auto_split::split_point(shard, &points, by))
                 .map_err(|why| refused_for(Reason::Conflict, &why))?,
         };
         if !reshape::is_inside(shard, at) {
@@ -54,16 +54,16 @@ impl Controller {
             bytes,
         };
         if request.validate_only {
-            let free = reshape_records::check_free(&snapshot, &[shard.id]);
+            let free = reshape_records::check_can_reshape(&records, &[shard.id]);
             free.map_err(|why| refused_for(Reason::Conflict, &why))?;
             return encode(&response);
         }
         let now_ms = self.records.now_ms();
-        let work = SplitSpec { shard: shard.id, at, by, ..SplitSpec::default() };
-        let begun = self.change_once(id, |snapshot| {
-            reshape_records::begin_split(snapshot, work, now_ms).map_err(conflict)
+        let spec = SplitSpec { shard: shard.id, at, by, ..SplitSpec::default() };
+        let started = self.change_once(request_id, |records| {
+            reshape_records::begin_split(records, spec, now_ms).map_err(conflict)
         });
-        response.operation = Some(begun.await?);
+        response.operation = Some(started.await?);
         encode(&response)
     }
 
@@ -71,29 +71,29 @@ impl Controller {
     pub(in crate::control) async fn handle_merge(
         &self,
         request: Result<v1::MergeShardsRequest, peer::CommandDone>,
-        id: u64,
+        request_id: u64,
     ) -> Result<Bytes, peer::CommandDone> {
         let request = request?;
-        let snapshot = self.records.load().await.map_err(|error| self.reply(Err(error)))?;
-        if let Some(operation) = begun_before(&snapshot, id) {
-            return encode(&merge_retry_reply(&snapshot, operation));
+        let records = self.records.load().await.map_err(|error| self.reply(Err(error)))?;
+        if let Some(operation) = already_started(&records, request_id) {
+            return encode(&merge_retry_reply(&records, operation));
         }
-        let (left, right) = (find(&snapshot, request.left)?, find(&snapshot, request.right)?);
+        let (left, right) = (find(&records, request.left)?, find(&records, request.right)?);
         let pair = (left.id, right.id);
-        let checked = reshape_records::check_merge(&snapshot, pair);
+        let checked = reshape_records::check_merge(&records, pair);
         let checked = checked.map_err(|why| refused_for(Reason::InvalidArgument, &why));
         checked?;
-        let (copies, is_cleaned) = {
-            let known = self.observed.lock();
-            let bytes = known.bytes.get(&right.id).copied().unwrap_or(0);
-            (bytes, known.cleaned.contains(&right.id))
+        let (right_bytes, is_cleaned) = {
+            let observed = self.observed.lock();
+            let bytes = observed.bytes.get(&right.id).copied().unwrap_or(0);
+            (bytes, observed.cleaned.contains(&right.id))
         };
         // A size that includes out-of-range keys is not checked.
-        let sized = merge_step::check_size(right.id, if is_cleaned { copies } else { 0 });
+        let sized = merge_step::check_size(right.id, if is_cleaned { right_bytes } else { 0 });
         sized.map_err(|why| refused_for(Reason::Conflict, &why))?;
         let moves =
             merge_step::colocation_moves(left, right).into_iter().map(|(from_node, to_node)| {
-                let bytes = if to_node == 0 { 0 } else { copies };
+                let bytes = if to_node == 0 { 0 } else { right_bytes };
                 v1::PlannedMove { shard: right.id, from_node, to_node, bytes }
             });
         let mut response = v1::MergeShardsResponse {
@@ -103,31 +103,31 @@ impl Controller {
             end: right.end,
         };
         if request.validate_only {
-            let free = reshape_records::check_free(&snapshot, &[left.id, right.id]);
+            let free = reshape_records::check_can_reshape(&records, &[left.id, right.id]);
             free.map_err(|why| refused_for(Reason::Conflict, &why))?;
             return encode(&response);
         }
         let now_ms = self.records.now_ms();
-        let begun = self.change_once(id, |snapshot| {
-            reshape_records::begin_merge(snapshot, pair, 0, now_ms).map_err(conflict)
+        let started = self.change_once(request_id, |records| {
+            reshape_records::begin_merge(records, pair, 0, now_ms).map_err(conflict)
         });
-        response.operation = Some(begun.await?);
+        response.operation = Some(started.await?);
         encode(&response)
     }
 }
 
 /// Returns the operation that this request already started, if still recorded.
-fn begun_before(snapshot: &RecordSet, request: u64) -> Option<&v1::ClusterOperation> {
-    snapshot.operations.find(snapshot.operations.find_request(request)?)
+fn already_started(records: &RecordSet, request: u64) -> Option<&v1::ClusterOperation> {
+    records.operations.find(records.operations.find_request(request)?)
 }
 
 /// Builds the reply to a retried split request, at any stage of the split.
 fn split_retry_reply(
-    snapshot: &RecordSet,
+    records: &RecordSet,
     operation: &v1::ClusterOperation,
 ) -> v1::SplitShardResponse {
     let split = operation.split.clone().unwrap_or_default();
-    let shard = |id: u64| find(snapshot, id).ok();
+    let shard = |id: u64| find(records, id).ok();
     let (parent, child) = (shard(split.shard), shard(split.child));
     v1::SplitShardResponse {
         operation: Some(operation.clone()),
@@ -140,11 +140,11 @@ fn split_retry_reply(
 
 /// Builds the reply to a retried merge request.
 fn merge_retry_reply(
-    snapshot: &RecordSet,
+    records: &RecordSet,
     operation: &v1::ClusterOperation,
 ) -> v1::MergeShardsResponse {
     let merge = operation.merge.clone().unwrap_or_default();
-    let shard = |id: u64| find(snapshot, id).ok();
+    let shard = |id: u64| find(records, id).ok();
     let (left, right) = (shard(merge.left), shard(merge.right));
     v1::MergeShardsResponse {
         operation: Some(operation.clone()),
@@ -154,7 +154,7 @@ fn merge_retry_reply(
     }
 }
 
-fn find(snapshot: &RecordSet, id: u64) -> Result<&v1::Shard, peer::CommandDone> {
-    let shard = snapshot.map.shards.iter().find(|shard| shard.id == id);
+fn find(records: &RecordSet, id: u64) -> Result<&v1::Shard, peer::CommandDone> {
+    let shard = records.map.shards.iter().find(|shard| shard.id == id);
     shard.ok_or_else(|| refused_for(Reason::UnknownShard, &format!("there is no shard s{id}")))
 }

@@ -25,24 +25,24 @@ use crate::control::reply::refused;
 /// Returns the local leader's view of a group's members; empty on a follower.
 pub(in crate::control) fn member_statuses(group: &Group) -> Vec<v1::MemberStatus> {
     let (status, lags) = (group.status(), group.lags());
-    let one = |(id, lag): (u64, coracle_raft::lag::Lag)| {
+    let to_status = |(id, lag): (u64, coracle_raft::lag::Lag)| {
         let member = status.members.get(&id)?;
         let ms = |time: std::time::Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let own = Some(id) == status.leader_replica;
+        let is_leader = Some(id) == status.leader_replica;
         Some(v1::MemberStatus {
             replica: id,
             node: member.node.0,
             role: role(member.role).into(),
-            matched_index: match own {
+            matched_index: match is_leader {
                 true => status.last_index.unwrap_or(0),
                 false => member.matched.map_or(0, |at| at.index),
             },
             lag_entries: lag.entries,
             lag_ms: ms(lag.age),
-            heard_ms: if own { 0 } else { member.last_contact.map_or(u64::MAX, ms) },
+            heard_ms: if is_leader { 0 } else { member.last_contact.map_or(u64::MAX, ms) },
         })
     };
-    lags.into_iter().filter_map(one).collect()
+    lags.into_iter().filter_map(to_status).collect()
 }
 
 fn role(role: Role) -> v1::ReplicaRole {
@@ -57,31 +57,31 @@ impl Controller {
     /// resulting membership, confirmed by a quorum.
     pub(in crate::control) async fn change_members(
         &self,
-        asked: peer::ChangeMembers,
+        request: peer::ChangeMembers,
     ) -> peer::CommandDone {
-        let shard = ShardId(asked.shard);
+        let shard = ShardId(request.shard);
         let Some(group) = self.host.group(shard) else {
             return refused(format!("shard {shard} has no replica on this node"));
         };
         // Expire before the caller's timeout.
         let deadline = Instant::now() + COMMAND_TIMEOUT * 3 / 4;
-        let (replica, node) = (ReplicaId(asked.replica), NodeId(asked.node));
-        let changed = match asked.change() {
+        let (replica, node) = (ReplicaId(request.replica), NodeId(request.node));
+        let changed = match request.change() {
             MemberChange::Unspecified => Ok(0),
             MemberChange::AddLearner => {
-                group.add_learner(replica, node, asked.epoch, deadline).await
+                group.add_learner(replica, node, request.epoch, deadline).await
             }
             MemberChange::RemoveLearner => {
-                group.remove_learner(replica, asked.epoch, deadline).await
+                group.remove_learner(replica, request.epoch, deadline).await
             }
             MemberChange::Voters => {
-                let some = |id: u64| (id != 0).then_some(ReplicaId(id));
-                let (comes, goes) = (some(asked.replica), some(asked.remove));
-                if comes.is_none() && group.is_damaged() {
+                let nonzero = |id: u64| (id != 0).then_some(ReplicaId(id));
+                let (add, remove) = (nonzero(request.replica), nonzero(request.remove));
+                if add.is_none() && group.is_damaged() {
                     // A damaged leader could not send the replacement a snapshot.
                     return refused(format!("the leader of {shard} is itself damaged"));
                 }
-                group.change_voters(comes, goes, asked.epoch, deadline).await
+                group.change_voters(add, remove, request.epoch, deadline).await
             }
             MemberChange::Finish => group.finish_change(deadline).await,
         };
@@ -91,12 +91,12 @@ impl Controller {
         };
         let confirmed = match read {
             Ok(members) => members,
-            Err(error) => return not_changed(&error),
+            Err(error) => return change_error_reply(&error),
         };
         // Progress comes from the leader's current status, membership from the confirmed read.
         let progress = member_statuses(&group);
-        let member = |(id, (node, is)): (u64, (NodeId, Role))| {
-            let known = progress.iter().find(|member| member.replica == id).copied();
+        let member = |(id, (node, raft_role)): (u64, (NodeId, Role))| {
+            let reported = progress.iter().find(|member| member.replica == id).copied();
             let unknown = v1::MemberStatus {
                 lag_entries: u64::MAX,
                 lag_ms: u64::MAX,
@@ -106,8 +106,8 @@ impl Controller {
             v1::MemberStatus {
                 replica: id,
                 node: node.0,
-                role: role(is).into(),
-                ..known.unwrap_or(unknown)
+                role: role(raft_role).into(),
+                ..reported.unwrap_or(unknown)
             }
         };
         let status = v1::GroupStatus {
@@ -125,16 +125,16 @@ impl Controller {
     /// Transfers a shard's leadership. Succeeds if this node no longer leads it.
     pub(in crate::control) async fn handle_transfer(
         &self,
-        asked: peer::HandOver,
+        request: peer::HandOver,
     ) -> Result<(), String> {
-        let shard = ShardId(asked.shard);
+        let shard = ShardId(request.shard);
         let Some(group) = self.host.group(shard) else {
             return Err(format!("shard {shard} has no replica on this node"));
         };
         if group.status().state != RaftRole::Leader {
             return Ok(());
         }
-        let to = (asked.to_node != 0).then_some(NodeId(asked.to_node));
+        let to = (request.to_node != 0).then_some(NodeId(request.to_node));
         let transferred =
             group.transfer_leadership(to, Instant::now() + COMMAND_TIMEOUT * 3 / 4).await;
         transferred
@@ -147,13 +147,12 @@ impl Controller {
         node: NodeId,
         transfer: peer::HandOver,
     ) -> Result<(), String> {
-        if self.membership.identity().is_some_and(|(_, own)| own == node) {
+        if self.identity_store.identity().is_some_and(|(_, id)| id == node) {
             return self.handle_transfer(transfer).await;
         }
         let kind = Kind::HandOver(transfer);
-        let answer =
-            self.commands.command(CommandTarget::Node(node), kind, COMMAND_TIMEOUT).await?;
-        if answer.error.is_empty() { Ok(()) } else { Err(answer.error) }
+        let reply = self.commands.command(CommandTarget::Node(node), kind, COMMAND_TIMEOUT).await?;
+        if reply.error.is_empty() { Ok(()) } else { Err(reply.error) }
     }
 
     /// Asks a node to destroy a replica permanently.
@@ -162,27 +161,27 @@ impl Controller {
         node: u64,
         destroy: peer::DestroyReplica,
     ) -> Result<(), String> {
-        if self.membership.identity().is_some_and(|(_, own)| own.0 == node) {
+        if self.identity_store.identity().is_some_and(|(_, id)| id.0 == node) {
             return self.handle_destroy(destroy).await;
         }
         let target = CommandTarget::Node(NodeId(node));
         let kind = Kind::DestroyReplica(destroy);
         // On a slow disk the deletion continues in the background, so other shards need not wait.
-        let answer = self.commands.command(target, kind, PUBLISH_TIMEOUT).await?;
-        if answer.error.is_empty() { Ok(()) } else { Err(answer.error) }
+        let reply = self.commands.command(target, kind, PUBLISH_TIMEOUT).await?;
+        if reply.error.is_empty() { Ok(()) } else { Err(reply.error) }
     }
 
     /// Destroys a local replica permanently. After a timeout the deletion continues and the caller
     /// retries.
     pub(in crate::control) async fn handle_destroy(
         &self,
-        asked: peer::DestroyReplica,
+        request: peer::DestroyReplica,
     ) -> Result<(), String> {
-        let (shard, replica) = (ShardId(asked.shard), ReplicaId(asked.replica));
+        let (shard, replica) = (ShardId(request.shard), ReplicaId(request.replica));
         let destroyed = self.host.destroy(shard, replica);
         match tokio::time::timeout(PUBLISH_TIMEOUT * 3 / 4, destroyed).await {
             Ok(destroyed) => destroyed.map_err(|error| error.to_string()),
-            Err(_) => Err(format!("replica {} is still being removed", asked.replica)),
+            Err(_) => Err(format!("replica {} is still being removed", request.replica)),
         }
     }
 
@@ -194,26 +193,27 @@ impl Controller {
         timeout: Duration,
     ) -> Option<v1::GroupStatus> {
         let probe = peer::Probe { shard, replica: replica.id, ..Default::default() };
-        let own = self.membership.identity().is_some_and(|(_, own)| own.0 == replica.node);
-        let answer = match own {
+        let local =
+            self.identity_store.identity().is_some_and(|(_, local)| local.0 == replica.node);
+        let reply = match local {
             true => self.handle_probe(probe),
             false => {
                 let target = CommandTarget::Node(NodeId(replica.node));
                 self.commands.command(target, Kind::Probe(probe), timeout).await.ok()?
             }
         };
-        let status = v1::GroupStatus::decode(answer.body).ok()?;
+        let status = v1::GroupStatus::decode(reply.body).ok()?;
         (status.replica == replica.id).then_some(status)
     }
 
     /// Replies with the requested replica status, node report or init plan.
     pub(in crate::control) fn handle_probe(&self, probe: peer::Probe) -> peer::CommandDone {
         if probe.node {
-            let body = self.report().encode_to_vec().into();
+            let body = self.node_report().encode_to_vec().into();
             return peer::CommandDone { body, ..Default::default() };
         }
         if probe.plan {
-            let body = self.membership.plan().unwrap_or_default();
+            let body = self.identity_store.plan().unwrap_or_default();
             return peer::CommandDone { body, ..Default::default() };
         }
         if probe.replica == 0 {
@@ -239,7 +239,7 @@ impl Controller {
     }
 }
 
-fn not_changed(error: &ChangeError) -> peer::CommandDone {
+fn change_error_reply(error: &ChangeError) -> peer::CommandDone {
     let ask_node = match error {
         ChangeError::NotLeader { leader } => leader.map_or(0, |node| node.0),
         _ => 0,

@@ -25,14 +25,14 @@ impl Controller {
     /// Executes a reshape command on the local leader, or prepares a split on any replica.
     pub(in crate::control) async fn handle_reshape(
         &self,
-        asked: peer::Reshape,
+        request: peer::Reshape,
     ) -> peer::CommandDone {
-        let shard = ShardId(asked.shard);
+        let shard = ShardId(request.shard);
         let Some(group) = self.host.group(shard) else {
             return refused(format!("shard {shard} has no replica on this node"));
         };
-        if asked.step() == ReshapeStep::Points {
-            return match points(&group, &asked).await {
+        if request.step() == ReshapeStep::Points {
+            return match split_points(&group, &request).await {
                 Ok(points) => {
                     let body = points.encode_to_vec().into();
                     peer::CommandDone { body, ..Default::default() }
@@ -40,10 +40,10 @@ impl Controller {
                 Err(why) => refused(why),
             };
         }
-        if asked.step() == ReshapeStep::Expect {
-            return self.prepare_child(&group, &asked).await;
+        if request.step() == ReshapeStep::Expect {
+            return self.prepare_child(&group, &request).await;
         }
-        let decoded = match command(&asked) {
+        let decoded = match decode_command(&request) {
             Ok(decoded) => decoded,
             Err(why) => return refused(why),
         };
@@ -71,12 +71,12 @@ impl Controller {
         }
     }
 
-    async fn prepare_child(&self, group: &Group, asked: &peer::Reshape) -> peer::CommandDone {
-        let own = asked.replicas.iter().find(|pair| pair.replica == group.replica().0);
-        let Some(own) = own else {
+    async fn prepare_child(&self, group: &Group, request: &peer::Reshape) -> peer::CommandDone {
+        let local = request.replicas.iter().find(|pair| pair.replica == group.replica().0);
+        let Some(local) = local else {
             return refused(format!("the split has no child for replica {}", group.replica().0));
         };
-        match self.host.prepare_child(group.shard(), ReplicaId(own.other)).await {
+        match self.host.prepare_child(group.shard(), ReplicaId(local.other)).await {
             Ok(()) => peer::CommandDone::default(),
             Err(error) => refused(error.to_string()),
         }
@@ -93,41 +93,41 @@ enum GroupCommand {
     End { merge: u64, epoch: u64 },
 }
 
-fn command(asked: &peer::Reshape) -> Result<GroupCommand, String> {
-    let (merge, epoch) = (asked.operation, asked.epoch);
-    let pairs = asked.replicas.iter();
+fn decode_command(request: &peer::Reshape) -> Result<GroupCommand, String> {
+    let (merge, epoch) = (request.operation, request.epoch);
+    let pairs = request.replicas.iter();
     let replicas: BTreeMap<ReplicaId, ReplicaId> =
         pairs.map(|pair| (ReplicaId(pair.replica), ReplicaId(pair.other))).collect();
-    Ok(match asked.step() {
+    Ok(match request.step() {
         ReshapeStep::Split => GroupCommand::Split(SplitPlan {
             epoch,
-            at: asked.at,
-            child: ShardId(asked.other),
+            at: request.at,
+            child: ShardId(request.other),
             replicas,
-            rules: rules(asked)?,
+            rules: decode_rules(request)?,
         }),
         ReshapeStep::Prepare => GroupCommand::Prepare(PrepareMerge {
             merge,
             epoch,
-            other: ShardId(asked.other),
-            absorbs: asked.absorbs,
+            other: ShardId(request.other),
+            absorbs: request.absorbs,
             replicas: replicas.into_keys().collect(),
-            rules: rules(asked)?,
+            rules: decode_rules(request)?,
         }),
         ReshapeStep::Freeze => GroupCommand::Freeze { merge, epoch },
         ReshapeStep::Thaw => GroupCommand::Thaw { merge, epoch },
         ReshapeStep::End => GroupCommand::End { merge, epoch },
         ReshapeStep::Absorb => {
-            let other = v1::Shard::decode(asked.descriptor.clone());
+            let other = v1::Shard::decode(request.descriptor.clone());
             let other = other.map_err(|error| format!("not a shard: {error}"))?;
             let arc = Some((other.start, other.end));
             GroupCommand::Absorb(MergePlan {
                 merge,
                 epoch,
                 other: Descriptor { shard: other.id, arc, epoch: other.epoch },
-                frozen_at: asked.frozen_at,
+                frozen_at: request.frozen_at,
                 replicas,
-                rules: rules(asked)?,
+                rules: decode_rules(request)?,
             })
         }
         ReshapeStep::Unspecified | ReshapeStep::Points | ReshapeStep::Expect => {
@@ -136,9 +136,9 @@ fn command(asked: &peer::Reshape) -> Result<GroupCommand, String> {
     })
 }
 
-fn rules(asked: &peer::Reshape) -> Result<EntityRules, String> {
+fn decode_rules(request: &peer::Reshape) -> Result<EntityRules, String> {
     let mut keyspaces = BTreeMap::new();
-    for bytes in &asked.keyspaces {
+    for bytes in &request.keyspaces {
         let keyspace = v1::Keyspace::decode(bytes.clone());
         let keyspace = keyspace.map_err(|error| format!("not a keyspace: {error}"))?;
         let keyspace = coracle_proto::shard_map::Keyspace::from_proto(&keyspace);
@@ -147,7 +147,7 @@ fn rules(asked: &peer::Reshape) -> Result<EntityRules, String> {
             keyspaces.insert(keyspace.id.0, keyspace.rule);
         }
     }
-    Ok(EntityRules { hash_seed: asked.hash_seed, keyspaces })
+    Ok(EntityRules { hash_seed: request.hash_seed, keyspaces })
 }
 
 async fn execute(group: &Group, command: GroupCommand) -> Result<(), ChangeError> {
@@ -157,8 +157,8 @@ async fn execute(group: &Group, command: GroupCommand) -> Result<(), ChangeError
         GroupCommand::Split(plan) => group.split(plan, deadline).await.map(drop),
         GroupCommand::Prepare(plan) => group.prepare_merge(plan, deadline).await.map(drop),
         GroupCommand::Freeze { merge, epoch } => {
-            let soon = Instant::now() + Duration::from_millis(reshape::FREEZE_MAX_MS);
-            group.freeze(merge, epoch, soon).await.map(drop)
+            let freeze_deadline = Instant::now() + Duration::from_millis(reshape::FREEZE_MAX_MS);
+            group.freeze(merge, epoch, freeze_deadline).await.map(drop)
         }
         GroupCommand::Thaw { merge, epoch } => group.thaw(merge, epoch, deadline).await.map(drop),
         GroupCommand::Absorb(plan) => group.absorb(plan, deadline).await.map(drop),
@@ -168,11 +168,12 @@ async fn execute(group: &Group, command: GroupCommand) -> Result<(), ChangeError
     }
 }
 
-async fn points(group: &Group, asked: &peer::Reshape) -> Result<peer::SplitPoints, String> {
+async fn split_points(group: &Group, request: &peer::Reshape) -> Result<peer::SplitPoints, String> {
     if !group.leads() {
         return Err("this node does not lead the shard".to_owned());
     }
-    let points = group.split_points(rules(asked)?).await.map_err(|error| error.to_string())?;
+    let points =
+        group.split_points(decode_rules(request)?).await.map_err(|error| error.to_string())?;
     let load = points.load.iter().map(|bucket| peer::LoadBucket {
         start: bucket.start,
         reads: bucket.reads,

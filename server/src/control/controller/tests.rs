@@ -108,7 +108,7 @@ impl FakePeers {
     }
 }
 
-fn known(node: u64) -> peer::KnownNode {
+fn known_node(node: u64) -> peer::KnownNode {
     peer::KnownNode { node, start_count: 1, ..Default::default() }
 }
 
@@ -123,43 +123,43 @@ impl PeerCommands for FakePeers {
         command: Kind,
         within: Duration,
     ) -> BoxFuture<'static, Result<peer::CommandDone, CommandError>> {
-        let asks = matches!(command, Kind::Probe(_));
-        if to == CommandTarget::Node(NodeId(HUNG_NODE)) && !asks {
+        let is_probe = matches!(command, Kind::Probe(_));
+        if to == CommandTarget::Node(NodeId(HUNG_NODE)) && !is_probe {
             self.maps.fetch_add(usize::from(matches!(command, Kind::Map(_))), Ordering::SeqCst);
-            let lost = CommandError { why: "no answer".to_owned(), was_sent: true };
+            let error = CommandError { why: "no answer".to_owned(), was_sent: true };
             return async move {
                 sleep(within).await;
-                Err(lost)
+                Err(error)
             }
             .boxed();
         }
         let mut done = peer::CommandDone::default();
         match command {
-            Kind::ChangeMembers(asked) => {
+            Kind::ChangeMembers(request) => {
                 let mut group = self.group.lock();
-                if asked.change() == MemberChange::AddLearner {
+                if request.change() == MemberChange::AddLearner {
                     group.epoch += 1;
-                    group.members.push(member(asked.replica, asked.node, ReplicaRole::Learner));
+                    group.members.push(member(request.replica, request.node, ReplicaRole::Learner));
                 }
                 done.body = group.encode_to_vec().into();
             }
             Kind::Probe(probe) if probe.replica != 0 => {
                 done.body = self.replica(probe).encode_to_vec().into();
             }
-            Kind::Reshape(asked) if asked.step() == peer::ReshapeStep::Split => {
-                *self.split.lock() = Some(asked);
+            Kind::Reshape(request) if request.step() == peer::ReshapeStep::Split => {
+                *self.split.lock() = Some(request);
             }
             _ => {}
         }
         std::future::ready(Ok(done)).boxed()
     }
 
-    fn own(&self) -> peer::KnownNode {
-        known(1)
+    fn local_node(&self) -> peer::KnownNode {
+        known_node(1)
     }
 
-    fn known(&self) -> Vec<peer::KnownNode> {
-        (1..=4).map(known).collect()
+    fn known_nodes(&self) -> Vec<peer::KnownNode> {
+        (1..=4).map(known_node).collect()
     }
 
     fn since_contact(&self, _: NodeId) -> Option<Duration> {
@@ -181,7 +181,7 @@ impl PeerCommands for FakePeers {
 /// n4.
 fn first_map() -> v1::ShardMap {
     let voter = |id: u64, node: u64| testing::voter(id, node);
-    let joins = |id: u64| v1::Replica {
+    let joining = |id: u64| v1::Replica {
         id,
         node: 4,
         role: ReplicaRole::Learner.into(),
@@ -198,8 +198,8 @@ fn first_map() -> v1::ShardMap {
     };
     let shards = vec![
         shard(0, 0, 0, vec![voter(1, 1)]),
-        shard(1, 0, HALF, vec![voter(11, HUNG_NODE), joins(12)]),
-        shard(2, HALF, 0, vec![voter(21, 3), joins(22)]),
+        shard(1, 0, HALF, vec![voter(11, HUNG_NODE), joining(12)]),
+        shard(2, HALF, 0, vec![voter(21, 3), joining(22)]),
     ];
     let read_replicas = vec![v1::ReadReplicas { learners: 1, ..Default::default() }];
     v1::ShardMap { replicas: 1, read_replicas, ..testing::records(shards.into_iter(), 4).map }
@@ -230,61 +230,61 @@ async fn start(map: v1::ShardMap) -> (Controller, Arc<FakePeers>) {
     let members = vec![member(21, 3, ReplicaRole::Voter)];
     let group = v1::GroupStatus { shard: 2, epoch: 1, members, ..Default::default() };
     let (group, split) = (Mutex::new(group), Mutex::new(None));
-    let others = Arc::new(FakePeers { group, split, maps: AtomicUsize::new(0) });
-    let cluster = Controller {
+    let peers = Arc::new(FakePeers { group, split, maps: AtomicUsize::new(0) });
+    let controller = Controller {
         records: Arc::new(Records::new(host.clone(), Arc::new(WallClock), 7)),
         host,
         map: MapCache::new(),
-        commands: others.clone(),
-        membership: Arc::new(Stub),
+        commands: peers.clone(),
+        identity_store: Arc::new(Stub),
         created: Mutex::default(),
         acked_maps: Mutex::default(),
         observed: Mutex::default(),
         failpoints: Failpoints::new(Duration::ZERO, exec),
         started: Instant::now(),
         loads: Loads::new(),
-        space: Arc::new(|| None),
+        disk_space: Arc::new(|| None),
         disk_reserve: 0,
     };
     let create = create_command(&map.shards[0], &map.shards[0].replicas[0], true);
-    cluster.create(create).await.expect("a new replica");
-    let led = async {
-        while !cluster.leads_meta() {
+    controller.create_replica(create).await.expect("a new replica");
+    let elected = async {
+        while !controller.leads_meta() {
             sleep(RECONCILE_INTERVAL).await
         }
     };
-    timeout(Duration::from_secs(20), led).await.expect("a sole voter elects itself");
-    cluster.handle_first_map(map.encode_to_vec().into()).await.expect("the first map");
-    (cluster, others)
+    timeout(Duration::from_secs(20), elected).await.expect("a sole voter elects itself");
+    controller.handle_first_map(map.encode_to_vec().into()).await.expect("the first map");
+    (controller, peers)
 }
 
 #[tokio::test]
 async fn map_in_flight_is_not_resent() {
-    let (cluster, others) = start(first_map()).await;
-    let reconcile = cluster.reconcile(CancellationToken::new());
+    let (controller, peers) = start(first_map()).await;
+    let reconcile = controller.reconcile(CancellationToken::new());
     timeout(Duration::from_millis(1_500), reconcile).await.expect_err("the loop never ends");
-    assert_eq!(others.maps.load(Ordering::SeqCst), 1);
+    assert_eq!(peers.maps.load(Ordering::SeqCst), 1);
 }
 
 #[tokio::test]
 async fn hung_node_blocks_only_its_own_shards() {
-    let (cluster, _) = start(first_map()).await;
-    let joins = async |shard: usize| {
-        let snapshot = cluster.records.load().await.expect("meta leader");
-        snapshot.map.shards[shard].replicas.iter().any(|replica| replica.joining)
+    let (controller, _) = start(first_map()).await;
+    let joining = async |shard: usize| {
+        let records = controller.records.load().await.expect("meta leader");
+        records.map.shards[shard].replicas.iter().any(|replica| replica.joining)
     };
     let settled = async {
-        while joins(2).await {
+        while joining(2).await {
             sleep(RECONCILE_INTERVAL).await
         }
     };
     // Each command to the hung node takes five seconds, and a replica needs several turns.
     let settled = timeout(Duration::from_secs(8), settled);
     tokio::select! {
-        () = cluster.run_control_loops(CancellationToken::new()) => panic!("the loop never ends"),
+        () = controller.run_control_loops(CancellationToken::new()) => panic!("the loop never ends"),
         settled = settled => settled.expect("s2 does not wait for the hung node"),
     }
-    assert!(joins(1).await, "s1 still waits");
+    assert!(joining(1).await, "s1 still waits");
 }
 
 #[tokio::test]
@@ -292,15 +292,15 @@ async fn hung_split_blocks_no_other() {
     let mut map = first_map();
     map.read_replicas.clear();
     map.shards.iter_mut().for_each(|shard| shard.replicas.truncate(1));
-    let (cluster, _) = start(map).await;
+    let (controller, _) = start(map).await;
     let begin = async |shard: u64, at: u64| {
-        let work = reshape_records::SplitSpec { shard, at, ..Default::default() };
-        let begun = cluster
+        let spec = reshape_records::SplitSpec { shard, at, ..Default::default() };
+        let started = controller
             .records
-            .change_all(|snapshot| reshape_records::begin_split(snapshot, work, 1).map(|_| true));
-        begun.await.expect("no conflict");
+            .change_all(|records| reshape_records::begin_split(records, spec, 1).map(|_| true));
+        started.await.expect("no conflict");
     };
-    let shards = async || cluster.records.load().await.expect("meta leader").map.shards.len();
+    let shards = async || controller.records.load().await.expect("meta leader").map.shards.len();
     let split = async {
         begin(1, HALF / 2).await;
         sleep(Duration::from_secs(1)).await;
@@ -315,7 +315,7 @@ async fn hung_split_blocks_no_other() {
     };
     let stop = CancellationToken::new();
     tokio::select! {
-        () = cluster.reconcile_reshapes(&stop) => panic!("the loop never ends"),
+        () = controller.reconcile_reshapes(&stop) => panic!("the loop never ends"),
         split = split => split.expect("s2 does not wait for the hung node"),
     }
 }
@@ -327,19 +327,19 @@ async fn child_of_a_pending_split_is_not_lost() {
     for shard in &mut map.shards[1..] {
         shard.replicas = vec![testing::voter(10 * shard.id, 1)];
     }
-    let (cluster, _) = start(map.clone()).await;
-    cluster.map.update_from_proto(&map).expect("a valid map");
+    let (controller, _) = start(map.clone()).await;
+    controller.map.update_from_proto(&map).expect("a valid map");
     let absent = || -> Vec<u64> {
-        let statuses = cluster.replica_statuses(false).into_iter();
+        let statuses = controller.replica_statuses(false).into_iter();
         statuses.filter(|it| it.role == replica_status::ABSENT).map(|it| it.shard).collect()
     };
     assert_eq!(absent(), [1, 2]);
     // The local replica of s1 has not applied the split that created s2.
     let whole = v1::Shard { end: 0, ..map.shards[1].clone() };
     let create = create_command(&whole, &whole.replicas[0], true);
-    cluster.create(create).await.expect("a new replica");
+    controller.create_replica(create).await.expect("a new replica");
     let described = async {
-        let group = cluster.host.group(ShardId(1)).expect("just created");
+        let group = controller.host.group(ShardId(1)).expect("just created");
         while group.descriptor().is_none() {
             sleep(RECONCILE_INTERVAL).await
         }
@@ -350,15 +350,15 @@ async fn child_of_a_pending_split_is_not_lost() {
 
 #[tokio::test]
 async fn keyspace_name_is_reusable_once_all_nodes_see_the_deletion() {
-    let (cluster, _) = start(first_map()).await;
+    let (controller, _) = start(first_map()).await;
     let name = || "orders".to_owned();
     let create = async || {
         let request = v1::CreateKeyspaceRequest { name: name(), ..Default::default() };
-        cluster.handle_create_keyspace(request.encode_to_vec().into()).await
+        controller.handle_create_keyspace(request.encode_to_vec().into()).await
     };
     assert_eq!(create().await.error, "", "the name was never used");
     let delete = v1::DeleteKeyspaceRequest { name: name(), ..Default::default() };
-    let deleted = cluster.handle_delete_keyspace(delete.encode_to_vec().into()).await;
+    let deleted = controller.handle_delete_keyspace(delete.encode_to_vec().into()).await;
     assert_eq!(deleted.error, "");
     let refused = create().await;
     assert!(refused.error.starts_with("n2 ") && refused.reason.is_empty(), "{refused:?}");
@@ -367,20 +367,20 @@ async fn keyspace_name_is_reusable_once_all_nodes_see_the_deletion() {
 #[tokio::test]
 async fn stalled_node_costs_init_one_timeout_per_round() {
     let mut map = first_map();
-    let (cluster, _) = start(map.clone()).await;
+    let (controller, _) = start(map.clone()).await;
     for shard in &mut map.shards[1..] {
         shard.forming = true;
         shard.replicas = (2..=4).map(|node| testing::voter(10 * shard.id + node, node)).collect();
     }
-    let round = timeout(COMMAND_TIMEOUT * 9 / 5, cluster.form_shards(&map, false));
+    let round = timeout(COMMAND_TIMEOUT * 9 / 5, controller.form_shards(&map, false));
     round.await.expect("the stalled node is asked once");
-    assert_eq!(*cluster.created.lock(), BTreeSet::from([13, 14, 23, 24]));
+    assert_eq!(*controller.created.lock(), BTreeSet::from([13, 14, 23, 24]));
 }
 
 #[test]
 fn pruned_nodes_are_found_among_known_nodes() {
-    let known = [1, 2, 9, 0, 4].map(|node| peer::KnownNode { node, ..Default::default() });
+    let peers = [1, 2, 9, 0, 4].map(|node| peer::KnownNode { node, ..Default::default() });
     // n4 was pruned, n9 has just joined, and this node has never contacted most others.
     let map = BTreeSet::from([1, 2, 3, 5, 6, 7, 8]);
-    assert_eq!(pruned_nodes(&map, &known), [4]);
+    assert_eq!(pruned_nodes(&map, &peers), [4]);
 }

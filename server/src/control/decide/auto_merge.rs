@@ -20,7 +20,7 @@ use crate::control::records::RecordSet;
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Time for which two shards must be small and idle. Load varies over the day, and splitting again
 /// costs more than a spare shard.
-const QUIET_FOR: Duration = Duration::from_secs(3_600);
+const IDLE_FOR: Duration = Duration::from_secs(3_600);
 /// Initial backoff after a pair could not be merged.
 const BACKOFF_MIN: Duration = Duration::from_secs(3_600);
 /// Maximum backoff. It doubles with each failed or cancelled merge of the pair.
@@ -37,7 +37,7 @@ type Pair = (u64, u64);
 pub(in crate::control) struct AutoMerge {
     checked_at: Option<Instant>,
     /// Time at which each pair became small and idle.
-    quiet: BTreeMap<Pair, Instant>,
+    idle_since: BTreeMap<Pair, Instant>,
     /// Time of each pair's last refused merge.
     refused: BTreeMap<Pair, Instant>,
 }
@@ -46,31 +46,31 @@ impl AutoMerge {
     /// Returns the next pair to merge.
     pub(in crate::control) fn next(
         &mut self,
-        snapshot: &RecordSet,
-        known: &ObservedState,
+        records: &RecordSet,
+        observed: &ObservedState,
         (now, now_ms): (Instant, u64),
     ) -> Option<Pair> {
         if self.checked_at.is_some_and(|at| now.duration_since(at) < CHECK_INTERVAL) {
             return None;
         }
         self.checked_at = Some(now);
-        let small = small(snapshot, known);
-        self.quiet.retain(|pair, _| small.contains_key(pair));
+        let small = small_pairs(records, observed);
+        self.idle_since.retain(|pair, _| small.contains_key(pair));
         for pair in small.keys() {
-            self.quiet.entry(*pair).or_insert(now);
+            self.idle_since.entry(*pair).or_insert(now);
         }
         self.refused
             .retain(|pair, at| small.contains_key(pair) && now.duration_since(*at) < BACKOFF_MIN);
         // One at a time, like splits.
-        let idle = snapshot.operations.active().next().is_none();
-        if snapshot.operations.manual || !idle || !known.is_stable(snapshot, now) {
+        let idle = records.operations.active().next().is_none();
+        if records.operations.balancing_off || !idle || !observed.is_stable(records, now) {
             return None;
         }
         let is_due = |pair: &Pair| {
-            let since = self.quiet.get(pair);
-            since.is_some_and(|since| now.duration_since(*since) >= QUIET_FOR)
+            let since = self.idle_since.get(pair);
+            since.is_some_and(|since| now.duration_since(*since) >= IDLE_FOR)
                 && !self.refused.contains_key(pair)
-                && may_begin(&snapshot.operations, *pair, now_ms).is_some()
+                && check_backoff(&records.operations, *pair, now_ms).is_some()
         };
         let smallest = small.into_iter().filter(|(pair, _)| is_due(pair));
         smallest.min_by_key(|(_, bytes)| *bytes).map(|(pair, _)| pair)
@@ -85,13 +85,13 @@ impl AutoMerge {
 /// Returns the number of consecutive failed or cancelled automatic merges of a pair, or `None`
 /// during the backoff. Uses the records, so the backoff survives a change of controller and
 /// respects an operator's cancel.
-pub(in crate::control) fn may_begin(
+pub(in crate::control) fn check_backoff(
     operations: &Operations,
     pair: Pair,
     now_ms: u64,
 ) -> Option<u32> {
-    let same = |known: &&v1::ClusterOperation| {
-        let merge = known.merge.as_ref();
+    let same = |op: &&v1::ClusterOperation| {
+        let merge = op.merge.as_ref();
         merge.is_some_and(|merge| merge.automatic && (merge.left, merge.right) == pair)
     };
     let Some(last) = operations.list.iter().rev().find(same) else { return Some(0) };
@@ -109,45 +109,45 @@ pub(in crate::control) fn may_begin(
 
 /// Records an automatic merge, or returns why it cannot start.
 pub(in crate::control) fn begin(
-    snapshot: &mut RecordSet,
+    records: &mut RecordSet,
     pair: Pair,
     now_ms: u64,
 ) -> Result<u64, String> {
-    let failures = may_begin(&snapshot.operations, pair, now_ms);
+    let failures = check_backoff(&records.operations, pair, now_ms);
     let failures = failures.ok_or("a merge of this pair recently failed or was cancelled")?;
-    let id = begin_merge(snapshot, pair, 0, now_ms)?;
-    set_automatic(snapshot, id, true);
-    let begun = snapshot.operations.list.iter_mut().find(|known| known.id == id);
-    begun.into_iter().for_each(|begun| begun.failures = failures);
+    let id = begin_merge(records, pair, 0, now_ms)?;
+    set_automatic(records, id, true);
+    let started = records.operations.list.iter_mut().find(|op| op.id == id);
+    started.into_iter().for_each(|started| started.failures = failures);
     Ok(id)
 }
 
 /// Returns the small, idle pairs with their sizes. Empty unless there are more shards than
 /// requested.
-fn small(snapshot: &RecordSet, known: &ObservedState) -> BTreeMap<Pair, u64> {
-    let ring: Vec<&v1::Shard> = snapshot.map.shards.iter().filter(|shard| shard.id != 0).collect();
-    let asked_for = snapshot.operations.shards_asked;
+fn small_pairs(records: &RecordSet, observed: &ObservedState) -> BTreeMap<Pair, u64> {
+    let ring: Vec<&v1::Shard> = records.map.shards.iter().filter(|shard| shard.id != 0).collect();
+    let requested = records.operations.shards_requested;
     // The requested count is unknown in clusters that predate the field.
-    if asked_for == 0 || ring.len() as u64 <= asked_for {
+    if requested == 0 || ring.len() as u64 <= requested {
         return BTreeMap::new();
     }
-    let most_bytes = (snapshot.operations.split_bytes() / THRESHOLD_DIVISOR).min(MERGE_BYTES_MAX);
-    let most_load = snapshot.operations.split_load() / THRESHOLD_DIVISOR;
+    let bytes_max = (records.operations.split_bytes() / THRESHOLD_DIVISOR).min(MERGE_BYTES_MAX);
+    let load_max = records.operations.split_load() / THRESHOLD_DIVISOR;
     // A merge copies one shard on every node.
     let has_space = |shard: &v1::Shard| {
-        shard.replicas.iter().all(|replica| !known.full.contains(&replica.node))
+        shard.replicas.iter().all(|replica| !observed.full.contains(&replica.node))
     };
     let pairs = ring.windows(2).filter(|pair| {
         are_neighbours(pair[0], pair[1]) && has_space(pair[0]) && has_space(pair[1])
     });
-    let together = pairs.filter_map(|pair| {
+    let combined = pairs.filter_map(|pair| {
         let (left, right) = (pair[0].id, pair[1].id);
         // An unknown size does not count as small.
-        let bytes = known.bytes.get(&left)?.saturating_add(*known.bytes.get(&right)?);
-        let load = known.load(left).saturating_add(known.load(right));
-        (bytes <= most_bytes && load <= most_load).then_some(((left, right), bytes))
+        let bytes = observed.bytes.get(&left)?.saturating_add(*observed.bytes.get(&right)?);
+        let load = observed.load(left).saturating_add(observed.load(right));
+        (bytes <= bytes_max && load <= load_max).then_some(((left, right), bytes))
     });
-    together.collect()
+    combined.collect()
 }
 
 #[cfg(test)]

@@ -15,13 +15,13 @@ use crate::control::records::RecordSet;
 /// Interval between checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Time for which a shard must be hot before it is split.
-const BUSY_FOR: Duration = Duration::from_secs(60);
+const HOT_FOR: Duration = Duration::from_secs(60);
 /// Backoff after a shard could not be split.
 const BACKOFF: Duration = Duration::from_secs(300);
 /// Minimum load of a hot shard, in multiples of the mean shard load.
-const BUSY_FACTOR: u64 = 2;
+const HOT_FACTOR: u64 = 2;
 /// Load that a hot shard's leader node must exceed, in percent of the mean node load.
-const UNEVEN_PERCENT: u64 = 120;
+const OVERLOAD_PERCENT: u64 = 120;
 /// Maximum percentage of the load on either side of a load-based split.
 const PART_MAX_PERCENT: u128 = 80;
 
@@ -30,7 +30,7 @@ const PART_MAX_PERCENT: u128 = 80;
 pub(in crate::control) struct AutoSplit {
     checked_at: Option<Instant>,
     /// Time at which each hot shard became hot.
-    busy: BTreeMap<u64, Instant>,
+    hot_since: BTreeMap<u64, Instant>,
     /// Reason and time of each shard's last refused split.
     refused: BTreeMap<u64, (String, Instant)>,
 }
@@ -39,41 +39,41 @@ impl AutoSplit {
     /// Returns the next shard to split, and the criterion.
     pub(in crate::control) fn next(
         &mut self,
-        snapshot: &RecordSet,
-        known: &ObservedState,
+        records: &RecordSet,
+        observed: &ObservedState,
         now: Instant,
     ) -> Option<(v1::Shard, SplitBy)> {
         if self.checked_at.is_some_and(|at| now.duration_since(at) < CHECK_INTERVAL) {
             return None;
         }
         self.checked_at = Some(now);
-        let busy = busy(snapshot, known);
-        self.busy.retain(|shard, _| busy.contains(shard));
-        for shard in busy {
-            self.busy.entry(shard).or_insert(now);
+        let hot = hot_shards(records, observed);
+        self.hot_since.retain(|shard, _| hot.contains(shard));
+        for shard in hot {
+            self.hot_since.entry(shard).or_insert(now);
         }
-        let is_shard = |id: &u64| snapshot.map.shards.iter().any(|shard| shard.id == *id);
+        let is_shard = |id: &u64| records.map.shards.iter().any(|shard| shard.id == *id);
         self.refused.retain(|shard, (_, at)| is_shard(shard) && now.duration_since(*at) < BACKOFF);
         // One at a time, so that the next decision sees the new loads and sizes.
-        let idle = snapshot.operations.active().next().is_none();
-        if snapshot.operations.manual || !idle || !known.is_stable(snapshot, now) {
+        let idle = records.operations.active().next().is_none();
+        if records.operations.balancing_off || !idle || !observed.is_stable(records, now) {
             return None;
         }
-        let free = |shard: &&v1::Shard| shard.id != 0 && !self.refused.contains_key(&shard.id);
-        let mut shards: Vec<&v1::Shard> = snapshot.map.shards.iter().filter(free).collect();
-        shards.sort_by_key(|shard| std::cmp::Reverse(known.load(shard.id)));
-        let is_busy = |shard: &v1::Shard| {
-            let since = self.busy.get(&shard.id);
-            since.is_some_and(|since| now.duration_since(*since) >= BUSY_FOR)
+        let eligible = |shard: &&v1::Shard| shard.id != 0 && !self.refused.contains_key(&shard.id);
+        let mut shards: Vec<&v1::Shard> = records.map.shards.iter().filter(eligible).collect();
+        shards.sort_by_key(|shard| std::cmp::Reverse(observed.load(shard.id)));
+        let is_hot = |shard: &v1::Shard| {
+            let since = self.hot_since.get(&shard.id);
+            since.is_some_and(|since| now.duration_since(*since) >= HOT_FOR)
         };
-        if let Some(shard) = shards.iter().find(|shard| is_busy(shard)) {
-            self.busy.remove(&shard.id);
+        if let Some(shard) = shards.iter().find(|shard| is_hot(shard)) {
+            self.hot_since.remove(&shard.id);
             return Some(((*shard).clone(), SplitBy::Load));
         }
-        let bytes = |shard: &v1::Shard| known.bytes.get(&shard.id).copied().unwrap_or(0);
-        let large = shards.into_iter().max_by_key(|shard| bytes(shard))?;
-        let is_large = bytes(large) >= snapshot.operations.split_bytes();
-        is_large.then(|| (large.clone(), SplitBy::Size))
+        let bytes = |shard: &v1::Shard| observed.bytes.get(&shard.id).copied().unwrap_or(0);
+        let largest = shards.into_iter().max_by_key(|shard| bytes(shard))?;
+        let is_large = bytes(largest) >= records.operations.split_bytes();
+        is_large.then(|| (largest.clone(), SplitBy::Size))
     }
 
     /// Notes that a shard could not be split.
@@ -88,41 +88,46 @@ impl AutoSplit {
 }
 
 /// Returns the shards with high absolute and relative load whose leader nodes are overloaded.
-fn busy(snapshot: &RecordSet, known: &ObservedState) -> Vec<u64> {
-    let shards: Vec<(u64, u64)> = snapshot
+fn hot_shards(records: &RecordSet, observed: &ObservedState) -> Vec<u64> {
+    let shards: Vec<(u64, u64)> = records
         .map
         .shards
         .iter()
         .filter(|shard| shard.id != 0)
-        .map(|shard| (shard.id, known.load(shard.id)))
+        .map(|shard| (shard.id, observed.load(shard.id)))
         .collect();
-    let all: u64 = shards.iter().fold(0, |sum: u64, (_, load)| sum.saturating_add(*load));
+    let total: u64 = shards.iter().fold(0, |sum: u64, (_, load)| sum.saturating_add(*load));
     let mut nodes: BTreeMap<u64, u64> = BTreeMap::new();
     // Unreachable nodes must not lower the mean, even if they are not marked gone.
-    let serving = snapshot.map.nodes.iter().filter(|node| {
-        node.state() == v1::NodeState::Active && !known.silent.contains_key(&node.id)
+    let serving = records.map.nodes.iter().filter(|node| {
+        node.state() == v1::NodeState::Active && !observed.unreachable.contains_key(&node.id)
     });
     nodes.extend(serving.map(|node| (node.id, 0)));
     for (shard, load) in &shards {
-        if let Some(leads) = known.leaders.get(shard).and_then(|node| nodes.get_mut(node)) {
-            *leads = leads.saturating_add(*load);
+        if let Some(node_load) = observed.leaders.get(shard).and_then(|node| nodes.get_mut(node)) {
+            *node_load = node_load.saturating_add(*load);
         }
     }
     let count = nodes.len() as u64;
-    let uneven = |shard: u64| {
-        let leads = known.leaders.get(&shard).and_then(|node| nodes.get(node));
-        leads.is_some_and(|leads| leads.saturating_mul(100) > (all / count) * UNEVEN_PERCENT)
+    let overloaded = |shard: u64| {
+        let node_load = observed.leaders.get(&shard).and_then(|node| nodes.get(node));
+        node_load.is_some_and(|node_load| {
+            node_load.saturating_mul(100) > (total / count) * OVERLOAD_PERCENT
+        })
     };
-    let least = snapshot.operations.split_load();
-    let mean = all / (shards.len() as u64).max(1);
-    let busy = shards.iter().filter(|(shard, load)| {
-        *load >= least && *load >= mean.saturating_mul(BUSY_FACTOR) && count > 1 && uneven(*shard)
+    let load_min = records.operations.split_load();
+    let mean = total / (shards.len() as u64).max(1);
+    let hot = shards.iter().filter(|(shard, load)| {
+        *load >= load_min
+            && *load >= mean.saturating_mul(HOT_FACTOR)
+            && count > 1
+            && overloaded(*shard)
     });
-    busy.map(|(shard, _)| *shard).collect()
+    hot.map(|(shard, _)| *shard).collect()
 }
 
 /// Returns the split point, or why there is none.
-pub(in crate::control) fn position(
+pub(in crate::control) fn split_point(
     shard: &v1::Shard,
     points: &peer::SplitPoints,
     by: SplitBy,
@@ -142,25 +147,25 @@ pub(in crate::control) fn position(
 /// Returns the bucket boundary that best halves the load.
 fn by_load(shard: &v1::Shard, buckets: &[peer::LoadBucket]) -> Result<u64, String> {
     let load = |bucket: &peer::LoadBucket| u128::from(bucket.reads) + u128::from(bucket.writes);
-    let all: u128 = buckets.iter().map(load).sum();
-    if all == 0 {
+    let total: u128 = buckets.iter().map(load).sum();
+    if total == 0 {
         return Err(format!("s{} has had no recent load", shard.id));
     }
     let mut before = 0;
     let mut best: Option<(u128, u64)> = None;
     for bucket in buckets {
-        let larger = before.max(all - before);
-        let better = best.is_none_or(|(known, _)| larger < known);
+        let larger = before.max(total - before);
+        let better = best.is_none_or(|(smallest, _)| larger < smallest);
         if bucket.start > shard.start && better {
             best = Some((larger, bucket.start));
         }
         before += load(bucket);
     }
-    let most = buckets.iter().map(load).max().unwrap_or(0) * 100 / all;
+    let peak_percent = buckets.iter().map(load).max().unwrap_or(0) * 100 / total;
     match best {
-        Some((larger, at)) if larger * 100 <= all * PART_MAX_PERCENT => Ok(at),
+        Some((larger, at)) if larger * 100 <= total * PART_MAX_PERCENT => Ok(at),
         _ => Err(format!(
-            "{most} % of the load of s{} is on one narrow part of its arc: a split cannot \
+            "{peak_percent} % of the load of s{} is on one narrow part of its arc: a split cannot \
              divide one key or entity",
             shard.id
         )),

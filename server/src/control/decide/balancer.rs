@@ -15,13 +15,13 @@ use tokio::time::Instant;
 use v1::{NodeState, OperationKind, OperationState};
 
 use super::operations::OperationSpec;
-use super::planning::{moves_of, planned, settings, transfers_of};
+use super::planning::{make_plan, moves_of, settings, transfers_of};
 use crate::control::observed::ObservedState;
 use crate::control::operations_record::is_active;
 use crate::control::records::RecordSet;
 use crate::placement::model::Goal;
-use repair::{RepairContext, cancel_needless, empty_node, replace_voters};
-use start::{begin, may_begin};
+use repair::{RepairContext, cancel_needless, evacuate_node, replace_voters};
+use start::{begin, check_backoff};
 
 /// Minimum interval between leader-only rebalances: reported load covers the last 30 s.
 const LEADER_INTERVAL: Duration = Duration::from_secs(30);
@@ -29,81 +29,78 @@ const LEADER_INTERVAL: Duration = Duration::from_secs(30);
 /// Records automatic operations for departing nodes, missing voters and balance. Returns whether
 /// anything changed.
 pub(in crate::control) fn schedule(
-    snapshot: &mut RecordSet,
-    known: &ObservedState,
+    records: &mut RecordSet,
+    observed: &ObservedState,
     now: Instant,
     now_ms: u64,
 ) -> bool {
-    let mut changed = cancel_needless(snapshot, known);
-    let leaving: Vec<(u64, OperationKind)> = snapshot
+    let mut changed = cancel_needless(records, observed);
+    let leaving: Vec<(u64, OperationKind)> = records
         .map
         .nodes
         .iter()
         .filter_map(|node| match node.state() {
             NodeState::Decommissioning => Some((node.id, OperationKind::Decommission)),
-            _ if known.is_node_lost(node, &snapshot.operations, now) => {
+            _ if observed.is_node_lost(node, &records.operations, now) => {
                 Some((node.id, OperationKind::Repair))
             }
             _ => None,
         })
         .collect();
-    let context = RepairContext::new(snapshot, known, now);
-    for of_node in leaving {
-        changed |= empty_node(snapshot, &context, of_node, now_ms);
+    let context = RepairContext::new(records, observed, now);
+    for departure in leaving {
+        changed |= evacuate_node(records, &context, departure, now_ms);
     }
-    changed |= replace_voters(snapshot, &context, now_ms);
-    changed |= full_disks::relieve(snapshot, &context, now_ms);
-    changed |= prune_nodes::prune(snapshot, known, now);
-    let is_idle = snapshot.operations.active().next().is_none();
-    if is_idle && !snapshot.operations.manual && known.is_stable(snapshot, now) {
-        changed |= balance(snapshot, known, now, now_ms);
+    changed |= replace_voters(records, &context, now_ms);
+    changed |= full_disks::relieve(records, &context, now_ms);
+    changed |= prune_nodes::prune(records, observed, now);
+    let is_idle = records.operations.active().next().is_none();
+    if is_idle && !records.operations.balancing_off && observed.is_stable(records, now) {
+        changed |= balance(records, observed, now, now_ms);
     }
     changed
 }
 
 /// Starts an automatic rebalance. Leader-only rebalances need load and are rate-limited.
-fn balance(snapshot: &mut RecordSet, known: &ObservedState, now: Instant, now_ms: u64) -> bool {
+fn balance(records: &mut RecordSet, observed: &ObservedState, now: Instant, now_ms: u64) -> bool {
     let kind = OperationKind::Balance;
-    let Some(failures) = may_begin(&snapshot.operations, kind, 0, now_ms) else {
+    let Some(failures) = check_backoff(&records.operations, kind, 0, now_ms) else {
         return false;
     };
-    let plan = planned(snapshot, known, Goal::Balance, now);
+    let plan = make_plan(records, observed, Goal::Balance, now);
     let (moves, transfers) = (moves_of(&plan), transfers_of(&plan));
     if moves.is_empty() {
-        let load: u64 = snapshot.map.shards.iter().map(|shard| known.load(shard.id)).sum();
-        let is_busy = load > settings(snapshot, known, Goal::Balance).load_gap;
-        let last = snapshot.operations.list.iter().rev().find(|known| known.kind() == kind);
-        let every = u64::try_from(LEADER_INTERVAL.as_millis()).unwrap_or(u64::MAX);
-        let is_early = last.is_some_and(|last| now_ms < last.ended_ms.saturating_add(every));
-        if transfers.is_empty() || !is_busy || is_early {
+        let load: u64 = records.map.shards.iter().map(|shard| observed.load(shard.id)).sum();
+        let has_load = load > settings(records, observed, Goal::Balance).load_slack_min;
+        let last = records.operations.list.iter().rev().find(|it| it.kind() == kind);
+        let interval_ms = u64::try_from(LEADER_INTERVAL.as_millis()).unwrap_or(u64::MAX);
+        let is_early = last.is_some_and(|last| now_ms < last.ended_ms.saturating_add(interval_ms));
+        if transfers.is_empty() || !has_load || is_early {
             return false;
         }
         // Earlier leader-only rebalances have nothing to undo and would crowd the history.
-        snapshot
-            .operations
-            .list
-            .retain(|known| known.kind() != kind || known.moves_all > 0 || is_active(known));
+        records.operations.list.retain(|op| op.kind() != kind || op.moves_all > 0 || is_active(op));
     }
     begin(
-        snapshot,
+        records,
         OperationSpec { kind, moves, transfers, failures, ..OperationSpec::default() },
         now_ms,
     )
 }
 
 /// Returns the balancer's status for the API.
-pub(in crate::control) fn balancing(
-    snapshot: &RecordSet,
-    known: &ObservedState,
+pub(in crate::control) fn balancer_status(
+    records: &RecordSet,
+    observed: &ObservedState,
     now: Instant,
 ) -> v1::Balancing {
-    let operations = &snapshot.operations;
+    let operations = &records.operations;
     let mut reasons = Vec::new();
     let active: Vec<_> = operations.active().collect();
     let state = if !active.is_empty() {
         let messages = active.iter().map(|operation| &operation.message);
         reasons.extend(messages.filter(|message| !message.is_empty()).cloned());
-        let paused = active.iter().any(|known| known.state() == OperationState::Paused);
+        let paused = active.iter().any(|it| it.state() == OperationState::Paused);
         if paused {
             reasons.push("an operation is paused".to_owned());
         }
@@ -113,21 +110,21 @@ pub(in crate::control) fn balancing(
             true => v1::BalancerState::InProgress,
             false => v1::BalancerState::Stalled,
         }
-    } else if operations.manual {
+    } else if operations.balancing_off {
         v1::BalancerState::Off
-    } else if !known.is_stable(snapshot, now) {
+    } else if !observed.is_stable(records, now) {
         reasons.extend(
-            known.missing_nodes(snapshot, now).map(|node| format!("n{node} is unreachable")),
+            observed.missing_nodes(records, now).map(|node| format!("n{node} is unreachable")),
         );
-        let lost = known.damaged.len();
+        let lost = observed.damaged.len();
         if lost > 0 {
             reasons.push(format!("{lost} replicas are damaged: they are replaced first"));
         }
         v1::BalancerState::Starting
     } else {
-        let plan = planned(snapshot, known, Goal::Balance, now);
-        reasons.extend(known.full.iter().map(|node| full_disks::describe(*node)));
-        reasons.extend(known.unsplit.values().cloned());
+        let plan = make_plan(records, observed, Goal::Balance, now);
+        reasons.extend(observed.full.iter().map(|node| full_disks::describe(*node)));
+        reasons.extend(observed.split_refusals.values().cloned());
         reasons.extend(plan.stalls.iter().map(ToString::to_string));
         match reasons.is_empty() {
             true => v1::BalancerState::Ready,
@@ -137,7 +134,7 @@ pub(in crate::control) fn balancing(
     v1::Balancing {
         state: state.into(),
         reasons,
-        automatic: !operations.manual,
+        automatic: !operations.balancing_off,
         moves_at_a_time: operations.moves_at_a_time(),
         down_after_ms: operations.down_after_ms(),
         disk_fill_max: operations.disk_fill_max(),

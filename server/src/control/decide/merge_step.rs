@@ -14,8 +14,8 @@ use v1::{MergeStep, OperationState};
 
 use super::reshape::{
     ATTEMPTS_MAX, Action, BACKOFF_MS, FREEZE_MAX_MS, GATHER_MAX_MS, LAG_MAX, PACING_MESSAGE,
-    ReshapeChange, ReshapeFacts, attempt, cancelled, command, failed, find, has_open_moves,
-    is_paused, moves, must_pace, wait,
+    ReshapeChange, ReshapeFacts, attempt_id, cancelled, command, failed, find, has_open_moves,
+    is_changing, is_paused, must_pace, wait,
 };
 use crate::control::records::{RecordSet, is_voter};
 
@@ -25,24 +25,24 @@ const FREEZE_FAILPOINTS: u64 = 6;
 
 /// Decides the next action.
 pub(in crate::control) fn next(
-    snapshot: &RecordSet,
+    records: &RecordSet,
     operation: &v1::ClusterOperation,
     merge: &v1::ShardMerge,
-    seen: &ReshapeFacts,
+    facts: &ReshapeFacts,
 ) -> Action {
-    let (left, right) = (find(snapshot, merge.left), find(snapshot, merge.right));
+    let (left, right) = (find(records, merge.left), find(records, merge.right));
     match (merge.step(), left, right) {
-        (MergeStep::Absorb, Some(left), Some(_)) => absorb(operation, merge, left, seen),
-        (MergeStep::Flush, Some(left), _) => flush(operation, left, seen),
-        (MergeStep::End, Some(left), _) => end(operation, merge, left, seen),
-        (MergeStep::Cancel, Some(_), Some(_)) => roll_back(operation, merge, seen),
+        (MergeStep::Absorb, Some(left), Some(_)) => absorb(operation, merge, left, facts),
+        (MergeStep::Flush, Some(left), _) => flush(operation, left, facts),
+        (MergeStep::End, Some(left), _) => end(operation, merge, left, facts),
+        (MergeStep::Cancel, Some(_), Some(_)) => roll_back(operation, merge, facts),
         (MergeStep::Freeze, Some(left), Some(right)) => {
-            freeze(operation, merge, (left, right), seen)
+            freeze(operation, merge, (left, right), facts)
         }
         (MergeStep::Prepare, Some(left), Some(right)) => {
-            prepare(snapshot, operation, merge, (left, right), seen)
+            prepare(records, operation, merge, (left, right), facts)
         }
-        (_, Some(left), Some(right)) => gather(snapshot, operation, merge, (left, right), seen),
+        (_, Some(left), Some(right)) => gather(records, operation, merge, (left, right), facts),
         _ => failed("one of the two shards no longer exists"),
     }
 }
@@ -52,38 +52,38 @@ pub(in crate::control) fn are_neighbours(left: &v1::Shard, right: &v1::Shard) ->
     left.id != 0 && right.id != 0 && left.id != right.id && left.end != 0 && left.end == right.start
 }
 
-/// Returns the nodes of either shard that are in `of`.
-fn nodes<'a>(
+/// Returns the nodes of either shard that are in `among`.
+fn nodes_in<'a>(
     (left, right): (&'a v1::Shard, &'a v1::Shard),
-    of: &'a BTreeSet<u64>,
+    among: &'a BTreeSet<u64>,
 ) -> impl Iterator<Item = u64> + 'a {
     let replicas = left.replicas.iter().chain(&right.replicas);
-    replicas.map(|replica| replica.node).filter(|node| of.contains(node))
+    replicas.map(|replica| replica.node).filter(|node| among.contains(node))
 }
 
 /// Describes a lost replica of either shard. It cannot be repaired during the merge.
-fn broken((left, right): (&v1::Shard, &v1::Shard), seen: &ReshapeFacts) -> Option<String> {
+fn lost_replica((left, right): (&v1::Shard, &v1::Shard), facts: &ReshapeFacts) -> Option<String> {
     let mut replicas =
         [left, right].into_iter().flat_map(|it| it.replicas.iter().map(|replica| (it.id, replica)));
-    let (shard, lost) = replicas.find(|(_, replica)| seen.is_broken(replica))?;
+    let (shard, lost) = replicas.find(|(_, replica)| facts.is_replica_lost(replica))?;
     Some(format!("n{} has lost its replica of s{shard}", lost.node))
 }
 
 /// Describes a node that may lack space for the right shard. After the commit, both shards are
 /// unavailable until a majority has absorbed it.
-fn without_space(pair: (&v1::Shard, &v1::Shard), seen: &ReshapeFacts) -> Option<String> {
-    let node = nodes(pair, &seen.full).next()?;
+fn without_space(pair: (&v1::Shard, &v1::Shard), facts: &ReshapeFacts) -> Option<String> {
+    let node = nodes_in(pair, &facts.full).next()?;
     Some(format!(
         "the disk of n{node} is under its reserve: a merge copies one of the shards there"
     ))
 }
 
 fn gather(
-    snapshot: &RecordSet,
+    records: &RecordSet,
     operation: &v1::ClusterOperation,
     merge: &v1::ShardMerge,
     (left, right): (&v1::Shard, &v1::Shard),
-    seen: &ReshapeFacts,
+    facts: &ReshapeFacts,
 ) -> Action {
     let pair = (left, right);
     if has_open_moves(operation) {
@@ -95,31 +95,31 @@ fn gather(
     if !are_neighbours(left, right) {
         return failed("the shards are no longer adjacent");
     }
-    if let Some(why) = too_large(right, seen) {
+    if let Some(why) = too_large(right, facts) {
         return failed(why);
     }
     let mut steps = operation.moves.iter();
     if let Some(step) = steps.find(|step| step.state() == OperationState::Failed) {
         return failed(step.message.clone());
     }
-    if let Some(node) = nodes(pair, &seen.lost).next() {
+    if let Some(node) = nodes_in(pair, &facts.lost).next() {
         return failed(format!("n{node} is lost: its replicas must be replaced first"));
     }
-    if let Some(why) = broken(pair, seen) {
+    if let Some(why) = lost_replica(pair, facts) {
         return failed(format!("{why}: it must be replaced first"));
     }
-    if let Some(why) = without_space(pair, seen) {
+    if let Some(why) = without_space(pair, facts) {
         return failed(why);
     }
-    if let Some(node) = nodes(pair, &seen.silent).next() {
+    if let Some(node) = nodes_in(pair, &facts.unreachable).next() {
         return wait(format!("n{node} does not answer"));
     }
     if is_paused(operation) {
         return wait("paused");
     }
-    if pair_moves(snapshot, pair, seen) {
+    if either_is_changing(records, pair, facts) {
         let since = operation.began_ms.max(merge.freeze_until_ms);
-        return match seen.now_ms >= since.saturating_add(GATHER_MAX_MS) {
+        return match facts.now_ms >= since.saturating_add(GATHER_MAX_MS) {
             true => failed("the shards' replicas kept changing for an hour"),
             false => wait("waiting for the shards' replica moves to finish"),
         };
@@ -132,27 +132,27 @@ fn gather(
         0 => 0,
         attempts => BACKOFF_MS << attempts.min(ATTEMPTS_MAX),
     };
-    match seen.now_ms >= merge.freeze_until_ms.saturating_add(pause) {
+    match facts.now_ms >= merge.freeze_until_ms.saturating_add(pause) {
         true => Action::Record(ReshapeChange::Prepare),
         false => Action::Wait(operation.message.clone()),
     }
 }
 
-fn pair_moves(
-    snapshot: &RecordSet,
+fn either_is_changing(
+    records: &RecordSet,
     (left, right): (&v1::Shard, &v1::Shard),
-    seen: &ReshapeFacts,
+    facts: &ReshapeFacts,
 ) -> bool {
-    [left, right].into_iter().any(|shard| moves(snapshot, shard, &seen.left_behind))
+    [left, right].into_iter().any(|shard| is_changing(records, shard, &facts.stranded))
 }
 
 /// Returns the (from, to) nodes that colocate the right shard's voters with the left's; 0 means
 /// none.
 pub(in crate::control) fn colocation_moves(left: &v1::Shard, right: &v1::Shard) -> Vec<(u64, u64)> {
-    let on = |shard: &v1::Shard| -> BTreeSet<u64> {
+    let voter_nodes = |shard: &v1::Shard| -> BTreeSet<u64> {
         shard.replicas.iter().filter(|replica| is_voter(replica)).map(|r| r.node).collect()
     };
-    let (left, right) = (on(left), on(right));
+    let (left, right) = (voter_nodes(left), voter_nodes(right));
     let mut from = right.difference(&left).copied();
     let mut to = left.difference(&right).copied();
     let mut moves = Vec::new();
@@ -177,72 +177,74 @@ fn unpaired_learners(left: &v1::Shard, right: &v1::Shard) -> Vec<(u64, u64, u64)
 }
 
 fn prepare(
-    snapshot: &RecordSet,
+    records: &RecordSet,
     operation: &v1::ClusterOperation,
     merge: &v1::ShardMerge,
     (left, right): (&v1::Shard, &v1::Shard),
-    seen: &ReshapeFacts,
+    facts: &ReshapeFacts,
 ) -> Action {
     let pair = (left, right);
-    let stop = |why: String| Action::Record(ReshapeChange::Cancel { why });
+    let cancel = |why: String| Action::Record(ReshapeChange::Cancel { why });
     if operation.cancelling {
-        return stop(operation.message.clone());
+        return cancel(operation.message.clone());
     }
-    if let Some(node) = nodes(pair, &seen.silent).chain(nodes(pair, &seen.lost)).next() {
-        return stop(format!("n{node} does not answer"));
+    if let Some(node) = nodes_in(pair, &facts.unreachable).chain(nodes_in(pair, &facts.lost)).next()
+    {
+        return cancel(format!("n{node} does not answer"));
     }
-    if let Some(why) = broken(pair, seen).or_else(|| without_space(pair, seen)) {
-        return stop(why);
+    if let Some(why) = lost_replica(pair, facts).or_else(|| without_space(pair, facts)) {
+        return cancel(why);
     }
-    if seen.now_ms >= merge.freeze_until_ms {
-        return stop(format!("shards not ready within ten minutes: {}", operation.message));
+    if facts.now_ms >= merge.freeze_until_ms {
+        return cancel(format!("shards not ready within ten minutes: {}", operation.message));
     }
     for (shard, epoch, absorbs) in
         [(left, merge.left_epoch, true), (right, merge.right_epoch, false)]
     {
-        let Some(group) = seen.shard(shard.id) else {
+        let Some(group) = facts.shard(shard.id) else {
             return wait(format!("s{} does not answer", shard.id));
         };
         if group.epoch > epoch {
-            return stop(format!("the members of s{} have changed", shard.id));
+            return cancel(format!("the members of s{} have changed", shard.id));
         }
-        if group.merging != attempt(operation) {
+        if group.merging != attempt_id(operation) {
             let other = if absorbs { merge.right } else { merge.left };
             let command = command(operation, shard.id, ReshapeStep::Prepare, epoch);
             // The group checks these against its membership while the merge can still be cancelled.
-            let own = |replica: &v1::Replica| peer::ReplicaPair { replica: replica.id, other: 0 };
-            let replicas = shard.replicas.iter().map(own).collect();
+            let to_pair =
+                |replica: &v1::Replica| peer::ReplicaPair { replica: replica.id, other: 0 };
+            let replicas = shard.replicas.iter().map(to_pair).collect();
             return Action::Send(Box::new(peer::Reshape { other, absorbs, replicas, ..command }));
         }
     }
     for shard in [left, right] {
-        if let Some(why) = unready(shard, seen) {
+        if let Some(why) = why_not_ready(shard, facts) {
             return wait(why);
         }
     }
-    if let Some(why) = too_large(right, seen) {
-        return stop(why);
+    if let Some(why) = too_large(right, facts) {
+        return cancel(why);
     }
     match () {
         () if is_paused(operation) => wait("paused"),
-        () if must_pace(snapshot, operation, seen.now_ms) => wait(PACING_MESSAGE),
+        () if must_pace(records, operation, facts.now_ms) => wait(PACING_MESSAGE),
         () => Action::Record(ReshapeChange::Freeze {
-            for_ms: FREEZE_MAX_MS + FREEZE_FAILPOINTS * seen.failpoint_ms,
+            for_ms: FREEZE_MAX_MS + FREEZE_FAILPOINTS * facts.failpoint_ms,
         }),
     }
 }
 
 /// Returns why a shard cannot freeze or absorb yet. A replica's report on out-of-range keys counts
 /// only at the current epoch; an older one may predate a split.
-fn unready(shard: &v1::Shard, seen: &ReshapeFacts) -> Option<String> {
-    let group = seen.shard(shard.id)?;
-    let near = |it: &v1::GroupStatus| {
+fn why_not_ready(shard: &v1::Shard, facts: &ReshapeFacts) -> Option<String> {
+    let group = facts.shard(shard.id)?;
+    let caught_up = |it: &v1::GroupStatus| {
         it.epoch == group.epoch && it.applied_index + LAG_MAX >= group.applied_index
     };
-    let all = |fits: &dyn Fn(&v1::GroupStatus) -> bool| {
-        shard.replicas.iter().all(|replica| seen.of(replica).is_some_and(fits))
+    let all = |check: &dyn Fn(&v1::GroupStatus) -> bool| {
+        shard.replicas.iter().all(|replica| facts.status(replica).is_some_and(check))
     };
-    if !all(&near) {
+    if !all(&caught_up) {
         return Some(format!("replicas of s{} are behind", shard.id));
     }
     let clean = |it: &v1::GroupStatus| it.foreign_free > 0;
@@ -252,8 +254,8 @@ fn unready(shard: &v1::Shard, seen: &ReshapeFacts) -> Option<String> {
 
 /// Returns why a shard is too large to absorb, once its leader reports a size without out-of-range
 /// keys.
-fn too_large(right: &v1::Shard, seen: &ReshapeFacts) -> Option<String> {
-    let leader = seen.leading(right.id).filter(|leader| leader.foreign_free > 0)?;
+fn too_large(right: &v1::Shard, facts: &ReshapeFacts) -> Option<String> {
+    let leader = facts.leader_status(right.id).filter(|leader| leader.foreign_free > 0)?;
     check_size(right.id, leader.state_bytes).err()
 }
 
@@ -274,22 +276,23 @@ fn freeze(
     operation: &v1::ClusterOperation,
     merge: &v1::ShardMerge,
     (left, right): (&v1::Shard, &v1::Shard),
-    seen: &ReshapeFacts,
+    facts: &ReshapeFacts,
 ) -> Action {
     let frozen = |replica: &v1::Replica| {
-        seen.of(replica).filter(|status| status.frozen_for == attempt(operation))
+        facts.status(replica).filter(|status| status.frozen_for == attempt_id(operation))
     };
     let all: Vec<Option<&v1::GroupStatus>> = right.replicas.iter().map(frozen).collect();
-    if operation.cancelling || seen.now_ms >= merge.freeze_until_ms {
+    if operation.cancelling || facts.now_ms >= merge.freeze_until_ms {
         let why = match operation.cancelling {
             true => operation.message.clone(),
             false => format!("s{} was not frozen everywhere within half a second", right.id),
         };
         return Action::Record(ReshapeChange::Cancel { why });
     }
-    let passed = |shard: &v1::Shard, epoch| seen.shard(shard.id).is_some_and(|it| it.epoch > epoch);
+    let is_past =
+        |shard: &v1::Shard, epoch| facts.shard(shard.id).is_some_and(|it| it.epoch > epoch);
     // A freeze keeps the epoch, so a higher epoch means that this attempt was ended.
-    if passed(left, merge.left_epoch) || passed(right, merge.right_epoch) {
+    if is_past(left, merge.left_epoch) || is_past(right, merge.right_epoch) {
         return Action::Record(ReshapeChange::Cancel {
             why: "ended by another controller".to_owned(),
         });
@@ -311,28 +314,28 @@ fn absorb(
     operation: &v1::ClusterOperation,
     merge: &v1::ShardMerge,
     left: &v1::Shard,
-    seen: &ReshapeFacts,
+    facts: &ReshapeFacts,
 ) -> Action {
-    let Some(taken) = &merge.taken else { return wait("the right shard is not recorded") };
-    let Some(group) = seen.shard(left.id) else {
+    let Some(absorbed) = &merge.taken else { return wait("the right shard is not recorded") };
+    let Some(group) = facts.shard(left.id) else {
         return wait(format!("s{} does not answer", left.id));
     };
-    if group.absorbed == attempt(operation)
-        || (group.epoch > merge.left_epoch && group.end == taken.end)
+    if group.absorbed == attempt_id(operation)
+        || (group.epoch > merge.left_epoch && group.end == absorbed.end)
     {
         return Action::Record(ReshapeChange::Taken { epoch: group.epoch });
     }
-    if let Some((from, to)) = needed_transfer(attempt(operation), (left, taken), seen) {
+    if let Some((from, to)) = needed_transfer(attempt_id(operation), (left, absorbed), facts) {
         return Action::Transfer { shard: left.id, from, to };
     }
     let pair = |replica: &v1::Replica| {
-        let other = taken.replicas.iter().find(|other| other.node == replica.node)?;
+        let other = absorbed.replicas.iter().find(|other| other.node == replica.node)?;
         Some(peer::ReplicaPair { replica: replica.id, other: other.id })
     };
     let command = peer::Reshape {
-        other: taken.id,
+        other: absorbed.id,
         replicas: left.replicas.iter().filter_map(pair).collect(),
-        descriptor: prost::Message::encode_to_vec(taken).into(),
+        descriptor: prost::Message::encode_to_vec(absorbed).into(),
         frozen_at: merge.frozen_at,
         ..command(operation, left.id, ReshapeStep::Absorb, merge.left_epoch)
     };
@@ -343,39 +346,41 @@ fn absorb(
 /// frozen or is unusable. The merge is committed, so another voter must absorb it.
 fn needed_transfer(
     merge: u64,
-    (left, taken): (&v1::Shard, &v1::Shard),
-    seen: &ReshapeFacts,
+    (left, absorbed): (&v1::Shard, &v1::Shard),
+    facts: &ReshapeFacts,
 ) -> Option<(u64, u64)> {
-    let from = seen.leader(left.id)?;
+    let from = facts.leader(left.id)?;
     let frozen = |node: u64| {
-        let right = taken.replicas.iter().find(|replica| replica.node == node);
-        right.and_then(|right| seen.of(right)).map(|right| right.frozen_for == merge)
+        let right = absorbed.replicas.iter().find(|replica| replica.node == node);
+        right.and_then(|right| facts.status(right)).map(|right| right.frozen_for == merge)
     };
-    if frozen(from) != Some(false) && seen.refused_by != Some(from) {
+    if frozen(from) != Some(false) && facts.refused_by != Some(from) {
         return None;
     }
-    let runs = |voter: &&v1::Replica| {
-        !seen.silent.contains(&voter.node) && seen.of(voter).is_some() && !seen.is_broken(voter)
+    let is_running = |voter: &&v1::Replica| {
+        !facts.unreachable.contains(&voter.node)
+            && facts.status(voter).is_some()
+            && !facts.is_replica_lost(voter)
     };
-    let voters = left.replicas.iter().filter(|replica| is_voter(replica)).filter(runs);
+    let voters = left.replicas.iter().filter(|replica| is_voter(replica)).filter(is_running);
     let mut others = voters.map(|voter| voter.node).filter(|node| *node != from);
     others.find(|node| frozen(*node) == Some(true)).map(|to| (from, to))
 }
 
-fn flush(operation: &v1::ClusterOperation, left: &v1::Shard, seen: &ReshapeFacts) -> Action {
-    let merge = attempt(operation);
+fn flush(operation: &v1::ClusterOperation, left: &v1::Shard, facts: &ReshapeFacts) -> Action {
+    let merge = attempt_id(operation);
     let durable = |replica: &v1::Replica| {
-        seen.of(replica).is_some_and(|it| it.absorbed == merge && it.absorbed_durable)
+        facts.status(replica).is_some_and(|it| it.absorbed == merge && it.absorbed_durable)
     };
     let voters: Vec<&v1::Replica> = left.replicas.iter().filter(|it| is_voter(it)).collect();
-    let hold = voters.iter().filter(|voter| durable(voter)).count();
+    let flushed = voters.iter().filter(|voter| durable(voter)).count();
     // Lost or damaged replicas are rebuilt from the others, so only those need the data.
-    let goes_on = |replica: &v1::Replica| {
+    let can_skip = |replica: &v1::Replica| {
         // A replica on a full disk may never flush, and cannot be moved away until the merge ends.
-        let is_out = seen.lost.contains(&replica.node) || seen.full.contains(&replica.node);
-        2 * hold > voters.len() && (is_out || seen.is_broken(replica))
+        let is_out = facts.lost.contains(&replica.node) || facts.full.contains(&replica.node);
+        2 * flushed > voters.len() && (is_out || facts.is_replica_lost(replica))
     };
-    match left.replicas.iter().find(|replica| !durable(replica) && !goes_on(replica)) {
+    match left.replicas.iter().find(|replica| !durable(replica) && !can_skip(replica)) {
         Some(replica) => wait(format!("merged data is not yet durable on n{}", replica.node)),
         None => Action::Record(ReshapeChange::Flushed),
     }
@@ -384,10 +389,10 @@ fn flush(operation: &v1::ClusterOperation, left: &v1::Shard, seen: &ReshapeFacts
 /// Returns the absorbing shard's replica on the same node, which may still need a leaving replica's
 /// files.
 pub(in crate::control) fn needed_by<'a>(
-    snapshot: &'a RecordSet,
+    records: &'a RecordSet,
     leaving: &peer::LeavingReplica,
 ) -> Option<&'a v1::Replica> {
-    let shard = find(snapshot, leaving.taken_by).filter(|_| leaving.taken_by != 0)?;
+    let shard = find(records, leaving.taken_by).filter(|_| leaving.taken_by != 0)?;
     shard.replicas.iter().find(|replica| replica.node == leaving.node)
 }
 
@@ -401,7 +406,7 @@ pub(in crate::control) fn has_absorbed(
 }
 
 /// Returns whether a merge is committed and can only roll forward.
-pub(in crate::control) fn is_decided(operation: &v1::ClusterOperation) -> bool {
+pub(in crate::control) fn is_committed(operation: &v1::ClusterOperation) -> bool {
     use MergeStep::{Absorb, Done, End, Flush};
     let merge = operation.merge.as_ref();
     merge.is_some_and(|merge| matches!(merge.step(), Absorb | Flush | End | Done))
@@ -411,11 +416,11 @@ fn end(
     operation: &v1::ClusterOperation,
     merge: &v1::ShardMerge,
     left: &v1::Shard,
-    seen: &ReshapeFacts,
+    facts: &ReshapeFacts,
 ) -> Action {
-    match seen.shard(left.id) {
+    match facts.shard(left.id) {
         None => wait(format!("s{} does not answer", left.id)),
-        Some(group) if group.epoch > merge.left_epoch && group.merging != attempt(operation) => {
+        Some(group) if group.epoch > merge.left_epoch && group.merging != attempt_id(operation) => {
             Action::Record(ReshapeChange::Ended { epoch: group.epoch })
         }
         Some(_) => {
@@ -428,17 +433,17 @@ fn end(
 fn roll_back(
     operation: &v1::ClusterOperation,
     merge: &v1::ShardMerge,
-    seen: &ReshapeFacts,
+    facts: &ReshapeFacts,
 ) -> Action {
     let mut epochs = Vec::new();
     for (shard, epoch, step) in [
         (merge.right, merge.right_epoch, ReshapeStep::Thaw),
         (merge.left, merge.left_epoch, ReshapeStep::End),
     ] {
-        let Some(group) = seen.shard(shard) else {
+        let Some(group) = facts.shard(shard) else {
             return wait(format!("s{shard} does not answer"));
         };
-        let is_free = ![group.merging, group.frozen_for].contains(&attempt(operation));
+        let is_free = ![group.merging, group.frozen_for].contains(&attempt_id(operation));
         if group.epoch <= epoch || !is_free {
             return Action::Send(Box::new(command(operation, shard, step, group.epoch.max(epoch))));
         }

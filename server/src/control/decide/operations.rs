@@ -40,9 +40,9 @@ const PREEMPTED: &str = "preempted by a repair of its shard";
 #[derive(Debug, Clone, Default)]
 pub(in crate::control) struct Reachability {
     /// Unreachable nodes.
-    pub(in crate::control) silent: BTreeSet<u64>,
+    pub(in crate::control) unreachable: BTreeSet<u64>,
     /// Nodes to which no move may start, with the reason.
-    pub(in crate::control) closed: BTreeMap<u64, &'static str>,
+    pub(in crate::control) ineligible: BTreeMap<u64, &'static str>,
     /// Permanently lost nodes.
     pub(in crate::control) lost: BTreeSet<u64>,
 }
@@ -52,15 +52,15 @@ impl Reachability {
     /// does not count against concurrency limits.
     fn can_proceed(&self, map: &v1::ShardMap, step: &v1::OperationMove) -> bool {
         let shard = map.shards.iter().find(|shard| shard.id == step.shard);
-        !self.silent.contains(&step.to_node)
-            && shard.is_some_and(|shard| has_majority(shard, &self.silent))
+        !self.unreachable.contains(&step.to_node)
+            && shard.is_some_and(|shard| has_majority(shard, &self.unreachable))
     }
 
     /// Returns whether a node became unreachable only recently. No move to it starts, or it would
     /// get all their snapshots at once on its return.
     fn is_briefly_down(&self, node: u64) -> bool {
-        self.silent.contains(&node)
-            && !self.closed.contains_key(&node)
+        self.unreachable.contains(&node)
+            && !self.ineligible.contains_key(&node)
             && !self.lost.contains(&node)
     }
 }
@@ -83,7 +83,7 @@ fn is_cluster_wide(kind: OperationKind) -> bool {
 }
 
 /// Returns the priority, lowest first: repairs, decommissions, then optimizations.
-fn rank(kind: OperationKind) -> u8 {
+fn priority(kind: OperationKind) -> u8 {
     match kind {
         OperationKind::Repair => 0,
         OperationKind::Decommission => 1,
@@ -93,7 +93,7 @@ fn rank(kind: OperationKind) -> u8 {
 
 /// Returns whether this kind is a repair or a decommission.
 fn is_urgent(kind: OperationKind) -> bool {
-    rank(kind) < 2
+    priority(kind) < 2
 }
 
 /// Checks the limit on active operations. Decommissions never use up the slots of repairs.
@@ -116,56 +116,56 @@ pub(in crate::control) fn check_capacity(
 /// pending moves and skip shards with running ones. Other kinds are refused if their shards are
 /// busy.
 pub(in crate::control) fn begin(
-    snapshot: &mut RecordSet,
-    work: OperationSpec,
+    records: &mut RecordSet,
+    spec: OperationSpec,
     now_ms: u64,
 ) -> Result<u64, String> {
-    let operations = &snapshot.operations;
+    let operations = &records.operations;
     let active: Vec<&v1::ClusterOperation> = operations.active().collect();
     let reshapes = |other: &v1::ClusterOperation| other.split.is_some() || other.merge.is_some();
     let active: Vec<_> = active.into_iter().filter(|other| !reshapes(other)).collect();
     let other =
-        active.iter().find(|other| is_cluster_wide(work.kind) || is_cluster_wide(other.kind()));
-    let is_urgent = is_urgent(work.kind);
+        active.iter().find(|other| is_cluster_wide(spec.kind) || is_cluster_wide(other.kind()));
+    let is_urgent = is_urgent(spec.kind);
     if let Some(other) = other.filter(|_| !is_urgent) {
         return Err(format!("operation {} is in progress: wait for it, or cancel it", other.id));
     }
-    check_capacity(operations, work.kind)?;
+    check_capacity(operations, spec.kind)?;
     if is_urgent {
-        preempt(&mut snapshot.operations, work.kind, &work.moves);
+        preempt(&mut records.operations, spec.kind, &spec.moves);
     }
-    let operations = &snapshot.operations;
+    let operations = &records.operations;
     let mut moves = Vec::new();
-    for planned in &work.moves {
+    for planned in &spec.moves {
         if is_urgent && operations.blocks_repair(planned.shard) {
             continue;
         }
         if !is_urgent && operations.is_busy(planned.shard) {
             return Err(format!("another operation is already moving s{}", planned.shard));
         }
-        moves.push(to_recorded(&snapshot.map, planned)?);
+        moves.push(to_recorded(&records.map, planned)?);
         if moves.len() == MOVES_MAX {
             break;
         }
     }
-    if work.kind == OperationKind::Repair && moves.is_empty() {
+    if spec.kind == OperationKind::Repair && moves.is_empty() {
         // An empty repair would end and restart endlessly, publishing a new map each time.
         return Err("none of its replicas can be moved yet".to_owned());
     }
     let id = operations.last_id + 1;
-    let operations = &mut snapshot.operations;
+    let operations = &mut records.operations;
     operations.last_id = id;
     operations.list.push(v1::ClusterOperation {
         id,
-        kind: work.kind.into(),
+        kind: spec.kind.into(),
         state: OperationState::Running.into(),
         moves_all: moves.len() as u32,
         moves,
-        transfers: work.transfers.into_iter().take(MOVES_MAX).collect(),
+        transfers: spec.transfers.into_iter().take(MOVES_MAX).collect(),
         began_ms: now_ms,
-        node: work.node,
-        undoes: work.undoes,
-        failures: work.failures,
+        node: spec.node,
+        undoes: spec.undoes,
+        failures: spec.failures,
         ..Default::default()
     });
     Ok(id)
@@ -178,14 +178,15 @@ pub(in crate::control) fn preempt(
     kind: OperationKind,
     moves: &[v1::PlannedMove],
 ) -> bool {
-    let is_taken = |shard: u64| moves.iter().any(|planned| planned.shard == shard);
+    let is_claimed = |shard: u64| moves.iter().any(|planned| planned.shard == shard);
     let mut changed = false;
     for operation in &mut operations.list {
-        if !is_active(operation) || rank(operation.kind()) <= rank(kind) {
+        if !is_active(operation) || priority(operation.kind()) <= priority(kind) {
             continue;
         }
         let gathers = operation.merge.as_ref().is_some_and(|merge| {
-            merge.step() <= v1::MergeStep::Gather && (is_taken(merge.left) || is_taken(merge.right))
+            merge.step() <= v1::MergeStep::Gather
+                && (is_claimed(merge.left) || is_claimed(merge.right))
         });
         if gathers && !operation.cancelling {
             operation.cancelling = true;
@@ -193,7 +194,7 @@ pub(in crate::control) fn preempt(
             changed = true;
         }
         for step in &mut operation.moves {
-            if is_taken(step.shard) && step.state() == OperationState::Pending {
+            if is_claimed(step.shard) && step.state() == OperationState::Pending {
                 step.state = OperationState::Cancelled.into();
                 step.message = PREEMPTED.to_owned();
                 changed = true;
@@ -205,30 +206,30 @@ pub(in crate::control) fn preempt(
 
 /// Adds moves to a running repair or decommission. Returns whether anything changed.
 pub(in crate::control) fn extend(
-    snapshot: &mut RecordSet,
+    records: &mut RecordSet,
     id: u64,
     moves: &[v1::PlannedMove],
 ) -> bool {
-    let kind = snapshot.operations.find(id).map(v1::ClusterOperation::kind).unwrap_or_default();
-    let preempted = preempt(&mut snapshot.operations, kind, moves);
+    let kind = records.operations.find(id).map(v1::ClusterOperation::kind).unwrap_or_default();
+    let preempted = preempt(&mut records.operations, kind, moves);
     let open = |operation: &v1::ClusterOperation| {
         operation.moves.iter().filter(|step| !has_ended(step.state())).count()
     };
-    let open = snapshot.operations.find(id).map_or(0, open);
+    let open = records.operations.find(id).map_or(0, open);
     let new: Vec<v1::OperationMove> = moves
         .iter()
-        .filter(|planned| !snapshot.operations.blocks_repair(planned.shard))
-        .filter_map(|planned| to_recorded(&snapshot.map, planned).ok())
+        .filter(|planned| !records.operations.blocks_repair(planned.shard))
+        .filter_map(|planned| to_recorded(&records.map, planned).ok())
         .take(MOVES_MAX.saturating_sub(open))
         .collect();
-    let operation = snapshot.operations.list.iter_mut().find(|operation| operation.id == id);
+    let operation = records.operations.list.iter_mut().find(|operation| operation.id == id);
     let Some(operation) = operation.filter(|_| !new.is_empty()) else {
         return preempted;
     };
     // Finished moves are only counted, to bound the record. Failed ones are kept for the final
     // message.
     operation.moves.retain(|step| match step.state() {
-        OperationState::Failed => open > 0 && new.iter().all(|again| again.shard != step.shard),
+        OperationState::Failed => open > 0 && new.iter().all(|retry| retry.shard != step.shard),
         state => !has_ended(state),
     });
     operation.moves_all = operation.moves_done + (operation.moves.len() + new.len()) as u32;
@@ -272,33 +273,33 @@ pub(in crate::control) fn to_recorded(
 /// Updates operations from the map and starts moves as limits and reachability allow. Returns
 /// whether anything changed.
 pub(in crate::control) fn advance(
-    snapshot: &mut RecordSet,
+    records: &mut RecordSet,
     reach: &Reachability,
     now_ms: u64,
 ) -> bool {
     // Fast path: this runs several times a second.
-    if snapshot.operations.active().next().is_none() {
+    if records.operations.active().next().is_none() {
         return false;
     }
-    let before = (snapshot.operations.clone(), snapshot.ids);
-    let mut list = std::mem::take(&mut snapshot.operations.list);
+    let before = (records.operations.clone(), records.ids);
+    let mut list = std::mem::take(&mut records.operations.list);
     let mut map_changed = false;
     for operation in list.iter_mut().filter(|operation| is_active(operation)) {
-        map_changed |= update_moves(snapshot, operation);
+        map_changed |= update_moves(records, operation);
     }
-    snapshot.operations.list = list;
-    start_moves(snapshot, reach);
-    let mut list = std::mem::take(&mut snapshot.operations.list);
+    records.operations.list = list;
+    start_moves(records, reach);
+    let mut list = std::mem::take(&mut records.operations.list);
     for operation in list.iter_mut().filter(|operation| is_active(operation)) {
-        end(snapshot, operation, reach, now_ms);
+        end_if_done(records, operation, reach, now_ms);
     }
-    snapshot.operations.list = list;
-    snapshot.operations.prune_history();
-    map_changed || before != (snapshot.operations.clone(), snapshot.ids)
+    records.operations.list = list;
+    records.operations.prune_history();
+    map_changed || before != (records.operations.clone(), records.ids)
 }
 
 /// Updates an operation's moves from the map. Returns whether the map changed.
-fn update_moves(snapshot: &mut RecordSet, operation: &mut v1::ClusterOperation) -> bool {
+fn update_moves(records: &mut RecordSet, operation: &mut v1::ClusterOperation) -> bool {
     let (cancelling, mut map_changed) = (operation.cancelling, false);
     for step in &mut operation.moves {
         match step.state() {
@@ -307,9 +308,9 @@ fn update_moves(snapshot: &mut RecordSet, operation: &mut v1::ClusterOperation) 
             }
             OperationState::Running => {
                 if cancelling {
-                    map_changed |= roll_back(snapshot, step);
+                    map_changed |= roll_back(records, step);
                 }
-                map_changed |= update_move(snapshot, step, cancelling);
+                map_changed |= update_move(records, step, cancelling);
             }
             _ => continue,
         }
@@ -323,44 +324,45 @@ fn update_moves(snapshot: &mut RecordSet, operation: &mut v1::ClusterOperation) 
 /// Rolls a move back: the joining replica leaves and the source stays. If the group has promoted
 /// the new replica meanwhile, the map learns that later and keeps it. Returns whether anything
 /// changed.
-fn roll_back(snapshot: &mut RecordSet, step: &v1::OperationMove) -> bool {
-    let RecordSet { map, leaving, .. } = snapshot;
+fn roll_back(records: &mut RecordSet, step: &v1::OperationMove) -> bool {
+    let RecordSet { map, leaving, .. } = records;
     let Some(shard) = map.shards.iter_mut().find(|shard| shard.id == step.shard) else {
         return false;
     };
-    let comes = |replica: &v1::Replica| replica.id == step.to_replica && replica.joining;
-    let left = shard.replicas.iter().filter(|replica| comes(replica)).map(|replica| {
+    let incoming = |replica: &v1::Replica| replica.id == step.to_replica && replica.joining;
+    let withdrawn = shard.replicas.iter().filter(|replica| incoming(replica)).map(|replica| {
         let (shard, replica, node) = (step.shard, replica.id, replica.node);
         peer::LeavingReplica { shard, replica, node, ..Default::default() }
     });
     let before = leaving.len();
-    leaving.extend(left);
-    shard.replicas.retain(|replica| !comes(replica));
-    let goes = shard.replicas.iter_mut().find(|replica| replica.id == step.from_replica);
-    let stays = goes.filter(|replica| replica.goes).map(|replica| replica.goes = false);
-    leaving.len() > before || stays.is_some()
+    leaving.extend(withdrawn);
+    shard.replicas.retain(|replica| !incoming(replica));
+    let outgoing = shard.replicas.iter_mut().find(|replica| replica.id == step.from_replica);
+    let restored = outgoing.filter(|replica| replica.goes).map(|replica| replica.goes = false);
+    leaving.len() > before || restored.is_some()
 }
 
 /// Updates one running move. Returns whether the map changed.
-fn update_move(snapshot: &mut RecordSet, step: &mut v1::OperationMove, cancelling: bool) -> bool {
-    let shard = snapshot.map.shards.iter().find(|shard| shard.id == step.shard);
+fn update_move(records: &mut RecordSet, step: &mut v1::OperationMove, cancelling: bool) -> bool {
+    let shard = records.map.shards.iter().find(|shard| shard.id == step.shard);
     let find = |id: u64| shard.and_then(|shard| shard.replicas.iter().find(|r| r.id == id));
-    let comes = find(step.to_replica).filter(|_| step.to_node != 0);
-    let goes = find(step.from_replica).filter(|_| step.from_replica != 0);
-    let came = step.to_node == 0
-        || comes.is_some_and(|comes| comes.role() == v1::ReplicaRole::Voter && !comes.joining);
-    let lost = step.to_node != 0 && comes.is_none();
-    let (state, message) = match (came, goes) {
+    let incoming = find(step.to_replica).filter(|_| step.to_node != 0);
+    let outgoing = find(step.from_replica).filter(|_| step.from_replica != 0);
+    let is_promoted = step.to_node == 0
+        || incoming
+            .is_some_and(|incoming| incoming.role() == v1::ReplicaRole::Voter && !incoming.joining);
+    let lost = step.to_node != 0 && incoming.is_none();
+    let (state, message) = match (is_promoted, outgoing) {
         (true, None) => (OperationState::Done, String::new()),
         _ if cancelling && (lost || step.to_node == 0) => {
             (OperationState::Cancelled, String::new())
         }
         // A sole voter can be removed only after its replacement votes.
-        (true, Some(goes)) if !goes.goes && step.to_node != 0 => {
-            let goes = goes.id;
-            let shards = snapshot.map.shards.iter_mut().filter(|shard| shard.id == step.shard);
+        (true, Some(outgoing)) if !outgoing.goes && step.to_node != 0 => {
+            let outgoing = outgoing.id;
+            let shards = records.map.shards.iter_mut().filter(|shard| shard.id == step.shard);
             let mut replicas = shards.flat_map(|shard| &mut shard.replicas);
-            replicas.find(|r| r.id == goes).into_iter().for_each(|replica| replica.goes = true);
+            replicas.find(|r| r.id == outgoing).into_iter().for_each(|replica| replica.goes = true);
             return true;
         }
         _ if lost && step.attempts >= ATTEMPTS_MAX => {
@@ -374,7 +376,7 @@ fn update_move(snapshot: &mut RecordSet, step: &mut v1::OperationMove, cancellin
             (OperationState::Pending, why)
         }
         (false, None) if step.from_replica != 0 => {
-            roll_back(snapshot, step);
+            roll_back(records, step);
             let why = format!("the voter on n{} was removed outside this move", step.from_node);
             (OperationState::Failed, why)
         }
@@ -386,46 +388,46 @@ fn update_move(snapshot: &mut RecordSet, step: &mut v1::OperationMove, cancellin
 }
 
 /// Starts moves up to the concurrency limit: repairs first, then older operations.
-fn start_moves(snapshot: &mut RecordSet, reach: &Reachability) {
-    let mut slots = snapshot.operations.moves_at_a_time() as usize;
-    let mut taking: BTreeMap<u64, usize> = BTreeMap::new();
+fn start_moves(records: &mut RecordSet, reach: &Reachability) {
+    let mut slots = records.operations.moves_at_a_time() as usize;
+    let mut inbound: BTreeMap<u64, usize> = BTreeMap::new();
     // A shard's voters change one at a time, and never during a split or merge.
-    let shards = snapshot.map.shards.iter().map(|shard| shard.id);
+    let shards = records.map.shards.iter().map(|shard| shard.id);
     let mut moving: BTreeSet<u64> =
-        shards.filter(|shard| snapshot.operations.is_reshaped(*shard)).collect();
-    for step in snapshot.operations.running() {
+        shards.filter(|shard| records.operations.is_reshape_locked(*shard)).collect();
+    for step in records.operations.running_moves() {
         moving.insert(step.shard);
-        if reach.can_proceed(&snapshot.map, step) {
-            *taking.entry(step.to_node).or_default() += 1;
+        if reach.can_proceed(&records.map, step) {
+            *inbound.entry(step.to_node).or_default() += 1;
             slots = slots.saturating_sub(1);
         }
     }
     if slots == 0 {
         return;
     }
-    let mut list = std::mem::take(&mut snapshot.operations.list);
-    let running = list.iter_mut().filter(|known| known.state() == OperationState::Running);
+    let mut list = std::mem::take(&mut records.operations.list);
+    let running = list.iter_mut().filter(|op| op.state() == OperationState::Running);
     let steps = running.flat_map(|operation| {
         let kind = operation.kind();
         operation.moves.iter_mut().map(move |step| (kind, step))
     });
     let mut steps: Vec<_> =
         steps.filter(|(_, step)| step.state() == OperationState::Pending).collect();
-    let even = with_even_voters(&snapshot.map);
+    let even = with_even_voters(&records.map);
     steps.sort_by_key(|(kind, step)| {
-        (rank(*kind), step.from_replica != 0 || !even.contains(&step.shard))
+        (priority(*kind), step.from_replica != 0 || !even.contains(&step.shard))
     });
     for (kind, step) in steps {
         if slots == 0 {
             break;
         }
-        let taken = taking.entry(step.to_node).or_default();
-        let full = step.to_node != 0 && *taken >= MOVES_PER_NODE;
+        let count = inbound.entry(step.to_node).or_default();
+        let full = step.to_node != 0 && *count >= MOVES_PER_NODE;
         if full || reach.is_briefly_down(step.to_node) || moving.contains(&step.shard) {
             continue;
         }
-        let shard = snapshot.map.shards.iter().find(|shard| shard.id == step.shard);
-        if shard.is_some_and(|shard| !has_majority(shard, &reach.silent)) {
+        let shard = records.map.shards.iter().find(|shard| shard.id == step.shard);
+        if shard.is_some_and(|shard| !has_majority(shard, &reach.unreachable)) {
             moving.insert(step.shard);
             if is_urgent(kind) {
                 // Replanned once the shard has a quorum, so that other repairs need not wait.
@@ -434,9 +436,9 @@ fn start_moves(snapshot: &mut RecordSet, reach: &Reachability) {
             }
             continue;
         }
-        match start_one(snapshot, step, reach) {
+        match start_move(records, step, reach) {
             Ok(true) => {
-                (slots, *taken) = (slots - 1, *taken + 1);
+                (slots, *count) = (slots - 1, *count + 1);
                 moving.insert(step.shard);
                 step.state = OperationState::Running.into();
             }
@@ -447,7 +449,7 @@ fn start_moves(snapshot: &mut RecordSet, reach: &Reachability) {
             }
         }
     }
-    snapshot.operations.list = list;
+    records.operations.list = list;
 }
 
 /// Returns the shards with an even number of voters, which get their next voter first. Two voters
@@ -461,42 +463,42 @@ fn with_even_voters(map: &v1::ShardMap) -> BTreeSet<u64> {
 }
 
 /// Records the start of a move. Returns false if it must wait, and an error if it can never start.
-fn start_one(
-    snapshot: &mut RecordSet,
+fn start_move(
+    records: &mut RecordSet,
     step: &mut v1::OperationMove,
     reach: &Reachability,
 ) -> Result<bool, String> {
-    if let Some(why) = reach.closed.get(&step.to_node) {
+    if let Some(why) = reach.ineligible.get(&step.to_node) {
         return Err(format!("n{} {why}", step.to_node));
     }
-    let leaves = |leaving: &peer::LeavingReplica| {
+    let on_target = |leaving: &peer::LeavingReplica| {
         leaving.shard == step.shard && leaving.node == step.to_node
     };
-    let node_is_there = snapshot.map.nodes.iter().any(|node| {
+    let target_is_active = records.map.nodes.iter().any(|node| {
         node.id == step.to_node
             && matches!(node.state(), NodeState::Active | NodeState::Unspecified)
     });
-    let leaves_there = snapshot.leaving.iter().any(leaves);
-    let shard = snapshot.map.shards.iter_mut().find(|shard| shard.id == step.shard);
+    let target_has_leaving = records.leaving.iter().any(on_target);
+    let shard = records.map.shards.iter_mut().find(|shard| shard.id == step.shard);
     let shard = shard.ok_or_else(|| format!("there is no shard s{} any more", step.shard))?;
     if step.from_replica != 0 && shard.replicas.iter().all(|r| r.id != step.from_replica) {
         return Err(format!("the replica on n{} is already gone", step.from_node));
     }
-    let changes = |replica: &v1::Replica| replica.becomes_voter || replica.goes;
-    if shard.forming || shard.replicas.iter().any(changes) || leaves_there {
+    let is_changing = |replica: &v1::Replica| replica.becomes_voter || replica.goes;
+    if shard.forming || shard.replicas.iter().any(is_changing) || target_has_leaving {
         return Ok(false);
     }
     if step.to_node == 0 {
-        let goes = shard.replicas.iter_mut().find(|replica| replica.id == step.from_replica);
-        goes.ok_or("the replica is already gone")?.goes = true;
+        let outgoing = shard.replicas.iter_mut().find(|replica| replica.id == step.from_replica);
+        outgoing.ok_or("the replica is already gone")?.goes = true;
     } else {
-        if !node_is_there {
+        if !target_is_active {
             return Err(format!("n{} takes no replicas", step.to_node));
         }
         let is_full = shard.replicas.len() > REPLICAS_AT_REST_MAX;
-        let here = shard.replicas.iter_mut().find(|replica| replica.node == step.to_node);
-        let id = here.as_ref().map_or(snapshot.ids.next_replica, |replica| replica.id);
-        let comes = v1::Replica {
+        let existing = shard.replicas.iter_mut().find(|replica| replica.node == step.to_node);
+        let id = existing.as_ref().map_or(records.ids.next_replica, |replica| replica.id);
+        let incoming = v1::Replica {
             id,
             node: step.to_node,
             role: v1::ReplicaRole::Learner.into(),
@@ -505,11 +507,11 @@ fn start_one(
             replaces: step.from_replica,
             goes: false,
         };
-        match here {
+        match existing {
             // A read replica already has the data: promote it. A new read replica may be added
             // later.
             Some(replica) if replica.role() == v1::ReplicaRole::Learner && !replica.joining => {
-                *replica = comes;
+                *replica = incoming;
             }
             Some(_) => {
                 let (node, shard) = (step.to_node, step.shard);
@@ -522,8 +524,8 @@ fn start_one(
                 ));
             }
             None => {
-                shard.replicas.push(comes);
-                snapshot.ids.next_replica += 1;
+                shard.replicas.push(incoming);
+                records.ids.next_replica += 1;
             }
         }
         step.to_replica = id;
@@ -534,8 +536,8 @@ fn start_one(
 }
 
 /// Ends an operation that has no work left.
-fn end(
-    snapshot: &mut RecordSet,
+fn end_if_done(
+    records: &mut RecordSet,
     operation: &mut v1::ClusterOperation,
     reach: &Reachability,
     now_ms: u64,
@@ -551,14 +553,14 @@ fn end(
         OperationState::Cancelled
     } else if operation.kind() == OperationKind::Decommission {
         // Do not wait for a lost node to delete its files: it was just switched off early.
-        let is_over = match reach.lost.contains(&operation.node) {
-            true => !holds(&snapshot.map, operation.node),
-            false => is_empty(snapshot, operation.node),
+        let is_emptied = match reach.lost.contains(&operation.node) {
+            true => !hosts_replicas(&records.map, operation.node),
+            false => is_empty(records, operation.node),
         };
-        if !is_over {
+        if !is_emptied {
             return;
         }
-        let node = snapshot.map.nodes.iter_mut().find(|node| node.id == operation.node);
+        let node = records.map.nodes.iter_mut().find(|node| node.id == operation.node);
         if let Some(node) = node.filter(|node| node.state() == NodeState::Decommissioning) {
             node.state = NodeState::Decommissioned.into();
         }
@@ -577,19 +579,20 @@ fn end(
 }
 
 /// Returns whether the map has a replica on a node.
-pub(in crate::control) fn holds(map: &v1::ShardMap, node: u64) -> bool {
+pub(in crate::control) fn hosts_replicas(map: &v1::ShardMap, node: u64) -> bool {
     let mut replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
     replicas.any(|replica| replica.node == node)
 }
 
 /// Returns whether a node has no replicas, not even leaving ones.
-fn is_empty(snapshot: &RecordSet, node: u64) -> bool {
-    !holds(&snapshot.map, node) && snapshot.leaving.iter().all(|leaving| leaving.node != node)
+fn is_empty(records: &RecordSet, node: u64) -> bool {
+    !hosts_replicas(&records.map, node)
+        && records.leaving.iter().all(|leaving| leaving.node != node)
 }
 
 /// Returns the transfers of operations whose moves have all ended.
-pub(in crate::control) fn due_transfers(snapshot: &RecordSet) -> Vec<v1::PlannedTransfer> {
-    let operations = snapshot.operations.active().filter(|operation| {
+pub(in crate::control) fn due_transfers(records: &RecordSet) -> Vec<v1::PlannedTransfer> {
+    let operations = records.operations.active().filter(|operation| {
         operation.state() == OperationState::Running
             && operation.moves.iter().all(|step| has_ended(step.state()))
     });
@@ -598,14 +601,14 @@ pub(in crate::control) fn due_transfers(snapshot: &RecordSet) -> Vec<v1::Planned
 
 /// Removes completed or abandoned transfers. Returns whether any operation had them.
 pub(in crate::control) fn forget_transfers(
-    snapshot: &mut RecordSet,
-    over: &[v1::PlannedTransfer],
+    records: &mut RecordSet,
+    finished: &[v1::PlannedTransfer],
 ) -> bool {
-    let before = snapshot.operations.clone();
-    for operation in &mut snapshot.operations.list {
-        operation.transfers.retain(|transfer| !over.contains(transfer));
+    let before = records.operations.clone();
+    for operation in &mut records.operations.list {
+        operation.transfers.retain(|transfer| !finished.contains(transfer));
     }
-    before != snapshot.operations
+    before != records.operations
 }
 
 /// Returns the moves that undo an operation, in reverse order.

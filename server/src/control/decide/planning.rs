@@ -24,41 +24,41 @@ const FREE_SHARDS: u64 = 2;
 /// Builds the planner's view, without lost voters. If `promote`, caught-up read replicas may be
 /// promoted, so they do not block a voter from their node.
 pub(in crate::control) fn view(
-    snapshot: &RecordSet,
-    known: &ObservedState,
+    records: &RecordSet,
+    observed: &ObservedState,
     now: Instant,
     promote: bool,
 ) -> ClusterView {
-    let nodes = snapshot.map.nodes.iter().map(|node| NodeView {
+    let nodes = records.map.nodes.iter().map(|node| NodeView {
         id: NodeId(node.id),
         zone: node.zone.clone(),
         weight: weight(node.weight),
-        role: known.role(node, &snapshot.operations, now),
-        disk: known.disks.get(&node.id).copied(),
+        role: observed.role(node, &records.operations, now),
+        disk: observed.disks.get(&node.id).copied(),
     });
-    let shards = snapshot.map.shards.iter().filter(|shard| !shard.forming).map(|shard| {
+    let shards = records.map.shards.iter().filter(|shard| !shard.forming).map(|shard| {
         let (voters, others): (Vec<&v1::Replica>, Vec<&v1::Replica>) =
             shard.replicas.iter().partition(|replica| is_voter(replica));
         let to_voter =
             |voter: &v1::Replica| Voter { replica: ReplicaId(voter.id), node: NodeId(voter.node) };
-        let stays = |voter: &&v1::Replica| !voter.goes && !known.is_lost(voter.id, now);
+        let stays = |voter: &&v1::Replica| !voter.goes && !observed.is_replica_lost(voter.id, now);
         let blocks = |replica: &&v1::Replica| !promote || replica.joining;
         ShardView {
             id: ShardId(shard.id),
             voters: voters.into_iter().filter(stays).map(to_voter).collect(),
             learners: {
-                let avoided = known.avoided_places.iter().filter(|(id, _)| *id == shard.id);
+                let avoided = observed.avoided_targets.iter().filter(|(id, _)| *id == shard.id);
                 let avoided = avoided.map(|(_, node)| *node);
                 let others = others.into_iter().filter(blocks).map(|replica| replica.node);
                 others.chain(avoided).map(NodeId).collect()
             },
-            leader: known.leaders.get(&shard.id).copied().map(NodeId),
-            bytes: known.bytes.get(&shard.id).copied().unwrap_or(0),
-            load: known.load(shard.id),
+            leader: observed.leaders.get(&shard.id).copied().map(NodeId),
+            bytes: observed.bytes.get(&shard.id).copied().unwrap_or(0),
+            load: observed.load(shard.id),
         }
     });
     let (nodes, shards) = (nodes.collect(), shards.collect());
-    ClusterView { epoch: Epoch(snapshot.map.epoch), nodes, shards }
+    ClusterView { epoch: Epoch(records.map.epoch), nodes, shards }
 }
 
 /// Converts a recorded weight, where 0 means the default.
@@ -70,62 +70,66 @@ pub(in crate::control) fn weight(recorded: u32) -> u16 {
 }
 
 pub(in crate::control) fn settings(
-    snapshot: &RecordSet,
-    known: &ObservedState,
+    records: &RecordSet,
+    observed: &ObservedState,
     goal: Goal,
 ) -> PlanSettings {
-    let largest = known.bytes.values().copied().max().unwrap_or(0);
+    let largest = observed.bytes.values().copied().max().unwrap_or(0);
     PlanSettings {
-        replicas: match snapshot.map.replicas {
+        replicas: match records.map.replicas {
             0 => PlanSettings::default().replicas,
             count => (count as usize).min(operations::REPLICAS_AT_REST_MAX),
         },
         goal,
-        fill_max: snapshot.operations.disk_fill_max(),
+        fill_max: records.operations.disk_fill_max(),
         free_enough: FREE_ENOUGH.max(largest.saturating_mul(FREE_SHARDS)),
-        moves_at_a_time: snapshot.operations.moves_at_a_time() as usize,
+        moves_at_a_time: records.operations.moves_at_a_time() as usize,
         ..PlanSettings::default()
     }
 }
 
 /// Plans from the records and the observed state.
-pub(in crate::control) fn planned(
-    snapshot: &RecordSet,
-    known: &ObservedState,
+pub(in crate::control) fn make_plan(
+    records: &RecordSet,
+    observed: &ObservedState,
     goal: Goal,
     now: Instant,
 ) -> PlacementPlan {
-    let settings = settings(snapshot, known, goal);
-    let made = plan_within(&view(snapshot, known, now, false), &settings, threshold(snapshot));
-    let is_short = |plan: &PlacementPlan| {
+    let settings = settings(records, observed, goal);
+    let planned = plan_within(&view(records, observed, now, false), &settings, threshold(records));
+    let shortages = |plan: &PlacementPlan| {
         let short =
             |stall: &Stall| matches!(stall, Stall::TooFewNodes { .. } | Stall::NotEmptied { .. });
         plan.stalls.iter().filter(|stall| short(stall)).count()
     };
     // Promote read replicas only if no other node can take a voter.
-    if goal == Goal::Balance || is_short(&made) == 0 {
-        return made;
+    if goal == Goal::Balance || shortages(&planned) == 0 {
+        return planned;
     }
-    let promote = placement::plan(&view(snapshot, known, now, true), &settings);
-    match is_short(&promote) < is_short(&made) || promote.copies() > made.copies() {
+    let promote = placement::plan(&view(records, observed, now, true), &settings);
+    match shortages(&promote) < shortages(&planned) || promote.copies() > planned.copies() {
         true => promote,
-        false => made,
+        false => planned,
     }
 }
 
-fn threshold(snapshot: &RecordSet) -> u64 {
-    u64::from(snapshot.operations.threshold)
+fn threshold(records: &RecordSet) -> u64 {
+    u64::from(records.operations.threshold)
 }
 
 /// Reports the balancing moves that full disks prevent.
-fn disk_stall(view: &ClusterView, settings: &PlanSettings, made: &PlacementPlan) -> Option<Stall> {
+fn disk_stall(
+    view: &ClusterView,
+    settings: &PlanSettings,
+    planned: &PlacementPlan,
+) -> Option<Stall> {
     let largest = view.shards.iter().map(|shard| shard.bytes).max().unwrap_or(0);
     let is_tight = |node: &&NodeView| {
-        let disk = node.disk.filter(|_| node.role == NodeRole::Serves);
-        disk.is_some_and(|disk| disk.used.saturating_add(largest) > settings.limit(disk))
+        let disk = node.disk.filter(|_| node.role == NodeRole::Serving);
+        disk.is_some_and(|disk| disk.used.saturating_add(largest) > settings.disk_limit(disk))
     };
     let tight: Vec<&NodeView> = view.nodes.iter().filter(is_tight).collect();
-    let is_reported = made.stalls.iter().any(|stall| matches!(stall, Stall::DisksFull { .. }));
+    let is_reported = planned.stalls.iter().any(|stall| matches!(stall, Stall::DisksFull { .. }));
     if settings.goal == Goal::Repair || tight.is_empty() || is_reported {
         return None;
     }
@@ -134,11 +138,11 @@ fn disk_stall(view: &ClusterView, settings: &PlanSettings, made: &PlacementPlan)
     let wanted = placement::plan(&unlimited, settings).copies();
     let full = |node: &NodeView| {
         let disk = node.disk?;
-        let part = u128::from(disk.used) * 1_000 / u128::from(disk.capacity.max(1));
-        Some((node.id, u64::try_from(part).unwrap_or(u64::MAX)))
+        let usage = u128::from(disk.used) * 1_000 / u128::from(disk.capacity.max(1));
+        Some((node.id, u64::try_from(usage).unwrap_or(u64::MAX)))
     };
-    (wanted > made.copies()).then(|| Stall::DisksFull {
-        shards: wanted - made.copies(),
+    (wanted > planned.copies()).then(|| Stall::DisksFull {
+        shards: wanted - planned.copies(),
         fill_max: settings.fill_max,
         nodes: tight.into_iter().filter_map(full).collect(),
     })
@@ -150,11 +154,11 @@ pub(in crate::control) fn plan_within(
     settings: &PlanSettings,
     threshold: u64,
 ) -> PlacementPlan {
-    let mut made = placement::plan(view, settings);
-    made.stalls.extend(disk_stall(view, settings, &made));
-    let most = made.before.replicas.max(made.before.bytes);
-    if settings.goal == Goal::Repair || threshold == 0 || most > 1_000 + threshold {
-        return made;
+    let mut planned = placement::plan(view, settings);
+    planned.stalls.extend(disk_stall(view, settings, &planned));
+    let imbalance = planned.before.replicas.max(planned.before.bytes);
+    if settings.goal == Goal::Repair || threshold == 0 || imbalance > 1_000 + threshold {
+        return planned;
     }
     placement::plan(view, &PlanSettings { goal: Goal::Repair, ..settings.clone() })
 }
@@ -180,7 +184,7 @@ pub(in crate::control) fn transfers_of(plan: &PlacementPlan) -> Vec<v1::PlannedT
 
 /// Converts a plan for the API.
 pub(in crate::control) fn to_proto(
-    snapshot: &RecordSet,
+    records: &RecordSet,
     view: &ClusterView,
     plan: &PlacementPlan,
 ) -> v1::RebalancePlan {
@@ -199,7 +203,7 @@ pub(in crate::control) fn to_proto(
             node.leaders_before += 1;
             node.load_before += shard.load;
         }
-        let Some(placed) = plan.wanted.get(&shard.id) else { continue };
+        let Some(placed) = plan.placement.get(&shard.id) else { continue };
         for voter in &placed.voters {
             let node = nodes.entry(voter.0).or_default();
             node.replicas_after += 1;
@@ -212,8 +216,8 @@ pub(in crate::control) fn to_proto(
         }
     }
     v1::RebalancePlan {
-        cluster_id: snapshot.map.cluster_id.clone(),
-        epoch: snapshot.map.epoch,
+        cluster_id: records.map.cluster_id.clone(),
+        epoch: records.map.epoch,
         bytes: plan.bytes,
         moves: moves_of(plan),
         transfers: transfers_of(plan),

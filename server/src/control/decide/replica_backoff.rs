@@ -30,7 +30,7 @@ pub(in crate::control) struct Avoided {
     /// Nodes that every shard avoids.
     pub(in crate::control) nodes: BTreeSet<u64>,
     /// Avoided (shard, node) pairs.
-    pub(in crate::control) places: BTreeSet<(u64, u64)>,
+    pub(in crate::control) targets: BTreeSet<(u64, u64)>,
 }
 
 /// Progress of joining replicas, and backoff of failed targets.
@@ -47,12 +47,12 @@ struct JoinProgress {
     bytes: u64,
     progress_at: Instant,
     matched: u64,
-    refused: Option<Instant>,
+    refused_since: Option<Instant>,
 }
 
 #[derive(Debug)]
 struct TargetBackoff {
-    times: u32,
+    failures: u32,
     until: Instant,
 }
 
@@ -61,7 +61,8 @@ impl ReplicaBackoff {
     pub(in crate::control) fn track(&mut self, now: Instant, joining: &BTreeMap<u64, u64>) {
         self.joining.retain(|replica, _| joining.contains_key(replica));
         for (replica, bytes) in joining {
-            let new = || JoinProgress { bytes: 0, progress_at: now, matched: 0, refused: None };
+            let new =
+                || JoinProgress { bytes: 0, progress_at: now, matched: 0, refused_since: None };
             self.joining.entry(*replica).or_insert_with(new).bytes = *bytes;
         }
         self.failed.retain(|_, failed| now < failed.until + BACKOFF_MAX);
@@ -72,7 +73,7 @@ impl ReplicaBackoff {
         if let Some(joining) = self.joining.get_mut(&replica)
             && joining.matched < matched
         {
-            (joining.progress_at, joining.matched, joining.refused) = (now, matched, None);
+            (joining.progress_at, joining.matched, joining.refused_since) = (now, matched, None);
         }
     }
 
@@ -80,8 +81,8 @@ impl ReplicaBackoff {
     pub(in crate::control) fn note_create(&mut self, now: Instant, replica: u64, refused: bool) {
         let Some(joining) = self.joining.get_mut(&replica) else { return };
         match refused {
-            true => drop(joining.refused.get_or_insert(now)),
-            false => (joining.progress_at, joining.refused) = (now, None),
+            true => drop(joining.refused_since.get_or_insert(now)),
+            false => (joining.progress_at, joining.refused_since) = (now, None),
         }
     }
 
@@ -90,7 +91,9 @@ impl ReplicaBackoff {
         self.joining_where(|joining| {
             let copying = Duration::from_secs(joining.bytes / BYTES_PER_SECOND_MIN);
             now.duration_since(joining.progress_at) >= STUCK_MIN + copying
-                || joining.refused.is_some_and(|since| now.duration_since(since) >= REFUSED_MAX)
+                || joining
+                    .refused_since
+                    .is_some_and(|since| now.duration_since(since) >= REFUSED_MAX)
         })
     }
 
@@ -99,8 +102,8 @@ impl ReplicaBackoff {
         self.joining_where(|joining| now.duration_since(joining.progress_at) >= STALLED_AFTER)
     }
 
-    fn joining_where(&self, wanted: impl Fn(&JoinProgress) -> bool) -> BTreeSet<u64> {
-        let found = self.joining.iter().filter(|(_, joining)| wanted(joining));
+    fn joining_where(&self, predicate: impl Fn(&JoinProgress) -> bool) -> BTreeSet<u64> {
+        let found = self.joining.iter().filter(|(_, joining)| predicate(joining));
         found.map(|(replica, _)| *replica).collect()
     }
 
@@ -113,10 +116,10 @@ impl ReplicaBackoff {
         node: u64,
         lost: bool,
     ) {
-        let new = TargetBackoff { times: 0, until: now };
+        let new = TargetBackoff { failures: 0, until: now };
         let failed = self.failed.entry((shard, node)).or_insert(new);
-        let doublings = if lost { failed.times.checked_sub(1) } else { Some(failed.times) };
-        failed.times += 1;
+        let doublings = if lost { failed.failures.checked_sub(1) } else { Some(failed.failures) };
+        failed.failures += 1;
         let wait = doublings.map(|times| BACKOFF_MIN.saturating_mul(1 << times.min(10)));
         failed.until = now + wait.unwrap_or_default().min(BACKOFF_MAX);
     }
@@ -124,11 +127,11 @@ impl ReplicaBackoff {
     /// Returns the targets in backoff.
     pub(in crate::control) fn avoided(&self, now: Instant) -> Avoided {
         let failed = self.failed.iter().filter(|(_, failed)| now < failed.until);
-        let places: BTreeSet<(u64, u64)> = failed.map(|(place, _)| *place).collect();
+        let targets: BTreeSet<(u64, u64)> = failed.map(|(target, _)| *target).collect();
         let mut shards: BTreeMap<u64, usize> = BTreeMap::new();
-        places.iter().for_each(|(_, node)| *shards.entry(*node).or_default() += 1);
+        targets.iter().for_each(|(_, node)| *shards.entry(*node).or_default() += 1);
         let nodes = shards.into_iter().filter(|(_, shards)| *shards >= NODE_FAILURES);
-        Avoided { nodes: nodes.map(|(node, _)| node).collect(), places }
+        Avoided { nodes: nodes.map(|(node, _)| node).collect(), targets }
     }
 }
 
@@ -184,11 +187,11 @@ mod tests {
     fn backoff_grows_per_target() {
         let (mut backoff, start) = (ReplicaBackoff::default(), Instant::now());
         backoff.note_abandoned(start, 7, 4, false);
-        assert_eq!(backoff.avoided(at(start, 29)).places, [(7, 4)].into());
+        assert_eq!(backoff.avoided(at(start, 29)).targets, [(7, 4)].into());
         assert_eq!(backoff.avoided(at(start, 29)).nodes, set(&[]));
         assert_eq!(backoff.avoided(at(start, 30)), Avoided::default());
         backoff.note_abandoned(at(start, 100), 7, 4, false);
-        assert_eq!(backoff.avoided(at(start, 159)).places.len(), 1);
+        assert_eq!(backoff.avoided(at(start, 159)).targets.len(), 1);
         assert_eq!(backoff.avoided(at(start, 160)), Avoided::default());
         backoff.note_abandoned(at(start, 200), 8, 4, false);
         backoff.note_abandoned(at(start, 201), 9, 4, false);
@@ -208,7 +211,7 @@ mod tests {
         backoff.note_abandoned(start, 7, 4, true);
         assert_eq!(backoff.avoided(start), Avoided::default());
         backoff.note_abandoned(at(start, 60), 7, 4, true);
-        assert_eq!(backoff.avoided(at(start, 61)).places, [(7, 4)].into());
+        assert_eq!(backoff.avoided(at(start, 61)).targets, [(7, 4)].into());
         assert_eq!(backoff.avoided(at(start, 90)), Avoided::default());
     }
 }

@@ -49,7 +49,7 @@ pub(in crate::control) enum ReplicaChange {
 #[derive(Debug, Clone, Default)]
 pub(in crate::control) struct Constraints {
     /// Unreachable nodes, and since when. They get no new replicas.
-    pub(in crate::control) silent: BTreeMap<u64, Instant>,
+    pub(in crate::control) unreachable: BTreeMap<u64, Instant>,
     /// Targets in backoff.
     pub(in crate::control) avoided: Avoided,
     /// Joining replicas that make no progress and so use no resources.
@@ -74,34 +74,37 @@ fn is_read_replica(replica: &v1::Replica) -> bool {
 }
 
 /// Plans the additions and removals that the read replica settings require.
-pub(in crate::control) fn planned(snapshot: &RecordSet, constraints: &Constraints) -> LearnerPlan {
-    let map = &snapshot.map;
+pub(in crate::control) fn plan_learners(
+    records: &RecordSet,
+    constraints: &Constraints,
+) -> LearnerPlan {
+    let map = &records.map;
     let nodes = map.nodes.iter().filter(|node| {
         !matches!(
             node.state(),
             v1::NodeState::Gone | v1::NodeState::Decommissioning | v1::NodeState::Decommissioned
         )
     });
-    let holders = nodes.map(|node| LearnerNode {
+    let learner_nodes = nodes.map(|node| LearnerNode {
         node: NodeId(node.id),
         zone: node.zone.clone(),
         accepts: node.state() == v1::NodeState::Active
-            && !constraints.silent.contains_key(&node.id)
+            && !constraints.unreachable.contains_key(&node.id)
             && !constraints.avoided.nodes.contains(&node.id),
     });
-    let goes = |replica: &&v1::Replica| {
+    let is_departing = |replica: &&v1::Replica| {
         is_read_replica(replica) && !replica.joining && constraints.shedding.contains(&replica.node)
     };
     // Wait until the replacement has caught up.
-    let is_replaced = |shard: &v1::Shard| {
+    let being_replaced = |shard: &v1::Shard| {
         let mut replicas = shard.replicas.iter();
-        replicas.clone().any(|replica| goes(&replica))
+        replicas.clone().any(|replica| is_departing(&replica))
             && replicas.any(|replica| is_read_replica(replica) && replica.joining)
     };
-    let stays =
-        |shard: &&v1::Shard| !snapshot.operations.will_be_reshaped(shard.id) && !is_replaced(shard);
-    let shards = map.shards.iter().filter(|shard| has_read_replicas(shard)).filter(stays);
-    let placed = shards.map(|shard| LearnerShard {
+    let is_plannable =
+        |shard: &&v1::Shard| !records.operations.has_reshape(shard.id) && !being_replaced(shard);
+    let shards = map.shards.iter().filter(|shard| has_read_replicas(shard)).filter(is_plannable);
+    let learner_shards = shards.map(|shard| LearnerShard {
         shard: ShardId(shard.id),
         voters: {
             let voters = shard.replicas.iter().filter(|replica| !is_read_replica(replica));
@@ -114,13 +117,13 @@ pub(in crate::control) fn planned(snapshot: &RecordSet, constraints: &Constraint
             .map(|replica| (ReplicaId(replica.id), NodeId(replica.node)))
             .collect(),
         avoided: {
-            let places = constraints.avoided.places.range((shard.id, 0)..=(shard.id, u64::MAX));
-            places.map(|(_, node)| NodeId(*node)).collect()
+            let targets = constraints.avoided.targets.range((shard.id, 0)..=(shard.id, u64::MAX));
+            targets.map(|(_, node)| NodeId(*node)).collect()
         },
         departing: shard
             .replicas
             .iter()
-            .filter(goes)
+            .filter(is_departing)
             .map(|replica| ReplicaId(replica.id))
             .collect(),
     });
@@ -128,37 +131,38 @@ pub(in crate::control) fn planned(snapshot: &RecordSet, constraints: &Constraint
         .read_replicas
         .iter()
         .map(|rule| ReadReplicas { zone: rule.zone.clone(), learners: rule.learners });
-    let (holders, placed): (Vec<_>, Vec<_>) = (holders.collect(), placed.collect());
-    plan(&holders, &placed, &rules.collect::<Vec<_>>())
+    let (learner_nodes, learner_shards): (Vec<_>, Vec<_>) =
+        (learner_nodes.collect(), learner_shards.collect());
+    plan(&learner_nodes, &learner_shards, &rules.collect::<Vec<_>>())
 }
 
 /// Records the next part of the plan. Returns whether anything changed.
-pub(in crate::control) fn apply_plan(snapshot: &mut RecordSet, constraints: &Constraints) -> bool {
+pub(in crate::control) fn apply_plan(records: &mut RecordSet, constraints: &Constraints) -> bool {
     let learners =
         |map: &v1::ShardMap| map.shards.iter().flat_map(|s| &s.replicas).any(is_read_replica);
-    if snapshot.map.read_replicas.is_empty() && !learners(&snapshot.map) {
+    if records.map.read_replicas.is_empty() && !learners(&records.map) {
         return false;
     }
-    let plan = planned(snapshot, constraints);
+    let plan = plan_learners(records, constraints);
     let mut changed = false;
     for (shard, replica, node) in plan.remove {
         let (shard, replica, node) = (shard.0, replica.0, node.0);
         changed |=
-            apply_change(snapshot, &ReplicaChange::Withdraw { shard, replica, node, stray: false });
+            apply_change(records, &ReplicaChange::Withdraw { shard, replica, node, stray: false });
     }
-    let shards = &mut snapshot.map.shards;
+    let shards = &mut records.map.shards;
     // Stalled replicas and those on unreachable nodes use no resources, so they do not count.
     let joining = shards.iter().flat_map(|shard| &shard.replicas).filter(|replica| {
         replica.joining
-            && !constraints.silent.contains_key(&replica.node)
+            && !constraints.unreachable.contains_key(&replica.node)
             && !constraints.stalled.contains(&replica.id)
     });
     let joining = joining.count();
     let mut slots = JOINING_MAX.saturating_sub(joining);
-    let taking = shards.iter().flat_map(|shard| &shard.replicas).filter(|it| it.joining);
-    let mut taking: BTreeSet<u64> = taking.map(|replica| replica.node).collect();
+    let receiving = shards.iter().flat_map(|shard| &shard.replicas).filter(|it| it.joining);
+    let mut receiving: BTreeSet<u64> = receiving.map(|replica| replica.node).collect();
     for (shard, node) in plan.add {
-        let leaves = snapshot
+        let has_leaving = records
             .leaving
             .iter()
             .any(|leaving| leaving.shard == shard.0 && leaving.node == node.0);
@@ -169,20 +173,24 @@ pub(in crate::control) fn apply_plan(snapshot: &mut RecordSet, constraints: &Con
         let mut replicas = entry.replicas.iter();
         let replaces =
             replicas.any(|it| is_read_replica(it) && constraints.shedding.contains(&it.node));
-        let waits = replaces && taking.contains(&node.0);
-        if slots == 0 || leaves || full || waits || entry.replicas.iter().any(|r| r.node == node.0)
+        let waits = replaces && receiving.contains(&node.0);
+        if slots == 0
+            || has_leaving
+            || full
+            || waits
+            || entry.replicas.iter().any(|r| r.node == node.0)
         {
             continue;
         }
-        taking.insert(node.0);
+        receiving.insert(node.0);
         entry.replicas.push(v1::Replica {
-            id: snapshot.ids.next_replica,
+            id: records.ids.next_replica,
             node: node.0,
             role: v1::ReplicaRole::Learner.into(),
             joining: true,
             ..Default::default()
         });
-        snapshot.ids.next_replica += 1;
+        records.ids.next_replica += 1;
         slots -= 1;
         changed = true;
     }
@@ -190,10 +198,10 @@ pub(in crate::control) fn apply_plan(snapshot: &mut RecordSet, constraints: &Con
 }
 
 /// Applies a change. Returns false if it is already applied or obsolete.
-pub(in crate::control) fn apply_change(snapshot: &mut RecordSet, change: &ReplicaChange) -> bool {
-    let RecordSet { map, ids, leaving, operations, .. } = snapshot;
+pub(in crate::control) fn apply_change(records: &mut RecordSet, change: &ReplicaChange) -> bool {
+    let RecordSet { map, ids, leaving, operations, .. } = records;
     if let ReplicaChange::Epoch { shard, .. } | ReplicaChange::Voters { shard, .. } = change
-        && operations.is_reshaped(*shard)
+        && operations.is_reshape_locked(*shard)
     {
         // The change predates the reshape. Recording an epoch without its arc would misroute
         // requests.
@@ -202,7 +210,7 @@ pub(in crate::control) fn apply_change(snapshot: &mut RecordSet, change: &Replic
     match *change {
         ReplicaChange::Settle { shard, replica } => find(map, shard).is_some_and(|shard| {
             let mut replicas = shard.replicas.iter_mut();
-            let joining = replicas.find(|known| known.id == replica && known.joining);
+            let joining = replicas.find(|existing| existing.id == replica && existing.joining);
             joining.map(|replica| replica.joining = false).is_some()
         }),
         ReplicaChange::Epoch { shard, epoch } => find(map, shard).is_some_and(|shard| {
@@ -217,28 +225,30 @@ pub(in crate::control) fn apply_change(snapshot: &mut RecordSet, change: &Replic
         }
         ReplicaChange::Withdraw { shard, replica, node, stray } => {
             // Ignore replicas that are already leaving or now vote, and unassigned ids.
-            if leaving.iter().any(|known| known.replica == replica) || replica >= ids.next_replica {
+            if leaving.iter().any(|existing| existing.replica == replica)
+                || replica >= ids.next_replica
+            {
                 return false;
             }
             if let Some(entry) = find(map, shard) {
-                let known = entry.replicas.iter().find(|known| known.id == replica);
-                if known.is_some_and(|known| stray || is_voter(known))
-                    || (known.is_none() && !stray)
+                let existing = entry.replicas.iter().find(|existing| existing.id == replica);
+                if existing.is_some_and(|existing| stray || is_voter(existing))
+                    || (existing.is_none() && !stray)
                 {
                     return false;
                 }
-                entry.replicas.retain(|known| known.id != replica);
+                entry.replicas.retain(|existing| existing.id != replica);
                 if entry.leader_node == node {
                     entry.leader_node = 0;
                 }
             }
-            let left = peer::LeavingReplica { shard, replica, node, ..Default::default() };
-            leaving.push(left);
+            let withdrawn = peer::LeavingReplica { shard, replica, node, ..Default::default() };
+            leaving.push(withdrawn);
             true
         }
         ReplicaChange::Forget { replica } => {
             let before = leaving.len();
-            leaving.retain(|known| known.replica != replica);
+            leaving.retain(|existing| existing.replica != replica);
             leaving.len() < before
         }
     }
@@ -252,9 +262,9 @@ fn apply_voters(
     epoch: u64,
     voters: &[(u64, u64)],
 ) -> bool {
-    let known: BTreeSet<(u64, u64)> =
+    let recorded: BTreeSet<(u64, u64)> =
         shard.replicas.iter().filter(|r| is_voter(r)).map(|r| (r.id, r.node)).collect();
-    if epoch < shard.epoch || known == voters.iter().copied().collect() {
+    if epoch < shard.epoch || recorded == voters.iter().copied().collect() {
         return false;
     }
     shard.epoch = epoch;
@@ -290,7 +300,7 @@ fn find(map: &mut v1::ShardMap, id: u64) -> Option<&mut v1::Shard> {
 }
 
 pub(in crate::control) fn to_proto(plan: &LearnerPlan) -> v1::SetReadReplicasResponse {
-    let made = plan.add.iter().map(|(shard, node)| v1::ReplicaChange {
+    let added = plan.add.iter().map(|(shard, node)| v1::ReplicaChange {
         shard: shard.0,
         node: node.0,
         replica: 0,
@@ -301,9 +311,9 @@ pub(in crate::control) fn to_proto(plan: &LearnerPlan) -> v1::SetReadReplicasRes
         replica: replica.0,
     });
     v1::SetReadReplicasResponse {
-        made: made.collect(),
+        made: added.collect(),
         removed: removed.collect(),
-        warnings: plan.short.iter().map(ToString::to_string).collect(),
+        warnings: plan.shortfalls.iter().map(ToString::to_string).collect(),
     }
 }
 

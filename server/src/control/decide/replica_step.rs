@@ -53,7 +53,7 @@ pub(in crate::control) struct ReplicaFacts {
     /// Liveness of its node.
     pub(in crate::control) liveness: NodeLiveness,
     /// Its node acknowledged the creation to this controller.
-    pub(in crate::control) made: bool,
+    pub(in crate::control) created: bool,
     /// Its node reports it as damaged or absent.
     pub(in crate::control) lost: bool,
     /// It has been joining for too long.
@@ -91,29 +91,29 @@ pub(in crate::control) enum ReplicaStep {
 /// its data must not come back empty under the same id. It is destroyed only after its group
 /// removed it, and forgotten only after that. A lost replica is withdrawn, and the unmet setting
 /// then adds one under a fresh id.
-pub(in crate::control) fn next(seen: ReplicaFacts) -> ReplicaStep {
+pub(in crate::control) fn next(facts: ReplicaFacts) -> ReplicaStep {
     use MemberState::{Absent, Learner, NotRead, Voter};
-    match (seen.recorded, seen.member) {
+    match (facts.recorded, facts.member) {
         (Recorded::Joining | Recorded::Present, Voter) => ReplicaStep::Wait,
-        (Recorded::Joining, _) if seen.liveness != NodeLiveness::Live || seen.stuck => {
+        (Recorded::Joining, _) if facts.liveness != NodeLiveness::Live || facts.stuck => {
             ReplicaStep::Withdraw
         }
-        (Recorded::Present, Learner { .. } | Absent) if seen.liveness == NodeLiveness::Gone => {
+        (Recorded::Present, Learner { .. } | Absent) if facts.liveness == NodeLiveness::Gone => {
             ReplicaStep::Withdraw
         }
         (_, NotRead) => ReplicaStep::Wait,
-        (Recorded::Joining | Recorded::Present, Learner { .. }) if seen.lost => {
+        (Recorded::Joining | Recorded::Present, Learner { .. }) if facts.lost => {
             ReplicaStep::Withdraw
         }
-        (Recorded::Joining, Absent) if !seen.made => ReplicaStep::Make,
+        (Recorded::Joining, Absent) if !facts.created => ReplicaStep::Make,
         (Recorded::Joining | Recorded::Present, Absent) => ReplicaStep::Add,
-        (Recorded::Joining, Learner { caught_up: true }) if seen.becomes_voter => {
+        (Recorded::Joining, Learner { caught_up: true }) if facts.becomes_voter => {
             ReplicaStep::Promote
         }
         (Recorded::Joining, Learner { caught_up: true }) => ReplicaStep::Settle,
         (Recorded::Retiring, Voter) => ReplicaStep::Retire,
         (Recorded::Leaving, Learner { .. }) => ReplicaStep::Remove,
-        (Recorded::Leaving, Absent) if seen.liveness == NodeLiveness::Gone => ReplicaStep::Forget,
+        (Recorded::Leaving, Absent) if facts.liveness == NodeLiveness::Gone => ReplicaStep::Forget,
         (Recorded::Leaving, Absent) => ReplicaStep::Destroy,
         // A delayed command added an unrecorded learner.
         (Recorded::Unknown, Learner { .. }) => ReplicaStep::Withdraw,
@@ -142,7 +142,7 @@ mod tests {
     const RECORDED: [Recorded; 4] =
         [Recorded::Joining, Recorded::Present, Recorded::Leaving, Recorded::Unknown];
 
-    fn seen(world: World, made: bool, liveness: NodeLiveness) -> ReplicaFacts {
+    fn facts_of(world: World, created: bool, liveness: NodeLiveness) -> ReplicaFacts {
         let member = match world.member {
             true => MemberState::Learner { caught_up: world.on_node },
             false => MemberState::Absent,
@@ -152,14 +152,14 @@ mod tests {
             recorded,
             member,
             liveness,
-            made,
+            created,
             lost: false,
             stuck: false,
             becomes_voter: false,
         }
     }
 
-    fn done(mut world: World, step: ReplicaStep) -> World {
+    fn apply_step(mut world: World, step: ReplicaStep) -> World {
         match step {
             ReplicaStep::Wait => {}
             ReplicaStep::Make => world.on_node |= !world.was_destroyed,
@@ -176,18 +176,18 @@ mod tests {
         world
     }
 
-    fn run(mut world: World, forget_made_at: usize) -> (World, BTreeSet<ReplicaStep>) {
-        let mut made = false;
+    fn run(mut world: World, failover_at: usize) -> (World, BTreeSet<ReplicaStep>) {
+        let mut created = false;
         let mut taken = BTreeSet::new();
         for round in 0..20 {
             // A new controller does not know which replicas were created.
-            made &= round != forget_made_at;
-            let step = next(seen(world, made, NodeLiveness::Live));
+            created &= round != failover_at;
+            let step = next(facts_of(world, created, NodeLiveness::Live));
             taken.insert(step);
-            made |= step == ReplicaStep::Make;
-            world = done(world, step);
+            created |= step == ReplicaStep::Make;
+            world = apply_step(world, step);
             if step == ReplicaStep::Destroy {
-                world = done(world, ReplicaStep::Forget);
+                world = apply_step(world, ReplicaStep::Forget);
             }
         }
         (world, taken)
@@ -195,10 +195,10 @@ mod tests {
 
     #[test]
     fn a_joining_replica_settles_whenever_the_controller_changes() {
-        for forget_made_at in 0..8 {
+        for failover_at in 0..8 {
             for (member, on_node) in [(false, false), (false, true), (true, true)] {
                 let world = World { recorded: 0, member, on_node, was_destroyed: false };
-                let (end, _) = run(world, forget_made_at);
+                let (end, _) = run(world, failover_at);
                 let settled = World { recorded: 1, member: true, on_node: true, ..world };
                 assert_eq!(end, settled, "from {world:?}");
             }
@@ -224,70 +224,77 @@ mod tests {
     #[test]
     fn replicas_on_a_dead_node_are_abandoned() {
         let world = World { recorded: 0, member: true, on_node: false, was_destroyed: false };
-        assert_eq!(next(seen(world, false, NodeLiveness::Live)), ReplicaStep::Wait);
-        assert_eq!(next(seen(world, false, NodeLiveness::Unreachable)), ReplicaStep::Withdraw);
+        assert_eq!(next(facts_of(world, false, NodeLiveness::Live)), ReplicaStep::Wait);
+        assert_eq!(next(facts_of(world, false, NodeLiveness::Unreachable)), ReplicaStep::Withdraw);
         let present = World { recorded: 1, on_node: true, ..world };
         assert_eq!(
-            next(seen(present, false, NodeLiveness::Unreachable)),
+            next(facts_of(present, false, NodeLiveness::Unreachable)),
             ReplicaStep::Wait,
             "the node may return"
         );
-        assert_eq!(next(seen(present, false, NodeLiveness::Gone)), ReplicaStep::Withdraw);
+        assert_eq!(next(facts_of(present, false, NodeLiveness::Gone)), ReplicaStep::Withdraw);
         let leaving = World { recorded: 2, member: false, ..world };
         assert_eq!(
-            next(seen(leaving, false, NodeLiveness::Unreachable)),
+            next(facts_of(leaving, false, NodeLiveness::Unreachable)),
             ReplicaStep::Destroy,
             "retried until the node responds"
         );
-        assert_eq!(next(seen(leaving, false, NodeLiveness::Gone)), ReplicaStep::Forget);
+        assert_eq!(next(facts_of(leaving, false, NodeLiveness::Gone)), ReplicaStep::Forget);
     }
 
     #[test]
     fn lost_and_stuck_replicas_are_withdrawn() {
         let member = |caught_up| MemberState::Learner { caught_up };
-        let seen = |recorded, member, lost, stuck| {
+        let decide = |recorded, member, lost, stuck| {
             let (liveness, becomes_voter) = (NodeLiveness::Live, false);
             next(ReplicaFacts {
                 recorded,
                 member,
                 liveness,
-                made: true,
+                created: true,
                 lost,
                 stuck,
                 becomes_voter,
             })
         };
         for recorded in [Recorded::Joining, Recorded::Present] {
-            assert_eq!(seen(recorded, member(false), true, false), ReplicaStep::Withdraw);
-            assert_eq!(seen(recorded, MemberState::Voter, true, true), ReplicaStep::Wait);
-            assert_eq!(seen(recorded, MemberState::NotRead, true, false), ReplicaStep::Wait);
+            assert_eq!(decide(recorded, member(false), true, false), ReplicaStep::Withdraw);
+            assert_eq!(decide(recorded, MemberState::Voter, true, true), ReplicaStep::Wait);
+            assert_eq!(decide(recorded, MemberState::NotRead, true, false), ReplicaStep::Wait);
         }
         for membership in [member(false), MemberState::Absent, MemberState::NotRead] {
-            assert_eq!(seen(Recorded::Joining, membership, false, true), ReplicaStep::Withdraw);
+            assert_eq!(decide(Recorded::Joining, membership, false, true), ReplicaStep::Withdraw);
         }
-        assert_eq!(seen(Recorded::Present, member(false), false, true), ReplicaStep::Wait);
-        assert_eq!(seen(Recorded::Leaving, member(false), true, true), ReplicaStep::Remove);
-        assert_eq!(seen(Recorded::Leaving, MemberState::Absent, true, true), ReplicaStep::Destroy);
+        assert_eq!(decide(Recorded::Present, member(false), false, true), ReplicaStep::Wait);
+        assert_eq!(decide(Recorded::Leaving, member(false), true, true), ReplicaStep::Remove);
+        assert_eq!(
+            decide(Recorded::Leaving, MemberState::Absent, true, true),
+            ReplicaStep::Destroy
+        );
     }
 
     #[test]
     fn voters_are_promoted_and_retired() {
-        let seen = |recorded, member, becomes_voter| {
-            let (liveness, made, lost, stuck) = (NodeLiveness::Live, true, false, false);
-            next(ReplicaFacts { recorded, member, liveness, made, lost, stuck, becomes_voter })
+        let decide = |recorded, member, becomes_voter| {
+            let (liveness, created, lost, stuck) = (NodeLiveness::Live, true, false, false);
+            next(ReplicaFacts { recorded, member, liveness, created, lost, stuck, becomes_voter })
         };
         let learner = |caught_up| MemberState::Learner { caught_up };
-        assert_eq!(seen(Recorded::Joining, MemberState::Absent, true), ReplicaStep::Add);
-        assert_eq!(seen(Recorded::Joining, learner(false), true), ReplicaStep::Wait);
-        assert_eq!(seen(Recorded::Joining, learner(true), true), ReplicaStep::Promote);
-        assert_eq!(seen(Recorded::Joining, learner(true), false), ReplicaStep::Settle);
+        assert_eq!(decide(Recorded::Joining, MemberState::Absent, true), ReplicaStep::Add);
+        assert_eq!(decide(Recorded::Joining, learner(false), true), ReplicaStep::Wait);
+        assert_eq!(decide(Recorded::Joining, learner(true), true), ReplicaStep::Promote);
+        assert_eq!(decide(Recorded::Joining, learner(true), false), ReplicaStep::Settle);
         for recorded in RECORDED {
-            assert_eq!(seen(recorded, MemberState::Voter, true), ReplicaStep::Wait, "{recorded:?}");
+            assert_eq!(
+                decide(recorded, MemberState::Voter, true),
+                ReplicaStep::Wait,
+                "{recorded:?}"
+            );
         }
-        assert_eq!(seen(Recorded::Retiring, MemberState::Voter, false), ReplicaStep::Retire);
-        assert_eq!(seen(Recorded::Retiring, MemberState::NotRead, false), ReplicaStep::Wait);
+        assert_eq!(decide(Recorded::Retiring, MemberState::Voter, false), ReplicaStep::Retire);
+        assert_eq!(decide(Recorded::Retiring, MemberState::NotRead, false), ReplicaStep::Wait);
         assert_eq!(
-            seen(Recorded::Retiring, MemberState::Absent, false),
+            decide(Recorded::Retiring, MemberState::Absent, false),
             ReplicaStep::Wait,
             "the map catches up first"
         );
@@ -304,14 +311,14 @@ mod tests {
             ] {
                 for liveness in [NodeLiveness::Live, NodeLiveness::Unreachable, NodeLiveness::Gone]
                 {
-                    for made in [false, true] {
+                    for created in [false, true] {
                         let (lost, stuck) = (false, false);
                         let becomes_voter = false;
                         let step = next(ReplicaFacts {
                             recorded,
                             member,
                             liveness,
-                            made,
+                            created,
                             lost,
                             stuck,
                             becomes_voter,
@@ -338,7 +345,7 @@ mod tests {
         }
         // `Forget` is part of `Destroy`, and a separate step only if the node is gone.
         let gone = World { recorded: 2, member: false, on_node: false, was_destroyed: false };
-        taken.insert(next(seen(gone, false, NodeLiveness::Gone)));
+        taken.insert(next(facts_of(gone, false, NodeLiveness::Gone)));
         let all = [
             ReplicaStep::Wait,
             ReplicaStep::Make,

@@ -53,13 +53,13 @@ pub(in crate::control) struct ReshapeFacts {
     /// Status by replica id.
     pub(in crate::control) replicas: BTreeMap<u64, v1::GroupStatus>,
     /// Unreachable nodes.
-    pub(in crate::control) silent: BTreeSet<u64>,
+    pub(in crate::control) unreachable: BTreeSet<u64>,
     /// Permanently lost nodes.
     pub(in crate::control) lost: BTreeSet<u64>,
     /// Nodes whose free disk space is below the reserve.
     pub(in crate::control) full: BTreeSet<u64>,
-    /// Leaving replicas that only await deletion on unreachable nodes.
-    pub(in crate::control) left_behind: BTreeSet<u64>,
+    /// Stranded replicas: removed from their groups, awaiting deletion on unreachable nodes.
+    pub(in crate::control) stranded: BTreeSet<u64>,
     /// Leader node that refused the last command.
     pub(in crate::control) refused_by: Option<u64>,
     /// Wall clock.
@@ -71,29 +71,30 @@ pub(in crate::control) struct ReshapeFacts {
 impl ReshapeFacts {
     /// Returns the status of a shard's most advanced replica.
     pub(in crate::control) fn shard(&self, shard: u64) -> Option<&v1::GroupStatus> {
-        let its = self.replicas.values().filter(|status| status.shard == shard && status.epoch > 0);
-        its.max_by_key(|status| (status.epoch, status.applied_index))
+        let statuses =
+            self.replicas.values().filter(|status| status.shard == shard && status.epoch > 0);
+        statuses.max_by_key(|status| (status.epoch, status.applied_index))
     }
 
     /// Returns the status of the self-reported leader with the highest term.
-    pub(super) fn leading(&self, shard: u64) -> Option<&v1::GroupStatus> {
+    pub(super) fn leader_status(&self, shard: u64) -> Option<&v1::GroupStatus> {
         let is_leader = |it: &&v1::GroupStatus| it.role == "leader" && it.leader_node != 0;
-        let its = self.replicas.values().filter(|it| it.shard == shard).filter(is_leader);
-        its.max_by_key(|status| status.term)
+        let statuses = self.replicas.values().filter(|it| it.shard == shard).filter(is_leader);
+        statuses.max_by_key(|status| status.term)
     }
 
     /// Returns the node of a shard's leader.
     pub(in crate::control) fn leader(&self, shard: u64) -> Option<u64> {
-        self.leading(shard).map(|status| status.leader_node)
+        self.leader_status(shard).map(|status| status.leader_node)
     }
 
-    pub(super) fn of(&self, replica: &v1::Replica) -> Option<&v1::GroupStatus> {
+    pub(super) fn status(&self, replica: &v1::Replica) -> Option<&v1::GroupStatus> {
         self.replicas.get(&replica.id)
     }
 
     /// Returns whether a replica is reported as lost.
-    pub(super) fn is_broken(&self, replica: &v1::Replica) -> bool {
-        self.of(replica).is_some_and(|status| is_lost_role(&status.role))
+    pub(super) fn is_replica_lost(&self, replica: &v1::Replica) -> bool {
+        self.status(replica).is_some_and(|status| is_lost_role(&status.role))
     }
 }
 
@@ -182,58 +183,63 @@ pub(super) fn wait(why: impl Into<String>) -> Action {
     Action::Wait(why.into())
 }
 
-pub(super) fn find(snapshot: &RecordSet, id: u64) -> Option<&v1::Shard> {
-    snapshot.map.shards.iter().find(|shard| shard.id == id)
+pub(super) fn find(records: &RecordSet, id: u64) -> Option<&v1::Shard> {
+    records.map.shards.iter().find(|shard| shard.id == id)
 }
 
 /// Returns whether a shard has joining or leaving replicas. Former members on unreachable nodes do
 /// not count.
-pub(super) fn moves(snapshot: &RecordSet, shard: &v1::Shard, left_behind: &BTreeSet<u64>) -> bool {
-    let changes = |replica: &v1::Replica| replica.joining || replica.becomes_voter || replica.goes;
+pub(super) fn is_changing(
+    records: &RecordSet,
+    shard: &v1::Shard,
+    stranded: &BTreeSet<u64>,
+) -> bool {
+    let in_transition =
+        |replica: &v1::Replica| replica.joining || replica.becomes_voter || replica.goes;
     let leaves = |leaving: &peer::LeavingReplica| {
-        leaving.shard == shard.id && !left_behind.contains(&leaving.replica)
+        leaving.shard == shard.id && !stranded.contains(&leaving.replica)
     };
-    shard.forming || shard.replicas.iter().any(changes) || snapshot.leaving.iter().any(leaves)
+    shard.forming || shard.replicas.iter().any(in_transition) || records.leaving.iter().any(leaves)
 }
 
 /// Returns whether an operation must wait because one of its nodes is reshaping other shards or
 /// just did. A reshape creates stores and triggers compactions and route refreshes; an unbroken
 /// series would slow every request.
 pub(super) fn must_pace(
-    snapshot: &RecordSet,
+    records: &RecordSet,
     operation: &v1::ClusterOperation,
     now_ms: u64,
 ) -> bool {
-    let Some(shard) = shard_of(snapshot, operation) else { return false };
-    let pause_ms = snapshot.operations.split_pause_ms();
-    let disturbs = |known: &&v1::ClusterOperation| {
-        let splits = known.split.as_ref().is_some_and(|split| split.step() == SplitStep::Split);
-        let merges = known.merge.as_ref().is_some_and(|merge| {
+    let Some(shard) = shard_of(records, operation) else { return false };
+    let pause_ms = records.operations.split_pause_ms();
+    let disturbs = |op: &&v1::ClusterOperation| {
+        let splits = op.split.as_ref().is_some_and(|split| split.step() == SplitStep::Split);
+        let merges = op.merge.as_ref().is_some_and(|merge| {
             matches!(merge.step(), MergeStep::Freeze | MergeStep::Absorb | MergeStep::Flush)
         });
         // Another controller's clock may have been ahead.
-        let ago = now_ms.checked_sub(known.ended_ms);
-        match known.state() {
+        let ago = now_ms.checked_sub(op.ended_ms);
+        match op.state() {
             OperationState::Done => ago.is_some_and(|ago| ago < pause_ms),
             state => (splits || merges) && !has_ended(state),
         }
     };
-    let on = |node: u64| shard.replicas.iter().any(|replica| replica.node == node);
-    let others = snapshot.operations.list.iter().filter(disturbs);
-    let mut others = others.filter_map(|known| shard_of(snapshot, known));
+    let is_host = |node: u64| shard.replicas.iter().any(|replica| replica.node == node);
+    let others = records.operations.list.iter().filter(disturbs);
+    let mut others = others.filter_map(|op| shard_of(records, op));
     let since = match &operation.merge {
         Some(merge) => merge.freeze_until_ms.saturating_sub(PREPARE_MAX_MS),
         None => operation.began_ms,
     };
     now_ms < since.saturating_add(PAUSE_WAIT_MAX_MS)
-        && others.any(|other| other.replicas.iter().any(|replica| on(replica.node)))
+        && others.any(|other| other.replicas.iter().any(|replica| is_host(replica.node)))
 }
 
 /// Returns the parent of a split or the left shard of a merge.
-fn shard_of<'a>(snapshot: &'a RecordSet, known: &v1::ClusterOperation) -> Option<&'a v1::Shard> {
-    match (&known.split, &known.merge) {
-        (Some(split), _) => find(snapshot, split.shard),
-        (None, merge) => find(snapshot, merge.as_ref()?.left),
+fn shard_of<'a>(records: &'a RecordSet, op: &v1::ClusterOperation) -> Option<&'a v1::Shard> {
+    match (&op.split, &op.merge) {
+        (Some(split), _) => find(records, split.shard),
+        (None, merge) => find(records, merge.as_ref()?.left),
     }
 }
 
@@ -256,12 +262,12 @@ pub(super) fn command(
     step: ReshapeStep,
     epoch: u64,
 ) -> peer::Reshape {
-    let (step, operation) = (step.into(), attempt(operation));
+    let (step, operation) = (step.into(), attempt_id(operation));
     peer::Reshape { shard, step, epoch, operation, ..Default::default() }
 }
 
 /// Returns the unique, increasing id under which groups know this attempt.
-pub(super) fn attempt(operation: &v1::ClusterOperation) -> u64 {
+pub(super) fn attempt_id(operation: &v1::ClusterOperation) -> u64 {
     operation.id << ATTEMPT_BITS | u64::from(Precondition::of(operation).attempts)
 }
 

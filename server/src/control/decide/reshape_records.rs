@@ -6,11 +6,11 @@
 use coracle_proto::{peer, v1};
 use v1::{MergeStep, OperationKind, OperationState, SplitStep};
 
-use super::merge_step::{are_neighbours, is_decided};
+use super::merge_step::{are_neighbours, is_committed};
 use super::operations;
 use super::reshape::{
-    ATTEMPTS_MAX, PREPARE_MAX_MS, Precondition, ReshapeChange, attempt, find, has_open_moves,
-    is_inside, moves, must_pace,
+    ATTEMPTS_MAX, PREPARE_MAX_MS, Precondition, ReshapeChange, attempt_id, find, has_open_moves,
+    is_changing, is_inside, must_pace,
 };
 use crate::control::operations_record::has_ended;
 use crate::control::records::{RecordSet, is_voter};
@@ -20,39 +20,39 @@ const RESHAPES_MAX: usize = 16;
 
 /// Applies a change. Returns false if another controller made it obsolete.
 pub(in crate::control) fn apply_change(
-    snapshot: &mut RecordSet,
+    records: &mut RecordSet,
     id: u64,
-    (on, entry): (Precondition, &ReshapeChange),
+    (expected, change): (Precondition, &ReshapeChange),
     now_ms: u64,
 ) -> bool {
     // If several operations were ready at once, only one starts.
-    let waits = |known: &v1::ClusterOperation| must_pace(snapshot, known, now_ms);
-    let begins = matches!(entry, ReshapeChange::PlanSplit { .. } | ReshapeChange::Freeze { .. });
-    if begins && snapshot.operations.find(id).is_some_and(waits) {
+    let waits = |op: &v1::ClusterOperation| must_pace(records, op, now_ms);
+    let begins = matches!(change, ReshapeChange::PlanSplit { .. } | ReshapeChange::Freeze { .. });
+    if begins && records.operations.find(id).is_some_and(waits) {
         return false;
     }
-    let mut list = std::mem::take(&mut snapshot.operations.list);
+    let mut list = std::mem::take(&mut records.operations.list);
     let operation = list
         .iter_mut()
-        .find(|known| known.id == id && !has_ended(known.state()) && Precondition::of(known) == on);
-    let applied = operation.is_some_and(|operation| apply_one(snapshot, operation, entry, now_ms));
-    snapshot.operations.list = list;
+        .find(|op| op.id == id && !has_ended(op.state()) && Precondition::of(op) == expected);
+    let applied = operation.is_some_and(|operation| apply_one(records, operation, change, now_ms));
+    records.operations.list = list;
     applied
 }
 
 fn apply_one(
-    snapshot: &mut RecordSet,
+    records: &mut RecordSet,
     operation: &mut v1::ClusterOperation,
-    entry: &ReshapeChange,
+    change: &ReshapeChange,
     now_ms: u64,
 ) -> bool {
-    match entry {
+    match change {
         ReshapeChange::End { state, message } => {
-            close(operation, *state, message.clone(), now_ms);
+            finish(operation, *state, message.clone(), now_ms);
             return true;
         }
         ReshapeChange::GiveUp { why } => {
-            if operation.cancelling || is_decided(operation) {
+            if operation.cancelling || is_committed(operation) {
                 return false;
             }
             (operation.cancelling, operation.message) = (true, why.clone());
@@ -61,13 +61,13 @@ fn apply_one(
         _ => {}
     }
     match (&operation.split, &operation.merge) {
-        (Some(_), _) => apply_split(snapshot, operation, entry, now_ms),
-        (None, Some(_)) => apply_merge(snapshot, operation, entry, now_ms),
+        (Some(_), _) => apply_split(records, operation, change, now_ms),
+        (None, Some(_)) => apply_merge(records, operation, change, now_ms),
         (None, None) => false,
     }
 }
 
-fn close(
+fn finish(
     operation: &mut v1::ClusterOperation,
     state: OperationState,
     message: String,
@@ -82,43 +82,46 @@ fn close(
 /// requested.
 fn retry_or_end(operation: &mut v1::ClusterOperation, attempts: u32, why: String, now_ms: u64) {
     if operation.cancelling {
-        close(operation, OperationState::Cancelled, operation.message.clone(), now_ms);
+        finish(operation, OperationState::Cancelled, operation.message.clone(), now_ms);
     } else if attempts >= ATTEMPTS_MAX {
-        close(operation, OperationState::Failed, why, now_ms);
+        finish(operation, OperationState::Failed, why, now_ms);
     } else {
         operation.message = why;
     }
 }
 
 fn apply_split(
-    snapshot: &mut RecordSet,
+    records: &mut RecordSet,
     operation: &mut v1::ClusterOperation,
-    entry: &ReshapeChange,
+    change: &ReshapeChange,
     now_ms: u64,
 ) -> bool {
     let Some(split) = &mut operation.split else { return false };
-    let Some(at) = snapshot.map.shards.iter().position(|shard| shard.id == split.shard) else {
+    let Some(index) = records.map.shards.iter().position(|shard| shard.id == split.shard) else {
         return false;
     };
-    let shard = &snapshot.map.shards[at];
-    match (entry, split.step()) {
-        (ReshapeChange::PlanSplit { left_behind }, SplitStep::Plan | SplitStep::Unspecified) => {
-            if moves(snapshot, shard, left_behind) || !is_inside(shard, split.at) {
+    let shard = &records.map.shards[index];
+    match (change, split.step()) {
+        (
+            ReshapeChange::PlanSplit { left_behind: stranded },
+            SplitStep::Plan | SplitStep::Unspecified,
+        ) => {
+            if is_changing(records, shard, stranded) || !is_inside(shard, split.at) {
                 return false;
             }
-            (split.epoch, split.child) = (shard.epoch, snapshot.ids.next_shard);
+            (split.epoch, split.child) = (shard.epoch, records.ids.next_shard);
             split.replicas.clear();
             for parent in &shard.replicas {
                 split.replicas.push(v1::Replica {
-                    id: snapshot.ids.next_replica,
+                    id: records.ids.next_replica,
                     node: parent.node,
                     role: parent.role,
                     replaces: parent.id,
                     ..Default::default()
                 });
-                snapshot.ids.next_replica += 1;
+                records.ids.next_replica += 1;
             }
-            snapshot.ids.next_shard += 1;
+            records.ids.next_shard += 1;
             split.set_step(SplitStep::Split);
             operation.message.clear();
         }
@@ -135,19 +138,19 @@ fn apply_split(
             };
             split.set_step(SplitStep::Done);
             if !split.automatic {
-                snapshot.operations.adjust_shard_count(1);
+                records.operations.adjust_shard_count(1);
             }
-            let shards = &mut snapshot.map.shards;
-            (shards[at].end, shards[at].epoch) = (split.at, *epoch);
-            shards.insert(at + 1, child);
-            shards[at + 1].replicas.iter_mut().for_each(|replica| replica.replaces = 0);
-            close(operation, OperationState::Done, String::new(), now_ms);
+            let shards = &mut records.map.shards;
+            (shards[index].end, shards[index].epoch) = (split.at, *epoch);
+            shards.insert(index + 1, child);
+            shards[index + 1].replicas.iter_mut().for_each(|replica| replica.replaces = 0);
+            finish(operation, OperationState::Done, String::new(), now_ms);
         }
         (ReshapeChange::SplitAgain { epoch }, SplitStep::Split) => {
             if operation.cancelling {
                 // This operation raised the epoch. In the other case membership changed, and the
                 // map must learn that first.
-                let shard = &mut snapshot.map.shards[at];
+                let shard = &mut records.map.shards[index];
                 shard.epoch = shard.epoch.max(*epoch);
             }
             split.set_step(SplitStep::Plan);
@@ -166,23 +169,23 @@ fn apply_split(
 }
 
 fn apply_merge(
-    snapshot: &mut RecordSet,
+    records: &mut RecordSet,
     operation: &mut v1::ClusterOperation,
-    entry: &ReshapeChange,
+    change: &ReshapeChange,
     now_ms: u64,
 ) -> bool {
-    let merge_id = attempt(operation);
+    let merge_id = attempt_id(operation);
     let Some(merge) = &mut operation.merge else { return false };
-    let place =
-        |snapshot: &RecordSet, id: u64| snapshot.map.shards.iter().position(|shard| shard.id == id);
-    let (left, right) = (place(snapshot, merge.left), place(snapshot, merge.right));
+    let index_of =
+        |records: &RecordSet, id: u64| records.map.shards.iter().position(|shard| shard.id == id);
+    let (left, right) = (index_of(records, merge.left), index_of(records, merge.right));
     let Some(left) = left else { return false };
-    match (entry, merge.step(), right) {
+    match (change, merge.step(), right) {
         (ReshapeChange::Gather { moves, withdraw }, MergeStep::Gather, Some(_)) => {
-            return apply_gather(snapshot, operation, moves, withdraw);
+            return apply_gather(records, operation, moves, withdraw);
         }
         (ReshapeChange::Prepare, MergeStep::Gather, Some(right)) => {
-            let shards = &snapshot.map.shards;
+            let shards = &records.map.shards;
             (merge.left_epoch, merge.right_epoch) = (shards[left].epoch, shards[right].epoch);
             merge.set_step(MergeStep::Prepare);
             // The deadline is recorded so that a new controller enforces it too, as in the next
@@ -195,22 +198,22 @@ fn apply_merge(
             merge.set_step(MergeStep::Freeze);
         }
         (ReshapeChange::Absorb { frozen_at, epoch }, MergeStep::Freeze, Some(right)) => {
-            let taken = v1::Shard { epoch: *epoch, ..snapshot.map.shards[right].clone() };
-            (merge.frozen_at, merge.taken) = (*frozen_at, Some(taken));
+            let absorbed = v1::Shard { epoch: *epoch, ..records.map.shards[right].clone() };
+            (merge.frozen_at, merge.taken) = (*frozen_at, Some(absorbed));
             merge.set_step(MergeStep::Absorb);
         }
         (ReshapeChange::Taken { epoch }, MergeStep::Absorb, Some(right)) => {
-            let end = snapshot.map.shards[right].end;
-            let shards = &mut snapshot.map.shards;
+            let end = records.map.shards[right].end;
+            let shards = &mut records.map.shards;
             (shards[left].end, shards[left].epoch) = (end, *epoch);
             shards.remove(right);
             merge.left_epoch = *epoch;
             merge.set_step(MergeStep::Flush);
         }
         (ReshapeChange::Flushed, MergeStep::Flush, _) => {
-            let taken = merge.taken.clone().unwrap_or_default();
-            snapshot.leaving.extend(taken.replicas.iter().map(|replica| peer::LeavingReplica {
-                shard: taken.id,
+            let absorbed = merge.taken.clone().unwrap_or_default();
+            records.leaving.extend(absorbed.replicas.iter().map(|replica| peer::LeavingReplica {
+                shard: absorbed.id,
                 replica: replica.id,
                 node: replica.node,
                 taken_by: merge.left,
@@ -219,21 +222,25 @@ fn apply_merge(
             merge.set_step(MergeStep::End);
         }
         (ReshapeChange::Ended { epoch }, MergeStep::End, _) => {
-            snapshot.map.shards[left].epoch = *epoch;
+            records.map.shards[left].epoch = *epoch;
             merge.set_step(MergeStep::Done);
             if !merge.automatic {
-                snapshot.operations.adjust_shard_count(-1);
+                records.operations.adjust_shard_count(-1);
             }
-            close(operation, OperationState::Done, String::new(), now_ms);
+            finish(operation, OperationState::Done, String::new(), now_ms);
         }
         (ReshapeChange::Cancel { why }, MergeStep::Prepare | MergeStep::Freeze, Some(_)) => {
             merge.set_step(MergeStep::Cancel);
             operation.message = why.clone();
         }
-        (ReshapeChange::Back { left: first, right: second }, MergeStep::Cancel, Some(right)) => {
-            let shards = &mut snapshot.map.shards;
-            shards[left].epoch = shards[left].epoch.max(*first);
-            shards[right].epoch = shards[right].epoch.max(*second);
+        (
+            ReshapeChange::Back { left: left_epoch, right: right_epoch },
+            MergeStep::Cancel,
+            Some(right),
+        ) => {
+            let shards = &mut records.map.shards;
+            shards[left].epoch = shards[left].epoch.max(*left_epoch);
+            shards[right].epoch = shards[right].epoch.max(*right_epoch);
             merge.set_step(MergeStep::Gather);
             merge.freeze_until_ms = now_ms;
             merge.attempts += 1;
@@ -246,7 +253,7 @@ fn apply_merge(
 }
 
 fn apply_gather(
-    snapshot: &mut RecordSet,
+    records: &mut RecordSet,
     operation: &mut v1::ClusterOperation,
     moves: &[(u64, u64)],
     withdraw: &[(u64, u64, u64)],
@@ -258,19 +265,19 @@ fn apply_gather(
     let mut changed = false;
     for (from_node, to_node) in moves.iter().copied() {
         let planned = v1::PlannedMove { shard: right, from_node, to_node, bytes: 0 };
-        let Ok(step) = operations::to_recorded(&snapshot.map, &planned) else { continue };
+        let Ok(step) = operations::to_recorded(&records.map, &planned) else { continue };
         operation.moves.push(step);
         operation.moves_all += 1;
         changed = true;
     }
     for (shard, replica, node) in withdraw.iter().copied() {
-        let known = snapshot.map.shards.iter_mut().find(|known| known.id == shard);
-        let Some(known) = known else { continue };
-        let before = known.replicas.len();
-        known.replicas.retain(|known| known.id != replica || is_voter(known));
-        if known.replicas.len() < before {
-            let left = peer::LeavingReplica { shard, replica, node, ..Default::default() };
-            snapshot.leaving.push(left);
+        let found = records.map.shards.iter_mut().find(|found| found.id == shard);
+        let Some(found) = found else { continue };
+        let before = found.replicas.len();
+        found.replicas.retain(|found| found.id != replica || is_voter(found));
+        if found.replicas.len() < before {
+            let withdrawn = peer::LeavingReplica { shard, replica, node, ..Default::default() };
+            records.leaving.push(withdrawn);
             changed = true;
         }
     }
@@ -289,55 +296,55 @@ pub(in crate::control) struct SplitSpec {
 
 /// Records a new split.
 pub(in crate::control) fn begin_split(
-    snapshot: &mut RecordSet,
-    work: SplitSpec,
+    records: &mut RecordSet,
+    spec: SplitSpec,
     now_ms: u64,
 ) -> Result<u64, String> {
-    check_free(snapshot, &[work.shard])?;
-    let shard = find(snapshot, work.shard);
-    let shard = shard.ok_or_else(|| format!("there is no shard s{}", work.shard))?;
-    if !is_inside(shard, work.at) {
-        return Err(format!("{:016x} is not inside the arc of s{}", work.at, work.shard));
+    check_can_reshape(records, &[spec.shard])?;
+    let shard = find(records, spec.shard);
+    let shard = shard.ok_or_else(|| format!("there is no shard s{}", spec.shard))?;
+    if !is_inside(shard, spec.at) {
+        return Err(format!("{:016x} is not inside the arc of s{}", spec.at, spec.shard));
     }
     // Count active splits too: once a group has split, the map must accept the child.
-    let coming = snapshot.operations.active().filter(|known| known.split.is_some()).count();
-    if snapshot.map.shards.len() + coming > coracle_proto::limits::SHARDS_MAX {
-        let most = coracle_proto::limits::SHARDS_MAX;
-        return Err(format!("a cluster has at most {most} shards"));
+    let pending = records.operations.active().filter(|op| op.split.is_some()).count();
+    if records.map.shards.len() + pending > coracle_proto::limits::SHARDS_MAX {
+        let limit = coracle_proto::limits::SHARDS_MAX;
+        return Err(format!("a cluster has at most {limit} shards"));
     }
     let split = v1::ShardSplit {
-        shard: work.shard,
-        at: work.at,
+        shard: spec.shard,
+        at: spec.at,
         step: SplitStep::Plan.into(),
-        by: work.by.into(),
-        automatic: work.automatic,
+        by: spec.by.into(),
+        automatic: spec.automatic,
         ..Default::default()
     };
-    Ok(begin(snapshot, OperationKind::Split, now_ms, |operation| {
-        (operation.split, operation.undoes) = (Some(split), work.undoes);
+    Ok(begin(records, OperationKind::Split, now_ms, |operation| {
+        (operation.split, operation.undoes) = (Some(split), spec.undoes);
     }))
 }
 
 /// Records a new merge.
 pub(in crate::control) fn begin_merge(
-    snapshot: &mut RecordSet,
+    records: &mut RecordSet,
     (left, right): (u64, u64),
     undoes: u64,
     now_ms: u64,
 ) -> Result<u64, String> {
-    check_free(snapshot, &[left, right])?;
-    let boundary = check_merge(snapshot, (left, right))?;
+    check_can_reshape(records, &[left, right])?;
+    let boundary = check_merge(records, (left, right))?;
     let step = MergeStep::Gather.into();
     let merge = v1::ShardMerge { left, right, step, boundary, ..Default::default() };
-    Ok(begin(snapshot, OperationKind::Merge, now_ms, |operation| {
+    Ok(begin(records, OperationKind::Merge, now_ms, |operation| {
         (operation.merge, operation.undoes) = (Some(merge), undoes);
     }))
 }
 
 /// Records whether a merge was started automatically.
-pub(in crate::control) fn set_automatic(snapshot: &mut RecordSet, id: u64, automatic: bool) -> u64 {
-    let begun = snapshot.operations.list.iter_mut().find(|known| known.id == id);
-    if let Some(merge) = begun.and_then(|begun| begun.merge.as_mut()) {
+pub(in crate::control) fn set_automatic(records: &mut RecordSet, id: u64, automatic: bool) -> u64 {
+    let started = records.operations.list.iter_mut().find(|op| op.id == id);
+    if let Some(merge) = started.and_then(|started| started.merge.as_mut()) {
         merge.automatic = automatic;
     }
     id
@@ -345,10 +352,10 @@ pub(in crate::control) fn set_automatic(snapshot: &mut RecordSet, id: u64, autom
 
 /// Returns the boundary between two adjacent shards. The error is for the requester.
 pub(in crate::control) fn check_merge(
-    snapshot: &RecordSet,
+    records: &RecordSet,
     (left, right): (u64, u64),
 ) -> Result<u64, String> {
-    let shard = |id: u64| find(snapshot, id).ok_or_else(|| format!("there is no shard s{id}"));
+    let shard = |id: u64| find(records, id).ok_or_else(|| format!("there is no shard s{id}"));
     let (left, right) = (shard(left)?, shard(right)?);
     match are_neighbours(left, right) {
         true => Ok(right.start),
@@ -359,41 +366,44 @@ pub(in crate::control) fn check_merge(
     }
 }
 
-pub(in crate::control) fn check_free(snapshot: &RecordSet, shards: &[u64]) -> Result<(), String> {
+pub(in crate::control) fn check_can_reshape(
+    records: &RecordSet,
+    shards: &[u64],
+) -> Result<(), String> {
     for shard in shards {
         if *shard == 0 {
             return Err("the meta group has no arc".to_owned());
         }
-        if snapshot.operations.is_busy(*shard) {
+        if records.operations.is_busy(*shard) {
             return Err(format!("another operation is in progress on s{shard}"));
         }
     }
-    let reshapes = |known: &&v1::ClusterOperation| known.split.is_some() || known.merge.is_some();
-    match snapshot.operations.active().filter(reshapes).count() < RESHAPES_MAX {
+    let reshapes = |op: &&v1::ClusterOperation| op.split.is_some() || op.merge.is_some();
+    match records.operations.active().filter(reshapes).count() < RESHAPES_MAX {
         true => Ok(()),
         false => Err(format!("{RESHAPES_MAX} splits and merges are already in progress")),
     }
 }
 
 fn begin(
-    snapshot: &mut RecordSet,
+    records: &mut RecordSet,
     kind: OperationKind,
     now_ms: u64,
-    with: impl FnOnce(&mut v1::ClusterOperation),
+    init: impl FnOnce(&mut v1::ClusterOperation),
 ) -> u64 {
-    let id = snapshot.operations.last_id + 1;
+    let id = records.operations.last_id + 1;
     let (kind, state) = (kind.into(), OperationState::Running.into());
     let mut operation =
         v1::ClusterOperation { id, kind, state, began_ms: now_ms, ..Default::default() };
-    with(&mut operation);
-    snapshot.operations.last_id = id;
-    snapshot.operations.list.push(operation);
+    init(&mut operation);
+    records.operations.last_id = id;
+    records.operations.list.push(operation);
     id
 }
 
 /// Starts the merge that undoes a split, or the split that undoes a merge.
 pub(in crate::control) fn begin_undo(
-    snapshot: &mut RecordSet,
+    records: &mut RecordSet,
     done: &v1::ClusterOperation,
     now_ms: u64,
 ) -> Result<u64, String> {
@@ -402,16 +412,16 @@ pub(in crate::control) fn begin_undo(
     }
     if let Some(split) = &done.split {
         let pair = (split.shard, split.child);
-        let begun = begin_merge(snapshot, pair, done.id, now_ms)?;
-        return Ok(set_automatic(snapshot, begun, split.automatic));
+        let started = begin_merge(records, pair, done.id, now_ms)?;
+        return Ok(set_automatic(records, started, split.automatic));
     }
     let merge = done.merge.as_ref().ok_or("it was neither a split nor a merge")?;
-    let work = SplitSpec {
+    let spec = SplitSpec {
         shard: merge.left,
         at: merge.boundary,
         automatic: merge.automatic,
         undoes: done.id,
         ..SplitSpec::default()
     };
-    begin_split(snapshot, work, now_ms)
+    begin_split(records, spec, now_ms)
 }

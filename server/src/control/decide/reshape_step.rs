@@ -9,54 +9,54 @@ use v1::{MergeStep, SplitStep};
 use super::merge_step;
 use super::reshape::{
     Action, PACING_MESSAGE, ReshapeChange, ReshapeFacts, cancelled, command, failed, find,
-    has_open_moves, is_inside, is_paused, moves, must_pace, wait,
+    has_open_moves, is_changing, is_inside, is_paused, must_pace, wait,
 };
 use crate::control::records::RecordSet;
 
 /// Returns the replicas to probe before the next decision.
 pub(in crate::control) fn to_probe(
-    snapshot: &RecordSet,
+    records: &RecordSet,
     operation: &v1::ClusterOperation,
 ) -> Vec<(u64, v1::Replica)> {
-    let of = |id: u64| {
-        let shard = find(snapshot, id);
+    let replicas_of = |id: u64| {
+        let shard = find(records, id);
         shard.into_iter().flat_map(move |shard| shard.replicas.iter().map(move |r| (id, *r)))
     };
     if let Some(split) = &operation.split {
         let children = split.replicas.iter().map(|replica| (split.child, *replica));
         return match split.step() {
-            SplitStep::Split => of(split.shard).chain(children).collect(),
+            SplitStep::Split => replicas_of(split.shard).chain(children).collect(),
             _ => Vec::new(),
         };
     }
     let Some(merge) = &operation.merge else { return Vec::new() };
     match merge.step() {
         MergeStep::Gather if has_open_moves(operation) => Vec::new(),
-        MergeStep::Flush | MergeStep::End => of(merge.left).collect(),
-        _ => of(merge.left).chain(of(merge.right)).collect(),
+        MergeStep::Flush | MergeStep::End => replicas_of(merge.left).collect(),
+        _ => replicas_of(merge.left).chain(replicas_of(merge.right)).collect(),
     }
 }
 
 /// Decides the next action.
 pub(in crate::control) fn next(
-    snapshot: &RecordSet,
+    records: &RecordSet,
     operation: &v1::ClusterOperation,
-    seen: &ReshapeFacts,
+    facts: &ReshapeFacts,
 ) -> Action {
     match (&operation.split, &operation.merge) {
-        (Some(split), _) => split_next(snapshot, operation, split, seen),
-        (None, Some(merge)) => merge_step::next(snapshot, operation, merge, seen),
+        (Some(split), _) => split_next(records, operation, split, facts),
+        (None, Some(merge)) => merge_step::next(records, operation, merge, facts),
         (None, None) => failed("neither a split nor a merge"),
     }
 }
 
 fn split_next(
-    snapshot: &RecordSet,
+    records: &RecordSet,
     operation: &v1::ClusterOperation,
     split: &v1::ShardSplit,
-    seen: &ReshapeFacts,
+    facts: &ReshapeFacts,
 ) -> Action {
-    let Some(shard) = find(snapshot, split.shard) else {
+    let Some(shard) = find(records, split.shard) else {
         return failed(format!("there is no shard s{} any more", split.shard));
     };
     if split.step() != SplitStep::Split {
@@ -65,28 +65,28 @@ fn split_next(
             () if is_paused(operation) => wait("paused"),
             () if !is_inside(shard, split.at) => failed("the split point is no longer in the arc"),
             // Repairs go first, even pending ones.
-            () if moves(snapshot, shard, &seen.left_behind)
-                || snapshot.operations.will_move(shard.id) =>
+            () if is_changing(records, shard, &facts.stranded)
+                || records.operations.has_open_move(shard.id) =>
             {
                 wait("waiting for the shard's replica moves to finish")
             }
-            () if must_pace(snapshot, operation, seen.now_ms) => wait(PACING_MESSAGE),
+            () if must_pace(records, operation, facts.now_ms) => wait(PACING_MESSAGE),
             () => {
-                let left_behind = seen.left_behind.clone();
-                Action::Record(ReshapeChange::PlanSplit { left_behind })
+                let stranded = facts.stranded.clone();
+                Action::Record(ReshapeChange::PlanSplit { left_behind: stranded })
             }
         };
     }
-    let Some(group) = seen.shard(split.shard) else {
+    let Some(group) = facts.shard(split.shard) else {
         return wait(format!("s{} does not answer", split.shard));
     };
     if group.epoch > split.epoch && group.end == split.at {
         // Any replica of the child knows its initial epoch.
-        return match seen.shard(split.child) {
+        return match facts.shard(split.child) {
             Some(child) => Action::Record(ReshapeChange::Split {
                 epoch: group.epoch,
                 child_epoch: child.epoch,
-                leader: seen.leader(split.shard),
+                leader: facts.leader(split.shard),
             }),
             None => Action::Poll,
         };

@@ -21,7 +21,7 @@ impl Controller {
     /// Proposes missing keyspace settings to every group that this node leads.
     pub async fn reconcile_keyspaces(&self, stop: CancellationToken) {
         // Term and map epoch at which each group was last found up to date.
-        let mut settled: BTreeMap<ShardId, (u64, u64)> = BTreeMap::new();
+        let mut up_to_date: BTreeMap<ShardId, (u64, u64)> = BTreeMap::new();
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
@@ -33,13 +33,14 @@ impl Controller {
             for group in groups.iter().filter(|group| group.shard() != META_SHARD) {
                 let status = group.status();
                 let checked = (status.term, map.epoch().0);
-                if status.state != RaftRole::Leader || settled.get(&group.shard()) == Some(&checked)
+                if status.state != RaftRole::Leader
+                    || up_to_date.get(&group.shard()) == Some(&checked)
                 {
                     continue;
                 }
                 let missing_settings = missing_settings(group, &map);
                 if missing_settings.is_empty() {
-                    settled.insert(group.shard(), checked);
+                    up_to_date.insert(group.shard(), checked);
                 } else {
                     // The next round checks again, whatever the outcome.
                     adopting.push(tokio::time::timeout(
@@ -55,12 +56,13 @@ impl Controller {
 
 /// Returns the settings that are newer in the map than in the group.
 fn missing_settings(group: &Group, map: &ShardMap) -> Vec<Settings> {
-    let newer =
-        map.keyspaces().filter(|known| known.revision > group.settings_revision(known.id.0));
-    let settings = newer.map(|known| Settings {
-        keyspace: known.id.0,
-        history_ms: known.history_ms,
-        revision: known.revision,
+    let newer = map
+        .keyspaces()
+        .filter(|keyspace| keyspace.revision > group.settings_revision(keyspace.id.0));
+    let settings = newer.map(|keyspace| Settings {
+        keyspace: keyspace.id.0,
+        history_ms: keyspace.history_ms,
+        revision: keyspace.revision,
     });
     settings.collect()
 }

@@ -25,7 +25,7 @@ const FULL_CONCURRENCY: usize = 32;
 /// Minimum interval between transfer requests for one shard.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// Attempts per planned transfer.
-const TRIES_MAX: u32 = 5;
+const ATTEMPTS_MAX: u32 = 5;
 
 /// Recent transfer requests.
 #[derive(Debug, Default)]
@@ -47,7 +47,7 @@ impl TransferAttempts {
     fn select_batch(
         &mut self,
         wanted: &mut Vec<(u64, u64, u64)>,
-        known: &ObservedState,
+        observed: &ObservedState,
         now: Instant,
     ) {
         let is_recent = |at: &Instant| now.duration_since(*at) < RETRY_AFTER;
@@ -57,9 +57,9 @@ impl TransferAttempts {
         });
         self.recent.retain(|shard, at| shards.contains(shard) || is_recent(at));
         wanted.sort_by_key(|(shard, from, _)| {
-            (!known.full.contains(from), self.recent.get(shard).copied())
+            (!observed.full.contains(from), self.recent.get(shard).copied())
         });
-        let count = concurrency(wanted, known);
+        let count = concurrency(wanted, observed);
         wanted.truncate(count);
     }
 }
@@ -67,41 +67,41 @@ impl TransferAttempts {
 impl Controller {
     /// Runs the leadership transfer loop while this node is the controller.
     pub(in crate::control) async fn reconcile_leaders(&self, stop: &CancellationToken) {
-        let mut asked = TransferAttempts::default();
+        let mut attempts = TransferAttempts::default();
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = tokio::time::sleep(CHECK_INTERVAL) => {}
             }
             if !self.leads_meta() {
-                asked = TransferAttempts::default();
+                attempts = TransferAttempts::default();
                 continue;
             }
-            let Ok(snapshot) = self.records.load().await else { continue };
+            let Ok(records) = self.records.load().await else { continue };
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = self.transfer_round(&snapshot, &mut asked) => {}
+                () = self.transfer_round(&records, &mut attempts) => {}
             }
         }
     }
 
     /// Requests one round of transfers: off unfit nodes, and those of operations.
-    async fn transfer_round(&self, snapshot: &RecordSet, asked: &mut TransferAttempts) {
-        let known = self.observed.lock().clone();
-        let mut wanted = evictions(snapshot, &known, &asked.failures);
+    async fn transfer_round(&self, records: &RecordSet, attempts: &mut TransferAttempts) {
+        let observed = self.observed.lock().clone();
+        let mut wanted = evictions(records, &observed, &attempts.failures);
         if wanted.is_empty() {
-            asked.failures.clear();
+            attempts.failures.clear();
         }
-        let transfers = operations::due_transfers(snapshot);
-        let leader = |due: &v1::PlannedTransfer| known.leaders.get(&due.shard).copied();
+        let transfers = operations::due_transfers(records);
+        let leader = |due: &v1::PlannedTransfer| observed.leaders.get(&due.shard).copied();
         let (done, open): (Vec<_>, Vec<_>) =
             transfers.into_iter().partition(|due| leader(due) == Some(due.to_node));
         // The leader may have changed since the plan.
         let from = |due: &v1::PlannedTransfer| leader(due).unwrap_or(due.from_node);
         wanted.extend(open.iter().map(|due| (due.shard, from(due), due.to_node)));
         let now = Instant::now();
-        asked.select_batch(&mut wanted, &known, now);
-        let ask = wanted.iter().map(|(shard, from, to_node)| {
+        attempts.select_batch(&mut wanted, &observed, now);
+        let requests = wanted.iter().map(|(shard, from, to_node)| {
             let transfer = peer::HandOver { shard: *shard, to_node: *to_node };
             let sent = self.send_transfer(NodeId(*from), transfer);
             async move {
@@ -110,29 +110,29 @@ impl Controller {
                 Some((*shard, *to_node))
             }
         });
-        for failed in futures_util::future::join_all(ask).await.into_iter().flatten() {
-            *asked.failures.entry(failed).or_default() += 1;
+        for failed in futures_util::future::join_all(requests).await.into_iter().flatten() {
+            *attempts.failures.entry(failed).or_default() += 1;
         }
-        asked.recent.extend(wanted.iter().map(|(shard, _, _)| (*shard, now)));
-        let mut over = done;
+        attempts.recent.extend(wanted.iter().map(|(shard, _, _)| (*shard, now)));
+        let mut finished = done;
         for due in open {
-            let tries = asked.tries.entry((due.shard, due.to_node)).or_default();
+            let tries = attempts.tries.entry((due.shard, due.to_node)).or_default();
             *tries += u32::from(wanted.iter().any(|(shard, _, _)| *shard == due.shard));
             // Give up; the next plan will propose the transfer again.
-            if *tries > TRIES_MAX {
-                over.push(due);
+            if *tries > ATTEMPTS_MAX {
+                finished.push(due);
             }
         }
-        asked.tries.retain(|(shard, to), _| {
-            over.iter().all(|due| (due.shard, due.to_node) != (*shard, *to))
+        attempts.tries.retain(|(shard, to), _| {
+            finished.iter().all(|due| (due.shard, due.to_node) != (*shard, *to))
         });
         let shards = wanted.iter().map(|(shard, _, _)| *shard);
         self.observed.lock().to_recheck.extend(shards);
-        if over.is_empty() {
+        if finished.is_empty() {
             return;
         }
         let recorded =
-            self.records.change_all(|snapshot| Ok(operations::forget_transfers(snapshot, &over)));
+            self.records.change_all(|records| Ok(operations::forget_transfers(records, &finished)));
         if let Err(error) = recorded.await {
             tracing::info!(%error, "transfers could not be recorded");
         }
@@ -140,55 +140,56 @@ impl Controller {
 }
 
 /// Returns how many of these transfers to request now.
-fn concurrency(wanted: &[(u64, u64, u64)], known: &ObservedState) -> usize {
-    let full = wanted.iter().take_while(|(_, from, _)| known.full.contains(from)).count();
+fn concurrency(wanted: &[(u64, u64, u64)], observed: &ObservedState) -> usize {
+    let full = wanted.iter().take_while(|(_, from, _)| observed.full.contains(from)).count();
     full.clamp(CONCURRENCY, FULL_CONCURRENCY)
 }
 
 /// Ranks how unfit a node is to lead; 0 is fit. A full disk is worse than draining, because a
 /// leader must store every write.
-fn unfit(node: &v1::Node, known: &ObservedState) -> u8 {
-    let leaves = matches!(node.state(), NodeState::Draining | NodeState::Decommissioning);
-    2 * u8::from(known.full.contains(&node.id)) + u8::from(leaves)
+fn unfitness(node: &v1::Node, observed: &ObservedState) -> u8 {
+    let is_draining = matches!(node.state(), NodeState::Draining | NodeState::Decommissioning);
+    2 * u8::from(observed.full.contains(&node.id)) + u8::from(is_draining)
 }
 
 /// Returns (shard, from, to) for leaders that have a reachable, fitter voter. Transfers between
 /// equally unfit nodes would only cost elections.
 fn evictions(
-    snapshot: &RecordSet,
-    known: &ObservedState,
+    records: &RecordSet,
+    observed: &ObservedState,
     failures: &Failures,
 ) -> Vec<(u64, u64, u64)> {
-    let nodes = snapshot.map.nodes.iter();
-    let unfit: BTreeMap<u64, u8> = nodes.map(|node| (node.id, unfit(node, known))).collect();
-    let unfit = |node: u64| unfit.get(&node).copied().unwrap_or(0);
+    let nodes = records.map.nodes.iter();
+    let unfitness_of: BTreeMap<u64, u8> =
+        nodes.map(|node| (node.id, unfitness(node, observed))).collect();
+    let unfitness_of = |node: u64| unfitness_of.get(&node).copied().unwrap_or(0);
     let mut led: BTreeMap<u64, usize> = BTreeMap::new();
-    known.leaders.values().for_each(|leader| *led.entry(*leader).or_default() += 1);
+    observed.leaders.values().for_each(|leader| *led.entry(*leader).or_default() += 1);
     let mut wanted: Vec<(u64, u64, u64)> = Vec::new();
-    for shard in &snapshot.map.shards {
-        let leader = known.leaders.get(&shard.id).copied();
-        let Some(leader) =
-            leader.filter(|leader| unfit(*leader) > 0 && !known.silent.contains_key(leader))
-        else {
+    for shard in &records.map.shards {
+        let leader = observed.leaders.get(&shard.id).copied();
+        let Some(leader) = leader.filter(|leader| {
+            unfitness_of(*leader) > 0 && !observed.unreachable.contains_key(leader)
+        }) else {
             continue;
         };
         let voters =
             shard.replicas.iter().filter(|r| r.role() == v1::ReplicaRole::Voter && !r.goes);
-        let others = voters
-            .map(|voter| voter.node)
-            .filter(|node| unfit(*node) < unfit(leader) && !known.silent.contains_key(node));
+        let others = voters.map(|voter| voter.node).filter(|node| {
+            unfitness_of(*node) < unfitness_of(leader) && !observed.unreachable.contains_key(node)
+        });
         let led_by = |node: u64| led.get(&node).copied().unwrap_or(0);
         // A node that refuses to lead (wrong clock, lagging) leads the fewest shards, and would
         // otherwise be chosen every time.
         let failed = |node: u64| failures.get(&(shard.id, node)).copied().unwrap_or(0);
-        let rank = |node: &u64| (unfit(*node), failed(*node), led_by(*node), *node);
+        let rank = |node: &u64| (unfitness_of(*node), failed(*node), led_by(*node), *node);
         if let Some(to) = others.min_by_key(rank) {
             *led.entry(to).or_default() += 1;
             wanted.push((shard.id, leader, to));
         }
     }
     // The meta group goes last, because its leader runs this loop.
-    wanted.sort_by_key(|(shard, from, _)| (*shard == META_SHARD.0, !known.full.contains(from)));
+    wanted.sort_by_key(|(shard, from, _)| (*shard == META_SHARD.0, !observed.full.contains(from)));
     if wanted.len() > 1 {
         wanted.retain(|(shard, _, _)| *shard != META_SHARD.0);
     }
@@ -202,89 +203,92 @@ mod tests {
 
     /// The meta group and two shards on n1 to n3; n1 leads all.
     fn world() -> (RecordSet, ObservedState) {
-        let snapshot = testing::records((0..3).map(testing::shard), 3);
+        let records = testing::records((0..3).map(testing::shard), 3);
         let leaders = (0..3).map(|shard| (shard, 1)).collect();
-        (snapshot, ObservedState { leaders, ..ObservedState::default() })
+        (records, ObservedState { leaders, ..ObservedState::default() })
     }
 
-    fn first_attempts(snapshot: &RecordSet, known: &ObservedState) -> Vec<(u64, u64, u64)> {
-        evictions(snapshot, known, &Failures::new())
+    fn first_attempts(records: &RecordSet, observed: &ObservedState) -> Vec<(u64, u64, u64)> {
+        evictions(records, observed, &Failures::new())
     }
 
     #[test]
     fn drain_tries_another_voter_after_a_failed_transfer() {
-        let (mut snapshot, mut known) = world();
-        snapshot.map.nodes[0].state = NodeState::Draining.into();
-        known.leaders.extend([(0, 3), (2, 3)]);
-        assert_eq!(first_attempts(&snapshot, &known), [(1, 1, 2)]);
-        assert_eq!(evictions(&snapshot, &known, &Failures::from([((1, 2), 1)])), [(1, 1, 3)]);
+        let (mut records, mut observed) = world();
+        records.map.nodes[0].state = NodeState::Draining.into();
+        observed.leaders.extend([(0, 3), (2, 3)]);
+        assert_eq!(first_attempts(&records, &observed), [(1, 1, 2)]);
+        assert_eq!(evictions(&records, &observed, &Failures::from([((1, 2), 1)])), [(1, 1, 3)]);
     }
 
     #[test]
     fn drained_node_transfers_the_meta_group_last() {
-        let (mut snapshot, mut known) = world();
-        assert_eq!(first_attempts(&snapshot, &known), []);
-        snapshot.map.nodes[0].state = NodeState::Draining.into();
+        let (mut records, mut observed) = world();
+        assert_eq!(first_attempts(&records, &observed), []);
+        records.map.nodes[0].state = NodeState::Draining.into();
         assert_eq!(
-            first_attempts(&snapshot, &known),
+            first_attempts(&records, &observed),
             [(1, 1, 3), (2, 1, 2)],
             "n2 is reserved for the meta group"
         );
-        known.leaders.extend([(1, 2), (2, 3)]);
-        assert_eq!(first_attempts(&snapshot, &known), [(0, 1, 2)]);
+        observed.leaders.extend([(1, 2), (2, 3)]);
+        assert_eq!(first_attempts(&records, &observed), [(0, 1, 2)]);
     }
 
     #[test]
     fn full_node_transfers_to_a_node_with_space() {
-        let (snapshot, mut known) = world();
-        known.full.extend([1, 2]);
-        assert_eq!(first_attempts(&snapshot, &known), [(1, 1, 3), (2, 1, 3)]);
-        known.full.insert(3);
-        assert_eq!(first_attempts(&snapshot, &known), [], "all nodes are full");
+        let (records, mut observed) = world();
+        observed.full.extend([1, 2]);
+        assert_eq!(first_attempts(&records, &observed), [(1, 1, 3), (2, 1, 3)]);
+        observed.full.insert(3);
+        assert_eq!(first_attempts(&records, &observed), [], "all nodes are full");
     }
 
     #[test]
     fn leaders_on_full_disks_go_first_and_many_at_a_time() {
-        let mut snapshot = testing::records((0..80).map(testing::shard), 3);
-        snapshot.map.nodes[1].state = NodeState::Draining.into();
+        let mut records = testing::records((0..80).map(testing::shard), 3);
+        records.map.nodes[1].state = NodeState::Draining.into();
         let leaders = (0..80).map(|shard| (shard, if shard < 40 { 2 } else { 1 })).collect();
-        let known = ObservedState { leaders, full: [1].into(), ..ObservedState::default() };
-        let wanted = first_attempts(&snapshot, &known);
+        let observed = ObservedState { leaders, full: [1].into(), ..ObservedState::default() };
+        let wanted = first_attempts(&records, &observed);
         assert!(wanted[..40].iter().all(|(_, from, _)| *from == 1) && wanted.len() == 79);
-        assert_eq!((concurrency(&wanted, &known), concurrency(&wanted[40..], &known)), (32, 4));
+        assert_eq!(
+            (concurrency(&wanted, &observed), concurrency(&wanted[40..], &observed)),
+            (32, 4)
+        );
     }
 
     #[test]
     fn transfers_that_time_out_do_not_starve_the_others() {
-        let (mut asked, mut now) = (TransferAttempts::default(), Instant::now());
+        let (mut attempts, mut now) = (TransferAttempts::default(), Instant::now());
         for expected in [[1, 2, 3, 4], [5, 6, 7, 8], [9, 10, 1, 2]] {
             let mut wanted: Vec<(u64, u64, u64)> = (1..=10).map(|shard| (shard, 1, 2)).collect();
-            asked.select_batch(&mut wanted, &ObservedState::default(), now);
+            attempts.select_batch(&mut wanted, &ObservedState::default(), now);
             let batch: Vec<u64> = wanted.iter().map(|(shard, _, _)| *shard).collect();
             assert_eq!(batch, expected);
-            asked.recent.extend(batch.into_iter().map(|shard| (shard, now)));
+            attempts.recent.extend(batch.into_iter().map(|shard| (shard, now)));
             now += 5 * RETRY_AFTER;
         }
     }
 
     #[test]
     fn draining_leader_is_preferred_to_a_full_one() {
-        let (mut snapshot, mut known) = world();
-        known.full.insert(1);
-        snapshot.map.nodes[1].state = NodeState::Draining.into();
-        known.silent.insert(3, Instant::now());
-        assert_eq!(first_attempts(&snapshot, &known), [(1, 1, 2), (2, 1, 2)]);
-        known.leaders.extend((0..3).map(|shard| (shard, 2)));
-        assert_eq!(first_attempts(&snapshot, &known), []);
+        let (mut records, mut observed) = world();
+        observed.full.insert(1);
+        records.map.nodes[1].state = NodeState::Draining.into();
+        observed.unreachable.insert(3, Instant::now());
+        assert_eq!(first_attempts(&records, &observed), [(1, 1, 2), (2, 1, 2)]);
+        observed.leaders.extend((0..3).map(|shard| (shard, 2)));
+        assert_eq!(first_attempts(&records, &observed), []);
     }
 
     #[test]
     fn no_transfer_to_unfit_or_unreachable_nodes() {
-        let (mut snapshot, mut known) = world();
-        snapshot.map.nodes[0].state = NodeState::Draining.into();
-        known.silent.insert(2, Instant::now());
-        assert_eq!(first_attempts(&snapshot, &known), [(1, 1, 3), (2, 1, 3)]);
-        snapshot.map.nodes[2].state = NodeState::Decommissioning.into();
-        assert_eq!(first_attempts(&snapshot, &known), [], "no fitter voter");
+        let (mut records, mut observed) = world();
+        records.map.nodes[0].state = NodeState::Draining.into();
+        observed.unreachable.insert(2, Instant::now());
+        assert_eq!(first_attempts(&records, &observed), [(1, 1, 3), (2, 1, 3)]);
+        records.map.nodes[2].state = NodeState::Decommissioning.into();
+        assert_eq!(first_attempts(&records, &observed), [], "no fitter voter");
     }
 }

@@ -57,10 +57,10 @@ impl Controller {
 
     async fn collect_reports(&self) {
         let Some(map) = self.map.current() else { return };
-        let own = self.membership.identity().map(|(_, node)| node);
-        let ask = map.nodes().map(|node| node.id).map(|node| async move {
+        let local_id = self.identity_store.identity().map(|(_, node)| node);
+        let probes = map.nodes().map(|node| node.id).map(|node| async move {
             let probe = peer::Probe { node: true, ..Default::default() };
-            let answer = match own == Some(node) {
+            let reply = match local_id == Some(node) {
                 true => self.handle_probe(probe),
                 false => {
                     let kind = Kind::Probe(probe);
@@ -70,46 +70,46 @@ impl Controller {
                         .ok()?
                 }
             };
-            let report = match answer.body.is_empty() {
+            let report = match reply.body.is_empty() {
                 // The node is starting. An overloaded node would return an error.
-                true if answer.error.is_empty() => None,
+                true if reply.error.is_empty() => None,
                 true => return None,
-                false => Some(peer::NodeReport::decode(answer.body).ok()?),
+                false => Some(peer::NodeReport::decode(reply.body).ok()?),
             };
             Some((node, report))
         });
-        let reports = futures_util::future::join_all(ask).await;
+        let reports = futures_util::future::join_all(probes).await;
         if !self.leads_meta() {
             return;
         }
         let now = Instant::now();
-        let mut known = self.observed.lock();
+        let mut observed = self.observed.lock();
         let mut leaders: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
         for (node, report) in reports.into_iter().flatten() {
             let Some(report) = report else {
-                known.starting.entry(node.0).or_insert(now);
+                observed.starting.entry(node.0).or_insert(now);
                 continue;
             };
-            for (shard, term) in known.apply_report(node.0, &report, now) {
+            for (shard, term) in observed.apply_report(node.0, &report, now) {
                 let leader = leaders.entry(shard).or_default();
                 *leader = (term, node.0).max(*leader);
             }
         }
-        drop(known);
+        drop(observed);
         for (shard, (term, node)) in leaders {
             self.map.observe_leader(coracle_proto::shard_map::ShardId(shard), term, NodeId(node));
         }
     }
 
     /// Builds this node's report.
-    pub(in crate::control) fn report(&self) -> peer::NodeReport {
-        let space = (self.space)();
+    pub(in crate::control) fn node_report(&self) -> peer::NodeReport {
+        let space = (self.disk_space)();
         let replicas = self.replica_statuses(false);
         let map = self.map.current();
-        let up = self.started.elapsed();
+        let uptime = self.started.elapsed();
         let contacts = map.iter().flat_map(|map| map.nodes()).filter_map(|node| {
-            let silence = contact_age(self.commands.since_contact(node.id), up);
-            let silent_ms = u64::try_from(silence.as_millis()).ok()?;
+            let age = contact_age(self.commands.since_contact(node.id), uptime);
+            let silent_ms = u64::try_from(age.as_millis()).ok()?;
             Some(peer::NodeHeard { node: node.id.0, silent_ms })
         });
         peer::NodeReport {
@@ -137,8 +137,9 @@ impl Controller {
         members: bool,
     ) -> v1::GroupStatus {
         let (status, rates) = (group.status(), self.loads.rates(group.shard()));
-        let (held, merge) = (group.descriptor(), group.merge_status());
-        let (start, end) = held.as_ref().and_then(|held| held.arc).unwrap_or_default();
+        let (descriptor, merge) = (group.descriptor(), group.merge_status());
+        let (start, end) =
+            descriptor.as_ref().and_then(|descriptor| descriptor.arc).unwrap_or_default();
         v1::GroupStatus {
             shard: group.shard().0,
             replica: group.replica().0,
@@ -156,7 +157,7 @@ impl Controller {
             last_index: status.last_index.unwrap_or(0),
             applied_index: status.applied.map_or(0, |at| at.index),
             first_index: status.purged.map_or(0, |at| at.index + 1),
-            epoch: held.map_or(0, |held| held.epoch),
+            epoch: descriptor.map_or(0, |descriptor| descriptor.epoch),
             state_bytes: group.state_bytes(),
             joint: status.joint,
             members: if members { member_statuses(group) } else { Vec::new() },
@@ -176,10 +177,10 @@ impl Controller {
     /// Returns the replicas that the map places here but that do not run. Only voters are reported
     /// absent: learners may be in the middle of creation or removal.
     fn lost_replicas(&self) -> Vec<v1::GroupStatus> {
-        let own = self.membership.identity().map(|(_, node)| node);
-        let (Some(map), Some(own)) = (self.map.current(), own) else { return Vec::new() };
-        let here = |shard: &Shard| {
-            let replica = shard.replica_on(own)?;
+        let local_id = self.identity_store.identity().map(|(_, node)| node);
+        let (Some(map), Some(local_id)) = (self.map.current(), local_id) else { return Vec::new() };
+        let lost_status = |shard: &Shard| {
+            let replica = shard.replica_on(local_id)?;
             let votes = shard.voters().any(|voter| voter.id == replica.id) && !shard.forming;
             let role = match self.host.condition(ReplicaId(replica.id.0)) {
                 ReplicaCondition::Damaged if self.host.group(shard.id).is_none() => DAMAGED,
@@ -193,17 +194,19 @@ impl Controller {
                 ..Default::default()
             })
         };
-        map.all_shards().filter_map(here).collect()
+        map.all_shards().filter_map(lost_status).collect()
     }
 
     /// Returns whether a pending split will create this shard's local replica: the local parent has
     /// not applied the split and still covers the arc.
     pub(in crate::control) fn awaits_split(&self, shard: &Shard) -> bool {
-        let holds = |group: &Arc<Group>| {
-            let (held, arc) = (group.descriptor(), shard.arc.as_ref());
+        let covers = |group: &Arc<Group>| {
+            let (descriptor, arc) = (group.descriptor(), shard.arc.as_ref());
             let start = arc.map(|arc| arc.start().0).filter(|_| group.shard() != shard.id);
-            held.zip(start).is_some_and(|(held, start)| held.owns(DEFAULT_KEYSPACE.0, start))
+            descriptor
+                .zip(start)
+                .is_some_and(|(descriptor, start)| descriptor.owns(DEFAULT_KEYSPACE.0, start))
         };
-        self.host.groups().iter().any(holds)
+        self.host.groups().iter().any(covers)
     }
 }

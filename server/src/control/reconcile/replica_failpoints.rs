@@ -36,37 +36,37 @@ impl Controller {
     pub(super) async fn step_with_failpoints(
         &self,
         step: ReplicaStep,
-        (job, ask): (&ShardJob, NodeId),
-        place: (u64, u64),
+        (job, leader): (&ShardJob, NodeId),
+        target: (u64, u64),
         group: &mut v1::GroupStatus,
         outcome: &mut ShardOutcome,
     ) -> Result<(), String> {
         let (before, after) = failpoints_around(step);
-        self.failpoints.at(before, job.shard.id, place.0).await;
+        self.failpoints.at(before, job.shard.id, target.0).await;
         let changes = outcome.changes.len();
         let epoch = group.epoch;
-        self.take_step(step, (job, ask), place, group, outcome).await?;
+        self.take_step(step, (job, leader), target, group, outcome).await?;
         // The step did nothing if leadership had to move first or the node is unreachable.
-        let did = match step {
+        let took_effect = match step {
             ReplicaStep::Promote | ReplicaStep::Retire => group.epoch > epoch,
-            ReplicaStep::Make => outcome.made.contains(&place.0),
+            ReplicaStep::Make => outcome.created.contains(&target.0),
             ReplicaStep::Destroy => outcome.changes.len() > changes,
             _ => true,
         };
-        self.failpoints.at(after.filter(|_| did), job.shard.id, place.0).await;
+        self.failpoints.at(after.filter(|_| took_effect), job.shard.id, target.0).await;
         Ok(())
     }
 
     /// Makes a group leave its joint configuration.
     pub(super) async fn finish_joint(
         &self,
-        ask: NodeId,
+        leader: NodeId,
         shard: u64,
     ) -> Result<v1::GroupStatus, (String, Option<NodeId>)> {
         self.failpoints.at(Failpoint::Finish, shard, 0).await;
         let change = MemberChange::Finish.into();
         let finish = peer::ChangeMembers { shard, change, ..Default::default() };
-        let finished = self.ask_leader(ask, finish).await?;
+        let finished = self.call_leader(leader, finish).await?;
         self.failpoints.at(Failpoint::Finished, shard, 0).await;
         Ok(finished)
     }
@@ -88,21 +88,21 @@ impl Controller {
     }
 
     /// Reaches the failpoints of started moves and ended operations.
-    pub(super) async fn operation_failpoints(&self, before: &Operations, now: &Operations) {
-        for operation in &now.list {
-            let known = before.find(operation.id);
+    pub(super) async fn operation_failpoints(&self, before: &Operations, after: &Operations) {
+        for operation in &after.list {
+            let old = before.find(operation.id);
             for step in &operation.moves {
-                let was = known.into_iter().flat_map(|known| &known.moves);
-                let was = was.clone().find(|known| {
-                    known.shard == step.shard && known.from_replica == step.from_replica
-                });
-                let begun = step.state() == OperationState::Running
-                    && was.is_none_or(|was| was.state() != OperationState::Running);
-                let point = begun.then_some(Failpoint::MoveBegun);
+                let old_move = old.into_iter().flat_map(|old| &old.moves);
+                let old_move = old_move
+                    .clone()
+                    .find(|old| old.shard == step.shard && old.from_replica == step.from_replica);
+                let started = step.state() == OperationState::Running
+                    && old_move.is_none_or(|old_move| old_move.state() != OperationState::Running);
+                let point = started.then_some(Failpoint::MoveBegun);
                 self.failpoints.at(point, step.shard, step.to_replica).await;
             }
-            let ended = has_ended(operation.state())
-                && known.is_some_and(|known| !has_ended(known.state()));
+            let ended =
+                has_ended(operation.state()) && old.is_some_and(|old| !has_ended(old.state()));
             self.failpoints.at(ended.then_some(Failpoint::OperationEnded), 0, 0).await;
         }
     }

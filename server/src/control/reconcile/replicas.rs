@@ -79,63 +79,63 @@ impl Controller {
                 state = Reconciler::default();
                 *self.observed.lock() = ObservedState::default();
             }
-            let act = async {
+            let round = async {
                 match leads {
                     true => self.reconcile_round(&mut state, &mut turns).await,
                     // Let in-flight turns finish instead of cancelling them between steps.
-                    false => turns.end().await,
+                    false => turns.drain().await,
                 }
             };
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = act => {}
+                () = round => {}
             }
         }
     }
 
     async fn reconcile_round<'a>(&'a self, state: &mut Reconciler, turns: &mut ShardTurns<'a>) {
-        let Ok(snapshot) = self.records.load().await else {
+        let Ok(records) = self.records.load().await else {
             return;
         };
-        self.observed.lock().note_settings(&snapshot.operations);
-        self.refresh_observed(&snapshot.map, state);
-        state.forget_gone(&snapshot.leaving);
+        self.observed.lock().note_settings(&records.operations);
+        self.refresh_observed(&records.map, state);
+        state.forget_gone(&records.leaving);
         let joining = {
-            let known = self.observed.lock();
-            let joining = snapshot.map.shards.iter().flat_map(|shard| {
-                let bytes = known.bytes.get(&shard.id).copied().unwrap_or(0);
+            let observed = self.observed.lock();
+            let joining = records.map.shards.iter().flat_map(|shard| {
+                let bytes = observed.bytes.get(&shard.id).copied().unwrap_or(0);
                 let joining = shard.replicas.iter().filter(|replica| replica.joining);
                 joining.map(move |replica| (replica.id, bytes))
             });
             joining.collect()
         };
         state.backoff.track(Instant::now(), &joining);
-        let snapshot = match self.record_plan(snapshot, state).await {
-            Ok(snapshot) => snapshot,
+        let records = match self.record_plan(records, state).await {
+            Ok(records) => records,
             Err(error) => {
                 tracing::info!(%error, "read replicas could not be planned");
                 return;
             }
         };
-        let jobs = self.jobs(&snapshot, state);
+        let jobs = self.next_jobs(&records, state);
         state.in_flight.extend(jobs.iter().map(|job| job.shard.id));
         let ShardTurns { working, publishing } = turns;
         working.extend(jobs.into_iter().map(|job| self.reconcile_shard(job).boxed()));
-        let mut over = std::pin::pin!(tokio::time::sleep(ROUND_MAX));
+        let mut round_end = std::pin::pin!(tokio::time::sleep(ROUND_MAX));
         while !(working.is_empty() && publishing.is_empty()) {
             let mut changes = tokio::select! {
                 biased;
-                Some(outcome) = working.next(), if !working.is_empty() => state.absorb(outcome),
+                Some(outcome) = working.next(), if !working.is_empty() => state.apply_outcome(outcome),
                 Some(()) = publishing.next(), if !publishing.is_empty() => continue,
                 // A hung node delays only its own shards. Nothing else may run while a failpoint
                 // pauses.
-                () = &mut over, if self.failpoints.pause_ms() == 0 => return,
+                () = &mut round_end, if self.failpoints.pause_ms() == 0 => return,
             };
             // Batch the other finished turns into the same write.
             while let Some(Some(outcome)) = working.next().now_or_never() {
-                changes.extend(state.absorb(outcome));
+                changes.extend(state.apply_outcome(outcome));
             }
-            if let Some(map) = self.record(&changes).await {
+            if let Some(map) = self.record_changes(&changes).await {
                 self.change_failpoints(&changes).await;
                 // Publish concurrently, so that a hung node does not delay other shards' changes.
                 publishing.push(async move { self.publish(&map).await }.boxed());
@@ -146,46 +146,46 @@ impl Controller {
     /// Records the replicas to add and remove. Returns the updated records.
     async fn record_plan(
         &self,
-        snapshot: RecordSet,
+        records: RecordSet,
         state: &mut Reconciler,
     ) -> Result<RecordSet, RecordsError> {
-        let known = self.observed.lock().clone();
+        let observed = self.observed.lock().clone();
         let mut constraints = state.constraints();
-        constraints.avoided.nodes.extend(&known.full);
+        constraints.avoided.nodes.extend(&observed.full);
         let (now, now_ms) = (Instant::now(), self.records.now_ms());
-        let lost = snapshot.map.nodes.iter();
-        let lost = lost.filter(|node| known.is_node_lost(node, &snapshot.operations, now));
+        let lost = records.map.nodes.iter();
+        let lost = lost.filter(|node| observed.is_node_lost(node, &records.operations, now));
         let lost: BTreeSet<u64> = lost.map(|node| node.id).collect();
-        constraints.shedding = &known.full | &lost;
+        constraints.shedding = &observed.full | &lost;
         constraints
             .avoided
-            .places
-            .extend(known.without_space(&snapshot.map, &constraints.shedding));
-        let balance_due = state.balance_due(&known, now);
+            .targets
+            .extend(observed.without_space(&records.map, &constraints.shedding));
+        let balance_due = state.balance_due(&observed, now);
         let grace = self.failpoints.grace(GRACE);
-        let given_up = state.silent.iter().filter(|(_, since)| now - **since >= grace);
-        let full = known.full.iter().map(|node| (*node, "has a disk under its reserve"));
+        let timed_out = state.unreachable.iter().filter(|(_, since)| now - **since >= grace);
+        let full = observed.full.iter().map(|node| (*node, "has a disk under its reserve"));
         let reach = Reachability {
             lost,
-            silent: state.silent.keys().copied().collect(),
-            closed: full.chain(given_up.map(|(node, _)| (*node, "does not answer"))).collect(),
+            unreachable: state.unreachable.keys().copied().collect(),
+            ineligible: full.chain(timed_out.map(|(node, _)| (*node, "does not answer"))).collect(),
         };
-        let apply = |snapshot: &mut RecordSet| {
-            let learners = apply_plan(snapshot, &constraints);
-            let begun = balance_due && balancer::schedule(snapshot, &known, now, now_ms);
-            operations::advance(snapshot, &reach, now_ms) | begun | learners
+        let apply = |records: &mut RecordSet| {
+            let learners = apply_plan(records, &constraints);
+            let started = balance_due && balancer::schedule(records, &observed, now, now_ms);
+            operations::advance(records, &reach, now_ms) | started | learners
         };
-        let mut snapshot = snapshot;
-        let is_new = apply(&mut snapshot);
+        let mut records = records;
+        let changed = apply(&mut records);
         state.balanced_at =
             if balance_due { Some((now, now.elapsed())) } else { state.balanced_at };
-        if !is_new {
-            return Ok(snapshot);
+        if !changed {
+            return Ok(records);
         }
         let mut before = Operations::default();
-        let applied = self.records.change_all(|snapshot| {
-            before.clone_from(&snapshot.operations);
-            Ok(apply(snapshot))
+        let applied = self.records.change_all(|records| {
+            before.clone_from(&records.operations);
+            Ok(apply(records))
         });
         let applied = applied.await?;
         self.operation_failpoints(&before, &applied.operations).await;
@@ -198,22 +198,22 @@ impl Controller {
         let shard = &job.shard;
         let mut outcome = ShardOutcome { shard: shard.id, ..ShardOutcome::default() };
         let query = peer::ChangeMembers { shard: shard.id, ..Default::default() };
-        let Some(ask) = job.ask else {
-            given_up(&job, &mut outcome);
+        let Some(target) = job.leader else {
+            abandon_stuck(&job, &mut outcome);
             return outcome;
         };
-        let mut group = match self.ask_leader(ask, query).await {
+        let mut group = match self.call_leader(target, query).await {
             Ok(group) => group,
             Err((why, leader)) => {
-                tracing::debug!(shard = shard.id, node = ask.0, why, "membership read failed");
+                tracing::debug!(shard = shard.id, node = target.0, why, "membership read failed");
                 outcome.leader = leader;
-                given_up(&job, &mut outcome);
+                abandon_stuck(&job, &mut outcome);
                 return outcome;
             }
         };
-        outcome.leader = Some(ask);
+        outcome.leader = Some(target);
         if group.joint {
-            match self.finish_joint(ask, shard.id).await {
+            match self.finish_joint(target, shard.id).await {
                 Ok(reply) => group = reply,
                 Err((why, leader)) => {
                     tracing::info!(shard = shard.id, why, "failed to leave joint configuration");
@@ -229,30 +229,30 @@ impl Controller {
         for (replica, node, recorded) in candidates(&job, &group) {
             let member = group.members.iter().find(|member| member.replica == replica);
             outcome.matched.extend(member.map(|member| (replica, member.matched_index)));
-            let is = member.map_or(MemberState::Absent, membership);
-            if (recorded, is) == (Recorded::Leaving, MemberState::Absent) {
+            let member_state = member.map_or(MemberState::Absent, to_member_state);
+            if (recorded, member_state) == (Recorded::Leaving, MemberState::Absent) {
                 outcome.removed.push(replica);
             }
             let lost = match member {
-                Some(member) => self.is_lost(&job, recorded, member).await,
+                Some(member) => self.is_replica_lost(&job, recorded, member).await,
                 None => false,
             };
-            let step = job.next(replica, node, recorded, is, lost);
+            let step = job.next_step(replica, node, recorded, member_state, lost);
             if step != ReplicaStep::Wait {
                 tracing::info!(shard = shard.id, replica, node, lost, ?step, "a replica");
             }
             if step == ReplicaStep::Withdraw && (lost || job.stuck.contains(&replica)) {
                 outcome.abandoned.push((node, lost));
             }
-            let taken = self.step_with_failpoints(
+            let result = self.step_with_failpoints(
                 step,
-                (&job, ask),
+                (&job, target),
                 (replica, node),
                 &mut group,
                 &mut outcome,
             );
-            let taken = taken.await;
-            if let Err(why) = &taken {
+            let result = result.await;
+            if let Err(why) = &result {
                 tracing::info!(shard = shard.id, replica, node, ?step, why, "step failed");
             }
             match step {
@@ -262,7 +262,7 @@ impl Controller {
                 | ReplicaStep::Promote
                 | ReplicaStep::Retire => break,
                 // A failure on this node does not block the other replicas.
-                ReplicaStep::Make if taken.is_err() => outcome.refused.push(replica),
+                ReplicaStep::Make if result.is_err() => outcome.refused.push(replica),
                 _ => {}
             }
         }
@@ -275,13 +275,13 @@ impl Controller {
     pub(super) async fn take_step(
         &self,
         step: ReplicaStep,
-        (job, ask): (&ShardJob, NodeId),
+        (job, target): (&ShardJob, NodeId),
         (replica, node): (u64, u64),
         group: &mut v1::GroupStatus,
         outcome: &mut ShardOutcome,
     ) -> Result<(), String> {
         let shard = job.shard.id;
-        let changed = |change| peer::ChangeMembers {
+        let command = |change| peer::ChangeMembers {
             shard,
             epoch: group.epoch,
             change: i32::from(change),
@@ -291,27 +291,27 @@ impl Controller {
         };
         match step {
             ReplicaStep::Wait => {}
-            ReplicaStep::Make | ReplicaStep::Destroy if job.silent.contains(&node) => {}
+            ReplicaStep::Make | ReplicaStep::Destroy if job.unreachable.contains(&node) => {}
             ReplicaStep::Make => {
-                let made = v1::Replica { id: replica, node, ..Default::default() };
+                let new_replica = v1::Replica { id: replica, node, ..Default::default() };
                 // The replica's log will supersede this descriptor's epoch.
-                self.send_create(node, create_command(&job.shard, &made, false)).await?;
-                outcome.made.push(replica);
+                self.send_create(node, create_command(&job.shard, &new_replica, false)).await?;
+                outcome.created.push(replica);
             }
             ReplicaStep::Add | ReplicaStep::Remove => {
                 let change = match step {
                     ReplicaStep::Add => MemberChange::AddLearner,
                     _ => MemberChange::RemoveLearner,
                 };
-                let reply = self.ask_leader(ask, changed(change)).await;
+                let reply = self.call_leader(target, command(change)).await;
                 *group = reply.map_err(|(why, leader)| {
                     outcome.leader = leader;
                     why
                 })?;
             }
             ReplicaStep::Promote | ReplicaStep::Retire => {
-                let (comes, goes) = match step {
-                    ReplicaStep::Promote => (replica, job.replaced_by(replica)),
+                let (add, remove) = match step {
+                    ReplicaStep::Promote => (replica, job.replaced_voter(replica)),
                     _ => (0, replica),
                 };
                 if group.epoch != job.shard.epoch {
@@ -319,17 +319,17 @@ impl Controller {
                     return Ok(());
                 }
                 let voters = group.members.iter().filter(|m| m.role() == v1::ReplicaRole::Voter);
-                let is_alone = voters.count() == 1 && comes != 0;
-                if goes == group.replica && !is_alone {
+                let is_sole_voter = voters.count() == 1 && add != 0;
+                if remove == group.replica && !is_sole_voter {
                     // The leader must transfer leadership before it is removed.
                     let transfer = peer::HandOver { shard, to_node: 0 };
-                    return self.send_transfer(ask, transfer).await;
+                    return self.send_transfer(target, transfer).await;
                 }
                 // A sole voter is removed only after its replacement votes.
-                let goes = if is_alone { 0 } else { goes };
+                let remove = if is_sole_voter { 0 } else { remove };
                 let change = MemberChange::Voters;
-                let asked = peer::ChangeMembers { replica: comes, remove: goes, ..changed(change) };
-                *group = self.ask_leader(ask, asked).await.map_err(|(why, leader)| {
+                let request = peer::ChangeMembers { replica: add, remove, ..command(change) };
+                *group = self.call_leader(target, request).await.map_err(|(why, leader)| {
                     outcome.leader = leader;
                     why
                 })?;
@@ -351,13 +351,18 @@ impl Controller {
 
     /// Returns whether a replica is lost: its node has long reported so, or its leader has lost
     /// contact and a probe confirms that it does not run.
-    async fn is_lost(&self, job: &ShardJob, recorded: Recorded, member: &v1::MemberStatus) -> bool {
+    async fn is_replica_lost(
+        &self,
+        job: &ShardJob,
+        recorded: Recorded,
+        member: &v1::MemberStatus,
+    ) -> bool {
         let expected = matches!(recorded, Recorded::Joining | Recorded::Present);
-        if expected && self.observed.lock().is_lost(member.replica, Instant::now()) {
+        if expected && self.observed.lock().is_replica_lost(member.replica, Instant::now()) {
             return true;
         }
         let no_contact = u128::from(member.heard_ms) >= UNREACHABLE_AFTER.as_millis();
-        if !expected || !no_contact || job.silent.contains(&member.node) {
+        if !expected || !no_contact || job.unreachable.contains(&member.node) {
             return false;
         }
         let (id, node) = (member.replica, member.node);
@@ -367,41 +372,41 @@ impl Controller {
     }
 
     /// Sends a membership command to a group's leader. The error carries a leader hint, if any.
-    pub(super) async fn ask_leader(
+    pub(super) async fn call_leader(
         &self,
         node: NodeId,
-        asked: peer::ChangeMembers,
+        request: peer::ChangeMembers,
     ) -> Result<v1::GroupStatus, (String, Option<NodeId>)> {
-        let own = self.membership.identity().is_some_and(|(_, own)| own == node);
-        let answer = match own {
-            true => Ok(self.change_members(asked).await),
+        let local = self.identity_store.identity().is_some_and(|(_, local)| local == node);
+        let reply = match local {
+            true => Ok(self.change_members(request).await),
             false => {
-                let kind = Kind::ChangeMembers(asked);
+                let kind = Kind::ChangeMembers(request);
                 self.commands.command(CommandTarget::Node(node), kind, COMMAND_TIMEOUT).await
             }
         };
-        let reply = answer.map_err(|lost| (lost.why, None))?;
+        let reply = reply.map_err(|error| (error.why, None))?;
         if !reply.error.is_empty() {
-            let instead = (reply.ask_node != 0).then_some(NodeId(reply.ask_node));
-            return Err((reply.error, instead));
+            let hint = (reply.ask_node != 0).then_some(NodeId(reply.ask_node));
+            return Err((reply.error, hint));
         }
         v1::GroupStatus::decode(reply.body).map_err(|error| (error.to_string(), None))
     }
 
     /// Records changes. Returns the map to publish, if there were any.
-    async fn record(&self, changes: &[ReplicaChange]) -> Option<v1::ShardMap> {
+    async fn record_changes(&self, changes: &[ReplicaChange]) -> Option<v1::ShardMap> {
         if changes.is_empty() {
             return None;
         }
-        let recorded = self.records.change_all(|snapshot| {
+        let recorded = self.records.change_all(|records| {
             let mut changed = false;
             for change in changes {
-                changed |= apply_change(snapshot, change);
+                changed |= apply_change(records, change);
             }
             Ok(changed)
         });
         match recorded.await {
-            Ok(snapshot) => Some(snapshot.map),
+            Ok(records) => Some(records.map),
             Err(error) => {
                 tracing::info!(%error, "replicas could not be recorded");
                 None
@@ -411,9 +416,11 @@ impl Controller {
 }
 
 /// Withdraws joining replicas that are stuck or on dead nodes, which needs no reply from the group.
-fn given_up(job: &ShardJob, outcome: &mut ShardOutcome) {
+fn abandon_stuck(job: &ShardJob, outcome: &mut ShardOutcome) {
     for (replica, node, recorded) in candidates(job, &v1::GroupStatus::default()) {
-        if job.next(replica, node, recorded, MemberState::NotRead, false) == ReplicaStep::Withdraw {
+        if job.next_step(replica, node, recorded, MemberState::NotRead, false)
+            == ReplicaStep::Withdraw
+        {
             let (shard, stray) = (job.shard.id, false);
             outcome.changes.push(ReplicaChange::Withdraw { shard, replica, node, stray });
             if job.stuck.contains(&replica) {
@@ -428,8 +435,8 @@ fn given_up(job: &ShardJob, outcome: &mut ShardOutcome) {
 fn candidates(job: &ShardJob, group: &v1::GroupStatus) -> Vec<(u64, u64, Recorded)> {
     let leaving =
         job.leaving.iter().map(|leaving| (leaving.replica, leaving.node, Recorded::Leaving));
-    let known = job.shard.replicas.iter().filter(|replica| !is_voter(replica) || replica.goes);
-    let known = known.map(|replica| {
+    let listed = job.shard.replicas.iter().filter(|replica| !is_voter(replica) || replica.goes);
+    let listed = listed.map(|replica| {
         let recorded = match (replica.joining, replica.goes) {
             (true, _) => Recorded::Joining,
             (false, true) => Recorded::Retiring,
@@ -437,14 +444,14 @@ fn candidates(job: &ShardJob, group: &v1::GroupStatus) -> Vec<(u64, u64, Recorde
         };
         (replica.id, replica.node, recorded)
     });
-    let known: Vec<_> = leaving.chain(known).collect();
+    let listed: Vec<_> = leaving.chain(listed).collect();
     let strays = group.members.iter().filter(|member| {
         member.role() == v1::ReplicaRole::Learner
-            && known.iter().all(|(replica, _, _)| *replica != member.replica)
+            && listed.iter().all(|(replica, _, _)| *replica != member.replica)
     });
     let strays = strays.map(|member| (member.replica, member.node, Recorded::Unknown));
     let strays: Vec<_> = strays.collect();
-    known.into_iter().chain(strays).collect()
+    listed.into_iter().chain(strays).collect()
 }
 
 /// Returns the map change needed to match the group's quorum-confirmed voters.
@@ -454,9 +461,10 @@ fn voters_changed(shard: &v1::Shard, group: &v1::GroupStatus) -> Option<ReplicaC
     }
     let voters = group.members.iter().filter(|member| member.role() == v1::ReplicaRole::Voter);
     let voters: BTreeSet<(u64, u64)> = voters.map(|voter| (voter.replica, voter.node)).collect();
-    let known = shard.replicas.iter().filter(|replica| is_voter(replica));
-    let known: BTreeSet<(u64, u64)> = known.map(|replica| (replica.id, replica.node)).collect();
-    let voters_differ = !voters.is_empty() && voters != known;
+    let recorded = shard.replicas.iter().filter(|replica| is_voter(replica));
+    let recorded: BTreeSet<(u64, u64)> =
+        recorded.map(|replica| (replica.id, replica.node)).collect();
+    let voters_differ = !voters.is_empty() && voters != recorded;
     voters_differ.then(|| ReplicaChange::Voters {
         shard: shard.id,
         epoch: group.epoch,
@@ -464,12 +472,12 @@ fn voters_changed(shard: &v1::Shard, group: &v1::GroupStatus) -> Option<ReplicaC
     })
 }
 
-fn membership(member: &v1::MemberStatus) -> MemberState {
+fn to_member_state(member: &v1::MemberStatus) -> MemberState {
     if member.role() == v1::ReplicaRole::Voter {
         return MemberState::Voter;
     }
-    let near = member.lag_entries <= CAUGHT_UP_ENTRIES
+    let within_lag = member.lag_entries <= CAUGHT_UP_ENTRIES
         && u128::from(member.lag_ms) <= CAUGHT_UP_LAG.as_millis();
     // The lag of a learner that has never responded is unknown.
-    MemberState::Learner { caught_up: member.matched_index > 0 && near }
+    MemberState::Learner { caught_up: member.matched_index > 0 && within_lag }
 }

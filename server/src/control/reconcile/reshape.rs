@@ -48,7 +48,7 @@ const HOPS_MAX: usize = 3;
 struct ReshapeState {
     automatic: AutoReshape,
     /// By operation.
-    commands: BTreeMap<u64, CommandHistory>,
+    histories: BTreeMap<u64, CommandHistory>,
     /// Operations with a turn in flight, and [`ORPHANS`].
     in_flight: BTreeSet<u64>,
 }
@@ -81,48 +81,47 @@ impl Controller {
     /// Runs splits and merges while this node is the controller. They advance independently, so a
     /// hung node in one cannot delay another that has frozen a shard.
     pub(in crate::control) async fn reconcile_reshapes(&self, stop: &CancellationToken) {
-        let (mut memory, mut turns) = (ReshapeState::default(), FuturesUnordered::new());
+        let (mut state, mut turns) = (ReshapeState::default(), FuturesUnordered::new());
         loop {
             let mut pause = std::pin::pin!(tokio::time::sleep(RESHAPE_INTERVAL));
             loop {
                 tokio::select! {
                     () = stop.cancelled() => return,
-                    Some((id, commands)) = turns.next(), if !turns.is_empty() => {
-                        memory.in_flight.remove(&id);
-                        memory.commands.insert(id, commands);
+                    Some((id, history)) = turns.next(), if !turns.is_empty() => {
+                        state.in_flight.remove(&id);
+                        state.histories.insert(id, history);
                     }
                     // Nothing else may run while a failpoint pauses.
                     () = &mut pause, if self.failpoints.pause_ms() == 0 || turns.is_empty() => break,
                 }
             }
             if !self.leads_meta() {
-                let in_flight = std::mem::take(&mut memory.in_flight);
-                memory = ReshapeState { in_flight, ..ReshapeState::default() };
+                let in_flight = std::mem::take(&mut state.in_flight);
+                state = ReshapeState { in_flight, ..ReshapeState::default() };
                 continue;
             }
             tokio::select! {
                 () = stop.cancelled() => return,
-                begun = self.begin_turns(&mut memory) => turns.extend(begun),
+                started = self.begin_turns(&mut state) => turns.extend(started),
             }
         }
     }
 
-    async fn begin_turns<'a>(&'a self, memory: &mut ReshapeState) -> Vec<Turn<'a>> {
-        let Ok(snapshot) = self.records.load().await else { return Vec::new() };
-        self.auto_reshape(&snapshot, &mut memory.automatic).await;
-        let reshapes =
-            |known: &&v1::ClusterOperation| known.split.is_some() || known.merge.is_some();
+    async fn begin_turns<'a>(&'a self, state: &mut ReshapeState) -> Vec<Turn<'a>> {
+        let Ok(records) = self.records.load().await else { return Vec::new() };
+        self.auto_reshape(&records, &mut state.automatic).await;
+        let reshapes = |op: &&v1::ClusterOperation| op.split.is_some() || op.merge.is_some();
         let ids: BTreeSet<u64> =
-            snapshot.operations.active().filter(reshapes).map(|known| known.id).collect();
-        memory.commands.retain(|id, _| ids.contains(id));
+            records.operations.active().filter(reshapes).map(|op| op.id).collect();
+        state.histories.retain(|id, _| ids.contains(id));
         let mut turns: Vec<Turn<'a>> = Vec::new();
-        for id in ids.into_iter().filter(|id| memory.in_flight.insert(*id)) {
-            let commands = memory.commands.get(&id).copied().unwrap_or_default();
-            turns.push(async move { (id, self.advance_reshape(id, commands).await) }.boxed());
+        for id in ids.into_iter().filter(|id| state.in_flight.insert(*id)) {
+            let history = state.histories.get(&id).copied().unwrap_or_default();
+            turns.push(async move { (id, self.advance_reshape(id, history).await) }.boxed());
         }
-        if !snapshot.leaving.is_empty() && memory.in_flight.insert(ORPHANS) {
+        if !records.leaving.is_empty() && state.in_flight.insert(ORPHANS) {
             let remove = async move {
-                self.remove_orphans(&snapshot).await;
+                self.remove_orphans(&records).await;
                 (ORPHANS, CommandHistory::default())
             };
             turns.push(remove.boxed());
@@ -131,45 +130,45 @@ impl Controller {
     }
 
     /// Destroys the replicas of shards that have left the map. Failures are retried next round.
-    async fn remove_orphans(&self, snapshot: &RecordSet) {
-        let known = self.observed.lock().clone();
+    async fn remove_orphans(&self, records: &RecordSet) {
+        let observed = self.observed.lock().clone();
         let is_orphan = |leaving: &&peer::LeavingReplica| {
-            snapshot.map.shards.iter().all(|shard| shard.id != leaving.shard)
+            records.map.shards.iter().all(|shard| shard.id != leaving.shard)
         };
-        let removals = snapshot.leaving.iter().filter(is_orphan).map(|leaving| {
-            let node = snapshot.map.nodes.iter().find(|node| node.id == leaving.node);
+        let removals = records.leaving.iter().filter(is_orphan).map(|leaving| {
+            let node = records.map.nodes.iter().find(|node| node.id == leaving.node);
             let gone = node.is_none_or(|node| node.state() == v1::NodeState::Gone);
-            let is_silent = known.silent.contains_key(&leaving.node);
+            let is_unreachable = observed.unreachable.contains_key(&leaving.node);
             async move {
-                let over = match is_silent {
+                let removed = match is_unreachable {
                     true => gone,
-                    false => self.remove_orphan(snapshot, leaving).await,
+                    false => self.remove_orphan(records, leaving).await,
                 };
-                over.then_some(leaving.replica)
+                removed.then_some(leaving.replica)
             }
         });
-        let over: Vec<u64> =
+        let removed: Vec<u64> =
             futures_util::future::join_all(removals).await.into_iter().flatten().collect();
-        if over.is_empty() {
+        if removed.is_empty() {
             return;
         }
-        let forgotten = self.records.change_all(|snapshot| {
-            let before = snapshot.leaving.len();
-            snapshot.leaving.retain(|leaving| !over.contains(&leaving.replica));
-            Ok(snapshot.leaving.len() < before)
+        let forgotten = self.records.change_all(|records| {
+            let before = records.leaving.len();
+            records.leaving.retain(|leaving| !removed.contains(&leaving.replica));
+            Ok(records.leaving.len() < before)
         });
         if let Err(error) = forgotten.await {
             tracing::info!(%error, "failed to record destroyed replicas");
             return;
         }
-        for replica in over {
+        for replica in removed {
             self.failpoints.at(Failpoint::Forgotten, 0, replica).await;
         }
     }
 
     /// Destroys a replica unless the absorbing replica on its node may still need the files.
-    async fn remove_orphan(&self, snapshot: &RecordSet, leaving: &peer::LeavingReplica) -> bool {
-        if let Some(needed_by) = merge_step::needed_by(snapshot, leaving) {
+    async fn remove_orphan(&self, records: &RecordSet, leaving: &peer::LeavingReplica) -> bool {
+        if let Some(needed_by) = merge_step::needed_by(records, leaving) {
             let status = self.probe(leaving.taken_by, *needed_by, PUBLISH_TIMEOUT).await;
             if !status.is_some_and(|status| merge_step::has_absorbed(leaving, &status)) {
                 return false;
@@ -185,20 +184,20 @@ impl Controller {
     }
 
     /// Advances an operation as far as possible. Returns its updated command history.
-    async fn advance_reshape(&self, id: u64, mut commands: CommandHistory) -> CommandHistory {
-        let until = Instant::now() + TIME_SLICE;
-        while Instant::now() < until {
-            let Ok(snapshot) = self.records.load().await else { break };
-            let Some(operation) = snapshot.operations.active().find(|known| known.id == id) else {
+    async fn advance_reshape(&self, id: u64, mut history: CommandHistory) -> CommandHistory {
+        let deadline = Instant::now() + TIME_SLICE;
+        while Instant::now() < deadline {
+            let Ok(records) = self.records.load().await else { break };
+            let Some(operation) = records.operations.active().find(|op| op.id == id) else {
                 break;
             };
-            let seen = self.observe_reshape(&snapshot, operation, commands.refused_by).await;
-            let given_up = commands.refusals >= REFUSALS_MAX
+            let facts = self.observe_reshape(&records, operation, history.refused_by).await;
+            let give_up = history.refusals >= REFUSALS_MAX
                 && !operation.cancelling
-                && !merge_step::is_decided(operation);
-            let next = match given_up {
+                && !merge_step::is_committed(operation);
+            let next = match give_up {
                 true => Action::Record(ReshapeChange::GiveUp { why: operation.message.clone() }),
-                false => reshape_step::next(&snapshot, operation, &seen),
+                false => reshape_step::next(&records, operation, &facts),
             };
             match next {
                 Action::Wait(why) => {
@@ -206,12 +205,12 @@ impl Controller {
                     break;
                 }
                 Action::Poll => tokio::time::sleep(POLL_INTERVAL).await,
-                Action::Record(entry) => {
-                    tracing::info!(operation = id, ?entry, "recording reshape step");
-                    (commands.refusals, commands.refused_by) = (0, None);
+                Action::Record(change) => {
+                    tracing::info!(operation = id, entry = ?change, "recording reshape step");
+                    (history.refusals, history.refused_by) = (0, None);
                     // Replan only after the map has the new membership.
-                    let again = matches!(entry, ReshapeChange::SplitAgain { .. });
-                    if !self.record_reshape(operation, &entry).await || again {
+                    let replan = matches!(change, ReshapeChange::SplitAgain { .. });
+                    if !self.record_reshape(operation, &change).await || replan {
                         break;
                     }
                 }
@@ -226,38 +225,38 @@ impl Controller {
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
                 Action::Send(command) => {
-                    let leader = seen.leader(command.shard).map(NodeId);
-                    let to = leader
-                        .or_else(|| self.guess_leader(&snapshot, command.shard, commands.sent));
-                    commands.sent += 1;
+                    let leader = facts.leader(command.shard).map(NodeId);
+                    let to =
+                        leader.or_else(|| self.guess_leader(&records, command.shard, history.sent));
+                    history.sent += 1;
                     let Some(to) = to else { break };
                     if command.step() == ReshapeStep::Split {
-                        self.prepare_children(&snapshot, &command).await;
+                        self.prepare_children(&records, &command).await;
                     }
                     if let Err(ReshapeError { why, refused_by }) = self
-                        .send_with_failpoints(operation, to, with_rules(*command, &snapshot))
+                        .send_with_failpoints(operation, to, with_rules(*command, &records))
                         .await
                     {
                         tracing::info!(operation = id, why, "reshape command failed");
-                        commands.refusals += u32::from(refused_by.is_some());
-                        commands.refused_by = refused_by;
+                        history.refusals += u32::from(refused_by.is_some());
+                        history.refused_by = refused_by;
                         self.record_message(id, &why).await;
                         break;
                     }
                 }
             }
         }
-        commands
+        history
     }
 
     /// Prepares the child's stores while the parent still serves. If that fails or is slow, the
     /// split creates them and blocks the shard meanwhile.
-    async fn prepare_children(&self, snapshot: &RecordSet, split: &peer::Reshape) {
-        let Some(shard) = snapshot.map.shards.iter().find(|known| known.id == split.shard) else {
+    async fn prepare_children(&self, records: &RecordSet, split: &peer::Reshape) {
+        let Some(shard) = records.map.shards.iter().find(|it| it.id == split.shard) else {
             return;
         };
-        let silent = self.observed.lock().silent.clone();
-        let expect = peer::Reshape {
+        let unreachable = self.observed.lock().unreachable.clone();
+        let prepare = peer::Reshape {
             shard: split.shard,
             step: ReshapeStep::Expect.into(),
             replicas: split.replicas.clone(),
@@ -266,8 +265,8 @@ impl Controller {
         let nodes = shard.replicas.iter().map(|replica| replica.node);
         // One node at a time: the work loads a disk, and the other replicas remain a quorum. A slow
         // node continues in the background, and the split reuses its progress.
-        for node in nodes.filter(|node| !silent.contains_key(node)) {
-            let sent = self.send_reshape(NodeId(node), expect.clone());
+        for node in nodes.filter(|node| !unreachable.contains_key(node)) {
+            let sent = self.send_reshape(NodeId(node), prepare.clone());
             if let Ok(Err(ReshapeError { why, .. })) =
                 tokio::time::timeout(PREPARE_CHILD_TIMEOUT, sent).await
             {
@@ -294,10 +293,10 @@ impl Controller {
 
     /// Records why an operation is waiting, if the message changed.
     async fn record_message(&self, id: u64, why: &str) {
-        let recorded = self.records.change_all(|snapshot| {
-            let mut list = snapshot.operations.list.iter_mut();
-            let operation = list.find(|known| known.id == id && known.message != why);
-            Ok(operation.map(|known| known.message = why.to_owned()).is_some())
+        let recorded = self.records.change_all(|records| {
+            let mut list = records.operations.list.iter_mut();
+            let operation = list.find(|op| op.id == id && op.message != why);
+            Ok(operation.map(|op| op.message = why.to_owned()).is_some())
         });
         if let Err(error) = recorded.await {
             tracing::debug!(%error, "failed to record operation message");
@@ -307,20 +306,21 @@ impl Controller {
     async fn record_reshape(
         &self,
         operation: &v1::ClusterOperation,
-        entry: &ReshapeChange,
+        change: &ReshapeChange,
     ) -> bool {
-        let (id, on, now_ms) = (operation.id, Precondition::of(operation), self.records.now_ms());
+        let (id, expected, now_ms) =
+            (operation.id, Precondition::of(operation), self.records.now_ms());
         let mut applied = false;
-        let changed = self.records.change_all(|snapshot| {
-            applied = reshape_records::apply_change(snapshot, id, (on, entry), now_ms);
+        let changed = self.records.change_all(|records| {
+            applied = reshape_records::apply_change(records, id, (expected, change), now_ms);
             Ok(applied)
         });
         match changed.await {
-            Ok(snapshot) if applied => {
-                self.reshape_failpoints(operation, entry, &snapshot).await;
-                let own = self.map.update_from_proto(&snapshot.map);
+            Ok(records) if applied => {
+                self.reshape_failpoints(operation, change, &records).await;
+                let cached = self.map.update_from_proto(&records.map);
                 // Publish raised epochs immediately, because stale routes are refused.
-                let epochs = match entry {
+                let epoch_raised = match change {
                     ReshapeChange::Split { .. } | ReshapeChange::Taken { .. } => true,
                     ReshapeChange::Back { .. } | ReshapeChange::Ended { .. } => true,
                     ReshapeChange::SplitAgain { .. } => {
@@ -330,8 +330,8 @@ impl Controller {
                     }
                     _ => false,
                 };
-                if own.is_ok() && epochs {
-                    self.publish(&snapshot.map).await;
+                if cached.is_ok() && epoch_raised {
+                    self.publish(&records.map).await;
                 }
                 true
             }
@@ -346,44 +346,46 @@ impl Controller {
     /// Reaches the failpoints of a recorded change.
     async fn reshape_failpoints(
         &self,
-        known: &v1::ClusterOperation,
-        entry: &ReshapeChange,
-        now: &RecordSet,
+        op: &v1::ClusterOperation,
+        change: &ReshapeChange,
+        records: &RecordSet,
     ) {
-        let split = known.split.as_ref().map(|split| split.shard);
-        let merge = known.merge.as_ref().map(|merge| merge.left);
+        let split = op.split.as_ref().map(|split| split.shard);
+        let merge = op.merge.as_ref().map(|merge| merge.left);
         let shard = split.or(merge).unwrap_or(0);
-        self.failpoints.at(reshape_failpoints::failpoint_after(entry), shard, 0).await;
-        let known = now.operations.find(known.id);
-        let ended = known.is_some_and(|known| has_ended(known.state()));
+        self.failpoints.at(reshape_failpoints::failpoint_after(change), shard, 0).await;
+        let op = records.operations.find(op.id);
+        let ended = op.is_some_and(|op| has_ended(op.state()));
         self.failpoints.at(ended.then_some(Failpoint::OperationEnded), shard, 0).await;
     }
 
     /// Probes the replicas that the operation's current step depends on.
     async fn observe_reshape(
         &self,
-        snapshot: &RecordSet,
+        records: &RecordSet,
         operation: &v1::ClusterOperation,
         refused_by: Option<u64>,
     ) -> ReshapeFacts {
-        let (known, now) = (self.observed.lock().clone(), Instant::now());
+        let (observed, now) = (self.observed.lock().clone(), Instant::now());
         let freezes = operation.merge.as_ref().is_some_and(|it| it.step() == v1::MergeStep::Freeze);
         let timeout = if freezes { FREEZE_PROBE_TIMEOUT } else { PUBLISH_TIMEOUT };
-        let asked = reshape_step::to_probe(snapshot, operation).into_iter();
-        let asked = asked.filter(|(_, replica)| !known.silent.contains_key(&replica.node));
-        let ask = asked.map(|(shard, replica)| async move {
+        let targets = reshape_step::to_probe(records, operation).into_iter();
+        let targets =
+            targets.filter(|(_, replica)| !observed.unreachable.contains_key(&replica.node));
+        let probes = targets.map(|(shard, replica)| async move {
             let status = self.probe(shard, replica, timeout).await?;
             Some((replica.id, status))
         });
-        let replicas = futures_util::future::join_all(ask).await.into_iter().flatten().collect();
-        let nodes = &snapshot.map.nodes;
-        let lost = nodes.iter().filter(|node| known.is_node_lost(node, &snapshot.operations, now));
+        let replicas = futures_util::future::join_all(probes).await.into_iter().flatten().collect();
+        let nodes = &records.map.nodes;
+        let lost =
+            nodes.iter().filter(|node| observed.is_node_lost(node, &records.operations, now));
         ReshapeFacts {
             replicas,
-            silent: known.silent.keys().copied().collect(),
+            unreachable: observed.unreachable.keys().copied().collect(),
             lost: lost.map(|node| node.id).collect(),
-            full: known.full.clone(),
-            left_behind: known.left_behind(&snapshot.leaving),
+            full: observed.full.clone(),
+            stranded: observed.stranded(&records.leaving),
             refused_by,
             now_ms: self.records.now_ms(),
             failpoint_ms: self.failpoints.pause_ms(),
@@ -391,13 +393,13 @@ impl Controller {
     }
 
     /// Guesses a shard's leader when no replica reports being one.
-    fn guess_leader(&self, snapshot: &RecordSet, shard: u64, commands: usize) -> Option<NodeId> {
-        let known = self.observed.lock().leaders.get(&shard).copied();
-        let shard = snapshot.map.shards.iter().find(|known| known.id == shard)?;
+    fn guess_leader(&self, records: &RecordSet, shard: u64, attempt: usize) -> Option<NodeId> {
+        let hint = self.observed.lock().leaders.get(&shard).copied();
+        let shard = records.map.shards.iter().find(|it| it.id == shard)?;
         let voters = shard.replicas.iter().filter(|r| r.role() == v1::ReplicaRole::Voter);
         let voters: Vec<u64> = voters.map(|replica| replica.node).collect();
-        let any = voters.get(commands % voters.len().max(1)).copied();
-        known.filter(|_| commands.is_multiple_of(2)).or(any).map(NodeId)
+        let fallback = voters.get(attempt % voters.len().max(1)).copied();
+        hint.filter(|_| attempt.is_multiple_of(2)).or(fallback).map(NodeId)
     }
 
     /// Sends a command to a group's leader, following redirects.
@@ -406,46 +408,46 @@ impl Controller {
         to: NodeId,
         command: peer::Reshape,
     ) -> Result<Bytes, ReshapeError> {
-        let not_done = |why: String| ReshapeError { why, refused_by: None };
+        let failure = |why: String| ReshapeError { why, refused_by: None };
         let mut to = to;
         for _ in 0..HOPS_MAX {
-            let answer = match self.membership.identity().is_some_and(|(_, own)| own == to) {
+            let reply = match self.identity_store.identity().is_some_and(|(_, id)| id == to) {
                 true => self.handle_reshape(command.clone()).await,
                 false => {
                     let kind = Kind::Reshape(command.clone());
-                    let asked =
+                    let call =
                         self.commands.command(CommandTarget::Node(to), kind, COMMAND_TIMEOUT);
-                    asked.await.map_err(|lost| not_done(lost.why))?
+                    call.await.map_err(|error| failure(error.why))?
                 }
             };
-            if answer.error.is_empty() {
-                return Ok(answer.body);
+            if reply.error.is_empty() {
+                return Ok(reply.body);
             }
-            if answer.ask_node == 0 || answer.ask_node == to.0 {
-                let refused_by = (!answer.reason.is_empty()).then_some(to.0);
-                return Err(ReshapeError { why: answer.error, refused_by });
+            if reply.ask_node == 0 || reply.ask_node == to.0 {
+                let refused_by = (!reply.reason.is_empty()).then_some(to.0);
+                return Err(ReshapeError { why: reply.error, refused_by });
             }
-            to = NodeId(answer.ask_node);
+            to = NodeId(reply.ask_node);
         }
-        Err(not_done("the group has no stable leader".to_owned()))
+        Err(failure("the group has no stable leader".to_owned()))
     }
 
     /// Fetches candidate split points from a shard's leader.
     pub(in crate::control) async fn split_points(
         &self,
-        snapshot: &RecordSet,
+        records: &RecordSet,
         shard: u64,
     ) -> Result<peer::SplitPoints, String> {
         let step = ReshapeStep::Points.into();
         let mut why = format!("s{shard} has no leader");
-        for commands in 0..HOPS_MAX {
-            let Some(to) = self.guess_leader(snapshot, shard, commands) else { break };
+        for attempt in 0..HOPS_MAX {
+            let Some(to) = self.guess_leader(records, shard, attempt) else { break };
             let command = peer::Reshape { shard, step, ..Default::default() };
-            match self.send_reshape(to, with_rules(command, snapshot)).await {
+            match self.send_reshape(to, with_rules(command, records)).await {
                 Ok(body) => {
                     return peer::SplitPoints::decode(body).map_err(|error| error.to_string());
                 }
-                Err(not_done) => why = not_done.why,
+                Err(failure) => why = failure.why,
             }
         }
         Err(why)
@@ -455,20 +457,20 @@ impl Controller {
 /// Attaches the keyspaces' entity rules, read after the command's epoch. A merge also copies
 /// tombstones and old versions of deleted keyspaces, so these need a rule too. Any rule works,
 /// since they are never read.
-fn with_rules(command: peer::Reshape, snapshot: &RecordSet) -> peer::Reshape {
-    let there: BTreeSet<u32> = snapshot.map.keyspaces.iter().map(|it| it.id).collect();
-    let ids = DEFAULT_KEYSPACE.0 + 1..snapshot.ids.next_keyspace;
+fn with_rules(command: peer::Reshape, records: &RecordSet) -> peer::Reshape {
+    let live: BTreeSet<u32> = records.map.keyspaces.iter().map(|it| it.id).collect();
+    let ids = DEFAULT_KEYSPACE.0 + 1..records.ids.next_keyspace;
     let whole = v1::entity_rule::Kind::Whole(v1::WholeKey {});
-    let gone = ids.filter(|id| !there.contains(id)).map(|id| v1::Keyspace {
+    let deleted = ids.filter(|id| !live.contains(id)).map(|id| v1::Keyspace {
         id,
         name: Keyspace::deleted_name(KeyspaceId(id)),
         entity_rule: Some(v1::EntityRule { kind: Some(whole) }),
         ..Default::default()
     });
-    let keyspaces = snapshot.map.keyspaces.iter().cloned().chain(gone);
+    let keyspaces = records.map.keyspaces.iter().cloned().chain(deleted);
     peer::Reshape {
         keyspaces: keyspaces.map(|keyspace| keyspace.encode_to_vec().into()).collect(),
-        hash_seed: snapshot.map.hash_seed,
+        hash_seed: records.map.hash_seed,
         ..command
     }
 }
@@ -480,12 +482,12 @@ mod tests {
 
     #[test]
     fn deleted_keyspaces_get_a_rule_too() {
-        let mut snapshot = testing::records(std::iter::empty(), 3);
+        let mut records = testing::records(std::iter::empty(), 3);
         let keyspace =
             |id, name: &str| v1::Keyspace { id, name: name.into(), ..Default::default() };
-        snapshot.map.keyspaces = vec![keyspace(1, "default"), keyspace(3, "orders")];
-        snapshot.ids.next_keyspace = 5;
-        let sent = with_rules(peer::Reshape::default(), &snapshot).keyspaces.into_iter();
+        records.map.keyspaces = vec![keyspace(1, "default"), keyspace(3, "orders")];
+        records.ids.next_keyspace = 5;
+        let sent = with_rules(peer::Reshape::default(), &records).keyspaces.into_iter();
         let sent = sent.map(|bytes| v1::Keyspace::decode(bytes).expect("a keyspace"));
         let sent: Vec<(u32, String)> = sent.map(|it| (it.id, it.name)).collect();
         let wanted = [(1, "default"), (3, "orders"), (2, "_deleted-2"), (4, "_deleted-4")];

@@ -34,8 +34,8 @@ pub(in crate::control) fn failpoints_around(
 }
 
 /// Returns the failpoint after a recorded change.
-pub(in crate::control) fn failpoint_after(entry: &ReshapeChange) -> Option<Failpoint> {
-    Some(match entry {
+pub(in crate::control) fn failpoint_after(change: &ReshapeChange) -> Option<Failpoint> {
+    Some(match change {
         ReshapeChange::PlanSplit { .. } => Failpoint::SplitPlanned,
         ReshapeChange::Split { .. } => Failpoint::SplitRecorded,
         ReshapeChange::SplitAgain { .. } => Failpoint::SplitTakenBack,

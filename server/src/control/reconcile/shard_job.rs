@@ -15,10 +15,10 @@ pub(super) struct ShardJob {
     pub(super) shard: v1::Shard,
     pub(super) leaving: Vec<peer::LeavingReplica>,
     /// Presumed leader. `None` without a reachable quorum, since a leader could confirm nothing.
-    pub(super) ask: Option<NodeId>,
-    pub(super) made: BTreeSet<u64>,
+    pub(super) leader: Option<NodeId>,
+    pub(super) created: BTreeSet<u64>,
     pub(super) liveness: BTreeMap<u64, NodeLiveness>,
-    pub(super) silent: BTreeSet<u64>,
+    pub(super) unreachable: BTreeSet<u64>,
     /// Replicas that have been joining for too long.
     pub(super) stuck: BTreeSet<u64>,
 }
@@ -27,7 +27,7 @@ pub(super) struct ShardJob {
 #[derive(Default)]
 pub(super) struct ShardOutcome {
     pub(super) shard: u64,
-    pub(super) made: Vec<u64>,
+    pub(super) created: Vec<u64>,
     /// Replicas that their nodes refused to create.
     pub(super) refused: Vec<u64>,
     /// Matched log index of each replica.
@@ -41,7 +41,7 @@ pub(super) struct ShardOutcome {
 }
 
 impl ShardJob {
-    pub(super) fn next(
+    pub(super) fn next_step(
         &self,
         replica: u64,
         node: u64,
@@ -50,22 +50,22 @@ impl ShardJob {
         lost: bool,
     ) -> ReplicaStep {
         let liveness = self.liveness.get(&node).copied().unwrap_or(NodeLiveness::Gone);
-        let (made, stuck) = (self.made.contains(&replica), self.stuck.contains(&replica));
+        let (created, stuck) = (self.created.contains(&replica), self.stuck.contains(&replica));
         let becomes_voter = self.becomes_voter(replica);
-        next(ReplicaFacts { recorded, member, liveness, made, lost, stuck, becomes_voter })
+        next(ReplicaFacts { recorded, member, liveness, created, lost, stuck, becomes_voter })
     }
 
     /// Returns the voter that a replica replaces, or 0.
-    pub(super) fn replaced_by(&self, replica: u64) -> u64 {
-        let replica = self.shard.replicas.iter().find(|known| known.id == replica);
+    pub(super) fn replaced_voter(&self, replica: u64) -> u64 {
+        let replica = self.shard.replicas.iter().find(|it| it.id == replica);
         replica.map_or(0, |replica| replica.replaces)
     }
 
     pub(super) fn becomes_voter(&self, replica: u64) -> bool {
-        self.shard.replicas.iter().any(|known| known.id == replica && known.becomes_voter)
+        self.shard.replicas.iter().any(|it| it.id == replica && it.becomes_voter)
     }
 
     pub(super) fn is_stray(&self, replica: u64) -> bool {
-        !self.shard.replicas.iter().any(|known| known.id == replica)
+        !self.shard.replicas.iter().any(|it| it.id == replica)
     }
 }

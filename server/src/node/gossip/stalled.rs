@@ -1,5 +1,5 @@
 //! Tracks shards that have pending entries but commit nothing. Leaders report them with every
-//! heartbeat, so that a replica on a nearly full disk resumes accepting entries.
+//! heartbeat, so that a replica on a critically full disk resumes accepting entries.
 //!
 //! A lagging replica cannot determine this itself. The other voters' nodes may be up and have
 //! space, yet have lost their replica or be partitioned from the leader only.
@@ -22,28 +22,28 @@ pub(super) struct StalledShards {
     /// Time of the last check, and the commit index of each shard that had pending entries.
     last_check: Option<(Instant, BTreeMap<ShardId, u64>)>,
     /// Stalled shards that this node leads.
-    led: Vec<u64>,
+    local: Vec<u64>,
     /// Stalled shards of other leaders, with the time of the last report.
     reported: BTreeMap<ShardId, Instant>,
 }
 
 impl StalledShards {
-    /// Returns the stalled shards that this node leads. `waiting` yields the commit index of each
+    /// Returns the stalled shards that this node leads. `pending` yields the commit index of each
     /// shard with pending entries.
-    pub(super) fn led(
+    pub(super) fn local(
         &mut self,
         now: Instant,
-        waiting: impl FnOnce() -> BTreeMap<ShardId, u64>,
+        pending: impl FnOnce() -> BTreeMap<ShardId, u64>,
     ) -> Vec<u64> {
         if self.last_check.as_ref().is_none_or(|(at, _)| now - *at >= CHECK_INTERVAL) {
-            let waiting = waiting();
+            let pending = pending();
             let before = self.last_check.take().map(|(_, before)| before).unwrap_or_default();
-            let stalls =
+            let is_stalled =
                 |(shard, committed): &(&ShardId, &u64)| before.get(shard) == Some(committed);
-            self.led = waiting.iter().filter(stalls).map(|(shard, _)| shard.0).collect();
-            self.last_check = Some((now, waiting));
+            self.local = pending.iter().filter(is_stalled).map(|(shard, _)| shard.0).collect();
+            self.last_check = Some((now, pending));
         }
-        self.led.clone()
+        self.local.clone()
     }
 
     /// Records a leader's report of stalled shards.
@@ -52,7 +52,7 @@ impl StalledShards {
     }
 
     /// Returns whether `shard` was recently reported as stalled.
-    pub(super) fn stalls(&mut self, now: Instant, shard: ShardId) -> bool {
+    pub(super) fn is_reported(&mut self, now: Instant, shard: ShardId) -> bool {
         self.reported.retain(|_, at| now - *at < REPORT_TTL);
         self.reported.contains_key(&shard)
     }
@@ -65,9 +65,9 @@ mod tests {
     #[test]
     fn a_shard_stalls_where_entries_wait_and_nothing_is_committed() {
         let (mut stalled, began) = (StalledShards::default(), Instant::now());
-        let mut led = |ms: u64, waiting: &[(u64, u64)]| {
-            let waiting = waiting.iter().map(|(shard, committed)| (ShardId(*shard), *committed));
-            stalled.led(began + Duration::from_millis(ms), || waiting.collect())
+        let mut led = |ms: u64, pending: &[(u64, u64)]| {
+            let pending = pending.iter().map(|(shard, committed)| (ShardId(*shard), *committed));
+            stalled.local(began + Duration::from_millis(ms), || pending.collect())
         };
         assert_eq!(led(0, &[(1, 7), (2, 7), (3, 7)]), [0; 0]);
         assert_eq!(led(999, &[(1, 7), (2, 7), (3, 7)]), [0; 0], "the result is cached");
@@ -81,7 +81,9 @@ mod tests {
         let (mut stalled, began) = (StalledShards::default(), Instant::now());
         stalled.record(began, &[4]);
         let before = began + REPORT_TTL - Duration::from_millis(1);
-        assert!(stalled.stalls(before, ShardId(4)) && !stalled.stalls(before, ShardId(5)));
-        assert!(!stalled.stalls(began + REPORT_TTL, ShardId(4)));
+        assert!(
+            stalled.is_reported(before, ShardId(4)) && !stalled.is_reported(before, ShardId(5))
+        );
+        assert!(!stalled.is_reported(began + REPORT_TTL, ShardId(4)));
     }
 }

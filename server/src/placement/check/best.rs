@@ -22,7 +22,7 @@ struct Flow {
     eligible: BTreeSet<NodeId>,
     /// Nodes where a slot needs no move.
     initial: BTreeSet<NodeId>,
-    on: BTreeSet<NodeId>,
+    assigned: BTreeSet<NodeId>,
     pinned: Vec<NodeId>,
 }
 
@@ -44,54 +44,54 @@ pub(super) fn prove(
     states: &BTreeMap<ShardId, ShardState>,
 ) -> Result<(), PlanError> {
     let bytes: u128 = checker.view.shards.iter().map(|shard| u128::from(shard.bytes)).sum();
-    let tight = checker
-        .nodes
-        .values()
-        .filter_map(|node| node.disk)
-        .any(|disk| u128::from(disk.used) + bytes > u128::from(checker.settings.limit(disk)));
+    let tight =
+        checker.nodes.values().filter_map(|node| node.disk).any(|disk| {
+            u128::from(disk.used) + bytes > u128::from(checker.settings.disk_limit(disk))
+        });
     // Near a disk limit, feasibility depends on the search path, so optimality is not claimed.
     if !tight {
-        let replicas = replicas(checker, states);
+        let replicas = replica_network(checker, states);
         if !replicas.is_optimal() {
-            return Err(PlanError::NotBest { what: "replicas" });
+            return Err(PlanError::NotOptimal { what: "replicas" });
         }
         if minimum_copies(checker).is_some_and(|fewest| {
             let fewest = fewest + checker.plan.extra_copies;
             checker.plan.copies() != fewest
                 || checker.plan.lower_bound != fewest - checker.plan.extra_copies
         }) {
-            return Err(PlanError::Sum { what: "number of moves" });
+            return Err(PlanError::Summary { what: "number of moves" });
         }
     }
     check_leaders(checker, states)
 }
 
-fn replicas<'a>(
+fn replica_network<'a>(
     checker: &'a PlanChecker<'a>,
     states: &BTreeMap<ShardId, ShardState>,
 ) -> FlowNetwork<'a> {
-    let mut bases: BTreeMap<NodeId, u64> = BTreeMap::new();
+    let mut fixed: BTreeMap<NodeId, u64> = BTreeMap::new();
     let mut flows = Vec::new();
     for state in states.values() {
-        let serving = |node: &NodeId| checker.role(*node) == NodeRole::Serves;
+        let serving = |node: &NodeId| checker.role(*node) == NodeRole::Serving;
         if checker.quorum_lost(state.shard) {
-            let stay = state.voters.keys().filter(|node| serving(node));
-            stay.for_each(|node| *bases.entry(*node).or_default() += 1);
+            let kept = state.voters.keys().filter(|node| serving(node));
+            kept.for_each(|node| *fixed.entry(*node).or_default() += 1);
             continue;
         }
-        let on = state.voters.keys().copied();
-        let pinned =
-            |node: &NodeId| matches!(checker.role(*node), NodeRole::Keeps | NodeRole::Absent);
+        let assigned = state.voters.keys().copied();
+        let pinned = |node: &NodeId| {
+            matches!(checker.role(*node), NodeRole::Cordoned | NodeRole::Unreachable)
+        };
         flows.push(Flow {
             eligible: checker.eligible(state.shard),
             initial: state.shard.voters.iter().map(|voter| voter.node).filter(serving).collect(),
-            on: on.clone().filter(serving).collect(),
-            pinned: on.filter(pinned).collect(),
+            assigned: assigned.clone().filter(serving).collect(),
+            pinned: assigned.filter(pinned).collect(),
         });
     }
     // Copies that balance bytes are in addition to the minimum.
     let moves = checker.plan.extra_copies == 0;
-    FlowNetwork::new(checker, flows, &bases, true, moves)
+    FlowNetwork::new(checker, flows, &fixed, true, moves)
 }
 
 /// Checks that leaders are eligible and, if balanced by count, optimal.
@@ -101,14 +101,14 @@ fn check_leaders(
 ) -> Result<(), PlanError> {
     let mut flows = Vec::new();
     for state in states.values().filter(|state| !checker.quorum_lost(state.shard)) {
-        let serving = state.voters.keys().filter(|node| checker.role(**node) == NodeRole::Serves);
+        let serving = state.voters.keys().filter(|node| checker.role(**node) == NodeRole::Serving);
         let mut eligible: BTreeSet<NodeId> = serving.copied().collect();
         let is_preferred =
             |node: &NodeId| checker.settings.leader_zones.contains(&checker.nodes[node].zone);
         if eligible.iter().any(is_preferred) {
             eligible.retain(is_preferred);
         }
-        let leader = checker.plan.wanted[&state.shard.id].leader;
+        let leader = checker.plan.placement[&state.shard.id].leader;
         if !eligible.is_empty() && !leader.is_some_and(|leader| eligible.contains(&leader)) {
             return Err(PlanError::Shard { shard: state.shard.id, why: "leader is not eligible" });
         }
@@ -122,14 +122,14 @@ fn check_leaders(
         flows.push(Flow {
             eligible,
             initial,
-            on: leader.into_iter().collect(),
+            assigned: leader.into_iter().collect(),
             pinned: Vec::new(),
         });
     }
     let load = checker.view.shards.iter().fold(0, |all: u64, shard| all.saturating_add(shard.load));
-    let by_count = load <= checker.settings.load_gap.max(1);
+    let by_count = load <= checker.settings.load_slack_min.max(1);
     if by_count && !FlowNetwork::new(checker, flows, &BTreeMap::new(), false, true).is_optimal() {
-        return Err(PlanError::NotBest { what: "leaders" });
+        return Err(PlanError::NotOptimal { what: "leaders" });
     }
     Ok(())
 }
@@ -138,22 +138,23 @@ impl<'a> FlowNetwork<'a> {
     fn new(
         checker: &'a PlanChecker<'a>,
         flows: Vec<Flow>,
-        bases: &BTreeMap<NodeId, u64>,
+        fixed: &BTreeMap<NodeId, u64>,
         zones: bool,
         moves: bool,
     ) -> FlowNetwork<'a> {
-        let serving = checker.nodes.values().filter(|node| node.role == NodeRole::Serves);
+        let serving = checker.nodes.values().filter(|node| node.role == NodeRole::Serving);
         let mut slots: BTreeMap<NodeId, (u64, u64)> = BTreeMap::new();
         for node in serving {
-            let base = bases.get(&node.id).copied().unwrap_or(0);
-            let on = flows.iter().filter(|flow| flow.on.contains(&node.id)).count() as u64;
-            slots.insert(node.id, (base + on, base));
+            let base = fixed.get(&node.id).copied().unwrap_or(0);
+            let assigned =
+                flows.iter().filter(|flow| flow.assigned.contains(&node.id)).count() as u64;
+            slots.insert(node.id, (base + assigned, base));
         }
         let weight = |node: &NodeId| u64::from(checker.nodes[node].weight.max(1));
-        let all: u64 = slots.values().map(|(slots, _)| slots).sum();
+        let total: u64 = slots.values().map(|(slots, _)| slots).sum();
         let weights: u64 = slots.keys().map(weight).sum();
         let share = |node: &NodeId| {
-            let share = all * weight(node);
+            let share = total * weight(node);
             (*node, (share / weights, share.div_ceil(weights)))
         };
         let shares = slots.keys().map(share).collect();
@@ -169,23 +170,23 @@ impl<'a> FlowNetwork<'a> {
     }
 
     /// Returns the marginal cost of a node's next slot.
-    fn next(&self, node: NodeId, slots: u64) -> Cost {
+    fn marginal_cost(&self, node: NodeId, slots: u64) -> Cost {
         let (low, high) = self.shares[&node];
         let outside = i128::from(slots >= high) - i128::from(slots < low);
         let weight = i128::from(self.checker.nodes[&node].weight.max(1));
         self.cost(0, outside, (i128::from(2 * slots + 1) << FRACTION) / weight, 0)
     }
 
-    /// Residual edges: from, to, cost. Vertex 0 is the sink, then nodes, then shards and their
-    /// zones.
+    /// Returns the vertex count and each vertex's residual edges (to, cost). Vertex 0 is the sink,
+    /// then nodes, then shards and their zones.
     fn edges(&self) -> (usize, Vec<Vec<(usize, Cost)>>) {
-        let places: BTreeMap<NodeId, usize> = self.slots.keys().copied().zip(1..).collect();
+        let vertex: BTreeMap<NodeId, usize> = self.slots.keys().copied().zip(1..).collect();
         let zone = |node: NodeId| self.checker.nodes[&node].zone.as_str();
-        let mut edges: Vec<Vec<(usize, Cost)>> = vec![Vec::new(); places.len() + 1];
+        let mut edges: Vec<Vec<(usize, Cost)>> = vec![Vec::new(); vertex.len() + 1];
         for (node, (slots, base)) in &self.slots {
-            edges[places[node]].push((0, self.next(*node, *slots)));
+            edges[vertex[node]].push((0, self.marginal_cost(*node, *slots)));
             if slots > base {
-                edges[0].push((places[node], negated(self.next(*node, slots - 1))));
+                edges[0].push((vertex[node], negated(self.marginal_cost(*node, slots - 1))));
             }
         }
         for flow in &self.flows {
@@ -198,20 +199,22 @@ impl<'a> FlowNetwork<'a> {
                     edges.push(Vec::new());
                 }
                 let new = self.cost(0, 0, 0, i128::from(!flow.initial.contains(node)));
-                match flow.on.contains(node) {
-                    true => edges[places[node]].push((at, negated(new))),
-                    false => edges[at].push((places[node], new)),
+                match flow.assigned.contains(node) {
+                    true => edges[vertex[node]].push((at, negated(new))),
+                    false => edges[at].push((vertex[node], new)),
                 }
             }
             for (zone_of, at) in zones {
-                let here = flow.on.iter().filter(|node| zone(**node) == zone_of).count() as i128;
+                let in_zone =
+                    flow.assigned.iter().filter(|node| zone(**node) == zone_of).count() as i128;
                 let pinned = flow.pinned.iter().filter(|node| zone(**node) == zone_of).count();
-                let (mut more, mut fewer) = (here + pinned as i128, here + pinned as i128 - 1);
+                let (mut more, mut fewer) =
+                    (in_zone + pinned as i128, in_zone + pinned as i128 - 1);
                 if !self.zones {
                     (more, fewer) = (0, 0);
                 }
                 edges[shard].push((at, self.cost(more, 0, 0, 0)));
-                if here > 0 {
+                if in_zone > 0 {
                     edges[at].push((shard, self.cost(-fewer, 0, 0, 0)));
                 }
             }
@@ -225,19 +228,19 @@ impl<'a> FlowNetwork<'a> {
         let mut distance: Vec<Cost> = vec![[0; 4]; vertices];
         // Path length to each vertex. It reaches the vertex count only through a cycle.
         let mut length = vec![0_usize; vertices];
-        let mut waits = vec![true; vertices];
+        let mut queued = vec![true; vertices];
         let mut queue: VecDeque<usize> = (0..vertices).collect();
         while let Some(from) = queue.pop_front() {
-            waits[from] = false;
+            queued[from] = false;
             for (to, cost) in &edges[from] {
-                let there = sum(distance[from], *cost);
-                if there < distance[*to] {
-                    distance[*to] = there;
+                let candidate = sum(distance[from], *cost);
+                if candidate < distance[*to] {
+                    distance[*to] = candidate;
                     length[*to] = length[from] + 1;
                     if length[*to] >= vertices {
                         return false;
                     }
-                    if !std::mem::replace(&mut waits[*to], true) {
+                    if !std::mem::replace(&mut queued[*to], true) {
                         queue.push_back(*to);
                     }
                 }
@@ -259,14 +262,14 @@ fn negated(cost: Cost) -> Cost {
 /// nodes, weights are equal, and zones either do not matter or hold equal parts of each shard.
 fn minimum_copies(checker: &PlanChecker) -> Option<usize> {
     let (view, replicas) = (checker.view, checker.settings.voters());
-    let serving = || view.nodes.iter().filter(|node| node.role == NodeRole::Serves);
+    let serving = || view.nodes.iter().filter(|node| node.role == NodeRole::Serving);
     let weight = serving().next()?.weight.max(1);
-    let whole = |shard: &ShardView| {
-        let all = shard.voters.iter().all(|voter| checker.role(voter.node) == NodeRole::Serves);
+    let is_complete = |shard: &ShardView| {
+        let all = shard.voters.iter().all(|voter| checker.role(voter.node) == NodeRole::Serving);
         all && shard.voters.len() == replicas && shard.learners.is_empty()
     };
     let equal = serving().all(|node| node.weight.max(1) == weight);
-    if checker.goal() == Goal::Repair || !equal || !view.shards.iter().all(whole) {
+    if checker.goal() == Goal::Repair || !equal || !view.shards.iter().all(is_complete) {
         return None;
     }
     let mut zones: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
@@ -288,15 +291,16 @@ fn minimum_copies(checker: &PlanChecker) -> Option<usize> {
         }
     };
     let fewest = |nodes: &Vec<NodeId>| {
-        let had = |node: &NodeId| {
-            let on = |shard: &&ShardView| shard.voters.iter().any(|voter| voter.node == *node);
-            view.shards.iter().filter(on).count()
+        let held = |node: &NodeId| {
+            let assigned =
+                |shard: &&ShardView| shard.voters.iter().any(|voter| voter.node == *node);
+            view.shards.iter().filter(assigned).count()
         };
-        let had: Vec<usize> = nodes.iter().map(had).collect();
-        let all: usize = had.iter().sum();
+        let held: Vec<usize> = nodes.iter().map(held).collect();
+        let all: usize = held.iter().sum();
         let (low, more) = (all / nodes.len(), all % nodes.len());
-        let stay: usize = had.iter().map(|had| *had.min(&low)).sum();
-        all - stay - more.min(had.iter().filter(|had| **had > low).count())
+        let kept: usize = held.iter().map(|held| *held.min(&low)).sum();
+        all - kept - more.min(held.iter().filter(|held| **held > low).count())
     };
     Some(parts.iter().map(fewest).sum())
 }

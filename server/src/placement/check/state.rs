@@ -34,13 +34,13 @@ pub enum PlanError {
     },
     /// A summary figure of the plan is wrong.
     #[error("the plan's {what} is wrong")]
-    Sum {
+    Summary {
         /// Name of the figure.
         what: &'static str,
     },
     /// A better placement exists, or an equal one with fewer moves.
     #[error("{what} could be better")]
-    NotBest {
+    NotOptimal {
         /// Replicas or leaders.
         what: &'static str,
     },
@@ -81,9 +81,11 @@ impl PlanChecker<'_> {
     pub(super) fn leader(&self, shard: &ShardView) -> Option<NodeId> {
         let leader = shard.leader?;
         let votes = shard.voters.iter().any(|voter| voter.node == leader);
-        let answers =
-            matches!(self.role(leader), NodeRole::Serves | NodeRole::Keeps | NodeRole::Leaves);
-        (votes && answers).then_some(leader)
+        let is_reachable = matches!(
+            self.role(leader),
+            NodeRole::Serving | NodeRole::Cordoned | NodeRole::Departing
+        );
+        (votes && is_reachable).then_some(leader)
     }
 
     pub(super) fn quorum_lost(&self, shard: &ShardView) -> bool {
@@ -94,9 +96,9 @@ impl PlanChecker<'_> {
 
     /// Returns the nodes eligible for a shard's unpinned replicas.
     pub(super) fn eligible(&self, shard: &ShardView) -> BTreeSet<NodeId> {
-        let here = |node: NodeId| shard.voters.iter().any(|voter| voter.node == node);
-        let nodes = self.nodes.values().filter(|node| node.role == NodeRole::Serves);
-        let free = nodes.filter(|node| !shard.learners.contains(&node.id) || here(node.id));
+        let has_voter = |node: NodeId| shard.voters.iter().any(|voter| voter.node == node);
+        let nodes = self.nodes.values().filter(|node| node.role == NodeRole::Serving);
+        let free = nodes.filter(|node| !shard.learners.contains(&node.id) || has_voter(node.id));
         free.map(|node| node.id).collect()
     }
 }

@@ -15,18 +15,18 @@ fn cluster(zones: &[&str], shards: u64, replicas: usize) -> ClusterView {
     let nodes = zones.iter().zip(1..).map(|(zone, id)| node(id, zone)).collect();
     let empty = view(nodes, (0..shards).map(|id| shard(id, &[])).collect());
     let placed = plan(&empty, &settings(replicas));
-    let mut made = empty.after(&placed);
-    for shard in &mut made.shards {
-        shard.leader = placed.wanted[&shard.id].leader;
+    let mut balanced = empty.after(&placed);
+    for shard in &mut balanced.shards {
+        shard.leader = placed.placement[&shard.id].leader;
     }
-    made
+    balanced
 }
 
 fn checked(view: &ClusterView, settings: &PlanSettings) -> PlacementPlan {
-    let made = plan(view, settings);
-    check(view, settings, &made).expect("a sound plan");
-    assert!(plan(&view.after(&made), settings).is_empty());
-    made
+    let planned = plan(view, settings);
+    check(view, settings, &planned).expect("a sound plan");
+    assert!(plan(&view.after(&planned), settings).is_empty());
+    planned
 }
 
 #[test]
@@ -34,12 +34,12 @@ fn new_node_gets_its_share_and_nothing_else_moves() {
     for (zones, shards) in [(3, 16), (3, 17), (4, 48), (5, 16), (7, 64), (9, 100)] {
         let mut grown = cluster(&vec!["z"; zones], shards, 3);
         grown.nodes.push(node(99, "z"));
-        let made = checked(&grown, &settings(3));
+        let planned = checked(&grown, &settings(3));
         let all = 3 * shards as usize;
-        assert!(made.copies() <= all.div_ceil(zones + 1), "{} of {all}", made.copies());
-        assert_eq!(made.copies(), made.lower_bound);
-        assert!(made.moves().all(|change| change.to == Some(NodeId(99))));
-        assert!(made.moves().all(|change| change.why == MoveReason::Balance));
+        assert!(planned.copies() <= all.div_ceil(zones + 1), "{} of {all}", planned.copies());
+        assert_eq!(planned.copies(), planned.lower_bound);
+        assert!(planned.moves().all(|change| change.to == Some(NodeId(99))));
+        assert!(planned.moves().all(|change| change.reason == MoveReason::Balance));
     }
 }
 
@@ -53,44 +53,44 @@ fn plan_reports_bytes_time_and_spread() {
         move_overhead: Duration::from_secs(2),
         ..settings(3)
     };
-    let made = checked(&grown, &settings);
-    assert_eq!((made.copies(), made.bytes), (12, 12 << 20));
+    let planned = checked(&grown, &settings);
+    assert_eq!((planned.copies(), planned.bytes), (12, 12 << 20));
     // Three rounds of four, three seconds each.
-    assert_eq!(made.estimate, Duration::from_secs(9));
-    assert_eq!(made.epoch, Epoch(42));
+    assert_eq!(planned.estimate, Duration::from_secs(9));
+    assert_eq!(planned.epoch, Epoch(42));
     let spread = |replicas, leaders| Spread { replicas, bytes: replicas, leaders, load: 1_000 };
-    assert_eq!(made.before, spread(1_333, 1_500));
-    assert_eq!(made.after, spread(1_000, 1_000));
+    assert_eq!(planned.before, spread(1_333, 1_500));
+    assert_eq!(planned.after, spread(1_000, 1_000));
 }
 
 #[test]
 fn departing_node_loses_replicas_and_leaders() {
     let mut view = cluster(&["z"; 4], 16, 3);
-    view.nodes[0].role = NodeRole::Leaves;
+    view.nodes[0].role = NodeRole::Departing;
     let held =
         view.shards.iter().filter(|shard| shard.voters.iter().any(|voter| voter.node.0 == 1));
     let held = held.count();
     for goal in [Goal::Repair, Goal::Balance] {
-        let made = checked(&view, &PlanSettings { goal, ..settings(3) });
-        assert_eq!((made.copies(), made.lower_bound), (held, held));
-        assert!(made.moves().all(|change| change.why == MoveReason::Leaving));
-        assert!(made.wanted.values().all(|placed| !placed.voters.contains(&NodeId(1))));
-        assert!(made.moves().any(|change| change.successor.is_some()));
-        assert_eq!(made.stalls, []);
+        let planned = checked(&view, &PlanSettings { goal, ..settings(3) });
+        assert_eq!((planned.copies(), planned.lower_bound), (held, held));
+        assert!(planned.moves().all(|change| change.reason == MoveReason::Leaving));
+        assert!(planned.placement.values().all(|placed| !placed.voters.contains(&NodeId(1))));
+        assert!(planned.moves().any(|change| change.successor.is_some()));
+        assert_eq!(planned.stalls, []);
     }
 }
 
 #[test]
 fn node_that_restarts_loses_its_leaders_and_nothing_else() {
-    for role in [NodeRole::Keeps, NodeRole::Absent] {
+    for role in [NodeRole::Cordoned, NodeRole::Unreachable] {
         let mut view = cluster(&["a", "b", "c", "d", "e"], 20, 3);
         view.nodes[2].role = role;
-        let made = checked(&view, &settings(3));
-        assert_eq!(made.copies(), 0);
-        let leads = made.wanted.values().any(|placed| placed.leader == Some(NodeId(3)));
+        let planned = checked(&view, &settings(3));
+        assert_eq!(planned.copies(), 0);
+        let leads = planned.placement.values().any(|placed| placed.leader == Some(NodeId(3)));
         assert!(!leads);
         // An unreachable node has no leadership to transfer.
-        assert_eq!(made.transfers().any(|t| t.from == NodeId(3)), role == NodeRole::Keeps);
+        assert_eq!(planned.transfers().any(|t| t.from == NodeId(3)), role == NodeRole::Cordoned);
     }
 }
 
@@ -100,12 +100,12 @@ fn repairs_come_first_and_lost_quorums_are_reported() {
     view.nodes.truncate(4);
     view.nodes.push(node(6, "z"));
     view.shards.push(shard(10, &[1, 5, 7]));
-    let made = checked(&view, &settings(3));
-    assert_eq!(made.stalls, [Stall::QuorumLost { shard: ShardId(10) }]);
-    let reasons: Vec<MoveReason> = made.moves().map(|change| change.why).collect();
+    let planned = checked(&view, &settings(3));
+    assert_eq!(planned.stalls, [Stall::QuorumLost { shard: ShardId(10) }]);
+    let reasons: Vec<MoveReason> = planned.moves().map(|change| change.reason).collect();
     assert!(reasons.is_sorted(), "{reasons:?}");
     assert!(reasons.contains(&MoveReason::Missing));
-    let text = made.stalls[0].to_string();
+    let text = planned.stalls[0].to_string();
     assert!(text.starts_with("shard 10 has lost its quorum"), "{text}");
 }
 
@@ -113,10 +113,12 @@ fn repairs_come_first_and_lost_quorums_are_reported() {
 fn new_zone_is_used_by_every_shard() {
     let mut view = cluster(&["a", "a", "b", "b"], 16, 3);
     view.nodes.push(node(5, "c"));
-    let made = checked(&view, &settings(3));
-    assert_eq!((made.copies(), made.lower_bound), (16, 16));
+    let planned = checked(&view, &settings(3));
+    assert_eq!((planned.copies(), planned.lower_bound), (16, 16));
     assert!(
-        made.moves().all(|change| change.why == MoveReason::Zones && change.to == Some(NodeId(5)))
+        planned
+            .moves()
+            .all(|change| change.reason == MoveReason::Zones && change.to == Some(NodeId(5)))
     );
 }
 
@@ -124,51 +126,52 @@ fn new_zone_is_used_by_every_shard() {
 fn weights_are_shares() {
     let mut view = cluster(&["z"; 4], 40, 2);
     view.nodes[3].weight = 2 * WEIGHT_ONE;
-    let made = checked(&view, &settings(2));
-    let held =
-        |id: u64| made.wanted.values().filter(|placed| placed.voters.contains(&NodeId(id))).count();
+    let planned = checked(&view, &settings(2));
+    let held = |id: u64| {
+        planned.placement.values().filter(|placed| placed.voters.contains(&NodeId(id))).count()
+    };
     assert_eq!([held(1), held(2), held(3), held(4)], [16, 16, 16, 32]);
-    assert_eq!((made.copies(), made.lower_bound), (12, 12));
+    assert_eq!((planned.copies(), planned.lower_bound), (12, 12));
 }
 
 #[test]
 fn too_few_nodes_are_reported_and_no_replica_is_dropped() {
     let mut view = cluster(&["a", "b", "c"], 4, 3);
-    view.nodes[0].role = NodeRole::Leaves;
-    let made = checked(&view, &settings(3));
-    assert_eq!(made.copies(), 0);
+    view.nodes[0].role = NodeRole::Departing;
+    let planned = checked(&view, &settings(3));
+    assert_eq!(planned.copies(), 0);
     let few = Stall::TooFewNodes { wanted: 3, possible: 2, shards: 4 };
-    assert_eq!(made.stalls, [few, Stall::NotEmptied { node: NodeId(1), replicas: 4 }]);
+    assert_eq!(planned.stalls, [few, Stall::NotEmptied { node: NodeId(1), replicas: 4 }]);
     assert_eq!(
-        made.stalls[0].to_string(),
+        planned.stalls[0].to_string(),
         "4 shards get fewer than 3 replicas: only 2 nodes may hold them. Add nodes"
     );
     view.nodes.push(node(4, "a"));
-    let made = checked(&view, &settings(3));
-    assert_eq!((made.copies(), made.stalls), (4, vec![]));
+    let planned = checked(&view, &settings(3));
+    assert_eq!((planned.copies(), planned.stalls), (4, vec![]));
 }
 
 #[test]
 fn full_disk_gets_nothing_and_is_reported() {
     let mut view = cluster(&["z"; 4], 8, 3);
-    view.nodes[3].role = NodeRole::Leaves;
+    view.nodes[3].role = NodeRole::Departing;
     let disk = |used: u64| Some(Disk { capacity: 100 << 20, used: used << 20, reserve: 0 });
     view.nodes.iter_mut().for_each(|node| node.disk = disk(84));
-    let made = checked(&view, &settings(3));
+    let planned = checked(&view, &settings(3));
     // Each of the other three nodes has space for one replica.
-    assert_eq!(made.copies(), 3);
-    let full = made.stalls.iter().find_map(|stall| match stall {
+    assert_eq!(planned.copies(), 3);
+    let full = planned.stalls.iter().find_map(|stall| match stall {
         Stall::DisksFull { shards, fill_max: 850, nodes } => Some((*shards, nodes.clone())),
         _ => None,
     });
     let full = full.expect("the stall is reported");
     assert_eq!(full.0, 3);
     assert_eq!(full.1[0].1, 840);
-    let text = made.stalls[0].to_string();
+    let text = planned.stalls[0].to_string();
     assert!(text.contains("the disk of n1 is 84 % full"), "{text}");
     view.nodes[0].disk = disk(10);
-    let made = checked(&view, &settings(3));
-    assert!(made.moves().all(|change| view.node(change.to.unwrap()).is_some()), "{made:?}");
+    let planned = checked(&view, &settings(3));
+    assert!(planned.moves().all(|change| view.node(change.to.unwrap()).is_some()), "{planned:?}");
 }
 
 #[test]
@@ -178,18 +181,21 @@ fn replication_factor_changes_are_followed() {
     assert_eq!((fewer.copies(), fewer.steps.len()), (0, 16));
     let more = checked(&view, &settings(4));
     assert_eq!((more.copies(), more.lower_bound, more.steps.len()), (8, 8, 8));
-    assert!(more.moves().all(|change| change.from.is_none() && change.why == MoveReason::Missing));
+    assert!(
+        more.moves().all(|change| change.from.is_none() && change.reason == MoveReason::Missing)
+    );
 }
 
 #[test]
 fn leaders_go_where_they_are_preferred_and_evenly() {
     let view = cluster(&["a", "a", "b", "b", "c", "c"], 24, 3);
     let settings = PlanSettings { leader_zones: vec!["b".to_owned()], ..settings(3) };
-    let made = plan_leaders(&view, &settings);
-    check(&view, &settings, &made).expect("a sound plan");
-    let led =
-        |id: u64| made.wanted.values().filter(|placed| placed.leader == Some(NodeId(id))).count();
-    assert_eq!((led(3), led(4), made.copies()), (12, 12, 0));
+    let planned = plan_leaders(&view, &settings);
+    check(&view, &settings, &planned).expect("a sound plan");
+    let led = |id: u64| {
+        planned.placement.values().filter(|placed| placed.leader == Some(NodeId(id))).count()
+    };
+    assert_eq!((led(3), led(4), planned.copies()), (12, 12, 0));
 }
 
 #[test]
@@ -205,10 +211,10 @@ fn hot_leaders_are_spread_and_jitter_moves_nothing() {
         shard.leader = if third { Some(NodeId(3)) } else { shard.leader };
         shard.load = if at < 4 { 1_000 } else { 50 };
     }
-    let made = checked(&view, &settings(3));
-    assert!(made.before.load > 2_500 && made.after.load < 1_200, "{:?}", made.after);
-    assert_eq!(made.copies(), 0);
-    let mut after = view.after(&made);
+    let planned = checked(&view, &settings(3));
+    assert!(planned.before.load > 2_500 && planned.after.load < 1_200, "{:?}", planned.after);
+    assert_eq!(planned.copies(), 0);
+    let mut after = view.after(&planned);
     for (at, shard) in after.shards.iter_mut().enumerate() {
         shard.load = shard.load * (98 + at as u64 % 5) / 100;
     }
@@ -221,9 +227,9 @@ fn bytes_far_from_even_are_swapped_and_those_nearly_even_are_not() {
     for shard in &mut view.shards {
         shard.bytes = if shard.leader == Some(NodeId(1)) { 40 << 30 } else { 10 << 30 };
     }
-    let made = checked(&view, &settings(1));
-    assert!(made.extra_copies > 0 && made.lower_bound == 0);
-    assert!(made.before.bytes > 2_000 && made.after.bytes <= 1_200, "{:?}", made.after);
+    let planned = checked(&view, &settings(1));
+    assert!(planned.extra_copies > 0 && planned.lower_bound == 0);
+    assert!(planned.before.bytes > 2_000 && planned.after.bytes <= 1_200, "{:?}", planned.after);
     for shard in &mut view.shards {
         shard.bytes = if shard.leader == Some(NodeId(1)) { 11 << 30 } else { 10 << 30 };
     }
@@ -251,21 +257,25 @@ fn replicas_of_hot_shards_are_spread_where_bytes_stay_even() {
         shard.load = if at % 2 == 0 { 1_000 } else { 10 };
     }
     let load = |view: &ClusterView, id: u64| -> u64 {
-        let here = |shard: &&ShardView| shard.voters.iter().any(|voter| voter.node.0 == id);
-        view.shards.iter().filter(here).map(|shard| shard.load).sum()
+        let on_node = |shard: &&ShardView| shard.voters.iter().any(|voter| voter.node.0 == id);
+        view.shards.iter().filter(on_node).map(|shard| shard.load).sum()
     };
-    let most = |view: &ClusterView| (1..=6).map(|id| load(view, id)).max();
-    let made = checked(&view, &settings(3));
-    let after = view.after(&made);
-    assert!(made.extra_copies > 0 && made.lower_bound == 0);
-    assert!(most(&view) == Some(8_000) && most(&after) < Some(7_000), "{:?}", most(&after));
+    let max_load = |view: &ClusterView| (1..=6).map(|id| load(view, id)).max();
+    let planned = checked(&view, &settings(3));
+    let after = view.after(&planned);
+    assert!(planned.extra_copies > 0 && planned.lower_bound == 0);
+    assert!(
+        max_load(&view) == Some(8_000) && max_load(&after) < Some(7_000),
+        "{:?}",
+        max_load(&after)
+    );
     assert!(plan(&after, &settings(3)).is_empty());
     // Balancing load must not unbalance bytes.
     for (at, shard) in view.shards.iter_mut().enumerate() {
         shard.bytes = if at % 2 == 0 { 10 << 30 } else { 30 << 30 };
     }
-    let made = checked(&view, &settings(3));
-    assert!(made.after.bytes <= 1_200, "{:?}", made.after);
+    let planned = checked(&view, &settings(3));
+    assert!(planned.after.bytes <= 1_200, "{:?}", planned.after);
     for shard in &mut view.shards {
         shard.load = 0;
     }
@@ -286,7 +296,7 @@ fn truncated_plan_reports_its_own_result() {
     for shard in &after.shards {
         let mut voters: Vec<NodeId> = shard.voters.iter().map(|voter| voter.node).collect();
         voters.sort_unstable();
-        let placed = &three.wanted[&shard.id];
+        let placed = &three.placement[&shard.id];
         assert_eq!((&voters, shard.leader), (&placed.voters, placed.leader), "final placement");
         assert!(placed.leader.is_some_and(|leader| voters.contains(&leader)));
     }
@@ -299,8 +309,8 @@ fn truncated_plan_reports_its_own_result() {
 fn plan_towards_undoes_a_plan() {
     let mut view = cluster(&["a", "b", "c", "a", "b"], 16, 3);
     view.nodes.push(node(6, "c"));
-    let made = checked(&view, &settings(3));
-    assert!(made.copies() > 0);
+    let planned = checked(&view, &settings(3));
+    assert!(planned.copies() > 0);
     let before: std::collections::BTreeMap<_, _> = view
         .shards
         .iter()
@@ -309,7 +319,7 @@ fn plan_towards_undoes_a_plan() {
             (shard.id, super::super::model::ShardPlacement { voters, leader: shard.leader })
         })
         .collect();
-    let after = view.after(&made);
+    let after = view.after(&planned);
     let undone = after.after(&plan_towards(&after, &before, &settings(3)));
     for (was, is) in view.shards.iter().zip(&undone.shards) {
         let nodes = |shard: &ShardView| {
@@ -352,9 +362,9 @@ fn hundred_nodes_and_ten_thousand_shards_are_planned_for() {
     let zones: Vec<&str> = zones.iter().map(String::as_str).collect();
     let mut view = cluster(&zones, 10_000, 3);
     view.nodes.push(node(101, "z0"));
-    view.nodes[7].role = NodeRole::Leaves;
-    let made = plan(&view, &settings(3));
-    assert!(made.stalls.is_empty() && made.after.replicas <= 1_010, "{:?}", made.after);
-    assert!(made.copies() >= made.lower_bound && made.copies() < 2 * made.lower_bound);
-    assert!(plan(&view.after(&made), &settings(3)).is_empty());
+    view.nodes[7].role = NodeRole::Departing;
+    let planned = plan(&view, &settings(3));
+    assert!(planned.stalls.is_empty() && planned.after.replicas <= 1_010, "{:?}", planned.after);
+    assert!(planned.copies() >= planned.lower_bound && planned.copies() < 2 * planned.lower_bound);
+    assert!(plan(&view.after(&planned), &settings(3)).is_empty());
 }

@@ -22,7 +22,7 @@ struct Scorer<'a> {
 
 impl<'a> Scorer<'a> {
     fn new(view: &'a ClusterView, settings: &'a PlanSettings) -> Scorer<'a> {
-        let serving = view.nodes.iter().filter(|node| node.role == NodeRole::Serves).collect();
+        let serving = view.nodes.iter().filter(|node| node.role == NodeRole::Serving).collect();
         Scorer { view, settings, serving }
     }
 
@@ -52,10 +52,10 @@ impl<'a> Scorer<'a> {
         balance
     }
 
-    fn put(&self, [lacking, zones, moves]: [u64; 3], [outside, squares]: [u64; 2]) -> Score {
+    fn combine(&self, [missing, zones, moves]: [u64; 3], [outside, squares]: [u64; 2]) -> Score {
         match self.settings.goal {
-            Goal::Balance => [lacking, zones, outside, squares, moves],
-            Goal::Repair => [lacking, moves, zones, outside, squares],
+            Goal::Balance => [missing, zones, outside, squares, moves],
+            Goal::Repair => [missing, moves, zones, outside, squares],
         }
     }
 
@@ -68,22 +68,22 @@ impl<'a> Scorer<'a> {
     fn plan(&self, plan: &PlacementPlan) -> Score {
         let (mut sum, mut counts) = ([0; 3], vec![0; self.serving.len()]);
         for shard in &self.view.shards {
-            let voters = &plan.wanted[&shard.id].voters;
+            let voters = &plan.placement[&shard.id].voters;
             sum = add(sum, self.shard(shard, voters));
             self.count(&mut counts, voters);
         }
-        self.put(sum, self.balance(&counts))
+        self.combine(sum, self.balance(&counts))
     }
 
     /// Returns the best score of all placements.
-    fn least(&self) -> Score {
+    fn best_score(&self) -> Score {
         let serving: Vec<NodeId> = self.serving.iter().map(|node| node.id).collect();
         let options = subsets(&serving, self.settings.replicas.min(serving.len()));
         let of = |shard: &ShardView| {
             options.iter().map(|voters| self.shard(shard, voters)).collect::<Vec<_>>()
         };
         let costs: Vec<Vec<[u64; 3]>> = self.view.shards.iter().map(of).collect();
-        let mut known: BTreeMap<Vec<u64>, [u64; 2]> = BTreeMap::new();
+        let mut cache: BTreeMap<Vec<u64>, [u64; 2]> = BTreeMap::new();
         let mut best = [u64::MAX; 5];
         let mut placed = vec![0_usize; self.view.shards.len()];
         loop {
@@ -92,12 +92,12 @@ impl<'a> Scorer<'a> {
                 sum = add(sum, costs[at][*option]);
                 self.count(&mut counts, &options[*option]);
             }
-            let balance = match known.get(&counts) {
+            let balance = match cache.get(&counts) {
                 Some(balance) => *balance,
-                None => *known.entry(counts.clone()).or_insert(self.balance(&counts)),
+                None => *cache.entry(counts.clone()).or_insert(self.balance(&counts)),
             };
-            best = best.min(self.put(sum, balance));
-            if !next(&mut placed, options.len()) {
+            best = best.min(self.combine(sum, balance));
+            if !increment(&mut placed, options.len()) {
                 return best;
             }
         }
@@ -116,10 +116,10 @@ impl<'a> Scorer<'a> {
         }
     }
 
-    fn least_leaders(&self, plan: &PlacementPlan) -> [u64; 3] {
+    fn best_leaders(&self, plan: &PlacementPlan) -> [u64; 3] {
         let serves = |id: &&NodeId| self.serving.iter().any(|node| node.id == **id);
         let options = |shard: &ShardView| -> Vec<Option<NodeId>> {
-            let voters = plan.wanted[&shard.id].voters.iter().filter(serves);
+            let voters = plan.placement[&shard.id].voters.iter().filter(serves);
             let options: Vec<Option<NodeId>> = voters.copied().map(Some).collect();
             // Without an eligible node, the current leader stays.
             if options.is_empty() { vec![shard.leader] } else { options }
@@ -134,7 +134,7 @@ impl<'a> Scorer<'a> {
             if let Some(leaders) = leaders.collect::<Option<Vec<_>>>() {
                 best = best.min(self.leaders(&leaders));
             }
-            if !next(&mut chosen, most) {
+            if !increment(&mut chosen, most) {
                 return best;
             }
         }
@@ -146,7 +146,7 @@ fn add(a: [u64; 3], b: [u64; 3]) -> [u64; 3] {
 }
 
 /// Increments a number in `base`. Returns false on overflow.
-fn next(digits: &mut [usize], base: usize) -> bool {
+fn increment(digits: &mut [usize], base: usize) -> bool {
     let Some(at) = digits.iter().position(|digit| digit + 1 < base) else { return false };
     digits[at] += 1;
     digits[..at].fill(0);
@@ -160,7 +160,7 @@ pub(super) fn score(
     plan: &PlacementPlan,
 ) -> Option<Score> {
     let odd = |node: &NodeView| {
-        node.role == NodeRole::Serves
+        node.role == NodeRole::Serving
             && (node.weight == 0 || !MULTIPLE.is_multiple_of(u64::from(node.weight)))
     };
     (!view.nodes.iter().any(odd)).then(|| Scorer::new(view, settings).plan(plan))
@@ -172,18 +172,17 @@ pub(super) fn is_no_worse(
     settings: &PlanSettings,
     plan: &PlacementPlan,
 ) -> bool {
-    let mut still = plan.clone();
+    let mut unchanged = plan.clone();
     for shard in &view.shards {
-        let placed = still.wanted.get_mut(&shard.id).expect("a plan names every shard");
+        let placed = unchanged.placement.get_mut(&shard.id).expect("a plan names every shard");
         placed.voters = shard.voters.iter().map(|voter| voter.node).collect();
     }
-    let places =
-        |plan: &PlacementPlan| score(view, settings, plan).map(|score| score[..4].to_vec());
+    let cost = |plan: &PlacementPlan| score(view, settings, plan).map(|score| score[..4].to_vec());
     // Scores are not comparable if replica counts differ or replicas are pinned.
     let surplus = view.shards.iter().any(|shard| shard.voters.len() > settings.replicas);
-    let pinned = |node: &NodeView| matches!(node.role, NodeRole::Keeps | NodeRole::Absent);
-    let other = settings.goal == Goal::Repair || surplus || view.nodes.iter().any(pinned);
-    other || places(plan) <= places(&still)
+    let pinned = |node: &NodeView| matches!(node.role, NodeRole::Cordoned | NodeRole::Unreachable);
+    let incomparable = settings.goal == Goal::Repair || surplus || view.nodes.iter().any(pinned);
+    incomparable || cost(plan) <= cost(&unchanged)
 }
 
 /// Returns all subsets of `size` nodes.
@@ -197,13 +196,13 @@ fn subsets(nodes: &[NodeId], size: usize) -> Vec<Vec<NodeId>> {
 }
 
 /// Returns all multisets of `length` options.
-fn lists<T: Clone>(options: &[T], length: usize) -> Vec<Vec<T>> {
+fn multisets<T: Clone>(options: &[T], length: usize) -> Vec<Vec<T>> {
     if length == 0 {
         return vec![Vec::new()];
     }
     let mut all = Vec::new();
     for (at, first) in options.iter().enumerate() {
-        for mut rest in lists(&options[at..], length - 1) {
+        for mut rest in multisets(&options[at..], length - 1) {
             rest.insert(0, first.clone());
             all.push(rest);
         }
@@ -213,9 +212,9 @@ fn lists<T: Clone>(options: &[T], length: usize) -> Vec<Vec<T>> {
 
 /// Node kinds: ordinary, double weight, departing.
 const KINDS: [(NodeRole, u16); 3] = [
-    (NodeRole::Serves, WEIGHT_ONE),
-    (NodeRole::Serves, 2 * WEIGHT_ONE),
-    (NodeRole::Leaves, WEIGHT_ONE),
+    (NodeRole::Serving, WEIGHT_ONE),
+    (NodeRole::Serving, 2 * WEIGHT_ONE),
+    (NodeRole::Departing, WEIGHT_ONE),
 ];
 
 /// Returns all node lists, up to renaming of nodes and zones.
@@ -229,14 +228,14 @@ fn clusters(count: usize) -> Vec<Vec<NodeView>> {
         let zones: Vec<Vec<usize>> = (0..count).map(zone).collect();
         zones.is_sorted_by(|a, b| a >= b)
     };
-    let made = |nodes: Vec<(usize, usize)>| {
+    let build = |nodes: Vec<(usize, usize)>| {
         let node = |((zone, kind), id): ((usize, usize), u64)| {
             let (role, weight) = KINDS[kind];
             NodeView { role, weight, ..node(id, &format!("z{zone}")) }
         };
         nodes.into_iter().zip(1..).map(node).collect()
     };
-    lists(&kinds, count).into_iter().filter(canonical).map(made).collect()
+    multisets(&kinds, count).into_iter().filter(canonical).map(build).collect()
 }
 
 /// Returns all shard placements, up to order. With few shards, under-replicated ones are included.
@@ -245,7 +244,7 @@ fn placements(nodes: usize, shards: usize, replicas: usize) -> Vec<Vec<Vec<NodeI
     let full = replicas.min(nodes);
     let least = if shards <= 2 { 1 } else { full };
     let options: Vec<Vec<NodeId>> = (least..=full).flat_map(|size| subsets(&ids, size)).collect();
-    lists(&options, shards)
+    multisets(&options, shards)
 }
 
 fn compare(nodes: usize) -> usize {
@@ -261,14 +260,22 @@ fn compare(nodes: usize) -> usize {
                 for goal in [Goal::Balance, Goal::Repair] {
                     let settings = PlanSettings { replicas, goal, ..PlanSettings::default() };
                     let scorer = Scorer::new(&view, &settings);
-                    let made = plan(&view, &settings);
+                    let planned = plan(&view, &settings);
                     if !scorer.serving.is_empty() {
-                        assert_eq!(scorer.plan(&made), scorer.least(), "{view:?} {made:?}");
+                        assert_eq!(
+                            scorer.plan(&planned),
+                            scorer.best_score(),
+                            "{view:?} {planned:?}"
+                        );
                     }
-                    let leaders: Vec<Option<NodeId>> =
-                        view.shards.iter().map(|shard| made.wanted[&shard.id].leader).collect();
-                    let (leaders, least) = (scorer.leaders(&leaders), scorer.least_leaders(&made));
-                    assert!(scorer.serving.is_empty() || leaders == least, "{view:?} {made:?}");
+                    let leaders: Vec<Option<NodeId>> = view
+                        .shards
+                        .iter()
+                        .map(|shard| planned.placement[&shard.id].leader)
+                        .collect();
+                    let (leaders, least) =
+                        (scorer.leaders(&leaders), scorer.best_leaders(&planned));
+                    assert!(scorer.serving.is_empty() || leaders == least, "{view:?} {planned:?}");
                     compared += 1;
                 }
             }

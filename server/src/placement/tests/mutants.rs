@@ -24,7 +24,7 @@ const MUTATIONS: [(&str, Mutation); 19] = [
         true
     }),
     ("bytes of a move", |_, plan, rng| {
-        changed(plan, rng, |change| change.to.is_some(), |change| change.bytes += 1)
+        mutate_move(plan, rng, |change| change.to.is_some(), |change| change.bytes += 1)
     }),
     ("estimate", |_, plan, _| {
         plan.estimate = plan.estimate * 17 + std::time::Duration::from_secs(1);
@@ -39,17 +39,17 @@ const MUTATIONS: [(&str, Mutation); 19] = [
         true
     }),
     ("step left out", |_, plan, rng| {
-        let some = !plan.steps.is_empty();
-        some.then(|| plan.steps.remove(rng.below(plan.steps.len() as u64) as usize)).is_some()
+        let has_steps = !plan.steps.is_empty();
+        has_steps.then(|| plan.steps.remove(rng.below(plan.steps.len() as u64) as usize)).is_some()
     }),
     ("step twice", |_, plan, rng| {
-        let some = !plan.steps.is_empty();
+        let has_steps = !plan.steps.is_empty();
         let at = rng.below(plan.steps.len().max(1) as u64) as usize;
-        some.then(|| plan.steps.insert(at, plan.steps[at].clone())).is_some()
+        has_steps.then(|| plan.steps.insert(at, plan.steps[at].clone())).is_some()
     }),
     ("move to a current voter", |view, plan, rng| {
         let wanted = view.shards.clone();
-        changed(
+        mutate_move(
             plan,
             rng,
             |change| change.to.is_some(),
@@ -60,10 +60,10 @@ const MUTATIONS: [(&str, Mutation); 19] = [
         )
     }),
     ("step: move to an unknown node", |_, plan, rng| {
-        changed(plan, rng, |change| change.to.is_some(), |change| change.to = Some(NodeId(77)))
+        mutate_move(plan, rng, |change| change.to.is_some(), |change| change.to = Some(NodeId(77)))
     }),
     ("step: move from another replica", |_, plan, rng| {
-        changed(
+        mutate_move(
             plan,
             rng,
             |change| change.from.is_some(),
@@ -76,41 +76,46 @@ const MUTATIONS: [(&str, Mutation); 19] = [
         let full = |change: &Move| {
             let shard = view.shards.iter().find(|shard| shard.id == change.shard).unwrap();
             let pair = change.from.is_some() && change.to.is_some() && change.successor.is_none();
-            pair && shard.voters.len() <= plan.wanted[&change.shard].voters.len()
+            pair && shard.voters.len() <= plan.placement[&change.shard].voters.len()
         };
-        let places = plan.steps.iter().enumerate().filter_map(|(at, step)| match step {
+        let candidates = plan.steps.iter().enumerate().filter_map(|(at, step)| match step {
             PlanStep::Move(change) if full(change) => Some((at, change.clone())),
             _ => None,
         });
-        let places: Vec<(usize, Move)> = places.collect();
-        if places.is_empty() {
+        let candidates: Vec<(usize, Move)> = candidates.collect();
+        if candidates.is_empty() {
             return false;
         }
-        let (at, change) = places[rng.below(places.len() as u64) as usize].clone();
+        let (at, change) = candidates[rng.below(candidates.len() as u64) as usize].clone();
         plan.steps[at] = PlanStep::Move(Move { to: None, bytes: 0, ..change.clone() });
         plan.steps.insert(at + 1, PlanStep::Move(Move { from: None, ..change }));
         true
     }),
     ("step: transfer to an ineligible node", |view, plan, _| {
         let serves =
-            |node: NodeId| view.node(node).is_some_and(|node| node.role == NodeRole::Serves);
+            |node: NodeId| view.node(node).is_some_and(|node| node.role == NodeRole::Serving);
         for step in &mut plan.steps {
             let PlanStep::Transfer(transfer) = step else { continue };
-            let mut voters = plan.wanted[&transfer.shard].voters.iter().copied();
+            let mut voters = plan.placement[&transfer.shard].voters.iter().copied();
             if let Some(to) = voters.find(|to| !serves(*to) && *to != transfer.from) {
                 transfer.to = to;
-                plan.wanted.get_mut(&transfer.shard).unwrap().leader = Some(to);
+                plan.placement.get_mut(&transfer.shard).unwrap().leader = Some(to);
                 return true;
             }
         }
         false
     }),
     ("step: leader without successor", |_, plan, rng| {
-        changed(plan, rng, |change| change.successor.is_some(), |change| change.successor = None)
+        mutate_move(
+            plan,
+            rng,
+            |change| change.successor.is_some(),
+            |change| change.successor = None,
+        )
     }),
     ("step: successor for a follower", |_, plan, rng| {
         let follower = |change: &Move| change.from.is_some() && change.successor.is_none();
-        changed(plan, rng, follower, |change| {
+        mutate_move(plan, rng, follower, |change| {
             change.successor = change.from.map(|voter| voter.node)
         })
     }),
@@ -128,7 +133,7 @@ const MUTATIONS: [(&str, Mutation); 19] = [
         true
     }),
     ("wanted", |_, plan, _| {
-        plan.wanted.values_mut().next().is_some_and(|placed| placed.voters.pop().is_some())
+        plan.placement.values_mut().next().is_some_and(|placed| placed.voters.pop().is_some())
     }),
     ("spurious stall", |_, plan, _| {
         plan.stalls.push(Stall::QuorumLost { shard: ShardId(77) });
@@ -137,14 +142,14 @@ const MUTATIONS: [(&str, Mutation); 19] = [
 ];
 
 /// Mutates a random matching move.
-fn changed(
+fn mutate_move(
     plan: &mut PlacementPlan,
     rng: &mut SeededRng,
-    which: impl Fn(&Move) -> bool,
+    filter: impl Fn(&Move) -> bool,
     mutate: impl Fn(&mut Move),
 ) -> bool {
     let moves = plan.steps.iter_mut().filter_map(|step| match step {
-        PlanStep::Move(change) if which(change) => Some(change),
+        PlanStep::Move(change) if filter(change) => Some(change),
         _ => None,
     });
     let mut moves: Vec<&mut Move> = moves.collect();
@@ -161,10 +166,10 @@ fn every_mutation_of_every_plan_is_rejected() {
     let mut mutated: BTreeMap<&str, usize> = BTreeMap::new();
     for seed in seeds(1_000) {
         let (view, settings) = world(seed);
-        let made = plan(&view, &settings);
+        let planned = plan(&view, &settings);
         for (name, mutation) in MUTATIONS {
-            let mut mutant = made.clone();
-            if mutation(&view, &mut mutant, &mut SeededRng::new(seed)) && mutant != made {
+            let mut mutant = planned.clone();
+            if mutation(&view, &mut mutant, &mut SeededRng::new(seed)) && mutant != planned {
                 let checked = check(&view, &settings, &mutant);
                 assert!(checked.is_err(), "seed {seed}: {name} is accepted");
                 let step = matches!(checked, Err(PlanError::Step { .. }));
@@ -192,10 +197,10 @@ fn plans_that_could_be_better_are_rejected() {
         let best = plan(&view, &settings);
         let mut rng = SeededRng::new(seed);
         // Move one more replica, then make the summary figures consistent.
-        let mut wanted = best.wanted.clone();
+        let mut wanted = best.placement.clone();
         let at = rng.below(wanted.len() as u64) as usize;
         let Some(placed) = wanted.values_mut().nth(at) else { continue };
-        let serves = |node: &&NodeView| node.role == NodeRole::Serves;
+        let serves = |node: &&NodeView| node.role == NodeRole::Serving;
         let serving: Vec<NodeId> = view.nodes.iter().filter(serves).map(|node| node.id).collect();
         let free: Vec<NodeId> =
             serving.iter().copied().filter(|node| !placed.voters.contains(node)).collect();
@@ -218,7 +223,7 @@ fn plans_that_could_be_better_are_rejected() {
         };
         match check(&view, &settings, &worse) {
             Ok(()) => assert_eq!(after(&worse), after(&best), "seed {seed}: worse plan"),
-            Err(PlanError::NotBest { .. }) => *rejected.entry("better").or_insert(0) += 1,
+            Err(PlanError::NotOptimal { .. }) => *rejected.entry("better").or_insert(0) += 1,
             Err(_) => *rejected.entry("otherwise").or_insert(0) += 1,
         }
     }

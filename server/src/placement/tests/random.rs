@@ -9,27 +9,27 @@ fn plans_pass_the_checker_and_are_idempotent() {
     // over-replicated.
     for seed in [seeds(10_000), vec![18_063]].concat() {
         let (view, settings) = world(seed);
-        let made = plan(&view, &settings);
-        check(&view, &settings, &made).unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"));
-        let better = super::exhaustive::is_no_worse(&view, &settings, &made);
+        let planned = plan(&view, &settings);
+        check(&view, &settings, &planned).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        let better = super::exhaustive::is_no_worse(&view, &settings, &planned);
         assert!(better, "seed {seed}: the plan made the placement worse");
-        let after = view.after(&made);
+        let after = view.after(&planned);
         let again = plan(&after, &settings);
-        assert!(again.is_empty() || ends(&after, &settings), "seed {seed}: {:?}", again.steps);
+        assert!(again.is_empty() || converges(&after, &settings), "seed {seed}: {:?}", again.steps);
         let leaders = plan_leaders(&after, &settings);
         assert!(leaders.is_empty() || !again.is_empty(), "seed {seed}: {:?}", leaders.steps);
     }
 }
 
 /// Returns whether repeated planning converges, for moves that wait for each other on full disks.
-fn ends(view: &ClusterView, settings: &PlanSettings) -> bool {
+fn converges(view: &ClusterView, settings: &PlanSettings) -> bool {
     let tight = view.nodes.iter().any(|node| node.disk.is_some());
     let mut view = view.clone();
     tight
         && (0..5).any(|_| {
-            let made = plan(&view, settings);
-            view = view.after(&made);
-            made.is_empty()
+            let planned = plan(&view, settings);
+            view = view.after(&planned);
+            planned.is_empty()
         })
 }
 
@@ -40,7 +40,7 @@ fn planning_terminates_with_large_shards_of_odd_sizes() {
         let settings = PlanSettings { bytes_per_second: 32 << 20, ..settings };
         view.nodes.iter_mut().for_each(|node| node.disk = None);
         view.shards.iter_mut().for_each(|shard| shard.bytes *= 100_000_007);
-        let made = plan(&view, &settings);
-        check(&view, &settings, &made).unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"));
+        let planned = plan(&view, &settings);
+        check(&view, &settings, &planned).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     }
 }

@@ -19,7 +19,7 @@ pub(super) fn node(id: u64, zone: &str) -> NodeView {
         id: NodeId(id),
         zone: zone.to_owned(),
         weight: WEIGHT_ONE,
-        role: NodeRole::Serves,
+        role: NodeRole::Serving,
         disk: None,
     }
 }
@@ -47,24 +47,24 @@ pub(super) fn world(seed: u64) -> (ClusterView, PlanSettings) {
     let mut rng = SeededRng::new(seed);
     let count = 1 + rng.below(12);
     let zones = 1 + rng.below(5);
-    let (weighted, troubled, disks) = (rng.one_in(3), rng.one_in(2), rng.one_in(4));
+    let (weighted, faulty, disks) = (rng.one_in(3), rng.one_in(2), rng.one_in(4));
     let mut nodes = Vec::new();
     for id in 1..=count {
-        let mut made = node(id, &format!("z{}", rng.below(zones)));
+        let mut built = node(id, &format!("z{}", rng.below(zones)));
         if weighted {
-            made.weight = [0, 333, 500, 1_000, 1_500, 4_000][rng.below(6) as usize];
+            built.weight = [0, 333, 500, 1_000, 1_500, 4_000][rng.below(6) as usize];
         }
-        if troubled {
+        if faulty {
             let roles = [
-                NodeRole::Keeps,
-                NodeRole::Absent,
-                NodeRole::Leaves,
-                NodeRole::Leaves,
+                NodeRole::Cordoned,
+                NodeRole::Unreachable,
+                NodeRole::Departing,
+                NodeRole::Departing,
                 NodeRole::Lost,
             ];
-            made.role = *roles.get(rng.below(15) as usize).unwrap_or(&NodeRole::Serves);
+            built.role = *roles.get(rng.below(15) as usize).unwrap_or(&NodeRole::Serving);
         }
-        nodes.push(made);
+        nodes.push(built);
     }
     let replicas = 1 + rng.below(5);
     let (sized, loaded, learners) = (rng.one_in(2), rng.one_in(3), rng.one_in(5));
@@ -81,19 +81,19 @@ pub(super) fn world(seed: u64) -> (ClusterView, PlanSettings) {
             2 => voters.extend(free.pop()),
             _ => {}
         }
-        let mut made = shard(id, &voters);
-        made.leader = made.leader.filter(|_| !rng.one_in(6));
-        made.bytes = if sized { rng.below(300) } else { 64 };
-        made.load = if loaded { rng.below(400) } else { 0 };
+        let mut built = shard(id, &voters);
+        built.leader = built.leader.filter(|_| !rng.one_in(6));
+        built.bytes = if sized { rng.below(300) } else { 64 };
+        built.load = if loaded { rng.below(400) } else { 0 };
         if learners && !free.is_empty() {
-            made.learners.push(NodeId(free[0]));
+            built.learners.push(NodeId(free[0]));
         }
-        made
+        built
     });
     let shards: Vec<ShardView> = shards.collect();
     for node in nodes.iter_mut().filter(|_| disks) {
-        let here = |shard: &&ShardView| shard.voters.iter().any(|voter| voter.node == node.id);
-        let held: u64 = shards.iter().filter(here).map(|shard| shard.bytes).sum();
+        let on_node = |shard: &&ShardView| shard.voters.iter().any(|voter| voter.node == node.id);
+        let held: u64 = shards.iter().filter(on_node).map(|shard| shard.bytes).sum();
         let used = held + rng.below(500);
         // Disks range from overfull to nearly empty.
         let capacity = used * 10 / (1 + rng.below(10));
@@ -104,7 +104,7 @@ pub(super) fn world(seed: u64) -> (ClusterView, PlanSettings) {
         replicas: replicas as usize,
         goal: if rng.one_in(5) { Goal::Repair } else { Goal::Balance },
         leader_zones: if rng.one_in(4) { vec!["z0".to_owned()] } else { Vec::new() },
-        bytes_gap: if rng.one_in(2) { 100 } else { 1 << 30 },
+        bytes_slack_min: if rng.one_in(2) { 100 } else { 1 << 30 },
         bytes_per_second: 64,
         ..PlanSettings::default()
     };

@@ -20,7 +20,7 @@ use crate::request::router::Router;
 /// Maximum attempts while shards keep changing; the last error is then returned.
 const ATTEMPTS_MAX: u32 = 8;
 /// Backoff unit between attempts: about the time a split takes to reach the shard map.
-const PAUSE: Duration = Duration::from_millis(50);
+const BACKOFF: Duration = Duration::from_millis(50);
 
 /// Fixes and returns the fence version for the arcs in `token`.
 pub(super) async fn fix(
@@ -29,13 +29,13 @@ pub(super) async fn fix(
     ctx: &RequestContext,
 ) -> Result<u64, Fault> {
     for attempt in 1.. {
-        match fixed(router, token, ctx).await {
+        match try_fix(router, token, ctx).await {
             Err(fault) if fault.reason == Reason::StaleRoute && attempt < ATTEMPTS_MAX => {
-                if ctx.remaining() <= PAUSE * attempt {
+                if ctx.remaining() <= BACKOFF * attempt {
                     return Err(fault);
                 }
                 router.refresh(ctx.deadline).await;
-                tokio::time::sleep(PAUSE * (attempt - 1)).await;
+                tokio::time::sleep(BACKOFF * (attempt - 1)).await;
             }
             result => return result,
         }
@@ -43,26 +43,26 @@ pub(super) async fn fix(
     unreachable!("the last attempt returns")
 }
 
-async fn fixed(
+async fn try_fix(
     router: &Arc<Router>,
     token: &DeleteToken,
     ctx: &RequestContext,
 ) -> Result<u64, Fault> {
-    let newest = match token.lanes.first() {
+    let versions = match token.lanes.first() {
         None => {
             fix_version::fix_on_ring(router, |_, _| v1::FixVersionRequest::default(), ctx).await?
         }
         Some(lane) => vec![fix_on_arc(router, lane.arc, ctx).await?],
     };
-    let version = newest.iter().map(|(_, fixed)| fixed.version).max();
+    let version = versions.iter().map(|(_, fixed)| fixed.version).max();
     let version = version.filter(|version| *version > 0).ok_or_else(mismatched)?;
     // Use the epochs from the first responses, so that a split cannot hide a shard.
-    let behind = newest.iter().filter(|(_, fixed)| fixed.version < version);
+    let lower = versions.iter().filter(|(_, fixed)| fixed.version < version);
     let request = |(shard, fixed): &ShardVersion| {
         let route = Some(v1::Route { shard: *shard, shard_epoch: fixed.epoch });
         v1::FixVersionRequest { route, version, ..Default::default() }
     };
-    fix_version::fix(router, behind.map(request).collect(), ctx).await?;
+    fix_version::fix(router, lower.map(request).collect(), ctx).await?;
     Ok(version)
 }
 
@@ -77,9 +77,9 @@ async fn fix_on_arc(
     let route = Some(v1::Route { shard: shard.0, shard_epoch: 0 });
     let request = v1::FixVersionRequest { route, ..Default::default() };
     let fixed = fix_version::fix(router, vec![request], ctx).await?.pop();
-    let holds = |(_, fixed): &ShardVersion| {
-        let held = ring::Arc::new(fixed.start, fixed.end);
-        held.is_some_and(|held| held.contains(arc.start()) && held.contains(arc.last()))
+    let covers = |(_, fixed): &ShardVersion| {
+        let owned = ring::Arc::new(fixed.start, fixed.end);
+        owned.is_some_and(|owned| owned.contains(arc.start()) && owned.contains(arc.last()))
     };
-    fixed.filter(holds).ok_or_else(|| error::stale_route(Some(&map), shard, None))
+    fixed.filter(covers).ok_or_else(|| error::stale_route(Some(&map), shard, None))
 }

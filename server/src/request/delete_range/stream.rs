@@ -23,27 +23,27 @@ type Round = Result<Option<v1::DeleteRangeResponse>, Fault>;
 
 /// The reader's handle to a delete-range. Dropping it stops further steps.
 pub struct DeleteStream {
-    asks: mpsc::Sender<oneshot::Sender<Round>>,
+    requests: mpsc::Sender<oneshot::Sender<Round>>,
     may_have_deleted: bool,
-    over: bool,
+    finished: bool,
 }
 
 /// Starts the task of a delete-range.
 pub fn open(delete: DeleteRange, exec: &dyn Exec) -> DeleteStream {
-    let (asks, asked) = mpsc::channel(1);
-    exec.spawn("delete-range", Box::pin(run(delete, asked)));
-    DeleteStream { asks, may_have_deleted: false, over: false }
+    let (requests, receiver) = mpsc::channel(1);
+    exec.spawn("delete-range", Box::pin(run(delete, receiver)));
+    DeleteStream { requests, may_have_deleted: false, finished: false }
 }
 
 impl DeleteStream {
     /// Returns the next round's progress; `None` after the last round or an error.
     pub async fn next(&mut self) -> Round {
-        if self.over {
+        if self.finished {
             return Ok(None);
         }
-        let (answer, answered) = oneshot::channel();
-        let round = match self.asks.send(answer).await {
-            Ok(()) => answered.await.unwrap_or_else(|_| {
+        let (reply, response) = oneshot::channel();
+        let round = match self.requests.send(reply).await {
+            Ok(()) => response.await.unwrap_or_else(|_| {
                 let fault = Fault::new(Reason::Draining, "this node is shutting down");
                 Err(fault.with_outcome(Outcome::Unknown))
             }),
@@ -52,37 +52,37 @@ impl DeleteStream {
                 let message =
                     "the delete-range stream was idle for too long: resume with its token";
                 let fault = Fault::new(Reason::Overloaded, message);
-                let known = if self.may_have_deleted { Outcome::Unknown } else { fault.outcome };
-                Err(fault.with_outcome(known))
+                let outcome = if self.may_have_deleted { Outcome::Unknown } else { fault.outcome };
+                Err(fault.with_outcome(outcome))
             }
         };
         self.may_have_deleted |= matches!(&round, Ok(Some(round)) if round.version > 0);
-        self.over = !matches!(&round, Ok(Some(_)));
+        self.finished = !matches!(&round, Ok(Some(_)));
         round
     }
 }
 
 /// Runs rounds on demand until the range is done or the reader is gone.
-async fn run(mut delete: DeleteRange, mut asked: mpsc::Receiver<oneshot::Sender<Round>>) {
+async fn run(mut delete: DeleteRange, mut receiver: mpsc::Receiver<oneshot::Sender<Round>>) {
     loop {
-        let answer = match timeout(RELEASE_AFTER, asked.recv()).await {
-            Ok(answer) => answer,
+        let reply = match timeout(RELEASE_AFTER, receiver.recv()).await {
+            Ok(reply) => reply,
             Err(_) => {
                 delete.release_ids();
-                match timeout(IDLE_MAX - RELEASE_AFTER, asked.recv()).await {
-                    Ok(answer) => answer,
+                match timeout(IDLE_MAX - RELEASE_AFTER, receiver.recv()).await {
+                    Ok(reply) => reply,
                     Err(_) => return,
                 }
             }
         };
-        let Some(mut answer) = answer else { return };
+        let Some(mut reply) = reply else { return };
         let round = tokio::select! {
             round = delete.next_round() => round,
-            () = answer.closed() => return,
+            () = reply.closed() => return,
         };
-        let is_over = !matches!(round, Ok(Some(_)));
+        let is_last = !matches!(round, Ok(Some(_)));
         // Stop if the result cannot be delivered: the caller never gets this round's token.
-        if answer.send(round).is_err() || is_over {
+        if reply.send(round).is_err() || is_last {
             return;
         }
     }

@@ -23,19 +23,19 @@ pub(crate) const ENTRY_OVERHEAD_BYTES: usize = 128;
 /// - each lane's entries, past and buffered, are in order;
 /// - `order` lists exactly the non-empty lanes, the one with the next key last;
 /// - `starved` lists the empty, unfinished lanes by their last examined key;
-/// - `unseen` counts the starved lanes that have not delivered a page yet.
+/// - `unstarted` counts the starved lanes that have not delivered a page yet.
 pub(crate) struct ScanMerge {
     reverse: bool,
-    lanes: Vec<Lane>,
+    lanes: Vec<LaneBuffer>,
     order: Vec<usize>,
     starved: BTreeSet<(Bytes, usize)>,
-    unseen: usize,
+    unstarted: usize,
 }
 
-struct Lane {
+struct LaneBuffer {
     entries: VecDeque<v1::KeyValue>,
     bytes: usize,
-    more: bool,
+    has_more: bool,
     /// Last key examined, visible or not; empty before the first page.
     examined: Bytes,
 }
@@ -47,58 +47,62 @@ pub(crate) struct OutOfOrder;
 impl ScanMerge {
     /// Creates a merge of empty lanes.
     pub(crate) fn new(lanes: usize, reverse: bool) -> ScanMerge {
-        let lane =
-            || Lane { entries: VecDeque::new(), bytes: 0, more: true, examined: Bytes::new() };
+        let lane = || LaneBuffer {
+            entries: VecDeque::new(),
+            bytes: 0,
+            has_more: true,
+            examined: Bytes::new(),
+        };
         ScanMerge {
             reverse,
             lanes: (0..lanes).map(|_| lane()).collect(),
             order: Vec::with_capacity(lanes),
             starved: (0..lanes).map(|at| (Bytes::new(), at)).collect(),
-            unseen: lanes,
+            unstarted: lanes,
         }
     }
 
-    /// Adds a lane's next page. If `more` pages follow, `examined` is the last key examined, at or
+    /// Adds a lane's next page. If `has_more` pages follow, `examined` is the last key examined, at or
     /// after the last entry.
     pub(crate) fn push_page(
         &mut self,
         lane: usize,
         entries: Vec<v1::KeyValue>,
-        more: bool,
+        has_more: bool,
         examined: Bytes,
     ) -> Result<(), OutOfOrder> {
-        let into = &self.lanes[lane];
-        assert!(into.more, "a finished lane gets no more pages");
-        let goes_on = into.examined.is_empty()
-            || entries.first().is_none_or(|first| self.is_after(&first.key, &into.examined));
-        if !goes_on || !entries.is_sorted_by(|one, next| self.is_after(&next.key, &one.key)) {
+        let buffer = &self.lanes[lane];
+        assert!(buffer.has_more, "a finished lane gets no more pages");
+        let in_order = buffer.examined.is_empty()
+            || entries.first().is_none_or(|first| self.is_after(&first.key, &buffer.examined));
+        if !in_order || !entries.is_sorted_by(|one, next| self.is_after(&next.key, &one.key)) {
             return Err(OutOfOrder);
         }
-        if more {
+        if has_more {
             let entries_beyond =
                 entries.last().is_some_and(|last| self.is_after(&last.key, &examined));
-            let further = match into.examined.is_empty() {
+            let advanced = match buffer.examined.is_empty() {
                 true => !examined.is_empty(),
-                false => self.is_after(&examined, &into.examined),
+                false => self.is_after(&examined, &buffer.examined),
             };
-            if entries_beyond || !further {
+            if entries_beyond || !advanced {
                 return Err(OutOfOrder);
             }
         }
-        let into = &mut self.lanes[lane];
-        let empty = into.entries.is_empty();
-        into.bytes += entries.iter().map(entry_bytes).sum::<usize>();
+        let buffer = &mut self.lanes[lane];
+        let empty = buffer.entries.is_empty();
+        buffer.bytes += entries.iter().map(entry_bytes).sum::<usize>();
         if empty {
-            into.entries = entries.into();
+            buffer.entries = entries.into();
         } else {
-            into.entries.extend(entries);
+            buffer.entries.extend(entries);
         }
-        into.more = more;
-        let before = std::mem::replace(&mut into.examined, examined);
+        buffer.has_more = has_more;
+        let before = std::mem::replace(&mut buffer.examined, examined);
         if empty {
-            self.unseen -= usize::from(before.is_empty());
+            self.unstarted -= usize::from(before.is_empty());
             self.starved.remove(&(before, lane));
-            self.place(lane)?;
+            self.requeue(lane)?;
         }
         Ok(())
     }
@@ -108,15 +112,15 @@ impl ScanMerge {
         let Some(&lane) = self.order.last() else {
             return Ok(None);
         };
-        let known = |frontier| !self.is_after(self.head(lane), frontier);
-        if self.starved() && !self.frontier().is_some_and(known) {
+        let is_covered = |frontier| !self.is_after(self.head(lane), frontier);
+        if self.starved() && !self.frontier().is_some_and(is_covered) {
             return Ok(None);
         }
         self.order.pop();
-        let from = &mut self.lanes[lane];
-        let entry = from.entries.pop_front().expect("lanes in `order` are not empty");
-        from.bytes -= entry_bytes(&entry);
-        self.place(lane)?;
+        let buffer = &mut self.lanes[lane];
+        let entry = buffer.entries.pop_front().expect("lanes in `order` are not empty");
+        buffer.bytes -= entry_bytes(&entry);
+        self.requeue(lane)?;
         Ok(Some(entry))
     }
 
@@ -128,8 +132,8 @@ impl ScanMerge {
     /// Returns the key up to which no lane can deliver further entries. `None` if a lane has no
     /// page yet, or none is starved.
     pub(crate) fn frontier(&self) -> Option<&Bytes> {
-        let least = if self.reverse { self.starved.last() } else { self.starved.first() };
-        least.filter(|_| self.unseen == 0).map(|(examined, _)| examined)
+        let slowest = if self.reverse { self.starved.last() } else { self.starved.first() };
+        slowest.filter(|_| self.unstarted == 0).map(|(examined, _)| examined)
     }
 
     fn is_after(&self, key: &Bytes, other: &Bytes) -> bool {
@@ -139,20 +143,21 @@ impl ScanMerge {
     /// Returns the unfinished lanes that are empty or buffer less than `low` bytes, so that they
     /// are refilled together.
     pub(crate) fn needs_refill(&self, low: usize) -> Vec<usize> {
-        let needs_refill = |lane: &Lane| lane.more && (lane.entries.is_empty() || lane.bytes < low);
+        let needs_refill =
+            |lane: &LaneBuffer| lane.has_more && (lane.entries.is_empty() || lane.bytes < low);
         let lanes = self.lanes.iter().enumerate();
         lanes.filter(|(_, lane)| needs_refill(lane)).map(|(at, _)| at).collect()
     }
 
     /// Returns the number of buffered entries.
-    pub(crate) fn held(&self) -> usize {
+    pub(crate) fn buffered(&self) -> usize {
         self.lanes.iter().map(|lane| lane.entries.len()).sum()
     }
 
     /// Returns the memory used by buffered entries.
-    pub(crate) fn held_bytes(&self) -> usize {
-        let held = |lane: &Lane| lane.bytes + lane.entries.len() * ENTRY_OVERHEAD_BYTES;
-        self.lanes.iter().map(held).sum()
+    pub(crate) fn buffered_bytes(&self) -> usize {
+        let bytes = |lane: &LaneBuffer| lane.bytes + lane.entries.len() * ENTRY_OVERHEAD_BYTES;
+        self.lanes.iter().map(bytes).sum()
     }
 
     fn head(&self, lane: usize) -> &Bytes {
@@ -160,10 +165,10 @@ impl ScanMerge {
     }
 
     /// Inserts a lane into `order` by its first key, or into `starved` if it is empty.
-    fn place(&mut self, lane: usize) -> Result<(), OutOfOrder> {
-        let Lane { entries, more, examined, .. } = &self.lanes[lane];
+    fn requeue(&mut self, lane: usize) -> Result<(), OutOfOrder> {
+        let LaneBuffer { entries, has_more, examined, .. } = &self.lanes[lane];
         let Some(first) = entries.front() else {
-            if *more {
+            if *has_more {
                 self.starved.insert((examined.clone(), lane));
             }
             return Ok(());
@@ -193,12 +198,12 @@ mod tests {
     }
 
     /// Adds a page whose last examined key is its last entry.
-    fn push_page(merge: &mut ScanMerge, lane: usize, keys: &[&'static str], more: bool) {
+    fn push_page(merge: &mut ScanMerge, lane: usize, keys: &[&'static str], has_more: bool) {
         let examined = keys.last().copied().unwrap_or_default();
-        merge.push_page(lane, page(keys), more, examined.into()).unwrap();
+        merge.push_page(lane, page(keys), has_more, examined.into()).unwrap();
     }
 
-    fn out(merge: &mut ScanMerge) -> Vec<String> {
+    fn drain(merge: &mut ScanMerge) -> Vec<String> {
         let mut keys = Vec::new();
         while let Some(entry) = merge.next().unwrap() {
             keys.push(String::from_utf8_lossy(&entry.key).into_owned());
@@ -211,14 +216,14 @@ mod tests {
         let mut merge = ScanMerge::new(3, false);
         push_page(&mut merge, 0, &["b", "d"], true);
         push_page(&mut merge, 1, &["a", "c", "e"], false);
-        assert!(merge.starved() && out(&mut merge).is_empty(), "lane 2 has no page yet");
+        assert!(merge.starved() && drain(&mut merge).is_empty(), "lane 2 has no page yet");
         push_page(&mut merge, 2, &[], false);
-        assert_eq!(out(&mut merge), ["a", "b", "c", "d"]);
+        assert_eq!(drain(&mut merge), ["a", "b", "c", "d"]);
         assert!(merge.starved(), "lane 0 may have a key before e");
         assert_eq!(merge.needs_refill(usize::MAX), [0]);
         push_page(&mut merge, 0, &["f"], false);
-        assert_eq!(out(&mut merge), ["e", "f"]);
-        assert!(!merge.starved() && merge.held_bytes() == 0);
+        assert_eq!(drain(&mut merge), ["e", "f"]);
+        assert!(!merge.starved() && merge.buffered_bytes() == 0);
     }
 
     #[test]
@@ -226,9 +231,9 @@ mod tests {
         let mut merge = ScanMerge::new(2, false);
         push_page(&mut merge, 0, &["b"], false);
         merge.push_page(1, page(&[]), true, "a".into()).unwrap();
-        assert!(merge.starved() && out(&mut merge).is_empty());
+        assert!(merge.starved() && drain(&mut merge).is_empty());
         push_page(&mut merge, 1, &["aa"], false);
-        assert_eq!(out(&mut merge), ["aa", "b"]);
+        assert_eq!(drain(&mut merge), ["aa", "b"]);
     }
 
     #[test]
@@ -236,7 +241,7 @@ mod tests {
         let mut merge = ScanMerge::new(2, true);
         push_page(&mut merge, 0, &["d", "b"], false);
         push_page(&mut merge, 1, &["c"], false);
-        assert_eq!(out(&mut merge), ["d", "c", "b"]);
+        assert_eq!(drain(&mut merge), ["d", "c", "b"]);
     }
 
     #[test]
@@ -250,45 +255,45 @@ mod tests {
         }
         let mut merge = ScanMerge::new(1, false);
         merge.push_page(0, page(&["a"]), true, "c".into()).unwrap();
-        let behind = merge.push_page(0, page(&["c"]), false, Bytes::new());
-        assert_eq!(behind, Err(OutOfOrder), "c was already examined");
+        let repeated = merge.push_page(0, page(&["c"]), false, Bytes::new());
+        assert_eq!(repeated, Err(OutOfOrder), "c was already examined");
     }
 
     #[test]
     fn entries_up_to_the_frontier_are_emitted_despite_an_empty_lane() {
         for reverse in [false, true] {
-            let turned = |keys: [&'static str; 5]| {
+            let ordered = |keys: [&'static str; 5]| {
                 let mut keys = keys;
                 if reverse {
                     keys.reverse();
                 }
                 keys
             };
-            let [a, b, c, d, e] = turned(["a", "b", "c", "d", "e"]);
+            let [a, b, c, d, e] = ordered(["a", "b", "c", "d", "e"]);
             let mut merge = ScanMerge::new(3, reverse);
             push_page(&mut merge, 0, &[a, c, e], false);
             assert_eq!(merge.frontier(), None);
             merge.push_page(1, page(&[]), true, c.into()).unwrap();
-            assert!(merge.frontier().is_none() && out(&mut merge).is_empty());
+            assert!(merge.frontier().is_none() && drain(&mut merge).is_empty());
             merge.push_page(2, page(&[b]), true, d.into()).unwrap();
-            assert_eq!(out(&mut merge), [a, b, c], "all lanes examined these");
+            assert_eq!(drain(&mut merge), [a, b, c], "all lanes examined these");
             assert_eq!(merge.frontier(), Some(&Bytes::from(c)), "the minimum of both lanes");
             merge.push_page(1, page(&[]), true, e.into()).unwrap();
-            assert!(out(&mut merge).is_empty());
+            assert!(drain(&mut merge).is_empty());
             assert_eq!(merge.frontier(), Some(&Bytes::from(d)));
             merge.push_page(2, page(&[]), false, Bytes::new()).unwrap();
-            assert_eq!(out(&mut merge), [e]);
+            assert_eq!(drain(&mut merge), [e]);
             merge.push_page(1, page(&[]), false, Bytes::new()).unwrap();
             assert!(!merge.starved() && merge.frontier().is_none());
         }
     }
 
-    /// Builds one page as a scan does, with at most `feeds` refills. Returns the keys, the
+    /// Builds one page as a scan does, with at most `refills` refills. Returns the keys, the
     /// position, and whether it is the last page.
     fn one_page(
         merge: &mut ScanMerge,
         rest: &mut [VecDeque<(Bytes, bool)>],
-        mut feeds: usize,
+        mut refills: usize,
         mut random: impl FnMut(usize) -> usize,
     ) -> (Vec<Bytes>, Option<Bytes>, bool) {
         let mut found: Vec<Bytes> = Vec::new();
@@ -297,16 +302,17 @@ mod tests {
                 break false;
             } else if let Some(entry) = merge.next().unwrap() {
                 found.push(entry.key);
-            } else if !merge.starved() || feeds == 0 {
+            } else if !merge.starved() || refills == 0 {
                 break true;
             } else {
-                feeds -= 1;
+                refills -= 1;
                 for lane in merge.needs_refill(2) {
                     let from = &mut rest[lane];
                     let passed: Vec<_> = from.drain(..from.len().min(1 + random(6))).collect();
                     let examined = passed.last().map(|(key, _)| key.clone()).unwrap_or_default();
-                    let shown = passed.into_iter().filter(|(_, shown)| *shown);
-                    let entries = shown.map(|(key, _)| v1::KeyValue { key, entry: None }).collect();
+                    let visible = passed.into_iter().filter(|(_, visible)| *visible);
+                    let entries =
+                        visible.map(|(key, _)| v1::KeyValue { key, entry: None }).collect();
                     merge.push_page(lane, entries, !from.is_empty(), examined).unwrap();
                 }
             }
@@ -329,12 +335,12 @@ mod tests {
             let mut expected = Vec::new();
             for number in 0..60 {
                 let number = if reverse { 59 - number } else { number };
-                let (key, shown) = (Bytes::from(format!("{number:02}")), random(4) == 0);
-                expected.extend(shown.then(|| key.clone()));
-                lanes[random(3)].push((key, shown));
+                let (key, visible) = (Bytes::from(format!("{number:02}")), random(4) == 0);
+                expected.extend(visible.then(|| key.clone()));
+                lanes[random(3)].push((key, visible));
             }
-            let (mut found, mut position, mut over) = (Vec::new(), None::<Bytes>, false);
-            while !over {
+            let (mut found, mut position, mut done) = (Vec::new(), None::<Bytes>, false);
+            while !done {
                 // A new scan resumes after the last page.
                 let is_left = |key: &Bytes| {
                     let from = position.as_ref();
@@ -346,12 +352,12 @@ mod tests {
                 let mut rest: Vec<VecDeque<_>> = lanes.iter().map(left).collect();
                 let mut merge = ScanMerge::new(3, reverse);
                 for _ in 0..=random(3) {
-                    let feeds = 1 + random(3);
-                    let page = one_page(&mut merge, &mut rest, feeds, &mut random);
+                    let refills = 1 + random(3);
+                    let page = one_page(&mut merge, &mut rest, refills, &mut random);
                     found.extend(page.0);
                     assert!(page.2 || page.1.is_some(), "every page makes progress");
-                    (position, over) = (page.1.or(position), page.2);
-                    if over {
+                    (position, done) = (page.1.or(position), page.2);
+                    if done {
                         break;
                     }
                 }
@@ -362,13 +368,13 @@ mod tests {
 
     #[test]
     fn page_without_progress_or_past_its_position_is_rejected() {
-        for (reverse, before, behind) in [(false, "a", "b"), (true, "b", "a")] {
+        for (reverse, before, after) in [(false, "a", "b"), (true, "b", "a")] {
             let mut merge = ScanMerge::new(1, reverse);
             assert_eq!(merge.push_page(0, page(&[]), true, Bytes::new()), Err(OutOfOrder));
-            assert_eq!(merge.push_page(0, page(&[behind]), true, before.into()), Err(OutOfOrder));
+            assert_eq!(merge.push_page(0, page(&[after]), true, before.into()), Err(OutOfOrder));
             merge.push_page(0, page(&[]), true, before.into()).unwrap();
             assert_eq!(merge.push_page(0, page(&[]), true, before.into()), Err(OutOfOrder));
-            merge.push_page(0, page(&[]), true, behind.into()).unwrap();
+            merge.push_page(0, page(&[]), true, after.into()).unwrap();
         }
     }
 
@@ -380,6 +386,6 @@ mod tests {
         push_page(&mut merge, 2, &["e"], false);
         assert_eq!(merge.needs_refill(2), [1]);
         assert_eq!(merge.needs_refill(9), [0, 1]);
-        assert_eq!(merge.held_bytes(), 5 * (1 + ENTRY_OVERHEAD_BYTES));
+        assert_eq!(merge.buffered_bytes(), 5 * (1 + ENTRY_OVERHEAD_BYTES));
     }
 }

@@ -11,7 +11,7 @@ use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
-use coracle_raft::apply::history::{HISTORY_MS_MIN, PIN_MS_MAX};
+use coracle_raft::apply::history::{PIN_MS_MAX, RETENTION_MS_MIN};
 use coracle_raft::clock::HybridTime;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
@@ -42,15 +42,15 @@ struct PinState {
 }
 
 impl PinState {
-    /// Returns whether a pin or renewal is due. `now_ms` is the node's time, `history_ms` the
+    /// Returns whether a pin or renewal is due. `now_ms` is the node's time, `retention_ms` the
     /// keyspace's current retention.
-    fn is_due(&self, version: u64, history_ms: u64, now_ms: u64) -> bool {
+    fn is_due(&self, version: u64, retention_ms: u64, now_ms: u64) -> bool {
         let version_ms = HybridTime(version).ms();
-        let half_ms = history_ms.max(HISTORY_MS_MIN) / 2;
+        let half_ms = retention_ms.max(RETENTION_MS_MIN) / 2;
         now_ms >= self.not_before_ms
             && now_ms >= version_ms.saturating_add(half_ms)
             && now_ms.saturating_add(RENEW_MS) >= self.until_ms
-            && self.until_ms < last_ms(version)
+            && self.until_ms < pin_limit_ms(version)
     }
 
     /// Pins a keyspace's version on `shards` if that is due. `VERSION_GONE` means that the scan
@@ -65,31 +65,31 @@ impl PinState {
         ctx: &RequestContext,
     ) -> Result<(), Fault> {
         let map = router.current_map()?;
-        let history_ms = map.keyspace(keyspace).map_or(0, |keyspace| keyspace.history_ms);
+        let retention_ms = map.keyspace(keyspace).map_or(0, |keyspace| keyspace.history_ms);
         let now_ms = router.now_ms();
-        if !self.is_due(version, history_ms, now_ms) {
+        if !self.is_due(version, retention_ms, now_ms) {
             return Ok(());
         }
-        let until_ms = now_ms.saturating_add(PIN_MS).min(last_ms(version));
+        let until_ms = now_ms.saturating_add(PIN_MS).min(pin_limit_ms(version));
         if until_ms <= now_ms {
             return Ok(());
         }
         let pin = |route: v1::Route| {
             let keyspace = keyspace.to_owned();
             let route = Some(route);
-            let question = v1::PinVersionRequest { route, keyspace, version, until_ms };
+            let request = v1::PinVersionRequest { route, keyspace, version, until_ms };
             async move {
-                match router.execute(Operation::PinVersion(question), ctx).await? {
+                match router.execute(Operation::PinVersion(request), ctx).await? {
                     Answer::PinVersion(pinned) => Ok(pinned.until_ms),
                     _ => Err(mismatched()),
                 }
             }
         };
-        let asked = stream::iter(shards.iter().copied().map(pin)).buffer_unordered(FAN_OUT_MAX);
-        let held =
-            asked.try_fold(u64::MAX, |least, until_ms| async move { Ok(least.min(until_ms)) });
-        match held.await {
-            Ok(least) => self.until_ms = least,
+        let responses = stream::iter(shards.iter().copied().map(pin)).buffer_unordered(FAN_OUT_MAX);
+        let expiry = responses
+            .try_fold(u64::MAX, |earliest, until_ms| async move { Ok(earliest.min(until_ms)) });
+        match expiry.await {
+            Ok(earliest) => self.until_ms = earliest,
             Err(fault) if matches!(fault.reason, Reason::VersionGone | Reason::StaleRoute) => {
                 return Err(fault);
             }
@@ -108,7 +108,7 @@ pub fn pins() -> PinsFactory {
 }
 
 impl Pins for PinState {
-    fn keep<'a>(
+    fn pin_if_due<'a>(
         &'a mut self,
         router: &'a Arc<Router>,
         shards: &'a [v1::Route],
@@ -121,7 +121,7 @@ impl Pins for PinState {
 }
 
 /// Returns the latest time until which `version` can be pinned.
-fn last_ms(version: u64) -> u64 {
+fn pin_limit_ms(version: u64) -> u64 {
     HybridTime(version).ms().saturating_add(PIN_MS_MAX - MARGIN_MS)
 }
 
@@ -131,16 +131,16 @@ mod tests {
 
     const VERSION_MS: u64 = 1_000_000;
 
-    fn due_from(state: &PinState, history_ms: u64) -> Option<u64> {
+    fn due_from(state: &PinState, retention_ms: u64) -> Option<u64> {
         let version = HybridTime::at_ms(VERSION_MS).0;
-        (0..800_000).find(|age_ms| state.is_due(version, history_ms, VERSION_MS + age_ms))
+        (0..800_000).find(|age_ms| state.is_due(version, retention_ms, VERSION_MS + age_ms))
     }
 
     #[test]
     fn version_is_pinned_at_half_of_its_history() {
         let state = PinState::default();
         assert_eq!(due_from(&state, 60_000), Some(30_000));
-        assert_eq!(due_from(&state, 0), Some(HISTORY_MS_MIN / 2));
+        assert_eq!(due_from(&state, 0), Some(RETENTION_MS_MIN / 2));
     }
 
     #[test]

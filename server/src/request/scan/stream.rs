@@ -32,7 +32,7 @@ const PIN_TIMEOUT: Duration = Duration::from_secs(5);
 pub trait Pins: Send {
     /// Pins a keyspace's version on `shards` if that is due. Called repeatedly during the scan.
     /// Returns `STALE_ROUTE` if the shards have changed.
-    fn keep<'a>(
+    fn pin_if_due<'a>(
         &'a mut self,
         router: &'a Arc<Router>,
         shards: &'a [v1::Route],
@@ -49,36 +49,36 @@ type PageResult = Result<Option<v1::ScanResponse>, Fault>;
 
 /// The reader's handle to a scan. Dropping it ends the scan.
 pub struct ScanStream {
-    asks: mpsc::Sender<oneshot::Sender<PageResult>>,
+    requests: mpsc::Sender<oneshot::Sender<PageResult>>,
     /// The error with which the task ended the scan, if it did.
-    ended: oneshot::Receiver<Fault>,
-    over: bool,
+    error: oneshot::Receiver<Fault>,
+    finished: bool,
 }
 
 /// Starts a scan's task. Without `pins`, a scan that outlives its keyspace's retention fails with
 /// `VERSION_GONE`. A scan idle for [`IDLE_MAX`] fails with `OVERLOADED` and can be resumed.
 pub fn open(scan: Scan, exec: &dyn Exec, pins: Option<PinsFactory>) -> ScanStream {
-    let (asks, asked) = mpsc::channel(1);
-    let (end, ended) = oneshot::channel();
-    exec.spawn("scan", Box::pin(run(scan, Reader { asked, end }, pins)));
-    ScanStream { asks, ended, over: false }
+    let (requests, receiver) = mpsc::channel(1);
+    let (error_sender, error) = oneshot::channel();
+    exec.spawn("scan", Box::pin(run(scan, ReaderChannels { receiver, error_sender }, pins)));
+    ScanStream { requests, error, finished: false }
 }
 
 impl ScanStream {
     /// Returns the next page; `None` after the last page or an error.
     pub async fn next(&mut self) -> Result<Option<v1::ScanResponse>, Fault> {
-        if self.over {
+        if self.finished {
             return Ok(None);
         }
-        let (answer, answered) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         // If the task has ended, the receive below fails.
-        let _ = self.asks.send(answer).await;
-        let page = answered.await.unwrap_or_else(|_| {
+        let _ = self.requests.send(reply).await;
+        let page = response.await.unwrap_or_else(|_| {
             // A task that left no error was cancelled, as on shutdown.
             let stopped = |_| Fault::new(Reason::Draining, "this node is shutting down");
-            Err(self.ended.try_recv().unwrap_or_else(stopped).with_outcome(Outcome::NotApplied))
+            Err(self.error.try_recv().unwrap_or_else(stopped).with_outcome(Outcome::NotApplied))
         });
-        self.over = is_last(&page);
+        self.finished = is_last(&page);
         page
     }
 }
@@ -89,12 +89,12 @@ fn is_last(page: &PageResult) -> bool {
 }
 
 /// The task's channels to the reader.
-struct Reader {
-    asked: mpsc::Receiver<oneshot::Sender<PageResult>>,
-    end: oneshot::Sender<Fault>,
+struct ReaderChannels {
+    receiver: mpsc::Receiver<oneshot::Sender<PageResult>>,
+    error_sender: oneshot::Sender<Fault>,
 }
 
-async fn run(scan: Scan, reader: Reader, pins: Option<PinsFactory>) {
+async fn run(scan: Scan, reader: ReaderChannels, pins: Option<PinsFactory>) {
     let Some(pins) = pins.filter(|_| scan.pinnable()) else {
         return serve(scan, reader).await;
     };
@@ -108,44 +108,44 @@ async fn run(scan: Scan, reader: Reader, pins: Option<PinsFactory>) {
 
 /// Builds pages on demand until the scan is done or the reader is gone. After two consecutive pages
 /// the reader probably continues, so the next is prefetched while the last is in transit.
-async fn serve(mut scan: Scan, Reader { mut asked, mut end }: Reader) {
-    let mut in_a_row = 0;
+async fn serve(mut scan: Scan, ReaderChannels { mut receiver, mut error_sender }: ReaderChannels) {
+    let mut consecutive = 0;
     loop {
-        if in_a_row > 1 {
-            let made = tokio::select! {
-                made = timeout(RELEASE_AFTER, scan.read_ahead()) => made.unwrap_or(false),
-                () = end.closed() => return,
+        if consecutive > 1 {
+            let prefetched = tokio::select! {
+                prefetched = timeout(RELEASE_AFTER, scan.prefetch()) => prefetched.unwrap_or(false),
+                () = error_sender.closed() => return,
             };
-            if !made {
+            if !prefetched {
                 scan.release();
-                in_a_row = 0;
+                consecutive = 0;
             }
         }
         let since = Instant::now();
-        let answer = match timeout_at(since + RELEASE_AFTER, asked.recv()).await {
-            Ok(answer) => answer,
+        let reply = match timeout_at(since + RELEASE_AFTER, receiver.recv()).await {
+            Ok(reply) => reply,
             Err(_) => {
                 scan.release();
-                in_a_row = 0;
-                let Ok(answer) = timeout_at(since + IDLE_MAX, asked.recv()).await else {
+                consecutive = 0;
+                let Ok(reply) = timeout_at(since + IDLE_MAX, receiver.recv()).await else {
                     // The reader may be gone by now.
-                    let _ = end.send(idle_timeout());
+                    let _ = error_sender.send(idle_timeout());
                     return;
                 };
-                answer
+                reply
             }
         };
-        let Some(mut answer) = answer else { return };
+        let Some(mut reply) = reply else { return };
         let page = tokio::select! {
             page = scan.next_page() => page,
-            () = answer.closed() => return,
+            () = reply.closed() => return,
         };
-        let is_over = is_last(&page);
+        let finished = is_last(&page);
         // An undelivered page would leave a gap, so the scan ends in both cases.
-        if answer.send(page).is_err() || is_over {
+        if reply.send(page).is_err() || finished {
             return;
         }
-        in_a_row += 1;
+        consecutive += 1;
     }
 }
 
@@ -165,9 +165,9 @@ async fn keep_pinned(
     router: Arc<Router>,
     keyspace: String,
     versions: watch::Receiver<Option<u64>>,
-    new: PinsFactory,
+    new_pins: PinsFactory,
 ) {
-    let mut pins = new();
+    let mut pins = new_pins();
     loop {
         tokio::time::sleep(PIN_CHECK_INTERVAL).await;
         let version = *versions.borrow();
@@ -175,13 +175,13 @@ async fn keep_pinned(
         let route = |shard: &Shard| v1::Route { shard: shard.id.0, shard_epoch: shard.epoch.0 };
         let shards: Vec<v1::Route> = map.shards().iter().map(route).collect();
         let ctx = RequestContext::internal(PIN_TIMEOUT);
-        let Err(fault) = pins.keep(&router, &shards, &keyspace, version, &ctx).await else {
+        let Err(fault) = pins.pin_if_due(&router, &shards, &keyspace, version, &ctx).await else {
             continue;
         };
         tracing::debug!(version, %fault, "a scan's version could not be pinned");
         if fault.reason == Reason::StaleRoute {
             router.refresh(ctx.deadline).await;
-            pins = new();
+            pins = new_pins();
         }
     }
 }

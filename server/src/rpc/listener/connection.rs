@@ -24,14 +24,14 @@ pub(crate) const GOAWAY_WAIT: Duration = Duration::from_secs(1);
 /// A client connection, which holds its slot until it is closed.
 pub(super) struct Connection {
     stream: Box<dyn Stream>,
-    ending: CloseSignal,
+    close_signal: CloseSignal,
     _slot: ConnectionSlot,
     _closed: DropGuard,
 }
 
 /// Shutdown handle of a connection.
 pub(super) struct Closer {
-    ending: CloseSignal,
+    close_signal: CloseSignal,
     closed: CancellationToken,
     pub(super) calls: CallCounter,
 }
@@ -51,32 +51,32 @@ impl CallCounter {
     }
 
     /// Waits until no call is in flight.
-    async fn ended(&self) {
-        let (open, none_left) = &*self.0;
+    async fn wait_idle(&self) {
+        let (open, idle) = &*self.0;
         while open.load(Ordering::Acquire) > 0 {
-            none_left.notified().await;
+            idle.notified().await;
         }
     }
 }
 
 impl Drop for CallGuard {
     fn drop(&mut self) {
-        let (open, none_left) = &*self.0.0;
+        let (open, idle) = &*self.0.0;
         if open.fetch_sub(1, Ordering::AcqRel) == 1 {
-            none_left.notify_one();
+            idle.notify_one();
         }
     }
 }
 
 impl Connection {
     pub(super) fn new(stream: Box<dyn Stream>, slot: ConnectionSlot) -> (Connection, Closer) {
-        let (ending, closed) = (CloseSignal::default(), CancellationToken::new());
-        let end = Closer {
-            ending: ending.clone(),
+        let (close_signal, closed) = (CloseSignal::default(), CancellationToken::new());
+        let closer = Closer {
+            close_signal: close_signal.clone(),
             closed: closed.clone(),
             calls: CallCounter::default(),
         };
-        (Connection { stream, ending, _slot: slot, _closed: closed.drop_guard() }, end)
+        (Connection { stream, close_signal, _slot: slot, _closed: closed.drop_guard() }, closer)
     }
 }
 
@@ -86,8 +86,8 @@ impl Closer {
     ///
     /// Prefers a moment without calls, for up to [`GOAWAY_WAIT`]: hyper's client, which tonic uses,
     /// cancels the next call if GOAWAY arrives while others are in flight.
-    pub(super) async fn wait(self, age: Option<Duration>, ending: CancellationToken) {
-        let has_age = async {
+    pub(super) async fn wait(self, age: Option<Duration>, closing: CancellationToken) {
+        let aged_out = async {
             match age {
                 Some(age) => tokio::time::sleep(age).await,
                 None => std::future::pending().await,
@@ -95,17 +95,17 @@ impl Closer {
         };
         let due = async {
             tokio::select! {
-                () = ending.cancelled() => {}
-                () = has_age => {}
+                () = closing.cancelled() => {}
+                () = aged_out => {}
             }
             // The connection may never be idle.
-            let _ = timeout(GOAWAY_WAIT, self.calls.ended()).await;
+            let _ = timeout(GOAWAY_WAIT, self.calls.wait_idle()).await;
         };
         tokio::select! {
             () = self.closed.cancelled() => {}
             () = due => {}
         }
-        self.ending.0.cancel();
+        self.close_signal.0.cancel();
     }
 }
 
@@ -113,7 +113,7 @@ impl Connected for Connection {
     type ConnectInfo = CloseSignal;
 
     fn connect_info(&self) -> CloseSignal {
-        self.ending.clone()
+        self.close_signal.clone()
     }
 }
 

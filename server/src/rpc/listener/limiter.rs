@@ -40,7 +40,7 @@ pub(crate) struct ConnectionLimiter {
 }
 
 impl ConnectionLimiter {
-    /// Creates a limiter for `max` connections. For `fs` see [`config::handles`].
+    /// Creates a limiter for `max` connections. For `fs` see [`config::read_fd_usage`].
     pub(crate) fn new(max: usize, fs: Arc<dyn Fs>) -> ConnectionLimiter {
         let slots = Arc::new(Semaphore::new(max));
         ConnectionLimiter { slots, max, fs, spare: None, has_counted: false, warned_at: None }
@@ -61,7 +61,7 @@ impl ConnectionLimiter {
             .spare
             .filter(|(spare, at)| at.elapsed() < if *spare == 0 { EMPTY_TTL } else { COUNT_TTL });
         let (spare, at) = cached.unwrap_or_else(|| {
-            let spare = self.available(config::handles(&*self.fs));
+            let spare = self.available(config::read_fd_usage(&*self.fs));
             (spare, Instant::now())
         });
         self.spare = Some((spare.saturating_sub(1), at));
@@ -76,9 +76,9 @@ impl ConnectionLimiter {
 
     /// Returns the file descriptors available to connections. Counting needs a descriptor itself,
     /// so a count that fails where it worked before means that none is left.
-    fn available(&mut self, handles: Option<FdUsage>) -> u64 {
-        self.has_counted |= handles.is_some();
-        handles.map_or(if self.has_counted { 0 } else { u64::MAX }, spare)
+    fn available(&mut self, fds: Option<FdUsage>) -> u64 {
+        self.has_counted |= fds.is_some();
+        fds.map_or(if self.has_counted { 0 } else { u64::MAX }, spare_fds)
     }
 
     /// Logs a rate-limited warning about rejected connections.
@@ -91,8 +91,8 @@ impl ConnectionLimiter {
 }
 
 /// Returns the number of descriptors still available to connections.
-pub(crate) fn spare(handles: FdUsage) -> u64 {
-    (handles.max - handles.max / RESERVED_DIVISOR).saturating_sub(handles.open)
+pub(crate) fn spare_fds(fds: FdUsage) -> u64 {
+    (fds.max - fds.max / RESERVED_DIVISOR).saturating_sub(fds.open)
 }
 
 #[cfg(test)]
@@ -109,7 +109,7 @@ mod tests {
 
     #[test]
     fn connections_leave_a_quarter_of_the_handles() {
-        let spare = |open, max| spare(FdUsage { open, max });
+        let spare = |open, max| spare_fds(FdUsage { open, max });
         assert_eq!((spare(0, 1_024), spare(700, 1_024)), (768, 68));
         assert_eq!((spare(768, 1_024), spare(1_024, 1_024)), (0, 0));
         assert!(spare(1_000, u64::MAX) > 1 << 60);

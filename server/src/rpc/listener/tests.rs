@@ -21,33 +21,33 @@ const LONG: Duration = Duration::from_secs(20);
 
 struct Server {
     address: String,
-    front: ClientListener,
-    ending: CancellationToken,
+    handle: ClientListener,
+    closing: CancellationToken,
     /// Number of calls received.
     calls: Arc<AtomicUsize>,
 }
 
-/// Starts a health service in which each call lasts `takes`.
-async fn server(connections: usize, age: Option<Duration>, takes: Duration) -> Server {
+/// Starts a health service in which each call lasts `delay`.
+async fn server(connections: usize, age: Option<Duration>, delay: Duration) -> Server {
     let (_, health) = Health::new().await;
     let calls = Arc::new(AtomicUsize::new(0));
     let counted = calls.clone();
     let slowly = move |request: HttpRequest, next: Next| {
         counted.fetch_add(1, Ordering::Relaxed);
         async move {
-            tokio::time::sleep(takes).await;
+            tokio::time::sleep(delay).await;
             next.run(request).await
         }
     };
     let routes = Routes::new(health).into_axum_router().layer(from_fn(slowly));
     let listener = RealNet.listen("127.0.0.1:0").await.unwrap();
-    let (address, ending) = (listener.local_address(), CancellationToken::new());
+    let (address, closing) = (listener.local_address(), CancellationToken::new());
     let limiter = ConnectionLimiter::new(connections, Arc::new(RealFs));
-    let settings = Settings { limiter, age: age.map(|age| (age, 7)), ending: ending.clone() };
+    let settings = Settings { limiter, age: age.map(|age| (age, 7)), closing: closing.clone() };
     let exec = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 1));
-    let (front, accept) = ClientListener::new(listener, settings, exec, Routes::from(routes));
+    let (handle, accept) = ClientListener::new(listener, settings, exec, Routes::from(routes));
     tokio::spawn(accept);
-    Server { address, front, ending, calls }
+    Server { address, handle, closing, calls }
 }
 
 impl Server {
@@ -62,8 +62,8 @@ async fn connection_over_the_limit_is_closed_immediately() {
     let connect = async || RealNet.connect(&server.address).await.expect("it listens");
     let (first, mut second) = (connect().await, connect().await);
     let mut third = connect().await;
-    let turned_away = timeout(LONG, third.read_u8()).await.expect("closed immediately");
-    assert!(turned_away.is_err());
+    let rejected = timeout(LONG, third.read_u8()).await.expect("closed immediately");
+    assert!(rejected.is_err());
     let waits = timeout(Duration::from_millis(100), second.read_u8()).await;
     assert!(waits.is_err() || waits.is_ok_and(|first| first.is_ok()), "it is served");
     drop((first, second));
@@ -83,28 +83,28 @@ async fn stalled_stream_does_not_block_its_connection() {
     };
     let (_, health) = Health::new().await;
     let routes = Routes::new(health).into_axum_router().route("/hold", axum::routing::post(hold));
-    server.front.serve(Routes::from(routes));
+    server.handle.set_routes(Routes::from(routes));
     let channel = server.channel();
     let mut client = HealthClient::new(channel.clone());
     client.check(HealthCheckRequest::default()).await.unwrap();
     let body = http_body_util::Full::new(bytes::Bytes::from(vec![0; 2 * STREAM_WINDOW as usize]));
     let request = Request::post("/hold").body(tonic::body::Body::new(body)).unwrap();
-    let mut held = channel.clone();
-    std::future::poll_fn(|context| held.poll_ready(context)).await.unwrap();
-    let held = tokio::spawn(held.call(request));
+    let mut stalled = channel.clone();
+    std::future::poll_fn(|context| stalled.poll_ready(context)).await.unwrap();
+    let stalled = tokio::spawn(stalled.call(request));
     // These follow the stalled stream on the same connection.
     for _ in 0..100 {
         let answer = timeout(LONG, client.check(HealthCheckRequest::default())).await;
         answer.expect("not blocked by the stalled stream").unwrap();
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    assert!(!held.is_finished());
-    held.abort();
+    assert!(!stalled.is_finished());
+    stalled.abort();
 }
 
-async fn until(what: &str, mut holds: impl FnMut() -> bool) {
+async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + LONG;
-    while !holds() {
+    while !condition() {
         assert!(Instant::now() < deadline, "timed out after {LONG:?}: {what}");
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
@@ -115,7 +115,7 @@ async fn aged_connection_closes_after_its_call_completes() {
     let server = server(8, Some(Duration::from_millis(100)), Duration::from_millis(400)).await;
     let mut client = HealthClient::new(server.channel());
     client.check(HealthCheckRequest::default()).await.expect("the call outlives the age limit");
-    until("the connection is closed", || server.front.is_empty()).await;
+    wait_until("the connection is closed", || server.handle.is_empty()).await;
 }
 
 #[tokio::test]
@@ -123,8 +123,8 @@ async fn shutdown_closes_the_listener_and_finishes_calls() {
     let server = server(8, None, Duration::from_millis(300)).await;
     let mut client = HealthClient::new(server.channel());
     let end = async {
-        until("the call has arrived", || server.calls.load(Ordering::Relaxed) == 1).await;
-        server.ending.cancel();
+        wait_until("the call has arrived", || server.calls.load(Ordering::Relaxed) == 1).await;
+        server.closing.cancel();
         let deadline = Instant::now() + LONG;
         while RealNet.connect(&server.address).await.is_ok() {
             assert!(Instant::now() < deadline, "it still listens");
@@ -132,5 +132,5 @@ async fn shutdown_closes_the_listener_and_finishes_calls() {
     };
     let (answer, ()) = tokio::join!(client.check(HealthCheckRequest::default()), end);
     answer.expect("the call in flight completes");
-    until("all connections are closed", || server.front.is_empty()).await;
+    wait_until("all connections are closed", || server.handle.is_empty()).await;
 }

@@ -28,7 +28,7 @@ enum UnsyncedChange {
 pub(super) struct Inode {
     visible: Content,
     durable: Content,
-    pending: VecDeque<UnsyncedChange>,
+    unsynced: VecDeque<UnsyncedChange>,
 }
 
 impl Content {
@@ -38,13 +38,13 @@ impl Content {
         while done < len {
             let at = offset + done as u64;
             let (page, start) = (at / PAGE, (at % PAGE) as usize);
-            let part = (PAGE as usize - start).min(len - done);
-            let out = &mut buf[done..done + part];
+            let chunk_len = (PAGE as usize - start).min(len - done);
+            let out = &mut buf[done..done + chunk_len];
             match self.pages.get(&page) {
-                Some(bytes) => out.copy_from_slice(&bytes[start..start + part]),
+                Some(bytes) => out.copy_from_slice(&bytes[start..start + chunk_len]),
                 None => out.fill(0),
             }
-            done += part;
+            done += chunk_len;
         }
         len
     }
@@ -54,11 +54,11 @@ impl Content {
         while done < data.len() {
             let at = offset + done as u64;
             let (page, start) = (at / PAGE, (at % PAGE) as usize);
-            let part = (PAGE as usize - start).min(data.len() - done);
+            let chunk_len = (PAGE as usize - start).min(data.len() - done);
             let bytes =
                 self.pages.entry(page).or_insert_with(|| vec![0; PAGE as usize].into_boxed_slice());
-            bytes[start..start + part].copy_from_slice(&data[done..done + part]);
-            done += part;
+            bytes[start..start + chunk_len].copy_from_slice(&data[done..done + chunk_len]);
+            done += chunk_len;
         }
         self.len = self.len.max(offset + data.len() as u64);
     }
@@ -92,23 +92,23 @@ impl Inode {
 
     pub(super) fn write(&mut self, offset: u64, data: &[u8]) {
         self.visible.write(offset, data);
-        self.pending.push_back(UnsyncedChange::Write(offset, data.into()));
+        self.unsynced.push_back(UnsyncedChange::Write(offset, data.into()));
     }
 
     pub(super) fn set_len(&mut self, len: u64) {
         self.visible.set_len(len);
-        self.pending.push_back(UnsyncedChange::Len(len));
+        self.unsynced.push_back(UnsyncedChange::Len(len));
     }
 
     pub(super) fn sync(&mut self) {
-        for change in self.pending.drain(..) {
+        for change in self.unsynced.drain(..) {
             self.durable.apply(&change);
         }
     }
 
     /// Models a failed sync: the kernel marks the pages clean although they never reached the disk.
-    pub(super) fn forget_pending(&mut self) {
-        self.pending.clear();
+    pub(super) fn drop_unsynced(&mut self) {
+        self.unsynced.clear();
     }
 
     pub(super) fn flip_bit(&mut self, offset: u64, bit: u8) {
@@ -122,35 +122,35 @@ impl Inode {
 
     /// Returns the file's state after a machine crash.
     pub(super) fn after_crash(&self, loss: Loss, rng: &mut SeededRng) -> Inode {
-        let mut left = self.durable.clone();
+        let mut surviving = self.durable.clone();
         match loss {
             Loss::All => {}
             Loss::Nothing => unreachable!("a process kill does not change files"),
             Loss::Subset => {
-                for change in &self.pending {
+                for change in &self.unsynced {
                     match (rng.below(3), change) {
                         (0, _) => {}
-                        (1, _) | (_, UnsyncedChange::Len(_)) => left.apply(change),
+                        (1, _) | (_, UnsyncedChange::Len(_)) => surviving.apply(change),
                         (_, UnsyncedChange::Write(offset, data)) => {
-                            tear(&mut left, *offset, data, rng)
+                            tear(&mut surviving, *offset, data, rng)
                         }
                     }
                 }
             }
         }
-        Inode { visible: left.clone(), durable: left, pending: VecDeque::new() }
+        Inode { visible: surviving.clone(), durable: surviving, unsynced: VecDeque::new() }
     }
 }
 
 /// Keeps a random subset of a write's sectors. Sectors are aligned to the file, not to the write.
-fn tear(left: &mut Content, offset: u64, data: &[u8], rng: &mut SeededRng) {
+fn tear(surviving: &mut Content, offset: u64, data: &[u8], rng: &mut SeededRng) {
     let mut start = 0;
     while start < data.len() {
         let at = offset + start as u64;
-        let part = (SECTOR - at as usize % SECTOR).min(data.len() - start);
+        let chunk_len = (SECTOR - at as usize % SECTOR).min(data.len() - start);
         if rng.one_in(2) {
-            left.write(at, &data[start..start + part]);
+            surviving.write(at, &data[start..start + chunk_len]);
         }
-        start += part;
+        start += chunk_len;
     }
 }

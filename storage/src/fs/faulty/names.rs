@@ -31,18 +31,18 @@ pub(super) enum NameChange {
 impl NameChange {
     /// Updates the change's paths after its directory is renamed. The change follows the directory,
     /// not the old name.
-    pub(super) fn move_into(&mut self, from: &Path, to: &Path) {
+    pub(super) fn rebase(&mut self, from: &Path, to: &Path) {
         match self {
-            NameChange::Put(path, _) | NameChange::Remove(path) => *path = moved(path, from, to),
+            NameChange::Put(path, _) | NameChange::Remove(path) => *path = rebased(path, from, to),
             NameChange::Rename(old, new) => {
-                (*old, *new) = (moved(old, from, to), moved(new, from, to));
+                (*old, *new) = (rebased(old, from, to), rebased(new, from, to));
             }
         }
     }
 }
 
 /// Returns the new location of `path` after `from` is renamed to `to`.
-pub(super) fn moved(path: &Path, from: &Path, to: &Path) -> PathBuf {
+pub(super) fn rebased(path: &Path, from: &Path, to: &Path) -> PathBuf {
     match path.strip_prefix(from) {
         Ok(rest) if rest.as_os_str().is_empty() => to.to_path_buf(),
         Ok(rest) => to.join(rest),
@@ -60,20 +60,24 @@ struct Copied {
 }
 
 impl InodeCopier {
-    pub(super) fn names(&mut self, names: &Names, copy: &mut impl FnMut(&Inode) -> Inode) -> Names {
-        names.iter().map(|(name, node)| (name.clone(), self.node(node, copy))).collect()
+    pub(super) fn copy_names(
+        &mut self,
+        names: &Names,
+        copy: &mut impl FnMut(&Inode) -> Inode,
+    ) -> Names {
+        names.iter().map(|(name, entry)| (name.clone(), self.copy_entry(entry, copy))).collect()
     }
 
-    pub(super) fn node(
+    pub(super) fn copy_entry(
         &mut self,
-        node: &DirEntry,
+        entry: &DirEntry,
         copy: &mut impl FnMut(&Inode) -> Inode,
     ) -> DirEntry {
-        let DirEntry::File(old) = node else {
+        let DirEntry::File(old) = entry else {
             return DirEntry::Dir;
         };
-        let known = self.0.iter().find(|copied| Arc::ptr_eq(&copied.old, old));
-        let new = known.map(|copied| copied.new.clone()).unwrap_or_else(|| {
+        let existing = self.0.iter().find(|copied| Arc::ptr_eq(&copied.old, old));
+        let new = existing.map(|copied| copied.new.clone()).unwrap_or_else(|| {
             let new = Arc::new(Mutex::new(copy(&old.lock())));
             self.0.push(Copied { old: old.clone(), new: new.clone() });
             new
@@ -111,19 +115,19 @@ pub(super) fn after_crash(
 /// Applies a change to the visible or the durable entries.
 pub(super) fn apply_change(names: &mut Names, change: &NameChange) {
     match change {
-        NameChange::Put(path, node) => {
-            names.insert(path.clone(), node.clone());
+        NameChange::Put(path, entry) => {
+            names.insert(path.clone(), entry.clone());
         }
         NameChange::Remove(path) => names.retain(|name, _| !name.starts_with(path)),
         NameChange::Rename(from, to) => {
-            let movers: Vec<PathBuf> =
+            let renamed: Vec<PathBuf> =
                 names.keys().filter(|name| name.starts_with(from)).cloned().collect();
-            if !movers.is_empty() {
+            if !renamed.is_empty() {
                 names.retain(|name, _| !name.starts_with(to));
             }
-            for name in movers {
-                let node = names.remove(&name).expect("the name was just listed");
-                names.insert(moved(&name, from, to), node);
+            for name in renamed {
+                let entry = names.remove(&name).expect("the name was just listed");
+                names.insert(rebased(&name, from, to), entry);
             }
         }
     }

@@ -209,8 +209,9 @@ impl Model {
                 let Some(last) = read.last() else { break };
                 next = last.index + 1;
                 for entry in read {
-                    let known = log.id_at(id, entry.index).map_err(|error| error.to_string())?;
-                    if known != Some(entry.id) {
+                    let indexed_id =
+                        log.id_at(id, entry.index).map_err(|error| error.to_string())?;
+                    if indexed_id != Some(entry.id) {
                         return Err(format!("id_at and read differ at entry {}", entry.index));
                     }
                     replica.entries.insert(entry.index, (entry.id, entry.payload));
@@ -242,13 +243,13 @@ impl Model {
         if self.destroyed != other.destroyed {
             return Some(format!("destroyed: {:?}, not {:?}", other.destroyed, self.destroyed));
         }
-        let (ours, theirs) = (self.replica_ids(), other.replica_ids());
-        if ours != theirs {
-            return Some(format!("replicas: {theirs:?}, not {ours:?}"));
+        let (expected, found) = (self.replica_ids(), other.replica_ids());
+        if expected != found {
+            return Some(format!("replicas: {found:?}, not {expected:?}"));
         }
         for (id, replica) in &self.replicas {
-            let seen = &other.replicas[id];
-            if replica == seen {
+            let actual = &other.replicas[id];
+            if replica == actual {
                 continue;
             }
             let indexes = |replica: &ReplicaModel| {
@@ -258,10 +259,10 @@ impl Model {
             return Some(format!(
                 "replica {id}: vote {:?}, committed {:?}, purged {:?}, entries {:?}, \
                  not {:?}, {:?}, {:?}, {:?}",
-                seen.vote,
-                seen.committed,
-                seen.purged.map(|(purged, _)| purged),
-                indexes(seen),
+                actual.vote,
+                actual.committed,
+                actual.purged.map(|(purged, _)| purged),
+                indexes(actual),
                 replica.vote,
                 replica.committed,
                 replica.purged.map(|(purged, _)| purged),
@@ -281,10 +282,10 @@ impl Model {
     ) -> Result<(), String> {
         for (id, replica) in &self.replicas {
             let before = base.replicas.get(id).and_then(|replica| replica.committed.as_ref());
-            let given = hints.iter().filter(|(at, of, _)| of == id && *at <= kept);
-            let known = replica.committed.as_ref() == before
-                || given.into_iter().any(|(.., hint)| Some(hint) == replica.committed.as_ref());
-            if !known {
+            let saved = hints.iter().filter(|(at, owner, _)| owner == id && *at <= kept);
+            let is_valid = replica.committed.as_ref() == before
+                || saved.into_iter().any(|(.., hint)| Some(hint) == replica.committed.as_ref());
+            if !is_valid {
                 return Err(format!("replica {id} has an impossible commit hint"));
             }
         }

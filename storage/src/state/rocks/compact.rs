@@ -35,8 +35,8 @@ impl RocksEngine {
         while self.filter.wait_for_older(generation, CLOSE_POLL) {
             self.check_not_closing()?;
         }
-        let _through = self.write_through()?;
-        let newest = self.newest_file()?;
+        let _write_through = self.write_through()?;
+        let newest = self.flush_new_file()?;
         let mut options = CompactOptions::default();
         // An exclusive compaction would block the store's other compactions, and so its writes.
         options.set_exclusive_manual_compaction(false);
@@ -58,14 +58,14 @@ impl RocksEngine {
             self.check_not_closing()?;
             self.check()?;
             // The binding discards RocksDB's status, so check that no input file is left.
-            let left = self.files(range.as_ref(), newest)?;
-            if left.is_empty() {
+            let skipped = self.files_up_to(range.as_ref(), newest)?;
+            if skipped.is_empty() {
                 return Ok(());
             }
-            let bytes: u64 = left.iter().map(|file| file.size as u64).sum();
+            let bytes: u64 = skipped.iter().map(|file| file.size as u64).sum();
             self.check_compaction_space(bytes.min(COMPACTION_BYTES))?;
-            start = left.iter().filter_map(|file| file.start_key.clone()).min();
-            end = left.iter().filter_map(|file| file.end_key.clone()).max();
+            start = skipped.iter().filter_map(|file| file.start_key.clone()).min();
+            end = skipped.iter().filter_map(|file| file.end_key.clone()).max();
         }
         // Other compactions may have reserved the free space.
         self.check_compaction_space(CONCURRENT_COMPACTIONS * COMPACTION_BYTES)?;
@@ -85,11 +85,11 @@ impl RocksEngine {
             Some(SstFile { level: file.level, first, last, bytes: file.size as u64 })
         };
         let files: Vec<SstFile> =
-            self.map(self.db.live_files())?.into_iter().filter_map(file).collect();
+            self.map_err(self.db.live_files())?.into_iter().filter_map(file).collect();
         let view = RocksView::without_cache_fill(self.db.clone());
         let bytes = |first: &[u8], last: &[u8]| {
             let range = rocksdb::Range::new(first, last);
-            let bytes = self.map(self.db.get_approximate_sizes(&[range]))?;
+            let bytes = self.map_err(self.db.get_approximate_sizes(&[range]))?;
             Ok(bytes.into_iter().sum())
         };
         garbage::ranges(&files, &view, bytes, || {
@@ -100,22 +100,26 @@ impl RocksEngine {
 
     /// Flushes a new file and returns the highest file number. Every file that RocksDB started
     /// earlier has a lower one.
-    fn newest_file(&self) -> Result<u64, Error> {
+    fn flush_new_file(&self) -> Result<u64, Error> {
         {
             let mut deferred = self.db.deferred.lock();
             self.check_not_failed()?;
             // A flush needs at least one write. This one is invisible to readers.
-            let mut steps = WriteBatch::default();
-            steps.delete(key::meta(MetaName::DEFERRED));
-            self.write_ops(&mut deferred, steps)?;
+            let mut ops = WriteBatch::default();
+            ops.delete(key::meta(MetaName::DEFERRED));
+            self.write_ops(&mut deferred, ops)?;
         }
         self.flush()?;
-        let files = self.map(self.db.live_files())?;
-        Ok(files.iter().map(number).max().unwrap_or(0))
+        let files = self.map_err(self.db.live_files())?;
+        Ok(files.iter().map(file_number).max().unwrap_or(0))
     }
 
     /// Returns the files numbered up to `newest` whose first or last key is in the range.
-    fn files(&self, range: Option<&Range<Vec<u8>>>, newest: u64) -> Result<Vec<LiveFile>, Error> {
+    fn files_up_to(
+        &self,
+        range: Option<&Range<Vec<u8>>>,
+        newest: u64,
+    ) -> Result<Vec<LiveFile>, Error> {
         let ends_in_range = |file: &LiveFile| {
             let Some(range) = range else {
                 return true;
@@ -124,14 +128,14 @@ impl RocksEngine {
                 |key: &Option<Vec<u8>>| key.as_ref().is_some_and(|key| range.contains(key));
             within(&file.start_key) || within(&file.end_key)
         };
-        let mut files = self.map(self.db.live_files())?;
-        files.retain(|file| number(file) <= newest && ends_in_range(file));
+        let mut files = self.map_err(self.db.live_files())?;
+        files.retain(|file| file_number(file) <= newest && ends_in_range(file));
         Ok(files)
     }
 }
 
 /// Returns a file's number. RocksDB numbers files in creation order.
-fn number(file: &LiveFile) -> u64 {
+fn file_number(file: &LiveFile) -> u64 {
     let digits = file.name.trim_start_matches('/').split('.').next();
     digits.and_then(|digits| digits.parse().ok()).unwrap_or(0)
 }
@@ -171,16 +175,16 @@ mod tests {
         engine.write(batch).expect("a write");
     }
 
-    /// Compacts the three keys away as out of range, and runs `act` while the compaction is paused
+    /// Compacts the three keys away as out of range, and runs `action` while the compaction is paused
     /// at the second.
-    fn during_compaction<T>(engine: &RocksEngine, act: impl FnOnce() -> T) -> T {
+    fn during_compaction<T>(engine: &RocksEngine, action: impl FnOnce() -> T) -> T {
         engine.compact(None).expect("a compaction that may drop nothing");
-        let (met, is_first) = (Arc::new(Barrier::new(2)), AtomicBool::new(true));
-        let stops = met.clone();
+        let (barrier, is_first) = (Arc::new(Barrier::new(2)), AtomicBool::new(true));
+        let filter_barrier = barrier.clone();
         let arc: ArcFilter = Arc::new(move |_, user_key| {
             if user_key == b"a1" && is_first.swap(false, Ordering::AcqRel) {
-                stops.wait();
-                stops.wait();
+                filter_barrier.wait();
+                filter_barrier.wait();
             }
             !user_key.starts_with(b"a")
         });
@@ -188,11 +192,11 @@ mod tests {
         thread::scope(|scope| {
             let range = key::data_prefix(1, b"a")..key::data_prefix(1, b"b");
             let compaction = scope.spawn(|| engine.compact(Some(range)));
-            met.wait();
-            let done = act();
-            met.wait();
+            barrier.wait();
+            let result = action();
+            barrier.wait();
             compaction.join().expect("no panic").expect("a healthy disk");
-            done
+            result
         })
     }
 
@@ -200,23 +204,23 @@ mod tests {
     fn automatic_compactions_run_during_a_manual_one() {
         let temporary = tempfile::tempdir().expect("a temporary directory");
         let engine = store(&temporary.path().join("1"));
-        let merges = during_compaction(&engine, || {
+        let compacted = during_compaction(&engine, || {
             for version in 1..=20 {
                 put(&engine, b"b", version);
                 put(&engine, b"c", version);
                 engine.flush().expect("a healthy disk");
             }
-            let until = Instant::now() + Duration::from_secs(30);
-            let merges = || engine.file_ranges().is_ok_and(|files| files.len() < 20);
-            while !merges() && Instant::now() < until {
+            let deadline = Instant::now() + Duration::from_secs(30);
+            let compacted = || engine.file_ranges().is_ok_and(|files| files.len() < 20);
+            while !compacted() && Instant::now() < deadline {
                 // The thread pool is process-wide, and other tests resize it.
                 let mut threads = Env::new().expect("the default env");
                 threads.set_low_priority_background_threads(3);
                 thread::sleep(Duration::from_millis(50));
             }
-            merges()
+            compacted()
         });
-        assert!(merges, "level 0 was not compacted during the manual compaction");
+        assert!(compacted, "level 0 was not compacted during the manual compaction");
     }
 
     /// A merge brings back keys that had moved to another shard.
@@ -245,16 +249,16 @@ mod tests {
         engine.flush().expect("a healthy disk");
         let newest = || {
             let files = engine.db.live_files().expect("readable");
-            files.iter().map(number).max().expect("a file was flushed")
+            files.iter().map(file_number).max().expect("a file was flushed")
         };
         // One more file is flushed first. The next two, compaction outputs, hit a full disk.
-        let without_room = newest() + 2;
-        for file in [without_room, without_room + 1] {
+        let first_failing = newest() + 2;
+        for file in [first_failing, first_failing + 1] {
             let link = dir.join(format!("{file:06}.sst"));
             std::os::unix::fs::symlink("/dev/full", link).expect("a link");
         }
         engine.compact(None).expect("the retry has space");
-        assert!(newest() > without_room, "the compaction never hit the full disk");
+        assert!(newest() > first_failing, "the compaction never hit the full disk");
         engine.health().expect("no permanent failure");
         assert!(engine.get(&key::data(1, b"a1", 1)).expect("readable").is_some());
     }

@@ -94,18 +94,18 @@ impl SimNet {
         tokio::time::sleep(round_trip).await;
         loop {
             changes.borrow_and_update();
-            let dialled = {
+            let result = {
                 let mut state = self.state.lock();
                 match state.generation(&from) == generation {
                     true => state.open(&self, &from, &address, number),
-                    false => Dialled::NoAnswer,
+                    false => DialResult::NoAnswer,
                 }
             };
-            match dialled {
-                Dialled::Connected(stream) => return Ok(stream),
-                Dialled::Refused => return Err(io::ErrorKind::ConnectionRefused.into()),
+            match result {
+                DialResult::Connected(stream) => return Ok(stream),
+                DialResult::Refused => return Err(io::ErrorKind::ConnectionRefused.into()),
                 // The caller's own timeout ends the wait.
-                Dialled::NoAnswer => {
+                DialResult::NoAnswer => {
                     let _ = changes.changed().await;
                 }
             }
@@ -113,7 +113,7 @@ impl SimNet {
     }
 }
 
-enum Dialled {
+enum DialResult {
     Connected(SimStream),
     Refused,
     NoAnswer,
@@ -126,7 +126,7 @@ impl NetState {
 
     /// Returns the dial's sequence number and round-trip time.
     fn begin_dial(&mut self, from: &str, address: &str) -> (u64, Duration) {
-        let number = self.dialled.entry((from.to_owned(), address.to_owned())).or_default();
+        let number = self.dial_counts.entry((from.to_owned(), address.to_owned())).or_default();
         *number += 1;
         let number = *number;
         let mut rng = self.pipe_rng(from, address, number, 2);
@@ -134,32 +134,32 @@ impl NetState {
         (number, Duration::from_millis(ms))
     }
 
-    fn open(&mut self, net: &SimNet, from: &str, address: &str, number: u64) -> Dialled {
+    fn open(&mut self, net: &SimNet, from: &str, address: &str, number: u64) -> DialResult {
         let Some(owner) = self.owners.get(address).cloned() else {
-            return Dialled::Refused;
+            return DialResult::Refused;
         };
         let is_cut = self.blocked.contains(&(from.to_owned(), owner.clone()))
             || self.blocked.contains(&(owner.clone(), from.to_owned()));
         if is_cut || self.powered_off.contains(&owner) {
-            return Dialled::NoAnswer;
+            return DialResult::NoAnswer;
         }
         // A stopping node has dropped its listener.
         let listening = self.listeners.get(address).filter(|(_, incoming)| !incoming.is_closed());
         let Some((_, incoming)) = listening else {
-            return Dialled::Refused;
+            return DialResult::Refused;
         };
         let incoming = incoming.clone();
-        self.last += 1;
-        let id = self.last;
+        self.last_connection_id += 1;
+        let id = self.last_connection_id;
         let pipe = |side| Pipe::new(self.pipe_rng(from, address, number, side), self.speed);
         let connection = Connection::new([from.to_owned(), owner], [pipe(0), pipe(1)]);
         self.connections.insert(id, connection);
         self.stats.connections += 1;
         self.trace.detail(format_args!("connection {id}: from {from} to {address}"));
-        let far = SimStream::new(net.clone(), id, 1);
-        let sent = incoming.send((Box::new(far), format!("{from}:1")));
+        let remote = SimStream::new(net.clone(), id, 1);
+        let sent = incoming.send((Box::new(remote), format!("{from}:1")));
         assert!(sent.is_ok(), "a listener cannot close within one simulation step");
-        Dialled::Connected(SimStream::new(net.clone(), id, 0))
+        DialResult::Connected(SimStream::new(net.clone(), id, 0))
     }
 
     /// Returns the RNG for one direction of one connection, independent of all other traffic.

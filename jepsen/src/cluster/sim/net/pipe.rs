@@ -70,7 +70,7 @@ pub(super) enum Pull {
 
 /// The result of a write.
 pub(super) enum Push {
-    Taken,
+    Accepted,
     Wait,
     Broken,
 }
@@ -79,9 +79,9 @@ pub(super) enum Push {
 pub(super) struct Pipe {
     rng: SeededRng,
     speed: LinkSpeed,
-    items: VecDeque<(Instant, Packet)>,
+    packets: VecDeque<(Instant, Packet)>,
     bytes: usize,
-    last: Instant,
+    last_arrival: Instant,
     is_finished: bool,
     reader: Option<Waker>,
     writer: Option<Waker>,
@@ -92,9 +92,9 @@ impl Pipe {
         Pipe {
             rng,
             speed,
-            items: VecDeque::new(),
+            packets: VecDeque::new(),
             bytes: 0,
-            last: Instant::now(),
+            last_arrival: Instant::now(),
             is_finished: false,
             reader: None,
             writer: None,
@@ -103,23 +103,23 @@ impl Pipe {
 
     /// Retransmits the held items, in order.
     pub(super) fn retransmit(&mut self) -> Option<Waker> {
-        let again = after_ms(self.rng.below(RETRANSMIT_MS_MAX + 1));
-        for (arrives, _) in &mut self.items {
-            *arrives = (*arrives).max(again);
+        let resent_at = after_ms(self.rng.below(RETRANSMIT_MS_MAX + 1));
+        for (arrives, _) in &mut self.packets {
+            *arrives = (*arrives).max(resent_at);
         }
-        self.last = self.last.max(again);
+        self.last_arrival = self.last_arrival.max(resent_at);
         self.reader.take()
     }
 
-    fn send(&mut self, item: Packet, times: u64) -> Option<Waker> {
-        if let Packet::Data(bytes) = &item {
+    fn send(&mut self, packet: Packet, slowdown: u64) -> Option<Waker> {
+        if let Packet::Data(bytes) = &packet {
             self.bytes += bytes.len();
         }
-        let arrives = after_ms(self.speed.draw(&mut self.rng) * times).max(self.last);
-        self.last = arrives;
-        self.items.push_back((arrives, item));
+        let arrives = after_ms(self.speed.draw(&mut self.rng) * slowdown).max(self.last_arrival);
+        self.last_arrival = arrives;
+        self.packets.push_back((arrives, packet));
         // The reader needs a wake only if the queue was empty.
-        if self.items.len() == 1 { self.reader.take() } else { None }
+        if self.packets.len() == 1 { self.reader.take() } else { None }
     }
 }
 
@@ -141,7 +141,7 @@ impl Connection {
     }
 
     /// Returns whether both ends are closed or dead.
-    pub(super) fn is_over(&self) -> bool {
+    pub(super) fn is_closed(&self) -> bool {
         self.ends.iter().all(|end| matches!(end, EndState::Closed | EndState::Dead))
     }
 
@@ -152,7 +152,7 @@ impl Connection {
     }
 
     /// Marks this end as dead. If only the process died, its OS resets the other end.
-    pub(super) fn die(&mut self, side: usize, sends_reset: bool) -> Vec<Waker> {
+    pub(super) fn kill_end(&mut self, side: usize, sends_reset: bool) -> Vec<Waker> {
         let was_open = self.ends[side] == EndState::Open;
         self.ends[side] = EndState::Dead;
         if sends_reset && was_open {
@@ -163,8 +163,8 @@ impl Connection {
 
     /// Sends a reset from a dead end whose host is back, if data is in flight to it.
     pub(super) fn answer_with_reset(&mut self, side: usize) -> Option<Waker> {
-        let is_asked = !self.pipes[1 - side].items.is_empty();
-        if is_asked { self.pipes[side].send(Packet::Reset, 1) } else { None }
+        let has_inbound = !self.pipes[1 - side].packets.is_empty();
+        if has_inbound { self.pipes[side].send(Packet::Reset, 1) } else { None }
     }
 
     pub(super) fn pull(
@@ -179,7 +179,7 @@ impl Connection {
         }
         let pipe = &mut self.pipes[1 - side];
         pipe.reader = Some(context.waker().clone());
-        let Some((arrives, item)) = pipe.items.front_mut() else {
+        let Some((arrives, packet)) = pipe.packets.front_mut() else {
             return (Pull::Wait, None);
         };
         if is_blocked {
@@ -188,7 +188,7 @@ impl Connection {
         if *arrives > Instant::now() {
             return (Pull::Until(*arrives), None);
         }
-        match item {
+        match packet {
             Packet::Finish => (Pull::Eof, None),
             Packet::Reset => {
                 self.ends[side] = EndState::Reset;
@@ -197,12 +197,12 @@ impl Connection {
             }
             Packet::Data(bytes) => {
                 let taken = bytes.split_to(capacity.min(bytes.len()));
-                let is_whole = bytes.is_empty();
-                if is_whole {
-                    pipe.items.pop_front();
+                let is_complete = bytes.is_empty();
+                if is_complete {
+                    pipe.packets.pop_front();
                 }
                 pipe.bytes -= taken.len();
-                (Pull::Bytes(taken, is_whole), pipe.writer.take())
+                (Pull::Bytes(taken, is_complete), pipe.writer.take())
             }
         }
     }
@@ -212,8 +212,8 @@ impl Connection {
     pub(super) fn push(
         &mut self,
         side: usize,
-        item: Packet,
-        times: u64,
+        packet: Packet,
+        slowdown: u64,
         is_reachable: bool,
         is_off: bool,
         context: &mut Context<'_>,
@@ -226,12 +226,12 @@ impl Connection {
                 // The remote OS no longer knows the connection. Its reset queues behind its pending
                 // data, which is still delivered.
                 let back = &mut self.pipes[1 - side];
-                return match back.items.back() {
+                return match back.packets.back() {
                     Some((arrives, Packet::Reset)) if *arrives <= Instant::now() => {
                         (Push::Broken, None)
                     }
-                    Some((_, Packet::Reset)) => (Push::Taken, None),
-                    _ => (Push::Taken, back.send(Packet::Reset, times)),
+                    Some((_, Packet::Reset)) => (Push::Accepted, None),
+                    _ => (Push::Accepted, back.send(Packet::Reset, slowdown)),
                 };
             }
             _ => {}
@@ -241,7 +241,7 @@ impl Connection {
             pipe.writer = Some(context.waker().clone());
             return (Push::Wait, None);
         }
-        (Push::Taken, pipe.send(item, times))
+        (Push::Accepted, pipe.send(packet, slowdown))
     }
 
     /// Shuts down this end for writing.

@@ -69,7 +69,7 @@ impl AsyncWrite for SimStream {
         data: &[u8],
     ) -> Poll<io::Result<usize>> {
         match self.net.push(self.connection, self.side, data, context) {
-            Push::Taken => Poll::Ready(Ok(data.len())),
+            Push::Accepted => Poll::Ready(Ok(data.len())),
             Push::Wait => Poll::Pending,
             Push::Broken => Poll::Ready(Err(broken())),
         }

@@ -22,126 +22,127 @@ fn world() -> (RecordSet, ObservedState, Instant) {
         nodes: vec![node],
         ..Default::default()
     };
-    let begun = Instant::now();
-    let known = ObservedState {
+    let start = Instant::now();
+    let observed = ObservedState {
         bytes: (0..=SHARDS).map(|shard| (shard, shard << 20)).collect(),
         loads: (0..=SHARDS).map(|shard| ((shard, 1), 10)).collect(),
-        reported: [(1, begun)].into(),
-        nodes: Some((vec![1], begun)),
+        reported_at: [(1, start)].into(),
+        nodes: Some((vec![1], start)),
         ..ObservedState::default()
     };
-    let operations = Operations { shards_asked: SHARDS - 1, ..Operations::default() };
+    let operations = Operations { shards_requested: SHARDS - 1, ..Operations::default() };
     let (leaving, ids) = (Vec::new(), peer::IdCounters::default());
-    let snapshot = RecordSet { map, ids, leaving, operations, version: 1 };
-    (snapshot, known, begun + Duration::from_secs(60))
+    let records = RecordSet { map, ids, leaving, operations, version: 1 };
+    (records, observed, start + Duration::from_secs(60))
 }
 
 /// Polls once a minute. Returns the first choice and its minute.
-fn found(
-    shrinking: &mut AutoMerge,
-    (snapshot, known): (&RecordSet, &ObservedState),
+fn first_choice(
+    merges: &mut AutoMerge,
+    (records, observed): (&RecordSet, &ObservedState),
     from: Instant,
     minutes: u64,
 ) -> Option<(u64, Pair)> {
     (0..minutes).find_map(|minute| {
         let at = from + Duration::from_secs(60 * minute);
-        let next = shrinking.next(snapshot, known, (at, 60_000 * minute));
+        let next = merges.next(records, observed, (at, 60_000 * minute));
         next.map(|pair| (minute, pair))
     })
 }
 
 #[test]
 fn the_smallest_neighbours_are_merged_when_they_were_idle_for_an_hour() {
-    let (mut snapshot, mut known, now) = world();
-    let on_it = v1::Replica { id: 9, node: 1, ..Default::default() };
-    snapshot.map.shards.iter_mut().for_each(|shard| shard.replicas.push(on_it));
-    known.full.insert(1);
-    let none = found(&mut AutoMerge::default(), (&snapshot, &known), now, 600);
+    let (mut records, mut observed, now) = world();
+    let replica = v1::Replica { id: 9, node: 1, ..Default::default() };
+    records.map.shards.iter_mut().for_each(|shard| shard.replicas.push(replica));
+    observed.full.insert(1);
+    let none = first_choice(&mut AutoMerge::default(), (&records, &observed), now, 600);
     assert_eq!(none, None, "no space to copy a shard");
-    known.full.clear();
-    let mut shrinking = AutoMerge::default();
-    assert_eq!(found(&mut shrinking, (&snapshot, &known), now, 600), Some((60, (1, 2))));
+    observed.full.clear();
+    let mut merges = AutoMerge::default();
+    assert_eq!(first_choice(&mut merges, (&records, &observed), now, 600), Some((60, (1, 2))));
     let later = now + Duration::from_secs(61 * 60);
-    known.loads.insert((1, 1), 600);
-    assert_eq!(found(&mut shrinking, (&snapshot, &known), later, 2), Some((0, (2, 3))));
-    known.loads.insert((1, 1), 10);
+    observed.loads.insert((1, 1), 600);
+    assert_eq!(first_choice(&mut merges, (&records, &observed), later, 2), Some((0, (2, 3))));
+    observed.loads.insert((1, 1), 10);
     let once_more = later + Duration::from_secs(120);
     for shard in 3..=SHARDS {
-        known.bytes.insert(shard, 1 << 30);
+        observed.bytes.insert(shard, 1 << 30);
     }
-    let next = found(&mut shrinking, (&snapshot, &known), once_more, 600);
+    let next = first_choice(&mut merges, (&records, &observed), once_more, 600);
     assert_eq!(next, Some((60, (1, 2))), "the pair must stay idle");
 }
 
 #[test]
 fn no_merge_if_large_busy_requested_or_disabled() {
     let choice = |change: &dyn Fn(&mut RecordSet, &mut ObservedState)| {
-        let (mut snapshot, mut known, now) = world();
-        change(&mut snapshot, &mut known);
-        found(&mut AutoMerge::default(), (&snapshot, &known), now, 600).map(|(_, pair)| pair)
+        let (mut records, mut observed, now) = world();
+        change(&mut records, &mut observed);
+        first_choice(&mut AutoMerge::default(), (&records, &observed), now, 600)
+            .map(|(_, pair)| pair)
     };
     assert_eq!(choice(&|_, _| ()), Some((1, 2)));
-    assert_eq!(choice(&|snapshot, _| snapshot.operations.shards_asked = SHARDS), None);
-    assert_eq!(choice(&|snapshot, _| snapshot.operations.shards_asked = 0), None, "unknown");
-    assert_eq!(choice(&|snapshot, _| snapshot.operations.manual = true), None);
-    assert_eq!(choice(&|snapshot, _| snapshot.operations.split_bytes = 4 << 20), None);
-    assert_eq!(choice(&|snapshot, _| snapshot.operations.split_load = 40), None);
-    let large = |_: &mut RecordSet, known: &mut ObservedState| {
-        known.bytes.values_mut().for_each(|bytes| *bytes += MERGE_BYTES_MAX / 2);
+    assert_eq!(choice(&|records, _| records.operations.shards_requested = SHARDS), None);
+    assert_eq!(choice(&|records, _| records.operations.shards_requested = 0), None, "unknown");
+    assert_eq!(choice(&|records, _| records.operations.balancing_off = true), None);
+    assert_eq!(choice(&|records, _| records.operations.split_bytes = 4 << 20), None);
+    assert_eq!(choice(&|records, _| records.operations.split_load = 40), None);
+    let large = |_: &mut RecordSet, observed: &mut ObservedState| {
+        observed.bytes.values_mut().for_each(|bytes| *bytes += MERGE_BYTES_MAX / 2);
     };
     assert_eq!(choice(&large), None, "above the merge size limit");
-    let unknown = |_: &mut RecordSet, known: &mut ObservedState| {
-        known.bytes.remove(&2);
+    let unknown = |_: &mut RecordSet, observed: &mut ObservedState| {
+        observed.bytes.remove(&2);
     };
     assert_eq!(choice(&unknown), None, "not before every size is known");
-    let work = |snapshot: &mut RecordSet, _: &mut ObservedState| {
+    let busy = |records: &mut RecordSet, _: &mut ObservedState| {
         let state = v1::OperationState::Running.into();
-        snapshot.operations.list.push(v1::ClusterOperation { state, ..Default::default() });
+        records.operations.list.push(v1::ClusterOperation { state, ..Default::default() });
     };
-    assert_eq!(choice(&work), None, "one operation at a time");
+    assert_eq!(choice(&busy), None, "one operation at a time");
 }
 
 #[test]
 fn refused_merge_backs_off() {
-    let (snapshot, known, now) = world();
-    let mut shrinking = AutoMerge::default();
-    assert_eq!(found(&mut shrinking, (&snapshot, &known), now, 61), Some((60, (1, 2))));
+    let (records, observed, now) = world();
+    let mut merges = AutoMerge::default();
+    assert_eq!(first_choice(&mut merges, (&records, &observed), now, 61), Some((60, (1, 2))));
     let then = now + Duration::from_secs(60 * 60);
-    shrinking.refused((1, 2), then);
+    merges.refused((1, 2), then);
     let next = then + Duration::from_secs(60);
-    assert_eq!(found(&mut shrinking, (&snapshot, &known), next, 1), Some((0, (2, 3))));
+    assert_eq!(first_choice(&mut merges, (&records, &observed), next, 1), Some((0, (2, 3))));
     let hour = then + Duration::from_secs(3_600);
-    assert_eq!(found(&mut shrinking, (&snapshot, &known), hour, 1), Some((0, (1, 2))));
+    assert_eq!(first_choice(&mut merges, (&records, &observed), hour, 1), Some((0, (1, 2))));
 }
 
 #[test]
 fn merge_backoff_grows_across_controllers() {
     const HOUR_MS: u64 = 3_600_000;
     for state in [v1::OperationState::Failed, v1::OperationState::Cancelled] {
-        let (mut snapshot, known, begun) = world();
+        let (mut records, observed, start) = world();
         let mut now_ms = 1_000_000;
         // A new controller that has seen all shards idle for an hour.
-        let next = |snapshot: &RecordSet, now_ms: u64| {
-            let mut shrinking = AutoMerge::default();
-            shrinking.next(snapshot, &known, (begun, now_ms));
-            shrinking.next(snapshot, &known, (begun + QUIET_FOR, now_ms))
+        let next = |records: &RecordSet, now_ms: u64| {
+            let mut merges = AutoMerge::default();
+            merges.next(records, &observed, (start, now_ms));
+            merges.next(records, &observed, (start + IDLE_FOR, now_ms))
         };
         for wait in [1, 2, 4, 8, 16, 24, 24].map(|hours| hours * HOUR_MS) {
-            assert_eq!(next(&snapshot, now_ms), Some((1, 2)));
-            begin(&mut snapshot, (1, 2), now_ms).expect("no conflict");
-            assert_eq!(next(&snapshot, now_ms), None, "a merge is running");
-            let operation = snapshot.operations.list.last_mut().expect("merge started");
+            assert_eq!(next(&records, now_ms), Some((1, 2)));
+            begin(&mut records, (1, 2), now_ms).expect("no conflict");
+            assert_eq!(next(&records, now_ms), None, "a merge is running");
+            let operation = records.operations.list.last_mut().expect("merge started");
             (operation.state, operation.ended_ms) = (state.into(), now_ms);
             assert_eq!(
-                next(&snapshot, now_ms + wait - 1),
+                next(&records, now_ms + wait - 1),
                 Some((2, 3)),
                 "other pairs are unaffected"
             );
-            assert!(begin(&mut snapshot.clone(), (1, 2), now_ms + wait - 1).is_err());
+            assert!(begin(&mut records.clone(), (1, 2), now_ms + wait - 1).is_err());
             now_ms += wait;
         }
         // An operator's merge does not affect the backoff.
-        snapshot
+        records
             .operations
             .list
             .last_mut()
@@ -150,7 +151,7 @@ fn merge_backoff_grows_across_controllers() {
             .as_mut()
             .expect("a merge")
             .automatic = false;
-        snapshot.operations.list.drain(..6);
-        assert_eq!(may_begin(&snapshot.operations, (1, 2), 0), Some(0));
+        records.operations.list.drain(..6);
+        assert_eq!(check_backoff(&records.operations, (1, 2), 0), Some(0));
     }
 }

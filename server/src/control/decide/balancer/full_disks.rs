@@ -6,7 +6,7 @@ use coracle_proto::v1;
 use v1::{NodeState, OperationKind};
 
 use super::repair::RepairContext;
-use super::start::{begin, may_begin};
+use super::start::{begin, check_backoff};
 use crate::control::decide::operations::OperationSpec;
 use crate::control::decide::planning::{moves_of, settings, view};
 use crate::control::observed::ObservedState;
@@ -19,26 +19,28 @@ use crate::placement::model::{Disk, Goal, NodeRole};
 const COOLDOWN_MS: u64 = 10_000;
 
 /// Starts moves from full nodes to nodes with space. Returns whether anything changed.
-pub(super) fn relieve(snapshot: &mut RecordSet, context: &RepairContext<'_>, now_ms: u64) -> bool {
-    let known = context.known;
+pub(super) fn relieve(records: &mut RecordSet, context: &RepairContext<'_>, now_ms: u64) -> bool {
+    let observed = context.observed;
     let (kind, mut due) = (OperationKind::Repair, Vec::new());
-    for node in known.full.iter().copied().filter(|node| is_due(snapshot, known, *node, now_ms)) {
-        let failures = may_begin(&snapshot.operations, kind, node, now_ms);
+    for node in
+        observed.full.iter().copied().filter(|node| is_due(records, observed, *node, now_ms))
+    {
+        let failures = check_backoff(&records.operations, kind, node, now_ms);
         due.extend(failures.map(|failures| (node, failures)));
     }
     if due.is_empty() {
         return false;
     }
     let nodes: Vec<u64> = due.iter().map(|(node, _)| *node).collect();
-    let (mut movable, mut changed) = (moves_from(snapshot, context, &nodes), false);
+    let (mut movable, mut changed) = (moves_from(records, context, &nodes), false);
     for (node, failures) in due {
-        let Some(disk) = known.disks.get(&node) else { continue };
-        let its = movable.iter().copied().filter(|step| step.from_node == node);
-        let moves = enough(*disk, its.collect());
+        let Some(disk) = observed.disks.get(&node) else { continue };
+        let node_moves = movable.iter().copied().filter(|step| step.from_node == node);
+        let moves = select_moves(*disk, node_moves.collect());
         // One move per shard at a time: the next node sheds other shards.
         movable.retain(|step| moves.iter().all(|taken| taken.shard != step.shard));
         changed |= begin(
-            snapshot,
+            records,
             OperationSpec { kind, node, moves, failures, ..OperationSpec::default() },
             now_ms,
         );
@@ -47,44 +49,44 @@ pub(super) fn relieve(snapshot: &mut RecordSet, context: &RepairContext<'_>, now
 }
 
 /// Returns whether a full node is due for another round of moves.
-fn is_due(snapshot: &RecordSet, known: &ObservedState, node: u64, now_ms: u64) -> bool {
-    let its =
-        |known: &&v1::ClusterOperation| known.kind() == OperationKind::Repair && known.node == node;
-    let last = snapshot.operations.list.iter().rev().find(its);
+fn is_due(records: &RecordSet, observed: &ObservedState, node: u64, now_ms: u64) -> bool {
+    let is_repair =
+        |op: &&v1::ClusterOperation| op.kind() == OperationKind::Repair && op.node == node;
+    let last = records.operations.list.iter().rev().find(is_repair);
     let is_early = last.is_some_and(|last| now_ms < last.ended_ms.saturating_add(COOLDOWN_MS));
-    let is_active = snapshot.operations.active().any(|known| its(&known));
+    let is_active = records.operations.active().any(|it| is_repair(&it));
     // Removed replicas take space until their files are deleted.
-    let is_removing = snapshot.leaving.iter().any(|leaving| leaving.node == node);
-    let mut nodes = snapshot.map.nodes.iter();
-    let serves = nodes.any(|known| known.id == node && known.state() == NodeState::Active);
-    serves && !is_early && !is_active && !is_removing && !known.silent.contains_key(&node)
+    let is_removing = records.leaving.iter().any(|leaving| leaving.node == node);
+    let mut nodes = records.map.nodes.iter();
+    let serves = nodes.any(|it| it.id == node && it.state() == NodeState::Active);
+    serves && !is_early && !is_active && !is_removing && !observed.unreachable.contains_key(&node)
 }
 
 /// Returns all moves that could free space on these nodes, from a single plan.
 fn moves_from(
-    snapshot: &RecordSet,
+    records: &RecordSet,
     context: &RepairContext<'_>,
     nodes: &[u64],
 ) -> Vec<v1::PlannedMove> {
-    let mut view = view(snapshot, context.known, context.now, false);
-    let leave = view.nodes.iter_mut().filter(|view| nodes.contains(&view.id.0));
-    leave.for_each(|view| view.role = NodeRole::Leaves);
-    let plan = placement::plan(&view, &settings(snapshot, context.known, Goal::Repair));
+    let mut view = view(records, context.observed, context.now, false);
+    let full_nodes = view.nodes.iter_mut().filter(|view| nodes.contains(&view.id.0));
+    full_nodes.for_each(|view| view.role = NodeRole::Departing);
+    let plan = placement::plan(&view, &settings(records, context.observed, Goal::Repair));
     let mut movable = moves_of(&plan);
-    movable.retain(|step| step.to_node != 0 && context.free.contains(&step.shard));
+    movable.retain(|step| step.to_node != 0 && context.movable.contains(&step.shard));
     movable
 }
 
 /// Selects just enough moves to free the required space, since they fill other disks.
-fn enough(disk: Disk, mut movable: Vec<v1::PlannedMove>) -> Vec<v1::PlannedMove> {
+fn select_moves(disk: Disk, mut movable: Vec<v1::PlannedMove>) -> Vec<v1::PlannedMove> {
     movable.sort_by_key(|step| (step.bytes, step.shard));
-    let mut lacking = disk.shortfall();
+    let mut shortfall = disk.shortfall();
     let mut moves = Vec::new();
-    while lacking > 0 && !movable.is_empty() {
+    while shortfall > 0 && !movable.is_empty() {
         // The smallest sufficient move, or else the largest.
-        let enough = movable.partition_point(|step| step.bytes < lacking);
-        let step = movable.remove(enough.min(movable.len() - 1));
-        lacking = lacking.saturating_sub(step.bytes);
+        let index = movable.partition_point(|step| step.bytes < shortfall);
+        let step = movable.remove(index.min(movable.len() - 1));
+        shortfall = shortfall.saturating_sub(step.bytes);
         moves.push(step);
     }
     moves

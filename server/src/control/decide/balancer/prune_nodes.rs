@@ -10,7 +10,7 @@ use coracle_proto::v1;
 use tokio::time::Instant;
 use v1::NodeState;
 
-use crate::control::decide::operations::holds;
+use crate::control::decide::operations::hosts_replicas;
 use crate::control::observed::ObservedState;
 use crate::control::records::RecordSet;
 
@@ -24,28 +24,28 @@ const UNREACHABLE_MAX: usize = NODES_MAX / 2;
 const PRUNE_AFTER: Duration = Duration::from_secs(60);
 
 /// Prunes the oldest departed nodes. Returns whether there were too many.
-pub(super) fn prune(snapshot: &mut RecordSet, known: &ObservedState, now: Instant) -> bool {
-    let is_idle = |node: &&v1::Node| {
-        let silent = known.silent.get(&node.id);
-        silent.is_some_and(|since| now.duration_since(*since) >= PRUNE_AFTER)
-            && !holds(&snapshot.map, node.id)
+pub(super) fn prune(records: &mut RecordSet, observed: &ObservedState, now: Instant) -> bool {
+    let is_prunable = |node: &&v1::Node| {
+        let unreachable = observed.unreachable.get(&node.id);
+        unreachable.is_some_and(|since| now.duration_since(*since) >= PRUNE_AFTER)
+            && !hosts_replicas(&records.map, node.id)
     };
-    let (past, others): (Vec<&v1::Node>, Vec<&v1::Node>) = snapshot
+    let (removed, others): (Vec<&v1::Node>, Vec<&v1::Node>) = records
         .map
         .nodes
         .iter()
         .partition(|node| matches!(node.state(), NodeState::Gone | NodeState::Decommissioned));
-    let away =
-        others.into_iter().filter(|node| known.is_node_lost(node, &snapshot.operations, now));
-    let past = oldest(past.into_iter().filter(is_idle), REMOVED_MAX);
-    let gone = &past | &oldest(away.filter(is_idle), UNREACHABLE_MAX);
-    snapshot.map.nodes.retain(|node| !gone.contains(&node.id));
-    !gone.is_empty()
+    let lost =
+        others.into_iter().filter(|node| observed.is_node_lost(node, &records.operations, now));
+    let removed = oldest(removed.into_iter().filter(is_prunable), REMOVED_MAX);
+    let pruned = &removed | &oldest(lost.filter(is_prunable), UNREACHABLE_MAX);
+    records.map.nodes.retain(|node| !pruned.contains(&node.id));
+    !pruned.is_empty()
 }
 
-/// Returns all but the newest `stay` nodes.
-fn oldest<'a>(nodes: impl Iterator<Item = &'a v1::Node>, stay: usize) -> BTreeSet<u64> {
+/// Returns all but the newest `keep` nodes.
+fn oldest<'a>(nodes: impl Iterator<Item = &'a v1::Node>, keep: usize) -> BTreeSet<u64> {
     let nodes: BTreeSet<u64> = nodes.map(|node| node.id).collect();
-    let surplus = nodes.len().saturating_sub(stay);
+    let surplus = nodes.len().saturating_sub(keep);
     nodes.into_iter().take(surplus).collect()
 }

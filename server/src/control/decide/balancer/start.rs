@@ -20,14 +20,12 @@ pub(super) fn last_ended(
     kind: OperationKind,
     node: u64,
 ) -> Option<&v1::ClusterOperation> {
-    let same = |known: &&v1::ClusterOperation| {
-        known.kind() == kind && known.node == node && !is_active(known)
-    };
+    let same = |op: &&v1::ClusterOperation| op.kind() == kind && op.node == node && !is_active(op);
     operations.list.iter().rev().find(same)
 }
 
 /// Returns the number of consecutive failures, or `None` during the backoff.
-pub(super) fn may_begin(
+pub(super) fn check_backoff(
     operations: &Operations,
     kind: OperationKind,
     node: u64,
@@ -43,24 +41,24 @@ pub(super) fn may_begin(
 }
 
 /// Starts an operation. A retry replaces its failed predecessor in the history.
-pub(super) fn begin(snapshot: &mut RecordSet, work: OperationSpec, now_ms: u64) -> bool {
-    let (kind, node, failures) = (work.kind, work.node, work.failures);
-    if work.moves.is_empty() && work.transfers.is_empty() {
+pub(super) fn begin(records: &mut RecordSet, spec: OperationSpec, now_ms: u64) -> bool {
+    let (kind, node, failures) = (spec.kind, spec.node, spec.failures);
+    if spec.moves.is_empty() && spec.transfers.is_empty() {
         return false;
     }
     let is_repair = kind == OperationKind::Repair;
     // Record the preemption even if the repair cannot start until the preempted operations end.
     let preempted = is_repair
-        && operations::check_capacity(&snapshot.operations, kind).is_ok()
-        && operations::preempt(&mut snapshot.operations, kind, &work.moves);
-    match operations::begin(snapshot, work, now_ms) {
+        && operations::check_capacity(&records.operations, kind).is_ok()
+        && operations::preempt(&mut records.operations, kind, &spec.moves);
+    match operations::begin(records, spec, now_ms) {
         Ok(id) => {
-            let is_older = |known: &v1::ClusterOperation| {
-                known.id != id
-                    && (known.kind(), known.node) == (kind, node)
-                    && known.state() == OperationState::Failed
+            let is_older = |op: &v1::ClusterOperation| {
+                op.id != id
+                    && (op.kind(), op.node) == (kind, node)
+                    && op.state() == OperationState::Failed
             };
-            snapshot.operations.list.retain(|known| failures == 0 || !is_older(known));
+            records.operations.list.retain(|op| failures == 0 || !is_older(op));
             true
         }
         Err(why) => {

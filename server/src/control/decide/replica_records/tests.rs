@@ -7,7 +7,7 @@ fn replica(id: u64, node: u64, role: v1::ReplicaRole, joining: bool) -> v1::Repl
 }
 
 /// Five nodes in zones a, b, c, a, b; the meta group and two shards on the first three.
-fn snapshot() -> RecordSet {
+fn fixture() -> RecordSet {
     let shard = |id: u64, start, end| v1::Shard {
         id,
         start,
@@ -40,26 +40,26 @@ fn snapshot() -> RecordSet {
     }
 }
 
-fn silent(node: u64) -> Constraints {
-    Constraints { silent: BTreeMap::from([(node, Instant::now())]), ..Constraints::default() }
+fn with_unreachable(node: u64) -> Constraints {
+    Constraints { unreachable: BTreeMap::from([(node, Instant::now())]), ..Constraints::default() }
 }
 
-fn learners(snapshot: &RecordSet) -> Vec<(u64, u64, u64, bool)> {
+fn learners(records: &RecordSet) -> Vec<(u64, u64, u64, bool)> {
     let of = |shard: &v1::Shard| {
         let learners = shard.replicas.iter().filter(|replica| !is_voter(replica));
         learners.map(|r| (shard.id, r.id, r.node, r.joining)).collect::<Vec<_>>()
     };
-    snapshot.map.shards.iter().flat_map(of).collect()
+    records.map.shards.iter().flat_map(of).collect()
 }
 
 #[test]
 fn plan_is_recorded_once_under_fresh_ids() {
-    let mut records = snapshot();
-    let nobody = Constraints::default();
-    assert!(apply_plan(&mut records, &nobody));
+    let mut records = fixture();
+    let none = Constraints::default();
+    assert!(apply_plan(&mut records, &none));
     assert_eq!(learners(&records), [(1, 10, 4, true), (2, 11, 4, true)], "and none of shard 0");
     assert_eq!(records.ids.next_replica, 12);
-    assert!(!apply_plan(&mut records, &nobody));
+    assert!(!apply_plan(&mut records, &none));
     assert!(apply_change(&mut records, &ReplicaChange::Settle { shard: 1, replica: 10 }));
     assert!(!apply_change(&mut records, &ReplicaChange::Settle { shard: 1, replica: 10 }));
     assert_eq!(learners(&records), [(1, 10, 4, false), (2, 11, 4, true)]);
@@ -67,7 +67,7 @@ fn plan_is_recorded_once_under_fresh_ids() {
 
 #[test]
 fn full_node_sheds_read_replicas_once_replaced() {
-    let mut records = snapshot();
+    let mut records = fixture();
     records.map.read_replicas[0].zone.clear();
     records.map.shards.truncate(2);
     records.map.shards[1].replicas.push(replica(8, 4, v1::ReplicaRole::Learner, false));
@@ -84,20 +84,20 @@ fn full_node_sheds_read_replicas_once_replaced() {
 
 #[test]
 fn read_replicas_of_a_lost_node_are_replaced() {
-    let mut records = snapshot();
+    let mut records = fixture();
     records.map.shards.truncate(2);
     records.map.shards[1].replicas.push(replica(8, 4, v1::ReplicaRole::Learner, false));
-    let lost = Constraints { shedding: [4].into(), ..silent(4) };
+    let lost = Constraints { shedding: [4].into(), ..with_unreachable(4) };
     assert!(!apply_plan(&mut records, &lost), "no other node is in its zone");
     records.map.read_replicas[0].zone.clear();
-    assert!(!apply_plan(&mut records, &silent(4)), "the node may return");
+    assert!(!apply_plan(&mut records, &with_unreachable(4)), "the node may return");
     assert!(apply_plan(&mut records, &lost));
     assert_eq!(learners(&records), [(1, 8, 4, false), (1, 10, 5, true)]);
 }
 
 #[test]
 fn node_receives_one_replacement_at_a_time() {
-    let mut records = snapshot();
+    let mut records = fixture();
     records.map.read_replicas[0].zone.clear();
     for (shard, id) in [(1, 10), (2, 11)] {
         records.map.shards[shard].replicas.push(replica(id, 4, v1::ReplicaRole::Learner, false));
@@ -115,7 +115,7 @@ fn node_receives_one_replacement_at_a_time() {
 
 #[test]
 fn only_a_few_join_at_a_time() {
-    let mut records = snapshot();
+    let mut records = fixture();
     let shard = records.map.shards[2].clone();
     for id in 3..20 {
         let mut more = v1::Shard { id, ..shard.clone() };
@@ -125,7 +125,7 @@ fn only_a_few_join_at_a_time() {
     assert!(apply_plan(&mut records, &Constraints::default()));
     assert_eq!(learners(&records).len(), JOINING_MAX);
     assert!(!apply_plan(&mut records, &Constraints::default()));
-    let waiting = silent(4);
+    let waiting = with_unreachable(4);
     records.map.read_replicas[0].zone = String::new();
     assert!(apply_plan(&mut records.clone(), &waiting), "an unreachable node blocks no others");
     let stalled = learners(&records).iter().map(|(_, replica, _, _)| *replica).collect();
@@ -140,13 +140,13 @@ fn only_a_few_join_at_a_time() {
 
 #[test]
 fn leaving_replica_blocks_its_node_until_destroyed() {
-    let mut records = snapshot();
+    let mut records = fixture();
     apply_plan(&mut records, &Constraints::default());
     records.map.read_replicas.clear();
     assert!(apply_plan(&mut records, &Constraints::default()));
     assert_eq!(learners(&records), []);
-    let left: Vec<_> = records.leaving.iter().map(|l| (l.shard, l.replica, l.node)).collect();
-    assert_eq!(left, [(1, 10, 4), (2, 11, 4)]);
+    let leaving: Vec<_> = records.leaving.iter().map(|l| (l.shard, l.replica, l.node)).collect();
+    assert_eq!(leaving, [(1, 10, 4), (2, 11, 4)]);
     assert!(!apply_plan(&mut records, &Constraints::default()));
     // A new replica waits until the node has destroyed the previous one.
     records.map.read_replicas.push(v1::ReadReplicas { zone: "a".to_owned(), learners: 1 });
@@ -159,17 +159,17 @@ fn leaving_replica_blocks_its_node_until_destroyed() {
 
 #[test]
 fn unreachable_node_gets_no_replicas() {
-    let mut records = snapshot();
-    let silent = silent(4);
-    assert!(!apply_plan(&mut records, &silent));
+    let mut records = fixture();
+    let unreachable = with_unreachable(4);
+    assert!(!apply_plan(&mut records, &unreachable));
     records.map.read_replicas[0].zone = String::new();
-    assert!(apply_plan(&mut records, &silent));
+    assert!(apply_plan(&mut records, &unreachable));
     assert_eq!(learners(&records), [(1, 10, 5, true), (2, 11, 5, true)]);
 }
 
 #[test]
 fn stale_stray_report_changes_nothing() {
-    let mut records = snapshot();
+    let mut records = fixture();
     apply_plan(&mut records, &Constraints::default());
     let stray = |replica| ReplicaChange::Withdraw { shard: 1, replica, node: 4, stray: true };
     assert!(!apply_change(&mut records, &stray(10)), "it was recorded meanwhile");
@@ -178,9 +178,9 @@ fn stale_stray_report_changes_nothing() {
     records.ids.next_replica = 13;
     assert!(apply_change(&mut records, &stray(12)));
     assert!(!apply_change(&mut records, &stray(12)), "already leaving");
-    let known = ReplicaChange::Withdraw { shard: 1, replica: 10, node: 4, stray: false };
-    assert!(apply_change(&mut records, &known));
-    assert!(!apply_change(&mut records, &known));
+    let withdraw = ReplicaChange::Withdraw { shard: 1, replica: 10, node: 4, stray: false };
+    assert!(apply_change(&mut records, &withdraw));
+    assert!(!apply_change(&mut records, &withdraw));
     let voter = ReplicaChange::Withdraw { shard: 1, replica: 4, node: 1, stray: false };
     assert!(!apply_change(&mut records, &voter));
     assert!(apply_change(&mut records, &ReplicaChange::Epoch { shard: 1, epoch: 3 }));
@@ -192,16 +192,16 @@ fn stale_stray_report_changes_nothing() {
 
 #[test]
 fn failed_targets_are_avoided() {
-    let records = snapshot();
+    let records = fixture();
     let applied = |zone: &str, avoided| {
         let mut records = records.clone();
         records.map.read_replicas[0].zone = zone.to_owned();
         apply_plan(&mut records, &Constraints { avoided, ..Constraints::default() });
         learners(&records).iter().map(|(shard, _, node, _)| (*shard, *node)).collect::<Vec<_>>()
     };
-    let place = Avoided { places: [(1, 4)].into(), ..Avoided::default() };
-    assert_eq!(applied("a", place.clone()), [(2, 4)], "only s1 avoids n4");
-    assert_eq!(applied("", place), [(1, 5), (2, 4)]);
+    let target = Avoided { targets: [(1, 4)].into(), ..Avoided::default() };
+    assert_eq!(applied("a", target.clone()), [(2, 4)], "only s1 avoids n4");
+    assert_eq!(applied("", target), [(1, 5), (2, 4)]);
     let node = Avoided { nodes: [4].into(), ..Avoided::default() };
     assert_eq!(applied("a", node.clone()), []);
     assert_eq!(applied("", node), [(1, 5), (2, 5)]);
@@ -209,7 +209,7 @@ fn failed_targets_are_avoided() {
 
 #[test]
 fn map_copies_the_voters_of_the_group() {
-    let mut records = snapshot();
+    let mut records = fixture();
     let voters = |records: &RecordSet| {
         let replicas = records.map.shards[1].replicas.iter();
         replicas.filter(|r| is_voter(r)).map(|r| (r.id, r.node)).collect::<Vec<_>>()
@@ -222,8 +222,8 @@ fn map_copies_the_voters_of_the_group() {
         voters: voters.to_vec(),
     };
     let role = v1::ReplicaRole::Learner;
-    let comes = v1::Replica { becomes_voter: true, replaces: 5, ..replica(70, 4, role, true) };
-    records.map.shards[1].replicas.push(comes);
+    let incoming = v1::Replica { becomes_voter: true, replaces: 5, ..replica(70, 4, role, true) };
+    records.map.shards[1].replicas.push(incoming);
     let moved = [(4, 1), (6, 3), (70, 4)];
     records.map.shards[1].epoch = 3;
     assert!(!apply_change(&mut records, &change(2, &moved)), "the group has changed since");
@@ -232,14 +232,14 @@ fn map_copies_the_voters_of_the_group() {
     assert_eq!((voters(&records), records.map.shards[1].epoch), (moved.to_vec(), 4));
     let settled = records.map.shards[1].replicas[2];
     assert_eq!(settled, replica(70, 4, v1::ReplicaRole::Voter, false));
-    let left =
+    let leaving =
         |shard, replica, node| peer::LeavingReplica { shard, replica, node, ..Default::default() };
-    assert_eq!(records.leaving, [left(1, 5, 2)], "it awaits deletion");
+    assert_eq!(records.leaving, [leaving(1, 5, 2)], "it awaits deletion");
     assert!(!apply_change(&mut records, &change(4, &moved)), "the map is current");
 
     // A replica that was abandoned just as its group promoted it stays.
-    records.leaving.push(left(1, 71, 5));
+    records.leaving.push(leaving(1, 71, 5));
     assert!(apply_change(&mut records, &change(6, &[(4, 1), (70, 4), (71, 5)])));
     assert_eq!(voters(&records), [(4, 1), (70, 4), (71, 5)]);
-    assert_eq!(records.leaving, [left(1, 5, 2), left(1, 6, 3)]);
+    assert_eq!(records.leaving, [leaving(1, 5, 2), leaving(1, 6, 3)]);
 }

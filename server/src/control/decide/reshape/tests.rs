@@ -17,9 +17,9 @@ use world::{HALF, L, R, World, replica, world};
 
 #[test]
 fn split_records_a_colocated_child() {
-    for trouble in 0..4 {
+    for delay in 0..4 {
         let mut world = world();
-        world.delay_every = if trouble == 1 { 0 } else { trouble };
+        world.delay_every = if delay == 1 { 0 } else { delay };
         let id = world.split();
         let ended = world.run(id);
         assert_eq!(ended.state(), OperationState::Done);
@@ -32,7 +32,7 @@ fn split_records_a_colocated_child() {
         assert!(child.replicas.iter().all(|it| it.id >= 100 && it.replaces == 0 && !it.joining));
         assert_eq!((left.epoch, child.epoch), (6, 6));
         world.deliver();
-        assert_eq!(world.taken, ["Plan", "Split"].map(str::to_owned).into());
+        assert_eq!(world.steps, ["Plan", "Split"].map(str::to_owned).into());
     }
 }
 
@@ -40,11 +40,11 @@ fn split_records_a_colocated_child() {
 fn a_split_waits_for_moves_and_is_planned_again_when_members_have_changed() {
     let mut world = world();
     let id = world.split();
-    world.snapshot.map.shards[1]
+    world.records.map.shards[1]
         .replicas
         .push(v1::Replica { joining: true, ..replica(50, 5, ReplicaRole::Learner) });
     assert!(matches!(world.step(id), Action::Wait(_)));
-    world.snapshot.map.shards[1].replicas.pop();
+    world.records.map.shards[1].replicas.pop();
     world.step(id);
     let first = world.operation(id).split.expect("a split");
     assert_eq!((first.step(), first.child, first.epoch), (SplitStep::Split, 3, 5));
@@ -52,7 +52,7 @@ fn a_split_waits_for_moves_and_is_planned_again_when_members_have_changed() {
     let group = world.groups.get_mut(&L).expect("group exists");
     group.epoch += 1;
     assert_eq!(world.step(id), Action::Record(ReshapeChange::SplitAgain { epoch: 6 }));
-    world.snapshot.map.shards[1].epoch = 6;
+    world.records.map.shards[1].epoch = 6;
     let ended = world.run(id);
     let split = ended.split.expect("a split");
     assert_eq!((ended.state, split.child, split.attempts), (OperationState::Done.into(), 4, 1));
@@ -65,18 +65,18 @@ fn a_split_waits_for_no_node_that_has_only_files_to_remove() {
     let id = world.split();
     let (shard, replica, node) = (L, 19, 9);
     let left = peer::LeavingReplica { shard, replica, node, ..Default::default() };
-    world.snapshot.leaving.push(left);
+    world.records.leaving.push(left);
     let operation = world.operation(id);
-    let waits = next(&world.snapshot, &operation, &world.seen());
-    assert!(matches!(waits, Action::Wait(_)), "it may still be a member: {waits:?}");
-    let seen = ReshapeFacts { left_behind: BTreeSet::from([replica]), ..world.seen() };
-    let Action::Record(entry) = next(&world.snapshot, &operation, &seen) else {
+    let action = next(&world.records, &operation, &world.facts());
+    assert!(matches!(action, Action::Wait(_)), "it may still be a member: {action:?}");
+    let facts = ReshapeFacts { stranded: BTreeSet::from([replica]), ..world.facts() };
+    let Action::Record(change) = next(&world.records, &operation, &facts) else {
         panic!("it waits")
     };
     assert!(apply_change(
-        &mut world.snapshot,
+        &mut world.records,
         id,
-        (Precondition::of(&operation), &entry),
+        (Precondition::of(&operation), &change),
         world.now_ms
     ));
     assert_eq!(world.operation(id).split.expect("a split").step(), SplitStep::Split);
@@ -85,19 +85,19 @@ fn a_split_waits_for_no_node_that_has_only_files_to_remove() {
 #[test]
 fn reshapes_on_a_node_are_paced() {
     let mut world = world();
-    let pause_ms = world.snapshot.operations.split_pause_ms();
+    let pause_ms = world.records.operations.split_pause_ms();
     let begin = |world: &mut World, shard, at| {
-        let work = SplitSpec { shard, at, ..SplitSpec::default() };
-        begin_split(&mut world.snapshot, work, world.now_ms).expect("no conflict")
+        let spec = SplitSpec { shard, at, ..SplitSpec::default() };
+        begin_split(&mut world.records, spec, world.now_ms).expect("no conflict")
     };
     let step = |world: &World, id| world.operation(id).split.expect("a split").step();
     // Both splits are requested together and share two of three nodes.
     let (first, second) = (begin(&mut world, L, HALF / 2), begin(&mut world, R, HALF + HALF / 2));
-    let on = Precondition::of(&world.operation(second));
+    let expected = Precondition::of(&world.operation(second));
     world.step(first);
     assert_eq!(step(&world, first), SplitStep::Split, "the first split does not wait");
     let plan = ReshapeChange::PlanSplit { left_behind: BTreeSet::new() };
-    let planned = apply_change(&mut world.snapshot, second, (on, &plan), world.now_ms);
+    let planned = apply_change(&mut world.records, second, (expected, &plan), world.now_ms);
     assert!(!planned, "a decision from before the first split is stale");
     let ended_ms = world.run(first).ended_ms;
     while step(&world, second) == SplitStep::Plan {
@@ -106,7 +106,7 @@ fn reshapes_on_a_node_are_paced() {
     assert!((ended_ms + pause_ms..ended_ms + pause_ms + 50).contains(&world.now_ms));
     // On nodes without a recent reshape, a split starts immediately.
     let ended_ms = world.run(second).ended_ms;
-    world.snapshot.map.shards[1].replicas.iter_mut().for_each(|replica| replica.node += 10);
+    world.records.map.shards[1].replicas.iter_mut().for_each(|replica| replica.node += 10);
     let third = begin(&mut world, L, HALF / 4);
     world.step(third);
     assert_eq!(step(&world, third), SplitStep::Split);
@@ -118,12 +118,12 @@ fn merges_and_splits_pace_each_other() {
     let mut world = world();
     let split = world.split();
     let ended_ms = world.run(split).ended_ms;
-    let pause_ms = world.snapshot.operations.split_pause_ms();
-    let merge = begin_merge(&mut world.snapshot, (L, 3), 0, world.now_ms).expect("neighbours");
-    world.until(merge, MergeStep::Freeze);
+    let pause_ms = world.records.operations.split_pause_ms();
+    let merge = begin_merge(&mut world.records, (L, 3), 0, world.now_ms).expect("neighbours");
+    world.run_until(merge, MergeStep::Freeze);
     assert!(world.now_ms >= ended_ms + pause_ms, "the shard serves during the pause");
-    let work = SplitSpec { shard: R, at: HALF + HALF / 2, ..SplitSpec::default() };
-    let other = begin_split(&mut world.snapshot, work, world.now_ms).expect("no conflict");
+    let spec = SplitSpec { shard: R, at: HALF + HALF / 2, ..SplitSpec::default() };
+    let other = begin_split(&mut world.records, spec, world.now_ms).expect("no conflict");
     assert_eq!(world.step(other), Action::Wait(PACING_MESSAGE.to_owned()));
     let ended_ms = world.run(merge).ended_ms;
     let began_ms = world.run(other).ended_ms;
@@ -138,7 +138,7 @@ fn a_split_that_is_cancelled_never_happens_afterwards() {
     world.delay_every = 1;
     assert!(matches!(world.step(id), Action::Send(_)));
     world.delay_every = 0;
-    let mut list = world.snapshot.operations.list.iter_mut();
+    let mut list = world.records.operations.list.iter_mut();
     list.next().expect("operation exists").cancelling = true;
     let ended = world.run(id);
     assert_eq!(ended.state(), OperationState::Cancelled);
@@ -154,11 +154,11 @@ fn a_split_that_is_cancelled_never_happens_afterwards() {
 
 #[test]
 fn merge_runs_all_steps_and_cleans_up() {
-    for trouble in [0, 2, 3, 4] {
+    for delay in [0, 2, 3, 4] {
         let mut world = world();
-        world.delay_every = trouble;
+        world.delay_every = delay;
         let id = world.merge();
-        let mut serves = 0;
+        let mut frozen_ms = 0;
         let mut frozen_since = None;
         let ended = loop {
             if has_ended(world.operation(id).state()) {
@@ -168,13 +168,13 @@ fn merge_runs_all_steps_and_cleans_up() {
             match world.groups[&R].frozen_for != 0 && world.shard(R).is_some() {
                 true => {
                     let since = *frozen_since.get_or_insert(world.now_ms);
-                    serves = serves.max(world.now_ms - since);
+                    frozen_ms = frozen_ms.max(world.now_ms - since);
                 }
                 false => frozen_since = None,
             }
         };
         assert_eq!(ended.state(), OperationState::Done, "{}", ended.message);
-        assert!(serves <= FREEZE_MAX_MS + 50, "{serves} ms");
+        assert!(frozen_ms <= FREEZE_MAX_MS + 50, "{frozen_ms} ms");
         assert_eq!(ended.moves.len(), 1, "one move from n4 to n1");
         let left = world.shard(L).expect("shard exists");
         assert_eq!((left.start, left.end), (0, 0));
@@ -183,7 +183,7 @@ fn merge_runs_all_steps_and_cleans_up() {
         assert_eq!((left.epoch, group.merging), (group.epoch, 0));
         world.deliver();
         let all = ["Gather", "Prepare", "Freeze", "Absorb", "Flush", "End"];
-        assert!(all.iter().all(|step| world.taken.contains(*step)), "{:?}", world.taken);
+        assert!(all.iter().all(|step| world.steps.contains(*step)), "{:?}", world.steps);
     }
 }
 
@@ -196,14 +196,14 @@ fn absorbed_replicas_are_recorded_as_leaving() {
     }
     let right: Vec<u64> = world.groups[&R].replicas.iter().map(|replica| replica.id).collect();
     let behind = world.groups[&L].replicas[0].id;
-    world.groups.get_mut(&L).expect("group exists").behind.insert(behind);
+    world.groups.get_mut(&L).expect("group exists").stalled.insert(behind);
     assert!(matches!(world.step(id), Action::Wait(_)), "a replica may still need the files");
-    world.groups.get_mut(&L).expect("group exists").behind.clear();
-    let entry = next(&world.snapshot, &world.operation(id), &world.seen());
-    assert_eq!(entry, Action::Record(ReshapeChange::Flushed));
-    let on = Precondition::of(&world.operation(id));
-    apply_change(&mut world.snapshot, id, (on, &ReshapeChange::Flushed), world.now_ms);
-    let leaving: Vec<u64> = world.snapshot.leaving.iter().map(|it| it.replica).collect();
+    world.groups.get_mut(&L).expect("group exists").stalled.clear();
+    let change = next(&world.records, &world.operation(id), &world.facts());
+    assert_eq!(change, Action::Record(ReshapeChange::Flushed));
+    let expected = Precondition::of(&world.operation(id));
+    apply_change(&mut world.records, id, (expected, &ReshapeChange::Flushed), world.now_ms);
+    let leaving: Vec<u64> = world.records.leaving.iter().map(|it| it.replica).collect();
     assert_eq!(leaving, right);
 }
 
@@ -215,7 +215,7 @@ fn incomplete_freeze_is_cancelled_and_retried() {
         world.step(id);
     }
     let slow = world.groups[&R].replicas[0].id;
-    world.groups.get_mut(&R).expect("group exists").behind.insert(slow);
+    world.groups.get_mut(&R).expect("group exists").stalled.insert(slow);
     let began = world.now_ms;
     while world.operation(id).merge.expect("a merge").step() == MergeStep::Freeze {
         world.step(id);
@@ -226,7 +226,7 @@ fn incomplete_freeze_is_cancelled_and_retried() {
     }
     assert_eq!(world.groups[&R].frozen_for, 0, "the shard is thawed");
     assert!(world.operation(id).message.contains("half a second"));
-    world.groups.get_mut(&R).expect("group exists").behind.clear();
+    world.groups.get_mut(&R).expect("group exists").stalled.clear();
     let ended = world.run(id);
     assert_eq!((ended.state(), ended.merge.expect("a merge").attempts), (OperationState::Done, 1));
     // If a replica never freezes, the merge fails and both shards are unchanged.
@@ -239,7 +239,7 @@ fn incomplete_freeze_is_cancelled_and_retried() {
     let mut rounds = 0;
     while !has_ended(world.operation(id).state()) {
         let frozen = world.operation(id).merge.expect("a merge").step() == MergeStep::Freeze;
-        let behind = &mut world.groups.get_mut(&R).expect("group exists").behind;
+        let behind = &mut world.groups.get_mut(&R).expect("group exists").stalled;
         *behind = if frozen { [slow].into() } else { BTreeSet::new() };
         world.step(id);
         rounds += 1;
@@ -264,7 +264,7 @@ fn cancel_before_commit_fences_delayed_commands() {
         world.step(id);
         world.delay_every = 0;
         let request = v1::ControlOperationRequest { id, control: OperationControl::Cancel.into() };
-        crate::control::api::admin::control(&mut world.snapshot, &request, world.now_ms)
+        crate::control::api::admin::control(&mut world.records, &request, world.now_ms)
             .expect("allowed");
         let ended = world.run(id);
         assert_eq!(ended.state(), OperationState::Cancelled, "{stop:?}");
@@ -280,7 +280,7 @@ fn cancel_before_commit_fences_delayed_commands() {
         }
         let request = v1::ControlOperationRequest { id, control: OperationControl::Cancel.into() };
         let refused =
-            crate::control::api::admin::control(&mut world.snapshot, &request, world.now_ms);
+            crate::control::api::admin::control(&mut world.records, &request, world.now_ms);
         assert!(refused.is_err(), "{late:?}: the merge is committed");
         assert_eq!(world.run(id).state(), OperationState::Done);
     }
@@ -296,23 +296,23 @@ fn two_controllers_record_each_step_once() {
             break;
         }
         // A paused controller makes the same decision and records it after the other has moved on.
-        let stale = next(&world.snapshot, &operation, &world.seen());
+        let stale = next(&world.records, &operation, &world.facts());
         world.step(id);
         world.step(id);
-        if let Action::Record(entry) = &stale {
+        if let Action::Record(change) = &stale {
             let before = world.operation(id).merge.expect("a merge").step();
             let ended = has_ended(world.operation(id).state());
             apply_change(
-                &mut world.snapshot,
+                &mut world.records,
                 id,
-                (Precondition::of(&operation), entry),
+                (Precondition::of(&operation), change),
                 world.now_ms,
             );
             world.check();
             let after = world.operation(id).merge.expect("a merge").step();
             assert!(
-                ended || before == after || matches!(entry, ReshapeChange::Gather { .. }),
-                "{entry:?}"
+                ended || before == after || matches!(change, ReshapeChange::Gather { .. }),
+                "{change:?}"
             );
         }
     }
@@ -326,7 +326,7 @@ fn dead_node_aborts_only_uncommitted_merges() {
     while world.operation(id).merge.expect("a merge").step() != MergeStep::Prepare {
         world.step(id);
     }
-    world.silent.insert(2);
+    world.unreachable.insert(2);
     while world.operation(id).merge.expect("a merge").step() != MergeStep::Gather {
         world.step(id);
     }
@@ -338,7 +338,7 @@ fn dead_node_aborts_only_uncommitted_merges() {
     while world.operation(id).merge.expect("a merge").step() != MergeStep::Absorb {
         world.step(id);
     }
-    world.silent.insert(2);
+    world.unreachable.insert(2);
     for _ in 0..20 {
         world.step(id);
     }
@@ -351,7 +351,7 @@ fn dead_node_aborts_only_uncommitted_merges() {
 fn unpaired_read_replicas_are_withdrawn() {
     let mut world = world();
     let learner = |id, node| replica(id, node, ReplicaRole::Learner);
-    world.snapshot.map.shards[1].replicas.push(learner(60, 5));
+    world.records.map.shards[1].replicas.push(learner(60, 5));
     world.settle();
     let id = world.merge();
     let ended = world.run(id);
@@ -360,8 +360,8 @@ fn unpaired_read_replicas_are_withdrawn() {
     assert!(left.replicas.iter().all(|replica| replica.node != 5));
     // A read replica may stay on a node where the other shard has a voter.
     let mut world = super::tests::world();
-    world.snapshot.map.shards[1].replicas.push(learner(60, 4));
-    world.snapshot.map.shards[2].replicas.push(learner(61, 1));
+    world.records.map.shards[1].replicas.push(learner(60, 4));
+    world.records.map.shards[2].replicas.push(learner(61, 1));
     world.settle();
     let id = world.merge();
     assert_eq!(world.run(id).state(), OperationState::Done);
@@ -373,13 +373,13 @@ fn split_and_merge_undo_each_other() {
     let id = world.split();
     world.run(id);
     let request = v1::ControlOperationRequest { id, control: OperationControl::Undo.into() };
-    let undo = crate::control::api::admin::control(&mut world.snapshot, &request, world.now_ms);
+    let undo = crate::control::api::admin::control(&mut world.records, &request, world.now_ms);
     let undo = undo.expect("allowed");
     let ended = world.run(undo);
     assert_eq!((ended.state(), ended.undoes), (OperationState::Done, id), "{}", ended.message);
     assert_eq!(world.shard(L).expect("shard exists").end, HALF);
     let request = v1::ControlOperationRequest { id: undo, control: OperationControl::Undo.into() };
-    let again = crate::control::api::admin::control(&mut world.snapshot, &request, world.now_ms);
+    let again = crate::control::api::admin::control(&mut world.records, &request, world.now_ms);
     world.run(again.expect("allowed"));
     assert_eq!(world.shard(L).expect("shard exists").end, HALF / 2);
 }
@@ -388,52 +388,52 @@ fn split_and_merge_undo_each_other() {
 fn invalid_requests_are_refused() {
     let mut world = world();
     let split = |world: &mut World, shard, at| {
-        let work = SplitSpec { shard, at, ..SplitSpec::default() };
-        begin_split(&mut world.snapshot, work, 1).is_ok()
+        let spec = SplitSpec { shard, at, ..SplitSpec::default() };
+        begin_split(&mut world.records, spec, 1).is_ok()
     };
     for (shard, at) in [(0, 5), (9, 5), (L, 0), (L, HALF), (R, HALF), (R, 5)] {
         assert!(!split(&mut world, shard, at), "{shard} at {at}");
     }
     for (left, right) in [(R, L), (L, L), (0, L), (L, 9)] {
-        assert!(begin_merge(&mut world.snapshot, (left, right), 0, 1).is_err(), "{left} {right}");
+        assert!(begin_merge(&mut world.records, (left, right), 0, 1).is_err(), "{left} {right}");
     }
     assert!(split(&mut world, L, 5));
     assert!(!split(&mut world, L, 6), "one operation per shard");
-    assert!(begin_merge(&mut world.snapshot, (L, R), 0, 1).is_err());
+    assert!(begin_merge(&mut world.records, (L, R), 0, 1).is_err());
     let moves = vec![v1::PlannedMove { shard: L, from_node: 1, to_node: 5, bytes: 0 }];
-    let work =
+    let spec =
         operations::OperationSpec { kind: v1::OperationKind::Move, moves, ..Default::default() };
-    assert!(operations::begin(&mut world.snapshot, work, 1).is_err(), "no moves meanwhile");
+    assert!(operations::begin(&mut world.records, spec, 1).is_err(), "no moves meanwhile");
 }
 
 #[test]
 fn every_reshape_failpoint_is_reached() {
     let cancel = |world: &mut World, id: u64| {
         let request = v1::ControlOperationRequest { id, control: OperationControl::Cancel.into() };
-        crate::control::api::admin::control(&mut world.snapshot, &request, world.now_ms)
+        crate::control::api::admin::control(&mut world.records, &request, world.now_ms)
             .expect("allowed");
     };
     let mut reached = BTreeSet::new();
     let mut world = world();
     let id = world.split();
     world.run(id);
-    reached.append(&mut world.points);
+    reached.append(&mut world.failpoints);
     let mut world = super::tests::world();
     let id = world.split();
     world.step(id);
     cancel(&mut world, id);
     world.run(id);
-    reached.append(&mut world.points);
+    reached.append(&mut world.failpoints);
     let mut world = super::tests::world();
     let id = world.merge();
     world.run(id);
-    reached.append(&mut world.points);
+    reached.append(&mut world.failpoints);
     let mut world = super::tests::world();
     let id = world.merge();
-    world.until(id, MergeStep::Freeze);
+    world.run_until(id, MergeStep::Freeze);
     cancel(&mut world, id);
     world.run(id);
-    reached.append(&mut world.points);
+    reached.append(&mut world.failpoints);
     let all = Failpoint::SplitPlanned..=Failpoint::MergeTakenBack;
     let all: BTreeSet<Failpoint> =
         Failpoint::CONTROLLER.into_iter().filter(|it| all.contains(it)).collect();

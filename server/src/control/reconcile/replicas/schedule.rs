@@ -43,7 +43,7 @@ pub(super) struct ShardTurns<'a> {
 
 impl ShardTurns<'_> {
     /// Waits for all work and discards the results. The next controller rediscovers them.
-    pub(super) async fn end(&mut self) {
+    pub(super) async fn drain(&mut self) {
         while self.working.next().await.is_some() {}
         while self.publishing.next().await.is_some() {}
     }
@@ -51,56 +51,57 @@ impl ShardTurns<'_> {
 
 impl Controller {
     /// Returns the turns of this round.
-    pub(super) fn jobs(&self, snapshot: &RecordSet, state: &mut Reconciler) -> Vec<ShardJob> {
+    pub(super) fn next_jobs(&self, records: &RecordSet, state: &mut Reconciler) -> Vec<ShardJob> {
         if state.in_flight.len() + SHARDS_AT_ONCE > IN_FLIGHT_MAX {
             return Vec::new();
         }
         let now = Instant::now();
-        let silent: BTreeSet<u64> = state.silent.keys().copied().collect();
-        let (full, left_behind) = {
-            let known = self.observed.lock();
-            (known.full.clone(), known.left_behind(&snapshot.leaving))
+        let unreachable: BTreeSet<u64> = state.unreachable.keys().copied().collect();
+        let (full, stranded) = {
+            let observed = self.observed.lock();
+            (observed.full.clone(), observed.stranded(&records.leaving))
         };
-        let leaves = |leaving: &&peer::LeavingReplica| !left_behind.contains(&leaving.replica);
+        let is_pending = |leaving: &&peer::LeavingReplica| !stranded.contains(&leaving.replica);
         let leaving: BTreeSet<u64> =
-            snapshot.leaving.iter().filter(leaves).map(|leaving| leaving.shard).collect();
+            records.leaving.iter().filter(is_pending).map(|leaving| leaving.shard).collect();
         let has_work = |shard: &v1::Shard| {
-            has_majority(shard, &silent)
+            has_majority(shard, &unreachable)
                 && (leaving.contains(&shard.id)
                     || shard.replicas.iter().any(|replica| replica.joining || replica.goes))
         };
         let audit_due = |shard: &v1::Shard| {
-            let worked = state.worked.get(&shard.id);
-            worked.is_none_or(|at| now.duration_since(*at) >= AUDIT_INTERVAL)
+            let last_turn = state.last_turn.get(&shard.id);
+            last_turn.is_none_or(|at| now.duration_since(*at) >= AUDIT_INTERVAL)
         };
         // A split or merge manages its shards' arcs, epochs and members itself.
-        let shards = snapshot.map.shards.iter().filter(|shard| {
+        let shards = records.map.shards.iter().filter(|shard| {
             is_formed(shard)
-                && !snapshot.operations.is_reshaped(shard.id)
+                && !records.operations.is_reshape_locked(shard.id)
                 && !state.in_flight.contains(&shard.id)
         });
         let mut due: Vec<&v1::Shard> =
             shards.filter(|shard| has_work(shard) || audit_due(shard)).collect();
-        due.sort_by_key(|shard| state.worked.get(&shard.id).copied());
+        due.sort_by_key(|shard| state.last_turn.get(&shard.id).copied());
         let due = select_round(due.into_iter().partition(|shard| has_work(shard)));
         let grace = self.failpoints.grace(GRACE);
         let liveness: BTreeMap<u64, NodeLiveness> =
-            snapshot.map.nodes.iter().map(|node| (node.id, state.liveness(node, grace))).collect();
+            records.map.nodes.iter().map(|node| (node.id, state.liveness(node, grace))).collect();
         let mut stuck = state.backoff.stuck(now);
         // A replica cannot catch up on a full node: try another.
         let replicas = due.iter().flat_map(|shard| &shard.replicas);
-        let nowhere = replicas.filter(|it| it.joining && full.contains(&it.node));
-        stuck.extend(nowhere.map(|replica| replica.id));
+        let on_full_node = replicas.filter(|it| it.joining && full.contains(&it.node));
+        stuck.extend(on_full_node.map(|replica| replica.id));
         let mut jobs = Vec::new();
         for shard in due {
-            let leaving = snapshot.leaving.iter().filter(|leaving| leaving.shard == shard.id);
-            state.worked.insert(shard.id, now);
+            let leaving = records.leaving.iter().filter(|leaving| leaving.shard == shard.id);
+            state.last_turn.insert(shard.id, now);
             jobs.push(ShardJob {
-                ask: may_have_quorum(shard, &silent).then(|| self.presumed_leader(shard, state)),
+                leader: may_have_quorum(shard, &unreachable)
+                    .then(|| self.presumed_leader(shard, state)),
                 leaving: leaving.copied().collect(),
-                made: state.made.clone(),
+                created: state.created.clone(),
                 liveness: liveness.clone(),
-                silent: silent.clone(),
+                unreachable: unreachable.clone(),
                 stuck: stuck.clone(),
                 shard: shard.clone(),
             });
@@ -110,23 +111,24 @@ impl Controller {
 
     /// Returns the last known leader or, after a failure, the next voter, which can redirect.
     fn presumed_leader(&self, shard: &v1::Shard, state: &Reconciler) -> NodeId {
-        let failed = state.failed.get(&shard.id).copied().unwrap_or(0);
+        let failures = state.failures.get(&shard.id).copied().unwrap_or(0);
         let reported = state.leaders.get(&shard.id).copied();
         let hint = || self.map.current()?.shard(ShardId(shard.id))?.leader;
         let voters = shard.replicas.iter().filter(|replica| is_voter(replica));
         let voters: Vec<NodeId> = voters.map(|replica| NodeId(replica.node)).collect();
-        let any = voters[failed % voters.len()];
-        reported.or_else(|| hint().filter(|_| failed == 0)).unwrap_or(any)
+        let fallback = voters[failures % voters.len()];
+        reported.or_else(|| hint().filter(|_| failures == 0)).unwrap_or(fallback)
     }
 }
 
 /// Returns whether a quorum may be reachable. A joining replica may already vote before the map
 /// shows it.
-fn may_have_quorum(shard: &v1::Shard, silent: &BTreeSet<u64>) -> bool {
+fn may_have_quorum(shard: &v1::Shard, unreachable: &BTreeSet<u64>) -> bool {
     let voters = shard.replicas.iter().filter(|replica| is_voter(replica)).count();
     let may_vote = |replica: &&v1::Replica| is_voter(replica) || replica.becomes_voter;
-    let heard = shard.replicas.iter().filter(may_vote).filter(|it| !silent.contains(&it.node));
-    2 * heard.count() > voters
+    let reachable =
+        shard.replicas.iter().filter(may_vote).filter(|it| !unreachable.contains(&it.node));
+    2 * reachable.count() > voters
 }
 
 /// Selects this round's shards from two ordered lists. Pending work goes first: a move needs

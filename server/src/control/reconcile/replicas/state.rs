@@ -24,19 +24,19 @@ pub(super) const GRACE: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub(super) struct Reconciler {
     /// Replicas whose creation was acknowledged.
-    pub(super) made: BTreeSet<u64>,
+    pub(super) created: BTreeSet<u64>,
     /// Last reported leader of each shard.
     pub(super) leaders: BTreeMap<u64, NodeId>,
     /// Start of each shard's last turn.
-    pub(super) worked: BTreeMap<u64, Instant>,
+    pub(super) last_turn: BTreeMap<u64, Instant>,
     /// Shards with a turn in flight.
     pub(super) in_flight: BTreeSet<u64>,
     /// Nodes unreachable from this node, and since when.
     pub(super) no_contact: BTreeMap<u64, Instant>,
     /// The same nodes, backdated with other nodes' reports.
-    pub(super) silent: BTreeMap<u64, Instant>,
+    pub(super) unreachable: BTreeMap<u64, Instant>,
     /// Consecutive failed requests without a leader hint, by shard.
-    pub(super) failed: BTreeMap<u64, usize>,
+    pub(super) failures: BTreeMap<u64, usize>,
     /// Leaving replicas that their groups have removed.
     pub(super) removed: BTreeSet<u64>,
     pub(super) backoff: ReplicaBackoff,
@@ -45,11 +45,11 @@ pub(super) struct Reconciler {
 }
 
 impl Reconciler {
-    /// Absorbs the result of a shard's turn. Returns the changes to record.
-    pub(super) fn absorb(&mut self, outcome: ShardOutcome) -> Vec<ReplicaChange> {
+    /// Applies the result of a shard's turn. Returns the changes to record.
+    pub(super) fn apply_outcome(&mut self, outcome: ShardOutcome) -> Vec<ReplicaChange> {
         let (now, shard) = (Instant::now(), outcome.shard);
         self.in_flight.remove(&shard);
-        outcome.made.iter().for_each(|replica| self.backoff.note_create(now, *replica, false));
+        outcome.created.iter().for_each(|replica| self.backoff.note_create(now, *replica, false));
         outcome.refused.iter().for_each(|replica| self.backoff.note_create(now, *replica, true));
         for (replica, matched) in outcome.matched {
             self.backoff.note_matched(now, replica, matched);
@@ -57,16 +57,16 @@ impl Reconciler {
         for (node, lost) in outcome.abandoned {
             self.backoff.note_abandoned(now, shard, node, lost);
         }
-        self.made.extend(outcome.made);
+        self.created.extend(outcome.created);
         self.removed.extend(outcome.removed);
         match outcome.leader {
             Some(leader) => {
                 self.leaders.insert(shard, leader);
-                self.failed.remove(&shard);
+                self.failures.remove(&shard);
             }
             None => {
                 self.leaders.remove(&shard);
-                *self.failed.entry(shard).or_default() += 1;
+                *self.failures.entry(shard).or_default() += 1;
             }
         }
         outcome.changes
@@ -74,11 +74,11 @@ impl Reconciler {
 
     /// Returns whether the balancer is due. A new controller waits for node reports, to learn which
     /// disks are full.
-    pub(super) fn balance_due(&self, known: &ObservedState, now: Instant) -> bool {
+    pub(super) fn balance_due(&self, observed: &ObservedState, now: Instant) -> bool {
         let is_early = self.balanced_at.is_some_and(|(at, took)| {
             now.duration_since(at) < BALANCE_INTERVAL.max(took.saturating_mul(BALANCE_IDLE_FACTOR))
         });
-        !is_early && !known.reported.is_empty()
+        !is_early && !observed.reported_at.is_empty()
     }
 
     /// Drops replicas that are no longer in the `leaving` record.
@@ -88,7 +88,7 @@ impl Reconciler {
     }
 
     pub(super) fn liveness(&self, node: &v1::Node, grace: Duration) -> NodeLiveness {
-        match (node.state(), self.silent.get(&node.id)) {
+        match (node.state(), self.unreachable.get(&node.id)) {
             // A removed node that is still reachable can delete its replicas.
             (v1::NodeState::Gone | v1::NodeState::Decommissioned, Some(_)) => NodeLiveness::Gone,
             (_, Some(since)) if since.elapsed() >= grace => NodeLiveness::Unreachable,
@@ -99,7 +99,7 @@ impl Reconciler {
     pub(super) fn constraints(&self) -> Constraints {
         let now = Instant::now();
         Constraints {
-            silent: self.silent.clone(),
+            unreachable: self.unreachable.clone(),
             avoided: self.backoff.avoided(now),
             stalled: self.backoff.stalled(now),
             ..Constraints::default()
@@ -113,17 +113,17 @@ mod tests {
 
     #[test]
     fn new_controller_waits_for_node_reports() {
-        let (mut state, mut known, now) =
+        let (mut state, mut observed, now) =
             (Reconciler::default(), ObservedState::default(), Instant::now());
-        assert!(!state.balance_due(&known, now));
-        known.apply_report(1, &peer::NodeReport::default(), now);
-        assert!(state.balance_due(&known, now));
+        assert!(!state.balance_due(&observed, now));
+        observed.apply_report(1, &peer::NodeReport::default(), now);
+        assert!(state.balance_due(&observed, now));
         state.balanced_at = Some((now, Duration::ZERO));
-        assert!(!state.balance_due(&known, now), "it has just run");
-        assert!(state.balance_due(&known, now + BALANCE_INTERVAL));
+        assert!(!state.balance_due(&observed, now), "it has just run");
+        assert!(state.balance_due(&observed, now + BALANCE_INTERVAL));
         // Otherwise planning a large cluster would occupy a whole core.
         state.balanced_at = Some((now, BALANCE_INTERVAL));
-        assert!(!state.balance_due(&known, now + 19 * BALANCE_INTERVAL));
-        assert!(state.balance_due(&known, now + 20 * BALANCE_INTERVAL));
+        assert!(!state.balance_due(&observed, now + 19 * BALANCE_INTERVAL));
+        assert!(state.balance_due(&observed, now + 20 * BALANCE_INTERVAL));
     }
 }

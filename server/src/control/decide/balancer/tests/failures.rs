@@ -20,301 +20,306 @@ fn disk(free: u64, total: u64) -> peer::NodeReport {
     }
 }
 
-fn end(snapshot: &mut RecordSet, state: OperationState, now_ms: u64) {
-    for operation in snapshot.operations.list.iter_mut().filter(|known| is_active(known)) {
+fn end(records: &mut RecordSet, state: OperationState, now_ms: u64) {
+    for operation in records.operations.list.iter_mut().filter(|op| is_active(op)) {
         (operation.state, operation.ended_ms) = (state.into(), now_ms);
     }
 }
 
 #[test]
 fn a_node_under_its_reserve_gets_no_replicas() {
-    let (mut snapshot, mut known, now) = world(1);
-    known.apply_report(4, &disk(390 << 20, 400 << 20), now);
-    assert!(!schedule(&mut snapshot, &known, now, NOW_MS), "{:?}", snapshot.operations.list);
-    let reasons = balancing(&snapshot, &known, now).reasons;
+    let (mut records, mut observed, now) = world(1);
+    observed.apply_report(4, &disk(390 << 20, 400 << 20), now);
+    assert!(!schedule(&mut records, &observed, now, NOW_MS), "{:?}", records.operations.list);
+    let reasons = balancer_status(&records, &observed, now).reasons;
     assert!(reasons.iter().any(|why| why.contains("n4 is under its reserve")), "{reasons:?}");
     // Not even to replace a missing voter.
-    known.silent.insert(3, now - Duration::from_secs(301));
-    schedule(&mut snapshot, &known, now, NOW_MS);
-    assert!(snapshot.operations.list.is_empty(), "{:?}", snapshot.operations.list);
+    observed.unreachable.insert(3, now - Duration::from_secs(301));
+    schedule(&mut records, &observed, now, NOW_MS);
+    assert!(records.operations.list.is_empty(), "{:?}", records.operations.list);
     // With free space it takes replicas.
-    known.apply_report(4, &disk(90 * GIB, 100 * GIB), now);
-    assert!(schedule(&mut snapshot, &known, now, NOW_MS));
-    assert!(only(&snapshot).moves.iter().all(|step| step.to_node == 4));
+    observed.apply_report(4, &disk(90 * GIB, 100 * GIB), now);
+    assert!(schedule(&mut records, &observed, now, NOW_MS));
+    assert!(only_active(&records).moves.iter().all(|step| step.to_node == 4));
 }
 
 #[test]
 fn full_node_sheds_just_enough_replicas() {
-    let (mut snapshot, mut known, now) = world(1);
-    snapshot.operations.manual = true;
-    known.bytes.values_mut().for_each(|bytes| *bytes = 600 << 20);
-    known.apply_report(3, &disk(GIB - 1, 20 * GIB), now);
-    assert!(schedule(&mut snapshot, &known, now, NOW_MS));
-    let repair = only(&snapshot);
+    let (mut records, mut observed, now) = world(1);
+    records.operations.balancing_off = true;
+    observed.bytes.values_mut().for_each(|bytes| *bytes = 600 << 20);
+    observed.apply_report(3, &disk(GIB - 1, 20 * GIB), now);
+    assert!(schedule(&mut records, &observed, now, NOW_MS));
+    let repair = only_active(&records);
     assert_eq!((repair.kind(), repair.node), (OperationKind::Repair, 3));
     assert_eq!(repair.moves.len(), 2, "1 GiB must be freed: {:?}", routes(&repair));
     assert!(routes(&repair).iter().all(|(_, from, to)| (*from, *to) == (3, 4)));
     // The node needs time to delete the replicas and report it.
-    end(&mut snapshot, OperationState::Done, NOW_MS);
-    assert!(!schedule(&mut snapshot, &known, now, NOW_MS + 9_999));
-    assert!(schedule(&mut snapshot, &known, now, NOW_MS + 10_000));
+    end(&mut records, OperationState::Done, NOW_MS);
+    assert!(!schedule(&mut records, &observed, now, NOW_MS + 9_999));
+    assert!(schedule(&mut records, &observed, now, NOW_MS + 10_000));
     // Hysteresis keeps the full state from flapping.
-    known.apply_report(3, &disk(GIB + 1, 20 * GIB), now);
-    assert!(known.full.contains(&3));
-    known.apply_report(3, &disk(2 * GIB, 20 * GIB), now);
-    assert!(schedule(&mut snapshot, &known, now, NOW_MS + 10_000));
-    assert!(only(&snapshot).cancelling, "remaining replicas stay");
+    observed.apply_report(3, &disk(GIB + 1, 20 * GIB), now);
+    assert!(observed.full.contains(&3));
+    observed.apply_report(3, &disk(2 * GIB, 20 * GIB), now);
+    assert!(schedule(&mut records, &observed, now, NOW_MS + 10_000));
+    assert!(only_active(&records).cancelling, "remaining replicas stay");
     // If all disks are full, nothing moves and nothing is recorded.
-    let (mut snapshot, mut known, now) = world(0);
-    (1..=3).for_each(|node| drop(known.apply_report(node, &disk(GIB / 2, 20 * GIB), now)));
-    assert!(!schedule(&mut snapshot, &known, now, NOW_MS), "{:?}", snapshot.operations.list);
+    let (mut records, mut observed, now) = world(0);
+    (1..=3).for_each(|node| drop(observed.apply_report(node, &disk(GIB / 2, 20 * GIB), now)));
+    assert!(!schedule(&mut records, &observed, now, NOW_MS), "{:?}", records.operations.list);
 }
 
 #[test]
 fn returning_node_keeps_its_replicas() {
-    let (mut snapshot, mut known, now) = world(1);
-    snapshot.operations.manual = true;
-    known.silent.insert(3, now - Duration::from_secs(301));
-    assert!(schedule(&mut snapshot, &known, now, NOW_MS));
-    assert_eq!(only(&snapshot).moves.len(), 7);
+    let (mut records, mut observed, now) = world(1);
+    records.operations.balancing_off = true;
+    observed.unreachable.insert(3, now - Duration::from_secs(301));
+    assert!(schedule(&mut records, &observed, now, NOW_MS));
+    assert_eq!(only_active(&records).moves.len(), 7);
     // A new controller has no reports yet.
-    let early = ObservedState { reported: BTreeMap::new(), ..known.clone() };
-    let nobody = ObservedState { silent: BTreeMap::new(), ..early };
-    schedule(&mut snapshot, &nobody, now, NOW_MS);
-    assert!(!only(&snapshot).cancelling);
-    known.silent.clear();
-    assert!(schedule(&mut snapshot, &known, now, NOW_MS));
-    advance(&mut snapshot, &Reachability::default(), NOW_MS);
-    let ended = snapshot.operations.list.last().expect("operation exists");
+    let early = ObservedState { reported_at: BTreeMap::new(), ..observed.clone() };
+    let no_reports = ObservedState { unreachable: BTreeMap::new(), ..early };
+    schedule(&mut records, &no_reports, now, NOW_MS);
+    assert!(!only_active(&records).cancelling);
+    observed.unreachable.clear();
+    assert!(schedule(&mut records, &observed, now, NOW_MS));
+    advance(&mut records, &Reachability::default(), NOW_MS);
+    let ended = records.operations.list.last().expect("operation exists");
     assert_eq!((ended.state(), ended.moves_done), (OperationState::Cancelled, 0));
-    assert!(!schedule(&mut snapshot, &known, now, NOW_MS), "nothing to repair");
+    assert!(!schedule(&mut records, &observed, now, NOW_MS), "nothing to repair");
 }
 
 #[test]
 fn returning_full_node_sheds_just_enough_replicas() {
-    let (mut snapshot, mut known, now) = world(1);
-    snapshot.operations.manual = true;
-    known.bytes.values_mut().for_each(|bytes| *bytes = 600 << 20);
-    known.silent.insert(3, now - Duration::from_secs(301));
-    assert!(schedule(&mut snapshot, &known, now, NOW_MS));
-    assert_eq!(only(&snapshot).moves.len(), 7);
-    known.silent.clear();
-    known.apply_report(3, &disk(GIB - 1, 20 * GIB), now);
-    assert!(schedule(&mut snapshot, &known, now, NOW_MS));
+    let (mut records, mut observed, now) = world(1);
+    records.operations.balancing_off = true;
+    observed.bytes.values_mut().for_each(|bytes| *bytes = 600 << 20);
+    observed.unreachable.insert(3, now - Duration::from_secs(301));
+    assert!(schedule(&mut records, &observed, now, NOW_MS));
+    assert_eq!(only_active(&records).moves.len(), 7);
+    observed.unreachable.clear();
+    observed.apply_report(3, &disk(GIB - 1, 20 * GIB), now);
+    assert!(schedule(&mut records, &observed, now, NOW_MS));
     let is_open = |step: &&v1::OperationMove| !has_ended(step.state());
-    assert_eq!(only(&snapshot).moves.iter().filter(is_open).count(), 2, "1 GiB must be freed");
-    assert!(!schedule(&mut snapshot, &known, now, NOW_MS), "no change");
+    assert_eq!(
+        only_active(&records).moves.iter().filter(is_open).count(),
+        2,
+        "1 GiB must be freed"
+    );
+    assert!(!schedule(&mut records, &observed, now, NOW_MS), "no change");
 }
 
 #[test]
 fn pending_split_does_not_block_repair() {
-    let (mut snapshot, mut known, now) = world(1);
-    (snapshot.map.shards[2].start, snapshot.map.shards[2].end) = (0, 100);
-    let work = reshape_records::SplitSpec { shard: 2, at: 50, ..Default::default() };
-    let split = reshape_records::begin_split(&mut snapshot, work, NOW_MS).expect("no conflict");
-    known.silent.insert(3, now - Duration::from_secs(301));
-    assert!(schedule(&mut snapshot, &known, now, NOW_MS));
-    let repair = snapshot.operations.list.last().expect("repair started").clone();
+    let (mut records, mut observed, now) = world(1);
+    (records.map.shards[2].start, records.map.shards[2].end) = (0, 100);
+    let spec = reshape_records::SplitSpec { shard: 2, at: 50, ..Default::default() };
+    let split = reshape_records::begin_split(&mut records, spec, NOW_MS).expect("no conflict");
+    observed.unreachable.insert(3, now - Duration::from_secs(301));
+    assert!(schedule(&mut records, &observed, now, NOW_MS));
+    let repair = records.operations.list.last().expect("repair started").clone();
     assert!(routes(&repair).contains(&(2, 3, 4)), "{:?}", routes(&repair));
     // The split waits for the repair, even a pending one.
-    let operation = snapshot.operations.find(split).expect("split exists").clone();
-    let next = reshape_step::next(&snapshot, &operation, &reshape::ReshapeFacts::default());
+    let operation = records.operations.find(split).expect("split exists").clone();
+    let next = reshape_step::next(&records, &operation, &reshape::ReshapeFacts::default());
     assert!(matches!(next, reshape::Action::Wait(_)), "{next:?}");
     // If the split started first, only its shard's repair waits.
-    let known_split = snapshot.operations.list[0].split.as_mut().expect("a split");
-    known_split.set_step(v1::SplitStep::Split);
-    snapshot.operations.list[1].moves.retain(|step| [2, 5].contains(&step.shard));
-    advance(&mut snapshot, &Reachability::default(), NOW_MS);
+    let recorded = records.operations.list[0].split.as_mut().expect("a split");
+    recorded.set_step(v1::SplitStep::Split);
+    records.operations.list[1].moves.retain(|step| [2, 5].contains(&step.shard));
+    advance(&mut records, &Reachability::default(), NOW_MS);
     let joins = |shard: &v1::Shard| shard.replicas.iter().any(|replica| replica.joining);
-    assert!(!joins(&snapshot.map.shards[2]) && joins(&snapshot.map.shards[5]));
+    assert!(!joins(&records.map.shards[2]) && joins(&records.map.shards[5]));
 }
 
 #[test]
 fn blocked_repair_cancels_a_colocating_merge() {
-    let (mut snapshot, mut known, now) = world(1);
-    snapshot.map.shards.truncate(3);
+    let (mut records, mut observed, now) = world(1);
+    records.map.shards.truncate(3);
     let bounds = [(0, 0), (0, 50), (50, 0)];
-    for (shard, (start, end)) in snapshot.map.shards.iter_mut().zip(bounds) {
+    for (shard, (start, end)) in records.map.shards.iter_mut().zip(bounds) {
         (shard.start, shard.end) = (start, end);
     }
-    snapshot.map.shards.remove(0);
-    let merge = reshape_records::begin_merge(&mut snapshot, (1, 2), 0, NOW_MS).expect("neighbours");
-    known.silent.insert(3, now - Duration::from_secs(301));
-    assert!(schedule(&mut snapshot, &known, now, NOW_MS), "the merge is cancelled");
-    assert!(only(&snapshot).cancelling && only(&snapshot).id == merge);
-    assert!(!schedule(&mut snapshot, &known, now, NOW_MS), "no change on later rounds");
-    end(&mut snapshot, OperationState::Cancelled, NOW_MS);
-    assert!(schedule(&mut snapshot, &known, now, NOW_MS));
-    assert_eq!(only(&snapshot).moves.len(), 2);
+    records.map.shards.remove(0);
+    let merge = reshape_records::begin_merge(&mut records, (1, 2), 0, NOW_MS).expect("neighbours");
+    observed.unreachable.insert(3, now - Duration::from_secs(301));
+    assert!(schedule(&mut records, &observed, now, NOW_MS), "the merge is cancelled");
+    assert!(only_active(&records).cancelling && only_active(&records).id == merge);
+    assert!(!schedule(&mut records, &observed, now, NOW_MS), "no change on later rounds");
+    end(&mut records, OperationState::Cancelled, NOW_MS);
+    assert!(schedule(&mut records, &observed, now, NOW_MS));
+    assert_eq!(only_active(&records).moves.len(), 2);
 }
 
 #[test]
 fn shard_without_quorum_is_not_planned() {
-    let (mut snapshot, mut known, now) = world(3);
-    known.silent.extend([(1, now - Duration::from_secs(301)), (2, now)]);
-    assert!(!schedule(&mut snapshot, &known, now, NOW_MS), "{:?}", snapshot.operations.list);
-    known.silent.remove(&2);
-    assert!(schedule(&mut snapshot, &known, now, NOW_MS));
-    assert_eq!(only(&snapshot).moves.len(), 7);
+    let (mut records, mut observed, now) = world(3);
+    observed.unreachable.extend([(1, now - Duration::from_secs(301)), (2, now)]);
+    assert!(!schedule(&mut records, &observed, now, NOW_MS), "{:?}", records.operations.list);
+    observed.unreachable.remove(&2);
+    assert!(schedule(&mut records, &observed, now, NOW_MS));
+    assert_eq!(only_active(&records).moves.len(), 7);
 }
 
 #[test]
 fn dead_node_without_voters_does_not_block_balancing() {
-    let (mut snapshot, mut known, now) = world(2);
-    known.silent.insert(5, now - Duration::from_secs(299));
-    known.reported.remove(&5);
-    assert!(!schedule(&mut snapshot, &known, now, NOW_MS), "the node may return");
-    known.silent.insert(5, now - Duration::from_secs(300));
+    let (mut records, mut observed, now) = world(2);
+    observed.unreachable.insert(5, now - Duration::from_secs(299));
+    observed.reported_at.remove(&5);
+    assert!(!schedule(&mut records, &observed, now, NOW_MS), "the node may return");
+    observed.unreachable.insert(5, now - Duration::from_secs(300));
     let learner = v1::Replica { id: 99, node: 5, role: 2, ..Default::default() };
-    snapshot.map.shards[1].replicas.push(learner);
-    assert!(schedule(&mut snapshot, &known, now, NOW_MS), "it need not be marked gone");
-    assert!(only(&snapshot).moves.iter().all(|step| step.to_node == 4));
+    records.map.shards[1].replicas.push(learner);
+    assert!(schedule(&mut records, &observed, now, NOW_MS), "it need not be marked gone");
+    assert!(only_active(&records).moves.iter().all(|step| step.to_node == 4));
 }
 
 #[test]
 fn only_empty_unreachable_nodes_are_pruned() {
-    let (mut snapshot, mut known, now) = world(100);
-    snapshot.operations.manual = true;
-    let ids = |snapshot: &RecordSet| -> Vec<u64> {
-        snapshot.map.nodes.iter().map(|node| node.id).collect()
+    let (mut records, mut observed, now) = world(100);
+    records.operations.balancing_off = true;
+    let ids = |records: &RecordSet| -> Vec<u64> {
+        records.map.nodes.iter().map(|node| node.id).collect()
     };
-    known.silent = (3..=103).map(|node| (node, now - Duration::from_secs(400))).collect();
-    known.silent.remove(&4);
-    assert!(!prune_nodes::prune(&mut snapshot, &known, now), "the nodes may return");
-    snapshot.map.nodes.iter_mut().for_each(|node| node.state = NodeState::Gone.into());
-    assert!(prune_nodes::prune(&mut snapshot, &known, now));
-    assert_eq!(ids(&snapshot), [vec![1, 2, 3, 4], (54..=103).collect()].concat());
-    assert!(!prune_nodes::prune(&mut snapshot, &known, now));
+    observed.unreachable = (3..=103).map(|node| (node, now - Duration::from_secs(400))).collect();
+    observed.unreachable.remove(&4);
+    assert!(!prune_nodes::prune(&mut records, &observed, now), "the nodes may return");
+    records.map.nodes.iter_mut().for_each(|node| node.state = NodeState::Gone.into());
+    assert!(prune_nodes::prune(&mut records, &observed, now));
+    assert_eq!(ids(&records), [vec![1, 2, 3, 4], (54..=103).collect()].concat());
+    assert!(!prune_nodes::prune(&mut records, &observed, now));
 }
 
 #[test]
 fn oldest_lost_nodes_are_pruned() {
-    let (mut snapshot, mut known, now) = world(900);
-    known.silent = (4..=903).map(|node| (node, now - Duration::from_secs(400))).collect();
-    assert!(prune_nodes::prune(&mut snapshot, &known, now));
-    assert_eq!(snapshot.map.nodes.len(), 503);
-    assert_eq!(snapshot.map.nodes[3].id, 404, "the oldest are pruned");
+    let (mut records, mut observed, now) = world(900);
+    observed.unreachable = (4..=903).map(|node| (node, now - Duration::from_secs(400))).collect();
+    assert!(prune_nodes::prune(&mut records, &observed, now));
+    assert_eq!(records.map.nodes.len(), 503);
+    assert_eq!(records.map.nodes[3].id, 404, "the oldest are pruned");
 }
 
 #[test]
 fn running_relief_move_survives_a_little_free_space() {
-    let (mut snapshot, mut known, now) = world(2);
-    snapshot.operations.manual = true;
-    known.bytes.values_mut().for_each(|bytes| *bytes = 600 << 20);
+    let (mut records, mut observed, now) = world(2);
+    records.operations.balancing_off = true;
+    observed.bytes.values_mut().for_each(|bytes| *bytes = 600 << 20);
     for node in [2, 3] {
-        known.apply_report(node, &disk(GIB - 1, 20 * GIB), now);
+        observed.apply_report(node, &disk(GIB - 1, 20 * GIB), now);
     }
-    assert!(schedule(&mut snapshot, &known, now, NOW_MS));
-    let nodes: Vec<u64> = snapshot.operations.active().map(|known| known.node).collect();
+    assert!(schedule(&mut records, &observed, now, NOW_MS));
+    let nodes: Vec<u64> = records.operations.active().map(|it| it.node).collect();
     assert_eq!(nodes, [2, 3], "both nodes shed replicas");
-    snapshot.operations.moves_at_a_time = 2;
-    advance(&mut snapshot, &Reachability::default(), NOW_MS);
+    records.operations.moves_at_a_time = 2;
+    advance(&mut records, &Reachability::default(), NOW_MS);
     // A compaction frees some space.
-    known.apply_report(2, &disk(GIB + GIB / 4, 20 * GIB), now);
-    assert!(!known.full.contains(&2));
-    schedule(&mut snapshot, &known, now, NOW_MS);
-    let repair = snapshot.operations.list[0].clone();
+    observed.apply_report(2, &disk(GIB + GIB / 4, 20 * GIB), now);
+    assert!(!observed.full.contains(&2));
+    schedule(&mut records, &observed, now, NOW_MS);
+    let repair = records.operations.list[0].clone();
     assert!(!repair.cancelling);
     assert!(repair.moves.iter().all(|step| step.state() == OperationState::Running), "{repair:?}");
-    known.apply_report(2, &disk(2 * GIB, 20 * GIB), now);
-    schedule(&mut snapshot, &known, now, NOW_MS);
-    assert!(snapshot.operations.list[0].cancelling);
+    observed.apply_report(2, &disk(2 * GIB, 20 * GIB), now);
+    schedule(&mut records, &observed, now, NOW_MS);
+    assert!(records.operations.list[0].cancelling);
 }
 
 #[test]
 fn unblocked_shard_is_added_to_a_running_repair() {
-    let (mut snapshot, mut known, now) = world(1);
-    (snapshot.map.shards[2].start, snapshot.map.shards[2].end) = (0, 100);
-    let work = reshape_records::SplitSpec { shard: 2, at: 50, ..Default::default() };
-    reshape_records::begin_split(&mut snapshot, work, NOW_MS).expect("no conflict");
-    let split = snapshot.operations.list[0].split.as_mut().expect("a split");
+    let (mut records, mut observed, now) = world(1);
+    (records.map.shards[2].start, records.map.shards[2].end) = (0, 100);
+    let spec = reshape_records::SplitSpec { shard: 2, at: 50, ..Default::default() };
+    reshape_records::begin_split(&mut records, spec, NOW_MS).expect("no conflict");
+    let split = records.operations.list[0].split.as_mut().expect("a split");
     split.set_step(v1::SplitStep::Split);
-    known.silent.insert(3, now - Duration::from_secs(301));
-    assert!(schedule(&mut snapshot, &known, now, NOW_MS));
-    let shards = |snapshot: &RecordSet| -> Vec<u64> {
-        let repair = snapshot.operations.list.last().expect("repair started");
+    observed.unreachable.insert(3, now - Duration::from_secs(301));
+    assert!(schedule(&mut records, &observed, now, NOW_MS));
+    let shards = |records: &RecordSet| -> Vec<u64> {
+        let repair = records.operations.list.last().expect("repair started");
         repair.moves.iter().map(|step| step.shard).collect()
     };
-    assert_eq!((shards(&snapshot).len(), shards(&snapshot).contains(&2)), (6, false));
-    assert!(!schedule(&mut snapshot, &known, now, NOW_MS), "no change");
-    let split = &mut snapshot.operations.list[0];
+    assert_eq!((shards(&records).len(), shards(&records).contains(&2)), (6, false));
+    assert!(!schedule(&mut records, &observed, now, NOW_MS), "no change");
+    let split = &mut records.operations.list[0];
     (split.state, split.ended_ms) = (OperationState::Done.into(), NOW_MS);
-    assert!(schedule(&mut snapshot, &known, now, NOW_MS));
-    assert_eq!((shards(&snapshot).len(), shards(&snapshot).contains(&2)), (7, true));
+    assert!(schedule(&mut records, &observed, now, NOW_MS));
+    assert_eq!((shards(&records).len(), shards(&records).contains(&2)), (7, true));
     // A failed move waits until this operation ends.
-    let moves = &mut snapshot.operations.list[1].moves;
+    let moves = &mut records.operations.list[1].moves;
     moves.iter_mut().for_each(|step| match step.shard {
         2 => step.state = OperationState::Failed.into(),
         _ => step.state = OperationState::Running.into(),
     });
-    assert!(!schedule(&mut snapshot, &known, now, NOW_MS), "{:?}", snapshot.operations.list);
+    assert!(!schedule(&mut records, &observed, now, NOW_MS), "{:?}", records.operations.list);
 }
 
 #[test]
 fn failed_replacement_does_not_block_others() {
-    let (mut snapshot, mut known, now) = world(1);
-    snapshot.operations.manual = true;
+    let (mut records, mut observed, now) = world(1);
+    records.operations.balancing_off = true;
     let lost = now - Duration::from_secs(10);
-    known.damaged.insert(22, lost);
-    assert!(schedule(&mut snapshot, &known, now, NOW_MS));
-    known.damaged.insert(32, lost);
-    assert!(schedule(&mut snapshot, &known, now, NOW_MS), "while the first repair runs");
-    assert_eq!(routes(&only(&snapshot)), [(2, 2, 4), (3, 2, 4)]);
+    observed.damaged.insert(22, lost);
+    assert!(schedule(&mut records, &observed, now, NOW_MS));
+    observed.damaged.insert(32, lost);
+    assert!(schedule(&mut records, &observed, now, NOW_MS), "while the first repair runs");
+    assert_eq!(routes(&only_active(&records)), [(2, 2, 4), (3, 2, 4)]);
     // The first move fails, the second succeeds.
-    let moves = &mut snapshot.operations.list[0].moves;
+    let moves = &mut records.operations.list[0].moves;
     moves[0].state = OperationState::Failed.into();
     moves[1].state = OperationState::Done.into();
-    known.damaged.remove(&32);
-    advance(&mut snapshot, &Reachability::default(), NOW_MS);
-    assert_eq!(snapshot.operations.list[0].state(), OperationState::Failed);
-    assert!(!schedule(&mut snapshot, &known, now, NOW_MS + 1), "the retry backs off");
+    observed.damaged.remove(&32);
+    advance(&mut records, &Reachability::default(), NOW_MS);
+    assert_eq!(records.operations.list[0].state(), OperationState::Failed);
+    assert!(!schedule(&mut records, &observed, now, NOW_MS + 1), "the retry backs off");
     let (id, state) = (9, OperationState::Done.into());
-    snapshot.operations.list.push(v1::ClusterOperation { id, state, ..Default::default() });
-    snapshot.operations.prune_history();
-    known.damaged.insert(42, lost);
-    assert!(schedule(&mut snapshot, &known, now, NOW_MS + 1));
-    assert_eq!(routes(&only(&snapshot)), [(4, 2, 4)]);
+    records.operations.list.push(v1::ClusterOperation { id, state, ..Default::default() });
+    records.operations.prune_history();
+    observed.damaged.insert(42, lost);
+    assert!(schedule(&mut records, &observed, now, NOW_MS + 1));
+    assert_eq!(routes(&only_active(&records)), [(4, 2, 4)]);
 }
 
 #[test]
 fn retry_does_not_wait_for_a_shard_without_quorum() {
-    let (mut snapshot, mut known, now) = world(3);
-    snapshot.operations.manual = true;
+    let (mut records, mut observed, now) = world(3);
+    records.operations.balancing_off = true;
     // One shard is on n5, n2 and n6.
-    let elsewhere = &mut snapshot.map.shards[3].replicas;
+    let elsewhere = &mut records.map.shards[3].replicas;
     (elsewhere[0].node, elsewhere[2].node) = (5, 6);
     let lost = now - Duration::from_secs(10);
-    known.damaged.extend([(22, lost), (32, lost)]);
-    assert!(schedule(&mut snapshot, &known, now, NOW_MS));
-    let moves = &mut snapshot.operations.list[0].moves;
+    observed.damaged.extend([(22, lost), (32, lost)]);
+    assert!(schedule(&mut records, &observed, now, NOW_MS));
+    let moves = &mut records.operations.list[0].moves;
     assert_eq!(moves.iter().map(|step| step.shard).collect::<Vec<_>>(), [2, 3]);
     (moves[0].state, moves[1].state) =
         (OperationState::Failed.into(), OperationState::Running.into());
-    assert!(!schedule(&mut snapshot, &known, now, NOW_MS), "the other move ends soon");
-    known.silent.extend([(5, now), (6, now)]);
-    assert!(schedule(&mut snapshot, &known, now, NOW_MS), "the other move may never end");
-    let again: Vec<_> = routes(&only(&snapshot)).into_iter().filter(|way| way.0 == 2).collect();
+    assert!(!schedule(&mut records, &observed, now, NOW_MS), "the other move ends soon");
+    observed.unreachable.extend([(5, now), (6, now)]);
+    assert!(schedule(&mut records, &observed, now, NOW_MS), "the other move may never end");
+    let again: Vec<_> =
+        routes(&only_active(&records)).into_iter().filter(|route| route.0 == 2).collect();
     assert_eq!(again, [(2, 2, 4)]);
-    assert!(!schedule(&mut snapshot, &known, now, NOW_MS), "no change");
+    assert!(!schedule(&mut records, &observed, now, NOW_MS), "no change");
 }
 
 #[test]
 fn repair_preempts_decommission_without_churn() {
-    let (mut snapshot, mut known, now) = world(3);
-    snapshot.map.nodes[2].state = NodeState::Decommissioning.into();
-    snapshot.operations.moves_at_a_time = 1;
-    assert!(schedule(&mut snapshot, &known, now, NOW_MS));
-    advance(&mut snapshot, &Reachability::default(), NOW_MS);
-    assert_eq!(only(&snapshot).moves.len(), 7);
-    known.silent.insert(2, now - Duration::from_secs(301));
-    assert!(schedule(&mut snapshot, &known, now, NOW_MS));
-    let repair = snapshot.operations.list.last().expect("repair started").clone();
+    let (mut records, mut observed, now) = world(3);
+    records.map.nodes[2].state = NodeState::Decommissioning.into();
+    records.operations.moves_at_a_time = 1;
+    assert!(schedule(&mut records, &observed, now, NOW_MS));
+    advance(&mut records, &Reachability::default(), NOW_MS);
+    assert_eq!(only_active(&records).moves.len(), 7);
+    observed.unreachable.insert(2, now - Duration::from_secs(301));
+    assert!(schedule(&mut records, &observed, now, NOW_MS));
+    let repair = records.operations.list.last().expect("repair started").clone();
     assert_eq!((repair.kind(), repair.node), (OperationKind::Repair, 2));
     assert_eq!(repair.moves.len(), 6, "all but the shard that is already moving");
-    assert!(!schedule(&mut snapshot, &known, now, NOW_MS), "no change");
+    assert!(!schedule(&mut records, &observed, now, NOW_MS), "no change");
     // The decommission resumes after the repair.
-    end(&mut snapshot, OperationState::Done, NOW_MS);
-    known.silent.clear();
-    assert!(schedule(&mut snapshot, &known, now, NOW_MS));
-    assert_eq!(only(&snapshot).kind(), OperationKind::Decommission);
+    end(&mut records, OperationState::Done, NOW_MS);
+    observed.unreachable.clear();
+    assert!(schedule(&mut records, &observed, now, NOW_MS));
+    assert_eq!(only_active(&records).kind(), OperationKind::Decommission);
 }

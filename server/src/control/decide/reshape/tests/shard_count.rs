@@ -5,50 +5,50 @@ use crate::control::decide::reshape_records::set_automatic;
 
 fn undo(world: &mut World, id: u64) -> u64 {
     let request = v1::ControlOperationRequest { id, control: OperationControl::Undo.into() };
-    crate::control::api::admin::control(&mut world.snapshot, &request, world.now_ms)
+    crate::control::api::admin::control(&mut world.records, &request, world.now_ms)
         .expect("allowed")
 }
 
 #[test]
 fn only_operator_reshapes_change_the_requested_count() {
-    let asked = |world: &World| world.snapshot.operations.shards_asked;
+    let requested = |world: &World| world.records.operations.shards_requested;
     let mut world = world();
-    world.snapshot.operations.shards_asked = 2;
+    world.records.operations.shards_requested = 2;
     let id = world.split();
-    assert_eq!(asked(&world), 2, "not before it is done");
+    assert_eq!(requested(&world), 2, "not before it is done");
     world.run(id);
-    assert_eq!(asked(&world), 3);
-    let back = undo(&mut world, id);
-    world.run(back);
-    assert_eq!(asked(&world), 2);
+    assert_eq!(requested(&world), 3);
+    let undo_id = undo(&mut world, id);
+    world.run(undo_id);
+    assert_eq!(requested(&world), 2);
 
-    let work = SplitSpec { shard: L, at: HALF / 2, automatic: true, ..SplitSpec::default() };
-    let id = begin_split(&mut world.snapshot, work, world.now_ms).expect("no conflict");
+    let spec = SplitSpec { shard: L, at: HALF / 2, automatic: true, ..SplitSpec::default() };
+    let id = begin_split(&mut world.records, spec, world.now_ms).expect("no conflict");
     world.run(id);
-    assert_eq!(asked(&world), 2, "an automatic split does not count");
-    let back = undo(&mut world, id);
-    world.run(back);
-    assert_eq!(asked(&world), 2, "nor does undoing it");
+    assert_eq!(requested(&world), 2, "an automatic split does not count");
+    let undo_id = undo(&mut world, id);
+    world.run(undo_id);
+    assert_eq!(requested(&world), 2, "nor does undoing it");
 
-    let merge = begin_merge(&mut world.snapshot, (L, R), 0, world.now_ms);
+    let merge = begin_merge(&mut world.records, (L, R), 0, world.now_ms);
     let merge = merge.expect("no conflict");
-    set_automatic(&mut world.snapshot, merge, true);
+    set_automatic(&mut world.records, merge, true);
     world.run(merge);
-    assert_eq!(asked(&world), 2, "an automatic merge does not count");
-    world.snapshot.operations.shards_asked = 0;
+    assert_eq!(requested(&world), 2, "an automatic merge does not count");
+    world.records.operations.shards_requested = 0;
     let id = world.split();
     world.run(id);
-    assert_eq!(asked(&world), 0, "the count stays unknown");
+    assert_eq!(requested(&world), 0, "the count stays unknown");
 }
 
 #[test]
 fn active_splits_count_against_the_shard_limit() {
     let mut world = world();
-    let shards = &mut world.snapshot.map.shards;
+    let shards = &mut world.records.map.shards;
     let others = 100..100 + (coracle_proto::limits::SHARDS_MAX - shards.len()) as u64;
     shards.extend(others.map(|id| v1::Shard { id, ..Default::default() }));
     world.split();
-    let work = SplitSpec { shard: R, at: HALF + 1, ..SplitSpec::default() };
-    let second = begin_split(&mut world.snapshot, work, world.now_ms);
+    let spec = SplitSpec { shard: R, at: HALF + 1, ..SplitSpec::default() };
+    let second = begin_split(&mut world.records, spec, world.now_ms);
     assert!(second.is_err_and(|why| why.contains("at most 4096 shards")));
 }

@@ -13,8 +13,8 @@ fn second_attempt() -> (World, u64, Vec<(RecordSet, ReshapeFacts)>) {
     while world.operation(id).merge.expect("a merge").attempts == 0 {
         let slow = world.groups[&R].replicas[0].id;
         let freezes = world.operation(id).merge.expect("a merge").step() == MergeStep::Freeze;
-        world.group(R).behind = if freezes { [slow].into() } else { BTreeSet::new() };
-        before.push((world.snapshot.clone(), world.seen()));
+        world.group(R).stalled = if freezes { [slow].into() } else { BTreeSet::new() };
+        before.push((world.records.clone(), world.facts()));
         world.step(id);
     }
     (world, id, before)
@@ -22,24 +22,24 @@ fn second_attempt() -> (World, u64, Vec<(RecordSet, ReshapeFacts)>) {
 
 impl World {
     /// Executes a decision made from stale records and asserts that it has no effect.
-    fn changes_nothing(&mut self, id: u64, known: &v1::ClusterOperation, next: Action) {
-        let step = known.merge.as_ref().map(v1::ShardMerge::step);
+    fn assert_no_effect(&mut self, id: u64, stale: &v1::ClusterOperation, next: Action) {
+        let step = stale.merge.as_ref().map(v1::ShardMerge::step);
         match next {
             Action::Wait(_) | Action::Poll => {}
             Action::Transfer { .. } => panic!("transfer before the commit, in {step:?}"),
-            Action::Record(entry) => {
-                let (records, on) = (self.snapshot.clone(), Precondition::of(known));
-                let applied = apply_change(&mut self.snapshot, id, (on, &entry), self.now_ms);
-                assert!(!applied, "{entry:?}, of {step:?}");
-                assert_eq!(self.snapshot.operations, records.operations);
-                assert_eq!(self.snapshot.map, records.map);
+            Action::Record(change) => {
+                let (records, expected) = (self.records.clone(), Precondition::of(stale));
+                let applied = apply_change(&mut self.records, id, (expected, &change), self.now_ms);
+                assert!(!applied, "{change:?}, of {step:?}");
+                assert_eq!(self.records.operations, records.operations);
+                assert_eq!(self.records.map, records.map);
             }
-            Action::Send(order) => {
+            Action::Send(command) => {
                 let groups = self.groups.clone();
-                self.dispatch(&order);
+                self.dispatch(&command);
                 for (shard, group) in groups {
                     let now = self.groups[&shard].state();
-                    assert_eq!(now, group.state(), "s{shard} by {order:?}, of {step:?}");
+                    assert_eq!(now, group.state(), "s{shard} by {command:?}, of {step:?}");
                 }
                 self.refused_by = None;
             }
@@ -50,34 +50,34 @@ impl World {
 #[test]
 fn stale_controller_cannot_affect_the_next_attempt() {
     let (mut world, id, before) = second_attempt();
-    let mut asked = 0;
+    let mut sent = 0;
     while !has_ended(world.operation(id).state()) {
-        for (old, then) in &before {
-            let known = old.operations.find(id).expect("operation exists").clone();
-            for seen in [then.clone(), world.seen()] {
-                let next = next(old, &known, &seen);
-                asked += usize::from(matches!(next, Action::Send(_)));
-                world.changes_nothing(id, &known, next);
+        for (old, old_facts) in &before {
+            let stale = old.operations.find(id).expect("operation exists").clone();
+            for facts in [old_facts.clone(), world.facts()] {
+                let next = next(old, &stale, &facts);
+                sent += usize::from(matches!(next, Action::Send(_)));
+                world.assert_no_effect(id, &stale, next);
             }
         }
         world.step(id);
     }
-    assert!(asked > 0, "no stale command was tested");
+    assert!(sent > 0, "no stale command was tested");
     assert_eq!(world.operation(id).state(), OperationState::Done);
 }
 
 #[test]
 fn stale_rollback_sends_no_commands() {
     let (mut world, id, before) = second_attempt();
-    let is_back = |(old, _): &&(RecordSet, ReshapeFacts)| {
-        let merge = old.operations.find(id).and_then(|known| known.merge.clone());
+    let is_cancelling = |(old, _): &&(RecordSet, ReshapeFacts)| {
+        let merge = old.operations.find(id).and_then(|stale| stale.merge.clone());
         merge.is_some_and(|merge| merge.step() == MergeStep::Cancel)
     };
-    let (old, _) = before.iter().find(is_back).expect("it was cancelled").clone();
-    let known = old.operations.find(id).expect("operation exists").clone();
-    world.until(id, MergeStep::Absorb);
+    let (old, _) = before.iter().find(is_cancelling).expect("it was cancelled").clone();
+    let stale = old.operations.find(id).expect("operation exists").clone();
+    world.run_until(id, MergeStep::Absorb);
     assert_ne!(world.groups[&R].frozen_for, 0);
-    let next = next(&old, &known, &world.seen());
+    let next = next(&old, &stale, &world.facts());
     assert!(matches!(next, Action::Record(ReshapeChange::Back { .. })), "{next:?}");
 }
 
@@ -86,14 +86,14 @@ fn stale_end_is_ignored() {
     let mut world = world();
     let id = world.merge();
     world.lost.insert(2);
-    let known = world.operation(id);
-    let Action::Record(end) = next(&world.snapshot, &known, &world.seen()) else {
+    let stale = world.operation(id);
+    let Action::Record(end) = next(&world.records, &stale, &world.facts()) else {
         panic!("expected the merge to fail")
     };
     // Only that controller considered the node lost.
     world.lost.clear();
-    world.until(id, MergeStep::Freeze);
-    assert!(!apply_change(&mut world.snapshot, id, (Precondition::of(&known), &end), world.now_ms));
+    world.run_until(id, MergeStep::Freeze);
+    assert!(!apply_change(&mut world.records, id, (Precondition::of(&stale), &end), world.now_ms));
     assert_eq!(world.run(id).state(), OperationState::Done);
 }
 
@@ -101,13 +101,13 @@ fn stale_end_is_ignored() {
 fn duplicate_colocation_is_recorded_once() {
     let mut world = world();
     let id = world.merge();
-    let known = world.operation(id);
-    let Action::Record(gather) = next(&world.snapshot, &known, &world.seen()) else {
+    let stale = world.operation(id);
+    let Action::Record(gather) = next(&world.records, &stale, &world.facts()) else {
         panic!("expected colocation moves")
     };
     for applied in [true, false] {
-        let on = (Precondition::of(&known), &gather);
-        assert_eq!(apply_change(&mut world.snapshot, id, on, world.now_ms), applied);
+        let expected = (Precondition::of(&stale), &gather);
+        assert_eq!(apply_change(&mut world.records, id, expected, world.now_ms), applied);
     }
     assert_eq!(world.run(id).moves.len(), 1);
 }
@@ -120,7 +120,7 @@ fn attempt_ids_are_unique_and_increasing() {
         ..Default::default()
     };
     let ids: Vec<u64> = [(1, 0), (1, 1), (1, ATTEMPTS_MAX), (2, 0), (2, 3)]
-        .map(|(id, attempts)| attempt(&operation(id, attempts)))
+        .map(|(id, attempts)| attempt_id(&operation(id, attempts)))
         .to_vec();
     assert!(ids.is_sorted_by(|a, b| a < b) && ids[0] > 0, "{ids:?}");
 }

@@ -35,9 +35,9 @@ pub(super) struct ModelGroup {
     /// Leader node; 0 means the first replica's.
     pub(super) led_by: u64,
     /// Replicas that apply nothing.
-    pub(super) behind: BTreeSet<u64>,
+    pub(super) stalled: BTreeSet<u64>,
     /// Replicas reported as lost.
-    pub(super) broken: BTreeSet<u64>,
+    pub(super) lost: BTreeSet<u64>,
     /// Replicas that hold out-of-range keys.
     pub(super) uncleaned: BTreeSet<u64>,
     /// Apply lag in entries, by replica.
@@ -51,7 +51,7 @@ impl ModelGroup {
     }
 
     /// Returns the replica on a node.
-    pub(super) fn on(&self, node: u64) -> u64 {
+    pub(super) fn replica_on(&self, node: u64) -> u64 {
         let mut on = self.replicas.iter().filter(|replica| replica.node == node);
         on.next().expect("replica on this node").id
     }
@@ -64,20 +64,20 @@ impl ModelGroup {
 
 /// The records and their model groups.
 pub(super) struct World {
-    pub(super) snapshot: RecordSet,
+    pub(super) records: RecordSet,
     pub(super) groups: BTreeMap<u64, ModelGroup>,
     pub(super) now_ms: u64,
-    pub(super) silent: BTreeSet<u64>,
+    pub(super) unreachable: BTreeSet<u64>,
     pub(super) lost: BTreeSet<u64>,
     pub(super) full: BTreeSet<u64>,
     /// Delayed commands that may still arrive.
-    pub(super) late: Vec<peer::Reshape>,
+    pub(super) delayed: Vec<peer::Reshape>,
     /// Every nth command is delayed; 0 delays none.
     pub(super) delay_every: usize,
     pub(super) commands: usize,
-    pub(super) taken: BTreeSet<String>,
+    pub(super) steps: BTreeSet<String>,
     /// Failpoints reached so far.
-    pub(super) points: BTreeSet<Failpoint>,
+    pub(super) failpoints: BTreeSet<Failpoint>,
     pub(super) refused_by: Option<u64>,
 }
 
@@ -114,20 +114,20 @@ pub(super) fn world() -> World {
     let ids = peer::IdCounters { next_replica: 100, next_shard: 3, ..Default::default() };
     let (leaving, operations) = (Vec::new(), Operations::default());
     let mut world = World {
-        snapshot: RecordSet { map, ids, leaving, operations, version: 1 },
+        records: RecordSet { map, ids, leaving, operations, version: 1 },
         groups: BTreeMap::new(),
         now_ms: 1_000,
-        silent: BTreeSet::new(),
+        unreachable: BTreeSet::new(),
         lost: BTreeSet::new(),
         full: BTreeSet::new(),
-        late: Vec::new(),
+        delayed: Vec::new(),
         delay_every: 0,
         commands: 0,
-        taken: BTreeSet::new(),
-        points: BTreeSet::new(),
+        steps: BTreeSet::new(),
+        failpoints: BTreeSet::new(),
         refused_by: None,
     };
-    for shard in &world.snapshot.map.shards {
+    for shard in &world.records.map.shards {
         let v1::Shard { start, end, epoch, .. } = *shard;
         let replicas = shard.replicas.clone();
         world
@@ -139,28 +139,28 @@ pub(super) fn world() -> World {
 
 impl World {
     pub(super) fn split(&mut self) -> u64 {
-        let work = SplitSpec { shard: L, at: HALF / 2, ..SplitSpec::default() };
-        begin_split(&mut self.snapshot, work, self.now_ms).expect("no conflict")
+        let spec = SplitSpec { shard: L, at: HALF / 2, ..SplitSpec::default() };
+        begin_split(&mut self.records, spec, self.now_ms).expect("no conflict")
     }
 
     pub(super) fn merge(&mut self) -> u64 {
-        begin_merge(&mut self.snapshot, (L, R), 0, self.now_ms).expect("no conflict")
+        begin_merge(&mut self.records, (L, R), 0, self.now_ms).expect("no conflict")
     }
 
     pub(super) fn operation(&self, id: u64) -> v1::ClusterOperation {
-        self.snapshot.operations.find(id).expect("operation exists").clone()
+        self.records.operations.find(id).expect("operation exists").clone()
     }
 
     pub(super) fn shard(&self, id: u64) -> Option<v1::Shard> {
-        find(&self.snapshot, id).cloned()
+        find(&self.records, id).cloned()
     }
 
     /// Collects the statuses of replicas on reachable nodes.
-    pub(super) fn seen(&self) -> ReshapeFacts {
+    pub(super) fn facts(&self) -> ReshapeFacts {
         let mut replicas = BTreeMap::new();
         for (shard, group) in &self.groups {
-            for replica in group.replicas.iter().filter(|it| !self.silent.contains(&it.node)) {
-                let status = match group.broken.contains(&replica.id) {
+            for replica in group.replicas.iter().filter(|it| !self.unreachable.contains(&it.node)) {
+                let status = match group.lost.contains(&replica.id) {
                     true => v1::GroupStatus {
                         shard: *shard,
                         replica: replica.id,
@@ -174,10 +174,10 @@ impl World {
         }
         ReshapeFacts {
             replicas,
-            silent: self.silent.clone(),
+            unreachable: self.unreachable.clone(),
             lost: self.lost.clone(),
             full: self.full.clone(),
-            left_behind: BTreeSet::new(),
+            stranded: BTreeSet::new(),
             refused_by: self.refused_by,
             now_ms: self.now_ms,
             failpoint_ms: 0,
@@ -189,7 +189,7 @@ impl World {
     }
 
     /// Runs a merge until it reaches `step`.
-    pub(super) fn until(&mut self, id: u64, step: v1::MergeStep) {
+    pub(super) fn run_until(&mut self, id: u64, step: v1::MergeStep) {
         for _ in 0..1_000 {
             if self.operation(id).merge.expect("a merge").step() == step {
                 return;
@@ -201,8 +201,8 @@ impl World {
 
     /// Delivers a command to its group.
     pub(super) fn dispatch(&mut self, command: &peer::Reshape) {
-        let by = self.groups.get(&command.shard).map(ModelGroup::leader);
-        self.refused_by = if self.apply(command) { None } else { by };
+        let leader = self.groups.get(&command.shard).map(ModelGroup::leader);
+        self.refused_by = if self.apply(command) { None } else { leader };
     }
 
     /// Applies a command as `coracle_raft::apply` does. Returns false if it is refused.
@@ -216,7 +216,7 @@ impl World {
             ReshapeStep::Prepare if group.merging == id => return true,
             ReshapeStep::Freeze if group.frozen_for == id => return true,
             _ if group.epoch != command.epoch
-                || group.broken.contains(&group.on(group.leader())) =>
+                || group.lost.contains(&group.replica_on(group.leader())) =>
             {
                 return false;
             }
@@ -227,7 +227,7 @@ impl World {
                 group.epoch += 1;
                 let end = std::mem::replace(&mut group.end, command.at);
                 let child_replica = |pair: &peer::ReplicaPair| {
-                    let parent = group.replicas.iter().find(|known| known.id == pair.replica);
+                    let parent = group.replicas.iter().find(|it| it.id == pair.replica);
                     v1::Replica { id: pair.other, ..*parent.expect("member of this group") }
                 };
                 let replicas = command.replicas.iter().map(child_replica).collect();
@@ -256,7 +256,7 @@ impl World {
             }
             ReshapeStep::Absorb => {
                 let right = others.expect("right group exists");
-                if group.merging != id || right.broken.contains(&right.on(group.leader())) {
+                if group.merging != id || right.lost.contains(&right.replica_on(group.leader())) {
                     return false;
                 }
                 let nodes = |group: &ModelGroup| -> BTreeSet<u64> {
@@ -276,8 +276,8 @@ impl World {
     /// Completes moves and drops leaving replicas, as replica reconciliation would.
     pub(super) fn settle(&mut self) {
         let none = Reachability::default();
-        advance(&mut self.snapshot, &none, self.now_ms);
-        for shard in &mut self.snapshot.map.shards {
+        advance(&mut self.records, &none, self.now_ms);
+        for shard in &mut self.records.map.shards {
             let gone: Vec<u64> =
                 shard.replicas.iter().map(|r| r.replaces).filter(|id| *id != 0).collect();
             let before = shard.replicas.len();
@@ -292,13 +292,13 @@ impl World {
             }
             group.replicas = shard.replicas.clone();
         }
-        self.snapshot.leaving.clear();
-        advance(&mut self.snapshot, &none, self.now_ms);
+        self.records.leaving.clear();
+        advance(&mut self.records, &none, self.now_ms);
     }
 
     pub(super) fn check(&self) {
-        ShardMap::from_proto(&self.snapshot.map).expect("arcs tile the ring at every step");
-        for shard in &self.snapshot.map.shards {
+        ShardMap::from_proto(&self.records.map).expect("arcs tile the ring at every step");
+        for shard in &self.records.map.shards {
             let group = &self.groups[&shard.id];
             assert!(shard.epoch <= group.epoch, "the map is ahead of s{}", shard.id);
             let same = (shard.start, shard.end) == (group.start, group.end);
@@ -309,13 +309,13 @@ impl World {
     /// Takes one step, as a new controller that knows only the records.
     pub(super) fn step(&mut self, id: u64) -> Action {
         let operation = self.operation(id);
-        let next = next(&self.snapshot, &operation, &self.seen());
+        let next = next(&self.records, &operation, &self.facts());
         let at = match (&operation.split, &operation.merge) {
             (Some(split), _) => format!("{:?}", split.step()),
             (_, Some(merge)) => format!("{:?}", merge.step()),
             _ => String::new(),
         };
-        self.taken.insert(at);
+        self.steps.insert(at);
         match &next {
             Action::Wait(_) | Action::Poll => self.settle(),
             Action::Transfer { shard, from, to } => {
@@ -323,21 +323,21 @@ impl World {
                 assert_eq!(group.leader(), *from);
                 group.led_by = *to;
             }
-            Action::Record(entry) => {
-                let on = Precondition::of(&operation);
+            Action::Record(change) => {
+                let expected = Precondition::of(&operation);
                 assert!(
-                    apply_change(&mut self.snapshot, id, (on, entry), self.now_ms),
-                    "{entry:?}"
+                    apply_change(&mut self.records, id, (expected, change), self.now_ms),
+                    "{change:?}"
                 );
-                self.points.extend(failpoint_after(entry));
+                self.failpoints.extend(failpoint_after(change));
                 self.settle();
             }
             Action::Send(command) => {
                 self.commands += 1;
                 let (before, after) = failpoints_around(&operation, command.step());
-                self.points.extend(before.into_iter().chain(after));
+                self.failpoints.extend(before.into_iter().chain(after));
                 match self.delay_every != 0 && self.commands.is_multiple_of(self.delay_every) {
-                    true => self.late.push((**command).clone()),
+                    true => self.delayed.push((**command).clone()),
                     false => self.dispatch(command),
                 }
             }
@@ -359,7 +359,7 @@ impl World {
 
     /// Delivers the delayed commands.
     pub(super) fn deliver(&mut self) {
-        for command in std::mem::take(&mut self.late) {
+        for command in std::mem::take(&mut self.delayed) {
             self.dispatch(&command);
             self.check();
         }
@@ -368,23 +368,23 @@ impl World {
 
 /// Builds the status of a running replica.
 fn replica_status(shard: u64, group: &ModelGroup, replica: &v1::Replica) -> v1::GroupStatus {
-    let follows = !group.behind.contains(&replica.id);
+    let applies = !group.stalled.contains(&replica.id);
     let leads = group.leader() == replica.node;
     v1::GroupStatus {
         shard,
         replica: replica.id,
         role: if leads { "leader" } else { "follower" }.to_owned(),
         leader_node: group.leader(),
-        epoch: if follows { group.epoch } else { 1 },
+        epoch: if applies { group.epoch } else { 1 },
         applied_index: 10_000 - group.lag.get(&replica.id).copied().unwrap_or(0),
         start: group.start,
         end: group.end,
-        merging: if follows { group.merging } else { 0 },
-        frozen_for: if follows { group.frozen_for } else { 0 },
+        merging: if applies { group.merging } else { 0 },
+        frozen_for: if applies { group.frozen_for } else { 0 },
         frozen_at: 77,
         foreign_free: u64::from(!group.uncleaned.contains(&replica.id)),
-        absorbed: if follows { group.absorbed } else { 0 },
-        absorbed_durable: follows && group.absorbed != 0,
+        absorbed: if applies { group.absorbed } else { 0 },
+        absorbed_durable: applies && group.absorbed != 0,
         state_bytes: group.bytes,
         ..Default::default()
     }
