@@ -324,16 +324,9 @@ impl<'a> RetryLoop<'a> {
         self.attempts = self.attempts.saturating_add(1);
         let is_get = matches!(self.call.operation, Operation::Get(_));
         let started = Instant::now();
-        let is_leader = route.leader.node == Some(node);
-        let result = match self
-            .acquire_slot(
-                self.quorum_shard(route.shard),
-                is_leader.then_some(route),
-                node,
-                &pipeline,
-            )
-            .await
-        {
+        let leader_route = (route.leader.node == Some(node)).then_some(route);
+        let shard = self.quorum_shard(route.shard);
+        let result = match self.acquire_slot(shard, leader_route, node, &pipeline).await {
             Ok((slot, newer_route)) => {
                 let route = newer_route.as_ref().unwrap_or(route);
                 // Allocate the request id only now: a queued write would hold back the client

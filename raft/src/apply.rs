@@ -134,16 +134,13 @@ pub fn apply(
             replies.push(context.reply(Outcome::Reshaped(result)));
         }
         Command::AnnounceMerge(plan) => {
-            let result = merge::announce(state, &plan);
-            replies.push(context.reply(Outcome::Reshaped(result)));
+            replies.push(context.reply(Outcome::Reshaped(merge::announce(state, &plan))));
         }
         Command::Freeze(plan) => {
-            let result = merge::freeze(state, &context, &plan);
-            replies.push(context.reply(Outcome::Reshaped(result)));
+            replies.push(context.reply(Outcome::Reshaped(merge::freeze(state, &context, &plan))));
         }
         Command::Thaw(plan) | Command::EndMerge(plan) => {
-            let result = merge::end(state, &plan);
-            replies.push(context.reply(Outcome::Reshaped(result)));
+            replies.push(context.reply(Outcome::Reshaped(merge::end(state, &plan))));
         }
         Command::Absorb(plan) => {
             let result = match (merge::check_absorb(state, &plan), neighbour) {

@@ -343,15 +343,13 @@ impl ProposerTask {
             let raised = self.propose(term, Command::RaiseCeiling, highest).await;
             // A frozen group commits the entry but refuses it in apply.
             return Some(Box::pin(async move {
-                Completion::internal(
-                    wait_applied(raised).await.is_ok_and(|replies| replies.0.is_empty()),
-                )
+                let result = wait_applied(raised).await;
+                Completion::internal(result.is_ok_and(|replies| replies.0.is_empty()))
             }));
         }
         let mut senders = Vec::with_capacity(items.len());
         let mut requests = Vec::with_capacity(items.len());
-        let mut internal = None;
-        let now = Instant::now();
+        let (mut internal, now) = (None, Instant::now());
         for item in items {
             match item {
                 QueueItem::Write(pending) if pending.deadline <= now => {
@@ -363,9 +361,7 @@ impl ProposerTask {
                     requests.push(pending.request);
                     senders.push((pending.sender, queued));
                 }
-                QueueItem::Internal(command, above, sender) => {
-                    internal = Some((command, above, sender))
-                }
+                QueueItem::Internal(command, above, tx) => internal = Some((command, above, tx)),
             }
         }
         if let Some((command, above, sender)) = internal {

@@ -39,7 +39,7 @@ pub async fn run(command: Keyspace, global: &Global, output: &Output) -> Result<
             let changed = admin.set_history(&name, history, dry_run).await;
             let view = view(changed.map_err(|error| Failure::call(what, &error))?);
             output.item("Keyspace", &view, || {
-                let history = self::format_retention(view.history_ms);
+                let history = format_retention(view.history_ms);
                 let verb = if dry_run { "would keep" } else { "keeps" };
                 format!("keyspace {} {verb} a history of {history}", view.name)
             })
@@ -82,8 +82,7 @@ pub async fn run(command: Keyspace, global: &Global, output: &Output) -> Result<
             let what = format!("create keyspace {:?}", new.name);
             // Creating it again with the same settings succeeds and changes nothing.
             let existing = admin.keyspaces().await;
-            let existing =
-                existing.is_ok_and(|all| all.iter().any(|existing| existing.name == new.name));
+            let existing = existing.is_ok_and(|all| all.iter().any(|it| it.name == new.name));
             let created = admin.create_keyspace(new).await;
             let view = view(created.map_err(|error| create_failure(what, &error))?);
             output.item("Keyspace", &view, || match dry_run {

@@ -159,8 +159,9 @@ impl<'a> Search<'a> {
     /// Cancels three-edge cycles, best first. They are most of the work and the fastest to find.
     fn single_moves(&mut self) {
         loop {
-            let from_sink: Vec<i128> = (0..self.nodes).map(|node| self.from_sink(node)).collect();
-            let to_sink: Vec<i128> = (0..self.nodes).map(|node| self.to_sink(node)).collect();
+            let from_sink: Vec<i128> =
+                (0..self.nodes).map(|node| self.cost_from_sink(node)).collect();
+            let to_sink: Vec<i128> = (0..self.nodes).map(|node| self.cost_to_sink(node)).collect();
             let mut best = (0, 0, 0);
             for a in (0..self.nodes).filter(|a| from_sink[*a] != NO_EDGE) {
                 for (b, to_sink) in to_sink.iter().enumerate() {
@@ -181,11 +182,11 @@ impl<'a> Search<'a> {
         }
     }
 
-    fn to_sink(&self, node: usize) -> i128 {
+    fn cost_to_sink(&self, node: usize) -> i128 {
         if self.assignment.nodes[node].open { self.assignment.add_cost(node) } else { NO_EDGE }
     }
 
-    fn from_sink(&self, node: usize) -> i128 {
+    fn cost_from_sink(&self, node: usize) -> i128 {
         let slots = &self.assignment.nodes[node];
         let can_remove = slots.open && self.assignment.count[node] > slots.fixed;
         if can_remove { self.assignment.remove_cost(node) } else { NO_EDGE }
@@ -195,8 +196,8 @@ impl<'a> Search<'a> {
     fn edge(&self, from: usize, to: usize) -> i128 {
         match (from == self.nodes, to == self.nodes) {
             (true, true) => NO_EDGE,
-            (true, false) => self.from_sink(to),
-            (false, true) => self.to_sink(from),
+            (true, false) => self.cost_from_sink(to),
+            (false, true) => self.cost_to_sink(from),
             (false, false) => self.cost[from * self.nodes + to],
         }
     }
@@ -216,7 +217,7 @@ impl<'a> Search<'a> {
         let vertices = self.nodes + 1;
         let mut distance = vec![0_i128; vertices];
         let mut parent = vec![usize::MAX; vertices];
-        let from_sink: Vec<i128> = (0..self.nodes).map(|node| self.from_sink(node)).collect();
+        let from_sink: Vec<i128> = (0..self.nodes).map(|node| self.cost_from_sink(node)).collect();
         loop {
             let mut relaxed = false;
             for from in 0..vertices {
@@ -230,7 +231,7 @@ impl<'a> Search<'a> {
                         (distance[to], parent[to], relaxed) = (base + cost, from, true);
                     }
                 }
-                let cost = if from < self.nodes { self.to_sink(from) } else { NO_EDGE };
+                let cost = if from < self.nodes { self.cost_to_sink(from) } else { NO_EDGE };
                 if cost != NO_EDGE && base + cost < distance[self.nodes] {
                     (distance[self.nodes], parent[self.nodes], relaxed) = (base + cost, from, true);
                 }

@@ -234,13 +234,13 @@ fn apply_merge(
             operation.message = why.clone();
         }
         (
-            ReshapeChange::Back { left: left_epoch, right: right_epoch },
+            ReshapeChange::Back { left: of_left, right: of_right },
             MergeStep::Cancel,
             Some(right),
         ) => {
             let shards = &mut records.map.shards;
-            shards[left].epoch = shards[left].epoch.max(*left_epoch);
-            shards[right].epoch = shards[right].epoch.max(*right_epoch);
+            shards[left].epoch = shards[left].epoch.max(*of_left);
+            shards[right].epoch = shards[right].epoch.max(*of_right);
             merge.set_step(MergeStep::Gather);
             merge.freeze_until_ms = now_ms;
             merge.attempts += 1;

@@ -239,18 +239,13 @@ impl Controller {
             };
             let step = job.next_step(replica, node, recorded, member_state, lost);
             if step != ReplicaStep::Wait {
-                tracing::info!(shard = shard.id, replica, node, lost, ?step, "a replica");
+                tracing::info!(shard = shard.id, replica, node, lost, ?step, "next replica step");
             }
             if step == ReplicaStep::Withdraw && (lost || job.stuck.contains(&replica)) {
                 outcome.abandoned.push((node, lost));
             }
-            let result = self.step_with_failpoints(
-                step,
-                (&job, target),
-                (replica, node),
-                &mut group,
-                &mut outcome,
-            );
+            let (leader, member) = ((&job, target), (replica, node));
+            let result = self.step_with_failpoints(step, leader, member, &mut group, &mut outcome);
             let result = result.await;
             if let Err(why) = &result {
                 tracing::info!(shard = shard.id, replica, node, ?step, why, "step failed");

@@ -178,9 +178,9 @@ pub(super) fn replace_voters(
         return false;
     }
     let kind = OperationKind::Repair;
-    let additions =
+    let is_voter_repair =
         |op: &&v1::ClusterOperation| (op.kind(), op.node) == (kind, 0) && !op.cancelling;
-    let active = records.operations.active().find(additions);
+    let active = records.operations.active().find(is_voter_repair);
     let failures = check_backoff(&records.operations, kind, 0, now_ms);
     let last = last_ended(&records.operations, kind, 0).filter(|_| failures.is_none());
     // Shards with a failed move back off without delaying the others.
@@ -207,9 +207,7 @@ pub(super) fn replace_voters(
         true => Vec::new(),
         false => {
             let mut observed = observed.clone();
-            observed
-                .avoided_targets
-                .extend(lost.iter().map(|removal| (removal.shard, removal.from_node)));
+            observed.avoided_targets.extend(lost.iter().map(|it| (it.shard, it.from_node)));
             additions(&make_plan(records, &observed, Goal::Repair, now))
         }
     };
