@@ -78,7 +78,7 @@ impl Router {
             // The node just started or is partitioned from its group. Other voters may know the
             // leader.
             let no_leader = fault.reason == Reason::NotLeader && error::leader_of(&fault).is_none();
-            match no_leader || fault.reason == Reason::Draining {
+            match no_leader || matches!(fault.reason, Reason::Draining | Reason::TooStale) {
                 true => fault.with(metadata::NODE, to).with(metadata::SHARD, shard),
                 false => fault,
             }

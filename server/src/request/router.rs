@@ -369,8 +369,10 @@ impl Router {
     /// Updates the known leader and the node to avoid from an error. Returns whether the next
     /// attempt goes to a leader that is new to this request.
     fn update_hints(&self, fault: &Fault, history: &mut AttemptHistory) -> bool {
-        let unusable =
-            matches!(fault.reason, Reason::Unreachable | Reason::Draining | Reason::NotLeader);
+        let unusable = matches!(
+            fault.reason,
+            Reason::Unreachable | Reason::Draining | Reason::NotLeader | Reason::TooStale
+        );
         history.avoid = fault.number(metadata::NODE).map(NodeId).filter(|_| unusable);
         history.leader_hint = None;
         // The local replica lags too far or cannot get a read index, so go to the leader.

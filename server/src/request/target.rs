@@ -22,7 +22,7 @@ pub(crate) enum RouteTarget {
 pub(crate) struct AttemptHistory {
     /// Leader hint from the last attempt.
     pub(crate) leader_hint: Option<NodeId>,
-    /// Node that did not respond to the last attempt, or knew no leader.
+    /// Node that did not respond to the last attempt, could not serve it, or knew no leader.
     pub(crate) avoid: Option<NodeId>,
     /// Highest term of any leader hint.
     pub(crate) term: u64,

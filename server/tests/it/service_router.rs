@@ -110,6 +110,19 @@ async fn node_without_a_leader_hint_is_not_retried() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn forwarded_read_avoids_a_stale_replica() {
+    let nodes = Nodes::start().await;
+    let key = key_on(3);
+    nodes.two.put(put(&key, "v")).await.unwrap();
+    add_a_voter_on_node_9(&nodes);
+    assert!(nodes.one.map.observe_leader(ShardId(3), 50, NodeId(9)));
+    *nodes.net.reject_next.lock() = Some(Reason::TooStale);
+    assert_eq!(nodes.one.value(&key).await.as_deref(), Some("v"));
+    assert_eq!(nodes.net.forwards.load(Ordering::SeqCst), 2, "node 9 gets only one attempt");
+    nodes.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn clients_retry_gets_the_first_result_at_any_node() {
     let nodes = Nodes::start().await;
     let key = key_on(2);
