@@ -180,9 +180,10 @@ fn evictions(
         });
         let led_by = |node: u64| led.get(&node).copied().unwrap_or(0);
         // A node that refuses to lead (wrong clock, lagging) leads the fewest shards, and would
-        // otherwise be chosen every time.
+        // otherwise be chosen every time. Failures rank first: every candidate is fitter than the
+        // leader.
         let failed = |node: u64| failures.get(&(shard.id, node)).copied().unwrap_or(0);
-        let rank = |node: &u64| (unfitness_of(*node), failed(*node), led_by(*node), *node);
+        let rank = |node: &u64| (failed(*node), unfitness_of(*node), led_by(*node), *node);
         if let Some(to) = others.min_by_key(rank) {
             *led.entry(to).or_default() += 1;
             wanted.push((shard.id, leader, to));
@@ -217,6 +218,16 @@ mod tests {
         let (mut records, mut observed) = world();
         records.map.nodes[0].state = NodeState::Draining.into();
         observed.leaders.extend([(0, 3), (2, 3)]);
+        assert_eq!(first_attempts(&records, &observed), [(1, 1, 2)]);
+        assert_eq!(evictions(&records, &observed, &Failures::from([((1, 2), 1)])), [(1, 1, 3)]);
+    }
+
+    #[test]
+    fn full_leader_tries_a_draining_voter_after_a_failed_transfer() {
+        let (mut records, mut observed) = world();
+        observed.full.insert(1);
+        records.map.nodes[2].state = NodeState::Draining.into();
+        observed.leaders.extend([(0, 2), (2, 2)]);
         assert_eq!(first_attempts(&records, &observed), [(1, 1, 2)]);
         assert_eq!(evictions(&records, &observed, &Failures::from([((1, 2), 1)])), [(1, 1, 3)]);
     }
