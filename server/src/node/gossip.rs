@@ -304,13 +304,15 @@ impl Gossip {
             let Some(host) = self.host.get().filter(|_| rounds > SHED_AFTER) else { continue };
             let led = host.groups().into_iter().filter(|group| group.leads());
             let deadline = Instant::now() + SHED_INTERVAL;
-            let transfers =
-                led.take(SHED_CONCURRENCY).filter_map(|group| {
-                    let to = disk_space::successor(&self.voter_disks(group.shard()), rounds)?;
-                    Some(async move {
-                        (group.shard(), group.transfer_leadership(Some(to), deadline).await)
-                    })
+            let batch = shed_batch(led, |group| {
+                disk_space::successor(&self.voter_disks(group.shard()), rounds)
+            });
+            let mut transfers = Vec::new();
+            for (group, to) in batch {
+                transfers.push(async move {
+                    (group.shard(), group.transfer_leadership(Some(to), deadline).await)
                 });
+            }
             for (shard, result) in futures_util::future::join_all(transfers).await {
                 if let Err(error) = result {
                     tracing::info!(%shard, %error, "disk nearly full and leadership transfer failed");
@@ -318,6 +320,15 @@ impl Gossip {
             }
         }
     }
+}
+
+/// Pairs the next groups to transfer with their successors. Groups without a successor do not count
+/// against the limit, or they would starve the others.
+fn shed_batch<G>(
+    led: impl Iterator<Item = G>,
+    successor: impl Fn(&G) -> Option<NodeId>,
+) -> Vec<(G, NodeId)> {
+    led.filter_map(|group| successor(&group).map(|to| (group, to))).take(SHED_CONCURRENCY).collect()
 }
 
 /// Source of leader timestamps; fails while this node's clock is out of bounds.
@@ -395,6 +406,14 @@ mod tests {
     use coracle_proto::v1;
 
     use super::*;
+
+    #[test]
+    fn shards_without_a_successor_do_not_starve_the_others() {
+        let successor = |shard: &usize| (*shard >= SHED_CONCURRENCY).then_some(NodeId(2));
+        let batch = shed_batch(0..3 * SHED_CONCURRENCY, successor);
+        assert_eq!(batch.len(), SHED_CONCURRENCY);
+        assert_eq!(batch[0], (SHED_CONCURRENCY, NodeId(2)));
+    }
 
     #[test]
     fn last_remaining_node_needs_no_peer_clock() {
