@@ -296,15 +296,16 @@ impl DataDir {
         v1::ShardMap::decode(&*self.read("MAP")?).ok()
     }
 
-    /// Persists a shard map for the next start. Blocks on disk I/O.
-    pub fn save_map(&self, map: &v1::ShardMap) {
+    /// Persists a shard map for the next start. Returns whether it succeeded. Blocks on disk I/O.
+    pub fn save_map(&self, map: &v1::ShardMap) -> bool {
         if let Err(error) = self.write("MAP", &map.encode_to_vec()) {
             tracing::warn!(error, "failed to persist the shard map");
-            return;
+            return false;
         }
         if is_bootstrapped(map) {
             self.drop_plan();
         }
+        true
     }
 
     /// Returns the log's salt, initializing it with `fresh` on the first start. Durable when it

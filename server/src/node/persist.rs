@@ -7,42 +7,24 @@ use std::time::Duration;
 
 use coracle_proto::peer;
 use coracle_raft::types::NodeId;
+use coracle_storage::exec::Exec;
+use tokio_util::sync::CancellationToken;
 
 use super::context::NodeContext;
+use super::data_dir::DataDir;
 use crate::identity::{PeerStarts, Start};
+use crate::shard_map::MapCache;
 
 /// Interval for persisting the start histories. A crash loses the peers' progress since the last
 /// write.
 const INTERVAL: Duration = Duration::from_secs(2);
+/// Wait before retrying a failed write of the shard map. Each failure logs a warning.
+const RETRY_AFTER: Duration = Duration::from_secs(2);
 
 impl NodeContext {
     /// Persists the shard map whenever its epoch changes.
     pub(crate) async fn persist_maps(&self) {
-        let mut changes = self.map.watch();
-        let mut saved = 0;
-        loop {
-            if let Some(map) = self.map.current()
-                && map.epoch().0 != saved
-            {
-                saved = map.epoch().0;
-                let (data_dir, map) = (self.data_dir.clone(), map.to_proto());
-                let (done, saved) = tokio::sync::oneshot::channel();
-                self.parts.exec.blocking(Box::new(move || {
-                    data_dir.save_map(&map);
-                    let _ = done.send(());
-                }));
-                // Write one at a time, so that the newest map is written last.
-                let _ = saved.await;
-            }
-            tokio::select! {
-                () = self.stop.cancelled() => return,
-                changed = changes.changed() => if changed.is_err() { return },
-            }
-            tokio::select! {
-                () = self.stop.cancelled() => return,
-                () = tokio::time::sleep(Duration::from_millis(100)) => {}
-            }
-        }
+        save_maps(&self.map, &self.data_dir, &self.parts.exec, &self.stop).await;
     }
 
     /// Announces each increase of this node's start count to its peers.
@@ -80,5 +62,84 @@ impl NodeContext {
         };
         let starts = PeerStarts(self.transport.peer_starts().into_iter().map(start).collect());
         self.data_dir.save_peer_starts(starts);
+    }
+}
+
+/// Writes each new epoch of the shard map, and retries failed writes, until `stop` is cancelled.
+async fn save_maps(
+    cache: &MapCache,
+    data_dir: &Arc<DataDir>,
+    exec: &Arc<dyn Exec>,
+    stop: &CancellationToken,
+) {
+    let mut changes = cache.watch();
+    let mut saved = 0;
+    loop {
+        if let Some(map) = cache.current()
+            && map.epoch().0 != saved
+        {
+            let (data_dir, proto) = (data_dir.clone(), map.to_proto());
+            let (done, written) = tokio::sync::oneshot::channel();
+            exec.blocking(Box::new(move || {
+                let _ = done.send(data_dir.save_map(&proto));
+            }));
+            // Write one at a time, so that the newest map is written last.
+            if !written.await.unwrap_or(false) {
+                tokio::select! {
+                    () = stop.cancelled() => return,
+                    () = tokio::time::sleep(RETRY_AFTER) => {}
+                }
+                continue;
+            }
+            saved = map.epoch().0;
+        }
+        tokio::select! {
+            () = stop.cancelled() => return,
+            changed = changes.changed() => if changed.is_err() { return },
+        }
+        tokio::select! {
+            () = stop.cancelled() => return,
+            () = tokio::time::sleep(Duration::from_millis(100)) => {}
+        }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "tokio::test expands to Runtime::block_on")]
+mod tests {
+    use std::path::Path;
+
+    use coracle_proto::v1;
+    use coracle_storage::exec::RealExec;
+    use coracle_storage::fs::faulty::FaultyFs;
+    use tokio::time::Instant;
+
+    use super::*;
+    use crate::identity::Locking;
+
+    #[tokio::test]
+    async fn failed_map_write_is_retried_without_a_new_epoch() {
+        let shard = |id| {
+            let replicas = vec![v1::Replica { id: id + 1, node: 1, role: 1, ..Default::default() }];
+            v1::Shard { id, epoch: 1, replicas, ..Default::default() }
+        };
+        let shards = vec![shard(0), shard(1)];
+        let map = v1::ShardMap { cluster_id: "c".into(), epoch: 2, shards, ..Default::default() };
+        let (cache, stop) = (MapCache::new(), CancellationToken::new());
+        cache.update_from_proto(&map).unwrap();
+        let fs = Arc::new(FaultyFs::new(7));
+        let data_dir = DataDir::open(fs.clone(), Path::new("/data"), Locking::None).unwrap();
+        let exec: Arc<dyn Exec> = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 1));
+        fs.fail_write(1);
+        let written = async {
+            let deadline = Instant::now() + 10 * RETRY_AFTER;
+            while data_dir.map().is_none() {
+                assert!(Instant::now() < deadline, "the write was not retried");
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+            stop.cancel();
+        };
+        tokio::join!(save_maps(&cache, &data_dir, &exec, &stop), written);
+        assert_eq!(data_dir.map().map(|map| map.epoch), Some(2));
     }
 }
