@@ -206,11 +206,11 @@ impl Config {
                 memory_budget: values.number("storage.memory_budget"),
                 log_segment_bytes: values.number("storage.log_segment_bytes"),
                 log_bytes_target: values.number("storage.log_bytes_target"),
-                // With a smaller reserve the log would run out of space before the node refuses
-                // writes. They would hang, as would the deletes that free space.
+                // A full log resumes once two segments are free. With a smaller reserve, writes
+                // and deletes would hang on a node that does not report a full disk.
                 disk_reserve_bytes: values
                     .number("storage.disk_reserve_bytes")
-                    .max(values.number("storage.log_segment_bytes")),
+                    .max(2 * values.number("storage.log_segment_bytes")),
             },
             limits: Limits {
                 connections: values.number("limits.connections") as usize,

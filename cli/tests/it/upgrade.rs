@@ -1,6 +1,5 @@
 //! Runs the current binary on a data directory from the first release. All data must be readable,
-//! writes must work, and file formats must stay the same. This permits a downgrade until the
-//! cluster's active version is raised.
+//! writes must work, and file formats must stay the same.
 //!
 //! `golden/first-release.txt` holds the directory, one file per line, and is never regenerated. It
 //! has two shards with `key-0` to `key-19`, the deleted key `gone`, and the keyspace `orders`.

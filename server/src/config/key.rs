@@ -225,8 +225,8 @@ pub(super) const KEYS: &[Key] = &[
         kind: Kind::Bytes(64 * MIB, 16 * TIB),
         default_value: DefaultValue::Fixed("1GiB"),
         doc: "Free disk space below which the node refuses writes (DISK_FULL). Reads and \
-             deletes continue, and writes resume once space is free. Never less than one log \
-             segment.",
+             deletes continue, and writes resume once space is free. Never less than two log \
+             segments.",
     },
     Key {
         name: "limits.connections",

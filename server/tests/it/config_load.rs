@@ -329,7 +329,7 @@ fn budgets_must_fit_memory_and_log() {
 }
 
 #[test]
-fn the_reserve_of_the_disk_holds_a_segment_of_the_log() {
+fn disk_reserve_is_at_least_two_log_segments() {
     let reserve = |reserve| {
         let sizes = set(&[
             ("storage.log_segment_bytes", "256MiB"),
@@ -339,5 +339,5 @@ fn the_reserve_of_the_disk_holds_a_segment_of_the_log() {
         load(&sizes).storage.disk_reserve_bytes >> 20
     };
     // The first release accepted these sizes, so they must still work.
-    assert_eq!([reserve("64MiB"), reserve("256MiB"), reserve("1GiB")], [256, 256, 1024]);
+    assert_eq!([reserve("64MiB"), reserve("256MiB"), reserve("1GiB")], [512, 512, 1024]);
 }

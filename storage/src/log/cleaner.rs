@@ -23,7 +23,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::index::{Damage, Location, ReplicaLog, Slot, Stored};
 use super::queue::{Change, LogOp, LogState, Rewrite};
-use super::record::{Kind, ReplicaId};
+use super::record::{BLOCK, Kind, ReplicaId};
 use super::segment::Segment;
 use crate::options::LogOptions;
 
@@ -120,7 +120,11 @@ fn should_copy(state: &LogState, oldest: u64, options: &LogOptions) -> bool {
 /// segment, so none is copied twice.
 fn frees_space(state: &LogState, oldest: u64) -> bool {
     let live = state.index.live.bytes_in(oldest).saturating_mul(LIVE_DIVISOR);
-    live <= state.space_in_last() && live <= state.segments[&oldest].segment.capacity
+    let (_, last) = state.segments.last_key_value().expect("there is always an active segment");
+    // Copies may use the segment's last eighth, or a log that ends there could never free anything.
+    // Two blocks stay for the batch header and for the batch that records the new log start.
+    let space = last.segment.capacity.saturating_sub(last.used + 2 * BLOCK);
+    live <= space.max(state.space_in_last()) && live <= state.segments[&oldest].segment.capacity
 }
 
 /// Collects a segment's live records up to `bytes_max`, but at least one.

@@ -175,6 +175,26 @@ fn restarted_on_a_full_disk(blocks: u64) -> (LogHarness, u64) {
 }
 
 #[test]
+fn full_log_frees_purged_segments_when_its_last_one_is_nearly_used() {
+    let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::test_min() };
+    let node = LogHarness::new(options).with(&[A, B]);
+    node.vote(B, b"vote of B");
+    node.fs.set_capacity(node.fs.used_bytes());
+    let mut next = 1;
+    while node.log.stats().segments < 2 {
+        node.append(A, next..next + 1, 3000);
+        next += 1;
+    }
+    // Entries that were admitted earlier take 230 of the spare segment's 256 blocks.
+    (next..next + 230).for_each(|index| node.append(A, index..index + 1, 3000));
+    assert!(node.log.stats().full && node.log.stats().segments == 2);
+    node.purge(A, next + 229);
+    (0..3).for_each(|_| node.probe());
+    assert_eq!(node.log.stats().segments, 1);
+    assert_eq!(node.restart(Loss::All).vote_of(B).as_deref(), Some(b"vote of B".as_slice()));
+}
+
+#[test]
 fn full_log_counts_the_batch_in_flight() {
     let (node, next) = restarted_on_a_full_disk(100);
     assert!(node.log.accepts_entries() && node.log.accepts_first_entries(400_000));
