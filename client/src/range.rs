@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::reason::Outcome;
-use coracle_proto::v1::pipeline_request::Operation as Wire;
+use coracle_proto::v1::pipeline_request::Operation as WireOperation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::{entity, limits, v1};
 use futures_util::stream::try_unfold;
@@ -237,7 +237,7 @@ impl RangeDeleter {
 
     /// Sends an atomic delete as an ordinary write: routed to the leader, retried under one id.
     async fn delete_atomic(&self, key: Bytes) -> Result<DeleteProgress, Error> {
-        let operation = Wire::DeleteRange(self.call.request.clone());
+        let operation = WireOperation::DeleteRange(self.call.request.clone());
         let CallContext { driver, keyspace, timeout, consistency, .. } = self.context.clone();
         let any_replica = false;
         let call = Call { keyspace, key, operation, timeout, consistency, any_replica };

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_proto::v1::pipeline_request::Operation as Wire;
+use coracle_proto::v1::pipeline_request::Operation as WireOperation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::{limits, v1};
 use futures_util::future::join_all;
@@ -31,7 +31,7 @@ pub(crate) struct CallContext {
 }
 
 impl CallContext {
-    async fn call(self, key: Bytes, operation: Wire) -> Result<Answer, Error> {
+    async fn call(self, key: Bytes, operation: WireOperation) -> Result<Answer, Error> {
         let CallContext { driver, keyspace, timeout, consistency, any_replica } = self;
         let call = Call { keyspace, key, operation, timeout, consistency, any_replica };
         driver.call(call).await
@@ -109,7 +109,7 @@ impl Get {
             read: self.context.read_options_at(self.at)?,
             ..Default::default()
         };
-        match self.context.call(self.key, Wire::Get(request)).await? {
+        match self.context.call(self.key, WireOperation::Get(request)).await? {
             Answer::Get(response) => Ok(Read {
                 entry: response.entry.map(Entry::from_wire),
                 served: Served::from_wire(response.served.as_ref()),
@@ -195,7 +195,7 @@ impl<C> Put<C> {
             ..Default::default()
         };
         limits::check_put(&request)?;
-        match self.context.call(self.key, Wire::Put(request)).await? {
+        match self.context.call(self.key, WireOperation::Put(request)).await? {
             Answer::Put(v1::PutResponse { applied, version, current, served }) => {
                 Ok(Cas::from_wire(applied, version, current, served))
             }
@@ -268,7 +268,7 @@ impl<C> Delete<C> {
             ..Default::default()
         };
         limits::check_delete(&request)?;
-        match self.context.call(self.key, Wire::Delete(request)).await? {
+        match self.context.call(self.key, WireOperation::Delete(request)).await? {
             Answer::Delete(v1::DeleteResponse { applied, version, current, served }) => {
                 Ok(Cas::from_wire(applied, version, current, served))
             }
@@ -388,7 +388,7 @@ impl Batch {
             operations: self.operations,
             ..Default::default()
         };
-        match self.context.call(key, Wire::Write(request)).await? {
+        match self.context.call(key, WireOperation::Write(request)).await? {
             Answer::Write(response) => Ok(BatchOutcome::from_wire(response)),
             _ => Err(Error::wrong_response(true)),
         }
@@ -553,7 +553,7 @@ async fn batch_get(
         keys: keys.iter().map(|(_, key)| key.clone()).collect(),
         read,
     };
-    match context.call(keys[0].1.clone(), Wire::BatchGet(request)).await? {
+    match context.call(keys[0].1.clone(), WireOperation::BatchGet(request)).await? {
         Answer::BatchGet(response) if response.items.len() == keys.len() => {
             Ok(response.items.into_iter().map(|item| item.entry.map(Entry::from_wire)).collect())
         }

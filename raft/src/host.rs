@@ -183,7 +183,7 @@ impl Host {
         exec.spawn("stores", Box::pin(host.clone().watch_stores()));
         exec.spawn("compact", Box::pin(host.clone().run_log_purge()));
         exec.spawn("forget", Box::pin(host.clone().forget_destroyed()));
-        exec.spawn("tidy", Box::pin(host.clone().run_cleanup()));
+        exec.spawn("cleanup", Box::pin(host.clone().run_cleanup()));
         exec.spawn("garbage", Box::pin(host.clone().run_gc()));
         exec.spawn("growth", Box::pin(host.clone().sample_growth()));
         host

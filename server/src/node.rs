@@ -115,7 +115,7 @@ impl Node {
         // vote.
         let handler = Arc::new(PeerHandler(ctx.clone()));
         ctx.transport.start(peer, handler, ctx.gossip.clone());
-        exec.spawn("count on", Box::pin(ctx.clone().publish_start_count()));
+        exec.spawn("publish start count", Box::pin(ctx.clone().publish_start_count()));
         if ctx.data_dir.is_unverified() && !ctx.data_dir.other_members().is_empty() {
             // The peers must verify the copy first.
             *ctx.unverified_log.lock() = log;
@@ -231,7 +231,7 @@ impl NodeContext {
         };
         self.metrics.identify(&member.identity.node.to_string(), &self.parts.config.node.zone);
         let ctx = self.clone();
-        self.parts.exec.spawn("keep map", Box::pin(async move { ctx.persist_maps().await }));
+        self.parts.exec.spawn("persist map", Box::pin(async move { ctx.persist_maps().await }));
         self.persist_peer_starts().await;
     }
 

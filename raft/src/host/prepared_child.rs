@@ -38,7 +38,7 @@ impl Host {
                 () = tokio::time::sleep(PREPARED_TTL) => host.expire_prepared(child).await,
             }
         };
-        self.context.exec.spawn("expected child", Box::pin(prepare));
+        self.context.exec.spawn("prepare child", Box::pin(prepare));
         created.await.unwrap_or_else(|_| Err(Error::invalid("the node is stopping")))
     }
 

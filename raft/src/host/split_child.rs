@@ -65,7 +65,10 @@ impl LocalGroups for Host {
             Ok(created_child.map(|created| -> StartChild {
                 let exec = self.context.exec.clone();
                 Box::new(move || {
-                    exec.spawn("birth", Box::pin(async move { self.start_child(created).await }))
+                    exec.spawn(
+                        "start child",
+                        Box::pin(async move { self.start_child(created).await }),
+                    )
                 })
             }))
         })

@@ -365,10 +365,8 @@ fn entries() -> impl Strategy<Value = TimestampedCommand> {
             Command::Split(SplitShard { planned, at, child, replicas, rules })
         }),
     ];
-    (any::<u64>(), any::<u64>(), command).prop_map(|(stamp, ceiling, command)| TimestampedCommand {
-        timestamp: stamp,
-        ceiling,
-        command,
+    (any::<u64>(), any::<u64>(), command).prop_map(|(timestamp, ceiling, command)| {
+        TimestampedCommand { timestamp, ceiling, command }
     })
 }
 

@@ -294,9 +294,9 @@ impl LogBuilder {
     }
 
     fn push(&mut self, command: Command) {
-        let stamp = self.now_ms.saturating_add_signed(self.skew_ms) << 16;
+        let timestamp = self.now_ms.saturating_add_signed(self.skew_ms) << 16;
         let entry =
-            TimestampedCommand { timestamp: stamp, ceiling: stamp + (250 << 16), command }.encode();
+            TimestampedCommand { timestamp, ceiling: timestamp + (250 << 16), command }.encode();
         let index = self.log.len() as u64 + 1;
         self.log.push((self.term, index, Payload::Command(entry)));
     }

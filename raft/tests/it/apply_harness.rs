@@ -38,10 +38,10 @@ impl TestGroup {
     }
 
     pub(crate) fn entry(&mut self, command: Command) -> Vec<Reply> {
-        let stamp = self.now_ms << 16;
+        let timestamp = self.now_ms << 16;
         self.index += 1;
         let entry =
-            TimestampedCommand { timestamp: stamp, ceiling: stamp + (250 << 16), command }.encode();
+            TimestampedCommand { timestamp, ceiling: timestamp + (250 << 16), command }.encode();
         let log = [(self.term, self.index, Payload::Command(entry))];
         self.store.apply(&log).expect("a valid entry")
     }

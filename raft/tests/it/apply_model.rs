@@ -150,14 +150,14 @@ impl Model {
 
     fn follow_request(
         &mut self,
-        stamp: u64,
+        timestamp: u64,
         at: (u64, u64),
         request: &Write,
         reply: &Reply,
         before: &Raw,
     ) {
         let id = request.id;
-        let now_ms = stamp.max(self.clock) >> 16;
+        let now_ms = timestamp.max(self.clock) >> 16;
         let routed = request.keyspace == 1
             && (ARC.0..ARC.1).contains(&request.position)
             && (request.epoch == 0 || request.epoch == self.epoch);
@@ -167,7 +167,7 @@ impl Model {
             return;
         }
         if let Change::DeleteRange(range) = &request.operations[0].change {
-            let ahead = range.fence != NO_FENCE && range.fence >= stamp.max(self.clock + 1);
+            let ahead = range.fence != NO_FENCE && range.fence >= timestamp.max(self.clock + 1);
             assert_eq!(reply.outcome == Outcome::FenceBeyondClock, ahead, "{request:?}");
             if ahead {
                 return;
@@ -199,7 +199,7 @@ impl Model {
                 if let Outcome::Overloaded { .. } = reply.outcome {
                     assert!(self.may_be_full(now_ms), "overloaded below the limits");
                 } else if !beyond {
-                    let evaluated = self.evaluate(stamp, at, request);
+                    let evaluated = self.evaluate(timestamp, at, request);
                     assert_eq!(without_message(reply), self.reply(&evaluated, request, false));
                     self.evaluated.insert((id.client, id.sequence, id.created_ms), evaluated);
                 }
@@ -227,8 +227,13 @@ impl Model {
         (cell.value.is_some() && !expired).then(|| cell.clone())
     }
 
-    fn evaluate(&mut self, stamp: u64, (term, index): (u64, u64), request: &Write) -> Evaluated {
-        let version = stamp.max(self.clock + 1);
+    fn evaluate(
+        &mut self,
+        timestamp: u64,
+        (term, index): (u64, u64),
+        request: &Write,
+    ) -> Evaluated {
+        let version = timestamp.max(self.clock + 1);
         self.clock = version;
         let verdict = self.verdict(version, request);
         Evaluated { term, index, version, verdict }

@@ -53,9 +53,9 @@ fn split(
     let mut overlay = group.store.overlay();
     let mut state = group.store.state();
     state.membership = members;
-    let stamp = group.now_ms << 16;
+    let timestamp = group.now_ms << 16;
     let entry =
-        TimestampedCommand { timestamp: stamp, ceiling: stamp + 5, command: Command::Split(plan) }
+        TimestampedCommand { timestamp, ceiling: timestamp + 5, command: Command::Split(plan) }
             .encode();
     let at = Position { term: group.term, index: group.index + 1 };
     let applied = apply(&mut overlay, &mut state, at, &entry, None);
@@ -179,9 +179,9 @@ fn inherited_results_report_a_position_in_the_childs_log() {
     let mut child = child.expect("a child").state;
     let mut overlay = group.store.overlay();
     let mut write = |request: Write, index| {
-        let stamp = (group.now_ms + 1) << 16;
+        let timestamp = (group.now_ms + 1) << 16;
         let command = Command::Writes(vec![request]);
-        let entry = TimestampedCommand { timestamp: stamp, ceiling: stamp, command }.encode();
+        let entry = TimestampedCommand { timestamp, ceiling: timestamp, command }.encode();
         let at = Position { term: 1, index };
         let applied = apply(&mut overlay, &mut child, at, &entry, None).expect("a valid entry");
         applied.replies.into_iter().next().expect("one reply")
@@ -221,9 +221,9 @@ fn announce(group: &mut TestGroup, absorbs: bool) {
 fn absorb(left: &mut TestGroup, right: &TestGroup, plan: &AbsorbShard) -> (GroupState, Outcome) {
     let mut overlay = left.store.overlay();
     let mut state = left.store.state();
-    let (stamp, at) = (left.now_ms << 16, Position { term: left.term, index: left.index + 1 });
+    let (timestamp, at) = (left.now_ms << 16, Position { term: left.term, index: left.index + 1 });
     let command = Command::Absorb(plan.clone());
-    let entry = TimestampedCommand { timestamp: stamp, ceiling: stamp, command }.encode();
+    let entry = TimestampedCommand { timestamp, ceiling: timestamp, command }.encode();
     let first = apply(&mut overlay, &mut state, at, &entry, None).expect("a valid entry");
     if let [refused] = &first.replies[..] {
         return (state, refused.outcome.clone());
@@ -353,10 +353,10 @@ fn a_merge_is_announced_only_with_exactly_the_members() {
         let planned = PlannedState { membership: MEMBERSHIP, ..PLANNED };
         let replicas = replicas.iter().copied().collect();
         let plan = AnnounceMerge { planned, merge: 7, absorbs: true, replicas, rules: rules() };
-        let stamp = left.now_ms << 16;
+        let timestamp = left.now_ms << 16;
         let entry = TimestampedCommand {
-            timestamp: stamp,
-            ceiling: stamp,
+            timestamp,
+            ceiling: timestamp,
             command: Command::AnnounceMerge(plan),
         }
         .encode();

@@ -105,22 +105,19 @@ fn advance_raises_only_the_ceiling_and_nothing_lowers_it() {
 #[test]
 fn no_version_that_is_used_lies_above_the_ceiling() {
     let mut group = group();
-    let stamp = group.now_ms << 16;
+    let timestamp = group.now_ms << 16;
     let writes = [1, 2].map(|sequence| request(group.id(1, sequence), vec![put("k", "v")]));
     let command = Command::Writes(writes.to_vec());
-    let entry = TimestampedCommand { timestamp: stamp, ceiling: stamp, command };
+    let entry = TimestampedCommand { timestamp, ceiling: timestamp, command };
     // Start without the version ceiling of the entry that described the group.
     group.store = Store::new(Bounds::DEFAULT);
     let descriptor = Descriptor { shard: 1, arc: Some((0, 0)), epoch: 1 };
-    let describe = TimestampedCommand {
-        timestamp: stamp,
-        ceiling: 0,
-        command: Command::InitDescriptor(descriptor),
-    };
+    let describe =
+        TimestampedCommand { timestamp, ceiling: 0, command: Command::InitDescriptor(descriptor) };
     let log = [describe, entry].map(|entry| (1, 1, Payload::Command(entry.encode())));
     group.store.apply(&log).expect("valid entries");
     let state = group.store.state();
-    assert_eq!((state.clock, state.ceiling), (stamp + 1, stamp + 1));
+    assert_eq!((state.clock, state.ceiling), (timestamp + 1, timestamp + 1));
 }
 
 #[test]

@@ -83,7 +83,7 @@ pub async fn plan_and_adopt(
                     fetch_init_plan(commands, includes_self).await.map_err(|_| {
                         let address = &seed.peer_address;
                         InitError::Failed(format!(
-                            "{address}, one of the addresses in cluster.join, is in a cluster already: this node joins it by itself"
+                            "{address}, one of the addresses in cluster.join, already belongs to a cluster: this node joins it automatically"
                         ))
                     })?
                 }

@@ -273,7 +273,7 @@ impl PeerStarts {
 
     /// Writes the file atomically.
     pub fn save(&self, fs: &dyn Fs, dir: &Path) -> Result<(), Error> {
-        let mut fields = FieldWriter::new("The starts of other nodes, as this one heard of them.");
+        let mut fields = FieldWriter::new("Start history of the other nodes.");
         for (node, Start { start_count, incarnation, log_end }) in &self.0 {
             fields.put("start", format_args!("{node} {start_count} {incarnation} {log_end}"));
         }

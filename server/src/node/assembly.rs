@@ -115,7 +115,7 @@ impl Member {
         parts.exec.spawn("reconcile", Box::pin(async move { reconciler.reconcile(stop).await }));
         let (keyspaces, stop) = (controller.clone(), ctx.stop.clone());
         let keyspace_loop = async move { keyspaces.reconcile_keyspaces(stop).await };
-        parts.exec.spawn("settle keyspaces", Box::pin(keyspace_loop));
+        parts.exec.spawn("sync keyspaces", Box::pin(keyspace_loop));
         let cleanup = keyspace_cleanup::run(controller.clone(), router.clone(), ctx.stop.clone());
         parts.exec.spawn("deleted keyspaces", Box::pin(cleanup));
         let (control, stop) = (controller.clone(), ctx.stop.clone());

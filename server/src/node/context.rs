@@ -161,7 +161,7 @@ impl NodeContext {
     /// Draws a random number; `what` labels it in the trace.
     pub(crate) fn draw(&self, what: &'static str) -> u64 {
         let drawn = self.rng.lock().random();
-        tracing::trace!(what, drawn, "a number was drawn");
+        tracing::trace!(what, drawn, "random draw");
         drawn
     }
 }

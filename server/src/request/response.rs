@@ -95,7 +95,7 @@ pub(crate) fn range_deleted(
         }
         apply::Outcome::RangeTooLarge { limit } => {
             let message = format!(
-                "more than {limit} keys are in the range (DELETE_RANGE_KEYS_MAX): without atomic it is deleted in steps"
+                "more than {limit} keys are in the range (DELETE_RANGE_KEYS_MAX): delete it in steps, without atomic"
             );
             Err(with_position(
                 range_too_large("DELETE_RANGE_KEYS_MAX", limit.into(), message),

@@ -400,7 +400,7 @@ fn begin_undo(
     let spec = operations::reversed(found);
     if spec.moves.is_empty() {
         let why = match found.moves_done > 0 {
-            true => "can't be undone any more: only the newest that moved something can",
+            true => "cannot be undone: a later operation has moved replicas",
             false => "moved nothing",
         };
         return Err(conflict(format!("operation {} {why}", found.id)));

@@ -261,8 +261,10 @@ impl RollbackDetector {
         let detector = self.clone();
         match finding {
             Finding::RolledBack(rollback) => {
-                self.exec
-                    .spawn("lose", Box::pin(async move { detector.quarantine(rollback).await }));
+                self.exec.spawn(
+                    "quarantine",
+                    Box::pin(async move { detector.quarantine(rollback).await }),
+                );
             }
             _ => self.exec.blocking(Box::new(move || detector.exit_as_duplicate(peer))),
         }
