@@ -1,6 +1,7 @@
 //! Parses the arguments of `coracle-jepsen` and runs a command from `command`.
 
 mod entropy;
+mod real_time;
 
 use std::process::ExitCode;
 
@@ -12,7 +13,10 @@ fn main() -> ExitCode {
     let Some(seed) = args.seed() else { return run(args) };
     entropy::seed(seed);
     // Use a new thread: this one has already drawn its hash seeds.
-    let simulation = std::thread::Builder::new().name("simulation".to_owned()).spawn(|| run(args));
+    let simulation = std::thread::Builder::new().name("simulation".to_owned()).spawn(|| {
+        real_time::stop();
+        run(args)
+    });
     let ended = simulation.map(std::thread::JoinHandle::join);
     match ended {
         Ok(Ok(code)) => code,

@@ -4,7 +4,7 @@
 //!
 //! The paused clock jumps to the next timer whenever all tasks are idle. Nodes, clients, openraft
 //! (through `coracle_raft::runtime`) and the C library's `getrandom` (`entropy.rs`) all draw from
-//! the seed. The only use of real time, the `date` header of gRPC responses, affects no ordering.
+//! the seed. Real time is stopped (`real_time.rs`).
 //!
 //! The load is two to five register clients with up to eight calls in flight each, one read-only
 //! client, and the clients of `side_workload`. Replicas are flushed and compacted throughout, so

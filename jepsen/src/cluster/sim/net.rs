@@ -218,8 +218,8 @@ impl SimNet {
         let is_blocked = state.blocked.contains(&connection.direction(1 - side));
         let (pulled, woken) = connection.pull(side, capacity, is_blocked, context);
         if let Pull::Bytes(_, true) = &pulled {
-            // Trace neither sizes nor read counts: gRPC responses carry the real time of day,
-            // compressed, so their length varies by a byte.
+            // Trace neither sizes nor read counts: a change in the length of a message alone
+            // should not change the hash.
             state.trace.message(&[id, side as u64]);
         }
         if let Some(waker) = woken {
