@@ -165,7 +165,7 @@ case "$command" in
     setup
     CORACLE_REGENERATE=1 cargo test --locked --quiet -p coracle-proto generated
     CORACLE_REGENERATE=1 cargo test --locked --quiet -p coracle-server --test it -- config the_generated_page
-    CORACLE_REGENERATE=1 cargo test --locked --quiet -p coracle-cli --test it third_party
+    CORACLE_REGENERATE=1 cargo test --locked --quiet -p coracle-cli --test it -- third_party help::
     cargo fmt --all
     DOCS_RS=1 cargo clippy --locked --workspace --all-targets --fix --allow-dirty --allow-staged --target-dir "$CARGO_TARGET_DIR/lint"
     ;;

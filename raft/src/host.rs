@@ -1,7 +1,7 @@
 //! Hosts all groups of a node, with their shared resources and background tasks.
 //!
-//! The host creates, opens, stops and destroys replicas, monitors the disk, and purges the shared
-//! log. The controller decides which replicas exist.
+//! The host creates, opens, stops and destroys replicas and purges the shared log. It transfers
+//! leaderships away if the disk or clock is faulty. The controller decides which replicas exist.
 
 mod log_budget;
 mod replica_dir;
@@ -179,9 +179,9 @@ impl Host {
         host.context.local_groups.set_host(weak);
         let exec = host.context.exec.clone();
         exec.spawn("health", Box::pin(host.clone().watch_health()));
-        exec.spawn("clock", Box::pin(host.clone().watch_writes()));
+        exec.spawn("clock", Box::pin(host.clone().watch_clock_and_log_space()));
         exec.spawn("stores", Box::pin(host.clone().watch_stores()));
-        exec.spawn("compact", Box::pin(host.clone().run_log_purge()));
+        exec.spawn("log purge", Box::pin(host.clone().run_log_purge()));
         exec.spawn("forget", Box::pin(host.clone().forget_destroyed()));
         exec.spawn("cleanup", Box::pin(host.clone().run_cleanup()));
         exec.spawn("garbage", Box::pin(host.clone().run_gc()));
@@ -501,7 +501,7 @@ impl Host {
     /// Transfers leadership away while this node cannot accept writes because of a skewed clock or
     /// a full log. If no voter accepts, the leader stays and still serves reads. Also reports all
     /// group clocks to the node's clock.
-    async fn watch_writes(self: Arc<Self>) {
+    async fn watch_clock_and_log_space(self: Arc<Self>) {
         loop {
             tokio::select! {
                 () = self.context.stop.cancelled() => return,

@@ -5,7 +5,7 @@
 //! groups and serves clients.
 //!
 //! `context` holds the state of both phases. `assembly` builds the components of the second and
-//! joins them through `adapters`. `run` supplies the real env.
+//! joins them through `adapters`. `run` supplies the real env. `shutdown` drains on SIGTERM.
 
 mod adapters;
 mod catch_up;

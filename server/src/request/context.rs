@@ -181,6 +181,8 @@ mod tests {
         }
     }
 
+    /// The node must respond before the client's deadline, or a pipelined write that was not applied
+    /// always ends with an unknown outcome.
     #[tokio::test(start_paused = true)]
     async fn deadline_is_capped_and_ends_before_tonics() {
         let ctx = |timeout: &'static str| {

@@ -88,7 +88,7 @@ impl Router {
         let began = Instant::now();
         let count = batch.indexes.len();
         let mut permit = self.parts.admission.admit_all(count, bytes).ok()?;
-        let read = self.read_local(&batch.group, batch.keyspace, &batch.lookup, ctx.deadline);
+        let read = self.serve_read(&batch.group, batch.keyspace, &batch.lookup, ctx.deadline);
         let (entries, served) = read.await.ok()?;
         permit.charge(entries.iter().map(value_bytes).sum::<usize>() as u64).ok()?;
         self.parts.loads.count(batch.shard, count as u64, 0);

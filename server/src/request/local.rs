@@ -60,7 +60,7 @@ impl Router {
         let to_fault = |error: ServeError| self.to_api_error(map, request.shard, group, error);
         match request.op {
             ShardOp::Get(lookup) => {
-                let found = self.read_local(group, request.keyspace, &lookup, deadline);
+                let found = self.serve_read(group, request.keyspace, &lookup, deadline);
                 let (mut entries, served) = found.await.map_err(to_fault)?;
                 self.parts.loads.count(request.shard, 1, 0);
                 trace.add(TraceStep::Read, began.elapsed());
@@ -68,7 +68,7 @@ impl Router {
                 Ok(Answer::Get(v1::GetResponse { entry, served }))
             }
             ShardOp::BatchGet(lookup) => {
-                let found = self.read_local(group, request.keyspace, &lookup, deadline);
+                let found = self.serve_read(group, request.keyspace, &lookup, deadline);
                 let (entries, served) = found.await.map_err(to_fault)?;
                 self.parts.loads.count(request.shard, entries.len() as u64, 0);
                 trace.add(TraceStep::Read, began.elapsed());
@@ -104,7 +104,7 @@ impl Router {
     }
 
     /// Reads keys from a local replica.
-    pub(super) async fn read_local(
+    pub(super) async fn serve_read(
         &self,
         group: &Group,
         keyspace: KeyspaceId,

@@ -80,8 +80,8 @@ fn explain_describes_a_key() {
         Config::explain("raft.heartbeat_interval").expect("a key"),
         "raft.heartbeat_interval\n\
          \n\
-        \x20 Interval between a leader's heartbeats. Raise it, and the election timeouts with it, where\n\
-        \x20 messages between nodes take longer than 20 ms.\n\
+        \x20 Interval between a leader's heartbeats. Raise it, together with the election timeouts, if messages\n\
+        \x20 between nodes take longer than 20 ms.\n\
          \n\
         \x20 is       a duration\n\
         \x20 allowed  a duration from 10ms to 10s\n\
