@@ -125,7 +125,7 @@ impl PeerTransport {
         Self { hub: Arc::new(Hub::new(directory, net, exec, seed, stop)), fault_injection }
     }
 
-    /// Restores the result of [`starts`](Self::starts) from before the restart. Call it before
+    /// Restores the result of [`Self::peer_starts`] from before the restart. Call it before
     /// starting the transport.
     pub fn restore_starts(&self, starts: Vec<(NodeId, Start)>) {
         *self.hub.restored_starts.lock() = starts;

@@ -211,14 +211,7 @@ fn apply_merge(
             merge.set_step(MergeStep::Flush);
         }
         (ReshapeChange::Flushed, MergeStep::Flush, _) => {
-            let absorbed = merge.taken.clone().unwrap_or_default();
-            records.leaving.extend(absorbed.replicas.iter().map(|replica| peer::LeavingReplica {
-                shard: absorbed.id,
-                replica: replica.id,
-                node: replica.node,
-                taken_by: merge.left,
-                merge: merge_id,
-            }));
+            mark_absorbed_leaving(records, merge, merge_id);
             merge.set_step(MergeStep::End);
         }
         (ReshapeChange::Ended { epoch }, MergeStep::End, _) => {
@@ -234,13 +227,13 @@ fn apply_merge(
             operation.message = why.clone();
         }
         (
-            ReshapeChange::Back { left: of_left, right: of_right },
+            ReshapeChange::Back { left: left_epoch, right: right_epoch },
             MergeStep::Cancel,
             Some(right),
         ) => {
             let shards = &mut records.map.shards;
-            shards[left].epoch = shards[left].epoch.max(*of_left);
-            shards[right].epoch = shards[right].epoch.max(*of_right);
+            shards[left].epoch = shards[left].epoch.max(*left_epoch);
+            shards[right].epoch = shards[right].epoch.max(*right_epoch);
             merge.set_step(MergeStep::Gather);
             merge.freeze_until_ms = now_ms;
             merge.attempts += 1;
@@ -250,6 +243,18 @@ fn apply_merge(
         _ => return false,
     }
     true
+}
+
+/// Records the replicas of the absorbed shard as leaving.
+fn mark_absorbed_leaving(records: &mut RecordSet, merge: &v1::ShardMerge, merge_id: u64) {
+    let absorbed = merge.taken.clone().unwrap_or_default();
+    records.leaving.extend(absorbed.replicas.iter().map(|replica| peer::LeavingReplica {
+        shard: absorbed.id,
+        replica: replica.id,
+        node: replica.node,
+        taken_by: merge.left,
+        merge: merge_id,
+    }));
 }
 
 fn apply_gather(
