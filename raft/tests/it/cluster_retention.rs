@@ -105,6 +105,8 @@ async fn settings_and_pins_survive_failover_restart_and_snapshot() {
     {
         assert!(Instant::now() < until, "the log was not purged");
         cluster.put("body", &body).await;
+        // The purge follows a timer. Unpaced writes would grow the snapshot to hundreds of MiB.
+        tokio::time::sleep(Duration::from_millis(50)).await;
     }
     cluster.restart(away, 3).await;
     cluster.all_have(2, version).await;

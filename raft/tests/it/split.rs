@@ -317,8 +317,12 @@ async fn left_behind(ring: &mut Ring) -> NodeId {
         let status = ring.leader(SHARD).map(|group| group.status());
         status.is_some_and(|status| status.purged.is_some_and(|at| at.index >= 25))
     };
+    let deadline = Instant::now() + Duration::from_secs(60);
     while !purged(ring) {
+        assert!(Instant::now() < deadline, "the log was not purged");
         ring.put(&lower, &body).await;
+        // The purge follows a timer. Unpaced writes would grow the snapshot to hundreds of MiB.
+        tokio::time::sleep(Duration::from_millis(50)).await;
     }
     ring.cluster.restart(node, 2).await;
     node
