@@ -60,6 +60,10 @@ pub(crate) fn ranges(
     mut new_pass: impl FnMut() -> Result<FilterPass, Error>,
 ) -> Result<Vec<Range<Vec<u8>>>, Error> {
     let mut parts = parts(files);
+    for part in &mut parts {
+        // Higher levels may hold far more of a part than its deepest file.
+        part.bytes = part.bytes.max(size_between(&part.first, &part.last)?);
+    }
     add_gaps(&mut parts, files, size_between)?;
     for part in &mut parts {
         part.garbage = garbage_ratio(part, view, &mut new_pass()?)?;

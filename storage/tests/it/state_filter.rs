@@ -267,6 +267,21 @@ fn garbage_is_found_beyond_the_deepest_files() {
     assert_eq!(data_entries(&state).len(), 3_000 + 1_000);
 }
 
+/// The dead keys are in level 0, between the two keys of a small bottom-level file.
+#[test]
+fn garbage_is_found_above_a_smaller_deepest_file() {
+    let harness = StoreHarness::new(EngineKind::RocksOnDisk);
+    let state = harness.state("1");
+    puts(&state, &[("\0", 1, Some("first")), ("z", 2, Some("last"))]);
+    state.compact(None).expect("a compaction that may drop nothing");
+    fill(&state, 10_000);
+    state.filter().set(FilterState { clock: 9, threshold: 9, ..FilterState::default() });
+    for range in state.garbage().expect("a look") {
+        state.compact(Some(range)).expect("a compaction");
+    }
+    assert_eq!(data_entries(&state).len(), 2 + 1_000);
+}
+
 #[test]
 fn out_of_range_keys_are_compacted_and_never_hashed() {
     for kind in ALL {
