@@ -149,6 +149,7 @@ fn garbage_ratio(part: &Part, view: &dyn View, pass: &mut FilterPass) -> Result<
     let samples = SAMPLES * (part.bytes / SAMPLED_SPAN_BYTES).max(1);
     for sample in 0..samples {
         cursor.seek_to(&interpolate(&part.first, &part.last, sample, samples))?;
+        pass.forget_key();
         for _ in 0..SAMPLE_ENTRIES {
             let Some((physical, stored)) = cursor.entry()? else { break };
             let bytes = physical.len() + stored.len();

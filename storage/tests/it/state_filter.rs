@@ -282,6 +282,17 @@ fn garbage_is_found_above_a_smaller_deepest_file() {
     assert_eq!(data_entries(&state).len(), 2 + 1_000);
 }
 
+/// Every sample point finds the same entry.
+#[test]
+fn a_single_live_key_is_no_garbage() {
+    let harness = StoreHarness::new(EngineKind::RocksOnDisk);
+    let state = harness.state("1");
+    puts(&state, &[("only", 1, Some("v"))]);
+    state.compact(None).expect("a compaction that may drop nothing");
+    state.filter().set(FilterState { clock: 9, threshold: 9, ..FilterState::default() });
+    assert_eq!(state.garbage().expect("a look"), []);
+}
+
 #[test]
 fn out_of_range_keys_are_compacted_and_never_hashed() {
     for kind in ALL {
