@@ -204,6 +204,7 @@ impl EventListener for RocksListener {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::MetadataExt;
     use std::sync::mpsc;
     use std::time::{Duration, Instant};
 
@@ -274,6 +275,20 @@ mod tests {
         });
         let files = end.recv_timeout(Duration::from_secs(60)).expect("writes continue");
         assert!(files >= 60, "{files} files: compactions were not postponed");
+    }
+
+    /// A start on a full disk has only the space of the spare segment for all stores.
+    #[test]
+    #[allow(clippy::disallowed_methods, reason = "the test counts the blocks of real files")]
+    fn an_open_store_preallocates_little_space() {
+        let temporary = tempfile::tempdir().expect("a temporary directory");
+        let (dir, engines) = (temporary.path().join("1"), engines_on(&FaultyFs::new(0)));
+        drop(engines.open(&dir, OpenState { create: true }).expect("a new store"));
+        let _engine = engines.open(&dir, OpenState { create: false }).expect("the store exists");
+        let files = std::fs::read_dir(&dir).expect("a listing");
+        let blocks = files.filter_map(|file| Some(file.ok()?.metadata().ok()?.blocks()));
+        let bytes = blocks.sum::<u64>() * 512;
+        assert!(bytes < 1 << 20, "{bytes} bytes are allocated");
     }
 
     #[test]

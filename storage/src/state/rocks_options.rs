@@ -140,6 +140,9 @@ const LEVEL_ZERO_FILES_MAX: i32 = i32::MAX;
 /// Size limit of RocksDB's info log, per database.
 const INFO_LOG_BYTES: usize = 1 << 20;
 const INFO_LOGS: usize = 2;
+/// Space that an open database preallocates for its manifest. On a full disk, all stores of a node
+/// must open in the space of the spare segment; at RocksDB's 4 MiB, fewer than 16 would.
+const MANIFEST_PREALLOCATION_BYTES: usize = 256 << 10;
 /// Checksum bytes per entry from write batch to file, so that memory corruption is detected before
 /// it is written.
 pub(crate) const PROTECTION_BYTES: u32 = 8;
@@ -373,6 +376,7 @@ fn set_integrity(options: &mut Options) {
     options.set_log_level(LogLevel::Info);
     options.set_max_log_file_size(INFO_LOG_BYTES);
     options.set_keep_log_file_num(INFO_LOGS);
+    options.set_manifest_preallocation_size(MANIFEST_PREALLOCATION_BYTES);
 }
 
 fn set_lsm_options(options: &mut Options) {
