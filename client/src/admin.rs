@@ -1,6 +1,6 @@
 //! Provides the admin calls: bootstrap, node status, shard map, keyspaces, leadership transfer and
 //! fault injection. Each is one request and one response. Changes have no request id, so the client
-//! never retries one that may have been applied.
+//! retries one that may have been applied only if it is idempotent.
 
 mod status;
 mod report;
@@ -50,6 +50,17 @@ const RETRY_PAUSES: [Duration; 2] = [Duration::from_millis(25), Duration::from_m
 const INIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of a compaction, which may read and write gigabytes.
 const COMPACT_TIMEOUT: Duration = Duration::from_secs(1_800);
+
+/// Effect of a call on the cluster, which decides its retries and the outcome of its error.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum Effect {
+    /// No change.
+    Read,
+    /// A change that may be sent again, whatever became of earlier attempts.
+    IdempotentChange,
+    /// A change that must not be applied twice.
+    Change,
+}
 
 /// Handle for admin calls. Cheap to clone.
 #[derive(Clone)]
@@ -347,11 +358,20 @@ impl Admin {
     ) -> Result<T, Error> {
         // An unresponsive node must not use up the whole timeout. A change cannot be sent twice,
         // though, so its one attempt gets all of it.
-        let node_timeout = match is_write {
-            true => timeout,
-            false => self.driver.settings.attempt_timeout,
+        let (node_timeout, effect) = match is_write {
+            true => (timeout, Effect::Change),
+            false => (self.driver.settings.attempt_timeout, Effect::Read),
         };
-        self.call_any_within(timeout, node_timeout, is_write, call).await
+        self.call_any_within(timeout, node_timeout, effect, call).await
+    }
+
+    /// Retries an idempotent change like a read. If it fails, its outcome covers all attempts.
+    async fn call_any_idempotent<T, F: RpcFuture<T>>(
+        &self,
+        call: impl Fn(Arc<Pipeline>) -> F,
+    ) -> Result<T, Error> {
+        let node_timeout = self.driver.settings.attempt_timeout;
+        self.call_any_within(self.timeout(), node_timeout, Effect::IdempotentChange, call).await
     }
 
     /// Like `call_any`, with a timeout of `node_timeout` per node.
@@ -359,15 +379,18 @@ impl Admin {
         &self,
         timeout: Duration,
         node_timeout: Duration,
-        is_write: bool,
+        effect: Effect,
         call: impl Fn(Arc<Pipeline>) -> F,
     ) -> Result<T, Error> {
         let deadline = Instant::now() + timeout;
-        let mut attempts = 0;
+        let (mut attempts, mut unresolved) = (0, false);
         let mut last_fault =
             Fault::new(Reason::Unreachable, "no node is known").with_outcome(Outcome::NotApplied);
         for address in self.driver.watcher.candidates() {
             if self.driver.is_closed() {
+                if unresolved {
+                    break;
+                }
                 return Err(closed_error());
             }
             let until = deadline.min(Instant::now() + node_timeout);
@@ -376,6 +399,7 @@ impl Admin {
                 Ok(response) => return Ok(response),
                 Err(fault) => fault,
             };
+            unresolved |= effect != Effect::Read && last_fault.outcome == Outcome::Unknown;
             let try_next_node = matches!(
                 last_fault.reason,
                 Reason::Unreachable
@@ -388,11 +412,14 @@ impl Admin {
                     // the last one's error is returned.
                     | Reason::NotInitialized
             );
-            if !try_next_node || (is_write && last_fault.outcome == Outcome::Unknown) {
+            if !try_next_node || (effect == Effect::Change && unresolved) {
                 break;
             }
         }
-        Err(Error::from_fault(last_fault, attempts, is_write))
+        Err(match unresolved {
+            true => Error::from_fault(last_fault.with_outcome(Outcome::Unknown), attempts, true),
+            false => Error::from_fault(last_fault, attempts, effect == Effect::Change),
+        })
     }
 
     async fn send<T, F: RpcFuture<T>>(

@@ -313,13 +313,15 @@ impl Admin {
         state: NodeState,
     ) -> Result<(Node, Option<ClusterOperation>), Error> {
         let request = v1::SetNodeStateRequest { node: node.0, state: state.to_wire().into() };
+        let call = |node: Arc<Pipeline>| async move {
+            node.connection().admin().set_node_state(request).await
+        };
         // The call is idempotent, but only the first response names the operation, which the caller
         // may want to wait for.
-        let is_write = state == NodeState::Decommissioning;
-        let response = self.call_any(self.timeout(), is_write, |node: Arc<Pipeline>| async move {
-            node.connection().admin().set_node_state(request).await
-        });
-        let v1::SetNodeStateResponse { node, operation } = response.await?;
+        let v1::SetNodeStateResponse { node, operation } = match state {
+            NodeState::Decommissioning => self.call_any(self.timeout(), true, call).await?,
+            _ => self.call_any_idempotent(call).await?,
+        };
         let operation = operation.map(ClusterOperation::from_wire);
         Ok((Node::from_wire(node.unwrap_or_default()), operation))
     }
@@ -341,7 +343,7 @@ impl Admin {
     /// updated node.
     pub async fn set_node_weight(&self, node: NodeId, weight: u32) -> Result<Node, Error> {
         let weight = Some(v1::NodeWeight { node: node.0, weight });
-        let response = self.call_any(self.timeout(), false, |node: Arc<Pipeline>| async move {
+        let response = self.call_any_idempotent(|node: Arc<Pipeline>| async move {
             node.connection().admin().set_node_weight(v1::SetNodeWeightRequest { weight }).await
         });
         Ok(Node::from_wire(response.await?.node.unwrap_or_default()))

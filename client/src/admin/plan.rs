@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use coracle_proto::v1;
 
-use super::Admin;
+use super::{Admin, Effect};
 use crate::error::Error;
 use crate::pipeline::Pipeline;
 use crate::topology::{NodeId, ShardId};
@@ -104,11 +104,15 @@ impl Admin {
         };
         // The controller polls all nodes first and waits for unresponsive ones.
         let node_timeout = self.timeout() / 2;
-        let response =
-            self.call_any_within(self.timeout(), node_timeout, false, |node: Arc<Pipeline>| {
+        let response = self.call_any_within(
+            self.timeout(),
+            node_timeout,
+            Effect::Read,
+            |node: Arc<Pipeline>| {
                 let request = request.clone();
                 async move { node.connection().admin().plan_rebalance(request).await }
-            });
+            },
+        );
         Ok(Plan::from_wire(response.await?.plan.unwrap_or_default()))
     }
 }

@@ -102,13 +102,15 @@ impl Admin {
         validate_only: bool,
     ) -> Result<ReadReplicasSet, Error> {
         coracle_proto::limits::check_learners(learners.into())?;
-        // The call is idempotent, so it may be retried on another node.
-        let response = self.call_any(self.timeout(), false, |node: Arc<Pipeline>| {
+        let call = |node: Arc<Pipeline>| {
             let zone = zone.to_owned();
             let request = v1::SetReadReplicasRequest { zone, learners, validate_only };
             async move { node.connection().admin().set_read_replicas(request).await }
-        });
-        let response = response.await?;
+        };
+        let response = match validate_only {
+            true => self.call_any(self.timeout(), false, call).await?,
+            false => self.call_any_idempotent(call).await?,
+        };
         Ok(ReadReplicasSet {
             made: response.made.iter().map(ReplicaChange::from_wire).collect(),
             removed: response.removed.iter().map(ReplicaChange::from_wire).collect(),

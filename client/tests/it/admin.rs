@@ -59,6 +59,26 @@ async fn init_skips_dead_seeds_and_is_not_retried() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn unanswered_idempotent_change_has_an_unknown_outcome() {
+    let frozen = async || {
+        let cluster = start(1, 1);
+        let kv = cluster.client().await;
+        cluster.freeze(N1);
+        kv.admin()
+    };
+    let errors = [
+        frozen().await.mark_gone(N2).await.expect_err("no answer"),
+        frozen().await.set_node_weight(N1, 500).await.expect_err("no answer"),
+        frozen().await.set_read_replicas("", 1, false).await.expect_err("no answer"),
+    ];
+    for error in errors {
+        assert_eq!(error.outcome(), Outcome::Unknown, "{error}");
+    }
+    let validated = frozen().await.set_read_replicas("", 1, true).await.expect_err("no answer");
+    assert_eq!(validated.outcome(), Outcome::NotApplied, "{validated}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn leadership_transfer_finds_the_leader() {
     let cluster = start(3, 1);
     let kv = cluster.client().await;
