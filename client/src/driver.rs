@@ -568,15 +568,20 @@ impl<'a> RetryLoop<'a> {
     }
 
     async fn prepare_retry(&mut self, route: &Route, failed: &AttemptError, decision: Decision) {
+        // A cut-off node keeps its old map, and would refuse every retry.
+        let map_epoch = failed.fault.number(metadata::MAP_EPOCH);
+        let has_old_map = failed.fault.reason == Reason::UnknownKeyspace
+            || map_epoch.is_some_and(|epoch| epoch < route.map.epoch().0);
         self.avoid = None;
+        if decision == Decision::OtherReplica || (decision == Decision::RefreshRoute && has_old_map)
+        {
+            self.avoid = failed.node.map(|node| (node, route.leader));
+            self.rotation = self.rotation.wrapping_add(1);
+        }
         match decision {
             // An overloaded follower must not hold a call that the leader can serve.
             Decision::KnownLeader if route.leader.node.is_some() => {}
             Decision::KnownLeader => self.next_node = failed.node,
-            Decision::OtherReplica => {
-                self.avoid = failed.node.map(|node| (node, route.leader));
-                self.rotation = self.rotation.wrapping_add(1);
-            }
             Decision::Redirect(node) => self.next_node = Some(node),
             Decision::RefreshRoute => {
                 let watcher = &self.driver.watcher;
@@ -590,7 +595,7 @@ impl<'a> RetryLoop<'a> {
                 // Close the old id first: it is never sent again.
                 self.write = None;
             }
-            Decision::Stop => {}
+            Decision::OtherReplica | Decision::Stop => {}
         }
     }
 

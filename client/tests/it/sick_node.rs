@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use coracle_client::admin::NewKeyspace;
 use coracle_client::net::{Connecting, Net};
-use coracle_client::testing::{FakeCluster, address};
+use coracle_client::testing::{Act, FakeCluster, Refusal, address};
 use coracle_client::{Consistency, EntityRule, ErrorKind};
 use futures_util::TryStreamExt;
 
@@ -38,6 +38,35 @@ async fn a_node_with_an_old_map_does_not_hide_a_keyspace() {
     }
     let missing = open("none").await.get("a").await.expect_err("no such keyspace");
     assert_eq!(missing.kind(), ErrorKind::NotFound);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deposed_leader_that_lacks_the_keyspace_does_not_hold_a_call() {
+    let net = Arc::new(CutOff { majority: start(3, 1), stale: start(3, 1) });
+    let shard = net.majority.shards()[0];
+    net.majority.move_leader(shard, N3);
+    net.stale.move_leader(shard, N3);
+    net.majority.create_keyspace("orders", EntityRule::Whole);
+    let builder = net.majority.client_builder().net(net.clone()).seeds([address(N3)]);
+    let orders = builder.connect().await.expect("a client").keyspace("orders");
+    // The client finds the keyspace before the election, and keeps watching node 3.
+    orders.get("a").consistency(Consistency::Any).await.expect("a get");
+    net.majority.move_leader(shard, N1);
+    assert_eq!(orders.put("a", "1").await.expect("a put").served.node, N1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stale_route_from_an_older_map_is_retried_on_another_node() {
+    let cluster = start(3, 1);
+    let shard = cluster.shards()[0];
+    cluster.raise_epoch(shard);
+    let kv = cluster.client().await;
+    let stale = Refusal::new("STALE_ROUTE").fact("map_epoch", 1);
+    cluster.script(N1, vec![Act::Refuse(stale); 1_000]);
+    cluster.take_requests();
+    // Node 1 still leads, so the others redirect to it.
+    kv.put("a", "1").await.expect_err("the leader refuses");
+    assert_ne!(cluster.take_requests()[1].node, N1);
 }
 
 #[tokio::test(start_paused = true)]
