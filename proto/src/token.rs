@@ -207,7 +207,7 @@ pub struct ScanToken {
 
 impl ScanToken {
     /// Returns the initial token of a scan.
-    pub fn begin_frame(request: &v1::ScanRequest, keyspace: KeyspaceId, version: u64) -> ScanToken {
+    pub fn begin(request: &v1::ScanRequest, keyspace: KeyspaceId, version: u64) -> ScanToken {
         ScanToken {
             version,
             keyspace,

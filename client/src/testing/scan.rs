@@ -44,7 +44,7 @@ impl Model {
         let keyspace = self.keyspace(&request.keyspace)?.clone();
         let at_version = request.read.as_ref().map_or(0, |read| read.at_version);
         let mut token = match request.resume_token.is_empty() {
-            true => ScanToken::begin_frame(&request, keyspace.id, at_version),
+            true => ScanToken::begin(&request, keyspace.id, at_version),
             false => {
                 let token = ScanToken::decode(&request.resume_token)?;
                 token.check(&request, keyspace.id)?;

@@ -109,7 +109,7 @@ fn a_full_session_reads_linearizably() {
 
 #[test]
 fn a_scan_token_belongs_to_its_scan() {
-    let token = ScanToken::begin_frame(&request(), KeyspaceId(1), 42);
+    let token = ScanToken::begin(&request(), KeyspaceId(1), 42);
     assert_eq!((token.remaining, token.last_key.len()), (Some(100), 0));
     assert_eq!(token.check(&request(), KeyspaceId(1)), Ok(()));
     assert_eq!(token.check(&request(), KeyspaceId(2)), Err(TokenError::OtherScan("keyspace")));
@@ -144,7 +144,7 @@ fn a_scan_token_belongs_to_its_scan() {
 
 #[test]
 fn decode_errors_name_the_defect() {
-    let token = ScanToken::begin_frame(&request(), KeyspaceId(1), 42).encode();
+    let token = ScanToken::begin(&request(), KeyspaceId(1), 42).encode();
     let mut newer = token.to_vec();
     newer[1] = 2;
     assert_eq!(ScanToken::decode(&newer), Err(TokenError::Format(2)));

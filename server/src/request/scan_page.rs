@@ -127,7 +127,7 @@ impl PageSpec {
         let range = Range::of(request);
         let token = if request.resume_token.is_empty() {
             let at_version = request.read.as_ref().map_or(0, |read| read.at_version);
-            ScanToken::begin_frame(request, keyspace.id, at_version)
+            ScanToken::begin(request, keyspace.id, at_version)
         } else {
             let invalid = |error: TokenError| Fault::invalid("resume_token", error.to_string());
             let token = ScanToken::decode(&request.resume_token).map_err(invalid)?;
