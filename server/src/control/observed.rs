@@ -194,6 +194,13 @@ impl ObservedState {
             && since.is_none_or(|since| now.duration_since(*since) < UNREACHABLE_AFTER)
     }
 
+    /// Returns whether any node may be in contact with this one. True until the first reports.
+    pub(super) fn may_have_contact(&self, node: u64, now: Instant) -> bool {
+        let last = self.last_contact.get(&node);
+        self.reported_at.is_empty()
+            || last.is_some_and(|last| now.duration_since(*last) < UNREACHABLE_AFTER)
+    }
+
     /// Returns a shard's load summed over its replicas, so that leader changes do not affect it.
     pub(super) fn load(&self, shard: u64) -> u64 {
         let loads = self.loads.range((shard, 0)..=(shard, u64::MAX));

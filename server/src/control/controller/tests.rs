@@ -3,7 +3,7 @@
 #![allow(clippy::disallowed_methods, reason = "the host runs on the real env")]
 
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use coracle_proto::shard_map::ShardId;
 use coracle_raft::clock::Clock;
@@ -89,6 +89,8 @@ struct FakePeers {
     split: Mutex<Option<peer::Reshape>>,
     /// Number of maps sent to the hung node.
     maps: AtomicUsize,
+    /// Whether the controller has no contact with the hung node.
+    cut_off: AtomicBool,
 }
 
 impl FakePeers {
@@ -162,8 +164,9 @@ impl PeerCommands for FakePeers {
         (1..=4).map(known_node).collect()
     }
 
-    fn since_contact(&self, _: NodeId) -> Option<Duration> {
-        Some(Duration::ZERO)
+    fn since_contact(&self, node: NodeId) -> Option<Duration> {
+        let is_cut_off = node.0 == HUNG_NODE && self.cut_off.load(Ordering::SeqCst);
+        (!is_cut_off).then_some(Duration::ZERO)
     }
 
     fn forget(&self, _: NodeId) {}
@@ -230,7 +233,8 @@ async fn start(map: v1::ShardMap) -> (Controller, Arc<FakePeers>) {
     let members = vec![member(21, 3, ReplicaRole::Voter)];
     let group = v1::GroupStatus { shard: 2, epoch: 1, members, ..Default::default() };
     let (group, split) = (Mutex::new(group), Mutex::new(None));
-    let peers = Arc::new(FakePeers { group, split, maps: AtomicUsize::new(0) });
+    let (maps, cut_off) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let peers = Arc::new(FakePeers { group, split, maps, cut_off });
     let controller = Controller {
         records: Arc::new(Records::new(host.clone(), Arc::new(WallClock), 7)),
         host,
@@ -362,6 +366,33 @@ async fn keyspace_name_is_reusable_once_all_nodes_see_the_deletion() {
     assert_eq!(deleted.error, "");
     let refused = create().await;
     assert!(refused.error.starts_with("n2 ") && refused.reason.is_empty(), "{refused:?}");
+}
+
+#[tokio::test]
+async fn keyspace_name_is_not_reused_while_others_reach_a_stale_node() {
+    let (controller, peers) = start(first_map()).await;
+    peers.cut_off.store(true, Ordering::SeqCst);
+    let name = || "orders".to_owned();
+    let create = async || {
+        let request = v1::CreateKeyspaceRequest { name: name(), ..Default::default() };
+        controller.handle_create_keyspace(request.encode_to_vec().into()).await
+    };
+    let report_from_n3 = |silent_ms: u64| {
+        let heard = vec![peer::NodeHeard { node: HUNG_NODE, silent_ms }];
+        let report = peer::NodeReport { heard, ..Default::default() };
+        let mut observed = ObservedState::default();
+        observed.apply_report(3, &report, Instant::now());
+        *controller.observed.lock() = observed;
+    };
+    assert_eq!(create().await.error, "", "the name was never used");
+    let delete = v1::DeleteKeyspaceRequest { name: name(), ..Default::default() };
+    let deleted = controller.handle_delete_keyspace(delete.encode_to_vec().into()).await;
+    assert_eq!(deleted.error, "");
+    assert!(create().await.error.starts_with("n2 "), "no node has reported yet");
+    report_from_n3(0);
+    assert!(create().await.error.starts_with("n2 "), "n3 reaches n2");
+    report_from_n3(6_000);
+    assert_eq!(create().await.error, "", "no node reaches n2");
 }
 
 #[tokio::test]
