@@ -55,8 +55,10 @@ fn is_due(records: &RecordSet, observed: &ObservedState, node: u64, now_ms: u64)
     let last = records.operations.list.iter().rev().find(is_repair);
     let is_early = last.is_some_and(|last| now_ms < last.ended_ms.saturating_add(COOLDOWN_MS));
     let is_active = records.operations.active().any(|it| is_repair(&it));
-    // Removed replicas take space until their files are deleted.
-    let is_removing = records.leaving.iter().any(|leaving| leaving.node == node);
+    // Removed replicas take space until their files are deleted. Those of an absorbed shard stay
+    // until the absorbing replica has flushed, which may need the space that these moves free.
+    let is_removing =
+        records.leaving.iter().any(|leaving| leaving.node == node && leaving.taken_by == 0);
     let mut nodes = records.map.nodes.iter();
     let serves = nodes.any(|it| it.id == node && it.state() == NodeState::Active);
     serves && !is_early && !is_active && !is_removing && !observed.unreachable.contains_key(&node)

@@ -71,6 +71,21 @@ fn full_node_sheds_just_enough_replicas() {
 }
 
 #[test]
+fn files_of_an_absorbed_shard_do_not_delay_relief() {
+    let (mut records, mut observed, now) = world(1);
+    records.operations.balancing_off = true;
+    observed.apply_report(3, &disk(0, 20 * GIB), now);
+    let removed = peer::LeavingReplica { shard: 2, replica: 93, node: 3, ..Default::default() };
+    records.leaving = vec![removed];
+    assert!(!schedule(&mut records, &observed, now, NOW_MS), "n3 is about to free space");
+    // The replica of s2 on n3 cannot flush what it absorbed from s9.
+    records.leaving = vec![peer::LeavingReplica { shard: 9, taken_by: 2, merge: 256, ..removed }];
+    assert!(schedule(&mut records, &observed, now, NOW_MS));
+    let repair = only_active(&records);
+    assert_eq!((repair.kind(), repair.node), (OperationKind::Repair, 3));
+}
+
+#[test]
 fn returning_node_keeps_its_replicas() {
     let (mut records, mut observed, now) = world(1);
     records.operations.balancing_off = true;
