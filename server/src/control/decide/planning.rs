@@ -1,6 +1,6 @@
 //! Runs the placement planner on the records and the observed state, and converts its plans.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_proto::shard_map::{Epoch, NodeId, ReplicaId, ShardId};
 use coracle_proto::v1;
@@ -36,16 +36,19 @@ pub(in crate::control) fn view(
         role: observed.role(node, &records.operations, now),
         disk: observed.disks.get(&node.id).copied(),
     });
+    let nodes: Vec<NodeView> = nodes.collect();
+    let lost_nodes: BTreeSet<u64> =
+        nodes.iter().filter(|node| node.role == NodeRole::Lost).map(|node| node.id.0).collect();
     let shards = records.map.shards.iter().filter(|shard| !shard.forming).map(|shard| {
         let (voters, others): (Vec<&v1::Replica>, Vec<&v1::Replica>) =
             shard.replicas.iter().partition(|replica| is_voter(replica));
         let to_voter =
             |voter: &v1::Replica| Voter { replica: ReplicaId(voter.id), node: NodeId(voter.node) };
-        let stays = |voter: &&v1::Replica| !voter.goes && !observed.is_replica_lost(voter.id, now);
+        let voters = staying_voters(voters, observed, &lost_nodes, now);
         let blocks = |replica: &&v1::Replica| !promote || replica.joining;
         ShardView {
             id: ShardId(shard.id),
-            voters: voters.into_iter().filter(stays).map(to_voter).collect(),
+            voters: voters.into_iter().map(to_voter).collect(),
             learners: {
                 let avoided = observed.avoided_targets.iter().filter(|(id, _)| *id == shard.id);
                 let avoided = avoided.map(|(_, node)| *node);
@@ -57,8 +60,26 @@ pub(in crate::control) fn view(
             load: observed.load(shard.id),
         }
     });
-    let (nodes, shards) = (nodes.collect(), shards.collect());
-    ClusterView { epoch: Epoch(records.map.epoch), nodes, shards }
+    ClusterView { epoch: Epoch(records.map.epoch), nodes, shards: shards.collect() }
+}
+
+/// Returns the voters that are neither being removed nor lost. A damaged one that still votes stays
+/// while the quorum depends on it, so that the voters on lost nodes are replaced first.
+fn staying_voters<'a>(
+    voters: Vec<&'a v1::Replica>,
+    observed: &ObservedState,
+    lost_nodes: &BTreeSet<u64>,
+    now: Instant,
+) -> Vec<&'a v1::Replica> {
+    let voters = voters.into_iter().filter(|voter| !voter.goes);
+    let (lost, mut staying): (Vec<&v1::Replica>, Vec<&v1::Replica>) =
+        voters.partition(|voter| observed.is_replica_lost(voter.id, now));
+    let on_lost_nodes = staying.iter().filter(|voter| lost_nodes.contains(&voter.node)).count();
+    if on_lost_nodes > 0 && 2 * on_lost_nodes >= staying.len() {
+        let voting = lost.into_iter().filter(|voter| observed.damaged_voting.contains(&voter.id));
+        staying.extend(voting);
+    }
+    staying
 }
 
 /// Converts a recorded weight, where 0 means the default.

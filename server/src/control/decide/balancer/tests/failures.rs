@@ -178,6 +178,19 @@ fn shard_without_quorum_is_not_planned() {
 }
 
 #[test]
+fn damaged_voter_counts_for_the_quorum_that_replaces_a_lost_node() {
+    let (mut records, mut observed, now) = world(1);
+    records.operations.balancing_off = true;
+    observed.unreachable.insert(3, now - Duration::from_secs(301));
+    observed.damaged.extend([22, 32].map(|replica| (replica, now - Duration::from_secs(10))));
+    observed.damaged_voting.insert(22);
+    assert!(schedule(&mut records, &observed, now, NOW_MS));
+    let planned = routes(&only_active(&records));
+    assert!(planned.contains(&(2, 3, 4)), "{planned:?}");
+    assert!(planned.iter().all(|route| route.0 != 3), "s3 has no quorum: {planned:?}");
+}
+
+#[test]
 fn dead_node_without_voters_does_not_block_balancing() {
     let (mut records, mut observed, now) = world(2);
     observed.unreachable.insert(5, now - Duration::from_secs(299));
