@@ -39,7 +39,7 @@ impl Group {
 
     /// Returns the applied revision of a keyspace's settings; 0 if there are none.
     pub fn settings_revision(&self, keyspace: u32) -> u64 {
-        self.state.history().revision(keyspace)
+        self.state.settings_revision(keyspace)
     }
 
     /// Replicates keyspace settings. Outdated revisions have no effect. Leader only.

@@ -147,6 +147,10 @@ impl AppliedState {
         self.0.summary.read().history.clone()
     }
 
+    pub(crate) fn settings_revision(&self, keyspace: u32) -> u64 {
+        self.0.summary.read().history.revision(keyspace)
+    }
+
     /// Flushes and compacts the whole store. Returns its size before and after. Blocks.
     pub(crate) fn reclaim(&self) -> io::Result<(u64, u64)> {
         let store = self.store()?;

@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::shard_map::{KeyspaceId, ShardId, ShardMap};
+use coracle_proto::shard_map::{Keyspace, KeyspaceId, ShardId, ShardMap};
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::{limits, v1};
 use coracle_raft::apply::Reply;
-use coracle_raft::apply::history::{PIN_MS_MAX, PINS_MAX, PinOutcome};
+use coracle_raft::apply::history::{PIN_MS_MAX, PINS_MAX, PinOutcome, REVISION_DELETED};
 use coracle_raft::clock::HybridTime;
 use coracle_raft::command::{self, Change, Pin};
 use coracle_raft::error::GroupError;
@@ -77,6 +77,7 @@ impl Router {
                 Ok(Answer::BatchGet(v1::BatchGetResponse { items }))
             }
             ShardOp::Write { write, kind } => {
+                check_not_deleted(group, request.keyspace).map_err(to_fault)?;
                 self.parts.gate.check(request.shard, only_deletes(&write))?;
                 let reply = self.write(group, request.shard, write, deadline, trace);
                 let reply = reply.await.map_err(to_fault)?;
@@ -111,6 +112,7 @@ impl Router {
         lookup: &Lookup,
         deadline: Instant,
     ) -> Result<(Vec<Option<v1::Entry>>, v1::Served), ServeError> {
+        check_not_deleted(group, keyspace)?;
         let (began, now_ms) = (Instant::now(), self.now_ms());
         // Do not evaluate expiry with a clock that is out of bounds. The group clock can only be
         // behind.
@@ -147,6 +149,10 @@ impl Router {
     ) -> Result<Answer, Fault> {
         let (began, deadline) = (Instant::now(), ctx.deadline);
         let to_fault = |error: ServeError| self.to_api_error(map, request.shard, group, error);
+        // The cleanup of a deleted keyspace addresses it on purpose.
+        if !map.keyspace_by_id(request.keyspace).is_some_and(Keyspace::is_deleted) {
+            check_not_deleted(group, request.keyspace).map_err(to_fault)?;
+        }
         match request.op {
             ShardOp::Get(_) | ShardOp::BatchGet(_) | ShardOp::Write { .. } => {
                 unreachable!("handled by the caller")
@@ -234,6 +240,15 @@ impl Router {
             decided_before: false,
             or_earlier: false,
         }
+    }
+}
+
+/// Refuses a keyspace that the group knows to be deleted. A node that was cut off has an old map,
+/// in which the name of a new keyspace may still stand for the deleted one.
+fn check_not_deleted(group: &Group, keyspace: KeyspaceId) -> Result<(), ServeError> {
+    match group.settings_revision(keyspace.0) {
+        REVISION_DELETED => Err(ServeError::StaleRoute(group.descriptor())),
+        _ => Ok(()),
     }
 }
 

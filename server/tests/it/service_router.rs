@@ -4,11 +4,13 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use coracle_proto::reason::{Outcome, Reason, metadata};
-use coracle_proto::shard_map::{NodeId, ShardId};
+use coracle_proto::shard_map::{DEFAULT_KEYSPACE, NodeId, ShardId};
 use coracle_proto::token::{Seen, SessionToken};
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::{features, v1};
+use coracle_raft::apply::history::REVISION_DELETED;
+use coracle_raft::command::Settings;
 use coracle_server::request::context::RequestContext;
 use coracle_server::request::scan::Scan;
 use prost::Message;
@@ -570,5 +572,20 @@ async fn overload_is_refused_and_draining_node_serves() {
     let written = nodes.two.put(put(&key_on(1), "v")).await.unwrap();
     assert_eq!(written.served.map(|served| served.node), Some(1), "a draining node still leads");
     until(|| nodes.one.router.admission().in_flight() == (0, 0)).await;
+    nodes.stop().await;
+}
+
+/// The group has applied the deletion under an earlier leader, and this node's map lacks it.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_with_an_old_map_does_not_serve_a_deleted_keyspace() {
+    let nodes = Nodes::start().await;
+    let key = key_on(1);
+    nodes.one.put(put(&key, "old")).await.unwrap();
+    let deleted =
+        Settings { keyspace: DEFAULT_KEYSPACE.0, history_ms: 0, revision: REVISION_DELETED };
+    nodes.one.host.group(ShardId(1)).unwrap().update_settings(vec![deleted]).await.unwrap();
+    let refused = nodes.one.put(put(&key, "new")).await.unwrap_err();
+    assert_eq!((refused.reason, refused.outcome), (Reason::StaleRoute, Outcome::NotApplied));
+    assert_eq!(nodes.one.get(get(&key)).await.unwrap_err().reason, Reason::StaleRoute);
     nodes.stop().await;
 }
