@@ -3,6 +3,8 @@
 //! Requests must be safe to retry: they either state a desired result or carry an id that the
 //! controller deduplicates by (`peer::Elastic::request`).
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use coracle_proto::peer;
 use coracle_proto::reason::Reason;
@@ -14,6 +16,10 @@ use tokio::time::Instant;
 use crate::control::controller::{COMMAND_TIMEOUT, Controller, RECONCILE_INTERVAL};
 use crate::control::interfaces::{CommandError, CommandTarget};
 
+/// Time after which a node that reaches no other meta voter returns a refusal, so that the client
+/// can try another node within its timeout.
+const ISOLATED_AFTER: Duration = Duration::from_secs(2);
+
 impl Controller {
     /// Retries a command on the controller until it succeeds or fails permanently. The error says
     /// if the change may have been applied.
@@ -22,7 +28,7 @@ impl Controller {
         kind: Kind,
         deadline: Instant,
     ) -> Result<Bytes, peer::CommandDone> {
-        let (mut redirect, mut attempts) = (None, 0);
+        let (mut redirect, mut attempts, began) = (None, 0, Instant::now());
         let mut outcome = CommandOutcome { is_mutation: is_mutation(&kind), unknown: false };
         loop {
             let local_id = self.identity_store.identity().map(|(_, node)| node);
@@ -53,12 +59,25 @@ impl Controller {
             };
             let (is_final, ask_node) = (!refusal.reason.is_empty(), refusal.ask_node);
             let failure = outcome.annotate(refusal);
-            if is_final || Instant::now() >= deadline {
+            let is_futile =
+                !outcome.unknown && began.elapsed() >= ISOLATED_AFTER && self.is_isolated();
+            if is_final || is_futile || Instant::now() >= deadline {
                 return Err(failure);
             }
             redirect = (ask_node != 0).then_some(NodeId(ask_node));
             tokio::time::sleep(RECONCILE_INTERVAL).await;
         }
+    }
+
+    /// Returns whether the meta group has voters on other nodes, and this node reaches none.
+    fn is_isolated(&self) -> bool {
+        let Some(map) = self.map.current() else { return false };
+        let local_id = self.identity_store.identity().map(|(_, node)| node);
+        let voters = map.meta().voters().map(|replica| replica.node);
+        let mut others = voters.filter(|node| Some(*node) != local_id).peekable();
+        let is_silent =
+            |node| self.commands.since_contact(node).is_none_or(|age| age >= ISOLATED_AFTER);
+        others.peek().is_some() && others.all(is_silent)
     }
 
     fn meta_voter(&self, attempt: usize) -> Option<NodeId> {

@@ -126,6 +126,10 @@ impl PeerCommands for FakePeers {
         within: Duration,
     ) -> BoxFuture<'static, Result<peer::CommandDone, CommandError>> {
         let is_probe = matches!(command, Kind::Probe(_));
+        if to == CommandTarget::Node(NodeId(HUNG_NODE)) && self.cut_off.load(Ordering::SeqCst) {
+            let error = CommandError { why: "not connected".to_owned(), was_sent: false };
+            return std::future::ready(Err(error)).boxed();
+        }
         if to == CommandTarget::Node(NodeId(HUNG_NODE)) && !is_probe {
             self.maps.fetch_add(usize::from(matches!(command, Kind::Map(_))), Ordering::SeqCst);
             let error = CommandError { why: "no answer".to_owned(), was_sent: true };
@@ -393,6 +397,22 @@ async fn keyspace_name_is_not_reused_while_others_reach_a_stale_node() {
     assert!(create().await.error.starts_with("n2 "), "n3 reaches n2");
     report_from_n3(6_000);
     assert_eq!(create().await.error, "", "no node reaches n2");
+}
+
+#[tokio::test]
+async fn isolated_node_refuses_a_change_before_its_deadline() {
+    let mut map = first_map();
+    let (controller, peers) = start(map.clone()).await;
+    // The meta group has moved to a node that this one cannot reach.
+    controller.host.shutdown().await;
+    map.epoch += 1;
+    map.shards[0].replicas = vec![testing::voter(2, HUNG_NODE)];
+    controller.map.update_from_proto(&map).expect("a valid map");
+    peers.cut_off.store(true, Ordering::SeqCst);
+    let request = v1::CreateKeyspaceRequest { name: "orders".to_owned(), ..Default::default() };
+    let create = controller.create_keyspace(request, Instant::now() + Duration::from_secs(60));
+    let refused = timeout(Duration::from_secs(20), create).await.expect("an early refusal");
+    assert!(!refused.expect_err("no controller").unknown);
 }
 
 #[tokio::test]
