@@ -444,8 +444,8 @@ impl Group {
             // some reads would fail.
             PeerRequest::MayLead => {
                 let is_healthy = self.context.accepts_writes() && !self.is_damaged();
-                let stays = !self.context.leaving.load(Ordering::Acquire);
-                Ok(PeerResponse::Transfer(self.may_campaign() && is_healthy && stays))
+                let accepts = !self.context.declines_transfers();
+                Ok(PeerResponse::Transfer(self.may_campaign() && is_healthy && accepts))
             }
             PeerRequest::ReadIndex => Ok(self.reads.read_index_for_peer().await),
             PeerRequest::Fix { version } => Ok(self.reads.fix_for_peer(version).await),

@@ -14,6 +14,7 @@ mod split_child;
 mod log_purge;
 mod garbage;
 mod cleanup;
+mod commit_watch;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -159,6 +160,7 @@ impl Host {
             stop: options.stop,
             healthy: AtomicBool::new(true),
             leaving: AtomicBool::new(false),
+            declines_until: Mutex::default(),
             id_ranges: AtomicU64::new(options.incarnation << 16),
             local_groups: Arc::default(),
         });
@@ -186,6 +188,7 @@ impl Host {
         exec.spawn("cleanup", Box::pin(host.clone().run_cleanup()));
         exec.spawn("garbage", Box::pin(host.clone().run_gc()));
         exec.spawn("growth", Box::pin(host.clone().sample_growth()));
+        exec.spawn("commits", Box::pin(host.clone().watch_commits()));
         host
     }
 

@@ -6,6 +6,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use coracle_storage::exec::Exec;
 use coracle_storage::log::Log;
 use coracle_storage::state::Engines;
+use parking_lot::Mutex;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::{Clock, HostServices};
@@ -31,6 +33,8 @@ pub(crate) struct HostContext {
     pub(crate) healthy: AtomicBool,
     /// See [`Host::decline_transfers`](crate::host::Host::decline_transfers).
     pub(crate) leaving: AtomicBool,
+    /// End of the period in which the node declines transfers, after one of its leaders resigned.
+    pub(crate) declines_until: Mutex<Option<Instant>>,
     pub(crate) id_ranges: AtomicU64,
     pub(crate) local_groups: Arc<LocalGroupsRef>,
 }
@@ -66,6 +70,12 @@ impl HostContext {
     /// has space.
     pub(crate) fn accepts_writes(&self) -> bool {
         self.clock.check().is_ok() && self.log.accepts_entries()
+    }
+
+    /// Returns whether the node is about to stop, or recently failed to replicate as a leader.
+    pub(crate) fn declines_transfers(&self) -> bool {
+        let until = *self.declines_until.lock();
+        self.leaving.load(Ordering::Acquire) || until.is_some_and(|until| Instant::now() < until)
     }
 
     /// Returns the start of an id range that no group has used, in this process or an earlier one.

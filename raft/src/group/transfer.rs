@@ -15,7 +15,7 @@ use crate::network::message::{PeerRequest, PeerResponse};
 use crate::network::transport::{Address, Lane};
 use crate::raft_status::RaftRole;
 use crate::successor;
-use crate::types::{NodeId, Vote};
+use crate::types::{NodeId, Role, Vote};
 
 /// Leases without contact to any other voter after which a transfer gives up.
 const GIVE_UP_LEASES: u32 = 2;
@@ -68,6 +68,35 @@ impl Group {
                 return Err(GroupError::TooStale);
             }
         }
+    }
+
+    /// Returns the term and commit index of a leader that has a quorum's heartbeat responses and
+    /// uncommitted entries.
+    pub(crate) fn commit_progress(&self) -> Option<(u64, u64)> {
+        if !self.leads() || self.leads_without_quorum() {
+            return None;
+        }
+        let status = self.status();
+        let committed = status.committed.map_or(0, |at| at.index);
+        (status.last_index > Some(committed)).then_some((status.term, committed))
+    }
+
+    /// Stops leading if a majority without this replica could accept writes, and returns whether it
+    /// did. Among followers with full disks it stays, because it still serves reads.
+    pub(crate) async fn resign(&self) -> bool {
+        let members = self.status().members.into_iter();
+        let voters: Vec<(u64, NodeId)> = members
+            .filter_map(|(id, member)| (member.role == Role::Voter).then_some((id, member.node)))
+            .collect();
+        let (count, mut ready) = (voters.len(), Vec::new());
+        for (id, node) in voters {
+            if id != self.replica.0 && self.may_lead(id, node, self.timing.heartbeat).await {
+                ready.push(id);
+            }
+        }
+        // The target may lack entries and refuse. Heartbeats end anyway, so the others elect one of
+        // themselves.
+        2 * ready.len() > count && self.start_transfer(ready[0]).await.is_ok()
     }
 
     /// Returns the time within which the target or another voter will have campaigned.

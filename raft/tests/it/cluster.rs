@@ -46,6 +46,8 @@ pub(crate) struct TestNet {
     pub(crate) partitioned: Mutex<BTreeSet<NodeId>>,
     /// Nodes that receive no entries or heartbeats.
     pub(crate) held: Mutex<BTreeSet<NodeId>>,
+    /// Nodes that can send everything but entries.
+    pub(crate) without_appends: Mutex<BTreeSet<NodeId>>,
     /// Nodes that receive one append of at most 1 MiB per second.
     pub(crate) slow: Mutex<BTreeSet<NodeId>>,
     /// Nodes whose clocks are out of bounds.
@@ -87,6 +89,10 @@ impl Transport for TestTransport {
         }
         if question.starts_with(TRANSFER) && self.net.lose_transfers.load(Ordering::SeqCst) {
             self.net.cut.lock().insert(to.node);
+        }
+        if lane == Lane::Appends && self.net.without_appends.lock().contains(&self.from) {
+            let error = TransportError::NotSent("no connection".to_owned());
+            return Box::pin(std::future::ready(Err(error)));
         }
         let (cut, partitioned) = (self.net.cut.lock(), self.net.partitioned.lock());
         let host = self.net.hosts.lock().get(&to.node).cloned();

@@ -105,3 +105,17 @@ async fn leader_steps_down_after_a_lost_transfer() {
     cluster.net.cut.lock().clear();
     cluster.put("k0", "v1").await;
 }
+
+/// Its heartbeats would otherwise keep the healthy majority from electing another leader.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_that_cannot_send_entries_resigns() {
+    let mut cluster = TestCluster::new().await;
+    cluster.put("k0", "v0").await;
+    let (sick, _) = cluster.leader().expect("a leader");
+    cluster.net.without_appends.lock().insert(sick);
+    cluster.put("k0", "v1").await;
+    let leader = cluster.leading().await;
+    let short = tokio::time::Instant::now() + std::time::Duration::from_secs(1);
+    leader.transfer_leadership(Some(sick), short).await.expect_err("the former leader declines");
+    assert_eq!(cluster.get("k0").await.as_deref(), Some(&b"v1"[..]));
+}
