@@ -13,7 +13,7 @@ use super::Group;
 use crate::error::GroupError;
 use crate::network::message::{PeerRequest, PeerResponse};
 use crate::network::transport::{Address, Lane};
-use crate::raft_status::RaftRole;
+use crate::raft_status::{GroupStatus, RaftRole};
 use crate::successor;
 use crate::types::{NodeId, Role, Vote};
 
@@ -22,8 +22,8 @@ const GIVE_UP_LEASES: u32 = 2;
 
 impl Group {
     /// Transfers leadership to the replica on `to`, or to the best voter. The target must be a
-    /// voter, have the whole log, and confirm that it can be elected. Returns once this replica
-    /// knows the new leader.
+    /// voter, have the log as of at most a heartbeat ago, and confirm that it can be elected.
+    /// Returns once this replica knows the new leader.
     pub async fn transfer_leadership(
         &self,
         to: Option<NodeId>,
@@ -32,6 +32,9 @@ impl Group {
         let mut raft_status = self.raft_status.clone();
         let silence_max = self.timing.lease() * GIVE_UP_LEASES;
         let started = Instant::now();
+        // Under steady writes, a distant voter never has the very last entry. It receives the rest
+        // once writes stop, and openraft's target waits for that.
+        let (mut required, mut required_since) = (self.status().last_index, started);
         loop {
             let status = self.status();
             if status.state != RaftRole::Leader {
@@ -43,7 +46,10 @@ impl Group {
             if !successor::has_other_voter(&status, self.replica, to) {
                 return Err(GroupError::NotLeader { leader: None });
             }
-            if let Some(target) = self.ready_target(to).await {
+            if required_since.elapsed() >= self.timing.heartbeat {
+                (required, required_since) = (status.last_index, Instant::now());
+            }
+            if let Some(target) = self.ready_target(to, required).await {
                 self.start_transfer(target).await?;
                 break;
             }
@@ -137,19 +143,22 @@ impl Group {
         Ok(())
     }
 
-    /// Returns the first eligible voter that confirms it can be elected. Writes stop once the
-    /// transfer starts, so a target under vote embargo would cost a full election timeout.
-    async fn ready_target(&self, to: Option<NodeId>) -> Option<u64> {
+    /// Returns the first eligible voter that has the log up to `required` and confirms it can be
+    /// elected. Writes stop once the transfer starts, so a target under vote embargo would cost a
+    /// full election timeout.
+    async fn ready_target(&self, to: Option<NodeId>, required: Option<u64>) -> Option<u64> {
         let silence_max = self.timing.heartbeat * 3;
-        let eligible =
-            || successor::transfer_targets(&self.status(), self.replica, to, silence_max);
+        let eligible = || {
+            let status = GroupStatus { last_index: required, ..self.status() };
+            successor::transfer_targets(&status, self.replica, to, silence_max)
+        };
         let mut has_declined = false;
         for (target, node) in eligible() {
             if !self.may_lead(target, node, self.timing.heartbeat).await {
                 has_declined = true;
                 continue;
             }
-            // The log may have grown meanwhile; the caller then retries soon.
+            // Leadership or membership may have changed meanwhile.
             return eligible().into_iter().map(|(id, _)| id).find(|id| *id == target);
         }
         if has_declined {

@@ -50,6 +50,8 @@ pub(crate) struct TestNet {
     pub(crate) without_appends: Mutex<BTreeSet<NodeId>>,
     /// Nodes that receive one append of at most 1 MiB per second.
     pub(crate) slow: Mutex<BTreeSet<NodeId>>,
+    /// Delay of every response to an append.
+    pub(crate) append_delay: Mutex<Option<Duration>>,
     /// Nodes whose clocks are out of bounds.
     pub(crate) skewed: Mutex<BTreeSet<NodeId>>,
     /// Serializes appends to slow nodes.
@@ -126,7 +128,11 @@ impl Transport for TestTransport {
         let shorter = self.net.snapshot_timeout.lock().filter(|_| brings || ends);
         let timeout = shorter.unwrap_or(timeout);
         let answer = host.handle_request(self.from, to.shard, to.replica, question);
+        let delay = self.net.append_delay.lock().filter(|_| lane == Lane::Appends);
         Box::pin(async move {
+            if let Some(delay) = delay {
+                tokio::time::sleep(delay).await;
+            }
             tokio::time::timeout(timeout, answer)
                 .await
                 .unwrap_or(Err(TransportError::Timeout(timeout)))

@@ -119,3 +119,29 @@ async fn leader_that_cannot_send_entries_resigns() {
     leader.transfer_leadership(Some(sick), short).await.expect_err("the former leader declines");
     assert_eq!(cluster.get("k0").await.as_deref(), Some(&b"v1"[..]));
 }
+
+/// An entry is always in flight, so no follower ever has the leader's last one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn transfer_to_a_distant_voter_succeeds_under_steady_writes() {
+    let mut cluster = TestCluster::new().await;
+    cluster.put("k0", "v0").await;
+    let (led, leader) = cluster.leader().expect("a leader");
+    let to = (1..=3).map(NodeId).find(|node| *node != led).expect("another");
+    *cluster.net.append_delay.lock() = Some(std::time::Duration::from_millis(50));
+    let busy_from = leader.status().last_index.map(|index| index + 3);
+    let writes = async {
+        loop {
+            let (group, request) = (leader.clone(), cluster.request("k0", "v1"));
+            tokio::spawn(async move { group.write(request, soon()).await });
+            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+        }
+    };
+    let transfer = async {
+        until("entries are in flight", || leader.status().last_index >= busy_from).await;
+        leader.transfer_leadership(Some(to), soon()).await
+    };
+    tokio::select! {
+        () = writes => {}
+        transferred = transfer => assert_eq!(transferred, Ok(to)),
+    }
+}
