@@ -70,6 +70,7 @@ impl NetworkFactory {
             transport: self.transport.clone(),
             snapshots: self.snapshots.clone(),
             sessions: self.sessions.clone(),
+            snapshot_attempts: 0,
             lease: self.lease,
             heartbeat,
         }
@@ -96,12 +97,20 @@ pub(crate) struct Network {
     sessions: Arc<AtomicU64>,
     lease: Duration,
     heartbeat: bool,
+    /// Snapshot transfers that the receiver has accepted since its last complete one.
+    snapshot_attempts: u32,
 }
 
 impl Network {
     async fn call(&self, lane: Lane, message: Bytes, timeout: Duration) -> RpcResult<PeerResponse> {
         decode(self.transport.ask(self.to, lane, message, timeout).await)
     }
+}
+
+/// Returns the pause after a failed snapshot transfer: none after the first, then from 1 s to 32 s.
+/// Each attempt may read the whole store, and a receiver that cannot write files fails them all.
+fn snapshot_backoff(attempts: u32) -> Duration {
+    Duration::from_secs(attempts.checked_sub(2).map_or(0, |doublings| 1 << doublings.min(5)))
 }
 
 fn unreachable(why: impl ToString) -> RPCError<TypeConfig> {
@@ -262,7 +271,16 @@ impl RaftNetworkV2<TypeConfig> for Network {
         cancel: impl Future<Output = ReplicationClosed> + openraft::OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let send = self.snapshots.send(&*self.transport, self.to, vote, snapshot);
+        let send = async {
+            let attempts = &mut self.snapshot_attempts;
+            let sent = self.snapshots.send(&*self.transport, self.to, vote, snapshot, attempts);
+            let sent = sent.await;
+            match sent {
+                Ok(_) => *attempts = 0,
+                Err(_) => tokio::time::sleep(snapshot_backoff(*attempts)).await,
+            }
+            sent
+        };
         tokio::select! {
             biased;
             closed = cancel => Err(closed.into()),

@@ -321,7 +321,8 @@ async fn log_is_retained_during_and_after_a_snapshot() {
     let meta = SnapshotMeta { last_log_id, ..SnapshotMeta::default() };
     let snapshot = Snapshot { meta, snapshot: SnapshotData::Checkpoint(Arc::new(dir)) };
     assert_eq!(snapshots.retained(0), None);
-    let mut sending = pin!(snapshots.send(&follower, to, vote, snapshot));
+    let mut attempts = 0;
+    let mut sending = pin!(snapshots.send(&follower, to, vote, snapshot, &mut attempts));
     let waits = tokio::time::timeout(Duration::from_millis(50), &mut sending).await;
     assert!(waits.is_err(), "the follower is slow");
     assert_eq!(snapshots.retained(7), Some(7));
@@ -380,7 +381,8 @@ async fn a_snapshot_for_a_dead_follower_is_neither_read_nor_kept_and_takes_no_sl
         counted.fetch_add(usize::from(op == FsOp::Read), Ordering::SeqCst);
     })));
     let all = slots.send.available_permits();
-    let mut sending = pin!(snapshots.send(&follower, to, vote, snapshot));
+    let mut attempts = 0;
+    let mut sending = pin!(snapshots.send(&follower, to, vote, snapshot, &mut attempts));
     let waits = tokio::time::timeout(Duration::from_millis(500), &mut sending).await;
     assert!(waits.is_err(), "the send waits while the follower is offline");
     assert_eq!(slots.send.available_permits(), all);
@@ -407,7 +409,8 @@ async fn snapshot_is_unthrottled_under_log_pressure() {
     let dir = CheckpointDir::new(fs, exec(), "/source".into(), None);
     let (meta, vote) = (SnapshotMeta::default(), Vote::new_committed(1, 7));
     let snapshot = Snapshot { meta, snapshot: SnapshotData::Checkpoint(Arc::new(dir)) };
-    let sending = snapshots.send(&follower, to, vote, snapshot);
+    let mut attempts = 0;
+    let sending = snapshots.send(&follower, to, vote, snapshot, &mut attempts);
     let sent = tokio::time::timeout(Duration::from_secs(10), sending).await;
     assert_eq!(sent.expect("throttling would take 15 s"), Ok(vote));
 }

@@ -268,7 +268,7 @@ impl Snapshots {
         }
     }
 
-    /// Sends a snapshot and waits until it is installed.
+    /// Sends a snapshot and waits until it is installed. Counts an accepted offer in `attempts`.
     ///
     /// Sends an offer first: openraft retries an offline receiver indefinitely, and each attempt
     /// would read the whole store. If the transfer cannot start, drops the checkpoint, which pins
@@ -279,6 +279,7 @@ impl Snapshots {
         to: Address,
         vote: Vote,
         snapshot: Snapshot,
+        attempts: &mut u32,
     ) -> Result<Vote, String> {
         let SnapshotData::Checkpoint(checkpoint) = snapshot.snapshot else {
             return Err("the snapshot holds no files".to_owned());
@@ -301,6 +302,7 @@ impl Snapshots {
                 }
             }
         };
+        *attempts += 1;
         *self.last_sent.lock() = Some((Instant::now(), checkpoint.clone()));
         let transfer = self.next_transfer.fetch_add(1, Ordering::Relaxed);
         let mut guard = RetainGuard::new(&self.retained, transfer, to.replica, &snapshot.meta);

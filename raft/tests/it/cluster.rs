@@ -68,6 +68,8 @@ pub(crate) struct TestNet {
     pub(crate) lose_transfers: AtomicBool,
     /// The sender's timeout for each snapshot chunk and for the installation.
     pub(crate) snapshot_timeout: Mutex<Option<Duration>>,
+    /// Whether snapshot transfers fail after their offer was accepted.
+    pub(crate) fail_snapshots: AtomicBool,
     /// Number of snapshot transfers started.
     pub(crate) snapshots: AtomicUsize,
 }
@@ -125,6 +127,10 @@ impl Transport for TestTransport {
         }
         let [begins, brings, ends] = SNAPSHOT.map(|kind| question.starts_with(kind));
         self.net.snapshots.fetch_add(usize::from(begins), Ordering::SeqCst);
+        if begins && self.net.fail_snapshots.load(Ordering::SeqCst) {
+            let error = TransportError::Unreachable("reset".to_owned());
+            return Box::pin(std::future::ready(Err(error)));
+        }
         let shorter = self.net.snapshot_timeout.lock().filter(|_| brings || ends);
         let timeout = shorter.unwrap_or(timeout);
         let answer = host.handle_request(self.from, to.shard, to.replica, question);

@@ -9,17 +9,18 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use coracle_raft::types::NodeId;
 use coracle_storage::fs::faulty::FsOp;
 use tokio::time::Instant;
 
 use crate::cluster::{SHARD, TestCluster};
+use crate::learners::until;
 
 /// Timeout far above any step of these tests.
 const SOON: Duration = Duration::from_secs(30);
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_that_a_slow_disk_takes_long_to_install_is_sent_once() {
-    let mut cluster = TestCluster::new().await;
+/// Stops a follower and returns its node once it needs a snapshot.
+async fn stop_follower_until_purge(cluster: &mut TestCluster) -> NodeId {
     cluster.put("k", "v").await;
     let (leader, _) = cluster.leader().expect("a leader");
     let id = *cluster.nodes.keys().find(|id| **id != leader).expect("a follower");
@@ -29,11 +30,33 @@ async fn a_snapshot_that_a_slow_disk_takes_long_to_install_is_sent_once() {
         cluster.put("body", &body).await;
     }
     let (_, group) = cluster.leader().expect("a leader");
-    let until = Instant::now() + SOON;
+    let deadline = Instant::now() + SOON;
     while group.status().purged.is_none_or(|purged| purged.index < 20) {
-        assert!(Instant::now() < until, "the log was not purged: {:?}", group.status());
+        assert!(Instant::now() < deadline, "the log was not purged: {:?}", group.status());
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
+    id
+}
+
+/// Waits until the replica on `id` has applied what the leader has applied now.
+async fn catch_up(cluster: &TestCluster, id: NodeId) {
+    let follower = cluster.nodes[&id].host.group(SHARD).expect("the replica exists");
+    let target = cluster.leader().expect("a leader").1.status().applied.expect("applied").index;
+    let deadline = Instant::now() + SOON;
+    while follower.status().applied.is_none_or(|applied| applied.index < target) {
+        assert!(
+            Instant::now() < deadline,
+            "the follower does not catch up: {:?}",
+            follower.status()
+        );
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_that_a_slow_disk_takes_long_to_install_is_sent_once() {
+    let mut cluster = TestCluster::new().await;
+    let id = stop_follower_until_purge(&mut cluster).await;
     // Each chunk's write takes as long as the sender's timeout, and the swap ten times as long.
     let wait = Duration::from_millis(100);
     *cluster.net.snapshot_timeout.lock() = Some(wait);
@@ -47,14 +70,22 @@ async fn a_snapshot_that_a_slow_disk_takes_long_to_install_is_sent_once() {
         }
     })));
     cluster.restart(id, 2).await;
-    let follower = cluster.nodes[&id].host.group(SHARD).expect("the replica exists");
-    let target = group.status().applied.expect("applied").index;
-    let until = Instant::now() + SOON;
-    while follower.status().applied.is_none_or(|applied| applied.index < target) {
-        assert!(Instant::now() < until, "no snapshot arrived: {:?}", follower.status());
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    catch_up(&cluster, id).await;
     assert_eq!(cluster.net.snapshots.load(Ordering::SeqCst), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failing_snapshots_are_retried_with_backoff() {
+    let mut cluster = TestCluster::new().await;
+    let id = stop_follower_until_purge(&mut cluster).await;
+    cluster.net.fail_snapshots.store(true, Ordering::SeqCst);
+    let restarted = Instant::now();
+    cluster.restart(id, 2).await;
+    until("four transfers have begun", || cluster.net.snapshots.load(Ordering::SeqCst) >= 4).await;
+    // The pauses are 0, 1 and 2 s.
+    assert!(restarted.elapsed() >= Duration::from_secs(3), "{:?}", restarted.elapsed());
+    cluster.net.fail_snapshots.store(false, Ordering::SeqCst);
+    catch_up(&cluster, id).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -77,10 +108,6 @@ async fn brief_disconnect_during_catch_up_needs_no_snapshot() {
     tokio::time::sleep(Duration::from_secs(2)).await;
     cluster.net.cut.lock().clear();
     cluster.net.slow.lock().clear();
-    let until = Instant::now() + SOON;
-    while follower.status().applied.is_none_or(|applied| applied.index < target) {
-        assert!(Instant::now() < until, "the follower does not catch up: {:?}", follower.status());
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    catch_up(&cluster, slow).await;
     assert_eq!(cluster.net.snapshots.load(Ordering::SeqCst), 0);
 }
