@@ -116,7 +116,10 @@ pub fn exit_of(error: &Error) -> Exit {
 
 fn hint_for(error: &Error) -> Option<&'static str> {
     if error.outcome() == Outcome::Unknown {
-        return Some("read the key to see whether the write was applied");
+        return Some(match error.shard() {
+            Some(_) => "read the key to see whether the write was applied",
+            None => "check whether the change was applied before you repeat it",
+        });
     }
     Some(match (error.reason(), error.kind()) {
         // The client sets no reason when the keyspace is missing from its own shard map.

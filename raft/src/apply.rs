@@ -229,7 +229,7 @@ fn apply_write(
     match state.dedup.admit(batch, &request.id, now_ms)? {
         IdStatus::New => {}
         IdStatus::Known(bytes)
-            if Mutant::ForgetsAcrossShards.enabled() && is_inherited(state, &bytes) => {}
+            if Mutant::SkipsDedupAfterReshape.enabled() && is_inherited(state, &bytes) => {}
         IdStatus::Known(bytes) => {
             let stored = StoredResult::decode(bytes)
                 .map_err(|source| ApplyError::Record { record: "result", source })?;
@@ -353,7 +353,7 @@ fn live_value(
     version: u64,
 ) -> Result<Option<Versioned>, ApplyError> {
     let found = batch.get_at(keyspace, key, version)?;
-    let mutant_sees = |found: &Versioned| Mutant::SeesTheExpired.enabled() && !found.tombstone;
+    let mutant_sees = |found: &Versioned| Mutant::SeesExpiredValues.enabled() && !found.tombstone;
     Ok(found.filter(|found| !found.is_absent_at(version) || mutant_sees(found)))
 }
 

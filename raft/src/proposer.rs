@@ -4,7 +4,7 @@
 //! and duplicates after commit.
 //!
 //! One task per group proposes all queued writes as one entry. While an entry is in flight the next
-//! one fills, and briefly waits for the callers just answered to write again: on every replica, an
+//! one fills, and lingers briefly so that closed-loop callers can join it: on every replica, an
 //! entry costs a hundred times as much as a write in it. Under light load a write is proposed
 //! immediately.
 //!
@@ -552,7 +552,7 @@ impl ProposerTask {
                 let _ = fix.sender.send(Err(GroupError::ClockOutOfBound));
                 continue;
             }
-            if !Mutant::FixesNothing.enabled() {
+            if !Mutant::IgnoresFixedVersions.enabled() {
                 self.timestamps.last = self.timestamps.last.max(version);
             }
             // Raise early, or readers would keep reaching the ceiling and waiting for an entry.

@@ -82,7 +82,7 @@ pub(crate) struct Startup {
     /// Whether openraft has finished recovery. No snapshot is sent before that.
     ended: AtomicBool,
     /// Whether replay reached an entry that waits for another group or for disk space.
-    defer: AtomicBool,
+    replay_postponed: AtomicBool,
     /// The position at which the store was opened, which is durable.
     durable: OnceLock<SnapshotMeta>,
 }
@@ -101,12 +101,12 @@ impl Startup {
         self.ended.load(Ordering::Acquire)
     }
 
-    fn defer(&self) {
-        self.defer.store(true, Ordering::Release);
+    fn postpone_replay(&self) {
+        self.replay_postponed.store(true, Ordering::Release);
     }
 
-    pub(crate) fn has_deferred(&self) -> bool {
-        self.defer.load(Ordering::Acquire)
+    pub(crate) fn is_replay_postponed(&self) -> bool {
+        self.replay_postponed.load(Ordering::Acquire)
     }
 }
 
@@ -160,7 +160,7 @@ impl StateMachine {
     async fn wait_for_space(&self, error: io::Error) -> io::Result<()> {
         tracing::warn!(live = %self.parts.store_path.display(), %error, "waiting for disk space");
         if !self.parts.startup.has_ended() {
-            self.parts.startup.defer();
+            self.parts.startup.postpone_replay();
             return Err(error);
         }
         tokio::select! {
@@ -254,7 +254,7 @@ impl StateMachine {
             Some(ExtraStep::Neighbour(plan)) => {
                 drop(prepared);
                 if !self.parts.startup.has_ended() {
-                    self.parts.startup.defer();
+                    self.parts.startup.postpone_replay();
                     return Err(io::Error::other(
                         "absorbing a neighbour is deferred until after startup",
                     ));

@@ -68,11 +68,11 @@ mutants! {
     /// Bounded reads ignore their staleness bound.
     IgnoresBounds = "ignores-bounds",
     /// Later writes may get versions at or below a fixed version.
-    FixesNothing = "fixes-nothing",
+    IgnoresFixedVersions = "fixes-nothing",
     /// A new leader ignores its predecessor's version ceiling.
     IgnoresCeilings = "ignores-ceilings",
     /// A read below the GC threshold is served from the remaining versions.
-    ServesWhatIsGone = "serves-what-is-gone",
+    ReadsBelowGcThreshold = "serves-what-is-gone",
     /// Stored results are not looked up, so a retry is applied again.
     ForgetsRequestIds = "forgets-request-ids",
     /// Each retry gets a new request id.
@@ -88,29 +88,29 @@ mutants! {
     /// A snapshot's files are older than the index that it names.
     SnapshotBehindIndex = "snapshot-behind-index",
     /// A shard serves out-of-range keys after a split.
-    ServesForeignKeys = "serves-foreign-keys",
+    ServesOutOfRangeKeys = "serves-foreign-keys",
     /// The child of a split starts with a clock behind its parent's.
     ChildClockGoesBack = "child-clock-goes-back",
     /// A merge does not ingest the neighbour's keys.
-    TakesNothingIn = "takes-nothing-in",
+    AbsorbsNothing = "takes-nothing-in",
     /// Writes do not update the row cache.
     KeepsOldRows = "keeps-old-rows",
     /// A retry is applied again if its client has an older call in flight.
-    ForgetsBesideOlder = "forgets-beside-older",
+    SkipsDedupWithOlderCall = "skips-dedup-with-older-call",
     /// A request applied before a split or merge is applied again by a retry after it.
-    ForgetsAcrossShards = "forgets-across-shards",
+    SkipsDedupAfterReshape = "skips-dedup-after-reshape",
     /// Staleness is measured from the read index response instead of the request.
-    AgesFromTheAnswer = "ages-from-the-answer",
+    StalenessFromResponse = "staleness-from-response",
     /// A new leader serves reads before applying all entries committed in earlier terms.
-    LeadsBehind = "leads-behind",
+    ReadsBeforeApply = "reads-before-apply",
     /// A permit leaks if the leader changes during its request.
     LosesPermits = "loses-permits",
     /// A full delete-range step skips its first key.
     LeavesFirstKeys = "leaves-first-keys",
     /// Conditions and increments see expired values.
-    SeesTheExpired = "sees-the-expired",
+    SeesExpiredValues = "sees-expired-values",
     /// The first write after a store is copied is missing from the copy.
-    LosesWhatCameMeanwhile = "loses-what-came-meanwhile",
+    DropsChildBacklog = "drops-child-backlog",
     /// A rolled-back data directory is treated as up to date.
     TrustsOldDisks = "trusts-old-disks",
     /// A node assigns timestamps from its own clock regardless of clock skew.
@@ -133,8 +133,10 @@ impl Mutant {
 
     /// Returns whether the enabled mutant reapplies requests and so stores a result twice.
     pub fn repeats_requests() -> bool {
-        use Mutant::{ForgetsAcrossShards, ForgetsBesideOlder, ForgetsRequestIds};
-        [ForgetsRequestIds, ForgetsBesideOlder, ForgetsAcrossShards].iter().any(|it| it.enabled())
+        use Mutant::{ForgetsRequestIds, SkipsDedupAfterReshape, SkipsDedupWithOlderCall};
+        [ForgetsRequestIds, SkipsDedupWithOlderCall, SkipsDedupAfterReshape]
+            .iter()
+            .any(|it| it.enabled())
     }
 
     /// Looks up a mutant by name.

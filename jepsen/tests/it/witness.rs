@@ -290,7 +290,7 @@ fn a_refused_write_that_is_seen_is_found() {
 }
 
 #[test]
-fn a_write_whose_condition_failed_and_that_is_seen_is_found() {
+fn visible_failed_write_is_detected() {
     let script = Script::default();
     script.put("a", 10, 1);
     let call = script.begin(Action::PutIfVersion { value: "b".to_owned(), version: 7 });

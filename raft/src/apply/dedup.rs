@@ -201,7 +201,7 @@ impl Dedup {
         let surely_new = watermark.is_none() || self.cache.proves_absent(id.client, id.sequence);
         let has_older = id.lowest_unanswered < id.sequence;
         let skips_dedup = Mutant::ForgetsRequestIds.enabled()
-            || (Mutant::ForgetsBesideOlder.enabled() && has_older);
+            || (Mutant::SkipsDedupWithOlderCall.enabled() && has_older);
         if !skips_dedup
             && !surely_new
             && let Some(result) = batch.get(&key::result(id.client, id.sequence, id.created_ms))?
@@ -380,8 +380,10 @@ impl Dedup {
             if sequence == WATERMARK_SEQUENCE {
                 batch.delete_raw(key::watermark(client));
                 self.cache.remove_client(client);
-                self.watermarks =
-                    self.watermarks.checked_sub(1).ok_or_else(|| corruption("marks"))?;
+                self.watermarks = self
+                    .watermarks
+                    .checked_sub(1)
+                    .ok_or_else(|| corruption("the client watermark count"))?;
                 self.raise_eviction_watermark(created);
             } else {
                 batch.delete_raw(key::result(client, sequence, created));
@@ -422,9 +424,9 @@ impl Dedup {
         let mut cursor = view.seek(Kind::Watermark.range(), false)?;
         while let Some((raw_key, bytes)) = cursor.next()? {
             let Some(Key::Watermark { client }) = Key::decode(&raw_key) else {
-                return Err(corruption("a mark's key"));
+                return Err(corruption("a client watermark's key"));
             };
-            let theirs = decode_watermark(bytes).map_err(|_| corruption("a mark"))?;
+            let theirs = decode_watermark(bytes).map_err(|_| corruption("a client watermark"))?;
             let watermark = match self.watermark(batch, client)? {
                 None => {
                     self.lower_scan_start(theirs.newest_ms);
@@ -489,7 +491,7 @@ impl Dedup {
         let Some(bytes) = batch.get(&key::watermark(client))? else {
             return Ok(None);
         };
-        decode_watermark(bytes).map(Some).map_err(|_| corruption("a mark"))
+        decode_watermark(bytes).map(Some).map_err(|_| corruption("a client watermark"))
     }
 
     fn put_watermark(&mut self, batch: &mut IndexedBatch, client: u64, watermark: ClientWatermark) {

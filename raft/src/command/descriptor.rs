@@ -35,7 +35,7 @@ impl Descriptor {
     /// Returns whether a key at this position belongs to the group.
     pub fn owns(&self, keyspace: u32, position: u64) -> bool {
         match self.arc {
-            Some(_) if Mutant::ServesForeignKeys.enabled() => keyspace != SYSTEM_KEYSPACE,
+            Some(_) if Mutant::ServesOutOfRangeKeys.enabled() => keyspace != SYSTEM_KEYSPACE,
             None => keyspace == SYSTEM_KEYSPACE,
             Some((start, end)) => {
                 keyspace != SYSTEM_KEYSPACE && position >= start && (end == 0 || position < end)
@@ -57,7 +57,7 @@ impl Descriptor {
     /// between shards since.
     pub fn serves(&self, keyspace: u32, position: u64, epoch: u64) -> bool {
         let epoch_matches =
-            epoch == 0 || epoch == self.epoch || Mutant::ServesForeignKeys.enabled();
+            epoch == 0 || epoch == self.epoch || Mutant::ServesOutOfRangeKeys.enabled();
         epoch_matches && self.owns(keyspace, position)
     }
 

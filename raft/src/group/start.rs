@@ -64,7 +64,7 @@ pub(super) async fn start_core(
                 return Ok(raft);
             }
             // Happens at most once: the second attempt replays nothing.
-            Err(_) if startup.has_deferred() => {
+            Err(_) if startup.is_replay_postponed() => {
                 log = log.without_commit_hint();
                 startup = Arc::new(startup.for_retry());
             }

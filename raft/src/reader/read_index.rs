@@ -140,7 +140,7 @@ impl ReadIndex {
             .failpoint(Failpoint::ReadChecked, self.0.raft_status.replica_id())
             .await;
         self.sample(sent_at, index);
-        Ok((if Mutant::LeadsBehind.enabled() { 0 } else { index }, path))
+        Ok((if Mutant::ReadsBeforeApply.enabled() { 0 } else { index }, path))
     }
 
     /// Returns the commit index despite an expired lease, under `Mutant::LeaseTooLong`. Passing a
@@ -267,7 +267,8 @@ impl ReadIndex {
     }
 
     fn sample(&self, sent_at: Instant, index: u64) {
-        let sent_at = if Mutant::AgesFromTheAnswer.enabled() { Instant::now() } else { sent_at };
+        let sent_at =
+            if Mutant::StalenessFromResponse.enabled() { Instant::now() } else { sent_at };
         self.0.samples.lock().record(sent_at, index);
     }
 

@@ -426,7 +426,7 @@ impl AppliedState {
             std::mem::take(&mut backlog.batches)
         };
         // The checkpoint may already contain the first batches.
-        let lost = usize::from(Mutant::LosesWhatCameMeanwhile.enabled() && batches.len() > 1);
+        let lost = usize::from(Mutant::DropsChildBacklog.enabled() && batches.len() > 1);
         for (_, batch) in
             batches.into_iter().filter(|(last, _)| child_applied < Some(*last)).skip(lost)
         {

@@ -80,7 +80,7 @@ impl AppliedState {
         frozen_replica: &FrozenReplica,
         plan: &AbsorbShard,
     ) -> io::Result<()> {
-        if Mutant::TakesNothingIn.enabled() {
+        if Mutant::AbsorbsNothing.enabled() {
             return Ok(());
         }
         let store = self.store()?;

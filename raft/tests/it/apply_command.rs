@@ -93,33 +93,33 @@ fn golden_bytes_of_every_command() {
         + "04"; // check
     assert_eq!(hex(&sample().encode()), requests);
 
-    let stamped = |command| TimestampedCommand { timestamp: 1, ceiling: 2, command };
+    let timestamped = |command| TimestampedCommand { timestamp: 1, ceiling: 2, command };
     assert_eq!(
-        hex(&stamped(Command::RaiseCeiling).encode()),
+        hex(&timestamped(Command::RaiseCeiling).encode()),
         "010200000000000000010000000000000002"
     );
     let shard = Descriptor { shard: 3, arc: Some((4, 0)), epoch: 1 };
     assert_eq!(
-        hex(&stamped(Command::InitDescriptor(shard)).encode()),
+        hex(&timestamped(Command::InitDescriptor(shard)).encode()),
         "010300000000000000010000000000000002".to_string()
             + "0100000000000000030000000000000001"
             + "0100000000000000040000000000000000"
     );
     let settings = Settings { keyspace: 7, history_ms: 0x0102, revision: 3 };
     assert_eq!(
-        hex(&stamped(Command::Settings(vec![settings])).encode()),
+        hex(&timestamped(Command::Settings(vec![settings])).encode()),
         "010400000000000000010000000000000002".to_string()
             + "00000001"
             + "0000000700000000000001020000000000000003"
     );
     let pin = Pin { keyspace: 7, version: 0x0A_0001, until_ms: 0x0B };
     assert_eq!(
-        hex(&stamped(Command::Pin(pin)).encode()),
+        hex(&timestamped(Command::Pin(pin)).encode()),
         "010500000000000000010000000000000002".to_string()
             + "0000000700000000000a0001000000000000000b"
     );
     assert_eq!(
-        hex(&stamped(Command::Split(split())).encode()),
+        hex(&timestamped(Command::Split(split())).encode()),
         "010600000000000000010000000000000002".to_string()
             + "0000000000000005" // epoch
             + "00000000000000030000000000000009" // membership: term, index
@@ -139,7 +139,8 @@ fn golden_bytes_of_every_command() {
 
 #[test]
 fn golden_bytes_of_the_commands_of_a_merge() {
-    let stamped = |command| hex(&TimestampedCommand { timestamp: 1, ceiling: 2, command }.encode());
+    let timestamped =
+        |command| hex(&TimestampedCommand { timestamp: 1, ceiling: 2, command }.encode());
     let head = |kind: &str| format!("01{kind}00000000000000010000000000000002");
     let planned = "0000000000000005" // epoch
         .to_owned()
@@ -156,7 +157,7 @@ fn golden_bytes_of_the_commands_of_a_merge() {
         rules: rules.clone(),
     };
     assert_eq!(
-        stamped(Command::AnnounceMerge(announce)),
+        timestamped(Command::AnnounceMerge(announce)),
         head("07")
             + &planned
             + merge
@@ -165,9 +166,9 @@ fn golden_bytes_of_the_commands_of_a_merge() {
             + no_rules
     );
     let freeze = FreezeShard { planned: plan, merge: 77 };
-    assert_eq!(stamped(Command::Freeze(freeze)), head("08") + &planned + merge);
+    assert_eq!(timestamped(Command::Freeze(freeze)), head("08") + &planned + merge);
     let end = EndMerge { merge: 77, epoch: 5 };
-    assert_eq!(stamped(Command::Thaw(end)), head("09") + merge + "0000000000000005");
+    assert_eq!(timestamped(Command::Thaw(end)), head("09") + merge + "0000000000000005");
     let absorb = AbsorbShard {
         planned: plan,
         merge: 77,
@@ -177,7 +178,7 @@ fn golden_bytes_of_the_commands_of_a_merge() {
         rules,
     };
     assert_eq!(
-        stamped(Command::Absorb(absorb)),
+        timestamped(Command::Absorb(absorb)),
         head("0a")
             + &planned
             + merge
@@ -187,7 +188,7 @@ fn golden_bytes_of_the_commands_of_a_merge() {
             + "00000001000000000000000b0000000000000015"
             + no_rules
     );
-    assert_eq!(stamped(Command::EndMerge(end)), head("0b") + merge + "0000000000000005");
+    assert_eq!(timestamped(Command::EndMerge(end)), head("0b") + merge + "0000000000000005");
 }
 
 fn split() -> SplitShard {

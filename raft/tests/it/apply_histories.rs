@@ -11,7 +11,7 @@ use coracle_storage::state::{Key, Kind};
 use proptest::prelude::*;
 
 use crate::apply_generator::{LogBuilder, steps};
-use crate::apply_model::{BOUNDS, Cell, KEYSPACES, Model, mark, number};
+use crate::apply_model::{BOUNDS, Cell, KEYSPACES, Model, number, watermark};
 use crate::apply_store::{Entry, Raw, Store};
 
 /// Checks the invariants of the records after a batch.
@@ -30,7 +30,7 @@ fn check_records(store: &Store, model: &Model, floor_before: u64) -> u64 {
     for (client, sequence, birth) in model.evaluated.keys().copied() {
         let stored =
             raw.contains_key(&Key::Result { client, sequence, created: birth }.encode()[..]);
-        let below = mark(&raw, client).is_some_and(|mark| sequence < mark.lowest);
+        let below = watermark(&raw, client).is_some_and(|watermark| sequence < watermark.lowest);
         assert!(
             stored || below || birth <= dedup.evicted_ms,
             "client {client} sequence {sequence} created {birth} was evaluated and is new again"
@@ -43,7 +43,7 @@ fn check_records(store: &Store, model: &Model, floor_before: u64) -> u64 {
 /// Checks that the counters match the records, every record is in the age index, and the limits
 /// hold.
 fn check_counts(raw: &Raw, dedup: &Dedup) {
-    let (mut results, mut bytes, mut marks, mut ages) = (0, 0, 0, 0);
+    let (mut results, mut bytes, mut watermarks, mut ages) = (0, 0, 0, 0);
     let oldest_ms = number(&raw[&Bytes::from_static(b"\x01\x06")], 33);
     for (key, value) in raw {
         match Key::decode(key).expect("every record is of a known kind") {
@@ -55,7 +55,7 @@ fn check_counts(raw: &Raw, dedup: &Dedup) {
                 assert!(value.len() as u64 <= number(age, 1));
             }
             Key::Watermark { client } => {
-                marks += 1;
+                watermarks += 1;
                 let birth = number(value, 17);
                 assert!(birth >= oldest_ms, "the eviction cursor skipped a client watermark");
                 assert!(raw.contains_key(
@@ -66,9 +66,9 @@ fn check_counts(raw: &Raw, dedup: &Dedup) {
             Key::Meta(_) | Key::Data { .. } => {}
         }
     }
-    assert_eq!((dedup.results, dedup.result_bytes, dedup.watermarks), (results, bytes, marks));
-    assert_eq!(ages, results + marks, "every age entry has its record");
-    assert!(results <= BOUNDS.results && marks <= BOUNDS.watermarks, "the bounds hold");
+    assert_eq!((dedup.results, dedup.result_bytes, dedup.watermarks), (results, bytes, watermarks));
+    assert_eq!(ages, results + watermarks, "every age entry has its record");
+    assert!(results <= BOUNDS.results && watermarks <= BOUNDS.watermarks, "the bounds hold");
 }
 
 fn check_reads(store: &Store, model: &Model) {

@@ -76,14 +76,20 @@ impl Model {
             assert!(replies.is_empty());
             return;
         };
-        let stamped = TimestampedCommand::decode(bytes).expect("valid bytes");
-        match stamped.command {
+        let timestamped = TimestampedCommand::decode(bytes).expect("valid bytes");
+        match timestamped.command {
             Command::Writes(requests) => {
                 assert_eq!(replies.len(), requests.len(), "one reply per request");
                 for (request, reply) in requests.iter().zip(replies) {
-                    self.follow_request(stamped.timestamp, (*term, *index), request, reply, before);
+                    self.follow_request(
+                        timestamped.timestamp,
+                        (*term, *index),
+                        request,
+                        reply,
+                        before,
+                    );
                 }
-                self.clock = self.clock.max(stamped.timestamp);
+                self.clock = self.clock.max(timestamped.timestamp);
             }
             Command::RaiseCeiling => assert!(replies.is_empty()),
             // Only the first one counts.
@@ -99,10 +105,10 @@ impl Model {
                     // Apply them sequentially, as if each were an entry without a leader timestamp.
                     self.end_entry();
                 }
-                self.clock = self.clock.max(stamped.timestamp);
+                self.clock = self.clock.max(timestamped.timestamp);
             }
             Command::Pin(pin) => {
-                self.clock = self.clock.max(stamped.timestamp);
+                self.clock = self.clock.max(timestamped.timestamp);
                 let outcome = Outcome::Pinned(self.pin(&pin));
                 let [reply] = replies else { panic!("one reply to a pin") };
                 let wanted = Reply {
@@ -116,7 +122,7 @@ impl Model {
             }
             _ => unreachable!("reshapes are tested in `apply_reshape`"),
         }
-        self.ceiling = self.ceiling.max(stamped.ceiling).max(self.clock);
+        self.ceiling = self.ceiling.max(timestamped.ceiling).max(self.clock);
         self.end_entry();
     }
 
@@ -379,10 +385,10 @@ impl Model {
 /// Checks that a request below its client watermark is refused, unless this entry could have
 /// evicted the watermark.
 fn check_watermark(before: &Raw, request: &Write, reply: &Reply, now_ms: u64) {
-    let Some(mark) = mark(before, request.id.client) else {
+    let Some(watermark) = watermark(before, request.id.client) else {
         return;
     };
-    let below = request.id.sequence < mark.lowest && mark.newest_ms + 60_000 >= now_ms;
+    let below = request.id.sequence < watermark.lowest && watermark.newest_ms + 60_000 >= now_ms;
     assert!(
         !below || reply.outcome == Outcome::RetryWindowPassed,
         "accepted below its client watermark: {request:?}"
@@ -406,7 +412,7 @@ pub(crate) fn number(bytes: &Bytes, at: usize) -> u64 {
     u64::from_be_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
 }
 
-pub(crate) fn mark(raw: &Raw, client: u64) -> Option<Watermark> {
+pub(crate) fn watermark(raw: &Raw, client: u64) -> Option<Watermark> {
     let bytes = raw.get(&Key::Watermark { client }.encode()[..])?;
     Some(Watermark { lowest: number(bytes, 1), newest_ms: number(bytes, 17) })
 }

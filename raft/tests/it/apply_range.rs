@@ -193,9 +193,9 @@ fn keys_of_other_arcs_are_not_touched_and_not_counted() {
         write.position = 0;
         group.write(write);
     }
-    let (own, foreign): (Vec<_>, Vec<_>) =
+    let (own, out_of_range): (Vec<_>, Vec<_>) =
         keys.into_iter().partition(|key| position(key) < positions[4]);
-    assert_eq!((own.len(), foreign.len()), (4, 4));
+    assert_eq!((own.len(), out_of_range.len()), (4, 4));
     let step = |group: &TestGroup, sequence, limit| Write {
         position: 0,
         ..request(
@@ -211,7 +211,7 @@ fn keys_of_other_arcs_are_not_touched_and_not_counted() {
     assert!(
         matches!(reply.outcome, Outcome::RangeDeleted { arc: reported, .. } if reported == arc)
     );
-    assert_eq!(left(&group, &keys), foreign);
+    assert_eq!(left(&group, &keys), out_of_range);
 }
 
 #[test]

@@ -531,7 +531,7 @@ async fn isolated_leader_fails_its_in_flight_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_whose_disk_stalls_serves_nothing_and_gives_its_leadership_up() {
+async fn leader_with_a_stalled_disk_steps_down() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k0", "old").await;
     let (id, old) = cluster.leader().expect("a leader");

@@ -11,9 +11,9 @@
 //!   message carries that batch, so the receiver of an acknowledgement knows a batch that covers
 //!   it. A directory with different starts or a shorter log was rolled back. This detects any copy,
 //!   including a disk snapshot, as long as a peer with the record is reachable.
-//! - *File creation time* cannot be set by copy tools. That of IDENTITY reveals, without any peer,
-//!   a copy of a running or killed node. Such a copy stays inactive until all peers confirm that it
-//!   is complete. A copy made after a clean shutdown is equivalent to the original.
+//! - *File creation time* cannot be set by copy tools. IDENTITY's creation time reveals a copy of
+//!   a running or killed node without asking peers. Such a copy stays inactive until all peers
+//!   confirm that it is complete. A copy made after a clean shutdown is equivalent to the original.
 
 use std::path::{Path, PathBuf};
 
@@ -129,7 +129,7 @@ impl StartHistory {
     /// Writes the file atomically. Durable when it returns.
     pub fn save(&self, fs: &dyn Fs, dir: &Path) -> Result<(), Error> {
         let mut fields = FieldWriter::new(
-            "The starts of this node, by which a copy of the directory is known. Written by the node.",
+            "Start history; detects copies of this directory. Written by the node.",
         );
         let line = |start: &Start| {
             format!("{} {} {}", start.start_count, start.incarnation, start.log_end)

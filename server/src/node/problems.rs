@@ -64,7 +64,7 @@ fn problems(state: &Diagnostics) -> Vec<NodeProblem> {
         found.push(problem("old_copy", detail, next));
     } else if state.reachable * 2 <= state.nodes && state.nodes > 1 {
         // An isolated node knows nothing about the other nodes' clocks and disks.
-        let detail = format!("hears {} of {} nodes", state.reachable, state.nodes);
+        let detail = format!("reaches {} of {} nodes", state.reachable, state.nodes);
         let next =
             format!("start nodes that are down, or repair the network between n{node} and them");
         found.push(problem("isolated", detail, next));

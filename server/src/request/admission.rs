@@ -18,7 +18,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(100);
 const SCANS_OPEN_MAX: usize = 256;
 /// Memory held by a scan whose reader has stalled: one page in the connection's buffer and the next
 /// one. All scans together may hold half of the byte budget, so a small budget allows fewer scans.
-const SCAN_PINNED_BYTES: u64 = 2 * SCAN_PAGE_BYTES as u64;
+const STALLED_SCAN_BYTES: u64 = 2 * SCAN_PAGE_BYTES as u64;
 
 /// Counters and limits for the work in flight on a node.
 ///
@@ -39,7 +39,7 @@ impl Admission {
     /// Takes `limits.requests_in_flight`, `limits.request_bytes_in_flight`, and the shutdown signal
     /// after which long-running requests are left to other nodes.
     pub fn new(requests_max: usize, bytes_max: u64, shutdown: CancellationToken) -> Arc<Admission> {
-        let affordable = usize::try_from(bytes_max / 2 / SCAN_PINNED_BYTES).unwrap_or(usize::MAX);
+        let affordable = usize::try_from(bytes_max / 2 / STALLED_SCAN_BYTES).unwrap_or(usize::MAX);
         Arc::new(Admission {
             requests_max,
             bytes_max,

@@ -258,7 +258,7 @@ pub(crate) fn check_retained(
     if descriptor.as_ref().is_none_or(|descriptor| descriptor.arc != arc) {
         return Err(ServeError::StaleRoute(descriptor));
     }
-    if version < oldest && !Mutant::ServesWhatIsGone.enabled() {
+    if version < oldest && !Mutant::ReadsBelowGcThreshold.enabled() {
         return Err(ServeError::VersionGone { oldest });
     }
     Ok(())

@@ -1,9 +1,9 @@
 //! Routes a request: to a local replica, to another node, or back with an error. `shard_request`
 //! validates and locates it; `retry` decides about retries.
 //!
-//! Only the node at which a request enters the cluster forwards and retries it, until its deadline
-//! and always with the same request id. The receiver never forwards it again, so stale shard maps
-//! cannot cause loops.
+//! Only the node at which a request enters the cluster forwards and retries it: a bounded number
+//! of times, within its deadline, and always with the same request id. The receiver never forwards
+//! it again, so stale shard maps cannot cause loops.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -282,7 +282,7 @@ impl Router {
             self.stages.count_expired(Stage::Queue);
             return Err(error::expired());
         }
-        let (map, request) = self.resolve(owner, operation, ctx).await?;
+        let (map, request) = self.resolve_route(owner, operation, ctx).await?;
         let group = self.parts.host.group(request.shard);
         // Fast path: most requests arrive at the leader, so skip reading the full group status.
         if let Some(group) = group.as_deref().filter(|group| history.term == 0 && group.leads()) {
@@ -328,7 +328,7 @@ impl Router {
 
     /// Resolves an operation against the cached shard map. Refreshes the map and tries once more if
     /// the keyspace is unknown or the route disagrees with it.
-    async fn resolve(
+    async fn resolve_route(
         &self,
         owner: Option<NewerOwner>,
         operation: &Operation,

@@ -45,7 +45,7 @@ pub(crate) enum LinkError {
     #[error("nothing was received for {:?}", KEEPALIVE * SILENT_INTERVALS_MAX)]
     Silent,
     /// Name resolution, connecting or the handshake timed out.
-    #[error("no {0} in time")]
+    #[error("{0} timed out")]
     Slow(&'static str),
     /// Either end rejected the other's identity.
     #[error("refused: {0}")]

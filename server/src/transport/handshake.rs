@@ -45,7 +45,7 @@ pub(crate) struct Link {
 /// Resolves `host:port`. A name may yield several nodes, including this one.
 pub(crate) async fn resolve(hub: &Hub, address: &str) -> Result<Vec<String>, LinkError> {
     let resolved = timeout(RESOLVE_TIMEOUT, hub.net.resolve(address)).await;
-    let mut addresses = resolved.map_err(|_| LinkError::Slow("name"))??;
+    let mut addresses = resolved.map_err(|_| LinkError::Slow("the name lookup"))??;
     addresses.truncate(RESOLVED_MAX);
     Ok(addresses)
 }
@@ -79,7 +79,7 @@ pub(crate) async fn dial_one(
 ) -> Result<Link, LinkError> {
     let stream = timeout(CONNECT_TIMEOUT, hub.net.connect(address))
         .await
-        .map_err(|_| LinkError::Slow("connection"))??;
+        .map_err(|_| LinkError::Slow("connecting"))??;
     let exchange = async {
         let (mut reader, mut writer) = halves(stream);
         let activity = Activity::default();
@@ -96,7 +96,7 @@ pub(crate) async fn dial_one(
         let from = reply.from.unwrap_or_default();
         Ok(Link { reader, writer, activity, from, access, connection, gossip_version })
     };
-    timeout(HELLO_TIMEOUT, exchange).await.map_err(|_| LinkError::Slow("greeting"))?
+    timeout(HELLO_TIMEOUT, exchange).await.map_err(|_| LinkError::Slow("the handshake"))?
 }
 
 /// Receives the Hello sent by `dial`. `send_hello` replies once the connection is registered.
@@ -122,7 +122,7 @@ pub(crate) async fn receive(hub: &Arc<Hub>, stream: Box<dyn Stream>) -> Result<L
             }
         }
     };
-    timeout(HELLO_TIMEOUT, receive).await.map_err(|_| LinkError::Slow("greeting"))?
+    timeout(HELLO_TIMEOUT, receive).await.map_err(|_| LinkError::Slow("the handshake"))?
 }
 
 /// Replies to the Hello of an accepted connection.
@@ -137,7 +137,7 @@ pub(crate) async fn send_hello(hub: &Arc<Hub>, link: &mut Link) -> Result<(), Li
     hub.complete_hello(&mut hello, link.from.node);
     timeout(HELLO_TIMEOUT, link.writer.send(&hello, &link.activity))
         .await
-        .map_err(|_| LinkError::Slow("greeting"))?
+        .map_err(|_| LinkError::Slow("the handshake"))?
 }
 
 /// Sends the reason for a rejection, unless a partition is being simulated.

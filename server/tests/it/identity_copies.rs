@@ -107,11 +107,11 @@ fn suspect_copy_keeps_its_original_start_history() {
     let scratch = tempfile::tempdir().expect("a scratch directory");
     let dir = |name: &str| scratch.path().join(name);
     let open = |dir: &Path| DataDir::open(Arc::new(RealFs), dir, Locking::Process).expect("opens");
-    let begin = |home: &DataDir| home.record_start(7, 100, &[]).expect("a healthy disk");
-    let learn_start = |home: &DataDir, start_count| {
-        home.save_peer(&KnownNode { node: 1, start_count, ..Default::default() });
+    let begin = |data_dir: &DataDir| data_dir.record_start(7, 100, &[]).expect("a healthy disk");
+    let learn_start = |data_dir: &DataDir, start_count| {
+        data_dir.save_peer(&KnownNode { node: 1, start_count, ..Default::default() });
     };
-    let known_start = |home: &DataDir| home.known_peers()[0].start_count;
+    let known_start = |data_dir: &DataDir| data_dir.known_peers()[0].start_count;
 
     let running = open(&dir("n3"));
     let cluster_id = "00000000-0000-4000-8000-000000000000".to_owned();
@@ -121,15 +121,15 @@ fn suspect_copy_keeps_its_original_start_history() {
     learn_start(&running, 4);
     copy(&dir("n3"), &dir("copy"));
     for _ in 0..3 {
-        let home = open(&dir("copy"));
-        assert!(home.is_unverified());
-        assert_eq!(known_start(&home), 4, "n1 would appear to have lost nothing");
-        begin(&home);
-        learn_start(&home, 5);
+        let data_dir = open(&dir("copy"));
+        assert!(data_dir.is_unverified());
+        assert_eq!(known_start(&data_dir), 4, "n1 would appear to have lost nothing");
+        begin(&data_dir);
+        learn_start(&data_dir, 5);
     }
-    let home = open(&dir("copy"));
-    learn_start(&home, 5);
-    home.mark_verified().expect("a healthy disk");
-    drop(home);
+    let data_dir = open(&dir("copy"));
+    learn_start(&data_dir, 5);
+    data_dir.mark_verified().expect("a healthy disk");
+    drop(data_dir);
     assert_eq!(known_start(&open(&dir("copy"))), 5, "the directory is no longer suspect");
 }

@@ -305,8 +305,8 @@ fn out_of_range_keys_are_compacted_and_never_hashed() {
         }
         let inside: ArcFilter = Arc::new(|_, key| key < &b"100"[..]);
         let hash = |arc| state.reader().expect("a reader").state_hash(arc, 9).expect("a hash");
-        let (with_foreign, without) = (hash(None), hash(Some(&inside)));
-        assert_ne!(with_foreign, without);
+        let (with_out_of_range, without) = (hash(None), hash(Some(&inside)));
+        assert_ne!(with_out_of_range, without);
         state.filter().set(FilterState {
             clock: 5,
             arc: Some(inside.clone()),

@@ -15,6 +15,7 @@ const RETIRED: &[(&str, &str)] = &[
     ("seam", "env"),
     ("seams", "env"),
     ("read point", "read index"),
+    ("stamped", "timestamped"),
     ("anew", "again"),
     ("of late", "recently"),
 ];
