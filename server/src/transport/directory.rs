@@ -271,7 +271,9 @@ impl Directory {
         let mut changes = DirectoryChanges::default();
         if self.cluster_id.is_empty() && !hello.cluster_id.is_empty() && admitted {
             self.join_targets.retain(|_, target| now - target.last_seen < DISCOVERY_TTL);
-            for known in hello.from.iter().chain(&hello.known).filter(|known| known.node != 0) {
+            // An unverified copy has a higher start count than its original, and would displace it.
+            let sender = hello.from.iter().filter(|_| !hello.copied);
+            for known in sender.chain(&hello.known).filter(|known| known.node != 0) {
                 if self.join_targets.len() < KNOWN_MAX {
                     let (known, cluster_id) = (known.clone(), hello.cluster_id.clone());
                     let target = JoinTarget { known, cluster_id, last_seen: now };
@@ -525,6 +527,17 @@ mod tests {
         let claimed = directory.hello(0, 1, now, String::new()).known;
         assert_eq!(claimed.len(), 1, "only the direct contact");
         assert!(directory.unjoined(now + DISCOVERY_TTL).is_empty());
+    }
+
+    #[test]
+    fn joining_node_does_not_prefer_a_copy_to_its_original() {
+        let (mut directory, now) = (directory(0), Instant::now());
+        let (original, copy) = (node(3, 6, 7), node(3, 7, 8));
+        directory.learn_hello(&hello(original.clone(), 0), true, now);
+        directory.learn_hello(&Hello { copied: true, ..hello(copy, 0) }, true, now);
+        directory.set_identity("c", NodeId(4));
+        assert_eq!(directory.get(NodeId(3)), Some(&original));
+        assert!(directory.check_hello(&hello(original, 4), 0).is_ok());
     }
 
     #[test]
