@@ -88,7 +88,7 @@ impl Health {
             let id = shard.id.0;
             if live.len() < majority {
                 health.without_quorum.push(id);
-            } else if leader(shard, nodes).is_none() {
+            } else if leader(shard, nodes).is_none() && !leader_refuses_clients(cluster, shard.id) {
                 health.without_leader.push(id);
             }
             if live.len() < voters.len().max(voters_wanted) {
@@ -200,6 +200,14 @@ impl Health {
         let recovering = self.recovering.iter().map(|text| format!("recovering: {text}"));
         lists.into_iter().flatten().chain(sick).chain(recovering).collect()
     }
+}
+
+/// Returns whether a replica of `shard` follows a leader that runs but did not answer. Other nodes
+/// forward requests to that leader.
+fn leader_refuses_clients(cluster: &ClusterState, shard: ShardId) -> bool {
+    let groups = cluster.nodes.values().flat_map(|status| &status.groups);
+    let mut leaders = groups.filter(|group| group.shard == shard).filter_map(|group| group.leader);
+    leaders.any(|node| sick::refuses_clients(cluster, node))
 }
 
 /// Returns whether a node reports that its replica of `shard` is not running. A replica with

@@ -64,8 +64,31 @@ pub(super) fn find(cluster: &ClusterState) -> Vec<SickNode> {
             sick.push(found);
         }
     }
+    sick.extend(refusing_clients(cluster));
     sick.sort_by_key(|sick| sick.node);
     sick
+}
+
+/// Returns whether a node did not answer although a peer is connected to it, so that it must be
+/// running.
+pub(super) fn refuses_clients(cluster: &ClusterState, node: NodeId) -> bool {
+    let mut peers = cluster.nodes.values().flat_map(|status| &status.peers);
+    !cluster.nodes.contains_key(&node) && peers.any(|peer| peer.node == node && peer.connected)
+}
+
+/// Finds members that only their peers can reach. A node that is short of file handles cannot
+/// report that itself, because it refuses the CLI's connection too.
+fn refusing_clients(cluster: &ClusterState) -> Vec<SickNode> {
+    let sick = |node: NodeId| {
+        let detail = "is connected to its peers, but does not answer new clients";
+        let next = format!(
+            "see the log of n{node}; if it rejects client connections, raise ulimit -Hn or \
+             limits.connections and restart it"
+        );
+        SickNode::new(node, &NodeProblem::new("refusing_clients", detail, next))
+    };
+    let members = cluster.map.nodes.iter().filter(|node| !node.state.has_left());
+    members.map(|node| node.id).filter(|node| refuses_clients(cluster, *node)).map(sick).collect()
 }
 
 /// Returns the shards whose leader reports that it rejects writes.
@@ -199,6 +222,19 @@ mod tests {
         assert_eq!(names, [(3, "isolated")]);
         assert!(health.sick_nodes[0].detail.ends_with("by n1, n2, n4"), "{health:?}");
         assert_eq!(health.nodes_to_lose, 0);
+    }
+
+    #[test]
+    fn node_reachable_only_by_its_peers_is_not_reported_as_down() {
+        let mut cluster = cluster();
+        cluster.nodes.remove(&NodeId(1));
+        let (node, address, silent) = (NodeId(1), String::new(), Duration::ZERO);
+        cluster.nodes.get_mut(&NodeId(2)).expect("node responds").peers =
+            vec![PeerStatus { node, address, connected: true, silent }];
+        let health = Health::of(&cluster);
+        assert!(health.is_available(), "n1 still leads: {health:?}");
+        let (_, next) = health.verdict().expect("the cluster is degraded");
+        assert!(next.contains("n1") && next.contains("ulimit -Hn"), "{next}");
     }
 
     #[test]

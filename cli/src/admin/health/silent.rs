@@ -6,6 +6,7 @@ use std::time::Duration;
 use coracle_client::NodeId;
 use coracle_client::topology::{Node, NodeState};
 
+use super::sick::refuses_clients;
 use crate::admin::cluster_state::ClusterState;
 
 /// Returns one message per unreachable member. A node is replaced after `down_after` without
@@ -48,7 +49,9 @@ pub fn replacement_notices(cluster: &ClusterState, down_after: Duration) -> Vec<
             ),
         }
     };
-    map.nodes.iter().filter(is_unreachable).map(notice).collect()
+    // The controller does not replace a node that its peers can reach.
+    let is_down = |node: &&Node| !refuses_clients(cluster, node.id);
+    map.nodes.iter().filter(is_unreachable).filter(is_down).map(notice).collect()
 }
 
 /// Returns one message per node that was marked as gone but is running again.
@@ -137,6 +140,17 @@ mod tests {
         let idle = notices(&[1, 2, 3, 4], Duration::ZERO);
         assert_eq!(idle.len(), 1);
         assert!(idle[0].starts_with("n5 is unreachable; it holds no replicas"), "{idle:?}");
+    }
+
+    #[test]
+    fn node_connected_to_a_peer_is_not_replaced() {
+        let map = map();
+        let mut nodes = statuses(&map, &[1, 3, 4, 5], 1);
+        let (node, address, silent) = (NodeId(2), String::new(), Duration::ZERO);
+        nodes.get_mut(&NodeId(1)).expect("node responds").peers =
+            vec![PeerStatus { node, address, connected: true, silent }];
+        let cluster = ClusterState { map, nodes, problems: Vec::new() };
+        assert_eq!(replacement_notices(&cluster, DOWN_AFTER), Vec::<String>::new());
     }
 
     #[test]
