@@ -382,7 +382,8 @@ impl Index {
     }
 
     /// Stores the location of a written record and marks the record it replaces as dead. A record
-    /// that a newer operation has already superseded is dead immediately.
+    /// that a newer operation has already superseded is dead immediately, except for a committed
+    /// position.
     pub(crate) fn set_location(&mut self, written: &WrittenRecord, batch: u64) {
         let WrittenRecord { replica: id, kind, index, seq, location } = *written;
         if kind == Kind::Destroy {
@@ -415,7 +416,9 @@ impl Index {
             Kind::Batch | Kind::Truncate | Kind::Destroy | Kind::Forget => None,
         };
         let Some((newest_seq, target)) = target else { return };
-        if newest_seq != seq {
+        // Under load every committed position is superseded before its sync ends. Its predecessor
+        // is still live (see `set_committed`) and would retain its segment.
+        if newest_seq != seq && kind != Kind::Committed {
             return;
         }
         let old = target.replace(location);

@@ -108,3 +108,26 @@ fn the_log_writes_at_most_twice_what_callers_write() {
         (after.oldest_segment + after.segments as u64 - before.oldest_segment) * (32 << 10);
     assert!(written <= 2 * 250 * 4096 + (64 << 10), "{written}");
 }
+
+/// The other voters commit faster than this node syncs.
+#[test]
+fn commits_during_every_sync_retain_no_segment() {
+    let harness = LogHarness::new(LogOptions::test_min()).with(&[A]);
+    let commit = || harness.log.save_committed(A, Bytes::from_static(b"hint"));
+    commit();
+    harness.append(A, 1..2, 1500);
+    for index in 2..100 {
+        harness.log.append(A, entries(index..index + 1, 1500), expect_ok());
+        harness.log.purge(A, index - 1, entry(index - 1, 0).id, expect_ok());
+        // Each step ends between a write and its sync.
+        while harness.exec.run_once() {
+            commit();
+        }
+    }
+    let stats = harness.log.stats();
+    assert!(stats.oldest_segment > 5, "{stats:?}");
+    let harness = harness.restart(Loss::All);
+    assert_eq!(harness.recovery.recovering, []);
+    let state = harness.log.state(A).expect("whole");
+    assert_eq!(state.committed.as_deref(), Some(b"hint".as_slice()));
+}
