@@ -242,7 +242,7 @@ impl Writer {
         let mutant = self.shared.options.mutant;
         let records = batch_records(pending, mutant);
         let has_probe = pending.ops.iter().any(|op| matches!(op.change, Change::Probe));
-        if records.is_empty() && !has_probe {
+        if records.is_empty() && !has_probe && !pending.advances_start {
             return Ok(BatchWrite::default());
         }
         if records.is_empty()

@@ -1,10 +1,10 @@
 //! Tests the log cleaner. The crash histories cover it under crashes.
 
 use bytes::Bytes;
-use coracle_storage::LogOptions;
 use coracle_storage::fs::faulty::Loss;
+use coracle_storage::{Fs, LogOptions};
 
-use crate::log_harness::{A, B, C, LogHarness, entries, entry, expect_ok};
+use crate::log_harness::{A, B, C, LogHarness, entries, entry, expect_ok, segment};
 
 /// Appends and purges a lot for one replica.
 fn busy(harness: &LogHarness, from: u64, count: u64) {
@@ -130,4 +130,32 @@ fn commits_during_every_sync_retain_no_segment() {
     assert_eq!(harness.recovery.recovering, []);
     let state = harness.log.state(A).expect("whole");
     assert_eq!(state.committed.as_deref(), Some(b"hint".as_slice()));
+}
+
+/// Builds a log whose first segment is dead. Entry 1 of B is written to block 4 of the second
+/// segment but not synced, and the batch after it must record the new log start.
+fn before_a_new_log_start() -> LogHarness {
+    let harness = LogHarness::new(LogOptions::test_min()).with(&[A]);
+    let mut index = 1;
+    while harness.log.stats().segments < 2 {
+        harness.append(A, index..index + 1, 3000);
+        index += 1;
+    }
+    let harness = harness.with(&[B]);
+    harness.log.destroy(A, expect_ok());
+    harness.exec.run_once();
+    harness.log.append(B, entries(1..2, 3000), expect_ok());
+    harness.exec.run_once();
+    harness
+}
+
+#[test]
+fn a_batch_of_no_ops_records_the_new_log_start() {
+    let harness = before_a_new_log_start();
+    harness.log.truncate_after(B, Some(1), expect_ok());
+    harness.exec.run();
+    assert!(!harness.fs.exists(&segment(1)));
+    let harness = harness.restart(Loss::All);
+    assert!(!harness.recovery.lossy, "a freed segment counts as missing");
+    assert_eq!(harness.read(B).expect("whole"), entries(1..2, 3000));
 }
