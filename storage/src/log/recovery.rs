@@ -97,7 +97,7 @@ pub(crate) fn open(
             "a replica has lost acknowledged log data: rebuild it under a fresh id"
         );
     }
-    let freed = std::mem::take(&mut recovered.freed);
+    let mut freed = std::mem::take(&mut recovered.freed);
     let mut writer = if recovered.segments.is_empty() {
         create((fs.clone(), exec.clone()), dir, options, recovered)?
     } else {
@@ -108,7 +108,16 @@ pub(crate) fn open(
         resume((fs.clone(), exec.clone()), dir, options, recovered)
     };
     let wrote_marker = writer.write_marker()?;
-    // Only after the marker: the second-to-last batch may still record an older log start.
+    if !wrote_marker && recovery.torn_bytes > 0 {
+        // The erased batch may have been the only one to record this log start. The log cleaner
+        // removes the segments once the marker is durable.
+        for number in std::mem::take(&mut freed) {
+            let segment = open_segment(&*fs, dir, number, &writer.shared.options)?;
+            let used = UsedSegment { used: segment.capacity, segment };
+            writer.shared.state.lock().segments.insert(number, used);
+        }
+    }
+    // The marker or an intact batch records the log start durably by now.
     for &number in &freed {
         fs.remove_file(&segment_path(dir, number)).map_err(dir_error)?;
     }
@@ -203,22 +212,26 @@ fn read_log(fs: &dyn Fs, dir: &Path, options: &LogOptions) -> Result<RecoveredLo
     })
 }
 
+/// Opens a segment with the configured salt, without reading it.
+fn open_segment(
+    fs: &dyn Fs,
+    dir: &Path,
+    number: u64,
+    options: &LogOptions,
+) -> Result<Segment, Error> {
+    let path = segment_path(dir, number);
+    let opened = fs.open(&path, OpenMode::ReadWrite).and_then(|file| Ok((file.len()?, file)));
+    let (capacity, file) = opened.map_err(|error| Error::io(&path, error))?;
+    Ok(Segment { number, salt: options.salt, path: path.into(), file, capacity })
+}
+
 fn read_segment(
     fs: &dyn Fs,
     dir: &Path,
     number: u64,
     options: &LogOptions,
 ) -> Result<SegmentData, Error> {
-    let path = segment_path(dir, number);
-    let opened = fs.open(&path, OpenMode::ReadWrite).and_then(|file| Ok((file.len()?, file)));
-    let (capacity, file) = opened.map_err(|error| Error::io(&path, error))?;
-    let mut data = SegmentData::read(Segment {
-        number,
-        salt: options.salt,
-        path: path.into(),
-        file,
-        capacity,
-    })?;
+    let mut data = SegmentData::read(open_segment(fs, dir, number, options)?)?;
     if let HeaderRead::Good(header) = &data.header {
         data.segment.salt = header.salt;
     }

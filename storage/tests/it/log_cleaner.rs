@@ -1,7 +1,9 @@
 //! Tests the log cleaner. The crash histories cover it under crashes.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
-use coracle_storage::fs::faulty::Loss;
+use coracle_storage::fs::faulty::{FsOp, Loss};
 use coracle_storage::{Fs, LogOptions};
 
 use crate::log_harness::{A, B, C, LogHarness, entries, entry, expect_ok, segment};
@@ -158,4 +160,32 @@ fn a_batch_of_no_ops_records_the_new_log_start() {
     let harness = harness.restart(Loss::All);
     assert!(!harness.recovery.lossy, "a freed segment counts as missing");
     assert_eq!(harness.read(B).expect("whole"), entries(1..2, 3000));
+}
+
+#[test]
+fn a_log_start_from_a_torn_batch_frees_nothing_before_the_marker() {
+    let harness = before_a_new_log_start();
+    harness.log.append(B, entries(2..3, 3000), expect_ok());
+    harness.exec.run_once();
+    // The entry is torn, and the header of its batch is intact.
+    let fs = harness.fs.crash(Loss::Nothing);
+    fs.flip_bit(&segment(2), 5 * 4096 + 1000, 0);
+    // The disk fills once recovery has erased that batch.
+    let disk = fs.clone();
+    fs.set_hook(Some(Arc::new(move |op, path| {
+        if op == FsOp::Sync && path == segment(2) {
+            disk.fail_writes_as_full(u64::MAX);
+            disk.set_hook(None);
+        }
+    })));
+    let node = LogHarness::on(fs, harness.options.clone()).expect("opens");
+    assert!(node.recovery.torn_bytes > 0 && node.log.stats().waits_for_space);
+    let after = LogHarness::on(node.fs.fork().crash(Loss::All), node.options.clone());
+    let after = after.expect("opens");
+    assert!(!after.recovery.lossy, "a freed segment counts as missing");
+    assert_eq!(after.read(B).expect("whole"), entries(1..2, 3000));
+    node.fs.fail_writes_as_full(0);
+    node.probe();
+    assert!(!node.fs.exists(&segment(1)), "the marker frees the segment");
+    assert!(!node.restart(Loss::All).recovery.lossy);
 }
