@@ -247,14 +247,16 @@ fn fix_version(
         return Err(Fault::invalid("route.shard", "fixing a version requires a shard id"));
     }
     let (shard, epoch) = (ShardId(route.shard), route.shard_epoch);
-    let page = |page: &v1::ScanRequest| {
-        limits::check_scan(page)?;
-        PageSpec::new(map, open_keyspace(map, &page.keyspace, origin)?, page)
+    let (keyspace, page) = match request.page.as_deref() {
+        Some(page) => {
+            limits::check_scan(page)?;
+            let keyspace = open_keyspace(map, &page.keyspace, origin)?;
+            (keyspace.id, Some(PageSpec::new(map, keyspace, page)?))
+        }
+        // Never sent to the meta group.
+        None => (coracle_proto::shard_map::DEFAULT_KEYSPACE, None),
     };
-    let page = request.page.as_deref().map(page).transpose()?;
     let op = ShardOp::Fix(FixSpec { version: request.version, proposed: request.from, page });
-    // Never sent to the meta group.
-    let keyspace = coracle_proto::shard_map::DEFAULT_KEYSPACE;
     Ok(ShardRequest { shard, epoch, position: None, keyspace, op })
 }
 

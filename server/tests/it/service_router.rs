@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use coracle_proto::reason::{Outcome, Reason, metadata};
-use coracle_proto::shard_map::{DEFAULT_KEYSPACE, NodeId, ShardId};
+use coracle_proto::shard_map::{NodeId, ShardId};
 use coracle_proto::token::{Seen, SessionToken};
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
@@ -575,17 +575,32 @@ async fn overload_is_refused_and_draining_node_serves() {
     nodes.stop().await;
 }
 
+/// Makes shard 1 apply the deletion of a keyspace that stays in the nodes' maps.
+async fn apply_deletion(nodes: &Nodes, name: &str) {
+    let keyspace = nodes.one.map.current().unwrap().keyspace(name).unwrap().id.0;
+    let deleted = Settings { keyspace, history_ms: 0, revision: REVISION_DELETED };
+    nodes.one.host.group(ShardId(1)).unwrap().update_settings(vec![deleted]).await.unwrap();
+}
+
 /// The group has applied the deletion under an earlier leader, and this node's map lacks it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_with_an_old_map_does_not_serve_a_deleted_keyspace() {
     let nodes = Nodes::start().await;
     let key = key_on(1);
     nodes.one.put(put(&key, "old")).await.unwrap();
-    let deleted =
-        Settings { keyspace: DEFAULT_KEYSPACE.0, history_ms: 0, revision: REVISION_DELETED };
-    nodes.one.host.group(ShardId(1)).unwrap().update_settings(vec![deleted]).await.unwrap();
+    apply_deletion(&nodes, "default").await;
     let refused = nodes.one.put(put(&key, "new")).await.unwrap_err();
     assert_eq!((refused.reason, refused.outcome), (Reason::StaleRoute, Outcome::NotApplied));
     assert_eq!(nodes.one.get(get(&key)).await.unwrap_err().reason, Reason::StaleRoute);
+    nodes.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_with_an_old_map_does_not_scan_a_deleted_keyspace() {
+    let nodes = Nodes::start().await;
+    apply_deletion(&nodes, "rows").await;
+    let request = v1::ScanRequest { keyspace: "rows".to_owned(), ..Default::default() };
+    let scan = Scan::begin(nodes.one.router.clone(), request, RequestContext::client(None)).await;
+    assert_eq!(scan.unwrap().next_page().await.unwrap_err().reason, Reason::StaleRoute);
     nodes.stop().await;
 }
