@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::shard_map::{Keyspace, KeyspaceId, ShardId, ShardMap};
+use coracle_proto::shard_map::{KeyspaceId, ShardId, ShardMap};
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::{limits, v1};
 use coracle_raft::apply::Reply;
@@ -112,12 +112,13 @@ impl Router {
         lookup: &Lookup,
         deadline: Instant,
     ) -> Result<(Vec<Option<v1::Entry>>, v1::Served), ServeError> {
-        check_not_deleted(group, keyspace)?;
         let (began, now_ms) = (Instant::now(), self.now_ms());
         // Do not evaluate expiry with a clock that is out of bounds. The group clock can only be
         // behind.
         let trusted_now_ms = self.parts.clock.check().map_or(0, |()| now_ms);
         let found = read::look_up(group, keyspace.0, lookup, trusted_now_ms, deadline).await?;
+        // The replica may have applied the deletion while the read waited.
+        check_not_deleted(group, keyspace)?;
         group.count_reads(lookup.keys.iter().map(|(position, _)| *position));
         self.stages.observe(Stage::Read, began.elapsed());
         let mut served = self.served(group, found.position, group.leads());
@@ -150,9 +151,11 @@ impl Router {
         let (began, deadline) = (Instant::now(), ctx.deadline);
         let to_fault = |error: ServeError| self.to_api_error(map, request.shard, group, error);
         // The cleanup of a deleted keyspace addresses it on purpose.
-        if !map.keyspace_by_id(request.keyspace).is_some_and(Keyspace::is_deleted) {
-            check_not_deleted(group, request.keyspace).map_err(to_fault)?;
-        }
+        let check_keyspace = || match map.keyspace_by_id(request.keyspace) {
+            Some(keyspace) if keyspace.is_deleted() => Ok(()),
+            _ => check_not_deleted(group, request.keyspace).map_err(to_fault),
+        };
+        check_keyspace()?;
         match request.op {
             ShardOp::Get(_) | ShardOp::BatchGet(_) | ShardOp::Write { .. } => {
                 unreachable!("handled by the caller")
@@ -184,6 +187,7 @@ impl Router {
                 )
                 .await;
                 let (page, at) = page.map_err(to_fault)?;
+                check_keyspace()?;
                 self.parts.loads.count(request.shard, PageSpec::load_keys(&page), 0);
                 self.stages.observe(Stage::Read, began.elapsed());
                 trace.add(TraceStep::Read, began.elapsed());
@@ -192,6 +196,7 @@ impl Router {
             ShardOp::Fix(spec) => {
                 let fixed = scan_page::fix_version(group, &spec, request.epoch, deadline).await;
                 let (fixed, page, at) = fixed.map_err(to_fault)?;
+                check_keyspace()?;
                 let served = self.served(group, at, group.leads());
                 let page = spec.page.zip(page).map(|(spec, page)| {
                     self.parts.loads.count(request.shard, PageSpec::load_keys(&page), 0);

@@ -13,6 +13,7 @@ use coracle_raft::apply::history::REVISION_DELETED;
 use coracle_raft::command::Settings;
 use coracle_server::request::context::RequestContext;
 use coracle_server::request::scan::Scan;
+use futures_util::FutureExt;
 use prost::Message;
 
 use crate::service_harness::{Nodes, get, key_on, put, shard_map, shard_of, until};
@@ -602,5 +603,15 @@ async fn a_leader_with_an_old_map_does_not_scan_a_deleted_keyspace() {
     let request = v1::ScanRequest { keyspace: "rows".to_owned(), ..Default::default() };
     let scan = Scan::begin(nodes.one.router.clone(), request, RequestContext::client(None)).await;
     assert_eq!(scan.unwrap().next_page().await.unwrap_err().reason, Reason::StaleRoute);
+    nodes.stop().await;
+}
+
+#[tokio::test]
+async fn a_read_is_refused_if_its_replica_applies_the_deletion_meanwhile() {
+    let nodes = Nodes::start().await;
+    let mut read = Box::pin(nodes.one.get(get(&key_on(1))));
+    assert!((&mut read).now_or_never().is_none(), "it waits for its read index");
+    apply_deletion(&nodes, "default").await;
+    assert_eq!(read.await.unwrap_err().reason, Reason::StaleRoute);
     nodes.stop().await;
 }
