@@ -386,16 +386,26 @@ impl Admin {
         let (mut attempts, mut unresolved) = (0, false);
         let mut last_fault =
             Fault::new(Reason::Unreachable, "no node is known").with_outcome(Outcome::NotApplied);
-        for address in self.driver.watcher.candidates() {
+        let candidates = self.driver.watcher.candidates();
+        for (index, address) in candidates.iter().enumerate() {
             if self.driver.is_closed() {
                 if unresolved {
                     break;
                 }
                 return Err(closed_error());
             }
-            let until = deadline.min(Instant::now() + node_timeout);
             attempts += 1;
-            last_fault = match self.send(&address, until, &call).await {
+            // An unanswered change cannot move on, so a silent node gets it only as the last one.
+            let needs_probe = effect == Effect::Change && index + 1 < candidates.len();
+            if needs_probe && let Err(fault) = self.probe(address, deadline).await {
+                last_fault = fault;
+                if Instant::now() >= deadline {
+                    break;
+                }
+                continue;
+            }
+            let until = deadline.min(Instant::now() + node_timeout);
+            last_fault = match self.send(address, until, &call).await {
                 Ok(response) => return Ok(response),
                 Err(fault) => fault,
             };
@@ -420,6 +430,20 @@ impl Admin {
             true => Error::from_fault(last_fault.with_outcome(Outcome::Unknown), attempts, true),
             false => Error::from_fault(last_fault, attempts, effect == Effect::Change),
         })
+    }
+
+    /// Fails unless the node answers a read within the attempt timeout, if only with an error.
+    async fn probe(&self, address: &str, deadline: Instant) -> Result<(), Fault> {
+        let until = deadline.min(Instant::now() + self.driver.settings.attempt_timeout);
+        let answer = self.send(address, until, |node: Arc<Pipeline>| async move {
+            node.connection().cluster().get_map(v1::GetMapRequest {}).await
+        });
+        match answer.await {
+            Err(Fault {
+                reason: Reason::Unreachable | Reason::OutcomeUnknown, message, ..
+            }) => Err(Fault::new(Reason::Unreachable, message).with_outcome(Outcome::NotApplied)),
+            _ => Ok(()),
+        }
     }
 
     async fn send<T, F: RpcFuture<T>>(

@@ -1,6 +1,7 @@
 //! Tests that one overloaded or cut-off node fails no call that the other nodes can serve.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use coracle_client::admin::NewKeyspace;
 use coracle_client::net::{Connecting, Net};
@@ -75,6 +76,18 @@ async fn create_keyspace_succeeds_while_the_map_watch_is_stale() {
     let kv = cluster.client().await;
     cluster.hold_map();
     kv.admin().create_keyspace(NewKeyspace::new("orders")).await.expect("a keyspace");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_admin_change_passes_over_a_node_that_does_not_answer() {
+    let cluster = start(3, 1);
+    cluster.freeze(N3);
+    // Each client asks the nodes in its own random order.
+    for _ in 0..20 {
+        let builder = cluster.client_builder().seeds([address(N1)]);
+        let admin = builder.connect().await.expect("a client").admin();
+        admin.set_history("default", Duration::from_secs(90), false).await.expect("a change");
+    }
 }
 
 #[tokio::test(start_paused = true)]
