@@ -114,10 +114,8 @@ impl Peer {
         let (start_count, incarnation) = (from.start_count, from.incarnation);
         let mut starts = self.starts.lock();
         match starts.iter_mut().find(|start| start.start_count == start_count) {
-            Some(start) => {
-                start.log_end = start.log_end.max(log_end);
-                start.incarnation = incarnation;
-            }
+            // Keep the first incarnation: it proves the rollback of a node that repeats this start.
+            Some(start) => start.log_end = start.log_end.max(log_end),
             None => {
                 starts.push(Start { start_count, incarnation, log_end });
                 starts.sort_by_key(|start| start.start_count);

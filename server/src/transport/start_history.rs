@@ -53,7 +53,11 @@ impl Hub {
             Some(silence) => silence >= GONE_AFTER,
             None => peer.age() >= GONE_AFTER_START,
         });
-        Memory { starts, connected, gone: !connected && is_unreachable }
+        // Restored peers have no incarnation, so a rolled-back node that repeats a recorded start
+        // is admitted. It must not take its own connection for that of the recorded process.
+        let latest = starts.iter().max_by_key(|start| start.start_count);
+        let is_latest = latest.is_some_and(|latest| latest.incarnation == known.incarnation);
+        Memory { starts, connected: connected && is_latest, gone: !connected && is_unreachable }
     }
 
     fn is_connected(&self, node: NodeId, start_count: u64) -> bool {

@@ -246,6 +246,27 @@ async fn start_history_is_sent_to_a_peer_without_an_address() {
     assert_eq!(answer.memory.expect("a start history").starts, [start]);
 }
 
+/// The whole cluster restarts, and n2 runs on a directory from before its last start. A node that
+/// hears of a connected start waits for a duplicate and ignores the rollback.
+#[tokio::test(start_paused = true)]
+async fn restarted_node_reports_a_repeated_start_as_a_rollback() {
+    // The second start reached `SEEN`, but not `PEERS`.
+    for start_count in [6, 7] {
+        let net = MemoryNet::default();
+        let here = Node::start(&net, settings(known(1, 2), &[])).await;
+        let recorded = Start { start_count, incarnation: 7, log_end: 80 };
+        here.transport.restore_starts(vec![(NodeId(2), recorded)]);
+        here.transport.learn_node(&KnownNode { incarnation: 0, ..known(2, 6) });
+        for _ in 0..2 {
+            let (mut stream, answer) = handshake(&net, &hello(known(2, 6), 1)).await;
+            let memory = answer.memory.expect("a start history");
+            assert!(memory.starts.contains(&recorded) && !memory.connected, "{memory:?}");
+            stream.write_all(&frame(&Envelope::default())).await.expect("open");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+}
+
 /// Addresses get reassigned, so a peer with a stale address sends its handshake to the wrong node.
 #[tokio::test(start_paused = true)]
 async fn start_history_for_another_node_is_ignored() {
