@@ -212,6 +212,16 @@ fn still_starting() -> Fault {
     )
 }
 
+/// Builds the error that sends clients to another node until a copy is verified. If all nodes are
+/// copies, none serves the shard map, and `coracle status` shows only this.
+fn unverified_copy() -> Fault {
+    Fault::new(
+        Reason::NotLeader,
+        "this node's data directory is a copy that all other nodes must verify (old_copy): start \
+         those that are down, and see its log",
+    )
+}
+
 /// Makes all methods outside `routes` fail with `make_error` instead of `UNIMPLEMENTED`.
 fn with_fallback_error(routes: Routes, make_error: fn() -> Fault) -> Routes {
     let refuse = async move || tonic::Status::from(make_error()).into_http::<axum::body::Body>();
@@ -263,9 +273,11 @@ impl NodeContext {
         common: Routes,
     ) -> Option<Arc<Member>> {
         let admin = AdminServiceServer::new(Admin(self.clone()));
-        // A node on a copied directory has a cluster, but waits for the copy to be verified.
-        let make_error =
-            if self.data_dir.node_identity().is_some() { still_starting } else { not_initialized };
+        let make_error: fn() -> Fault = match self.data_dir.node_identity() {
+            Some(_) if self.data_dir.is_unverified() => unverified_copy,
+            Some(_) => still_starting,
+            None => not_initialized,
+        };
         listener.set_routes(with_fallback_error(common.clone().add_service(admin), make_error));
         let stop_joining = self.stop.child_token();
         let (ctx, stop) = (self.clone(), stop_joining.clone());

@@ -97,6 +97,20 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
+/// Waits until the node refuses a read with a message that contains `words`.
+async fn wait_for_error(location: &Location, words: &str) {
+    let deadline = Instant::now() + Duration::from_secs(30);
+    loop {
+        let mut kv = KvServiceClient::connect(location.url()).await.unwrap();
+        let refused = kv.get(get("k")).await.unwrap_err();
+        if refused.message().contains(words) {
+            return;
+        }
+        assert!(Instant::now() < deadline, "{refused}");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killed_and_copied_cluster_serves_at_new_addresses() {
     let scratch = tempfile::tempdir().unwrap();
@@ -118,6 +132,9 @@ async fn killed_and_copied_cluster_serves_at_new_addresses() {
         let node = location.start(&elsewhere).await;
         let reasons = node.status().recovering;
         assert!(reasons.iter().any(|why| why.contains("is a copy")), "{reasons:?}");
+        if nodes.is_empty() {
+            wait_for_error(location, "is a copy").await;
+        }
         nodes.push(node);
     }
     let deadline = Instant::now() + Duration::from_secs(30);
