@@ -82,8 +82,8 @@ fn refusing_clients(cluster: &ClusterState) -> Vec<SickNode> {
     let sick = |node: NodeId| {
         let detail = "is connected to its peers, but does not answer new clients";
         let next = format!(
-            "see the log of n{node}; if it rejects client connections, raise ulimit -Hn or \
-             limits.connections and restart it"
+            "wait if n{node} is starting; if its log says that it rejects client connections, \
+             raise ulimit -Hn or limits.connections and restart it"
         );
         SickNode::new(node, &NodeProblem::new("refusing_clients", detail, next))
     };
@@ -235,6 +235,7 @@ mod tests {
         assert!(health.is_available(), "n1 still leads: {health:?}");
         let (_, next) = health.verdict().expect("the cluster is degraded");
         assert!(next.contains("n1") && next.contains("ulimit -Hn"), "{next}");
+        assert!(next.starts_with("wait if n1 is starting"), "it may be opening replicas: {next}");
     }
 
     #[test]
