@@ -58,6 +58,7 @@ pub use merge::{Absorbed, Frozen, MERGE_BYTES_MAX, MergePlan, MergeStatus, Prepa
 pub(crate) use purge::{Keep, Purge, WaitsFor};
 pub use split::{Split, SplitPlan, SplitPoints};
 pub(crate) use start::GroupSpec;
+pub(crate) use transfer::CommitProgress;
 
 /// Poll interval while waiting for a store to close.
 const CLOSE_POLL: Duration = Duration::from_millis(2);

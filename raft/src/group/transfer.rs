@@ -20,6 +20,15 @@ use crate::types::{NodeId, Role, Vote};
 /// Leases without contact to any other voter after which a transfer gives up.
 const GIVE_UP_LEASES: u32 = 2;
 
+/// A leader's progress towards committing its pending entries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct CommitProgress {
+    term: u64,
+    committed: u64,
+    /// Committed entries that the voters have, summed. The next commit may need one that lags.
+    replicated: u64,
+}
+
 impl Group {
     /// Transfers leadership to the replica on `to`, or to the best voter. The target must be a
     /// voter, have the log as of at most a heartbeat ago, and confirm that it can be elected.
@@ -76,15 +85,36 @@ impl Group {
         }
     }
 
-    /// Returns the term and commit index of a leader that has a quorum's heartbeat responses and
-    /// uncommitted entries.
-    pub(crate) fn commit_progress(&self) -> Option<(u64, u64)> {
+    /// Returns the progress of a leader that has a quorum's heartbeat responses and uncommitted
+    /// entries.
+    pub(crate) fn commit_progress(&self) -> Option<CommitProgress> {
         if !self.leads() || self.leads_without_quorum() {
             return None;
         }
         let status = self.status();
         let committed = status.committed.map_or(0, |at| at.index);
-        (status.last_index > Some(committed)).then_some((status.term, committed))
+        let voters = status.members.values().filter(|member| member.role == Role::Voter);
+        let matched = voters.filter_map(|member| member.matched);
+        let replicated = matched.map(|at| at.index.min(committed)).sum();
+        let progress = CommitProgress { term: status.term, committed, replicated };
+        (status.last_index > Some(committed)).then_some(progress)
+    }
+
+    /// Returns whether a voter is receiving a snapshot and could receive entries afterwards. An
+    /// election would restart that transfer.
+    pub(crate) async fn awaits_snapshot(&self) -> bool {
+        for (id, member) in self.status().members {
+            if member.role != Role::Voter || !self.snapshots.is_advancing(id) {
+                continue;
+            }
+            // Snapshots have their own connection. Any response shows that the entries' works too.
+            let to = Address { node: member.node, shard: self.shard, replica: ReplicaId(id) };
+            let (request, timeout) = (PeerRequest::MayLead.encode(), self.timing.lease());
+            if self.context.transport.ask(to, Lane::Appends, request, timeout).await.is_ok() {
+                return true;
+            }
+        }
+        false
     }
 
     /// Stops leading if a majority without this replica could accept writes, and returns whether it

@@ -2,6 +2,8 @@
 //!
 //! Entries use their own connection, which a node may be unable to open, or which may lose all
 //! large packets. The heartbeats alone would prevent an election for as long as that lasts.
+//!
+//! A leader stays while a voter catches up, however long that takes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,6 +13,7 @@ use coracle_storage::ReplicaId;
 use tokio::time::Instant;
 
 use super::Host;
+use crate::group::CommitProgress;
 
 /// Interval between checks of the leaders' commit indexes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -23,8 +26,8 @@ const DECLINE_PERIOD: Duration = Duration::from_secs(60);
 impl Host {
     /// Makes leaders resign that have long committed none of their pending entries.
     pub(super) async fn watch_commits(self: Arc<Self>) {
-        // Per leader: its term and commit index, and when they were first seen.
-        let mut waiting: BTreeMap<ReplicaId, ((u64, u64), Instant)> = BTreeMap::new();
+        // Per leader: its progress, and when that was first seen.
+        let mut waiting: BTreeMap<ReplicaId, (CommitProgress, Instant)> = BTreeMap::new();
         let wait_max = self.context.timing.lease() * RESIGN_LEASES;
         loop {
             tokio::select! {
@@ -34,6 +37,9 @@ impl Host {
             let before = std::mem::take(&mut waiting);
             for group in self.groups() {
                 let Some(progress) = group.commit_progress() else { continue };
+                if group.awaits_snapshot().await {
+                    continue;
+                }
                 let since = match before.get(&group.replica()) {
                     Some((earlier, since)) if *earlier == progress => *since,
                     _ => Instant::now(),

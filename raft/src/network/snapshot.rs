@@ -210,6 +210,8 @@ struct Recipient {
     index: u64,
     /// When installation completed.
     installed_at: Option<Instant>,
+    /// Start of the wait for the next chunk to arrive; `None` while either side verifies the files.
+    waits_since: Option<Instant>,
 }
 
 /// A guard that retains the entries after a snapshot during its transfer, and briefly after a
@@ -228,9 +230,8 @@ impl<'a> RetainGuard<'a> {
         meta: &SnapshotMeta,
     ) -> Self {
         let index = meta.last_log_id.map_or(0, |id| id.index());
-        retained
-            .lock()
-            .insert(transfer, Recipient { replica: replica.0, index, installed_at: None });
+        let new = Recipient { replica: replica.0, index, installed_at: None, waits_since: None };
+        retained.lock().insert(transfer, new);
         Self { retained, transfer, installed: false }
     }
 }
@@ -310,6 +311,7 @@ impl Snapshots {
         let manifest = blocking(&*self.exec, move || source.manifest())
             .await?
             .map_err(|error| error.to_string())?;
+        self.set_waiting(transfer, true);
         // Other senders may have taken the receiver's slots. Wait for one rather than read the
         // whole store again.
         let until = Instant::now() + started.elapsed();
@@ -327,6 +329,7 @@ impl Snapshots {
         self.send_files(transport, to, transfer, &checkpoint, &manifest).await?;
         // Only the receiver has work left, so free the slot for another follower.
         drop(slot);
+        self.set_waiting(transfer, false);
         let end = PeerRequest::SnapshotEnd { vote, transfer };
         match call_with_retry(transport, to, end, INSTALL_TIMEOUT).await? {
             PeerResponse::SnapshotInstalled(vote) => {
@@ -411,10 +414,25 @@ impl Snapshots {
         match call_with_retry(transport, to, request, CHUNK_TIMEOUT).await? {
             PeerResponse::SnapshotAccepted => {
                 self.slots.sent_bytes.fetch_add(bytes, Ordering::Relaxed);
+                self.set_waiting(transfer, true);
                 Ok(())
             }
             other => Err(refusal_reason(other)),
         }
+    }
+
+    fn set_waiting(&self, transfer: u64, waits: bool) {
+        if let Some(recipient) = self.retained.lock().get_mut(&transfer) {
+            recipient.waits_since = waits.then(Instant::now);
+        }
+    }
+
+    /// Returns whether a transfer to this replica is in progress, with no chunk overdue.
+    pub(crate) fn is_advancing(&self, replica: u64) -> bool {
+        self.retained.lock().values().any(|it| {
+            let is_overdue = it.waits_since.is_some_and(|since| since.elapsed() >= CHUNK_TIMEOUT);
+            it.replica == replica && it.installed_at.is_none() && !is_overdue
+        })
     }
 
     /// Returns the lowest index after which current or recent snapshot receivers need the log.

@@ -48,6 +48,8 @@ pub(crate) struct TestNet {
     pub(crate) held: Mutex<BTreeSet<NodeId>>,
     /// Nodes that can send everything but entries.
     pub(crate) without_appends: Mutex<BTreeSet<NodeId>>,
+    /// Nodes that can receive everything but entries.
+    pub(crate) refusing_appends: Mutex<BTreeSet<NodeId>>,
     /// Nodes that receive one append of at most 1 MiB per second.
     pub(crate) slow: Mutex<BTreeSet<NodeId>>,
     /// Delay of every response to an append.
@@ -94,7 +96,9 @@ impl Transport for TestTransport {
         if question.starts_with(TRANSFER) && self.net.lose_transfers.load(Ordering::SeqCst) {
             self.net.cut.lock().insert(to.node);
         }
-        if lane == Lane::Appends && self.net.without_appends.lock().contains(&self.from) {
+        let lacks_connection = self.net.without_appends.lock().contains(&self.from)
+            || self.net.refusing_appends.lock().contains(&to.node);
+        if lane == Lane::Appends && lacks_connection {
             let error = TransportError::NotSent("no connection".to_owned());
             return Box::pin(std::future::ready(Err(error)));
         }

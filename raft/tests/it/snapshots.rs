@@ -6,7 +6,7 @@
 )]
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use coracle_raft::types::NodeId;
@@ -36,6 +36,38 @@ async fn stop_follower_until_purge(cluster: &mut TestCluster) -> NodeId {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     id
+}
+
+/// Restarts a follower that needs a snapshot, and returns once it is syncing the received files.
+/// That lasts until the returned flag is cleared.
+async fn restart_and_hold_snapshot(cluster: &mut TestCluster, id: NodeId) -> Arc<AtomicBool> {
+    let (holds, syncs) = (Arc::new(AtomicBool::new(true)), Arc::new(AtomicBool::new(false)));
+    let (is_held, is_syncing) = (holds.clone(), syncs.clone());
+    cluster.disks[&id].set_hook(Some(Arc::new(move |op, path| {
+        let is_incoming = op == FsOp::Sync && path.to_string_lossy().contains(".incoming");
+        if is_incoming && !is_syncing.swap(true, Ordering::SeqCst) {
+            // Bounded, so that a failed test ends.
+            let deadline = Instant::now() + SOON;
+            while is_held.load(Ordering::SeqCst) && Instant::now() < deadline {
+                std::thread::sleep(Duration::from_millis(5));
+            }
+        }
+    })));
+    cluster.restart(id, 2).await;
+    until("the files have arrived", || syncs.load(Ordering::SeqCst)).await;
+    holds
+}
+
+/// Lets no entries reach the other follower, and checks that a write commits without an election
+/// once `lagging` has caught up.
+async fn commit_with(cluster: &mut TestCluster, lagging: NodeId) {
+    let (led, leader) = cluster.leader().expect("a leader");
+    let term = leader.status().term;
+    let other = cluster.nodes.keys().copied().find(|id| *id != led && *id != lagging);
+    cluster.net.refusing_appends.lock().insert(other.expect("three nodes"));
+    let written = leader.write(cluster.request("k", "new"), Instant::now() + SOON).await;
+    written.expect("the leader and the lagging follower are a majority");
+    assert_eq!(leader.status().term, term, "the leader resigned");
 }
 
 /// Waits until the replica on `id` has applied what the leader has applied now.
@@ -110,4 +142,43 @@ async fn brief_disconnect_during_catch_up_needs_no_snapshot() {
     cluster.net.slow.lock().clear();
     catch_up(&cluster, slow).await;
     assert_eq!(cluster.net.snapshots.load(Ordering::SeqCst), 0);
+}
+
+/// Each election would restart the snapshot, so a large one would never arrive.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_stays_while_its_majority_needs_a_snapshot() {
+    let mut cluster = TestCluster::new().await;
+    let id = stop_follower_until_purge(&mut cluster).await;
+    let holds = restart_and_hold_snapshot(&mut cluster, id).await;
+    let release = async {
+        // Longer than a leader without commits takes to resign and step down.
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        holds.store(false, Ordering::SeqCst);
+    };
+    tokio::join!(release, commit_with(&mut cluster, id));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_stays_while_its_majority_catches_up() {
+    let mut cluster = TestCluster::new().await;
+    cluster.put("k", "v").await;
+    let (slow, _) = cluster.follower().await;
+    cluster.net.slow.lock().insert(slow);
+    // About ten seconds of appends.
+    let body = "x".repeat(200 << 10);
+    for _ in 0..50 {
+        cluster.put("body", &body).await;
+    }
+    commit_with(&mut cluster, slow).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_that_cannot_send_entries_resigns_despite_a_snapshot() {
+    let mut cluster = TestCluster::new().await;
+    let id = stop_follower_until_purge(&mut cluster).await;
+    let holds = restart_and_hold_snapshot(&mut cluster, id).await;
+    let (sick, _) = cluster.leader().expect("a leader");
+    cluster.net.without_appends.lock().insert(sick);
+    cluster.put("k", "new").await;
+    holds.store(false, Ordering::SeqCst);
 }
