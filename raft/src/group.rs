@@ -445,7 +445,7 @@ impl Group {
             // some reads would fail.
             PeerRequest::MayLead => {
                 let is_healthy = self.context.accepts_writes() && !self.is_damaged();
-                let accepts = !self.context.declines_transfers();
+                let accepts = !self.context.declines_transfers() && self.status().failed.is_none();
                 Ok(PeerResponse::Transfer(self.may_campaign() && is_healthy && accepts))
             }
             PeerRequest::ReadIndex => Ok(self.reads.read_index_for_peer().await),

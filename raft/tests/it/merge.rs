@@ -528,6 +528,7 @@ async fn lost_neighbour_stops_the_replica_but_not_the_node() {
     assert_eq!(status.state, RaftRole::Stopped);
     assert!(status.failed.is_some_and(|why| why.contains("to be absorbed")));
     assert_eq!(group.merge_status().absorbed, None);
+    until("the embargo ends", || !group.is_under_embargo()).await;
     drop(group);
     // Offer a snapshot with an arbitrary vote and size: the stopped replica cannot install it.
     let mut offer = vec![1, 11];
@@ -535,6 +536,9 @@ async fn lost_neighbour_stops_the_replica_but_not_the_node() {
     let answer =
         host.handle_request(NodeId(1), SHARD, own, offer.into()).await.expect("a response");
     assert!(String::from_utf8_lossy(&answer).contains("has failed"));
+    // Ask whether it may lead. A leader would otherwise resign in favour of it.
+    let answer = host.handle_request(NodeId(1), SHARD, own, vec![1_u8, 10].into()).await;
+    assert_eq!(answer.expect("a response").to_vec(), [1_u8, 5, 0]);
     // The other nodes continue, and the replica can be removed for a rebuild.
     ring.fill(30..40).await;
     for (shard, replica) in [(SHARD, own), (CHILD, other)] {
