@@ -12,9 +12,9 @@ const REFUSED_MAX: Duration = Duration::from_secs(30);
 /// Time without progress after which a joining replica stops counting against the concurrency
 /// limit.
 const STALLED_AFTER: Duration = Duration::from_secs(60);
-/// Time without progress before a joining replica is abandoned, on top of its copy time at the
-/// minimum rate. A snapshot shows no progress until it is installed, and a replacement starts from
-/// zero.
+/// Time without a new lowest lag before a joining replica is abandoned, on top of its copy time at
+/// the minimum rate. A snapshot shows no progress until it is installed, and a replacement starts
+/// from zero.
 const STUCK_MIN: Duration = Duration::from_secs(3_600);
 const BYTES_PER_SECOND_MIN: u64 = 2 << 20;
 /// Initial backoff for a shard and node after a failure; doubles each time.
@@ -47,6 +47,11 @@ struct JoinProgress {
     bytes: u64,
     progress_at: Instant,
     matched: u64,
+    /// Lowest lag so far, in entries.
+    lag_min: u64,
+    /// Time of the creation or of the lowest lag. Under writes, `matched` also rises on a replica
+    /// that never catches up or is never promoted.
+    gained_at: Instant,
     refused_since: Option<Instant>,
 }
 
@@ -61,19 +66,33 @@ impl ReplicaBackoff {
     pub(in crate::control) fn track(&mut self, now: Instant, joining: &BTreeMap<u64, u64>) {
         self.joining.retain(|replica, _| joining.contains_key(replica));
         for (replica, bytes) in joining {
-            let new =
-                || JoinProgress { bytes: 0, progress_at: now, matched: 0, refused_since: None };
+            let new = || JoinProgress {
+                bytes: 0,
+                progress_at: now,
+                matched: 0,
+                lag_min: u64::MAX,
+                gained_at: now,
+                refused_since: None,
+            };
             self.joining.entry(*replica).or_insert_with(new).bytes = *bytes;
         }
         self.failed.retain(|_, failed| now < failed.until + BACKOFF_MAX);
     }
 
-    /// Notes a replica's matched log index.
-    pub(in crate::control) fn note_matched(&mut self, now: Instant, replica: u64, matched: u64) {
-        if let Some(joining) = self.joining.get_mut(&replica)
-            && joining.matched < matched
-        {
+    /// Notes a replica's matched log index and its lag in entries.
+    pub(in crate::control) fn note_matched(
+        &mut self,
+        now: Instant,
+        replica: u64,
+        matched: u64,
+        lag: u64,
+    ) {
+        let Some(joining) = self.joining.get_mut(&replica) else { return };
+        if joining.matched < matched {
             (joining.progress_at, joining.matched, joining.refused_since) = (now, matched, None);
+        }
+        if lag < joining.lag_min {
+            (joining.gained_at, joining.lag_min) = (now, lag);
         }
     }
 
@@ -82,7 +101,9 @@ impl ReplicaBackoff {
         let Some(joining) = self.joining.get_mut(&replica) else { return };
         match refused {
             true => drop(joining.refused_since.get_or_insert(now)),
-            false => (joining.progress_at, joining.refused_since) = (now, None),
+            false => {
+                (joining.progress_at, joining.gained_at, joining.refused_since) = (now, now, None)
+            }
         }
     }
 
@@ -90,7 +111,7 @@ impl ReplicaBackoff {
     pub(in crate::control) fn stuck(&self, now: Instant) -> BTreeSet<u64> {
         self.joining_where(|joining| {
             let copying = Duration::from_secs(joining.bytes / BYTES_PER_SECOND_MIN);
-            now.duration_since(joining.progress_at) >= STUCK_MIN + copying
+            now.duration_since(joining.gained_at) >= STUCK_MIN + copying
                 || joining
                     .refused_since
                     .is_some_and(|since| now.duration_since(since) >= REFUSED_MAX)
@@ -169,7 +190,7 @@ mod tests {
             let now = at(start, second);
             backoff.track(now, &small(&[1, 2, 3]));
             backoff.note_create(now, 1, true);
-            backoff.note_matched(now, 2, second);
+            backoff.note_matched(now, 2, second, 5_000 - second);
             let (stuck, stalled) = (backoff.stuck(now), backoff.stalled(now));
             assert_eq!(stuck.contains(&1), second >= 30, "{second}");
             assert_eq!(stalled.contains(&3), second >= 60, "{second}");
@@ -181,6 +202,21 @@ mod tests {
         assert_eq!(backoff.stuck(now), set(&[3]), "replica 1 was finally created");
         backoff.track(now, &small(&[2]));
         assert_eq!(backoff.stuck(now), set(&[]));
+    }
+
+    #[test]
+    fn replica_that_advances_without_gaining_times_out() {
+        let (mut backoff, start) = (ReplicaBackoff::default(), Instant::now());
+        backoff.track(start, &small(&[1, 2]));
+        for second in (0..5_000).step_by(10) {
+            let now = at(start, second);
+            // Replica 1 is slower than the writes. The group refuses to promote replica 2.
+            backoff.note_matched(now, 1, second, 2_000 + second);
+            backoff.note_matched(now, 2, second, 0);
+            let stuck = if second >= 3_600 { set(&[1, 2]) } else { set(&[]) };
+            assert_eq!(backoff.stuck(now), stuck, "{second}");
+            assert_eq!(backoff.stalled(now), set(&[]), "both use resources");
+        }
     }
 
     #[test]

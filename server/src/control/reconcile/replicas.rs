@@ -13,8 +13,8 @@
 //! voter that it replaces, which then leaves like any replica. A joint configuration left by a
 //! failed leader is finished before anything else.
 //!
-//! A replica that its node cannot create, or that makes no progress, is abandoned after a while and
-//! placed elsewhere. A damaged replica is replaced the same way, under a fresh id.
+//! A replica that its node cannot create, or whose lag stops falling, is abandoned after a while
+//! and placed elsewhere. A damaged replica is replaced the same way, under a fresh id.
 //!
 //! Between a membership change and the map update, writes with the old epoch are refused. So a
 //! shard's turn ends with the change, the epoch is recorded immediately, and no shard waits for
@@ -228,7 +228,7 @@ impl Controller {
         }
         for (replica, node, recorded) in candidates(&job, &group) {
             let member = group.members.iter().find(|member| member.replica == replica);
-            outcome.matched.extend(member.map(|member| (replica, member.matched_index)));
+            outcome.matched.extend(member.map(|it| (replica, it.matched_index, it.lag_entries)));
             let member_state = member.map_or(MemberState::Absent, to_member_state);
             if (recorded, member_state) == (Recorded::Leaving, MemberState::Absent) {
                 outcome.removed.push(replica);

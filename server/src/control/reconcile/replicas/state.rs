@@ -51,8 +51,8 @@ impl Reconciler {
         self.in_flight.remove(&shard);
         outcome.created.iter().for_each(|replica| self.backoff.note_create(now, *replica, false));
         outcome.refused.iter().for_each(|replica| self.backoff.note_create(now, *replica, true));
-        for (replica, matched) in outcome.matched {
-            self.backoff.note_matched(now, replica, matched);
+        for (replica, matched, lag) in outcome.matched {
+            self.backoff.note_matched(now, replica, matched, lag);
         }
         for (node, lost) in outcome.abandoned {
             self.backoff.note_abandoned(now, shard, node, lost);
