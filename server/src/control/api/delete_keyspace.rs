@@ -23,9 +23,16 @@ impl Controller {
     /// Deletes a keyspace through the controller. Callable on any node.
     pub async fn delete_keyspace(
         &self,
-        request: v1::DeleteKeyspaceRequest,
+        mut request: v1::DeleteKeyspaceRequest,
         deadline: Instant,
     ) -> Result<v1::Keyspace, peer::CommandDone> {
+        if request.id == 0 && !request.validate_only {
+            // Without the id, a retried or delayed attempt could delete a new keyspace of the same
+            // name.
+            let lookup = v1::DeleteKeyspaceRequest { validate_only: true, ..request.clone() };
+            let kind = Kind::DeleteKeyspace(Bytes::from(lookup.encode_to_vec()));
+            request.id = decode_keyspace(self.call_controller(kind, deadline).await?)?.id;
+        }
         let kind = Kind::DeleteKeyspace(Bytes::from(request.encode_to_vec()));
         decode_keyspace(self.call_controller(kind, deadline).await?)
     }

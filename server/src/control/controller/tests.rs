@@ -91,6 +91,8 @@ struct FakePeers {
     maps: AtomicUsize,
     /// Whether the controller has no contact with the hung node.
     cut_off: AtomicBool,
+    /// The keyspace id in each deletion that a peer has executed.
+    deleted: Mutex<Vec<u32>>,
 }
 
 impl FakePeers {
@@ -154,6 +156,14 @@ impl PeerCommands for FakePeers {
             }
             Kind::Reshape(request) if request.step() == peer::ReshapeStep::Split => {
                 *self.split.lock() = Some(request);
+            }
+            Kind::DeleteKeyspace(body) => {
+                let request = v1::DeleteKeyspaceRequest::decode(body).expect("a request");
+                if !request.validate_only {
+                    self.deleted.lock().push(request.id);
+                }
+                let keyspace = v1::Keyspace { id: 7, name: request.name, ..Default::default() };
+                done.body = keyspace.encode_to_vec().into();
             }
             _ => {}
         }
@@ -238,7 +248,7 @@ async fn start(map: v1::ShardMap) -> (Controller, Arc<FakePeers>) {
     let group = v1::GroupStatus { shard: 2, epoch: 1, members, ..Default::default() };
     let (group, split) = (Mutex::new(group), Mutex::new(None));
     let (maps, cut_off) = (AtomicUsize::new(0), AtomicBool::new(false));
-    let peers = Arc::new(FakePeers { group, split, maps, cut_off });
+    let peers = Arc::new(FakePeers { group, split, maps, cut_off, deleted: Mutex::default() });
     let controller = Controller {
         records: Arc::new(Records::new(host.clone(), Arc::new(WallClock), 7)),
         host,
@@ -413,6 +423,21 @@ async fn isolated_node_refuses_a_change_before_its_deadline() {
     let create = controller.create_keyspace(request, Instant::now() + Duration::from_secs(60));
     let refused = timeout(Duration::from_secs(20), create).await.expect("an early refusal");
     assert!(!refused.expect_err("no controller").unknown);
+}
+
+#[tokio::test]
+async fn deletion_by_name_is_bound_to_one_keyspace() {
+    let mut map = first_map();
+    let (controller, peers) = start(map.clone()).await;
+    // The meta group has moved to n3.
+    controller.host.shutdown().await;
+    map.epoch += 1;
+    map.shards[0].replicas = vec![testing::voter(2, 3)];
+    controller.map.update_from_proto(&map).expect("a valid map");
+    let request = v1::DeleteKeyspaceRequest { name: "orders".to_owned(), ..Default::default() };
+    let deleted = controller.delete_keyspace(request, Instant::now() + COMMAND_TIMEOUT).await;
+    assert_eq!(deleted.expect("n3 answers").id, 7);
+    assert_eq!(*peers.deleted.lock(), [7], "a repeat must not match a new keyspace");
 }
 
 #[tokio::test]
