@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_proto::reason::Reason;
-use coracle_proto::shard_map::ShardId;
+use coracle_proto::shard_map::{NodeId, ShardId};
 use coracle_proto::{peer, v1};
 use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::entity_rules::EntityRules;
@@ -14,11 +14,13 @@ use coracle_raft::error::ChangeError;
 use coracle_raft::group::{Group, MergePlan, PrepareMerge, SplitPlan};
 use coracle_storage::ReplicaId;
 use peer::ReshapeStep;
+use peer::cluster_command::Kind;
 use prost::Message;
 use tokio::time::Instant;
 
 use crate::control::controller::{COMMAND_TIMEOUT, Controller};
 use crate::control::decide::reshape;
+use crate::control::interfaces::CommandTarget;
 use crate::control::reply::refused;
 
 impl Controller {
@@ -52,23 +54,37 @@ impl Controller {
                 let body = self.replica_status(&group, false).encode_to_vec().into();
                 peer::CommandDone { body, ..Default::default() }
             }
-            Err(error) => {
-                let ask_node = match &error {
-                    ChangeError::NotLeader { leader } => leader.map_or(0, |node| node.0),
-                    _ => 0,
-                };
-                let reason = match &error {
-                    ChangeError::Refused(_) => Reason::Conflict.as_str().to_owned(),
-                    _ => String::new(),
-                };
-                peer::CommandDone {
-                    error: error.to_string(),
-                    ask_node,
-                    reason,
-                    ..Default::default()
-                }
-            }
+            Err(error) => self.forward_or_refuse(request, error).await,
         }
+    }
+
+    /// Replies to a command that failed here. A follower forwards the commands that end a freeze
+    /// or a merge, because the controller may be cut off from the leader. A node that gets such a
+    /// command can only know a leader of a later term, so forwarding cannot loop.
+    pub(in crate::control) async fn forward_or_refuse(
+        &self,
+        request: peer::Reshape,
+        error: ChangeError,
+    ) -> peer::CommandDone {
+        let leader: Option<NodeId> = match &error {
+            ChangeError::NotLeader { leader } => *leader,
+            _ => None,
+        };
+        let local_id = self.identity_store.identity().map(|(_, node)| node);
+        let unblocks =
+            matches!(request.step(), ReshapeStep::Thaw | ReshapeStep::Absorb | ReshapeStep::End);
+        if let Some(leader) = leader.filter(|leader| unblocks && Some(*leader) != local_id) {
+            // Expire after the leader's deadline and before the caller's timeout.
+            let (target, timeout) = (CommandTarget::Node(leader), COMMAND_TIMEOUT * 7 / 8);
+            let reply = self.commands.command(target, Kind::Reshape(request), timeout).await;
+            return reply.unwrap_or_else(|failure| refused(failure.why));
+        }
+        let reason = match &error {
+            ChangeError::Refused(_) => Reason::Conflict.as_str().to_owned(),
+            _ => String::new(),
+        };
+        let ask_node = leader.map_or(0, |node| node.0);
+        peer::CommandDone { error: error.to_string(), ask_node, reason, ..Default::default() }
     }
 
     async fn prepare_child(&self, group: &Group, request: &peer::Reshape) -> peer::CommandDone {

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use coracle_proto::shard_map::ShardId;
 use coracle_raft::clock::Clock;
-use coracle_raft::error::GroupError;
+use coracle_raft::error::{ChangeError, GroupError};
 use coracle_raft::host::{HostOptions, LogBudget};
 use coracle_raft::lease::Timing;
 use coracle_raft::network::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
@@ -336,6 +336,23 @@ async fn hung_split_blocks_no_other() {
         () = controller.reconcile_reshapes(&stop) => panic!("the loop never ends"),
         split = split => split.expect("s2 does not wait for the hung node"),
     }
+}
+
+#[tokio::test]
+async fn follower_forwards_the_commands_that_end_a_freeze() {
+    use peer::ReshapeStep::{Absorb, End, Split, Thaw};
+    let (controller, _) = start(first_map()).await;
+    let reply = async |step: peer::ReshapeStep, leader: u64| {
+        let request = peer::Reshape { shard: 2, step: step.into(), ..Default::default() };
+        let error = ChangeError::NotLeader { leader: Some(NodeId(leader)) };
+        let done = controller.forward_or_refuse(request, error).await;
+        (done.error.is_empty(), done.ask_node)
+    };
+    for step in [Thaw, Absorb, End] {
+        assert_eq!(reply(step, 3).await, (true, 0), "n3 executes {step:?}");
+    }
+    assert_eq!(reply(Split, 3).await, (false, 3), "the shard serves while a split waits");
+    assert_eq!(reply(Thaw, 1).await, (false, 1), "a node does not forward to itself");
 }
 
 #[tokio::test]
