@@ -227,6 +227,7 @@ pub(super) fn replace_voters(
             // Keep a damaged replica that still votes until a replacement can be placed.
             None if lost_of(removal.shard)
                 .any(|lost| observed.damaged_voting.contains(&lost.id)) => {}
+            _ if has_two_voters(&records.map, removal.shard) => {}
             addition => moves.extend([Some(removal), addition].into_iter().flatten()),
         }
     }
@@ -239,7 +240,14 @@ pub(super) fn replace_voters(
     begin(records, OperationSpec { kind, moves, failures, ..OperationSpec::default() }, now_ms)
 }
 
-/// Returns removals of lost voters on live nodes whose groups have a quorum without them.
+/// Returns whether a shard has two voters. It must not lose one before the replacement votes.
+fn has_two_voters(map: &v1::ShardMap, shard: u64) -> bool {
+    let replicas = map.shards.iter().filter(|it| it.id == shard).flat_map(|it| &it.replicas);
+    replicas.filter(|replica| is_voter(replica)).count() == 2
+}
+
+/// Returns removals of lost voters on live nodes whose groups have a quorum without them, or have
+/// two voters that both still vote.
 fn lost_voters(
     records: &RecordSet,
     observed: &ObservedState,
@@ -256,10 +264,12 @@ fn lost_voters(
                 && !observed.damaged_voting.contains(&voter.id);
             !is_out && !observed.unreachable.contains_key(&voter.node)
         };
-        // The other voters must be a majority both before and after the removal.
+        // The other voters must be a majority both before and after the removal. One of two never
+        // is, so a pair can only swap a voter.
         let is_removable = |lost: &v1::Replica| {
             let others = voters.iter().filter(|voter| voter.id != lost.id && votes(voter));
-            2 * others.count() > voters.len()
+            let is_pair = voters.len() == 2 && voters.iter().all(|voter| votes(voter));
+            2 * others.count() > voters.len() || is_pair
         };
         let lost = voters
             .iter()

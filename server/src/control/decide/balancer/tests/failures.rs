@@ -191,6 +191,21 @@ fn damaged_voter_counts_for_the_quorum_that_replaces_a_lost_node() {
 }
 
 #[test]
+fn damaged_voter_of_two_is_swapped_but_not_removed() {
+    let (mut records, mut observed, now) = world(0);
+    records.operations.balancing_off = true;
+    records.map.shards[2].replicas.truncate(2);
+    observed.damaged.insert(22, now - Duration::from_secs(10));
+    assert!(!schedule(&mut records, &observed, now, NOW_MS), "s2 has no quorum");
+    observed.damaged_voting.insert(22);
+    observed.avoided_nodes.insert(3);
+    assert!(!schedule(&mut records, &observed, now, NOW_MS), "only n2 could take the replacement");
+    observed.avoided_nodes.clear();
+    assert!(schedule(&mut records, &observed, now, NOW_MS));
+    assert_eq!(routes(&only_active(&records)), [(2, 2, 3)]);
+}
+
+#[test]
 fn dead_node_without_voters_does_not_block_balancing() {
     let (mut records, mut observed, now) = world(2);
     observed.unreachable.insert(5, now - Duration::from_secs(299));
