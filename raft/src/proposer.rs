@@ -27,8 +27,9 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::apply::history::REVISION_DELETED;
 use crate::clock::{CEILING_AHEAD, CEILING_AHEAD_MIN, Clock, HostServices, HybridTime};
-use crate::command::{Command, TimestampedCommand, Write};
+use crate::command::{Change, Command, TimestampedCommand, Write};
 use crate::error::GroupError;
 use crate::observer::{Observer, Stage};
 use crate::raft_status::{Raft, RaftStatus};
@@ -355,6 +356,9 @@ impl ProposerTask {
                 QueueItem::Write(pending) if pending.deadline <= now => {
                     let _ = pending.sender.send(Err(GroupError::Expired));
                 }
+                QueueItem::Write(pending) if self.is_for_deleted_keyspace(&pending.request) => {
+                    let _ = pending.sender.send(Err(GroupError::TooStale));
+                }
                 QueueItem::Write(pending) => {
                     let queued = now.duration_since(pending.queued);
                     self.observer.stage(Stage::Queue, queued);
@@ -367,12 +371,7 @@ impl ProposerTask {
         if let Some((command, above, sender)) = internal {
             self.timestamps.last = self.timestamps.last.max(above);
             let result = self.propose(term, command, highest).await;
-            return Some(Box::pin(async move {
-                let result = wait_applied(result).await;
-                let is_applied = result.is_ok();
-                let _ = sender.send(result);
-                Completion::internal(is_applied)
-            }));
+            return Some(Box::pin(finish_internal(result, sender)));
         }
         if requests.is_empty() {
             return Some(Box::pin(std::future::ready(Completion::internal(true))));
@@ -421,6 +420,14 @@ impl ProposerTask {
             }
             items.into_iter().for_each(|item| refuse(item, &error));
         }
+    }
+
+    /// Returns whether a write, other than the cleanup, is for a deleted keyspace. A new leader may
+    /// have applied the deletion only after its node admitted the write.
+    fn is_for_deleted_keyspace(&self, write: &Write) -> bool {
+        let is_cleanup =
+            write.operations.iter().any(|it| matches!(it.change, Change::DeleteRange(_)));
+        !is_cleanup && self.state.settings_revision(write.keyspace) == REVISION_DELETED
     }
 
     /// Returns the term if this replica leads and may assign timestamps. It must have applied its
@@ -578,4 +585,15 @@ impl ProposerTask {
             let _ = fix.sender.send(Err(error.clone()));
         }
     }
+}
+
+/// Waits until an internal command is applied, and replies to its caller.
+async fn finish_internal(
+    proposed: Result<Proposed, GroupError>,
+    sender: oneshot::Sender<Result<Replies, GroupError>>,
+) -> Completion {
+    let result = wait_applied(proposed).await;
+    let is_applied = result.is_ok();
+    let _ = sender.send(result);
+    Completion::internal(is_applied)
 }

@@ -5,9 +5,10 @@
 
 use std::time::Duration;
 
-use coracle_raft::apply::history::PinOutcome;
+use coracle_raft::apply::history::{PinOutcome, REVISION_DELETED};
 use coracle_raft::clock::{Clock, HybridTime};
 use coracle_raft::command::{Pin, Settings};
+use coracle_raft::error::GroupError;
 use coracle_raft::group::Group;
 use coracle_raft::types::NodeId;
 use tokio::time::Instant;
@@ -119,4 +120,15 @@ async fn settings_and_pins_survive_failover_restart_and_snapshot() {
     }
     cluster.put("k", "y").await;
     cluster.all_have(2, version).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_write_for_a_deleted_keyspace_is_not_proposed() {
+    let mut cluster = TestCluster::new().await;
+    cluster.put("k", "v").await;
+    let (leader, write) = (cluster.leading().await, cluster.request("k", "late"));
+    let deleted = Settings { keyspace: write.keyspace, history_ms: 0, revision: REVISION_DELETED };
+    leader.update_settings(vec![deleted]).await.expect("the replica leads");
+    let written = leader.write(write, Instant::now() + Duration::from_secs(20)).await;
+    assert_eq!(written.expect_err("the keyspace is deleted"), GroupError::TooStale);
 }
