@@ -5,6 +5,7 @@
 //! survive these changes.
 
 mod limiter;
+mod ping_delay;
 mod connection;
 
 use std::convert::Infallible;

@@ -1,4 +1,4 @@
-"""Unary calls of a generated client to one address, without a retry: what a program behind a load balancer does.
+"""Unary calls of a generated client to one address, without a retry policy: what a program behind a load balancer does.
 
     python plain_calls.py EXAMPLE_FOLDER HOST:PORT
 
@@ -38,7 +38,9 @@ def call(thread, node):
             failures.append(f"{error.code()}: {error.details()}")
 
 
-options = [("grpc.enable_http_proxy", 0), ("grpc.enable_retries", 0)]
+# Without a retry policy, gRPC repeats only calls that never reached a server. A call can be waiting
+# inside the client when GOAWAY arrives, whatever the server does.
+options = [("grpc.enable_http_proxy", 0)]
 channel = grpc.insecure_channel(sys.argv[2], options)
 node = kv_grpc.KvServiceStub(channel)
 node.Get(kv.GetRequest(key=b"first"), timeout=20, wait_for_ready=True)

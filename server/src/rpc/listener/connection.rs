@@ -14,6 +14,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::transport::server::Connected;
 
 use super::limiter::ConnectionSlot;
+use super::ping_delay::PingDelay;
 use crate::net::Stream;
 use crate::rpc::close_signal::CloseSignal;
 
@@ -25,6 +26,7 @@ pub(crate) const GOAWAY_WAIT: Duration = Duration::from_secs(1);
 pub(super) struct Connection {
     stream: Box<dyn Stream>,
     close_signal: CloseSignal,
+    ping_delay: PingDelay,
     _slot: ConnectionSlot,
     _closed: DropGuard,
 }
@@ -76,7 +78,8 @@ impl Connection {
             closed: closed.clone(),
             calls: CallCounter::default(),
         };
-        (Connection { stream, close_signal, _slot: slot, _closed: closed.drop_guard() }, closer)
+        let (ping_delay, _closed) = (PingDelay::new(close_signal.0.clone()), closed.drop_guard());
+        (Connection { stream, close_signal, ping_delay, _slot: slot, _closed }, closer)
     }
 }
 
@@ -123,7 +126,8 @@ impl AsyncRead for Connection {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(context, buffer)
+        let Connection { stream, ping_delay, .. } = &mut *self;
+        ping_delay.poll_read(Pin::new(stream), context, buffer)
     }
 }
 

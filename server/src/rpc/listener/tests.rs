@@ -7,7 +7,7 @@ use axum::extract::Request as HttpRequest;
 use axum::middleware::{Next, from_fn};
 use coracle_storage::RealFs;
 use coracle_storage::exec::RealExec;
-use tokio::io::AsyncReadExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
 use tonic::transport::{Channel, Endpoint};
 use tonic_health::pb::HealthCheckRequest;
@@ -133,4 +133,58 @@ async fn shutdown_closes_the_listener_and_finishes_calls() {
     let (answer, ()) = tokio::join!(client.check(HealthCheckRequest::default()), end);
     answer.expect("the call in flight completes");
     wait_until("all connections are closed", || server.handle.is_empty()).await;
+}
+
+const DATA: u8 = 0;
+const HEADERS: u8 = 1;
+const SETTINGS: u8 = 4;
+const PING: u8 = 6;
+const GOAWAY: u8 = 7;
+const WINDOW_UPDATE: u8 = 8;
+
+fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+    let length = (payload.len() as u32).to_be_bytes();
+    [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
+}
+
+/// Returns the frames of a health check, in the order of gRPC's C core.
+fn call_frames(stream: u32) -> Vec<u8> {
+    // HPACK: POST and http by index; path, authority and content type as literals.
+    let headers =
+        b"\x83\x86\x04\x1c/grpc.health.v1.Health/Check\x01\x01n\x0f\x10\x10application/grpc";
+    let (end_headers, end_stream) = (4, 1);
+    let window = frame(WINDOW_UPDATE, 0, stream, &5_u32.to_be_bytes());
+    let message = frame(DATA, end_stream, stream, &[0; 5]);
+    [frame(HEADERS, end_headers, stream, headers), window, message].concat()
+}
+
+/// Returns the type, stream and payload of the next frame, or `None` once the server has closed.
+async fn read_frame(from: &mut Box<dyn Stream>) -> Option<(u8, u32, Vec<u8>)> {
+    let first = timeout(LONG, from.read_u32()).await.expect("a frame or the end").ok()?;
+    let (_flags, stream) = (from.read_u8().await.ok()?, from.read_u32().await.ok()?);
+    let mut payload = vec![0; first as usize >> 8];
+    from.read_exact(&mut payload).await.ok()?;
+    Some((first as u8, stream, payload))
+}
+
+#[tokio::test]
+async fn call_sent_behind_the_acknowledgement_of_goaway_is_served() {
+    let server = server(8, Some(Duration::from_millis(100)), Duration::ZERO).await;
+    let mut client = RealNet.connect(&server.address).await.expect("it listens");
+    let preface = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), frame(SETTINGS, 0, 0, &[])];
+    client.write_all(&preface.concat()).await.unwrap();
+    let (mut answered, mut goaway) = (false, Vec::new());
+    while let Some((kind, stream, payload)) = read_frame(&mut client).await {
+        match kind {
+            PING => {
+                let ack_and_call = [frame(PING, 1, 0, &payload), call_frames(1)].concat();
+                client.write_all(&ack_and_call).await.unwrap();
+            }
+            DATA => answered |= stream == 1,
+            GOAWAY => goaway = payload,
+            _ => {}
+        }
+    }
+    assert_eq!(goaway, [0, 0, 0, 1, 0, 0, 0, 0], "stream 1 is the last, and there is no error");
+    assert!(answered);
 }
