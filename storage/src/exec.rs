@@ -167,15 +167,14 @@ impl RealExec {
     /// queue.
     pub fn new(runtime: Handle, blocking_max: usize) -> RealExec {
         assert!(blocking_max > 0, "a pool without a thread would never run a job");
+        let start = |name, niceness| ThreadPool::start(name, blocking_max, niceness, &runtime);
+        let pool = start("blocking", None);
+        // Same size, so that a short job does not queue behind long ones.
+        let background = start("background", Some(background_niceness()));
         RealExec {
             runtime,
-            pool: Arc::new(ThreadPool::new("blocking", blocking_max, None)),
-            // Same size, so that a short job does not queue behind long ones.
-            background: Arc::new(ThreadPool::new(
-                "background",
-                blocking_max,
-                Some(background_niceness()),
-            )),
+            pool,
+            background,
             tasks: Mutex::new(JoinSet::new()),
             workers: Mutex::new(Vec::new()),
         }
@@ -285,18 +284,26 @@ struct PoolState {
     idle: usize,
     /// A thread was notified or spawned and is not running yet.
     waking: bool,
+    /// The last attempt to spawn a thread failed.
+    spawn_failed: bool,
+    /// Stack size of new threads, if not the default. Tests set it to make a spawn fail.
+    stack_bytes: Option<usize>,
     closed: bool,
 }
 
 impl ThreadPool {
-    fn new(name: &'static str, threads_max: usize, niceness: Option<i32>) -> ThreadPool {
-        ThreadPool {
-            name,
-            threads_max,
-            niceness,
-            state: Mutex::default(),
-            job_ready: Condvar::new(),
-        }
+    /// Starts a pool with one thread, so that every job runs even if no other can be spawned.
+    fn start(
+        name: &'static str,
+        threads_max: usize,
+        niceness: Option<i32>,
+        runtime: &Handle,
+    ) -> Arc<ThreadPool> {
+        let (state, job_ready) = (Mutex::default(), Condvar::new());
+        let pool = Arc::new(ThreadPool { name, threads_max, niceness, state, job_ready });
+        let spawned = pool.spawn_thread(&mut pool.state.lock(), runtime);
+        spawned.expect("cannot spawn a pool's first thread");
+        pool
     }
 
     fn push(self: &Arc<Self>, job: Job, runtime: &Handle) {
@@ -319,15 +326,28 @@ impl ThreadPool {
             (state.idle, state.waking) = (state.idle - 1, true);
             self.job_ready.notify_one();
         } else if state.threads.len() < self.threads_max {
-            state.waking = true;
-            let (pool, runtime) = (self.clone(), runtime.clone());
-            #[allow(clippy::disallowed_methods, reason = "this implements the env")]
-            let thread = thread::Builder::new()
-                .name(self.name.to_owned())
-                .spawn(move || pool.work(&runtime))
-                .expect("cannot spawn a pool thread");
-            state.threads.push(thread);
+            // After a failure the busy threads run the queued jobs, and the next job retries.
+            let spawned = self.spawn_thread(state, runtime);
+            let failed_before = std::mem::replace(&mut state.spawn_failed, spawned.is_err());
+            if let Err(error) = spawned
+                && !failed_before
+            {
+                tracing::warn!(%error, pool = self.name, "cannot spawn a thread: raise the task limit");
+            }
         }
+    }
+
+    fn spawn_thread(self: &Arc<Self>, state: &mut PoolState, runtime: &Handle) -> io::Result<()> {
+        let mut builder = thread::Builder::new().name(self.name.to_owned());
+        if let Some(bytes) = state.stack_bytes {
+            builder = builder.stack_size(bytes);
+        }
+        let (pool, runtime) = (self.clone(), runtime.clone());
+        #[allow(clippy::disallowed_methods, reason = "this implements the env")]
+        let thread = builder.spawn(move || pool.work(&runtime))?;
+        state.threads.push(thread);
+        state.waking = true;
+        Ok(())
     }
 
     /// Runs jobs until the pool is closed.
@@ -468,6 +488,38 @@ mod tests {
         let (sender, receiver) = mpsc::channel::<()>();
         exec.blocking(Box::new(move || drop(sender)));
         assert!(receiver.recv().is_err(), "jobs are dropped after shutdown");
+    }
+
+    #[test]
+    fn jobs_run_after_a_failed_spawn() {
+        let runtime = runtime();
+        let exec = RealExec::new(runtime.handle().clone(), 3);
+        for pool in [&exec.pool, &exec.background] {
+            // It exceeds the address space, so a spawn fails as it does at the task limit.
+            pool.state.lock().stack_bytes = Some(1 << 60);
+            let (release, released) = mpsc::channel::<()>();
+            let (report, reports) = mpsc::channel();
+            let await_report = || reports.recv_timeout(Duration::from_secs(30)).expect("it runs");
+            let push_report = || {
+                let report = report.clone();
+                let job = move || report.send(()).expect("the test listens");
+                pool.push(Box::new(job), runtime.handle());
+            };
+            let started = report.clone();
+            let long_job = move || {
+                started.send(()).expect("the test listens");
+                let _ = released.recv();
+            };
+            pool.push(Box::new(long_job), runtime.handle());
+            await_report();
+            push_report();
+            assert!(pool.state.lock().spawn_failed);
+            drop(release);
+            await_report();
+            push_report();
+            await_report();
+        }
+        runtime.block_on(exec.shutdown());
     }
 
     #[test]
