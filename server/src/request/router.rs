@@ -294,7 +294,10 @@ impl Router {
         let would_block = self.parts.admission.is_starting() && !request.accepts_stale();
         let in_map = map.shard(request.shard).is_some();
         let relays = request.is_for_leader() && ctx.may_forward && in_map;
+        // A joining replica owns no keys until it has its first entries or a snapshot.
+        let has_state = group.as_deref().is_some_and(|group| group.descriptor().is_some());
         let is_local = request.allows_follower()
+            && has_state
             && !relays
             && reads_locally(status.as_ref(), history, would_block);
         let target = match map.shard(request.shard) {

@@ -1,12 +1,14 @@
-//! Tests what the caller sees when another node rejects a forwarded request.
+//! Tests which requests a node forwards, and what the caller sees when the other node rejects one.
 
 use std::time::Duration;
 
 use coracle_proto::reason::{Outcome, Reason};
+use coracle_proto::shard_map::{NodeId, ShardId};
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_server::request::context::RequestContext;
 use coracle_server::request::delete_range::DeleteRange;
+use coracle_storage::ReplicaId;
 
 use crate::service_harness::{Nodes, get, key_on, put};
 
@@ -41,5 +43,21 @@ async fn delete_range_that_fails_on_one_shard_has_an_unknown_outcome() {
     let fault = begin(request).await.unwrap().next_round().await.unwrap_err();
     assert_eq!(nodes.one.value(&key).await, None, "the other shards applied their steps");
     assert_eq!((fault.reason, fault.outcome), (Reason::UnknownKeyspace, Outcome::Unknown));
+    nodes.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_whose_replica_is_still_empty_forwards_reads() {
+    let nodes = Nodes::start().await;
+    let key = key_on(3);
+    nodes.two.put(put(&key, "v")).await.unwrap();
+    let initial = nodes.two.host.group(ShardId(3)).unwrap().descriptor().unwrap();
+    nodes.one.host.create(ReplicaId(903), initial).await.unwrap();
+    nodes.one.map.observe_leader(ShardId(3), 1, NodeId(2));
+    for consistency in [v1::Consistency::Any, v1::Consistency::Session] {
+        let read = Some(v1::ReadOptions { consistency: consistency.into(), ..Default::default() });
+        let answer = nodes.one.get(v1::GetRequest { read, ..get(&key) }).await.unwrap();
+        assert_eq!(answer.entry.map(|entry| entry.value), Some("v".into()));
+    }
     nodes.stop().await;
 }
