@@ -8,7 +8,7 @@ use crate::limits;
 use crate::reason::{Fault, Reason, metadata};
 use crate::ring::{Arc, Position};
 use crate::shard_map::{Keyspace, SYSTEM_KEYSPACE, ShardMap};
-use crate::token::{DeleteToken, TokenError};
+use crate::token::{DeleteToken, TokenError, check_map_is_current};
 use crate::v1;
 
 /// A validated delete-range request with a non-empty range.
@@ -36,7 +36,7 @@ pub fn read(
     let entity = keyspace.rule.entity_of_range(&start, end.as_deref().unwrap_or_default());
     check(keyspace, request, entity.is_some())?;
     let position = entity.map(|entity| map.position_of(keyspace, entity));
-    let token = decode_token(keyspace, request)?;
+    let token = decode_token(map, keyspace, request)?;
     Ok(Some(Asked { start: start.into(), end: end.map(Bytes::from), position, token }))
 }
 
@@ -73,6 +73,7 @@ fn check(
 }
 
 fn decode_token(
+    map: &ShardMap,
     keyspace: &Keyspace,
     request: &v1::DeleteRangeRequest,
 ) -> Result<Option<DeleteToken>, Fault> {
@@ -81,6 +82,7 @@ fn decode_token(
     }
     let invalid = |error: TokenError| Fault::invalid("resume_token", error.to_string());
     let token = DeleteToken::decode(&request.resume_token).map_err(invalid)?;
+    check_map_is_current(map, token.keyspace)?;
     token.check(request, keyspace.id).map_err(invalid)?;
     Ok(Some(token))
 }

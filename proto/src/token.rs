@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::Xxh3;
 use crate::limits::{
     KEY_BYTES_MAX, SCAN_TOKEN_BYTES_MAX, SESSION_SHARDS_MAX, SESSION_TOKEN_BYTES_MAX,
 };
-use crate::reason::Fault;
+use crate::reason::{Fault, Reason, metadata};
 use crate::shard_map::{KeyspaceId, ShardId, ShardMap};
 use crate::v1;
 
@@ -48,6 +48,16 @@ impl From<TokenError> for Fault {
     fn from(error: TokenError) -> Fault {
         Fault::invalid("token", error.to_string())
     }
+}
+
+/// Fails with `STALE_ROUTE` if a token's keyspace is newer than all that `map` has. In such a map,
+/// the keyspace's name may still stand for a deleted one.
+pub fn check_map_is_current(map: &ShardMap, keyspace: KeyspaceId) -> Result<(), Fault> {
+    if map.keyspaces().any(|known| known.id >= keyspace) {
+        return Ok(());
+    }
+    let message = "the token's keyspace is newer than this node's shard map: try another node";
+    Err(Fault::new(Reason::StaleRoute, message).with(metadata::MAP_EPOCH, map.epoch()))
 }
 
 /// A shard's epoch and log index as a session observed them. Both only increase.

@@ -141,7 +141,7 @@ impl Scan {
             Ok((one_shard, spec))
         };
         let (one_shard, spec) = match resolve() {
-            Err(Fault { reason: Reason::UnknownKeyspace, .. }) => {
+            Err(Fault { reason: Reason::UnknownKeyspace | Reason::StaleRoute, .. }) => {
                 router.refresh(ctx.deadline).await;
                 resolve()?
             }

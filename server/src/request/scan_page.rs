@@ -10,7 +10,7 @@ use coracle_proto::entity::{EntityRule, successor};
 use coracle_proto::limits::{SCAN_PAGE_BYTES, SCAN_PAGE_ENTRIES};
 use coracle_proto::reason::Fault;
 use coracle_proto::shard_map::{DEFAULT_KEYSPACE, Keyspace, ShardMap};
-use coracle_proto::token::{ScanToken, TokenError};
+use coracle_proto::token::{ScanToken, TokenError, check_map_is_current};
 use coracle_proto::{ring, v1};
 use coracle_raft::clock::HybridTime;
 use coracle_raft::command::descriptor::Descriptor;
@@ -131,6 +131,7 @@ impl PageSpec {
         } else {
             let invalid = |error: TokenError| Fault::invalid("resume_token", error.to_string());
             let token = ScanToken::decode(&request.resume_token).map_err(invalid)?;
+            check_map_is_current(map, token.keyspace)?;
             token.check(request, keyspace.id).map_err(invalid)?;
             token
         };

@@ -3,14 +3,16 @@
 use std::time::Duration;
 
 use coracle_proto::reason::{Outcome, Reason};
-use coracle_proto::shard_map::{NodeId, ShardId};
+use coracle_proto::shard_map::{KeyspaceId, NodeId, ShardId};
+use coracle_proto::token::{DeleteToken, ScanToken};
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_server::request::context::RequestContext;
 use coracle_server::request::delete_range::DeleteRange;
 use coracle_storage::ReplicaId;
 
-use crate::service_harness::{Nodes, get, key_on, put};
+use crate::service_harness::{Nodes, get, key_on, put, shard_map};
+use crate::service_scan::pages;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn forward_timeout_is_retried_until_the_callers_deadline() {
@@ -59,5 +61,32 @@ async fn a_node_whose_replica_is_still_empty_forwards_reads() {
         let answer = nodes.one.get(v1::GetRequest { read, ..get(&key) }).await.unwrap();
         assert_eq!(answer.entry.map(|entry| entry.value), Some("v".into()));
     }
+    nodes.stop().await;
+}
+
+/// Returns the map after `rows` was deleted and created again with id 3.
+fn map_with_new_rows() -> v1::ShardMap {
+    let mut map = shard_map(2);
+    map.keyspaces.iter_mut().find(|keyspace| keyspace.name == "rows").unwrap().id = 3;
+    map
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_token_of_a_keyspace_that_is_newer_than_the_map_is_a_stale_route() {
+    let nodes = Nodes::start().await;
+    let mut scan = v1::ScanRequest { keyspace: "rows".to_owned(), ..Default::default() };
+    scan.resume_token = ScanToken::begin(&scan, KeyspaceId(3), 0).encode();
+    assert_eq!(pages(&nodes.one, scan.clone()).await.unwrap_err().reason, Reason::StaleRoute);
+
+    let mut delete = v1::DeleteRangeRequest { keyspace: "rows".to_owned(), ..Default::default() };
+    let token = DeleteToken { version: 1, ..DeleteToken::begin(&delete, KeyspaceId(3)) };
+    delete.resume_token = token.encode();
+    let begun = DeleteRange::begin(nodes.one.router.clone(), delete, RequestContext::client(None));
+    assert_eq!(begun.await.err().map(|fault| fault.reason), Some(Reason::StaleRoute));
+
+    for node in [&nodes.one, &nodes.two] {
+        *node.source.newer.lock() = Some(map_with_new_rows());
+    }
+    pages(&nodes.one, scan).await.expect("both nodes refresh their maps");
     nodes.stop().await;
 }
