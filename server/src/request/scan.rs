@@ -34,7 +34,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_proto::limits::{self, SCAN_PAGE_BYTES};
-use coracle_proto::reason::{Fault, Outcome, Reason};
+use coracle_proto::reason::{Fault, Outcome, Reason, metadata};
 use coracle_proto::shard_map::{SYSTEM_KEYSPACE, Shard, ShardMap};
 use coracle_proto::token::ScanToken;
 use coracle_proto::v1;
@@ -240,10 +240,20 @@ impl Scan {
     async fn admitted_page(&mut self, ctx: &RequestContext) -> Result<v1::ScanResponse, Fault> {
         let bytes = self.page_bytes as u64;
         let _permit = self.router.admission().admit_part(bytes, ctx.origin)?;
-        match self.scope {
+        let page = match self.scope {
             ScanScope::OneShard => self.single_shard_page(ctx).await,
             ScanScope::AllShards(_) => self.multi_shard_page(ctx).await,
-        }
+        };
+        page.map_err(|fault| {
+            // If the caller sent no token, a refused one is this node's own.
+            let refuses_token = fault.text(metadata::FIELD) == Some("resume_token");
+            match refuses_token && self.request.resume_token.is_empty() {
+                true => {
+                    Fault::new(Reason::StaleRoute, "the keyspace was deleted and created again")
+                }
+                false => fault,
+            }
+        })
     }
 
     async fn single_shard_page(&mut self, ctx: &RequestContext) -> Result<v1::ScanResponse, Fault> {

@@ -90,3 +90,12 @@ async fn a_token_of_a_keyspace_that_is_newer_than_the_map_is_a_stale_route() {
     pages(&nodes.one, scan).await.expect("both nodes refresh their maps");
     nodes.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_scan_on_a_node_with_an_old_keyspace_id_is_a_stale_route() {
+    let nodes = Nodes::start().await;
+    nodes.two.map.update_from_proto(&map_with_new_rows()).unwrap();
+    let scan = v1::ScanRequest { keyspace: "rows".to_owned(), ..Default::default() };
+    assert_eq!(pages(&nodes.one, scan).await.unwrap_err().reason, Reason::StaleRoute);
+    nodes.stop().await;
+}
