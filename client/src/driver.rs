@@ -586,7 +586,12 @@ impl<'a> RetryLoop<'a> {
             Decision::RefreshRoute => {
                 let watcher = &self.driver.watcher;
                 let table = watcher.routes.table();
-                let preferred = failed.node.and_then(|node| table.address(node));
+                // A node that refuses again without a newer map may be cut off, so ask any node.
+                let is_repeat =
+                    self.last_error.as_ref().is_some_and(|last| last.node == failed.node);
+                let has_new_map = map_epoch.is_some_and(|epoch| epoch > route.map.epoch().0);
+                let source = failed.node.filter(|_| has_new_map || !is_repeat);
+                let preferred = source.and_then(|node| table.address(node));
                 let until = self.deadline;
                 watcher.refresh(table.maps_received(), preferred, until).await;
             }

@@ -70,6 +70,24 @@ async fn a_stale_route_from_an_older_map_is_retried_on_another_node() {
     assert_ne!(cluster.take_requests()[1].node, N1);
 }
 
+/// Node 3 was cut off while it led a frozen shard, and the client has the same map.
+#[tokio::test(start_paused = true)]
+async fn repeated_stale_routes_fetch_the_map_of_another_node() {
+    let cluster = || shape(3, 1).zones(["a", "b", "c"]).start();
+    let net = Arc::new(CutOff { majority: cluster(), stale: cluster() });
+    let shard = net.majority.shards()[0];
+    net.majority.move_leader(shard, N3);
+    net.stale.move_leader(shard, N3);
+    let builder = net.majority.client_builder().net(net.clone()).seeds([address(N3)]);
+    let kv = builder.zone("c").connect().await.expect("a client");
+    let frozen = Refusal::new("STALE_ROUTE").fact("map_epoch", kv.admin().cached_map().epoch);
+    net.stale.script(N3, vec![Act::Refuse(frozen); 1_000]);
+    net.majority.move_leader(shard, N1);
+    net.majority.raise_epoch(shard);
+    let read = kv.get("a").consistency(Consistency::Any).read().await.expect("a get");
+    assert_eq!(read.served.node, N1);
+}
+
 #[tokio::test(start_paused = true)]
 async fn create_keyspace_succeeds_while_the_map_watch_is_stale() {
     let cluster = start(3, 1);
