@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coracle_client::NodeId;
-use coracle_client::admin::NodeProblem;
+use coracle_client::admin::{GroupStatus, NodeProblem};
+use coracle_client::{NodeId, ShardId};
 use serde::Serialize;
 
 use crate::admin::cluster_state::ClusterState;
@@ -93,8 +93,18 @@ fn refusing_clients(cluster: &ClusterState) -> Vec<SickNode> {
 
 /// Returns the shards whose leader reports that it rejects writes.
 pub(super) fn shards_rejecting_writes(cluster: &ClusterState) -> impl Iterator<Item = u64> {
+    let leaders = cluster.leaders();
     let refused = cluster.problems.iter().filter(|(_, problem)| problem.name == WRITES_REFUSED);
-    refused.flat_map(|(_, problem)| problem.shards.iter().map(|shard| shard.0))
+    refused
+        .flat_map(|(node, problem)| problem.shards.iter().map(move |shard| (*node, *shard)))
+        .filter(move |(node, shard)| !is_deposed(&leaders, *node, *shard))
+        .map(|(_, shard)| shard.0)
+}
+
+/// Returns whether another node than `node` leads `shard`. An isolated leader does not learn of its
+/// successor, and keeps reporting on the shard and its members.
+fn is_deposed(leaders: &BTreeMap<ShardId, NodeId>, node: NodeId, shard: ShardId) -> bool {
+    leaders.get(&shard).is_some_and(|leader| *leader != node)
 }
 
 /// Returns the damaged replicas that nodes report. A node-wide problem is listed once for the node,
@@ -135,8 +145,16 @@ fn isolated(cluster: &ClusterState) -> Vec<SickNode> {
 /// Finds nodes whose voters lag far behind their leaders.
 fn lagging(cluster: &ClusterState) -> Vec<SickNode> {
     let mut lag_by_node: BTreeMap<NodeId, (usize, Duration)> = BTreeMap::new();
-    let groups = cluster.nodes.values().flat_map(|status| &status.groups);
-    for member in groups.filter(|group| group.role == "leader").flat_map(|group| &group.members) {
+    let leaders = cluster.leaders();
+    let leads = |node: NodeId, group: &GroupStatus| {
+        group.role == "leader" && !is_deposed(&leaders, node, group.shard)
+    };
+    let groups = cluster
+        .nodes
+        .iter()
+        .flat_map(|(node, status)| status.groups.iter().map(move |group| (*node, group)));
+    let led = groups.filter(|(node, group)| leads(*node, group));
+    for member in led.flat_map(|(_, group)| &group.members) {
         if member.voter && member.lag > LAG_MAX && cluster.nodes.contains_key(&member.node) {
             let (shards, lag) = lag_by_node.entry(member.node).or_default();
             (*shards, *lag) = (*shards + 1, member.lag.max(*lag));
@@ -195,7 +213,7 @@ mod tests {
     fn rejected_writes_take_priority_in_the_summary() {
         let mut cluster = cluster();
         let mut problem = NodeProblem::new(WRITES_REFUSED, "the disk of n2 is full", "");
-        problem.shards = vec![coracle_client::ShardId(1)];
+        problem.shards = vec![ShardId(1)];
         cluster.problems.push((NodeId(1), problem));
         let health = Health::of(&cluster);
         assert_eq!(health.refusing_writes, [1]);
@@ -236,6 +254,30 @@ mod tests {
         let (_, next) = health.verdict().expect("the cluster is degraded");
         assert!(next.contains("n1") && next.contains("ulimit -Hn"), "{next}");
         assert!(next.starts_with("wait if n1 is starting"), "it may be opening replicas: {next}");
+    }
+
+    #[test]
+    fn reports_of_a_deposed_leader_are_ignored() {
+        let mut cluster = cluster();
+        let mut refusal = NodeProblem::new(WRITES_REFUSED, "no majority answers", "");
+        refusal.shards = vec![ShardId(1)];
+        let isolation = NodeProblem::new("isolated", "reaches 1 of 3 nodes", "repair the network");
+        cluster.problems = vec![(NodeId(1), isolation), (NodeId(1), refusal)];
+        let old = &mut cluster.nodes.get_mut(&NodeId(1)).expect("node responds").groups[0];
+        old.members = vec![MemberStatus {
+            replica: ReplicaId(3),
+            node: NodeId(3),
+            voter: true,
+            matched_index: 1,
+            lag_entries: 1,
+            lag: Duration::from_secs(90),
+            heard: Some(Duration::from_secs(90)),
+        }];
+        assert_eq!(Health::of(&cluster).refusing_writes, [1], "n1 has no successor yet");
+        let new = &mut cluster.nodes.get_mut(&NodeId(2)).expect("node responds").groups[0];
+        (new.role, new.term) = ("leader".to_owned(), 2);
+        let health = Health::of(&cluster);
+        assert_eq!(health.problems(), ["n1: reaches 1 of 3 nodes. next: repair the network"]);
     }
 
     #[test]
