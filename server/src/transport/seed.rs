@@ -24,9 +24,9 @@ const FIRST_INTERVALS_MS: [u64; 4] = [50, 100, 200, 400];
 /// Keepalive interval while a command waits for its response.
 const KEEPALIVE: Duration = Duration::from_millis(500);
 
-/// Dials all nodes at `address` until a member of this cluster answers and becomes a known peer. A
-/// name can resolve to a changing set of nodes, so it is resolved every time, and reaching this
-/// node itself does not end the search.
+/// Dials all nodes at `address` until those that answer are members of this cluster and known
+/// peers. A name can resolve to a changing set of nodes, so it is resolved every time, and reaching
+/// this node itself does not end the search.
 pub(crate) async fn run(hub: Arc<Hub>, address: String) {
     let mut intervals = FIRST_INTERVALS_MS.iter();
     loop {
@@ -48,7 +48,7 @@ pub(crate) async fn run(hub: Arc<Hub>, address: String) {
 
 /// Result of dialling a seed.
 enum SeedContact {
-    /// A member of this node's cluster.
+    /// Only members of this node's cluster.
     Member,
     /// A node without a cluster, any node while this one has none, or a copy at a new address.
     NonMember,
@@ -69,10 +69,13 @@ async fn dial_all(hub: &Arc<Hub>, address: &str) -> Result<SeedContact, LinkErro
                     let known = directory.get(NodeId(from.node));
                     known.is_some_and(|known| known.peer_address == from.peer_address)
                 });
-                if address_matches {
-                    return Ok(SeedContact::Member);
-                }
-                contact = SeedContact::NonMember;
+                // One member does not end the search, because it gossips no copy's address.
+                contact = match contact {
+                    SeedContact::Unresolved | SeedContact::Member if address_matches => {
+                        SeedContact::Member
+                    }
+                    _ => SeedContact::NonMember,
+                };
             }
             Err(LinkError::Myself) if last_error.is_some() => {}
             Err(why) => last_error = Some(why),

@@ -1,6 +1,7 @@
 //! Tests peer discovery: seeds, gossip, address changes, commands and injected partitions.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use coracle_proto::peer::cluster_command::Kind;
@@ -166,6 +167,31 @@ async fn a_seed_that_is_the_name_of_all_nodes_isolates_none() {
     nodes[0].transport.set_identity("c", NodeId(1));
     until("they know each other", || ids(&nodes[0].transport.peers()) == [4]).await;
     nodes[0].reach(4).await;
+}
+
+/// A killed cluster was copied to new addresses. n1 is verified before the others resolve the name.
+#[tokio::test(start_paused = true)]
+async fn copies_behind_one_name_meet_although_a_member_answers_first() {
+    let net = MemoryNet::default();
+    net.set_name("all:1", &["m1:1", "m2:1", "m3:1"]);
+    let remembered: Vec<_> = (1..=3).map(|id| known(id, 1)).collect();
+    let mut nodes = Vec::new();
+    for id in 1..=3 {
+        let node = Node::start(&net, settings(moved(id, 2), &remembered)).await;
+        node.recorder.copied.store(id > 1, Ordering::SeqCst);
+        nodes.push(node);
+    }
+    for node in &nodes[1..] {
+        node.transport.dial_seed("all:1");
+    }
+    let is_confirmed = |node: &Node, by: u64| {
+        let histories = node.recorder.histories.lock();
+        histories.iter().any(|(peer, memory)| *peer == NodeId(by) && memory.gone)
+    };
+    until("each copy has the other's report", || {
+        is_confirmed(&nodes[1], 3) && is_confirmed(&nodes[2], 2)
+    })
+    .await;
 }
 
 #[tokio::test(start_paused = true)]
