@@ -30,7 +30,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use coracle_proto::limits::MESSAGE_BYTES_MAX;
-use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::reason::Fault;
 use coracle_proto::shard_map::ShardMap;
 use coracle_proto::v1;
 use coracle_proto::v1::admin_service_server::AdminServiceServer;
@@ -43,7 +43,7 @@ use tonic::service::Routes;
 use crate::control;
 use crate::identity;
 use crate::net::{Listener, Net};
-use crate::rpc::admin::{Admin, Operator, not_initialized};
+use crate::rpc::admin::{Admin, Operator};
 use crate::rpc::cluster::ClusterApi;
 use crate::rpc::health::{Health, reflection};
 use crate::rpc::http::Probe;
@@ -55,6 +55,7 @@ use context::NodeContext;
 use data_dir::DataDir;
 use health::NodeHealth;
 use member::Member;
+use operator::still_starting;
 use peer_handler::PeerHandler;
 
 pub use context::{Addresses, NodeParts};
@@ -203,25 +204,6 @@ fn advertised(bound: &str, advertise: &Option<crate::config::Address>) -> String
     advertise.as_ref().map_or_else(|| bound.to_owned(), ToString::to_string)
 }
 
-/// Builds the error that sends clients to another node during log replay. It is not `TOO_STALE`, on
-/// which first-release clients do not retry shard map and admin requests elsewhere.
-fn still_starting() -> Fault {
-    Fault::new(
-        Reason::NotLeader,
-        "this node has just started and is replaying its log: try another node",
-    )
-}
-
-/// Builds the error that sends clients to another node until a copy is verified. If all nodes are
-/// copies, none serves the shard map, and `coracle status` shows only this.
-fn unverified_copy() -> Fault {
-    Fault::new(
-        Reason::NotLeader,
-        "this node's data directory is a copy that all other nodes must verify (old_copy): start \
-         those that are down, and see its log",
-    )
-}
-
 /// Makes all methods outside `routes` fail with `make_error` instead of `UNIMPLEMENTED`.
 fn with_fallback_error(routes: Routes, make_error: fn() -> Fault) -> Routes {
     let refuse = async move || tonic::Status::from(make_error()).into_http::<axum::body::Body>();
@@ -273,11 +255,7 @@ impl NodeContext {
         common: Routes,
     ) -> Option<Arc<Member>> {
         let admin = AdminServiceServer::new(Admin(self.clone()));
-        let make_error: fn() -> Fault = match self.data_dir.node_identity() {
-            Some(_) if self.data_dir.is_unverified() => unverified_copy,
-            Some(_) => still_starting,
-            None => not_initialized,
-        };
+        let make_error = self.not_serving();
         listener.set_routes(with_fallback_error(common.clone().add_service(admin), make_error));
         let stop_joining = self.stop.child_token();
         let (ctx, stop) = (self.clone(), stop_joining.clone());

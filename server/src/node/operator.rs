@@ -51,7 +51,7 @@ impl Operator for NodeContext {
         request: v1::SetReadReplicasRequest,
         deadline: Instant,
     ) -> Result<v1::SetReadReplicasResponse, Fault> {
-        let member = self.member().ok_or_else(not_initialized)?;
+        let member = self.member().ok_or_else(self.not_serving())?;
         let result = member.controller.set_read_replicas(request, deadline).await;
         result.map_err(|done| {
             let reason = Reason::parse(&done.reason).unwrap_or(Reason::NoQuorum);
@@ -64,7 +64,7 @@ impl Operator for NodeContext {
         request: peer::elastic::Kind,
         deadline: Instant,
     ) -> Result<Bytes, Fault> {
-        let member = self.member().ok_or_else(not_initialized)?;
+        let member = self.member().ok_or_else(self.not_serving())?;
         let result = member.controller.admin_request(request, deadline).await;
         result.map_err(|done| {
             let reason = Reason::parse(&done.reason).unwrap_or(Reason::NoQuorum);
@@ -128,6 +128,15 @@ impl Operator for NodeContext {
 }
 
 impl NodeContext {
+    /// Returns the builder of the error that says why this node does not serve yet.
+    pub(super) fn not_serving(&self) -> fn() -> Fault {
+        match self.data_dir.node_identity() {
+            Some(_) if self.data_dir.is_unverified() => unverified_copy,
+            Some(_) => still_starting,
+            None => not_initialized,
+        }
+    }
+
     /// Lists the nodes that `init` would bootstrap a cluster with; they have no ids yet. Empty once
     /// this node is in a cluster.
     fn unjoined_peers(&self) -> Vec<v1::PeerStatus> {
@@ -140,6 +149,25 @@ impl NodeContext {
         let status = |address| v1::PeerStatus { address, connected: true, ..Default::default() };
         others.into_iter().map(status).collect()
     }
+}
+
+/// Builds the error that sends clients to another node during log replay. It is not `TOO_STALE`, on
+/// which first-release clients do not retry shard map and admin requests elsewhere.
+pub(super) fn still_starting() -> Fault {
+    Fault::new(
+        Reason::NotLeader,
+        "this node has just started and is replaying its log: try another node",
+    )
+}
+
+/// Builds the error that sends clients to another node until a copy is verified. If all nodes are
+/// copies, none serves the shard map, and `coracle status` shows only this.
+fn unverified_copy() -> Fault {
+    Fault::new(
+        Reason::NotLeader,
+        "this node's data directory is a copy that all other nodes must verify (old_copy): start \
+         those that are down, and see its log",
+    )
 }
 
 fn damage_reports(member: &Member) -> Vec<String> {

@@ -134,6 +134,10 @@ async fn killed_and_copied_cluster_serves_at_new_addresses() {
         assert!(reasons.iter().any(|why| why.contains("is a copy")), "{reasons:?}");
         if nodes.is_empty() {
             wait_for_error(location, "is a copy").await;
+            let mut admin = AdminServiceClient::connect(location.url()).await.unwrap();
+            let list = v1::ListOperationsRequest::default();
+            let refused = admin.list_operations(list).await.unwrap_err();
+            assert!(refused.message().contains("is a copy"), "{refused}");
         }
         nodes.push(node);
     }
