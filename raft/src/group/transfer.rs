@@ -31,7 +31,7 @@ pub(crate) struct CommitProgress {
 
 impl Group {
     /// Transfers leadership to the replica on `to`, or to the best voter. The target must be a
-    /// voter, have the log as of at most a heartbeat ago, and confirm that it can be elected.
+    /// voter, have the log as of about a heartbeat ago, and confirm that it can be elected.
     /// Returns once this replica knows the new leader.
     pub async fn transfer_leadership(
         &self,
@@ -55,12 +55,15 @@ impl Group {
             if !successor::has_other_voter(&status, self.replica, to) {
                 return Err(GroupError::NotLeader { leader: None });
             }
-            if required_since.elapsed() >= self.timing.heartbeat {
-                (required, required_since) = (status.last_index, Instant::now());
-            }
+            let is_outdated = required_since.elapsed() >= self.timing.heartbeat;
             if let Some(target) = self.ready_target(to, required).await {
                 self.start_transfer(target).await?;
                 break;
+            }
+            // Raised only after a last check: a nearer voter that declines takes up the whole
+            // heartbeat in which the others reach this index.
+            if is_outdated {
+                (required, required_since) = (self.status().last_index, Instant::now());
             }
             // A new leader has had no heartbeat responses yet.
             let isolated = successor::is_isolated(&status, self.replica, silence_max);

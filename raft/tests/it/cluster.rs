@@ -54,6 +54,8 @@ pub(crate) struct TestNet {
     pub(crate) slow: Mutex<BTreeSet<NodeId>>,
     /// Delay of every response to an append.
     pub(crate) append_delay: Mutex<Option<Duration>>,
+    /// Nodes that respond without that delay.
+    pub(crate) near: Mutex<BTreeSet<NodeId>>,
     /// Nodes whose clocks are out of bounds.
     pub(crate) skewed: Mutex<BTreeSet<NodeId>>,
     /// Serializes appends to slow nodes.
@@ -138,7 +140,8 @@ impl Transport for TestTransport {
         let shorter = self.net.snapshot_timeout.lock().filter(|_| brings || ends);
         let timeout = shorter.unwrap_or(timeout);
         let answer = host.handle_request(self.from, to.shard, to.replica, question);
-        let delay = self.net.append_delay.lock().filter(|_| lane == Lane::Appends);
+        let is_delayed = lane == Lane::Appends && !self.net.near.lock().contains(&to.node);
+        let delay = self.net.append_delay.lock().filter(|_| is_delayed);
         Box::pin(async move {
             if let Some(delay) = delay {
                 tokio::time::sleep(delay).await;

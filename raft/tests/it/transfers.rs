@@ -120,13 +120,35 @@ async fn leader_that_cannot_send_entries_resigns() {
     assert_eq!(cluster.get("k0").await.as_deref(), Some(&b"v1"[..]));
 }
 
-/// An entry is always in flight, so no follower ever has the leader's last one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn transfer_to_a_distant_voter_succeeds_under_steady_writes() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k0", "v0").await;
-    let (led, leader) = cluster.leader().expect("a leader");
+    let (led, _) = cluster.leader().expect("a leader");
     let to = (1..=3).map(NodeId).find(|node| *node != led).expect("another");
+    transfer_under_steady_writes(&mut cluster, Some(to), to).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn transfer_passes_over_a_nearer_voter_that_declines() {
+    let mut cluster = TestCluster::new().await;
+    cluster.put("k0", "v0").await;
+    let (led, _) = cluster.leader().expect("a leader");
+    let mut others = (1..=3).map(NodeId).filter(|node| *node != led);
+    let (near, distant) = (others.next().expect("another"), others.next().expect("a third"));
+    cluster.net.near.lock().insert(near);
+    cluster.net.skewed.lock().insert(near);
+    transfer_under_steady_writes(&mut cluster, None, distant).await;
+}
+
+/// Checks that a transfer elects `expected` while an entry is always in flight, so that no distant
+/// follower ever has the leader's last one.
+async fn transfer_under_steady_writes(
+    cluster: &mut TestCluster,
+    to: Option<NodeId>,
+    expected: NodeId,
+) {
+    let leader = cluster.leading().await;
     *cluster.net.append_delay.lock() = Some(std::time::Duration::from_millis(50));
     let busy_from = leader.status().last_index.map(|index| index + 3);
     let writes = async {
@@ -138,10 +160,10 @@ async fn transfer_to_a_distant_voter_succeeds_under_steady_writes() {
     };
     let transfer = async {
         until("entries are in flight", || leader.status().last_index >= busy_from).await;
-        leader.transfer_leadership(Some(to), soon()).await
+        leader.transfer_leadership(to, soon()).await
     };
     tokio::select! {
         () = writes => {}
-        transferred = transfer => assert_eq!(transferred, Ok(to)),
+        transferred = transfer => assert_eq!(transferred, Ok(expected)),
     }
 }
