@@ -425,8 +425,8 @@ impl ProposerTask {
     /// Returns whether a write, other than the cleanup, is for a deleted keyspace. A new leader may
     /// have applied the deletion only after its node admitted the write.
     fn is_for_deleted_keyspace(&self, write: &Write) -> bool {
-        let is_cleanup =
-            write.operations.iter().any(|it| matches!(it.change, Change::DeleteRange(_)));
+        let is_step = |change: &Change| matches!(change, Change::DeleteRange(it) if !it.atomic);
+        let is_cleanup = write.operations.iter().any(|it| is_step(&it.change));
         !is_cleanup && self.state.settings_revision(write.keyspace) == REVISION_DELETED
     }
 

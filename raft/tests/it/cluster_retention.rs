@@ -5,9 +5,10 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use coracle_raft::apply::history::{PinOutcome, REVISION_DELETED};
 use coracle_raft::clock::{Clock, HybridTime};
-use coracle_raft::command::{Pin, Settings};
+use coracle_raft::command::{Change, DeleteRange, NO_FENCE, Pin, Settings};
 use coracle_raft::error::GroupError;
 use coracle_raft::group::Group;
 use coracle_raft::types::NodeId;
@@ -131,4 +132,21 @@ async fn a_write_for_a_deleted_keyspace_is_not_proposed() {
     leader.update_settings(vec![deleted]).await.expect("the replica leads");
     let written = leader.write(write, Instant::now() + Duration::from_secs(20)).await;
     assert_eq!(written.expect_err("the keyspace is deleted"), GroupError::TooStale);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_stepwise_delete_range_is_proposed_for_a_deleted_keyspace() {
+    let mut cluster = TestCluster::new().await;
+    cluster.put("k", "v").await;
+    let leader = cluster.leading().await;
+    let deleted = Settings { keyspace: KEYSPACE, history_ms: 0, revision: REVISION_DELETED };
+    leader.update_settings(vec![deleted]).await.expect("the replica leads");
+    for (atomic, refusal) in [(true, Some(GroupError::TooStale)), (false, None)] {
+        let range =
+            DeleteRange { end: Bytes::new(), limit: 1, fence: NO_FENCE, atomic, hashing: None };
+        let mut write = cluster.request("k", "");
+        write.operations[0].change = Change::DeleteRange(range);
+        let written = leader.write(write, Instant::now() + Duration::from_secs(20)).await;
+        assert_eq!(written.err(), refusal, "atomic: {atomic}");
+    }
 }
