@@ -48,6 +48,8 @@ pub(super) const PUBLISH_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) const FORMING_STALL_MAX: Duration = Duration::from_secs(10);
 /// Interval between checks for replicas to create and maps to send.
 pub(super) const RECONCILE_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval at which the other meta voters relay the map. Long, because most nodes have it already.
+const RELAY_INTERVAL: Duration = Duration::from_secs(2);
 /// A command that takes this long to fail indicates a stalled node. A faster failure may concern
 /// one shard only.
 const STALLED_AFTER: Duration = Duration::from_secs(1);
@@ -66,9 +68,9 @@ pub struct Controller {
     pub identity_store: Arc<dyn IdentityStore>,
     /// Initial replicas created so far. Cleared when this node loses meta leadership.
     pub created: Mutex<BTreeSet<u64>>,
-    /// Start count and map epoch that each node last acknowledged. Cleared likewise.
+    /// Start count and map epoch that each node last acknowledged.
     pub acked_maps: Mutex<BTreeMap<u64, (u64, u64)>>,
-    /// Observed state of nodes and shards. Cleared likewise.
+    /// Observed state of nodes and shards. Cleared when this node loses meta leadership.
     pub observed: Mutex<ObservedState>,
     /// Failpoints between control plane steps.
     pub failpoints: Failpoints,
@@ -205,11 +207,12 @@ impl Controller {
     }
 
     /// Refreshes the cached map from the local meta replica. On the controller, also creates
-    /// initial replicas and distributes the map.
+    /// initial replicas and distributes the map. The other meta voters relay it.
     pub async fn reconcile(&self, stop: CancellationToken) {
         let (mut sending, mut in_flight) = (FuturesUnordered::new(), BTreeSet::new());
         // Number of replicas created, and when it last changed.
         let mut progress = (0, Instant::now());
+        let mut relayed_at = Instant::now();
         loop {
             let mut pause = std::pin::pin!(tokio::time::sleep(RECONCILE_INTERVAL));
             loop {
@@ -223,6 +226,12 @@ impl Controller {
             }
             self.learn_leaders();
             self.forget_pruned();
+            if relayed_at.elapsed() >= RELAY_INTERVAL {
+                relayed_at = Instant::now();
+                if let Some(map) = self.map_to_relay() {
+                    sending.extend(self.push_map(&map, &mut in_flight));
+                }
+            }
             let Some(records) = self.records.load_local().await else {
                 continue;
             };
@@ -233,7 +242,6 @@ impl Controller {
             let group = self.host.group(META_SHARD);
             if group.is_none_or(|group| group.status().state != RaftRole::Leader) {
                 self.created.lock().clear();
-                self.acked_maps.lock().clear();
                 progress = (0, Instant::now());
                 continue;
             }
@@ -243,12 +251,28 @@ impl Controller {
             }
             self.form_shards(&records.map, progress.1.elapsed() >= FORMING_STALL_MAX).await;
             self.refresh_addresses(&records.map).await;
-            // At most one map in flight per node, so that a distant or hung node gets no
-            // duplicates.
-            let stale = self.stale_nodes(&records.map).into_iter();
-            let stale: Vec<_> = stale.filter(|(node, _)| in_flight.insert(*node)).collect();
-            sending.extend(self.send_map(&records.map, stale, COMMAND_TIMEOUT));
+            sending.extend(self.push_map(&records.map, &mut in_flight));
         }
+    }
+
+    /// Returns the cached map on a meta voter other than the controller. A node that is cut off
+    /// from the controller alone still leads shards, and gets new maps only from these voters.
+    fn map_to_relay(&self) -> Option<v1::ShardMap> {
+        let (map, (_, local_id)) = (self.map.current()?, self.identity_store.identity()?);
+        let votes = map.meta().voters().any(|voter| voter.node == local_id);
+        (votes && !self.leads_meta()).then(|| map.to_proto())
+    }
+
+    /// Sends the map to the nodes that lack it. At most one map is in flight per node, so that a
+    /// distant or hung node gets no duplicates.
+    fn push_map<'a>(
+        &'a self,
+        map: &v1::ShardMap,
+        in_flight: &mut BTreeSet<u64>,
+    ) -> Vec<BoxFuture<'a, u64>> {
+        let stale = self.stale_nodes(map).into_iter();
+        let stale = stale.filter(|(node, _)| in_flight.insert(*node)).collect();
+        self.send_map(map, stale, COMMAND_TIMEOUT)
     }
 
     /// Disconnects the nodes that were pruned from the map.

@@ -70,7 +70,7 @@ impl Controller {
         self.broadcast_map(&map, PUBLISH_TIMEOUT).await;
         let is_reachable = |node: u64| {
             let age = self.commands.since_contact(NodeId(node));
-            // A node that only others reach can still lead shards, and gets no new maps.
+            // A node that only others reach can still lead shards, and gets new maps late.
             age.is_some_and(|age| age < UNREACHABLE_AFTER)
                 || self.observed.lock().may_have_contact(node, Instant::now())
         };

@@ -285,6 +285,27 @@ async fn map_in_flight_is_not_resent() {
 }
 
 #[tokio::test]
+async fn meta_voter_relays_the_map() {
+    let mut map = first_map();
+    let (controller, peers) = start(map.clone()).await;
+    // Another node is the controller, and may be cut off from n2.
+    controller.host.shutdown().await;
+    map.epoch += 1;
+    map.shards[0].replicas.extend([testing::voter(2, 3), testing::voter(3, 4)]);
+    controller.map.update_from_proto(&map).expect("a valid map");
+    let relayed = async {
+        while peers.maps.load(Ordering::SeqCst) == 0 {
+            sleep(RECONCILE_INTERVAL).await
+        }
+    };
+    let relayed = timeout(Duration::from_secs(20), relayed);
+    tokio::select! {
+        () = controller.reconcile(CancellationToken::new()) => panic!("the loop never ends"),
+        relayed = relayed => relayed.expect("n1 sends the map to n2"),
+    }
+}
+
+#[tokio::test]
 async fn hung_node_blocks_only_its_own_shards() {
     let (controller, _) = start(first_map()).await;
     let joining = async |shard: usize| {
