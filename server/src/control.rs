@@ -27,7 +27,7 @@ mod reconcile;
 mod testing;
 
 pub use bootstrap::{InitError, InitOptions, join_cluster, plan_and_adopt};
-pub use controller::Controller;
+pub use controller::{AckedMap, Controller};
 pub use failpoints::{Failpoint, Failpoints};
 pub use interfaces::{CommandError, CommandTarget, IdentityStore, PeerCommands};
 pub use observed::{BalancerSettings, ObservedState};

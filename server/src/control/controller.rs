@@ -54,6 +54,16 @@ const RELAY_INTERVAL: Duration = Duration::from_secs(2);
 /// one shard only.
 const STALLED_AFTER: Duration = Duration::from_secs(1);
 
+/// The last map that a node acknowledged.
+#[derive(Debug, Clone, Default)]
+pub struct AckedMap {
+    /// The node's start count at that time.
+    pub(super) start: u64,
+    epoch: u64,
+    /// Names by keyspace id.
+    pub(super) keyspaces: Arc<BTreeMap<u32, String>>,
+}
+
 /// Control plane of one node. Its control loops act only while the node leads the meta group.
 pub struct Controller {
     /// Creates and hosts replicas.
@@ -68,8 +78,8 @@ pub struct Controller {
     pub identity_store: Arc<dyn IdentityStore>,
     /// Initial replicas created so far. Cleared when this node loses meta leadership.
     pub created: Mutex<BTreeSet<u64>>,
-    /// Start count and map epoch that each node last acknowledged.
-    pub acked_maps: Mutex<BTreeMap<u64, (u64, u64)>>,
+    /// The map that each node last acknowledged.
+    pub acked_maps: Mutex<BTreeMap<u64, AckedMap>>,
     /// Observed state of nodes and shards. Cleared when this node loses meta leadership.
     pub observed: Mutex<ObservedState>,
     /// Failpoints between control plane steps.
@@ -444,7 +454,8 @@ impl Controller {
         let acked_maps = self.acked_maps.lock();
         let nodes = map.nodes.iter().map(|node| node.id).filter(|id| Some(*id) != local_id);
         let nodes = nodes.filter_map(|id| Some((id, *starts.get(&id)?)));
-        nodes.filter(|(id, start)| acked_maps.get(id) != Some(&(*start, map.epoch))).collect()
+        let acked = |id: &u64| acked_maps.get(id).map(|acked| (acked.start, acked.epoch));
+        nodes.filter(|(id, start)| acked(id) != Some((*start, map.epoch))).collect()
     }
 
     /// Sends the map to `nodes`. Each future yields its node id, even on failure.
@@ -458,7 +469,10 @@ impl Controller {
             return Vec::new();
         }
         let (epoch, bytes) = (map.epoch, Bytes::from(map.encode_to_vec()));
+        let names = map.keyspaces.iter().map(|keyspace| (keyspace.id, keyspace.name.clone()));
+        let keyspaces: Arc<BTreeMap<u32, String>> = Arc::new(names.collect());
         let send_map = nodes.into_iter().map(|(id, start)| {
+            let sent = AckedMap { start, epoch, keyspaces: keyspaces.clone() };
             let kind = Kind::Map(bytes.clone());
             let call = self.commands.command(CommandTarget::Node(NodeId(id)), kind, timeout);
             async move {
@@ -466,7 +480,9 @@ impl Controller {
                     let mut acked_maps = self.acked_maps.lock();
                     // An older map may still be in flight.
                     let acked = acked_maps.entry(id).or_default();
-                    *acked = (start, epoch).max(*acked);
+                    if (acked.start, acked.epoch) < (start, epoch) {
+                        *acked = sent;
+                    }
                 }
                 id
             }

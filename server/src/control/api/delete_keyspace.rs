@@ -59,27 +59,35 @@ impl Controller {
         self.keyspace_reply(map, deleted, request.validate_only, why).await
     }
 
-    /// Ensures that all reachable nodes know which keyspaces are deleted. A stale node would send
-    /// writes for a new keyspace to the deleted one of the same name, where they would be lost. The
-    /// error is retryable.
+    /// Sends the map to the nodes that lack it, if a deletion is pending. The error is retryable.
     pub(in crate::control) async fn publish_deletions(&self) -> Result<(), peer::CommandDone> {
         let map = self.records.load().await.map_err(|error| self.reply(Err(error)))?.map;
-        if map.keyspaces.iter().all(|keyspace| keyspace.revision != REVISION_DELETED) {
-            return Ok(());
+        if map.keyspaces.iter().any(|keyspace| keyspace.revision == REVISION_DELETED) {
+            self.broadcast_map(&map, PUBLISH_TIMEOUT).await;
         }
-        self.broadcast_map(&map, PUBLISH_TIMEOUT).await;
+        Ok(())
+    }
+
+    /// Returns a reachable node that may know a deleted keyspace by this name. It would send writes
+    /// for a new keyspace of that name to the deleted one, where they would be lost.
+    pub(in crate::control) fn unaware_node(&self, map: &v1::ShardMap, name: &str) -> Option<u64> {
+        let may_know_name = |node: u64, start: u64| {
+            let acked = self.acked_maps.lock().get(&node).cloned();
+            let acked = acked.filter(|acked| acked.start == start).unwrap_or_default();
+            let mut deleted = map.keyspaces.iter().filter(|it| it.revision == REVISION_DELETED);
+            // A map that the node has not acknowledged may have given the id any name.
+            deleted.any(|it| acked.keyspaces.get(&it.id).is_none_or(|known| known == name))
+        };
         let is_reachable = |node: u64| {
             let age = self.commands.since_contact(NodeId(node));
             // A node that only others reach can still lead shards, and gets new maps late.
             age.is_some_and(|age| age < UNREACHABLE_AFTER)
                 || self.observed.lock().may_have_contact(node, Instant::now())
         };
-        match self.stale_nodes(&map).into_iter().find(|(node, _)| is_reachable(*node)) {
-            None => Ok(()),
-            Some((node, _)) => {
-                Err(refused(format!("n{node} has not yet acknowledged a keyspace deletion")))
-            }
-        }
+        let mut stale = self.stale_nodes(map).into_iter();
+        let unaware =
+            stale.find(|(node, start)| may_know_name(*node, *start) && is_reachable(*node));
+        unaware.map(|(node, _)| node)
     }
 
     /// Removes a deleted, emptied keyspace from the map. Runs on the controller.

@@ -48,7 +48,7 @@ impl Controller {
         if !validate_only && let Err(refused) = self.publish_deletions().await {
             return refused;
         }
-        let mut created = None;
+        let (mut created, mut unaware) = (None, None);
         let changed = self.records.change(|map, ids| {
             let requested = requested_history(request.has_history, request.history_ms);
             let whole =
@@ -71,12 +71,20 @@ impl Controller {
                 }
                 return Err(Reason::KeyspaceExists.as_str().to_owned());
             }
+            // Check the map that this change replaces: a deletion may have been recorded just now.
+            unaware = self.unaware_node(map, &request.name).filter(|_| !validate_only);
+            if unaware.is_some() {
+                return Ok(false);
+            }
             ids.next_keyspace += 1;
             map.keyspaces.push(keyspace.clone());
             created = Some(keyspace);
             Ok(!validate_only)
         });
         let changed = changed.await;
+        if let Some(node) = unaware {
+            return refused(format!("n{node} has not yet acknowledged a keyspace deletion"));
+        }
         let why = format!("a keyspace named {} exists, with other settings", request.name);
         let map = changed.map(|records| records.map);
         self.keyspace_reply(map, created, validate_only, why).await

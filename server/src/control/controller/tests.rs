@@ -91,6 +91,8 @@ struct FakePeers {
     maps: AtomicUsize,
     /// Whether the controller has no contact with the hung node.
     cut_off: AtomicBool,
+    /// Whether the hung node executes commands for now.
+    responsive: AtomicBool,
     /// The keyspace id in each deletion that a peer has executed.
     deleted: Mutex<Vec<u32>>,
 }
@@ -132,7 +134,8 @@ impl PeerCommands for FakePeers {
             let error = CommandError { why: "not connected".to_owned(), was_sent: false };
             return std::future::ready(Err(error)).boxed();
         }
-        if to == CommandTarget::Node(NodeId(HUNG_NODE)) && !is_probe {
+        let hangs = !is_probe && !self.responsive.load(Ordering::SeqCst);
+        if to == CommandTarget::Node(NodeId(HUNG_NODE)) && hangs {
             self.maps.fetch_add(usize::from(matches!(command, Kind::Map(_))), Ordering::SeqCst);
             let error = CommandError { why: "no answer".to_owned(), was_sent: true };
             return async move {
@@ -248,7 +251,8 @@ async fn start(map: v1::ShardMap) -> (Controller, Arc<FakePeers>) {
     let group = v1::GroupStatus { shard: 2, epoch: 1, members, ..Default::default() };
     let (group, split) = (Mutex::new(group), Mutex::new(None));
     let (maps, cut_off) = (AtomicUsize::new(0), AtomicBool::new(false));
-    let peers = Arc::new(FakePeers { group, split, maps, cut_off, deleted: Mutex::default() });
+    let (responsive, deleted) = (AtomicBool::new(false), Mutex::default());
+    let peers = Arc::new(FakePeers { group, split, maps, cut_off, responsive, deleted });
     let controller = Controller {
         records: Arc::new(Records::new(host.clone(), Arc::new(WallClock), 7)),
         host,
@@ -445,6 +449,30 @@ async fn keyspace_name_is_not_reused_while_others_reach_a_stale_node() {
     assert!(create().await.error.starts_with("n2 "), "n3 reaches n2");
     report_from_n3(6_000);
     assert_eq!(create().await.error, "", "no node reaches n2");
+}
+
+#[tokio::test]
+async fn stale_node_blocks_only_the_names_that_it_may_know() {
+    let (controller, peers) = start(first_map()).await;
+    let create = async |name: &str| {
+        let request = v1::CreateKeyspaceRequest { name: name.to_owned(), ..Default::default() };
+        controller.handle_create_keyspace(request.encode_to_vec().into()).await.error
+    };
+    let delete = async |name: &str| {
+        let request = v1::DeleteKeyspaceRequest { name: name.to_owned(), ..Default::default() };
+        controller.handle_delete_keyspace(request.encode_to_vec().into()).await.error
+    };
+    peers.responsive.store(true, Ordering::SeqCst);
+    assert_eq!(create("orders").await, "");
+    assert_eq!(create("logs").await, "");
+    assert_eq!(delete("logs").await, "");
+    peers.cut_off.store(true, Ordering::SeqCst);
+    assert_eq!(delete("orders").await, "");
+    assert!(create("orders").await.starts_with("n2 "), "n2 has missed this deletion");
+    assert_eq!(create("logs").await, "", "n2 has acknowledged this deletion");
+    assert_eq!(create("users").await, "", "the name was never used");
+    assert_eq!(delete("users").await, "");
+    assert!(create("users").await.starts_with("n2 "), "n2 may have received the creation");
 }
 
 #[tokio::test]
