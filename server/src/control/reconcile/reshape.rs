@@ -397,9 +397,7 @@ impl Controller {
         let hint = self.observed.lock().leaders.get(&shard).copied();
         let shard = records.map.shards.iter().find(|it| it.id == shard)?;
         let voters = shard.replicas.iter().filter(|r| r.role() == v1::ReplicaRole::Voter);
-        let voters: Vec<u64> = voters.map(|replica| replica.node).collect();
-        let fallback = voters.get(attempt % voters.len().max(1)).copied();
-        hint.filter(|_| attempt.is_multiple_of(2)).or(fallback).map(NodeId)
+        nth_target(hint, voters.map(|replica| replica.node), attempt).map(NodeId)
     }
 
     /// Sends a command to a group's leader, following redirects.
@@ -454,6 +452,14 @@ impl Controller {
     }
 }
 
+/// Returns the node to contact: the presumed leader, then each other voter in turn. A follower can
+/// forward to a leader that the controller does not reach.
+fn nth_target(hint: Option<u64>, voters: impl Iterator<Item = u64>, attempt: usize) -> Option<u64> {
+    let others = voters.filter(|node| Some(*node) != hint);
+    let targets: Vec<u64> = hint.into_iter().chain(others).collect();
+    targets.get(attempt % targets.len().max(1)).copied()
+}
+
 /// Attaches the keyspaces' entity rules, read after the command's epoch. A merge also copies
 /// tombstones and old versions of deleted keyspaces, so these need a rule too. Any rule works,
 /// since they are never read.
@@ -479,6 +485,16 @@ fn with_rules(command: peer::Reshape, records: &RecordSet) -> peer::Reshape {
 mod tests {
     use super::*;
     use crate::control::testing;
+
+    #[test]
+    fn attempts_reach_every_voter() {
+        let targets = |hint: Option<u64>, voters: u64| -> Vec<u64> {
+            (0..4).filter_map(|attempt| nth_target(hint, 1..=voters, attempt)).collect()
+        };
+        assert_eq!(targets(Some(2), 2), [2, 1, 2, 1]);
+        assert_eq!(targets(Some(2), 3), [2, 1, 3, 2]);
+        assert_eq!(targets(None, 3), [1, 2, 3, 1]);
+    }
 
     #[test]
     fn deleted_keyspaces_get_a_rule_too() {
