@@ -201,6 +201,14 @@ impl ObservedState {
             || last.is_some_and(|last| now.duration_since(*last) < UNREACHABLE_AFTER)
     }
 
+    /// Returns the shards whose leader is unreachable, but in contact with other nodes.
+    pub(super) fn cut_off_shards(&self, now: Instant) -> BTreeSet<u64> {
+        let is_cut_off =
+            |node: u64| self.unreachable.contains_key(&node) && self.may_have_contact(node, now);
+        let cut_off = self.leaders.iter().filter(|(_, node)| is_cut_off(**node));
+        cut_off.map(|(shard, _)| *shard).collect()
+    }
+
     /// Returns a shard's load summed over its replicas, so that leader changes do not affect it.
     pub(super) fn load(&self, shard: u64) -> u64 {
         let loads = self.loads.range((shard, 0)..=(shard, u64::MAX));

@@ -45,6 +45,9 @@ pub(in crate::control) struct Reachability {
     pub(in crate::control) ineligible: BTreeMap<u64, &'static str>,
     /// Permanently lost nodes.
     pub(in crate::control) lost: BTreeSet<u64>,
+    /// Shards whose leader only other nodes reach. It keeps leading, but gets no membership
+    /// commands.
+    pub(in crate::control) cut_off: BTreeSet<u64>,
 }
 
 impl Reachability {
@@ -53,6 +56,7 @@ impl Reachability {
     fn can_proceed(&self, map: &v1::ShardMap, step: &v1::OperationMove) -> bool {
         let shard = map.shards.iter().find(|shard| shard.id == step.shard);
         !self.unreachable.contains(&step.to_node)
+            && !self.cut_off.contains(&step.shard)
             && shard.is_some_and(|shard| has_majority(shard, &self.unreachable))
     }
 
@@ -434,6 +438,10 @@ fn start_moves(records: &mut RecordSet, reach: &Reachability) {
                 step.state = OperationState::Cancelled.into();
                 step.message = format!("no majority of s{} answers", step.shard);
             }
+            continue;
+        }
+        if reach.cut_off.contains(&step.shard) {
+            // These moves use no slots, and would all run at once when the link returns.
             continue;
         }
         match start_move(records, step, reach) {

@@ -167,6 +167,7 @@ impl Controller {
         let full = observed.full.iter().map(|node| (*node, "has a disk under its reserve"));
         let reach = Reachability {
             lost,
+            cut_off: observed.cut_off_shards(now),
             unreachable: state.unreachable.keys().copied().collect(),
             ineligible: full.chain(timed_out.map(|(node, _)| (*node, "does not answer"))).collect(),
         };

@@ -411,6 +411,20 @@ fn shard_without_quorum_uses_no_move_slot() {
 }
 
 #[test]
+fn shard_with_a_cut_off_leader_uses_no_move_slot() {
+    let mut records = testing::records((1..=3).map(testing::shard), 5);
+    records.operations.moves_at_a_time = 1;
+    let moves = [planned(1, 1, 4), planned(2, 1, 4), planned(3, 1, 4)];
+    start(&mut records, spec(OperationKind::Repair, &moves));
+    let replaced =
+        |records: &RecordSet| joining(records).iter().map(|r| r.replaces).collect::<Vec<_>>();
+    assert_eq!(replaced(&records), [11], "one at a time");
+    let reach = Reachability { cut_off: BTreeSet::from([1, 2]), ..Reachability::default() };
+    assert!(advance(&mut records, &reach, NOW));
+    assert_eq!(replaced(&records), [11, 31], "the move of s2 waits for its leader");
+}
+
+#[test]
 fn no_moves_pile_up_for_a_restarting_node() {
     let mut records = testing::records((1..=8).map(testing::shard), 5);
     let moves: Vec<_> = (1..=8).map(|shard| planned(shard, 1, 4)).collect();
