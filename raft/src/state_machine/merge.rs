@@ -92,6 +92,12 @@ impl AppliedState {
             let not_data = || io::Error::other("the neighbour has an invalid data key");
             let (key_prefix, _) = key::split_data(&raw_key).ok_or_else(not_data)?;
             if prefix != key_prefix {
+                // A key's versions share a batch, and so a file. A compaction that saw a tombstone
+                // without the older versions would drop it.
+                if bytes >= INGEST_BATCH_BYTES {
+                    store.write(std::mem::take(&mut batch)).map_err(io::Error::other)?;
+                    bytes = 0;
+                }
                 prefix = key_prefix.to_vec();
                 let (keyspace, user_key) = key::decode_prefix(key_prefix).ok_or_else(not_data)?;
                 // The first release sends no rules for deleted keyspaces. Their remaining keys are
@@ -102,10 +108,6 @@ impl AppliedState {
             if in_arc {
                 bytes += raw_key.len() + stored.len();
                 batch.put(raw_key, stored);
-            }
-            if bytes >= INGEST_BATCH_BYTES {
-                store.write(std::mem::take(&mut batch)).map_err(io::Error::other)?;
-                bytes = 0;
             }
         }
         store.write(batch).map_err(io::Error::other)?;
