@@ -77,8 +77,7 @@ impl Model {
             let group = self.groups.get_mut(shard).expect("the shard is in the map");
             group.clock = group.clock.max(token.version);
         }
-        let done = token.remaining == Some(0);
-        Ok(ScanCursor { request, keyspace: keyspace.id, shards, token, done })
+        Ok(ScanCursor { request, keyspace: keyspace.id, shards, token, done: false })
     }
 
     /// Returns the next page at the scan's version.

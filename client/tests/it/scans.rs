@@ -51,6 +51,13 @@ async fn an_empty_range_is_empty_and_not_everything() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_scan_resumed_at_its_limit_is_empty() {
+    let (_cluster, kv) = filled(3).await;
+    let page = kv.scan(..).limit(1).pages().try_next().await.expect("a scan").expect("a page");
+    assert!(keys(kv.scan(..).limit(1).resume(page.resume_token).stream()).await.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
 async fn broken_scan_resumes_without_gaps_or_duplicates() {
     let (cluster, kv) = filled(30).await;
     for node in 1..=3 {

@@ -157,7 +157,8 @@ impl Scan {
             (router.admission().open_scan(ctx.origin)?, router.admission().force_reserve(0));
         let token = spec.token().clone();
         Ok(Scan {
-            done: spec.is_exhausted(),
+            // An exhausted range gets a last page too: clients take a stream without one as broken.
+            done: false,
             version: watch::Sender::new((token.version > 0).then_some(token.version)),
             token,
             prefetched: None,

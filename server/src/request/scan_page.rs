@@ -164,7 +164,7 @@ impl PageSpec {
     }
 
     /// Returns whether the range or the limit is exhausted.
-    pub(crate) fn is_exhausted(&self) -> bool {
+    fn is_exhausted(&self) -> bool {
         self.remaining.is_empty() || self.token.remaining == Some(0)
     }
 

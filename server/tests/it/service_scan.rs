@@ -167,6 +167,35 @@ async fn scan_resumes_anywhere_at_its_version_with_nothing_missing_or_twice() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn scan_with_nothing_left_ends_with_a_last_page() {
+    let nodes = Nodes::start().await;
+    fill(&nodes.one, 3).await;
+    let mut requests = vec![
+        v1::ScanRequest { prefix: "k".into(), start: "m".into(), ..scan() },
+        v1::ScanRequest {
+            keyspace: "rows".into(),
+            start: "r/2".into(),
+            end: "r/1".into(),
+            ..scan()
+        },
+    ];
+    // The first page of one exhausts the limit, that of the other the range.
+    for request in [
+        v1::ScanRequest { limit: 2, ..scan() },
+        v1::ScanRequest { start: "k0000".into(), reverse: true, page_entries: 3, ..scan() },
+    ] {
+        let first = pages(&nodes.one, request.clone()).await.unwrap().remove(0);
+        requests.push(v1::ScanRequest { resume_token: first.resume_token, ..request });
+    }
+    for request in requests {
+        let found = pages(&nodes.two, request.clone()).await.unwrap();
+        assert!(found.last().is_some_and(|page| page.done && page.version > 0), "{request:?}");
+        assert!(keys(&found).is_empty(), "{request:?}");
+    }
+    nodes.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn read_ahead_returns_each_key_once() {
     let nodes = Nodes::start().await;
     let all: Vec<_> = fill(&nodes.one, 200).await.into_keys().collect();
