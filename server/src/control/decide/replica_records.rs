@@ -200,11 +200,13 @@ pub(in crate::control) fn apply_plan(records: &mut RecordSet, constraints: &Cons
 /// Applies a change. Returns false if it is already applied or obsolete.
 pub(in crate::control) fn apply_change(records: &mut RecordSet, change: &ReplicaChange) -> bool {
     let RecordSet { map, ids, leaving, operations, .. } = records;
-    if let ReplicaChange::Epoch { shard, .. } | ReplicaChange::Voters { shard, .. } = change
+    if let ReplicaChange::Epoch { shard, .. }
+    | ReplicaChange::Voters { shard, .. }
+    | ReplicaChange::Withdraw { shard, .. } = change
         && operations.is_reshape_locked(*shard)
     {
         // The change predates the reshape. Recording an epoch without its arc would misroute
-        // requests.
+        // requests, and a group refuses a committed merge that omits one of its members.
         return false;
     }
     match *change {

@@ -191,6 +191,22 @@ fn stale_stray_report_changes_nothing() {
 }
 
 #[test]
+fn late_withdrawal_waits_for_the_end_of_a_merge() {
+    let mut records = fixture();
+    records.map.shards[1].replicas.push(replica(10, 4, v1::ReplicaRole::Learner, false));
+    records.ids.next_replica = 11;
+    let step = v1::MergeStep::Prepare.into();
+    let merge = Some(v1::ShardMerge { left: 1, right: 2, step, ..Default::default() });
+    let state = v1::OperationState::Running.into();
+    let operation = v1::ClusterOperation { id: 1, state, merge, ..Default::default() };
+    records.operations.list.push(operation);
+    let withdraw = ReplicaChange::Withdraw { shard: 1, replica: 10, node: 4, stray: false };
+    assert!(!apply_change(&mut records, &withdraw), "the merge must list every member");
+    records.operations.list.clear();
+    assert!(apply_change(&mut records, &withdraw));
+}
+
+#[test]
 fn failed_targets_are_avoided() {
     let records = fixture();
     let applied = |zone: &str, avoided| {
