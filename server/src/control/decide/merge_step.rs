@@ -176,6 +176,11 @@ fn unpaired_learners(left: &v1::Shard, right: &v1::Shard) -> Vec<(u64, u64, u64)
     [unmatched(left, right), unmatched(right, left)].concat()
 }
 
+/// Returns whether both shards have their voters, and their read replicas, on the same nodes.
+pub(super) fn are_colocated(left: &v1::Shard, right: &v1::Shard) -> bool {
+    colocation_moves(left, right).is_empty() && unpaired_learners(left, right).is_empty()
+}
+
 fn prepare(
     records: &RecordSet,
     operation: &v1::ClusterOperation,

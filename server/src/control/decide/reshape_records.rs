@@ -6,7 +6,7 @@
 use coracle_proto::{peer, v1};
 use v1::{MergeStep, OperationKind, OperationState, SplitStep};
 
-use super::merge_step::{are_neighbours, is_committed};
+use super::merge_step::{are_colocated, are_neighbours, is_committed};
 use super::operations;
 use super::reshape::{
     ATTEMPTS_MAX, PREPARE_MAX_MS, Precondition, ReshapeChange, attempt_id, find, has_open_moves,
@@ -186,6 +186,10 @@ fn apply_merge(
         }
         (ReshapeChange::Prepare, MergeStep::Gather, Some(right)) => {
             let shards = &records.map.shards;
+            // A read replica may have left since the decision.
+            if !are_colocated(&shards[left], &shards[right]) {
+                return false;
+            }
             (merge.left_epoch, merge.right_epoch) = (shards[left].epoch, shards[right].epoch);
             merge.set_step(MergeStep::Prepare);
             // The deadline is recorded so that a new controller enforces it too, as in the next

@@ -113,6 +113,25 @@ fn duplicate_colocation_is_recorded_once() {
 }
 
 #[test]
+fn stale_prepare_is_ignored_once_a_read_replica_is_unpaired() {
+    let mut world = world();
+    world.records.map.shards[1].replicas.push(replica(60, 5, ReplicaRole::Learner));
+    world.records.map.shards[2].replicas.push(replica(61, 5, ReplicaRole::Learner));
+    world.settle();
+    let id = world.merge();
+    let prepare = ReshapeChange::Prepare;
+    let decision = Action::Record(prepare.clone());
+    while next(&world.records, &world.operation(id), &world.facts()) != decision {
+        world.step(id);
+    }
+    let expected = Precondition::of(&world.operation(id));
+    world.records.map.shards[2].replicas.retain(|it| it.id != 61);
+    world.settle();
+    assert!(!apply_change(&mut world.records, id, (expected, &prepare), world.now_ms));
+    assert_eq!(world.run(id).state(), OperationState::Done);
+}
+
+#[test]
 fn attempt_ids_are_unique_and_increasing() {
     let operation = |id, attempts| v1::ClusterOperation {
         id,
