@@ -20,6 +20,8 @@ mod rollback_tests;
 mod init_tests;
 #[cfg(test)]
 mod disk_move_tests;
+#[cfg(test)]
+mod partition_tests;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

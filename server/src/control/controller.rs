@@ -50,6 +50,8 @@ pub(super) const FORMING_STALL_MAX: Duration = Duration::from_secs(10);
 pub(super) const RECONCILE_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval at which the other meta voters relay the map. Long, because most nodes have it already.
 const RELAY_INTERVAL: Duration = Duration::from_secs(2);
+/// Timeout for confirming the map to relay. Short, because the loop waits for it.
+const RELAY_READ_TIMEOUT: Duration = Duration::from_millis(500);
 /// A command that takes this long to fail indicates a stalled node. A faster failure may concern
 /// one shard only.
 const STALLED_AFTER: Duration = Duration::from_secs(1);
@@ -238,7 +240,7 @@ impl Controller {
             self.forget_pruned();
             if relayed_at.elapsed() >= RELAY_INTERVAL {
                 relayed_at = Instant::now();
-                if let Some(map) = self.map_to_relay() {
+                if let Some(map) = self.map_to_relay().await {
                     sending.extend(self.push_map(&map, &mut in_flight));
                 }
             }
@@ -265,12 +267,19 @@ impl Controller {
         }
     }
 
-    /// Returns the cached map on a meta voter other than the controller. A node that is cut off
-    /// from the controller alone still leads shards, and gets new maps only from these voters.
-    fn map_to_relay(&self) -> Option<v1::ShardMap> {
+    /// Returns the map on a meta voter other than the controller, if some node may lack it. A node
+    /// that is cut off from the controller alone still leads shards, and gets new maps only so.
+    ///
+    /// Relays nothing without a meta quorum. Most nodes may have been rolled back, and a newer map
+    /// would make them destroy the last copies of replicas that it omits.
+    async fn map_to_relay(&self) -> Option<v1::ShardMap> {
         let (map, (_, local_id)) = (self.map.current()?, self.identity_store.identity()?);
         let votes = map.meta().voters().any(|voter| voter.node == local_id);
-        (votes && !self.leads_meta()).then(|| map.to_proto())
+        if !votes || self.leads_meta() || self.stale_nodes(&map.to_proto()).is_empty() {
+            return None;
+        }
+        let confirmed = self.records.load_confirmed(Instant::now() + RELAY_READ_TIMEOUT).await;
+        confirmed.map(|records| records.map)
     }
 
     /// Sends the map to the nodes that lack it. At most one map is in flight per node, so that a

@@ -120,6 +120,12 @@ impl Records {
         self.host.group(META_SHARD).ok_or(RecordsError::NotLeader)
     }
 
+    /// Reads the latest records on any meta replica. Returns `None` unless a leader with a quorum
+    /// confirms them by `deadline`.
+    pub async fn load_confirmed(&self, deadline: Instant) -> Option<RecordSet> {
+        self.group().ok()?.read(deadline, read).await.ok()?.ok()
+    }
+
     /// Reads the possibly stale local records. Returns `None` without a meta replica or a map.
     pub async fn load_local(&self) -> Option<RecordSet> {
         let group = self.group().ok()?;

@@ -289,24 +289,14 @@ async fn map_in_flight_is_not_resent() {
 }
 
 #[tokio::test]
-async fn meta_voter_relays_the_map() {
+async fn meta_voter_relays_no_map_without_a_quorum() {
     let mut map = first_map();
-    let (controller, peers) = start(map.clone()).await;
-    // Another node is the controller, and may be cut off from n2.
+    let (controller, _) = start(map.clone()).await;
     controller.host.shutdown().await;
     map.epoch += 1;
     map.shards[0].replicas.extend([testing::voter(2, 3), testing::voter(3, 4)]);
     controller.map.update_from_proto(&map).expect("a valid map");
-    let relayed = async {
-        while peers.maps.load(Ordering::SeqCst) == 0 {
-            sleep(RECONCILE_INTERVAL).await
-        }
-    };
-    let relayed = timeout(Duration::from_secs(20), relayed);
-    tokio::select! {
-        () = controller.reconcile(CancellationToken::new()) => panic!("the loop never ends"),
-        relayed = relayed => relayed.expect("n1 sends the map to n2"),
-    }
+    assert_eq!(controller.map_to_relay().await, None);
 }
 
 #[tokio::test]
