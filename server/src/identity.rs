@@ -140,6 +140,12 @@ impl Identity {
             // Persist this first: rewriting IDENTITY erases the evidence of the copy.
             identity.starts.save(&*identity.locked.fs, dir)?;
         }
+        if identity.starts.current.start_count == 0 {
+            // Persist this first too: a start that fails would otherwise raise the count below
+            // which the peers' records are ignored.
+            identity.starts = StartHistory::beginning_after(identity.start_count);
+            identity.starts.save(&*identity.locked.fs, dir)?;
+        }
         identity.start_count = identity.start_count.max(identity.starts.current.start_count) + 1;
         identity.write()?;
         Ok(OpenedDir::Existing(identity))

@@ -126,6 +126,13 @@ impl StartHistory {
         Ok(starts)
     }
 
+    /// Creates the history of a directory that has none after start `start_count`: it comes from
+    /// the first release, or an operator removed the file to accept the data on disk.
+    pub(super) fn beginning_after(start_count: u64) -> StartHistory {
+        let current = Start { start_count, ..Start::default() };
+        StartHistory { current, lost_before: start_count + 1, ..StartHistory::default() }
+    }
+
     /// Writes the file atomically. Durable when it returns.
     pub fn save(&self, fs: &dyn Fs, dir: &Path) -> Result<(), Error> {
         let mut fields = FieldWriter::new(
@@ -164,7 +171,7 @@ impl StartHistory {
     /// ended.
     pub fn record_start(&mut self, start_count: u64, incarnation: u64, log_end: u64) {
         if self.current.start_count == 0 {
-            // This is the first start, or an operator removed the file to accept the data on disk.
+            // This is the first start.
             self.lost_before = start_count;
         } else {
             self.previous.push(Start { log_end, ..self.current });

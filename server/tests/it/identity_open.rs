@@ -8,7 +8,7 @@ use std::sync::Arc;
 use coracle_proto::v1;
 use coracle_raft::types::NodeId;
 use coracle_server::control::IdentityStore;
-use coracle_server::identity::{ClusterId, Error, FreshDir, Identity, Locking, OpenedDir};
+use coracle_server::identity::{ClusterId, Error, FreshDir, Identity, Locking, OpenedDir, Start};
 use coracle_server::node::data_dir::DataDir;
 use coracle_storage::fs::faulty::{FaultyFs, Loss};
 use coracle_storage::fs::{read_file, write_file_atomic};
@@ -272,6 +272,24 @@ fn start_proceeds_on_a_full_disk() {
     fs.set_capacity(fs.used_bytes());
     identity.record_start(7, 100).expect("a node starts on a full disk");
     assert_eq!(identity.starts().current.incarnation, 7);
+}
+
+/// A directory of the first release has no start history. Its original was upgraded, and ran as
+/// start 2.
+#[test]
+fn failed_start_does_not_hide_the_rollback_of_a_directory_without_history() {
+    let fs = adopted();
+    // This start fails before it opens the log.
+    drop(existing(open(&fs).expect("opens")));
+    let mut identity = existing(open(&fs).expect("opens"));
+    identity.record_start(7, 100).expect("a healthy disk");
+    let is_rolled_back = |start_count, log_end| {
+        let reported = Start { start_count, incarnation: 9, log_end };
+        identity.starts().detect_rollback(&[reported]).is_some()
+    };
+    assert!(is_rolled_back(2, 200));
+    assert!(!is_rolled_back(2, 100), "no batch is missing");
+    assert!(!is_rolled_back(1, 200), "starts before the history are ignored");
 }
 
 #[test]
