@@ -120,22 +120,23 @@ pub(super) fn recovering(cluster: &ClusterState) -> Vec<String> {
     texts.collect()
 }
 
-/// Finds nodes that the CLI can reach but most of their peers cannot.
+/// Finds nodes that the CLI can reach but that are cut off from most peers, in either direction.
 fn isolated(cluster: &ClusterState) -> Vec<SickNode> {
     let others = cluster.nodes.len().saturating_sub(1);
+    // Contact proves only that one of the two nodes can dial the other.
+    let reaches = |from: NodeId, to: NodeId| {
+        let mut peers = cluster.nodes[&from].peers.iter().filter(|peer| peer.node == to);
+        peers.all(|peer| peer.connected && peer.silent <= CONTACT_TIMEOUT)
+    };
     let cut_off_from = |node: NodeId| {
-        let reaches = |other: &NodeId| {
-            let peers = &cluster.nodes[other].peers;
-            peers.iter().all(|peer| peer.node != node || peer.silent <= CONTACT_TIMEOUT)
-        };
-        let cut_off = cluster.nodes.keys().filter(|other| **other != node && !reaches(other));
+        let is_linked = |other: NodeId| reaches(other, node) && reaches(node, other);
+        let cut_off = cluster.nodes.keys().filter(|other| **other != node && !is_linked(**other));
         cut_off.map(|other| format!("n{other}")).collect::<Vec<_>>()
     };
     let check_node = |node: &NodeId| {
         let cut_off = cut_off_from(*node);
         let next = format!("fix the network between n{node} and its peers");
-        let detail =
-            format!("responds to the CLI, but cannot be reached by {}", cut_off.join(", "));
+        let detail = format!("responds to the CLI, but is cut off from {}", cut_off.join(", "));
         (cut_off.len() * 2 > others)
             .then(|| SickNode::new(*node, &NodeProblem::new("isolated", detail, next)))
     };
@@ -227,7 +228,7 @@ mod tests {
         let peer = |node: u64, seconds: u64| PeerStatus {
             node: NodeId(node),
             address: String::new(),
-            connected: false,
+            connected: seconds < 3,
             silent: Duration::from_secs(seconds),
         };
         for node in [1, 2, 4] {
@@ -238,8 +239,25 @@ mod tests {
         let names: Vec<(u64, &str)> =
             health.sick_nodes.iter().map(|sick| (sick.node, sick.problem.as_str())).collect();
         assert_eq!(names, [(3, "isolated")]);
-        assert!(health.sick_nodes[0].detail.ends_with("by n1, n2, n4"), "{health:?}");
+        assert!(health.sick_nodes[0].detail.ends_with("from n1, n2, n4"), "{health:?}");
         assert_eq!(health.nodes_to_lose, 0);
+    }
+
+    #[test]
+    fn node_is_isolated_if_dialling_fails_in_one_direction() {
+        // The peers cannot dial n3, or n3 cannot dial them.
+        for failing in [[(1, 3), (2, 3), (4, 3)], [(3, 1), (3, 2), (3, 4)]] {
+            let mut cluster = cluster();
+            for (from, to) in failing {
+                let (node, address, silent) = (NodeId(to), String::new(), Duration::ZERO);
+                let status = cluster.nodes.get_mut(&NodeId(from)).expect("node responds");
+                status.peers.push(PeerStatus { node, address, connected: false, silent });
+            }
+            let sick = find(&cluster);
+            let names: Vec<(u64, &str)> =
+                sick.iter().map(|sick| (sick.node, sick.problem.as_str())).collect();
+            assert_eq!(names, [(3, "isolated")], "{failing:?}");
+        }
     }
 
     #[test]
