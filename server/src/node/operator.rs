@@ -72,8 +72,8 @@ impl Operator for NodeContext {
         })
     }
 
-    fn host(&self) -> Option<Arc<Host>> {
-        self.member().map(|member| member.host.clone())
+    fn host(&self) -> Result<Arc<Host>, Fault> {
+        self.member().map(|member| member.host.clone()).ok_or_else(self.not_serving())
     }
 
     fn partition_from(&self, nodes: BTreeSet<NodeId>) -> bool {

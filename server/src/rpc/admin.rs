@@ -50,8 +50,8 @@ pub(crate) trait Operator: Send + Sync + 'static {
     /// Sends a request about replicas or nodes to the controller. Returns the encoded response.
     async fn admin_request(&self, args: elastic::Kind, deadline: Instant) -> Result<Bytes, Fault>;
 
-    /// Returns the node's groups once it is in a cluster.
-    fn host(&self) -> Option<Arc<Host>>;
+    /// Returns the node's groups, or why it does not serve yet.
+    fn host(&self) -> Result<Arc<Host>, Fault>;
 
     /// Partitions this node from exactly `nodes`. Returns false if fault injection is disabled.
     fn partition_from(&self, nodes: BTreeSet<NodeId>) -> bool;
@@ -98,7 +98,7 @@ impl AdminService for Admin {
     ) -> Result<Response<v1::TransferLeaderResponse>, Status> {
         let args = request.into_inner();
         let shard = ShardId(args.shard);
-        let host = self.0.host().ok_or_else(not_initialized)?;
+        let host = self.0.host()?;
         let group = host.group(shard).ok_or_else(|| no_local_replica(shard))?;
         if group.status().state != RaftRole::Leader {
             let message =
@@ -119,7 +119,7 @@ impl AdminService for Admin {
         request: Request<v1::CompactShardRequest>,
     ) -> Result<Response<v1::CompactShardResponse>, Status> {
         let shard = ShardId(request.into_inner().shard);
-        let host = self.0.host().ok_or_else(not_initialized)?;
+        let host = self.0.host()?;
         let group = host.group(shard).ok_or_else(|| no_local_replica(shard))?;
         let reclaimed = host.reclaim(group).await.map_err(|error| match error {
             GroupError::Overloaded { retry_after } => {
