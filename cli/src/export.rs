@@ -234,6 +234,9 @@ fn load_state(
     let Some(path) = &export.resume else {
         return Ok(fresh);
     };
+    for output in [&dest.final_path, &dest.write_path] {
+        state::check_distinct(path, output, "the output file")?;
+    }
     let Some(stored) = state::load::<ExportState>(path)? else {
         return Ok(fresh);
     };

@@ -101,6 +101,9 @@ struct Summary {
 
 /// Runs `coracle import`.
 pub async fn run(import: Import, global: &Global, output: &Output) -> Result<(), Failure> {
+    if let (Some(path), Some(bad_file)) = (&import.resume, &import.bad_file) {
+        state::check_distinct(path, bad_file, "--bad-file")?;
+    }
     let target = resolve(global, &EnvVars::read())?;
     let client = target.client(global).await?;
     let keyspace = client.keyspace(keyspace_name(&target, import.keyspace.as_deref()));

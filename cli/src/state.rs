@@ -3,7 +3,7 @@
 
 use std::fs::{self, File};
 use std::io::Write;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use coracle_client::Client;
 use serde::Serialize;
@@ -37,6 +37,26 @@ pub fn save<T: Serialize>(path: &Path, state: &T) -> Result<(), Failure> {
         fs::rename(&temp, path)
     };
     write().map_err(|error| Failure::io("write", path, &error))
+}
+
+/// Rejects a state file that is also an output of the command, because saving the state would
+/// replace that output. `what` names the output in the error.
+pub fn check_distinct(path: &Path, output: &Path, what: &str) -> Result<(), Failure> {
+    if resolved(path) != resolved(output) {
+        return Ok(());
+    }
+    let failure = Failure::usage(format!("--resume must differ from {what}"));
+    Err(failure.next("progress needs its own file, such as --resume progress.state"))
+}
+
+/// Resolves symlinks and relative components in the path of a file that may not exist yet.
+fn resolved(path: &Path) -> PathBuf {
+    let by_directory = || -> Option<PathBuf> {
+        let absolute = std::path::absolute(path).ok()?;
+        let dir = fs::canonicalize(absolute.parent()?).ok()?;
+        Some(dir.join(absolute.file_name()?))
+    };
+    fs::canonicalize(path).ok().or_else(by_directory).unwrap_or_else(|| path.to_owned())
 }
 
 /// Returns an id that distinguishes a keyspace from others with the same name, in another cluster

@@ -179,6 +179,27 @@ fn missing_quotes_are_named() {
 }
 
 #[test]
+fn state_file_cannot_replace_an_output() {
+    let (home, endpoint) = (home(), closed_port());
+    let path = |name: &str| home.path().join(name).display().to_string();
+    fs::create_dir(path("sub")).unwrap();
+    let file = path("all.ndjson");
+    let export = ["export", file.as_str()];
+    let import = ["import", "-", "--skip-bad", "--bad-file", file.as_str()];
+    for (command, name) in [
+        (&export[..], "all.ndjson"),
+        (&export[..], "sub/../all.ndjson"),
+        (&export[..], "all.ndjson.part"),
+        (&import[..], "all.ndjson"),
+    ] {
+        let state = path(name);
+        let flags = ["--resume", state.as_str(), "--endpoints", endpoint.as_str()];
+        let stderr = text(&run(&home, &[command, &flags[..]].concat(), 2).stderr);
+        assert!(stderr.contains("--resume must differ from"), "{stderr}");
+    }
+}
+
+#[test]
 fn values_that_cannot_be_read_write_nothing() {
     let home = home();
     let missing = run(&home, &["put", "a", "@/no/such/file"], 1);
