@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use coracle_client::Page;
+use coracle_client::{Error, ErrorKind, Page};
 use futures_util::TryStreamExt;
 use serde::{Deserialize, Serialize};
 
@@ -186,17 +186,8 @@ pub async fn run(export: Export, global: &Global, output: &Output) -> Result<(),
     };
     let mut pages = scan.pages();
     loop {
-        let page = pages.try_next().await.map_err(|error| {
-            let failure = Failure::call("export", &error);
-            match (error.reason(), &run.state_file) {
-                (Some("VERSION_GONE"), Some(state_file)) => failure.next(format!(
-                    "the export's version is no longer retained: remove {} to start over",
-                    state_file.display()
-                )),
-                (_, Some(_)) => failure.next("rerun the command to resume"),
-                (_, None) => failure,
-            }
-        })?;
+        let page = pages.try_next().await;
+        let page = page.map_err(|error| scan_failure(&error, run.state_file.as_deref()))?;
         match page {
             Some(page) => run.write_page(page)?,
             None => break,
@@ -205,6 +196,22 @@ pub async fn run(export: Export, global: &Global, output: &Output) -> Result<(),
     run.finish()?;
     drop(run.progress);
     summary(&run.current, output, is_stdout)
+}
+
+/// Builds the error for a failed scan. Suggests resuming only if a rerun can succeed.
+fn scan_failure(error: &Error, state_file: Option<&Path>) -> Failure {
+    let failure = Failure::call("export", error);
+    let Some(path) = state_file else { return failure };
+    let start_over = format!("remove {} to start over", path.display());
+    match (error.reason(), error.kind()) {
+        (Some("VERSION_GONE"), _) => {
+            failure.next(format!("the export's version is no longer retained: {start_over}"))
+        }
+        // The cluster refuses the saved token, for example after the keyspace was recreated.
+        (_, ErrorKind::InvalidArgument) if path.exists() => failure.next(start_over),
+        (_, ErrorKind::InvalidArgument | ErrorKind::NotFound) => failure,
+        _ => failure.next("rerun the command to resume"),
+    }
 }
 
 /// Derives the format from the file name.

@@ -153,6 +153,30 @@ async fn admin_commands_inspect_and_change_the_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn export_does_not_suggest_a_rerun_that_cannot_succeed() {
+    let bench = Testbed::start(1).await;
+    let dir = bench.home.path();
+    let path = |name: &str| dir.join(name).display().to_string();
+    let (file, state) = (path("all.ndjson"), path("all.state"));
+    let export = ["export", file.as_str(), "-k", "orders", "--resume", state.as_str()];
+    let (_, err) = bench.expect(&export, 1).await;
+    assert!(err.contains("coracle keyspace ls"), "{err}");
+
+    bench.expect(&["keyspace", "create", "orders"], 0).await;
+    bench.expect(&["put", "a", "1", "-k", "orders"], 0).await;
+    bench.expect(&export, 0).await;
+    // Recreate the files of an interrupted export.
+    let saved = std::fs::read_to_string(&state).unwrap();
+    std::fs::write(&state, saved.replace("\"done\": true", "\"done\": false")).unwrap();
+    std::fs::rename(&file, path("all.ndjson.part")).unwrap();
+    bench.expect(&["keyspace", "delete", "orders", "--yes"], 0).await;
+    bench.expect(&["keyspace", "create", "orders"], 0).await;
+    let (_, err) = bench.expect(&export, 2).await;
+    assert!(err.contains("all.state to start over"), "{err}");
+    bench.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn import_and_export_round_trip() {
     let bench = Testbed::start(3).await;
     let dir = bench.home.path();
