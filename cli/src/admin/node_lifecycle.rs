@@ -297,8 +297,9 @@ async fn mark_gone(
     }
     confirm(target, &cluster.map.cluster_id, node, confirmed, output).await?;
     let updated = client.admin().mark_gone(node).await;
-    let what = format!("mark n{node} as gone");
-    let (updated, operation) = updated.map_err(|error| start_failure(what, &error))?;
+    let (updated, operation) = updated.map_err(|error| {
+        with_reachable_hint(start_failure(format!("mark n{node} as gone"), &error), node)
+    })?;
     if let Some(started) = operation.as_ref().filter(|_| wait) {
         let ended = wait::operation(client, started.id, global, output, |_| Ok(())).await?;
         let view = node_view(node, updated.state, Some(&ended));
@@ -320,6 +321,18 @@ async fn mark_gone(
         ),
         None => format!("n{node} is gone; it held no replicas"),
     })
+}
+
+/// Explains the controller's refusal of a node that did not answer this command. The controller
+/// counts a node as reachable for some seconds after its last contact.
+fn with_reachable_hint(failure: Failure, node: NodeId) -> Failure {
+    if failure.exit != Exit::Precondition || !failure.what.contains("is reachable") {
+        return failure;
+    }
+    failure.next(format!(
+        "if n{node} has just stopped, repeat the command in a few seconds; if it is running: \
+         coracle node decommission n{node}"
+    ))
 }
 
 /// Returns the node's shards that have no quorum among the reachable nodes.
@@ -356,4 +369,19 @@ async fn confirm(
     }
     let answer = prompt::read_answer(&format!("{what}. Type {name} to continue:"), output).await?;
     if is_match(&answer) { Ok(()) } else { Err(mismatch(&answer)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusal_of_a_node_that_just_stopped_suggests_a_retry() {
+        let hint = |what: &str| {
+            let failure = Failure::new(Exit::Precondition, what);
+            with_reachable_hint(failure, NodeId(3)).next.unwrap_or_default()
+        };
+        assert!(hint("n3 is reachable: decommission it instead").contains("in a few seconds"));
+        assert_eq!(hint("another conflict"), "");
+    }
 }
