@@ -88,6 +88,12 @@ impl Failure {
         failure.shard = error.shard();
         failure
     }
+
+    /// Creates an error for a failed admin change.
+    pub fn change(what: impl std::fmt::Display, error: &Error) -> Failure {
+        let text = format!("cannot {what}: {}", error.display_as_change());
+        Failure { what: text, ..Failure::call(what, error) }
+    }
 }
 
 /// Formats the `coracle init` command for a node count and an endpoint. The endpoint is explicit so

@@ -171,6 +171,11 @@ impl Error {
     pub fn reason(&self) -> Option<&str> {
         self.0.fault.as_ref().map(|fault| fault.reason.as_str())
     }
+
+    /// Formats the error of an admin call. `Display` speaks of a write; this speaks of a change.
+    pub fn display_as_change(&self) -> impl fmt::Display {
+        ChangeDisplay(self)
+    }
 }
 
 impl ErrorKind {
@@ -225,17 +230,39 @@ impl From<KeyspaceNameError> for Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let outcome = match self.outcome() {
+            Outcome::NotApplied => "the write was not applied",
+            Outcome::Applied => "the write was applied",
+            Outcome::Unknown => "the write may have been applied",
+        };
+        self.describe(outcome, out)
+    }
+}
+
+/// See [`Error::display_as_change`].
+struct ChangeDisplay<'a>(&'a Error);
+
+impl fmt::Display for ChangeDisplay<'_> {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let outcome = match self.0.outcome() {
+            Outcome::NotApplied => "nothing was changed",
+            Outcome::Applied => "the change was applied",
+            Outcome::Unknown => "the change may have been applied",
+        };
+        self.0.describe(outcome, out)
+    }
+}
+
+impl Error {
+    /// Writes the error's text. Includes `outcome` unless the call was a read.
+    fn describe(&self, outcome: &str, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let inner = &self.0;
         out.write_str(&inner.message)?;
         if let Some(reason) = self.reason() {
             write!(out, " ({reason})")?;
         }
         if inner.is_write {
-            match inner.outcome {
-                Outcome::NotApplied => out.write_str("; the write was not applied")?,
-                Outcome::Applied => out.write_str("; the write was applied")?,
-                Outcome::Unknown => out.write_str("; the write may have been applied")?,
-            }
+            write!(out, "; {outcome}")?;
         }
         if let Some(shard) = inner.shard {
             write!(out, ", shard {shard}")?;
@@ -272,5 +299,24 @@ impl fmt::Debug for Error {
 impl StdError for Error {
     fn source(&self) -> Option<&(dyn StdError + 'static)> {
         self.0.fault.as_ref().map(|fault| fault as &(dyn StdError + 'static))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_is_not_called_a_write() {
+        let error = |outcome, is_write| {
+            Error::from_fault(Fault::new(Reason::Conflict, "no").with_outcome(outcome), 1, is_write)
+        };
+        let refused = error(Outcome::NotApplied, true);
+        assert_eq!(refused.to_string(), "no (CONFLICT); the write was not applied");
+        assert_eq!(refused.display_as_change().to_string(), "no (CONFLICT); nothing was changed");
+        let unknown = error(Outcome::Unknown, true).display_as_change().to_string();
+        assert!(unknown.ends_with("; the change may have been applied"), "{unknown}");
+        let read = error(Outcome::NotApplied, false);
+        assert_eq!(read.display_as_change().to_string(), "no (CONFLICT)");
     }
 }

@@ -67,7 +67,7 @@ pub async fn init(init: args::Init, global: &Global, output: &Output) -> Result<
     let result = match result {
         Ok(result) => result,
         Err(error) if error.reason() == Some("ALREADY_INITIALIZED") => {
-            let failure = Failure::call("initialize the cluster", &error);
+            let failure = Failure::change("initialize the cluster", &error);
             return Err(failure.next("nothing to do: coracle status"));
         }
         Err(error) if error.outcome() == Outcome::Unknown => {
@@ -75,11 +75,11 @@ pub async fn init(init: args::Init, global: &Global, output: &Output) -> Result<
             return Err(blocker.failure(Some(&error), started.elapsed()));
         }
         Err(error) if is_starting(&error) => {
-            let failure = Failure::call("initialize the cluster", &error);
+            let failure = Failure::change("initialize the cluster", &error);
             return Err(failure
                 .next("start the nodes first with coracle server, and pass one in --endpoints"));
         }
-        Err(error) => return Err(Failure::call("initialize the cluster", &error)),
+        Err(error) => return Err(Failure::change("initialize the cluster", &error)),
     };
     for warning in &result.warnings {
         output.note(&format!("warning: {warning}"));
@@ -171,7 +171,7 @@ impl InitBlocker {
     /// Builds the error for a failed call or an expired `--timeout`.
     fn failure(&self, error: Option<&Error>, waited: Duration) -> Failure {
         let call = || match error {
-            Some(error) => Failure::call("initialize the cluster", error),
+            Some(error) => Failure::change("initialize the cluster", error),
             None => Failure::new(
                 Exit::Unreachable,
                 format!("the cluster is not initialized after {} s", waited.as_secs()),

@@ -37,7 +37,7 @@ pub async fn run(command: Keyspace, global: &Global, output: &Output) -> Result<
         Keyspace::Set { name, history, dry_run } => {
             let what = format!("change keyspace {name:?}");
             let changed = admin.set_history(&name, history, dry_run).await;
-            let view = view(changed.map_err(|error| Failure::call(what, &error))?);
+            let view = view(changed.map_err(|error| Failure::change(what, &error))?);
             output.item("Keyspace", &view, || {
                 let history = format_retention(view.history_ms);
                 let verb = if dry_run { "would keep" } else { "keeps" };
@@ -58,7 +58,7 @@ pub async fn run(command: Keyspace, global: &Global, output: &Output) -> Result<
             }
             let what = format!("delete keyspace {name:?}");
             let deleted = admin.delete_keyspace(&keyspace, dry_run).await;
-            deleted.map_err(|error| Failure::call(what, &error))?;
+            deleted.map_err(|error| Failure::change(what, &error))?;
             let view = view(keyspace);
             output.item("Keyspace", &view, || match dry_run {
                 true => format!(
@@ -105,7 +105,7 @@ pub async fn run(command: Keyspace, global: &Global, output: &Output) -> Result<
 /// Builds the error for a failed create. The usual cause is an existing keyspace with a different
 /// entity rule.
 fn create_failure(what: String, error: &Error) -> Failure {
-    let failure = Failure::call(what, error);
+    let failure = Failure::change(what, error);
     match error.reason() {
         Some("KEYSPACE_EXISTS") => failure.next(
             "coracle keyspace ls shows its settings. Its entity rule cannot be changed: choose another name, \

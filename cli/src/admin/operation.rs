@@ -244,7 +244,7 @@ async fn sole_operation(client: &Client) -> Result<OperationId, Failure> {
 
 /// Builds the error for an operation that failed to start.
 pub fn start_failure(what: String, error: &coracle_client::Error) -> Failure {
-    let failure = Failure::call(what, error);
+    let failure = Failure::change(what, error);
     match (failure.exit, &failure.next) {
         (Exit::Unknown, _) => failure.next("coracle operation ls shows whether it started"),
         (Exit::Precondition, None) => {

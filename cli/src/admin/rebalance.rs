@@ -233,7 +233,7 @@ async fn set(client: &Client, args: BalancerArgs, output: &Output) -> Result<(),
         split_pause: args.split_pause,
     };
     let balancing = client.admin().set_balancing(change).await;
-    let balancing = balancing.map_err(|error| Failure::call("configure the balancer", &error))?;
+    let balancing = balancing.map_err(|error| Failure::change("configure the balancer", &error))?;
     output.item("Balancing", &balancing_view(&balancing), || balancing_text(&balancing))
 }
 

@@ -218,7 +218,7 @@ async fn set(
     output: &Output,
 ) -> Result<(), Failure> {
     let response = client.admin().set_read_replicas(zone, learners, dry_run).await;
-    let response = response.map_err(|error| Failure::call("set the read replicas", &error))?;
+    let response = response.map_err(|error| Failure::change("set the read replicas", &error))?;
     for warning in &response.warnings {
         output.note(&format!("warning: {warning}"));
     }

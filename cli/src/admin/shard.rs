@@ -281,7 +281,7 @@ async fn compact(shard: ShardId, global: &Global, output: &Output) -> Result<(),
         let what = format!("compact shard {shard} on n{node}");
         let address = cluster.map.node(node).map(|node| node.address.as_str());
         let result = client.admin().compact_shard(address.unwrap_or_default(), shard).await;
-        let result = result.map_err(|error| Failure::call(what, &error))?;
+        let result = result.map_err(|error| Failure::change(what, &error))?;
         views.push(CompactView {
             shard: shard.0,
             node: node.0,
@@ -301,7 +301,7 @@ async fn transfer(
     let (_, client) = client(global).await?;
     let what = format!("transfer the leadership of shard {shard}");
     let leader = client.admin().transfer_leader(shard, to).await;
-    let leader = leader.map_err(|error| Failure::call(what, &error))?;
+    let leader = leader.map_err(|error| Failure::change(what, &error))?;
     let view = TransferView { shard: shard.0, leader: leader.0 };
     output.item("LeaderTransfer", &view, || format!("n{leader} now leads shard {shard}"))
 }

@@ -102,6 +102,7 @@ async fn a_node_joins_a_running_cluster() {
         assert_eq!(bench.expect(&["get", &key], 0).await.0, "x");
         let init = at_it(&["init"]).await;
         assert_eq!(init.status.code(), Some(8), "{}", text(&init.stderr));
+        assert!(text(&init.stderr).contains("; nothing was changed"), "{}", text(&init.stderr));
         let ended = node.stop(TIMEOUT).await;
         assert!(ended.is_some_and(|status| status.success()), "{ended:?}: {}", node.log_tail());
     }
