@@ -260,6 +260,9 @@ pub fn started_text(operation: &ClusterOperation) -> String {
     let moves = match (&operation.split, &operation.merge) {
         (Some(split), _) => format!("splitting shard {}", split.shard),
         (_, Some(merge)) => format!("merging shards {} and {}", merge.left, merge.right),
+        _ if operation.moves_all == 0 && !operation.transfers.is_empty() => {
+            format!("transferring {}", plural(operation.transfers.len(), "leader", "leaders"))
+        }
         _ => plural(operation.moves_all, "move", "moves"),
     };
     format!("operation {id} started: {moves}. Next: coracle operation watch {id}")

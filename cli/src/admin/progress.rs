@@ -4,15 +4,20 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use coracle_client::admin::{ClusterOperation, OperationState};
 
-use crate::output::{bytes, duration};
+use crate::output::{bytes, duration, plural};
 
 /// Formats an operation's progress: `3 of 12 moves, 40 MiB of 1.2 GiB, about 20 s left`.
 pub fn progress(operation: &ClusterOperation, now_ms: u64) -> String {
     let mut parts = Vec::new();
     let step = operation.split.as_ref().map(|split| split.step.to_string());
     parts.extend(step.or_else(|| operation.merge.as_ref().map(|merge| merge.step.to_string())));
-    if parts.is_empty() || operation.moves_all > 0 {
+    // The operation lists only the transfers that remain. They start after the last move.
+    let transfers = operation.transfers.len();
+    if (parts.is_empty() && transfers == 0) || operation.moves_all > 0 {
         parts.push(format!("{} of {} moves", operation.moves_done, operation.moves_all));
+    }
+    if transfers > 0 && operation.moves_done == operation.moves_all {
+        parts.push(format!("{} to transfer", plural(transfers, "leader", "leaders")));
     }
     let (done, total) = operation.bytes();
     if total > 0 {

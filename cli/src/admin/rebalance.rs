@@ -1,19 +1,22 @@
 //! Implements `coracle rebalance`: creates, applies and controls rebalance plans.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, IsTerminal, Read};
 use std::path::Path;
 
 use coracle_client::admin::{
     Balancing, BalancingChange, ClusterOperation, Control, Operations, Plan, PlanOptions,
+    PlannedTransfer,
 };
-use coracle_client::{Client, Error, ErrorKind};
+use coracle_client::{Client, Error, ErrorKind, NodeId, ShardId};
 use serde::Serialize;
 
 use crate::args::{Apply, BalancerArgs, Format, Global, OperationArg, Rebalance, Switch};
 use crate::failure::{Exit, Failure};
-use crate::output::{Output, bytes, duration, render};
+use crate::output::{Output, bytes, duration, plural, render};
 use crate::prompt;
 
+use super::cluster_state::ClusterState;
 use super::operation::{self, OperationView};
 use super::plan::{self, PlanView};
 use super::progress::now_ms;
@@ -152,8 +155,35 @@ pub async fn follow(
     }
     output.note(&operation::started_text(&started));
     let ended = wait::operation(client, started.id, global, output, |_| Ok(())).await?;
-    output
-        .item("Operation", &operation::view(&ended, now_ms()), || operation::finished_text(&ended))
+    let view = operation::view(&ended, now_ms());
+    output.item("Operation", &view, || operation::finished_text(&ended))?;
+    // The controller gives up transfers that keep failing, and still ends the operation as done.
+    if !started.transfers.is_empty()
+        && let Ok(cluster) = ClusterState::fetch(client).await
+    {
+        output.note(&transfers_text(&started.transfers, &cluster.leaders()));
+    }
+    Ok(())
+}
+
+/// Formats whether the shards have the leaders that the transfers planned.
+fn transfers_text(planned: &[PlannedTransfer], leaders: &BTreeMap<ShardId, NodeId>) -> String {
+    let missed: Vec<NodeId> = planned
+        .iter()
+        .filter_map(|transfer| transfer.to.filter(|to| leaders.get(&transfer.shard) != Some(to)))
+        .collect();
+    let all = plural(planned.len(), "leader", "leaders");
+    if missed.is_empty() {
+        return format!("transferred {all}");
+    }
+    let nodes: BTreeSet<NodeId> = missed.iter().copied().collect();
+    let names: Vec<String> = nodes.iter().map(|node| format!("n{node}")).collect();
+    format!(
+        "warning: {} of {all} did not move to {} as planned; coracle status shows why a node \
+         cannot lead",
+        missed.len(),
+        names.join(", ")
+    )
 }
 
 /// Checks that a plan is still current. It may still become stale before it is applied.
@@ -321,4 +351,30 @@ pub fn status_text(list: &Operations, now_ms: u64) -> String {
         }));
     }
     lines.join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::progress::progress;
+    use super::*;
+
+    #[test]
+    fn leader_transfers_are_reported_from_start_to_end() {
+        let transfer = |shard, to| PlannedTransfer {
+            shard: ShardId(shard),
+            from: Some(NodeId(1)),
+            to: Some(NodeId(to)),
+        };
+        let transfers = vec![transfer(1, 2), transfer(2, 3)];
+        let started = ClusterOperation { transfers, ..ClusterOperation::default() };
+        let text = operation::started_text(&started);
+        assert!(text.contains("started: transferring 2 leaders."), "{text}");
+        assert_eq!(progress(&started, 0), "2 leaders to transfer");
+        let mut leaders = BTreeMap::from([(ShardId(1), NodeId(2)), (ShardId(2), NodeId(1))]);
+        let text = transfers_text(&started.transfers, &leaders);
+        assert!(text.contains("1 of 2 leaders did not move to n3"), "{text}");
+        assert!(text.contains("coracle status"), "{text}");
+        leaders.insert(ShardId(2), NodeId(3));
+        assert_eq!(transfers_text(&started.transfers, &leaders), "transferred 2 leaders");
+    }
 }
