@@ -156,17 +156,15 @@ impl Health {
     /// Returns the first line of the `status` output.
     pub fn summary(&self) -> String {
         if !self.without_quorum.is_empty() {
-            let shards = self.without_quorum.len();
             return format!(
                 "Fault tolerance: lost. {} no quorum: bring nodes back",
-                plural(shards, "shard has", "shards have")
+                shards_with_verb(&self.without_quorum, "has", "have")
             );
         }
         if !self.refusing_writes.is_empty() {
-            let shards = self.refusing_writes.len();
             return format!(
                 "Fault tolerance: none for writes. {} writes at the moment",
-                plural(shards, "shard rejects", "shards reject")
+                shards_with_verb(&self.refusing_writes, "rejects", "reject")
             );
         }
         let nodes = match self.nodes_to_lose {
@@ -199,6 +197,19 @@ impl Health {
         let sick = self.sick_nodes.iter().map(SickNode::summary);
         let recovering = self.recovering.iter().map(|text| format!("recovering: {text}"));
         lists.into_iter().flatten().chain(sick).chain(recovering).collect()
+    }
+}
+
+/// Starts a sentence about shards: `16 shards and the meta group have`. The meta group is shard 0,
+/// which the cluster's shard count excludes.
+pub(super) fn shards_with_verb(ids: &[u64], one: &str, many: &str) -> String {
+    let count = ids.iter().filter(|id| **id != 0).count();
+    let shards = plural(count, "shard", "shards");
+    match (count, ids.contains(&0)) {
+        (0, true) => format!("The meta group {one}"),
+        (_, true) => format!("{shards} and the meta group {many}"),
+        (1, false) => format!("{shards} {one}"),
+        (_, false) => format!("{shards} {many}"),
     }
 }
 
@@ -360,6 +371,18 @@ pub(super) mod tests {
         let lost = of(&map, &statuses(&map, &[3, 4, 5], 1));
         assert!(lost.summary().contains("1 shard has no quorum"), "{}", lost.summary());
         assert_eq!((lost.without_leader, lost.without_quorum), (vec![], vec![1]));
+    }
+
+    #[test]
+    fn meta_group_is_not_counted_as_a_shard() {
+        for (without_quorum, expected) in [
+            (vec![0], "lost. The meta group has no quorum"),
+            (vec![0, 1, 2], "lost. 2 shards and the meta group have no quorum"),
+            (vec![1, 2], "lost. 2 shards have no quorum"),
+        ] {
+            let summary = Health { without_quorum, ..Health::default() }.summary();
+            assert!(summary.contains(expected), "{summary}");
+        }
     }
 
     #[test]

@@ -11,7 +11,7 @@ use crate::failure::{Exit, Failure};
 use crate::output::Output;
 
 use super::cluster_state::{ClusterState, voters};
-use super::health::Health;
+use super::health::{Health, shards_with_verb};
 
 /// Delay before reporting what the command is waiting for. A failover finishes sooner.
 const NOTICE_DELAY: Duration = Duration::from_secs(2);
@@ -63,7 +63,7 @@ fn quorum_loss(cluster: &ClusterState, only: Option<ShardId>) -> Option<String> 
     let what = match shards.as_slice() {
         [] => return None,
         [shard] => format!("shard {} has no quorum", shard.id),
-        shards => format!("{} shards have no quorum", shards.len()),
+        _ => format!("{} no quorum", shards_with_verb(&lost, "has", "have")),
     };
     (!names.is_empty()).then(|| format!("{what}: cannot reach {}", names.join(", ")))
 }
