@@ -139,6 +139,19 @@ fn spreadsheet_extension(file: &Path) -> Option<String> {
     ["csv", "xls", "xlsx", "ods"].contains(&extension.as_str()).then_some(extension)
 }
 
+/// Returns a note if the file's name suggests compression.
+fn compression_note(file: &Path) -> Option<String> {
+    let program = match file.extension()?.to_str()?.to_lowercase().as_str() {
+        "gz" => "gzip",
+        "bz2" => "bzip2",
+        "xz" => "xz",
+        "zst" => "zstd",
+        _ => return None,
+    };
+    let file = file.display();
+    Some(format!("writing plain text to {file}; to compress: coracle export - | {program} >{file}"))
+}
+
 /// Runs `coracle export`.
 pub async fn run(export: Export, global: &Global, output: &Output) -> Result<(), Failure> {
     let format = export.format.unwrap_or_else(|| format_of(&export.file));
@@ -151,6 +164,9 @@ pub async fn run(export: Export, global: &Global, output: &Output) -> Result<(),
     {
         output
             .note(&format!("writing ndjson to a .{extension} file; use --format tsv for a table"));
+    }
+    if let Some(note) = compression_note(&export.file) {
+        output.note(&note);
     }
     let is_stdout = export.file == Path::new("-");
     if is_stdout && export.resume.is_some() {
@@ -367,6 +383,13 @@ mod tests {
         assert_eq!(named("a.XLSX").as_deref(), Some("xlsx"));
         assert_eq!(named("a.csv").as_deref(), Some("csv"));
         assert_eq!([named("a.ndjson"), named("a.tsv"), named("-")], [None, None, None]);
+    }
+
+    #[test]
+    fn compressed_name_gets_a_note() {
+        let note = compression_note(Path::new("x.ndjson.gz")).unwrap();
+        assert!(note.ends_with("coracle export - | gzip >x.ndjson.gz"), "{note}");
+        assert_eq!(compression_note(Path::new("x.ndjson")), None);
     }
 
     #[test]

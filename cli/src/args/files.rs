@@ -89,7 +89,7 @@ pub struct Import {
     /// Save skipped records to this file
     #[arg(long, value_name = "FILE", requires = "skip_bad")]
     pub bad_file: Option<PathBuf>,
-    /// Maximum number of records
+    /// Maximum number of records, including those of earlier runs with --resume
     #[arg(long, value_name = "N")]
     pub limit: Option<u64>,
     /// Maximum number of writes in flight
@@ -99,6 +99,7 @@ pub struct Import {
 
 /// See [`super::Command::Export`].
 #[derive(Debug, Args)]
+#[command(mut_arg("encoding", |arg| arg.help("Encoding of --prefix; does not affect the output")))]
 pub struct Export {
     /// Output file, or - for standard output
     #[arg(default_value = "-")]
