@@ -29,7 +29,7 @@ use crate::admin::health::Health;
 use crate::args::{Demo, Script};
 use crate::context::{ContextEntry, Contexts, EnvVars};
 use crate::failure::{Exit, Failure};
-use crate::output::{Output, count, duration};
+use crate::output::{Output, count, duration, plural};
 
 use cluster::{ClusterSpec, LocalCluster, Node, SHARDS};
 use ledger::Ledger;
@@ -120,10 +120,11 @@ fn print_banner(demo: &Demo, cluster: &LocalCluster, screen: &Screen<'_>) {
     let zones = demo.zones.len().min(demo.nodes.into());
     let disk = if demo.in_memory { "in memory" } else { "on disk" };
     screen.line(&format!(
-        "coracle {} · demo · {} nodes in {zones} zones · {SHARDS} shards × {} replicas · {disk}",
+        "coracle {} · demo · {} in {} · {SHARDS} shards × {} · {disk}",
         env!("CARGO_PKG_VERSION"),
-        demo.nodes,
-        demo.nodes.min(3),
+        plural(demo.nodes.into(), "node", "nodes"),
+        plural(zones, "zone", "zones"),
+        plural(demo.nodes.min(3).into(), "replica", "replicas"),
     ));
     screen.line("");
     if !cluster.has_preferred_ports() {
@@ -373,12 +374,11 @@ impl Console<'_> {
         let id = self.cluster.nodes()[index].id;
         let stats = self.ledger.shards().into_iter().filter(|(_, stats)| stats.node == id);
         let led: std::collections::BTreeSet<_> = stats.map(|(shard, _)| shard).collect();
-        let shards = led.len();
+        let shards = plural(led.len(), "shard", "shards");
         let killed = self.cluster.kill(index);
         self.ledger.watch_failover(id, led, killed);
         self.cluster.reap(index).await;
-        self.screen
-            .event(&format!("killed n{id} (leader of {shards} shards under load). r restarts it"));
+        self.screen.event(&format!("killed n{id} (leader of {shards} under load). r restarts it"));
         Ok(())
     }
 

@@ -9,7 +9,7 @@ use serde::Serialize;
 use crate::args::{self, Global};
 use crate::context::{EnvVars, TIMEOUT_DEFAULT, Target, resolve};
 use crate::failure::{Exit, Failure, init_command};
-use crate::output::{Output, bytes, plural};
+use crate::output::{Output, bytes, count_of, plural};
 
 use super::client;
 use super::cluster_state::{ClusterState, STATUS_TIMEOUT};
@@ -92,7 +92,9 @@ pub async fn init(init: args::Init, global: &Global, output: &Output) -> Result<
     };
     output.item("Cluster", &view, || {
         let InitView { cluster_id, shards, replicas, .. } = &view;
-        format!("cluster {cluster_id}: {shards} shards × {replicas} replicas. Next: coracle status")
+        let shards = count_of(u64::from(*shards), "shard");
+        let replicas = count_of(u64::from(*replicas), "replica");
+        format!("cluster {cluster_id}: {shards} × {replicas}. Next: coracle status")
     })
 }
 
@@ -298,7 +300,11 @@ fn status_text(view: &StatusView) -> String {
         format!("nodes      {} of {} reachable", view.nodes_answering, view.nodes),
         match view.read_replicas {
             0 => format!("shards     {}", view.shards),
-            learners => format!("shards     {}, {learners} read replicas", view.shards),
+            learners => format!(
+                "shards     {}, {}",
+                view.shards,
+                plural(learners, "read replica", "read replicas")
+            ),
         },
         format!("keyspaces  {}", view.keyspaces),
         format!("data       {}, log {}", bytes(view.state_bytes), bytes(view.log_bytes)),
@@ -389,5 +395,7 @@ mod tests {
         assert!(!on.contains("balancing") && on.ends_with("! n2 is silent"), "{on}");
         view.is_manual = true;
         assert!(status_text(&view).contains("coracle rebalance auto on"));
+        view.read_replicas = 1;
+        assert!(status_text(&view).contains("16, 1 read replica\n"));
     }
 }

@@ -200,9 +200,11 @@ fn preview_decommission(
     output.item("NodeHolds", &view, || {
         let DryRunView { leaders, voters, learners, state_bytes, .. } = &view;
         format!(
-            "n{node} would give up {voters} voters and {learners} read replicas ({}), and \
-             the leadership of {leaders} shards",
-            bytes(*state_bytes)
+            "n{node} would give up {} and {} ({}), and the leadership of {}",
+            plural(*voters, "voter", "voters"),
+            plural(*learners, "read replica", "read replicas"),
+            bytes(*state_bytes),
+            plural(*leaders, "shard", "shards")
         )
     })
 }

@@ -244,9 +244,9 @@ async fn set(
         let location = if zone.is_empty() { "any zone".to_owned() } else { format!("zone {zone}") };
         let (created, removed) = (view.made.len(), view.removed.len());
         let verb = if dry_run { "would be" } else { "will be" };
+        let noun = if learners == 1 { "read replica" } else { "read replicas" };
         let mut lines = vec![format!(
-            "{learners} read replicas per shard in {location}: {created} {verb} created, {removed} \
-             removed"
+            "{learners} {noun} per shard in {location}: {created} {verb} created, {removed} removed"
         )];
         let name = |sign: char, change: &ChangeView| {
             format!("{sign} shard {} on n{}", change.shard, change.node)

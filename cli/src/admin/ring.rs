@@ -155,7 +155,7 @@ fn circle(ring: &RingDiagram<'_>, width: usize) -> Vec<String> {
     }
     let moving = moves(ring.map).len();
     let captions = [
-        format!("{} shards", arcs.len()),
+        crate::output::plural(arcs.len(), "shard", "shards"),
         format!("map epoch {}", ring.map.epoch),
         match moving {
             0 => "no moves".to_owned(),

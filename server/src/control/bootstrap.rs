@@ -477,7 +477,7 @@ fn warnings(plan: &v1::ShardMap, options: &InitOptions) -> Vec<String> {
     if nodes < wanted {
         let survives = (nodes - 1) / 2;
         warnings.push(format!(
-            "only {nodes} of {wanted} replicas per shard: there are {nodes} nodes, and the cluster survives the loss of {survives}"
+            "only {nodes} of {wanted} replicas per shard, one per node: the cluster survives the loss of {survives} of its nodes"
         ));
     }
     warnings
