@@ -68,6 +68,18 @@ def any_node_for_any_key(client, prefix):
     print(f"{KEYS} keys: each put through one node, read through all others, and scanned in order")
 
 
+def large_values(client, prefix):
+    """Reads 4 MiB of values in one call, a response that exceeds gRPC's default limit."""
+    keys, value = [prefix + b"%d" % number for number in range(4)], b"v" * (1 << 20)
+    for key in keys:
+        client.put(key, value)
+    batch = client.read("BatchGet", client.kv.BatchGetRequest(keys=keys))
+    expect("large values", [item.entry.value == value for item in batch.items], [True] * 4)
+    for key in keys:
+        client.delete(key)
+    print("large values: 4 of 1 MiB in one response")
+
+
 def conditions(client, key):
     """Shows compare-and-set: one of two writers wins, and the other gets the current entry."""
     kv, last = client.kv, len(client.nodes) - 1
@@ -155,6 +167,7 @@ def use(client):
     # A unique prefix allows repeated and concurrent runs.
     prefix = b"python/%d/" % secrets.randbits(63)
     any_node_for_any_key(client, prefix)
+    large_values(client, prefix + b"large/")
     conditions(client, prefix + b"condition")
     batches(client, "python-example")
     errors(client, prefix)

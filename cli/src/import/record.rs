@@ -503,6 +503,7 @@ mod tests {
     fn bad_lines_say_why_and_the_next_is_read() {
         for (line, why) in [
             ("{", "not a record"),
+            ("[{\"key\":\"a\",\"value\":\"b\"}]", "found an array"),
             ("{\"key\":\"a\"}", "value"),
             ("{\"key\":1,\"value\":\"b\"}", "key must be"),
             ("{\"key\":\"a\",\"value\":{\"base64\":\"!\"}}", "value: "),

@@ -30,6 +30,10 @@ use tonic::transport::{Channel, Endpoint, Server};
 use tonic::{Code, Request};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
+use tonic_reflection::pb::v1::ServerReflectionRequest;
+use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
+use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
+use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
 
 use crate::service_harness::{Nodes, advance_time, get, key_on, put, until};
 
@@ -360,4 +364,16 @@ async fn unread_pipeline_completes_requests_and_counts_responses() {
     assert!(ids.into_iter().eq(1..=COUNT));
     until(|| admission.in_flight() == (0, 0)).await;
     nodes.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reflection_resolves_the_type_of_error_details() {
+    let nodes = Nodes::start().await;
+    let (channel, _) = serve(&nodes).await;
+    let symbol = MessageRequest::FileContainingSymbol("google.rpc.ErrorInfo".to_owned());
+    let request = ServerReflectionRequest { host: String::new(), message_request: Some(symbol) };
+    let mut client = ServerReflectionClient::new(channel);
+    let responses = client.server_reflection_info(stream::iter([request])).await.unwrap();
+    let response = responses.into_inner().message().await.unwrap().unwrap().message_response;
+    assert!(matches!(response, Some(MessageResponse::FileDescriptorResponse(_))), "{response:?}");
 }

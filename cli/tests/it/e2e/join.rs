@@ -35,6 +35,12 @@ async fn node_without_seeds_can_be_added() {
     assert!(err.contains("no node without a cluster answers"), "{err}");
     let mut node = NodeProcess::new(NodeSpec { join: Vec::new(), ..plan });
     node.start().unwrap_or_else(|failure| panic!("{failure:?}"));
+    let client_address = node.spec().ports.client.to_string();
+    until("the peer address is suggested", TIMEOUT, async || {
+        let refused = bench.run_with(&["node", "add", &client_address], b"").await;
+        text(&refused.stderr).contains(&format!("coracle node add {address}"))
+    })
+    .await;
     // The second add finds the node already in the cluster.
     for _ in 0..2 {
         until("the node is added", TIMEOUT, async || {

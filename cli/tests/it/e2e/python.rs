@@ -25,6 +25,7 @@ async fn a_generated_client_uses_any_node_for_any_key() {
     for reason in ["TOO_LARGE", "INVALID_ARGUMENT", "CROSS_ENTITY", "UNKNOWN_KEYSPACE"] {
         printed(&format!("error {reason}: "));
     }
+    printed("large values: 4 of 1 MiB in one response");
     printed("8 threads: 200 increments, each applied once");
     printed(&format!("ok: {KEYS} keys through 3 nodes"));
     // Verify the example's writes with another client.
