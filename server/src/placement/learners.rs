@@ -260,7 +260,7 @@ impl std::fmt::Display for Shortfall {
             1 => "1 shard gets".to_owned(),
             many => format!("{many} shards get"),
         };
-        write!(f, "{scope}: {shards} fewer than {learners} read replicas")?;
+        write!(f, "{scope}: {shards} fewer read replicas than the {learners} requested")?;
         match self.zone_exists {
             true => {
                 write!(f, ": the nodes there hold the shard already, or do not answer. Add nodes")

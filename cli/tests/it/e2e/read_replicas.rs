@@ -61,7 +61,10 @@ async fn read_replica_changes_survive_a_controller_kill() {
     assert!(planned.contains("16 would be created"), "{planned}");
     assert_eq!(bench.learners().await, []);
     let (_, warned) = bench.expect(&["replica", "set", "--learners", "1", "--zone", "c"], 0).await;
-    assert!(warned.contains("zone c: 16 shards get fewer than 1 read replicas"), "{warned}");
+    assert!(
+        warned.contains("zone c: 16 shards get fewer read replicas than the 1 requested"),
+        "{warned}"
+    );
     settings_are_shown(&bench).await;
     bench.expect(&["replica", "set", "--learners", "0", "--zone", "c"], 0).await;
 

@@ -97,8 +97,8 @@ fn too_few_nodes_are_reported() {
     assert_eq!(
         messages,
         [
-            "zone c: 2 shards get fewer than 1 read replicas: the nodes there hold the shard already, or do not answer. Add nodes",
-            "zone x: 2 shards get fewer than 2 read replicas: no node is there",
+            "zone c: 2 shards get fewer read replicas than the 1 requested: the nodes there hold the shard already, or do not answer. Add nodes",
+            "zone x: 2 shards get fewer read replicas than the 2 requested: no node is there",
         ]
     );
 }
