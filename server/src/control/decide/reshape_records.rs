@@ -58,6 +58,8 @@ fn apply_one(
             (operation.cancelling, operation.message) = (true, why.clone());
             return true;
         }
+        // An operator may have cancelled since the decision.
+        ReshapeChange::Absorb { .. } if operation.cancelling => return false,
         _ => {}
     }
     match (&operation.split, &operation.merge) {

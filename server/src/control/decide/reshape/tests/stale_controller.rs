@@ -132,6 +132,23 @@ fn stale_prepare_is_ignored_once_a_read_replica_is_unpaired() {
 }
 
 #[test]
+fn stale_commit_is_ignored_after_a_cancel() {
+    let mut world = world();
+    let id = world.merge();
+    world.run_until(id, MergeStep::Freeze);
+    assert!(matches!(world.step(id), Action::Send(_)));
+    let stale = world.operation(id);
+    let commit = next(&world.records, &stale, &world.facts());
+    assert!(matches!(commit, Action::Record(ReshapeChange::Absorb { .. })), "{commit:?}");
+    let request = v1::ControlOperationRequest { id, control: OperationControl::Cancel.into() };
+    crate::control::api::admin::control(&mut world.records, &request, world.now_ms)
+        .expect("not yet committed");
+    world.assert_no_effect(id, &stale, commit);
+    assert_eq!(world.run(id).state(), OperationState::Cancelled);
+    assert_eq!((world.groups[&R].frozen_for, world.groups[&L].end), (0, HALF));
+}
+
+#[test]
 fn attempt_ids_are_unique_and_increasing() {
     let operation = |id, attempts| v1::ClusterOperation {
         id,
