@@ -263,7 +263,10 @@ impl Controller {
             }
             self.form_shards(&records.map, progress.1.elapsed() >= FORMING_STALL_MAX).await;
             self.refresh_addresses(&records.map).await;
-            sending.extend(self.push_map(&records.map, &mut in_flight));
+            // A leader keeps its role without a quorum. See `map_to_relay` for the danger.
+            if self.host.group(META_SHARD).is_some_and(|group| !group.leads_without_quorum()) {
+                sending.extend(self.push_map(&records.map, &mut in_flight));
+            }
         }
     }
 
