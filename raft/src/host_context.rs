@@ -74,8 +74,12 @@ impl HostContext {
 
     /// Returns whether the node is about to stop, or recently failed to replicate as a leader.
     pub(crate) fn declines_transfers(&self) -> bool {
-        let until = *self.declines_until.lock();
-        self.leaving.load(Ordering::Acquire) || until.is_some_and(|until| Instant::now() < until)
+        self.leaving.load(Ordering::Acquire) || self.has_resigned()
+    }
+
+    /// Returns whether the node recently failed to replicate as a leader.
+    pub(crate) fn has_resigned(&self) -> bool {
+        self.declines_until.lock().is_some_and(|until| Instant::now() < until)
     }
 
     /// Returns the start of an id range that no group has used, in this process or an earlier one.

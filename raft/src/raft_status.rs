@@ -96,6 +96,13 @@ impl RaftStatus {
         Err(GroupError::NotLeader { leader: leader.map(|location| location.node) })
     }
 
+    /// Returns the age of the latest message that a quorum has acknowledged.
+    pub(crate) fn quorum_ack_age(&self) -> Option<Duration> {
+        let metrics = self.0.borrow_watched();
+        let voters = metrics.membership_config.membership().voter_ids().count();
+        metrics.last_quorum_acked.as_ref().filter(|_| voters > 1).map(|acked| acked.elapsed())
+    }
+
     /// Returns whether no quorum has acknowledged this replica for a lease. Another leader may then
     /// exist, and local proposals may never commit.
     pub(crate) fn has_lost_quorum(&self, lease: Duration) -> bool {

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use coracle_storage::ReplicaId;
+use futures_util::future::join_all;
 use openraft::raft::VoteRequest;
 use tokio::time::Instant;
 
@@ -103,6 +104,14 @@ impl Group {
         (status.last_index > Some(committed)).then_some(progress)
     }
 
+    /// Returns whether this replica leads over a link so slow that a round trip to a quorum takes
+    /// most of a lease. A heartbeat interval explains a fifth of a lease at most; after two leases
+    /// the followers hold an election by themselves.
+    pub(crate) fn leads_over_slow_link(&self) -> bool {
+        let slow = self.timing.lease() * 3 / 5..self.timing.lease() * 2;
+        self.leads() && self.raft_status.quorum_ack_age().is_some_and(|age| slow.contains(&age))
+    }
+
     /// Returns whether a voter is receiving a snapshot and could receive entries afterwards. An
     /// election would restart that transfer.
     pub(crate) async fn awaits_snapshot(&self) -> bool {
@@ -127,15 +136,17 @@ impl Group {
         let voters: Vec<(u64, NodeId)> = members
             .filter_map(|(id, member)| (member.role == Role::Voter).then_some((id, member.node)))
             .collect();
-        let (count, mut ready) = (voters.len(), Vec::new());
-        for (id, node) in voters {
-            if id != self.replica.0 && self.may_lead(id, node, self.timing.heartbeat).await {
-                ready.push(id);
-            }
-        }
+        // The link may be saturated, so the timeout allows for a long round trip.
+        let ask = |(id, node): (u64, NodeId)| async move {
+            let timeout = self.timing.lease() * 2;
+            (id != self.replica.0 && self.may_lead(id, node, timeout).await).then_some(id)
+        };
+        let count = voters.len();
+        let asks: Vec<_> = voters.into_iter().map(ask).collect();
+        let ready: Vec<u64> = join_all(asks).await.into_iter().flatten().collect();
         // The target may lack entries and refuse. Heartbeats end anyway, so the others elect one of
         // themselves.
-        2 * ready.len() > count && self.start_transfer(ready[0]).await.is_ok()
+        2 * ready.len() > count && self.leads() && self.start_transfer(ready[0]).await.is_ok()
     }
 
     /// Returns the time within which the target or another voter will have campaigned.

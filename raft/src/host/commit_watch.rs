@@ -1,7 +1,8 @@
-//! Ends the leadership of a replica whose heartbeats reach its followers but whose entries do not.
+//! Ends the leadership of a replica whose heartbeats reach its followers, but which cannot commit
+//! in time. The heartbeats alone would prevent an election for as long as that lasts.
 //!
 //! Entries use their own connection, which a node may be unable to open, or which may lose all
-//! large packets. The heartbeats alone would prevent an election for as long as that lasts.
+//! large packets. A saturated link delays everything by just less than a lease.
 //!
 //! A leader stays while a voter catches up, however long that takes.
 
@@ -10,46 +11,84 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_storage::ReplicaId;
+use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::Host;
-use crate::group::CommitProgress;
+use crate::group::{CommitProgress, Group};
 
-/// Interval between checks of the leaders' commit indexes.
+/// Interval between checks of the leaders.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Leases without a commit after which a leader resigns: by default 5 s, the timeout of an append.
 const RESIGN_LEASES: u32 = 10;
+/// Consecutive checks that must find a leader's link slow. Fewer could be a burst.
+const SLOW_CHECKS: u32 = 3;
 /// Time for which the node then declines transfers. The controller would otherwise return the
 /// leadership immediately.
 const DECLINE_PERIOD: Duration = Duration::from_secs(60);
 
+/// What the latest checks saw of a leader.
+#[derive(Default)]
+struct Seen {
+    /// Its progress towards the pending entries, and when that was first seen.
+    waiting: Option<(CommitProgress, Instant)>,
+    /// Consecutive checks that found its link slow.
+    slow_checks: u32,
+}
+
+impl Seen {
+    async fn next(self, group: &Group) -> Seen {
+        let slow_checks = if group.leads_over_slow_link() { self.slow_checks + 1 } else { 0 };
+        let waiting = match (group.commit_progress(), self.waiting) {
+            (None, _) => None,
+            (Some(_), _) if group.awaits_snapshot().await => None,
+            (Some(progress), Some((earlier, since))) if earlier == progress => {
+                Some((progress, since))
+            }
+            (Some(progress), _) => Some((progress, Instant::now())),
+        };
+        Seen { waiting, slow_checks }
+    }
+
+    /// Returns why the leader must resign, if it must.
+    fn reason_to_resign(&self, wait_max: Duration) -> Option<&'static str> {
+        if self.waiting.is_some_and(|(_, since)| since.elapsed() >= wait_max) {
+            return Some("no entry reaches a quorum");
+        }
+        (self.slow_checks >= SLOW_CHECKS).then_some("a round trip to a quorum nearly takes a lease")
+    }
+}
+
 impl Host {
-    /// Makes leaders resign that have long committed none of their pending entries.
+    /// Returns whether a leader on this node has recently resigned, because it could not replicate.
+    pub fn has_resigned(&self) -> bool {
+        self.context.has_resigned()
+    }
+
+    /// Makes leaders resign that commit nothing, or only over a slow link.
     pub(super) async fn watch_commits(self: Arc<Self>) {
-        // Per leader: its progress, and when that was first seen.
-        let mut waiting: BTreeMap<ReplicaId, (CommitProgress, Instant)> = BTreeMap::new();
+        let mut leaders: BTreeMap<ReplicaId, Seen> = BTreeMap::new();
         let wait_max = self.context.timing.lease() * RESIGN_LEASES;
         loop {
             tokio::select! {
                 () = self.context.stop.cancelled() => return,
                 () = tokio::time::sleep(CHECK_INTERVAL) => {}
             }
-            let before = std::mem::take(&mut waiting);
-            for group in self.groups() {
-                let Some(progress) = group.commit_progress() else { continue };
-                if group.awaits_snapshot().await {
-                    continue;
-                }
-                let since = match before.get(&group.replica()) {
-                    Some((earlier, since)) if *earlier == progress => *since,
-                    _ => Instant::now(),
-                };
-                waiting.insert(group.replica(), (progress, since));
-                if since.elapsed() >= wait_max && group.resign().await {
-                    tracing::warn!(shard = %group.shard(), "no entry reaches a quorum: resigning");
-                    *self.context.declines_until.lock() = Some(Instant::now() + DECLINE_PERIOD);
-                }
+            let (mut before, mut resigning) = (std::mem::take(&mut leaders), Vec::new());
+            for group in self.groups().into_iter().filter(|group| group.leads()) {
+                let seen = before.remove(&group.replica()).unwrap_or_default().next(&group).await;
+                let reason = seen.reason_to_resign(wait_max);
+                leaders.insert(group.replica(), seen);
+                resigning.extend(reason.map(|reason| self.resign(group, reason)));
             }
+            join_all(resigning).await;
+        }
+    }
+
+    async fn resign(&self, group: Arc<Group>, reason: &'static str) {
+        if group.resign().await {
+            tracing::warn!(shard = %group.shard(), "{reason}: resigning");
+            *self.context.declines_until.lock() = Some(Instant::now() + DECLINE_PERIOD);
         }
     }
 }

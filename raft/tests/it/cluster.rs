@@ -54,7 +54,9 @@ pub(crate) struct TestNet {
     pub(crate) slow: Mutex<BTreeSet<NodeId>>,
     /// Delay of every response to an append.
     pub(crate) append_delay: Mutex<Option<Duration>>,
-    /// Nodes that respond without that delay.
+    /// A node whose requests all take this much longer.
+    pub(crate) saturated: Mutex<Option<(NodeId, Duration)>>,
+    /// Nodes that respond without the append delay.
     pub(crate) near: Mutex<BTreeSet<NodeId>>,
     /// Nodes whose clocks are out of bounds.
     pub(crate) skewed: Mutex<BTreeSet<NodeId>>,
@@ -142,6 +144,8 @@ impl Transport for TestTransport {
         let answer = host.handle_request(self.from, to.shard, to.replica, question);
         let is_delayed = lane == Lane::Appends && !self.net.near.lock().contains(&to.node);
         let delay = self.net.append_delay.lock().filter(|_| is_delayed);
+        let saturated = self.net.saturated.lock().filter(|(node, _)| *node == self.from);
+        let delay = saturated.map(|(_, delay)| delay).or(delay);
         Box::pin(async move {
             if let Some(delay) = delay {
                 tokio::time::sleep(delay).await;

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 
 use coracle_raft::apply::Outcome;
 use coracle_raft::clock::{Clock, HybridTime};
+use coracle_raft::lease::Timing;
 use coracle_raft::raft_status::RaftRole;
 use coracle_raft::types::NodeId;
 
@@ -118,6 +119,18 @@ async fn leader_that_cannot_send_entries_resigns() {
     let short = tokio::time::Instant::now() + std::time::Duration::from_secs(1);
     leader.transfer_leadership(Some(sick), short).await.expect_err("the former leader declines");
     assert_eq!(cluster.get("k0").await.as_deref(), Some(&b"v1"[..]));
+}
+
+/// Every write would otherwise take most of a lease, for as long as the link is saturated.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_on_a_saturated_link_resigns() {
+    let mut cluster = TestCluster::new().await;
+    cluster.put("k0", "v0").await;
+    let (sick, _) = cluster.leader().expect("a leader");
+    *cluster.net.saturated.lock() = Some((sick, Timing::default().lease() * 13 / 20));
+    let is_healthy = |(node, _)| node != sick;
+    until("another node leads", || cluster.leader().is_some_and(is_healthy)).await;
+    cluster.put("k0", "v1").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -33,6 +33,8 @@ struct Diagnostics {
     clock_offset_ms: i64,
     /// Whether a log sync is overdue.
     disk_stalled: bool,
+    /// Whether a leader has resigned in the last minute, because it could not replicate.
+    has_resigned: bool,
     /// The process's file handles.
     fds: Option<FdUsage>,
     /// Reason for a suspected rollback of the data directory, while unresolved.
@@ -68,6 +70,10 @@ fn problems(state: &Diagnostics) -> Vec<NodeProblem> {
         let next =
             format!("start nodes that are down, or repair the network between n{node} and them");
         found.push(problem("isolated", detail, next));
+    } else if state.has_resigned {
+        let detail = "gave up leading, because its entries reach other nodes late or never";
+        let next = format!("check the network link and load of n{node}");
+        found.push(problem("network_slow", detail.to_owned(), next));
     }
     if let Some(space) = state.space.filter(|space| space.free_bytes < state.reserve_bytes) {
         let mib = |bytes: u64| bytes >> 20;
@@ -148,6 +154,7 @@ impl NodeContext {
             reserve_bytes: self.parts.config.storage.disk_reserve_bytes,
             clock_offset_ms: self.gossip.clocks.offset_ms(),
             disk_stalled: member.as_ref().is_some_and(|member| !member.host.healthy()),
+            has_resigned: member.as_ref().is_some_and(|member| member.host.has_resigned()),
             fds: config::read_fd_usage(&*self.parts.fs),
             copy_reason: self.gossip.rollback().wait_reason(),
             nodes: nodes.len(),
@@ -213,6 +220,7 @@ mod tests {
             (Diagnostics { clock_offset_ms: 86_400_000, ..healthy() }, "clock_skew", "NTP"),
             (Diagnostics { clock_offset_ms: -100, ..healthy() }, "clock_skew", "NTP"),
             (Diagnostics { reachable: 1, ..healthy() }, "isolated", "network"),
+            (Diagnostics { has_resigned: true, ..healthy() }, "network_slow", "link"),
             (Diagnostics { fds: Some(few), ..healthy() }, "file_handles_low", "ulimit -Hn"),
             (
                 Diagnostics { copy_reason: Some("a copy".to_owned()), reachable: 1, ..healthy() },
