@@ -59,8 +59,8 @@ pub struct Sample {
     pub boot: u64,
     /// The time of the sample.
     pub now: Instant,
-    /// When the replica last passed a leadership check.
-    pub leadership_checked: Option<Instant>,
+    /// The earliest time at which the replica's last passed leadership check can have started.
+    pub passed_check_started: Option<Instant>,
     /// The Raft status.
     pub status: GroupStatus,
     /// The applied descriptor.
@@ -154,7 +154,7 @@ impl Monitor {
                     replica: group.replica().0,
                     boot,
                     now: Instant::now(),
-                    leadership_checked: cluster.failpoints.coverage.last_check(group.replica().0),
+                    passed_check_started: cluster.failpoints.coverage.last_check(group.replica().0),
                     status,
                     descriptor: group.descriptor(),
                     clock: group.clock(),
@@ -227,7 +227,7 @@ mod tests {
             replica: 11,
             boot: 1,
             now: *NOW,
-            leadership_checked: None,
+            passed_check_started: None,
             status: GroupStatus {
                 state: RaftRole::Leader,
                 term: 3,
@@ -325,7 +325,7 @@ mod tests {
             (sample.replica, sample.status.term, sample.status.leader_replica) =
                 (replica, term, Some(replica));
             sample.now = *NOW + Duration::from_millis(now_ms);
-            sample.leadership_checked = checked_ms.map(|ms| *NOW + Duration::from_millis(ms));
+            sample.passed_check_started = checked_ms.map(|ms| *NOW + Duration::from_millis(ms));
             sample
         };
         let checked = |ms| {

@@ -1,5 +1,8 @@
-//! Checks that a deposed leader passes no leadership check, by lease or by heartbeats, once its
-//! successor leads. It would serve stale reads.
+//! Checks that a deposed leader passes no leadership check, by lease or by heartbeats, that starts
+//! once its successor leads. It would serve stale reads.
+//!
+//! A check that started earlier may pass when delayed acknowledgements arrive. It serves only
+//! reads that arrived before it, and those precede all of the successor's writes.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +34,7 @@ impl Invariant for NoDeposedReads {
         }
         // The replica still leads an earlier term, so its check was made in that term.
         let is_deposed = term < newest.0;
-        let has_checked = sample.leadership_checked.is_some_and(|checked| checked > newest.1);
+        let has_checked = sample.passed_check_started.is_some_and(|started| started > newest.1);
         (is_deposed && has_checked).then(|| {
             format!("replica {} of term {term} passed one during term {}", sample.replica, newest.0)
         })

@@ -56,7 +56,7 @@ impl Coverage {
         self.0.lock().tracker.last_ack.get(&shard).copied()
     }
 
-    /// Returns when a replica last passed a leadership check.
+    /// Returns the earliest possible start of a replica's last passed leadership check.
     pub fn last_check(&self, replica: u64) -> Option<Instant> {
         self.0.lock().tracker.last_check.get(&replica).copied()
     }
