@@ -139,6 +139,8 @@ pub struct Nemesis<'a> {
     /// The machine whose clock has been wrong since before its first boot. No other clock jumps
     /// meanwhile, because a majority of wrong clocks cannot be tolerated.
     wrong_clock: Cell<Option<usize>>,
+    /// Recent corrections: the machine, its clock's error before, and the time.
+    corrections: RefCell<Vec<(usize, i64, Instant)>>,
     /// Whether new faults are suspended, so that a rolled-back node can reach all its peers.
     suspended: Cell<bool>,
     /// Failures that no injected fault explains.
@@ -180,6 +182,7 @@ impl<'a> Nemesis<'a> {
             claimed: RefCell::default(),
             stalled: RefCell::default(),
             wrong_clock: Cell::new((0..cluster.len()).find(|at| is_skewed(cluster, *at))),
+            corrections: RefCell::default(),
             suspended: Cell::new(false),
             unexplained: RefCell::default(),
         }

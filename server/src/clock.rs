@@ -69,7 +69,12 @@ const ADOPT_LEAD_MS: u64 = 4 * CLOCK_BOUND.as_millis() as u64;
 /// only the node with the wrong clock finds itself out of bounds. If the clocks split into two
 /// halves, the half that is much closer to the last agreed time, extrapolated monotonically, wins.
 /// Otherwise the median is the midpoint, and both halves refuse writes once they are two bounds
-/// apart.
+/// apart. If no majority is near the median, a clock that is much closer to the last agreed time
+/// wins too.
+///
+/// A corrected clock counts as wrong until its old samples are gone: for one second, or up to
+/// ten if its node is unreachable. A clock that jumps to the same wrong time
+/// meanwhile can form a majority with it.
 ///
 /// Once the shard map is known, only clocks of nodes with a voter count
 /// ([`PeerClocks::set_voters`]). No number of new nodes can then stop a cluster, and none gets a
@@ -376,27 +381,41 @@ impl ClockState {
         }
         offsets.extend(self.self_is_voting().then_some(0));
         let (low, high) = middle(&mut offsets);
-        let spread = low.abs_diff(high);
-        let agree = spread <= 2 * millis(CLOCK_BOUND);
-        let winner = match self.agreed {
-            Some((since, agreed_ms)) if !agree => {
-                let elapsed = now.saturating_duration_since(since);
-                let expected = difference(agreed_ms.saturating_add(millis(elapsed)), local_ms);
-                let nearer =
-                    if expected.abs_diff(low) <= expected.abs_diff(high) { low } else { high };
-                let deviation =
-                    expected.abs_diff(nearer).saturating_add(millis(elapsed / DRIFT_DIVISOR));
-                (deviation <= spread / 4).then_some(nearer)
-            }
-            _ => None,
+        let (agree, median) = (is_near(low, high), midpoint(low, high));
+        let supporters = offsets.iter().filter(|offset| is_near(**offset, median)).count();
+        let winner = if !agree {
+            self.nearest_to_agreed(now, local_ms, &[low, high], |_| low.abs_diff(high))
+        } else if 2 * supporters <= offsets.len() {
+            // The median may be a wrong clock between a correct one and an outdated sample.
+            self.nearest_to_agreed(now, local_ms, &offsets, |nearest| nearest.abs_diff(median))
+                .filter(|nearest| !is_near(*nearest, median))
+        } else {
+            None
         };
-        let wall_ms = local_ms.saturating_add_signed(winner.unwrap_or_else(|| midpoint(low, high)));
+        let wall_ms = local_ms.saturating_add_signed(winner.unwrap_or(median));
         if agree || winner.is_some() {
             // Refresh it during a disagreement too, or the drift allowance would eventually make
             // the result inconclusive.
             self.agreed = Some((now, wall_ms));
         }
         Some(Median { at: now, wall_ms, conclusive: agree || winner.is_some() })
+    }
+
+    /// Returns the offset nearest to the last agreed time, if it deviates from that time by at most
+    /// a quarter of `spread`, its distance from the competing clock.
+    fn nearest_to_agreed(
+        &self,
+        now: Instant,
+        local_ms: u64,
+        offsets: &[i64],
+        spread: impl FnOnce(i64) -> u64,
+    ) -> Option<i64> {
+        let (since, agreed_ms) = self.agreed?;
+        let elapsed = now.saturating_duration_since(since);
+        let expected = difference(agreed_ms.saturating_add(millis(elapsed)), local_ms);
+        let nearest = offsets.iter().copied().min_by_key(|offset| expected.abs_diff(*offset))?;
+        let deviation = expected.abs_diff(nearest).saturating_add(millis(elapsed / DRIFT_DIVISOR));
+        (deviation <= spread(nearest) / 4).then_some(nearest)
     }
 
     /// Returns the best estimate of wall time: the local clock, unless it is outvoted or has jumped
@@ -483,6 +502,11 @@ impl Sample {
 fn difference(left: u64, right: u64) -> i64 {
     let difference = i128::from(left) - i128::from(right);
     difference.clamp(i128::from(i64::MIN), i128::from(i64::MAX)) as i64
+}
+
+/// Returns whether two clocks can both be within the clock bound of one time.
+fn is_near(left_ms: i64, right_ms: i64) -> bool {
+    left_ms.abs_diff(right_ms) <= 2 * millis(CLOCK_BOUND)
 }
 
 /// Returns the two middle values; they are equal for an odd count.

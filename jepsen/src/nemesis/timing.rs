@@ -1,5 +1,8 @@
 //! Injects timing faults: wall clocks that are wrong from the start or jump, and disk stalls.
 
+use std::time::Duration;
+
+use coracle_proto::limits::CLOCK_BOUND;
 use tokio::time::Instant;
 
 use super::{Fault, Injector, Mix};
@@ -9,6 +12,9 @@ use crate::situation::Situation;
 
 /// Possible initial clock errors, from barely detectable to a day.
 const INITIAL_SKEWS_MS: [i64; 3] = [2_000, 3_600_000, 86_400_000];
+
+/// Time for which a node may use an old sample of a peer's clock.
+const SAMPLE_AGE_MAX: Duration = Duration::from_secs(10);
 
 /// Skews one clock before the cluster starts, in a third of the runs with clock faults.
 pub fn skew_initial_clock(cluster: &SimCluster, mix: &Mix, seed: u64) {
@@ -28,7 +34,7 @@ impl Injector<'_> {
         self.count("clock wrong from the start");
         self.pause(0, 15_000, end).await;
         self.trace.event(format_args!("the clock of n{} is corrected", at + 1));
-        self.cluster.clock(at).correct();
+        self.correct_clock(at);
         self.wrong_clock.set(None);
     }
 
@@ -45,12 +51,34 @@ impl Injector<'_> {
             let max_ms = [50, 400, 3_000, 60_000][self.below(4) as usize];
             let by_ms = 1 + self.below(max_ms) as i64;
             let by_ms = if self.one_in(2) { -by_ms } else { by_ms };
+            if self.repeats_recent_error(at, self.cluster.clock(at).error_ms() + by_ms) {
+                continue;
+            }
             self.count("clock jump");
             self.trace.event(format_args!("the clock of n{} jumps by {by_ms} ms", at + 1));
             self.cluster.clock(at).jump(by_ms);
             self.pause(200, 4_000, end).await;
-            self.cluster.clock(at).correct();
+            self.correct_clock(at);
         }
+    }
+
+    fn correct_clock(&self, at: usize) {
+        let clock = self.cluster.clock(at);
+        self.corrections.borrow_mut().push((at, clock.error_ms(), Instant::now()));
+        clock.correct();
+    }
+
+    /// Returns whether a clock with this error would agree with old samples of another wrong clock.
+    /// The two could form a majority, which cannot be tolerated.
+    fn repeats_recent_error(&self, at: usize, error_ms: i64) -> bool {
+        let bound_ms = CLOCK_BOUND.as_millis() as u64;
+        let mut corrections = self.corrections.borrow_mut();
+        corrections.retain(|(.., corrected_at)| corrected_at.elapsed() <= SAMPLE_AGE_MAX);
+        corrections.iter().any(|(other, old_ms, _)| {
+            let are_wrong = error_ms.unsigned_abs().min(old_ms.unsigned_abs()) > bound_ms;
+            // Clocks agree within two bounds; the third covers the delay of a sample.
+            *other != at && are_wrong && error_ms.abs_diff(*old_ms) <= 3 * bound_ms
+        })
     }
 
     /// Stalls disks until `end`.

@@ -72,6 +72,22 @@ fn node_detects_its_own_clock_jump() {
 }
 
 #[test]
+fn clock_between_a_correct_one_and_an_outdated_sample_is_wrong() {
+    // Either this node's clock jumps or a peer's.
+    for (local_jump_ms, peer_jump_ms) in [(37_000, 0), (0, 37_000)] {
+        let (wall, clocks, start) = pair(3_600_000);
+        clocks.record_at(start, NodeId(3), START);
+        assert_eq!(clocks.timestamp_ms_at(start, BOUND), Ok(START));
+        let now = start + Duration::from_millis(200);
+        wall.0.store(START + 200 + local_jump_ms, Ordering::SeqCst);
+        clocks.record_at(now, NodeId(2), START + 200);
+        clocks.record_at(now, NodeId(3), START + 200 + peer_jump_ms);
+        assert_eq!(clocks.offset_ms_at(now), local_jump_ms as i64);
+        assert_eq!(clocks.cluster_ms_at(now), START + 200);
+    }
+}
+
+#[test]
 fn the_bound_itself_is_allowed() {
     assert_eq!(check_bound(500, BOUND), Ok(()));
     assert_eq!(check_bound(-500, BOUND), Ok(()));
