@@ -10,6 +10,7 @@ mod monotonic_epochs;
 mod leader_completeness;
 mod learners_never_vote;
 mod log_is_bounded;
+mod log_is_intact;
 mod maps_agree;
 mod distinct_voters;
 mod no_replica_fails;
@@ -33,6 +34,7 @@ use distinct_voters::DistinctVoters;
 use leader_agreement::LeaderAgreement;
 use leader_completeness::LeaderCompleteness;
 use learners_never_vote::LearnersNeverVote;
+use log_is_intact::LogIsIntact;
 use maps_agree::MapsAgree;
 use monotonic_applied::MonotonicApplied;
 use monotonic_epochs::MonotonicEpochs;
@@ -69,8 +71,12 @@ pub struct Sample {
     pub clock: u64,
     /// Whether its node has a reason to stop.
     pub node_may_stop: bool,
-    /// Whether the replica is under the vote embargo.
+    /// Whether the replica reports a vote embargo.
     pub is_under_embargo: bool,
+    /// Whether its node started less than one lease ago.
+    pub is_in_first_lease: bool,
+    /// The first boot of the machine on its current disk.
+    pub disk_since_boot: u64,
     /// Whether its disk was rolled back and no candidate can get its vote.
     pub cannot_vote: bool,
 }
@@ -90,6 +96,7 @@ pub struct Monitor {
     violations: Vec<String>,
     elections: OneLeaderPerTerm,
     maps: MapsAgree,
+    logs: LogIsIntact,
 }
 
 impl Default for Monitor {
@@ -115,6 +122,7 @@ impl Default for Monitor {
             violations: Vec::new(),
             elections: OneLeaderPerTerm::default(),
             maps: MapsAgree::default(),
+            logs: LogIsIntact::default(),
         }
     }
 }
@@ -141,6 +149,7 @@ impl Monitor {
             let is_accepted = || running.status().peers.iter().any(|peer| peer.connected);
             let is_isolated = is_rolled_back && !is_accepted();
             self.violations.extend(log_is_bounded::check(node, &host.log_stats()));
+            self.violations.extend(self.logs.sample(node, boot, &running));
             for group in host.groups() {
                 let (shard, status) = (group.shard().0, group.status());
                 let is_under_embargo = group.is_under_embargo();
@@ -160,6 +169,8 @@ impl Monitor {
                     clock: group.clock(),
                     node_may_stop,
                     is_under_embargo,
+                    is_in_first_lease: cluster.is_in_first_lease(node),
+                    disk_since_boot: cluster.disk_since_boot(node),
                     cannot_vote: is_isolated || (is_rolled_back && is_under_embargo),
                 });
             }
@@ -245,6 +256,8 @@ mod tests {
             clock: 100,
             node_may_stop: false,
             is_under_embargo: false,
+            is_in_first_lease: false,
+            disk_since_boot: 0,
             cannot_vote: false,
         }
     }
@@ -352,6 +365,19 @@ mod tests {
         );
         let voted = violations(&[at(3, None, true), at(4, None, true)]);
         assert!(voted.len() == 1 && voted[0].contains("grants no vote"), "{voted:?}");
+    }
+
+    #[test]
+    fn restarted_replica_must_not_lead_even_if_it_reports_no_embargo() {
+        let leads_in_first_lease = |boot, disk_since_boot| {
+            let restarted = Sample { boot, disk_since_boot, is_in_first_lease: true, ..good() };
+            let mut elected = restarted.clone();
+            elected.status.term += 1;
+            violations(&[good(), restarted, elected]).iter().any(|one| one.contains("no vote"))
+        };
+        assert!(leads_in_first_lease(2, 0));
+        assert!(!leads_in_first_lease(1, 0), "the replica is new");
+        assert!(!leads_in_first_lease(2, 2), "the replica may be new on this disk");
     }
 
     #[test]

@@ -96,6 +96,8 @@ struct MachineState {
     disk: SimDisk,
     clock: SimClock,
     boots: u64,
+    /// When the latest boot began.
+    booted_at: Instant,
     /// Number of the first boot after the last disk replacement; 0 for the original disk.
     boot_after_swap: u64,
     running: Option<Running>,
@@ -160,6 +162,17 @@ impl SimCluster {
     /// Returns a machine's boot count.
     pub fn boots(&self, at: usize) -> u64 {
         self.machines[at].borrow().boots
+    }
+
+    /// Returns whether a machine's latest boot began less than one lease ago.
+    pub fn is_in_first_lease(&self, at: usize) -> bool {
+        let [.., lease_ms] = self.settings.raft_ms;
+        self.machines[at].borrow().booted_at.elapsed() < Duration::from_millis(lease_ms)
+    }
+
+    /// Returns the number of a machine's first boot on its current disk; 0 for the original disk.
+    pub fn disk_since_boot(&self, at: usize) -> u64 {
+        self.machines[at].borrow().boot_after_swap
     }
 
     /// Returns the reason if the node on a machine has stopped itself.
@@ -228,6 +241,7 @@ impl SimCluster {
     fn prepare(&self, at: usize) -> (NodeParts, Arc<SimExec>, Arc<Mutex<Option<String>>>) {
         let mut machine = self.machines[at].borrow_mut();
         machine.boots += 1;
+        machine.booted_at = Instant::now();
         machine.files.lie_about_sync(self.settings.lying_disks);
         let fs = Arc::new(machine.files.clone());
         self.failpoints.clear_injected_errors(at);
@@ -333,6 +347,7 @@ impl MachineState {
             disk: SimDisk::new(settings.disk, rng.next_u64()),
             clock: SimClock::new(offset_ms, drift_ppm),
             boots: 0,
+            booted_at: Instant::now(),
             boot_after_swap: 0,
             running: None,
         }

@@ -9,7 +9,8 @@
 //! all nodes just after an acknowledgement, and virtual time between a batch's write and its sync.
 //! `lease-too-long` needs clients that keep reading from a partitioned leader while others write to
 //! its successor; it trusts the last leadership check, because openraft caps a longer lease.
-//! `no-embargo` also needs the voter that granted the lease to restart within it.
+//! `no-embargo` rarely causes a stale read, so the monitor looks for the early vote itself.
+//! `forgets-truncations` needs a restart after a truncation, and shows only as a damaged log.
 //! `ignores-ceilings` needs reads at future versions just before a transfer to a node whose clock
 //! is behind. `unknown-is-not-applied` needs deadlines that expire while the entry is in flight.
 //!
@@ -63,14 +64,17 @@ struct Detection {
 
 pub(super) fn run(cmd: &Mutants) -> Result<bool, String> {
     let mutants = if cmd.only.is_empty() { Mutant::ALL } else { &cmd.only };
+    let width = Mutant::ALL.iter().map(|mutant| mutant.name().len()).max().unwrap_or(0) + 1;
     if cmd.list {
-        mutants.iter().for_each(|mutant| println!("{:26}{}", mutant.name(), mutant.description()));
+        mutants
+            .iter()
+            .for_each(|mutant| println!("{:width$} {}", mutant.name(), mutant.description()));
         return Ok(true);
     }
     if !cfg!(debug_assertions) {
         return Err("release builds have no mutants: build without --release".into());
     }
-    println!("{:26} {:>5} {:>6} {:>8}  found by", "defect", "seed", "seeds", "took");
+    println!("{:width$} {:>5} {:>6} {:>8}  found by", "defect", "seed", "seeds", "took");
     let (mut missed, mut needed) = (Vec::new(), 0);
     for mutant in mutants.iter().copied() {
         let summary = sweep(cmd, cmd.seeds, Some(mutant))?.run(|_| ());
@@ -78,10 +82,10 @@ pub(super) fn run(cmd: &Mutants) -> Result<bool, String> {
         match found(&summary) {
             Some(Detection { seed, by }) => {
                 needed = needed.max(summary.reports.len() as u64);
-                println!("{:26} {seed:>5} {seeds:>6} {took:>8}  {by}", mutant.name());
+                println!("{:width$} {seed:>5} {seeds:>6} {took:>8}  {by}", mutant.name());
             }
             None => {
-                println!("{:26} {:>5} {seeds:>6} {took:>8}  NOT FOUND", mutant.name(), "-");
+                println!("{:width$} {:>5} {seeds:>6} {took:>8}  NOT FOUND", mutant.name(), "-");
                 missed.push(mutant.name());
             }
         }
