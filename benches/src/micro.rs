@@ -208,7 +208,13 @@ fn put_request(choices: &mut Generator, id: u64) -> v1::PipelineRequest {
         route: Some(v1::Route { shard: 7, shard_epoch: 1 }),
         ..Default::default()
     };
-    v1::PipelineRequest { id, timeout_ms: 1_000, needs: 0, operation: Some(Operation::Put(put)) }
+    v1::PipelineRequest {
+        id,
+        timeout_ms: 1_000,
+        needs: 0,
+        keyspace_id: 0,
+        operation: Some(Operation::Put(put)),
+    }
 }
 
 fn get_response(choices: &mut Generator, id: u64) -> v1::PipelineResponse {

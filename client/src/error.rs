@@ -55,6 +55,12 @@ pub enum ErrorKind {
     Closed,
     /// A bug in the client, the server, or something between them.
     Internal,
+    /// The credential is missing, invalid, expired or revoked.
+    Unauthenticated,
+    /// The caller or the keyspace stayed over its rate limit until the deadline.
+    RateLimited,
+    /// The keyspace is over its quota: only reads and deletes are served.
+    QuotaExceeded,
 }
 
 /// The contents of an error.
@@ -203,6 +209,9 @@ impl ErrorKind {
             | Reason::ClockOutOfBound
             | Reason::Unreachable => ErrorKind::Unavailable,
             Reason::Overloaded | Reason::WriteStalled => ErrorKind::Overloaded,
+            Reason::Unauthenticated => ErrorKind::Unauthenticated,
+            Reason::RateLimited => ErrorKind::RateLimited,
+            Reason::QuotaExceeded => ErrorKind::QuotaExceeded,
             Reason::DiskFull => ErrorKind::DiskFull,
             Reason::OutcomeUnknown | Reason::DeadlineNotApplied => ErrorKind::TimedOut,
             Reason::RetryWindowPassed => ErrorKind::RetryWindowPassed,

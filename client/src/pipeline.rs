@@ -185,7 +185,13 @@ impl Pipeline {
         let id = state.next_id;
         // Rounded up: 0 would mean the server's maximum.
         let timeout_ms = timeout.as_millis() as u64 + 1;
-        let request = PipelineRequest { id, timeout_ms, needs: 0, operation: Some(operation) };
+        let request = PipelineRequest {
+            id,
+            timeout_ms,
+            needs: 0,
+            keyspace_id: 0,
+            operation: Some(operation),
+        };
         state.queued.insert(id, Queued { queued_at: slot.queued_at, request });
         state.waiting.insert(id, sender);
         match state.stream {

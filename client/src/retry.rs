@@ -63,7 +63,7 @@ impl Failure {
             | Reason::WrongCluster => Failure::Unavailable,
             // The client has a map, so the cluster exists; this node has not received the map yet.
             Reason::NotInitialized => Failure::Unavailable,
-            Reason::Overloaded | Reason::WriteStalled => Failure::Overloaded,
+            Reason::Overloaded | Reason::WriteStalled | Reason::RateLimited => Failure::Overloaded,
             Reason::ClockOutOfBound => Failure::ClockOutOfBound,
             // The attempt's deadline passed, not necessarily the call's.
             Reason::DeadlineNotApplied => Failure::TimedOut,
@@ -80,6 +80,8 @@ impl Failure {
             | Reason::NotAllowed
             | Reason::Unsupported
             | Reason::AlreadyInitialized
+            | Reason::Unauthenticated
+            | Reason::QuotaExceeded
             | Reason::DiskFull
             | Reason::Corruption
             | Reason::Internal => Failure::Fatal,

@@ -48,3 +48,5 @@ pub mod sequences;
 pub mod cluster;
 
 pub mod features;
+
+pub mod credentials;

@@ -53,6 +53,31 @@ pub const BATCH_GET_KEYS_MAX: usize = 1_000;
 /// message. Beyond: `TOO_LARGE`; request fewer keys, or scan.
 pub const BATCH_GET_BYTES_MAX: usize = 4 * MIB;
 
+// --- access ------------------------------------------------------------------------------------
+
+/// Maximum size of the encoded policy, which is one value and goes to every node at each change.
+/// Beyond: `TOO_LARGE`.
+pub const POLICY_BYTES_MAX: usize = VALUE_BYTES_MAX;
+
+/// Maximum grants. Each new credential is matched against all of them. Beyond: `TOO_LARGE`; grant
+/// to a principal with `*`.
+pub const GRANTS_MAX: usize = 4_000;
+
+/// Maximum tokens. Larger fleets should use JWTs, which need no record. Beyond: `TOO_LARGE`.
+pub const TOKENS_MAX: usize = 1_000;
+
+/// Maximum JWT issuers, whose keys the controller fetches. Beyond: `TOO_LARGE`.
+pub const ISSUERS_MAX: usize = 16;
+
+/// Maximum rate limits and quotas, which every node reports on each second. Beyond: `TOO_LARGE`.
+pub const LIMITS_MAX: usize = 500;
+
+/// Maximum size of a bearer token: half of a request's headers. Beyond: `UNAUTHENTICATED`.
+pub const TOKEN_BYTES_MAX: usize = 8 * KIB;
+
+/// Maximum size of a principal, enough for any SPIFFE ID. Beyond: `INVALID_ARGUMENT`.
+pub const PRINCIPAL_BYTES_MAX: usize = 2 * KIB + 64;
+
 // --- scans -------------------------------------------------------------------------------------
 
 /// Maximum total of keys and values per page: large enough to amortize a page's overhead, small

@@ -180,6 +180,8 @@ reasons! {
     NoQuorum = "NO_QUORUM", Unavailable, BackOff, NotApplied;
     /// A queue or a budget is full.
     Overloaded = "OVERLOADED", ResourceExhausted, BackOff, NotApplied;
+    /// The caller or the keyspace is over its rate limit. The error says how long to wait.
+    RateLimited = "RATE_LIMITED", ResourceExhausted, BackOff, NotApplied;
     /// The state store cannot keep up with writes.
     WriteStalled = "WRITE_STALLED", ResourceExhausted, BackOff, NotApplied;
     /// The leader's clock is too far from its peers', or the request id's creation time is too far
@@ -222,7 +224,9 @@ reasons! {
     VersionGone = "VERSION_GONE", OutOfRange, Never, NotApplied;
     /// The request was planned for an outdated epoch.
     Conflict = "CONFLICT", Aborted, Never, NotApplied;
-    /// The request is not permitted, such as a write to `system` or fault injection while disabled.
+    /// The credential is missing, invalid, expired or revoked.
+    Unauthenticated = "UNAUTHENTICATED", Unauthenticated, Never, NotApplied;
+    /// The caller has no grant for the request, or nobody may make it, such as a write to `system`.
     NotAllowed = "NOT_ALLOWED", PermissionDenied, Never, NotApplied;
     /// This version does not support the request.
     Unsupported = "UNSUPPORTED", Unimplemented, Never, NotApplied;
@@ -235,6 +239,8 @@ reasons! {
     AlreadyInitialized = "ALREADY_INITIALIZED", AlreadyExists, Never, NotApplied;
     /// A voter's free disk space is below its reserve: only reads and deletes are served.
     DiskFull = "DISK_FULL", ResourceExhausted, Never, NotApplied;
+    /// The keyspace stores more than its quota: only reads and deletes are served.
+    QuotaExceeded = "QUOTA_EXCEEDED", ResourceExhausted, Never, NotApplied;
     /// Data on disk is corrupt. Metadata names the file and the offset.
     Corruption = "CORRUPTION", DataLoss, Never, Unknown;
     /// A bug in the client, the server, or something between them.

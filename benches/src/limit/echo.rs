@@ -180,7 +180,13 @@ fn frame(choices: &mut Generator, frames: FrameOptions) -> v1::PipelineRequests 
                 ..Default::default()
             }),
         };
-        v1::PipelineRequest { id, timeout_ms: 1_000, needs: 0, operation: Some(operation) }
+        v1::PipelineRequest {
+            id,
+            timeout_ms: 1_000,
+            needs: 0,
+            keyspace_id: 0,
+            operation: Some(operation),
+        }
     };
     v1::PipelineRequests { requests: (0..frames.operations as u64).map(request).collect() }
 }

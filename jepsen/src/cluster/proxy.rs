@@ -452,6 +452,7 @@ mod tests {
             id: 1,
             timeout_ms: 1,
             needs: 0,
+            keyspace_id: 0,
             operation: Some(operation),
         };
         assert!(is_write(&request(Operation::Write(Default::default()))));

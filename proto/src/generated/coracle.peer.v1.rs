@@ -195,7 +195,7 @@ pub struct ClusterCommand {
     pub call: u64,
     #[prost(
         oneof = "cluster_command::Kind",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19"
     )]
     pub kind: ::core::option::Option<cluster_command::Kind>,
 }
@@ -251,6 +251,107 @@ pub mod cluster_command {
         /// A coracle.v1.DeleteKeyspaceRequest for the controller.
         #[prost(bytes, tag = "17")]
         DeleteKeyspace(::prost::bytes::Bytes),
+        /// The controller's update of the receiver's access state. The response is an AccessReport.
+        #[prost(message, tag = "18")]
+        AccessUpdate(super::AccessUpdate),
+        /// An AccessService request for the controller.
+        #[prost(message, tag = "19")]
+        AccessCall(super::AccessCall),
+    }
+}
+/// What the controller sends every node once a second, and after each change of the policy.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AccessUpdate {
+    /// A coracle.v1.Policy; absent if the receiver has reported this revision.
+    #[prost(bytes = "bytes", optional, tag = "1")]
+    pub policy: ::core::option::Option<::prost::bytes::Bytes>,
+    /// The receiver's share of each rate limit.
+    #[prost(message, repeated, tag = "2")]
+    pub shares: ::prost::alloc::vec::Vec<LimitRate>,
+    /// Ids of the keyspaces that are above their quota. Counts only with has_quotas.
+    #[prost(uint32, repeated, tag = "3")]
+    pub over_quota: ::prost::alloc::vec::Vec<u32>,
+    /// Whether the controller has estimated the keyspaces' sizes.
+    #[prost(bool, tag = "4")]
+    pub has_quotas: bool,
+    /// Keyspaces whose size the receiver estimates.
+    #[prost(uint32, repeated, tag = "5")]
+    pub measure: ::prost::alloc::vec::Vec<u32>,
+    /// Requests the receiver's callers.
+    #[prost(bool, tag = "6")]
+    pub with_callers: bool,
+}
+/// A node's response to an AccessUpdate.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AccessReport {
+    /// A coracle.v1.NodeUsage.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub usage: ::prost::bytes::Bytes,
+    /// The recent demand for each rate limit, including what was refused.
+    #[prost(message, repeated, tag = "2")]
+    pub demands: ::prost::alloc::vec::Vec<LimitRate>,
+    /// Sizes for AccessUpdate.measure, of the shards that the node leads.
+    #[prost(message, repeated, tag = "3")]
+    pub stored: ::prost::alloc::vec::Vec<ShardBytes>,
+    /// Issuers whose JWTs named an unknown key since the last report.
+    #[prost(string, repeated, tag = "4")]
+    pub unknown_keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// A share of a rate limit, or the demand for it.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LimitRate {
+    /// The limit's name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Operations per second.
+    #[prost(double, tag = "2")]
+    pub operations: f64,
+    /// Bytes per second.
+    #[prost(double, tag = "3")]
+    pub bytes: f64,
+}
+/// The estimated size of a keyspace in one shard.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShardBytes {
+    /// The shard.
+    #[prost(uint64, tag = "1")]
+    pub shard: u64,
+    /// The keyspace's id.
+    #[prost(uint32, tag = "2")]
+    pub keyspace: u32,
+    /// The size.
+    #[prost(uint64, tag = "3")]
+    pub bytes: u64,
+}
+/// An encoded coracle.v1 request for the controller, which the sender has authorized. The response
+/// body is the matching coracle.v1 response.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AccessCall {
+    /// For a change of a limit: the only keyspace whose limits the caller may replace; 0 for any.
+    #[prost(uint32, tag = "6")]
+    pub within_keyspace: u32,
+    #[prost(oneof = "access_call::Kind", tags = "1, 2, 3, 4, 5")]
+    pub kind: ::core::option::Option<access_call::Kind>,
+}
+/// Nested message and enum types in `AccessCall`.
+pub mod access_call {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Kind {
+        /// coracle.v1.GetPolicyRequest.
+        #[prost(bytes, tag = "1")]
+        GetPolicy(::prost::bytes::Bytes),
+        /// coracle.v1.ChangePolicyRequest, with keyspace ids.
+        #[prost(bytes, tag = "2")]
+        ChangePolicy(::prost::bytes::Bytes),
+        /// coracle.v1.GetUsageRequest.
+        #[prost(bytes, tag = "3")]
+        GetUsage(::prost::bytes::Bytes),
+        /// A coracle.v1.Erasure; the response is a RecordErasureResponse.
+        #[prost(bytes, tag = "4")]
+        RecordErasure(::prost::bytes::Bytes),
+        /// coracle.v1.ListErasuresRequest.
+        #[prost(bytes, tag = "5")]
+        ListErasures(::prost::bytes::Bytes),
     }
 }
 /// Checks that a node responds, and optionally requests the status of a replica or of the node.

@@ -513,6 +513,10 @@ pub struct PipelineRequest {
     /// "coracle-needs".
     #[prost(uint64, tag = "12")]
     pub needs: u64,
+    /// If not 0, the id that the operation's keyspace must have. A forwarding node sets it to the
+    /// keyspace for which it authorized the caller.
+    #[prost(uint32, tag = "13")]
+    pub keyspace_id: u32,
     #[prost(oneof = "pipeline_request::Operation", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11")]
     pub operation: ::core::option::Option<pipeline_request::Operation>,
 }
@@ -2800,8 +2804,7 @@ pub struct PeerStatus {
 /// A problem that a node has detected in itself.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodeProblem {
-    /// One of disk_full, disk_slow, clock_skew, isolated, writes_refused, file_handles_low, old_copy.
-    /// Later versions may add more.
+    /// A short name, such as disk_full or clock_skew. Later versions may add more.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
     /// Description with figures.
@@ -2853,6 +2856,9 @@ pub struct NodeStatusResponse {
     /// Detected problems; empty if the node is healthy.
     #[prost(message, repeated, tag = "12")]
     pub problems: ::prost::alloc::vec::Vec<NodeProblem>,
+    /// What needs attention but harms no request yet, such as a credential that expires soon.
+    #[prost(message, repeated, tag = "13")]
+    pub warnings: ::prost::alloc::vec::Vec<NodeProblem>,
 }
 /// See AdminService.TransferLeader.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5328,6 +5334,1181 @@ pub mod admin_service_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "coracle.v1.AdminService";
     impl<T> tonic::server::NamedService for AdminServiceServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// A keyspace, or all of them.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyspaceRef {
+    /// Its name, or `*` for all.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Its id, which the cluster sets; 0 for all. A new keyspace under an old name has another id.
+    #[prost(uint32, tag = "2")]
+    pub id: u32,
+}
+/// One role of a principal on a range of keys.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Grant {
+    /// `cert:NAME`, `token:NAME`, `jwt:ISSUER:CLAIM=VALUE` or `anyone`. A `*` after a final `:` or `/`
+    /// matches any rest.
+    #[prost(string, tag = "1")]
+    pub principal: ::prost::alloc::string::String,
+    /// The role.
+    #[prost(enumeration = "Role", tag = "2")]
+    pub role: i32,
+    /// The keyspace.
+    #[prost(message, optional, tag = "3")]
+    pub keyspace: ::core::option::Option<KeyspaceRef>,
+    /// The prefix of the keys; empty for all. Must be empty on all keyspaces.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub prefix: ::prost::bytes::Bytes,
+}
+/// A token of the form `coracle_ID_SECRET`, which authenticates as `token:NAME`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Token {
+    /// Its name. Tokens may share a name, so that one can replace another without a gap.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The ID part.
+    #[prost(string, tag = "2")]
+    pub id: ::prost::alloc::string::String,
+    /// SHA-256 of the whole token.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub hash: ::prost::bytes::Bytes,
+    /// End of its validity in milliseconds since 1970; 0 for none.
+    #[prost(uint64, tag = "4")]
+    pub expires_at_ms: u64,
+    /// Time of creation, which the cluster sets.
+    #[prost(uint64, tag = "5")]
+    pub created_at_ms: u64,
+}
+/// An issuer of JWTs, which authenticate as `jwt:NAME:CLAIM=VALUE`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Issuer {
+    /// Its name in principals.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The required `iss` claim, and the base of OpenID discovery.
+    #[prost(string, tag = "2")]
+    pub url: ::prost::alloc::string::String,
+    /// The required `aud` claim.
+    #[prost(string, tag = "3")]
+    pub audience: ::prost::alloc::string::String,
+    /// Claims that yield principals, besides `sub`.
+    #[prost(string, repeated, tag = "4")]
+    pub claims: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The signing keys as a JWK set. The cluster fetches them, unless fixed_keys is set.
+    #[prost(string, tag = "5")]
+    pub jwks: ::prost::alloc::string::String,
+    /// Whether jwks is never fetched.
+    #[prost(bool, tag = "6")]
+    pub fixed_keys: bool,
+    /// PEM certificates that are trusted for fetching; empty for the system's.
+    #[prost(string, tag = "7")]
+    pub ca_pem: ::prost::alloc::string::String,
+}
+/// A cluster-wide rate limit or quota. It applies to the requests that match both its principal and
+/// its keyspace.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Limit {
+    /// Its name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// A principal as in Grant; empty for all. All matching callers share the limit.
+    #[prost(string, tag = "2")]
+    pub principal: ::prost::alloc::string::String,
+    /// The keyspace.
+    #[prost(message, optional, tag = "3")]
+    pub keyspace: ::core::option::Option<KeyspaceRef>,
+    /// Operations per second; 0 for unlimited.
+    #[prost(uint64, tag = "4")]
+    pub operations_per_second: u64,
+    /// Bytes of requests and responses per second; 0 for unlimited.
+    #[prost(uint64, tag = "5")]
+    pub bytes_per_second: u64,
+    /// Stored bytes of one replica, above which only deletes pass; 0 for unlimited. Needs one keyspace
+    /// and no principal.
+    #[prost(uint64, tag = "6")]
+    pub stored_bytes: u64,
+}
+/// A key whose certificates are refused.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RevokedKey {
+    /// SHA-256 of the DER SubjectPublicKeyInfo. A certificate's own hash would not do, because anyone
+    /// can alter an ECDSA signature and keep it valid.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key_hash: ::prost::bytes::Bytes,
+    /// The names in the certificate, for display.
+    #[prost(string, tag = "2")]
+    pub names: ::prost::alloc::string::String,
+}
+/// Auditing of data access in a keyspace. The audit log then contains keys.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AuditRule {
+    /// The keyspace.
+    #[prost(message, optional, tag = "1")]
+    pub keyspace: ::core::option::Option<KeyspaceRef>,
+    /// Whether reads and scans are logged.
+    #[prost(bool, tag = "2")]
+    pub reads: bool,
+    /// Whether writes are logged.
+    #[prost(bool, tag = "3")]
+    pub writes: bool,
+}
+/// Record "access" of the system keyspace.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Policy {
+    /// Increases with every change. 0 if the cluster has no record.
+    #[prost(uint64, tag = "1")]
+    pub revision: u64,
+    /// The mode.
+    #[prost(enumeration = "AccessMode", tag = "2")]
+    pub mode: i32,
+    /// The grants.
+    #[prost(message, repeated, tag = "3")]
+    pub grants: ::prost::alloc::vec::Vec<Grant>,
+    /// The tokens.
+    #[prost(message, repeated, tag = "4")]
+    pub tokens: ::prost::alloc::vec::Vec<Token>,
+    /// The JWT issuers.
+    #[prost(message, repeated, tag = "5")]
+    pub issuers: ::prost::alloc::vec::Vec<Issuer>,
+    /// The rate limits and quotas.
+    #[prost(message, repeated, tag = "6")]
+    pub limits: ::prost::alloc::vec::Vec<Limit>,
+    /// The revoked keys.
+    #[prost(message, repeated, tag = "7")]
+    pub revoked: ::prost::alloc::vec::Vec<RevokedKey>,
+    /// The audited keyspaces.
+    #[prost(message, repeated, tag = "8")]
+    pub audit_rules: ::prost::alloc::vec::Vec<AuditRule>,
+}
+/// See AccessService.GetPolicy.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetPolicyRequest {}
+/// See AccessService.GetPolicy.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetPolicyResponse {
+    /// The policy.
+    #[prost(message, optional, tag = "1")]
+    pub policy: ::core::option::Option<Policy>,
+}
+/// Grants that change together.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Grants {
+    /// The grants.
+    #[prost(message, repeated, tag = "1")]
+    pub grants: ::prost::alloc::vec::Vec<Grant>,
+}
+/// See AccessService.ChangePolicy.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ChangePolicyRequest {
+    #[prost(
+        oneof = "change_policy_request::Change",
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11"
+    )]
+    pub change: ::core::option::Option<change_policy_request::Change>,
+}
+/// Nested message and enum types in `ChangePolicyRequest`.
+pub mod change_policy_request {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Change {
+        /// Adds grants.
+        #[prost(message, tag = "1")]
+        Grant(super::Grants),
+        /// Removes exactly these grants.
+        #[prost(message, tag = "2")]
+        Revoke(super::Grants),
+        /// Sets the mode. ENFORCED is refused while a node is insecure, old or unreachable.
+        #[prost(enumeration = "super::AccessMode", tag = "3")]
+        Mode(i32),
+        /// Adds a token.
+        #[prost(message, tag = "4")]
+        AddToken(super::Token),
+        /// Removes the token with this id, or all with this name.
+        #[prost(string, tag = "5")]
+        RemoveToken(::prost::alloc::string::String),
+        /// Adds an issuer, or replaces the one with its name.
+        #[prost(message, tag = "6")]
+        SetIssuer(super::Issuer),
+        /// Removes the issuer with this name.
+        #[prost(string, tag = "7")]
+        RemoveIssuer(::prost::alloc::string::String),
+        /// Adds a limit, or replaces the one with its name.
+        #[prost(message, tag = "8")]
+        SetLimit(super::Limit),
+        /// Removes the limit with this name.
+        #[prost(string, tag = "9")]
+        RemoveLimit(::prost::alloc::string::String),
+        /// Revokes a key. Refused while a reachable node uses it.
+        #[prost(message, tag = "10")]
+        RevokeKey(super::RevokedKey),
+        /// Sets what is audited in a keyspace.
+        #[prost(message, tag = "11")]
+        SetAudit(super::AuditRule),
+    }
+}
+/// See AccessService.ChangePolicy.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangePolicyResponse {
+    /// The revision that contains the change.
+    #[prost(uint64, tag = "1")]
+    pub revision: u64,
+    /// False if the policy was already as requested.
+    #[prost(bool, tag = "2")]
+    pub changed: bool,
+    /// Nodes that have not stored this revision. They use their previous policy until they get it.
+    #[prost(uint64, repeated, tag = "3")]
+    pub unreached_nodes: ::prost::alloc::vec::Vec<u64>,
+    /// Advice, such as other grants that still allow what was revoked.
+    #[prost(string, repeated, tag = "4")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// See AccessService.Explain.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExplainRequest {
+    /// The principal.
+    #[prost(string, tag = "1")]
+    pub principal: ::prost::alloc::string::String,
+    /// The role.
+    #[prost(enumeration = "Role", tag = "2")]
+    pub role: i32,
+    /// The keyspace's name, or `*`.
+    #[prost(string, tag = "3")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// A key or a prefix; empty for the whole keyspace.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub key: ::prost::bytes::Bytes,
+}
+/// See AccessService.Explain.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExplainResponse {
+    /// The grant that allows it; absent if none does.
+    #[prost(message, optional, tag = "1")]
+    pub grant: ::core::option::Option<Grant>,
+    /// The mode. Only ENFORCED refuses requests without a grant.
+    #[prost(enumeration = "AccessMode", tag = "2")]
+    pub mode: i32,
+}
+/// See AccessService.GetUsage.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetUsageRequest {}
+/// See AccessService.GetUsage.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetUsageResponse {
+    /// All nodes of the cluster.
+    #[prost(message, repeated, tag = "1")]
+    pub nodes: ::prost::alloc::vec::Vec<NodeUsage>,
+    /// The estimated size of each keyspace with a quota.
+    #[prost(message, repeated, tag = "2")]
+    pub stored: ::prost::alloc::vec::Vec<StoredBytes>,
+}
+/// The estimated size of one replica of a keyspace.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StoredBytes {
+    /// The keyspace's id.
+    #[prost(uint32, tag = "1")]
+    pub keyspace: u32,
+    /// The size.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+}
+/// A node's security settings and callers.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeUsage {
+    /// The node.
+    #[prost(uint64, tag = "1")]
+    pub node: u64,
+    /// Why the node did not report; if not empty, the other fields are unset.
+    #[prost(string, tag = "2")]
+    pub error: ::prost::alloc::string::String,
+    /// The revision of the policy that it has stored; absent if it has none.
+    #[prost(uint64, optional, tag = "3")]
+    pub revision: ::core::option::Option<u64>,
+    /// Whether it accepts plain text by `listen.insecure`.
+    #[prost(bool, tag = "4")]
+    pub insecure: bool,
+    /// Hash of its certificate's key, as in RevokedKey; empty without credentials.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub key_hash: ::prost::bytes::Bytes,
+    /// Key hash of the CA that signed its certificate.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub authority: ::prost::bytes::Bytes,
+    /// Key hashes of the CAs that it trusts for nodes.
+    #[prost(bytes = "bytes", repeated, tag = "7")]
+    pub trusted: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Its `storage.forget_after`.
+    #[prost(uint64, tag = "8")]
+    pub forget_after_ms: u64,
+    /// Its callers since it started.
+    #[prost(message, repeated, tag = "9")]
+    pub callers: ::prost::alloc::vec::Vec<CallerUsage>,
+}
+/// Requests of one principal over one kind of connection, on one node.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CallerUsage {
+    /// The caller's first principal; `anyone` without a credential.
+    #[prost(string, tag = "1")]
+    pub principal: ::prost::alloc::string::String,
+    /// Whether the connections were not encrypted.
+    #[prost(bool, tag = "2")]
+    pub plain_text: bool,
+    /// Key hash of the CA that signed its certificate; empty without one.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub authority: ::prost::bytes::Bytes,
+    /// Operations admitted.
+    #[prost(uint64, tag = "4")]
+    pub operations: u64,
+    /// Bytes of their requests and responses.
+    #[prost(uint64, tag = "5")]
+    pub bytes: u64,
+    /// Requests refused for lack of a grant or by a limit.
+    #[prost(uint64, tag = "6")]
+    pub refused: u64,
+    /// Time since its last request.
+    #[prost(uint64, tag = "7")]
+    pub idle_ms: u64,
+    /// End of its latest credential in milliseconds since 1970; 0 for none.
+    #[prost(uint64, tag = "8")]
+    pub expires_at_ms: u64,
+}
+/// An erased prefix. A key was erased if its first prefix_length bytes have this hash.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Erasure {
+    /// The keyspace.
+    #[prost(message, optional, tag = "1")]
+    pub keyspace: ::core::option::Option<KeyspaceRef>,
+    /// Length of the prefix.
+    #[prost(uint32, tag = "2")]
+    pub prefix_length: u32,
+    /// SHA-256 of the prefix.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub prefix_hash: ::prost::bytes::Bytes,
+    /// Time of the latest erasure in milliseconds since 1970.
+    #[prost(uint64, tag = "4")]
+    pub erased_at_ms: u64,
+}
+/// See AccessService.RecordErasure.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecordErasureRequest {
+    /// The keyspace's name.
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// The prefix; not empty.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub prefix: ::prost::bytes::Bytes,
+}
+/// See AccessService.RecordErasure.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecordErasureResponse {
+    /// The longest `storage.forget_after` of the nodes that answered. Deleted values leave their disks
+    /// within this time.
+    #[prost(uint64, tag = "1")]
+    pub forget_after_ms: u64,
+    /// Nodes that did not answer, or are too old to forget.
+    #[prost(uint64, repeated, tag = "2")]
+    pub unreached_nodes: ::prost::alloc::vec::Vec<u64>,
+}
+/// See AccessService.ListErasures.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListErasuresRequest {
+    /// The previous response's token; empty at first.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub resume_token: ::prost::bytes::Bytes,
+}
+/// See AccessService.ListErasures.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListErasuresResponse {
+    /// At most 1,000 erasures.
+    #[prost(message, repeated, tag = "1")]
+    pub erasures: ::prost::alloc::vec::Vec<Erasure>,
+    /// Empty after the last page.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub resume_token: ::prost::bytes::Bytes,
+}
+/// How grants are applied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum AccessMode {
+    /// Same as OPEN.
+    Unspecified = 0,
+    /// Any valid credential may do everything but change the policy.
+    Open = 1,
+    /// Like OPEN, and audits what ENFORCED would refuse.
+    Observe = 2,
+    /// Every request needs a grant.
+    Enforced = 3,
+}
+impl AccessMode {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "ACCESS_MODE_UNSPECIFIED",
+            Self::Open => "ACCESS_MODE_OPEN",
+            Self::Observe => "ACCESS_MODE_OBSERVE",
+            Self::Enforced => "ACCESS_MODE_ENFORCED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "ACCESS_MODE_UNSPECIFIED" => Some(Self::Unspecified),
+            "ACCESS_MODE_OPEN" => Some(Self::Open),
+            "ACCESS_MODE_OBSERVE" => Some(Self::Observe),
+            "ACCESS_MODE_ENFORCED" => Some(Self::Enforced),
+            _ => None,
+        }
+    }
+}
+/// A set of permitted requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Role {
+    /// Invalid.
+    Unspecified = 0,
+    /// Reads by key. Conditions, checks and increments need it too, because they return values.
+    Read = 1,
+    /// Scans, and READ.
+    Scan = 2,
+    /// Puts, deletes and delete-ranges.
+    Write = 3,
+    /// The roles above, and settings, limits, erasure and grants within its scope. On all keyspaces:
+    /// everything.
+    Admin = 4,
+    /// Status, usage, the policy and dry runs. Only on all keyspaces.
+    Monitor = 5,
+    /// MONITOR, the rest of AdminService, and creating keyspaces. Only on all keyspaces.
+    Operate = 6,
+}
+impl Role {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "ROLE_UNSPECIFIED",
+            Self::Read => "ROLE_READ",
+            Self::Scan => "ROLE_SCAN",
+            Self::Write => "ROLE_WRITE",
+            Self::Admin => "ROLE_ADMIN",
+            Self::Monitor => "ROLE_MONITOR",
+            Self::Operate => "ROLE_OPERATE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "ROLE_UNSPECIFIED" => Some(Self::Unspecified),
+            "ROLE_READ" => Some(Self::Read),
+            "ROLE_SCAN" => Some(Self::Scan),
+            "ROLE_WRITE" => Some(Self::Write),
+            "ROLE_ADMIN" => Some(Self::Admin),
+            "ROLE_MONITOR" => Some(Self::Monitor),
+            "ROLE_OPERATE" => Some(Self::Operate),
+            _ => None,
+        }
+    }
+}
+/// Generated client implementations.
+pub mod access_service_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Reads and changes the access policy. Any node of the cluster answers.
+    ///
+    /// Over TLS, a caller presents a client certificate, or sends `authorization: Bearer TOKEN`. If a
+    /// request has a token, only the token counts.
+    #[derive(Debug, Clone)]
+    pub struct AccessServiceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl AccessServiceClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> AccessServiceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> AccessServiceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            AccessServiceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Returns the policy, without token hashes. Needs MONITOR.
+        pub async fn get_policy(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetPolicyRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetPolicyResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.AccessService/GetPolicy",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.AccessService", "GetPolicy"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Changes the policy, and waits until every reachable node applies it. Idempotent. Needs ADMIN:
+        /// on the keyspace or prefix concerned, otherwise on all keyspaces.
+        pub async fn change_policy(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ChangePolicyRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangePolicyResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.AccessService/ChangePolicy",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.AccessService", "ChangePolicy"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Reports whether a principal has a role, and by which grant. Needs MONITOR.
+        pub async fn explain(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ExplainRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ExplainResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.AccessService/Explain",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.AccessService", "Explain"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns each node's security settings and its requests by principal. Needs MONITOR.
+        pub async fn get_usage(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetUsageRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetUsageResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.AccessService/GetUsage",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.AccessService", "GetUsage"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Records that a prefix is erased; the caller then deletes it. Idempotent. Needs ADMIN on it.
+        pub async fn record_erasure(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RecordErasureRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RecordErasureResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.AccessService/RecordErasure",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.AccessService", "RecordErasure"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lists the recorded erasures. Needs MONITOR.
+        pub async fn list_erasures(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListErasuresRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListErasuresResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.AccessService/ListErasures",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.AccessService", "ListErasures"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod access_service_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with AccessServiceServer.
+    #[async_trait]
+    pub trait AccessService: std::marker::Send + std::marker::Sync + 'static {
+        /// Returns the policy, without token hashes. Needs MONITOR.
+        async fn get_policy(
+            &self,
+            request: tonic::Request<super::GetPolicyRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetPolicyResponse>,
+            tonic::Status,
+        >;
+        /// Changes the policy, and waits until every reachable node applies it. Idempotent. Needs ADMIN:
+        /// on the keyspace or prefix concerned, otherwise on all keyspaces.
+        async fn change_policy(
+            &self,
+            request: tonic::Request<super::ChangePolicyRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangePolicyResponse>,
+            tonic::Status,
+        >;
+        /// Reports whether a principal has a role, and by which grant. Needs MONITOR.
+        async fn explain(
+            &self,
+            request: tonic::Request<super::ExplainRequest>,
+        ) -> std::result::Result<tonic::Response<super::ExplainResponse>, tonic::Status>;
+        /// Returns each node's security settings and its requests by principal. Needs MONITOR.
+        async fn get_usage(
+            &self,
+            request: tonic::Request<super::GetUsageRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetUsageResponse>,
+            tonic::Status,
+        >;
+        /// Records that a prefix is erased; the caller then deletes it. Idempotent. Needs ADMIN on it.
+        async fn record_erasure(
+            &self,
+            request: tonic::Request<super::RecordErasureRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RecordErasureResponse>,
+            tonic::Status,
+        >;
+        /// Lists the recorded erasures. Needs MONITOR.
+        async fn list_erasures(
+            &self,
+            request: tonic::Request<super::ListErasuresRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListErasuresResponse>,
+            tonic::Status,
+        >;
+    }
+    /// Reads and changes the access policy. Any node of the cluster answers.
+    ///
+    /// Over TLS, a caller presents a client certificate, or sends `authorization: Bearer TOKEN`. If a
+    /// request has a token, only the token counts.
+    #[derive(Debug)]
+    pub struct AccessServiceServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> AccessServiceServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for AccessServiceServer<T>
+    where
+        T: AccessService,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/coracle.v1.AccessService/GetPolicy" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetPolicySvc<T: AccessService>(pub Arc<T>);
+                    impl<
+                        T: AccessService,
+                    > tonic::server::UnaryService<super::GetPolicyRequest>
+                    for GetPolicySvc<T> {
+                        type Response = super::GetPolicyResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetPolicyRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as AccessService>::get_policy(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetPolicySvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.AccessService/ChangePolicy" => {
+                    #[allow(non_camel_case_types)]
+                    struct ChangePolicySvc<T: AccessService>(pub Arc<T>);
+                    impl<
+                        T: AccessService,
+                    > tonic::server::UnaryService<super::ChangePolicyRequest>
+                    for ChangePolicySvc<T> {
+                        type Response = super::ChangePolicyResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ChangePolicyRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as AccessService>::change_policy(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ChangePolicySvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.AccessService/Explain" => {
+                    #[allow(non_camel_case_types)]
+                    struct ExplainSvc<T: AccessService>(pub Arc<T>);
+                    impl<
+                        T: AccessService,
+                    > tonic::server::UnaryService<super::ExplainRequest>
+                    for ExplainSvc<T> {
+                        type Response = super::ExplainResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ExplainRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as AccessService>::explain(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ExplainSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.AccessService/GetUsage" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetUsageSvc<T: AccessService>(pub Arc<T>);
+                    impl<
+                        T: AccessService,
+                    > tonic::server::UnaryService<super::GetUsageRequest>
+                    for GetUsageSvc<T> {
+                        type Response = super::GetUsageResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetUsageRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as AccessService>::get_usage(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetUsageSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.AccessService/RecordErasure" => {
+                    #[allow(non_camel_case_types)]
+                    struct RecordErasureSvc<T: AccessService>(pub Arc<T>);
+                    impl<
+                        T: AccessService,
+                    > tonic::server::UnaryService<super::RecordErasureRequest>
+                    for RecordErasureSvc<T> {
+                        type Response = super::RecordErasureResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RecordErasureRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as AccessService>::record_erasure(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RecordErasureSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.AccessService/ListErasures" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListErasuresSvc<T: AccessService>(pub Arc<T>);
+                    impl<
+                        T: AccessService,
+                    > tonic::server::UnaryService<super::ListErasuresRequest>
+                    for ListErasuresSvc<T> {
+                        type Response = super::ListErasuresResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListErasuresRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as AccessService>::list_erasures(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListErasuresSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for AccessServiceServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "coracle.v1.AccessService";
+    impl<T> tonic::server::NamedService for AccessServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -153,8 +153,13 @@ fn assert_request_fits(name: &str, operation: v1::pipeline_request::Operation) {
     let key = vec![0; PIPELINE_FRAME_BYTES].into();
     let before = v1::GetRequest { key, ..Default::default() };
     let before = Some(v1::pipeline_request::Operation::Get(before));
-    let request =
-        |operation| v1::PipelineRequest { id: MOST, timeout_ms: MOST, needs: MOST, operation };
+    let request = |operation| v1::PipelineRequest {
+        id: MOST,
+        timeout_ms: MOST,
+        needs: MOST,
+        keyspace_id: 0,
+        operation,
+    };
     let requests = vec![request(before), request(Some(operation))];
     assert_fits(name, &v1::PipelineRequests { requests });
 }

@@ -85,6 +85,7 @@ impl Operator for NodeContext {
         let space = self.gossip.space();
         let member = self.member();
         v1::NodeStatusResponse {
+            warnings: Vec::new(),
             node: Some(v1::Node {
                 id: local.node,
                 address: local.address,

@@ -103,8 +103,13 @@ async fn change(
         }
         EntryPoint::Pipeline => {
             let operation = Some(Operation::Put(put(key, "after")));
-            let request =
-                v1::PipelineRequest { id: 1, timeout_ms: TIMEOUT_MS, needs: 0, operation };
+            let request = v1::PipelineRequest {
+                id: 1,
+                timeout_ms: TIMEOUT_MS,
+                needs: 0,
+                keyspace_id: 0,
+                operation,
+            };
             let requests = v1::PipelineRequests { requests: vec![request] };
             let answers = kv.pipeline(stream::iter([requests])).await.map_err(report)?;
             // A draining node ends the stream without a response.

@@ -21,6 +21,7 @@ fn batch(first: u64, operations: impl Iterator<Item = Operation>) -> v1::Pipelin
         id,
         timeout_ms: 5_000,
         needs: 0,
+        keyspace_id: 0,
         operation: Some(operation),
     };
     v1::PipelineRequests { requests: (first..).zip(operations).map(request).collect() }

@@ -176,6 +176,7 @@ async fn requests_are_forwarded_once_and_only_if_allowed() {
         id: 1,
         timeout_ms: 1_000,
         needs: 0,
+        keyspace_id: 0,
         operation: Some(Operation::Get(get(&key))),
     };
     let body = request.encode_to_vec().into();

@@ -13,7 +13,7 @@ const EDGES: &[(&str, &[&str])] = &[
     ("raft", &["proto", "storage"]),
     ("server", &["proto", "raft", "storage"]),
     ("client", &["proto"]),
-    ("cli", &["client", "server"]),
+    ("cli", &["client", "proto", "server"]),
     ("jepsen", &["client", "proto", "raft", "server", "storage"]),
     ("benches", &["client", "proto", "server", "storage"]),
 ];
