@@ -1,1 +1,17 @@
-//! Verifies JWTs.
+//! Verifies JWTs, and fetches the keys of their issuers.
+//!
+//! Every node verifies tokens against the keys in the policy, without I/O. Only the controller
+//! contacts issuers: it calls [`fetch_keys`] when the [`Refresher`] says so, and stores the result
+//! in the policy.
+
+mod keys;
+mod url;
+mod issuer;
+mod verifier;
+mod fetch;
+mod refresher;
+
+pub use fetch::fetch_keys;
+pub use issuer::check_issuer;
+pub use refresher::Refresher;
+pub use verifier::{Claims, JwtError, Verifier};
