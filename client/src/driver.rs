@@ -31,6 +31,7 @@ use crate::topology::{NodeId, ShardId};
 
 mod exchange;
 mod nearest;
+mod response;
 
 /// Time without any response, while one is due, after which a node counts as down. A healthy node
 /// finishes its fastest request well within it.
@@ -425,79 +426,6 @@ impl<'a> RetryLoop<'a> {
         };
         let consistency = consistency.into();
         Some(v1::ReadOptions { consistency, session, max_staleness_ms, ..Default::default() })
-    }
-
-    /// Updates the known leader, cluster time and session from a response.
-    fn observe(&self, answer: &Answer) {
-        let version = |entry: Option<&v1::Entry>| entry.map_or(0, |entry| entry.version);
-        let (served, version) = match answer {
-            Answer::Get(response) => (response.served.as_ref(), version(response.entry.as_ref())),
-            Answer::Put(response) => (response.served.as_ref(), response.version),
-            Answer::Delete(response) => (response.served.as_ref(), response.version),
-            Answer::Write(response) => (response.served.as_ref(), response.version),
-            Answer::DeleteRange(response) => (response.served.as_ref(), response.version),
-            Answer::BatchGet(response) => {
-                let session = &self.driver.watcher.session;
-                for item in &response.items {
-                    let version = version(item.entry.as_ref());
-                    item.served.iter().for_each(|served| session.observe(served, version));
-                }
-                (response.items.first().and_then(|item| item.served.as_ref()), 0)
-            }
-            Answer::Scan(_) | Answer::FixVersion(_) | Answer::PinVersion(_) | Answer::Error(_) => {
-                return;
-            }
-        };
-        let Some(served) = served else { return };
-        self.driver.watcher.session.observe(served, version);
-        self.driver.watcher.session.observe_server_time(served.server_time_ms);
-        let (shard, node) = (ShardId(served.shard), NodeId(served.node));
-        if served.leader {
-            self.driver.watcher.routes.observe_leader(shard, node, served.term, true);
-        } else {
-            // Forget the node as leader, if it was cached as such.
-            self.driver.watcher.routes.observe_follower(shard, node);
-        }
-    }
-
-    /// Updates routes and session from a node's error, and classifies the error.
-    fn classify(&self, route: &Route, responder: NodeId, fault: Fault) -> AttemptError {
-        let watcher = &self.driver.watcher;
-        if let Some(time) = fault.number(metadata::SERVER_TIME_MS) {
-            watcher.session.observe_server_time(time);
-        }
-        let shard = fault.number(metadata::SHARD).map_or(route.shard, ShardId);
-        if let Some(index) = fault.number(metadata::INDEX) {
-            let shard_epoch = fault.number(metadata::EPOCH).unwrap_or(0);
-            let served = v1::Served { shard: shard.0, shard_epoch, index, ..Default::default() };
-            watcher.session.observe(&served, 0);
-        }
-        let leader = fault.number(metadata::LEADER_NODE).filter(|node| *node != 0).map(NodeId);
-        match (fault.reason, fault.number(metadata::EPOCH)) {
-            (Reason::NotLeader, _) => watcher.routes.observe_follower(shard, responder),
-            (Reason::StaleRoute, Some(epoch)) => watcher.routes.observe_epoch(shard, epoch),
-            _ => {}
-        }
-        if let Some(leader) = leader {
-            if let Some(address) = fault.text(metadata::LEADER_ADDR) {
-                watcher.routes.observe_address(leader, address);
-            }
-            if let Some(term) = fault.number(metadata::LEADER_TERM) {
-                watcher.routes.observe_leader(shard, leader, term, false);
-            }
-        }
-        let table = watcher.routes.table();
-        let is_candidate = |node: &NodeId| {
-            let address = table.address(*node);
-            *node != responder && address.is_some_and(|address| watcher.pool.is_usable(address))
-        };
-        let leader = leader.filter(is_candidate);
-        let failure = match fault.reason {
-            // For a write, this reason has no other meaning.
-            Reason::VersionGone if self.is_write => Failure::ComparedValueGone,
-            reason => self.driver.failure_of(reason, &self.call.keyspace, leader),
-        };
-        AttemptError { failure, fault, node: Some(responder), cut_short: false }
     }
 
     /// Decides how to retry a failed attempt, waits if needed, and prepares the retry.
