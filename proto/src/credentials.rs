@@ -172,7 +172,7 @@ impl Bundle {
 
     /// Parses the [`DIRECTORY_FILES`].
     pub fn from_parts(chain: &[u8], key: &[u8], cas: &[u8]) -> Result<Bundle, CredentialsError> {
-        let (certificates, key) = sections(&[chain, b"\n", without_bom(key)].concat())?;
+        let (certificates, key) = sections(&[chain, b"\n", key].concat())?;
         let key = key.ok_or_else(|| CredentialsError::BadKey("no PEM key found".to_owned()))?;
         let identity = Some(Arc::new(certified(certificates, key)?));
         Ok(Bundle { identity, authorities: sections(cas)?.0 })
@@ -186,22 +186,34 @@ impl Bundle {
 
 type Sections = (Vec<CertificateDer<'static>>, Option<PrivateKeyDer<'static>>);
 
-fn without_bom(text: &[u8]) -> &[u8] {
-    text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text)
+/// Removes what editors, YAML and `cat` add: indentation, carriage returns, byte order marks, and
+/// sections that begin on the last line of the one before.
+fn normalized(text: &[u8]) -> String {
+    let text = String::from_utf8_lossy(text).replace('\u{feff}', "");
+    let text = text.replace("----------BEGIN ", "-----\n-----BEGIN ");
+    text.lines().flat_map(|line| [line.trim(), "\n"]).collect()
+}
+
+/// Describes a PEM error. The parser's own messages quote the input, which may be a key.
+fn damaged_pem(error: pem::Error) -> CredentialsError {
+    let cause = match error {
+        pem::Error::MissingSectionEnd { .. } | pem::Error::IllegalSectionStart { .. } => {
+            "a section is cut off, or its BEGIN and END markers lack their own lines"
+        }
+        _ => "a section is not base64",
+    };
+    CredentialsError::Damaged(cause.to_owned())
 }
 
 /// Returns at least one certificate, and the key if there is one.
 fn sections(text: &[u8]) -> Result<Sections, CredentialsError> {
-    // Editors and YAML add indentation and carriage returns.
-    let text = String::from_utf8_lossy(without_bom(text));
-    let text: String = text.lines().flat_map(|line| [line.trim(), "\n"]).collect();
+    let text = normalized(text);
     if text.contains("ENCRYPTED PRIVATE KEY") || text.contains("Proc-Type: 4,ENCRYPTED") {
         return Err(CredentialsError::EncryptedKey);
     }
-    let damaged = |error: pem::Error| CredentialsError::Damaged(error.to_string());
     let (mut certificates, mut keys) = (Vec::new(), Vec::new());
     for section in <(SectionKind, Vec<u8>)>::pem_slice_iter(text.as_bytes()) {
-        match section.map_err(damaged)? {
+        match section.map_err(damaged_pem)? {
             (SectionKind::Certificate, der) => {
                 CertificateInfo::parse(&der)?;
                 certificates.push(CertificateDer::from(der));
