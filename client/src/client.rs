@@ -16,12 +16,14 @@ use coracle_proto::shard_map::DEFAULT_KEYSPACE_NAME;
 
 use crate::admin::Admin;
 use crate::connection::Dialer;
+use crate::credentials::{Credentials, Token};
 use crate::driver::{CallSettings, Driver, TIMEOUT_MAX};
 use crate::error::Error;
 use crate::map_watcher::MapWatcher;
 use crate::net::{AddressMap, MappedNet, Net, RealNet};
 use crate::pipeline::{Pool, Tasks, WhenFull};
 use crate::range::DeleteRange;
+use crate::renewal::Renewal;
 use crate::request::{Batch, CallContext, Delete, Get, Increment, MultiGet, Operation, Put};
 use crate::scan::{KeyRange, Scan};
 use crate::session::{Consistency, Session, SessionMark};
@@ -36,6 +38,9 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Default connect timeout: several round trips across a continent. A slower node counts as down,
 /// and the client tries another.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// Default connect timeout with TLS, whose handshake adds round trips and signatures.
+const TLS_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A handle to a Coracle cluster. Create one per process and clone it: clones share connections,
 /// shard map and retry budget. Dropping the last handle stops the background tasks.
@@ -59,7 +64,10 @@ pub struct Builder {
     seeds: Vec<String>,
     name: String,
     settings: CallSettings,
-    connect_timeout: Duration,
+    /// `None` for the default, which depends on `credentials`.
+    connect_timeout: Option<Duration>,
+    credentials: Option<Credentials>,
+    token: Option<Token>,
     in_flight_max: usize,
     net: Arc<dyn Net>,
     address_map: Option<Arc<dyn AddressMap>>,
@@ -68,6 +76,7 @@ pub struct Builder {
 
 impl Client {
     /// Connects through seeds such as `"n1:7400,n2:7400"`, optionally prefixed with `coracle://`.
+    /// Uses plain text; for TLS see [`Builder::credentials`].
     pub async fn connect(seeds: &str) -> Result<Client, Error> {
         let seeds = seeds.strip_prefix("coracle://").unwrap_or(seeds).trim_end_matches('/');
         Client::builder().seeds(seeds.split(',').map(str::trim)).connect().await
@@ -86,7 +95,9 @@ impl Client {
                 zone: None,
                 hedge_reads: true,
             },
-            connect_timeout: CONNECT_TIMEOUT,
+            connect_timeout: None,
+            credentials: None,
+            token: None,
             in_flight_max: PIPELINE_IN_FLIGHT_MAX,
             net: Arc::new(RealNet),
             address_map: None,
@@ -261,6 +272,28 @@ impl Builder {
         self
     }
 
+    /// Enables TLS on every connection. The client never falls back to plain text.
+    ///
+    /// A node's certificate must come from one of the CAs, allow server use, and name either the
+    /// dialled host (before [`Builder::address_map`]) or the [node name](Credentials::node_name).
+    /// Otherwise the node counts as unreachable, and the error says why.
+    ///
+    /// The client reads its files again every 10 s, and at once if a node refuses it or has an
+    /// unacceptable certificate. An unusable file leaves the previous content in use and logs a
+    /// warning; so does a file that has lost its key, or a token that lacks a part. Replace files
+    /// by renaming: one that stays truncated for over 10 ms can look complete. A pipe is read once.
+    pub fn credentials(mut self, credentials: Credentials) -> Builder {
+        self.credentials = Some(credentials);
+        self
+    }
+
+    /// Sends a bearer token with every call. Nodes then ignore the client's certificate. Needs
+    /// [`Builder::credentials`], with at least the nodes' CA.
+    pub fn token(mut self, token: Token) -> Builder {
+        self.token = Some(token);
+        self
+    }
+
     /// Sets the timeout of a call, retries included. Default 5 s.
     pub fn operation_timeout(mut self, timeout: Duration) -> Builder {
         self.settings.operation_timeout = timeout.min(TIMEOUT_MAX);
@@ -273,9 +306,9 @@ impl Builder {
         self
     }
 
-    /// Sets the timeout for establishing a connection. Default 250 ms.
+    /// Sets the timeout for establishing a connection. Default 250 ms, or 1 s with TLS.
     pub fn connect_timeout(mut self, timeout: Duration) -> Builder {
-        self.connect_timeout = timeout;
+        self.connect_timeout = Some(timeout);
         self
     }
 
@@ -340,7 +373,8 @@ impl Builder {
     }
 
     /// Creates the client without waiting for a node. Calls wait for one within their timeouts, so
-    /// services may start in any order. Must be called within a tokio runtime.
+    /// services may start in any order. Fails if the credentials or the token are unusable. Must be
+    /// called within a tokio runtime.
     pub fn connect_lazy(self) -> Result<Client, Error> {
         self.check()?;
         let mut rng = match self.seed {
@@ -350,11 +384,13 @@ impl Builder {
         // On the wire, 0 means no client.
         let session = Arc::new(Session::new(rng.next_u64().max(1)));
         let tasks = Tasks { tracker: TaskTracker::new(), stop: CancellationToken::new() };
+        let renewal = self.load_credentials(&tasks)?;
+        let connect_timeout = self.effective_connect_timeout();
         let net = match self.address_map {
             Some(map) => Arc::new(MappedNet { net: self.net, map }),
             None => self.net,
         };
-        let dialer = Dialer::new(net, &self.name, self.connect_timeout);
+        let dialer = Dialer::new(net, &self.name, connect_timeout, renewal);
         let pool = Pool::new(dialer, self.in_flight_max, tasks.clone());
         let attempt_timeout = self.settings.attempt_timeout;
         let watcher = MapWatcher::new(pool, session, self.seeds, attempt_timeout, rng.next_u64());
@@ -366,7 +402,9 @@ impl Builder {
         Ok(Client { default: Keyspace { context } })
     }
 
-    /// Creates the client and waits up to the operation timeout for the first shard map.
+    /// Creates the client and waits up to the operation timeout for the first shard map. Fails
+    /// without waiting if no seed gives one and a seed refuses this client, speaks no TLS, or has
+    /// an unacceptable certificate.
     pub async fn connect(self) -> Result<Client, Error> {
         let deadline = Instant::now() + self.settings.operation_timeout;
         let client = self.connect_lazy()?;
@@ -374,7 +412,29 @@ impl Builder {
         Ok(client)
     }
 
+    /// Reads the credentials, if there are any, and starts the task that follows their files.
+    fn load_credentials(&self, tasks: &Tasks) -> Result<Option<Arc<Renewal>>, Error> {
+        let Some(credentials) = self.credentials.clone() else { return Ok(None) };
+        let (renewal, reader) =
+            Renewal::load(credentials, self.token.clone()).map_err(Error::invalid)?;
+        tasks.tracker.spawn(tasks.stop.clone().run_until_cancelled_owned(reader.run()));
+        Ok(Some(renewal))
+    }
+
+    fn effective_connect_timeout(&self) -> Duration {
+        self.connect_timeout.unwrap_or(match self.credentials {
+            Some(_) => TLS_CONNECT_TIMEOUT,
+            None => CONNECT_TIMEOUT,
+        })
+    }
+
     fn check(&self) -> Result<(), Error> {
+        if self.token.is_some() && self.credentials.is_none() {
+            return Err(Error::invalid(
+                "a token is never sent in plain text: also give credentials, at least a file \
+                 with the certificate of the nodes' CA",
+            ));
+        }
         if self.seeds.is_empty() {
             return Err(Error::invalid("no seeds: name at least one node as host:port"));
         }
@@ -391,7 +451,7 @@ impl Builder {
         let timeouts = [
             ("operation_timeout", settings.operation_timeout),
             ("attempt_timeout", settings.attempt_timeout),
-            ("connect_timeout", self.connect_timeout),
+            ("connect_timeout", self.effective_connect_timeout()),
         ];
         if let Some((name, _)) = timeouts.iter().find(|(_, timeout)| timeout.is_zero()) {
             return Err(Error::invalid(format!("{name} is zero")));

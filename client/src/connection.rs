@@ -2,30 +2,31 @@
 //! is reachable.
 
 use std::error::Error;
-use std::io;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use coracle_proto::limits::MESSAGE_BYTES_MAX;
 use coracle_proto::reason::{Fault, Outcome, Reason};
 use coracle_proto::v1::WatchMapRequest;
+use coracle_proto::v1::access_service_client::AccessServiceClient;
 use coracle_proto::v1::admin_service_client::AdminServiceClient;
 use coracle_proto::v1::cluster_service_client::ClusterServiceClient;
 use coracle_proto::v1::kv_service_client::KvServiceClient;
-use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
-use tonic::codegen::Service;
-use tonic::codegen::http::Uri;
+use tonic::metadata::AsciiMetadataValue;
+use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
-use tonic::{ConnectError, Status};
+use tonic::{ConnectError, Request, Status};
 
 use crate::cluster_header::ClusterHeader;
-use crate::net::{Net, Stream};
+use crate::connector::{Connector, Encryption};
+use crate::net::Net;
+use crate::renewal::Renewal;
+use crate::tls::HandshakeError;
 
 /// Wait before the first probe of an unreachable node. Short, because the node may only have
 /// restarted.
@@ -58,14 +59,24 @@ const FRAME_BYTES: u32 = 64 << 10;
 /// Largest frame on the scan connection, where it delays no calls.
 const SCAN_FRAME_BYTES: u32 = 256 << 10;
 
-/// A channel that adds the cluster id to every call.
-type ClusterChannel = InterceptedService<Channel, ClusterHeader>;
+/// A channel that adds the cluster id and the token to every call.
+type ClusterChannel = InterceptedService<Channel, CallHeaders>;
+
+/// The headers of every call on a connection.
+#[derive(Clone)]
+pub(crate) struct CallHeaders {
+    cluster: ClusterHeader,
+    /// The bearer token. Set only if the connection uses TLS.
+    authorization: Option<AsciiMetadataValue>,
+}
 
 /// Opens connections.
 pub(crate) struct Dialer {
     net: Arc<dyn Net>,
     name: String,
     connect_timeout: Duration,
+    /// `None` if the client has no credentials, and so uses plain text.
+    renewal: Option<Arc<Renewal>>,
     /// The cluster id, shared by all connections.
     pub(crate) cluster_header: ClusterHeader,
 }
@@ -73,6 +84,8 @@ pub(crate) struct Dialer {
 /// The channels to one node. Each connects on first use and reconnects after a break.
 pub(crate) struct Connection {
     address: String,
+    /// Generation of the credentials, which are fixed for the life of the channels.
+    generation: u64,
     channel: ClusterChannel,
     /// A separate connection, because stalled scans fill its window and would block every call.
     scans: ClusterChannel,
@@ -91,12 +104,46 @@ struct NodeHealth {
 }
 
 impl Dialer {
-    pub(crate) fn new(net: Arc<dyn Net>, name: &str, connect_timeout: Duration) -> Dialer {
+    pub(crate) fn new(
+        net: Arc<dyn Net>,
+        name: &str,
+        connect_timeout: Duration,
+        renewal: Option<Arc<Renewal>>,
+    ) -> Dialer {
         Dialer {
             net,
             name: name.to_owned(),
             connect_timeout,
+            renewal,
             cluster_header: ClusterHeader::default(),
+        }
+    }
+
+    /// Returns the generation of the credentials; always 0 without credentials.
+    pub(crate) fn generation(&self) -> u64 {
+        self.renewal.as_deref().map_or(0, Renewal::generation)
+    }
+
+    /// Completes when the credentials are newer than `generation`.
+    pub(crate) async fn renewed(&self, generation: u64) {
+        match &self.renewal {
+            Some(renewal) => renewal.renewed(generation).await,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Requests a read of the credentials' files without waiting for it.
+    pub(crate) fn request_read(&self) {
+        if let Some(renewal) = &self.renewal {
+            renewal.request_read();
+        }
+    }
+
+    /// Returns whether the credentials are newer than `generation`, if necessary after a read.
+    pub(crate) async fn renew(&self, generation: u64, until: Instant) -> bool {
+        match &self.renewal {
+            Some(renewal) => renewal.renew(generation, until).await,
+            None => false,
         }
     }
 
@@ -117,20 +164,32 @@ impl Dialer {
             .ok()?
             .user_agent(self.name.clone())
             .ok()?
-            .connect_timeout(self.connect_timeout)
             .http2_keep_alive_interval(PING_INTERVAL)
             .keep_alive_timeout(PING_TIMEOUT)
             .keep_alive_while_idle(true);
+        let (net, cluster) = (self.net.clone(), self.cluster_header.clone());
+        let mut connector = Connector { net, address: address.to_owned(), encryption: None };
+        let mut headers = CallHeaders { cluster, authorization: None };
+        let (endpoint, generation) = match self.renewal.clone() {
+            Some(renewal) => {
+                let (secrets, timeout) = (renewal.secrets(), self.connect_timeout);
+                connector.encryption = Some(Encryption { tls: secrets.tls, renewal, timeout });
+                headers.authorization = secrets.authorization;
+                // Only the origin says `https`: in the URI, it would select tonic's own TLS.
+                (endpoint.origin(format!("https://{address}").parse().ok()?), secrets.generation)
+            }
+            None => (endpoint.connect_timeout(self.connect_timeout), 0),
+        };
         let channel = |stream_window, connection_window, frame: u32| {
-            let connector = Connector { net: self.net.clone(), address: address.to_owned() };
             let endpoint = endpoint.clone().initial_stream_window_size(stream_window);
             let endpoint = endpoint.initial_connection_window_size(connection_window);
             let endpoint = endpoint.max_frame_size(frame);
-            let channel = endpoint.connect_with_connector_lazy(connector);
-            InterceptedService::new(channel, self.cluster_header.clone())
+            let channel = endpoint.connect_with_connector_lazy(connector.clone());
+            InterceptedService::new(channel, headers.clone())
         };
         Some(Connection {
             address: address.to_owned(),
+            generation,
             channel: channel(STREAM_WINDOW, CONNECTION_WINDOW, FRAME_BYTES),
             scans: channel(SCAN_STREAM_WINDOW, SCAN_CONNECTION_WINDOW, SCAN_FRAME_BYTES),
             health: Mutex::default(),
@@ -139,9 +198,23 @@ impl Dialer {
     }
 }
 
+impl Interceptor for CallHeaders {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        if let Some(token) = &self.authorization {
+            request.metadata_mut().insert("authorization", token.clone());
+        }
+        self.cluster.call(request)
+    }
+}
+
 impl Connection {
     pub(crate) fn address(&self) -> &str {
         &self.address
+    }
+
+    /// Returns the generation of the connection's credentials.
+    pub(crate) fn generation(&self) -> u64 {
+        self.generation
     }
 
     pub(crate) fn kv(&self) -> KvServiceClient<ClusterChannel> {
@@ -160,6 +233,10 @@ impl Connection {
 
     pub(crate) fn admin(&self) -> AdminServiceClient<ClusterChannel> {
         AdminServiceClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
+    }
+
+    pub(crate) fn access(&self) -> AccessServiceClient<ClusterChannel> {
+        AccessServiceClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
     /// Records a response from the node, including an error response.
@@ -216,7 +293,7 @@ impl Connection {
         // The cheapest request: the node accepts it immediately and has no such map to send.
         let request = WatchMapRequest { from_epoch: u64::MAX };
         let result = timeout(PING_TIMEOUT, self.cluster().watch_map(request)).await;
-        result.is_ok_and(|answer| answer.is_ok())
+        result.is_ok_and(|answer| answer.err().is_none_or(|status| refusal_of(&status).is_some()))
     }
 
     /// Returns whether the node has sent no response since `since`.
@@ -233,47 +310,48 @@ impl Connection {
 /// Converts the status of a failed call outside the pipeline. A status with a source error comes
 /// from the local transport, whatever its code. If the connect failed, nothing was applied.
 pub(crate) fn fault_of(status: &Status, address: &str) -> Fault {
-    let Some(cause) = status.source() else {
+    if status.source().is_none() {
         return Fault::from_status(status);
-    };
-    let outcome = match is_connect_error(cause) {
+    }
+    let outcome = match causes(status).any(|cause| cause.is::<ConnectError>()) {
         true => Outcome::NotApplied,
         false => Outcome::Unknown,
     };
-    let message = format!("no answer from {address}: {}", status.message());
-    Fault::new(Reason::Unreachable, message).with_outcome(outcome)
+    Fault::new(Reason::Unreachable, unreachable_message(status, address)).with_outcome(outcome)
 }
 
-fn is_connect_error(mut cause: &(dyn Error + 'static)) -> bool {
-    loop {
-        if cause.is::<ConnectError>() {
-            return true;
-        }
-        match cause.source() {
-            Some(source) => cause = source,
-            None => return false,
-        }
+/// Describes a connection that failed or broke.
+pub(crate) fn unreachable_message(status: &Status, address: &str) -> String {
+    match is_tls_mismatch(status) {
+        true => format!("cannot connect to {address}: {}", status.message()),
+        false => format!("no answer from {address}: {}", status.message()),
     }
 }
 
-/// Adapter from `Net` to tonic's connector. Ignores tonic's `Uri`, which repeats the address.
-#[derive(Clone)]
-struct Connector {
-    net: Arc<dyn Net>,
-    address: String,
+/// Returns the node's error if it refused this caller. Such a node is reachable.
+pub(crate) fn refusal_of(status: &Status) -> Option<Fault> {
+    let fault = status.source().is_none().then(|| Fault::from_status(status))?;
+    let is_refusal = matches!(
+        fault.reason,
+        Reason::Unauthenticated | Reason::NotAllowed | Reason::RateLimited | Reason::QuotaExceeded
+    );
+    is_refusal.then_some(fault)
 }
 
-impl Service<Uri> for Connector {
-    type Response = TokioIo<Box<dyn Stream>>;
-    type Error = io::Error;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, io::Error>> + Send>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), io::Error>> {
-        Poll::Ready(Ok(()))
+/// Returns the error if it lasts until credentials or policy change: the node does not accept the
+/// client, or the client does not accept the node.
+pub(crate) fn rejection_of(status: &Status, address: &str) -> Option<Fault> {
+    if is_tls_mismatch(status) {
+        return Some(fault_of(status, address));
     }
+    let fault = refusal_of(status).filter(|fault| fault.reason != Reason::RateLimited)?;
+    Some(Fault { message: format!("{address} refuses this client: {}", fault.message), ..fault })
+}
 
-    fn call(&mut self, _: Uri) -> Self::Future {
-        let connecting = self.net.connect(&self.address);
-        Box::pin(async move { connecting.await.map(TokioIo::new) })
-    }
+fn is_tls_mismatch(status: &Status) -> bool {
+    causes(status).any(|cause| matches!(cause.downcast_ref(), Some(HandshakeError::Mismatch(_))))
+}
+
+fn causes(status: &Status) -> impl Iterator<Item = &(dyn Error + 'static)> {
+    std::iter::successors(status.source(), |&cause| cause.source())
 }

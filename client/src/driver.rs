@@ -21,6 +21,7 @@ use crate::error::{Error, ErrorInner, ErrorKind};
 use crate::hedge::HedgePolicy;
 use crate::map_watcher::MapWatcher;
 use crate::pipeline::{Tasks, WhenFull};
+use crate::refusals::{AfterRefusal, Refusals};
 use crate::replica_selector::ReplicaSelector;
 use crate::retry::{AttemptInfo, Decision, Failure, RetryStep, decide};
 use crate::retry_budget::RetryBudget;
@@ -113,7 +114,7 @@ impl Driver {
         retry_loop.run().await
     }
 
-    /// Waits for a first map.
+    /// Waits for a first map. Fails early if the client and the nodes do not accept each other.
     pub(crate) async fn ready(&self, until: Instant) -> Result<(), Error> {
         tokio::select! {
             biased;
@@ -121,7 +122,8 @@ impl Driver {
             ready = self.watcher.ready(until) => match ready {
                 true => Ok(()),
                 false => Err(self.no_map_error()),
-            }
+            },
+            fault = self.watcher.rejected(until) => Err(Error::from_fault(fault, 1, false)),
         }
     }
 
@@ -190,6 +192,7 @@ struct RetryLoop<'a> {
     avoid: Option<(NodeId, Leader)>,
     /// Replicas already tried. `Some` while a read should go to the nearest replica.
     tried: Option<Vec<NodeId>>,
+    refusals: Refusals,
     /// Whether the call has already refetched the map to find its keyspace.
     map_refetched: bool,
     /// The previous failure. Reported if the call's deadline cuts the last attempt short.
@@ -233,6 +236,7 @@ impl<'a> RetryLoop<'a> {
             next_node: None,
             avoid: None,
             tried: (!is_write && any_replica).then(Vec::new),
+            refusals: Refusals::default(),
             map_refetched: false,
             last_error: None,
         }
@@ -250,6 +254,7 @@ impl<'a> RetryLoop<'a> {
                     None => self.give_up(ErrorKind::TimedOut, "deadline passed before sending"),
                 });
             }
+            self.refusals.begin_attempt(self.driver.watcher.pool.dialer().generation());
             let failed = match self.attempt(&route).await {
                 Ok(answer) => return Ok(answer),
                 Err(failed) => failed,
@@ -268,10 +273,11 @@ impl<'a> RetryLoop<'a> {
                 Err(NoRoute::UnknownKeyspace) if !self.map_refetched => {
                     self.map_refetched = true;
                     let (watcher, keyspace) = (&self.driver.watcher, &self.call.keyspace);
-                    if !Box::pin(watcher.look_up_keyspace(keyspace, self.deadline)).await {
+                    let lookup = Box::pin(watcher.look_up_keyspace(keyspace, self.deadline));
+                    if let Err(fault) = lookup.await {
                         let message =
-                            format!("cannot look up keyspace {keyspace:?}: no node answers");
-                        return Err(self.give_up(ErrorKind::Unavailable, message));
+                            format!("cannot look up keyspace {keyspace:?}: {}", fault.message);
+                        return Err(self.give_up(ErrorKind::of(fault.reason), message));
                     }
                 }
                 Err(NoRoute::UnsupportedKeyspace) => {
@@ -303,8 +309,9 @@ impl<'a> RetryLoop<'a> {
         let table = watcher.routes.table();
         let avoid = self.avoid.filter(|(_, leader)| *leader == route.leader);
         let avoid = avoid.map(|(node, _)| node);
-        let usable =
-            |node| table.address(node).is_some_and(|address| watcher.pool.is_usable(address));
+        let accepts =
+            |address: &str| !self.refusals.contains(address) && watcher.pool.is_usable(address);
+        let usable = |node| table.address(node).is_some_and(accepts);
         let node =
             self.next_node.take().or_else(|| route.choose_node(self.rotation, avoid, usable));
         let pipeline =
@@ -439,6 +446,9 @@ impl<'a> RetryLoop<'a> {
             // The condition was evaluated once for all attempts with this id.
             self.unresolved = false;
         }
+        if failed.failure == Failure::Unauthenticated && !self.survives_refusal(&failed).await {
+            return Err(self.error(route, failed));
+        }
         let now = Instant::now();
         let retry_after_ms = failed.fault.retry_after_ms;
         let step = decide(&AttemptInfo {
@@ -473,6 +483,20 @@ impl<'a> RetryLoop<'a> {
         self.prepare_retry(route, &failed, step.decision).await;
         self.last_error = Some(failed);
         Ok(())
+    }
+
+    /// Returns whether the call goes on after `UNAUTHENTICATED`, and chooses the next node. That
+    /// node needs no replica of the shard, because it forwards the request.
+    async fn survives_refusal(&mut self, failed: &AttemptError) -> bool {
+        let watcher = &self.driver.watcher;
+        let table = watcher.routes.table();
+        let address = failed.node.and_then(|node| table.address(node)).unwrap_or_default();
+        self.next_node = match self.refusals.record(watcher, address, self.deadline).await {
+            AfterRefusal::Renewed => failed.node,
+            AfterRefusal::OtherNode(address) => table.node_at(&address),
+            AfterRefusal::Stop => return false,
+        };
+        true
     }
 
     /// Backs off. A call that found no leader wakes early when one becomes known.

@@ -136,7 +136,10 @@ impl Error {
     pub fn is_retryable(&self) -> bool {
         let is_transient = matches!(
             self.0.kind,
-            ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::TimedOut
+            ErrorKind::Unavailable
+                | ErrorKind::Overloaded
+                | ErrorKind::TimedOut
+                | ErrorKind::RateLimited
         );
         is_transient && self.0.outcome == Outcome::NotApplied
     }

@@ -12,12 +12,17 @@ mod replica_selector;
 mod hedge;
 mod stats;
 mod route;
+mod credentials;
+mod tls;
+mod renewal;
+mod connector;
 mod cluster_header;
 mod connection;
 mod adaptive_limit;
 mod node_limiter;
 mod pipeline;
 mod map_watcher;
+mod refusals;
 mod driver;
 pub mod admin;
 pub mod request;
@@ -32,6 +37,7 @@ pub use answer::{
     BatchOutcome, Cas, Counter, Entry, KeyValue, OperationOutcome, Read, Served, Version, Written,
 };
 pub use client::{Builder, Client, Keyspace};
+pub use credentials::{Credentials, Token};
 pub use error::{Error, ErrorKind, Outcome};
 pub use pipeline::WhenFull;
 pub use range::{DeleteProgress, DeletedRange};

@@ -5,13 +5,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1::{GetMapRequest, ShardMap, WatchMapRequest};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Status;
 
+use crate::connection::{refusal_of, rejection_of};
 use crate::pipeline::{Pipeline, Pool};
 use crate::route::{RouteTable, Routes};
 use crate::session::Session;
@@ -41,6 +44,16 @@ pub(crate) struct MapWatcher {
     lookup_misses: AtomicU64,
     /// The last watch error, reported if the client reaches no node.
     last_failure: Mutex<Option<String>>,
+    /// Set if the last round over all nodes brought a rejection and no map.
+    rejection: watch::Sender<Option<Rejection>>,
+}
+
+/// An error that lasts until credentials or policy change. See [`rejection_of`].
+#[derive(Clone)]
+struct Rejection {
+    /// Generation of the credentials that were used.
+    generation: u64,
+    fault: Fault,
 }
 
 impl MapWatcher {
@@ -62,6 +75,7 @@ impl MapWatcher {
             lookup_lock: tokio::sync::Mutex::new(()),
             lookup_misses: AtomicU64::new(0),
             last_failure: Mutex::default(),
+            rejection: watch::Sender::new(None),
         }
     }
 
@@ -101,44 +115,69 @@ impl MapWatcher {
         self.last_failure.lock().clone()
     }
 
-    /// Watches the map forever.
+    /// Watches the map forever. Starts over when the credentials change.
     pub(crate) async fn run(self: Arc<Self>) {
+        let dialer = self.pool.dialer();
+        loop {
+            let generation = dialer.generation();
+            self.pool.replace_outdated();
+            tokio::select! {
+                biased;
+                () = dialer.renewed(generation) => {}
+                () = self.watch_in_turn(generation) => {}
+            }
+        }
+    }
+
+    /// Watches one node after another. Never returns.
+    async fn watch_in_turn(&self, generation: u64) {
         let mut backoff = BACKOFF_FIRST;
         loop {
-            let mut got_map = false;
+            let (mut got_map, mut rejection) = (false, None);
             for address in self.candidates() {
-                if self.watch(&address).await {
-                    // The map may have changed, so recompute the candidates.
-                    got_map = true;
-                    break;
+                match self.watch(&address).await {
+                    Ok(()) => {
+                        // The map may have changed, so recompute the candidates.
+                        got_map = true;
+                        break;
+                    }
+                    Err(status) => rejection = rejection_of(&status, &address).or(rejection),
                 }
             }
             if got_map {
                 backoff = BACKOFF_FIRST;
                 continue;
             }
+            self.rejection.send_replace(rejection.map(|fault| Rejection { generation, fault }));
             sleep(backoff.mul_f64(0.5 + self.random() / 2.0)).await;
             backoff = (backoff * 2).min(BACKOFF_MAX);
         }
     }
 
-    /// Watches one node until the stream breaks. Returns whether it delivered a map.
-    async fn watch(&self, address: &str) -> bool {
-        let Some(pipeline) = self.pool.get(address) else {
-            return false;
-        };
+    /// Watches one node until the stream ends. Fails if the node delivered no map or refused this
+    /// client.
+    async fn watch(&self, address: &str) -> Result<(), Status> {
+        let pipeline = self.pipeline(address)?;
         let mut got_map = false;
         let why = tokio::select! {
             biased;
             why = self.watch_stream(&pipeline, &mut got_map) => why,
             () = pipeline.connection().went_down() => Status::unavailable("went down"),
         };
-        if !got_map {
+        let is_refused = refusal_of(&why).is_some();
+        if is_refused {
+            pipeline.connection().record_response();
+            self.pool.dialer().request_read();
+        } else if !got_map {
             pipeline.connection().mark_down();
         }
         tracing::debug!(node = address, %why, heard = got_map, "map watch ended");
         *self.last_failure.lock() = Some(format!("{address}: {}", why.message()));
-        got_map
+        if got_map && !is_refused { Ok(()) } else { Err(why) }
+    }
+
+    fn pipeline(&self, address: &str) -> Result<Arc<Pipeline>, Status> {
+        self.pool.get(address).ok_or_else(|| Status::invalid_argument("not host:port"))
     }
 
     async fn watch_stream(&self, pipeline: &Pipeline, got_map: &mut bool) -> Status {
@@ -167,6 +206,7 @@ impl MapWatcher {
                         return status;
                     }
                     *got_map = true;
+                    self.rejection.send_if_modified(|rejection| rejection.take().is_some());
                 }
                 Ok(None) => return Status::unavailable("the node ended the watch"),
                 Err(status) => return status,
@@ -187,36 +227,40 @@ impl MapWatcher {
         let others =
             self.candidates().into_iter().filter(|address| Some(address) != preferred.as_ref());
         for address in preferred.clone().into_iter().chain(others) {
-            if self.fetch(&address, until).await || until <= Instant::now() {
+            if self.fetch(&address, until).await.is_ok() || until <= Instant::now() {
                 return;
             }
         }
     }
 
     /// Fetches maps until one has the keyspace or [`KEYSPACE_SOURCES`] nodes have answered without
-    /// it. Returns false if the keyspace is still unknown and no node answered.
-    pub(crate) async fn look_up_keyspace(&self, name: &str, until: Instant) -> bool {
+    /// it. Fails if the keyspace is still unknown and no node returned a map.
+    pub(crate) async fn look_up_keyspace(&self, name: &str, until: Instant) -> Result<(), Fault> {
         let is_known = || self.routes.table().has_keyspace(name);
         let misses = self.lookup_misses.load(Ordering::Relaxed);
+        let mut failure = Fault::new(Reason::Unreachable, "no node answers");
         let Ok(_guard) = timeout_at(until, self.lookup_lock.lock()).await else {
-            return is_known();
+            return if is_known() { Ok(()) } else { Err(failure) };
         };
         // The first miss may have begun before this call; the second cannot have.
         if is_known() || self.lookup_misses.load(Ordering::Relaxed) >= misses + 2 {
-            return true;
+            return Ok(());
         }
         let mut answers = 0;
         for address in self.candidates() {
-            answers += usize::from(self.fetch(&address, until).await);
+            match self.fetch(&address, until).await {
+                Ok(()) => answers += 1,
+                Err(status) => failure = rejection_of(&status, &address).unwrap_or(failure),
+            }
             if is_known() {
-                return true;
+                return Ok(());
             }
             if answers == KEYSPACE_SOURCES || until <= Instant::now() {
                 break;
             }
         }
         self.lookup_misses.fetch_add(u64::from(answers > 0), Ordering::Relaxed);
-        answers > 0
+        if answers > 0 { Ok(()) } else { Err(failure) }
     }
 
     /// Waits until the map has a keyspace that is known to exist. Polls other nodes as well, since
@@ -227,7 +271,7 @@ impl MapWatcher {
             while Instant::now() + backoff < until {
                 sleep(backoff).await;
                 backoff = (backoff * 2).min(BACKOFF_MAX);
-                self.look_up_keyspace(name, until).await;
+                drop(self.look_up_keyspace(name, until).await);
             }
             tokio::time::sleep_until(until).await;
         };
@@ -238,24 +282,36 @@ impl MapWatcher {
         }
     }
 
-    /// Fetches and installs one node's map. Returns whether it succeeded.
-    async fn fetch(&self, address: &str, until: Instant) -> bool {
-        let Some(pipeline) = self.pool.get(address) else {
-            return false;
-        };
+    /// Fetches and installs one node's map. Repeats a rejected request if the files have changed.
+    async fn fetch(&self, address: &str, until: Instant) -> Result<(), Status> {
+        let dialer = self.pool.dialer();
+        let generation = dialer.generation();
+        let result = self.fetch_once(address, until).await;
+        let is_rejected = result.as_ref().is_err_and(|why| rejection_of(why, address).is_some());
+        match is_rejected && dialer.renew(generation, until).await {
+            true => self.fetch_once(address, until).await,
+            false => result,
+        }
+    }
+
+    async fn fetch_once(&self, address: &str, until: Instant) -> Result<(), Status> {
+        let pipeline = self.pipeline(address)?;
         let mut client = pipeline.connection().cluster();
         let until = until.min(Instant::now() + self.attempt_timeout);
         match timeout_at(until, client.get_map(GetMapRequest {})).await {
             Ok(Ok(response)) => {
                 pipeline.connection().record_response();
-                return self.install(response.into_inner().map.unwrap_or_default()).is_ok();
+                self.install(response.into_inner().map.unwrap_or_default())
             }
             Ok(Err(status)) => {
-                tracing::debug!(node = address, %status, "cannot fetch the shard map")
+                tracing::debug!(node = address, %status, "cannot fetch the shard map");
+                Err(status)
             }
-            Err(_) => pipeline.connection().mark_down(),
+            Err(_) => {
+                pipeline.connection().mark_down();
+                Err(Status::deadline_exceeded("no answer"))
+            }
         }
-        false
     }
 
     fn install(&self, map: ShardMap) -> Result<(), Status> {
@@ -269,6 +325,22 @@ impl MapWatcher {
             table.has_address(address) || self.seeds.iter().any(|seed| seed == address)
         });
         Ok(())
+    }
+
+    /// Completes when a round over all nodes has brought a rejection and no map, and the files hold
+    /// no newer credentials.
+    pub(crate) async fn rejected(&self, until: Instant) -> Fault {
+        let dialer = self.pool.dialer();
+        let mut rejections = self.rejection.subscribe();
+        loop {
+            let rejection = rejections.borrow_and_update().clone();
+            if let Some(Rejection { generation, fault }) = rejection
+                && !dialer.renew(generation, until).await
+            {
+                return fault;
+            }
+            rejections.changed().await.expect("the sender lives as long as the watcher");
+        }
     }
 
     /// Waits until there is a map.

@@ -4,6 +4,9 @@
 //! When the connection can take more data, all queued operations go out as one batch. Responses
 //! arrive in any order and are matched by id. If the stream breaks, all operations in flight fail
 //! immediately, and the next operation opens a new stream.
+//!
+//! A pipeline keeps the credentials that it was created with. After a renewal the pool creates
+//! another, and the old one ends with the last call that uses it.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -13,7 +16,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use coracle_proto::limits::{PIPELINE_FRAME_BYTES, PIPELINE_IN_FLIGHT_MAX};
-use coracle_proto::reason::Outcome;
+use coracle_proto::reason::{Outcome, Reason};
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response;
 use coracle_proto::v1::{PipelineRequest, PipelineRequests, PipelineResponse};
@@ -26,7 +29,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 use tonic::Status;
 
-use crate::connection::{Connection, Dialer, fault_of};
+use crate::connection::{Connection, Dialer, fault_of, refusal_of};
 use crate::node_limiter::{NodeLimiter, Slot, SlotOutcome};
 use crate::stats::Counters;
 
@@ -70,7 +73,8 @@ pub(crate) struct Tasks {
 /// The pipeline to one node. Dropping it ends its stream.
 pub(crate) struct Pipeline {
     inner: Arc<PipelineInner>,
-    limiter: NodeLimiter,
+    /// Shared with the pipelines that this one replaced.
+    limiter: Arc<NodeLimiter>,
     tracker: TaskTracker,
     stop: DropGuard,
 }
@@ -116,18 +120,34 @@ impl Pool {
         &self.dialer
     }
 
-    /// Returns the pipeline to `address`, creating it if needed. `None` if it is not a `host:port`.
+    /// Returns the pipeline to `address`, creating it if none has the current credentials.
+    /// `None` if `address` is not a `host:port`.
     pub(crate) fn get(&self, address: &str) -> Option<Arc<Pipeline>> {
         let mut by_address = self.by_address.lock();
-        if let Some(pipeline) = by_address.get(address) {
+        let old = by_address.get(address);
+        if let Some(pipeline) = old
+            && pipeline.connection().generation() == self.dialer.generation()
+        {
             return Some(pipeline.clone());
         }
         let connection = self.dialer.dial(address)?;
+        if old.is_some_and(|old| !old.connection().is_usable()) {
+            connection.mark_down();
+        }
+        let limiter = match old {
+            Some(old) => old.limiter.clone(),
+            None => Arc::new(NodeLimiter::new(self.in_flight_max)),
+        };
         let counters = self.counters.clone();
-        let pipeline = Pipeline::new(connection, self.in_flight_max, &self.tasks, counters);
-        let pipeline = Arc::new(pipeline);
+        let pipeline = Arc::new(Pipeline::new(connection, limiter, &self.tasks, counters));
         by_address.insert(address.to_owned(), pipeline.clone());
         Some(pipeline)
+    }
+
+    /// Replaces the pipelines that have old credentials, so that idle connections close too.
+    pub(crate) fn replace_outdated(&self) {
+        let addresses: Vec<String> = self.by_address.lock().keys().cloned().collect();
+        addresses.iter().for_each(|address| drop(self.get(address)));
     }
 
     /// Returns whether the node at `address` is believed to be reachable.
@@ -145,7 +165,7 @@ impl Pool {
 impl Pipeline {
     fn new(
         connection: Connection,
-        in_flight_max: usize,
+        limiter: Arc<NodeLimiter>,
         tasks: &Tasks,
         counters: Arc<Counters>,
     ) -> Pipeline {
@@ -155,12 +175,7 @@ impl Pipeline {
         tracker.spawn(async move {
             stopped.run_until_cancelled(probed.connection.probe()).await;
         });
-        Pipeline {
-            inner,
-            limiter: NodeLimiter::new(in_flight_max),
-            tracker,
-            stop: stop.drop_guard(),
-        }
+        Pipeline { inner, limiter, tracker, stop: stop.drop_guard() }
     }
 
     pub(crate) fn connection(&self) -> &Connection {
@@ -216,7 +231,7 @@ impl Pipeline {
             id,
             answer,
             sent_at: Instant::now(),
-            outcome: SlotOutcome::NoResponse,
+            outcome: Some(SlotOutcome::NoResponse),
             slot,
         }
     }
@@ -234,7 +249,8 @@ pub(crate) struct InFlight {
     id: u64,
     answer: oneshot::Receiver<Completion>,
     sent_at: Instant,
-    outcome: SlotOutcome,
+    /// `None` if the response says nothing about the node's load.
+    outcome: Option<SlotOutcome>,
     slot: Slot,
 }
 
@@ -243,9 +259,11 @@ impl InFlight {
     pub(crate) async fn answer(&mut self) -> Completion {
         let reply = (&mut self.answer).await;
         self.outcome = match &reply {
-            Ok(Completion::Answer(pipeline_response::Result::Error(_))) => SlotOutcome::Refused,
-            Ok(Completion::Answer(_)) => SlotOutcome::Served,
-            _ => SlotOutcome::NoResponse,
+            Ok(Completion::Answer(pipeline_response::Result::Error(error))) => {
+                (error.reason != Reason::RateLimited.as_str()).then_some(SlotOutcome::Refused)
+            }
+            Ok(Completion::Answer(_)) => Some(SlotOutcome::Served),
+            _ => Some(SlotOutcome::NoResponse),
         };
         reply.unwrap_or_else(|_| Completion::Broken {
             // The sender was dropped without a reply, so assume the operation was sent.
@@ -264,8 +282,9 @@ impl InFlight {
 
 impl Drop for InFlight {
     fn drop(&mut self) {
-        let limiter = &self.pipeline.limiter;
-        limiter.record(&self.slot, self.sent_at, Instant::now(), self.outcome);
+        if let Some(outcome) = self.outcome {
+            self.pipeline.limiter.record(&self.slot, self.sent_at, Instant::now(), outcome);
+        }
         let mut state = self.pipeline.inner.state.lock();
         state.waiting.remove(&self.id);
         state.queued.remove(&self.id);
@@ -339,8 +358,10 @@ impl PipelineInner {
         };
         // Only a break with operations in flight marks the node down. After a graceful close, the
         // next connection shows whether the node still serves.
-        if result.is_err() && !waiting.is_empty() {
-            self.connection.mark_down();
+        match &result {
+            Err(status) if refusal_of(status).is_some() => self.connection.record_response(),
+            Err(_) if !waiting.is_empty() => self.connection.mark_down(),
+            _ => {}
         }
         let why =
             result.err().unwrap_or_else(|| Status::unavailable("the node ended the pipeline"));
@@ -417,13 +438,16 @@ impl Stream for Outgoing {
 mod tests {
     use super::*;
     use crate::net::RealNet;
+    use crate::topology::ShardId;
+    use coracle_proto::reason::Fault;
     use coracle_proto::v1::PutRequest;
 
     fn pipeline(slots: usize) -> Arc<Pipeline> {
-        let dialer = Dialer::new(Arc::new(RealNet), "test", Duration::from_millis(250));
+        let dialer = Dialer::new(Arc::new(RealNet), "test", Duration::from_millis(250), None);
         let tasks = Tasks { tracker: TaskTracker::new(), stop: CancellationToken::new() };
         let connection = dialer.dial("localhost:1").expect("an address");
-        let pipeline = Arc::new(Pipeline::new(connection, slots, &tasks, Arc::default()));
+        let limiter = Arc::new(NodeLimiter::new(slots));
+        let pipeline = Arc::new(Pipeline::new(connection, limiter, &tasks, Arc::default()));
         // A stream that the test itself polls.
         pipeline.inner.state.lock().stream = Some(1);
         pipeline
@@ -480,6 +504,34 @@ mod tests {
         pipeline.inner.close_stream(1, Ok(()));
         assert!(matches!(unread.answer().await, Completion::Broken { was_sent: true, .. }));
         assert!(pipeline.connection().is_usable());
+    }
+
+    #[tokio::test]
+    async fn refusal_in_midstream_keeps_the_node_usable_and_the_outcome_open() {
+        let pipeline = pipeline(1);
+        let mut sent = submit(&pipeline).await;
+        let mut outgoing = Outgoing { inner: pipeline.inner.clone(), stream: 1 };
+        assert_eq!(next_ids(&mut outgoing).await, [sent.id]);
+        let refusal = Fault::new(Reason::Unauthenticated, "the token has expired");
+        pipeline.inner.close_stream(1, Err(refusal.to_status()));
+        assert!(matches!(sent.answer().await, Completion::Broken { was_sent: true, .. }));
+        assert!(pipeline.connection().is_usable());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn late_rate_limit_is_no_evidence_of_overload() {
+        for (reason, is_evidence) in [(Reason::RateLimited, false), (Reason::Overloaded, true)] {
+            let (pipeline, shard) = (pipeline(1), ShardId(1));
+            let slot = pipeline.limiter().try_acquire(Some(shard)).expect("room");
+            let get = Operation::Get(Default::default());
+            let mut sent = pipeline.submit(slot, get, Duration::from_secs(1));
+            tokio::time::advance(Duration::from_millis(500)).await;
+            let error = pipeline_response::Result::Error(Fault::new(reason, "").to_pipeline());
+            pipeline.inner.deliver(PipelineResponse { id: sent.id, result: Some(error) });
+            assert!(matches!(sent.answer().await, Completion::Answer(_)));
+            drop(sent);
+            assert_eq!(pipeline.limiter().is_unresponsive(shard), is_evidence, "{reason}");
+        }
     }
 
     #[tokio::test]

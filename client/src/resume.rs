@@ -12,7 +12,8 @@ use tonic::{Response, Status, Streaming};
 use crate::connection::{Connection, fault_of};
 use crate::driver::{Driver, UNREACHABLE_AFTER};
 use crate::pipeline::Pipeline;
-use crate::retry::{AttemptInfo, Decision, decide};
+use crate::refusals::{AfterRefusal, Refusals};
+use crate::retry::{AttemptInfo, Decision, Failure, decide};
 
 /// Divisor from a part's timeout to that of its first attempt. Three attempts then fit, and the
 /// third gets half the time, enough for a 1 MiB page on any working disk.
@@ -100,11 +101,13 @@ impl<R: Resumable> ResumingCall<R> {
         let deadline = Instant::now() + self.timeout;
         let mut attempts = 0u32;
         let mut backoffs = 0;
+        let mut refusals = Refusals::default();
         loop {
             if driver.is_closed() {
                 return Err(StreamError::Closed);
             }
             attempts += 1;
+            refusals.begin_attempt(self.generation());
             let time_limit = time_limit(driver.settings.attempt_timeout, self.timeout, attempts);
             // A healthy node accepts a call immediately, however long its first part takes.
             let accept_by = Instant::now() + UNREACHABLE_AFTER.max(time_limit / 2);
@@ -114,13 +117,22 @@ impl<R: Resumable> ResumingCall<R> {
                 Err(fault) => {
                     let keyspace = self.request.range().keyspace;
                     if fault.reason == Reason::UnknownKeyspace {
-                        driver.watcher.look_up_keyspace(&keyspace, deadline).await;
+                        // Without an answer, the cached map decides.
+                        drop(driver.watcher.look_up_keyspace(&keyspace, deadline).await);
                     }
                     (driver.failure_of(fault.reason, &keyspace, None), fault)
                 }
             };
             self.stream = None;
             self.outcome_unknown |= fault.outcome == Outcome::Unknown;
+            if failure == Failure::Unauthenticated {
+                // `choose_node` moves on by itself.
+                let address = self.failed_nodes.last().cloned().unwrap_or_default();
+                let next = refusals.record(&driver.watcher, &address, deadline).await;
+                if matches!(next, AfterRefusal::Stop) {
+                    return Err(StreamError::Fault(Box::new(fault), attempts));
+                }
+            }
             let retry_after_ms = fault.retry_after_ms;
             let step = decide(&AttemptInfo {
                 failure,
@@ -142,6 +154,14 @@ impl<R: Resumable> ResumingCall<R> {
                 backoffs += 1;
                 sleep(step.wait).await;
             }
+        }
+    }
+
+    /// Returns the generation of the next attempt's credentials. An open stream keeps its own.
+    fn generation(&self) -> u64 {
+        match &self.stream {
+            Some((pipeline, _)) => pipeline.connection().generation(),
+            None => self.driver.watcher.pool.dialer().generation(),
         }
     }
 

@@ -35,6 +35,10 @@ pub(crate) enum Failure {
     ReplicaFailed,
     /// The node is shedding load.
     Overloaded,
+    /// The caller or the keyspace is over its rate limit.
+    RateLimited,
+    /// The node refused the credentials. `refusals` limits the retries.
+    Unauthenticated,
     /// The response did not arrive in time.
     TimedOut,
     /// Another node became the shard's leader while the request was in flight.
@@ -63,7 +67,9 @@ impl Failure {
             | Reason::WrongCluster => Failure::Unavailable,
             // The client has a map, so the cluster exists; this node has not received the map yet.
             Reason::NotInitialized => Failure::Unavailable,
-            Reason::Overloaded | Reason::WriteStalled | Reason::RateLimited => Failure::Overloaded,
+            Reason::Overloaded | Reason::WriteStalled => Failure::Overloaded,
+            Reason::RateLimited => Failure::RateLimited,
+            Reason::Unauthenticated => Failure::Unauthenticated,
             Reason::ClockOutOfBound => Failure::ClockOutOfBound,
             // The attempt's deadline passed, not necessarily the call's.
             Reason::DeadlineNotApplied => Failure::TimedOut,
@@ -80,7 +86,6 @@ impl Failure {
             | Reason::NotAllowed
             | Reason::Unsupported
             | Reason::AlreadyInitialized
-            | Reason::Unauthenticated
             | Reason::QuotaExceeded
             | Reason::DiskFull
             | Reason::Corruption
@@ -168,12 +173,16 @@ pub(crate) fn decide(info: &AttemptInfo) -> RetryStep {
         Failure::NotLeader { leader: None } => back_off(info, Decision::OtherReplica),
         Failure::StaleRoute => fast_retry(info, Decision::RefreshRoute),
         Failure::Unavailable => back_off(info, Decision::OtherReplica),
-        Failure::ReplicaFailed => fast_retry(info, Decision::OtherReplica),
+        Failure::ReplicaFailed | Failure::Unauthenticated => {
+            fast_retry(info, Decision::OtherReplica)
+        }
         // A new id fixes a bad creation time; waiting or a new leader fixes a bad clock.
         Failure::ClockOutOfBound if info.unresolved => back_off(info, Decision::KnownLeader),
         Failure::ClockOutOfBound => back_off(info, Decision::FreshRequestId),
         Failure::LeaderChanged => fast_retry(info, Decision::OtherReplica),
         Failure::Overloaded => charge_budget(info, back_off(info, Decision::KnownLeader)),
+        // The node is not overloaded, and its delay paces the retries.
+        Failure::RateLimited => back_off(info, Decision::KnownLeader),
         // No backoff: the call has already waited a whole attempt timeout.
         Failure::TimedOut => charge_budget(info, RetryStep::immediate(Decision::OtherReplica)),
     }
@@ -240,8 +249,11 @@ mod tests {
         for reason in Reason::ALL {
             let failure = Failure::of(*reason, None);
             let is_final = matches!(failure, Failure::Fatal | Failure::RetryWindowPassed);
-            // The client retries these two, because it has time left and a map.
-            let is_retried = matches!(reason, Reason::DeadlineNotApplied | Reason::NotInitialized);
+            // The client retries these, because it has time left, a map, and files to read again.
+            let is_retried = matches!(
+                reason,
+                Reason::DeadlineNotApplied | Reason::NotInitialized | Reason::Unauthenticated
+            );
             assert_eq!(is_final, reason.retry() == Retry::Never && !is_retried, "{reason}");
         }
     }
@@ -357,6 +369,8 @@ mod tests {
         for failure in [
             Failure::Unavailable,
             Failure::ReplicaFailed,
+            Failure::RateLimited,
+            Failure::Unauthenticated,
             Failure::ClockOutOfBound,
             Failure::StaleRoute,
             Failure::LeaderChanged,

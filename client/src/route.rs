@@ -260,6 +260,10 @@ impl RouteTable {
         self.addresses.get(&node).map(String::as_str)
     }
 
+    pub(crate) fn node_at(&self, address: &str) -> Option<NodeId> {
+        self.addresses.iter().find(|(_, cached)| *cached == address).map(|(node, _)| *node)
+    }
+
     pub(crate) fn has_address(&self, address: &str) -> bool {
         self.addresses.values().any(|cached| cached == address)
     }

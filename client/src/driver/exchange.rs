@@ -8,8 +8,10 @@ use coracle_proto::reason::{Fault, Outcome, Reason};
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use tokio::time::{Instant, sleep_until, timeout_at};
+use tonic::Status;
 
 use super::{RetryLoop, UNREACHABLE_AFTER};
+use crate::connection::{refusal_of, unreachable_message};
 use crate::node_limiter::Slot;
 use crate::pipeline::{Completion, Pipeline, WhenFull};
 use crate::retry::Failure;
@@ -148,11 +150,7 @@ impl RetryLoop<'_> {
             completion = in_flight.answer() => match completion {
                 Completion::Answer(answer) => Ok(answer),
                 Completion::Broken { was_sent, why } => {
-                    let message = format!("no answer from {}: {}",
-                        pipeline.connection().address(), why.message());
-                    let fault = Fault::new(Reason::Unreachable, message)
-                        .with_outcome(outcome_of(was_sent));
-                    Err((Failure::Unavailable, fault))
+                    Err(broken_stream(&why, pipeline.connection().address(), was_sent))
                 }
             },
             () = leader_changed => {
@@ -186,9 +184,31 @@ impl RetryLoop<'_> {
     }
 }
 
+/// Classifies the end of a stream for one of its operations. Even if the node ended it with a
+/// refusal, it may have applied what was sent before.
+fn broken_stream(why: &Status, address: &str, was_sent: bool) -> (Failure, Fault) {
+    let fault = refusal_of(why)
+        .unwrap_or_else(|| Fault::new(Reason::Unreachable, unreachable_message(why, address)));
+    (Failure::of(fault.reason, None), fault.with_outcome(outcome_of(was_sent)))
+}
+
 fn outcome_of(was_sent: bool) -> Outcome {
     match was_sent {
         true => Outcome::Unknown,
         false => Outcome::NotApplied,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refused_stream_leaves_sent_operations_unknown() {
+        let status = Fault::new(Reason::Unauthenticated, "the token has expired").to_status();
+        for (was_sent, outcome) in [(true, Outcome::Unknown), (false, Outcome::NotApplied)] {
+            let (failure, fault) = broken_stream(&status, "n1:7400", was_sent);
+            assert_eq!((failure, fault.outcome), (Failure::Unauthenticated, outcome));
+        }
     }
 }

@@ -78,6 +78,13 @@ impl RetryLoop<'_> {
     /// Chooses the fallback after a replica failed: the next replica immediately, or the leader if
     /// the replica was too stale.
     fn fall_back(&mut self, route: &Route, node: NodeId, failed: AttemptError) -> AttemptError {
+        if failed.failure == Failure::RateLimited {
+            // The replica is not at fault, so it may serve the retry.
+            if let Some(tried) = &mut self.tried {
+                tried.pop();
+            }
+            return failed;
+        }
         let failure = match failed.failure {
             Failure::Unavailable | Failure::NotLeader { leader: None } => Failure::ReplicaFailed,
             failure => failure,
@@ -105,7 +112,10 @@ impl RetryLoop<'_> {
             Operation::BatchGet(_) => &self.driver.hedging[1],
             _ => &self.driver.hedging[0],
         };
-        let delay = match self.driver.settings.hedge_reads {
+        // A hedge would be charged to the same limit.
+        let is_limited =
+            self.last_error.as_ref().is_some_and(|last| last.failure == Failure::RateLimited);
+        let delay = match self.driver.settings.hedge_reads && !is_limited {
             true => hedging.start_read(),
             false => None,
         };

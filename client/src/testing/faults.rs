@@ -89,6 +89,11 @@ impl Refusal {
         Refusal(Refusal::new(Reason::Overloaded.as_str()).0.with_retry_after(retry_after))
     }
 
+    /// Creates a `RATE_LIMITED` error with a retry delay.
+    pub fn rate_limited(retry_after: Duration) -> Refusal {
+        Refusal(Refusal::new(Reason::RateLimited.as_str()).0.with_retry_after(retry_after))
+    }
+
     /// Adds an entry to the error's metadata.
     #[must_use]
     pub fn fact(self, name: &str, value: impl ToString) -> Refusal {

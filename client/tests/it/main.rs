@@ -12,4 +12,8 @@ mod operations;
 mod admin;
 mod scans;
 mod sick_node;
+mod refusals;
+mod renewal;
+mod tls;
 mod harness;
+mod tls_front;
