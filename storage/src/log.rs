@@ -23,6 +23,7 @@ mod index;
 mod queue;
 mod spare;
 mod cleaner;
+mod drafts;
 mod writer;
 mod replay;
 mod scan;
