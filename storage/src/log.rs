@@ -28,6 +28,7 @@ mod writer;
 mod replay;
 mod scan;
 mod recovery;
+mod old_segments;
 #[doc(hidden)]
 pub mod testing;
 

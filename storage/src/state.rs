@@ -38,12 +38,16 @@ mod read;
 mod indexed_batch;
 mod cached_reads;
 mod sample;
+mod deletes;
 mod replica_state;
 
 pub use batch::{Batch, BatchOp};
 pub use cached_reads::CachedReads;
 pub use checkpoint::{CHUNK_BYTES, FileEntry, IncomingCheckpoint, Manifest};
-pub use engine::{Cursor, Engine, EngineMemory, Engines, Entry, FileRange, OpenState, View};
+pub use deletes::Deletes;
+pub use engine::{
+    Cursor, Engine, EngineMemory, Engines, Entry, FileRange, OpenState, SweepMode, View,
+};
 pub use filter::{ArcFilter, Filter, FilterState};
 pub use indexed_batch::IndexedBatch;
 pub use key::{Key, Kind, MetaName};

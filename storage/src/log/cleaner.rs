@@ -16,8 +16,8 @@
 //! durable.
 //!
 //! Callers' batches earn the credit that copies spend. Write amplification is thus at most 2, and
-//! an idle log copies nothing, for any segment and record size. Only on a full disk are nearly free
-//! segments copied without credit.
+//! an idle log copies nothing, for any segment and record size. Two cases need no credit: nearly
+//! free segments on a full disk, and the segments that `Log::free_before` names.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -95,7 +95,7 @@ fn queue_rewrite(state: &mut LogState, options: &LogOptions, newest: u64) {
     let is_worthwhile = if state.full {
         frees_space(state, oldest)
     } else {
-        state.copy_credit > 0 && should_copy(state, oldest, options)
+        oldest < state.free_before || state.copy_credit > 0 && should_copy(state, oldest, options)
     };
     if !is_worthwhile {
         return;

@@ -37,7 +37,7 @@ pub(crate) fn batch_records(pending: &PendingBatch, mutant: Option<Mutant>) -> V
             Change::Purge(index, id) => add(draft(Kind::Purge, *index, (id, &[]))),
             Change::Damaged(why) => add(draft(Kind::Damaged, 0, (why, &[]))),
             Change::Rewrite(rewrites) => records.extend(rewrites.iter().filter_map(copied_record)),
-            Change::Barrier | Change::Probe => {}
+            Change::Barrier | Change::Probe | Change::Roll => {}
         }
     }
     for (replica, committed, seq) in &pending.committed {

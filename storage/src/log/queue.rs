@@ -41,6 +41,8 @@ pub(crate) enum Change {
     Barrier,
     /// Has no record, but forces a batch and a sync.
     Probe,
+    /// Has no record, but forces a batch in a new segment.
+    Roll,
 }
 
 /// A record to copy forward, which was live when the copy was queued.
@@ -107,6 +109,8 @@ pub(crate) struct LogState {
     pub(crate) rewrite_seq: Option<OpSeq>,
     /// Bytes that may still be copied forward; callers' batches earn them, see `cleaner`.
     pub(crate) copy_credit: i64,
+    /// Segments before this one are copied forward without credit, see `Log::free_before`.
+    pub(crate) free_before: u64,
     /// No spare segment could be reserved; the last segment is kept for records that free the log,
     /// see `Log`.
     pub(crate) full: bool,
@@ -157,6 +161,7 @@ impl LogState {
             log_start_planned: None,
             rewrite_seq: None,
             copy_credit: 0,
+            free_before: 0,
             full: false,
             waits_for_space: false,
             retry_since: None,

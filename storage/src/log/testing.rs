@@ -331,6 +331,10 @@ impl CrashHistory {
                 exec.run_once();
             }
             4 => self.check_reads(log)?,
+            5 if self.rng.one_in(3) => {
+                let segment = log.roll(Box::new(|_| {}));
+                log.free_before(segment, Box::new(|_| {}));
+            }
             5 => {
                 log.probe(Box::new(|_| {}));
             }

@@ -237,14 +237,12 @@ impl Writer {
         let mutant = self.shared.options.mutant;
         let records = batch_records(pending, mutant);
         let has_probe = pending.ops.iter().any(|op| matches!(op.change, Change::Probe));
-        if records.is_empty() && !has_probe && !pending.advances_start {
+        let has_roll = pending.ops.iter().any(|op| matches!(op.change, Change::Roll));
+        let needs_batch = !records.is_empty() || pending.advances_start || has_roll;
+        if !needs_batch && !has_probe {
             return Ok(BatchWrite::default());
         }
-        if records.is_empty()
-            && !pending.advances_start
-            && !self.sealed
-            && self.last_empty.is_some()
-        {
+        if !needs_batch && !self.sealed && self.last_empty.is_some() {
             self.rewrite_last()?;
             return Ok(BatchWrite { needs_sync: true, ..BatchWrite::default() });
         }
@@ -256,6 +254,8 @@ impl Writer {
         let len = BatchHeader::record_len(replicas.len()) + records_len;
         if self.sealed || self.offset + align(len as u64) > self.active.capacity {
             self.roll_segment(len as u64)?;
+        } else if has_roll {
+            self.roll_early(len as u64)?;
         }
         let batch_header = BatchHeader {
             number: self.next_batch,
@@ -415,6 +415,18 @@ impl Writer {
         (self.zeroed_end, self.torn_end) = (0, 0);
         (self.sealed, self.last_empty) = (false, None);
         Ok(())
+    }
+
+    /// Rolls over although a batch of `len` bytes fits the active segment. On a full disk it stays
+    /// there: the remaining space is for records that free the log.
+    fn roll_early(&mut self, len: u64) -> Result<(), Error> {
+        if self.spare.is_none() {
+            return Ok(());
+        }
+        match self.roll_segment(len) {
+            Err(Error::Full { .. }) => Ok(()),
+            rolled => rolled,
+        }
     }
 
     /// Preallocates the next segment if there is no spare.

@@ -75,6 +75,13 @@ pub trait Engine: Send + Sync + 'static {
         Ok(Vec::new())
     }
 
+    /// Removes from a first part of `range` every entry that the current compaction filter may
+    /// drop. Returns the start of the rest, if there is any. `range` must not start or end between
+    /// two versions of a key. Takes a few seconds, and fails like [`Engine::compact`].
+    fn sweep(&self, _range: Range<Vec<u8>>, _mode: SweepMode) -> Result<Option<Vec<u8>>, Error> {
+        self.compact(None).map(|()| None)
+    }
+
     /// Cancels a running [`Engine::compact`] and fails later ones with [`Error::Stopped`], so that
     /// closing need not wait for a rewrite of the store. Blocks briefly.
     fn cancel_compactions(&self);
@@ -87,6 +94,18 @@ pub trait Engine: Send + Sync + 'static {
 
     /// Estimates the store's size on disk and in memory.
     fn approximate_bytes(&self) -> u64;
+
+    /// Estimates the size of a range of data keys on disk and in memory. May read files.
+    fn approximate_bytes_in(&self, range: Range<Vec<u8>>) -> Result<u64, Error> {
+        let view = self.data_view()?;
+        let mut cursor = view.seek(range, false)?;
+        let mut bytes = 0;
+        while let Some((key, value)) = cursor.entry()? {
+            bytes += (key.len() + value.len()) as u64;
+            cursor.advance();
+        }
+        Ok(bytes)
+    }
 
     /// Estimates the bytes that a crash would lose. Returns 0 only if everything is durable.
     fn unflushed_bytes(&self) -> u64;
@@ -111,6 +130,16 @@ pub trait Engine: Send + Sync + 'static {
     /// Returns a marker that stops upgrading once the store is closed: all handles and views are
     /// dropped and background work has ended. Only then may its directory be replaced.
     fn open_marker(&self) -> Weak<()>;
+}
+
+/// The files that an [`Engine::sweep`] rewrites.
+#[derive(Copy, Clone, Eq, PartialEq, Debug)]
+pub enum SweepMode {
+    /// Those in which a read finds garbage. Enough to free space.
+    Visible,
+    /// Also those that may hold entries that no read finds, such as the first copy of a version
+    /// that a merge ingested twice. A store without writes since its last such sweep has none.
+    Thorough,
 }
 
 /// Key range and size of one file of a store.

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use crate::error::Error;
 use crate::state::batch::Batch;
 use crate::state::cached_reads::CachedReads;
+use crate::state::deletes::Deletes;
 use crate::state::engine::{Engine, Engines, OpenState};
 use crate::state::filter::Filter;
 use crate::state::indexed_batch::IndexedBatch;
@@ -34,6 +35,7 @@ pub struct ReplicaState {
     engine: Arc<dyn Engine>,
     durable_applied: Arc<Mutex<Option<Bytes>>>,
     rows: Arc<Rows>,
+    deletes: Arc<Deletes>,
 }
 
 impl ReplicaState {
@@ -50,7 +52,7 @@ impl ReplicaState {
         let applied = engine.get(&key::meta(MetaName::APPLIED))?;
         let (durable_applied, rows) =
             (Arc::new(Mutex::new(applied)), Rows::new(engines.rows().clone()));
-        Ok(ReplicaState { engine, durable_applied, rows })
+        Ok(ReplicaState { engine, durable_applied, rows, deletes: Arc::default() })
     }
 
     /// Returns the engine. Do not write through it: that bypasses the row cache.
@@ -94,7 +96,13 @@ impl ReplicaState {
 
     /// Writes atomically; readable when it returns, durable after the next flush.
     pub fn write(&self, batch: Batch) -> Result<(), Error> {
+        self.deletes.record(&batch);
         self.rows.write(batch, |batch| self.engine.write(batch))
+    }
+
+    /// Returns the deletes whose space is yet to be reclaimed.
+    pub fn deletes(&self) -> &Deletes {
+        &self.deletes
     }
 
     /// Reads a `Meta` record from the latest state.

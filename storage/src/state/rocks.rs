@@ -23,7 +23,9 @@ use crate::state::changes::OverlayView;
 use crate::state::checkpoint;
 use crate::state::deferred::Deferred;
 use crate::state::disk_space::{BackgroundError, FlushReservation, RocksListener, SpaceManager};
-use crate::state::engine::{self, Engine, EngineMemory, Engines, FileRange, OpenState, View};
+use crate::state::engine::{
+    self, Engine, EngineMemory, Engines, FileRange, OpenState, SweepMode, View,
+};
 use crate::state::filter::Filter;
 use crate::state::image::{self, Entries};
 use crate::state::key::{self, MetaName};
@@ -33,6 +35,7 @@ use crate::state::rocks_view::{self, DataView, OpenDb, RocksView, map_error};
 use crate::state::row_cache::RowCache;
 
 mod compact;
+mod sweep;
 
 /// Approximate batch size when loading an image.
 const LOAD_BATCH_BYTES: u64 = 1 << 20;
@@ -508,6 +511,10 @@ impl Engine for RocksEngine {
         self.find_garbage()
     }
 
+    fn sweep(&self, range: Range<Vec<u8>>, mode: SweepMode) -> Result<Option<Vec<u8>>, Error> {
+        self.sweep_part(range, mode)
+    }
+
     fn cancel_compactions(&self) {
         if !self.closing.swap(true, Ordering::AcqRel) {
             // Manual compactions stop at their next entry; closing cancels automatic ones.
@@ -525,6 +532,15 @@ impl Engine for RocksEngine {
 
     fn approximate_bytes(&self) -> u64 {
         self.property(properties::LIVE_SST_FILES_SIZE) + self.unflushed_bytes()
+    }
+
+    fn approximate_bytes_in(&self, range: Range<Vec<u8>>) -> Result<u64, Error> {
+        let mut options = rocksdb::SizeApproximationOptions::new();
+        options.set_include_memtables(true);
+        options.set_include_files(true);
+        let ranges = [rocksdb::Range::new(&range.start, &range.end)];
+        let bytes = self.map_err(self.db.get_approximate_sizes_with_options(&options, &ranges))?;
+        Ok(bytes.into_iter().sum())
     }
 
     fn unflushed_bytes(&self) -> u64 {

@@ -15,7 +15,7 @@ use crate::state::value;
 
 const FILTER_NAME: &CStr = c"coracle.filter.1";
 /// The last of RocksDB's seven levels, where every manual compaction ends.
-const BOTTOM_LEVEL: u32 = 6;
+pub(crate) const BOTTOM_LEVEL: u32 = 6;
 
 /// Factory that creates a filter pass for each compaction.
 pub(crate) struct FilterFactory {
