@@ -14,6 +14,9 @@ mod split_child;
 mod log_purge;
 mod garbage;
 mod cleanup;
+mod old_entries;
+mod forgetting;
+mod keyspace_reclaim;
 mod commit_watch;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -130,6 +133,8 @@ pub struct Host {
     awaiting_space: Mutex<BTreeSet<ReplicaId>>,
     /// See [`Host::reclaim`].
     compaction_lock: Arc<tokio::sync::Mutex<()>>,
+    /// Keyspaces that [`Host::reclaim_keyspace`] has queued; `None` while no task works on any.
+    keyspaces_to_reclaim: Mutex<Option<BTreeSet<u32>>>,
 }
 
 /// A prepared child store.
@@ -176,6 +181,7 @@ impl Host {
             failed: Mutex::default(),
             awaiting_space: Mutex::default(),
             compaction_lock: Arc::default(),
+            keyspaces_to_reclaim: Mutex::default(),
         });
         let weak: Weak<Self> = Arc::downgrade(&host);
         host.context.local_groups.set_host(weak);

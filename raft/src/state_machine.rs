@@ -10,6 +10,7 @@ mod applied_state;
 mod durability;
 mod read_view;
 mod merge;
+mod sweep;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -45,6 +46,7 @@ use local_groups::{ChildSpec, LocalGroupsRef, StartChild};
 pub(crate) use applied_state::AppliedState;
 pub(crate) use live_state::applied_bytes;
 pub use read_view::ReadView;
+pub(crate) use sweep::SweepSchedule;
 
 type Responder = ApplyResponder<TypeConfig>;
 

@@ -13,8 +13,9 @@ use crate::apply::history::PinOutcome;
 use crate::command::descriptor::Descriptor;
 use crate::command::{Command, Pin, Settings};
 use crate::error::GroupError;
-use crate::job::background;
+use crate::job::{background, blocking};
 use crate::raft_status::RaftRole;
+use crate::state_machine::AppliedState;
 
 /// A store's size before and after a full compaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -95,6 +96,24 @@ impl Group {
     pub(crate) async fn compact_range(&self, range: Range<Vec<u8>>) -> Result<(), GroupError> {
         let state = self.state.clone();
         self.in_background(move || state.compact_range(range)).await
+    }
+
+    /// Estimates a keyspace's bytes in this replica: compressed in files, plus its write buffers.
+    /// Includes old versions and out-of-range keys until they are compacted. Returns 0 while the
+    /// store is closed or being replaced.
+    pub async fn keyspace_bytes(&self, keyspace: u32) -> u64 {
+        let state = self.state.clone();
+        let bytes = blocking(&*self.context.exec, move || state.keyspace_bytes(keyspace)).await;
+        bytes.ok().and_then(Result::ok).unwrap_or(0)
+    }
+
+    /// Runs a job on the replica's state, on a background thread.
+    pub(crate) async fn with_state<T: Send + 'static>(
+        &self,
+        job: impl FnOnce(&AppliedState) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, GroupError> {
+        let state = self.state.clone();
+        self.in_background(move || job(&state)).await
     }
 
     async fn in_background<T: Send + 'static>(

@@ -35,6 +35,8 @@ pub(crate) enum Keep {
     /// This many entries, for briefly disconnected followers, plus all after a snapshot in flight,
     /// whose receiver would otherwise need another one.
     Last(u64),
+    /// Those after this index, plus all that a follower is receiving or needs after a snapshot.
+    After(u64),
     /// Nothing.
     Nothing,
 }
@@ -72,6 +74,7 @@ impl Group {
             [self.snapshot_index(), self.min_active_match(&abandoned)].into_iter().flatten().min();
         let upto = |durable: u64| match purge.keep {
             Keep::Last(entries) => durable.saturating_sub(entries).min(needed.unwrap_or(u64::MAX)),
+            Keep::After(index) => durable.min(index).min(needed.unwrap_or(u64::MAX)),
             Keep::Nothing => durable,
         };
         let upto = if purge.flushes {

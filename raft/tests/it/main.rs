@@ -14,6 +14,7 @@ mod apply_harness;
 mod cluster;
 mod clocks;
 mod cluster_retention;
+mod forgetting;
 mod full_disks;
 mod full_reshape;
 mod lost_replicas;

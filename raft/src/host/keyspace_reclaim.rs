@@ -1,0 +1,86 @@
+//! Frees the space of a keyspace's deleted keys on request, as soon as they have left the history.
+//!
+//! The periodic scans of `garbage` are too slow for a keyspace that waits to get below its quota:
+//! they skip ranges with little garbage, and an idle group's clock advances only every ten minutes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_storage::state::SweepMode;
+use tokio::time::Instant;
+
+use super::Host;
+use super::forgetting::{STEP_PAUSE, merges};
+use crate::error::GroupError;
+use crate::group::Group;
+
+/// Lag of a group's clock above which its leader advances it, so that deletes leave the history.
+const CLOCK_LAG_MAX: Duration = Duration::from_secs(1);
+
+impl Host {
+    /// Asks for the keyspace's deleted keys to be compacted in all local replicas, and returns at
+    /// once. Call it on every node about once a minute for as long as the space is needed: only
+    /// deletes that have left the history are reclaimed, and only leaders advance it.
+    ///
+    /// The first calls after a store opens read the whole keyspace twice, because earlier deletes
+    /// are unknown. Later ones do nothing unless keys were deleted.
+    pub fn reclaim_keyspace(self: &Arc<Self>, keyspace: u32) {
+        let was_idle = {
+            let mut queued = self.keyspaces_to_reclaim.lock();
+            let was_idle = queued.is_none();
+            queued.get_or_insert_default().insert(keyspace);
+            was_idle
+        };
+        if was_idle {
+            self.spawn_until_stopped("reclaim keyspaces", self.clone().reclaim_queued());
+        }
+    }
+
+    async fn reclaim_queued(self: Arc<Self>) {
+        loop {
+            let keyspaces = {
+                let mut queued = self.keyspaces_to_reclaim.lock();
+                queued.take_if(|keyspaces| keyspaces.is_empty());
+                let Some(keyspaces) = queued.as_mut() else { return };
+                std::mem::take(keyspaces)
+            };
+            let started = Instant::now();
+            for keyspace in keyspaces {
+                self.reclaim_deletes(keyspace).await;
+            }
+            // Continuous deletes get the disk for at most half of the time.
+            tokio::time::sleep(started.elapsed()).await;
+        }
+    }
+
+    async fn reclaim_deletes(&self, keyspace: u32) {
+        let mut with_deletes = Vec::new();
+        for group in self.groups() {
+            let tracked = group.with_state(move |state| state.track_deletes(keyspace)).await;
+            if matches!(tracked, Ok(true)) && !merges(&group) {
+                with_deletes.push(group);
+            }
+        }
+        self.advance_clocks(&with_deletes, CLOCK_LAG_MAX).await;
+        for group in with_deletes {
+            if let Err(error) = self.sweep_deletes(&group, keyspace).await {
+                tracing::info!(shard = %group.shard(), keyspace, %error, "reclaim postponed");
+                // This fails only if the store is closed, and then nothing is tracked.
+                let _ = group.with_state(move |state| state.untrack_deletes(keyspace)).await;
+            }
+        }
+    }
+
+    async fn sweep_deletes(&self, group: &Group, keyspace: u32) -> Result<(), GroupError> {
+        let due = group.with_state(move |state| state.take_due_deletes(keyspace)).await?;
+        let Some(mut range) = due else { return Ok(()) };
+        loop {
+            let (guard, rest) = (self.compaction_lock.lock().await, range.clone());
+            let next = group.with_state(move |state| state.sweep_part(rest, SweepMode::Visible));
+            let Some(next) = next.await? else { return Ok(()) };
+            range.start = next;
+            drop(guard);
+            tokio::time::sleep(STEP_PAUSE).await;
+        }
+    }
+}
