@@ -89,6 +89,8 @@ impl Member {
         host.quarantine(&ctx.data_dir.starts().lost_replicas, LOST_REASON).await;
         host.open_all(&recovery).await.map_err(|error| error.to_string())?;
         all_open.store(true, Ordering::Release);
+        let record = parts.config.node.data_dir.join("FORGOTTEN");
+        host.start_forgetting(parts.config.storage.forget_after, record);
         ctx.gossip.set_host(host.clone());
         let records =
             Arc::new(Records::new(host.clone(), clock.clone(), ctx.draw("records client")));
