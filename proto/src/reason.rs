@@ -39,7 +39,7 @@ pub mod metadata {
     pub const NODE: &str = "node";
     /// The keyspace's name.
     pub const KEYSPACE: &str = "keyspace";
-    /// Name of the exceeded constant in [`crate::limits`].
+    /// Name of the exceeded constant in [`crate::limits`], or of the rate limit or quota.
     pub const LIMIT: &str = "limit";
     /// The allowed maximum.
     pub const MAX: &str = "max";

@@ -14,6 +14,8 @@ mod failpoints;
 mod replica_status;
 mod operations_record;
 pub mod records;
+mod access_records;
+mod access_state;
 mod observed;
 mod decide;
 mod interfaces;
@@ -21,11 +23,13 @@ mod reply;
 mod controller;
 mod bootstrap;
 mod commands;
+mod access_round;
 mod api;
 mod reconcile;
 #[cfg(test)]
 mod testing;
 
+pub use access_state::AccessControl;
 pub use bootstrap::{InitError, InitOptions, join_cluster, plan_and_adopt};
 pub use controller::{AckedMap, Controller};
 pub use failpoints::{Failpoint, Failpoints};

@@ -14,6 +14,7 @@ pub mod placement;
 pub mod audit;
 pub mod limit;
 pub mod jwt;
+pub mod access;
 pub mod request;
 pub mod control;
 pub mod rpc;

@@ -233,6 +233,21 @@ metrics! {
             "Shard load that triggers an automatic split; only on the node that leads the \
              meta group";
     }
+    "Security" {
+        refused: Family<Counter, 1>, "coracle_refused_total", ["reason"],
+            "Requests refused for their credential, for lack of a grant, or by a limit";
+        audit_lost: Counter, "coracle_audit_lost_total", [],
+            "Audit events that were dropped or could not be written";
+        credentials_end: Family<Gauge, 1>, "coracle_credentials_end_timestamp_seconds", ["kind"],
+            "Earliest end of the credentials in use; absent if they have none";
+        limit_used: Family<GaugeF64, 2>, "coracle_limit_used", ["limit", "kind"],
+            "Recent use of a rate limit, as a fraction of this node's share";
+        access_policy_revision: Gauge, "coracle_access_policy_revision", [],
+            "Revision of the access policy that this node applies";
+        issuer_keys_age_seconds: Family<GaugeF64, 1>, "coracle_issuer_keys_age_seconds", ["issuer"],
+            "Time since a JWT issuer's keys were fetched; only on the node that leads the meta \
+             group";
+    }
     "Clock" {
         clock_offset_seconds: Family<GaugeF64, 1>, "coracle_clock_offset_seconds", ["peer"],
             "How far a peer's wall clock is ahead of this node's";
@@ -248,6 +263,9 @@ const LABELS: &[(&str, &str)] = &[
     ),
     ("engine", "storage engine: `rocksdb` or `memory`"),
     ("git", "commit of the build"),
+    ("issuer", "name of a JWT issuer"),
+    ("kind", "of a credential: `node`, `ca`, `client`; of a limit: `operations`, `bytes`"),
+    ("limit", "name of a rate limit"),
     ("method", "gRPC method: `Get`, `Put`, …"),
     ("node", "this node: `n1`"),
     (

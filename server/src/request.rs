@@ -3,14 +3,15 @@
 //! A put or a get arrives from [`crate::rpc`] with its [`context::RequestContext`] and passes these
 //! files in order:
 //!
-//! 1. [`router`] admits it, gives a write a request id if it has none, and runs the retry loop.
-//! 2. `shard_request` validates it and finds its shard, which yields a `ShardRequest`.
-//! 3. `local` serves that on this node's replica; a write leaves the crate there, through
+//! 1. `authorize` checks the caller's grants and limits.
+//! 2. [`router`] admits it, gives a write a request id if it has none, and runs the retry loop.
+//! 3. `shard_request` validates it and finds its shard, which yields a `ShardRequest`.
+//! 4. `local` serves that on this node's replica; a write leaves the crate there, through
 //!    `Group::write`. If `target` chooses another node, `forward` sends it to that node's router.
-//! 4. `read` reads a get's key from the group, at the required consistency.
-//! 5. `response` converts the result.
+//! 5. `read` reads a get's key from the group, at the required consistency.
+//! 6. `response` converts the result.
 //!
-//! Pipelined gets for a shard that this node leads enter through `get_batch` instead of step 1.
+//! Pipelined gets for a shard that this node leads enter through `get_batch` instead.
 //! [`scan`] and [`delete_range`] span shards, and send each page or step through the router.
 
 pub mod context;
@@ -22,7 +23,7 @@ mod read;
 mod scan_page;
 mod delete_step;
 pub(crate) mod response;
-mod shard_request;
+pub(crate) mod shard_request;
 mod target;
 mod retry;
 mod trace;
@@ -30,6 +31,7 @@ pub mod router;
 mod local;
 mod forward;
 mod newer_owner;
+pub(crate) mod authorize;
 pub(crate) mod get_batch;
 mod fix_version;
 pub mod scan;

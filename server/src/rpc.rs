@@ -1,22 +1,26 @@
 //! Serves clients and operators over gRPC and HTTP.
 //!
-//! `listener` accepts client connections. Reads and writes arrive at [`kv`], which passes a unary
-//! call directly to [`Router::admit_and_execute`]. For a pipeline stream, `pipeline` queues the
-//! operations and passes them on. [`crate::request`] describes the rest of the path.
+//! `listener` accepts client connections, and [`authenticate`] identifies each call's sender. Reads
+//! and writes arrive at [`kv`], which passes a unary call directly to [`Router::serve_client`]. For
+//! a pipeline stream, `pipeline` queues the operations and passes them on. [`crate::request`]
+//! describes the rest of the path.
 //!
-//! [`cluster`] serves the shard map and keyspaces, `admin` serves operators, and [`health`] and
-//! [`http`] serve probes and metrics.
+//! [`cluster`] serves the shard map and keyspaces, `admin` and `access` serve operators, and
+//! [`health`] and [`http`] serve probes and metrics.
 //!
-//! [`Router::admit_and_execute`]: crate::request::router::Router::admit_and_execute
+//! [`Router::serve_client`]: crate::request::router::Router::serve_client
 
 pub mod http;
 mod close_signal;
 pub(crate) mod listener;
 pub mod cluster_check;
+pub mod authenticate;
 pub mod response_bytes;
 mod kv_metrics;
 mod pipeline;
+mod stream_guard;
 pub mod kv;
 pub mod cluster;
 pub(crate) mod admin;
+pub(crate) mod access;
 pub mod health;

@@ -277,7 +277,7 @@ pub struct AccessUpdate {
     /// Keyspaces whose size the receiver estimates.
     #[prost(uint32, repeated, tag = "5")]
     pub measure: ::prost::alloc::vec::Vec<u32>,
-    /// Requests the receiver's callers.
+    /// Requests the receiver's callers instead of its demands; shares and measure are then ignored.
     #[prost(bool, tag = "6")]
     pub with_callers: bool,
 }

@@ -513,8 +513,8 @@ pub struct PipelineRequest {
     /// "coracle-needs".
     #[prost(uint64, tag = "12")]
     pub needs: u64,
-    /// If not 0, the id that the operation's keyspace must have. A forwarding node sets it to the
-    /// keyspace for which it authorized the caller.
+    /// Between nodes: if not 0, the id of the keyspace for which the caller was authorized. Ignored in
+    /// a client's request.
     #[prost(uint32, tag = "13")]
     pub keyspace_id: u32,
     #[prost(oneof = "pipeline_request::Operation", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11")]

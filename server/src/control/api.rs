@@ -9,3 +9,4 @@ mod delete_keyspace;
 mod read_replicas;
 pub(super) mod admin;
 mod reshape;
+mod access;

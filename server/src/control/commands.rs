@@ -2,3 +2,4 @@
 
 pub(super) mod membership;
 mod reshape;
+pub(super) mod access;

@@ -30,6 +30,7 @@ use prost::Message;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::access_state::AccessControl;
 use super::failpoints::Failpoints;
 use super::interfaces::{CommandTarget, IdentityStore, PeerCommands};
 use super::observed::ObservedState;
@@ -94,6 +95,8 @@ pub struct Controller {
     pub disk_space: Arc<dyn Fn() -> Option<Space> + Send + Sync>,
     /// Bytes of that file system that must stay free.
     pub disk_reserve: u64,
+    /// Distribution of the access policy.
+    pub access: AccessControl,
 }
 
 impl Controller {
@@ -109,7 +112,11 @@ impl Controller {
             next_shard: next(&mut map.shards.iter().map(|shard| shard.id)),
             next_keyspace: DEFAULT_KEYSPACE.0 + 1,
         };
-        self.records.write_first(map, ids).await
+        // A cluster that is secured from its start never serves a caller without a grant.
+        let enforced =
+            v1::Policy { revision: 1, mode: v1::AccessMode::Enforced.into(), ..Default::default() };
+        let policy = self.access.access.protection().requires_tls().then_some(enforced);
+        self.records.write_first(map, ids, policy).await
     }
 
     /// Handles a command from another node.
@@ -135,6 +142,13 @@ impl Controller {
             Kind::Elastic(request) => return self.handle_admin(request).await,
             Kind::Probe(probe) => return self.handle_probe(probe),
             Kind::Reshape(request) => return self.handle_reshape(request).await,
+            Kind::AccessUpdate(update) => {
+                self.handle_access_update(update).await.map(|it| it.encode_to_vec().into())
+            }
+            Kind::AccessCall(call) => match Box::pin(self.handle_access_call(call)).await {
+                Ok(body) => Ok(body),
+                Err(refusal) => return refusal,
+            },
             Kind::Done(_) => Err("expected a command, got a reply".to_owned()),
         };
         match result {

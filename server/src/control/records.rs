@@ -37,12 +37,14 @@ use super::operations_record::Operations;
 /// Timeout of an update: one Raft round, plus possibly an election.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Conflicts with concurrent updates before an update fails.
-const CONFLICTS_MAX: usize = 16;
+pub(super) const CONFLICTS_MAX: usize = 16;
 
-const MAP: &[u8] = b"map";
+pub(super) const MAP: &[u8] = b"map";
 const IDS: &[u8] = b"ids";
 const LEAVING: &[u8] = b"leaving";
 const OPERATIONS: &[u8] = b"operations";
+/// See `access_records`.
+pub(super) const ACCESS: &[u8] = b"access";
 
 /// The records, as read at one version.
 #[derive(Debug, Clone)]
@@ -135,6 +137,14 @@ impl Records {
 
     /// Reads the latest records. Works only on the meta group's leader.
     pub async fn load(&self) -> Result<RecordSet, RecordsError> {
+        self.read_as_leader(read).await
+    }
+
+    /// Runs `read` on the latest state. Works only on the meta group's leader.
+    pub(super) async fn read_as_leader<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&ReadView) -> Result<T, RecordsError> + Send + 'static,
+    ) -> Result<T, RecordsError> {
         let group = self.group()?;
         // Only the leader may act on the latest records; other nodes redirect to it.
         if group.status().state != RaftRole::Leader {
@@ -170,34 +180,31 @@ impl Records {
             // An invalid map would block every later update too.
             ShardMap::check_new(&records.map)
                 .map_err(|error| RecordsError::Invalid(error.to_string()))?;
-            if self.write(&records, condition).await? {
+            if self.commit(puts(&records, condition)).await? {
                 return Ok(records);
             }
         }
         Err(RecordsError::Unavailable("too many concurrent updates of the records".to_owned()))
     }
 
-    /// Writes the first map of a new cluster, unless one exists.
+    /// Writes the first map and access policy of a new cluster, unless a map exists.
     pub async fn write_first(
         &self,
         map: v1::ShardMap,
         ids: peer::IdCounters,
+        policy: Option<v1::Policy>,
     ) -> Result<(), RecordsError> {
         let shards = map.shards.iter().filter(|shard| shard.id != META_SHARD.0).count();
         let operations = Operations { shards_requested: shards as u64, ..Operations::default() };
         let records = RecordSet { map, ids, leaving: Vec::new(), operations, version: 0 };
-        self.write(&records, Condition::IfAbsent).await.map(drop)
+        let mut operations = puts(&records, Condition::IfAbsent);
+        operations.extend(policy.map(|policy| put(Bytes::from_static(ACCESS), &policy, None)));
+        self.commit(operations).await.map(drop)
     }
 
-    /// Writes all records; returns false if the condition failed. Retries reuse the request id, so
-    /// they are deduplicated.
-    async fn write(&self, records: &RecordSet, condition: Condition) -> Result<bool, RecordsError> {
-        let put = |key: &'static [u8], value: Vec<u8>, condition| Operation {
-            key: Bytes::from_static(key),
-            condition,
-            change: Change::Put { value: value.into(), ttl_ms: 0 },
-        };
-        let leaving = peer::LeavingReplicas { replicas: records.leaving.clone() };
+    /// Writes records atomically; returns false if a condition failed. Retries reuse the request
+    /// id, so they are deduplicated.
+    pub(super) async fn commit(&self, operations: Vec<Operation>) -> Result<bool, RecordsError> {
         let sequence = self.sequence.fetch_add(1, Ordering::Relaxed);
         let request = Write {
             id: RequestId {
@@ -209,12 +216,7 @@ impl Records {
             keyspace: SYSTEM_KEYSPACE.0,
             position: 0,
             epoch: 0,
-            operations: vec![
-                put(MAP, records.map.encode_to_vec(), Some(condition)),
-                put(IDS, records.ids.encode_to_vec(), None),
-                put(LEAVING, leaving.encode_to_vec(), None),
-                put(OPERATIONS, records.operations.to_proto().encode_to_vec(), None),
-            ],
+            operations,
         };
         let deadline = Instant::now() + CHANGE_TIMEOUT;
         let mut unknown = None;
@@ -245,6 +247,27 @@ impl Records {
     }
 }
 
+/// Builds the write of one record.
+pub(super) fn put(key: Bytes, record: &impl Message, condition: Option<Condition>) -> Operation {
+    let change = Change::Put { value: record.encode_to_vec().into(), ttl_ms: 0 };
+    Operation { key, condition, change }
+}
+
+/// Builds the writes of all four records, with a condition on the map.
+fn puts(records: &RecordSet, condition: Condition) -> Vec<Operation> {
+    let leaving = peer::LeavingReplicas { replicas: records.leaving.clone() };
+    vec![
+        put(Bytes::from_static(MAP), &records.map, Some(condition)),
+        put(Bytes::from_static(IDS), &records.ids, None),
+        put(Bytes::from_static(LEAVING), &leaving, None),
+        put(Bytes::from_static(OPERATIONS), &records.operations.to_proto(), None),
+    ]
+}
+
+pub(super) fn unreadable(error: &dyn std::fmt::Display) -> RecordsError {
+    RecordsError::Unavailable(error.to_string())
+}
+
 fn unavailable(error: GroupError) -> RecordsError {
     match error {
         GroupError::NotLeader { .. } | GroupError::Stopped => RecordsError::NotLeader,
@@ -253,7 +276,6 @@ fn unavailable(error: GroupError) -> RecordsError {
 }
 
 fn read(state: &ReadView) -> Result<RecordSet, RecordsError> {
-    let unreadable = |error: &dyn std::fmt::Display| RecordsError::Unavailable(error.to_string());
     let find = |key: &[u8]| {
         let found = state.reader.get_at(SYSTEM_KEYSPACE.0, key, u64::MAX);
         found.map_err(|error| unreadable(&error))

@@ -25,7 +25,7 @@ use super::keyspace_cleanup;
 use super::member::{Member, OpenLog};
 use super::memory::MemoryShares;
 use crate::control::records::Records;
-use crate::control::{Controller, Failpoints};
+use crate::control::{AccessControl, Controller, Failpoints};
 use crate::load::Loads;
 use crate::metrics::Stage;
 use crate::request::admission::Admission;
@@ -111,6 +111,7 @@ impl Member {
                 Arc::new(move || gossip.space())
             },
             disk_reserve: ctx.gossip.reserve_bytes(),
+            access: AccessControl::new(ctx.access.clone(), parts.net.clone(), parts.exec.clone()),
         });
         let router = new_router(ctx, identity.node, &controller, clock);
         let (reconciler, stop) = (controller.clone(), ctx.stop.clone());

@@ -3,6 +3,8 @@
 //! - `IDENTITY`, `PEERS`: see `identity`.
 //! - `MAP`: cached shard map, so that a restarted cluster can route before the meta group has a
 //!   leader.
+//! - `ACCESS`: the access policy; see `access`.
+//! - `FORGOTTEN`: progress of removing deleted values from the disk.
 //! - `INIT`: plan of a bootstrap that began on this node.
 //! - `JOIN`: nonce of this node's join request.
 //! - `SALT`: prevents client data from being mistaken for log records.

@@ -64,6 +64,10 @@ pub(crate) fn collect(
     metrics.balancer_split_bytes.set(i64::try_from(balancing.split_bytes).unwrap_or(i64::MAX));
     let load = i64::try_from(balancing.split_load).unwrap_or(i64::MAX);
     metrics.balancer_split_keys_per_second.set(load);
+    metrics.issuer_keys_age_seconds.clear();
+    for (issuer, age) in member.controller.access.key_ages() {
+        metrics.issuer_keys_age_seconds.with([issuer]).set(age);
+    }
     if let Some(space) = space {
         metrics.disk_free_bytes.set(space.free_bytes as i64);
         metrics.disk_total_bytes.set(space.total_bytes as i64);

@@ -85,7 +85,6 @@ impl Operator for NodeContext {
         let space = self.gossip.space();
         let member = self.member();
         v1::NodeStatusResponse {
-            warnings: Vec::new(),
             node: Some(v1::Node {
                 id: local.node,
                 address: local.address,
@@ -124,6 +123,10 @@ impl Operator for NodeContext {
             uptime_ms: self.started_at.elapsed().as_millis() as u64,
             draining: self.draining.is_cancelled(),
             problems: self.problems(),
+            warnings: {
+                let issuers = member.iter().flat_map(|member| member.controller.access.warnings());
+                self.access.warnings().into_iter().chain(issuers).collect()
+            },
         }
     }
 }

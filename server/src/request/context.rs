@@ -7,6 +7,8 @@ use coracle_proto::{features, limits};
 use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
 
+use crate::access::Session;
+
 /// Time reserved for the response, capped at a tenth of the timeout. At `grpc-timeout` tonic drops
 /// the request with `CANCELLED`, which gives no outcome for a write, and a pipeline client gives up
 /// at the same time. Ending earlier lets the caller learn whether the write may have been applied.
@@ -39,6 +41,9 @@ pub struct RequestContext {
     pub may_forward: bool,
     /// Features required of every node on the request's path; see [`features`].
     pub required_features: u64,
+    /// The id that the request's keyspace must have, because a grant on it admitted the request; 0
+    /// for any. A keyspace that is created again under the same name has no grants.
+    pub keyspace_id: u32,
 }
 
 impl RequestContext {
@@ -82,6 +87,7 @@ impl RequestContext {
             origin: Origin::Client,
             may_forward: true,
             required_features: 0,
+            keyspace_id: 0,
         }
     }
 
@@ -106,6 +112,11 @@ impl RequestContext {
     /// Adds the operation's required features to those of its stream.
     pub fn with_features(self, required_features: u64) -> RequestContext {
         RequestContext { required_features: self.required_features | required_features, ..self }
+    }
+
+    /// Returns the context of a request that `session` has authorized for a keyspace.
+    pub fn authorized_for(self, session: &Session, keyspace: u32) -> RequestContext {
+        RequestContext { keyspace_id: if session.is_restricted() { keyspace } else { 0 }, ..self }
     }
 
     /// Builds the context of a request forwarded by another node.

@@ -43,7 +43,8 @@ impl Router {
         };
         let timeout_ms = (timeout.as_millis() as u64).max(1);
         let (needs, operation) = (ctx.required_features, Some(operation));
-        let request = v1::PipelineRequest { id: 0, timeout_ms, needs, keyspace_id: 0, operation };
+        let keyspace_id = ctx.keyspace_id;
+        let request = v1::PipelineRequest { id: 0, timeout_ms, needs, keyspace_id, operation };
         self.parts.metrics.forwarded_requests.inc();
         let body = Bytes::from(request.encode_to_vec());
         let forwarded = self.parts.forwarder.forward(to, body, remaining);

@@ -12,6 +12,7 @@ use coracle_raft::group::Group;
 use tokio::time::Instant;
 
 use super::admission::Permit;
+use super::authorize::take_turn;
 use super::consistency::{Lookup, ReadConsistency};
 use super::context::{Origin, RequestContext};
 use super::read::GET_BATCH_MAX;
@@ -19,6 +20,7 @@ use super::response::value_bytes;
 use super::router::Router;
 use super::shard_request::{self, ShardOp};
 use super::trace::{RequestTrace, TraceStep};
+use crate::access::{Keys, Need, Session};
 
 /// Gets of one shard and keyspace, at least two.
 pub(crate) struct GetBatch {
@@ -41,23 +43,30 @@ impl GetBatch {
 }
 
 impl Router {
-    /// Groups the gets of a message into batches.
+    /// Groups the gets of a message into batches. Leaves out those that are refused or audited.
     pub(crate) fn batch_gets(
         &self,
         message: &[v1::PipelineRequest],
-        origin: Origin,
+        session: &Session,
     ) -> Vec<GetBatch> {
         let Some(map) = self.map().current().filter(|_| message.len() > 1) else {
             return Vec::new();
         };
         let (mut open, mut full) = (BTreeMap::new(), Vec::new());
         for (index, request) in message.iter().enumerate() {
-            let Some(operation @ Operation::Get(v1::GetRequest { read: None, .. })) =
+            let Some(operation @ Operation::Get(v1::GetRequest { read: None, key, .. })) =
                 request.operation.as_ref().filter(|_| request.needs == 0)
             else {
                 continue;
             };
-            let Ok(request) = shard_request::resolve(&map, operation, origin) else { continue };
+            let Ok(request) = shard_request::resolve(&map, operation, Origin::Client) else {
+                continue;
+            };
+            let (keyspace, keys) = (request.keyspace.0, Keys::One(key));
+            let need = Need { role: v1::Role::Read, keyspace, keyspace_name: "", keys };
+            if !session.passes(&need) || session.audits(keyspace, false) {
+                continue;
+            }
             let ShardOp::Get(lookup) = request.op else { continue };
             let batch_if_leader = || {
                 let group = self.parts.host.group(request.shard).filter(|group| group.leads())?;
@@ -81,16 +90,23 @@ impl Router {
     /// `None`, the caller serves each get individually, which reports any error.
     pub(crate) async fn serve_get_batch(
         &self,
+        session: &Session,
         batch: &GetBatch,
         bytes: u64,
         ctx: &RequestContext,
     ) -> Option<(Vec<v1::GetResponse>, Permit)> {
         let began = Instant::now();
         let count = batch.indexes.len();
+        let keyspace = batch.keyspace.0;
+        let mut turn = take_turn(session, keyspace, ctx).await.ok()?;
+        turn.add_operations(count - 1);
         let mut permit = self.parts.admission.admit_all(count, bytes).ok()?;
+        session.charge(keyspace, (count as u64, bytes), false).ok()?;
         let read = self.serve_read(&batch.group, batch.keyspace, &batch.lookup, ctx.deadline);
         let (entries, served) = read.await.ok()?;
-        permit.charge(entries.iter().map(value_bytes).sum::<usize>() as u64).ok()?;
+        let response_bytes = entries.iter().map(value_bytes).sum::<usize>() as u64;
+        permit.charge(response_bytes).ok()?;
+        session.charge_response(keyspace, (0, response_bytes));
         self.parts.loads.count(batch.shard, count as u64, 0);
         let mut trace = RequestTrace::default();
         trace.add(TraceStep::Read, began.elapsed());

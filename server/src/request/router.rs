@@ -30,7 +30,7 @@ use super::error::{self, LeaderHint, mismatched};
 use super::request_ids::{IssuedId, RequestIds};
 use super::response::{self, payload_bytes};
 use super::retry::{RetryAction, RetryState};
-use super::shard_request::{self, NewerOwner, ShardRequest};
+use super::shard_request::{self, NewerOwner, ShardRequest, is_write, name_of};
 use super::target::{AttemptHistory, RouteTarget, choose_target, leader_in, leads, reads_locally};
 use super::trace::{RequestTrace, SlowLog, TraceStep};
 use crate::load::Loads;
@@ -128,6 +128,7 @@ impl Router {
             let request =
                 request.map_err(|error| format!("invalid request from node {from}: {error}"))?;
             let ctx = RequestContext::forwarded(request.timeout_ms).with_features(request.needs);
+            let ctx = RequestContext { keyspace_id: request.keyspace_id, ..ctx };
             let served = router.admit_and_execute(size, request.operation, &ctx).await;
             let result = served.map(|(response, _permit)| response);
             Ok(response::to_pipeline(request.id, result).encode_to_vec().into())
@@ -339,6 +340,7 @@ impl Router {
     ) -> Result<(Arc<ShardMap>, ShardRequest), Fault> {
         let resolve = |map: Arc<ShardMap>| {
             let request = shard_request::resolve(&map, operation, ctx.origin)?.with_owner(owner);
+            request.check_keyspace(ctx.keyspace_id)?;
             let descriptor =
                 self.parts.host.group(request.shard).and_then(|group| group.descriptor());
             let epoch = map.shard(request.shard).map(|shard| shard.epoch.0);
@@ -600,35 +602,5 @@ impl Router {
                 name, ?took, reason, key_bytes, ?origin, steps = %trace, left_out, "slow request"
             );
         }
-    }
-}
-
-fn is_write(operation: &Operation) -> bool {
-    match operation {
-        Operation::Put(_)
-        | Operation::Delete(_)
-        | Operation::Write(_)
-        | Operation::DeleteRange(_) => true,
-        Operation::Get(_)
-        | Operation::BatchGet(_)
-        | Operation::Scan(_)
-        | Operation::FixVersion(_)
-        // Pinning is idempotent.
-        | Operation::PinVersion(_) => false,
-    }
-}
-
-/// Returns the operation's name for logs.
-fn name_of(operation: &Operation) -> &'static str {
-    match operation {
-        Operation::Get(_) => "get",
-        Operation::Put(_) => "put",
-        Operation::Delete(_) => "delete",
-        Operation::Write(_) => "write",
-        Operation::BatchGet(_) => "batch_get",
-        Operation::Scan(_) => "scan",
-        Operation::FixVersion(_) => "fix_version",
-        Operation::DeleteRange(_) => "delete_range",
-        Operation::PinVersion(_) => "pin_version",
     }
 }

@@ -92,6 +92,16 @@ impl ShardRequest {
         located != Some(self.shard)
     }
 
+    /// Checks that the keyspace is the one for which the caller was authorized, unless that is 0.
+    pub(super) fn check_keyspace(&self, authorized: u32) -> Result<(), Fault> {
+        let has_keyspace = !matches!(self.op, ShardOp::Fix(FixSpec { page: None, .. }));
+        if has_keyspace && ![0, self.keyspace.0].contains(&authorized) {
+            let message = "the keyspace was deleted and created again";
+            return Err(Fault::new(Reason::StaleRoute, message));
+        }
+        Ok(())
+    }
+
     /// Returns whether this addresses a single entity, so that it can follow a change of owner.
     pub(super) fn is_single_entity(&self) -> bool {
         matches!(self.op, ShardOp::Get(_) | ShardOp::Write { .. })
@@ -296,6 +306,37 @@ pub(crate) fn has_route(operation: &Operation) -> bool {
         Operation::BatchGet(_) => return true,
     };
     route.is_some_and(|route| route.shard != 0)
+}
+
+/// Returns whether an operation may change data.
+pub(crate) fn is_write(operation: &Operation) -> bool {
+    match operation {
+        Operation::Put(_)
+        | Operation::Delete(_)
+        | Operation::Write(_)
+        | Operation::DeleteRange(_) => true,
+        Operation::Get(_)
+        | Operation::BatchGet(_)
+        | Operation::Scan(_)
+        | Operation::FixVersion(_)
+        // Pinning is idempotent.
+        | Operation::PinVersion(_) => false,
+    }
+}
+
+/// Returns the operation's name for logs.
+pub(crate) fn name_of(operation: &Operation) -> &'static str {
+    match operation {
+        Operation::Get(_) => "get",
+        Operation::Put(_) => "put",
+        Operation::Delete(_) => "delete",
+        Operation::Write(_) => "write",
+        Operation::BatchGet(_) => "batch_get",
+        Operation::Scan(_) => "scan",
+        Operation::FixVersion(_) => "fix_version",
+        Operation::DeleteRange(_) => "delete_range",
+        Operation::PinVersion(_) => "pin_version",
+    }
 }
 
 /// Returns a write's request id field; `None` for a read.

@@ -2,6 +2,7 @@
 //! fault injection. Delegates to the controller, the host and the transport.
 
 use std::collections::BTreeSet;
+use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,8 +10,8 @@ use bytes::Bytes;
 use coracle_proto::peer::elastic;
 use coracle_proto::reason::{Fault, Outcome, Reason};
 use coracle_proto::shard_map::{NodeId, ShardId};
-use coracle_proto::v1;
 use coracle_proto::v1::admin_service_server::AdminService;
+use coracle_proto::v1::{self, Role};
 use coracle_raft::error::GroupError;
 use coracle_raft::host::Host;
 use coracle_raft::raft_status::RaftRole;
@@ -18,6 +19,7 @@ use prost::Message;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
+use crate::access::{Caller, Need};
 use crate::control::{InitError, InitOptions};
 
 /// Timeout of a bootstrap, which waits for nodes that are still starting.
@@ -70,40 +72,167 @@ impl AdminService for Admin {
         &self,
         request: Request<v1::InitRequest>,
     ) -> Result<Response<v1::InitResponse>, Status> {
-        let args = request.into_inner();
-        let options =
-            InitOptions { shards: args.shards, replicas: args.replicas, nodes: args.nodes };
-        coracle_proto::limits::check_shards(options.shards.max(1)).map_err(Fault::from)?;
-        let result = self.0.init(options, Instant::now() + INIT_TIMEOUT).await;
-        let (map, warnings) = result.map_err(init_fault)?;
-        let replicas = map.shards.iter().map(|shard| shard.replicas.len()).max().unwrap_or(0);
-        Ok(Response::new(v1::InitResponse {
-            cluster_id: map.cluster_id,
-            shards: map.shards.len().saturating_sub(1) as u32,
-            replicas: replicas as u32,
-            warnings,
-        }))
+        let caller = Caller::of(&request)?;
+        caller.session()?.authorize_always(caller.action(), &Need::cluster(Role::Admin))?;
+        administer(&request, Role::Operate, self.run_init(request.get_ref())).await
     }
 
     async fn node_status(
         &self,
-        _: Request<v1::NodeStatusRequest>,
+        request: Request<v1::NodeStatusRequest>,
     ) -> Result<Response<v1::NodeStatusResponse>, Status> {
-        Ok(Response::new(self.0.status()))
+        administer(&request, Role::Monitor, async { Ok(self.0.status()) }).await
     }
 
     async fn transfer_leader(
         &self,
         request: Request<v1::TransferLeaderRequest>,
     ) -> Result<Response<v1::TransferLeaderResponse>, Status> {
-        let args = request.into_inner();
+        administer(&request, Role::Operate, self.run_transfer_leader(request.get_ref())).await
+    }
+
+    async fn compact_shard(
+        &self,
+        request: Request<v1::CompactShardRequest>,
+    ) -> Result<Response<v1::CompactShardResponse>, Status> {
+        administer(&request, Role::Operate, self.run_compact_shard(request.get_ref())).await
+    }
+
+    async fn set_read_replicas(
+        &self,
+        request: Request<v1::SetReadReplicasRequest>,
+    ) -> Result<Response<v1::SetReadReplicasResponse>, Status> {
+        let args = request.get_ref();
+        let act = async {
+            coracle_proto::limits::check_learners(args.learners.into())?;
+            self.0.set_read_replicas(args.clone(), Instant::now() + CONTROLLER_TIMEOUT).await
+        };
+        administer(&request, role_for(args.validate_only), act).await
+    }
+
+    async fn plan_rebalance(
+        &self,
+        request: Request<v1::PlanRebalanceRequest>,
+    ) -> Result<Response<v1::PlanRebalanceResponse>, Status> {
+        self.call_controller(elastic::Kind::Plan, Role::Monitor, request).await
+    }
+
+    async fn start_rebalance(
+        &self,
+        request: Request<v1::StartRebalanceRequest>,
+    ) -> Result<Response<v1::StartRebalanceResponse>, Status> {
+        self.call_controller(elastic::Kind::Start, Role::Operate, request).await
+    }
+
+    async fn move_replica(
+        &self,
+        request: Request<v1::MoveReplicaRequest>,
+    ) -> Result<Response<v1::MoveReplicaResponse>, Status> {
+        self.call_controller(elastic::Kind::Move, Role::Operate, request).await
+    }
+
+    async fn set_node_state(
+        &self,
+        request: Request<v1::SetNodeStateRequest>,
+    ) -> Result<Response<v1::SetNodeStateResponse>, Status> {
+        self.call_controller(elastic::Kind::NodeState, Role::Operate, request).await
+    }
+
+    async fn split_shard(
+        &self,
+        request: Request<v1::SplitShardRequest>,
+    ) -> Result<Response<v1::SplitShardResponse>, Status> {
+        let role = role_for(request.get_ref().validate_only);
+        self.call_controller(elastic::Kind::Split, role, request).await
+    }
+
+    async fn merge_shards(
+        &self,
+        request: Request<v1::MergeShardsRequest>,
+    ) -> Result<Response<v1::MergeShardsResponse>, Status> {
+        let role = role_for(request.get_ref().validate_only);
+        self.call_controller(elastic::Kind::Merge, role, request).await
+    }
+
+    async fn add_node(
+        &self,
+        request: Request<v1::AddNodeRequest>,
+    ) -> Result<Response<v1::AddNodeResponse>, Status> {
+        self.call_controller(elastic::Kind::AddNode, Role::Operate, request).await
+    }
+
+    async fn set_node_weight(
+        &self,
+        request: Request<v1::SetNodeWeightRequest>,
+    ) -> Result<Response<v1::SetNodeWeightResponse>, Status> {
+        self.call_controller(elastic::Kind::NodeWeight, Role::Operate, request).await
+    }
+
+    async fn list_operations(
+        &self,
+        request: Request<v1::ListOperationsRequest>,
+    ) -> Result<Response<v1::ListOperationsResponse>, Status> {
+        self.call_controller(elastic::Kind::Operations, Role::Monitor, request).await
+    }
+
+    async fn control_operation(
+        &self,
+        request: Request<v1::ControlOperationRequest>,
+    ) -> Result<Response<v1::ControlOperationResponse>, Status> {
+        self.call_controller(elastic::Kind::Control, Role::Operate, request).await
+    }
+
+    async fn set_balancing(
+        &self,
+        request: Request<v1::SetBalancingRequest>,
+    ) -> Result<Response<v1::SetBalancingResponse>, Status> {
+        let role = role_for(*request.get_ref() == v1::SetBalancingRequest::default());
+        self.call_controller(elastic::Kind::Balancing, role, request).await
+    }
+
+    async fn inject_fault(
+        &self,
+        request: Request<v1::InjectFaultRequest>,
+    ) -> Result<Response<v1::InjectFaultResponse>, Status> {
+        let act = async {
+            let nodes = request.get_ref().cut_from.iter().copied().map(NodeId).collect();
+            if !self.0.partition_from(nodes) {
+                let message = "this server was not started with test.fault_injection";
+                return Err(Fault::new(Reason::NotAllowed, message));
+            }
+            Ok(v1::InjectFaultResponse {})
+        };
+        administer(&request, Role::Operate, act).await
+    }
+}
+
+impl Admin {
+    async fn run_init(&self, args: &v1::InitRequest) -> Result<v1::InitResponse, Fault> {
+        let options =
+            InitOptions { shards: args.shards, replicas: args.replicas, nodes: args.nodes };
+        coracle_proto::limits::check_shards(options.shards.max(1)).map_err(Fault::from)?;
+        let result = self.0.init(options, Instant::now() + INIT_TIMEOUT).await;
+        let (map, warnings) = result.map_err(init_fault)?;
+        let replicas = map.shards.iter().map(|shard| shard.replicas.len()).max().unwrap_or(0);
+        Ok(v1::InitResponse {
+            cluster_id: map.cluster_id,
+            shards: map.shards.len().saturating_sub(1) as u32,
+            replicas: replicas as u32,
+            warnings,
+        })
+    }
+
+    async fn run_transfer_leader(
+        &self,
+        args: &v1::TransferLeaderRequest,
+    ) -> Result<v1::TransferLeaderResponse, Fault> {
         let shard = ShardId(args.shard);
         let host = self.0.host()?;
         let group = host.group(shard).ok_or_else(|| no_local_replica(shard))?;
         if group.status().state != RaftRole::Leader {
             let message =
                 format!("this node does not lead shard {shard}: send the request to its leader");
-            return Err(Fault::new(Reason::NotLeader, message).into());
+            return Err(Fault::new(Reason::NotLeader, message));
         }
         let to = (args.to_node != 0).then_some(NodeId(args.to_node));
         let result = group.transfer_leadership(to, Instant::now() + TRANSFER_TIMEOUT).await;
@@ -111,14 +240,14 @@ impl AdminService for Admin {
             let message = format!("leadership transfer of shard {shard} failed: {error}");
             Fault::new(Reason::Conflict, message)
         })?;
-        Ok(Response::new(v1::TransferLeaderResponse { leader_node: leader.0 }))
+        Ok(v1::TransferLeaderResponse { leader_node: leader.0 })
     }
 
-    async fn compact_shard(
+    async fn run_compact_shard(
         &self,
-        request: Request<v1::CompactShardRequest>,
-    ) -> Result<Response<v1::CompactShardResponse>, Status> {
-        let shard = ShardId(request.into_inner().shard);
+        args: &v1::CompactShardRequest,
+    ) -> Result<v1::CompactShardResponse, Fault> {
+        let shard = ShardId(args.shard);
         let host = self.0.host()?;
         let group = host.group(shard).ok_or_else(|| no_local_replica(shard))?;
         let reclaimed = host.reclaim(group).await.map_err(|error| match error {
@@ -131,126 +260,43 @@ impl AdminService for Admin {
                 Fault::new(Reason::Conflict, message)
             }
         })?;
-        Ok(Response::new(v1::CompactShardResponse {
+        Ok(v1::CompactShardResponse {
             bytes_before: reclaimed.before,
             bytes_after: reclaimed.after,
-        }))
+        })
     }
 
-    async fn set_read_replicas(
+    async fn call_controller<Q: Message + Debug, A: Message + Default>(
         &self,
-        request: Request<v1::SetReadReplicasRequest>,
-    ) -> Result<Response<v1::SetReadReplicasResponse>, Status> {
-        let args = request.into_inner();
-        coracle_proto::limits::check_learners(args.learners.into()).map_err(Fault::from)?;
-        let result = self.0.set_read_replicas(args, Instant::now() + CONTROLLER_TIMEOUT).await;
-        Ok(Response::new(result?))
-    }
-
-    async fn plan_rebalance(
-        &self,
-        request: Request<v1::PlanRebalanceRequest>,
-    ) -> Result<Response<v1::PlanRebalanceResponse>, Status> {
-        self.call_controller(elastic::Kind::Plan, request).await
-    }
-
-    async fn start_rebalance(
-        &self,
-        request: Request<v1::StartRebalanceRequest>,
-    ) -> Result<Response<v1::StartRebalanceResponse>, Status> {
-        self.call_controller(elastic::Kind::Start, request).await
-    }
-
-    async fn move_replica(
-        &self,
-        request: Request<v1::MoveReplicaRequest>,
-    ) -> Result<Response<v1::MoveReplicaResponse>, Status> {
-        self.call_controller(elastic::Kind::Move, request).await
-    }
-
-    async fn set_node_state(
-        &self,
-        request: Request<v1::SetNodeStateRequest>,
-    ) -> Result<Response<v1::SetNodeStateResponse>, Status> {
-        self.call_controller(elastic::Kind::NodeState, request).await
-    }
-
-    async fn split_shard(
-        &self,
-        request: Request<v1::SplitShardRequest>,
-    ) -> Result<Response<v1::SplitShardResponse>, Status> {
-        self.call_controller(elastic::Kind::Split, request).await
-    }
-
-    async fn merge_shards(
-        &self,
-        request: Request<v1::MergeShardsRequest>,
-    ) -> Result<Response<v1::MergeShardsResponse>, Status> {
-        self.call_controller(elastic::Kind::Merge, request).await
-    }
-
-    async fn add_node(
-        &self,
-        request: Request<v1::AddNodeRequest>,
-    ) -> Result<Response<v1::AddNodeResponse>, Status> {
-        self.call_controller(elastic::Kind::AddNode, request).await
-    }
-
-    async fn set_node_weight(
-        &self,
-        request: Request<v1::SetNodeWeightRequest>,
-    ) -> Result<Response<v1::SetNodeWeightResponse>, Status> {
-        self.call_controller(elastic::Kind::NodeWeight, request).await
-    }
-
-    async fn list_operations(
-        &self,
-        request: Request<v1::ListOperationsRequest>,
-    ) -> Result<Response<v1::ListOperationsResponse>, Status> {
-        self.call_controller(elastic::Kind::Operations, request).await
-    }
-
-    async fn control_operation(
-        &self,
-        request: Request<v1::ControlOperationRequest>,
-    ) -> Result<Response<v1::ControlOperationResponse>, Status> {
-        self.call_controller(elastic::Kind::Control, request).await
-    }
-
-    async fn set_balancing(
-        &self,
-        request: Request<v1::SetBalancingRequest>,
-    ) -> Result<Response<v1::SetBalancingResponse>, Status> {
-        self.call_controller(elastic::Kind::Balancing, request).await
-    }
-
-    async fn inject_fault(
-        &self,
-        request: Request<v1::InjectFaultRequest>,
-    ) -> Result<Response<v1::InjectFaultResponse>, Status> {
-        let nodes: BTreeSet<NodeId> =
-            request.into_inner().cut_from.into_iter().map(NodeId).collect();
-        if !self.0.partition_from(nodes) {
-            let message = "this server was not started with test.fault_injection";
-            return Err(Fault::new(Reason::NotAllowed, message).into());
-        }
-        Ok(Response::new(v1::InjectFaultResponse {}))
+        kind: fn(Bytes) -> elastic::Kind,
+        role: Role,
+        request: Request<Q>,
+    ) -> Result<Response<A>, Status> {
+        let act = async {
+            let args = kind(request.get_ref().encode_to_vec().into());
+            let body = self.0.admin_request(args, Instant::now() + CONTROLLER_TIMEOUT).await?;
+            A::decode(body).map_err(|error| {
+                let message = format!("invalid response from the controller: {error}");
+                Fault::new(Reason::Internal, message)
+            })
+        };
+        administer(&request, role, act).await
     }
 }
 
-impl Admin {
-    async fn call_controller<Q: Message, A: Message + Default>(
-        &self,
-        kind: fn(Bytes) -> elastic::Kind,
-        request: Request<Q>,
-    ) -> Result<Response<A>, Status> {
-        let args = kind(request.into_inner().encode_to_vec().into());
-        let body = self.0.admin_request(args, Instant::now() + CONTROLLER_TIMEOUT).await?;
-        let response = A::decode(body).map_err(|error| {
-            Fault::new(Reason::Internal, format!("invalid response from the controller: {error}"))
-        })?;
-        Ok(Response::new(response))
-    }
+/// Runs `act` if the caller has `role`. See [`Caller::administer`].
+async fn administer<Q: Debug + Sync, A>(
+    request: &Request<Q>,
+    role: Role,
+    act: impl Future<Output = Result<A, Fault>>,
+) -> Result<Response<A>, Status> {
+    let need = Need::cluster(role);
+    Ok(Response::new(Caller::of(request)?.administer(&need, request.get_ref(), act).await?))
+}
+
+/// Returns the role for a request that changes the cluster, unless it only reads.
+fn role_for(only_reads: bool) -> Role {
+    if only_reads { Role::Monitor } else { Role::Operate }
 }
 
 /// Builds the error of a node that is not in a cluster.

@@ -8,6 +8,7 @@ use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{
     DEFAULT_KEYSPACE_NAME, DELETED_KEYSPACE_PREFIX, Keyspace, SYSTEM_KEYSPACE_NAME, ShardMap,
 };
+use coracle_proto::v1::Role;
 use coracle_proto::v1::cluster_service_server::ClusterService;
 use coracle_proto::{limits, v1};
 use futures_util::future::BoxFuture;
@@ -16,6 +17,7 @@ use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
 use super::close_signal::CloseSignal;
+use crate::access::{ALL_KEYSPACES, Caller, Keys, Need};
 use crate::request::context::RequestContext;
 use crate::request::router::Router;
 
@@ -59,6 +61,26 @@ impl ClusterApi {
         ClusterApi { router, keyspaces }
     }
 
+    /// Returns what changing a keyspace needs: the caller's role on the cluster if that suffices,
+    /// else `admin` on the keyspace. An `id` of 0 selects the keyspace by its name.
+    async fn need_for<'a>(
+        &self,
+        caller: &Caller,
+        (name, id): (&'a str, u32),
+        validate_only: bool,
+        ctx: &RequestContext,
+    ) -> Result<Need<'a>, Fault> {
+        let everywhere = Need::cluster(if validate_only { Role::Monitor } else { Role::Admin });
+        if caller.session()?.passes(&everywhere) {
+            return Ok(everywhere);
+        }
+        limits::check_keyspace_name(name)?;
+        // The cached map may show a deleted keyspace of this name.
+        self.router.refresh(ctx.deadline).await;
+        let keyspace = if id == 0 { self.router.keyspace_id(name, ctx).await? } else { id };
+        Ok(Need { role: Role::Admin, keyspace, keyspace_name: name, keys: Keys::Prefix(b"") })
+    }
+
     fn map(&self) -> Result<v1::ShardMap, Fault> {
         Ok(with_server_time(&self.router, &*self.router.current_map()?))
     }
@@ -73,11 +95,17 @@ impl ClusterService for ClusterApi {
         request: Request<v1::WatchMapRequest>,
     ) -> Result<Response<Self::WatchMapStream>, Status> {
         let closing = CloseSignal::of(&request, self.router.admission().shutdown());
+        let caller = Caller::of(&request)?.clone();
         let (router, from_epoch) = (self.router.clone(), request.into_inner().from_epoch);
         let watcher = MapWatcher { changes: router.map().watch(), router, from_epoch, sent: None };
         let maps = stream::unfold(watcher, |mut watcher| async move {
             let map = watcher.next().await?;
-            Some((Ok(v1::WatchMapResponse { map: Some(map) }), watcher))
+            Some((v1::WatchMapResponse { map: Some(map) }, watcher))
+        });
+        // The credential may have been revoked since the previous map. An error ends the stream.
+        let maps = maps.map(move |map| {
+            caller.session()?.check_known(caller.action())?;
+            Ok(map)
         });
         Ok(Response::new(maps.take_until(closing.cancelled_owned()).boxed()))
     }
@@ -105,11 +133,16 @@ impl ClusterService for ClusterApi {
         request: Request<v1::CreateKeyspaceRequest>,
     ) -> Result<Response<v1::CreateKeyspaceResponse>, Status> {
         let ctx = RequestContext::from_metadata(request.metadata())?;
+        let caller = Caller::of(&request)?.clone();
         let request = request.into_inner();
-        check_create(&request)?;
-        self.router.current_map()?;
-        let _permit = self.router.admission().admit(0)?;
-        let keyspace = self.keyspaces.create(request, ctx).await?;
+        let role = if request.validate_only { Role::Monitor } else { Role::Operate };
+        let act = async {
+            check_create(&request)?;
+            self.router.current_map()?;
+            let _permit = self.router.admission().admit(0)?;
+            self.keyspaces.create(request.clone(), ctx).await
+        };
+        let keyspace = caller.administer(&Need::cluster(role), &request, act).await?;
         Ok(Response::new(v1::CreateKeyspaceResponse { keyspace: Some(keyspace) }))
     }
 
@@ -118,11 +151,16 @@ impl ClusterService for ClusterApi {
         request: Request<v1::UpdateKeyspaceRequest>,
     ) -> Result<Response<v1::UpdateKeyspaceResponse>, Status> {
         let ctx = RequestContext::from_metadata(request.metadata())?;
+        let caller = Caller::of(&request)?.clone();
         let request = request.into_inner();
-        check_update(&request)?;
-        self.router.current_map()?;
-        let _permit = self.router.admission().admit(0)?;
-        let keyspace = self.keyspaces.update(request, ctx).await?;
+        let need = self.need_for(&caller, (&request.name, 0), request.validate_only, &ctx).await?;
+        let act = async {
+            check_update(&request)?;
+            self.router.current_map()?;
+            let _permit = self.router.admission().admit(0)?;
+            self.keyspaces.update(request.clone(), ctx).await
+        };
+        let keyspace = caller.administer(&need, &request, act).await?;
         Ok(Response::new(v1::UpdateKeyspaceResponse { keyspace: Some(keyspace) }))
     }
 
@@ -131,11 +169,19 @@ impl ClusterService for ClusterApi {
         request: Request<v1::DeleteKeyspaceRequest>,
     ) -> Result<Response<v1::DeleteKeyspaceResponse>, Status> {
         let ctx = RequestContext::from_metadata(request.metadata())?;
+        let caller = Caller::of(&request)?.clone();
         let request = request.into_inner();
-        check_delete(&request)?;
-        self.router.current_map()?;
-        let _permit = self.router.admission().admit(0)?;
-        let keyspace = self.keyspaces.delete(request, ctx).await?;
+        let keyspace = (request.name.as_str(), request.id);
+        let need = self.need_for(&caller, keyspace, request.validate_only, &ctx).await?;
+        let act = async {
+            check_delete(&request)?;
+            self.router.current_map()?;
+            let _permit = self.router.admission().admit(0)?;
+            // Delete only the keyspace that the grant is on.
+            let id = if need.keyspace == ALL_KEYSPACES { request.id } else { need.keyspace };
+            self.keyspaces.delete(v1::DeleteKeyspaceRequest { id, ..request.clone() }, ctx).await
+        };
+        let keyspace = caller.administer(&need, &request, act).await?;
         Ok(Response::new(v1::DeleteKeyspaceResponse { keyspace: Some(keyspace) }))
     }
 }

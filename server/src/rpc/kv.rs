@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use coracle_proto::reason::Fault;
+use coracle_proto::reason::{Fault, Outcome};
 use coracle_proto::v1;
 use coracle_proto::v1::kv_service_server::KvService;
 use coracle_proto::v1::pipeline_request::Operation;
@@ -16,12 +16,16 @@ use tonic::{Request, Response, Status, Streaming};
 use super::close_signal::CloseSignal;
 use super::kv_metrics::{KvMetrics, RequestTimer, consistency_of, read_consistency};
 use super::pipeline::{self, Pipeline};
+use super::stream_guard::StreamGuard;
+use crate::access::Caller;
 use crate::metrics::{Consistency, Method};
 use crate::request::context::RequestContext;
 use crate::request::delete_range::{self, DeleteRange, DeleteStream};
 use crate::request::error::mismatched;
 use crate::request::router::Router;
 use crate::request::scan::{self, Scan, ScanStream};
+
+type PartStream<T> = BoxStream<'static, Result<T, Status>>;
 
 /// The data service of a node.
 #[derive(Clone)]
@@ -33,7 +37,8 @@ pub struct Kv {
 
 impl Kv {
     /// Creates the service; its streams run as tasks of `exec`. Both ends must allow messages of
-    /// `MESSAGE_BYTES_MAX`, and responses must pass through
+    /// `MESSAGE_BYTES_MAX`, requests must pass through
+    /// [`authenticated`](crate::rpc::authenticate::authenticated), and responses through
     /// [`counted`](crate::rpc::response_bytes::counted).
     pub fn new(router: Arc<Router>, exec: Arc<dyn Exec>) -> Kv {
         let metrics = Arc::new(KvMetrics::new(router.metrics()));
@@ -43,9 +48,9 @@ impl Kv {
 
 #[tonic::async_trait]
 impl KvService for Kv {
-    type DeleteRangeStream = BoxStream<'static, Result<v1::DeleteRangeResponse, Status>>;
-    type ScanStream = BoxStream<'static, Result<v1::ScanResponse, Status>>;
-    type PipelineStream = BoxStream<'static, Result<v1::PipelineResponses, Status>>;
+    type DeleteRangeStream = PartStream<v1::DeleteRangeResponse>;
+    type ScanStream = PartStream<v1::ScanResponse>;
+    type PipelineStream = PartStream<v1::PipelineResponses>;
 
     async fn get(
         &self,
@@ -107,30 +112,30 @@ impl KvService for Kv {
         &self,
         request: Request<v1::DeleteRangeRequest>,
     ) -> Result<Response<Self::DeleteRangeStream>, Status> {
-        let ctx = RequestContext::from_metadata(request.metadata())?;
         let timer = RequestTimer::begin(&self.metrics.delete_range, Consistency::None, 1);
-        let result = DeleteRange::begin(self.router.clone(), request.into_inner(), ctx).await;
-        let delete = match result {
-            Ok(delete) => delete,
-            Err(fault) => return timer.end(Err(fault)).map_err(Status::from),
+        let begin = async {
+            let guard = self.guard(&request, Operation::DeleteRange).await?;
+            let session = Caller::of(&request)?.session()?;
+            let mut request = request.into_inner();
+            request.request_id.iter_mut().for_each(|id| session.separate_id(id));
+            let delete = DeleteRange::begin(self.router.clone(), request, guard.ctx).await?;
+            Ok((delete_range::open(delete, &*self.exec), guard))
         };
-        Ok(Response::new(stream_of(delete_range::open(delete, &*self.exec), timer)))
+        stream_of(begin.await, timer)
     }
 
     async fn scan(
         &self,
         request: Request<v1::ScanRequest>,
     ) -> Result<Response<Self::ScanStream>, Status> {
-        let ctx = RequestContext::from_metadata(request.metadata())?;
-        let request = request.into_inner();
-        let timer =
-            RequestTimer::begin(&self.metrics.scan, read_consistency(request.read.as_ref()), 1);
-        let scan = match Scan::begin(self.router.clone(), request, ctx).await {
-            Ok(scan) => scan,
-            Err(fault) => return timer.end(Err(fault)).map_err(Status::from),
+        let consistency = read_consistency(request.get_ref().read.as_ref());
+        let timer = RequestTimer::begin(&self.metrics.scan, consistency, 1);
+        let begin = async {
+            let guard = self.guard(&request, Operation::Scan).await?;
+            let scan = Scan::begin(self.router.clone(), request.into_inner(), guard.ctx).await?;
+            Ok((scan::open(scan, &*self.exec, Some(scan::pins())), guard))
         };
-        let opened = scan::open(scan, &*self.exec, Some(scan::pins()));
-        Ok(Response::new(stream_of(opened, timer)))
+        stream_of(begin.await, timer)
     }
 
     async fn pipeline(
@@ -139,14 +144,28 @@ impl KvService for Kv {
     ) -> Result<Response<Self::PipelineStream>, Status> {
         let ctx = RequestContext::from_metadata(request.metadata())?;
         let closing = CloseSignal::of(&request, self.router.admission().shutdown());
+        let caller = Caller::of(&request)?.clone();
         let requests = request.into_inner();
-        let pipeline = Pipeline { router: self.router.clone(), metrics: self.metrics.clone() };
+        let pipeline =
+            Pipeline { caller, router: self.router.clone(), metrics: self.metrics.clone() };
         let responses = pipeline::open(pipeline, &*self.exec, requests, ctx, closing);
         Ok(Response::new(responses))
     }
 }
 
 impl Kv {
+    /// Authorizes the request of a stream.
+    async fn guard<T: Message + Clone>(
+        &self,
+        request: &Request<T>,
+        operation: fn(T) -> Operation,
+    ) -> Result<StreamGuard, Fault> {
+        let ctx = RequestContext::from_metadata(request.metadata())?;
+        let (caller, message) = (Caller::of(request)?.clone(), request.get_ref());
+        let sized = (operation(message.clone()), message.encoded_len() as u64);
+        StreamGuard::open(&self.router, caller, sized, ctx).await
+    }
+
     /// Passes a unary request to the router and records its metrics.
     async fn unary<T: Message, A>(
         &self,
@@ -157,11 +176,12 @@ impl Kv {
     ) -> Result<Response<A>, Status> {
         let size = request.get_ref().encoded_len() as u64;
         let ctx = RequestContext::from_metadata(request.metadata());
+        let session = Caller::of(&request)?.session()?;
         let operation = operation(request.into_inner());
         let timer = RequestTimer::begin(method, consistency_of(&operation), 1);
         let served = async {
             let (response, _permit) =
-                self.router.admit_and_execute(size, Some(operation), &ctx?).await?;
+                self.router.serve_client(&session, size, Some(operation), &ctx?).await?;
             extract(response).ok_or_else(mismatched)
         };
         timer.end(served.await).map(Response::new).map_err(Status::from)
@@ -170,7 +190,13 @@ impl Kv {
 
 /// A streamed response whose parts are produced on demand.
 trait PartSource: Send + 'static {
-    type Part: Send;
+    type Part: Message;
+
+    /// Whether producing a part may change data.
+    const WRITES: bool;
+
+    /// Returns whether no part follows this one.
+    fn is_last(part: &Self::Part) -> bool;
 
     /// Returns the next part, or `None` after the last.
     fn next_part(&mut self) -> impl Future<Output = Result<Option<Self::Part>, Fault>> + Send;
@@ -178,6 +204,12 @@ trait PartSource: Send + 'static {
 
 impl PartSource for ScanStream {
     type Part = v1::ScanResponse;
+
+    const WRITES: bool = false;
+
+    fn is_last(part: &Self::Part) -> bool {
+        part.done
+    }
 
     fn next_part(&mut self) -> impl Future<Output = Result<Option<Self::Part>, Fault>> + Send {
         self.next()
@@ -187,6 +219,12 @@ impl PartSource for ScanStream {
 impl PartSource for DeleteStream {
     type Part = v1::DeleteRangeResponse;
 
+    const WRITES: bool = true;
+
+    fn is_last(part: &Self::Part) -> bool {
+        part.done
+    }
+
     fn next_part(&mut self) -> impl Future<Output = Result<Option<Self::Part>, Fault>> + Send {
         self.next()
     }
@@ -194,12 +232,16 @@ impl PartSource for DeleteStream {
 
 /// Turns the parts into a stream that counts as one request.
 fn stream_of<P: PartSource>(
-    parts: P,
+    opened: Result<(P, StreamGuard), Fault>,
     timer: RequestTimer,
-) -> BoxStream<'static, Result<P::Part, Status>> {
-    let next = |state: Option<(P, RequestTimer)>| async move {
+) -> Result<Response<PartStream<P::Part>>, Status> {
+    let (parts, guard) = match opened {
+        Ok(opened) => opened,
+        Err(fault) => return timer.end(Err(fault)).map_err(Status::from),
+    };
+    let next = |state: Option<(GuardedParts<P>, RequestTimer)>| async move {
         let (mut parts, timer) = state?;
-        match parts.next_part().await {
+        match parts.next().await {
             Ok(Some(part)) => Some((Ok(part), Some((parts, timer)))),
             Ok(None) => {
                 // Record the success; the returned value is not needed.
@@ -213,5 +255,35 @@ fn stream_of<P: PartSource>(
             }
         }
     };
-    stream::unfold(Some((parts, timer)), next).boxed()
+    let parts = GuardedParts { parts, guard, is_first: true, is_done: false };
+    Ok(Response::new(stream::unfold(Some((parts, timer)), next).boxed()))
+}
+
+/// The parts of a stream, each under its access checks.
+struct GuardedParts<P> {
+    parts: P,
+    guard: StreamGuard,
+    is_first: bool,
+    /// Whether the last part was returned. The end of the stream is never refused.
+    is_done: bool,
+}
+
+impl<P: PartSource> GuardedParts<P> {
+    async fn next(&mut self) -> Result<Option<P::Part>, Fault> {
+        if self.is_done {
+            return Ok(None);
+        }
+        let is_first = std::mem::take(&mut self.is_first);
+        let turn = self.guard.before_part(is_first).await;
+        let _turn = turn.map_err(|fault| match P::WRITES && !is_first {
+            true => fault.with_outcome(Outcome::Unknown),
+            false => fault,
+        })?;
+        let part = self.parts.next_part().await?;
+        if let Some(part) = &part {
+            self.guard.after_part(is_first, part.encoded_len() as u64);
+            self.is_done = P::is_last(part);
+        }
+        Ok(part)
+    }
 }

@@ -34,9 +34,10 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::Status;
 
 use super::kv_metrics::KvMetrics;
+use crate::access::{Caller, Session};
 use crate::metrics::Stage;
 use crate::request::admission::{Permit, Reservation};
-use crate::request::context::{Origin, RequestContext};
+use crate::request::context::RequestContext;
 use crate::request::get_batch::GetBatch;
 use crate::request::response::{payload_bytes, to_pipeline, value_bytes};
 use crate::request::router::Router;
@@ -55,9 +56,9 @@ const IDLE_WAIT_MAX: Duration = Duration::from_millis(200);
 /// Interval for polling for that moment.
 const IDLE_POLL: Duration = Duration::from_millis(1);
 
-/// The router and metrics that a pipeline's operations use.
-#[derive(Clone)]
+/// What a pipeline's operations use.
 pub(super) struct Pipeline {
+    pub(super) caller: Caller,
     pub(super) router: Arc<Router>,
     pub(super) metrics: Arc<KvMetrics>,
 }
@@ -95,7 +96,7 @@ async fn drive(
     };
     let (closing, error_queue) = (EndGuard(queue.clone()), queue.clone());
     let stages = pipeline.router.metrics().stages();
-    let admitting = pipeline.clone();
+    let pipeline = &pipeline;
     let serve = requests
         .take_until(ended)
         // Stop reading after a stream error, but finish the operations already received.
@@ -104,7 +105,7 @@ async fn drive(
         .take_while(move |batch| std::future::ready(check_message(batch, &error_queue)))
         .flat_map(move |batch| {
             let arrived = Instant::now();
-            let jobs = admit_message(&admitting, batch, ctx.origin);
+            let jobs = admit_message(pipeline, batch);
             stream::iter(jobs.into_iter().map(move |job| (job, arrived)))
         })
         .then(move |(job, arrived)| {
@@ -117,7 +118,7 @@ async fn drive(
             }
         })
         // Boxed, because the combinators move each future three times.
-        .map(|(job, slots)| Box::pin(run_job(pipeline.clone(), job, slots, ctx, &queue)))
+        .map(|(job, slots)| Box::pin(run_job(pipeline, job, slots, ctx, &queue)))
         .buffer_unordered(PIPELINE_IN_FLIGHT_MAX)
         .for_each(std::future::ready);
     let served = async {
@@ -159,15 +160,15 @@ fn check_message(batch: &v1::PipelineRequests, queue: &Mutex<ResponseQueue>) -> 
 /// Unit of scheduling: one operation or a batch of gets.
 enum Job {
     One(QueuedRequest),
-    /// A batch of gets with its reservation.
-    Gets(GetBatch, Vec<v1::PipelineRequest>, Reservation),
+    /// A batch of gets with its reservation, and the session that authorized them.
+    Gets(GetBatch, Vec<v1::PipelineRequest>, Reservation, Arc<Session>),
 }
 
 impl Job {
     fn operations(&self) -> u32 {
         match self {
             Job::One(_) => 1,
-            Job::Gets(_, requests, _) => requests.len() as u32,
+            Job::Gets(_, requests, ..) => requests.len() as u32,
         }
     }
 }
@@ -175,12 +176,21 @@ impl Job {
 /// A queued operation with its reservation, or the error that rejected it.
 struct QueuedRequest {
     id: u64,
-    operation: Result<(v1::PipelineRequest, Reservation), Fault>,
+    operation: Result<(v1::PipelineRequest, Reservation, Arc<Session>), Fault>,
 }
 
 /// Admits the operations of a message as far as the byte budget allows.
-fn admit_message(pipeline: &Pipeline, batch: v1::PipelineRequests, origin: Origin) -> Vec<Job> {
-    let batches = pipeline.router.batch_gets(&batch.requests, origin);
+fn admit_message(pipeline: &Pipeline, batch: v1::PipelineRequests) -> Vec<Job> {
+    // The stream outlasts changes of the policy, and perhaps its credential.
+    let session = match pipeline.caller.session() {
+        Ok(session) => session,
+        Err(fault) => {
+            let refuse = |request| Job::One(reject(pipeline, request, fault.clone()));
+            return batch.requests.iter().map(refuse).collect();
+        }
+    };
+    let single = |request| Job::One(enqueue(pipeline, &session, request));
+    let batches = pipeline.router.batch_gets(&batch.requests, &session);
     let mut requests: Vec<_> = batch.requests.into_iter().map(Some).collect();
     let mut jobs = Vec::with_capacity(requests.len());
     for gets in batches {
@@ -188,28 +198,35 @@ fn admit_message(pipeline: &Pipeline, batch: v1::PipelineRequests, origin: Origi
             gets.indexes.iter().filter_map(|index| requests[*index].take()).collect();
         let mut reserved = pipeline.router.admission().force_reserve(0);
         match reserved.resize(batched.iter().map(queued_bytes).sum()) {
-            Ok(()) => jobs.push(Job::Gets(gets, batched, reserved)),
+            Ok(()) => jobs.push(Job::Gets(gets, batched, reserved, session.clone())),
             // Some of them may fit individually.
-            Err(_) => {
-                jobs.extend(batched.into_iter().map(|request| Job::One(enqueue(pipeline, request))))
-            }
+            Err(_) => jobs.extend(batched.into_iter().map(single)),
         }
     }
-    jobs.extend(requests.into_iter().flatten().map(|request| Job::One(enqueue(pipeline, request))));
+    jobs.extend(requests.into_iter().flatten().map(single));
     jobs
 }
 
-fn enqueue(pipeline: &Pipeline, request: v1::PipelineRequest) -> QueuedRequest {
+fn enqueue(
+    pipeline: &Pipeline,
+    session: &Arc<Session>,
+    request: v1::PipelineRequest,
+) -> QueuedRequest {
     let mut reserved = pipeline.router.admission().force_reserve(0);
-    let id = request.id;
-    let operation = match reserved.resize(queued_bytes(&request)) {
-        Ok(()) => Ok((request, reserved)),
-        Err(fault) => match &request.operation {
-            Some(operation) => pipeline.metrics.start_timer(operation).end(Err(fault)),
-            None => Err(fault),
-        },
+    match reserved.resize(queued_bytes(&request)) {
+        Ok(()) => {
+            QueuedRequest { id: request.id, operation: Ok((request, reserved, session.clone())) }
+        }
+        Err(fault) => reject(pipeline, &request, fault),
+    }
+}
+
+fn reject(pipeline: &Pipeline, request: &v1::PipelineRequest, fault: Fault) -> QueuedRequest {
+    let operation = match &request.operation {
+        Some(operation) => pipeline.metrics.start_timer(operation).end(Err(fault)),
+        None => Err(fault),
     };
-    QueuedRequest { id, operation }
+    QueuedRequest { id: request.id, operation }
 }
 
 /// Returns the memory that a queued operation uses.
@@ -219,28 +236,28 @@ fn queued_bytes(request: &v1::PipelineRequest) -> u64 {
 
 /// Serves one unit, and publishes each response as soon as it is ready.
 async fn run_job(
-    pipeline: Pipeline,
+    pipeline: &Pipeline,
     job: Job,
     mut slots: OwnedSemaphorePermit,
     ctx: RequestContext,
     queue: &Mutex<ResponseQueue>,
 ) {
-    let (gets, requests, reservation) = match job {
+    let (gets, requests, reservation, session) = match job {
         Job::One(queued) => {
             let ready = serve_queued(pipeline, queued, slots, ctx).await;
             return queue.lock().push([ready]);
         }
-        Job::Gets(gets, requests, reservation) => (gets, requests, reservation),
+        Job::Gets(gets, requests, reservation, session) => (gets, requests, reservation, session),
     };
     let mut slot = || slots.split(1).expect("one slot per operation");
     let began = Instant::now();
-    let Some(responses) = serve_get_batch(&pipeline, &gets, &requests, reservation, ctx).await
-    else {
+    let batch = serve_get_batch(pipeline, &session, &gets, &requests, reservation, ctx);
+    let Some(responses) = batch.await else {
         let spent_ms = began.elapsed().as_millis() as u64;
         let singles = requests.into_iter().map(|request| {
             let timeout_ms = timeout_ms(&request).saturating_sub(spent_ms).max(1);
             let request = v1::PipelineRequest { timeout_ms, ..request };
-            serve_queued(pipeline.clone(), enqueue(&pipeline, request), slot(), ctx)
+            serve_queued(pipeline, enqueue(pipeline, &session, request), slot(), ctx)
         });
         let mut singles: FuturesUnordered<_> = singles.collect();
         while let Some(ready) = singles.next().await {
@@ -267,6 +284,7 @@ fn timeout_ms(request: &v1::PipelineRequest) -> u64 {
 /// served individually.
 async fn serve_get_batch(
     pipeline: &Pipeline,
+    session: &Session,
     gets: &GetBatch,
     requests: &[v1::PipelineRequest],
     reservation: Reservation,
@@ -279,7 +297,8 @@ async fn serve_get_batch(
     let timer = pipeline.metrics.start_batch_timer(requests.len());
     // The request permit accounts for the bytes from here on.
     drop(reservation);
-    let Some((responses, permit)) = pipeline.router.serve_get_batch(gets, bytes, &ctx).await else {
+    let served = pipeline.router.serve_get_batch(session, gets, bytes, &ctx);
+    let Some((responses, permit)) = served.await else {
         timer.discard();
         return None;
     };
@@ -296,15 +315,15 @@ async fn serve_get_batch(
 }
 
 async fn serve_queued(
-    pipeline: Pipeline,
+    pipeline: &Pipeline,
     queued: QueuedRequest,
     slot: OwnedSemaphorePermit,
     ctx: RequestContext,
 ) -> ReadyResponse {
     let mut reserved = None;
     let response = match queued.operation {
-        Ok((request, reservation)) => {
-            let served = serve_one(pipeline, request, reservation, ctx).await;
+        Ok((request, reservation, session)) => {
+            let served = serve_one(pipeline, &session, request, reservation, ctx).await;
             served.map(|(response, permit)| {
                 reserved = Some(permit.end(payload_bytes(&response)));
                 response
@@ -320,7 +339,8 @@ async fn serve_queued(
 }
 
 async fn serve_one(
-    pipeline: Pipeline,
+    pipeline: &Pipeline,
+    session: &Session,
     request: v1::PipelineRequest,
     reservation: Reservation,
     ctx: RequestContext,
@@ -331,7 +351,7 @@ async fn serve_one(
     let timer = operation.as_ref().map(|operation| pipeline.metrics.start_timer(operation));
     // The request permit accounts for the bytes from here on.
     drop(reservation);
-    let served = pipeline.router.admit_and_execute(size, operation, &ctx).await;
+    let served = pipeline.router.serve_client(session, size, operation, &ctx).await;
     match timer {
         Some(timer) => timer.end(served),
         None => served,

@@ -553,7 +553,7 @@ mod tests {
             directory.join_targets(at).into_iter().map(|known| known.node).collect::<Vec<_>>()
         };
         assert_eq!(targets(&directory, now), [2, 3]);
-        assert_eq!(targets(&directory, now + DISCOVERY_TTL), []);
+        assert_eq!(targets(&directory, now + DISCOVERY_TTL), [0_u64; 0]);
         directory.learn_hello(&hello(node(4, 1, 9), 0), false, now);
         assert_eq!(targets(&directory, now), [2, 3], "not one that was refused");
         let mut of_another = hello(node(5, 1, 3), 0);
@@ -561,9 +561,9 @@ mod tests {
         directory.learn_hello(&of_another, true, now);
         let changes = directory.set_identity("c", NodeId(9));
         assert_eq!(changes.changed.iter().map(|known| known.node).collect::<Vec<_>>(), [2, 3]);
-        assert_eq!(targets(&directory, now), [], "it has joined");
+        assert_eq!(targets(&directory, now), [0_u64; 0], "it has joined");
         directory.learn_hello(&from, true, now);
         assert_eq!(directory.nodes().count(), 2);
-        assert_eq!(targets(&directory, now), []);
+        assert_eq!(targets(&directory, now), [0_u64; 0]);
     }
 }

@@ -95,8 +95,16 @@ impl Controller {
 
 /// Returns whether a command changes state.
 fn is_mutation(kind: &Kind) -> bool {
-    let Kind::Elastic(admin) = kind else { return true };
-    !matches!(admin.kind, Some(Elastic::Plan(_) | Elastic::Operations(_)))
+    use peer::access_call::Kind as Call;
+    match kind {
+        Kind::Elastic(admin) => {
+            !matches!(admin.kind, Some(Elastic::Plan(_) | Elastic::Operations(_)))
+        }
+        Kind::AccessCall(call) => {
+            matches!(call.kind, Some(Call::ChangePolicy(_) | Call::RecordErasure(_)))
+        }
+        _ => true,
+    }
 }
 
 /// Outcome of a command across its attempts.

@@ -64,7 +64,8 @@ impl Controller {
         let (replicas, reshape) = (self.reconcile_replicas(&stop), self.reconcile_reshapes(&stop));
         // The loops are independent, so a hung node or an election in one does not delay the
         // others.
-        futures_util::future::join4(replicas, reports, leaders, reshape).await;
+        let access = self.reconcile_access(&stop);
+        futures_util::future::join5(replicas, reports, leaders, reshape, access).await;
     }
 
     async fn reconcile_replicas(&self, stop: &CancellationToken) {

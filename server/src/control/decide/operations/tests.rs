@@ -406,7 +406,7 @@ fn shard_without_quorum_uses_no_move_slot() {
         begin(&mut records, spec(kind, &[planned(1, 1, 4)]), NOW).expect("no conflict");
         advance(&mut records, &reach, NOW);
         assert_eq!(records.operations.list[0].moves[0].state(), expected);
-        assert_eq!(targets(&records), [], "the group could not add a learner");
+        assert_eq!(targets(&records), [0_u64; 0], "the group could not add a learner");
     }
 }
 

@@ -1,0 +1,26 @@
+//! Authenticates callers and authorizes their requests by the cluster's access policy.
+//!
+//! The node that a request enters decides alone, from its copy of the policy ([`Access`]). Each
+//! gRPC call has a [`Caller`]. Its credential and the policy yield a [`Session`], which holds the
+//! grants and limits that apply. Sessions are cached until the policy changes, so a request only
+//! compares its keys with its own grants.
+//!
+//! [`change`] edits the policy for the controller, which distributes it.
+
+mod principal;
+mod grant;
+pub mod change;
+mod file;
+mod usage;
+mod refusals;
+mod session;
+mod snapshot;
+mod state;
+mod caller;
+mod warnings;
+
+pub use caller::Caller;
+pub use grant::{ALL_KEYSPACES, ALL_KEYSPACES_NAME, Keys, Need, explain};
+pub use session::Session;
+pub use snapshot::Protection;
+pub use state::{Access, AccessParts};

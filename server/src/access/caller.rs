@@ -1,0 +1,85 @@
+//! Tracks the credential of one gRPC call, which may outlast the policy or the credential itself.
+
+use std::fmt::Debug;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use coracle_proto::reason::{Fault, Outcome, Reason};
+use coracle_proto::v1::Role;
+use parking_lot::Mutex;
+use tonic::Request;
+
+use super::grant::Need;
+use super::session::Session;
+use super::state::Access;
+use crate::tls::Channel;
+
+/// The sender of one call. Cheap to clone.
+#[derive(Clone)]
+pub struct Caller(Arc<Call>);
+
+struct Call {
+    access: Arc<Access>,
+    action: &'static str,
+    channel: Channel,
+    /// The `authorization` header.
+    header: Option<Bytes>,
+    session: Mutex<Arc<Session>>,
+}
+
+impl Caller {
+    /// Authenticates the call of a method.
+    pub fn new(
+        access: &Arc<Access>,
+        action: &'static str,
+        channel: Channel,
+        header: Option<&[u8]>,
+    ) -> Result<Caller, Fault> {
+        let session = access.authenticate(action, &channel, header)?;
+        if !session.identity.principals.is_empty() {
+            channel.mark_authenticated();
+        }
+        let (access, header) = (access.clone(), header.map(Bytes::copy_from_slice));
+        Ok(Caller(Arc::new(Call { access, action, channel, header, session: session.into() })))
+    }
+
+    /// Returns the caller that the authentication layer attached. Without one, nothing is served.
+    pub fn of<T>(request: &Request<T>) -> Result<&Caller, Fault> {
+        request.extensions().get::<Caller>().ok_or_else(|| {
+            Fault::new(Reason::Internal, "the request was not authenticated")
+                .with_outcome(Outcome::NotApplied)
+        })
+    }
+
+    /// Returns the method's name.
+    pub fn action(&self) -> &'static str {
+        self.0.action
+    }
+
+    /// Returns the caller's present rights. A stream calls this for each message.
+    pub fn session(&self) -> Result<Arc<Session>, Fault> {
+        let Call { access, action, channel, header, session } = &*self.0;
+        let mut session = session.lock();
+        if !access.is_current(&session, channel) {
+            *session = access.authenticate(action, channel, header.as_deref())?;
+        }
+        session.counters.touch(session.identity.starts_at_ms, session.identity.expires_at_ms);
+        Ok(session.clone())
+    }
+
+    /// Authorizes and runs an administrative call. Audits it with its `request`, which must hold no
+    /// secret, unless it only monitors.
+    pub async fn administer<T>(
+        &self,
+        need: &Need<'_>,
+        request: &(impl Debug + Sync),
+        act: impl Future<Output = Result<T, Fault>>,
+    ) -> Result<T, Fault> {
+        let session = self.session()?;
+        session.authorize(self.action(), need)?;
+        match need.role {
+            Role::Monitor => act.await,
+            _ => session.audited(self.action(), format!("{request:?}"), act).await,
+        }
+    }
+}

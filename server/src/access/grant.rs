@@ -1,0 +1,162 @@
+//! Decides whether grants cover what a request needs. Grants only allow; a single one must cover a
+//! key, or a whole range.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use coracle_proto::entity::successor;
+use coracle_proto::v1::{self, Role};
+
+use super::principal;
+
+/// The keyspace id that stands for all keyspaces. It is that of `system`, which no client may use.
+pub const ALL_KEYSPACES: u32 = 0;
+/// The keyspace name that stands for all keyspaces.
+pub const ALL_KEYSPACES_NAME: &str = "*";
+
+/// The keys that a request touches.
+#[derive(Clone, Copy, Debug)]
+pub enum Keys<'a> {
+    /// One key.
+    One(&'a [u8]),
+    /// All keys with this prefix.
+    Prefix(&'a [u8]),
+    /// The keys from the first, up to but excluding the second.
+    Range(&'a [u8], Option<&'a [u8]>),
+}
+
+/// What a request needs.
+#[derive(Clone, Copy, Debug)]
+pub struct Need<'a> {
+    /// The role.
+    pub role: Role,
+    /// The keyspace's id, or [`ALL_KEYSPACES`].
+    pub keyspace: u32,
+    /// The keyspace's name, for messages.
+    pub keyspace_name: &'a str,
+    /// The keys.
+    pub keys: Keys<'a>,
+}
+
+impl Need<'_> {
+    /// Returns the need for a role on the whole cluster.
+    pub fn cluster(role: Role) -> Need<'static> {
+        let (keyspace, keyspace_name) = (ALL_KEYSPACES, ALL_KEYSPACES_NAME);
+        Need { role, keyspace, keyspace_name, keys: Keys::Prefix(b"") }
+    }
+
+    /// Describes the lack of a grant, and the command that adds it. Names no key.
+    pub(super) fn refusal(&self, caller: &str) -> String {
+        let verb = match self.role {
+            Role::Write => "write to",
+            Role::Admin => "administer",
+            role => role_name(role),
+        };
+        let object = match self.keyspace {
+            ALL_KEYSPACES => "the cluster",
+            _ => self.keyspace_name,
+        };
+        let (role, keyspace) = (role_name(self.role), principal::quoted(self.keyspace_name));
+        let to = principal::quoted(caller);
+        format!(
+            "{caller} may not {verb} {object}: coracle access grant {role} {keyspace} --to {to}"
+        )
+    }
+}
+
+/// Returns a role's name in commands.
+pub(super) fn role_name(role: Role) -> &'static str {
+    match role {
+        Role::Unspecified => "unknown",
+        Role::Read => "read",
+        Role::Scan => "scan",
+        Role::Write => "write",
+        Role::Admin => "admin",
+        Role::Monitor => "monitor",
+        Role::Operate => "operate",
+    }
+}
+
+/// Returns the id that a keyspace reference holds.
+pub(super) fn id_of(keyspace: Option<&v1::KeyspaceRef>) -> u32 {
+    keyspace.map_or(ALL_KEYSPACES, |keyspace| keyspace.id)
+}
+
+/// A grant without its principal and keyspace.
+struct Scope {
+    role: Role,
+    prefix: Bytes,
+    /// The first key after the prefix; `None` if there is none.
+    end: Option<Vec<u8>>,
+}
+
+impl Scope {
+    fn of(grant: &v1::Grant) -> Scope {
+        Scope { role: grant.role(), prefix: grant.prefix.clone(), end: successor(&grant.prefix) }
+    }
+
+    fn covers(&self, need: &Need<'_>) -> bool {
+        let has_role = match (self.role, need.role) {
+            // A role of a later version allows nothing here.
+            (Role::Unspecified, _) => false,
+            (Role::Admin, _) | (Role::Scan, Role::Read) | (Role::Operate, Role::Monitor) => true,
+            (has, needs) => has == needs,
+        };
+        has_role
+            && match need.keys {
+                Keys::One(key) | Keys::Prefix(key) => key.starts_with(&self.prefix),
+                Keys::Range(start, end) => {
+                    let ends_within = |limit: &Vec<u8>| end.is_some_and(|end| end <= &limit[..]);
+                    start.starts_with(&self.prefix) && self.end.as_ref().is_none_or(ends_within)
+                }
+            }
+    }
+}
+
+/// The grants of one caller.
+#[derive(Default)]
+pub(super) struct Grants {
+    everywhere: Vec<Scope>,
+    by_keyspace: BTreeMap<u32, Vec<Scope>>,
+}
+
+impl Grants {
+    /// Selects the grants that name a caller with these principals.
+    pub(super) fn of(grants: &[v1::Grant], principals: &[String]) -> Grants {
+        let mut selected = Grants::default();
+        for grant in grants.iter().filter(|it| principal::matches(&it.principal, principals)) {
+            match id_of(grant.keyspace.as_ref()) {
+                ALL_KEYSPACES => selected.everywhere.push(Scope::of(grant)),
+                keyspace => {
+                    selected.by_keyspace.entry(keyspace).or_default().push(Scope::of(grant))
+                }
+            }
+        }
+        selected
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.everywhere.is_empty() && self.by_keyspace.is_empty()
+    }
+
+    pub(super) fn cover(&self, need: &Need<'_>) -> bool {
+        let within = self.by_keyspace.get(&need.keyspace).into_iter().flatten();
+        self.everywhere.iter().chain(within).any(|scope| scope.covers(need))
+    }
+}
+
+/// Finds a grant that gives `caller` what it needs. Fails if `caller` is not a principal.
+pub fn explain<'a>(
+    grants: &'a [v1::Grant],
+    caller: &str,
+    need: &Need<'_>,
+) -> Result<Option<&'a v1::Grant>, String> {
+    principal::check(caller)?;
+    let principals = [caller.to_owned()];
+    let covers =
+        |grant: &&v1::Grant| Grants::of(std::slice::from_ref(*grant), &principals).cover(need);
+    Ok(grants.iter().find(covers))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,136 @@
+//! Compares authorization with a naive model, which lists every permitted triple of role, keyspace
+//! and key.
+
+use std::collections::BTreeSet;
+
+use proptest::prelude::*;
+use proptest::test_runner::{Config, RngSeed};
+
+use super::*;
+
+/// Bytes at the edges of the prefix arithmetic.
+const LETTERS: [u8; 4] = [0, 1, 0xfe, 0xff];
+const ROLES: [Role; 6] =
+    [Role::Read, Role::Scan, Role::Write, Role::Admin, Role::Monitor, Role::Operate];
+
+/// Patterns, and whether each names the caller `cert:a/b`.
+const PATTERNS: [(&str, bool); 7] = [
+    ("anyone", true),
+    ("cert:a/b", true),
+    ("cert:a/*", true),
+    ("cert:*", true),
+    ("cert:a", false),
+    ("cert:a/b/*", false),
+    ("token:a/b", false),
+];
+
+/// Lists all keys of up to three bytes. They also have the bytes next to [`LETTERS`], so that a
+/// key lies in every gap between two generated bounds.
+fn universe() -> Vec<Vec<u8>> {
+    let longer = |key: &Vec<u8>| [0, 1, 2, 3, 0xfe, 0xff].map(|byte| [key, &[byte][..]].concat());
+    let (mut all, mut level) = (vec![Vec::new()], vec![Vec::new()]);
+    for _ in 0..3 {
+        level = level.iter().flat_map(longer).collect();
+        all.extend(level.clone());
+    }
+    all
+}
+
+fn permitted(grant: &v1::Grant) -> BTreeSet<(Role, u32, Vec<u8>)> {
+    let roles: &[Role] = match grant.role() {
+        Role::Admin => &ROLES,
+        Role::Scan => &[Role::Scan, Role::Read],
+        Role::Operate => &[Role::Operate, Role::Monitor],
+        Role::Read => &[Role::Read],
+        Role::Write => &[Role::Write],
+        Role::Monitor => &[Role::Monitor],
+        Role::Unspecified => &[],
+    };
+    let id = id_of(grant.keyspace.as_ref());
+    let keyspaces = if id == ALL_KEYSPACES { vec![0, 1, 2] } else { vec![id] };
+    let mut permitted = BTreeSet::new();
+    if PATTERNS.contains(&(grant.principal.as_str(), true)) {
+        for key in universe().into_iter().filter(|key| key.starts_with(&grant.prefix)) {
+            for (role, keyspace) in roles.iter().flat_map(|r| keyspaces.iter().map(move |k| (r, k)))
+            {
+                permitted.insert((*role, *keyspace, key.clone()));
+            }
+        }
+    }
+    permitted
+}
+
+fn key() -> impl Strategy<Value = Vec<u8>> {
+    prop::collection::vec(prop::sample::select(&LETTERS[..]), 0..=2)
+}
+
+fn grant() -> impl Strategy<Value = v1::Grant> {
+    (prop::sample::select(&PATTERNS[..]), 0..8i32, 0..3u32, key()).prop_map(
+        |((principal, _), role, id, prefix)| v1::Grant {
+            principal: principal.to_owned(),
+            role,
+            keyspace: Some(v1::KeyspaceRef { name: String::new(), id }),
+            prefix: if id == ALL_KEYSPACES { Bytes::new() } else { prefix.into() },
+        },
+    )
+}
+
+proptest! {
+    #![proptest_config(Config {
+        cases: 300,
+        rng_seed: RngSeed::Fixed(1),
+        failure_persistence: None,
+        ..Config::default()
+    })]
+
+    #[test]
+    fn grants_allow_what_the_model_lists(
+        grants in prop::collection::vec(grant(), 0..6),
+        requests in prop::collection::vec(
+            (prop::sample::select(&ROLES[..]), 0..3u32, 0..3u8, key(), prop::option::of(key())),
+            30,
+        ),
+    ) {
+        let selected = Grants::of(&grants, &["cert:a/b".to_owned()]);
+        let (lists, universe): (Vec<_>, _) = (grants.iter().map(permitted).collect(), universe());
+        for (role, keyspace, shape, start, end) in requests {
+            let keys = match shape {
+                0 => Keys::One(&start),
+                1 => Keys::Prefix(&start),
+                _ => Keys::Range(&start, end.as_deref()),
+            };
+            let is_touched = |key: &&Vec<u8>| match keys {
+                Keys::One(one) => **key == one,
+                Keys::Prefix(prefix) => key.starts_with(prefix),
+                Keys::Range(start, end) => {
+                    start <= &key[..] && end.is_none_or(|end| &key[..] < end)
+                }
+            };
+            let touched: Vec<_> = universe.iter().filter(is_touched).collect();
+            if touched.is_empty() {
+                continue;
+            }
+            let expected = lists.iter().any(|list| {
+                touched.iter().all(|key| list.contains(&(role, keyspace, key.to_vec())))
+            });
+            let need = Need { role, keyspace, keyspace_name: "", keys };
+            prop_assert_eq!(selected.cover(&need), expected, "{:?}", need);
+            let explained = explain(&grants, "cert:a/b", &need).unwrap();
+            prop_assert_eq!(explained.is_some(), expected, "{:?}", need);
+        }
+    }
+}
+
+#[test]
+fn a_refusal_names_the_command_but_no_key() {
+    let keys = Keys::One(b"order/17");
+    let need = Need { role: Role::Write, keyspace: 2, keyspace_name: "shop", keys };
+    assert_eq!(
+        need.refusal("cert:checkout"),
+        "cert:checkout may not write to shop: coracle access grant write shop --to cert:checkout"
+    );
+    assert_eq!(
+        Need::cluster(Role::Monitor).refusal("token:ci"),
+        "token:ci may not monitor the cluster: coracle access grant monitor '*' --to token:ci"
+    );
+}

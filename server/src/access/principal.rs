@@ -1,0 +1,94 @@
+//! Validates the principals that grants and limits name, and matches callers against them.
+
+use coracle_proto::limits::PRINCIPAL_BYTES_MAX;
+
+/// The principal of every caller, with or without a credential.
+pub(super) const ANYONE: &str = "anyone";
+
+const FORMS: &str = "cert:NAME, token:NAME, jwt:ISSUER:CLAIM=VALUE or anyone";
+
+/// Checks the principal of a grant or limit.
+pub(super) fn check(pattern: &str) -> Result<(), String> {
+    if pattern.len() > PRINCIPAL_BYTES_MAX || pattern.chars().any(char::is_control) {
+        return Err(format!(
+            "a principal has at most {PRINCIPAL_BYTES_MAX} bytes, and no control characters"
+        ));
+    }
+    let fixed = stem(pattern).unwrap_or(pattern);
+    if fixed.contains('*') {
+        return Err(format!("{pattern}: * may only end a principal, after : or /"));
+    }
+    let is_whole = |rest: &str| !rest.is_empty();
+    let is_valid = match pattern.split_once(':') {
+        Some(("cert" | "token", name)) => is_whole(name),
+        // Without its issuer, a claim would match the tokens of issuers that are added later.
+        Some(("jwt", rest)) => rest.split_once(':').is_some_and(|(issuer, claim)| {
+            let has_value = claim.split_once('=').is_some_and(|(_, value)| is_whole(value));
+            is_whole(issuer) && (has_value || claim == "*")
+        }),
+        _ => pattern == ANYONE,
+    };
+    match is_valid {
+        true => Ok(()),
+        false if pattern.contains(':') || pattern.is_empty() => {
+            Err(format!("{pattern:?} is not a principal: write {FORMS}"))
+        }
+        false => Err(format!("{pattern:?} is not a principal: write cert:{pattern}, or {FORMS}")),
+    }
+}
+
+/// Returns what precedes a final `*`, if that follows `:` or `/`.
+fn stem(pattern: &str) -> Option<&str> {
+    pattern.strip_suffix('*').filter(|stem| stem.ends_with([':', '/']))
+}
+
+/// Returns whether a checked pattern names a caller with these principals.
+pub(super) fn matches(pattern: &str, principals: &[String]) -> bool {
+    let is_match = |principal: &String| match stem(pattern) {
+        Some(stem) => principal.starts_with(stem),
+        None => principal == pattern,
+    };
+    pattern == ANYONE || principals.iter().any(is_match)
+}
+
+/// Quotes a word for a POSIX shell, so that a suggested command can be pasted.
+pub(super) fn quoted(word: &str) -> String {
+    let is_plain = |char: char| char.is_ascii_alphanumeric() || "_-.:/=@".contains(char);
+    match word.chars().all(is_plain) {
+        true => word.to_owned(),
+        false => format!("'{}'", word.replace('\'', r"'\''")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_four_forms_are_principals() {
+        let valid = ["anyone", "cert:a", "cert:*", "cert:spiffe://x/*", "token:ci", "jwt:k8s:*"];
+        for pattern in valid.into_iter().chain(["jwt:k8s:sub=system:serviceaccount:shop:*"]) {
+            assert_eq!(check(pattern), Ok(()), "{pattern}");
+        }
+        let invalid = ["", "*", "cert:", "cert:a*", "cert:*/a", "user:a", "jwt:*", "jwt:k8s:sub"];
+        for pattern in invalid.into_iter().chain(["jwt:k8s:sub=", "cert:a\n", "Anyone"]) {
+            assert!(check(pattern).is_err(), "{pattern}");
+        }
+        assert!(check("checkout").unwrap_err().contains("write cert:checkout"));
+    }
+
+    #[test]
+    fn a_star_matches_only_behind_its_separator() {
+        let caller = ["cert:spiffe://x/shop/a".to_owned()];
+        assert!(matches("cert:spiffe://x/shop/*", &caller) && matches("anyone", &[]));
+        assert!(!matches("cert:spiffe://x/sho/*", &caller) && !matches("cert:*", &[]));
+        assert!(!matches("cert:a", &["cert:*".to_owned()]), "a caller's star is a letter");
+    }
+
+    #[test]
+    fn quoting_keeps_a_word_from_the_shell() {
+        assert_eq!(quoted("cert:checkout"), "cert:checkout");
+        assert_eq!(quoted("*"), "'*'");
+        assert_eq!(quoted("a'; rm $x"), r"'a'\''; rm $x'");
+    }
+}

@@ -1,0 +1,228 @@
+//! Applies one revision of the policy to the requests of one credential: grants, limits, usage and
+//! auditing.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use bytes::Bytes;
+use coracle_proto::credentials::Sha256;
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::v1::{self, AccessMode};
+
+use super::grant::{ALL_KEYSPACES, Grants, Need, id_of};
+use super::principal::ANYONE;
+use super::refusals::{Refusals, Subject};
+use super::usage::Counters;
+use crate::audit::Kind;
+use crate::limit::Account;
+
+/// Length at which the description of an administrative act is cut.
+const DETAIL_BYTES_MAX: usize = 16 << 10;
+
+/// A verified credential, or the lack of one.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Identity {
+    /// Empty without a credential. The first one names the caller.
+    pub(super) principals: Vec<String>,
+    /// Whether it is a node's certificate, which has every role.
+    pub(super) is_node: bool,
+    /// Key hash of the CA that signed the certificate.
+    pub(super) authority: Option<Sha256>,
+    /// Start of its validity, if a warning should precede its end.
+    pub(super) starts_at_ms: Option<u64>,
+    pub(super) expires_at_ms: Option<u64>,
+}
+
+impl Identity {
+    pub(super) fn name(&self) -> &str {
+        self.principals.first().map_or(ANYONE, String::as_str)
+    }
+}
+
+/// The rights of one credential under one revision of the policy.
+pub struct Session {
+    /// The snapshot of the policy that this was made from.
+    pub(super) generation: u64,
+    pub(super) identity: Identity,
+    /// The caller's host, for the audit log.
+    pub(super) source: Option<String>,
+    pub(super) is_encrypted: bool,
+    /// The mode that applies to this caller.
+    pub(super) mode: AccessMode,
+    /// Whether changing the policy needs a grant. On a node without credentials it does not: nobody
+    /// could prove to be a node after losing the last administrator.
+    pub(super) guards_policy: bool,
+    pub(super) grants: Grants,
+    pub(super) audit_rules: Arc<[v1::AuditRule]>,
+    pub(super) account: Account,
+    pub(super) counters: Arc<Counters>,
+    pub(super) refusals: Refusals,
+}
+
+impl Session {
+    /// Returns whether a request needs a grant.
+    pub fn is_restricted(&self) -> bool {
+        self.mode == AccessMode::Enforced && !self.identity.is_node
+    }
+
+    /// Returns whether the caller has the grant, or is a node. Ignores the mode.
+    pub fn has(&self, need: &Need<'_>) -> bool {
+        self.identity.is_node || self.grants.cover(need)
+    }
+
+    /// Returns whether [`Session::authorize`] would pass without an audit event.
+    pub fn passes(&self, need: &Need<'_>) -> bool {
+        self.mode == AccessMode::Open || self.has(need)
+    }
+
+    /// Checks that the caller may do `action`. A refusal is counted and audited.
+    pub fn authorize(&self, action: &'static str, need: &Need<'_>) -> Result<(), Fault> {
+        if self.passes(need) {
+            return Ok(());
+        }
+        let (subject, fault) = (self.subject(action, Some(need.keyspace_name)), self.refusal(need));
+        if self.mode == AccessMode::Enforced {
+            return Err(self.refuse(subject, fault));
+        }
+        self.refusals.audit.record(subject.event(Kind::WouldRefuse, fault.message, None));
+        Ok(())
+    }
+
+    /// Returns whether [`Session::authorize_always`] would pass.
+    pub fn passes_always(&self, need: &Need<'_>) -> bool {
+        !self.guards_policy || self.has(need)
+    }
+
+    /// Like [`Session::authorize`], in every mode: for changing the policy, and for `init`.
+    pub fn authorize_always(&self, action: &'static str, need: &Need<'_>) -> Result<(), Fault> {
+        if self.passes_always(need) {
+            return Ok(());
+        }
+        let mut fault = self.refusal(need);
+        fault.message.push_str(" (a node's certificate always may: --credentials node.pem)");
+        Err(self.refuse(self.subject(action, Some(need.keyspace_name)), fault))
+    }
+
+    /// Refuses a caller that has neither a credential nor a grant, unless it needs none.
+    pub fn check_known(&self, action: &'static str) -> Result<(), Fault> {
+        if !self.is_restricted() || !self.identity.principals.is_empty() || !self.grants.is_empty()
+        {
+            return Ok(());
+        }
+        let fault = Fault::new(Reason::Unauthenticated, NO_CREDENTIAL);
+        Err(self.refuse(self.subject(action, None), fault))
+    }
+
+    /// Returns whether this node lets every caller change the policy.
+    pub fn has_unguarded_policy(&self) -> bool {
+        !self.guards_policy
+    }
+
+    fn refusal(&self, need: &Need<'_>) -> Fault {
+        match self.identity.principals.is_empty() {
+            true => Fault::new(Reason::Unauthenticated, NO_CREDENTIAL),
+            false => Fault::new(Reason::NotAllowed, need.refusal(self.identity.name())),
+        }
+    }
+
+    fn subject<'a>(&'a self, action: &'static str, keyspace: Option<&'a str>) -> Subject<'a> {
+        let (principal, source) = (self.identity.name(), self.source.as_deref());
+        Subject { action, principal, source, keyspace }
+    }
+
+    fn refuse(&self, subject: Subject<'_>, fault: Fault) -> Fault {
+        self.counters.refused.fetch_add(1, Relaxed);
+        self.refusals.report(subject, fault)
+    }
+
+    /// Returns the caller's limits.
+    pub fn account(&self) -> &Account {
+        &self.account
+    }
+
+    /// Charges a request to the caller's limits and usage. See [`Account::charge`].
+    pub fn charge(&self, keyspace: u32, cost: (u64, u64), grows: bool) -> Result<(), Fault> {
+        let (operations, bytes) = cost;
+        self.account.charge(keyspace, operations, bytes, grows)?;
+        self.counters.operations.fetch_add(operations, Relaxed);
+        self.counters.bytes.fetch_add(bytes, Relaxed);
+        Ok(())
+    }
+
+    /// Charges a response, which is never refused.
+    pub fn charge_response(&self, keyspace: u32, (operations, bytes): (u64, u64)) {
+        self.account.charge_response(keyspace, operations, bytes);
+        self.counters.operations.fetch_add(operations, Relaxed);
+        self.counters.bytes.fetch_add(bytes, Relaxed);
+    }
+
+    /// Counts and audits a refusal by a limit, and returns it.
+    pub fn over_limit(&self, action: &'static str, keyspace: &str, fault: Fault) -> Fault {
+        self.refuse(self.subject(action, Some(keyspace)), fault)
+    }
+
+    /// Returns whether reads, or else writes, of a keyspace are audited.
+    pub fn audits(&self, keyspace: u32, is_write: bool) -> bool {
+        self.audit_rules.iter().any(|rule| {
+            [ALL_KEYSPACES, keyspace].contains(&id_of(rule.keyspace.as_ref()))
+                && if is_write { rule.writes } else { rule.reads }
+        })
+    }
+
+    /// Audits an access to data.
+    pub fn audit_data(
+        &self,
+        (action, keyspace): (&'static str, &str),
+        keys: Vec<Bytes>,
+        error: Option<&Fault>,
+    ) {
+        let mut event =
+            self.subject(action, Some(keyspace)).event(Kind::Data, String::new(), error);
+        event.keys = keys;
+        self.refusals.audit.record(event);
+    }
+
+    /// Runs an administrative act and audits its result, also if the caller disconnects first.
+    pub async fn audited<T>(
+        &self,
+        action: &'static str,
+        mut detail: String,
+        act: impl Future<Output = Result<T, Fault>>,
+    ) -> Result<T, Fault> {
+        detail.truncate(detail.floor_char_boundary(DETAIL_BYTES_MAX));
+        let error = Some(Fault::new(Reason::OutcomeUnknown, "the caller disconnected"));
+        let mut pending = PendingAct { session: self, action, detail, error };
+        let result = act.await;
+        pending.error = result.as_ref().err().cloned();
+        result
+    }
+
+    /// Moves a request id's client number into the caller's own range, so that nobody can answer or
+    /// suppress the writes of another principal by using its ids.
+    pub fn separate_id(&self, id: &mut v1::RequestId) {
+        if self.is_encrypted {
+            let input = [&id.client.to_be_bytes(), self.identity.name().as_bytes()].concat();
+            let hash = Sha256::of(&input).0;
+            id.client = u64::from_be_bytes(*hash.first_chunk().expect("a hash has 32 bytes"));
+        }
+    }
+}
+
+const NO_CREDENTIAL: &str = "the request has no credential: give --credentials FILE, made by \
+                             coracle cert client NAME, or a token";
+
+/// An administrative act that is audited when this is dropped.
+struct PendingAct<'a> {
+    session: &'a Session,
+    action: &'static str,
+    detail: String,
+    error: Option<Fault>,
+}
+
+impl Drop for PendingAct<'_> {
+    fn drop(&mut self) {
+        let (subject, detail) =
+            (self.session.subject(self.action, None), std::mem::take(&mut self.detail));
+        self.session.refusals.audit.record(subject.event(Kind::Admin, detail, self.error.as_ref()));
+    }
+}

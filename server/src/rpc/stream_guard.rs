@@ -1,0 +1,85 @@
+//! Authorizes and limits each part of a scan or delete-range, so that a revocation ends the stream.
+
+use std::time::Duration;
+
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::v1::pipeline_request::Operation;
+
+use crate::access::{Caller, Session};
+use crate::limit::Turn;
+use crate::request::authorize::{audit, charge, check_grants, keyspace_name, take_turn};
+use crate::request::context::RequestContext;
+use crate::request::router::Router;
+use crate::request::shard_request::is_write;
+
+/// Longest pause of a stream that is over its rate limit. After a longer silence a client would
+/// take the node for dead, so the stream ends with `RATE_LIMITED`, and its token resumes it.
+const PAUSE_MAX: Duration = Duration::from_millis(250);
+
+/// The access checks of one stream.
+pub(super) struct StreamGuard {
+    caller: Caller,
+    operation: Operation,
+    keyspace: u32,
+    /// The context under which the stream runs.
+    pub(super) ctx: RequestContext,
+}
+
+impl StreamGuard {
+    /// Authorizes, charges and audits the request of a stream, which has `bytes`.
+    pub(super) async fn open(
+        router: &Router,
+        caller: Caller,
+        (operation, bytes): (Operation, u64),
+        ctx: RequestContext,
+    ) -> Result<StreamGuard, Fault> {
+        let session = caller.session()?;
+        let keyspace = router.authorize(&session, &operation, &ctx).await?;
+        let keyspace = keyspace.expect("scans and delete-ranges have a keyspace");
+        charge(&session, &operation, keyspace, bytes)?;
+        if session.audits(keyspace, is_write(&operation)) {
+            audit(&session, &operation, None);
+        }
+        Ok(StreamGuard { caller, operation, keyspace, ctx: ctx.authorized_for(&session, keyspace) })
+    }
+
+    /// Waits until the next part may be built. The turn lasts while it is built.
+    pub(super) async fn before_part(&self, is_first: bool) -> Result<Turn, Fault> {
+        let mut session = self.caller.session()?;
+        // `open` has just admitted the first part, and every call must make progress.
+        if !is_first {
+            self.pay_debt(&session).await?;
+            session = self.caller.session()?;
+            if session.is_restricted() {
+                check_grants(&session, &self.operation, self.keyspace)?;
+            }
+        }
+        take_turn(&session, self.keyspace, &self.ctx.next_page()).await
+    }
+
+    /// Pauses until the stream is within its rate limits again.
+    async fn pay_debt(&self, session: &Session) -> Result<(), Fault> {
+        let mut paused = Duration::ZERO;
+        loop {
+            let debt = session.account().debt(self.keyspace);
+            if debt.is_zero() {
+                return Ok(());
+            }
+            paused += debt;
+            if paused > PAUSE_MAX {
+                let message = "the stream is over its rate limit: resume it with its token";
+                let fault = Fault::new(Reason::RateLimited, message).with_retry_after(debt);
+                let keyspace = keyspace_name(&self.operation).unwrap_or_default();
+                return Err(session.over_limit(self.caller.action(), keyspace, fault));
+            }
+            tokio::time::sleep(debt).await;
+        }
+    }
+
+    /// Charges a part of `bytes`. `open` has charged the first one's operation.
+    pub(super) fn after_part(&self, is_first: bool, bytes: u64) {
+        if let Ok(session) = self.caller.session() {
+            session.charge_response(self.keyspace, (u64::from(!is_first), bytes));
+        }
+    }
+}
