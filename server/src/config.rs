@@ -33,6 +33,8 @@ pub struct Config {
     pub node: Node,
     /// `[listen]`
     pub listen: Listen,
+    /// `[tls]`
+    pub tls: Tls,
     /// `[cluster]`
     pub cluster: Cluster,
     /// `[raft]`
@@ -73,7 +75,7 @@ pub struct Listen {
     pub advertise_client: Option<Address>,
     /// Address advertised to other nodes; for `None` see [`Listen::peer_address`].
     pub advertise_peer: Option<Address>,
-    /// Whether it may listen beyond loopback without encryption.
+    /// Whether it accepts plain text beyond loopback, or although it has credentials.
     pub insecure: bool,
 }
 
@@ -87,6 +89,17 @@ impl Listen {
     pub fn peer_address(&self, bound: SocketAddr) -> Address {
         self.advertise_peer.clone().unwrap_or_else(|| bound.into())
     }
+}
+
+/// Encryption, and the certificates that the node trusts.
+#[derive(Clone, Debug)]
+pub struct Tls {
+    /// The node's certificate, key and CAs: a PEM file or a directory. `None` disables TLS.
+    pub credentials: Option<PathBuf>,
+    /// PEM file with further CAs, whose certificates are never nodes'.
+    pub client_ca: Option<PathBuf>,
+    /// The DNS name that marks a node's certificate, in lower case.
+    pub node_name: String,
 }
 
 /// How the node finds its cluster.
@@ -107,7 +120,7 @@ pub struct Raft {
     pub election_timeout_max: Duration,
 }
 
-/// Memory and disk, in bytes.
+/// Memory and disk. Sizes are in bytes.
 #[derive(Clone, Debug)]
 pub struct Storage {
     /// Budget for all shards' caches and write buffers, the log cache and the log index.
@@ -118,6 +131,8 @@ pub struct Storage {
     pub log_bytes_target: u64,
     /// Free space below which writes are refused.
     pub disk_reserve_bytes: u64,
+    /// Time after which a deleted or overwritten value is in no file.
+    pub forget_after: Duration,
 }
 
 /// Limits on concurrent work.
@@ -142,6 +157,19 @@ pub struct Observability {
     pub log_filter: String,
     /// Threshold of the slow-request log; `None` disables it.
     pub slow_request: Option<Duration>,
+    /// Destination of the audit log.
+    pub audit: AuditTarget,
+}
+
+/// Destination of the audit log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AuditTarget {
+    /// The node's log.
+    Log,
+    /// A file of its own.
+    File(PathBuf),
+    /// Nowhere.
+    Off,
 }
 
 /// Format of log lines.
@@ -196,6 +224,11 @@ impl Config {
                 advertise_peer: values.address("listen.advertise_peer"),
                 insecure: values.bool("listen.insecure"),
             },
+            tls: Tls {
+                credentials: values.path("tls.credentials"),
+                client_ca: values.path("tls.client_ca"),
+                node_name: values.text("tls.node_name"),
+            },
             cluster: Cluster { join: values.addresses("cluster.join") },
             raft: Raft {
                 heartbeat_interval: values.duration("raft.heartbeat_interval"),
@@ -211,6 +244,7 @@ impl Config {
                 disk_reserve_bytes: values
                     .number("storage.disk_reserve_bytes")
                     .max(2 * values.number("storage.log_segment_bytes")),
+                forget_after: values.duration("storage.forget_after"),
             },
             limits: Limits {
                 connections: values.number("limits.connections") as usize,
@@ -219,16 +253,7 @@ impl Config {
                 requests_in_flight: values.number("limits.requests_in_flight") as usize,
                 request_bytes_in_flight: values.number("limits.request_bytes_in_flight"),
             },
-            observability: Observability {
-                log_format: match values.text("observability.log_format").as_str() {
-                    "text" => LogFormat::Text,
-                    "json" => LogFormat::Json,
-                    _ => LogFormat::Auto,
-                },
-                log_filter: values.text("observability.log_filter"),
-                slow_request: Some(values.duration("observability.slow_request"))
-                    .filter(|duration| !duration.is_zero()),
-            },
+            observability: values.observability(),
             test: Test {
                 fault_injection: values.bool("test.fault_injection"),
                 in_memory: values.bool("test.in_memory"),
@@ -291,6 +316,28 @@ pub fn split_set(text: &str) -> Result<(String, String), Box<Problem>> {
 struct TypedValues<'a>(&'a BTreeMap<&'static str, Setting>);
 
 impl TypedValues<'_> {
+    fn observability(&self) -> Observability {
+        Observability {
+            log_format: match self.text("observability.log_format").as_str() {
+                "text" => LogFormat::Text,
+                "json" => LogFormat::Json,
+                _ => LogFormat::Auto,
+            },
+            log_filter: self.text("observability.log_filter"),
+            slow_request: Some(self.duration("observability.slow_request"))
+                .filter(|duration| !duration.is_zero()),
+            audit: match self.text("observability.audit").as_str() {
+                "log" => AuditTarget::Log,
+                "off" => AuditTarget::Off,
+                path => AuditTarget::File(path.into()),
+            },
+        }
+    }
+
+    fn path(&self, name: &str) -> Option<PathBuf> {
+        (self.0[name].value != Value::Unset).then(|| self.text(name).into())
+    }
+
     fn text(&self, name: &str) -> String {
         match &self.0[name].value {
             Value::Text(text) => text.clone(),

@@ -35,6 +35,7 @@ pub(super) fn check(layers: &Layers, memory_bytes: Option<u64>) -> Vec<Problem> 
     for name in LISTENERS {
         problems.extend(insecure(layers, name));
     }
+    problems.extend(client_ca(layers));
     problems.extend(advertise(layers, "listen.advertise_client", "listen.client"));
     problems.extend(advertise(layers, "listen.advertise_peer", "listen.peer"));
     problems.extend(memory(layers, memory_bytes));
@@ -190,14 +191,32 @@ fn ports(layers: &Layers) -> Vec<Problem> {
 fn insecure(layers: &Layers, name: &str) -> Option<Problem> {
     let allowed = layers.valid("listen.insecure")?;
     let (setting, address) = socket(layers, name)?;
-    (!address.ip().is_loopback() && allowed.value != Value::Bool(true)).then(|| {
-        problem(
+    let has_credentials = layers.valid("tls.credentials")?.value != Value::Unset;
+    (!address.ip().is_loopback() && !has_credentials && allowed.value != Value::Bool(true)).then(
+        || {
+            problem(
             Code::Insecure,
             format!("{name} ({address}) is reachable from other machines, without encryption"),
             &[setting],
-            "loopback addresses (127.0.0.1, [::1]) as long as listen.insecure is false",
-            "listen on 127.0.0.1, or start with --insecure where the whole network is trusted"
+            "loopback addresses (127.0.0.1, [::1]) without tls.credentials or listen.insecure",
+            "run `coracle cert new HOST…`, then start with --credentials node.pem; or start with \
+             --insecure where the whole network is trusted"
                 .to_owned(),
+        )
+        },
+    )
+}
+
+fn client_ca(layers: &Layers) -> Option<Problem> {
+    let (client_ca, credentials) =
+        (layers.valid("tls.client_ca")?, layers.valid("tls.credentials")?);
+    (client_ca.value != Value::Unset && credentials.value == Value::Unset).then(|| {
+        problem(
+            Code::Credentials,
+            "tls.client_ca is set, but without tls.credentials the node has no TLS".to_owned(),
+            &[client_ca],
+            "tls.client_ca together with tls.credentials",
+            "run `coracle cert new HOST…`, then start with --credentials node.pem".to_owned(),
         )
     })
 }

@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use coracle_proto::credentials::NODE_NAME;
+
 use super::value::{Kind, RawValue, Value};
 
 /// One setting.
@@ -84,6 +86,7 @@ pub(super) fn find(name: &str) -> Option<&'static Key> {
 pub(super) const SECTIONS: &[(&str, &str)] = &[
     ("node", "This node."),
     ("listen", "Listen addresses and advertised addresses."),
+    ("tls", "Encryption and certificates."),
     ("cluster", "Cluster discovery."),
     ("raft", "Raft timing. Use the same values on all nodes of a cluster."),
     ("storage", "Memory and disk."),
@@ -95,6 +98,7 @@ pub(super) const SECTIONS: &[(&str, &str)] = &[
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 const TIB: u64 = 1 << 40;
+const DAY_MS: u64 = 86_400_000;
 
 const fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
@@ -161,8 +165,34 @@ pub(super) const KEYS: &[Key] = &[
         name: "listen.insecure",
         kind: Kind::Bool,
         default_value: DefaultValue::Fixed("false"),
-        doc: "Allows listening on non-loopback addresses, although there is no encryption or \
-             authentication. Use only on fully trusted networks.",
+        doc: "Without tls.credentials: allows listening on non-loopback addresses, although \
+             there is no encryption or authentication. With them: accepts plain text beside \
+             TLS, while a cluster migrates. Either way nothing is protected, so use it only on \
+             fully trusted networks.",
+    },
+    Key {
+        name: "tls.credentials",
+        kind: Kind::Path,
+        default_value: DefaultValue::Unset("no TLS"),
+        doc: "The node's certificate, key and CAs: one PEM file from `coracle cert new`, or a \
+             directory with tls.crt, tls.key and ca.crt. Clients and nodes must then use TLS, \
+             unless listen.insecure is set. The files are read again every 10 s; a new \
+             certificate counts if the CAs in use trust it.",
+    },
+    Key {
+        name: "tls.client_ca",
+        kind: Kind::Path,
+        default_value: DefaultValue::Unset("none"),
+        doc: "PEM file with further CAs, such as the company's. Their certificates identify \
+             clients, never nodes. It is read again every 10 s.",
+    },
+    Key {
+        name: "tls.node_name",
+        kind: Kind::DnsName,
+        default_value: DefaultValue::Fixed(NODE_NAME),
+        doc: "The DNS name that marks a node's certificate. Every holder of a certificate with \
+             this name from a CA in tls.credentials has full access. Use the same name on all \
+             nodes.",
     },
     Key {
         name: "cluster.join",
@@ -229,12 +259,20 @@ pub(super) const KEYS: &[Key] = &[
              segments.",
     },
     Key {
+        name: "storage.forget_after",
+        kind: Kind::Duration(ms(60_000), ms(3_650 * DAY_MS)),
+        default_value: DefaultValue::Fixed("30d"),
+        doc: "Time after which a deleted or overwritten value is in no file of a running node. A \
+             shorter time makes the node rewrite its files more often.",
+    },
+    Key {
         name: "limits.connections",
         kind: Kind::Count(16, 1_000_000),
         default_value: DefaultValue::Fixed("4096"),
         doc: "Maximum number of client connections. Further connections are closed \
              immediately, as are new ones while three quarters of the process's file \
-             descriptors are in use.",
+             descriptors are in use. Where TLS is required, unauthenticated connections get a \
+             quarter, and a new one replaces the oldest.",
     },
     Key {
         name: "limits.connection_age",
@@ -242,7 +280,8 @@ pub(super) const KEYS: &[Key] = &[
         default_value: DefaultValue::Fixed("0ms"),
         doc: "Age at which a client connection is closed gracefully (GOAWAY), with up to 10 % \
              jitter. Clients reconnect, which lets connection-level load balancers \
-             redistribute them. \"0ms\" disables this.",
+             redistribute them. \"0ms\" disables this. Encrypted connections last about 30 \
+             minutes at most.",
     },
     Key {
         name: "limits.requests_in_flight",
@@ -279,6 +318,13 @@ pub(super) const KEYS: &[Key] = &[
         default_value: DefaultValue::Fixed("250ms"),
         doc: "Requests that take longer are logged with the duration of each stage, at most \
              ten per second. \"0ms\" disables this.",
+    },
+    Key {
+        name: "observability.audit",
+        kind: Kind::ChoiceOrFile(&["log", "off"]),
+        default_value: DefaultValue::Fixed("log"),
+        doc: "Destination of the audit log, which records administrative acts and refused \
+             requests. \"log\" is the node's own log.",
     },
     Key {
         name: "test.fault_injection",

@@ -24,6 +24,8 @@ pub enum Code {
     PortsClash,
     /// An unprotected listener on a non-loopback address.
     Insecure,
+    /// A TLS setting on a node without credentials.
+    Credentials,
     /// The advertised address cannot be dialled.
     Advertise,
     /// The budgets exceed the available memory.
@@ -45,6 +47,7 @@ impl Code {
             Code::RaftTiming => "RAFT_TIMING",
             Code::PortsClash => "PORTS_CLASH",
             Code::Insecure => "INSECURE",
+            Code::Credentials => "CREDENTIALS",
             Code::Advertise => "ADVERTISE",
             Code::Memory => "MEMORY",
             Code::LogSizes => "LOG_SIZES",

@@ -39,6 +39,8 @@ fn example(key: &Key) -> String {
     match (&key.default_value, key.default(None)) {
         // As on a machine with 16 GiB.
         (DefaultValue::MemoryShare { .. }, _) => key.default(Some(16 << 30)).to_string(),
+        (_, Value::Unset) if key.name == "tls.credentials" => "\"node.pem\"".to_owned(),
+        (_, Value::Unset) if key.name == "tls.client_ca" => "\"client-ca.crt\"".to_owned(),
         (_, Value::Unset) if key.name.ends_with("peer") => "\"n1.example.org:7500\"".to_owned(),
         (_, Value::Unset) => "\"n1.example.org:7400\"".to_owned(),
         (_, value) => value.to_string(),

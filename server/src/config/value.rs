@@ -4,6 +4,8 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use rustls::pki_types::DnsName;
+
 use super::problem::{Code, ValueError};
 
 /// A dialable address: a host name or IP address, and a port.
@@ -75,6 +77,12 @@ impl fmt::Display for Address {
 pub(super) enum Kind {
     /// A directory.
     Directory,
+    /// A file or a directory.
+    Path,
+    /// One of these words, or else a file.
+    ChoiceOrFile(&'static [&'static str]),
+    /// A DNS name without a wildcard.
+    DnsName,
     /// A short name for use in labels and on command lines.
     Name,
     /// Directives `level` or `target=level`, separated by commas.
@@ -136,7 +144,8 @@ impl fmt::Display for RawValue<'_> {
 const SIZE_UNITS: [(&str, u64); 5] =
     [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
 
-const TIME_UNITS: [(&str, u64); 4] = [("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
+const TIME_UNITS: [(&str, u64); 5] =
+    [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
 
 /// Maximum length of a zone name, which appears in every node listing and in metric labels.
 const NAME_BYTES_MAX: usize = 64;
@@ -185,7 +194,20 @@ impl Kind {
                 "is empty",
                 "name a directory, or leave the key out for the default",
             )),
-            Kind::Directory => Ok(text_value()),
+            Kind::Path | Kind::ChoiceOrFile(_) if text.trim().is_empty() => Err(ValueError::new(
+                Code::Form,
+                "is empty",
+                "name a file, or leave the key out for the default",
+            )),
+            Kind::Directory | Kind::Path | Kind::ChoiceOrFile(_) => Ok(text_value()),
+            Kind::DnsName if DnsName::try_from(text).is_ok() && !text.ends_with('.') => {
+                Ok(Value::Text(text.to_ascii_lowercase()))
+            }
+            Kind::DnsName => Err(ValueError::new(
+                Code::Form,
+                format!("{text:?} is not a DNS name"),
+                "write it without wildcard, port or final dot, for example \"node.example.org\"",
+            )),
             Kind::Name if is_name(text) => Ok(text_value()),
             Kind::Name => Err(ValueError::new(
                 Code::Form,
@@ -230,6 +252,9 @@ impl Kind {
     pub(super) fn type_name(&self) -> &'static str {
         match self {
             Kind::Directory => "a directory",
+            Kind::Path => "a path",
+            Kind::ChoiceOrFile(_) => "one of the listed values or a file",
+            Kind::DnsName => "a DNS name",
             Kind::Name => "a name",
             Kind::LogFilter => "a log filter",
             Kind::Choice(_) => "one of the listed values",
@@ -249,6 +274,9 @@ impl Kind {
             Kind::Directory => {
                 "a directory, absolute or relative to the working directory".to_owned()
             }
+            Kind::Path => "a path, absolute or relative to the working directory".to_owned(),
+            Kind::ChoiceOrFile(words) => format!("{}, or the path of a file", quoted(words)),
+            Kind::DnsName => "a DNS name without a wildcard".to_owned(),
             Kind::Name => {
                 format!("1 to {NAME_BYTES_MAX} bytes of letters, digits, '.', '_' and '-'")
             }
@@ -276,7 +304,7 @@ impl Kind {
 
 const SIZE_EXAMPLE: &str =
     "write a whole number and B, KiB, MiB, GiB or TiB, for example \"64MiB\"";
-const TIME_EXAMPLE: &str = "write a whole number and ms, s, m or h, for example \"80ms\"";
+const TIME_EXAMPLE: &str = "write a whole number and ms, s, m, h or d, for example \"80ms\"";
 
 impl fmt::Display for Value {
     /// Formats the value as TOML.

@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
-use coracle_server::config::{Code, Config, Flag, Origin, Problem, SourceFile, Sources};
+use coracle_server::config::{
+    AuditTarget, Code, Config, Flag, Origin, Problem, SourceFile, Sources,
+};
 
 const GIB: u64 = 1 << 30;
 
@@ -129,7 +131,7 @@ fn a_bare_number_is_no_duration() {
         \x202 | heartbeat_interval = 150\n\
         \x20  |                      ^^^\n\
         \x20 allowed: a duration from 10ms to 10s\n\
-        \x20 fix:     write a whole number and ms, s, m or h, for example \"80ms\"\n"
+        \x20 fix:     write a whole number and ms, s, m, h or d, for example \"80ms\"\n"
     );
     assert_eq!(codes(&env("CORACLE__STORAGE__LOG_SEGMENT_BYTES", "1048576")), [Code::Unit]);
     assert_eq!(codes(&set(&[("observability.slow_request", "0")])), [Code::Unit]);
@@ -223,6 +225,11 @@ const INVALID_VALUES: &[(&str, &str, Code, &str)] = &[
     ("observability.log_filter", "inof", Code::Form, "did you mean \"info\"?"),
     ("observability.log_filter", "coracle_raft", Code::Form, "\"coracle_raft=debug\""),
     ("node.data_dir", " ", Code::Form, "name a directory"),
+    ("tls.credentials", "", Code::Form, "name a file"),
+    ("tls.node_name", "*.example.org", Code::Form, "without wildcard"),
+    ("tls.node_name", "10.0.0.1", Code::Form, "without wildcard"),
+    ("storage.forget_after", "59s", Code::Range, "write 1m"),
+    ("storage.forget_after", "3651d", Code::Range, "write 3650d"),
     ("node.zone", "", Code::Form, "for example \"eu-1a\""),
 ];
 
@@ -282,7 +289,7 @@ fn listeners_have_ports_of_their_own() {
 }
 
 #[test]
-fn non_loopback_address_requires_insecure() {
+fn non_loopback_address_requires_credentials_or_insecure() {
     let outside = [("listen.client", "10.0.0.1:7400"), ("listen.http", "[fe80::1]:7600")];
     assert_eq!(codes(&set(&outside)), [Code::Insecure, Code::Insecure]);
     let found = problems(&set(&outside[..1]));
@@ -291,14 +298,33 @@ fn non_loopback_address_requires_insecure() {
         "error[INSECURE]: listen.client (10.0.0.1:7400) is reachable from other machines, without \
          encryption\n\
         \x20 --> flag --set listen.client\n\
-        \x20 allowed: loopback addresses (127.0.0.1, [::1]) as long as listen.insecure is false\n\
-        \x20 fix:     listen on 127.0.0.1, or start with --insecure where the whole network is \
-         trusted\n"
+        \x20 allowed: loopback addresses (127.0.0.1, [::1]) without tls.credentials or \
+         listen.insecure\n\
+        \x20 fix:     run `coracle cert new HOST…`, then start with --credentials node.pem; or \
+         start with --insecure where the whole network is trusted\n"
     );
+    load(&set(&[outside[0], outside[1], ("tls.credentials", "node.pem")]));
     let mut sources = set(&outside);
     sources.flags.push(Flag { flag: "--insecure", key: "listen.insecure", value: "true".into() });
     load(&sources);
     load(&set(&[("listen.client", "[::1]:7400"), ("listen.peer", "127.9.9.9:7500")]));
+}
+
+#[test]
+fn security_settings_parse() {
+    let config = load(&Sources::default());
+    assert_eq!((config.tls.credentials, config.tls.client_ca), (None, None));
+    assert_eq!(config.tls.node_name, "node.coracle.internal");
+    assert_eq!(config.observability.audit, AuditTarget::Log);
+    assert_eq!(config.storage.forget_after, Duration::from_secs(30 * 86_400));
+    let tls = [("tls.client_ca", "b"), ("tls.credentials", "a"), ("tls.node_name", "N.example")];
+    let config = load(&set(&tls)).tls;
+    assert_eq!((config.credentials, config.client_ca), (Some("a".into()), Some("b".into())));
+    assert_eq!(config.node_name, "n.example");
+    assert_eq!(codes(&set(&tls[..1])), [Code::Credentials]);
+    let audit = |text| load(&set(&[("observability.audit", text)])).observability.audit;
+    assert_eq!(audit("off"), AuditTarget::Off);
+    assert_eq!(audit("./off"), AuditTarget::File("./off".into()));
 }
 
 #[test]
