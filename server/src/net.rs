@@ -4,12 +4,14 @@
 //! their own listeners.
 
 use std::io;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 mod free;
+mod peek;
 
 pub use free::{QUIET_PORTS, free_addresses, is_free};
 
@@ -17,6 +19,26 @@ pub use free::{QUIET_PORTS, free_addresses, is_free};
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+
+/// Time for the other end to read a last reply and close the connection.
+const CLOSE_WAIT: Duration = Duration::from_secs(1);
+
+/// Waits for the first byte of `stream`. Returns it, and a stream that still begins with it.
+pub(crate) async fn peek(stream: Box<dyn Stream>) -> io::Result<(u8, Box<dyn Stream>)> {
+    let (first, stream) = peek::Peeked::new(stream).await?;
+    Ok((first, Box::new(stream)))
+}
+
+/// Closes a connection after discarding its input. Unread input would cause a TCP reset, which can
+/// destroy the reply before the other end reads it.
+pub(crate) async fn close_after_reply(mut stream: Box<dyn Stream>) {
+    let close = async {
+        stream.shutdown().await?;
+        tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
+    };
+    // The connection ends either way.
+    let _ = tokio::time::timeout(CLOSE_WAIT, close).await;
+}
 
 /// The network part of the env. Addresses are `host:port`.
 pub trait Net: Send + Sync + 'static {

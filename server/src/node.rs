@@ -37,6 +37,7 @@ use coracle_proto::v1::admin_service_server::AdminServiceServer;
 use coracle_proto::v1::cluster_service_server::ClusterServiceServer;
 use coracle_proto::v1::kv_service_server::KvServiceServer;
 use coracle_raft::host::Host;
+use coracle_storage::fs::{Fs, RealFs};
 use coracle_storage::log::Log;
 use tonic::service::Routes;
 
@@ -50,6 +51,7 @@ use crate::rpc::http::Probe;
 use crate::rpc::kv::Kv;
 use crate::rpc::listener::{self, ClientListener, ConnectionLimiter};
 use crate::rpc::{cluster_check, response_bytes};
+use crate::tls::Tls;
 use adapters::ControllerKeyspaces;
 use context::NodeContext;
 use data_dir::DataDir;
@@ -71,6 +73,7 @@ impl Node {
     /// Starts a node. Returns once it listens; the health checks report when it serves.
     pub async fn start(parts: NodeParts) -> Result<Node, String> {
         let config = parts.config.clone();
+        let tls = load_tls(&parts)?;
         let dir: &Path = &config.node.data_dir;
         let open = || DataDir::open(parts.fs.clone(), dir, parts.locking);
         let data_dir = match open() {
@@ -91,23 +94,26 @@ impl Node {
             peer: advertised(&peer.local_address(), &config.listen.advertise_peer),
             http: http.local_address(),
         };
-        let ctx = NodeContext::new(parts, data_dir, &addresses);
+        let ctx = NodeContext::new(parts, data_dir, &addresses, tls);
         let exec = ctx.parts.exec.clone();
         let stop = ctx.stop.clone();
         let (health, health_server) = Health::new().await;
         let (v1, v1alpha) = reflection();
         let common = Routes::new(health_server).add_service(v1).add_service(v1alpha);
-        let age = config.limits.connection_age.map(|age| (age, ctx.draw("connection ages")));
-        let limiter = ConnectionLimiter::new(config.limits.connections, ctx.parts.fs.clone());
-        let settings = listener::Settings { limiter, age, closing: ctx.closing.clone() };
+        let settings = ctx.listener_settings();
         let starting = with_fallback_error(common.clone(), still_starting);
         let (listener, accept) = ClientListener::new(client, settings, exec.clone(), starting);
         let listener = Arc::new(listener);
         exec.spawn("client listener", Box::pin(accept));
         let probe = Arc::new(NodeHealth(ctx.clone()));
-        let metrics = crate::rpc::http::serve(http, probe.clone(), exec.clone(), stop);
+        let metrics =
+            crate::rpc::http::serve(http, probe.clone(), ctx.tls.clone(), exec.clone(), stop);
         exec.spawn("http listener", Box::pin(metrics));
         exec.spawn("health", Box::pin(async move { probe.publish(health).await }));
+        if let Some(tls) = ctx.tls.clone() {
+            let reloading = tls.keep_reloading(exec.clone(), ctx.stop.clone());
+            exec.spawn("reload credentials", Box::pin(reloading));
+        }
         let identity = ctx.data_dir.node_identity();
         let log =
             identity.map(|identity| assembly::open_log(identity.start_count, &ctx)).transpose();
@@ -187,6 +193,13 @@ impl Node {
     }
 }
 
+/// Loads the credentials. They are real files even if the node keeps its data in memory.
+fn load_tls(parts: &NodeParts) -> Result<Option<Arc<Tls>>, String> {
+    let fs: Arc<dyn Fs> =
+        if parts.config.test.in_memory { Arc::new(RealFs) } else { parts.fs.clone() };
+    Tls::load(&parts.config, fs, parts.clock.clone())
+}
+
 async fn listen(
     net: &dyn Net,
     address: &std::net::SocketAddr,
@@ -211,6 +224,18 @@ fn with_fallback_error(routes: Routes, make_error: fn() -> Fault) -> Routes {
 }
 
 impl NodeContext {
+    fn listener_settings(&self) -> listener::Settings {
+        let limits = &self.parts.config.limits;
+        let has_ages = limits.connection_age.is_some() || self.tls.is_some();
+        listener::Settings {
+            limiter: ConnectionLimiter::new(limits.connections, self.parts.fs.clone()),
+            age: limits.connection_age,
+            seed: if has_ages { self.draw("connection ages") } else { 0 },
+            tls: self.tls.clone(),
+            closing: self.closing.clone(),
+        }
+    }
+
     /// Runs the node: waits until it is in a cluster, then acts as a member until it stops. The
     /// `common` routes are served in both phases.
     async fn run(self: Arc<Self>, listener: &ClientListener, common: Routes) {

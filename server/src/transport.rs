@@ -22,10 +22,10 @@
 //! Known nodes are gossiped with every Hello, and changes with the next control envelope. A cluster
 //! that restarts at new addresses therefore reconnects as long as one known address is still valid.
 //!
-//! # Not implemented
-//!
-//! Encryption and authentication: any process that reaches the peer listener is trusted. Both
-//! belong in `Net`, below the framing.
+//! *Encryption* lies below the framing, in `socket`. A certificate proves that the other end is a
+//! node; which one, its Hello says. `renewal` replaces connections when a certificate changes.
+//! Without credentials, or with `listen.insecure`, any process that reaches the peer listener is
+//! trusted.
 
 mod frame;
 
@@ -43,7 +43,11 @@ mod hub;
 
 mod start_history;
 
+mod socket;
+
 mod handshake;
+
+mod renewal;
 
 mod dial;
 
@@ -73,6 +77,7 @@ pub use message::Connection;
 pub use peer::PeerStatus;
 
 use crate::net::{Listener, Net};
+use crate::tls::Tls;
 use directory::{Directory, DirectoryChanges};
 use hub::{Handlers, Hub};
 use lane::ResponseHandle;
@@ -123,6 +128,12 @@ impl PeerTransport {
         let mut directory = Directory::new(cluster_id, local);
         directory.learn_all(&known_peers, Instant::now(), &mut DirectoryChanges::default());
         Self { hub: Arc::new(Hub::new(directory, net, exec, seed, stop)), fault_injection }
+    }
+
+    /// Encrypts all connections. Call it before starting the transport.
+    pub fn use_tls(&self, tls: Arc<Tls>) {
+        assert!(!self.hub.started(), "TLS is enabled before the start");
+        assert!(self.hub.tls.set(tls).is_ok(), "TLS is enabled once");
     }
 
     /// Restores the result of [`Self::peer_starts`] from before the restart. Call it before

@@ -25,6 +25,7 @@ use crate::identity::{Locking, PeerStarts, Start};
 use crate::metrics::{Build, Metrics};
 use crate::net::Net;
 use crate::shard_map::MapCache;
+use crate::tls::Tls;
 use crate::transport::{PeerTransport, Settings};
 
 /// The env and settings from which a node is built.
@@ -68,6 +69,8 @@ pub(crate) struct NodeContext {
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) gossip: Arc<Gossip>,
     pub(crate) transport: PeerTransport,
+    /// `None` on a node without credentials.
+    pub(crate) tls: Option<Arc<Tls>>,
     /// Cancelled on a stop request: the node reports not ready and transfers its leaderships.
     pub(crate) draining: CancellationToken,
     /// Cancelled when the node stops accepting clients and closes connections and streams.
@@ -91,6 +94,7 @@ impl NodeContext {
         parts: NodeParts,
         data_dir: Arc<DataDir>,
         addresses: &Addresses,
+        tls: Option<Arc<Tls>>,
     ) -> Arc<Self> {
         let stop = CancellationToken::new();
         let closing = stop.child_token();
@@ -118,6 +122,9 @@ impl NodeContext {
             stop.clone(),
         );
         transport.restore_starts(starts_to_proto(&data_dir.peer_starts()));
+        if let Some(tls) = &tls {
+            transport.use_tls(tls.clone());
+        }
         Arc::new(NodeContext {
             parts,
             data_dir,
@@ -131,6 +138,7 @@ impl NodeContext {
             }),
             gossip,
             transport,
+            tls,
             draining: closing.child_token(),
             closing,
             interrupting: stop.child_token(),

@@ -21,6 +21,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use crate::net::{Listener, Stream};
+use crate::tls::Tls;
 
 /// Maximum HTTP connections; further ones wait in the listen backlog. Far above what scrapers and
 /// probes need, yet low enough to expose a connection leak before it costs memory.
@@ -62,10 +63,12 @@ pub struct Check {
     pub detail: String,
 }
 
-/// Serves until `stop`, then ends within a second. Connections are tasks of `exec`.
+/// Serves until `stop`, then ends within a second. Connections are tasks of `exec`. With `tls`, it
+/// serves both HTTPS and plain HTTP.
 pub async fn serve(
     mut listener: Box<dyn Listener>,
     probe: Arc<dyn Probe>,
+    tls: Option<Arc<Tls>>,
     exec: Arc<dyn Exec>,
     stop: CancellationToken,
 ) {
@@ -81,7 +84,7 @@ pub async fn serve(
         };
         match accepted {
             Ok((stream, _)) => {
-                let connection = connection(stream, router.clone(), stop.clone());
+                let connection = connection(stream, tls.clone(), router.clone(), stop.clone());
                 exec.spawn(
                     "http connection",
                     Box::pin(async move {
@@ -103,7 +106,17 @@ pub async fn serve(
     let _ = tokio::time::timeout(GRACE, all).await;
 }
 
-async fn connection(stream: Box<dyn Stream>, router: Router, stop: CancellationToken) {
+async fn connection(
+    mut stream: Box<dyn Stream>,
+    tls: Option<Arc<Tls>>,
+    router: Router,
+    stop: CancellationToken,
+) {
+    if let Some(tls) = tls {
+        let opening = tokio::time::timeout(HEADERS_WAIT_MAX, tls.accept_http(stream));
+        let Some(Ok(Ok(opened))) = stop.run_until_cancelled(opening).await else { return };
+        stream = opened;
+    }
     let mut builder = auto::Builder::new(TokioExecutor::new()).http1_only();
     builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADERS_WAIT_MAX);
     let service = TowerToHyperService::new(router);

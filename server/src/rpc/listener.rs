@@ -1,11 +1,12 @@
 //! Accepts, serves and gracefully closes client connections, and enforces their count and age
-//! limits.
+//! limits. On a node with credentials, each connection's task begins with its TLS handshake.
 //!
 //! The routes change as the node starts, waits for a cluster and becomes a member. Connections
 //! survive these changes.
 
 mod limiter;
 mod ping_delay;
+mod strangers;
 mod connection;
 
 use std::convert::Infallible;
@@ -31,10 +32,12 @@ use tonic::service::Routes;
 use tonic::transport::Server;
 
 use crate::net::{Listener, Stream};
+use crate::tls::{Channel, Tls};
 pub(crate) use connection::GOAWAY_WAIT;
 use connection::{CallCounter, Connection};
 use limiter::ConnectionSlot;
 pub(crate) use limiter::{ConnectionLimiter, spare_fds};
+use strangers::{Stranger, Strangers};
 
 /// Backoff after an accept error, such as running out of file descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
@@ -51,6 +54,15 @@ const STREAM_WINDOW: u32 = 1 << 20;
 /// the node aborts them.
 const CONNECTION_WINDOW: u32 = 8 * STREAM_WINDOW;
 
+/// Divisor for the share of `limits.connections` that unauthenticated connections may take.
+const STRANGERS_DIVISOR: usize = 4;
+/// Wait for an evicted connection to release its slot. After it, the new connection is closed.
+const EVICTION_WAIT: Duration = Duration::from_millis(100);
+/// Maximum age of an encrypted connection, so that clients present renewed certificates.
+const ENCRYPTED_AGE_MAX: Duration = Duration::from_secs(30 * 60);
+/// Maximum age if the client's certificate is not valid: only a new handshake can change that.
+const REFUSED_AGE_MAX: Duration = Duration::from_secs(60);
+
 /// Path suffixes of the calls that last as long as their connection.
 const LONG_LIVED: [&str; 3] = ["/Pipeline", "/WatchMap", "/Watch"];
 
@@ -60,8 +72,12 @@ type SharedRoutes = Arc<ArcSwap<axum::Router>>;
 /// The listener's limits and shutdown signal.
 pub(crate) struct Settings {
     pub(crate) limiter: ConnectionLimiter,
-    /// `limits.connection_age`, and the seed for its per-connection jitter.
-    pub(crate) age: Option<(Duration, u64)>,
+    /// `limits.connection_age`.
+    pub(crate) age: Option<Duration>,
+    /// Seed for the per-connection jitter of ages.
+    pub(crate) seed: u64,
+    /// `None` on a node without credentials.
+    pub(crate) tls: Option<Arc<Tls>>,
     /// Cancelled to close the listener and drain the connections.
     pub(crate) closing: CancellationToken,
 }
@@ -102,8 +118,10 @@ async fn accept(
     exec: Arc<dyn Exec>,
     routes: SharedRoutes,
 ) {
-    let Settings { mut limiter, age, closing } = settings;
-    let mut ages = age.map(|(age, seed)| (age, StdRng::seed_from_u64(seed)));
+    let Settings { mut limiter, age, seed, tls, closing } = settings;
+    let mut random = StdRng::seed_from_u64(seed);
+    let requires_tls = tls.as_ref().is_some_and(|tls| tls.is_required());
+    let strangers = requires_tls.then(|| Strangers::new(limiter.max() / STRANGERS_DIVISOR));
     loop {
         let Some(accepted) = closing.run_until_cancelled(listener.accept()).await else {
             // Returning drops and closes the listener.
@@ -111,13 +129,17 @@ async fn accept(
         };
         match accepted {
             Ok((stream, _)) => {
+                if let Some(strangers) = &strangers {
+                    make_room(strangers, &mut limiter).await;
+                }
                 // Over the limit, close the connection so that the client tries another node
                 // immediately.
                 let Some(slot) = limiter.try_acquire() else { continue };
+                let stranger = strangers.as_ref().map(Strangers::add);
                 // Jitter keeps clients that connected together from reconnecting together.
-                let age =
-                    ages.as_mut().map(|(age, random)| age.mul_f64(random.random_range(0.9..1.1)));
-                let connection = serve(stream, slot, routes.clone(), age, closing.clone());
+                let jitter = random.random_range(0.9..1.1);
+                let admitted = Admitted { slot, stranger, age, jitter, closing: closing.clone() };
+                let connection = open_and_serve(stream, tls.clone(), admitted, routes.clone());
                 exec.spawn("client connection", Box::pin(connection));
             }
             Err(error) => {
@@ -128,6 +150,63 @@ async fn accept(
     }
 }
 
+/// Evicts the oldest unauthenticated connection if a new one would exceed a limit.
+async fn make_room(strangers: &Strangers, limiter: &mut ConnectionLimiter) {
+    if (strangers.is_full() || limiter.is_full()) && strangers.evict_oldest() {
+        limiter.warn("limits.connections: closing the oldest unauthenticated connections");
+        // On timeout the limiter refuses the new connection.
+        let _ = tokio::time::timeout(EVICTION_WAIT, limiter.wait_for_slot()).await;
+    }
+}
+
+/// The slot and limits of an accepted connection.
+struct Admitted {
+    slot: ConnectionSlot,
+    /// Its place among the unauthenticated connections, if those are limited.
+    stranger: Option<Stranger>,
+    /// `limits.connection_age`.
+    age: Option<Duration>,
+    /// Factor for its maximum age.
+    jitter: f64,
+    closing: CancellationToken,
+}
+
+/// Returns the age at which a connection gets GOAWAY, before jitter.
+fn age_max(configured: Option<Duration>, channel: &Channel) -> Option<Duration> {
+    let built_in = match channel.certificate() {
+        Some(Err(_)) => Some(REFUSED_AGE_MAX),
+        _ => channel.is_encrypted().then_some(ENCRYPTED_AGE_MAX),
+    };
+    configured.into_iter().chain(built_in).min()
+}
+
+/// Performs the TLS handshake if there is one, and serves the connection.
+async fn open_and_serve(
+    stream: Box<dyn Stream>,
+    tls: Option<Arc<Tls>>,
+    mut admitted: Admitted,
+    routes: SharedRoutes,
+) {
+    let Some(tls) = tls else { return serve(stream, Channel::plain(), admitted, routes).await };
+    let evicted = async {
+        match &mut admitted.stranger {
+            Some(stranger) => stranger.await,
+            None => std::future::pending().await,
+        }
+    };
+    let opened = tokio::select! {
+        biased;
+        opened = tls.accept_client(stream) => opened,
+        () = admitted.closing.cancelled() => return,
+        () = evicted => return,
+    };
+    match opened {
+        Ok((stream, channel)) => serve(stream, channel, admitted, routes).await,
+        // Port scans and TCP probes end here too.
+        Err(error) => tracing::debug!(%error, "a client's handshake failed"),
+    }
+}
+
 /// Serves one connection until the client closes it, or until its calls finish after GOAWAY.
 ///
 /// Each connection has its own tonic server, because tonic sends GOAWAY only on server shutdown or
@@ -135,13 +214,15 @@ async fn accept(
 /// GOAWAY.
 async fn serve(
     stream: Box<dyn Stream>,
-    slot: ConnectionSlot,
+    channel: Channel,
+    admitted: Admitted,
     routes: SharedRoutes,
-    age: Option<Duration>,
-    closing: CancellationToken,
 ) {
-    let (connection, closer) = Connection::new(stream, slot);
-    let dispatcher = Dispatcher { routes, calls: closer.calls.clone() };
+    let Admitted { slot, stranger, age, jitter, closing } = admitted;
+    let stranger = stranger.map(|stranger| (stranger, channel.clone()));
+    let (connection, closer) = Connection::new(stream, slot, stranger);
+    let age = age_max(age, &channel).map(|age| age.mul_f64(jitter));
+    let dispatcher = Dispatcher { routes, calls: closer.calls.clone(), channel };
     let shutdown = closer.wait(age, closing);
     let incoming = stream::iter([Ok::<_, io::Error>(connection)]).chain(stream::pending());
     let result = Server::builder()
@@ -165,6 +246,7 @@ async fn serve(
 struct Dispatcher {
     routes: SharedRoutes,
     calls: CallCounter,
+    channel: Channel,
 }
 
 impl Service<Request<Body>> for Dispatcher {
@@ -176,7 +258,8 @@ impl Service<Request<Body>> for Dispatcher {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        request.extensions_mut().insert(self.channel.clone());
         let is_long_lived = LONG_LIVED.iter().any(|call| request.uri().path().ends_with(call));
         let guard = (!is_long_lived).then(|| self.calls.begin());
         let serving = axum::Router::clone(&self.routes.load()).call(request);

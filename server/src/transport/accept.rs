@@ -25,6 +25,7 @@ use super::hub::Hub;
 use super::message::{IN_FLIGHT_MAX, Item, MESSAGE_BYTES_MAX};
 use super::outbox::Outbox;
 use super::peer::Peer;
+use super::socket;
 use crate::net::{Listener, Stream};
 
 /// Maximum unidentified and guest connections. Further ones are closed; members' connections are
@@ -76,7 +77,7 @@ impl Drop for GuestSlot {
 }
 
 async fn serve(hub: &Arc<Hub>, stream: Box<dyn Stream>, address: &str, guest: GuestSlot) {
-    let mut link = match handshake::receive(hub, stream).await {
+    let mut link = match handshake::receive(hub, stream, address).await {
         Ok(link) => link,
         Err(why) => {
             // Omit the port, which changes with every attempt.
@@ -107,6 +108,9 @@ async fn serve_member(hub: &Arc<Hub>, peer: &Peer, mut link: Link) {
     let start_count = link.from.start_count;
     let registration = hub.gates.register(peer.node, connection, start_count, &hub.stop);
     peer.mark_connected();
+    if let Some(session) = &link.session {
+        peer.record_certificate(session);
+    }
     // The peer is up, so lanes in backoff can redial now.
     peer.skip_backoff();
     let gate = registration.gate.clone();
@@ -133,7 +137,7 @@ type Member<'a> = Option<(&'a Peer, &'a Gate)>;
 
 /// Serves the connection until it breaks.
 async fn run_connection(hub: &Arc<Hub>, member: Member<'_>, link: &mut Link) -> LinkError {
-    let Link { reader, writer, activity, from, .. } = link;
+    let Link { reader, writer, activity, from, session, .. } = link;
     let outbox = Outbox::default();
     let inbound = InboundConnection { hub, member, from, outbox: &outbox };
     let read = async {
@@ -150,6 +154,7 @@ async fn run_connection(hub: &Arc<Hub>, member: Member<'_>, link: &mut Link) -> 
     };
     tokio::select! {
         biased;
+        why = socket::until_invalid(hub, session.as_ref()) => why,
         why = read => why,
         why = write => why,
         why = activity.watch(|| outbox.force_send()) => why,

@@ -3,6 +3,7 @@
 //! Reconnects with backoff. `lane` decides what to send.
 
 use std::convert::Infallible;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,6 +21,8 @@ use super::hub::Hub;
 use super::lane::Lane;
 use super::message::Connection;
 use super::peer::Peer;
+use super::renewal::Renewal;
+use super::socket;
 
 /// Reconnect backoff, doubling with each failure up to the maximum.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
@@ -80,7 +83,7 @@ async fn keep_connected(hub: &Arc<Hub>, peer: &Arc<Peer>, lane: &Lane) {
     loop {
         lane.wait_until_used().await;
         match connect(hub, peer, connection).await {
-            Ok((mut link, closed)) => {
+            Ok((link, closed)) => {
                 failures = 0;
                 peer.mark_connected();
                 lane.set_up();
@@ -91,7 +94,7 @@ async fn keep_connected(hub: &Arc<Hub>, peer: &Arc<Peer>, lane: &Lane) {
                 let why = tokio::select! {
                     biased;
                     () = closed.cancelled() => hub.close_reason(peer.node),
-                    why = run_connection(hub, peer, lane, &mut link) => why,
+                    why = run_and_renew(hub, peer, lane, link, &mut rng) => why,
                 };
                 if peer.stop.is_cancelled() {
                     return;
@@ -134,6 +137,17 @@ async fn connect(
         return Err(LinkError::Refused("the node was forgotten".into()));
     };
     let link = handshake::dial(hub, &address, peer.node.0, connection).await?;
+    let closed = check_link(hub, peer, &link, &address)?;
+    Ok((link, closed))
+}
+
+/// Checks that `link` leads to the peer's latest start. Returns the token that closes it.
+fn check_link(
+    hub: &Hub,
+    peer: &Peer,
+    link: &Link,
+    address: &str,
+) -> Result<CancellationToken, LinkError> {
     if link.access != Access::Member(peer.node) {
         let why = format!("{address} and this node are not both members of the cluster yet");
         return Err(LinkError::Refused(why));
@@ -147,12 +161,47 @@ async fn connect(
         return Err(hub.close_reason(peer.node));
     }
     hub.clear_refusal(&format!("by node {}", peer.node));
-    Ok((link, closed))
+    Ok(closed)
+}
+
+/// Runs the connection, and those that replace it as `renewal` describes, until one breaks.
+async fn run_and_renew(
+    hub: &Arc<Hub>,
+    peer: &Peer,
+    lane: &Lane,
+    mut link: Link,
+    rng: &mut StdRng,
+) -> LinkError {
+    loop {
+        let mut renewal = Renewal::new(link.address.clone(), link.session.clone());
+        let replacement = {
+            let mut running = pin!(run_connection(hub, peer, lane, &mut link));
+            loop {
+                let (socket, hold) = tokio::select! {
+                    biased;
+                    why = &mut running => return why,
+                    prepared = renewal.prepare(hub, (peer, lane), rng) => prepared,
+                };
+                // The old connection is not polled meanwhile: the peer closes it before it replies.
+                let greeted = handshake::greet(hub, socket, peer.node.0, lane.connection()).await;
+                match greeted.and_then(|new| check_link(hub, peer, &new, &new.address).map(|_| new))
+                {
+                    Ok(new) => {
+                        hold.fail_unanswered("the connection was replaced for a new certificate");
+                        break new;
+                    }
+                    Err(why) => hub.log_refusal(&format!("by node {}", peer.node), &why),
+                }
+            }
+        };
+        link = replacement;
+        tracing::debug!(node = %peer.node, connection = ?lane.connection(), "connection renewed");
+    }
 }
 
 /// Runs the connection until it breaks.
 async fn run_connection(hub: &Arc<Hub>, peer: &Peer, lane: &Lane, link: &mut Link) -> LinkError {
-    let Link { reader, writer, activity, gossip_version, from, .. } = link;
+    let Link { reader, writer, activity, gossip_version, from, session, .. } = link;
     let read = async {
         match read_responses(hub, (peer, from), lane, reader, activity).await {
             Err(why) => why,
@@ -167,6 +216,7 @@ async fn run_connection(hub: &Arc<Hub>, peer: &Peer, lane: &Lane, link: &mut Lin
     };
     tokio::select! {
         biased;
+        why = socket::until_invalid(hub, session.as_ref()) => why,
         why = read => why,
         why = write => why,
         why = activity.watch(|| lane.force_send()) => why,

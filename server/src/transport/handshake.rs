@@ -16,12 +16,10 @@ use super::frame::{
 };
 use super::hub::Hub;
 use super::message::Connection;
+use super::socket::{self, HELLO_TIMEOUT, Socket};
 use crate::net::Stream;
+use crate::tls::PeerSession;
 
-/// Connect timeout. A live machine in the same region answers within it.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// Timeout for both Hellos. Longer than the connect timeout, because the other process may be busy.
-const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 /// DNS timeout. A name server in the same region answers within it unless the query is lost.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum addresses tried per name; gossip finds any further nodes.
@@ -40,6 +38,10 @@ pub(crate) struct Link {
     pub(crate) connection: Connection,
     /// Directory version sent in this node's Hello.
     pub(crate) gossip_version: u64,
+    /// The other end's resolved address.
+    pub(crate) address: String,
+    /// `None` for plain text.
+    pub(crate) session: Option<PeerSession>,
 }
 
 /// Resolves `host:port`. A name may yield several nodes, including this one.
@@ -77,9 +79,16 @@ pub(crate) async fn dial_one(
     to_node: u64,
     connection: Connection,
 ) -> Result<Link, LinkError> {
-    let stream = timeout(CONNECT_TIMEOUT, hub.net.connect(address))
-        .await
-        .map_err(|_| LinkError::Slow("connecting"))??;
+    greet(hub, socket::open(hub, address).await?, to_node, connection).await
+}
+
+/// Exchanges Hellos on a dialled socket.
+pub(crate) async fn greet(
+    hub: &Arc<Hub>,
+    Socket { stream, address, session }: Socket,
+    to_node: u64,
+    connection: Connection,
+) -> Result<Link, LinkError> {
     let exchange = async {
         let (mut reader, mut writer) = halves(stream);
         let activity = Activity::default();
@@ -90,18 +99,33 @@ pub(crate) async fn dial_one(
         });
         hub.complete_hello(&mut hello, to_node);
         writer.send(&hello, &activity).await?;
-        let reply: Hello = reader.next(&activity).await?;
+        let reply: Hello = reader.next(&activity).await.map_err(socket::explain)?;
         let access = hub.admit(&reply, to_node)?;
         reader.set_bytes_max(FRAME_BYTES_MAX);
         let from = reply.from.unwrap_or_default();
-        Ok(Link { reader, writer, activity, from, access, connection, gossip_version })
+        Ok(Link {
+            reader,
+            writer,
+            activity,
+            from,
+            access,
+            connection,
+            gossip_version,
+            address,
+            session,
+        })
     };
     timeout(HELLO_TIMEOUT, exchange).await.map_err(|_| LinkError::Slow("the handshake"))?
 }
 
 /// Receives the Hello sent by `dial`. `send_hello` replies once the connection is registered.
-pub(crate) async fn receive(hub: &Arc<Hub>, stream: Box<dyn Stream>) -> Result<Link, LinkError> {
+pub(crate) async fn receive(
+    hub: &Arc<Hub>,
+    stream: Box<dyn Stream>,
+    address: &str,
+) -> Result<Link, LinkError> {
     let receive = async {
+        let Socket { stream, address, session } = socket::accept(hub, stream, address).await?;
         let (mut reader, mut writer) = halves(stream);
         let activity = Activity::default();
         let hello: Hello = reader.next(&activity).await?;
@@ -114,7 +138,17 @@ pub(crate) async fn receive(hub: &Arc<Hub>, stream: Box<dyn Stream>) -> Result<L
             Ok((access, connection)) => {
                 reader.set_bytes_max(FRAME_BYTES_MAX);
                 let from = hello.from.unwrap_or_default();
-                Ok(Link { reader, writer, activity, from, access, connection, gossip_version: 0 })
+                Ok(Link {
+                    reader,
+                    writer,
+                    activity,
+                    from,
+                    access,
+                    connection,
+                    gossip_version: 0,
+                    address,
+                    session,
+                })
             }
             Err(why) => {
                 refuse(hub, &hello, &why, &mut writer, &activity).await?;

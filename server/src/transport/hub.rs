@@ -25,6 +25,7 @@ use super::gate::Gates;
 use super::message::Connection;
 use super::peer::Peer;
 use crate::net::Net;
+use crate::tls::Tls;
 
 /// Refusals remembered so that each is logged once.
 const REFUSALS_MAX: usize = 1024;
@@ -98,6 +99,8 @@ pub(crate) struct Handlers {
 
 pub(crate) struct Hub {
     pub(crate) net: Arc<dyn Net>,
+    /// Empty on a node without credentials.
+    pub(crate) tls: OnceLock<Arc<Tls>>,
     exec: Arc<dyn Exec>,
     pub(crate) seed: u64,
     pub(crate) stop: CancellationToken,
@@ -126,6 +129,7 @@ impl Hub {
     ) -> Self {
         Self {
             net,
+            tls: OnceLock::new(),
             exec,
             seed,
             stop,

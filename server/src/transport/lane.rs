@@ -67,6 +67,8 @@ struct LaneState {
     in_use: bool,
     /// Whether to skip the backoff, because the peer is known to be up.
     skip_backoff: bool,
+    /// Whether queued items stay unsent, because the connection is being replaced.
+    is_held: bool,
 }
 
 /// Wake-up condition of the writer.
@@ -98,6 +100,7 @@ impl Lane {
             // Always keep the control connection: gossip and failure detection depend on it.
             in_use: connection == Connection::Control,
             skip_backoff: false,
+            is_held: false,
         };
         Self { connection, state: Mutex::new(state), wake: Notify::new() }
     }
@@ -173,6 +176,12 @@ impl Lane {
     pub(crate) fn force_send(&self) {
         self.state.lock().force_send = true;
         self.wake.notify_one();
+    }
+
+    /// Keeps queued and new requests unsent until the result is dropped. Keepalives continue.
+    pub(crate) fn hold(&self) -> Hold<'_> {
+        self.state.lock().is_held = true;
+        Hold(self)
     }
 
     pub(crate) fn set_up(&self) {
@@ -263,6 +272,38 @@ impl Lane {
     }
 }
 
+/// A pause in sending, during which a lane changes its connection.
+pub(crate) struct Hold<'a>(&'a Lane);
+
+impl Hold<'_> {
+    /// Returns whether a sent request awaits its response.
+    pub(crate) fn has_unanswered(&self) -> bool {
+        let state = self.0.state.lock();
+        state.pending.range(..state.first_unsent()).next().is_some()
+    }
+
+    /// Fails the sent requests, because their connection is gone. The others stay queued.
+    pub(crate) fn fail_unanswered(&self, why: &str) {
+        let mut state = self.0.state.lock();
+        let first_unsent = state.first_unsent();
+        let unsent = state.pending.split_off(&first_unsent);
+        let sent = std::mem::replace(&mut state.pending, unsent);
+        state.bytes -= sent.values().map(|pending| pending.bytes).sum::<usize>();
+        drop(state);
+        for pending in sent.into_values() {
+            // The caller may have timed out.
+            let _ = pending.reply.send(Err(TransportError::Unreachable(why.to_owned())));
+        }
+    }
+}
+
+impl Drop for Hold<'_> {
+    fn drop(&mut self) {
+        self.0.state.lock().is_held = false;
+        self.0.wake.notify_one();
+    }
+}
+
 fn bytes_response(body: Bytes, unreachable: String) -> CallResult {
     if unreachable.is_empty() {
         Ok(PeerResponse::Bytes(body))
@@ -311,8 +352,17 @@ impl LaneState {
         first || first_to_linger
     }
 
+    /// Returns the call id below which every call was sent or cancelled.
+    fn first_unsent(&self) -> u64 {
+        self.queue.front().map_or(self.last_call + 1, |front| front.call)
+    }
+
     fn take(&mut self, now: Instant) -> Result<(Envelope, bool), Idle> {
         self.drop_cancelled();
+        if self.is_held {
+            let is_forced = std::mem::take(&mut self.force_send);
+            return is_forced.then(|| (Envelope::default(), false)).ok_or(Idle::Forever);
+        }
         if !self.force_send && self.urgent == 0 {
             match self.linger_until {
                 Some(until) if until > now => return Err(Idle::Until(until)),

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use coracle_proto::credentials::Sha256;
 use coracle_proto::peer::{KnownNode, Start};
 use coracle_raft::types::NodeId;
 use parking_lot::Mutex;
@@ -14,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::lane::Lane;
 use super::message::Connection;
+use crate::tls::PeerSession;
 
 /// Starts recorded per peer. More than one, because a start may exit before it has been checked
 /// against the previous one.
@@ -48,6 +50,8 @@ pub(crate) struct Peer {
     disconnected: AtomicBool,
     /// Whether it has reported a copied data directory.
     copied: AtomicBool,
+    /// Fingerprint of the chain in its latest inbound TLS connection, and when that was accepted.
+    presented: Mutex<Option<(Sha256, Instant)>>,
 }
 
 impl Peer {
@@ -62,6 +66,7 @@ impl Peer {
             starts: Mutex::new(starts),
             disconnected: AtomicBool::new(false),
             copied: AtomicBool::new(false),
+            presented: Mutex::new(None),
         }
     }
 
@@ -127,6 +132,17 @@ impl Peer {
 
     pub(crate) fn starts(&self) -> Vec<Start> {
         self.starts.lock().clone()
+    }
+
+    /// Records the certificate of an inbound connection.
+    pub(crate) fn record_certificate(&self, session: &PeerSession) {
+        *self.presented.lock() = Some((session.remote, Instant::now()));
+    }
+
+    /// Returns whether the peer has presented another certificate since `session` began.
+    pub(crate) fn has_renewed_since(&self, session: &PeerSession) -> bool {
+        let presented = *self.presented.lock();
+        presented.is_some_and(|(chain, at)| chain != session.remote && at >= session.started_at)
     }
 
     pub(crate) fn mark_copied(&self) {

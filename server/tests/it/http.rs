@@ -55,7 +55,7 @@ async fn server() -> Server {
     let address = listener.local_address();
     let (node, stop) = (Arc::new(Node::default()), CancellationToken::new());
     let exec = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 1));
-    let done = tokio::spawn(serve(listener, node.clone(), exec.clone(), stop.clone()));
+    let done = tokio::spawn(serve(listener, node.clone(), None, exec.clone(), stop.clone()));
     Server { address, node, stop, exec, done }
 }
 

@@ -12,6 +12,7 @@ use coracle_proto::peer::{CommandDone, GroupMessage, KnownNode, Memory, NodeFact
 use coracle_raft::network::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
 use coracle_raft::types::{NodeId, ShardId};
 use coracle_server::net::{Listener, Net};
+use coracle_server::tls::Tls;
 use coracle_server::transport::{Inbound, PeerEvents, PeerTransport, Settings};
 use coracle_storage::ReplicaId;
 use coracle_storage::exec::RealExec;
@@ -181,10 +182,22 @@ impl Node {
         listener: Box<dyn Listener>,
         settings: Settings,
     ) -> Self {
+        Self::start_with(net, listener, settings, None)
+    }
+
+    pub(crate) fn start_with(
+        net: Arc<dyn Net>,
+        listener: Box<dyn Listener>,
+        settings: Settings,
+        tls: Option<Arc<Tls>>,
+    ) -> Self {
         let recorder = Arc::new(Recorder { node: settings.local.node, ..Default::default() });
         let exec = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 1));
         let ended = CancellationToken::new();
         let transport = PeerTransport::new(settings, net, exec, ended.clone());
+        if let Some(tls) = tls {
+            transport.use_tls(tls);
+        }
         transport.start(listener, recorder.clone(), recorder.clone());
         Self { transport, recorder, ended }
     }

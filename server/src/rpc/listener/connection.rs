@@ -15,8 +15,10 @@ use tonic::transport::server::Connected;
 
 use super::limiter::ConnectionSlot;
 use super::ping_delay::PingDelay;
+use super::strangers::Stranger;
 use crate::net::Stream;
 use crate::rpc::close_signal::CloseSignal;
+use crate::tls::Channel;
 
 /// How long a closing connection waits for a moment without calls. Short, because shutdown waits
 /// for it.
@@ -27,6 +29,8 @@ pub(super) struct Connection {
     stream: Box<dyn Stream>,
     close_signal: CloseSignal,
     ping_delay: PingDelay,
+    /// Set while the connection counts as unauthenticated.
+    stranger: Option<(Stranger, Channel)>,
     _slot: ConnectionSlot,
     _closed: DropGuard,
 }
@@ -71,7 +75,11 @@ impl Drop for CallGuard {
 }
 
 impl Connection {
-    pub(super) fn new(stream: Box<dyn Stream>, slot: ConnectionSlot) -> (Connection, Closer) {
+    pub(super) fn new(
+        stream: Box<dyn Stream>,
+        slot: ConnectionSlot,
+        stranger: Option<(Stranger, Channel)>,
+    ) -> (Connection, Closer) {
         let (close_signal, closed) = (CloseSignal::default(), CancellationToken::new());
         let closer = Closer {
             close_signal: close_signal.clone(),
@@ -79,7 +87,17 @@ impl Connection {
             calls: CallCounter::default(),
         };
         let (ping_delay, _closed) = (PingDelay::new(close_signal.0.clone()), closed.drop_guard());
-        (Connection { stream, close_signal, ping_delay, _slot: slot, _closed }, closer)
+        (Connection { stream, close_signal, ping_delay, stranger, _slot: slot, _closed }, closer)
+    }
+
+    /// Fails once the connection is evicted. Reads and writes both call it, since a client can
+    /// block either. GOAWAY would not do: a stranger can ignore it.
+    fn check_evicted(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        self.stranger.take_if(|(_, channel)| channel.is_authenticated());
+        match self.stranger.as_mut().map(|(stranger, _)| Pin::new(stranger).poll(context)) {
+            Some(Poll::Ready(())) => Err(io::ErrorKind::ConnectionAborted.into()),
+            _ => Ok(()),
+        }
     }
 }
 
@@ -126,6 +144,7 @@ impl AsyncRead for Connection {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        self.check_evicted(context)?;
         let Connection { stream, ping_delay, .. } = &mut *self;
         ping_delay.poll_read(Pin::new(stream), context, buffer)
     }
@@ -137,14 +156,17 @@ impl AsyncWrite for Connection {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        self.check_evicted(context)?;
         Pin::new(&mut self.stream).poll_write(context, bytes)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.check_evicted(context)?;
         Pin::new(&mut self.stream).poll_flush(context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.check_evicted(context)?;
         Pin::new(&mut self.stream).poll_shutdown(context)
     }
 
@@ -153,6 +175,7 @@ impl AsyncWrite for Connection {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.check_evicted(context)?;
         Pin::new(&mut self.stream).poll_write_vectored(context, slices)
     }
 

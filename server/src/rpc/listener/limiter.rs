@@ -51,6 +51,21 @@ impl ConnectionLimiter {
         self.slots.available_permits() == self.max
     }
 
+    /// Returns the limit on open connections.
+    pub(super) fn max(&self) -> usize {
+        self.max
+    }
+
+    /// Returns whether that limit is reached.
+    pub(super) fn is_full(&self) -> bool {
+        self.slots.available_permits() == 0
+    }
+
+    /// Waits until it is not.
+    pub(super) async fn wait_for_slot(&self) {
+        drop(self.slots.acquire().await);
+    }
+
     /// Acquires a connection slot, if both limits allow it.
     pub(super) fn try_acquire(&mut self) -> Option<ConnectionSlot> {
         let Ok(slot) = self.slots.clone().try_acquire_owned() else {

@@ -9,7 +9,7 @@ use coracle_storage::RealFs;
 use coracle_storage::exec::RealExec;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
@@ -33,6 +33,7 @@ async fn server(connections: usize, age: Option<Duration>, delay: Duration) -> S
     let calls = Arc::new(AtomicUsize::new(0));
     let counted = calls.clone();
     let slowly = move |request: HttpRequest, next: Next| {
+        assert!(request.extensions().get::<Channel>().is_some_and(|plain| !plain.is_encrypted()));
         counted.fetch_add(1, Ordering::Relaxed);
         async move {
             tokio::time::sleep(delay).await;
@@ -43,7 +44,7 @@ async fn server(connections: usize, age: Option<Duration>, delay: Duration) -> S
     let listener = RealNet.listen("127.0.0.1:0").await.unwrap();
     let (address, closing) = (listener.local_address(), CancellationToken::new());
     let limiter = ConnectionLimiter::new(connections, Arc::new(RealFs));
-    let settings = Settings { limiter, age: age.map(|age| (age, 7)), closing: closing.clone() };
+    let settings = Settings { limiter, age, seed: 7, tls: None, closing: closing.clone() };
     let exec = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 1));
     let (handle, accept) = ClientListener::new(listener, settings, exec, Routes::from(routes));
     tokio::spawn(accept);
@@ -51,7 +52,7 @@ async fn server(connections: usize, age: Option<Duration>, delay: Duration) -> S
 }
 
 impl Server {
-    fn channel(&self) -> Channel {
+    fn channel(&self) -> tonic::transport::Channel {
         Endpoint::from_shared(format!("http://{}", self.address)).unwrap().connect_lazy()
     }
 }
@@ -133,6 +134,18 @@ async fn shutdown_closes_the_listener_and_finishes_calls() {
     let (answer, ()) = tokio::join!(client.check(HealthCheckRequest::default()), end);
     answer.expect("the call in flight completes");
     wait_until("all connections are closed", || server.handle.is_empty()).await;
+}
+
+#[test]
+fn encrypted_connections_have_a_maximum_age() {
+    let (short, long) = (Some(Duration::from_secs(5)), Some(Duration::from_secs(7_200)));
+    let (plain, encrypted) = (Channel::plain(), Channel::encrypted(None));
+    assert_eq!([None, long].map(|age| age_max(age, &plain)), [None, long]);
+    let built_in = Some(ENCRYPTED_AGE_MAX);
+    let ages = [None, long, short].map(|age| age_max(age, &encrypted));
+    assert_eq!(ages, [built_in, built_in, short]);
+    let refused = Channel::encrypted(Some(Err("expired".to_owned())));
+    assert_eq!(age_max(None, &refused), Some(REFUSED_AGE_MAX));
 }
 
 const DATA: u8 = 0;

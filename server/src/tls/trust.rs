@@ -1,0 +1,193 @@
+//! Verifies certificate chains against the trusted CAs, and decides which certificates are nodes'.
+//!
+//! rustls reports only whether a chain is valid. To learn which CA and intermediates made it so,
+//! each CA has a verifier of its own.
+
+use std::sync::Arc;
+
+use coracle_proto::credentials::{CertificateInfo, Sha256};
+use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::danger::ClientCertVerifier;
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::{CertificateError, RootCertStore};
+
+use super::defect::{Defect, clock_note, format_time};
+
+/// Certificates used from a chain; further ones are ignored. Each costs signature checks, and
+/// rustls builds no longer path.
+pub(super) const CHAIN_MAX: usize = 8;
+
+/// Converts the env's time to rustls's.
+pub(super) fn unix_time(ms: u64) -> UnixTime {
+    UnixTime::since_unix_epoch(std::time::Duration::from_millis(ms))
+}
+
+/// A trusted CA.
+pub(super) struct Authority {
+    pub(super) info: CertificateInfo,
+    root: Arc<RootCertStore>,
+    verifier: Arc<dyn ClientCertVerifier>,
+}
+
+/// A valid chain from a certificate to a trusted CA.
+#[derive(Clone, Debug)]
+pub(super) struct ValidChain {
+    pub(super) info: CertificateInfo,
+    pub(super) is_node: bool,
+    /// Key hash of the CA that signed the certificate.
+    pub(super) authority: Sha256,
+    /// Earliest end of the certificates that the chain needs, including the trusted CA's.
+    pub(super) expires_at_ms: Option<u64>,
+}
+
+impl Authority {
+    pub(super) fn new(
+        der: &CertificateDer<'static>,
+        provider: &Arc<CryptoProvider>,
+    ) -> Result<Authority, String> {
+        let info = CertificateInfo::parse(der).map_err(|error| error.to_string())?;
+        let unusable = |error: String| format!("the CA {} is unusable: {error}", info.subject);
+        let mut root = RootCertStore::empty();
+        root.add(der.clone()).map_err(|error| unusable(error.to_string()))?;
+        let root = Arc::new(root);
+        let builder = WebPkiClientVerifier::builder_with_provider(root.clone(), provider.clone());
+        let verifier = builder.build().map_err(|error| unusable(error.to_string()))?;
+        Ok(Authority { info, root, verifier })
+    }
+
+    /// Verifies that `chain` leads to this CA and allows client use.
+    fn verify(&self, chain: &Chain<'_>, now_ms: u64) -> Result<ValidChain, Defect> {
+        let Chain { leaf, info, intermediates } = chain;
+        let verify = |intermediates: &[CertificateDer<'_>]| {
+            self.verifier.verify_client_cert(leaf, intermediates, unix_time(now_ms))
+        };
+        verify(intermediates).map_err(|error| Defect::of_chain(error, info, "client auth"))?;
+        // rustls ignores the dates of a trusted CA.
+        if let Some(end) = self.info.expires_at_ms.filter(|end| *end < now_ms) {
+            let (end, note) = (format_time(end), clock_note(now_ms));
+            let what = format!("is signed by a CA that expired on {end} {note}");
+            return Err(Defect::new(CertificateError::Expired, info, &what));
+        }
+        // The sender chooses the intermediates, so only those that the chain needs may count.
+        let mut needed = intermediates.to_vec();
+        for at in (0..needed.len()).rev() {
+            let removed = needed.remove(at);
+            if verify(&needed).is_err() {
+                needed.insert(at, removed);
+            }
+        }
+        let needed: Vec<_> = needed.iter().flat_map(|der| CertificateInfo::parse(der)).collect();
+        let issuer = needed.iter().find(|ca| ca.subject == info.issuer).unwrap_or(&self.info);
+        let all = needed.iter().chain([info, &self.info]);
+        Ok(ValidChain {
+            info: info.clone(),
+            is_node: false,
+            authority: issuer.key_hash,
+            expires_at_ms: all.filter_map(|info| info.expires_at_ms).min(),
+        })
+    }
+}
+
+/// A chain as presented.
+struct Chain<'a> {
+    leaf: &'a CertificateDer<'a>,
+    info: CertificateInfo,
+    intermediates: &'a [CertificateDer<'a>],
+}
+
+impl<'a> Chain<'a> {
+    fn parse(chain: &'a [CertificateDer<'a>]) -> Result<Chain<'a>, Defect> {
+        let damaged = |cause| Defect { kind: CertificateError::BadEncoding, cause };
+        let Some((leaf, intermediates)) = chain[..chain.len().min(CHAIN_MAX)].split_first() else {
+            return Err(damaged("there is no certificate".to_owned()));
+        };
+        let info = CertificateInfo::parse(leaf)
+            .map_err(|error| damaged(format!("the certificate cannot be parsed: {error}")))?;
+        Ok(Chain { leaf, info, intermediates })
+    }
+
+    /// Returns the longest-lived way to one of `authorities`, or else the most specific defect.
+    fn verify<'t>(
+        &self,
+        authorities: impl Iterator<Item = &'t Authority>,
+        now_ms: u64,
+    ) -> Result<(ValidChain, &'t Authority), Defect> {
+        let unknown = CertificateError::UnknownIssuer;
+        let mut defect = Defect::of_chain(unknown.clone().into(), &self.info, "");
+        let mut ways = Vec::new();
+        for authority in authorities {
+            match authority.verify(self, now_ms) {
+                Ok(valid) => ways.push((valid, authority)),
+                Err(found) if found.kind != unknown => defect = found,
+                Err(_) => {}
+            }
+        }
+        let end = |way: &(ValidChain, &Authority)| way.0.expires_at_ms.unwrap_or(u64::MAX);
+        ways.into_iter().max_by_key(end).ok_or(defect)
+    }
+}
+
+/// The CAs that a node trusts.
+pub(super) struct Trust {
+    /// The CAs in `tls.credentials`.
+    pub(super) node_cas: Vec<Authority>,
+    /// The CAs in `tls.client_ca`.
+    pub(super) client_cas: Vec<Authority>,
+    pub(super) node_name: ServerName<'static>,
+    pub(super) provider: Arc<CryptoProvider>,
+}
+
+impl Trust {
+    /// Verifies the chain of a client, which may be a node.
+    pub(super) fn verify_client(
+        &self,
+        chain: &[CertificateDer<'_>],
+        now_ms: u64,
+    ) -> Result<ValidChain, Defect> {
+        let parsed = Chain::parse(chain)?;
+        if self.has_node_name(&parsed)
+            && let Ok(node) = self.verify_node(chain, now_ms)
+        {
+            return Ok(node);
+        }
+        let authorities = self.node_cas.iter().chain(&self.client_cas);
+        parsed.verify(authorities, now_ms).map(|(valid, _)| valid)
+    }
+
+    /// Verifies a node's chain: it leads to a node CA, has the node name, and allows both client
+    /// and server use.
+    pub(super) fn verify_node(
+        &self,
+        chain: &[CertificateDer<'_>],
+        now_ms: u64,
+    ) -> Result<ValidChain, Defect> {
+        let chain = Chain::parse(chain)?;
+        if !self.has_node_name(&chain) {
+            let name = self.node_name.to_str();
+            let what = format!("is not a node's: it lacks the DNS name {name} (tls.node_name)");
+            return Err(Defect::new(CertificateError::NotValidForName, &chain.info, &what));
+        }
+        let (valid, authority) = chain.verify(self.node_cas.iter(), now_ms)?;
+        let as_server = ParsedCertificate::try_from(chain.leaf).and_then(|leaf| {
+            verify_server_cert_signed_by_trust_anchor(
+                &leaf,
+                &authority.root,
+                chain.intermediates,
+                unix_time(now_ms),
+                self.provider.signature_verification_algorithms.all,
+            )
+        });
+        as_server.map_err(|error| Defect::of_chain(error, &chain.info, "server auth"))?;
+        Ok(ValidChain { is_node: true, ..valid })
+    }
+
+    /// Needs both checks: `names` includes URIs, and rustls accepts a wildcard.
+    fn has_node_name(&self, chain: &Chain<'_>) -> bool {
+        let wanted = self.node_name.to_str();
+        chain.info.names.iter().any(|name| name.eq_ignore_ascii_case(&wanted))
+            && ParsedCertificate::try_from(chain.leaf)
+                .is_ok_and(|leaf| verify_server_name(&leaf, &self.node_name).is_ok())
+    }
+}
