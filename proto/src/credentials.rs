@@ -119,7 +119,9 @@ impl CertificateInfo {
         let (mut names, mut addresses) = (Vec::new(), Vec::new());
         for name in alternatives.iter().flat_map(|names| &names.value.general_names) {
             match name {
-                GeneralName::DNSName(name) | GeneralName::URI(name) => names.push(name.to_string()),
+                GeneralName::DNSName(name) => names.push(name.to_string()),
+                // Without a scheme, a URI could pose as a DNS name.
+                GeneralName::URI(name) if name.contains(':') => names.push(name.to_string()),
                 GeneralName::IPAddress(bytes) => {
                     let v4 = <[u8; 4]>::try_from(*bytes).map(std::net::IpAddr::from);
                     addresses.extend(v4.or(<[u8; 16]>::try_from(*bytes).map(Into::into)).ok());

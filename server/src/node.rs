@@ -28,11 +28,13 @@ pub(crate) mod run;
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use coracle_proto::limits::MESSAGE_BYTES_MAX;
 use coracle_proto::reason::Fault;
 use coracle_proto::shard_map::ShardMap;
 use coracle_proto::v1;
+use coracle_proto::v1::access_service_server::AccessServiceServer;
 use coracle_proto::v1::admin_service_server::AdminServiceServer;
 use coracle_proto::v1::cluster_service_server::ClusterServiceServer;
 use coracle_proto::v1::kv_service_server::KvServiceServer;
@@ -41,10 +43,14 @@ use coracle_storage::fs::{Fs, RealFs};
 use coracle_storage::log::Log;
 use tonic::service::Routes;
 
+use crate::audit::{Audit, Destination};
+use crate::config::AuditTarget;
 use crate::control;
 use crate::identity;
 use crate::net::{Listener, Net};
+use crate::rpc::access::AccessApi;
 use crate::rpc::admin::{Admin, Operator};
+use crate::rpc::authenticate::authenticated;
 use crate::rpc::cluster::ClusterApi;
 use crate::rpc::health::{Health, reflection};
 use crate::rpc::http::Probe;
@@ -62,6 +68,9 @@ use peer_handler::PeerHandler;
 
 pub use context::{Addresses, NodeParts};
 
+/// How long a stopping node waits for its last audit events to be written.
+const AUDIT_WAIT: Duration = Duration::from_secs(1);
+
 /// A running node.
 pub struct Node {
     ctx: Arc<NodeContext>,
@@ -74,18 +83,8 @@ impl Node {
     pub async fn start(parts: NodeParts) -> Result<Node, String> {
         let config = parts.config.clone();
         let tls = load_tls(&parts)?;
-        let dir: &Path = &config.node.data_dir;
-        let open = || DataDir::open(parts.fs.clone(), dir, parts.locking);
-        let data_dir = match open() {
-            // Even startup needs some free space.
-            Err(identity::Error::Full { .. })
-                if Log::release_spare(&*parts.fs, &dir.join("log")) =>
-            {
-                open()
-            }
-            data_dir => data_dir,
-        };
-        let data_dir = data_dir.map_err(|error| error.to_string())?;
+        let data_dir = open_data_dir(&parts).map_err(|error| error.to_string())?;
+        let audit = open_audit(&parts)?;
         let client = listen(&*parts.net, &config.listen.client, "listen.client").await?;
         let peer = listen(&*parts.net, &config.listen.peer, "listen.peer").await?;
         let http = listen(&*parts.net, &config.listen.http, "listen.http").await?;
@@ -94,14 +93,14 @@ impl Node {
             peer: advertised(&peer.local_address(), &config.listen.advertise_peer),
             http: http.local_address(),
         };
-        let ctx = NodeContext::new(parts, data_dir, &addresses, tls);
+        let ctx = NodeContext::new(parts, data_dir, &addresses, (tls, audit));
         let exec = ctx.parts.exec.clone();
         let stop = ctx.stop.clone();
         let (health, health_server) = Health::new().await;
         let (v1, v1alpha) = reflection();
         let common = Routes::new(health_server).add_service(v1).add_service(v1alpha);
         let settings = ctx.listener_settings();
-        let starting = with_fallback_error(common.clone(), still_starting);
+        let starting = ctx.guarded(with_fallback_error(common.clone(), still_starting));
         let (listener, accept) = ClientListener::new(client, settings, exec.clone(), starting);
         let listener = Arc::new(listener);
         exec.spawn("client listener", Box::pin(accept));
@@ -190,14 +189,39 @@ impl Node {
         // The node acknowledges nothing from here on, so a copy of the directory is complete.
         self.ctx.save_peer_starts();
         self.ctx.data_dir.record_stop();
+        let _ = tokio::time::timeout(AUDIT_WAIT, self.ctx.audit_closed.cancelled()).await;
     }
 }
 
-/// Loads the credentials. They are real files even if the node keeps its data in memory.
+fn open_data_dir(parts: &NodeParts) -> Result<Arc<DataDir>, identity::Error> {
+    let dir: &Path = &parts.config.node.data_dir;
+    let open = || DataDir::open(parts.fs.clone(), dir, parts.locking);
+    match open() {
+        // Even startup needs some free space.
+        Err(identity::Error::Full { .. }) if Log::release_spare(&*parts.fs, &dir.join("log")) => {
+            open()
+        }
+        data_dir => data_dir,
+    }
+}
+
+/// Returns the file system of credentials and audit log, which are real files even if the node
+/// keeps its data in memory.
+fn operator_fs(parts: &NodeParts) -> Arc<dyn Fs> {
+    if parts.config.test.in_memory { Arc::new(RealFs) } else { parts.fs.clone() }
+}
+
+fn open_audit(parts: &NodeParts) -> Result<Arc<Audit>, String> {
+    let destination = match &parts.config.observability.audit {
+        AuditTarget::Log => Destination::Log,
+        AuditTarget::File(path) => Destination::File(path.clone()),
+        AuditTarget::Off => Destination::Off,
+    };
+    Audit::new(destination, operator_fs(parts), parts.exec.clone(), parts.clock.clone())
+}
+
 fn load_tls(parts: &NodeParts) -> Result<Option<Arc<Tls>>, String> {
-    let fs: Arc<dyn Fs> =
-        if parts.config.test.in_memory { Arc::new(RealFs) } else { parts.fs.clone() };
-    Tls::load(&parts.config, fs, parts.clock.clone())
+    Tls::load(&parts.config, operator_fs(parts), parts.clock.clone())
 }
 
 async fn listen(
@@ -224,6 +248,11 @@ fn with_fallback_error(routes: Routes, make_error: fn() -> Fault) -> Routes {
 }
 
 impl NodeContext {
+    /// Wraps routes with authentication. All routes that the listener serves pass through here.
+    fn guarded(&self, routes: Routes) -> Routes {
+        authenticated(routes, &self.access)
+    }
+
     fn listener_settings(&self) -> listener::Settings {
         let limits = &self.parts.config.limits;
         let has_ages = limits.connection_age.is_some() || self.tls.is_some();
@@ -256,6 +285,11 @@ impl NodeContext {
     /// the node is served.
     fn activate(self: &Arc<Self>, member: Arc<Member>, listener: &ClientListener, common: Routes) {
         let keyspaces = Arc::new(ControllerKeyspaces(member.controller.clone()));
+        let (router, controller) = (member.router.clone(), member.controller.clone());
+        let access = AccessApi { access: self.access.clone(), router, controller };
+        self.access.set_node(member.identity.node.0);
+        let watch_load = self.access.limits().clone().watch_load(self.stop.clone());
+        self.parts.exec.spawn("watch load", Box::pin(watch_load));
         let limit = MESSAGE_BYTES_MAX;
         let routes = common
             .add_service(
@@ -267,7 +301,10 @@ impl NodeContext {
                 ClusterServiceServer::new(ClusterApi::new(member.router.clone(), keyspaces))
                     .max_encoding_message_size(limit),
             )
-            .add_service(AdminServiceServer::new(Admin(self.clone())));
+            .add_service(AdminServiceServer::new(Admin(self.clone())))
+            .add_service(AccessServiceServer::new(access).max_encoding_message_size(limit));
+        // The cluster id is checked first: another cluster's client must move on, not fail.
+        let routes = self.guarded(routes);
         let routes = cluster_check::require_cluster(routes, &member.identity.cluster_id);
         listener.set_routes(response_bytes::counted(routes, member.router.admission()));
         self.member.send_replace(Some(member));
@@ -281,7 +318,8 @@ impl NodeContext {
     ) -> Option<Arc<Member>> {
         let admin = AdminServiceServer::new(Admin(self.clone()));
         let make_error = self.not_serving();
-        listener.set_routes(with_fallback_error(common.clone().add_service(admin), make_error));
+        let routes = with_fallback_error(common.clone().add_service(admin), make_error);
+        listener.set_routes(self.guarded(routes));
         let stop_joining = self.stop.child_token();
         let (ctx, stop) = (self.clone(), stop_joining.clone());
         let join = async move {

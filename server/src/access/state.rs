@@ -26,10 +26,10 @@ use super::refusals::{Refusals, Subject};
 use super::session::{Identity, Session};
 use super::snapshot::{Protection, Rejection, Snapshot};
 use super::usage::{CallerKey, Usage};
-use crate::audit::Audit;
-use crate::clock::PeerClocks;
+use crate::audit::{Audit, Destination};
+use crate::clock::{PeerClocks, RealClock};
 use crate::limit::Limits;
-use crate::metrics::Metrics;
+use crate::metrics::{Build, Metrics};
 use crate::tls::{Channel, Tls};
 
 /// Maximum cached sessions. Beyond it, one is dropped for each new one, and its credential is
@@ -61,6 +61,24 @@ pub struct AccessParts {
     pub audit: Arc<Audit>,
     /// The node's metrics.
     pub metrics: Arc<Metrics>,
+}
+
+impl AccessParts {
+    /// Returns the parts of a node without credentials and audit log. For test harnesses.
+    pub fn plain(fs: Arc<dyn Fs>, exec: Arc<dyn Exec>, dir: PathBuf) -> AccessParts {
+        let audit = Audit::new(Destination::Off, fs.clone(), exec.clone(), Arc::new(RealClock));
+        AccessParts {
+            protection: Protection::default(),
+            tls: None,
+            forget_after: Duration::MAX,
+            dir,
+            fs,
+            exec,
+            clocks: Arc::new(PeerClocks::new(Arc::new(RealClock))),
+            audit: audit.expect("no file is opened"),
+            metrics: Metrics::new(&Build::default()),
+        }
+    }
 }
 
 /// The policy in force, with the sessions made from it.

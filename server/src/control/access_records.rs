@@ -13,7 +13,7 @@ use coracle_proto::shard_map::SYSTEM_KEYSPACE;
 use coracle_proto::v1;
 use coracle_raft::command::Condition;
 use coracle_raft::state_machine::ReadView;
-use coracle_storage::state::read::KeyRange;
+use coracle_storage::state::KeyRange;
 use prost::Message;
 
 use super::records::{ACCESS, CONFLICTS_MAX, MAP, Records, RecordsError, put, unreadable};

@@ -7,6 +7,7 @@ use coracle_raft::types::NodeId;
 use coracle_storage::exec::Exec;
 use coracle_storage::fs::Fs;
 use coracle_storage::state::Engines;
+use futures_util::FutureExt;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -18,6 +19,8 @@ use super::adapters::CommandsOverTransport;
 use super::data_dir::DataDir;
 use super::gossip::Gossip;
 use super::member::{Member, OpenLog};
+use crate::access::{Access, AccessParts, Protection};
+use crate::audit::Audit;
 use crate::clock::{Clock, PeerClocks};
 use crate::config::Config;
 use crate::control::PeerCommands;
@@ -71,6 +74,9 @@ pub(crate) struct NodeContext {
     pub(crate) transport: PeerTransport,
     /// `None` on a node without credentials.
     pub(crate) tls: Option<Arc<Tls>>,
+    pub(crate) access: Arc<Access>,
+    /// Cancelled when the audit log has written its last event.
+    pub(super) audit_closed: CancellationToken,
     /// Cancelled on a stop request: the node reports not ready and transfers its leaderships.
     pub(crate) draining: CancellationToken,
     /// Cancelled when the node stops accepting clients and closes connections and streams.
@@ -94,12 +100,11 @@ impl NodeContext {
         parts: NodeParts,
         data_dir: Arc<DataDir>,
         addresses: &Addresses,
-        tls: Option<Arc<Tls>>,
+        (tls, audit): (Option<Arc<Tls>>, Arc<Audit>),
     ) -> Arc<Self> {
         let stop = CancellationToken::new();
         let closing = stop.child_token();
         let mut rng = StdRng::seed_from_u64(parts.seed);
-        let in_memory = parts.config.test.in_memory;
         let map = MapCache::new();
         if let Some(persisted) = data_dir.map()
             && let Err(error) = map.update_from_proto(&persisted)
@@ -107,6 +112,11 @@ impl NodeContext {
             tracing::warn!(%error, "ignoring the persisted shard map");
         }
         let clocks = Arc::new(PeerClocks::new(parts.clock.clone()));
+        let metrics = new_metrics(&parts.config);
+        let access = open_access(&parts, (tls.clone(), audit.clone()), &clocks, &metrics);
+        let audit_closed = CancellationToken::new();
+        let (auditing, closed) = (audit.run(stop.clone()), audit_closed.clone().drop_guard());
+        parts.exec.spawn("audit log", Box::pin(auditing.map(move |()| drop(closed))));
         let gossip = Gossip::new(
             (parts.fs.clone(), parts.exec.clone()),
             parts.config.storage.disk_reserve_bytes,
@@ -129,16 +139,12 @@ impl NodeContext {
             parts,
             data_dir,
             map,
-            metrics: Metrics::new(&Build {
-                version: env!("CARGO_PKG_VERSION").to_owned(),
-                engine: if in_memory { "memory" } else { "rocksdb" }.to_owned(),
-                // Set by package and image builds.
-                git: option_env!("CORACLE_GIT").unwrap_or_default().to_owned(),
-                rocksdb: coracle_storage::state::ROCKSDB_VERSION.to_owned(),
-            }),
+            metrics,
             gossip,
             transport,
             tls,
+            access,
+            audit_closed,
             draining: closing.child_token(),
             closing,
             interrupting: stop.child_token(),
@@ -172,6 +178,37 @@ impl NodeContext {
         tracing::trace!(what, drawn, "random draw");
         drawn
     }
+}
+
+fn new_metrics(config: &Config) -> Arc<Metrics> {
+    Metrics::new(&Build {
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        engine: if config.test.in_memory { "memory" } else { "rocksdb" }.to_owned(),
+        // Set by package and image builds.
+        git: option_env!("CORACLE_GIT").unwrap_or_default().to_owned(),
+        rocksdb: coracle_storage::state::ROCKSDB_VERSION.to_owned(),
+    })
+}
+
+/// Reads the stored policy, so that it applies from the first connection on.
+fn open_access(
+    parts: &NodeParts,
+    (tls, audit): (Option<Arc<Tls>>, Arc<Audit>),
+    clocks: &Arc<PeerClocks>,
+    metrics: &Arc<Metrics>,
+) -> Arc<Access> {
+    let config = &parts.config;
+    Access::open(AccessParts {
+        protection: Protection { has_credentials: tls.is_some(), insecure: config.listen.insecure },
+        tls,
+        forget_after: config.storage.forget_after,
+        dir: config.node.data_dir.clone(),
+        fs: parts.fs.clone(),
+        exec: parts.exec.clone(),
+        clocks: clocks.clone(),
+        audit,
+        metrics: metrics.clone(),
+    })
 }
 
 fn transport_settings(

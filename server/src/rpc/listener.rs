@@ -128,7 +128,7 @@ async fn accept(
             return;
         };
         match accepted {
-            Ok((stream, _)) => {
+            Ok((stream, address)) => {
                 if let Some(strangers) = &strangers {
                     make_room(strangers, &mut limiter).await;
                 }
@@ -138,7 +138,8 @@ async fn accept(
                 let stranger = strangers.as_ref().map(Strangers::add);
                 // Jitter keeps clients that connected together from reconnecting together.
                 let jitter = random.random_range(0.9..1.1);
-                let admitted = Admitted { slot, stranger, age, jitter, closing: closing.clone() };
+                let closing = closing.clone();
+                let admitted = Admitted { address, slot, stranger, age, jitter, closing };
                 let connection = open_and_serve(stream, tls.clone(), admitted, routes.clone());
                 exec.spawn("client connection", Box::pin(connection));
             }
@@ -161,6 +162,8 @@ async fn make_room(strangers: &Strangers, limiter: &mut ConnectionLimiter) {
 
 /// The slot and limits of an accepted connection.
 struct Admitted {
+    /// The client's `host:port`.
+    address: String,
     slot: ConnectionSlot,
     /// Its place among the unauthenticated connections, if those are limited.
     stranger: Option<Stranger>,
@@ -218,7 +221,8 @@ async fn serve(
     admitted: Admitted,
     routes: SharedRoutes,
 ) {
-    let Admitted { slot, stranger, age, jitter, closing } = admitted;
+    let Admitted { address, slot, stranger, age, jitter, closing } = admitted;
+    channel.set_source(&address);
     let stranger = stranger.map(|stranger| (stranger, channel.clone()));
     let (connection, closer) = Connection::new(stream, slot, stranger);
     let age = age_max(age, &channel).map(|age| age.mul_f64(jitter));

@@ -1,7 +1,7 @@
-//! Describes a client connection to its requests: its encryption and its certificate.
+//! Describes a client connection to its requests: its source, encryption and certificate.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use coracle_proto::credentials::{CertificateInfo, Sha256};
 
@@ -48,7 +48,7 @@ pub struct Channel(Arc<ChannelState>);
 
 #[derive(Debug)]
 struct ChannelState {
-    id: u64,
+    source: OnceLock<String>,
     is_encrypted: bool,
     certificate: Option<Result<Arc<Verified>, String>>,
     is_authenticated: AtomicBool,
@@ -66,16 +66,19 @@ impl Channel {
     }
 
     fn new(is_encrypted: bool, certificate: Option<Result<Arc<Verified>, String>>) -> Channel {
-        static NEXT_ID: AtomicU64 = AtomicU64::new(1);
-        let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
-        let is_authenticated = AtomicBool::new(false);
-        Channel(Arc::new(ChannelState { id, is_encrypted, certificate, is_authenticated }))
+        let (source, is_authenticated) = (OnceLock::new(), AtomicBool::new(false));
+        Channel(Arc::new(ChannelState { source, is_encrypted, certificate, is_authenticated }))
     }
 
-    /// Returns a number that no other connection of this process has. Simulated nodes share the
-    /// counter, so no decision may depend on its value.
-    pub fn id(&self) -> u64 {
-        self.0.id
+    /// Records the client's `host:port`.
+    pub fn set_source(&self, address: &str) {
+        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+        self.0.source.get_or_init(|| host.trim_matches(['[', ']']).to_owned());
+    }
+
+    /// Returns the client's host.
+    pub fn source(&self) -> Option<&str> {
+        self.0.source.get().map(String::as_str)
     }
 
     /// Returns whether the connection uses TLS.

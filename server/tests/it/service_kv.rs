@@ -14,13 +14,16 @@ use coracle_proto::v1::kv_service_client::KvServiceClient;
 use coracle_proto::v1::kv_service_server::KvServiceServer;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
+use coracle_server::access::{Access, AccessParts};
 use coracle_server::request::context::{NO_FORWARD, RequestContext};
 use coracle_server::request::scan::RELEASE_AFTER;
+use coracle_server::rpc::authenticate::authenticated;
 use coracle_server::rpc::cluster::{ClusterApi, Keyspaces};
 use coracle_server::rpc::health::{Health, HealthStatus, reflection};
 use coracle_server::rpc::kv::Kv;
 use coracle_server::rpc::{cluster_check, response_bytes};
 use coracle_storage::exec::RealExec;
+use coracle_storage::fs::faulty::FaultyFs;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt};
 use tokio::net::TcpListener;
@@ -77,6 +80,8 @@ pub(crate) async fn serve(nodes: &Nodes) -> (Channel, Health) {
     let address = listener.local_addr().unwrap();
     let router = nodes.one.router.clone();
     let exec = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 1));
+    let access =
+        Access::open(AccessParts::plain(Arc::new(FaultyFs::new(1)), exec.clone(), "/".into()));
     let kv = KvServiceServer::new(Kv::new(router.clone(), exec))
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -88,7 +93,7 @@ pub(crate) async fn serve(nodes: &Nodes) -> (Channel, Health) {
         .add_service(health_service)
         .add_service(reflection)
         .add_service(older);
-    let routes = cluster_check::require_cluster(routes, "test");
+    let routes = cluster_check::require_cluster(authenticated(routes, &access), "test");
     let routes = response_bytes::counted(routes, nodes.one.router.admission());
     let server = Server::builder().add_routes(routes);
     tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));

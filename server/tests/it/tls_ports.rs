@@ -53,7 +53,7 @@ async fn channel_describes_the_certificate_of_every_handshake() {
     for _ in 0..2 {
         let channel = shake_hands(&tls, &good).await.unwrap();
         assert_eq!(channel.certificate().unwrap().as_ref().unwrap().info.names, ["checkout"]);
-        assert!(channel.is_authenticated() && channel.id() != anonymous.id());
+        assert!(channel.is_authenticated() && !anonymous.is_authenticated());
     }
     let expired = shake_hands(&tls, &with(ca.client("checkout", 2029))).await.unwrap();
     assert!(expired.certificate().unwrap().as_ref().unwrap_err().contains("expired on"));

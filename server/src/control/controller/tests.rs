@@ -23,9 +23,11 @@ use tokio::time::{sleep, timeout};
 use v1::ReplicaRole;
 
 use super::*;
+use crate::access::{Access, AccessParts};
 use crate::control::decide::reshape_records;
 use crate::control::interfaces::CommandError;
 use crate::control::{replica_status, testing};
+use crate::net::RealNet;
 
 /// Node that is reachable and answers probes, but hangs on all other commands.
 const HUNG_NODE: u64 = 2;
@@ -232,6 +234,8 @@ async fn start(map: v1::ShardMap) -> (Controller, Arc<FakePeers>) {
     let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
     let opened = Log::open(fs.clone(), exec.clone(), Path::new("/log"), options);
     let (log, recovery) = opened.expect("a new log");
+    let access = Access::open(AccessParts::plain(fs.clone(), exec.clone(), "/".into()));
+    let access = AccessControl::new(access, Arc::new(RealNet), exec.clone());
     let host = Host::new(HostOptions {
         shards: PathBuf::from("/shards"),
         timing: Timing::default(),
@@ -267,6 +271,7 @@ async fn start(map: v1::ShardMap) -> (Controller, Arc<FakePeers>) {
         loads: Loads::new(),
         disk_space: Arc::new(|| None),
         disk_reserve: 0,
+        access,
     };
     let create = create_command(&map.shards[0], &map.shards[0].replicas[0], true);
     controller.create_replica(create).await.expect("a new replica");
