@@ -9,6 +9,7 @@ mod reshape_progress;
 mod operations;
 mod reshape;
 mod replicas;
+pub mod access;
 
 use std::sync::Arc;
 use std::time::Duration;

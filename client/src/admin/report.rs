@@ -18,6 +18,8 @@ pub struct NodeReport {
     pub status: NodeStatus,
     /// Detected problems. Empty for healthy nodes and for nodes of version 0.1.
     pub problems: Vec<NodeProblem>,
+    /// What needs attention but harms no request yet, such as a credential that expires soon.
+    pub warnings: Vec<NodeProblem>,
 }
 
 /// A problem that keeps a node from working properly.
@@ -51,6 +53,7 @@ impl Admin {
             });
         let mut status = status.await?;
         let problems = std::mem::take(&mut status.problems);
+        let warnings = std::mem::take(&mut status.warnings);
         let problem = |problem: v1::NodeProblem| NodeProblem {
             name: problem.name,
             detail: problem.detail,
@@ -60,6 +63,7 @@ impl Admin {
         Ok(NodeReport {
             status: NodeStatus::from_wire(status),
             problems: problems.into_iter().map(problem).collect(),
+            warnings: warnings.into_iter().map(problem).collect(),
         })
     }
 }
