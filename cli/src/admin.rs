@@ -18,6 +18,7 @@ pub mod ring;
 pub mod shard;
 mod node_lifecycle;
 pub mod node;
+mod warnings;
 pub mod cluster;
 pub mod keyspace;
 pub mod config;

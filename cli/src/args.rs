@@ -11,8 +11,13 @@ mod values;
 mod data;
 mod files;
 mod cluster;
+mod access;
 pub mod tips;
 
+pub use crate::options::{ColorMode, Format, Global, parse_duration};
+pub use access::{
+    Access, Amounts, Audited, Cert, Erase, Explain, GrantScope, Issuer, IssuerArgs, Limit, Token,
+};
 pub use cluster::{
     Apply, BalancerArgs, Node, Operation, OperationArg, Rebalance, Replica, Shard, SplitBy, Switch,
     parse_operation,
@@ -22,7 +27,7 @@ pub use data::{
     parse_increment,
 };
 pub use files::{Column, Export, Import, RecordFormat, Table};
-pub use values::{Encoding, parse_duration, parse_entity, parse_node, parse_shard};
+pub use values::{Encoding, parse_entity, parse_node, parse_shard};
 
 /// The command line.
 #[derive(Debug, Parser)]
@@ -44,59 +49,6 @@ pub struct Cli {
     /// The command to run.
     #[command(subcommand)]
     pub command: Command,
-}
-
-/// Options shared by all commands.
-#[derive(Clone, Debug, Default, Args)]
-#[command(next_help_heading = "Global options")]
-pub struct Global {
-    /// Nodes to connect to, as comma-separated host:port [env: CORACLE_ENDPOINTS]
-    #[arg(long, global = true, value_name = "A,B", value_delimiter = ',')]
-    pub endpoints: Vec<String>,
-    /// Cluster to connect to, from `coracle context ls` [env: CORACLE_CONTEXT]
-    #[arg(long, global = true, value_name = "NAME", conflicts_with = "endpoints")]
-    pub context: Option<String>,
-    /// Timeout of a request, including retries (default 10s)
-    #[arg(long, global = true, value_name = "TIME", value_parser = parse_duration)]
-    pub timeout: Option<Duration>,
-    /// Output format
-    #[arg(short, long, global = true, value_name = "FORMAT", default_value = "table")]
-    pub output: Format,
-    /// Omit table headers
-    #[arg(long, global = true)]
-    pub no_headers: bool,
-    /// When to use colours (NO_COLOR is honoured)
-    #[arg(long, global = true, value_name = "WHEN", default_value = "auto")]
-    pub color: ColorMode,
-    /// Show error details
-    #[arg(short, long, global = true)]
-    pub verbose: bool,
-}
-
-/// Output format.
-#[derive(Clone, Copy, Debug, Default, Eq, PartialEq, ValueEnum)]
-pub enum Format {
-    /// Human-readable text.
-    #[default]
-    Table,
-    /// Human-readable text with more columns.
-    Wide,
-    /// One JSON document.
-    Json,
-    /// One JSON value per line.
-    Jsonl,
-}
-
-/// When to use colours.
-#[derive(Clone, Copy, Debug, Default, Eq, PartialEq, ValueEnum)]
-pub enum ColorMode {
-    /// Only on a terminal.
-    #[default]
-    Auto,
-    /// Even when piped.
-    Always,
-    /// No colours.
-    Never,
 }
 
 /// The commands.
@@ -179,6 +131,7 @@ pub enum Command {
     /// Run a node
     #[command(after_help = "Examples:\n  \
          coracle server --data-dir /var/lib/coracle --join n1:7500,n2:7500,n3:7500\n  \
+         coracle server --credentials node.pem --listen 10.0.0.1:7400 --join n1:7500\n  \
          coracle server --config /etc/coracle.toml --set \
          raft.heartbeat_interval=50ms\n\ncoracle config init lists all settings. After first \
          starting all nodes, run coracle init.")]
@@ -213,6 +166,28 @@ pub enum Command {
     /// Create, change and delete keyspaces
     #[command(subcommand)]
     Keyspace(Keyspace),
+    /// Create, rotate and revoke certificates
+    #[command(subcommand)]
+    Cert(Cert),
+    /// Manage grants, tokens, JWT issuers and auditing
+    #[command(subcommand)]
+    Access(Access),
+    /// Manage rate limits and quotas
+    #[command(subcommand)]
+    Limit(Limit),
+    /// Show requests by principal, and who still uses plain text or an old CA
+    #[command(after_help = "Examples:\n  \
+        coracle usage\n  \
+        coracle usage -o json\n\nEach node counts since it started. \"Still\" means within the \
+        last 10 minutes.\nExits with code 4 if a node did not report.")]
+    Usage,
+    /// Delete a prefix, record that, and show when its values have left the disks
+    #[command(after_help = "Examples:\n  \
+        coracle erase shop --prefix user/42/\n  \
+        coracle erase shop --prefix user/42/ --yes       for scripts\n  \
+        coracle erase --list\n\nThe record holds only the prefix's length and hash. Exits with \
+        code 4 if the values may stay\nlonger on a node that was not reached.")]
+    Erase(Erase),
     /// Check, show and explain server settings
     #[command(subcommand)]
     Config(Config),
@@ -273,7 +248,14 @@ pub struct Settings {
     /// Failure domain, such as a rack or an availability zone
     #[arg(long)]
     pub zone: Option<String>,
-    /// Allow non-loopback listen addresses although traffic is not encrypted
+    // The next two have the names and types of global options, which they therefore replace.
+    /// This node's certificate, key and CA, from coracle cert new; turns on TLS
+    #[arg(long, value_name = "FILE")]
+    pub credentials: Option<PathBuf>,
+    /// DNS name that marks a node's certificate
+    #[arg(long, value_name = "NAME")]
+    pub node_name: Option<String>,
+    /// Allow plain text on non-loopback addresses, or in addition to TLS
     #[arg(long)]
     pub insecure: bool,
     /// Log format: auto, text or json
@@ -414,7 +396,10 @@ pub enum Context {
         name: String,
     },
     /// Add or replace a context
-    #[command(after_help = "Example:\n  coracle context add prod n1:7400,n2:7400")]
+    #[command(after_help = "Examples:\n  \
+        coracle context add test n1:7400,n2:7400\n  \
+        coracle context add prod n1:7400,n2:7400 --credentials alice.pem\n\nStores --node-name \
+        and the paths in --credentials and --token-file, but no node's certificate.")]
     Add {
         /// Context name
         name: String,
@@ -488,6 +473,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "keyspace",
         ],
     ),
+    ("Security", &["cert", "access", "limit", "usage", "erase"]),
     ("Utility", &["config", "context", "version", "completion", "man", "help"]),
 ];
 

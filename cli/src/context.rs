@@ -1,6 +1,8 @@
 //! Stores named clusters in `contexts.toml`, resolves a command's target cluster, and connects to
 //! it. The `coracle context` command is in `admin::context`.
 
+mod credentials;
+
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{self, OpenOptions};
@@ -9,12 +11,14 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use coracle_client::Client;
+use coracle_client::{Builder, Client};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
 use crate::args::Global;
 use crate::failure::{Exit, Failure, init_command};
+
+pub use credentials::{Auth, Secret, read_bundle, read_file};
 
 /// Default client address of a server.
 const ENDPOINT_DEFAULT: &str = "127.0.0.1:7400";
@@ -57,6 +61,23 @@ pub struct ContextEntry {
     /// Default keyspace for commands.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keyspace: Option<String>,
+    /// Absolute path of the credentials file or directory.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub credentials: Option<PathBuf>,
+    /// Absolute path of the file with the token.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub token_file: Option<PathBuf>,
+    /// The DNS name in the nodes' certificates, if it is not the default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub node_name: Option<String>,
+}
+
+impl ContextEntry {
+    /// Returns the context's credentials.
+    pub fn auth(&self) -> Auth {
+        let ContextEntry { credentials, token_file, node_name, .. } = self.clone();
+        Auth { credentials, token_file, node_name, ..Auth::default() }
+    }
 }
 
 /// The cluster that a command connects to.
@@ -70,15 +91,19 @@ pub struct Target {
     pub context: Option<String>,
     /// The flag, variable or default that selected the target, for display.
     pub origin: String,
+    /// The credentials to connect with.
+    pub auth: Auth,
 }
 
-/// The environment variables that select a cluster.
+/// The environment variables that select a cluster and credentials.
 #[derive(Clone, Debug, Default)]
 pub struct EnvVars {
     /// `CORACLE_ENDPOINTS`.
     pub endpoints: Option<String>,
     /// `CORACLE_CONTEXT`.
     pub context: Option<String>,
+    /// `CORACLE_CREDENTIALS`, `CORACLE_TOKEN_FILE` and `CORACLE_TOKEN`.
+    pub auth: Auth,
     /// `XDG_CONFIG_HOME`.
     pub config_home: Option<OsString>,
     /// `HOME`.
@@ -93,6 +118,13 @@ impl EnvVars {
         EnvVars {
             endpoints: text("CORACLE_ENDPOINTS"),
             context: text("CORACLE_CONTEXT"),
+            auth: Auth {
+                credentials: os("CORACLE_CREDENTIALS").map(PathBuf::from),
+                token_file: os("CORACLE_TOKEN_FILE").map(PathBuf::from),
+                // A damaged token must be refused, not ignored in favour of a certificate.
+                token: os("CORACLE_TOKEN").map(|token| Secret(token.to_string_lossy().into())),
+                ..Auth::default()
+            },
             config_home: os("XDG_CONFIG_HOME"),
             home: os("HOME"),
         }
@@ -143,7 +175,7 @@ impl Contexts {
         })
     }
 
-    /// Replaces the file atomically. Only the owner can read it, because it will hold tokens.
+    /// Replaces the file atomically. Only the owner can read it.
     pub fn save(&self, path: &Path) -> Result<(), Failure> {
         let text = toml::to_string(self).map_err(|error| {
             Failure::failed(format!("cannot write {}: {error}", path.display()))
@@ -181,13 +213,20 @@ impl Contexts {
     }
 }
 
-/// Resolves the target cluster. Precedence: flags, environment, current context, localhost.
+/// Resolves the target cluster and the credentials for it.
 pub fn resolve(global: &Global, env: &EnvVars) -> Result<Target, Failure> {
+    let target = resolve_cluster(global, env)?;
+    Ok(Target { auth: Auth::select(global, &env.auth, target.auth)?, ..target })
+}
+
+/// Resolves the target cluster. Precedence: flags, environment, current context, localhost.
+fn resolve_cluster(global: &Global, env: &EnvVars) -> Result<Target, Failure> {
     let direct = |endpoints: Vec<String>, origin: &str| Target {
         endpoints,
         keyspace: None,
         context: None,
         origin: origin.to_owned(),
+        auth: Auth::default(),
     };
     if !global.endpoints.is_empty() {
         return Ok(direct(addresses(&global.endpoints, ENDPOINTS_FLAG)?, ENDPOINTS_FLAG));
@@ -248,6 +287,7 @@ fn context_target(name: &str, origin: &str, contexts: &Contexts) -> Result<Targe
         keyspace: entry.keyspace.clone(),
         context: Some(name.to_owned()),
         origin: origin.to_owned(),
+        auth: entry.auth(),
     })
 }
 
@@ -264,14 +304,21 @@ impl Target {
         }
     }
 
-    /// Creates a client that connects on first use, for a cluster that may not be bootstrapped yet.
-    pub fn client_lazy(&self, global: &Global) -> Result<Client, Failure> {
+    fn builder(&self) -> Result<Builder, Failure> {
         let builder = Client::builder()
             .seeds(self.endpoints.iter().cloned())
-            .name(concat!("coracle-cli/", env!("CARGO_PKG_VERSION")))
-            .operation_timeout(global.timeout.unwrap_or(TIMEOUT_DEFAULT));
+            .name(concat!("coracle-cli/", env!("CARGO_PKG_VERSION")));
+        self.auth.apply(builder)
+    }
+
+    /// Creates a client that connects on first use, for a cluster that may not be bootstrapped yet.
+    pub fn client_lazy(&self, global: &Global) -> Result<Client, Failure> {
+        let builder = self.builder()?.operation_timeout(global.timeout.unwrap_or(TIMEOUT_DEFAULT));
         builder.connect_lazy().map_err(|error| {
-            let next = format!("use addresses like 127.0.0.1:7400; got: {}", self.describe());
+            let mut next = format!("use addresses like 127.0.0.1:7400; got: {}", self.describe());
+            if let Some(auth) = self.auth.describe() {
+                next = format!("check the credentials ({auth}), and {next}");
+            }
             Failure::usage(error.to_string()).next(next)
         })
     }
@@ -279,9 +326,7 @@ impl Target {
     /// Connects to a bootstrapped cluster. Fails quickly if no node responds.
     pub async fn client(&self, global: &Global) -> Result<Client, Failure> {
         let timeout = global.timeout.unwrap_or(TIMEOUT_DEFAULT);
-        let probe = Client::builder()
-            .seeds(self.endpoints.iter().cloned())
-            .operation_timeout(timeout.min(CONNECT_TIMEOUT));
+        let probe = self.builder()?.operation_timeout(timeout.min(CONNECT_TIMEOUT));
         // A client has one timeout for all requests, so the connection probe needs a separate
         // client.
         let client = self.client_lazy(global)?;
@@ -315,7 +360,7 @@ impl Target {
     }
 
     fn with_unreachable_hint(&self, failure: Failure) -> Failure {
-        failure.next(match (&self.context, self.origin.as_str()) {
+        let next = match (&self.context, self.origin.as_str()) {
             // A demo that was killed could not remove its context.
             (Some(name), _) if name.starts_with("demo") => {
                 format!(
@@ -332,6 +377,10 @@ impl Target {
                 self.origin
             ),
             (None, _) => "start a cluster with coracle demo, or pass --endpoints".to_owned(),
+        };
+        failure.next(match self.auth.describe() {
+            Some(auth) => format!("this command uses {auth}, never plain text; {next}"),
+            None => next,
         })
     }
 }
@@ -350,7 +399,7 @@ mod tests {
     use super::*;
 
     fn entry(endpoint: &str) -> ContextEntry {
-        ContextEntry { endpoints: vec![endpoint.to_owned()], keyspace: None }
+        ContextEntry { endpoints: vec![endpoint.to_owned()], ..ContextEntry::default() }
     }
 
     fn environment(home: &Path) -> EnvVars {
@@ -458,6 +507,7 @@ mod tests {
                 keyspace: None,
                 context: context.map(str::to_owned),
                 origin: origin.to_owned(),
+                auth: Auth::default(),
             };
             target.with_unreachable_hint(Failure::new(Exit::Unreachable, "")).next.unwrap()
         };

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use coracle_client::{DeleteProgress, Error, Keyspace};
+use coracle_client::{Client, DeleteProgress, Error, Keyspace};
 use futures_util::TryStreamExt;
 use serde::{Deserialize, Serialize};
 
@@ -41,15 +41,19 @@ struct DeleteState {
     done: bool,
 }
 
+/// The result of a completed deletion.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Summary {
+pub(crate) struct Summary {
     keyspace: String,
     deleted: u64,
     /// Whether the count may be too low: responses were lost, or an earlier run ended before saving
     /// its progress.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     may_be_more: bool,
+    /// The part of `deleted` that earlier runs deleted.
+    #[serde(skip)]
+    deleted_earlier: u64,
     version: String,
 }
 
@@ -84,28 +88,52 @@ pub async fn run(delete: DeleteRange, global: &Global, output: &Output) -> Resul
         prompt::confirm_keyspace(&name, &what, next, output).await?;
     }
     let client = target.client(global).await?;
-    let origin = match &delete.resume {
-        Some(_) => state::origin(&client, &name).await?,
-        None => String::new(),
-    };
-    let fresh = DeleteState::new(&name, origin, &prefix, &start, end.as_ref());
-    let initial = load_state(fresh, delete.resume.as_deref())?;
     let range = Range { keyspace: client.keyspace(name), prefix, start, end };
     if delete.dry_run {
         return range.count(output).await;
     }
+    let summary = delete_keys(&client, &range, delete.atomic, delete.resume, output).await?;
+    output.item("DeletedRange", &summary, || summary.text())
+}
+
+/// Deletes the keys with a prefix in steps, showing progress.
+pub(crate) async fn delete_prefix(
+    client: &Client,
+    keyspace: &str,
+    prefix: Bytes,
+    state_file: Option<PathBuf>,
+    output: &Output,
+) -> Result<Summary, Failure> {
+    let range =
+        Range { keyspace: client.keyspace(keyspace), prefix, start: Bytes::new(), end: None };
+    delete_keys(client, &range, false, state_file, output).await
+}
+
+async fn delete_keys(
+    client: &Client,
+    range: &Range,
+    atomic: bool,
+    state_file: Option<PathBuf>,
+    output: &Output,
+) -> Result<Summary, Failure> {
+    let name = range.keyspace.name();
+    let origin = match &state_file {
+        Some(_) => state::origin(client, name).await?,
+        None => String::new(),
+    };
+    let fresh = DeleteState::new(name, origin, &range.prefix, &range.start, range.end.as_ref());
+    let initial = load_state(fresh, state_file.as_deref())?;
     let mut progress = output.progress();
     let (deleted_earlier, is_resumed) = (initial.deleted, !initial.resume_token.is_empty());
-    let mut run =
-        DeleteRun { deleted_earlier, progress: initial, state_file: delete.resume, saved_at: None };
-    let mut steps = range.call(&run.progress, delete.atomic)?.stream();
+    let mut run = DeleteRun { deleted_earlier, progress: initial, state_file, saved_at: None };
+    let mut steps = range.call(&run.progress, atomic)?.stream();
     loop {
         match steps.try_next().await {
             Ok(Some(step)) => run.record_step(step)?,
             Ok(None) => break,
             Err(error) => {
                 run.save()?;
-                return Err(run.failure(&error, delete.atomic));
+                return Err(run.failure(&error, atomic));
             }
         }
         let deleted = run.progress.deleted;
@@ -115,18 +143,17 @@ pub async fn run(delete: DeleteRange, global: &Global, output: &Output) -> Resul
     drop(progress);
     let DeleteState { keyspace, deleted, version, .. } = run.progress;
     let may_be_more = is_resumed || steps.may_be_more();
-    let summary = Summary { keyspace, deleted, may_be_more, version };
-    output.item("DeletedRange", &summary, || summary.text(deleted_earlier))
+    Ok(Summary { keyspace, deleted, may_be_more, deleted_earlier, version })
 }
 
 impl Summary {
-    /// Formats the summary. `deleted_earlier` is the number of keys deleted by earlier runs.
-    fn text(&self, deleted_earlier: u64) -> String {
+    /// Formats the summary.
+    pub(crate) fn text(&self) -> String {
         let at_least = if self.may_be_more { "at least " } else { "" };
         let (keyspace, deleted) = (&self.keyspace, count_of(self.deleted, "key"));
         let mut text = format!("{at_least}{deleted} of keyspace {keyspace} deleted");
-        if deleted_earlier > 0 {
-            text.push_str(&format!(", {} of them by earlier runs", count(deleted_earlier)));
+        if self.deleted_earlier > 0 {
+            text.push_str(&format!(", {} of them by earlier runs", count(self.deleted_earlier)));
         }
         text
     }
@@ -316,11 +343,12 @@ mod tests {
     fn a_count_that_may_be_too_low_says_so() {
         let summary = |may_be_more| {
             let (keyspace, version) = ("default".to_owned(), "7".to_owned());
-            Summary { keyspace, deleted: 3, may_be_more, version }
+            let deleted_earlier = if may_be_more { 2 } else { 0 };
+            Summary { keyspace, deleted: 3, may_be_more, deleted_earlier, version }
         };
-        assert_eq!(summary(false).text(0), "3 keys of keyspace default deleted");
+        assert_eq!(summary(false).text(), "3 keys of keyspace default deleted");
         let resumed = "at least 3 keys of keyspace default deleted, 2 of them by earlier runs";
-        assert_eq!(summary(true).text(2), resumed);
+        assert_eq!(summary(true).text(), resumed);
         let json = |may_be_more| serde_json::to_value(summary(may_be_more)).unwrap();
         assert_eq!(
             (json(true)["mayBeMore"].as_bool(), json(false).get("mayBeMore")),

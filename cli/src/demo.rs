@@ -190,7 +190,7 @@ fn second_terminal(
 
 async fn write_context(cluster: &LocalCluster, screen: &Screen<'_>) -> Option<ContextGuard> {
     let endpoints: Vec<String> = cluster.nodes().iter().map(Node::address).collect();
-    let entry = ContextEntry { endpoints: endpoints.clone(), keyspace: None };
+    let entry = ContextEntry { endpoints: endpoints.clone(), ..ContextEntry::default() };
     let written = async {
         let path = EnvVars::read().path()?;
         let mut contexts = Contexts::load(&path)?;
@@ -425,7 +425,8 @@ mod tests {
 
     #[test]
     fn a_demo_leaves_the_current_context_alone() {
-        let entry = ContextEntry { endpoints: vec!["127.0.0.1:1".to_owned()], keyspace: None };
+        let entry =
+            ContextEntry { endpoints: vec!["127.0.0.1:1".to_owned()], ..ContextEntry::default() };
         let mut contexts = Contexts::default();
         add_context(&mut contexts, "demo", &entry);
         assert_eq!(contexts.current.as_deref(), Some("demo"), "no other context was current");

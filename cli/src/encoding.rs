@@ -39,10 +39,16 @@ impl Text {
 pub fn encode(encoding: Encoding, bytes: &[u8]) -> Vec<u8> {
     match encoding {
         Encoding::Utf8 => bytes.to_vec(),
-        Encoding::Hex => bytes.iter().flat_map(|byte| format!("{byte:02x}").into_bytes()).collect(),
+        Encoding::Hex => hex(bytes).into_bytes(),
         Encoding::Base64 => STANDARD.encode(bytes).into_bytes(),
         Encoding::Escape => escape(bytes).into_bytes(),
     }
+}
+
+/// Formats bytes as two hex digits each.
+pub fn hex(bytes: &[u8]) -> String {
+    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 0xf]);
+    digits.map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)])).collect()
 }
 
 /// Decodes a command line argument.

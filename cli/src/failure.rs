@@ -3,6 +3,8 @@
 
 use coracle_client::{Error, ErrorKind, Outcome, ShardId};
 
+use crate::quote::printable;
+
 /// Process exit codes. Scripts rely on the numbers, so they never change.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Exit {
@@ -20,11 +22,11 @@ pub enum Exit {
     Unreachable = 5,
     /// A write may or may not have been applied.
     Unknown = 6,
-    /// The request is not allowed.
+    /// The credential is not accepted, or the request is not allowed.
     Denied = 7,
     /// A condition failed, or the state changed concurrently.
     Precondition = 8,
-    /// A quota is exceeded, the cluster is overloaded, or a disk is full.
+    /// A quota or rate limit is exceeded, the cluster is overloaded, or a disk is full.
     Overloaded = 9,
     /// The plan contains changes. Only with `--exit-code`.
     Changes = 10,
@@ -82,7 +84,8 @@ impl Failure {
 
     /// Creates an error for a failed request to the cluster.
     pub fn call(what: impl std::fmt::Display, error: &Error) -> Failure {
-        let mut failure = Failure::new(exit_of(error), format!("cannot {what}: {error}"));
+        let text = printable(&format!("cannot {what}: {error}"));
+        let mut failure = Failure::new(exit_of(error), text);
         failure.next = hint_for(error).map(str::to_owned);
         failure.details = Some(details_of(error));
         failure.shard = error.shard();
@@ -91,7 +94,7 @@ impl Failure {
 
     /// Creates an error for a failed admin change.
     pub fn change(what: impl std::fmt::Display, error: &Error) -> Failure {
-        let text = format!("cannot {what}: {}", error.display_as_change());
+        let text = printable(&format!("cannot {what}: {}", error.display_as_change()));
         Failure { what: text, ..Failure::call(what, error) }
     }
 }
@@ -112,9 +115,12 @@ pub fn exit_of(error: &Error) -> Exit {
         ErrorKind::Unavailable | ErrorKind::TimedOut | ErrorKind::NotInitialized => {
             Exit::Unreachable
         }
-        ErrorKind::NotAllowed => Exit::Denied,
+        ErrorKind::NotAllowed | ErrorKind::Unauthenticated => Exit::Denied,
         ErrorKind::Conflict | ErrorKind::VersionGone => Exit::Precondition,
-        ErrorKind::Overloaded | ErrorKind::DiskFull => Exit::Overloaded,
+        ErrorKind::Overloaded
+        | ErrorKind::DiskFull
+        | ErrorKind::RateLimited
+        | ErrorKind::QuotaExceeded => Exit::Overloaded,
         // A missing keyspace does not map to `NotFound`, which is reserved for missing keys.
         _ => Exit::Failed,
     }
@@ -139,6 +145,10 @@ fn hint_for(error: &Error) -> Option<&'static str> {
             "coracle status shows which nodes are reachable; raise --timeout to wait longer"
         }
         (_, ErrorKind::Overloaded) => "retry later, or with lower concurrency",
+        (_, ErrorKind::RateLimited) => "retry at a lower rate; coracle limit ls shows the limits",
+        (_, ErrorKind::QuotaExceeded) => "delete keys, or raise the quota: see coracle limit ls",
+        // The message ends with the remedy.
+        (_, ErrorKind::Unauthenticated) => "coracle context show names the credentials in use",
         (_, ErrorKind::DiskFull) => {
             "coracle status shows the node: free disk space there, or add a node"
         }

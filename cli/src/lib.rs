@@ -1,10 +1,13 @@
 //! Lists the CLI's modules in dependency order.
 #![doc = include_str!("../README.md")]
 
-pub mod args;
+pub mod quote;
+pub mod options;
 pub mod failure;
-pub mod encoding;
 pub mod output;
+pub mod cert;
+pub mod args;
+pub mod encoding;
 pub mod watch;
 pub mod notify;
 mod log_throttle;
@@ -17,4 +20,5 @@ pub mod import;
 pub mod export;
 pub mod delete_range;
 pub mod admin;
+pub mod access;
 pub mod demo;

@@ -5,11 +5,10 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::FromArgMatches;
-use coracle_cli::admin;
-use coracle_cli::args::{Cli, Command, Global, Node, Operation, command, tips};
+use coracle_cli::args::{Cert, Cli, Command, Global, Node, Operation, command, tips};
 use coracle_cli::failure::{Exit, Failure};
 use coracle_cli::output::Output;
-use coracle_cli::{data, delete_range, demo, export, import, server, watch};
+use coracle_cli::{access, admin, cert, data, delete_range, demo, export, import, server, watch};
 
 /// Maximum wait for remaining tasks at exit. Terminal reads never finish, and the command has
 /// already awaited everything important.
@@ -108,6 +107,14 @@ async fn dispatch(cli: Cli, output: &Output) -> Result<(), Failure> {
         Command::Keyspace(keyspace) => {
             interruptible(admin::keyspace::run(keyspace, &global, output)).await
         }
+        Command::Cert(Cert::Local(command)) => cert::run(command, output),
+        Command::Cert(Cert::Revoke { file }) => {
+            interruptible(access::revoke::run(&file, &global, output)).await
+        }
+        Command::Access(command) => interruptible(access::run(command, &global, output)).await,
+        Command::Limit(limit) => interruptible(access::limit::run(limit, &global, output)).await,
+        Command::Usage => interruptible(access::usage::run(&global, output)).await,
+        Command::Erase(erase) => interruptible(access::erase::run(erase, &global, output)).await,
         Command::Config(config) => admin::config::run(config, output),
         Command::Context(context) => admin::context::run(context, &global, output),
         Command::Version => admin::pages::version(output),

@@ -14,10 +14,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use serde::Serialize;
 
-use crate::args::{ColorMode, Format, Global};
 use crate::failure::Failure;
+use crate::options::{ColorMode, Format, Global};
 
-pub use human::{bytes, count, count_of, duration, latency, plural};
+pub use human::{DAY_MS, bytes, count, count_of, date, duration, latency, plural};
 pub use progress::Progress;
 pub use table::{Column, render};
 
@@ -230,8 +230,21 @@ fn is_dumb() -> bool {
 }
 
 fn json<T: Serialize + ?Sized>(item: &T) -> Result<String, Failure> {
-    serde_json::to_string(item)
-        .map_err(|error| Failure::failed(format!("cannot write the result as JSON: {error}")))
+    let text = serde_json::to_string(item)
+        .map_err(|error| Failure::failed(format!("cannot write the result as JSON: {error}")))?;
+    // JSON allows the control characters U+0080 to U+009F in strings, but terminals obey them. In
+    // UTF-8 they all start with this byte.
+    if !text.as_bytes().contains(&0xc2) {
+        return Ok(text);
+    }
+    let mut escaped = String::with_capacity(text.len());
+    for char in text.chars() {
+        match char.is_control() {
+            true => escaped.push_str(&format!("\\u{:04x}", u32::from(char))),
+            false => escaped.push(char),
+        }
+    }
+    Ok(escaped)
 }
 
 fn checked(written: io::Result<()>) -> Result<(), Failure> {
@@ -239,4 +252,14 @@ fn checked(written: io::Result<()>) -> Result<(), Failure> {
         io::ErrorKind::BrokenPipe => Failure::pipe_closed(),
         _ => Failure::failed(format!("cannot write to standard output: {error}")),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn json_contains_no_control_characters() {
+        assert_eq!(json("\x1b\u{9b}§").unwrap(), r#""\u001b\u009b§""#);
+    }
 }

@@ -6,6 +6,7 @@ use std::io::IsTerminal;
 use std::path::Path;
 use std::time::Duration;
 
+use coracle_proto::credentials::NODE_NAME;
 use coracle_server::RunningNode;
 use coracle_server::config::{Config, Flag, LogFormat, SourceFile, Sources, split_set};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -18,6 +19,7 @@ use crate::failure::{Exit, Failure, init_command};
 use crate::log_throttle::LogThrottle;
 use crate::notify::Notifier;
 use crate::output::Output;
+use crate::quote::shell_word;
 
 mod seeds;
 
@@ -49,6 +51,7 @@ pub async fn run(server: Server, output: &Output) -> Result<(), Failure> {
     // The file is written when the node joins a cluster.
     let identity = config.node.data_dir.join("IDENTITY");
     let is_member = identity.exists();
+    let tls_flags = tls_flags(&config);
     let node = tokio::select! {
         node = coracle_server::run(config) => node.map_err(|error| {
             Failure::failed(format!("cannot start the node: {error}"))
@@ -59,7 +62,8 @@ pub async fn run(server: Server, output: &Output) -> Result<(), Failure> {
         () = orphaned(server.exit_with_parent) => return Ok(()),
     };
     let addresses = node.addresses();
-    let init_hint = (!is_member).then(|| init_hint(&addresses.client, &addresses.peer, &join));
+    let init_hint =
+        (!is_member).then(|| init_hint(&addresses.client, &addresses.peer, &join, &tls_flags));
     match logs_json {
         // Plain text lines would break a JSON log parser.
         true => {
@@ -191,6 +195,7 @@ fn read(path: &Path) -> Result<SourceFile, Failure> {
 }
 
 fn flags(settings: &Settings) -> Vec<Flag> {
+    let credentials = settings.credentials.as_ref().map(|path| path.display().to_string());
     let named = [
         ("--data-dir", "node.data_dir", &settings.data_dir),
         ("--zone", "node.zone", &settings.zone),
@@ -200,6 +205,8 @@ fn flags(settings: &Settings) -> Vec<Flag> {
         ("--advertise", "listen.advertise_client", &settings.advertise),
         ("--peer-advertise", "listen.advertise_peer", &settings.peer_advertise),
         ("--join", "cluster.join", &settings.join),
+        ("--credentials", "tls.credentials", &credentials),
+        ("--node-name", "tls.node_name", &settings.node_name),
         ("--log-format", "observability.log_format", &settings.log_format),
         ("--log", "observability.log_filter", &settings.log),
     ];
@@ -235,14 +242,24 @@ fn start_logs(config: &Config) -> Result<(LogThrottle, bool), Failure> {
     Ok((throttle, json))
 }
 
+/// Returns the flags that a command on this machine needs to reach the node, each after a space.
+fn tls_flags(config: &Config) -> String {
+    let Some(path) = &config.tls.credentials else { return String::new() };
+    let credentials = format!(" --credentials {}", shell_word(&path.display().to_string()));
+    match config.tls.node_name.as_str() {
+        NODE_NAME => credentials,
+        name => format!("{credentials} --node-name {}", shell_word(name)),
+    }
+}
+
 /// Returns bootstrap instructions for a node that has never been in a cluster. `client` and `peer`
 /// are its addresses.
-fn init_hint(client: &str, peer: &str, join: &BTreeSet<String>) -> String {
+fn init_hint(client: &str, peer: &str, join: &BTreeSet<String>, tls_flags: &str) -> String {
     if join.is_empty() {
         let init = init_command("1", client);
         return format!(
             "  no cluster yet: this node waits for coracle init\n  \
-             single node:    {init}\n  \
+             single node:    {init}{tls_flags}\n  \
              several nodes:  start the others with --join {peer}, then init with the node \
              count"
         );
@@ -255,7 +272,7 @@ fn init_hint(client: &str, peer: &str, join: &BTreeSet<String>) -> String {
     format!(
         "  no cluster yet: if one runs at the --join addresses, this node joins it \
          automatically\n  \
-         otherwise:      start all nodes, then run once: {}",
+         otherwise:      start all nodes, then run once: {}{tls_flags}",
         init_command(&nodes, client)
     )
 }
@@ -275,7 +292,10 @@ fn banner(config: &Config, settings: &str) -> String {
         text.push_str("  IN MEMORY: all data is lost when this process exits\n");
     }
     if config.listen.insecure {
-        text.push_str("  INSECURE: no encryption and no authentication\n");
+        text.push_str(match config.tls.credentials {
+            Some(_) => "  INSECURE: plain text without authentication is accepted besides TLS\n",
+            None => "  INSECURE: no encryption and no authentication\n",
+        });
     }
     text
 }
@@ -288,7 +308,7 @@ mod tests {
     fn a_first_start_names_the_command_that_comes_next() {
         let hint = |join: &[&str]| {
             let join = join.iter().map(|text| (*text).to_owned()).collect();
-            init_hint("n1:7400", "n1:7500", &join)
+            init_hint("n1:7400", "n1:7500", &join, "")
         };
         let alone = hint(&[]);
         assert!(alone.contains("coracle init --nodes 1 --endpoints n1:7400"), "{alone}");
@@ -297,5 +317,7 @@ mod tests {
         assert!(all.ends_with("coracle init --nodes 3 --endpoints n1:7400"), "{all}");
         // The total number of nodes is unknown.
         assert!(hint(&["n2:7500"]).contains("--nodes N "));
+        let tls = init_hint("n1:7400", "n1:7500", &BTreeSet::new(), " --credentials node.pem");
+        assert!(tls.contains("--endpoints n1:7400 --credentials node.pem\n"), "{tls}");
     }
 }

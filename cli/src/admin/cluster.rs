@@ -10,12 +10,14 @@ use crate::args::{self, Global};
 use crate::context::{EnvVars, TIMEOUT_DEFAULT, Target, resolve};
 use crate::failure::{Exit, Failure, init_command};
 use crate::output::{Output, bytes, count_of, plural};
+use crate::quote::printable;
 
 use super::client;
 use super::cluster_state::{ClusterState, STATUS_TIMEOUT};
 use super::health::{Health, silent};
 use super::operation::{OperationView, view as operation_view};
 use super::progress::{now_ms, progress};
+use super::warnings::{self, Warning};
 
 /// Delay between attempts to reach a server that is starting.
 const CONNECT_BACKOFF: Duration = Duration::from_millis(200);
@@ -82,7 +84,7 @@ pub async fn init(init: args::Init, global: &Global, output: &Output) -> Result<
         Err(error) => return Err(Failure::change("initialize the cluster", &error)),
     };
     for warning in &result.warnings {
-        output.note(&format!("warning: {warning}"));
+        output.note(&format!("warning: {}", printable(warning)));
     }
     let view = InitView {
         cluster_id: result.cluster_id,
@@ -228,6 +230,8 @@ struct StatusView {
     /// Whether automatic balancing is turned off.
     #[serde(skip)]
     is_manual: bool,
+    /// These do not affect the exit code.
+    warnings: Vec<Warning>,
     #[serde(flatten)]
     health: Health,
 }
@@ -235,7 +239,7 @@ struct StatusView {
 /// Prints the cluster's health. Exits with code 4 if there is any problem.
 pub async fn status(global: &Global, output: &Output) -> Result<(), Failure> {
     let (_, client) = client(global).await?;
-    let cluster = ClusterState::fetch(&client).await?;
+    let (cluster, reported) = ClusterState::fetch_with_warnings(&client).await?;
     let health = Health::of(&cluster);
     // This fails without the meta group. The rest of the status is still worth printing.
     let list = tokio::time::timeout(STATUS_TIMEOUT, client.admin().operations()).await;
@@ -271,6 +275,7 @@ pub async fn status(global: &Global, output: &Output) -> Result<(), Failure> {
             .map(|active| active.iter().map(|active| operation_view(active, now)).collect()),
         outlook: notices,
         is_manual: balancing.is_some_and(|balancing| !balancing.automatic),
+        warnings: warnings::merge(reported),
         cluster_id: map.cluster_id,
         map_epoch: map.epoch,
         health,
@@ -330,7 +335,11 @@ fn status_text(view: &StatusView) -> String {
     problems.extend_from_slice(&view.outlook);
     if !problems.is_empty() {
         lines.push(String::new());
-        lines.extend(problems.iter().map(|problem| format!("! {problem}")));
+        lines.extend(problems.iter().map(|problem| format!("! {}", printable(problem))));
+    }
+    if !view.warnings.is_empty() {
+        lines.push(String::new());
+        lines.extend(view.warnings.iter().map(Warning::line));
     }
     lines.join("\n")
 }
@@ -389,6 +398,7 @@ mod tests {
             moving: Vec::new(),
             outlook: vec!["n2 is silent".to_owned()],
             is_manual: false,
+            warnings: Vec::new(),
             health: Health::default(),
         };
         let on = status_text(&view);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use coracle_client::admin::{NodeProblem, NodeStatus};
 use coracle_client::topology::{Node, NodeState, Shard};
-use coracle_client::{Client, ClusterMap, NodeId, ShardId};
+use coracle_client::{Client, ClusterMap, Error, ErrorKind, NodeId, ShardId};
 use futures_util::future::join_all;
 
 use crate::args::Global;
@@ -29,24 +29,46 @@ pub struct ClusterState {
 impl ClusterState {
     /// Queries all nodes concurrently.
     pub async fn fetch(client: &Client) -> Result<ClusterState, Failure> {
+        Ok(ClusterState::fetch_with_warnings(client).await?.0)
+    }
+
+    /// Like `fetch`, and also returns the nodes' warnings. Fails if the caller may query no node,
+    /// which says nothing about the cluster's health.
+    pub async fn fetch_with_warnings(
+        client: &Client,
+    ) -> Result<(ClusterState, Vec<(NodeId, NodeProblem)>), Failure> {
         let admin = client.admin();
         let map = admin.map().await.map_err(|error| Failure::call("read the shard map", &error))?;
         let requests = map.nodes.iter().map(|node| {
             let admin = admin.clone();
             async move {
                 let report = admin.node_report(&node.address);
-                let report = tokio::time::timeout(STATUS_TIMEOUT, report).await.ok()?.ok()?;
-                // Another node may have reused the address of a removed one.
-                (report.status.node.id == node.id).then_some((node.id, report))
+                Some((node.id, tokio::time::timeout(STATUS_TIMEOUT, report).await.ok()?))
             }
         });
         let reports = join_all(requests).await.into_iter().flatten();
-        let (mut nodes, mut problems) = (BTreeMap::new(), Vec::new());
+        let (mut nodes, mut problems, mut warnings) = (BTreeMap::new(), Vec::new(), Vec::new());
+        let mut refusal = None;
         for (node, report) in reports {
-            nodes.insert(node, report.status);
-            problems.extend(report.problems.into_iter().map(|problem| (node, problem)));
+            match report {
+                // Another node may have reused the address of a removed one.
+                Ok(report) if report.status.node.id == node => {
+                    nodes.insert(node, report.status);
+                    problems.extend(report.problems.into_iter().map(|problem| (node, problem)));
+                    warnings.extend(report.warnings.into_iter().map(|warning| (node, warning)));
+                }
+                Err(error) if is_refusal(&error) => {
+                    let detail = format!("counted as unreachable, but refused the caller: {error}");
+                    warnings.push((node, NodeProblem::new("refused", detail, "")));
+                    refusal = Some(error);
+                }
+                Ok(_) | Err(_) => {}
+            }
         }
-        Ok(ClusterState { map, nodes, problems })
+        match refusal.filter(|_| nodes.is_empty()) {
+            Some(error) => Err(Failure::call("read the status of the nodes", &error)),
+            None => Ok((ClusterState { map, nodes, problems }, warnings)),
+        }
     }
 
     /// Returns a node's state according to the map and its own report, ignoring reachability.
@@ -71,6 +93,10 @@ impl ClusterState {
         let (_, client) = client(global).await?;
         ClusterState::fetch(&client).await
     }
+}
+
+fn is_refusal(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::NotAllowed | ErrorKind::Unauthenticated)
 }
 
 /// Returns the nodes that host a shard's voters.

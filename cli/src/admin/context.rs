@@ -1,10 +1,12 @@
 //! Implements `coracle context`, which manages named clusters. `crate::context` reads and writes
 //! the file.
 
+use std::path::Path;
+
 use serde::Serialize;
 
 use crate::args::{Context, Global};
-use crate::context::{ContextEntry, Contexts, EnvVars, addresses, resolve};
+use crate::context::{Auth, ContextEntry, Contexts, EnvVars, addresses, resolve};
 use crate::failure::Failure;
 use crate::output::{Column, Output};
 
@@ -15,6 +17,8 @@ struct ContextView {
     endpoints: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     keyspace: Option<String>,
+    #[serde(flatten)]
+    auth: Auth,
 }
 
 #[derive(Serialize)]
@@ -25,6 +29,8 @@ struct TargetView {
     #[serde(skip_serializing_if = "Option::is_none")]
     keyspace: Option<String>,
     origin: String,
+    #[serde(flatten)]
+    auth: Auth,
 }
 
 const COLUMNS: &[Column<ContextView>] = &[
@@ -34,7 +40,14 @@ const COLUMNS: &[Column<ContextView>] = &[
     Column::text("KEYSPACE", |context| {
         context.keyspace.clone().unwrap_or_else(|| "default".to_owned())
     }),
+    Column::text("CREDENTIALS", |it: &ContextView| path_text(it.auth.credentials.as_deref()))
+        .wide(),
+    Column::text("TOKEN", |it: &ContextView| path_text(it.auth.token_file.as_deref())).wide(),
 ];
+
+fn path_text(path: Option<&Path>) -> String {
+    path.map_or("-".to_owned(), |path| path.display().to_string())
+}
 
 /// Runs a `context` subcommand.
 pub fn run(command: Context, global: &Global, output: &Output) -> Result<(), Failure> {
@@ -55,10 +68,12 @@ pub fn run(command: Context, global: &Global, output: &Output) -> Result<(), Fai
                 endpoints: target.endpoints,
                 keyspace: target.keyspace,
                 origin: target.origin,
+                auth: target.auth,
             };
+            let auth = view.auth.describe().map(|auth| format!("\n{auth}")).unwrap_or_default();
             output.item("Context", &view, || match &view.context {
-                Some(_) => format!("{text}, selected by: {origin}"),
-                None => text,
+                Some(_) => format!("{text}, selected by: {origin}{auth}"),
+                None => format!("{text}{auth}"),
             })
         }
         Context::Use { name } => {
@@ -75,7 +90,9 @@ pub fn run(command: Context, global: &Global, output: &Output) -> Result<(), Fai
         }
         Context::Add { name, nodes, keyspace } => {
             let endpoints = addresses(&nodes, "the command")?;
-            contexts.contexts.insert(name.clone(), ContextEntry { endpoints, keyspace });
+            let Auth { credentials, token_file, node_name, .. } = Auth::to_store(global)?;
+            let entry = ContextEntry { endpoints, keyspace, credentials, token_file, node_name };
+            contexts.contexts.insert(name.clone(), entry);
             let is_first = contexts.current.is_none();
             if is_first {
                 contexts.set_current(&name);
@@ -110,6 +127,7 @@ fn views(contexts: Contexts) -> Vec<ContextView> {
     let view = |(name, entry): (String, ContextEntry)| ContextView {
         current: current.as_deref() == Some(&name),
         name,
+        auth: entry.auth(),
         endpoints: entry.endpoints,
         keyspace: entry.keyspace,
     };

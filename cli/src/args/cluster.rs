@@ -8,7 +8,8 @@ use coracle_client::admin::OperationId;
 use coracle_client::{NodeId, ShardId};
 
 use super::data::Addressing;
-use super::values::{parse_duration, parse_node, parse_shard};
+use super::values::{parse_node, parse_shard, parse_size};
+use crate::options::parse_duration;
 
 /// See [`Command::Node`](super::Command::Node).
 #[derive(Debug, Subcommand)]
@@ -418,23 +419,6 @@ fn parse_position(text: &str) -> Result<u64, String> {
     let is_hex = digits.len() <= 16 && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
     let position = u64::from_str_radix(digits, 16).ok().filter(|_| is_hex);
     position.ok_or_else(|| format!("invalid position {text:?}: use up to 16 hex digits"))
-}
-
-/// Parses a size: `64GiB`, `500MiB`, `1048576`.
-fn parse_size(text: &str) -> Result<u64, String> {
-    let invalid = || format!("invalid size {text:?}: use 64GiB, 500MiB or a number of bytes");
-    let at = text.find(|digit: char| !digit.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(at);
-    let shift = match unit.trim() {
-        "" | "B" => 0,
-        "KiB" => 10,
-        "MiB" => 20,
-        "GiB" => 30,
-        "TiB" => 40,
-        _ => return Err(invalid()),
-    };
-    let bytes = number.parse::<u64>().ok().and_then(|number| number.checked_mul(1 << shift));
-    bytes.filter(|bytes| *bytes > 0).ok_or_else(invalid)
 }
 
 /// Parses a percentage (`5%`, `12.5`) into thousandths.

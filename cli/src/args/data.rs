@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 
-use super::values::{Encoding, parse_duration};
+use super::values::Encoding;
+use crate::options::parse_duration;
 
 /// The keyspace, and the encoding of keys and values.
 #[derive(Clone, Debug, Args)]

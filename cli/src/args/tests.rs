@@ -64,3 +64,46 @@ fn aliases_and_increments_are_parsed() {
     }
     assert!(parse(&["get"]).is_err(), "get requires a key");
 }
+
+fn parse_line(line: &str) -> Result<Cli, clap::Error> {
+    Cli::try_parse_from(["coracle"].into_iter().chain(line.split(' ')))
+}
+
+#[test]
+fn roles_are_split_at_commas() {
+    use coracle_client::admin::access::Role;
+    for flag in ["--from", "--to"] {
+        let cli = parse_line(&format!("access revoke read,write * {flag} cert:a")).unwrap();
+        let Command::Access(Access::Revoke { scope, from }) = cli.command else { panic!() };
+        assert_eq!(scope.roles, [Role::Read, Role::Write]);
+        assert_eq!((scope.keyspace.as_str(), from.as_str()), ("*", "cert:a"));
+    }
+}
+
+#[test]
+fn incomplete_or_conflicting_security_commands_are_rejected() {
+    for (right, wrong) in [
+        ("access grant read a --to b", "access grant reed a --to b"),
+        ("access grant read a --to b --prefix=c", "access grant read a --to b --prefix="),
+        ("access mode", "access mode unknown"),
+        ("access audit a --reads --writes", "access audit a"),
+        ("access audit a --off", "access audit a --off --reads"),
+        ("access token new a --days 1", "access token new a --days 0"),
+        ("limit set a --ops 1 --bytes 1MiB", "limit set a --to b"),
+        ("limit set a -k b --stored 1GiB", "limit set a --stored 1GiB"),
+        ("limit set a -k b --ops 1 --to c", "limit set a -k b --stored 1GiB --to c"),
+        ("erase a --prefix b", "erase a"),
+        ("erase --list", "erase a --list"),
+    ] {
+        assert!(parse_line(right).is_ok(), "{right}");
+        assert!(parse_line(wrong).is_err(), "{wrong}");
+    }
+}
+
+#[test]
+fn a_server_takes_its_credentials_before_or_after_the_command() {
+    for line in ["server --credentials node.pem", "--credentials node.pem server"] {
+        let Command::Server(server) = parse_line(line).unwrap().command else { panic!() };
+        assert_eq!(server.settings.credentials, Some(PathBuf::from("node.pem")), "{line}");
+    }
+}

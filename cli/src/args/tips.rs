@@ -31,6 +31,9 @@ fn tip(kind: ErrorKind, usage: &str, unknown: &str) -> Option<String> {
         (ErrorKind::UnknownArgument, _) if is("put") => {
             "quote arguments that contain spaces: coracle put hello 'big world'".to_owned()
         }
+        (ErrorKind::UnknownArgument, _) if is("access") => {
+            "quote a * so that the shell does not expand it: '*'".to_owned()
+        }
         (ErrorKind::UnknownArgument, _) if is("scan") => {
             format!("to scan by prefix: coracle scan --prefix {unknown}")
         }
@@ -55,6 +58,7 @@ mod tests {
             ("put greeting hello world", "quote arguments"),
             ("scan user/", "--prefix user/"),
             ("keyspace set orders --entity delimiter:/", "cannot be changed"),
+            ("access grant read a.txt b.txt --to anyone", "quote a *"),
             ("keys", "coracle scan --keys-only"),
             ("ttl a", "coracle get KEY -o json"),
         ] {

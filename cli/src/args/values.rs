@@ -1,6 +1,4 @@
-//! Parses the values that several commands take: encodings, durations, ids and entity rules.
-
-use std::time::Duration;
+//! Parses the values that several commands take: encodings, sizes, ids and entity rules.
 
 use clap::ValueEnum;
 use coracle_client::{EntityRule, NodeId, ShardId};
@@ -18,25 +16,21 @@ pub enum Encoding {
     Escape,
 }
 
-/// Parses a number with its unit: `250ms`, `30s`, `5m`, `12h`, `7d`.
-pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    let invalid = || {
-        format!(
-            "invalid duration {text:?}: use a number and a unit, such as 250ms, 30s, 5m, 12h \
-             or 7d"
-        )
-    };
-    let at = text.find(|char: char| !char.is_ascii_digit()).ok_or_else(invalid)?;
-    let number: u64 = text[..at].parse().map_err(|_| invalid())?;
-    let unit_ms: u64 = match &text[at..] {
-        "ms" => 1,
-        "s" => 1_000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        "d" => 86_400_000,
+/// Parses a size: `64GiB`, `500MiB`, `1048576`.
+pub(super) fn parse_size(text: &str) -> Result<u64, String> {
+    let invalid = || format!("invalid size {text:?}: use 64GiB, 500MiB or a number of bytes");
+    let at = text.find(|digit: char| !digit.is_ascii_digit()).unwrap_or(text.len());
+    let (number, unit) = text.split_at(at);
+    let shift = match unit.trim() {
+        "" | "B" => 0,
+        "KiB" => 10,
+        "MiB" => 20,
+        "GiB" => 30,
+        "TiB" => 40,
         _ => return Err(invalid()),
     };
-    number.checked_mul(unit_ms).map(Duration::from_millis).ok_or_else(invalid)
+    let bytes = number.parse::<u64>().ok().and_then(|number| number.checked_mul(1 << shift));
+    bytes.filter(|bytes| *bytes > 0).ok_or_else(invalid)
 }
 
 /// Parses a node id: `n3` or `3`.

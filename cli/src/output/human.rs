@@ -1,6 +1,23 @@
-//! Formats sizes, durations and counts for display. JSON output uses raw numbers.
+//! Formats sizes, durations, dates and counts for display. JSON output uses raw numbers.
 
 use std::time::Duration;
+
+/// Milliseconds per day.
+pub const DAY_MS: u64 = 86_400_000;
+
+/// Formats milliseconds since 1970 as a day in UTC: `2027-01-31`.
+pub fn date(ms: u64) -> String {
+    // Counts from 1 March of year 0, so that a leap day ends its year. The calendar repeats every
+    // 400 years, which have 146,097 days.
+    let days = ms / DAY_MS + 719_468;
+    let (era, day_of_era) = (days / 146_097, days % 146_097);
+    let year = (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
+    let day_of_year = day_of_era - (365 * year + year / 4 - year / 100);
+    let months_since_march = (5 * day_of_year + 2) / 153;
+    let day = day_of_year - (153 * months_since_march + 2) / 5 + 1;
+    let month = (months_since_march + 2) % 12 + 1;
+    format!("{}-{month:02}-{day:02}", era * 400 + year + u64::from(month <= 2))
+}
 
 /// Formats a size: `512 B`, `1.5 KiB`, `23 MiB`.
 pub fn bytes(bytes: u64) -> String {
@@ -68,6 +85,14 @@ pub fn count_of(number: u64, noun: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn formats_dates() {
+        assert_eq!(date(DAY_MS - 1), "1970-01-01");
+        assert_eq!(date(951_782_400_000), "2000-02-29");
+        assert_eq!(date(1_798_761_599_000), "2026-12-31");
+        assert_eq!(date(4_107_542_400_000), "2100-03-01");
+    }
 
     #[test]
     fn formats_sizes_durations_and_counts() {

@@ -1,5 +1,7 @@
 //! Renders borderless tables with aligned columns, upper-case headings and right-aligned numbers.
 
+use crate::quote::printable;
+
 /// A column of a table of `T`.
 pub struct Column<T> {
     /// The heading, in upper case.
@@ -35,13 +37,14 @@ impl<T> Column<T> {
 const GAP: &str = "  ";
 
 /// Renders the table, ending each line with a newline. An empty table has only headings.
+/// Control characters in cells are escaped.
 pub fn render<T>(columns: &[Column<T>], items: &[T], wide: bool, headers: bool) -> String {
     let columns: Vec<&Column<T>> = columns.iter().filter(|column| wide || !column.wide).collect();
     let mut rows: Vec<Vec<String>> = Vec::with_capacity(items.len() + 1);
     if headers {
         rows.push(columns.iter().map(|column| column.title.to_owned()).collect());
     }
-    let cells = |item| columns.iter().map(|column| (column.cell)(item)).collect();
+    let cells = |item| columns.iter().map(|column| printable(&(column.cell)(item))).collect();
     rows.extend(items.iter().map(cells));
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
     let widths: Vec<usize> = (0..columns.len()).map(|column| width(column).unwrap_or(0)).collect();
@@ -75,6 +78,11 @@ mod tests {
         let items = [("a", 5), ("größer", 12_345)];
         let expected = "NAME     SIZE\na           5\ngrößer  12345\n";
         assert_eq!(render(COLUMNS, &items, false, true), expected);
+    }
+
+    #[test]
+    fn cells_cannot_control_the_terminal() {
+        assert_eq!(render(COLUMNS, &[("\x1b", 5)], false, false), "\\u{1b}  5\n");
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use coracle_client::Client;
+use coracle_client::{Client, ErrorKind};
 
 /// Delay before each check. Nodes that were started together are up by the first one.
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -35,7 +35,19 @@ async fn check_address(address: &str) -> Option<String> {
     let client = Client::builder().seeds([address]).connect_lazy().ok()?;
     let admin = client.admin();
     let status = tokio::time::timeout(PROBE_TIMEOUT, admin.node_status(address)).await;
-    let peer_address = status.ok()?.ok()?.node.peer_address;
+    let peer_address = match status.ok()? {
+        Ok(status) => status.node.peer_address,
+        // Only a client port answers plain text with these.
+        Err(error)
+            if matches!(error.kind(), ErrorKind::Unauthenticated | ErrorKind::NotAllowed) =>
+        {
+            return Some(format!(
+                "--join lists {address}, which is a node's client address: restart this node with \
+                 that node's --peer-listen address in --join"
+            ));
+        }
+        Err(_) => return None,
+    };
     Some(format!(
         "--join lists {address}, which is a node's client address; its peer address is \
          {peer_address}: restart this node with --join {peer_address}"

@@ -24,7 +24,7 @@ pub(crate) fn coracle(home: &Path, args: &[&str]) -> Command {
 }
 
 #[track_caller]
-fn run(home: &TempDir, args: &[&str], code: i32) -> Output {
+pub(crate) fn run(home: &TempDir, args: &[&str], code: i32) -> Output {
     let output = coracle(home.path(), args).output().unwrap();
     let (out, err) = (text(&output.stdout), text(&output.stderr));
     assert_eq!(output.status.code(), Some(code), "{args:?}\nstdout: {out}\nstderr: {err}");
@@ -35,12 +35,12 @@ pub(crate) fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-fn home() -> TempDir {
+pub(crate) fn home() -> TempDir {
     tempfile::tempdir().unwrap()
 }
 
 /// Returns a local address with no listener.
-fn closed_port() -> String {
+pub(crate) fn closed_port() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     listener.local_addr().unwrap().to_string()
 }

@@ -1,0 +1,63 @@
+//! Implements the commands around the access policy: `access`, `cert revoke`, `limit`, `usage` and
+//! `erase`. `session` connects and reports changes for all of them.
+
+mod session;
+mod grant;
+mod token;
+mod issuer;
+pub mod revoke;
+pub mod limit;
+pub mod usage;
+pub mod erase;
+
+use coracle_client::admin::access::{AuditRule, Mode};
+use serde::Serialize;
+
+use crate::args::{Access, Audited, Global};
+use crate::failure::Failure;
+use crate::output::Output;
+
+use session::{Session, keyspace_phrase};
+
+#[derive(Serialize)]
+struct ModeView {
+    mode: &'static str,
+}
+
+/// Runs an `access` subcommand.
+pub async fn run(command: Access, global: &Global, output: &Output) -> Result<(), Failure> {
+    match command {
+        Access::Grant { scope, to } => grant::grant(&scope, &to, global, output).await,
+        Access::Revoke { scope, from } => grant::revoke(&scope, &from, global, output).await,
+        Access::Ls => grant::list(global, output).await,
+        Access::Explain(explain) => grant::explain(explain, global, output).await,
+        Access::Mode { mode: Some(mode) } => set_mode(mode, global, output).await,
+        Access::Mode { mode: None } => {
+            let mode = Session::open(global).await?.policy().await?.mode.as_str();
+            output.item("AccessMode", &ModeView { mode }, || mode.to_owned())
+        }
+        Access::Token(token) => token::run(token, global, output).await,
+        Access::Issuer(issuer) => issuer::run(issuer, global, output).await,
+        Access::Audit { keyspace, what } => audit(&keyspace, &what, global, output).await,
+    }
+}
+
+async fn set_mode(mode: Mode, global: &Global, output: &Output) -> Result<(), Failure> {
+    let result = Session::open(global).await?.access.set_mode(mode).await;
+    let change = session::changed(format!("set the mode to {mode}"), result)?;
+    change.print(&format!("the mode is now {mode}"), &format!("the mode is {mode}"), output)
+}
+
+async fn audit(
+    keyspace: &str,
+    what: &Audited,
+    global: &Global,
+    output: &Output,
+) -> Result<(), Failure> {
+    let mut rule = AuditRule::new(keyspace);
+    (rule.reads, rule.writes) = (what.reads, what.writes);
+    let result = Session::open(global).await?.access.set_audit(&rule).await;
+    let change = session::changed(format!("set auditing of {}", keyspace_phrase(keyspace)), result);
+    let text = grant::audit_text(&rule);
+    change?.print(&text, &text, output)
+}

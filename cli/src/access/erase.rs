@@ -1,0 +1,140 @@
+//! Implements `coracle erase`: records the erasure, deletes the keys, and names the day by which
+//! their values have left the disks.
+
+use std::time::Duration;
+
+use coracle_client::admin::access::Erasure;
+use serde::Serialize;
+
+use crate::admin::progress::now_ms;
+use crate::args::{Erase, Global};
+use crate::delete_range::{Summary, delete_prefix};
+use crate::encoding::{escape, hex};
+use crate::failure::{Exit, Failure};
+use crate::output::{Column, DAY_MS, Output, date};
+use crate::prompt;
+
+use super::session::{self, Session, node_names, node_numbers};
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct ErasedView {
+    #[serde(flatten)]
+    deleted: Summary,
+    /// `None` if no node reported how soon it forgets.
+    gone_by_ms: Option<u64>,
+    unreached_nodes: Vec<u64>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct ErasureView {
+    keyspace: String,
+    keyspace_id: u32,
+    prefix_length: u32,
+    prefix_hash: String,
+    erased_at_ms: u64,
+}
+
+const COLUMNS: &[Column<ErasureView>] = &[
+    Column::text("ERASED", |erasure| date(erasure.erased_at_ms)),
+    Column::text("KEYSPACE", |erasure| erasure.keyspace.clone()),
+    Column::number("LENGTH", |erasure| erasure.prefix_length.to_string()),
+    Column::text("SHA-256", |erasure| erasure.prefix_hash.clone()),
+    Column::number("ID", |erasure: &ErasureView| erasure.keyspace_id.to_string()).wide(),
+];
+
+/// Runs `coracle erase`.
+pub async fn run(erase: Erase, global: &Global, output: &Output) -> Result<(), Failure> {
+    let Some(name) = erase.keyspace else { return list(global, output).await };
+    let prefix = session::decode(erase.encoding, "--prefix", erase.prefix.as_deref())?;
+    if prefix.is_empty() {
+        return Err(Failure::usage("--prefix is empty")
+            .next("to delete all keys of a keyspace: coracle keyspace delete NAME"));
+    }
+    if !erase.yes {
+        let what =
+            format!("this erases all keys with prefix \"{}\" in keyspace {name}", escape(&prefix));
+        prompt::confirm_keyspace(&name, &what, "pass --yes", output).await?;
+    }
+    let Session { client, access } = Session::open(global).await?;
+    let map = client.admin().map().await;
+    let map = map.map_err(|error| Failure::call("read the shard map", &error))?;
+    let Some(keyspace) = map.keyspaces.iter().find(|keyspace| keyspace.name == name) else {
+        let failure = Failure::failed(format!("keyspace {name:?} does not exist"));
+        return Err(failure.next("coracle keyspace ls"));
+    };
+    // The record comes first, so that no deletion is missing from it.
+    let recorded = access.record_erasure(&name, prefix.clone()).await;
+    let recorded = recorded.map_err(|error| session::failure("record the erasure", &error))?;
+    let deleted = delete_prefix(&client, &name, prefix, erase.resume, output).await;
+    let deleted = deleted.map_err(|failure| Failure {
+        what: format!("the erasure is recorded, but not complete: {}", failure.what),
+        ..failure
+    })?;
+    let view = ErasedView {
+        deleted,
+        gone_by_ms: gone_by_ms(now_ms(), recorded.forget_after, keyspace.history),
+        unreached_nodes: node_numbers(&recorded.unreached_nodes),
+    };
+    output.item("Erased", &view, || match view.gone_by_ms {
+        Some(at) => format!("{}; the values leave the disks by {}", view.deleted.text(), day(at)),
+        None => view.deleted.text(),
+    })?;
+    if view.unreached_nodes.is_empty() {
+        return Ok(());
+    }
+    let nodes = node_names(&view.unreached_nodes);
+    let what = format!("the values may stay longer on {nodes}: unreachable, or too old to forget");
+    Err(Failure::new(Exit::Unhealthy, what)
+        .next("start or upgrade these nodes and rerun the command, or wipe their disks"))
+}
+
+/// Returns the time by which values that are deleted now have left the disks.
+fn gone_by_ms(now_ms: u64, forget_after: Duration, history: Duration) -> Option<u64> {
+    let wait_ms = forget_after.max(history).as_millis() as u64;
+    (!forget_after.is_zero()).then(|| now_ms.saturating_add(wait_ms))
+}
+
+/// Formats the first day that starts no earlier than `at_ms`.
+fn day(at_ms: u64) -> String {
+    format!("{} (UTC)", date(at_ms.saturating_add(DAY_MS - 1)))
+}
+
+async fn list(global: &Global, output: &Output) -> Result<(), Failure> {
+    let session = Session::open(global).await?;
+    let view = |erasure: Erasure| ErasureView {
+        keyspace: erasure.keyspace,
+        keyspace_id: erasure.keyspace_id,
+        prefix_length: erasure.prefix_length,
+        prefix_hash: hex(&erasure.prefix_hash),
+        erased_at_ms: erasure.erased_at_ms,
+    };
+    let (mut views, mut resume_token) = (Vec::new(), None);
+    loop {
+        let page = session.access.erasures(resume_token).await;
+        let page = page.map_err(|error| session::failure("list the erasures", &error))?;
+        views.extend(page.erasures.into_iter().map(view));
+        resume_token = page.resume_token;
+        if resume_token.is_none() {
+            break;
+        }
+    }
+    views.sort_by_key(|erasure| erasure.erased_at_ms);
+    output.list("ErasureList", COLUMNS, &views)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_named_day_is_never_too_early() {
+        let days = |count: u64| Duration::from_millis(count * DAY_MS);
+        let named = |now, forget, history| gone_by_ms(now, days(forget), days(history)).map(day);
+        assert_eq!(named(0, 30, 1).unwrap(), "1970-01-31 (UTC)");
+        assert_eq!(named(1, 30, 1).unwrap(), "1970-02-01 (UTC)");
+        assert_eq!(named(0, 1, 7).unwrap(), "1970-01-08 (UTC)");
+        assert_eq!(named(0, 0, 7), None);
+    }
+}

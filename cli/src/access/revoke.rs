@@ -1,0 +1,77 @@
+//! Implements `coracle cert revoke`, the only `cert` command that needs a cluster.
+
+use std::path::Path;
+
+use coracle_proto::credentials::{Bundle, CertificateInfo};
+
+use crate::args::Global;
+use crate::context::read_bundle;
+use crate::failure::Failure;
+use crate::output::Output;
+use crate::quote::printable;
+
+use super::session::{self, Session};
+
+/// Revokes the key of the certificate in a file.
+pub async fn run(file: &Path, global: &Global, output: &Output) -> Result<(), Failure> {
+    let holder = holder(&read_bundle(file)?, file)?;
+    let names = if holder.names.is_empty() { holder.subject } else { holder.names.join(", ") };
+    let what = format!("the certificate of {} (key {})", printable(&names), holder.key_hash);
+    let result = Session::open(global).await?.access.revoke_key(holder.key_hash, &names).await;
+    session::changed(format!("revoke {what}"), result)?.print(
+        &format!("revoked {what}"),
+        &format!("{what} is revoked"),
+        output,
+    )
+}
+
+/// Returns the certificate that matches the key or, without a key, the only one that is no CA.
+fn holder(bundle: &Bundle, file: &Path) -> Result<CertificateInfo, Failure> {
+    let mut candidates: Vec<CertificateInfo> = match bundle.holder() {
+        Some(holder) => vec![holder],
+        None => bundle.authorities.iter().flat_map(|der| CertificateInfo::parse(der)).collect(),
+    };
+    candidates.retain(|certificate| !certificate.is_authority);
+    let file = file.display();
+    match (candidates.pop(), candidates.len()) {
+        (Some(holder), 0) => Ok(holder),
+        (Some(_), others) => {
+            Err(Failure::usage(format!("{file} has {} certificates besides CAs", others + 1))
+                .next("revoke them one at a time, each from a file of its own"))
+        }
+        (None, _) => Err(Failure::usage(format!("{file} is a CA, which cannot be revoked"))
+            .next("replace it: coracle cert rotate")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
+
+    use super::*;
+
+    /// Returns a self-signed certificate and its key.
+    fn pem(name: &str, is_ca: IsCa) -> (String, String) {
+        let key = KeyPair::generate().unwrap();
+        let mut params = CertificateParams::new(vec![name.to_owned()]).unwrap();
+        params.is_ca = is_ca;
+        (params.self_signed(&key).unwrap().pem(), key.serialize_pem())
+    }
+
+    #[test]
+    fn the_holder_is_found_with_or_without_its_key() {
+        let (ca, ca_key) = pem("ca", IsCa::Ca(BasicConstraints::Unconstrained));
+        let ((a, a_key), (b, _)) = (pem("a", IsCa::NoCa), pem("b", IsCa::NoCa));
+        let of = |parts: &[&str]| {
+            holder(&Bundle::parse(parts.concat().as_bytes()).unwrap(), Path::new("x.pem"))
+        };
+        let expected = of(&[&a]).unwrap();
+        assert_eq!(expected.names, ["a"]);
+        assert_eq!(of(&[&ca, &a]).unwrap(), expected);
+        assert_eq!(of(&[&ca, &b, &a_key, &a]).unwrap(), expected);
+        assert!(of(&[&a, &b]).unwrap_err().what.contains("2 certificates"));
+        for authority in [of(&[&ca]), of(&[&ca, &ca_key])] {
+            assert!(authority.unwrap_err().next.unwrap().contains("coracle cert rotate"));
+        }
+    }
+}

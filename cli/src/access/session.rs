@@ -1,0 +1,153 @@
+//! Connects to the access service, and reports the errors and results of its calls.
+
+use std::fmt::Display;
+
+use bytes::Bytes;
+use coracle_client::admin::access::{ALL_KEYSPACES, Access, Policy, PolicyChanged};
+use coracle_client::{Client, Error, ErrorKind, NodeId};
+use serde::Serialize;
+
+use crate::admin::client;
+use crate::args::{Addressing, Encoding, Global};
+use crate::failure::{Exit, Failure};
+use crate::output::Output;
+use crate::quote::printable;
+
+/// A connection to the selected cluster.
+pub(super) struct Session {
+    pub(super) client: Client,
+    pub(super) access: Access,
+}
+
+impl Session {
+    pub(super) async fn open(global: &Global) -> Result<Session, Failure> {
+        let (_, client) = client(global).await?;
+        Ok(Session { access: client.admin().access(), client })
+    }
+
+    pub(super) async fn policy(&self) -> Result<Policy, Failure> {
+        self.access.policy().await.map_err(|error| failure("read the access policy", &error))
+    }
+}
+
+/// The result of a change of the policy.
+#[derive(Debug, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Change {
+    revision: u64,
+    changed: bool,
+    unreached_nodes: Vec<u64>,
+    warnings: Vec<String>,
+}
+
+/// Converts the result of a call that tried to do `what`.
+pub(super) fn changed(
+    what: impl Display,
+    result: Result<PolicyChanged, Error>,
+) -> Result<Change, Failure> {
+    let result = result.map_err(|error| failure(what, &error))?;
+    Ok(Change {
+        revision: result.revision,
+        changed: result.changed,
+        unreached_nodes: node_numbers(&result.unreached_nodes),
+        warnings: result.warnings,
+    })
+}
+
+impl Change {
+    /// Prints `done`, or `as_before` if the policy was already as requested, and then finishes.
+    pub(super) fn print(
+        &self,
+        done: &str,
+        as_before: &str,
+        output: &Output,
+    ) -> Result<(), Failure> {
+        output.item("PolicyChange", self, || match self.changed {
+            true => printable(done),
+            false => format!("nothing changed: {}", printable(as_before)),
+        })?;
+        self.finish(output)
+    }
+
+    /// Prints the warnings. Fails if the change has not reached every node.
+    pub(super) fn finish(&self, output: &Output) -> Result<(), Failure> {
+        output.flush()?;
+        for warning in &self.warnings {
+            output.note(&format!("warning: {}", printable(warning)));
+        }
+        if self.unreached_nodes.is_empty() {
+            return Ok(());
+        }
+        let nodes = node_names(&self.unreached_nodes);
+        let what = format!("the change is stored, but has not reached {nodes}");
+        Err(Failure::new(Exit::Unhealthy, what).next(
+            "a node uses its previous policy until it is reached: see coracle status, and rerun \
+             coracle usage until no node is behind",
+        ))
+    }
+}
+
+/// Builds the error for a failed call of the access service.
+pub(super) fn failure(what: impl Display, error: &Error) -> Failure {
+    let mut failure = Failure::change(&what, error);
+    if error.kind() == ErrorKind::Unsupported {
+        // A node that lacks the service sends no message.
+        let cause = printable(error.to_string().trim());
+        failure.what = format!("cannot {what}: a node's release is too old: {cause}");
+        failure.next = Some("upgrade all nodes; coracle node ls -o wide shows versions".to_owned());
+    }
+    failure
+}
+
+/// Decodes a key or prefix argument. A missing one is empty.
+pub(super) fn decode(
+    encoding: Option<Encoding>,
+    what: &str,
+    text: Option<&str>,
+) -> Result<Bytes, Failure> {
+    crate::data::decode(&Addressing { keyspace: None, encoding }, what, text.unwrap_or_default())
+}
+
+/// Formats a keyspace for a sentence: `keyspace shop`, `all keyspaces`.
+pub(super) fn keyspace_phrase(name: &str) -> String {
+    match name {
+        ALL_KEYSPACES => "all keyspaces".to_owned(),
+        name => format!("keyspace {}", printable(name)),
+    }
+}
+
+pub(super) fn node_numbers(nodes: &[NodeId]) -> Vec<u64> {
+    nodes.iter().map(|node| node.0).collect()
+}
+
+/// Formats nodes: `n1, n3`.
+pub(super) fn node_names(nodes: &[u64]) -> String {
+    nodes.iter().map(|node| format!("n{node}")).collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_client::testing::FakeCluster;
+
+    use super::*;
+
+    #[test]
+    fn unreached_nodes_are_named_and_fail_the_command() {
+        let output = Output::new(&Global::default());
+        assert_eq!(Change::default().finish(&output), Ok(()));
+        let partial = Change { unreached_nodes: vec![2, 5], ..Change::default() };
+        let failure = partial.finish(&output).unwrap_err();
+        assert_eq!(failure.exit, Exit::Unhealthy);
+        assert!(failure.what.ends_with("has not reached n2, n5"), "{failure:?}");
+    }
+
+    #[tokio::test]
+    async fn a_cluster_without_the_service_needs_an_upgrade() {
+        let cluster = FakeCluster::start();
+        let client = cluster.client().await;
+        let result = client.admin().access().remove_limit("a").await;
+        let failure = changed("remove limit a", result).unwrap_err();
+        assert_eq!(failure.exit, Exit::Failed, "{failure:?}");
+        assert!(failure.next.unwrap().starts_with("upgrade"));
+    }
+}

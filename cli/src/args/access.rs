@@ -1,0 +1,316 @@
+//! Defines the arguments of the access, limit, cert and erase commands.
+
+use std::path::PathBuf;
+
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use clap::{Args, Subcommand};
+use coracle_client::admin::access::{Mode, Role};
+
+use super::values::{Encoding, parse_size};
+use crate::cert::CertCommand;
+
+/// Longest life of a token with an end: a century, so that its date has four digits.
+const TOKEN_DAYS_MAX: i64 = 36_500;
+
+/// See [`Command::Cert`](super::Command::Cert).
+#[derive(Debug, Subcommand)]
+pub enum Cert {
+    /// The commands that need no cluster.
+    #[command(flatten)]
+    Local(CertCommand),
+    /// Make the cluster refuse a certificate, and all others of its key
+    #[command(after_help = "Example:\n  \
+        coracle cert revoke checkout.pem\n\nThis cannot be undone. A node's certificate can be \
+        revoked once no node uses it.\nTo replace a CA: coracle cert rotate")]
+    Revoke {
+        /// Credentials, or a PEM file with only the certificate
+        file: PathBuf,
+    },
+}
+
+/// See [`Command::Access`](super::Command::Access).
+#[derive(Debug, Subcommand)]
+pub enum Access {
+    /// Give roles to a principal
+    #[command(after_help = "Examples:\n  \
+        coracle access grant read,write shop --prefix order/ --to cert:checkout\n  \
+        coracle access grant monitor '*' --to token:grafana\n\nRoles:\n  \
+        read      read by key; conditions, checks and increments need it too\n  \
+        scan      read ranges, and by key\n  \
+        write     put and delete\n  \
+        admin     all of these, settings, limits, erase and grants; on '*': everything\n  \
+        monitor   status, usage and dry runs; only on '*'\n  \
+        operate   monitor, change the cluster and create keyspaces; only on '*'\n\nA principal \
+        is cert:NAME, token:NAME, jwt:ISSUER:CLAIM=VALUE or anyone. A * after a final\n: or / \
+        matches any rest.")]
+    Grant {
+        /// Roles and keys.
+        #[command(flatten)]
+        scope: GrantScope,
+        /// Principal that gets the roles
+        #[arg(long, value_name = "PRINCIPAL")]
+        to: String,
+    },
+    /// Take roles from a principal
+    #[command(after_help = "Example:\n  \
+        coracle access revoke write shop --prefix order/ --from cert:checkout\n\nRemoves \
+        exactly these grants, as coracle access ls lists them. Exits with code 4 if a \
+        node\nwas not reached: it keeps the previous policy until it is back.")]
+    Revoke {
+        /// Roles and keys.
+        #[command(flatten)]
+        scope: GrantScope,
+        /// Principal that loses the roles
+        #[arg(long, alias = "to", value_name = "PRINCIPAL")]
+        from: String,
+    },
+    /// List the grants, audited keyspaces and revoked certificates
+    #[command(after_help = "Examples:\n  coracle access ls\n  coracle access ls -o json")]
+    Ls,
+    /// Show whether a principal has a role, and by which grant
+    #[command(after_help = "Examples:\n  \
+        coracle access explain cert:checkout write shop order/17\n  \
+        coracle access explain token:grafana monitor '*'")]
+    Explain(Explain),
+    /// Show or set how grants are applied
+    #[command(after_help = "Examples:\n  \
+        coracle access mode\n  \
+        coracle access mode observe\n\nModes:\n  \
+        open       any valid credential may do everything but change the policy\n  \
+        observe    like open, and the audit log shows what enforced would refuse\n  \
+        enforced   every request needs a grant")]
+    Mode {
+        /// New mode
+        #[arg(value_parser = one_of(Mode::ALL, Mode::as_str))]
+        mode: Option<Mode>,
+    },
+    /// Create, list and remove tokens
+    #[command(subcommand)]
+    Token(Token),
+    /// Accept JWTs from Kubernetes or another OpenID issuer
+    #[command(subcommand)]
+    Issuer(Issuer),
+    /// Record a keyspace's reads or writes in the audit log
+    #[command(after_help = "Examples:\n  \
+        coracle access audit shop --reads --writes\n  \
+        coracle access audit shop --off\n\nReplaces the keyspace's setting. The audit log then \
+        contains keys, which coracle erase does\nnot remove.")]
+    Audit {
+        /// Keyspace name, or '*' for all
+        keyspace: String,
+        /// What to record.
+        #[command(flatten)]
+        what: Audited,
+    },
+}
+
+/// The roles and keys of a grant.
+#[derive(Debug, Args)]
+pub struct GrantScope {
+    /// Comma-separated roles
+    #[arg(
+        required = true,
+        num_args = 1,
+        action = clap::ArgAction::Set,
+        value_delimiter = ',',
+        value_parser = one_of(Role::ALL, Role::as_str)
+    )]
+    pub roles: Vec<Role>,
+    /// Keyspace name, or '*' for all
+    pub keyspace: String,
+    /// Only keys with this prefix
+    #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub prefix: Option<String>,
+    /// Encoding of the prefix
+    #[arg(long, value_name = "HOW")]
+    pub encoding: Option<Encoding>,
+}
+
+/// See [`Access::Explain`].
+#[derive(Debug, Args)]
+pub struct Explain {
+    /// Principal, such as cert:checkout
+    pub principal: String,
+    /// Role that the request needs
+    #[arg(value_parser = one_of(Role::ALL, Role::as_str))]
+    pub role: Role,
+    /// Keyspace name, or '*' for all
+    pub keyspace: String,
+    /// Key or prefix (default: the whole keyspace)
+    pub key: Option<String>,
+    /// Encoding of the key
+    #[arg(long, value_name = "HOW")]
+    pub encoding: Option<Encoding>,
+}
+
+/// See [`Access::Audit`].
+#[derive(Debug, Args)]
+#[group(required = true, multiple = true)]
+pub struct Audited {
+    /// Record reads and scans
+    #[arg(long)]
+    pub reads: bool,
+    /// Record writes
+    #[arg(long)]
+    pub writes: bool,
+    /// Record neither
+    #[arg(long, conflicts_with_all = ["reads", "writes"])]
+    pub off: bool,
+}
+
+/// See [`Access::Token`].
+#[derive(Debug, Subcommand)]
+pub enum Token {
+    /// Create a token that authenticates as token:NAME
+    #[command(after_help = "Examples:\n  \
+        coracle access token new ci --days 90 --out ci.token\n  \
+        coracle access token new grafana >grafana.token\n\nThe token is shown once; the cluster \
+        gets only its hash. To replace one without a gap,\ncreate another of the same name, \
+        and then remove the old one by its ID.")]
+    New {
+        /// Token name
+        name: String,
+        /// Days until it expires (default: never)
+        #[arg(long, value_name = "N")]
+        #[arg(value_parser = clap::value_parser!(u32).range(1..=TOKEN_DAYS_MAX))]
+        days: Option<u32>,
+        /// Write it to this new file, which only you can read, instead of standard output
+        #[arg(long, value_name = "FILE")]
+        out: Option<PathBuf>,
+    },
+    /// List the tokens
+    #[command(after_help = "Example:\n  coracle access token ls")]
+    Ls,
+    /// Remove one token by its ID, or all tokens of a name
+    #[command(after_help = "Examples:\n  \
+        coracle access token rm ci\n  \
+        coracle access token rm 3f9a01c277be")]
+    Rm {
+        /// Token name or ID
+        name_or_id: String,
+    },
+}
+
+/// See [`Access::Issuer`].
+#[derive(Debug, Subcommand)]
+pub enum Issuer {
+    /// Add or replace an issuer, whose JWTs authenticate as jwt:NAME:sub=SUBJECT
+    #[command(after_help = "Examples:\n  \
+        coracle access issuer set k8s --issuer https://oidc.example.com --audience coracle\n  \
+        coracle access issuer set sso --issuer https://sso.example.com --audience db --claim \
+        groups")]
+    Set(IssuerArgs),
+    /// List the issuers
+    #[command(after_help = "Example:\n  coracle access issuer ls")]
+    Ls,
+    /// Remove an issuer
+    #[command(after_help = "Example:\n  coracle access issuer rm k8s")]
+    Rm {
+        /// Issuer name
+        name: String,
+    },
+}
+
+/// See [`Issuer::Set`].
+#[derive(Debug, Args)]
+pub struct IssuerArgs {
+    /// Name of the issuer in principals
+    pub name: String,
+    /// The iss claim of its tokens; the cluster fetches the signing keys from there
+    #[arg(long = "issuer", value_name = "URL")]
+    pub url: String,
+    /// The aud claim that tokens must have
+    #[arg(long)]
+    pub audience: String,
+    /// Claim that yields principals, besides sub; can be repeated
+    #[arg(long = "claim", value_name = "CLAIM")]
+    pub claims: Vec<String>,
+    /// Use these public keys and fetch none; only for keys that never change by themselves
+    #[arg(long, value_name = "FILE")]
+    pub jwks: Option<PathBuf>,
+    /// PEM certificates to trust for fetching the keys (default: the system's)
+    #[arg(long, value_name = "FILE", conflicts_with = "jwks")]
+    pub ca: Option<PathBuf>,
+}
+
+/// See [`Command::Limit`](super::Command::Limit).
+#[derive(Debug, Subcommand)]
+pub enum Limit {
+    /// Add or replace a rate limit or quota
+    #[command(after_help = "Examples:\n  \
+        coracle limit set batch --to cert:analytics --ops 500 --bytes 10MiB\n  \
+        coracle limit set shop-size --keyspace shop --stored 50GiB\n\nA limit holds for the \
+        whole cluster, and all callers that match it share it.")]
+    Set {
+        /// Limit name
+        name: String,
+        /// Principal to limit (default: all)
+        #[arg(long, value_name = "PRINCIPAL", conflicts_with = "stored")]
+        #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        to: Option<String>,
+        /// Keyspace to limit (default: all)
+        #[arg(short, long, value_name = "NAME")]
+        keyspace: Option<String>,
+        /// What to limit.
+        #[command(flatten)]
+        amounts: Amounts,
+    },
+    /// List the limits, and stored bytes against quotas
+    #[command(after_help = "Example:\n  coracle limit ls")]
+    Ls,
+    /// Remove a limit
+    #[command(after_help = "Example:\n  coracle limit rm batch")]
+    Rm {
+        /// Limit name
+        name: String,
+    },
+}
+
+/// See [`Limit::Set`].
+#[derive(Debug, Args)]
+#[group(required = true, multiple = true)]
+pub struct Amounts {
+    /// Operations per second
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    pub ops: Option<u64>,
+    /// Bytes of requests and responses per second
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    pub bytes: Option<u64>,
+    /// Size of one replica of the keyspace, above which only reads and deletes pass
+    #[arg(long, value_name = "SIZE", value_parser = parse_size, requires = "keyspace")]
+    pub stored: Option<u64>,
+}
+
+/// See [`Command::Erase`](super::Command::Erase).
+#[derive(Debug, Args)]
+pub struct Erase {
+    /// Keyspace name
+    #[arg(required_unless_present = "list")]
+    pub keyspace: Option<String>,
+    /// Prefix of the keys to erase
+    #[arg(long, required_unless_present = "list")]
+    pub prefix: Option<String>,
+    /// Encoding of the prefix
+    #[arg(long, value_name = "HOW")]
+    pub encoding: Option<Encoding>,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    pub yes: bool,
+    /// Save progress to this file, which then contains the prefix, and resume from it
+    #[arg(long, value_name = "STATE")]
+    pub resume: Option<PathBuf>,
+    /// List the recorded erasures
+    #[arg(long, conflicts_with_all = ["keyspace", "prefix", "encoding", "yes", "resume"])]
+    pub list: bool,
+}
+
+/// Builds a parser for the names of `values`, which help and completions then list.
+fn one_of<T: Copy + Send + Sync + 'static>(
+    values: &'static [T],
+    name_of: fn(T) -> &'static str,
+) -> impl TypedValueParser<Value = T> {
+    PossibleValuesParser::new(values.iter().copied().map(name_of)).map(move |name: String| {
+        let value = values.iter().copied().find(|value| name_of(*value) == name);
+        value.expect("the parser accepts only these names")
+    })
+}

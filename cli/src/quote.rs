@@ -1,0 +1,48 @@
+//! Makes text safe to print: for a terminal, and as a word of a suggested shell command.
+
+/// Replaces the characters that could control a terminal or reorder a line with escapes such as
+/// `\u{1b}`. Apply it to text from servers and certificates.
+pub fn printable(text: &str) -> String {
+    let mut out = String::with_capacity(text.len());
+    for char in text.chars() {
+        let sets_direction = matches!(char, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+        match char.is_control() || sets_direction {
+            true => out.extend(char.escape_unicode()),
+            false => out.push(char),
+        }
+    }
+    out
+}
+
+/// Formats printable text as one word of a shell command, in quotes if it needs them.
+pub fn shell_word(text: &str) -> String {
+    let is_plain = |char: char| char.is_ascii_alphanumeric() || "_-+=:/.,@%".contains(char);
+    match !text.is_empty() && text.chars().all(is_plain) {
+        true => text.to_owned(),
+        false => format!("'{}'", printable(text).replace('\'', r"'\''")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn control_characters_are_escaped() {
+        assert_eq!(printable("a\x1b[2J\n\u{9b}\u{202e}"), r"a\u{1b}[2J\u{a}\u{9b}\u{202e}");
+        assert_eq!(printable(r"größer \x00"), r"größer \x00");
+    }
+
+    #[test]
+    fn words_are_quoted_only_if_needed() {
+        for (text, word) in [
+            ("jwt:k8s:sub=a/b", "jwt:k8s:sub=a/b"),
+            ("*", "'*'"),
+            ("", "''"),
+            ("it's $HOME", r"'it'\''s $HOME'"),
+            ("\x1b", r"'\u{1b}'"),
+        ] {
+            assert_eq!(shell_word(text), word);
+        }
+    }
+}
