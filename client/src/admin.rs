@@ -419,6 +419,8 @@ impl Admin {
                     | Reason::Draining
                     | Reason::NotLeader
                     | Reason::NoQuorum
+                    // One node may lack the newest policy or CA file.
+                    | Reason::Unauthenticated
                     // The node may have joined without having a map yet. If no node has a cluster,
                     // the last one's error is returned.
                     | Reason::NotInitialized
@@ -447,7 +449,24 @@ impl Admin {
         }
     }
 
+    /// Sends a call to one node, and once more if it refuses credentials that have been renewed.
     async fn send<T, F: RpcFuture<T>>(
+        &self,
+        address: &str,
+        until: Instant,
+        call: impl Fn(Arc<Pipeline>) -> F,
+    ) -> Result<T, Fault> {
+        let dialer = self.driver.watcher.pool.dialer();
+        let generation = dialer.generation();
+        let result = self.send_once(address, until, &call).await;
+        let is_refused = matches!(result, Err(Fault { reason: Reason::Unauthenticated, .. }));
+        if is_refused && dialer.renew(generation, until).await {
+            return self.send_once(address, until, &call).await;
+        }
+        result
+    }
+
+    async fn send_once<T, F: RpcFuture<T>>(
         &self,
         address: &str,
         until: Instant,

@@ -92,7 +92,7 @@ pub async fn run(erase: Erase, global: &Global, output: &Output) -> Result<(), F
 
 /// Returns the time by which values that are deleted now have left the disks.
 fn gone_by_ms(now_ms: u64, forget_after: Duration, history: Duration) -> Option<u64> {
-    let wait_ms = forget_after.max(history).as_millis() as u64;
+    let wait_ms = forget_after.saturating_add(history).as_millis() as u64;
     (!forget_after.is_zero()).then(|| now_ms.saturating_add(wait_ms))
 }
 
@@ -132,9 +132,9 @@ mod tests {
     fn the_named_day_is_never_too_early() {
         let days = |count: u64| Duration::from_millis(count * DAY_MS);
         let named = |now, forget, history| gone_by_ms(now, days(forget), days(history)).map(day);
-        assert_eq!(named(0, 30, 1).unwrap(), "1970-01-31 (UTC)");
-        assert_eq!(named(1, 30, 1).unwrap(), "1970-02-01 (UTC)");
-        assert_eq!(named(0, 1, 7).unwrap(), "1970-01-08 (UTC)");
+        assert_eq!(named(0, 30, 1).unwrap(), "1970-02-01 (UTC)");
+        assert_eq!(named(1, 30, 1).unwrap(), "1970-02-02 (UTC)");
+        assert_eq!(named(0, 1, 7).unwrap(), "1970-01-09 (UTC)");
         assert_eq!(named(0, 0, 7), None);
     }
 }

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod access;
+mod cert;
 mod deploy;
 mod e2e;
 mod help;
