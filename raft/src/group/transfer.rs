@@ -112,6 +112,22 @@ impl Group {
         self.leads() && self.raft_status.quorum_ack_age().is_some_and(|age| slow.contains(&age))
     }
 
+    /// Returns whether a quorum responds within a heartbeat interval to a request that needs no
+    /// disk. Heartbeats cannot show that: a follower responds to them only after its pending syncs.
+    pub(crate) async fn reaches_quorum_quickly(&self) -> bool {
+        let mut asks = Vec::new();
+        for (id, member) in self.status().members {
+            if id != self.replica.0 && member.role == Role::Voter {
+                let to = Address { node: member.node, shard: self.shard, replica: ReplicaId(id) };
+                let (request, timeout) = (PeerRequest::MayLead.encode(), self.timing.heartbeat);
+                let response = self.context.transport.ask(to, Lane::Control, request, timeout);
+                asks.push(async move { response.await.is_ok().then_some(to.node) });
+            }
+        }
+        let responded = join_all(asks).await;
+        self.raft_status.has_majority_on(|node| responded.contains(&Some(node)))
+    }
+
     /// Returns whether a voter is receiving a snapshot and could receive entries afterwards. An
     /// election would restart that transfer.
     pub(crate) async fn awaits_snapshot(&self) -> bool {

@@ -4,7 +4,7 @@
 //! Entries use their own connection, which a node may be unable to open, or which may lose all
 //! large packets. A saturated link delays everything by just less than a lease.
 //!
-//! A leader stays while a voter catches up, however long that takes.
+//! A leader whose link is not slow stays while a voter catches up, however long that takes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ const SLOW_CHECKS: u32 = 3;
 const DECLINE_PERIOD: Duration = Duration::from_secs(60);
 
 /// What the latest checks saw of a leader.
-#[derive(Default)]
+#[derive(Default, Clone, Copy)]
 struct Seen {
     /// Its progress towards the pending entries, and when that was first seen.
     waiting: Option<(CommitProgress, Instant)>,
@@ -51,11 +51,13 @@ impl Seen {
     }
 
     /// Returns why the leader must resign, if it must.
-    fn reason_to_resign(&self, wait_max: Duration) -> Option<&'static str> {
+    async fn reason_to_resign(self, group: &Group, wait_max: Duration) -> Option<&'static str> {
         if self.waiting.is_some_and(|(_, since)| since.elapsed() >= wait_max) {
             return Some("no entry reaches a quorum");
         }
-        (self.slow_checks >= SLOW_CHECKS).then_some("a round trip to a quorum nearly takes a lease")
+        // Slow disks of the followers would delay any other leader as well.
+        let is_slow = self.slow_checks >= SLOW_CHECKS && !group.reaches_quorum_quickly().await;
+        is_slow.then_some("a round trip to a quorum nearly takes a lease")
     }
 }
 
@@ -77,15 +79,15 @@ impl Host {
             let (mut before, mut resigning) = (std::mem::take(&mut leaders), Vec::new());
             for group in self.groups().into_iter().filter(|group| group.leads()) {
                 let seen = before.remove(&group.replica()).unwrap_or_default().next(&group).await;
-                let reason = seen.reason_to_resign(wait_max);
                 leaders.insert(group.replica(), seen);
-                resigning.extend(reason.map(|reason| self.resign(group, reason)));
+                resigning.push(self.resign_if_due(group, seen, wait_max));
             }
             join_all(resigning).await;
         }
     }
 
-    async fn resign(&self, group: Arc<Group>, reason: &'static str) {
+    async fn resign_if_due(&self, group: Arc<Group>, seen: Seen, wait_max: Duration) {
+        let Some(reason) = seen.reason_to_resign(&group, wait_max).await else { return };
         if group.resign().await {
             tracing::warn!(shard = %group.shard(), "{reason}: resigning");
             *self.context.declines_until.lock() = Some(Instant::now() + DECLINE_PERIOD);

@@ -54,6 +54,8 @@ pub(crate) struct TestNet {
     pub(crate) slow: Mutex<BTreeSet<NodeId>>,
     /// Delay of every response to an append.
     pub(crate) append_delay: Mutex<Option<Duration>>,
+    /// Whether heartbeats get that delay too, as from followers with slow syncs.
+    pub(crate) delays_heartbeats: AtomicBool,
     /// A node whose requests all take this much longer.
     pub(crate) saturated: Mutex<Option<(NodeId, Duration)>>,
     /// Nodes that respond without the append delay.
@@ -142,14 +144,19 @@ impl Transport for TestTransport {
         let shorter = self.net.snapshot_timeout.lock().filter(|_| brings || ends);
         let timeout = shorter.unwrap_or(timeout);
         let answer = host.handle_request(self.from, to.shard, to.replica, question);
-        let is_delayed = lane == Lane::Appends && !self.net.near.lock().contains(&to.node);
+        let is_late = lane == Lane::Heartbeat && self.net.delays_heartbeats.load(Ordering::SeqCst);
+        let is_delayed =
+            (lane == Lane::Appends || is_late) && !self.net.near.lock().contains(&to.node);
         let delay = self.net.append_delay.lock().filter(|_| is_delayed);
         let saturated = self.net.saturated.lock().filter(|(node, _)| *node == self.from);
         let delay = saturated.map(|(_, delay)| delay).or(delay);
         Box::pin(async move {
-            if let Some(delay) = delay {
-                tokio::time::sleep(delay).await;
-            }
+            let answer = async move {
+                if let Some(delay) = delay {
+                    tokio::time::sleep(delay).await;
+                }
+                answer.await
+            };
             tokio::time::timeout(timeout, answer)
                 .await
                 .unwrap_or(Err(TransportError::Timeout(timeout)))

@@ -125,12 +125,43 @@ async fn leader_that_cannot_send_entries_resigns() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_on_a_saturated_link_resigns() {
     let mut cluster = TestCluster::new().await;
-    cluster.put("k0", "v0").await;
-    let (sick, _) = cluster.leader().expect("a leader");
-    *cluster.net.saturated.lock() = Some((sick, Timing::default().lease() * 13 / 20));
+    let deadline = tokio::time::Instant::now() + std::time::Duration::from_secs(30);
+    // Heartbeats time out on this link, so only writes keep the followers from an election.
+    let sick = loop {
+        cluster.put("k0", "v0").await;
+        if let Some(node) = resigned(&cluster) {
+            break node;
+        }
+        assert!(tokio::time::Instant::now() < deadline, "no leader has resigned");
+        let leader = cluster.leader().map(|(node, _)| node);
+        *cluster.net.saturated.lock() = leader.map(|node| (node, slow_round_trip()));
+    };
     let is_healthy = |(node, _)| node != sick;
     until("another node leads", || cluster.leader().is_some_and(is_healthy)).await;
     cluster.put("k0", "v1").await;
+}
+
+/// An election would not help: the next leader would wait for such disks too.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_whose_followers_sync_slowly_stays() {
+    let mut cluster = TestCluster::new().await;
+    cluster.put("k0", "v0").await;
+    *cluster.net.append_delay.lock() = Some(slow_round_trip());
+    cluster.net.delays_heartbeats.store(true, Ordering::SeqCst);
+    // More than four seconds, in which three consecutive checks find the round trips slow.
+    for _ in 0..14 {
+        cluster.put("k0", "v1").await;
+        assert_eq!(resigned(&cluster), None);
+    }
+}
+
+fn slow_round_trip() -> std::time::Duration {
+    Timing::default().lease() * 13 / 20
+}
+
+/// Returns a node on which a leader has resigned.
+fn resigned(cluster: &TestCluster) -> Option<NodeId> {
+    cluster.nodes.iter().find(|(_, node)| node.host.has_resigned()).map(|(id, _)| *id)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
