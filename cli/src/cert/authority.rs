@@ -34,6 +34,10 @@ const NO_END: Duration = Duration::from_secs(253_402_300_799);
 
 const DAY: Duration = Duration::from_secs(86_400);
 
+/// CAs allowed below a root: two cross-signed ones. A client that was renewed during a rotation has
+/// one in its file, and OpenSSL appends it to the one that nodes send after the next rotation.
+const PATH_LENGTH: u8 = 2;
+
 /// A CA with its key.
 pub(super) struct Authority {
     root: Certificate,
@@ -48,8 +52,7 @@ impl Authority {
     /// Creates a CA whose nodes have this name.
     pub(super) fn new(node_name: &str) -> Result<Authority, Failure> {
         let key = new_key()?;
-        // The path below it may contain one more CA: its successor's cross-signed certificate.
-        let params = ca_params(&key, node_name, 1);
+        let params = ca_params(&key, node_name, PATH_LENGTH);
         let root = parsed(params.self_signed(&key))?;
         Ok(Authority { root, issuer: Issuer::new(params, key), cross: None, old_root: None })
     }
@@ -71,7 +74,7 @@ impl Authority {
     /// Creates the next CA, and cross-signs it.
     pub(super) fn successor(&self) -> Result<Authority, Failure> {
         let next = Authority::new(self.node_name())?;
-        let mut params = ca_params(next.issuer.key(), self.node_name(), 0);
+        let mut params = ca_params(next.issuer.key(), self.node_name(), PATH_LENGTH - 1);
         params.use_authority_key_identifier_extension = true;
         let cross = parsed(params.signed_by(next.issuer.key(), &self.issuer))?;
         Ok(Authority { cross: Some(cross), old_root: Some(self.root.clone()), ..next })

@@ -270,6 +270,21 @@ fn rotation_keeps_everyone_connected_until_it_is_finished() {
     }
 }
 
+/// With this client's file as its CAs, OpenSSL builds: node, the next cross-signed CA, the client's
+/// cross-signed CA, the oldest root.
+#[test]
+fn client_renewed_during_a_rotation_has_room_for_the_next_ca() {
+    // DER of the basic constraints of a CA, up to its path length.
+    const BEFORE_LENGTH: &[u8] = &[0x30, 6, 1, 1, 0xff, 2, 1];
+    let path_length = |ca: &[u8]| ca[find(ca, BEFORE_LENGTH).unwrap() + BEFORE_LENGTH.len()];
+    let dir = Dir::with_ca();
+    dir.run("rotate");
+    dir.run("client app");
+    let client = dir.bundle("app.pem");
+    assert_eq!(path_length(&client.identity.as_ref().unwrap().cert[1]), 1);
+    assert_eq!(path_length(&client.authorities[1]), 2);
+}
+
 #[test]
 fn interrupted_commands_leave_usable_files_and_can_be_repeated() {
     for file in ["ca.pem", "trust.pem", "node.pem"] {
