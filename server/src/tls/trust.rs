@@ -15,9 +15,10 @@ use rustls::{CertificateError, RootCertStore};
 
 use super::defect::{Defect, clock_note, format_time};
 
-/// Certificates used from a chain; further ones are ignored. Each costs signature checks, and
-/// rustls builds no longer path.
-pub(super) const CHAIN_MAX: usize = 8;
+/// Certificates used from a chain; further ones are ignored. If the intermediates share a name,
+/// rustls tries them in every order, for each CA, on an async thread: 65 paths with this limit, and
+/// 8,660 with eight.
+pub(super) const CHAIN_MAX: usize = 5;
 
 /// Converts the env's time to rustls's.
 pub(super) fn unix_time(ms: u64) -> UnixTime {

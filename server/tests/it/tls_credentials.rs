@@ -85,6 +85,20 @@ fn only_needed_certificates_decide_authority_and_end() {
 }
 
 #[test]
+fn chain_has_at_most_four_intermediates() {
+    let mut issuer = Ca::new("root");
+    let tls = NodeFiles::new(&issuer.node()).load().unwrap();
+    let mut intermediates = String::new();
+    for count in 1..=5 {
+        let next = Ca::new(&format!("middle {count}"));
+        intermediates.insert_str(0, &issuer.cross_sign(&next));
+        issuer = next;
+        let pem = issuer.issue(&params(&["checkout"], 9999)) + &intermediates;
+        assert_eq!(tls.verify_client(&chain(&pem)).is_ok(), count <= 4, "{count}");
+    }
+}
+
+#[test]
 fn wrong_files_leave_the_credentials_in_use() {
     let ca = Ca::new("ca");
     let (first, revoked) = (ca.node(), ca.node());
