@@ -24,7 +24,7 @@ pub enum Code {
     PortsClash,
     /// An unprotected listener on a non-loopback address.
     Insecure,
-    /// A TLS setting on a node without credentials.
+    /// A TLS setting on a node without credentials, or PEM text in place of a path.
     Credentials,
     /// The advertised address cannot be dialled.
     Advertise,

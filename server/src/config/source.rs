@@ -113,6 +113,8 @@ impl Layers {
                 self.invalid.insert(key.name);
                 let message = format!("{}: {message}", key.name);
                 let allowed = key.kind.allowed();
+                // The line may have a private key.
+                let excerpt = excerpt.filter(|_| code != Code::Credentials);
                 self.problems.push(Problem { code, message, origin, excerpt, allowed, fix });
             }
         }

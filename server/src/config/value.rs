@@ -199,6 +199,12 @@ impl Kind {
                 "is empty",
                 "name a file, or leave the key out for the default",
             )),
+            // Later messages quote a path, and this text may have a private key.
+            Kind::Path if text.contains("-----BEGIN") => Err(ValueError::new(
+                Code::Credentials,
+                "is PEM text, not a path",
+                "write the text to a file, and name that file",
+            )),
             Kind::Directory | Kind::Path | Kind::ChoiceOrFile(_) => Ok(text_value()),
             Kind::DnsName if DnsName::try_from(text).is_ok() && !text.ends_with('.') => {
                 Ok(Value::Text(text.to_ascii_lowercase()))

@@ -328,6 +328,16 @@ fn security_settings_parse() {
 }
 
 #[test]
+fn pem_text_in_place_of_a_path_is_not_quoted() {
+    let pem = "-----BEGIN PRIVATE KEY-----\ns3cret\n-----END PRIVATE KEY-----\n";
+    let in_file = file(&format!("[tls]\ncredentials = {pem:?}\n"));
+    for sources in [set(&[("tls.credentials", pem)]), in_file] {
+        let message = text(&problems(&sources));
+        assert!(message.contains("not a path") && !message.contains("s3cret"), "{message}");
+    }
+}
+
+#[test]
 fn advertised_address_must_be_dialable() {
     let all = ("listen.peer", "0.0.0.0:7500");
     let insecure = ("listen.insecure", "true");
