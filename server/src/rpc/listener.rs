@@ -54,7 +54,7 @@ const STREAM_WINDOW: u32 = 1 << 20;
 /// the node aborts them.
 const CONNECTION_WINDOW: u32 = 8 * STREAM_WINDOW;
 
-/// Divisor for the share of `limits.connections` that unauthenticated connections may take.
+/// Divisor for the share of all connections that unauthenticated connections may take.
 const STRANGERS_DIVISOR: usize = 4;
 /// Wait for an evicted connection to release its slot. After it, the new connection is closed.
 const EVICTION_WAIT: Duration = Duration::from_millis(100);
@@ -121,7 +121,7 @@ async fn accept(
     let Settings { mut limiter, age, seed, tls, closing } = settings;
     let mut random = StdRng::seed_from_u64(seed);
     let requires_tls = tls.as_ref().is_some_and(|tls| tls.is_required());
-    let strangers = requires_tls.then(|| Strangers::new(limiter.max() / STRANGERS_DIVISOR));
+    let strangers = requires_tls.then(|| Strangers::new(limiter.capacity() / STRANGERS_DIVISOR));
     loop {
         let Some(accepted) = closing.run_until_cancelled(listener.accept()).await else {
             // Returning drops and closes the listener.

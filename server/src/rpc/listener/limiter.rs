@@ -51,12 +51,14 @@ impl ConnectionLimiter {
         self.slots.available_permits() == self.max
     }
 
-    /// Returns the limit on open connections.
-    pub(super) fn max(&self) -> usize {
-        self.max
+    /// Returns the most connections that both limits can ever allow.
+    pub(super) fn capacity(&self) -> usize {
+        let fds = config::read_fd_usage(&*self.fs);
+        let by_fds = fds.map_or(u64::MAX, |fds| spare_fds(FdUsage { open: 0, ..fds }));
+        by_fds.min(self.max as u64) as usize
     }
 
-    /// Returns whether that limit is reached.
+    /// Returns whether `limits.connections` is reached.
     pub(super) fn is_full(&self) -> bool {
         self.slots.available_permits() == 0
     }
@@ -120,6 +122,16 @@ mod tests {
         assert_eq!(limiter.available(None), u64::MAX, "a system without /proc");
         assert_eq!(limiter.available(Some(FdUsage { open: 700, max: 1_024 })), 68);
         assert_eq!(limiter.available(None), 0);
+    }
+
+    #[test]
+    fn capacity_is_the_lower_limit() {
+        let fs = coracle_storage::RealFs;
+        let capacity =
+            |max| ConnectionLimiter::new(max, Arc::new(coracle_storage::RealFs)).capacity();
+        assert_eq!(capacity(8), 8);
+        let by_fds = capacity(Semaphore::MAX_PERMITS) as u64;
+        assert!(by_fds < config::read_fd_usage(&fs).expect("available on Linux").max);
     }
 
     #[test]
