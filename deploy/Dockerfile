@@ -15,8 +15,9 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,targe
  && install -D target/release/coracle /out/coracle
 
 FROM debian:bookworm-slim
+# ca-certificates: the controller fetches the keys of JWT issuers over HTTPS.
 RUN apt-get update \
- && apt-get install -y --no-install-recommends libstdc++6 \
+ && apt-get install -y --no-install-recommends ca-certificates libstdc++6 \
  && rm -rf /var/lib/apt/lists/* \
  && groupadd --gid 10001 coracle \
  && useradd --uid 10001 --gid coracle --no-create-home --home-dir /var/lib/coracle coracle \
@@ -26,8 +27,8 @@ LABEL org.opencontainers.image.title="coracle" \
       org.opencontainers.image.description="A strongly consistent, sharded key-value service" \
       org.opencontainers.image.licenses="MIT OR Apache-2.0"
 USER 10001:10001
-# A container must listen beyond loopback, and traffic is not encrypted. The node therefore starts
-# only with CORACLE__LISTEN__INSECURE=true or --insecure.
+# A container must listen beyond loopback, so the node starts only with --credentials
+# (CORACLE__TLS__CREDENTIALS), which user 10001 must be able to read, or with --insecure.
 ENV CORACLE__NODE__DATA_DIR=/var/lib/coracle \
     CORACLE__LISTEN__CLIENT=0.0.0.0:7400 \
     CORACLE__LISTEN__PEER=0.0.0.0:7500 \

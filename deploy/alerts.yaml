@@ -53,3 +53,17 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file handles"
           next: "raise the limit (ulimit -Hn) and restart the node"
+      - alert: CoracleCredentialExpiring
+        # Lower the threshold if credentials are renewed less than a week before they end.
+        expr: min by (kind) (coracle_credentials_end_timestamp_seconds) - time() < 7 * 24 * 3600
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "a {{ $labels.kind }} credential expires in {{ $value | humanizeDuration }}"
+          next: coracle cert show and coracle usage list the end dates
+      - alert: CoracleAuditEventsLost
+        expr: increase(coracle_audit_lost_total[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} loses audit events"
+          next: check the node's log and the destination in observability.audit

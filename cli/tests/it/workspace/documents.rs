@@ -11,6 +11,8 @@ const CHECKED_DOCS: &[&str] = &[
     "ARCHITECTURE.md",
     "CONTRIBUTING.md",
     "DECISIONS.md",
+    "SECURITY.md",
+    "docs/access.md",
     "docs/control-plane.md",
     "docs/glossary.md",
 ];
@@ -18,12 +20,14 @@ const CHECKED_DOCS: &[&str] = &[
 /// Maximum word count per document. Readers skip longer ones.
 const WORDS_MAX: &[(&str, usize)] = &[
     ("README.md", 400),
-    ("ARCHITECTURE.md", 2_500),
+    ("ARCHITECTURE.md", 2_800),
     ("CONTRIBUTING.md", 900),
-    ("DECISIONS.md", 3_500),
+    ("DECISIONS.md", 3_600),
+    ("SECURITY.md", 900),
+    ("docs/access.md", 2_100),
     ("docs/control-plane.md", 2_500),
-    ("docs/glossary.md", 800),
-    ("docs/operating.md", 2_300),
+    ("docs/glossary.md", 950),
+    ("docs/operating.md", 2_900),
     ("docs/performance.md", 2_400),
     ("benches/README.md", 1_500),
     ("cli/README.md", 400),
@@ -31,7 +35,7 @@ const WORDS_MAX: &[(&str, usize)] = &[
     ("docs/python/README.md", 400),
     ("jepsen/README.md", 1_200),
     ("proto/README.md", 400),
-    ("raft/README.md", 400),
+    ("raft/README.md", 700),
     ("server/README.md", 400),
     ("storage/README.md", 400),
 ];
