@@ -11,6 +11,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 mod free;
+pub(crate) mod strangers;
 mod peek;
 
 pub use free::{QUIET_PORTS, free_addresses, is_free};

@@ -20,10 +20,11 @@ use hyper_util::service::TowerToHyperService;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
+use crate::net::strangers::Strangers;
 use crate::net::{Listener, Stream};
 use crate::tls::Tls;
 
-/// Maximum HTTP connections; further ones wait in the listen backlog. Far above what scrapers and
+/// Maximum HTTP connections; a further one evicts the oldest. Far above what scrapers and
 /// probes need, yet low enough to expose a connection leak before it costs memory.
 const CONNECTIONS_MAX: usize = 256;
 
@@ -74,6 +75,8 @@ pub async fn serve(
 ) {
     let router = router(probe);
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    // One slot is for the connection that causes an eviction.
+    let open = Strangers::new(CONNECTIONS_MAX - 1);
     loop {
         let accepted = stop.run_until_cancelled(async {
             let slot = slots.clone().acquire_owned().await.expect("the semaphore is never closed");
@@ -85,10 +88,11 @@ pub async fn serve(
         match accepted {
             Ok((stream, _)) => {
                 let connection = connection(stream, tls.clone(), router.clone(), stop.clone());
+                let evicted = open.add_evicting();
                 exec.spawn(
                     "http connection",
                     Box::pin(async move {
-                        connection.await;
+                        tokio::select! { biased; () = connection => {}, () = evicted => {} }
                         drop(slot);
                     }),
                 );

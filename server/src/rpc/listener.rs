@@ -6,7 +6,6 @@
 
 mod limiter;
 mod ping_delay;
-mod strangers;
 mod connection;
 
 use std::convert::Infallible;
@@ -31,13 +30,13 @@ use tonic::codegen::Service;
 use tonic::service::Routes;
 use tonic::transport::Server;
 
+use crate::net::strangers::{Stranger, Strangers};
 use crate::net::{Listener, Stream};
 use crate::tls::{Channel, Tls};
 pub(crate) use connection::GOAWAY_WAIT;
 use connection::{CallCounter, Connection};
 use limiter::ConnectionSlot;
 pub(crate) use limiter::{ConnectionLimiter, spare_fds};
-use strangers::{Stranger, Strangers};
 
 /// Backoff after an accept error, such as running out of file descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);

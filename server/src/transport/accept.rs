@@ -6,7 +6,6 @@
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -26,10 +25,11 @@ use super::message::{IN_FLIGHT_MAX, Item, MESSAGE_BYTES_MAX};
 use super::outbox::Outbox;
 use super::peer::Peer;
 use super::socket;
+use crate::net::strangers::{Stranger, Strangers};
 use crate::net::{Listener, Stream};
 
-/// Maximum unidentified and guest connections. Further ones are closed; members' connections are
-/// unaffected.
+/// Maximum unidentified and guest connections. A further one evicts the oldest; members'
+/// connections are unaffected.
 const GUESTS_MAX: usize = 128;
 /// Maximum requests in progress per connection; further ones get "unreachable". A correct sender
 /// observes the same limit.
@@ -39,7 +39,7 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Accepts until the transport ends.
 pub(crate) async fn run(hub: Arc<Hub>, mut listener: Box<dyn Listener>) {
-    let guests = Arc::new(AtomicUsize::new(0));
+    let guests = Strangers::new(GUESTS_MAX);
     loop {
         let (stream, address) = match listener.accept().await {
             Ok(accepted) => accepted,
@@ -49,10 +49,7 @@ pub(crate) async fn run(hub: Arc<Hub>, mut listener: Box<dyn Listener>) {
                 continue;
             }
         };
-        let Some(guest) = GuestSlot::try_acquire(&guests) else {
-            tracing::warn!(address, "closing a connection: {GUESTS_MAX} are already unidentified");
-            continue;
-        };
+        let guest = guests.add_evicting();
         let task_hub = hub.clone();
         hub.spawn("connection of a peer", async move {
             serve(&task_hub, stream, &address, guest).await;
@@ -60,24 +57,13 @@ pub(crate) async fn run(hub: Arc<Hub>, mut listener: Box<dyn Listener>) {
     }
 }
 
-/// Slot of an unidentified or guest connection.
-struct GuestSlot(Arc<AtomicUsize>);
-
-impl GuestSlot {
-    fn try_acquire(guests: &Arc<AtomicUsize>) -> Option<Self> {
-        let slot = Self(guests.clone());
-        (guests.fetch_add(1, Ordering::Relaxed) < GUESTS_MAX).then_some(slot)
-    }
-}
-
-impl Drop for GuestSlot {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-async fn serve(hub: &Arc<Hub>, stream: Box<dyn Stream>, address: &str, guest: GuestSlot) {
-    let mut link = match handshake::receive(hub, stream, address).await {
+async fn serve(hub: &Arc<Hub>, stream: Box<dyn Stream>, address: &str, mut guest: Stranger) {
+    let received = tokio::select! {
+        biased;
+        received = handshake::receive(hub, stream, address) => received,
+        () = &mut guest => return,
+    };
+    let mut link = match received {
         Ok(link) => link,
         Err(why) => {
             // Omit the port, which changes with every attempt.
@@ -89,9 +75,16 @@ async fn serve(hub: &Arc<Hub>, stream: Box<dyn Stream>, address: &str, guest: Gu
     };
     match link.access {
         Access::Guest => {
-            let why = match handshake::send_hello(hub, &mut link).await {
-                Ok(()) => run_connection(hub, None, &mut link).await,
-                Err(why) => why,
+            let serve = async {
+                match handshake::send_hello(hub, &mut link).await {
+                    Ok(()) => run_connection(hub, None, &mut link).await,
+                    Err(why) => why,
+                }
+            };
+            let why = tokio::select! {
+                biased;
+                why = serve => why,
+                () = guest => LinkError::Replaced,
             };
             tracing::debug!(address, %why, "guest disconnected");
         }

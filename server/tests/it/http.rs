@@ -147,3 +147,14 @@ async fn bad_connections_block_no_client() {
     }
     assert!(TcpStream::connect(address).await.is_err(), "the listener is closed");
 }
+
+#[tokio::test]
+async fn idle_connections_block_no_probe() {
+    let server = server().await;
+    let mut idle = Vec::new();
+    for _ in 0..300 {
+        idle.push(server.connect().await);
+    }
+    assert!(server.ask("GET", "/livez").await.starts_with("HTTP/1.1 200"));
+    server.end().await;
+}

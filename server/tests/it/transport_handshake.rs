@@ -172,6 +172,20 @@ async fn suspect_copy_is_a_guest_until_cleared() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn idle_connections_block_no_member() {
+    let net = MemoryNet::default();
+    let _here = Node::start(&net, settings(known(1, 1), &[])).await;
+    let mut idle = Vec::new();
+    for _ in 0..200 {
+        idle.push(connect(&net).await);
+        tokio::task::yield_now().await;
+    }
+    let (_stream, answer) = handshake(&net, &hello(known(2, 5), 1)).await;
+    assert_eq!((answer.refused.as_str(), answer.to_node), ("", 2));
+    assert!(is_closed(idle.swap_remove(0)).await, "the oldest was evicted");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_copy_takes_members_as_guests_too() {
     let net = MemoryNet::default();
     let here = Node::start(&net, settings(known(1, 1), &[])).await;

@@ -15,8 +15,8 @@ use tonic::transport::server::Connected;
 
 use super::limiter::ConnectionSlot;
 use super::ping_delay::PingDelay;
-use super::strangers::Stranger;
 use crate::net::Stream;
+use crate::net::strangers::Stranger;
 use crate::rpc::close_signal::CloseSignal;
 use crate::tls::Channel;
 

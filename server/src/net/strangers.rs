@@ -1,7 +1,7 @@
-//! Limits the client connections that are not authenticated yet.
+//! Limits a port's connections that are not authenticated yet.
 //!
 //! At the limit a new connection evicts the oldest. Refusing it instead would let idle strangers
-//! lock out every client, since each starts as a stranger.
+//! lock out every client, node and probe, since each starts as a stranger.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -13,7 +13,7 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 /// The unauthenticated connections.
 #[derive(Clone)]
-pub(super) struct Strangers {
+pub(crate) struct Strangers {
     max: usize,
     state: Arc<Mutex<StrangersState>>,
 }
@@ -26,23 +26,31 @@ struct StrangersState {
 }
 
 impl Strangers {
-    pub(super) fn new(max: usize) -> Strangers {
+    pub(crate) fn new(max: usize) -> Strangers {
         Strangers { max, state: Arc::default() }
     }
 
     /// Evicts the oldest connection. Returns false if there is none.
-    pub(super) fn evict_oldest(&self) -> bool {
+    pub(crate) fn evict_oldest(&self) -> bool {
         let oldest = self.state.lock().open.pop_first();
         oldest.inspect(|(_, evicted)| evicted.cancel()).is_some()
     }
 
     /// Returns whether a new connection needs an eviction first.
-    pub(super) fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.state.lock().open.len() >= self.max
     }
 
+    /// Like [`Strangers::add`], after an eviction if one is needed.
+    pub(crate) fn add_evicting(&self) -> Stranger {
+        if self.is_full() {
+            self.evict_oldest();
+        }
+        self.add()
+    }
+
     /// Counts a connection until the result is dropped or evicted.
-    pub(super) fn add(&self) -> Stranger {
+    pub(crate) fn add(&self) -> Stranger {
         let (mut state, evicted) = (self.state.lock(), CancellationToken::new());
         state.arrivals += 1;
         let arrival = state.arrivals;
@@ -52,7 +60,7 @@ impl Strangers {
 }
 
 /// One unauthenticated connection. As a future, it completes when the connection must close.
-pub(super) struct Stranger {
+pub(crate) struct Stranger {
     all: Strangers,
     arrival: u64,
     evicted: Pin<Box<WaitForCancellationFutureOwned>>,
