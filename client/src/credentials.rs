@@ -151,6 +151,9 @@ impl Source {
 impl fmt::Display for Source {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Source::Path(path) if coracle_proto::credentials::is_secret(path) => {
+                out.write_str("given as a file name, although it is the secret itself")
+            }
             Source::Path(path) => write!(out, "in {}", path.display()),
             Source::Memory(_) => out.write_str("given as text"),
         }

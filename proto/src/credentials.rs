@@ -61,6 +61,14 @@ pub fn token_id(token: &str) -> Option<&str> {
     (!id.is_empty() && !secret.is_empty()).then_some(id)
 }
 
+/// Returns whether a supposed file name is a key or a token itself, which no message may repeat.
+pub fn is_secret(path: &std::path::Path) -> bool {
+    let text = path.to_string_lossy();
+    // The secret of a token has 64 digits, and a JWT begins with the base64 of `{"`.
+    let is_token = (token_id(&text).is_some() || text.starts_with("eyJ")) && text.len() > 64;
+    text.contains("-----BEGIN") || (is_token && !text.contains('/'))
+}
+
 /// Why credentials are unusable. The caller adds the file's name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CredentialsError {

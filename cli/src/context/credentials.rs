@@ -79,6 +79,7 @@ impl Auth {
             token,
             node_name,
         };
+        check_paths([&auth.credentials, &auth.token_file])?;
         auth.check_tls()?;
         Ok(auth)
     }
@@ -86,6 +87,7 @@ impl Auth {
     /// Checks the files that the flags name, for storing in a context. The paths become absolute,
     /// but keep their symbolic links, which Kubernetes replaces when it renews a file.
     pub fn to_store(global: &Global) -> Result<Auth, Failure> {
+        check_paths([&global.credentials, &global.token_file])?;
         let absolute = |path: &Path| {
             std::path::absolute(path).map_err(|error| Failure::io("locate", path, &error))
         };
@@ -209,6 +211,15 @@ pub fn read_file(path: &Path) -> Result<Vec<u8>, Failure> {
     Ok(pipes[path].clone())
 }
 
+/// Rejects a secret in place of its file, before a message can repeat it.
+fn check_paths(paths: [&Option<PathBuf>; 2]) -> Result<(), Failure> {
+    match paths.into_iter().flatten().any(|path| coracle_proto::credentials::is_secret(path)) {
+        true => Err(Failure::usage("a key or token was given instead of a file name")
+            .next("name its file, or put a token in CORACLE_TOKEN")),
+        false => Ok(()),
+    }
+}
+
 fn read_limited(path: &Path) -> Result<Vec<u8>, Failure> {
     let mut bytes = Vec::new();
     File::open(path)
@@ -239,6 +250,16 @@ mod tests {
         let Auth { credentials, token_file, node_name, .. } = flags;
         let global = Global { credentials, token_file, node_name, ..Global::default() };
         Auth::select(&global, env, context)
+    }
+
+    #[test]
+    fn a_secret_in_place_of_its_file_is_not_repeated() {
+        let token = format!("coracle_1_{}", "7".repeat(64));
+        let pem = "-----BEGIN PRIVATE KEY-----\n7777";
+        for env in [auth(Some(pem), None), auth(Some("a.pem"), Some(&token))] {
+            let failure = select(auth(None, None), &env, auth(None, None)).unwrap_err();
+            assert!(!format!("{failure:?}").contains("7777"), "{failure:?}");
+        }
     }
 
     #[test]
