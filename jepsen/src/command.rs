@@ -4,6 +4,7 @@
 mod cases;
 mod chaos;
 mod moves;
+mod security;
 mod sim;
 mod mutants;
 
@@ -27,6 +28,7 @@ pub use cases::Cases;
 pub use chaos::{Run, Table};
 pub use moves::{Elastic, Hot, Lost, PlanArgs, Steps};
 pub use mutants::Mutants;
+pub use security::Security;
 pub use sim::Sim;
 
 /// The fault harness of Coracle.
@@ -105,6 +107,11 @@ pub enum Command {
     Hot(Hot),
     /// Real processes: checks that the replicas of a lost node are rebuilt automatically
     Lost(Lost),
+    /// Real processes: migration to TLS, rotation of credentials, rate limits and forgetting
+    #[command(after_help = "Examples:\n  \
+        coracle-jepsen security --from old/coracle\n  \
+        coracle-jepsen security --only rotation --only limits --dir logs")]
+    Security(Security),
 }
 
 /// See [`Command::Check`].
@@ -443,6 +450,7 @@ pub fn run(args: Args) -> ExitCode {
         Command::Plan(cmd) => plan::run(&cmd.options()),
         Command::Hot(cmd) => hot::run(&cmd.options()),
         Command::Lost(cmd) => lost::run(&cmd.options()),
+        Command::Security(cmd) => cmd.run(),
     };
     match passed {
         Ok(true) => ExitCode::SUCCESS,

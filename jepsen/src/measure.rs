@@ -23,6 +23,7 @@ pub mod scan_reader;
 pub mod scan;
 mod attempts;
 mod steal_time;
+mod checked_counter;
 pub mod checked_load;
 pub mod moves;
 pub mod elastic;
@@ -31,6 +32,7 @@ pub mod steps;
 pub mod plan;
 pub mod hot;
 pub mod lost;
+pub mod security;
 
 use std::time::Duration;
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use coracle_client::admin::{BalancingChange, Init, NodeStatus};
 use coracle_client::topology::NodeState;
-use coracle_client::{Client, NodeId, ShardId};
+use coracle_client::{Client, Credentials, NodeId, ShardId};
 use coracle_server::net::{QUIET_PORTS, free_addresses};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
@@ -65,6 +65,12 @@ pub struct Setup {
     pub envs: Vec<NodeEnv>,
     /// Whether the data directories already hold a cluster.
     pub exists: bool,
+    /// Extra flags of each node, until [`Cluster::set_command`] replaces them.
+    pub flags: Vec<Vec<String>>,
+    /// Credentials of [`Cluster::client`]; `None` for plain text.
+    pub credentials: Option<Credentials>,
+    /// Directory for the nodes' data and logs, which is kept; `None` for a scratch directory.
+    pub dir: Option<PathBuf>,
 }
 
 /// A node's environment, if it differs from the default.
@@ -89,6 +95,7 @@ pub struct Cluster {
     /// Arguments common to all nodes.
     common: Vec<String>,
     envs: Vec<NodeEnv>,
+    dir: Option<PathBuf>,
     // Declared last, so that the processes are killed before their directory is removed.
     scratch: TempDir,
 }
@@ -105,6 +112,7 @@ pub struct Leader {
 struct Process {
     program: PathBuf,
     args: Vec<String>,
+    flags: Vec<String>,
     dir: PathBuf,
     log: PathBuf,
     address: String,
@@ -122,7 +130,7 @@ impl Cluster {
 
     /// Starts a cluster with explicit options.
     pub async fn start_with(setup: Setup) -> Result<Cluster, String> {
-        let Setup { program, nodes, shards, replicas, settings, delayed, envs, exists } = setup;
+        let Setup { program, nodes, shards, replicas, settings, delayed, envs, dir, .. } = setup;
         let program = server_binary(program)?;
         let scratch = tempfile::Builder::new().prefix("coracle-jepsen-").tempdir();
         let scratch = scratch.map_err(|error| format!("create a scratch directory: {error}"))?;
@@ -143,28 +151,26 @@ impl Cluster {
         ];
         common.extend(SETTINGS.iter().map(|setting| format!("--set={setting}")));
         common.extend(settings.iter().map(|setting| format!("--set={setting}")));
-        let client = Client::builder()
-            .seeds(clients.iter().map(ToString::to_string))
-            .name("coracle-jepsen")
-            .connect_lazy()
-            .map_err(|error| error.to_string())?;
+        let client = connect(clients.iter().map(ToString::to_string).collect(), setup.credentials)?;
         let nodes = Vec::new();
-        let mut cluster = Cluster { nodes, client, relay, program, common, envs, scratch };
+        let mut cluster = Cluster { nodes, client, relay, program, common, envs, dir, scratch };
         for (at, client) in clients.iter().enumerate() {
             cluster.push(*client, peers[at], https[at], &join);
+            cluster.nodes[at].flags = setup.flags.get(at).cloned().unwrap_or_default();
             if let Some(relay) = cluster.relay.as_ref().filter(|_| delayed == Some(at)) {
                 let advertise = format!("--set=listen.advertise_peer={}", relay.address());
                 cluster.nodes[at].args.push(advertise);
             }
         }
-        cluster.form((!exists).then_some((shards, replicas))).await?;
+        cluster.form((!setup.exists).then_some((shards, replicas))).await?;
         Ok(cluster)
     }
 
     /// Adds a process without starting it.
     fn push(&mut self, client: SocketAddr, peer: SocketAddr, http: SocketAddr, join: &[String]) {
         let at = self.nodes.len();
-        let (mut dir, mut program) = (self.scratch.path().join(format!("n{}", at + 1)), None);
+        let root = self.dir.as_deref().unwrap_or(self.scratch.path());
+        let (mut dir, mut program) = (root.join(format!("n{}", at + 1)), None);
         let (mut log, mut args) = (dir.with_extension("log"), Vec::new());
         if let Some(node_env) = self.envs.get(at) {
             (dir, log) = (node_env.dir.clone(), node_env.log.clone());
@@ -186,6 +192,7 @@ impl Cluster {
         self.nodes.push(Process {
             program: program.unwrap_or_else(|| self.program.clone()),
             args,
+            flags: Vec::new(),
             log,
             dir,
             address: client.to_string(),
@@ -251,6 +258,17 @@ impl Cluster {
     /// Returns a client seeded with all nodes.
     pub fn client(&self) -> &Client {
         &self.client
+    }
+
+    /// Replaces the client by one with other credentials; `None` for plain text.
+    pub fn set_credentials(&mut self, credentials: Option<Credentials>) -> Result<(), String> {
+        self.client = connect(self.addresses(), credentials)?;
+        Ok(())
+    }
+
+    /// Sets the binary and the extra flags for the next start of a node that has no wrapper.
+    pub fn set_command(&mut self, at: usize, program: &Path, flags: Vec<String>) {
+        (self.nodes[at].program, self.nodes[at].flags) = (program.to_owned(), flags);
     }
 
     /// Returns the number of nodes.
@@ -510,6 +528,14 @@ impl Cluster {
     }
 }
 
+fn connect(seeds: Vec<String>, credentials: Option<Credentials>) -> Result<Client, String> {
+    let mut builder = Client::builder().seeds(seeds).name("coracle-jepsen");
+    if let Some(credentials) = credentials {
+        builder = builder.credentials(credentials);
+    }
+    builder.connect_lazy().map_err(|error| error.to_string())
+}
+
 fn is_healthy(status: &NodeStatus) -> bool {
     !status.groups.is_empty() && all_led(status)
 }
@@ -547,6 +573,17 @@ pub fn server_binary(named: Option<PathBuf>) -> Result<PathBuf, String> {
     }
 }
 
+/// Returns a command that inherits no settings meant for the user's own cluster.
+pub fn coracle_command(program: &Path) -> Command {
+    let mut command = Command::new(program);
+    for (name, _) in std::env::vars_os() {
+        if name.to_string_lossy().starts_with("CORACLE_") {
+            command.env_remove(name);
+        }
+    }
+    command
+}
+
 /// Returns the default ports grouped by listener, the order in which [`free_ports`] are assigned.
 fn default_ports(envs: &[NodeEnv]) -> Vec<SocketAddr> {
     let of =
@@ -572,14 +609,8 @@ impl Process {
         let failed = |error: io::Error| format!("{}: {error}", self.log.display());
         let log = OpenOptions::new().create(true).append(true).open(&self.log).map_err(failed)?;
         let err = log.try_clone().map_err(failed)?;
-        let mut command = Command::new(&self.program);
-        command.args(&self.args).stdin(Stdio::null()).stdout(log).stderr(err);
-        // Do not inherit settings meant for the user's own nodes.
-        for (name, _) in std::env::vars_os() {
-            if name.to_string_lossy().starts_with("CORACLE_") {
-                command.env_remove(name);
-            }
-        }
+        let mut command = coracle_command(&self.program);
+        command.args(&self.args).args(&self.flags).stdin(Stdio::null()).stdout(log).stderr(err);
         let child = command.spawn();
         let started = child.map_err(|error| format!("{}: {error}", self.program.display()))?;
         self.child = Some(started);

@@ -234,5 +234,6 @@ impl Lost {
 }
 
 fn shape(rate: u32, keys: u64, seed: u64) -> LoadShape {
-    LoadShape { keys, value_bytes: 256, rate, scans: SCANS, deadline: Duration::from_secs(2), seed }
+    let deadline = Duration::from_secs(2);
+    LoadShape { keys, value_bytes: 256, rate, scans: SCANS, increments: 0, deadline, seed }
 }

@@ -1,5 +1,6 @@
-//! Runs a checked open-loop load of reads, writes and scans, and collects statistics by phase. Each
-//! request is one client call with a short deadline, and each response is checked against a ledger.
+//! Runs a checked open-loop load of reads, writes, scans and increments, and collects statistics by
+//! phase. Each request is one client call with a short deadline, and each response is checked
+//! against a ledger.
 //!
 //! Requests are due at a fixed rate, and latency counts from the due time. The writes of a key are
 //! numbered: a read or scan may return any write from the last one acknowledged before it started
@@ -23,9 +24,10 @@ use tracing::Instrument;
 
 use super::Quantiles;
 use super::attempts::{Attempt, Attempts};
+use super::checked_counter::CheckedCounter;
 use super::steal_time::CpuTicks;
 
-/// Writes per ten requests, not counting scans.
+/// Writes per ten requests, not counting scans and increments.
 const WRITES_OF_TEN: u32 = 3;
 /// Keys per scan.
 const SCAN_KEYS: u64 = 40;
@@ -49,6 +51,8 @@ pub struct LoadShape {
     pub rate: u32,
     /// Percentage of requests that are scans.
     pub scans: u32,
+    /// Percentage of requests that increment one shared counter.
+    pub increments: u32,
     /// Each request's deadline.
     pub deadline: Duration,
     /// Random seed.
@@ -110,8 +114,10 @@ struct PhaseStart {
 struct LoadState {
     shape: LoadShape,
     began: Instant,
-    client: Client,
+    /// The clients that take turns, each with its name in reports.
+    clients: Mutex<Vec<(&'static str, Client)>>,
     attempts: Attempts,
+    counter: CheckedCounter,
     keys: Mutex<Vec<KeyState>>,
     /// Hot keys for single-key requests; if empty, all keys are equally likely.
     hot: Mutex<Vec<u64>>,
@@ -185,8 +191,9 @@ impl CheckedLoad {
         let state = Arc::new(LoadState {
             shape,
             began: Instant::now(),
-            client: client.clone(),
+            clients: Mutex::new(vec![("the client", client.clone())]),
             attempts,
+            counter: CheckedCounter::default(),
             keys: Mutex::new(vec![KeyState::default(); shape.keys as usize]),
             hot: Mutex::default(),
             phases: Mutex::new((Vec::new(), PhaseStart::now())),
@@ -202,6 +209,13 @@ impl CheckedLoad {
     /// Starts a new phase, to which subsequent requests belong.
     pub fn enter(&self, name: &str) {
         self.state.enter(name);
+    }
+
+    /// Spreads subsequent requests over other clients, each with its name in reports. Requests in
+    /// flight finish on their own client.
+    pub fn set_clients(&self, clients: Vec<(&'static str, Client)>) {
+        assert!(!clients.is_empty(), "the load needs a client");
+        *self.state.clients.lock() = clients;
     }
 
     /// Directs 80 % of subsequent single-key requests to `keys`.
@@ -228,7 +242,8 @@ impl CheckedLoad {
     /// Lists the keys on a shard.
     pub async fn keys_of(&self, shard: u64) -> Result<Vec<u64>, String> {
         let of = (0..self.state.shape.keys).map(|number| async move {
-            let read = self.state.client.get(key(number)).timeout(FILL_TIMEOUT).read().await;
+            let (_, client) = self.state.client(number);
+            let read = client.get(key(number)).timeout(FILL_TIMEOUT).read().await;
             let served = read.map_err(|error| error.to_string())?.served;
             Ok::<_, String>((served.shard.0 == shard).then_some(number))
         });
@@ -242,16 +257,22 @@ impl CheckedLoad {
         self.stop.send_replace(true);
         self.requests.await.map_err(|error| error.to_string())?;
         self.state.close_phase();
-        let lost = self.state.read_back().await?;
+        let mut lost = self.state.read_back().await?;
+        lost.extend(self.state.counter.read_back(&self.state.client(0).1, FILL_TIMEOUT).await?);
         let phases = std::mem::take(&mut self.state.phases.lock().0);
         Ok((phases.into_iter().filter(|phase| !phase.took.is_empty()).collect(), lost))
     }
 }
 
 impl LoadState {
+    fn client(&self, turn: u64) -> (&'static str, Client) {
+        let clients = self.clients.lock();
+        clients[turn as usize % clients.len()].clone()
+    }
+
     async fn fill(&self) -> Result<(), String> {
         let writes = (0..self.shape.keys).map(|number| async move {
-            let put = self.client.put(key(number), value(&self.shape, number, 1));
+            let put = self.client(number).1.put(key(number), value(&self.shape, number, 1));
             let written = put.timeout(FILL_TIMEOUT).await.map_err(|error| error.to_string())?;
             let version = written.version.0;
             let entry = KeyState { acknowledged: 1, version, sent: 1, busy: false };
@@ -264,7 +285,7 @@ impl LoadState {
     async fn read_back(&self) -> Result<Vec<String>, String> {
         let reads = (0..self.shape.keys).map(|number| async move {
             let bounds = self.bounds(number);
-            let read = self.client.get(key(number)).timeout(FILL_TIMEOUT).await;
+            let read = self.client(number).1.get(key(number)).timeout(FILL_TIMEOUT).await;
             let entry = read.map_err(|error| format!("read {} back: {error}", key(number)))?;
             let shown = entry.as_ref().map(|entry| (&entry.value[..], entry.version));
             Ok::<_, String>(bounds.check(number, shown))
@@ -304,12 +325,16 @@ impl LoadState {
 
     async fn request(self: Arc<Self>, number: u64, seed: u64, phase: usize, due: Instant) {
         let mut random = StdRng::seed_from_u64(seed);
-        let of_hundred = random.random_range(0..100);
+        let of_hundred: u32 = random.random_range(0..100);
         let is_write = random.random_range(0..10) < WRITES_OF_TEN;
-        let (kind, answered) = match (of_hundred < self.shape.scans, is_write) {
-            (true, _) => ("scan", self.scan(&mut random).await),
-            (false, true) => ("write", self.write(&mut random).await),
-            (false, false) => ("read", self.read(&mut random).await),
+        let (sender, client) = self.client(number);
+        let (kind, answered) = match of_hundred.checked_sub(self.shape.scans) {
+            None => ("a scan", self.scan(&client, &mut random).await),
+            Some(rest) if rest < self.shape.increments => {
+                ("an increment", self.counter.increment(&client, self.shape.deadline).await)
+            }
+            Some(_) if is_write => ("a write", self.write(&client, &mut random).await),
+            Some(_) => ("a read", self.read(&client, &mut random).await),
         };
         let (took, tried) = (due.elapsed(), self.attempts.take(number));
         let mut phases = self.phases.lock();
@@ -325,11 +350,8 @@ impl LoadState {
             let by: Vec<String> =
                 served.map(|at| format!(", shard {} by n{}", at.shard, at.node)).collect();
             let at = (due - self.began).as_secs_f64();
-            let text = format!(
-                "due at {at:.3} s, a {kind}{}{}",
-                by.concat(),
-                format_attempts(&tried, due)
-            );
+            let text =
+                format!("due at {at:.3} s, {kind}{}{}", by.concat(), format_attempts(&tried, due));
             phase.slowest.push((took, text));
             phase.slowest.sort();
             let surplus = phase.slowest.len().saturating_sub(SLOWEST_MAX);
@@ -346,9 +368,8 @@ impl LoadState {
             Err(why) => {
                 let attempts_text = format_attempts(&tried, due);
                 let took = took.as_secs_f64();
-                phase
-                    .failed
-                    .push(format!("request {number}, a {kind}, {took:.3} s: {why}{attempts_text}"));
+                let request = format!("request {number}, {kind} by {sender}");
+                phase.failed.push(format!("{request}, {took:.3} s: {why}{attempts_text}"));
             }
         }
     }
@@ -371,10 +392,10 @@ impl LoadState {
         Bounds { newest: self.keys.lock()[number as usize].sent, ..bounds }
     }
 
-    async fn read(&self, random: &mut StdRng) -> RequestResult {
+    async fn read(&self, client: &Client, random: &mut StdRng) -> RequestResult {
         let number = self.draw(random);
         let bounds = self.bounds(number);
-        let get = self.client.get(key(number)).timeout(self.shape.deadline);
+        let get = client.get(key(number)).timeout(self.shape.deadline);
         let get = if random.random_range(0..3) == 0 { get.from_any_replica() } else { get };
         let read = get.read().await.map_err(|error| error.to_string())?;
         let bounds = self.until_now(number, bounds);
@@ -382,11 +403,11 @@ impl LoadState {
         Ok((vec![read.served], bounds.check(number, shown).into_iter().collect()))
     }
 
-    async fn scan(&self, random: &mut StdRng) -> RequestResult {
+    async fn scan(&self, client: &Client, random: &mut StdRng) -> RequestResult {
         let first = random.random_range(0..self.shape.keys.saturating_sub(SCAN_KEYS).max(1));
         let last = (first + SCAN_KEYS).min(self.shape.keys);
         let before: Vec<Bounds> = (first..last).map(|number| self.bounds(number)).collect();
-        let scan = self.client.scan(key(first)..key(last)).timeout(self.shape.deadline).stream();
+        let scan = client.scan(key(first)..key(last)).timeout(self.shape.deadline).stream();
         let scanned = tokio::time::timeout(self.shape.deadline, scan.try_collect::<Vec<_>>()).await;
         let scanned = scanned.map_err(|_| "the scan timed out".to_owned())?;
         let scanned = scanned.map_err(|error| error.to_string())?;
@@ -423,11 +444,11 @@ impl LoadState {
 
     /// Writes a key. Half of the writes are conditional on the last version, so that applying one
     /// twice causes a mismatch.
-    async fn write(&self, random: &mut StdRng) -> RequestResult {
+    async fn write(&self, client: &Client, random: &mut StdRng) -> RequestResult {
         let Some((number, entry)) = self.reserve_key(random) else {
             return Err("the harness found no key to write".to_owned());
         };
-        let put = self.client.put(key(number), value(&self.shape, number, entry.sent));
+        let put = client.put(key(number), value(&self.shape, number, entry.sent));
         let put = put.timeout(self.shape.deadline);
         let written = match random.random_range(0..2) {
             0 => put.if_version(Version(entry.version)).await,
@@ -530,6 +551,7 @@ mod tests {
         value_bytes: 64,
         rate: 1,
         scans: 4,
+        increments: 0,
         deadline: Duration::from_secs(2),
         seed: 1,
     };
