@@ -67,6 +67,11 @@ impl Caller {
         Ok(session.clone())
     }
 
+    /// Returns whether an earlier result of [`Caller::session`] still holds.
+    pub fn is_current(&self, session: &Session) -> bool {
+        self.0.access.is_current(session, &self.0.channel)
+    }
+
     /// Authorizes and runs an administrative call. Audits it with its `request`, which must hold no
     /// secret, unless it only monitors.
     pub async fn administer<T>(

@@ -251,8 +251,13 @@ async fn run_job(
     };
     let mut slot = || slots.split(1).expect("one slot per operation");
     let began = Instant::now();
-    let batch = serve_get_batch(pipeline, &session, &gets, &requests, reservation, ctx);
-    let Some(responses) = batch.await else {
+    // The request permit accounts for the bytes from here on.
+    drop(reservation);
+    let batch = match pipeline.caller.is_current(&session) {
+        true => serve_get_batch(pipeline, &session, &gets, &requests, ctx).await,
+        false => None,
+    };
+    let Some(responses) = batch else {
         let spent_ms = began.elapsed().as_millis() as u64;
         let singles = requests.into_iter().map(|request| {
             let timeout_ms = timeout_ms(&request).saturating_sub(spent_ms).max(1);
@@ -287,7 +292,6 @@ async fn serve_get_batch(
     session: &Session,
     gets: &GetBatch,
     requests: &[v1::PipelineRequest],
-    reservation: Reservation,
     ctx: RequestContext,
 ) -> Option<Vec<(v1::GetResponse, Reservation)>> {
     // One slow get must not use up the others' timeouts.
@@ -295,8 +299,6 @@ async fn serve_get_batch(
     let ctx = ctx.pipelined((shortest_ms / 2).clamp(1, BATCH_TIMEOUT_MS));
     let bytes = requests.iter().map(|request| request.encoded_len() as u64).sum();
     let timer = pipeline.metrics.start_batch_timer(requests.len());
-    // The request permit accounts for the bytes from here on.
-    drop(reservation);
     let served = pipeline.router.serve_get_batch(session, gets, bytes, &ctx);
     let Some((responses, permit)) = served.await else {
         timer.discard();
@@ -323,7 +325,7 @@ async fn serve_queued(
     let mut reserved = None;
     let response = match queued.operation {
         Ok((request, reservation, session)) => {
-            let served = serve_one(pipeline, &session, request, reservation, ctx).await;
+            let served = serve_one(pipeline, session, request, reservation, ctx).await;
             served.map(|(response, permit)| {
                 reserved = Some(permit.end(payload_bytes(&response)));
                 response
@@ -340,7 +342,7 @@ async fn serve_queued(
 
 async fn serve_one(
     pipeline: &Pipeline,
-    session: &Session,
+    session: Arc<Session>,
     request: v1::PipelineRequest,
     reservation: Reservation,
     ctx: RequestContext,
@@ -351,7 +353,13 @@ async fn serve_one(
     let timer = operation.as_ref().map(|operation| pipeline.metrics.start_timer(operation));
     // The request permit accounts for the bytes from here on.
     drop(reservation);
-    let served = pipeline.router.serve_client(session, size, operation, &ctx).await;
+    // A caller that reads no responses can keep an operation queued until after a revocation.
+    let caller = &pipeline.caller;
+    let session = if caller.is_current(&session) { Ok(session) } else { caller.session() };
+    let served = match session {
+        Ok(session) => pipeline.router.serve_client(&session, size, operation, &ctx).await,
+        Err(fault) => Err(fault),
+    };
     match timer {
         Some(timer) => timer.end(served),
         None => served,

@@ -50,9 +50,10 @@ impl StreamGuard {
         if !is_first {
             self.pay_debt(&session).await?;
             session = self.caller.session()?;
-            if session.is_restricted() {
-                check_grants(&session, &self.operation, self.keyspace)?;
-            }
+        }
+        // Flow control lets the caller delay any part, including the first.
+        if session.is_restricted() {
+            check_grants(&session, &self.operation, self.keyspace)?;
         }
         take_turn(&session, self.keyspace, &self.ctx.next_page()).await
     }

@@ -18,6 +18,7 @@ mod jwt_verify;
 mod metrics;
 mod node_lifecycle;
 mod node_starts;
+mod service_access;
 mod service_delete;
 mod service_forward;
 mod service_kv;

@@ -1,0 +1,129 @@
+//! Tests grants, limits and auditing on the request path. The service is called without a socket,
+//! so a response stream advances only when the test reads it.
+
+use std::sync::Arc;
+
+use coracle_proto::credentials::Sha256;
+use coracle_proto::limits::PIPELINE_IN_FLIGHT_MAX;
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::v1::kv_service_client::KvServiceClient;
+use coracle_proto::v1::kv_service_server::{KvService, KvServiceServer};
+use coracle_proto::v1::pipeline_request::Operation;
+use coracle_proto::v1::pipeline_response::Result as Answer;
+use coracle_proto::v1::{self, Role};
+use coracle_server::access::{Access, AccessParts, Caller};
+use coracle_server::audit::{Audit, Destination};
+use coracle_server::clock::RealClock;
+use coracle_server::rpc::kv::Kv;
+use coracle_server::tls::Channel;
+use coracle_storage::exec::RealExec;
+use coracle_storage::fs::faulty::FaultyFs;
+use futures_util::stream::{self, StreamExt};
+use tonic::{Request, Streaming};
+
+use crate::service_harness::{Nodes, get, key_on, put, until};
+
+const TOKEN: &str = "coracle_1_secret";
+const AUDIT_FILE: &str = "/audit.log";
+
+/// Node one's service, and a caller that may read and write everything at first.
+struct Setup {
+    nodes: Nodes,
+    kv: Kv,
+    access: Arc<Access>,
+    caller: Caller,
+}
+
+fn grant(role: Role) -> v1::Grant {
+    v1::Grant { principal: "token:app".to_owned(), role: role.into(), ..Default::default() }
+}
+
+impl Setup {
+    async fn start() -> Setup {
+        let (nodes, fs) = (Nodes::start().await, Arc::new(FaultyFs::new(1)));
+        let exec = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 1));
+        let file = Destination::File(AUDIT_FILE.into());
+        let audit = Audit::new(file, fs.clone(), exec.clone(), Arc::new(RealClock)).unwrap();
+        let plain = AccessParts::plain(fs.clone(), exec.clone(), "/".into());
+        let access = Access::open(AccessParts { audit: audit.clone(), ..plain });
+        let hash = Sha256::of(TOKEN.as_bytes()).0.to_vec().into();
+        let token = v1::Token { name: "app".into(), id: "1".into(), hash, ..Default::default() };
+        let policy = v1::Policy {
+            mode: v1::AccessMode::Enforced.into(),
+            grants: vec![grant(Role::Scan), grant(Role::Write)],
+            tokens: vec![token],
+            ..Default::default()
+        };
+        access.install(Some(policy), 1);
+        let header = format!("Bearer {TOKEN}");
+        let caller = Caller::new(&access, "Test", Channel::plain(), Some(header.as_bytes()));
+        let kv = Kv::new(nodes.one.router.clone(), exec);
+        Setup { nodes, kv, access, caller: caller.unwrap() }
+    }
+
+    fn change(&self, edit: impl FnOnce(&mut v1::Policy)) {
+        let mut policy = v1::Policy::clone(&self.access.policy());
+        edit(&mut policy);
+        policy.revision += 1;
+        self.access.install(Some(policy), 1);
+    }
+
+    fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        request.extensions_mut().insert(self.caller.clone());
+        request
+    }
+
+    /// Sends these messages on a pipeline, and reads nothing yet.
+    async fn pipeline(&self, messages: Vec<Vec<Operation>>) -> Streaming<v1::PipelineResponses> {
+        let request = |it| v1::PipelineRequest { operation: Some(it), ..Default::default() };
+        let message = |operations: Vec<Operation>| v1::PipelineRequests {
+            requests: operations.into_iter().map(request).collect(),
+        };
+        let messages: Vec<_> = messages.into_iter().map(message).collect();
+        let mut client = KvServiceClient::new(KvServiceServer::new(self.kv.clone()));
+        client.pipeline(self.request(stream::iter(messages))).await.unwrap().into_inner()
+    }
+}
+
+/// Reads all responses, and returns the reasons of the errors.
+async fn errors(mut responses: Streaming<v1::PipelineResponses>) -> Vec<String> {
+    let mut reasons = Vec::new();
+    while let Some(message) = responses.message().await.unwrap() {
+        for response in message.responses {
+            if let Some(Answer::Error(error)) = response.result {
+                reasons.push(error.reason);
+            }
+        }
+    }
+    reasons
+}
+
+#[tokio::test]
+async fn revocation_reaches_the_queued_operations_of_a_pipeline() {
+    const VALUE_BYTES: usize = 900 << 10;
+    let (setup, key) = (Setup::start().await, key_on(1));
+    let read = Operation::Get(get(&key));
+    let write = Operation::Put(put(&key, &"v".repeat(VALUE_BYTES)));
+    // The unread responses of the first message hold all slots.
+    let first = vec![read.clone(); PIPELINE_IN_FLIGHT_MAX];
+    let responses = setup.pipeline(vec![first, vec![read.clone(), read, write]]).await;
+    let (node, served) = (&setup.nodes.one, format!("reason=\"\"}} {PIPELINE_IN_FLIGHT_MAX}"));
+    until(|| node.metrics.render().contains(&served)).await;
+    until(|| node.router.admission().in_flight().1 > VALUE_BYTES as u64).await;
+    setup.change(|policy| policy.grants.clear());
+    assert_eq!(errors(responses).await, ["NOT_ALLOWED"; 3]);
+    assert_eq!(node.value(&key).await, None);
+    setup.nodes.stop().await;
+}
+
+#[tokio::test]
+async fn revocation_reaches_the_first_page_of_an_open_scan() {
+    let setup = Setup::start().await;
+    let opened = setup.kv.scan(setup.request(v1::ScanRequest::default())).await;
+    let mut pages = opened.unwrap().into_inner();
+    setup.change(|policy| policy.grants.clear());
+    let refused = pages.next().await.unwrap().unwrap_err();
+    assert_eq!(Fault::from_status(&refused).reason, Reason::NotAllowed);
+    setup.nodes.stop().await;
+}
