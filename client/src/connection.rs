@@ -14,6 +14,8 @@ use coracle_proto::v1::admin_service_client::AdminServiceClient;
 use coracle_proto::v1::cluster_service_client::ClusterServiceClient;
 use coracle_proto::v1::kv_service_client::KvServiceClient;
 use parking_lot::Mutex;
+use rand::Rng;
+use rand::rngs::StdRng;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::metadata::AsciiMetadataValue;
@@ -59,7 +61,11 @@ const FRAME_BYTES: u32 = 64 << 10;
 /// Largest frame on the scan connection, where it delays no calls.
 const SCAN_FRAME_BYTES: u32 = 256 << 10;
 
-/// A channel that adds the cluster id and the token to every call.
+/// Header by which nodes keep this client's request ids apart from those of others. Without it they
+/// go by the principal, and would apply a write again if that changed before a retry.
+const ID_SECRET: &str = "coracle-id-secret";
+
+/// A channel that adds [`CallHeaders`] to every call.
 type ClusterChannel = InterceptedService<Channel, CallHeaders>;
 
 /// The headers of every call on a connection.
@@ -68,6 +74,8 @@ pub(crate) struct CallHeaders {
     cluster: ClusterHeader,
     /// The bearer token. Set only if the connection uses TLS.
     authorization: Option<AsciiMetadataValue>,
+    /// See [`ID_SECRET`]. Set only if the connection uses TLS.
+    id_secret: Option<AsciiMetadataValue>,
 }
 
 /// Opens connections.
@@ -77,6 +85,8 @@ pub(crate) struct Dialer {
     connect_timeout: Duration,
     /// `None` if the client has no credentials, and so uses plain text.
     renewal: Option<Arc<Renewal>>,
+    /// The same on all connections, whatever their credentials.
+    id_secret: Option<AsciiMetadataValue>,
     /// The cluster id, shared by all connections.
     pub(crate) cluster_header: ClusterHeader,
 }
@@ -114,6 +124,7 @@ impl Dialer {
             net,
             name: name.to_owned(),
             connect_timeout,
+            id_secret: renewal.is_some().then(new_id_secret),
             renewal,
             cluster_header: ClusterHeader::default(),
         }
@@ -169,7 +180,8 @@ impl Dialer {
             .keep_alive_while_idle(true);
         let (net, cluster) = (self.net.clone(), self.cluster_header.clone());
         let mut connector = Connector { net, address: address.to_owned(), encryption: None };
-        let mut headers = CallHeaders { cluster, authorization: None };
+        let mut headers =
+            CallHeaders { cluster, authorization: None, id_secret: self.id_secret.clone() };
         let (endpoint, generation) = match self.renewal.clone() {
             Some(renewal) => {
                 let (secrets, timeout) = (renewal.secrets(), self.connect_timeout);
@@ -198,10 +210,21 @@ impl Dialer {
     }
 }
 
+fn new_id_secret() -> AsciiMetadataValue {
+    // Not the client's own generator, whose seed a caller may fix.
+    let mut rng: StdRng = rand::make_rng();
+    let mut secret = AsciiMetadataValue::from(rng.next_u64());
+    secret.set_sensitive(true);
+    secret
+}
+
 impl Interceptor for CallHeaders {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         if let Some(token) = &self.authorization {
             request.metadata_mut().insert("authorization", token.clone());
+        }
+        if let Some(secret) = &self.id_secret {
+            request.metadata_mut().insert(ID_SECRET, secret.clone());
         }
         self.cluster.call(request)
     }

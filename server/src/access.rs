@@ -21,6 +21,6 @@ mod warnings;
 
 pub use caller::Caller;
 pub use grant::{ALL_KEYSPACES, ALL_KEYSPACES_NAME, Keys, Need, explain};
-pub use session::Session;
+pub use session::{IdSecret, Session};
 pub use snapshot::Protection;
 pub use state::{Access, AccessParts};

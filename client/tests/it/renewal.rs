@@ -68,6 +68,19 @@ async fn new_certificate_replaces_watch_and_pipeline() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn id_secret_outlasts_the_principal_and_differs_between_clients() {
+    let setup = Setup::new(false).await;
+    fs::write(&setup.pem, setup.front.authority.client("new")).unwrap();
+    sleep(PERIOD).await;
+    setup.kv.put("k", "v").await.unwrap();
+    assert_eq!(setup.front.take_callers(), ["new", "new"]);
+    assert!(matches!(setup.front.id_secrets()[..], [Some(_)]));
+    let other = setup.front.builder().credentials(Credentials::file(&setup.pem));
+    other.connect().await.unwrap();
+    assert_eq!(setup.front.id_secrets().len(), 2);
+}
+
+#[tokio::test(start_paused = true)]
 async fn operation_in_flight_finishes_on_the_old_connection() {
     let (front, directory) = (Front::start(), tempfile::tempdir().unwrap());
     let token = directory.path().join("token");

@@ -93,6 +93,8 @@ struct FrontState {
     revoked: BTreeSet<String>,
     /// The caller of each gRPC call so far: its token, or else the name in its certificate.
     callers: Vec<String>,
+    /// The values of `coracle-id-secret` so far; `None` for a call without it.
+    id_secrets: BTreeSet<Option<Vec<u8>>>,
 }
 
 impl Front {
@@ -139,6 +141,11 @@ impl Front {
         std::mem::take(&mut self.state.lock().callers)
     }
 
+    /// Returns the distinct secrets that calls have sent for their request ids.
+    pub(crate) fn id_secrets(&self) -> Vec<Option<Vec<u8>>> {
+        self.state.lock().id_secrets.iter().cloned().collect()
+    }
+
     /// Serves one connection. Like a node, refuses every call in plain text.
     async fn serve(self, address: String, stream: DuplexStream) -> io::Result<()> {
         let mut stream = BufReader::new(stream);
@@ -177,6 +184,8 @@ impl Front {
         let caller = token.or(holder).unwrap_or("plain text").to_owned();
         let mut state = self.state.lock();
         state.callers.push(caller.clone());
+        let secret = request.metadata().get("coracle-id-secret");
+        state.id_secrets.insert(secret.map(|secret| secret.as_bytes().to_vec()));
         match holder {
             None => Err(refusal("this node wants TLS")),
             Some(_) if state.revoked.contains(&caller) => Err(refusal("the credential is revoked")),

@@ -198,14 +198,39 @@ impl Session {
     }
 
     /// Moves a request id's client number into the caller's own range, so that nobody can answer or
-    /// suppress the writes of another principal by using its ids.
-    pub fn separate_id(&self, id: &mut v1::RequestId) {
+    /// suppress the writes of another caller by using its ids. The range is that of the `secret`,
+    /// or else that of the principal, which may change between a write's attempts.
+    pub fn separate_id(&self, id: &mut v1::RequestId, secret: Option<IdSecret>) {
         if self.is_encrypted {
-            let input = [&id.client.to_be_bytes(), self.identity.name().as_bytes()].concat();
-            let hash = Sha256::of(&input).0;
-            id.client = u64::from_be_bytes(*hash.first_chunk().expect("a hash has 32 bytes"));
+            let (kind, owner): (&[u8], &[u8]) = match &secret {
+                Some(IdSecret(secret)) => (b"s", secret),
+                None => (b"p", self.identity.name().as_bytes()),
+            };
+            let input = [&id.client.to_be_bytes()[..], kind, owner].concat();
+            id.client = u64::from_be_bytes(short_hash(&input));
         }
     }
+}
+
+/// The hash of a random text that one client sends with all its calls, and shows to nobody else.
+#[derive(Clone, Copy)]
+pub struct IdSecret([u8; 8]);
+
+impl IdSecret {
+    /// Hashes the text.
+    pub fn of(text: &[u8]) -> IdSecret {
+        IdSecret(short_hash(text))
+    }
+}
+
+impl std::fmt::Debug for IdSecret {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("IdSecret")
+    }
+}
+
+fn short_hash(bytes: &[u8]) -> [u8; 8] {
+    *Sha256::of(bytes).0.first_chunk().expect("a hash has 32 bytes")
 }
 
 const NO_CREDENTIAL: &str = "the request has no credential: give --credentials FILE, made by \

@@ -35,7 +35,7 @@ impl Router {
         charge(session, known, keyspace, bytes)?;
         let _turn = take_turn(session, keyspace, ctx).await?;
         if let Some(Some(id)) = shard_request::request_id(known) {
-            session.separate_id(id);
+            session.separate_id(id, ctx.id_secret);
         }
         let audited = session.audits(keyspace, is_write(known)).then(|| Box::new(known.clone()));
         let ctx = ctx.authorized_for(session, keyspace);

@@ -7,7 +7,7 @@ use coracle_proto::{features, limits};
 use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
 
-use crate::access::Session;
+use crate::access::{IdSecret, Session};
 
 /// Time reserved for the response, capped at a tenth of the timeout. At `grpc-timeout` tonic drops
 /// the request with `CANCELLED`, which gives no outcome for a write, and a pipeline client gives up
@@ -16,6 +16,9 @@ const RESPONSE_MARGIN: Duration = Duration::from_millis(20);
 
 /// Header that disables forwarding. Set by callers that track leaders themselves, and by tests.
 pub const NO_FORWARD: &str = "coracle-no-forward";
+
+/// Header that keeps a client's request ids valid when its principal changes; see [`IdSecret`].
+pub const ID_SECRET: &str = "coracle-id-secret";
 
 /// Source of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,6 +47,8 @@ pub struct RequestContext {
     /// The id that the request's keyspace must have, because a grant on it admitted the request; 0
     /// for any. A keyspace that is created again under the same name has no grants.
     pub keyspace_id: u32,
+    /// The header [`ID_SECRET`].
+    pub id_secret: Option<IdSecret>,
 }
 
 impl RequestContext {
@@ -72,7 +77,9 @@ impl RequestContext {
         };
         features::check(required_features)?;
         let may_forward = metadata.get(NO_FORWARD).is_none();
-        Ok(RequestContext { may_forward, required_features, ..RequestContext::client(timeout) })
+        let id_secret = metadata.get(ID_SECRET).map(|text| IdSecret::of(text.as_bytes()));
+        let ctx = RequestContext::client(timeout);
+        Ok(RequestContext { may_forward, required_features, id_secret, ..ctx })
     }
 
     /// Builds the context of a client request. `None` selects the maximum timeout.
@@ -88,6 +95,7 @@ impl RequestContext {
             may_forward: true,
             required_features: 0,
             keyspace_id: 0,
+            id_secret: None,
         }
     }
 
@@ -105,8 +113,8 @@ impl RequestContext {
     /// Returns the context for one pipelined operation. 0 selects the maximum timeout.
     pub fn pipelined(self, timeout_ms: u64) -> RequestContext {
         let timeout = (timeout_ms > 0).then(|| with_margin(Duration::from_millis(timeout_ms)));
-        let RequestContext { origin, may_forward, required_features, .. } = self;
-        RequestContext { origin, may_forward, required_features, ..RequestContext::client(timeout) }
+        let RequestContext { deadline, caller_deadline, .. } = RequestContext::client(timeout);
+        RequestContext { deadline, caller_deadline, ..self }
     }
 
     /// Adds the operation's required features to those of its stream.

@@ -117,7 +117,10 @@ impl KvService for Kv {
             let guard = self.guard(&request, Operation::DeleteRange).await?;
             let session = Caller::of(&request)?.session()?;
             let mut request = request.into_inner();
-            request.request_id.iter_mut().for_each(|id| session.separate_id(id));
+            request
+                .request_id
+                .iter_mut()
+                .for_each(|id| session.separate_id(id, guard.ctx.id_secret));
             let delete = DeleteRange::begin(self.router.clone(), request, guard.ctx).await?;
             Ok((delete_range::open(delete, &*self.exec), guard))
         };

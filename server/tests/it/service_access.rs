@@ -14,11 +14,13 @@ use coracle_proto::v1::{self, Role};
 use coracle_server::access::{Access, AccessParts, Caller};
 use coracle_server::audit::{Audit, Destination};
 use coracle_server::clock::RealClock;
+use coracle_server::request::context::{ID_SECRET, RequestContext};
 use coracle_server::rpc::kv::Kv;
 use coracle_server::tls::Channel;
 use coracle_storage::exec::RealExec;
 use coracle_storage::fs::faulty::FaultyFs;
 use futures_util::stream::{self, StreamExt};
+use tonic::metadata::MetadataMap;
 use tonic::{Request, Streaming};
 
 use crate::service_harness::{Nodes, get, key_on, put, until};
@@ -125,5 +127,33 @@ async fn revocation_reaches_the_first_page_of_an_open_scan() {
     setup.change(|policy| policy.grants.clear());
     let refused = pages.next().await.unwrap().unwrap_err();
     assert_eq!(Fault::from_status(&refused).reason, Reason::NotAllowed);
+    setup.nodes.stop().await;
+}
+
+#[tokio::test]
+async fn a_retry_under_another_principal_is_applied_once() {
+    let (setup, header) = (Setup::start().await, format!("Bearer {TOKEN}"));
+    let caller =
+        Caller::new(&setup.access, "Test", Channel::encrypted(None), Some(header.as_bytes()));
+    let (caller, router) = (caller.unwrap(), setup.nodes.one.router.clone());
+    let id = v1::RequestId { client: 7, sequence: 1, birth: router.now_ms(), lowest_unanswered: 1 };
+    let write = v1::PutRequest { request_id: Some(id), ..put(&key_on(1), "v") };
+    let version_with = async |secret: &'static str| {
+        let mut metadata = MetadataMap::new();
+        metadata.insert(ID_SECRET, secret.parse().unwrap());
+        let ctx = RequestContext::from_metadata(&metadata).unwrap().pipelined(0);
+        let (session, write) = (caller.session().unwrap(), Operation::Put(write.clone()));
+        match router.serve_client(&session, 0, Some(write), &ctx).await.unwrap().0 {
+            Answer::Put(response) => response.version,
+            other => panic!("{other:?}"),
+        }
+    };
+    let first = version_with("mine").await;
+    setup.change(|policy| {
+        policy.tokens[0].name = "renamed".to_owned();
+        policy.grants[1].principal = "token:renamed".to_owned();
+    });
+    assert_eq!(version_with("mine").await, first);
+    assert!(version_with("theirs").await > first);
     setup.nodes.stop().await;
 }
