@@ -156,8 +156,8 @@ impl Session {
         self.counters.bytes.fetch_add(bytes, Relaxed);
     }
 
-    /// Counts and audits a refusal by a limit, and returns it.
-    pub fn over_limit(&self, action: &'static str, keyspace: &str, fault: Fault) -> Fault {
+    /// Counts and audits a refusal that no grant would prevent, and returns it.
+    pub fn report_refusal(&self, action: &'static str, keyspace: &str, fault: Fault) -> Fault {
         self.refuse(self.subject(action, Some(keyspace)), fault)
     }
 

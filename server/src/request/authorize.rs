@@ -37,14 +37,15 @@ impl Router {
         if let Some(Some(id)) = shard_request::request_id(known) {
             session.separate_id(id, ctx.id_secret);
         }
-        let audited = session.audits(keyspace, is_write(known)).then(|| Box::new(known.clone()));
+        let is_audited = session.audits(keyspace, is_write(known));
+        let audited = is_audited.then(|| PendingAudit::new(session, known));
         let ctx = ctx.authorized_for(session, keyspace);
         let served = self.admit_and_execute(bytes, operation, &ctx).await;
         if let Ok((response, _)) = &served {
             session.charge_response(keyspace, (0, payload_bytes(response)));
         }
-        if let Some(operation) = audited {
-            audit(session, &operation, served.as_ref().err());
+        if let Some(mut audited) = audited {
+            audited.error = served.as_ref().err().cloned();
         }
         served
     }
@@ -61,7 +62,10 @@ impl Router {
             session.authorize(name_of(operation), &Need::cluster(Role::Admin))?;
         }
         let Some(name) = keyspace_name(operation) else { return Ok(None) };
-        let keyspace = self.keyspace_id(name, ctx).await?;
+        let keyspace = self.keyspace_id(name, ctx).await.map_err(|fault| match fault.reason {
+            Reason::NotAllowed => session.report_refusal(name_of(operation), name, fault),
+            _ => fault,
+        })?;
         check_grants(session, operation, keyspace)?;
         Ok(Some(keyspace))
     }
@@ -161,7 +165,7 @@ pub(crate) fn charge(
         _ => (1, false),
     };
     session.charge(keyspace, (operations as u64, bytes), grows).map_err(|fault| {
-        session.over_limit(name_of(operation), keyspace_name(operation).unwrap_or(""), fault)
+        session.report_refusal(name_of(operation), keyspace_name(operation).unwrap_or(""), fault)
     })
 }
 
@@ -174,6 +178,27 @@ pub(crate) async fn take_turn(
     match session.account().try_turn(keyspace) {
         Some(turn) => Ok(turn),
         None => Box::pin(session.account().turn(keyspace, ctx.deadline)).await,
+    }
+}
+
+/// An operation that is audited when this is dropped: a write outlives a caller that cancels it.
+struct PendingAudit<'a> {
+    session: &'a Session,
+    operation: Operation,
+    error: Option<Fault>,
+}
+
+impl<'a> PendingAudit<'a> {
+    /// Boxed, to keep the future of every other operation small.
+    fn new(session: &'a Session, operation: &Operation) -> Box<PendingAudit<'a>> {
+        let error = Some(Fault::new(Reason::OutcomeUnknown, "the caller disconnected"));
+        Box::new(PendingAudit { session, operation: operation.clone(), error })
+    }
+}
+
+impl Drop for PendingAudit<'_> {
+    fn drop(&mut self) {
+        audit(self.session, &self.operation, self.error.as_ref());
     }
 }
 

@@ -71,7 +71,7 @@ impl StreamGuard {
                 let message = "the stream is over its rate limit: resume it with its token";
                 let fault = Fault::new(Reason::RateLimited, message).with_retry_after(debt);
                 let keyspace = keyspace_name(&self.operation).unwrap_or_default();
-                return Err(session.over_limit(self.caller.action(), keyspace, fault));
+                return Err(session.report_refusal(self.caller.action(), keyspace, fault));
             }
             tokio::time::sleep(debt).await;
         }

@@ -1,6 +1,7 @@
 //! Tests grants, limits and auditing on the request path. The service is called without a socket,
 //! so a response stream advances only when the test reads it.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use coracle_proto::credentials::Sha256;
@@ -19,7 +20,10 @@ use coracle_server::rpc::kv::Kv;
 use coracle_server::tls::Channel;
 use coracle_storage::exec::RealExec;
 use coracle_storage::fs::faulty::FaultyFs;
+use coracle_storage::fs::read_file;
+use futures_util::FutureExt;
 use futures_util::stream::{self, StreamExt};
+use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Streaming};
 
@@ -34,6 +38,8 @@ struct Setup {
     kv: Kv,
     access: Arc<Access>,
     caller: Caller,
+    audit: Arc<Audit>,
+    fs: Arc<FaultyFs>,
 }
 
 fn grant(role: Role) -> v1::Grant {
@@ -60,7 +66,7 @@ impl Setup {
         let header = format!("Bearer {TOKEN}");
         let caller = Caller::new(&access, "Test", Channel::plain(), Some(header.as_bytes()));
         let kv = Kv::new(nodes.one.router.clone(), exec);
-        Setup { nodes, kv, access, caller: caller.unwrap() }
+        Setup { nodes, kv, access, caller: caller.unwrap(), audit, fs }
     }
 
     fn change(&self, edit: impl FnOnce(&mut v1::Policy)) {
@@ -74,6 +80,15 @@ impl Setup {
         let mut request = Request::new(message);
         request.extensions_mut().insert(self.caller.clone());
         request
+    }
+
+    /// Ends the audit log, and returns its lines.
+    async fn audit_lines(&self) -> Vec<String> {
+        let stop = CancellationToken::new();
+        stop.cancel();
+        self.audit.clone().run(stop).await;
+        let bytes = read_file(&*self.fs, Path::new(AUDIT_FILE)).unwrap();
+        str::from_utf8(&bytes).unwrap().lines().map(str::to_owned).collect()
     }
 
     /// Sends these messages on a pipeline, and reads nothing yet.
@@ -155,5 +170,20 @@ async fn a_retry_under_another_principal_is_applied_once() {
     });
     assert_eq!(version_with("mine").await, first);
     assert!(version_with("theirs").await > first);
+    setup.nodes.stop().await;
+}
+
+#[tokio::test]
+async fn cancelled_writes_and_attempts_on_the_system_keyspace_are_audited() {
+    let (setup, key) = (Setup::start().await, key_on(1));
+    let rule = v1::AuditRule { writes: true, ..Default::default() };
+    setup.change(|policy| policy.audit_rules.push(rule));
+    let cancelled = setup.kv.put(setup.request(put(&key, "v"))).now_or_never();
+    assert!(cancelled.is_none());
+    let reserved = v1::GetRequest { keyspace: "system".to_owned(), ..get("access") };
+    setup.kv.get(setup.request(reserved)).await.unwrap_err();
+    let lines = setup.audit_lines().await;
+    let has = |a: &str, b: &str| lines.iter().any(|line| line.contains(a) && line.contains(b));
+    assert!(has(&key, "OUTCOME_UNKNOWN") && has("system", "NOT_ALLOWED"), "{lines:?}");
     setup.nodes.stop().await;
 }
