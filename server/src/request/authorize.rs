@@ -2,11 +2,11 @@
 //! requests do not pass through here: the node that they entered has done this.
 
 use bytes::Bytes;
-use coracle_proto::entity;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::v1::{self, Role};
+use coracle_proto::{entity, limits};
 
 use super::admission::Permit;
 use super::context::{Origin, RequestContext};
@@ -32,8 +32,10 @@ impl Router {
         let Some(keyspace) = self.authorize(session, known, ctx).await? else {
             return self.admit_and_execute(bytes, operation, ctx).await;
         };
-        charge(session, known, keyspace, bytes)?;
-        let _turn = take_turn(session, keyspace, ctx).await?;
+        if !ctx.is_charged {
+            charge(session, known, keyspace, bytes)?;
+        }
+        let _turn = self.take_turn(session, keyspace, bytes, ctx).await?;
         if let Some(Some(id)) = shard_request::request_id(known) {
             session.separate_id(id, ctx.id_secret);
         }
@@ -61,6 +63,7 @@ impl Router {
             // Nodes send these to each other, and they affect all keyspaces of a shard.
             session.authorize(name_of(operation), &Need::cluster(Role::Admin))?;
         }
+        check_count(operation)?;
         let Some(name) = keyspace_name(operation) else { return Ok(None) };
         let keyspace = self.keyspace_id(name, ctx).await.map_err(|fault| match fault.reason {
             Reason::NotAllowed => session.report_refusal(name_of(operation), name, fault),
@@ -68,6 +71,23 @@ impl Router {
         })?;
         check_grants(session, operation, keyspace)?;
         Ok(Some(keyspace))
+    }
+
+    /// Waits for the caller's turn, if the node is overloaded. The request has no permit yet, so
+    /// its `bytes` are reserved meanwhile.
+    pub(super) async fn take_turn(
+        &self,
+        session: &Session,
+        keyspace: u32,
+        bytes: u64,
+        ctx: &RequestContext,
+    ) -> Result<Turn, Fault> {
+        if let Some(turn) = session.account().try_turn(keyspace) {
+            return Ok(turn);
+        }
+        let mut waiting = self.admission().force_reserve(0);
+        waiting.resize(bytes)?;
+        Box::pin(session.account().turn(keyspace, ctx.deadline)).await
     }
 
     /// Looks up a client's keyspace, in a refreshed map if the cached one lacks it.
@@ -80,6 +100,20 @@ impl Router {
             }
             found => found,
         }
+    }
+}
+
+/// Rejects a batch with too many keys, before each is checked, charged and audited. A million of
+/// them would leave a shared limit in debt for hours.
+fn check_count(operation: &Operation) -> Result<(), limits::LimitError> {
+    match operation {
+        Operation::BatchGet(batch) if batch.keys.len() > limits::BATCH_GET_KEYS_MAX => {
+            limits::check_batch_get(&batch.keys)
+        }
+        Operation::Write(write) if write.operations.len() > limits::BATCH_OPERATIONS_MAX => {
+            limits::check_batch(&write.operations)
+        }
+        _ => Ok(()),
     }
 }
 
@@ -167,18 +201,6 @@ pub(crate) fn charge(
     session.charge(keyspace, (operations as u64, bytes), grows).map_err(|fault| {
         session.report_refusal(name_of(operation), keyspace_name(operation).unwrap_or(""), fault)
     })
-}
-
-/// Waits for the caller's turn, if the node is overloaded.
-pub(crate) async fn take_turn(
-    session: &Session,
-    keyspace: u32,
-    ctx: &RequestContext,
-) -> Result<Turn, Fault> {
-    match session.account().try_turn(keyspace) {
-        Some(turn) => Ok(turn),
-        None => Box::pin(session.account().turn(keyspace, ctx.deadline)).await,
-    }
 }
 
 /// An operation that is audited when this is dropped: a write outlives a caller that cancels it.

@@ -49,6 +49,8 @@ pub struct RequestContext {
     pub keyspace_id: u32,
     /// The header [`ID_SECRET`].
     pub id_secret: Option<IdSecret>,
+    /// Whether the request was charged to its limits already, as part of a batch that failed.
+    pub is_charged: bool,
 }
 
 impl RequestContext {
@@ -96,6 +98,7 @@ impl RequestContext {
             required_features: 0,
             keyspace_id: 0,
             id_secret: None,
+            is_charged: false,
         }
     }
 

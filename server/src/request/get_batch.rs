@@ -12,7 +12,6 @@ use coracle_raft::group::Group;
 use tokio::time::Instant;
 
 use super::admission::Permit;
-use super::authorize::take_turn;
 use super::consistency::{Lookup, ReadConsistency};
 use super::context::{Origin, RequestContext};
 use super::read::GET_BATCH_MAX;
@@ -39,6 +38,11 @@ impl GetBatch {
             consistency: ReadConsistency::Linearizable { expiry_version_min: 0 },
         };
         GetBatch { group, shard, keyspace, lookup, indexes: Vec::new() }
+    }
+
+    /// Charges the gets, whose requests total `bytes`. Returns false if a limit refuses them.
+    pub(crate) fn charge(&self, session: &Session, bytes: u64) -> bool {
+        session.charge(self.keyspace.0, (self.indexes.len() as u64, bytes), false).is_ok()
     }
 }
 
@@ -86,8 +90,8 @@ impl Router {
         full.into_iter().chain(rest).collect()
     }
 
-    /// Serves a batch whose requests total `bytes`, and returns the responses with their permit. On
-    /// `None`, the caller serves each get individually, which reports any error.
+    /// Serves a charged batch of `bytes`, and returns the responses with their permit. On `None`,
+    /// the caller serves each get individually, which reports any error.
     pub(crate) async fn serve_get_batch(
         &self,
         session: &Session,
@@ -98,10 +102,9 @@ impl Router {
         let began = Instant::now();
         let count = batch.indexes.len();
         let keyspace = batch.keyspace.0;
-        let mut turn = take_turn(session, keyspace, ctx).await.ok()?;
+        let mut turn = self.take_turn(session, keyspace, bytes, ctx).await.ok()?;
         turn.add_operations(count - 1);
         let mut permit = self.parts.admission.admit_all(count, bytes).ok()?;
-        session.charge(keyspace, (count as u64, bytes), false).ok()?;
         let read = self.serve_read(&batch.group, batch.keyspace, &batch.lookup, ctx.deadline);
         let (entries, served) = read.await.ok()?;
         let response_bytes = entries.iter().map(value_bytes).sum::<usize>() as u64;

@@ -253,8 +253,11 @@ async fn run_job(
     let began = Instant::now();
     // The request permit accounts for the bytes from here on.
     drop(reservation);
-    let batch = match pipeline.caller.is_current(&session) {
-        true => serve_get_batch(pipeline, &session, &gets, &requests, ctx).await,
+    let bytes = requests.iter().map(|request| request.encoded_len() as u64).sum();
+    let is_charged = pipeline.caller.is_current(&session) && gets.charge(&session, bytes);
+    let ctx = RequestContext { is_charged, ..ctx };
+    let batch = match is_charged {
+        true => serve_get_batch(pipeline, &session, &gets, &requests, bytes, ctx).await,
         false => None,
     };
     let Some(responses) = batch else {
@@ -292,12 +295,12 @@ async fn serve_get_batch(
     session: &Session,
     gets: &GetBatch,
     requests: &[v1::PipelineRequest],
+    bytes: u64,
     ctx: RequestContext,
 ) -> Option<Vec<(v1::GetResponse, Reservation)>> {
     // One slow get must not use up the others' timeouts.
     let shortest_ms = requests.iter().map(timeout_ms).min().unwrap_or(0);
     let ctx = ctx.pipelined((shortest_ms / 2).clamp(1, BATCH_TIMEOUT_MS));
-    let bytes = requests.iter().map(|request| request.encoded_len() as u64).sum();
     let timer = pipeline.metrics.start_batch_timer(requests.len());
     let served = pipeline.router.serve_get_batch(session, gets, bytes, &ctx);
     let Some((responses, permit)) = served.await else {

@@ -7,7 +7,7 @@ use coracle_proto::v1::pipeline_request::Operation;
 
 use crate::access::{Caller, Session};
 use crate::limit::Turn;
-use crate::request::authorize::{audit, charge, check_grants, keyspace_name, take_turn};
+use crate::request::authorize::{audit, charge, check_grants, keyspace_name};
 use crate::request::context::RequestContext;
 use crate::request::router::Router;
 use crate::request::shard_request::is_write;
@@ -55,7 +55,10 @@ impl StreamGuard {
         if session.is_restricted() {
             check_grants(&session, &self.operation, self.keyspace)?;
         }
-        take_turn(&session, self.keyspace, &self.ctx.next_page()).await
+        match session.account().try_turn(self.keyspace) {
+            Some(turn) => Ok(turn),
+            None => session.account().turn(self.keyspace, self.ctx.next_page().deadline).await,
+        }
     }
 
     /// Pauses until the stream is within its rate limits again.

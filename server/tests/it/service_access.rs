@@ -2,7 +2,9 @@
 //! so a response stream advances only when the test reads it.
 
 use std::path::Path;
+use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use coracle_proto::credentials::Sha256;
 use coracle_proto::limits::PIPELINE_IN_FLIGHT_MAX;
@@ -185,5 +187,56 @@ async fn cancelled_writes_and_attempts_on_the_system_keyspace_are_audited() {
     let lines = setup.audit_lines().await;
     let has = |a: &str, b: &str| lines.iter().any(|line| line.contains(a) && line.contains(b));
     assert!(has(&key, "OUTCOME_UNKNOWN") && has("system", "NOT_ALLOWED"), "{lines:?}");
+    setup.nodes.stop().await;
+}
+
+#[tokio::test]
+async fn an_oversized_batch_leaves_no_debt() {
+    let setup = Setup::start().await;
+    let limit = v1::Limit { operations_per_second: 100, ..Default::default() };
+    setup.change(|policy| policy.limits.push(limit));
+    let reads = v1::BatchGetRequest { keys: vec!["k".into(); 10_000], ..Default::default() };
+    let operations = vec![v1::Operation::default(); 10_000];
+    let writes = v1::WriteRequest { operations, ..Default::default() };
+    for refused in [
+        setup.kv.batch_get(setup.request(reads)).await.unwrap_err(),
+        setup.kv.write(setup.request(writes)).await.unwrap_err(),
+    ] {
+        assert_eq!(Fault::from_status(&refused).reason, Reason::TooLarge);
+    }
+    setup.kv.get(setup.request(get("k"))).await.unwrap();
+    setup.nodes.stop().await;
+}
+
+#[tokio::test]
+async fn the_gets_of_a_failed_batch_are_charged_once() {
+    let (setup, key) = (Setup::start().await, key_on(1));
+    setup.nodes.one.put(put(&key, &"v".repeat(100 << 10))).await.unwrap();
+    // The node's budget now has room for one response, but not for the batch's two.
+    let _held = setup.nodes.one.router.admission().force_reserve((64 << 20) - (150 << 10));
+    errors(setup.pipeline(vec![vec![Operation::Get(get(&key)); 2]]).await).await;
+    assert_eq!(setup.access.report(true).callers[0].operations, 2);
+    setup.nodes.stop().await;
+}
+
+#[tokio::test]
+async fn an_operation_that_waits_for_its_turn_counts_against_the_budget() {
+    const VALUE_BYTES: usize = 100 << 10;
+    let setup = Setup::start().await;
+    let session = setup.caller.session().unwrap();
+    drop([1, 2].map(|keyspace| session.account().try_turn(keyspace)));
+    // The watcher is polled only twice, so it sees one late tick and never lifts its cap.
+    let mut watcher = pin!(setup.access.limits().clone().watch_load(CancellationToken::new()));
+    for _ in 0..2 {
+        tokio::time::sleep(Duration::from_millis(30)).await;
+        assert!(watcher.as_mut().now_or_never().is_none());
+    }
+    let turns: Vec<_> = (0..1_000).map_while(|_| session.account().try_turn(1)).collect();
+    let mut write = setup.kv.put(setup.request(put(&key_on(1), &"v".repeat(VALUE_BYTES))));
+    assert!(write.as_mut().now_or_never().is_none());
+    let (requests, bytes) = setup.nodes.one.router.admission().in_flight();
+    assert!(requests == 0 && bytes > VALUE_BYTES as u64, "{requests} requests, {bytes} bytes");
+    drop(turns);
+    write.await.unwrap();
     setup.nodes.stop().await;
 }
