@@ -277,14 +277,15 @@ fn check_owner(policy: &v1::Policy, name: &str, within: u32) -> Result<(), Fault
 
 /// Checks the bounds of a policy.
 pub fn check_size(policy: &v1::Policy) -> Result<(), Fault> {
+    let grants = policy.grants.iter().map(Message::encoded_len);
+    let delegated = grants.chain(policy.limits.iter().map(Message::encoded_len)).sum();
     let sizes = [
         ("grants", policy.grants.len(), GRANTS_MAX),
         ("tokens", policy.tokens.len(), TOKENS_MAX),
         ("issuers", policy.issuers.len(), ISSUERS_MAX),
         ("limits", policy.limits.len(), LIMITS_MAX),
         ("bytes", policy.encoded_len(), POLICY_BYTES_MAX),
-        // Grants must leave room for revoking a stolen key, whichever administrator added them.
-        ("bytes of grants", policy.grants.iter().map(Message::encoded_len).sum(), GRANT_BYTES_MAX),
+        ("bytes of grants and limits", delegated, DELEGATED_BYTES_MAX),
     ];
     match sizes.into_iter().find(|(_, size, max)| size > max) {
         Some((what, size, max)) => {
@@ -297,8 +298,9 @@ pub fn check_size(policy: &v1::Policy) -> Result<(), Fault> {
     }
 }
 
-/// Maximum total size of the grants.
-const GRANT_BYTES_MAX: usize = POLICY_BYTES_MAX / 2;
+/// Maximum total size of what the administrators of keyspaces can add: grants and limits. The rest
+/// stays free for revoking a stolen key, and for the new keys of issuers.
+const DELEGATED_BYTES_MAX: usize = POLICY_BYTES_MAX / 2;
 
 /// Describes a change for the audit log, without hashes of tokens.
 pub fn describe(change: &Change) -> String {

@@ -123,3 +123,14 @@ fn grants_of_deleted_keyspaces_go_and_the_rest_is_bounded() {
     let fault = run(&mut v1::Policy::default(), many(200, 4_000), 0).unwrap_err();
     assert!(fault.message.contains("bytes of grants"), "{fault}");
 }
+
+#[test]
+fn the_limits_of_a_keyspace_leave_room_in_the_policy() {
+    let mut policy = v1::Policy::default();
+    let refused = (0..LIMITS_MAX).find_map(|index| {
+        let principal = format!("cert:{index:02000}");
+        let long = v1::Limit { name: index.to_string(), principal, ..limit(1) };
+        run(&mut policy, Change::SetLimit(long), 1).err()
+    });
+    assert!(refused.unwrap().message.contains("bytes of grants and limits"));
+}
