@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::peer::cluster_command::Kind;
-use coracle_proto::shard_map::NodeId;
+use coracle_proto::shard_map::{NodeId, ShardMap};
 use coracle_proto::{peer, v1};
 use futures_util::future::join_all;
 use prost::Message;
@@ -12,13 +12,17 @@ use prost::Message;
 use super::commands::access::members;
 use super::controller::Controller;
 use super::interfaces::CommandTarget;
+use super::observed::UNREACHABLE_AFTER;
 
 /// Timeout of one node's report. A change of the policy waits for two rounds, which must fit the
 /// timeout of a command.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// The error of a node that predates access control, as that node words it.
-pub(super) const UNKNOWN_COMMAND: &str = "unknown cluster command";
+/// Returns whether this is the error of a node that predates access control. Release 431e8ab uses
+/// the first wording.
+pub(super) fn is_unknown_command(error: &str) -> bool {
+    matches!(error, "this command is not known here" | "unknown cluster command")
+}
 
 /// What a round asks the nodes for.
 pub(super) enum Ask {
@@ -35,9 +39,18 @@ pub(super) struct NodeAccess {
 }
 
 impl Controller {
+    /// Lists the nodes that may serve clients. One that has left the cluster forwards their
+    /// requests for as long as it runs.
+    pub(super) fn serving_nodes(&self, map: &ShardMap) -> Vec<NodeId> {
+        let members = members(map);
+        let runs =
+            |node| self.commands.since_contact(node).is_some_and(|age| age < UNREACHABLE_AFTER);
+        map.nodes().map(|node| node.id).filter(|id| members.contains(id) || runs(*id)).collect()
+    }
+
     /// Updates all nodes concurrently, and returns one entry for each.
     pub(super) async fn access_round(&self, policy: &v1::Policy, ask: &Ask) -> Vec<NodeAccess> {
-        let nodes = self.map.current().map(|map| members(&map)).unwrap_or_default();
+        let nodes = self.map.current().map(|map| self.serving_nodes(&map)).unwrap_or_default();
         let updates = self.access_updates(&nodes, policy, ask);
         let exchange = |(node, update): (NodeId, peer::AccessUpdate)| async move {
             let decoded = self.send_access_update(node, update).await.and_then(|report| {
@@ -91,7 +104,9 @@ impl Controller {
         let done = self.commands.command(target, command, REPORT_TIMEOUT).await?;
         match done.error.as_str() {
             "" => peer::AccessReport::decode(done.body).map_err(|error| error.to_string()),
-            UNKNOWN_COMMAND => Err("it runs a release without access control".to_owned()),
+            error if is_unknown_command(error) => {
+                Err("it runs a release without access control".to_owned())
+            }
             _ => Err(done.error),
         }
     }

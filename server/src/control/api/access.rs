@@ -15,7 +15,7 @@ use prost::Message;
 use tokio::time::{Instant, timeout};
 
 use crate::access::change::{self, Circumstances};
-use crate::control::access_round::{Ask, UNKNOWN_COMMAND};
+use crate::control::access_round::{Ask, is_unknown_command};
 use crate::control::controller::Controller;
 use crate::control::records::RecordsError;
 use crate::control::reply::{encode, refused_for};
@@ -42,7 +42,7 @@ impl Controller {
         deadline: Instant,
     ) -> Result<Bytes, Fault> {
         self.call_controller(Kind::AccessCall(call), deadline).await.map_err(|done| {
-            if done.error == UNKNOWN_COMMAND {
+            if is_unknown_command(&done.error) {
                 let message = "the controller runs a release without access control: finish the \
                                upgrade of the cluster first";
                 return Fault::new(Reason::Unsupported, message);
@@ -169,8 +169,8 @@ fn check_enforceable(nodes: &[v1::NodeUsage]) -> Result<(), Fault> {
         }
         (_, "") => None,
         (id, why) => Some(format!(
-            "n{id} did not confirm its settings ({why}): start or upgrade it, or: coracle node \
-             gone n{id}"
+            "n{id} did not confirm its settings ({why}): start or upgrade it, or stop it and: \
+             coracle node gone n{id}"
         )),
     };
     match nodes.iter().find_map(obstacle) {

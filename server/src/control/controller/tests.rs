@@ -24,6 +24,7 @@ use v1::ReplicaRole;
 
 use super::*;
 use crate::access::{Access, AccessParts};
+use crate::control::access_round::Ask;
 use crate::control::decide::reshape_records;
 use crate::control::interfaces::CommandError;
 use crate::control::{replica_status, testing};
@@ -170,6 +171,8 @@ impl PeerCommands for FakePeers {
                 let keyspace = v1::Keyspace { id: 7, name: request.name, ..Default::default() };
                 done.body = keyspace.encode_to_vec().into();
             }
+            // The peers run release 431e8ab.
+            Kind::AccessUpdate(_) => done.error = "this command is not known here".to_owned(),
             _ => {}
         }
         std::future::ready(Ok(done)).boxed()
@@ -520,4 +523,51 @@ fn pruned_nodes_are_found_among_known_nodes() {
     // n4 was pruned, n9 has just joined, and this node has never contacted most others.
     let map = BTreeSet::from([1, 2, 3, 5, 6, 7, 8]);
     assert_eq!(pruned_nodes(&map, &peers), [4]);
+}
+
+#[tokio::test]
+async fn a_node_that_has_left_gets_the_policy_while_it_runs() {
+    let mut map = first_map();
+    map.nodes[1].state = v1::NodeState::Gone.into();
+    map.nodes[3].state = v1::NodeState::Decommissioned.into();
+    let (controller, peers) = start(map.clone()).await;
+    controller.map.update_from_proto(&map).expect("a valid map");
+    peers.cut_off.store(true, Ordering::SeqCst);
+    let nodes = controller.access_round(&v1::Policy::default(), &Ask::Callers).await;
+    assert_eq!(nodes.iter().map(|node| node.usage.node).collect::<Vec<_>>(), [1, 3, 4]);
+    assert_eq!(nodes[2].usage.error, "it runs a release without access control");
+}
+
+#[tokio::test]
+async fn a_rolled_back_policy_overtakes_the_revision_of_a_node() {
+    let (controller, peers) = start(first_map()).await;
+    controller.map.update_from_proto(&first_map()).expect("a valid map");
+    peers.responsive.store(true, Ordering::SeqCst);
+    let (access, stop) = (&controller.access.access, CancellationToken::new());
+    access.install(Some(v1::Policy { revision: 7, ..Default::default() }), 1);
+    let overtaken = async {
+        while access.policy().revision != 8 {
+            sleep(RECONCILE_INTERVAL).await
+        }
+    };
+    tokio::select! {
+        () = controller.reconcile_access(&stop) => panic!("the loop never ends"),
+        done = timeout(Duration::from_secs(20), overtaken) => done.expect("a newer revision"),
+    }
+}
+
+#[tokio::test]
+async fn a_node_without_a_controller_has_an_equal_share() {
+    let (controller, _) = start(first_map()).await;
+    controller.host.shutdown().await;
+    controller.map.update_from_proto(&first_map()).expect("a valid map");
+    let (access, stop) = (&controller.access.access, CancellationToken::new());
+    let limits = vec![v1::Limit { operations_per_second: 1_000, ..Default::default() }];
+    access.install(Some(v1::Policy { limits, ..Default::default() }), 1);
+    tokio::time::pause();
+    let rounds = timeout(Duration::from_secs(1), controller.reconcile_access(&stop));
+    rounds.await.expect_err("the loop never ends");
+    let account = access.limits().account(|_| true);
+    account.charge(1, 700, 0, false).expect("no debt yet");
+    account.charge(1, 1, 0, false).expect_err("one of four nodes has a burst of 200");
 }

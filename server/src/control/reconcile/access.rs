@@ -42,14 +42,19 @@ impl Controller {
         let mut progress = Progress::default();
         loop {
             sleep(CHECK_INTERVAL).await;
-            let Some(map) = self.map.current().filter(|_| self.leads_meta()) else {
+            let map = self.map.current();
+            if let Some(map) = &map {
+                // A restarted node has an equal share of each limit, even without a controller.
+                self.access.access.install(None, members(map).len().max(1));
+            }
+            let Some(map) = map.filter(|_| self.leads_meta()) else {
                 if progress.round.is_some() {
                     progress = Progress::default();
                     *self.access.observed.lock() = ObservedAccess::default();
                 }
                 continue;
             };
-            let nodes = members(&map);
+            let nodes = self.serving_nodes(&map);
             let is_recent = |(at, known): &(Instant, Vec<NodeId>)| {
                 at.elapsed() < ROUND_INTERVAL && *known == nodes
             };
@@ -71,6 +76,10 @@ impl Controller {
         let ask = Ask::Demands(if estimates { keyspaces.clone() } else { Vec::new() });
         let mut nodes = self.access_round(policy, &ask).await;
         nodes.retain(|node| node.usage.error.is_empty());
+        let highest = nodes.iter().filter_map(|node| node.usage.revision).max();
+        if let Some(highest) = highest.filter(|highest| *highest > policy.revision) {
+            self.overtake_revision(highest).await;
+        }
         let (mut observed, map) = (self.access.observed.lock(), self.map.current());
         if estimates && let Some(map) = map {
             progress.estimate = Some((Instant::now(), policy.revision));
@@ -82,6 +91,24 @@ impl Controller {
         observed.unknown_keys.extend(nodes.iter().flat_map(|it| it.report.unknown_keys.clone()));
         let demands = nodes.into_iter().map(|node| (node.usage.node, node.report.demands));
         observed.divide(&policy.limits, demands.collect());
+    }
+
+    /// Raises the policy's revision above a node's, if the meta group was rolled back below that.
+    /// The node would otherwise ignore changes, and yet count as having them.
+    async fn overtake_revision(&self, stored: u64) {
+        let raise = |policy: &mut v1::Policy| {
+            policy.revision = policy.revision.max(stored);
+            Ok(())
+        };
+        // After a failure, the next round tries again.
+        if let Ok(Ok(raised)) = self.records.change_policy(raise).await
+            && raised.changed
+        {
+            tracing::warn!(
+                stored,
+                "the access policy was rolled back: check it with coracle access ls"
+            );
+        }
     }
 
     async fn refresh_keys(&self) {
