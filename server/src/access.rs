@@ -18,6 +18,8 @@ mod snapshot;
 mod state;
 mod caller;
 mod warnings;
+#[cfg(test)]
+mod tests;
 
 pub use caller::Caller;
 pub use grant::{ALL_KEYSPACES, ALL_KEYSPACES_NAME, Keys, Need, explain};
