@@ -444,8 +444,10 @@ fn build_reply(
                 result.condition_failed = true;
                 let Some(FoundVersion { version, expires_at }) = *current else { continue };
                 let mut value = None;
+                // A write that reuses the id may name a key that its caller may only write.
                 if bytes_left > 0
                     && let Some(operation) = request.operations.get(*op_index as usize)
+                    && operation.condition.is_some()
                 {
                     let found =
                         live_value(batch, request.keyspace, &operation.key, stored.version)?;

@@ -240,3 +240,28 @@ async fn an_operation_that_waits_for_its_turn_counts_against_the_budget() {
     write.await.unwrap();
     setup.nodes.stop().await;
 }
+
+#[tokio::test]
+async fn a_reused_request_id_reveals_no_value_to_a_blind_write() {
+    use v1::operation::Kind;
+    let setup = Setup::start().await;
+    let write = async |request_id, operations| {
+        let keyspace = "rows".to_owned();
+        let request = v1::WriteRequest { keyspace, operations, request_id, route: None };
+        setup.kv.write(setup.request(request)).await.unwrap().into_inner()
+    };
+    let blind = |key: &'static str| {
+        let kind = Some(Kind::Put(v1::PutOperation { value: key.into(), ttl_ms: 0 }));
+        v1::Operation { key: key.into(), condition: None, kind }
+    };
+    write(None, vec![blind("u/open"), blind("u/secret")]).await;
+    setup.change(|policy| policy.grants[0].prefix = "u/open".into());
+    let birth = setup.nodes.one.router.now_ms();
+    let id = Some(v1::RequestId { client: 7, sequence: 1, birth, lowest_unanswered: 1 });
+    let condition = Some(v1::Condition { kind: Some(v1::condition::Kind::IfAbsent(true)) });
+    let value_of = |it: v1::WriteResponse| it.results[0].current.clone().unwrap().value;
+    let failed = write(id, vec![v1::Operation { condition, ..blind("u/open") }]).await;
+    assert_eq!(value_of(failed), "u/open");
+    assert_eq!(value_of(write(id, vec![blind("u/secret")]).await), "");
+    setup.nodes.stop().await;
+}
