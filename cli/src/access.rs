@@ -1,7 +1,7 @@
 //! Implements the commands around the access policy: `access`, `cert revoke`, `limit`, `usage` and
-//! `erase`. `session` connects and reports changes for all of them.
+//! `erase`. `connection` connects and reports changes for all of them.
 
-mod session;
+mod connection;
 mod grant;
 mod token;
 mod issuer;
@@ -17,7 +17,7 @@ use crate::args::{Access, Audited, Global};
 use crate::failure::Failure;
 use crate::output::Output;
 
-use session::{Session, keyspace_phrase};
+use connection::{Connection, keyspace_phrase};
 
 #[derive(Serialize)]
 struct ModeView {
@@ -33,7 +33,7 @@ pub async fn run(command: Access, global: &Global, output: &Output) -> Result<()
         Access::Explain(explain) => grant::explain(explain, global, output).await,
         Access::Mode { mode: Some(mode) } => set_mode(mode, global, output).await,
         Access::Mode { mode: None } => {
-            let mode = Session::open(global).await?.policy().await?.mode.as_str();
+            let mode = Connection::open(global).await?.policy().await?.mode.as_str();
             output.item("AccessMode", &ModeView { mode }, || mode.to_owned())
         }
         Access::Token(token) => token::run(token, global, output).await,
@@ -43,8 +43,8 @@ pub async fn run(command: Access, global: &Global, output: &Output) -> Result<()
 }
 
 async fn set_mode(mode: Mode, global: &Global, output: &Output) -> Result<(), Failure> {
-    let result = Session::open(global).await?.access.set_mode(mode).await;
-    let change = session::changed(format!("set the mode to {mode}"), result)?;
+    let result = Connection::open(global).await?.access.set_mode(mode).await;
+    let change = connection::changed(format!("set the mode to {mode}"), result)?;
     change.print(&format!("the mode is now {mode}"), &format!("the mode is {mode}"), output)
 }
 
@@ -56,8 +56,9 @@ async fn audit(
 ) -> Result<(), Failure> {
     let mut rule = AuditRule::new(keyspace);
     (rule.reads, rule.writes) = (what.reads, what.writes);
-    let result = Session::open(global).await?.access.set_audit(&rule).await;
-    let change = session::changed(format!("set auditing of {}", keyspace_phrase(keyspace)), result);
+    let result = Connection::open(global).await?.access.set_audit(&rule).await;
+    let change =
+        connection::changed(format!("set auditing of {}", keyspace_phrase(keyspace)), result);
     let text = grant::audit_text(&rule);
     change?.print(&text, &text, output)
 }

@@ -6,6 +6,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_proto::credentials::ID_SECRET;
 use coracle_proto::limits::MESSAGE_BYTES_MAX;
 use coracle_proto::reason::{Fault, Outcome, Reason};
 use coracle_proto::v1::WatchMapRequest;
@@ -60,10 +61,6 @@ const FRAME_BYTES: u32 = 64 << 10;
 
 /// Largest frame on the scan connection, where it delays no calls.
 const SCAN_FRAME_BYTES: u32 = 256 << 10;
-
-/// Header by which nodes keep this client's request ids apart from those of others. Without it they
-/// go by the principal, and would apply a write again if that changed before a retry.
-const ID_SECRET: &str = "coracle-id-secret";
 
 /// A channel that adds [`CallHeaders`] to every call.
 type ClusterChannel = InterceptedService<Channel, CallHeaders>;

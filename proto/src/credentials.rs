@@ -21,6 +21,10 @@ pub const DIRECTORY_FILES: [&str; 3] = ["tls.crt", "tls.key", "ca.crt"];
 /// Start of every token of the form `coracle_ID_SECRET`. Other bearer tokens are JWTs.
 pub const TOKEN_PREFIX: &str = "coracle_";
 
+/// Header with a random text that a client keeps for its life. Over TLS, nodes keep the request ids
+/// of different texts apart, and without one those of different principals.
+pub const ID_SECRET: &str = "coracle-id-secret";
+
 /// Returns the cryptography for every TLS configuration. Naming it keeps the process's default free
 /// for the application.
 pub fn provider() -> Arc<CryptoProvider> {

@@ -1,8 +1,8 @@
 //! Authenticates callers and authorizes their requests by the cluster's access policy.
 //!
 //! The node that a request enters decides alone, from its copy of the policy ([`Access`]). Each
-//! gRPC call has a [`Caller`]. Its credential and the policy yield a [`Session`], which holds the
-//! grants and limits that apply. Sessions are cached until the policy changes, so a request only
+//! gRPC call has a [`Caller`]. Its credential and the policy yield [`Rights`]: the grants
+//! and limits that apply. Rights are cached until the policy changes, so a request only
 //! compares its keys with its own grants.
 //!
 //! [`change`] edits the policy for the controller, which distributes it.
@@ -13,8 +13,8 @@ pub mod change;
 mod file;
 mod usage;
 mod refusals;
-mod session;
-mod snapshot;
+mod rights;
+mod prepared;
 mod state;
 mod caller;
 mod warnings;
@@ -23,6 +23,6 @@ mod tests;
 
 pub use caller::Caller;
 pub use grant::{ALL_KEYSPACES, ALL_KEYSPACES_NAME, Keys, Need, explain};
-pub use session::{IdSecret, Session};
-pub use snapshot::Protection;
+pub use prepared::Protection;
+pub use rights::{IdSecret, Rights};
 pub use state::{Access, AccessParts};

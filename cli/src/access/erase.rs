@@ -14,7 +14,7 @@ use crate::failure::{Exit, Failure};
 use crate::output::{Column, DAY_MS, Output, date};
 use crate::prompt;
 
-use super::session::{self, Session, node_names, node_numbers};
+use super::connection::{self, Connection, node_names, node_numbers};
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -47,7 +47,7 @@ const COLUMNS: &[Column<ErasureView>] = &[
 /// Runs `coracle erase`.
 pub async fn run(erase: Erase, global: &Global, output: &Output) -> Result<(), Failure> {
     let Some(name) = erase.keyspace else { return list(global, output).await };
-    let prefix = session::decode(erase.encoding, "--prefix", erase.prefix.as_deref())?;
+    let prefix = connection::decode(erase.encoding, "--prefix", erase.prefix.as_deref())?;
     if prefix.is_empty() {
         return Err(Failure::usage("--prefix is empty")
             .next("to delete all keys of a keyspace: coracle keyspace delete NAME"));
@@ -57,7 +57,7 @@ pub async fn run(erase: Erase, global: &Global, output: &Output) -> Result<(), F
             format!("this erases all keys with prefix \"{}\" in keyspace {name}", escape(&prefix));
         prompt::confirm_keyspace(&name, &what, "pass --yes", output).await?;
     }
-    let Session { client, access } = Session::open(global).await?;
+    let Connection { client, access } = Connection::open(global).await?;
     let map = client.admin().map().await;
     let map = map.map_err(|error| Failure::call("read the shard map", &error))?;
     let Some(keyspace) = map.keyspaces.iter().find(|keyspace| keyspace.name == name) else {
@@ -66,7 +66,7 @@ pub async fn run(erase: Erase, global: &Global, output: &Output) -> Result<(), F
     };
     // The record comes first, so that no deletion is missing from it.
     let recorded = access.record_erasure(&name, prefix.clone()).await;
-    let recorded = recorded.map_err(|error| session::failure("record the erasure", &error))?;
+    let recorded = recorded.map_err(|error| connection::failure("record the erasure", &error))?;
     let deleted = delete_prefix(&client, &name, prefix, erase.resume, output).await;
     let deleted = deleted.map_err(|failure| Failure {
         what: format!("the erasure is recorded, but not complete: {}", failure.what),
@@ -102,7 +102,7 @@ fn day(at_ms: u64) -> String {
 }
 
 async fn list(global: &Global, output: &Output) -> Result<(), Failure> {
-    let session = Session::open(global).await?;
+    let connection = Connection::open(global).await?;
     let view = |erasure: Erasure| ErasureView {
         keyspace: erasure.keyspace,
         keyspace_id: erasure.keyspace_id,
@@ -112,8 +112,8 @@ async fn list(global: &Global, output: &Output) -> Result<(), Failure> {
     };
     let (mut views, mut resume_token) = (Vec::new(), None);
     loop {
-        let page = session.access.erasures(resume_token).await;
-        let page = page.map_err(|error| session::failure("list the erasures", &error))?;
+        let page = connection.access.erasures(resume_token).await;
+        let page = page.map_err(|error| connection::failure("list the erasures", &error))?;
         views.extend(page.erasures.into_iter().map(view));
         resume_token = page.resume_token;
         if resume_token.is_none() {

@@ -9,7 +9,7 @@ use crate::failure::Failure;
 use crate::output::{Column, Output};
 use crate::quote::{printable, shell_word};
 
-use super::session::{self, Session, keyspace_phrase};
+use super::connection::{self, Connection, keyspace_phrase};
 
 #[derive(Serialize)]
 struct GrantView {
@@ -67,8 +67,8 @@ pub(super) async fn grant(
     output: &Output,
 ) -> Result<(), Failure> {
     let (grants, what) = grants(scope, principal)?;
-    let result = Session::open(global).await?.access.grant(&grants).await;
-    session::changed(format!("grant {what} to {principal}"), result)?.print(
+    let result = Connection::open(global).await?.access.grant(&grants).await;
+    connection::changed(format!("grant {what} to {principal}"), result)?.print(
         &format!("granted {what} to {principal}"),
         &format!("{principal} has {what}"),
         output,
@@ -82,8 +82,8 @@ pub(super) async fn revoke(
     output: &Output,
 ) -> Result<(), Failure> {
     let (grants, what) = grants(scope, principal)?;
-    let result = Session::open(global).await?.access.revoke(&grants).await;
-    session::changed(format!("revoke {what} from {principal}"), result)?.print(
+    let result = Connection::open(global).await?.access.revoke(&grants).await;
+    connection::changed(format!("revoke {what} from {principal}"), result)?.print(
         &format!("revoked {what} from {principal}"),
         &format!("{principal} has no grant of exactly {what}; see coracle access ls"),
         output,
@@ -92,7 +92,7 @@ pub(super) async fn revoke(
 
 /// Returns one grant per role, and a phrase for them such as `read,write on keyspace shop`.
 fn grants(scope: &GrantScope, principal: &str) -> Result<(Vec<Grant>, String), Failure> {
-    let prefix = session::decode(scope.encoding, "--prefix", scope.prefix.as_deref())?;
+    let prefix = connection::decode(scope.encoding, "--prefix", scope.prefix.as_deref())?;
     let roles = Role::ALL.iter().copied().filter(|role| scope.roles.contains(role));
     let names: Vec<&str> = roles.clone().map(Role::as_str).collect();
     let grant = |role| Grant::new(principal, role, &scope.keyspace).with_prefix(prefix.clone());
@@ -108,7 +108,7 @@ fn keys_phrase(keyspace: &str, prefix: &[u8]) -> String {
 }
 
 pub(super) async fn list(global: &Global, output: &Output) -> Result<(), Failure> {
-    let mut policy = Session::open(global).await?.policy().await?;
+    let mut policy = Connection::open(global).await?.policy().await?;
     policy.grants.sort_by(|a, b| {
         (&a.principal, &a.keyspace, &a.prefix).cmp(&(&b.principal, &b.keyspace, &b.prefix))
     });
@@ -174,10 +174,10 @@ pub(super) async fn explain(
     global: &Global,
     output: &Output,
 ) -> Result<(), Failure> {
-    let key = session::decode(explain.encoding, "the key", explain.key.as_deref())?;
+    let key = connection::decode(explain.encoding, "the key", explain.key.as_deref())?;
     let wanted = Grant::new(explain.principal, explain.role, explain.keyspace).with_prefix(key);
-    let answer = Session::open(global).await?.access.explain(&wanted).await;
-    let answer = answer.map_err(|error| session::failure("check the grants", &error))?;
+    let answer = Connection::open(global).await?.access.explain(&wanted).await;
+    let answer = answer.map_err(|error| connection::failure("check the grants", &error))?;
     let explanation = ExplanationView {
         granted: answer.grant.is_some(),
         grant: answer.grant.as_ref().map(view),

@@ -12,7 +12,7 @@ use crate::failure::Failure;
 use crate::output::{Column, Output};
 use crate::quote::shell_word;
 
-use super::session::{self, Session};
+use super::connection::{self, Connection};
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -54,22 +54,22 @@ pub(super) async fn run(
         args::Issuer::Set(args) => {
             let issuer = issuer(args)?;
             let name = &issuer.name;
-            let result = Session::open(global).await?.access.set_issuer(&issuer).await;
+            let result = Connection::open(global).await?.access.set_issuer(&issuer).await;
             let principal = shell_word(&format!("jwt:{name}:sub=SUBJECT"));
             let next = format!("coracle access grant ROLES KEYSPACE --to {principal}");
-            session::changed(format!("set issuer {name}"), result)?.print(
+            connection::changed(format!("set issuer {name}"), result)?.print(
                 &format!("issuer {name} set. Next: {next}"),
                 &format!("issuer {name} has these settings"),
                 output,
             )
         }
         args::Issuer::Ls => {
-            let issuers = Session::open(global).await?.policy().await?.issuers;
+            let issuers = Connection::open(global).await?.policy().await?.issuers;
             output.list("IssuerList", COLUMNS, &issuers.into_iter().map(view).collect::<Vec<_>>())
         }
         args::Issuer::Rm { name } => {
-            let result = Session::open(global).await?.access.remove_issuer(&name).await;
-            session::changed(format!("remove issuer {name}"), result)?.print(
+            let result = Connection::open(global).await?.access.remove_issuer(&name).await;
+            connection::changed(format!("remove issuer {name}"), result)?.print(
                 &format!("issuer {name} removed"),
                 &format!("there is no issuer {name}; see coracle access issuer ls"),
                 output,

@@ -7,7 +7,7 @@ use crate::args::{self, Global};
 use crate::failure::Failure;
 use crate::output::{Column, Output, bytes, count};
 
-use super::session::{self, Session};
+use super::connection::{self, Connection};
 
 /// A limit. `None` means unlimited.
 #[derive(Serialize)]
@@ -34,7 +34,7 @@ const COLUMNS: &[Column<LimitView>] = &[
 
 /// Runs a `limit` subcommand.
 pub async fn run(command: args::Limit, global: &Global, output: &Output) -> Result<(), Failure> {
-    let session = Session::open(global).await?;
+    let connection = Connection::open(global).await?;
     match command {
         args::Limit::Set { name, to, keyspace, amounts } => {
             let mut limit = Limit::new(&name);
@@ -43,21 +43,21 @@ pub async fn run(command: args::Limit, global: &Global, output: &Output) -> Resu
             limit.operations_per_second = amounts.ops.unwrap_or(0);
             limit.bytes_per_second = amounts.bytes.unwrap_or(0);
             limit.stored_bytes = amounts.stored.unwrap_or(0);
-            let result = session.access.set_limit(&limit).await;
-            session::changed(format!("set limit {name}"), result)?.print(
+            let result = connection.access.set_limit(&limit).await;
+            connection::changed(format!("set limit {name}"), result)?.print(
                 &format!("limit {name} set"),
                 &format!("limit {name} has these settings"),
                 output,
             )
         }
         args::Limit::Ls => {
-            let limits = session.policy().await?.limits;
+            let limits = connection.policy().await?.limits;
             let mut usage = Usage::default();
             if limits.iter().any(|limit| limit.stored_bytes > 0) {
-                match session.access.usage().await {
+                match connection.access.usage().await {
                     Ok(reported) => usage = reported,
                     Err(error) => {
-                        let failure = session::failure("read the stored bytes", &error);
+                        let failure = connection::failure("read the stored bytes", &error);
                         output.note(&format!("warning: {}", failure.what));
                     }
                 }
@@ -66,8 +66,8 @@ pub async fn run(command: args::Limit, global: &Global, output: &Output) -> Resu
             output.list("LimitList", COLUMNS, &views)
         }
         args::Limit::Rm { name } => {
-            let result = session.access.remove_limit(&name).await;
-            session::changed(format!("remove limit {name}"), result)?.print(
+            let result = connection.access.remove_limit(&name).await;
+            connection::changed(format!("remove limit {name}"), result)?.print(
                 &format!("limit {name} removed"),
                 &format!("there is no limit {name}; see coracle limit ls"),
                 output,

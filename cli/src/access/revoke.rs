@@ -10,15 +10,15 @@ use crate::failure::Failure;
 use crate::output::Output;
 use crate::quote::printable;
 
-use super::session::{self, Session};
+use super::connection::{self, Connection};
 
 /// Revokes the key of the certificate in a file.
 pub async fn run(file: &Path, global: &Global, output: &Output) -> Result<(), Failure> {
     let holder = holder(&read_bundle(file)?, file)?;
     let names = if holder.names.is_empty() { holder.subject } else { holder.names.join(", ") };
     let what = format!("the certificate of {} (key {})", printable(&names), holder.key_hash);
-    let result = Session::open(global).await?.access.revoke_key(holder.key_hash, &names).await;
-    session::changed(format!("revoke {what}"), result)?.print(
+    let result = Connection::open(global).await?.access.revoke_key(holder.key_hash, &names).await;
+    connection::changed(format!("revoke {what}"), result)?.print(
         &format!("revoked {what}"),
         &format!("{what} is revoked"),
         output,

@@ -18,7 +18,7 @@ use crate::failure::{Exit, Failure};
 use crate::output::{Column, DAY_MS, Output, date};
 use crate::quote::shell_word;
 
-use super::session::{self, Change, Session};
+use super::connection::{self, Change, Connection};
 
 /// Random bytes in a token's ID: two of a cluster's 1,000 tokens practically never share one.
 const ID_BYTES: usize = 6;
@@ -64,7 +64,7 @@ pub(super) async fn run(command: Token, global: &Global, output: &Output) -> Res
     match command {
         Token::New { name, days, out } => create(&name, days, out.as_deref(), global, output).await,
         Token::Ls => {
-            let mut tokens = Session::open(global).await?.policy().await?.tokens;
+            let mut tokens = Connection::open(global).await?.policy().await?.tokens;
             tokens.sort_by_key(|token| (token.name.clone(), token.created_at_ms));
             let now = now_ms();
             let view = |token: TokenInfo| TokenView {
@@ -78,8 +78,8 @@ pub(super) async fn run(command: Token, global: &Global, output: &Output) -> Res
         }
         Token::Rm { name_or_id } => {
             let which = without_secret(&name_or_id);
-            let result = Session::open(global).await?.access.remove_token(which).await;
-            session::changed(format!("remove token {which}"), result)?.print(
+            let result = Connection::open(global).await?.access.remove_token(which).await;
+            connection::changed(format!("remove token {which}"), result)?.print(
                 &format!("token {which} removed"),
                 &format!("no token has the name or ID {which}; see coracle access token ls"),
                 output,
@@ -106,16 +106,14 @@ async fn create(
     // The file comes first, so that the cluster accepts no token that could not be saved.
     let file = out.map(|path| TokenFile::create(path, &token)).transpose()?;
     let expires_at_ms = days.map(|days| now_ms() + u64::from(days) * DAY_MS);
-    let result = Session::open(global).await?.access.add_token(name, &token, expires_at_ms).await;
-    let change =
-        session::changed(format!("create token {name}"), result).map_err(
-            |failure| match failure.exit {
-                Exit::Unknown => {
-                    failure.next(format!("coracle access token rm {id}, then try again"))
-                }
-                _ => failure,
-            },
-        )?;
+    let result =
+        Connection::open(global).await?.access.add_token(name, &token, expires_at_ms).await;
+    let change = connection::changed(format!("create token {name}"), result).map_err(
+        |failure| match failure.exit {
+            Exit::Unknown => failure.next(format!("coracle access token rm {id}, then try again")),
+            _ => failure,
+        },
+    )?;
     if let Some(file) = file {
         file.keep();
     }

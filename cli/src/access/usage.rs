@@ -14,7 +14,7 @@ use crate::failure::{Exit, Failure};
 use crate::output::{Column, Output, bytes, count, date, duration};
 use crate::quote::printable;
 
-use super::session::{self, Session};
+use super::connection::{self, Connection};
 use findings::Findings;
 
 /// One principal's requests, summed over all nodes since each of them started.
@@ -49,12 +49,12 @@ const COLUMNS: &[Column<PrincipalView>] = &[
 
 /// Prints the usage. Exits with code 4 if a node did not report.
 pub async fn run(global: &Global, output: &Output) -> Result<(), Failure> {
-    let session = Session::open(global).await?;
+    let connection = Connection::open(global).await?;
     // Read first, so that a concurrent change makes no node look behind. The usage is worth
     // printing without it.
-    let policy = session.access.policy().await.ok();
-    let usage = session.access.usage().await;
-    let usage = usage.map_err(|error| session::failure("read the usage", &error))?;
+    let policy = connection.access.policy().await.ok();
+    let usage = connection.access.usage().await;
+    let usage = usage.map_err(|error| connection::failure("read the usage", &error))?;
     let findings = Findings::of(&usage, policy.as_ref().map_or(0, |policy| policy.revision));
     let next = findings.next_step(policy.map(|policy| policy.mode));
     let view = UsageView { items: by_principal(&usage), findings, next };

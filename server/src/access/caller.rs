@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tonic::Request;
 
 use super::grant::Need;
-use super::session::Session;
+use super::rights::Rights;
 use super::state::Access;
 use crate::tls::Channel;
 
@@ -24,7 +24,7 @@ struct Call {
     channel: Channel,
     /// The `authorization` header.
     header: Option<Bytes>,
-    session: Mutex<Arc<Session>>,
+    rights: Mutex<Arc<Rights>>,
 }
 
 impl Caller {
@@ -35,12 +35,12 @@ impl Caller {
         channel: Channel,
         header: Option<&[u8]>,
     ) -> Result<Caller, Fault> {
-        let session = access.authenticate(action, &channel, header)?;
-        if !session.identity.principals.is_empty() {
+        let rights = access.authenticate(action, &channel, header)?;
+        if !rights.credential.principals.is_empty() {
             channel.mark_authenticated();
         }
         let (access, header) = (access.clone(), header.map(Bytes::copy_from_slice));
-        Ok(Caller(Arc::new(Call { access, action, channel, header, session: session.into() })))
+        Ok(Caller(Arc::new(Call { access, action, channel, header, rights: rights.into() })))
     }
 
     /// Returns the caller that the authentication layer attached. Without one, nothing is served.
@@ -57,19 +57,19 @@ impl Caller {
     }
 
     /// Returns the caller's present rights. A stream calls this for each message.
-    pub fn session(&self) -> Result<Arc<Session>, Fault> {
-        let Call { access, action, channel, header, session } = &*self.0;
-        let mut session = session.lock();
-        if !access.is_current(&session, channel) {
-            *session = access.authenticate(action, channel, header.as_deref())?;
+    pub fn rights(&self) -> Result<Arc<Rights>, Fault> {
+        let Call { access, action, channel, header, rights } = &*self.0;
+        let mut rights = rights.lock();
+        if !access.is_current(&rights, channel) {
+            *rights = access.authenticate(action, channel, header.as_deref())?;
         }
-        session.counters.touch(session.identity.starts_at_ms, session.identity.expires_at_ms);
-        Ok(session.clone())
+        rights.counters.touch(rights.credential.starts_at_ms, rights.credential.expires_at_ms);
+        Ok(rights.clone())
     }
 
-    /// Returns whether an earlier result of [`Caller::session`] still holds.
-    pub fn is_current(&self, session: &Session) -> bool {
-        self.0.access.is_current(session, &self.0.channel)
+    /// Returns whether an earlier result of [`Caller::rights`] still holds.
+    pub fn is_current(&self, rights: &Rights) -> bool {
+        self.0.access.is_current(rights, &self.0.channel)
     }
 
     /// Authorizes and runs an administrative call. Audits it with its `request`, which must hold no
@@ -80,11 +80,11 @@ impl Caller {
         request: &(impl Debug + Sync),
         act: impl Future<Output = Result<T, Fault>>,
     ) -> Result<T, Fault> {
-        let session = self.session()?;
-        session.authorize(self.action(), need)?;
+        let rights = self.rights()?;
+        rights.authorize(self.action(), need)?;
         match need.role {
             Role::Monitor => act.await,
-            _ => session.audited(self.action(), format!("{request:?}"), act).await,
+            _ => rights.audited(self.action(), format!("{request:?}"), act).await,
         }
     }
 }

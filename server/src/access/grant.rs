@@ -139,6 +139,10 @@ impl Grants {
         self.everywhere.is_empty() && self.by_keyspace.is_empty()
     }
 
+    pub(super) fn count(&self) -> usize {
+        self.everywhere.len() + self.by_keyspace.values().map(Vec::len).sum::<usize>()
+    }
+
     pub(super) fn cover(&self, need: &Need<'_>) -> bool {
         let within = self.by_keyspace.get(&need.keyspace).into_iter().flatten();
         self.everywhere.iter().chain(within).any(|scope| scope.covers(need))

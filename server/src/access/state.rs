@@ -1,4 +1,4 @@
-//! Holds a node's copy of the policy, stores it, and turns credentials into sessions.
+//! Holds a node's copy of the policy, stores it, and turns credentials into rights.
 //!
 //! Without a policy, a node that requires TLS serves only nodes; so does any node whose stored
 //! policy is damaged. Other nodes are open, as they were before a policy existed.
@@ -21,10 +21,10 @@ use tokio::time::Instant;
 
 use super::file;
 use super::grant::Grants;
+use super::prepared::{PreparedPolicy, Protection, Rejection};
 use super::principal::{self, ANYONE};
 use super::refusals::{Refusals, Subject};
-use super::session::{Identity, Session};
-use super::snapshot::{Protection, Rejection, Snapshot};
+use super::rights::{Credential, Rights};
 use super::usage::{CallerKey, Usage};
 use crate::audit::{Audit, Destination};
 use crate::clock::{PeerClocks, RealClock};
@@ -32,9 +32,9 @@ use crate::limit::Limits;
 use crate::metrics::{Build, Metrics};
 use crate::tls::{Channel, Tls};
 
-/// Maximum cached sessions. Beyond it, one is dropped for each new one, and its credential is
-/// verified again at its next call.
-const SESSIONS_MAX: usize = 8_192;
+/// Maximum weight of the cached rights: 8,192 credentials with few grants, or 131,072 grants.
+/// Beyond it, random ones are dropped, and their credentials are verified again at their next call.
+const CACHE_WEIGHT_MAX: usize = 8_192;
 /// How long after a JWT with an unknown key such JWTs get a retryable error: the time in which the
 /// controller fetches and distributes the issuer's keys.
 const KEY_FETCH_TIME: Duration = Duration::from_secs(5);
@@ -81,17 +81,37 @@ impl AccessParts {
     }
 }
 
-/// The policy in force, with the sessions made from it.
+/// The policy in force, with the rights made from it.
 struct Current {
     generation: u64,
-    snapshot: Arc<Snapshot>,
-    /// False while `snapshot` only stands in for a policy.
+    prepared: Arc<PreparedPolicy>,
+    /// False while `prepared` only stands in for a policy.
     is_received: bool,
     serves_only_nodes: bool,
     /// Number of nodes that share the limits.
     nodes: usize,
     /// By the hash of credential and source.
-    sessions: Mutex<BTreeMap<Sha256, Arc<Session>>>,
+    cache: Mutex<RightsCache>,
+}
+
+#[derive(Default)]
+struct RightsCache {
+    entries: BTreeMap<Sha256, Arc<Rights>>,
+    weight: usize,
+}
+
+impl RightsCache {
+    fn insert(&mut self, key: Sha256, rights: Arc<Rights>) {
+        let weight = |rights: &Rights| 1 + rights.grants.count() / 16;
+        self.weight += weight(&rights);
+        while self.weight > CACHE_WEIGHT_MAX {
+            // The keys are hashes, so the next one is a random one.
+            let next = self.entries.range(key..).chain(&self.entries).next().map(|(key, _)| *key);
+            let Some(dropped) = next.and_then(|next| self.entries.remove(&next)) else { break };
+            self.weight -= weight(&dropped);
+        }
+        self.weight -= self.entries.insert(key, rights).map_or(0, |replaced| weight(&replaced));
+    }
 }
 
 /// Access control of one node.
@@ -126,11 +146,11 @@ impl Access {
         let serves_only_nodes = read.is_err() || parts.protection.requires_tls();
         let current = Current {
             generation: 0,
-            snapshot: Arc::new(Snapshot::new(v1::Policy::default())),
+            prepared: Arc::new(PreparedPolicy::new(v1::Policy::default())),
             is_received: false,
             serves_only_nodes,
             nodes: 1,
-            sessions: Mutex::default(),
+            cache: Mutex::default(),
         };
         let policy = read.ok().flatten();
         let stored = policy.as_ref().map_or(0, |policy| policy.revision + 1);
@@ -169,12 +189,12 @@ impl Access {
 
     /// Returns the policy in force.
     pub fn policy(&self) -> Arc<v1::Policy> {
-        self.current.load().snapshot.policy.clone()
+        self.current.load().prepared.policy.clone()
     }
 
     /// Returns the mode in force.
     pub fn mode(&self) -> AccessMode {
-        self.current.load().snapshot.mode()
+        self.current.load().prepared.mode()
     }
 
     /// Puts `policy` in force unless a newer one is, and divides the limits among `nodes`.
@@ -182,24 +202,24 @@ impl Access {
         let _only_one = self.installing.lock();
         let old = self.current.load_full();
         let is_newer =
-            |new: &v1::Policy| !old.is_received || new.revision > old.snapshot.policy.revision;
-        let (snapshot, is_new) = match policy.filter(is_newer) {
-            Some(policy) => (Arc::new(Snapshot::new(policy)), true),
-            None if nodes != old.nodes => (old.snapshot.clone(), false),
+            |new: &v1::Policy| !old.is_received || new.revision > old.prepared.policy.revision;
+        let (prepared, is_new) = match policy.filter(is_newer) {
+            Some(policy) => (Arc::new(PreparedPolicy::new(policy)), true),
+            None if nodes != old.nodes => (old.prepared.clone(), false),
             None => return,
         };
-        self.limits.configure(&snapshot.policy.limits, nodes);
+        self.limits.configure(&prepared.policy.limits, nodes);
         if let Some(tls) = &self.parts.tls {
-            tls.set_revoked(snapshot.revoked.clone());
+            tls.set_revoked(prepared.revoked.clone());
         }
         let generation = old.generation + 1;
         self.current.store(Arc::new(Current {
             generation,
-            snapshot,
+            prepared,
             is_received: old.is_received || is_new,
             serves_only_nodes: old.serves_only_nodes && !is_new,
             nodes,
-            sessions: Mutex::default(),
+            cache: Mutex::default(),
         }));
         self.generation.store(generation, Ordering::Release);
     }
@@ -214,7 +234,7 @@ impl Access {
         // The write holds this, so a hung disk blocks one thread however often this is called.
         let writing = self.is_storing.clone().lock_owned().await;
         let current = self.current.load_full();
-        let policy = current.snapshot.policy.clone();
+        let policy = current.prepared.policy.clone();
         if !current.is_received || self.stored_revision() >= Some(policy.revision) {
             return;
         }
@@ -260,43 +280,37 @@ impl Access {
 
 /// Authentication.
 impl Access {
-    /// Returns whether a session of this connection may still be used.
-    pub(super) fn is_current(&self, session: &Session, channel: &Channel) -> bool {
-        let identity = &session.identity;
+    /// Returns whether the rights of this connection may still be used.
+    pub(super) fn is_current(&self, rights: &Rights, channel: &Channel) -> bool {
+        let credential = &rights.credential;
         let is_trusted = || matches!(channel.certificate(), Some(Ok(it)) if it.is_trusted());
-        session.generation == self.generation.load(Ordering::Acquire)
-            && identity.expires_at_ms.is_none_or(|end| self.parts.clocks.cluster_ms() < end)
-            && (identity.authority.is_none() || is_trusted())
+        rights.generation == self.generation.load(Ordering::Acquire)
+            && credential.expires_at_ms.is_none_or(|end| self.parts.clocks.cluster_ms() < end)
+            && (credential.authority.is_none() || is_trusted())
     }
 
-    /// Returns the session of a connection and its `authorization` header. A refusal is counted and
+    /// Returns the rights of a connection and its `authorization` header. A refusal is counted and
     /// audited under `action`.
     pub(super) fn authenticate(
         &self,
         action: &'static str,
         channel: &Channel,
         header: Option<&[u8]>,
-    ) -> Result<Arc<Session>, Fault> {
+    ) -> Result<Arc<Rights>, Fault> {
         let current = self.current.load();
         let key = cache_key(channel, header);
-        let cached = current.sessions.lock().get(&key).cloned();
-        if let Some(session) = cached.filter(|it| self.is_current(it, channel)) {
-            return Ok(session);
+        let cached = current.cache.lock().entries.get(&key).cloned();
+        if let Some(rights) = cached.filter(|it| self.is_current(it, channel)) {
+            return Ok(rights);
         }
-        let identity = self.identify(&current, channel, header).map_err(|fault| {
+        let credential = self.identify(&current, channel, header).map_err(|fault| {
             let subject =
                 Subject { action, principal: ANYONE, source: channel.source(), keyspace: None };
             self.refusals().report(subject, fault)
         })?;
-        let session = Arc::new(self.new_session(&current, identity, channel));
-        let mut sessions = current.sessions.lock();
-        if sessions.len() >= SESSIONS_MAX {
-            // The keys are hashes, so the next one is a random one.
-            let next = sessions.range(key..).chain(&*sessions).next().map(|(key, _)| *key);
-            sessions.remove(&next.expect("the cache is full"));
-        }
-        sessions.insert(key, session.clone());
-        Ok(session)
+        let rights = Arc::new(self.new_rights(&current, credential, channel));
+        current.cache.lock().insert(key, rights.clone());
+        Ok(rights)
     }
 
     fn identify(
@@ -304,29 +318,31 @@ impl Access {
         current: &Current,
         channel: &Channel,
         header: Option<&[u8]>,
-    ) -> Result<Identity, Fault> {
-        let (snapshot, protection) = (&current.snapshot, self.parts.protection);
+    ) -> Result<Credential, Fault> {
+        let (prepared, protection) = (&current.prepared, self.parts.protection);
         if protection.requires_tls() && !channel.is_encrypted() {
             let message =
                 "this node wants TLS: give --credentials FILE, made by coracle cert client NAME";
             return Err(Fault::new(Reason::Unauthenticated, message));
         }
         // In a cluster without tokens that needs no credentials, the header is meant for a proxy.
-        let is_for_proxy = !protection.requires_tls() && !snapshot.knows_tokens();
+        let is_for_proxy = !protection.requires_tls() && !prepared.knows_tokens();
         let header = header.filter(|_| !is_for_proxy);
         let now_ms = self.parts.clocks.cluster_ms();
         let verified = match (header, channel.certificate()) {
-            (Some(_), _) if current.serves_only_nodes => Ok(Identity::default()),
-            (Some(header), _) => snapshot.verify_bearer(header, now_ms),
-            (None, Some(Ok(certificate))) => snapshot.verify_certificate(certificate, now_ms),
+            (Some(_), _) if current.serves_only_nodes => Ok(Credential::default()),
+            (Some(header), _) => prepared.verify_bearer(header, now_ms),
+            (None, Some(Ok(certificate))) => prepared.verify_certificate(certificate, now_ms),
             (None, Some(Err(why))) => Err(Rejection::Invalid(why.clone())),
-            (None, None) => Ok(Identity::default()),
+            (None, None) => Ok(Credential::default()),
         };
         match verified {
-            Ok(identity) if current.serves_only_nodes && !identity.is_node => Err(self.no_policy()),
-            Ok(identity) => Ok(identity),
+            Ok(credential) if current.serves_only_nodes && !credential.is_node => {
+                Err(self.no_policy())
+            }
+            Ok(credential) => Ok(credential),
             Err(Rejection::Invalid(why)) => Err(Fault::new(Reason::Unauthenticated, why)),
-            Err(Rejection::UnknownKey(issuer)) => Err(self.unknown_key(snapshot, issuer)),
+            Err(Rejection::UnknownKey(issuer)) => Err(self.unknown_key(prepared, issuer)),
         }
     }
 
@@ -346,8 +362,8 @@ impl Access {
     }
 
     /// Asks the controller for an issuer's keys, and builds the error until they arrive.
-    fn unknown_key(&self, snapshot: &Snapshot, issuer: String) -> Fault {
-        let issuers = &snapshot.policy.issuers;
+    fn unknown_key(&self, prepared: &PreparedPolicy, issuer: String) -> Fault {
+        let issuers = &prepared.policy.issuers;
         let is_fetched = issuers.iter().any(|known| known.name == issuer && !known.fixed_keys);
         let mut unknown_since = self.unknown_since.lock();
         unknown_since.retain(|_, since| since.elapsed() < KEY_FETCH_INTERVAL);
@@ -361,27 +377,27 @@ impl Access {
         }
     }
 
-    fn new_session(&self, current: &Current, identity: Identity, channel: &Channel) -> Session {
-        let (snapshot, protection) = (&current.snapshot, self.parts.protection);
-        let principals = &identity.principals;
+    fn new_rights(&self, current: &Current, credential: Credential, channel: &Channel) -> Rights {
+        let (prepared, protection) = (&current.prepared, self.parts.protection);
+        let principals = &credential.principals;
         let is_stranger = principals.is_empty() && protection.requires_tls();
         let counters = self.usage.of(CallerKey {
-            principal: identity.name().to_owned(),
+            principal: credential.name().to_owned(),
             plain_text: !channel.is_encrypted(),
-            authority: identity.authority,
+            authority: credential.authority,
         });
-        Session {
+        Rights {
             generation: current.generation,
             source: channel.source().map(str::to_owned),
             is_encrypted: channel.is_encrypted(),
-            mode: if is_stranger { AccessMode::Enforced } else { snapshot.mode() },
+            mode: if is_stranger { AccessMode::Enforced } else { prepared.mode() },
             guards_policy: protection.has_credentials,
-            grants: Grants::of(&snapshot.policy.grants, principals),
-            audit_rules: snapshot.audit_rules.clone(),
+            grants: Grants::of(&prepared.policy.grants, principals),
+            audit_rules: prepared.audit_rules.clone(),
             account: self.limits.account(|pattern| principal::matches(pattern, principals)),
             counters,
             refusals: self.refusals(),
-            identity,
+            credential,
         }
     }
 
@@ -390,7 +406,7 @@ impl Access {
     }
 }
 
-/// Hashes everything that a session depends on besides the policy.
+/// Hashes everything that rights depend on besides the policy.
 fn cache_key(channel: &Channel, header: Option<&[u8]>) -> Sha256 {
     let mut input = Vec::with_capacity(256);
     let mut add = |part: &[u8]| {

@@ -1,4 +1,4 @@
-//! Tests how a node turns credentials into sessions: by its protection, its policy and the time.
+//! Tests how a node turns credentials into rights: by its protection, its policy and the time.
 
 #![allow(clippy::disallowed_methods, reason = "`tokio::test` blocks on its runtime")]
 
@@ -109,8 +109,8 @@ fn call(access: &Arc<Access>, channel: Channel, header: Option<&str>) -> Result<
 }
 
 fn may_read(caller: &Caller) -> Result<(), Reason> {
-    let session = caller.session().map_err(|fault| fault.reason)?;
-    session.authorize("get", &Need::cluster(Role::Read)).map_err(|fault| fault.reason)
+    let rights = caller.rights().map_err(|fault| fault.reason)?;
+    rights.authorize("get", &Need::cluster(Role::Read)).map_err(|fault| fault.reason)
 }
 
 fn read(access: &Arc<Access>, channel: Channel, header: Option<&str>) -> Result<(), Reason> {
@@ -144,8 +144,8 @@ async fn protection_and_mode_decide_who_is_served() {
 async fn changing_the_policy_needs_a_grant_once_the_node_has_credentials() {
     let may_change = |protection, channel| {
         let access = with_policy(protection, policy(1, AccessMode::Open));
-        let session = call(&access, channel, None).unwrap().session().unwrap();
-        session.authorize_always("ChangePolicy", &Need::cluster(Role::Admin)).is_ok()
+        let rights = call(&access, channel, None).unwrap().rights().unwrap();
+        rights.authorize_always("ChangePolicy", &Need::cluster(Role::Admin)).is_ok()
     };
     assert!(may_change(PLAIN, Channel::plain()) && may_change(SECURE, presenting("node")));
     assert!(!may_change(MIGRATING, Channel::plain()) && !may_change(SECURE, presenting("app")));
@@ -210,7 +210,7 @@ async fn the_revision_never_goes_back_even_after_a_restart() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cached_session_ends_with_its_credential() {
+async fn a_cached_rights_ends_with_its_credential() {
     let access = with_policy(SECURE, with_token(1, START_MS + 1_000));
     let expiring = Channel::encrypted(Some(Ok(certificate("app", Some(START_MS + 1_000)))));
     let credentials = [(expiring, None), (Channel::encrypted(None), BEARER)];
@@ -224,15 +224,15 @@ async fn a_cached_session_ends_with_its_credential() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cached_session_ends_with_its_grant_its_key_or_its_token() {
+async fn a_cached_rights_ends_with_its_grant_its_key_or_its_token() {
     let access = with_policy(SECURE, with_token(1, 0));
     let credentials =
         [(presenting("app"), None), (presenting("node"), None), (presenting("app"), BEARER)];
     let callers = credentials.map(|(channel, header)| call(&access, channel, header).unwrap());
     assert_eq!(callers.each_ref().map(may_read), [Ok(()); 3]);
-    let session = callers[0].session().unwrap();
+    let rights = callers[0].rights().unwrap();
     access.install(Some(v1::Policy { grants: Vec::new(), ..with_token(2, 0) }), 1);
-    assert!(!callers[0].is_current(&session));
+    assert!(!callers[0].is_current(&rights));
     let no = Err(Reason::NotAllowed);
     assert_eq!(callers.each_ref().map(may_read), [no, Ok(()), no]);
     let revoked = ["app", "node"].map(|name| v1::RevokedKey {
@@ -244,7 +244,7 @@ async fn a_cached_session_ends_with_its_grant_its_key_or_its_token() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lost_trust_ends_only_the_session_of_that_connection() {
+async fn lost_trust_ends_only_the_rights_of_that_connection() {
     let access = with_policy(SECURE, policy(1, AccessMode::Enforced));
     let verified = certificate("app", None);
     let caller = call(&access, Channel::encrypted(Some(Ok(verified.clone()))), None).unwrap();
@@ -256,8 +256,8 @@ async fn lost_trust_ends_only_the_session_of_that_connection() {
 #[tokio::test(start_paused = true)]
 async fn only_the_token_counts_and_a_bad_one_is_refused() {
     let access = with_policy(SECURE, with_token(1, 0));
-    let session = call(&access, presenting("node"), BEARER).unwrap().session().unwrap();
-    assert!(session.has(&Need::cluster(Role::Read)) && !session.has(&Need::cluster(Role::Write)));
+    let rights = call(&access, presenting("node"), BEARER).unwrap().rights().unwrap();
+    assert!(rights.has(&Need::cluster(Role::Read)) && !rights.has(&Need::cluster(Role::Write)));
     assert_eq!(read(&access, presenting("other"), Some("bearer coracle_1_secret")), Ok(()));
     assert_eq!(read(&access, Channel::plain(), BEARER), Err(Reason::Unauthenticated));
     for bad in ["Bearer coracle_1_guess", "Bearer coracle_2_secret", "Basic coracle_1_secret", ""] {
@@ -308,9 +308,9 @@ async fn an_unknown_key_is_retryable_only_while_keys_are_being_fetched() {
 async fn request_ids_are_separated_by_the_secret_or_else_by_the_principal() {
     let access = with_policy(MIGRATING, policy(1, AccessMode::Open));
     let separated = |channel, client, secret: Option<&str>| {
-        let session = call(&access, channel, None).unwrap().session().unwrap();
+        let rights = call(&access, channel, None).unwrap().rights().unwrap();
         let mut id = v1::RequestId { client, ..Default::default() };
-        session.separate_id(&mut id, secret.map(|text| IdSecret::of(text.as_bytes())));
+        rights.separate_id(&mut id, secret.map(|text| IdSecret::of(text.as_bytes())));
         id.client
     };
     let of = |name, secret| separated(presenting(name), 7, secret);

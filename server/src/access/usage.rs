@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Maximum callers per node, so that the reports of a large cluster fit one message. Beyond it, the
-/// longest idle caller without a session is dropped, or else new ones count as [`OTHERS`].
+/// longest idle caller whose rights are not cached is dropped, or else new ones count as [`OTHERS`].
 const CALLERS_MAX: usize = 256;
 /// Length at which a principal is cut.
 const PRINCIPAL_BYTES_MAX: usize = 200;

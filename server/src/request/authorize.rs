@@ -13,7 +13,7 @@ use super::context::{Origin, RequestContext};
 use super::response::payload_bytes;
 use super::router::Router;
 use super::shard_request::{self, is_write, name_of, open_keyspace};
-use crate::access::{Keys, Need, Session};
+use crate::access::{Keys, Need, Rights};
 use crate::limit::Turn;
 
 impl Router {
@@ -21,7 +21,7 @@ impl Router {
     /// [`Router::admit_and_execute`].
     pub async fn serve_client(
         &self,
-        session: &Session,
+        rights: &Rights,
         bytes: u64,
         mut operation: Option<Operation>,
         ctx: &RequestContext,
@@ -29,22 +29,22 @@ impl Router {
         let Some(known) = &mut operation else {
             return self.admit_and_execute(bytes, None, ctx).await;
         };
-        let Some(keyspace) = self.authorize(session, known, ctx).await? else {
+        let Some(keyspace) = self.authorize(rights, known, ctx).await? else {
             return self.admit_and_execute(bytes, operation, ctx).await;
         };
         if !ctx.is_charged {
-            charge(session, known, keyspace, bytes)?;
+            charge(rights, known, keyspace, bytes)?;
         }
-        let _turn = self.take_turn(session, keyspace, bytes, ctx).await?;
+        let _turn = self.take_turn(rights, keyspace, bytes, ctx).await?;
         if let Some(Some(id)) = shard_request::request_id(known) {
-            session.separate_id(id, ctx.id_secret);
+            rights.separate_id(id, ctx.id_secret);
         }
-        let is_audited = session.audits(keyspace, is_write(known));
-        let audited = is_audited.then(|| PendingAudit::new(session, known));
-        let ctx = ctx.authorized_for(session, keyspace);
+        let is_audited = rights.audits(keyspace, is_write(known));
+        let audited = is_audited.then(|| PendingAudit::new(rights, known));
+        let ctx = ctx.authorized_for(rights, keyspace);
         let served = self.admit_and_execute(bytes, operation, &ctx).await;
         if let Ok((response, _)) = &served {
-            session.charge_response(keyspace, (0, payload_bytes(response)));
+            rights.charge_response(keyspace, (0, payload_bytes(response)));
         }
         if let Some(mut audited) = audited {
             audited.error = served.as_ref().err().cloned();
@@ -55,21 +55,21 @@ impl Router {
     /// Checks the caller's grants, and returns the id of the operation's keyspace if it has one.
     pub(crate) async fn authorize(
         &self,
-        session: &Session,
+        rights: &Rights,
         operation: &Operation,
         ctx: &RequestContext,
     ) -> Result<Option<u32>, Fault> {
         if matches!(operation, Operation::FixVersion(_) | Operation::PinVersion(_)) {
             // Nodes send these to each other, and they affect all keyspaces of a shard.
-            session.authorize(name_of(operation), &Need::cluster(Role::Admin))?;
+            rights.authorize(name_of(operation), &Need::cluster(Role::Admin))?;
         }
         check_count(operation)?;
         let Some(name) = keyspace_name(operation) else { return Ok(None) };
         let keyspace = self.keyspace_id(name, ctx).await.map_err(|fault| match fault.reason {
-            Reason::NotAllowed => session.report_refusal(name_of(operation), name, fault),
+            Reason::NotAllowed => rights.report_refusal(name_of(operation), name, fault),
             _ => fault,
         })?;
-        check_grants(session, operation, keyspace)?;
+        check_grants(rights, operation, keyspace)?;
         Ok(Some(keyspace))
     }
 
@@ -77,17 +77,17 @@ impl Router {
     /// its `bytes` are reserved meanwhile.
     pub(super) async fn take_turn(
         &self,
-        session: &Session,
+        rights: &Rights,
         keyspace: u32,
         bytes: u64,
         ctx: &RequestContext,
     ) -> Result<Turn, Fault> {
-        if let Some(turn) = session.account().try_turn(keyspace) {
+        if let Some(turn) = rights.account().try_turn(keyspace) {
             return Ok(turn);
         }
         let mut waiting = self.admission().force_reserve(0);
         waiting.resize(bytes)?;
-        Box::pin(session.account().turn(keyspace, ctx.deadline)).await
+        Box::pin(rights.account().turn(keyspace, ctx.deadline)).await
     }
 
     /// Looks up a client's keyspace, in a refreshed map if the cached one lacks it.
@@ -135,13 +135,13 @@ pub(crate) fn keyspace_name(operation: &Operation) -> Option<&str> {
 
 /// Checks that the caller has every role that an operation needs in the keyspace with this id.
 pub(crate) fn check_grants(
-    session: &Session,
+    rights: &Rights,
     operation: &Operation,
     keyspace: u32,
 ) -> Result<(), Fault> {
     let (action, keyspace_name) = (name_of(operation), keyspace_name(operation).unwrap_or(""));
     for_each_need(operation, |role, keys| {
-        session.authorize(action, &Need { role, keyspace, keyspace_name, keys })
+        rights.authorize(action, &Need { role, keyspace, keyspace_name, keys })
     })
 }
 
@@ -184,7 +184,7 @@ fn for_each_need(
 
 /// Charges an operation's request to the caller's limits.
 pub(crate) fn charge(
-    session: &Session,
+    rights: &Rights,
     operation: &Operation,
     keyspace: u32,
     bytes: u64,
@@ -198,34 +198,34 @@ pub(crate) fn charge(
         Operation::BatchGet(batch) => (batch.keys.len(), false),
         _ => (1, false),
     };
-    session.charge(keyspace, (operations as u64, bytes), grows).map_err(|fault| {
-        session.report_refusal(name_of(operation), keyspace_name(operation).unwrap_or(""), fault)
+    rights.charge(keyspace, (operations as u64, bytes), grows).map_err(|fault| {
+        rights.report_refusal(name_of(operation), keyspace_name(operation).unwrap_or(""), fault)
     })
 }
 
 /// An operation that is audited when this is dropped: a write outlives a caller that cancels it.
 struct PendingAudit<'a> {
-    session: &'a Session,
+    rights: &'a Rights,
     operation: Operation,
     error: Option<Fault>,
 }
 
 impl<'a> PendingAudit<'a> {
     /// Boxed, to keep the future of every other operation small.
-    fn new(session: &'a Session, operation: &Operation) -> Box<PendingAudit<'a>> {
+    fn new(rights: &'a Rights, operation: &Operation) -> Box<PendingAudit<'a>> {
         let error = Some(Fault::new(Reason::OutcomeUnknown, "the caller disconnected"));
-        Box::new(PendingAudit { session, operation: operation.clone(), error })
+        Box::new(PendingAudit { rights, operation: operation.clone(), error })
     }
 }
 
 impl Drop for PendingAudit<'_> {
     fn drop(&mut self) {
-        audit(self.session, &self.operation, self.error.as_ref());
+        audit(self.rights, &self.operation, self.error.as_ref());
     }
 }
 
 /// Writes an operation's keys to the audit log; for a range, its start, end and prefix.
-pub(crate) fn audit(session: &Session, operation: &Operation, error: Option<&Fault>) {
+pub(crate) fn audit(rights: &Rights, operation: &Operation, error: Option<&Fault>) {
     let of_scan = |scan: &v1::ScanRequest| [&scan.start, &scan.end, &scan.prefix].map(Bytes::clone);
     let keys = match operation {
         Operation::Get(v1::GetRequest { key, .. })
@@ -238,7 +238,7 @@ pub(crate) fn audit(session: &Session, operation: &Operation, error: Option<&Fau
         Operation::DeleteRange(it) => [&it.start, &it.end, &it.prefix].map(Bytes::clone).to_vec(),
         Operation::PinVersion(_) => Vec::new(),
     };
-    session.audit_data((name_of(operation), keyspace_name(operation).unwrap_or("")), keys, error);
+    rights.audit_data((name_of(operation), keyspace_name(operation).unwrap_or("")), keys, error);
 }
 
 #[cfg(test)]

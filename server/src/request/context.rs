@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use coracle_proto::credentials::ID_SECRET;
 use coracle_proto::reason::Fault;
 use coracle_proto::{features, limits};
 use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
 
-use crate::access::{IdSecret, Session};
+use crate::access::{IdSecret, Rights};
 
 /// Time reserved for the response, capped at a tenth of the timeout. At `grpc-timeout` tonic drops
 /// the request with `CANCELLED`, which gives no outcome for a write, and a pipeline client gives up
@@ -16,9 +17,6 @@ const RESPONSE_MARGIN: Duration = Duration::from_millis(20);
 
 /// Header that disables forwarding. Set by callers that track leaders themselves, and by tests.
 pub const NO_FORWARD: &str = "coracle-no-forward";
-
-/// Header that keeps a client's request ids valid when its principal changes; see [`IdSecret`].
-pub const ID_SECRET: &str = "coracle-id-secret";
 
 /// Source of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -125,9 +123,9 @@ impl RequestContext {
         RequestContext { required_features: self.required_features | required_features, ..self }
     }
 
-    /// Returns the context of a request that `session` has authorized for a keyspace.
-    pub fn authorized_for(self, session: &Session, keyspace: u32) -> RequestContext {
-        RequestContext { keyspace_id: if session.is_restricted() { keyspace } else { 0 }, ..self }
+    /// Returns the context of a request that `rights` have authorized for a keyspace.
+    pub fn authorized_for(self, rights: &Rights, keyspace: u32) -> RequestContext {
+        RequestContext { keyspace_id: if rights.is_restricted() { keyspace } else { 0 }, ..self }
     }
 
     /// Builds the context of a request forwarded by another node.

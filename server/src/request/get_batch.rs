@@ -19,7 +19,7 @@ use super::response::value_bytes;
 use super::router::Router;
 use super::shard_request::{self, ShardOp};
 use super::trace::{RequestTrace, TraceStep};
-use crate::access::{Keys, Need, Session};
+use crate::access::{Keys, Need, Rights};
 
 /// Gets of one shard and keyspace, at least two.
 pub(crate) struct GetBatch {
@@ -41,8 +41,8 @@ impl GetBatch {
     }
 
     /// Charges the gets, whose requests total `bytes`. Returns false if a limit refuses them.
-    pub(crate) fn charge(&self, session: &Session, bytes: u64) -> bool {
-        session.charge(self.keyspace.0, (self.indexes.len() as u64, bytes), false).is_ok()
+    pub(crate) fn charge(&self, rights: &Rights, bytes: u64) -> bool {
+        rights.charge(self.keyspace.0, (self.indexes.len() as u64, bytes), false).is_ok()
     }
 }
 
@@ -51,7 +51,7 @@ impl Router {
     pub(crate) fn batch_gets(
         &self,
         message: &[v1::PipelineRequest],
-        session: &Session,
+        rights: &Rights,
     ) -> Vec<GetBatch> {
         let Some(map) = self.map().current().filter(|_| message.len() > 1) else {
             return Vec::new();
@@ -68,7 +68,7 @@ impl Router {
             };
             let (keyspace, keys) = (request.keyspace.0, Keys::One(key));
             let need = Need { role: v1::Role::Read, keyspace, keyspace_name: "", keys };
-            if !session.passes(&need) || session.audits(keyspace, false) {
+            if !rights.passes(&need) || rights.audits(keyspace, false) {
                 continue;
             }
             let ShardOp::Get(lookup) = request.op else { continue };
@@ -94,7 +94,7 @@ impl Router {
     /// the caller serves each get individually, which reports any error.
     pub(crate) async fn serve_get_batch(
         &self,
-        session: &Session,
+        rights: &Rights,
         batch: &GetBatch,
         bytes: u64,
         ctx: &RequestContext,
@@ -102,14 +102,14 @@ impl Router {
         let began = Instant::now();
         let count = batch.indexes.len();
         let keyspace = batch.keyspace.0;
-        let mut turn = self.take_turn(session, keyspace, bytes, ctx).await.ok()?;
+        let mut turn = self.take_turn(rights, keyspace, bytes, ctx).await.ok()?;
         turn.add_operations(count - 1);
         let mut permit = self.parts.admission.admit_all(count, bytes).ok()?;
         let read = self.serve_read(&batch.group, batch.keyspace, &batch.lookup, ctx.deadline);
         let (entries, served) = read.await.ok()?;
         let response_bytes = entries.iter().map(value_bytes).sum::<usize>() as u64;
         permit.charge(response_bytes).ok()?;
-        session.charge_response(keyspace, (0, response_bytes));
+        rights.charge_response(keyspace, (0, response_bytes));
         self.parts.loads.count(batch.shard, count as u64, 0);
         let mut trace = RequestTrace::default();
         trace.add(TraceStep::Read, began.elapsed());

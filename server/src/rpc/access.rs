@@ -47,9 +47,9 @@ impl AccessService for AccessApi {
         request: Request<v1::ChangePolicyRequest>,
     ) -> Result<Response<v1::ChangePolicyResponse>, Status> {
         let caller = Caller::of(&request)?.clone();
-        let (session, action) = (caller.session()?, caller.action());
+        let (rights, action) = (caller.rights()?, caller.action());
         let Some(mut change) = request.into_inner().change else {
-            session.authorize_always(action, &Need::cluster(Role::Admin))?;
+            rights.authorize_always(action, &Need::cluster(Role::Admin))?;
             let message = "the change is missing or unknown to this version";
             return Err(Fault::new(Reason::Unsupported, message).into());
         };
@@ -65,8 +65,8 @@ impl AccessService for AccessApi {
         }
         let (policy, mut within) = (self.access.policy(), ALL_KEYSPACES);
         for need in change::needs(&change, &policy) {
-            session.authorize_always(action, &need)?;
-            if !session.passes_always(&Need::cluster(Role::Admin)) {
+            rights.authorize_always(action, &need)?;
+            if !rights.passes_always(&Need::cluster(Role::Admin)) {
                 within = need.keyspace;
             }
         }
@@ -76,7 +76,7 @@ impl AccessService for AccessApi {
             let request = v1::ChangePolicyRequest { change: Some(change.clone()) };
             self.call(Kind::ChangePolicy, &request, within).await
         };
-        Ok(Response::new(session.audited(action, detail, act).await?))
+        Ok(Response::new(rights.audited(action, detail, act).await?))
     }
 
     async fn explain(
@@ -114,12 +114,12 @@ impl AccessService for AccessApi {
         request: Request<v1::RecordErasureRequest>,
     ) -> Result<Response<v1::RecordErasureResponse>, Status> {
         let caller = Caller::of(&request)?;
-        let (session, action) = (caller.session()?, caller.action());
+        let (rights, action) = (caller.rights()?, caller.action());
         let v1::RecordErasureRequest { keyspace, prefix } = request.get_ref();
         let keyspace = self.resolve(keyspace).await?;
         let (keyspace_name, keys) = (keyspace.name.as_str(), Keys::Prefix(prefix));
         let need = Need { role: Role::Admin, keyspace: keyspace.id, keyspace_name, keys };
-        session.authorize(action, &need)?;
+        rights.authorize(action, &need)?;
         if keyspace.id == ALL_KEYSPACES || !(1..=limits::KEY_BYTES_MAX).contains(&prefix.len()) {
             let message = "an erasure needs one keyspace, and a prefix no longer than a key";
             return Err(Fault::invalid("prefix", message).into());
@@ -134,7 +134,7 @@ impl AccessService for AccessApi {
             erased_at_ms: 0,
         };
         let act = self.call(Kind::RecordErasure, &erasure, ALL_KEYSPACES);
-        Ok(Response::new(session.audited(action, detail, act).await?))
+        Ok(Response::new(rights.audited(action, detail, act).await?))
     }
 
     async fn list_erasures(
@@ -148,10 +148,10 @@ impl AccessService for AccessApi {
 
 fn authorize_reading<T>(request: &Request<T>) -> Result<(), Fault> {
     let caller = Caller::of(request)?;
-    let session = caller.session()?;
-    match session.has_unguarded_policy() {
+    let rights = caller.rights()?;
+    match rights.has_unguarded_policy() {
         true => Ok(()),
-        false => session.authorize(caller.action(), &Need::cluster(Role::Monitor)),
+        false => rights.authorize(caller.action(), &Need::cluster(Role::Monitor)),
     }
 }
 

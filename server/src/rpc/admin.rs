@@ -73,7 +73,7 @@ impl AdminService for Admin {
         request: Request<v1::InitRequest>,
     ) -> Result<Response<v1::InitResponse>, Status> {
         let caller = Caller::of(&request)?;
-        caller.session()?.authorize_always(caller.action(), &Need::cluster(Role::Admin))?;
+        caller.rights()?.authorize_always(caller.action(), &Need::cluster(Role::Admin))?;
         administer(&request, Role::Operate, self.run_init(request.get_ref())).await
     }
 

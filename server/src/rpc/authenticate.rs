@@ -62,10 +62,10 @@ fn attach_caller(access: &Arc<Access>, request: &mut Request) -> Result<(), Faul
     let action = METHODS.get(path).map_or("Unknown", String::as_str);
     let header = request.headers().get(AUTHORIZATION).map(|value| value.as_bytes());
     let caller = Caller::new(access, action, channel, header)?;
-    let session = caller.session()?;
+    let rights = caller.rights()?;
     // Refuse strangers before their request is read, except where they repair the policy.
-    if !(session.has_unguarded_policy() && path.starts_with(ACCESS_SERVICE)) {
-        session.check_known(action)?;
+    if !(rights.has_unguarded_policy() && path.starts_with(ACCESS_SERVICE)) {
+        rights.check_known(action)?;
     }
     request.extensions_mut().insert(caller);
     Ok(())

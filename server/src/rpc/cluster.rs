@@ -71,7 +71,7 @@ impl ClusterApi {
         ctx: &RequestContext,
     ) -> Result<Need<'a>, Fault> {
         let everywhere = Need::cluster(if validate_only { Role::Monitor } else { Role::Admin });
-        if caller.session()?.passes(&everywhere) {
+        if caller.rights()?.passes(&everywhere) {
             return Ok(everywhere);
         }
         limits::check_keyspace_name(name)?;
@@ -104,7 +104,7 @@ impl ClusterService for ClusterApi {
         });
         // The credential may have been revoked since the previous map. An error ends the stream.
         let maps = maps.map(move |map| {
-            caller.session()?.check_known(caller.action())?;
+            caller.rights()?.check_known(caller.action())?;
             Ok(map)
         });
         Ok(Response::new(maps.take_until(closing.cancelled_owned()).boxed()))

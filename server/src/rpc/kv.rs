@@ -115,12 +115,12 @@ impl KvService for Kv {
         let timer = RequestTimer::begin(&self.metrics.delete_range, Consistency::None, 1);
         let begin = async {
             let guard = self.guard(&request, Operation::DeleteRange).await?;
-            let session = Caller::of(&request)?.session()?;
+            let rights = Caller::of(&request)?.rights()?;
             let mut request = request.into_inner();
             request
                 .request_id
                 .iter_mut()
-                .for_each(|id| session.separate_id(id, guard.ctx.id_secret));
+                .for_each(|id| rights.separate_id(id, guard.ctx.id_secret));
             let delete = DeleteRange::begin(self.router.clone(), request, guard.ctx).await?;
             Ok((delete_range::open(delete, &*self.exec), guard))
         };
@@ -179,12 +179,12 @@ impl Kv {
     ) -> Result<Response<A>, Status> {
         let size = request.get_ref().encoded_len() as u64;
         let ctx = RequestContext::from_metadata(request.metadata());
-        let session = Caller::of(&request)?.session()?;
+        let rights = Caller::of(&request)?.rights()?;
         let operation = operation(request.into_inner());
         let timer = RequestTimer::begin(method, consistency_of(&operation), 1);
         let served = async {
             let (response, _permit) =
-                self.router.serve_client(&session, size, Some(operation), &ctx?).await?;
+                self.router.serve_client(&rights, size, Some(operation), &ctx?).await?;
             extract(response).ok_or_else(mismatched)
         };
         timer.end(served.await).map(Response::new).map_err(Status::from)

@@ -34,7 +34,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::Status;
 
 use super::kv_metrics::KvMetrics;
-use crate::access::{Caller, Session};
+use crate::access::{Caller, Rights};
 use crate::metrics::Stage;
 use crate::request::admission::{Permit, Reservation};
 use crate::request::context::RequestContext;
@@ -160,8 +160,8 @@ fn check_message(batch: &v1::PipelineRequests, queue: &Mutex<ResponseQueue>) -> 
 /// Unit of scheduling: one operation or a batch of gets.
 enum Job {
     One(QueuedRequest),
-    /// A batch of gets with its reservation, and the session that authorized them.
-    Gets(GetBatch, Vec<v1::PipelineRequest>, Reservation, Arc<Session>),
+    /// A batch of gets with its reservation, and the rights that authorized them.
+    Gets(GetBatch, Vec<v1::PipelineRequest>, Reservation, Arc<Rights>),
 }
 
 impl Job {
@@ -176,21 +176,21 @@ impl Job {
 /// A queued operation with its reservation, or the error that rejected it.
 struct QueuedRequest {
     id: u64,
-    operation: Result<(v1::PipelineRequest, Reservation, Arc<Session>), Fault>,
+    operation: Result<(v1::PipelineRequest, Reservation, Arc<Rights>), Fault>,
 }
 
 /// Admits the operations of a message as far as the byte budget allows.
 fn admit_message(pipeline: &Pipeline, batch: v1::PipelineRequests) -> Vec<Job> {
     // The stream outlasts changes of the policy, and perhaps its credential.
-    let session = match pipeline.caller.session() {
-        Ok(session) => session,
+    let rights = match pipeline.caller.rights() {
+        Ok(rights) => rights,
         Err(fault) => {
             let refuse = |request| Job::One(reject(pipeline, request, fault.clone()));
             return batch.requests.iter().map(refuse).collect();
         }
     };
-    let single = |request| Job::One(enqueue(pipeline, &session, request));
-    let batches = pipeline.router.batch_gets(&batch.requests, &session);
+    let single = |request| Job::One(enqueue(pipeline, &rights, request));
+    let batches = pipeline.router.batch_gets(&batch.requests, &rights);
     let mut requests: Vec<_> = batch.requests.into_iter().map(Some).collect();
     let mut jobs = Vec::with_capacity(requests.len());
     for gets in batches {
@@ -198,7 +198,7 @@ fn admit_message(pipeline: &Pipeline, batch: v1::PipelineRequests) -> Vec<Job> {
             gets.indexes.iter().filter_map(|index| requests[*index].take()).collect();
         let mut reserved = pipeline.router.admission().force_reserve(0);
         match reserved.resize(batched.iter().map(queued_bytes).sum()) {
-            Ok(()) => jobs.push(Job::Gets(gets, batched, reserved, session.clone())),
+            Ok(()) => jobs.push(Job::Gets(gets, batched, reserved, rights.clone())),
             // Some of them may fit individually.
             Err(_) => jobs.extend(batched.into_iter().map(single)),
         }
@@ -209,13 +209,13 @@ fn admit_message(pipeline: &Pipeline, batch: v1::PipelineRequests) -> Vec<Job> {
 
 fn enqueue(
     pipeline: &Pipeline,
-    session: &Arc<Session>,
+    rights: &Arc<Rights>,
     request: v1::PipelineRequest,
 ) -> QueuedRequest {
     let mut reserved = pipeline.router.admission().force_reserve(0);
     match reserved.resize(queued_bytes(&request)) {
         Ok(()) => {
-            QueuedRequest { id: request.id, operation: Ok((request, reserved, session.clone())) }
+            QueuedRequest { id: request.id, operation: Ok((request, reserved, rights.clone())) }
         }
         Err(fault) => reject(pipeline, &request, fault),
     }
@@ -242,22 +242,22 @@ async fn run_job(
     ctx: RequestContext,
     queue: &Mutex<ResponseQueue>,
 ) {
-    let (gets, requests, reservation, session) = match job {
+    let (gets, requests, reservation, rights) = match job {
         Job::One(queued) => {
             let ready = serve_queued(pipeline, queued, slots, ctx).await;
             return queue.lock().push([ready]);
         }
-        Job::Gets(gets, requests, reservation, session) => (gets, requests, reservation, session),
+        Job::Gets(gets, requests, reservation, rights) => (gets, requests, reservation, rights),
     };
     let mut slot = || slots.split(1).expect("one slot per operation");
     let began = Instant::now();
     // The request permit accounts for the bytes from here on.
     drop(reservation);
     let bytes = requests.iter().map(|request| request.encoded_len() as u64).sum();
-    let is_charged = pipeline.caller.is_current(&session) && gets.charge(&session, bytes);
+    let is_charged = pipeline.caller.is_current(&rights) && gets.charge(&rights, bytes);
     let ctx = RequestContext { is_charged, ..ctx };
     let batch = match is_charged {
-        true => serve_get_batch(pipeline, &session, &gets, &requests, bytes, ctx).await,
+        true => serve_get_batch(pipeline, &rights, &gets, &requests, bytes, ctx).await,
         false => None,
     };
     let Some(responses) = batch else {
@@ -265,7 +265,7 @@ async fn run_job(
         let singles = requests.into_iter().map(|request| {
             let timeout_ms = timeout_ms(&request).saturating_sub(spent_ms).max(1);
             let request = v1::PipelineRequest { timeout_ms, ..request };
-            serve_queued(pipeline, enqueue(pipeline, &session, request), slot(), ctx)
+            serve_queued(pipeline, enqueue(pipeline, &rights, request), slot(), ctx)
         });
         let mut singles: FuturesUnordered<_> = singles.collect();
         while let Some(ready) = singles.next().await {
@@ -292,7 +292,7 @@ fn timeout_ms(request: &v1::PipelineRequest) -> u64 {
 /// served individually.
 async fn serve_get_batch(
     pipeline: &Pipeline,
-    session: &Session,
+    rights: &Rights,
     gets: &GetBatch,
     requests: &[v1::PipelineRequest],
     bytes: u64,
@@ -302,7 +302,7 @@ async fn serve_get_batch(
     let shortest_ms = requests.iter().map(timeout_ms).min().unwrap_or(0);
     let ctx = ctx.pipelined((shortest_ms / 2).clamp(1, BATCH_TIMEOUT_MS));
     let timer = pipeline.metrics.start_batch_timer(requests.len());
-    let served = pipeline.router.serve_get_batch(session, gets, bytes, &ctx);
+    let served = pipeline.router.serve_get_batch(rights, gets, bytes, &ctx);
     let Some((responses, permit)) = served.await else {
         timer.discard();
         return None;
@@ -327,8 +327,8 @@ async fn serve_queued(
 ) -> ReadyResponse {
     let mut reserved = None;
     let response = match queued.operation {
-        Ok((request, reservation, session)) => {
-            let served = serve_one(pipeline, session, request, reservation, ctx).await;
+        Ok((request, reservation, rights)) => {
+            let served = serve_one(pipeline, rights, request, reservation, ctx).await;
             served.map(|(response, permit)| {
                 reserved = Some(permit.end(payload_bytes(&response)));
                 response
@@ -345,7 +345,7 @@ async fn serve_queued(
 
 async fn serve_one(
     pipeline: &Pipeline,
-    session: Arc<Session>,
+    rights: Arc<Rights>,
     request: v1::PipelineRequest,
     reservation: Reservation,
     ctx: RequestContext,
@@ -358,9 +358,9 @@ async fn serve_one(
     drop(reservation);
     // A caller that reads no responses can keep an operation queued until after a revocation.
     let caller = &pipeline.caller;
-    let session = if caller.is_current(&session) { Ok(session) } else { caller.session() };
-    let served = match session {
-        Ok(session) => pipeline.router.serve_client(&session, size, operation, &ctx).await,
+    let rights = if caller.is_current(&rights) { Ok(rights) } else { caller.rights() };
+    let served = match rights {
+        Ok(rights) => pipeline.router.serve_client(&rights, size, operation, &ctx).await,
         Err(fault) => Err(fault),
     };
     match timer {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1::pipeline_request::Operation;
 
-use crate::access::{Caller, Session};
+use crate::access::{Caller, Rights};
 use crate::limit::Turn;
 use crate::request::authorize::{audit, charge, check_grants, keyspace_name};
 use crate::request::context::RequestContext;
@@ -33,39 +33,39 @@ impl StreamGuard {
         (operation, bytes): (Operation, u64),
         ctx: RequestContext,
     ) -> Result<StreamGuard, Fault> {
-        let session = caller.session()?;
-        let keyspace = router.authorize(&session, &operation, &ctx).await?;
+        let rights = caller.rights()?;
+        let keyspace = router.authorize(&rights, &operation, &ctx).await?;
         let keyspace = keyspace.expect("scans and delete-ranges have a keyspace");
-        charge(&session, &operation, keyspace, bytes)?;
-        if session.audits(keyspace, is_write(&operation)) {
-            audit(&session, &operation, None);
+        charge(&rights, &operation, keyspace, bytes)?;
+        if rights.audits(keyspace, is_write(&operation)) {
+            audit(&rights, &operation, None);
         }
-        Ok(StreamGuard { caller, operation, keyspace, ctx: ctx.authorized_for(&session, keyspace) })
+        Ok(StreamGuard { caller, operation, keyspace, ctx: ctx.authorized_for(&rights, keyspace) })
     }
 
     /// Waits until the next part may be built. The turn lasts while it is built.
     pub(super) async fn before_part(&self, is_first: bool) -> Result<Turn, Fault> {
-        let mut session = self.caller.session()?;
+        let mut rights = self.caller.rights()?;
         // `open` has just admitted the first part, and every call must make progress.
         if !is_first {
-            self.pay_debt(&session).await?;
-            session = self.caller.session()?;
+            self.pay_debt(&rights).await?;
+            rights = self.caller.rights()?;
         }
         // Flow control lets the caller delay any part, including the first.
-        if session.is_restricted() {
-            check_grants(&session, &self.operation, self.keyspace)?;
+        if rights.is_restricted() {
+            check_grants(&rights, &self.operation, self.keyspace)?;
         }
-        match session.account().try_turn(self.keyspace) {
+        match rights.account().try_turn(self.keyspace) {
             Some(turn) => Ok(turn),
-            None => session.account().turn(self.keyspace, self.ctx.next_page().deadline).await,
+            None => rights.account().turn(self.keyspace, self.ctx.next_page().deadline).await,
         }
     }
 
     /// Pauses until the stream is within its rate limits again.
-    async fn pay_debt(&self, session: &Session) -> Result<(), Fault> {
+    async fn pay_debt(&self, rights: &Rights) -> Result<(), Fault> {
         let mut paused = Duration::ZERO;
         loop {
-            let debt = session.account().debt(self.keyspace);
+            let debt = rights.account().debt(self.keyspace);
             if debt.is_zero() {
                 return Ok(());
             }
@@ -74,7 +74,7 @@ impl StreamGuard {
                 let message = "the stream is over its rate limit: resume it with its token";
                 let fault = Fault::new(Reason::RateLimited, message).with_retry_after(debt);
                 let keyspace = keyspace_name(&self.operation).unwrap_or_default();
-                return Err(session.report_refusal(self.caller.action(), keyspace, fault));
+                return Err(rights.report_refusal(self.caller.action(), keyspace, fault));
             }
             tokio::time::sleep(debt).await;
         }
@@ -82,8 +82,8 @@ impl StreamGuard {
 
     /// Charges a part of `bytes`. `open` has charged the first one's operation.
     pub(super) fn after_part(&self, is_first: bool, bytes: u64) {
-        if let Ok(session) = self.caller.session() {
-            session.charge_response(self.keyspace, (u64::from(!is_first), bytes));
+        if let Ok(rights) = self.caller.rights() {
+            rights.charge_response(self.keyspace, (u64::from(!is_first), bytes));
         }
     }
 }

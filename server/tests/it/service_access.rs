@@ -6,6 +6,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_proto::credentials::ID_SECRET;
 use coracle_proto::credentials::Sha256;
 use coracle_proto::limits::PIPELINE_IN_FLIGHT_MAX;
 use coracle_proto::reason::{Fault, Reason};
@@ -17,7 +18,7 @@ use coracle_proto::v1::{self, Role};
 use coracle_server::access::{Access, AccessParts, Caller};
 use coracle_server::audit::{Audit, Destination};
 use coracle_server::clock::RealClock;
-use coracle_server::request::context::{ID_SECRET, RequestContext};
+use coracle_server::request::context::RequestContext;
 use coracle_server::rpc::kv::Kv;
 use coracle_server::tls::Channel;
 use coracle_storage::exec::RealExec;
@@ -159,8 +160,8 @@ async fn a_retry_under_another_principal_is_applied_once() {
         let mut metadata = MetadataMap::new();
         metadata.insert(ID_SECRET, secret.parse().unwrap());
         let ctx = RequestContext::from_metadata(&metadata).unwrap().pipelined(0);
-        let (session, write) = (caller.session().unwrap(), Operation::Put(write.clone()));
-        match router.serve_client(&session, 0, Some(write), &ctx).await.unwrap().0 {
+        let (rights, write) = (caller.rights().unwrap(), Operation::Put(write.clone()));
+        match router.serve_client(&rights, 0, Some(write), &ctx).await.unwrap().0 {
             Answer::Put(response) => response.version,
             other => panic!("{other:?}"),
         }
@@ -223,15 +224,15 @@ async fn the_gets_of_a_failed_batch_are_charged_once() {
 async fn an_operation_that_waits_for_its_turn_counts_against_the_budget() {
     const VALUE_BYTES: usize = 100 << 10;
     let setup = Setup::start().await;
-    let session = setup.caller.session().unwrap();
-    drop([1, 2].map(|keyspace| session.account().try_turn(keyspace)));
+    let rights = setup.caller.rights().unwrap();
+    drop([1, 2].map(|keyspace| rights.account().try_turn(keyspace)));
     // The watcher is polled only twice, so it sees one late tick and never lifts its cap.
     let mut watcher = pin!(setup.access.limits().clone().watch_load(CancellationToken::new()));
     for _ in 0..2 {
         tokio::time::sleep(Duration::from_millis(30)).await;
         assert!(watcher.as_mut().now_or_never().is_none());
     }
-    let turns: Vec<_> = (0..1_000).map_while(|_| session.account().try_turn(1)).collect();
+    let turns: Vec<_> = (0..1_000).map_while(|_| rights.account().try_turn(1)).collect();
     let mut write = setup.kv.put(setup.request(put(&key_on(1), &"v".repeat(VALUE_BYTES))));
     assert!(write.as_mut().now_or_never().is_none());
     let (requests, bytes) = setup.nodes.one.router.admission().in_flight();

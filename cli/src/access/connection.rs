@@ -14,15 +14,15 @@ use crate::output::Output;
 use crate::quote::printable;
 
 /// A connection to the selected cluster.
-pub(super) struct Session {
+pub(super) struct Connection {
     pub(super) client: Client,
     pub(super) access: Access,
 }
 
-impl Session {
-    pub(super) async fn open(global: &Global) -> Result<Session, Failure> {
+impl Connection {
+    pub(super) async fn open(global: &Global) -> Result<Connection, Failure> {
         let (_, client) = client(global).await?;
-        Ok(Session { access: client.admin().access(), client })
+        Ok(Connection { access: client.admin().access(), client })
     }
 
     pub(super) async fn policy(&self) -> Result<Policy, Failure> {

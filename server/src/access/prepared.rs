@@ -7,7 +7,7 @@ use coracle_proto::credentials::{NODE_NAME, Sha256, TOKEN_PREFIX, token_id};
 use coracle_proto::limits::TOKEN_BYTES_MAX;
 use coracle_proto::v1::{self, AccessMode};
 
-use super::session::Identity;
+use super::rights::Credential;
 use crate::jwt::{JwtError, Verifier};
 use crate::tls::Verified;
 
@@ -37,7 +37,7 @@ pub(super) enum Rejection {
 }
 
 /// One revision of the policy, prepared for lookups.
-pub(super) struct Snapshot {
+pub(super) struct PreparedPolicy {
     pub(super) policy: Arc<v1::Policy>,
     pub(super) audit_rules: Arc<[v1::AuditRule]>,
     pub(super) revoked: BTreeSet<Sha256>,
@@ -46,10 +46,10 @@ pub(super) struct Snapshot {
     verifier: Verifier,
 }
 
-impl Snapshot {
-    pub(super) fn new(policy: v1::Policy) -> Snapshot {
+impl PreparedPolicy {
+    pub(super) fn new(policy: v1::Policy) -> PreparedPolicy {
         let revoked = policy.revoked.iter().filter_map(|key| Sha256::from_bytes(&key.key_hash));
-        Snapshot {
+        PreparedPolicy {
             audit_rules: policy.audit_rules.clone().into(),
             revoked: revoked.collect(),
             tokens: policy.tokens.iter().map(|token| token.id.clone()).zip(0..).collect(),
@@ -76,7 +76,7 @@ impl Snapshot {
         &self,
         certificate: &Verified,
         now_ms: u64,
-    ) -> Result<Identity, Rejection> {
+    ) -> Result<Credential, Rejection> {
         let info = &certificate.info;
         let invalid = |why: &str| {
             let holder = info.names.first().unwrap_or(&info.subject);
@@ -98,7 +98,7 @@ impl Snapshot {
         }
         // A node's hosts may change at a renewal, but request ids depend on the first principal.
         let names = if certificate.is_node { &[NODE_NAME.to_owned()] } else { &info.names[..] };
-        Ok(Identity {
+        Ok(Credential {
             principals: names.iter().map(|name| format!("cert:{name}")).collect(),
             is_node: certificate.is_node,
             authority: Some(certificate.authority),
@@ -108,7 +108,11 @@ impl Snapshot {
     }
 
     /// Verifies the value of an `authorization` header.
-    pub(super) fn verify_bearer(&self, header: &[u8], now_ms: u64) -> Result<Identity, Rejection> {
+    pub(super) fn verify_bearer(
+        &self,
+        header: &[u8],
+        now_ms: u64,
+    ) -> Result<Credential, Rejection> {
         let invalid = |why: &str| Rejection::Invalid(why.to_owned());
         let token = str::from_utf8(header).ok().and_then(|header| header.split_once(' '));
         let token = token.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
@@ -121,17 +125,17 @@ impl Snapshot {
             return self.verify_token(token, now_ms).map_err(invalid);
         }
         match self.verifier.verify(token, now_ms) {
-            Ok(claims) => Ok(Identity {
+            Ok(claims) => Ok(Credential {
                 principals: claims.principals,
                 expires_at_ms: Some(claims.expires_at_ms),
-                ..Identity::default()
+                ..Credential::default()
             }),
             Err(JwtError::UnknownKey { issuer }) => Err(Rejection::UnknownKey(issuer)),
             Err(error) => Err(Rejection::Invalid(error.to_string())),
         }
     }
 
-    fn verify_token(&self, token: &str, now_ms: u64) -> Result<Identity, &'static str> {
+    fn verify_token(&self, token: &str, now_ms: u64) -> Result<Credential, &'static str> {
         let record = token_id(token).and_then(|id| self.tokens.get(id));
         let record = record.map(|index| &self.policy.tokens[*index]);
         // The time that comparing hashes takes reveals nothing about the secret.
@@ -142,11 +146,11 @@ impl Snapshot {
         if expires_at_ms.is_some_and(|end| end <= now_ms) {
             return Err("the token has expired: coracle access token new NAME");
         }
-        Ok(Identity {
+        Ok(Credential {
             principals: vec![format!("token:{}", record.name)],
             starts_at_ms: Some(record.created_at_ms),
             expires_at_ms,
-            ..Identity::default()
+            ..Credential::default()
         })
     }
 }

@@ -21,7 +21,7 @@ const DETAIL_BYTES_MAX: usize = 16 << 10;
 
 /// A verified credential, or the lack of one.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Identity {
+pub(super) struct Credential {
     /// Empty without a credential. The first one names the caller.
     pub(super) principals: Vec<String>,
     /// Whether it is a node's certificate, which has every role.
@@ -33,17 +33,17 @@ pub(super) struct Identity {
     pub(super) expires_at_ms: Option<u64>,
 }
 
-impl Identity {
+impl Credential {
     pub(super) fn name(&self) -> &str {
         self.principals.first().map_or(ANYONE, String::as_str)
     }
 }
 
 /// The rights of one credential under one revision of the policy.
-pub struct Session {
-    /// The snapshot of the policy that this was made from.
+pub struct Rights {
+    /// The generation of the policy that these were made from.
     pub(super) generation: u64,
-    pub(super) identity: Identity,
+    pub(super) credential: Credential,
     /// The caller's host, for the audit log.
     pub(super) source: Option<String>,
     pub(super) is_encrypted: bool,
@@ -59,18 +59,18 @@ pub struct Session {
     pub(super) refusals: Refusals,
 }
 
-impl Session {
+impl Rights {
     /// Returns whether a request needs a grant.
     pub fn is_restricted(&self) -> bool {
-        self.mode == AccessMode::Enforced && !self.identity.is_node
+        self.mode == AccessMode::Enforced && !self.credential.is_node
     }
 
     /// Returns whether the caller has the grant, or is a node. Ignores the mode.
     pub fn has(&self, need: &Need<'_>) -> bool {
-        self.identity.is_node || self.grants.cover(need)
+        self.credential.is_node || self.grants.cover(need)
     }
 
-    /// Returns whether [`Session::authorize`] would pass without an audit event.
+    /// Returns whether [`Rights::authorize`] would pass without an audit event.
     pub fn passes(&self, need: &Need<'_>) -> bool {
         self.mode == AccessMode::Open || self.has(need)
     }
@@ -88,12 +88,12 @@ impl Session {
         Ok(())
     }
 
-    /// Returns whether [`Session::authorize_always`] would pass.
+    /// Returns whether [`Rights::authorize_always`] would pass.
     pub fn passes_always(&self, need: &Need<'_>) -> bool {
         !self.guards_policy || self.has(need)
     }
 
-    /// Like [`Session::authorize`], in every mode: for changing the policy, and for `init`.
+    /// Like [`Rights::authorize`], in every mode: for changing the policy, and for `init`.
     pub fn authorize_always(&self, action: &'static str, need: &Need<'_>) -> Result<(), Fault> {
         if self.passes_always(need) {
             return Ok(());
@@ -105,7 +105,9 @@ impl Session {
 
     /// Refuses a caller that has neither a credential nor a grant, unless it needs none.
     pub fn check_known(&self, action: &'static str) -> Result<(), Fault> {
-        if !self.is_restricted() || !self.identity.principals.is_empty() || !self.grants.is_empty()
+        if !self.is_restricted()
+            || !self.credential.principals.is_empty()
+            || !self.grants.is_empty()
         {
             return Ok(());
         }
@@ -119,14 +121,14 @@ impl Session {
     }
 
     fn refusal(&self, need: &Need<'_>) -> Fault {
-        match self.identity.principals.is_empty() {
+        match self.credential.principals.is_empty() {
             true => Fault::new(Reason::Unauthenticated, NO_CREDENTIAL),
-            false => Fault::new(Reason::NotAllowed, need.refusal(self.identity.name())),
+            false => Fault::new(Reason::NotAllowed, need.refusal(self.credential.name())),
         }
     }
 
     fn subject<'a>(&'a self, action: &'static str, keyspace: Option<&'a str>) -> Subject<'a> {
-        let (principal, source) = (self.identity.name(), self.source.as_deref());
+        let (principal, source) = (self.credential.name(), self.source.as_deref());
         Subject { action, principal, source, keyspace }
     }
 
@@ -191,7 +193,7 @@ impl Session {
     ) -> Result<T, Fault> {
         detail.truncate(detail.floor_char_boundary(DETAIL_BYTES_MAX));
         let error = Some(Fault::new(Reason::OutcomeUnknown, "the caller disconnected"));
-        let mut pending = PendingAct { session: self, action, detail, error };
+        let mut pending = PendingAct { rights: self, action, detail, error };
         let result = act.await;
         pending.error = result.as_ref().err().cloned();
         result
@@ -204,7 +206,7 @@ impl Session {
         if self.is_encrypted {
             let (kind, owner): (&[u8], &[u8]) = match &secret {
                 Some(IdSecret(secret)) => (b"s", secret),
-                None => (b"p", self.identity.name().as_bytes()),
+                None => (b"p", self.credential.name().as_bytes()),
             };
             let input = [&id.client.to_be_bytes()[..], kind, owner].concat();
             id.client = u64::from_be_bytes(short_hash(&input));
@@ -238,7 +240,7 @@ const NO_CREDENTIAL: &str = "the request has no credential: give --credentials F
 
 /// An administrative act that is audited when this is dropped.
 struct PendingAct<'a> {
-    session: &'a Session,
+    rights: &'a Rights,
     action: &'static str,
     detail: String,
     error: Option<Fault>,
@@ -247,7 +249,7 @@ struct PendingAct<'a> {
 impl Drop for PendingAct<'_> {
     fn drop(&mut self) {
         let (subject, detail) =
-            (self.session.subject(self.action, None), std::mem::take(&mut self.detail));
-        self.session.refusals.audit.record(subject.event(Kind::Admin, detail, self.error.as_ref()));
+            (self.rights.subject(self.action, None), std::mem::take(&mut self.detail));
+        self.rights.refusals.audit.record(subject.event(Kind::Admin, detail, self.error.as_ref()));
     }
 }
