@@ -5,8 +5,8 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use coracle_client::Client;
 use coracle_client::admin::Init;
+use coracle_client::{Client, Credentials};
 use tempfile::TempDir;
 
 use crate::failure::Failure;
@@ -30,6 +30,8 @@ pub struct ClusterOptions {
     pub dir: PathBuf,
     /// Extra server settings, as `key=value`.
     pub settings: Vec<String>,
+    /// The nodes' credentials file; `None` for plain text.
+    pub credentials: Option<PathBuf>,
 }
 
 /// A running cluster. Dropping it kills the nodes and removes their data.
@@ -56,8 +58,7 @@ impl Cluster {
         let nodes = ports.chunks(3).enumerate();
         let nodes = nodes.map(|(at, ports)| Node::start(opts, dir.path(), at, ports, &peers));
         let mut cluster = Cluster { nodes: nodes.collect::<Result<_, _>>()?, _dir: dir };
-        let client = Client::builder().seeds(cluster.addresses()).connect_lazy();
-        let client = client.map_err(Failure::of("make a client"))?;
+        let client = connect_as(&cluster.addresses(), opts.credentials.as_deref())?;
         let deadline = Instant::now() + START_DEADLINE;
         for node in &mut cluster.nodes {
             let address = node.client.to_string();
@@ -134,6 +135,9 @@ impl Node {
             format!("--zone=z{at}"),
             format!("--exit-with-parent={}", std::process::id()),
         ];
+        args.extend(
+            opts.credentials.iter().map(|file| format!("--credentials={}", file.display())),
+        );
         let settings = SETTINGS.iter().copied().chain(opts.settings.iter().map(String::as_str));
         args.extend(settings.map(|setting| format!("--set={setting}")));
         let process = Process::start(&opts.program, &args, data_dir.with_extension("log"))?;
@@ -143,7 +147,31 @@ impl Node {
 
 /// Creates clients that do not share connections.
 pub fn connect(seeds: &[String], connections: usize) -> Result<Vec<Client>, Failure> {
-    let client = |_| Client::builder().seeds(seeds).name("coracle-bench").connect_lazy();
-    let clients = (0..connections).map(client).collect::<Result<_, _>>();
-    clients.map_err(Failure::of("make a client"))
+    (0..connections).map(|_| connect_as(seeds, None)).collect()
+}
+
+/// Creates a client that uses a credentials file, or else plain text.
+pub fn connect_as(seeds: &[String], credentials: Option<&Path>) -> Result<Client, Failure> {
+    let mut builder = Client::builder().seeds(seeds).name("coracle-bench");
+    if let Some(file) = credentials {
+        builder = builder.credentials(Credentials::file(file));
+    }
+    builder.connect_lazy().map_err(Failure::of("make a client"))
+}
+
+/// Returns the given server binary, or else the `coracle` next to this binary.
+pub fn program(given: Option<PathBuf>) -> Result<PathBuf, Failure> {
+    given.map_or_else(default_program, Ok)
+}
+
+fn default_program() -> Result<PathBuf, Failure> {
+    let this = std::env::current_exe().map_err(Failure::of("locate the current executable"))?;
+    let program = this.with_file_name("coracle");
+    match program.exists() {
+        true => Ok(program),
+        false => {
+            let text = format!("{} not found: build it, or pass --program", program.display());
+            Err(Failure::new(text))
+        }
+    }
 }

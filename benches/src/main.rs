@@ -1,5 +1,5 @@
 //! Parses the `coracle-bench` command line and runs the benchmark. Exits with 1 if the run produced
-//! no figures or a response was wrong.
+//! no figures, a response was wrong, or `security` or `tenants` missed its aim.
 //!
 //! Unlike the server, this binary uses the system allocator. With jemalloc it reaches 77,000 to
 //! 92,000 gets/s instead of 109,000 to 117,000.
@@ -16,7 +16,7 @@ use coracle_benches::aims::{self, Aim};
 use coracle_benches::answer_check::AnswerChecker;
 use coracle_benches::baseline::Baseline;
 use coracle_benches::binding::System;
-use coracle_benches::cluster::{ClusterOptions, connect};
+use coracle_benches::cluster::{ClusterOptions, connect, program};
 use coracle_benches::failure::Failure;
 use coracle_benches::grow::{self, Axis};
 use coracle_benches::limit::{disk, echo, state_store};
@@ -28,8 +28,10 @@ use coracle_benches::peer::etcd::Etcd;
 use coracle_benches::peer::redis::Redis;
 use coracle_benches::report::{self, Row};
 use coracle_benches::results::Results;
+use coracle_benches::security::{self, SecurityOptions};
 use coracle_benches::stages;
 use coracle_benches::suite::{self, Suite, Timing};
+use coracle_benches::tenants::{self, GreedyOptions, TenantsOptions};
 use coracle_benches::testbed::{Testbed, TestbedOptions, scan};
 use coracle_benches::workload::{self, Distribution, Mix, Workload};
 
@@ -80,6 +82,13 @@ enum Command {
     Report(Report),
     /// Starts a local cluster, offers three times its peak load, and shows the goodput
     Overload(OverloadArgs),
+    /// Measures the CPU time that access control and TLS cost; fails if the aim is missed
+    Security(SecurityOptions),
+    /// Measures a quiet principal beside a greedy one; fails if a rate limit does not protect it
+    Tenants(TenantsOptions),
+    /// Runs the greedy principal's load for `tenants`
+    #[command(hide = true)]
+    Greedy(GreedyOptions),
     /// Repeats the baseline's measurements and shows the changes
     Compare(Compare),
     /// Runs the microbenchmarks
@@ -319,6 +328,9 @@ fn main() -> ExitCode {
         Command::Stages(opts) => runtime.block_on(run_stages(opts)),
         Command::Report(opts) => runtime.block_on(run_report(opts)),
         Command::Overload(opts) => runtime.block_on(run_overload(opts)),
+        Command::Security(opts) => runtime.block_on(security::run(opts, &progress)),
+        Command::Tenants(opts) => runtime.block_on(tenants::run(opts, &progress)),
+        Command::Greedy(opts) => runtime.block_on(opts.run()),
         Command::Compare(opts) => runtime.block_on(run_compare(opts)),
         Command::Micro { dir } => runtime.block_on(run_micro(&dir)).map(|_| ()),
         Command::Part { part, operations, dir } => {
@@ -453,6 +465,7 @@ async fn run_stages(args: StagesArgs) -> Result<(), Failure> {
             shards: args.shards,
             dir: args.dir,
             settings: args.set,
+            credentials: None,
         },
         callers: args.clients,
         connections: args.connections.get(),
@@ -570,20 +583,4 @@ async fn run_compare(args: Compare) -> Result<(), Failure> {
         }
     }
     verdict(&results)
-}
-
-fn program(given: Option<PathBuf>) -> Result<PathBuf, Failure> {
-    given.map_or_else(default_program, Ok)
-}
-
-fn default_program() -> Result<PathBuf, Failure> {
-    let this = std::env::current_exe().map_err(Failure::of("locate the current executable"))?;
-    let program = this.with_file_name("coracle");
-    match program.exists() {
-        true => Ok(program),
-        false => {
-            let text = format!("{} not found: build it, or pass --program", program.display());
-            Err(Failure::new(text))
-        }
-    }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -84,6 +85,40 @@ pub fn cpu_time(process: Option<u32>) -> Duration {
     Duration::from_secs_f64(ticks(&stat) / TICKS_PER_SECOND)
 }
 
+/// The CPU time of each thread of some processes. It counts nanoseconds, where [`cpu_time`] counts
+/// ticks of 10 ms, so it suits short measurements.
+#[derive(Debug)]
+pub struct ThreadTimes(BTreeMap<PathBuf, u64>);
+
+impl ThreadTimes {
+    /// Reads the scheduler's statistics of the processes.
+    pub fn read(pids: &[u32]) -> Result<ThreadTimes, Failure> {
+        let nanos = |thread: PathBuf| {
+            // The thread may have exited.
+            let stat = fs::read_to_string(thread.join("schedstat")).ok()?;
+            Some((thread, stat.split_whitespace().next()?.parse::<u64>().ok()?))
+        };
+        let mut times = BTreeMap::new();
+        for pid in pids {
+            let threads = fs::read_dir(format!("/proc/{pid}/task"));
+            let threads = threads.map_err(Failure::of(format!("list the threads of {pid}")))?;
+            times.extend(threads.flatten().map(|thread| thread.path()).filter_map(nanos));
+        }
+        match times.is_empty() {
+            true => Err(Failure::new("/proc has no schedstat: the kernel needs CONFIG_SCHED_INFO")),
+            false => Ok(ThreadTimes(times)),
+        }
+    }
+
+    /// Returns the time used since an earlier reading, except by threads that have exited.
+    pub fn since(&self, earlier: &ThreadTimes) -> Duration {
+        let added = |(thread, nanos): (&PathBuf, &u64)| {
+            nanos.saturating_sub(earlier.0.get(thread).copied().unwrap_or(0))
+        };
+        Duration::from_nanos(self.0.iter().map(added).sum())
+    }
+}
+
 /// Sums user and system ticks. The process name before them may contain spaces and parentheses.
 fn ticks(stat: &str) -> f64 {
     let after_name = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
@@ -113,6 +148,14 @@ mod tests {
         );
         added.add(&earlier);
         assert_eq!(added.sum("x_count"), 7.0);
+    }
+
+    #[test]
+    fn an_exited_thread_takes_nothing_from_the_others() {
+        let times = |all: [(&str, u64); 2]| ThreadTimes(all.map(|(id, ns)| (id.into(), ns)).into());
+        let (earlier, later) = (times([("1", 10), ("2", 500)]), times([("1", 15), ("3", 2)]));
+        assert_eq!(later.since(&earlier), Duration::from_nanos(7));
+        assert!(ThreadTimes::read(&[u32::MAX]).is_err());
     }
 
     #[test]

@@ -18,6 +18,7 @@ use prost::Message;
 use crate::failure::Failure;
 use crate::workload::{Distribution, Generator, Mix, Workload, key};
 
+mod access;
 mod instructions;
 
 /// Length and number of timing samples. The fastest counts, because noise only adds time.
@@ -83,11 +84,18 @@ pub fn run_one(dir: &Path, part: &str, operations: u64) -> Result<u64, Failure> 
     done.ok_or_else(|| Failure::new(format!("unknown microbenchmark {part:?}")))
 }
 
+/// Returns the nanoseconds for authorizing and charging a get that is alone in its message.
+pub fn access_nanos(dir: &Path) -> Result<f64, Failure> {
+    let mut timed = Runner::default();
+    timed.measure_all(&[authorization], dir)?;
+    Ok(timed.found[0].1)
+}
+
 /// A group of benchmarks that share their setup.
 type BenchGroup = fn(&mut Runner, &Path, &Workload) -> Result<(), Failure>;
 
 /// The most expensive setup comes last: running one benchmark also sets up all earlier groups.
-const GROUPS: [BenchGroup; 4] = [routing, frames, appends, state];
+const GROUPS: [BenchGroup; 5] = [routing, frames, authorization, appends, state];
 
 /// Runner that collects the results.
 #[derive(Default)]
@@ -260,6 +268,26 @@ fn frame<M: Message + Default>(parts: &mut Runner, [there, back]: [&'static str;
         black_box(M::decode(encoded.clone()).is_ok());
         BATCH as u64
     });
+}
+
+fn authorization(parts: &mut Runner, dir: &Path, workload: &Workload) -> Result<(), Failure> {
+    let dir = tempfile::Builder::new().prefix("coracle-bench-").tempdir_in(dir);
+    let dir = dir.map_err(Failure::of("make a directory"))?;
+    let caller = access::caller(dir.path())?;
+    let (mut choices, mut failed) = (workload.generator(0), Ok(()));
+    let keys: Vec<Bytes> = (0..BATCH).map(|_| key(choices.number())).collect();
+    for (name, per_message) in
+        [("authorize and charge a get", 1), ("authorize and charge, 100 gets per message", BATCH)]
+    {
+        parts.measure(name, || {
+            let admitted = keys.chunks(per_message).try_for_each(|it| access::admit(&caller, it));
+            if let Err(fault) = admitted {
+                failed = Err(Failure::new(format!("authorize a get: {}", fault.message)));
+            }
+            BATCH as u64
+        });
+    }
+    failed
 }
 
 /// Opens a store with a node's options.

@@ -31,14 +31,38 @@ pub struct Results {
 }
 
 /// Returns the median; for an even count, the mean of the two middle values.
-pub fn median(mut values: Vec<f64>) -> Option<f64> {
-    values.retain(|value| value.is_finite());
-    values.sort_by(f64::total_cmp);
-    let half = values.len() / 2;
-    match values.len() {
-        0 => None,
-        odd if odd % 2 == 1 => Some(values[half]),
-        _ => Some((values[half - 1] + values[half]) / 2.0),
+pub fn median(values: Vec<f64>) -> Option<f64> {
+    Spread::of(values).map(|spread| spread.median)
+}
+
+/// The median of the rounds, and the range of their middle half.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Spread {
+    /// The first quartile.
+    pub low: f64,
+    /// The median.
+    pub median: f64,
+    /// The third quartile.
+    pub high: f64,
+}
+
+impl Spread {
+    /// Interpolates the quartiles of the finite values; `None` if there are none.
+    pub fn of(mut values: Vec<f64>) -> Option<Spread> {
+        values.retain(|value| value.is_finite());
+        values.sort_by(f64::total_cmp);
+        let last = values.len().checked_sub(1)? as f64;
+        let [low, median, high] = [0.25, 0.5, 0.75].map(|quantile| {
+            let at = last * quantile;
+            values[at.floor() as usize] * (1.0 - at.fract())
+                + values[at.ceil() as usize] * at.fract()
+        });
+        Some(Spread { low, median, high })
+    }
+
+    /// Formats the median, followed by the quartiles in brackets.
+    pub fn format(self, show: impl Fn(f64) -> String) -> String {
+        format!("{} [{}, {}]", show(self.median), show(self.low), show(self.high))
     }
 }
 
@@ -109,15 +133,30 @@ impl Results {
 
     /// Returns the median of the per-round ratios between two cells' rates.
     pub fn ratio(&self, cell: &str, by: &str) -> Option<f64> {
+        self.ratio_spread(cell, by).map(|spread| spread.median)
+    }
+
+    /// Like [`Results::ratio`], with the quartiles.
+    pub fn ratio_spread(&self, cell: &str, by: &str) -> Option<Spread> {
         let pairs = self.of(cell).iter().zip(self.of(by));
-        median(pairs.map(|(row, by)| row.per_second / by.per_second).collect())
+        Spread::of(pairs.map(|(row, by)| row.per_second / by.per_second).collect())
     }
 
     /// Returns the median of the per-round ratios between two cells' latencies.
     pub fn latency_ratio(&self, cell: &str, by: &str, quantile: Quantile) -> Option<f64> {
+        self.latency_ratio_spread(cell, by, quantile).map(|spread| spread.median)
+    }
+
+    /// Like [`Results::latency_ratio`], with the quartiles.
+    pub fn latency_ratio_spread(&self, cell: &str, by: &str, quantile: Quantile) -> Option<Spread> {
         let of = |row: &Row| row.latencies[quantile as usize].as_secs_f64();
         let pairs = self.of(cell).iter().zip(self.of(by));
-        median(pairs.map(|(row, by)| of(row) / of(by)).collect())
+        Spread::of(pairs.map(|(row, by)| of(row) / of(by)).collect())
+    }
+
+    /// Returns the number of a cell's failed operations in all rounds.
+    pub fn failed(&self, cell: &str) -> u64 {
+        self.of(cell).iter().flat_map(|row| row.errors.values()).sum()
     }
 
     /// Lists the wrong responses with their cells.
@@ -139,6 +178,8 @@ mod tests {
         assert_eq!(median(vec![]), None);
         assert_eq!(median(vec![9.0, 1.0, 2.0]), Some(2.0));
         assert_eq!(median(vec![4.0, f64::NAN, 2.0]), Some(3.0));
+        let spread = Spread { low: 1.75, median: 2.5, high: 27.25 };
+        assert_eq!(Spread::of(vec![100.0, 1.0, 3.0, 2.0]), Some(spread));
         let mut results = Results::default();
         for (ours, theirs) in [(10.0, 1.0), (100.0, 50.0), (40.0, 10.0)] {
             results.record_figure("get/ours", ours);

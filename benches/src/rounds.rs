@@ -1,0 +1,79 @@
+//! Defines what `security` and `tenants` share: their options, data set, order of turns and output.
+
+use std::path::PathBuf;
+
+use clap::Args;
+
+use crate::failure::Failure;
+use crate::section;
+use crate::workload::{Distribution, Mix, Workload};
+
+/// Number of keys. They fit the caches, so that no disk read hides the cost of a check.
+pub const KEYS: u64 = 50_000;
+
+/// Options of a benchmark that compares variants in alternating rounds.
+#[derive(Debug, Args)]
+pub struct RoundsOptions {
+    /// Fewer rounds; takes under a minute
+    #[arg(long)]
+    pub quick: bool,
+    /// Number of rounds, instead of the default
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    rounds: Option<u16>,
+    /// Directory on the disk under test
+    #[arg(long, default_value = ".", value_name = "D")]
+    pub dir: PathBuf,
+    /// Server binary [default: `coracle` next to this binary]
+    #[arg(long, value_name = "FILE")]
+    pub program: Option<PathBuf>,
+    /// Also write the results into performance.md in this directory
+    #[arg(long, value_name = "D")]
+    docs: Option<PathBuf>,
+}
+
+impl RoundsOptions {
+    /// Returns the number of rounds, given the defaults with and without `--quick`.
+    pub fn rounds(&self, quick: usize, full: usize) -> usize {
+        self.rounds.map_or(if self.quick { quick } else { full }, usize::from)
+    }
+
+    /// Prints the results, and saves them under `title` if `--docs` is given.
+    pub fn publish(&self, title: &str, text: &str) -> Result<(), Failure> {
+        print!("{text}");
+        self.docs.as_ref().map_or(Ok(()), |docs| section::save(docs, title, text))
+    }
+}
+
+/// Returns a uniform workload on the data set, whose values have the size of a report's.
+pub fn workload(mix: Mix) -> Result<Workload, Failure> {
+    Workload::new(mix, Distribution::Uniform, KEYS, 256, 1)
+}
+
+/// Returns the variants in their order for a round. The first one changes with each round and the
+/// direction alternates, so that no variant always follows the same other one.
+pub fn turns<T>(variants: &[T], round: usize) -> Vec<&T> {
+    let mut turns: Vec<&T> = variants.iter().cycle().skip(round).take(variants.len()).collect();
+    if round % 2 == 1
+        && let Some((_, rest)) = turns.split_first_mut()
+    {
+        rest.reverse();
+    }
+    turns
+}
+
+/// Formats a ratio to the variant compared with as a signed percentage, without the unit.
+pub fn change(ratio: f64) -> String {
+    format!("{:+.1}", (ratio - 1.0) * 100.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_round_has_each_variant_once_in_a_changing_order() {
+        let order = |round| turns(&['a', 'b', 'c'], round).into_iter().collect::<String>();
+        assert_eq!([0, 1, 2, 3, 4, 5].map(order), ["abc", "bac", "cab", "acb", "bca", "cba"]);
+        assert_eq!([change(1.052), change(0.9)], ["+5.2", "-10.0"]);
+    }
+}
