@@ -1,4 +1,4 @@
-//! Times what access control adds to a get: the calls that the request path makes to its session.
+//! Times what access control adds to a get: the calls that the request path makes to its rights.
 
 use std::hint::black_box;
 use std::path::Path;
@@ -51,17 +51,17 @@ fn to_wire(grant: Grant) -> v1::Grant {
 
 /// Authorizes each get of one message, and charges them together.
 pub(super) fn admit(caller: &Caller, keys: &[Bytes]) -> Result<(), Fault> {
-    let (session, keyspace) = (caller.session()?, DEFAULT_KEYSPACE.0);
+    let (rights, keyspace) = (caller.rights()?, DEFAULT_KEYSPACE.0);
     for key in keys {
         let keys = Keys::One(key);
         let need = Need { role: v1::Role::Read, keyspace, keyspace_name: KEYSPACE, keys };
-        session.authorize("get", &need)?;
-        black_box(session.audits(keyspace, false));
+        rights.authorize("get", &need)?;
+        black_box(rights.audits(keyspace, false));
     }
     let count = keys.len() as u64;
-    session.charge(keyspace, (count, count * REQUEST_BYTES), false)?;
-    drop(black_box(session.account().try_turn(keyspace)));
-    session.charge_response(keyspace, (0, count * RESPONSE_BYTES));
+    rights.charge(keyspace, (count, count * REQUEST_BYTES), false)?;
+    drop(black_box(rights.account().try_turn(keyspace)));
+    rights.charge_response(keyspace, (0, count * RESPONSE_BYTES));
     Ok(())
 }
 
