@@ -17,6 +17,9 @@ die() { printf 'x: %s\n' "$*" >&2; exit 1; }
 # example runs as a test.
 packages=(libclang-dev g++ make python3-venv)
 
+# Needed only by tests. openssl: an independent TLS client. The others fetch and unpack grpcurl.
+test_tools=(openssl ca-certificates curl zstd)
+
 # Needed only by `./x bench`: the systems to compare with, and valgrind to count instructions.
 peers=(etcd-server redis-server valgrind)
 
@@ -142,6 +145,7 @@ command="${1:-help}"
 case "$command" in
   setup)
     setup
+    install_packages "${test_tools[@]}"
     say "ready: cargo build, ./x demo, ./x test"
     ;;
   demo)
@@ -153,6 +157,7 @@ case "$command" in
     ;;
   test)
     setup
+    install_packages "${test_tools[@]}"
     cargo test --locked --workspace "$@"
     ;;
   verify)

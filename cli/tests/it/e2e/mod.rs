@@ -18,8 +18,10 @@ mod read_replicas;
 mod replicas;
 mod restarts;
 mod reshape;
+mod security;
 mod session;
 mod stop;
+mod tools;
 
 use std::future::Future;
 use std::ops::Range;
@@ -149,11 +151,17 @@ fn plan(nodes: usize, data_dir: Option<&Path>, settings: &[&str]) -> ClusterSpec
 
 /// Runs the binary to completion.
 async fn run(home: &Path, args: &[&str], input: &[u8]) -> Output {
+    finish(coracle(home, args), input).await
+}
+
+/// Runs a command to completion; `input` is its standard input.
+async fn finish(command: std::process::Command, input: &[u8]) -> Output {
     use tokio::io::AsyncWriteExt;
-    let mut command = tokio::process::Command::from(coracle(home, args));
+    let name = format!("{command:?}");
+    let mut command = tokio::process::Command::from(command);
     command.stdin(std::process::Stdio::piped()).kill_on_drop(true);
     command.stdout(std::process::Stdio::piped()).stderr(std::process::Stdio::piped());
-    let mut child = command.spawn().unwrap();
+    let mut child = command.spawn().unwrap_or_else(|error| panic!("cannot run {name}: {error}"));
     let mut stdin = child.stdin.take().unwrap();
     let write = async {
         // A command that ignores its input may exit before this write.
@@ -163,7 +171,7 @@ async fn run(home: &Path, args: &[&str], input: &[u8]) -> Output {
     let ended = tokio::time::timeout(Duration::from_secs(60), async {
         tokio::join!(write, child.wait_with_output()).1
     });
-    ended.await.unwrap_or_else(|_| panic!("{args:?} did not exit within a minute")).unwrap()
+    ended.await.unwrap_or_else(|_| panic!("{name} did not exit within a minute")).unwrap()
 }
 
 /// Polls until `done`. Panics after `limit`.

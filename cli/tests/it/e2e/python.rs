@@ -1,13 +1,12 @@
 //! Runs the Python example as its README describes, to test the protos and the service with an
 //! independent gRPC implementation. Installs the required packages in a per-user cache.
 
-use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use super::Testbed;
-use crate::offline::text;
+use super::tools::{installed, run, succeeded};
 
 /// Timeout of the example, which takes two seconds on an idle machine.
 const EXAMPLE_DEADLINE: Duration = Duration::from_secs(120);
@@ -61,28 +60,17 @@ pub(super) fn python() -> PathBuf {
     let mut hash = clean(Path::new("python3"));
     hash.args(["-c", HASH]).arg(&requirements);
     let hash = succeeded("hash the requirements", run(hash));
-    let dir = cache().join(format!("python-{}", hash.trim()));
-    fs::create_dir_all(cache()).unwrap();
-    let lock = File::create(dir.with_extension("lock")).unwrap();
-    lock.lock().unwrap();
-    let python = dir.join("bin/python");
-    // The marker is written last, so an interrupted installation is redone.
-    let complete = dir.join("complete");
-    if !complete.exists() {
-        if dir.exists() {
-            fs::remove_dir_all(&dir).unwrap();
-        }
+    let dir = installed(&format!("python-{}", hash.trim()), |dir| {
         let mut venv = clean(Path::new("python3"));
-        venv.args(["-m", "venv"]).arg(&dir);
+        venv.args(["-m", "venv"]).arg(dir);
         succeeded("create a virtual environment (Debian: apt install python3-venv)", run(venv));
-        let mut pip = clean(&python);
+        let mut pip = clean(&dir.join("bin/python"));
         // Wheels only: building gRPC takes longer than all other tests together.
         pip.args(["-m", "pip", "install", "--quiet", "--no-input", "--only-binary=:all:", "-r"]);
         pip.arg(&requirements);
         succeeded("install packages from PyPI (is it reachable?)", run(pip));
-        File::create(complete).unwrap();
-    }
-    python
+    });
+    dir.join("bin/python")
 }
 
 /// Script that prints a hash of the requirements and the interpreter.
@@ -90,30 +78,10 @@ const HASH: &str = "import hashlib, sys; \
     what = open(sys.argv[1], 'rb').read() + (sys.version + sys.executable).encode(); \
     print(hashlib.sha256(what).hexdigest()[:16])";
 
-/// Returns the same cache directory as `./x`.
-fn cache() -> PathBuf {
-    let dir = |name: &str| std::env::var_os(name).filter(|dir| !dir.is_empty()).map(PathBuf::from);
-    let user = || {
-        dir("XDG_CACHE_HOME").unwrap_or_else(|| dir("HOME").expect("HOME is set").join(".cache"))
-    };
-    dir("CORACLE_CACHE").unwrap_or_else(|| user().join("coracle"))
-}
-
 /// Builds a Python command that sees only its own packages and writes nothing to the checkout.
 pub(super) fn clean(python: &Path) -> Command {
     let mut command = Command::new(python);
     command.env_remove("PYTHONPATH").env_remove("PYTHONHOME").env("PYTHONDONTWRITEBYTECODE", "1");
     command.stdin(Stdio::null());
     command
-}
-
-fn run(mut command: Command) -> Output {
-    command.output().unwrap_or_else(|error| panic!("{command:?} cannot be run: {error}"))
-}
-
-#[track_caller]
-fn succeeded(what: &str, output: Output) -> String {
-    let (out, err) = (text(&output.stdout), text(&output.stderr));
-    assert!(output.status.success(), "cannot {what}: {}\n{out}\n{err}", output.status);
-    out
 }
