@@ -7,7 +7,7 @@ use std::time::Duration;
 use coracle_client::admin::access::{CallerUsage, Mode, NodeUsage, Sha256, Usage};
 use serde::Serialize;
 
-use crate::access::session::node_names;
+use crate::access::connection::node_names;
 
 /// How long a caller counts as active after its last request.
 const RECENT: Duration = Duration::from_secs(600);

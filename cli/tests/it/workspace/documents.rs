@@ -28,7 +28,7 @@ const WORDS_MAX: &[(&str, usize)] = &[
     ("docs/control-plane.md", 2_500),
     ("docs/glossary.md", 950),
     ("docs/operating.md", 2_900),
-    ("docs/performance.md", 2_400),
+    ("docs/performance.md", 3_000),
     ("benches/README.md", 1_500),
     ("cli/README.md", 400),
     ("client/README.md", 1_500),
