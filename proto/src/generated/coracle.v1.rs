@@ -5644,6 +5644,9 @@ pub struct NodeUsage {
     /// Its callers since it started.
     #[prost(message, repeated, tag = "9")]
     pub callers: ::prost::alloc::vec::Vec<CallerUsage>,
+    /// Hash of its previous key, in the seconds after a renewal in which it replaces its connections.
+    #[prost(bytes = "bytes", tag = "10")]
+    pub previous_key_hash: ::prost::bytes::Bytes,
 }
 /// Requests of one principal over one kind of connection, on one node.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

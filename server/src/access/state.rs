@@ -263,12 +263,14 @@ impl Access {
     pub fn report(&self, with_callers: bool) -> v1::NodeUsage {
         let tls = self.parts.tls.as_ref().map(|tls| tls.status());
         let bytes = |hash: Sha256| Bytes::copy_from_slice(&hash.0);
+        let previous_key = tls.as_ref().and_then(|tls| tls.previous_key);
         let trusted = tls.iter().flat_map(|tls| &tls.trusted);
         let callers = if with_callers { self.usage.report() } else { Vec::new() };
         v1::NodeUsage {
             revision: self.stored_revision(),
             insecure: self.parts.protection.insecure,
             key_hash: tls.as_ref().map(|tls| bytes(tls.certificate.key_hash)).unwrap_or_default(),
+            previous_key_hash: previous_key.map(bytes).unwrap_or_default(),
             authority: tls.as_ref().map(|tls| bytes(tls.authority)).unwrap_or_default(),
             trusted: trusted.map(|authority| bytes(authority.key_hash)).collect(),
             forget_after_ms: self.parts.forget_after.as_millis() as u64,

@@ -12,6 +12,7 @@ use coracle_storage::fs::Fs;
 use parking_lot::Mutex;
 use rustls::pki_types::{CertificateDer, ServerName};
 use tokio::sync::{Semaphore, oneshot, watch};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::channel::Verified;
@@ -22,6 +23,9 @@ use crate::config::Config;
 
 /// Interval between reads of the files.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
+/// Time after a renewal within which nodes replace their connections; see `transport::renewal`. A
+/// fixed time, because the thief of a key could keep a connection open to delay its revocation.
+const REPLACEMENT_TIME: Duration = Duration::from_secs(5);
 /// Client handshakes that the node works on at a time. Further ones wait, so that a wave of
 /// reconnects leaves CPU time for requests.
 const HANDSHAKES_MAX: usize = 128;
@@ -37,6 +41,8 @@ pub struct Tls {
     pub(super) changes: watch::Sender<()>,
     pub(super) handshakes: Semaphore,
     rejected: Mutex<Option<String>>,
+    /// Hash of the key that the last renewal replaced, and the time of that.
+    replaced: Mutex<Option<(Sha256, Instant)>>,
     /// The certificates of open client connections; `limits.connections` bounds them.
     clients: Mutex<Vec<OpenClient>>,
 }
@@ -52,6 +58,8 @@ pub struct TlsStatus {
     pub trusted: Vec<CertificateInfo>,
     /// Why the files are not in use, if they have changed.
     pub rejected: Option<String>,
+    /// Hash of the previous key, while connections to other nodes may still use it.
+    pub previous_key: Option<Sha256>,
 }
 
 #[derive(Clone)]
@@ -93,6 +101,7 @@ impl Tls {
             changes: watch::Sender::new(()),
             handshakes: Semaphore::new(HANDSHAKES_MAX),
             rejected: Mutex::default(),
+            replaced: Mutex::default(),
             clients: Mutex::default(),
         })))
     }
@@ -105,7 +114,9 @@ impl Tls {
     /// Describes the credentials in use.
     pub fn status(&self) -> TlsStatus {
         let credentials = self.credentials.load();
+        let replaced = self.replaced.lock().filter(|(_, at)| at.elapsed() < REPLACEMENT_TIME);
         TlsStatus {
+            previous_key: replaced.map(|(key, _)| key),
             certificate: credentials.own.info.clone(),
             authority: credentials.own.authority,
             trusted: credentials.trust.node_cas.iter().map(|ca| ca.info.clone()).collect(),
@@ -169,6 +180,7 @@ impl Tls {
         if self.is_revoked(&new.own.info) {
             return Err(format!("{name}: its key is revoked. Run `coracle cert node HOST…`"));
         }
+        *self.replaced.lock() = Some((old.own.info.key_hash, Instant::now()));
         self.credentials.store(new.clone());
         self.changes.send_replace(());
         tracing::info!(

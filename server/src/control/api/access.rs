@@ -18,7 +18,7 @@ use crate::access::change::{self, Circumstances};
 use crate::control::access_round::{Ask, is_unknown_command};
 use crate::control::controller::Controller;
 use crate::control::records::RecordsError;
-use crate::control::reply::{encode, refused_for};
+use crate::control::reply::{encode, refused, refused_for};
 use crate::jwt;
 
 /// How long setting an issuer waits for its keys. After it, they are fetched in the background.
@@ -103,7 +103,7 @@ impl Controller {
         within_keyspace: u32,
     ) -> Reply<v1::ChangePolicyResponse> {
         let failed = |error: RecordsError| self.reply(Err(error));
-        let mut warnings = self.prepare_change(before, &mut change).await.map_err(refusal)?;
+        let mut warnings = self.prepare_change(before, &mut change).await?;
         let records = self.records.load().await.map_err(failed)?;
         // A keyspace that was created after this read is live too.
         let is_live = |id: u32| {
@@ -130,17 +130,21 @@ impl Controller {
     }
 
     /// Checks a change against the nodes, and completes it. Returns warnings.
-    async fn prepare_change(
-        &self,
-        before: &v1::Policy,
-        change: &mut Change,
-    ) -> Result<Vec<String>, Fault> {
+    async fn prepare_change(&self, before: &v1::Policy, change: &mut Change) -> Reply<Vec<String>> {
         let enforced = i32::from(AccessMode::Enforced);
         match change {
             Change::Mode(mode) if *mode == enforced && before.mode != enforced => {
-                check_enforceable(&self.usage_of_nodes(before).await)?;
+                check_enforceable(&self.usage_of_nodes(before).await).map_err(refusal)?;
             }
-            Change::RevokeKey(key) => check_unused(&self.usage_of_nodes(before).await, key)?,
+            Change::RevokeKey(key) => {
+                let nodes = self.usage_of_nodes(before).await;
+                check_unused(&nodes, key).map_err(refusal)?;
+                // Without a reason, the calling node retries this.
+                if let Some(node) = nodes.iter().find(|it| it.previous_key_hash == key.key_hash) {
+                    let id = node.node;
+                    return Err(refused(format!("n{id} is replacing its connections: try again")));
+                }
+            }
             Change::SetIssuer(issuer) if !issuer.fixed_keys => {
                 let (net, exec) = (&*self.access.net, &*self.access.exec);
                 let fetch = jwt::fetch_keys(net, exec, self.records.now_ms(), issuer);
