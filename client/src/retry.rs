@@ -181,7 +181,11 @@ pub(crate) fn decide(info: &AttemptInfo) -> RetryStep {
         Failure::ClockOutOfBound => back_off(info, Decision::FreshRequestId),
         Failure::LeaderChanged => fast_retry(info, Decision::OtherReplica),
         Failure::Overloaded => charge_budget(info, back_off(info, Decision::KnownLeader)),
-        // The node is not overloaded, and its delay paces the retries.
+        // The node is not overloaded, and its delay paces the retries. Jitter would separate those
+        // that it wants together.
+        Failure::RateLimited if info.retry_after.is_some() => {
+            back_off(&AttemptInfo { jitter: 0.0, ..*info }, Decision::KnownLeader)
+        }
         Failure::RateLimited => back_off(info, Decision::KnownLeader),
         // No backoff: the call has already waited a whole attempt timeout.
         Failure::TimedOut => charge_budget(info, RetryStep::immediate(Decision::OtherReplica)),

@@ -20,8 +20,9 @@ const LOW_BURST_MAX: f64 = 8.0;
 /// Maximum retry delay. Shares change every second, so a longer forecast would be wrong, and a
 /// caller that stayed away longer would be missing from the demand.
 const RETRY_SECONDS_MAX: f64 = 1.0;
-/// Minimum retry delay: the resolution of the error's field, where 0 means none.
-const RETRY_SECONDS_MIN: f64 = 0.001;
+/// Interval between the times at which refused callers retry. Retries that arrive together share
+/// messages and log entries; one by one, a tenth of a node's throughput would take all of its CPU.
+const RETRY_TICK_MS: u64 = 100;
 /// Maximum pause of a stream, which keeps arithmetic on instants from overflowing.
 const PAUSE_SECONDS_MAX: f64 = 3_600.0;
 /// The golden ratio's fractional part. Its multiples cover an interval evenly, however many there
@@ -44,6 +45,8 @@ pub(super) struct Bucket {
     /// The amount that was charged and has not drained by `updated`.
     level: f64,
     updated: Instant,
+    /// The first retry tick.
+    created: Instant,
     /// Seconds from `updated` until all refused callers with a reserved time have been served.
     reserved_seconds: f64,
     /// Position of the last retry without a reserved time, from 0 to 1.
@@ -81,6 +84,7 @@ impl Bucket {
             assigned_share: None,
             level: 0.0,
             updated: now,
+            created: now,
             reserved_seconds: 0.0,
             spread: 0.0,
             last_response: 0.0,
@@ -134,7 +138,8 @@ impl Bucket {
     /// Returns the retry delay if a request must be refused, and then counts it as demand.
     ///
     /// Refused callers get successive times, at the pace of the share. Once those reach
-    /// [`RETRY_SECONDS_MAX`], further callers are spread over the second half of that time.
+    /// [`RETRY_SECONDS_MAX`], further callers are spread over the second half of that time. Each
+    /// time is rounded up to a retry tick.
     pub(super) fn refuse(&mut self, amount: f64) -> Option<Duration> {
         let debt = self.debt();
         if debt <= 0.0 {
@@ -149,7 +154,9 @@ impl Bucket {
             self.spread = (self.spread + SPREAD_STEP).fract();
             seconds = RETRY_SECONDS_MAX * (1.0 + self.spread) / 2.0;
         }
-        Some(Duration::from_secs_f64(seconds.max(RETRY_SECONDS_MIN)))
+        let age = self.updated - self.created;
+        let due_ms = (age + Duration::from_secs_f64(seconds)).as_millis() as u64 + 1;
+        Some(Duration::from_millis(due_ms.next_multiple_of(RETRY_TICK_MS)) - age)
     }
 
     /// Returns how long a stream pauses. The share may soon grow up to the whole limit, so a pause

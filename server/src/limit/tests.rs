@@ -78,8 +78,10 @@ async fn refused_callers_are_spread_at_the_pace_of_the_share() {
     account.charge(SHOP, 52, 0, false).unwrap();
     let refuse = || account.charge(SHOP, 1, 0, false).unwrap_err().retry_after_ms;
     let delays: Vec<u64> = (0..1_000).map(|_| refuse()).collect();
-    assert!(delays.iter().all(|delay| (1..=1_000).contains(delay)));
-    assert!(delays.iter().all(|a| delays.iter().filter(|b| a == *b).count() <= 5), "{delays:?}");
+    let at_tick = |tick: u64| delays.iter().filter(|delay| **delay == tick * 100).count();
+    let counts: Vec<usize> = (1..=10).map(at_tick).collect();
+    assert_eq!(counts.iter().sum::<usize>(), 1_000, "{delays:?}");
+    assert!(counts.iter().all(|count| (6..=200).contains(count)), "{counts:?}");
     // No caller is exactly on time, where rounding would decide.
     advance(Duration::from_micros(1)).await;
     let mut waited = 0;
