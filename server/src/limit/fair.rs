@@ -3,7 +3,7 @@
 //! While the node is overloaded and several queues are busy, each queue may run the same number of
 //! operations at a time: the cap. Further operations wait, in order, for one of their own queue to
 //! end. Queues compete for no common slots, so a queue below the cap never waits, even if another
-//! is greedy or stuck on an unavailable shard. The cap shrinks while a timer fires late, and grows
+//! is greedy or stuck on an unavailable shard. The cap drops when a timer fires late, and grows
 //! otherwise until it is lifted. Without a cap, operations are not counted.
 
 #[cfg(test)]
@@ -34,12 +34,10 @@ const TICKS_PER_COUNT: u32 = 10;
 /// Time for which a queue is busy after an operation: long enough to cover a quiet caller's pauses.
 const BUSY_FOR: Duration = Duration::from_secs(1);
 
-/// Maximum cap after a late tick. One late tick may be chance, and this cap costs little.
-const CAP_FIRST: usize = 256;
-/// Minimum cap. A quiet caller's operation shares the CPU with this many of each greedy queue,
-/// which take 0.4 ms if they are gets. Fewer would leave too few writes for one sync of the log.
-const CAP_MIN: usize = 64;
-/// Cap above which it is lifted. Reaching it from [`CAP_MIN`] takes 0.7 s of punctual ticks.
+/// The cap after a late tick. Fewer operations would share fewer syncs of the log: at 64, throughput
+/// falls by a quarter, and a quiet caller's p99 by only a tenth.
+const CAP_MIN: usize = 256;
+/// Cap above which it is lifted. Reaching it from [`CAP_MIN`] takes 0.5 s of punctual ticks.
 const CAP_MAX: usize = 4_096;
 /// A punctual tick raises the cap by one part in this many.
 const CAP_GROWTH_DIVISOR: usize = 16;
@@ -248,7 +246,7 @@ impl Scheduler {
 /// Returns the cap after a tick that was `delay` late.
 fn next_cap(cap: Option<usize>, delay: Duration) -> Option<usize> {
     if delay > DELAY_OVERLOADED {
-        return Some(cap.map_or(CAP_FIRST, |cap| (cap / 2).clamp(CAP_MIN, CAP_FIRST)));
+        return Some(CAP_MIN);
     }
     let cap = cap?;
     // Close to overload the cap grows slowly, so that few ticks, and few operations, are late.

@@ -135,8 +135,8 @@ async fn full_queues_refuse_immediately() {
 #[test]
 fn the_cap_follows_the_delay_of_the_timer() {
     let next = |cap, delay_ms| next_cap(cap, Duration::from_millis(delay_ms));
-    assert_eq!([next(None, 5), next(None, 6)], [None, Some(CAP_FIRST)]);
-    assert_eq!([next(Some(4_000), 6), next(Some(200), 6)], [Some(CAP_FIRST), Some(100)]);
+    assert_eq!([next(None, 5), next(None, 6)], [None, Some(CAP_MIN)]);
+    assert_eq!(next(Some(4_000), 6), Some(CAP_MIN));
     assert_eq!(next(Some(CAP_MIN), 6), Some(CAP_MIN));
     assert_eq!([next(Some(160), 2), next(Some(160), 4)], [Some(170), Some(161)]);
     assert_eq!(next(Some(CAP_MAX), 0), None);
