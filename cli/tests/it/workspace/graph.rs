@@ -95,6 +95,22 @@ pub(super) fn packages() -> Vec<Package> {
     packages.expect("metadata lists packages").iter().map(Package::read).collect()
 }
 
+/// Returns the packages that some build compiles. The resolved graph also has optional dependencies
+/// that a feature merely mentions.
+pub(super) fn compiled_packages() -> Vec<Package> {
+    let mut arguments = vec!["tree", "--workspace", "--all-features", "-e", "normal,build,dev"];
+    arguments.extend(["--prefix", "none", "--format", "{p}"]);
+    arguments.extend(PLATFORMS.iter().flat_map(|platform| ["--target", platform]));
+    let tree = cargo(&arguments);
+    let is_compiled = |package: &Package| {
+        let version = format!("v{}", package.version);
+        tree.lines().any(|line| line.split(' ').take(2).eq([&*package.name, &*version]))
+    };
+    let compiled: Vec<_> = packages().into_iter().filter(is_compiled).collect();
+    assert!(compiled.iter().any(|package| package.name == "tokio"), "cargo tree printed {tree}");
+    compiled
+}
+
 /// Runs cargo offline, without changing `Cargo.lock`, and returns its output.
 pub(super) fn cargo(arguments: &[&str]) -> String {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());

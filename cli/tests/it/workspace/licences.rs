@@ -43,14 +43,13 @@ const ONCE: &[&str] = &[
     "tonic-prost",
 ];
 
-/// Allowed native libraries, with their purpose. Only RocksDB, LZ4 and the runtime-loaded libclang
-/// are used; the others are disabled RocksDB options.
+/// Allowed native libraries, with their purpose. A name may be followed by `_` and a version.
 const NATIVE: &[(&str, &str)] = &[
     ("rocksdb", "a replica's state"),
     ("lz4", "RocksDB's compression"),
     ("clang", "reads RocksDB's header while its binding is built"),
-    ("bzip2", "disabled; declared by RocksDB's binding"),
-    ("z", "disabled; declared by RocksDB's binding"),
+    ("aws_lc", "the cryptography of TLS, certificates and JWTs"),
+    ("jemalloc", "the allocator of release builds"),
     ("prettyplease02", "not a library; enforces a single version of the code formatter"),
 ];
 
@@ -64,7 +63,7 @@ fn every_licence_is_allowed() {
 
 #[test]
 fn no_banned_packages() {
-    expect_none("these packages are banned", &banned(&graph::packages()));
+    expect_none("these packages are banned", &banned(&graph::compiled_packages()));
 }
 
 #[test]
@@ -77,7 +76,7 @@ fn native_code_is_listed() {
     expect_none(
         "a native library adds build and update costs: list it here with its reason, and in \
          THIRD-PARTY-LICENSES.md",
-        &unlisted_native(&graph::packages()),
+        &unlisted_native(&graph::compiled_packages()),
     );
 }
 
@@ -167,7 +166,8 @@ fn unlisted_native(packages: &[Package]) -> Vec<String> {
         let Some(library) = &package.links else {
             continue;
         };
-        if !NATIVE.iter().any(|(known, _)| known == library) {
+        let is_listed = |known: &str| library == known || library.starts_with(&format!("{known}_"));
+        if !NATIVE.iter().any(|(known, _)| is_listed(known)) {
             problems.push(format!("{} links {library}", package.name));
         }
     }

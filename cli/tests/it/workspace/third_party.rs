@@ -19,9 +19,10 @@ Coracle itself is under MIT or Apache-2.0, as you choose (`LICENSE-MIT`, `LICENS
 are the packages of others for Linux on x86-64 and arm64. Every package brings the full text of its
 licence in its sources, on crates.io under its name and version.
 
-Three of them bring C and C++ sources that are compiled in: `rust-librocksdb-sys` RocksDB, which we
+Four of them bring C and C++ sources that are compiled in: `rust-librocksdb-sys` RocksDB, which we
 take under Apache-2.0 (it is also offered under GPL-2.0), with parts of LevelDB under BSD-3-Clause;
-`lz4-sys` the LZ4 library, and `tikv-jemalloc-sys` jemalloc, both under BSD-2-Clause.
+`lz4-sys` the LZ4 library, and `tikv-jemalloc-sys` jemalloc, both under BSD-2-Clause;
+`aws-lc-sys` AWS-LC, a fork of BoringSSL, under the licences in the table.
 ";
 
 #[test]
