@@ -35,6 +35,12 @@ pub fn keyspaces_mut(change: &mut Change) -> Vec<&mut Option<v1::KeyspaceRef>> {
 pub fn needs<'a>(change: &'a Change, policy: &'a v1::Policy) -> Vec<Need<'a>> {
     let admin = |keyspace: &'a Option<v1::KeyspaceRef>, prefix| need(Role::Admin, keyspace, prefix);
     match change {
+        // Such a grant also shows the shard map to callers without a credential.
+        Change::Grant(grants)
+            if grants.grants.iter().any(|it| it.principal == principal::ANYONE) =>
+        {
+            vec![Need::cluster(Role::Admin)]
+        }
         Change::Grant(grants) | Change::Revoke(grants) if !grants.grants.is_empty() => {
             grants.grants.iter().map(|grant| admin(&grant.keyspace, &grant.prefix[..])).collect()
         }
@@ -157,7 +163,10 @@ pub fn apply(
     policy.limits.retain(|limit| is_live(&limit.keyspace));
     policy.audit_rules.retain(|rule| is_live(&rule.keyspace));
     let warnings = edit(policy, change, circumstances)?;
-    check_size(policy)?;
+    let adds = matches!(change, Change::Grant(_) | Change::SetLimit(_));
+    // The last quarter of each bound is for the administrators of the whole cluster.
+    let is_delegated = adds && circumstances.within_keyspace != ALL_KEYSPACES;
+    check_bounds(policy, if is_delegated { 3 } else { 4 })?;
     Ok(warnings)
 }
 
@@ -277,15 +286,21 @@ fn check_owner(policy: &v1::Policy, name: &str, within: u32) -> Result<(), Fault
 
 /// Checks the bounds of a policy.
 pub fn check_size(policy: &v1::Policy) -> Result<(), Fault> {
+    check_bounds(policy, 4)
+}
+
+/// Checks the bounds, of which grants and limits may use this many quarters.
+fn check_bounds(policy: &v1::Policy, quarters: usize) -> Result<(), Fault> {
+    let share = |max: usize| max / 4 * quarters;
     let grants = policy.grants.iter().map(Message::encoded_len);
     let delegated = grants.chain(policy.limits.iter().map(Message::encoded_len)).sum();
     let sizes = [
-        ("grants", policy.grants.len(), GRANTS_MAX),
+        ("grants", policy.grants.len(), share(GRANTS_MAX)),
         ("tokens", policy.tokens.len(), TOKENS_MAX),
         ("issuers", policy.issuers.len(), ISSUERS_MAX),
-        ("limits", policy.limits.len(), LIMITS_MAX),
+        ("limits", policy.limits.len(), share(LIMITS_MAX)),
         ("bytes", policy.encoded_len(), POLICY_BYTES_MAX),
-        ("bytes of grants and limits", delegated, DELEGATED_BYTES_MAX),
+        ("bytes of grants and limits", delegated, share(DELEGATED_BYTES_MAX)),
     ];
     match sizes.into_iter().find(|(_, size, max)| size > max) {
         Some((what, size, max)) => {
@@ -317,6 +332,8 @@ pub fn describe(change: &Change) -> String {
             format!("set {}", AccessMode::try_from(*mode).unwrap_or_default().as_str_name())
         }
         Change::AddToken(token) => format!("add token {} with id {}", token.name, token.id),
+        // This may be a whole token, given by mistake.
+        Change::RemoveToken(name) if check_name(name).is_err() => "remove token".to_owned(),
         Change::RemoveToken(name) => format!("remove token {name}"),
         Change::SetIssuer(v1::Issuer { name, url, audience, claims, .. }) => {
             format!("set issuer {name}: {url}, audience {audience}, claims {claims:?}")

@@ -16,9 +16,6 @@ use super::usage::Counters;
 use crate::audit::Kind;
 use crate::limit::Account;
 
-/// Length at which the description of an administrative act is cut.
-const DETAIL_BYTES_MAX: usize = 16 << 10;
-
 /// A verified credential, or the lack of one.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Credential {
@@ -188,10 +185,9 @@ impl Rights {
     pub async fn audited<T>(
         &self,
         action: &'static str,
-        mut detail: String,
+        detail: String,
         act: impl Future<Output = Result<T, Fault>>,
     ) -> Result<T, Fault> {
-        detail.truncate(detail.floor_char_boundary(DETAIL_BYTES_MAX));
         let error = Some(Fault::new(Reason::OutcomeUnknown, "the caller disconnected"));
         let mut pending = PendingAct { rights: self, action, detail, error };
         let result = act.await;

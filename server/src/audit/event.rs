@@ -8,7 +8,8 @@ use coracle_proto::limits::PRINCIPAL_BYTES_MAX;
 /// Longest principal, source or keyspace. Refused callers choose these texts; longer ones are cut.
 const NAME_BYTES_MAX: usize = PRINCIPAL_BYTES_MAX;
 
-/// Longest detail; a longer one is cut.
+/// Longest detail in a line. That of an administrative act continues in further lines, so that no
+/// change can hide behind a long one. Others are cut.
 pub(super) const DETAIL_BYTES_MAX: usize = 8 << 10;
 
 /// Most bytes of keys in a line, since log collectors cut long lines. More keys take more lines.
@@ -62,7 +63,7 @@ pub(super) struct Entry {
 }
 
 impl Event {
-    /// Converts to one entry of bounded size, or to several if the keys need them.
+    /// Converts to one entry of bounded size, or to several if its keys or detail need them.
     pub(super) fn into_entries(mut self, at_ms: u64) -> Vec<Entry> {
         let address = self.source.as_ref().and_then(|source| source.parse::<SocketAddr>().ok());
         if let Some(address) = address {
@@ -70,9 +71,13 @@ impl Event {
         }
         let names = [Some(&mut self.principal), self.source.as_mut(), self.keyspace.as_mut()];
         names.into_iter().flatten().for_each(|name| cut(name, NAME_BYTES_MAX));
-        cut(&mut self.detail, DETAIL_BYTES_MAX);
-
         let entry = |event| Entry { event, port: address.map(|at| at.port()), at_ms, count: 1 };
+        if self.kind == Kind::Admin {
+            let whole = std::mem::take(&mut self.detail);
+            let line = |detail: &str| entry(Event { detail: detail.to_owned(), ..self.clone() });
+            return parts(&whole).into_iter().map(line).collect();
+        }
+        cut(&mut self.detail, DETAIL_BYTES_MAX);
         let keys = std::mem::take(&mut self.keys);
         let keys = if self.kind == Kind::Data { keys } else { Vec::new() };
         let (mut entries, mut key_bytes) = (Vec::new(), 0);
@@ -89,6 +94,19 @@ impl Event {
         entries.push(entry(self));
         entries
     }
+}
+
+/// Splits a detail into the parts of its lines, after a semicolon where possible.
+fn parts(mut detail: &str) -> Vec<&str> {
+    let mut parts = Vec::new();
+    while detail.len() > DETAIL_BYTES_MAX {
+        let longest = &detail[..detail.floor_char_boundary(DETAIL_BYTES_MAX)];
+        let (part, rest) = detail.split_at(longest.rfind("; ").map_or(longest.len(), |at| at + 2));
+        parts.push(part);
+        detail = rest;
+    }
+    parts.push(detail);
+    parts
 }
 
 impl Entry {

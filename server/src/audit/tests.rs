@@ -198,6 +198,16 @@ fn long_texts_are_cut_and_many_keys_take_several_lines() {
     assert!(detail.ends_with("€…") && detail.len() <= DETAIL_BYTES_MAX + "…".len());
 }
 
+#[test]
+fn a_long_administrative_act_is_logged_whole() {
+    let detail =
+        format!("{}{}--to cert:last", "read shop --to cert:é; ".repeat(600), "€".repeat(4_000));
+    let entries = event(Kind::Admin, &detail).into_entries(0);
+    let parts: Vec<&str> = entries.iter().map(|entry| entry.event.detail.as_str()).collect();
+    assert_eq!(parts.concat(), detail);
+    assert!(parts[0].ends_with("; ") && parts.iter().all(|part| part.len() <= DETAIL_BYTES_MAX));
+}
+
 #[tokio::test(start_paused = true)]
 async fn admin_events_survive_a_power_cut() {
     let mut harness = Harness::new();

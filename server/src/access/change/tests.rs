@@ -134,3 +134,23 @@ fn the_limits_of_a_keyspace_leave_room_in_the_policy() {
     });
     assert!(refused.unwrap().message.contains("bytes of grants and limits"));
 }
+
+#[test]
+fn delegated_administrators_leave_room_and_cannot_admit_strangers() {
+    let one = |index: usize| grants(Role::Read, 1, &index.to_string());
+    let full = (0..GRANTS_MAX / 4 * 3).flat_map(|index| one(index).grants).collect();
+    let mut policy = v1::Policy { grants: full, ..Default::default() };
+    let fault = run(&mut policy.clone(), Change::Grant(one(GRANTS_MAX)), 1).unwrap_err();
+    assert_eq!(fault.reason, Reason::TooLarge);
+    run(&mut policy, Change::Grant(one(GRANTS_MAX)), ALL_KEYSPACES).unwrap();
+    let mut public = one(0);
+    assert_eq!(needs(&Change::Grant(public.clone()), &policy)[0].keyspace, 1);
+    public.grants[0].principal = "anyone".to_owned();
+    assert_eq!(needs(&Change::Grant(public), &policy)[0].keyspace, ALL_KEYSPACES);
+}
+
+#[test]
+fn a_whole_token_is_never_described() {
+    let token = format!("coracle_1_{}", "7".repeat(64));
+    assert_eq!(describe(&Change::RemoveToken(token)), "remove token");
+}
