@@ -370,11 +370,12 @@ impl TestCluster {
     }
 
     pub(crate) fn leader(&self) -> Option<(NodeId, Arc<Group>)> {
-        let mut led = self.nodes.iter().filter_map(|(id, node)| {
+        let led = self.nodes.iter().filter_map(|(id, node)| {
             let group = node.host.group(SHARD)?;
             (group.status().state == RaftRole::Leader).then_some((*id, group))
         });
-        led.next()
+        // A deposed leader may not have stepped down yet.
+        led.max_by_key(|(_, group)| group.status().term)
     }
 
     /// Builds a put with a new request id.
