@@ -37,6 +37,10 @@ fn touch(metrics: &Metrics) {
     metrics.memory_bytes.with(["log_cache"]).set(5);
     metrics.shard_reads_per_second.with(["s1"]).set(4);
     metrics.shard_writes_per_second.with(["s1"]).set(2);
+    metrics.refused.with(["NOT_ALLOWED"]).inc();
+    metrics.credentials_end.with(["node"]).set(1_800_000_000);
+    metrics.limit_used.with(["batch", "bytes"]).set(0.5);
+    metrics.issuer_keys_age_seconds.with(["k8s"]).set(60.0);
 }
 
 #[test]
