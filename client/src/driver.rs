@@ -21,6 +21,7 @@ use crate::error::{Error, ErrorInner, ErrorKind};
 use crate::hedge::HedgePolicy;
 use crate::map_watcher::MapWatcher;
 use crate::pipeline::{Tasks, WhenFull};
+use crate::refusals::{AfterRefusal, Refusals};
 use crate::replica_selector::ReplicaSelector;
 use crate::retry::{AttemptInfo, Decision, Failure, RetryStep, decide};
 use crate::retry_budget::RetryBudget;
@@ -31,6 +32,7 @@ use crate::topology::{NodeId, ShardId};
 
 mod exchange;
 mod nearest;
+mod response;
 
 /// Time without any response, while one is due, after which a node counts as down. A healthy node
 /// finishes its fastest request well within it.
@@ -112,7 +114,7 @@ impl Driver {
         retry_loop.run().await
     }
 
-    /// Waits for a first map.
+    /// Waits for a first map. Fails early if the client and the nodes do not accept each other.
     pub(crate) async fn ready(&self, until: Instant) -> Result<(), Error> {
         tokio::select! {
             biased;
@@ -120,7 +122,8 @@ impl Driver {
             ready = self.watcher.ready(until) => match ready {
                 true => Ok(()),
                 false => Err(self.no_map_error()),
-            }
+            },
+            fault = self.watcher.rejected(until) => Err(Error::from_fault(fault, 1, false)),
         }
     }
 
@@ -189,6 +192,7 @@ struct RetryLoop<'a> {
     avoid: Option<(NodeId, Leader)>,
     /// Replicas already tried. `Some` while a read should go to the nearest replica.
     tried: Option<Vec<NodeId>>,
+    refusals: Refusals,
     /// Whether the call has already refetched the map to find its keyspace.
     map_refetched: bool,
     /// The previous failure. Reported if the call's deadline cuts the last attempt short.
@@ -232,6 +236,7 @@ impl<'a> RetryLoop<'a> {
             next_node: None,
             avoid: None,
             tried: (!is_write && any_replica).then(Vec::new),
+            refusals: Refusals::default(),
             map_refetched: false,
             last_error: None,
         }
@@ -249,6 +254,7 @@ impl<'a> RetryLoop<'a> {
                     None => self.give_up(ErrorKind::TimedOut, "deadline passed before sending"),
                 });
             }
+            self.refusals.begin_attempt(self.driver.watcher.pool.dialer().generation());
             let failed = match self.attempt(&route).await {
                 Ok(answer) => return Ok(answer),
                 Err(failed) => failed,
@@ -267,10 +273,11 @@ impl<'a> RetryLoop<'a> {
                 Err(NoRoute::UnknownKeyspace) if !self.map_refetched => {
                     self.map_refetched = true;
                     let (watcher, keyspace) = (&self.driver.watcher, &self.call.keyspace);
-                    if !Box::pin(watcher.look_up_keyspace(keyspace, self.deadline)).await {
+                    let lookup = Box::pin(watcher.look_up_keyspace(keyspace, self.deadline));
+                    if let Err(fault) = lookup.await {
                         let message =
-                            format!("cannot look up keyspace {keyspace:?}: no node answers");
-                        return Err(self.give_up(ErrorKind::Unavailable, message));
+                            format!("cannot look up keyspace {keyspace:?}: {}", fault.message);
+                        return Err(self.give_up(ErrorKind::of(fault.reason), message));
                     }
                 }
                 Err(NoRoute::UnsupportedKeyspace) => {
@@ -302,8 +309,9 @@ impl<'a> RetryLoop<'a> {
         let table = watcher.routes.table();
         let avoid = self.avoid.filter(|(_, leader)| *leader == route.leader);
         let avoid = avoid.map(|(node, _)| node);
-        let usable =
-            |node| table.address(node).is_some_and(|address| watcher.pool.is_usable(address));
+        let accepts =
+            |address: &str| !self.refusals.contains(address) && watcher.pool.is_usable(address);
+        let usable = |node| table.address(node).is_some_and(accepts);
         let node =
             self.next_node.take().or_else(|| route.choose_node(self.rotation, avoid, usable));
         let pipeline =
@@ -427,79 +435,6 @@ impl<'a> RetryLoop<'a> {
         Some(v1::ReadOptions { consistency, session, max_staleness_ms, ..Default::default() })
     }
 
-    /// Updates the known leader, cluster time and session from a response.
-    fn observe(&self, answer: &Answer) {
-        let version = |entry: Option<&v1::Entry>| entry.map_or(0, |entry| entry.version);
-        let (served, version) = match answer {
-            Answer::Get(response) => (response.served.as_ref(), version(response.entry.as_ref())),
-            Answer::Put(response) => (response.served.as_ref(), response.version),
-            Answer::Delete(response) => (response.served.as_ref(), response.version),
-            Answer::Write(response) => (response.served.as_ref(), response.version),
-            Answer::DeleteRange(response) => (response.served.as_ref(), response.version),
-            Answer::BatchGet(response) => {
-                let session = &self.driver.watcher.session;
-                for item in &response.items {
-                    let version = version(item.entry.as_ref());
-                    item.served.iter().for_each(|served| session.observe(served, version));
-                }
-                (response.items.first().and_then(|item| item.served.as_ref()), 0)
-            }
-            Answer::Scan(_) | Answer::FixVersion(_) | Answer::PinVersion(_) | Answer::Error(_) => {
-                return;
-            }
-        };
-        let Some(served) = served else { return };
-        self.driver.watcher.session.observe(served, version);
-        self.driver.watcher.session.observe_server_time(served.server_time_ms);
-        let (shard, node) = (ShardId(served.shard), NodeId(served.node));
-        if served.leader {
-            self.driver.watcher.routes.observe_leader(shard, node, served.term, true);
-        } else {
-            // Forget the node as leader, if it was cached as such.
-            self.driver.watcher.routes.observe_follower(shard, node);
-        }
-    }
-
-    /// Updates routes and session from a node's error, and classifies the error.
-    fn classify(&self, route: &Route, responder: NodeId, fault: Fault) -> AttemptError {
-        let watcher = &self.driver.watcher;
-        if let Some(time) = fault.number(metadata::SERVER_TIME_MS) {
-            watcher.session.observe_server_time(time);
-        }
-        let shard = fault.number(metadata::SHARD).map_or(route.shard, ShardId);
-        if let Some(index) = fault.number(metadata::INDEX) {
-            let shard_epoch = fault.number(metadata::EPOCH).unwrap_or(0);
-            let served = v1::Served { shard: shard.0, shard_epoch, index, ..Default::default() };
-            watcher.session.observe(&served, 0);
-        }
-        let leader = fault.number(metadata::LEADER_NODE).filter(|node| *node != 0).map(NodeId);
-        match (fault.reason, fault.number(metadata::EPOCH)) {
-            (Reason::NotLeader, _) => watcher.routes.observe_follower(shard, responder),
-            (Reason::StaleRoute, Some(epoch)) => watcher.routes.observe_epoch(shard, epoch),
-            _ => {}
-        }
-        if let Some(leader) = leader {
-            if let Some(address) = fault.text(metadata::LEADER_ADDR) {
-                watcher.routes.observe_address(leader, address);
-            }
-            if let Some(term) = fault.number(metadata::LEADER_TERM) {
-                watcher.routes.observe_leader(shard, leader, term, false);
-            }
-        }
-        let table = watcher.routes.table();
-        let is_candidate = |node: &NodeId| {
-            let address = table.address(*node);
-            *node != responder && address.is_some_and(|address| watcher.pool.is_usable(address))
-        };
-        let leader = leader.filter(is_candidate);
-        let failure = match fault.reason {
-            // For a write, this reason has no other meaning.
-            Reason::VersionGone if self.is_write => Failure::ComparedValueGone,
-            reason => self.driver.failure_of(reason, &self.call.keyspace, leader),
-        };
-        AttemptError { failure, fault, node: Some(responder), cut_short: false }
-    }
-
     /// Decides how to retry a failed attempt, waits if needed, and prepares the retry.
     async fn handle_failure(&mut self, route: &Route, failed: AttemptError) -> Result<(), Error> {
         // An expired request id rejects this attempt. Only earlier attempts remain in doubt.
@@ -510,6 +445,9 @@ impl<'a> RetryLoop<'a> {
         if failed.failure == Failure::ComparedValueGone {
             // The condition was evaluated once for all attempts with this id.
             self.unresolved = false;
+        }
+        if failed.failure == Failure::Unauthenticated && !self.survives_refusal(&failed).await {
+            return Err(self.error(route, failed));
         }
         let now = Instant::now();
         let retry_after_ms = failed.fault.retry_after_ms;
@@ -545,6 +483,20 @@ impl<'a> RetryLoop<'a> {
         self.prepare_retry(route, &failed, step.decision).await;
         self.last_error = Some(failed);
         Ok(())
+    }
+
+    /// Returns whether the call goes on after `UNAUTHENTICATED`, and chooses the next node. That
+    /// node needs no replica of the shard, because it forwards the request.
+    async fn survives_refusal(&mut self, failed: &AttemptError) -> bool {
+        let watcher = &self.driver.watcher;
+        let table = watcher.routes.table();
+        let address = failed.node.and_then(|node| table.address(node)).unwrap_or_default();
+        self.next_node = match self.refusals.record(watcher, address, self.deadline).await {
+            AfterRefusal::Renewed => failed.node,
+            AfterRefusal::OtherNode(address) => table.node_at(&address),
+            AfterRefusal::Stop => return false,
+        };
+        true
     }
 
     /// Backs off. A call that found no leader wakes early when one becomes known.

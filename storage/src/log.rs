@@ -23,10 +23,12 @@ mod index;
 mod queue;
 mod spare;
 mod cleaner;
+mod drafts;
 mod writer;
 mod replay;
 mod scan;
 mod recovery;
+mod old_segments;
 #[doc(hidden)]
 pub mod testing;
 

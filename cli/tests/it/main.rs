@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
+mod access;
+mod cert;
 mod deploy;
 mod e2e;
 mod help;

@@ -25,7 +25,7 @@ use super::keyspace_cleanup;
 use super::member::{Member, OpenLog};
 use super::memory::MemoryShares;
 use crate::control::records::Records;
-use crate::control::{Controller, Failpoints};
+use crate::control::{AccessControl, Controller, Failpoints};
 use crate::load::Loads;
 use crate::metrics::Stage;
 use crate::request::admission::Admission;
@@ -89,6 +89,8 @@ impl Member {
         host.quarantine(&ctx.data_dir.starts().lost_replicas, LOST_REASON).await;
         host.open_all(&recovery).await.map_err(|error| error.to_string())?;
         all_open.store(true, Ordering::Release);
+        let record = parts.config.node.data_dir.join("FORGOTTEN");
+        host.start_forgetting(parts.config.storage.forget_after, record);
         ctx.gossip.set_host(host.clone());
         let records =
             Arc::new(Records::new(host.clone(), clock.clone(), ctx.draw("records client")));
@@ -109,6 +111,7 @@ impl Member {
                 Arc::new(move || gossip.space())
             },
             disk_reserve: ctx.gossip.reserve_bytes(),
+            access: AccessControl::new(ctx.access.clone(), parts.net.clone(), parts.exec.clone()),
         });
         let router = new_router(ctx, identity.node, &controller, clock);
         let (reconciler, stop) = (controller.clone(), ctx.stop.clone());

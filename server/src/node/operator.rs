@@ -123,6 +123,10 @@ impl Operator for NodeContext {
             uptime_ms: self.started_at.elapsed().as_millis() as u64,
             draining: self.draining.is_cancelled(),
             problems: self.problems(),
+            warnings: {
+                let issuers = member.iter().flat_map(|member| member.controller.access.warnings());
+                self.access.warnings().into_iter().chain(issuers).collect()
+            },
         }
     }
 }

@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
+use coracle_proto::credentials::ID_SECRET;
 use coracle_proto::reason::Fault;
 use coracle_proto::{features, limits};
 use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
+
+use crate::access::{IdSecret, Rights};
 
 /// Time reserved for the response, capped at a tenth of the timeout. At `grpc-timeout` tonic drops
 /// the request with `CANCELLED`, which gives no outcome for a write, and a pipeline client gives up
@@ -39,6 +42,13 @@ pub struct RequestContext {
     pub may_forward: bool,
     /// Features required of every node on the request's path; see [`features`].
     pub required_features: u64,
+    /// The id that the request's keyspace must have, because a grant on it admitted the request; 0
+    /// for any. A keyspace that is created again under the same name has no grants.
+    pub keyspace_id: u32,
+    /// The header [`ID_SECRET`].
+    pub id_secret: Option<IdSecret>,
+    /// Whether the request was charged to its limits already, as part of a batch that failed.
+    pub is_charged: bool,
 }
 
 impl RequestContext {
@@ -67,7 +77,9 @@ impl RequestContext {
         };
         features::check(required_features)?;
         let may_forward = metadata.get(NO_FORWARD).is_none();
-        Ok(RequestContext { may_forward, required_features, ..RequestContext::client(timeout) })
+        let id_secret = metadata.get(ID_SECRET).map(|text| IdSecret::of(text.as_bytes()));
+        let ctx = RequestContext::client(timeout);
+        Ok(RequestContext { may_forward, required_features, id_secret, ..ctx })
     }
 
     /// Builds the context of a client request. `None` selects the maximum timeout.
@@ -82,6 +94,9 @@ impl RequestContext {
             origin: Origin::Client,
             may_forward: true,
             required_features: 0,
+            keyspace_id: 0,
+            id_secret: None,
+            is_charged: false,
         }
     }
 
@@ -99,13 +114,18 @@ impl RequestContext {
     /// Returns the context for one pipelined operation. 0 selects the maximum timeout.
     pub fn pipelined(self, timeout_ms: u64) -> RequestContext {
         let timeout = (timeout_ms > 0).then(|| with_margin(Duration::from_millis(timeout_ms)));
-        let RequestContext { origin, may_forward, required_features, .. } = self;
-        RequestContext { origin, may_forward, required_features, ..RequestContext::client(timeout) }
+        let RequestContext { deadline, caller_deadline, .. } = RequestContext::client(timeout);
+        RequestContext { deadline, caller_deadline, ..self }
     }
 
     /// Adds the operation's required features to those of its stream.
     pub fn with_features(self, required_features: u64) -> RequestContext {
         RequestContext { required_features: self.required_features | required_features, ..self }
+    }
+
+    /// Returns the context of a request that `rights` have authorized for a keyspace.
+    pub fn authorized_for(self, rights: &Rights, keyspace: u32) -> RequestContext {
+        RequestContext { keyspace_id: if rights.is_restricted() { keyspace } else { 0 }, ..self }
     }
 
     /// Builds the context of a request forwarded by another node.

@@ -19,6 +19,7 @@ use super::response::value_bytes;
 use super::router::Router;
 use super::shard_request::{self, ShardOp};
 use super::trace::{RequestTrace, TraceStep};
+use crate::access::{Keys, Need, Rights};
 
 /// Gets of one shard and keyspace, at least two.
 pub(crate) struct GetBatch {
@@ -38,26 +39,38 @@ impl GetBatch {
         };
         GetBatch { group, shard, keyspace, lookup, indexes: Vec::new() }
     }
+
+    /// Charges the gets, whose requests total `bytes`. Returns false if a limit refuses them.
+    pub(crate) fn charge(&self, rights: &Rights, bytes: u64) -> bool {
+        rights.charge(self.keyspace.0, (self.indexes.len() as u64, bytes), false).is_ok()
+    }
 }
 
 impl Router {
-    /// Groups the gets of a message into batches.
+    /// Groups the gets of a message into batches. Leaves out those that are refused or audited.
     pub(crate) fn batch_gets(
         &self,
         message: &[v1::PipelineRequest],
-        origin: Origin,
+        rights: &Rights,
     ) -> Vec<GetBatch> {
         let Some(map) = self.map().current().filter(|_| message.len() > 1) else {
             return Vec::new();
         };
         let (mut open, mut full) = (BTreeMap::new(), Vec::new());
         for (index, request) in message.iter().enumerate() {
-            let Some(operation @ Operation::Get(v1::GetRequest { read: None, .. })) =
+            let Some(operation @ Operation::Get(v1::GetRequest { read: None, key, .. })) =
                 request.operation.as_ref().filter(|_| request.needs == 0)
             else {
                 continue;
             };
-            let Ok(request) = shard_request::resolve(&map, operation, origin) else { continue };
+            let Ok(request) = shard_request::resolve(&map, operation, Origin::Client) else {
+                continue;
+            };
+            let (keyspace, keys) = (request.keyspace.0, Keys::One(key));
+            let need = Need { role: v1::Role::Read, keyspace, keyspace_name: "", keys };
+            if !rights.passes(&need) || rights.audits(keyspace, false) {
+                continue;
+            }
             let ShardOp::Get(lookup) = request.op else { continue };
             let batch_if_leader = || {
                 let group = self.parts.host.group(request.shard).filter(|group| group.leads())?;
@@ -77,20 +90,26 @@ impl Router {
         full.into_iter().chain(rest).collect()
     }
 
-    /// Serves a batch whose requests total `bytes`, and returns the responses with their permit. On
-    /// `None`, the caller serves each get individually, which reports any error.
+    /// Serves a charged batch of `bytes`, and returns the responses with their permit. On `None`,
+    /// the caller serves each get individually, which reports any error.
     pub(crate) async fn serve_get_batch(
         &self,
+        rights: &Rights,
         batch: &GetBatch,
         bytes: u64,
         ctx: &RequestContext,
     ) -> Option<(Vec<v1::GetResponse>, Permit)> {
         let began = Instant::now();
         let count = batch.indexes.len();
+        let keyspace = batch.keyspace.0;
+        let mut turn = self.take_turn(rights, keyspace, bytes, ctx).await.ok()?;
+        turn.add_operations(count - 1);
         let mut permit = self.parts.admission.admit_all(count, bytes).ok()?;
         let read = self.serve_read(&batch.group, batch.keyspace, &batch.lookup, ctx.deadline);
         let (entries, served) = read.await.ok()?;
-        permit.charge(entries.iter().map(value_bytes).sum::<usize>() as u64).ok()?;
+        let response_bytes = entries.iter().map(value_bytes).sum::<usize>() as u64;
+        permit.charge(response_bytes).ok()?;
+        rights.charge_response(keyspace, (0, response_bytes));
         self.parts.loads.count(batch.shard, count as u64, 0);
         let mut trace = RequestTrace::default();
         trace.add(TraceStep::Read, began.elapsed());

@@ -20,9 +20,11 @@ use hyper_util::service::TowerToHyperService;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
+use crate::net::strangers::Strangers;
 use crate::net::{Listener, Stream};
+use crate::tls::Tls;
 
-/// Maximum HTTP connections; further ones wait in the listen backlog. Far above what scrapers and
+/// Maximum HTTP connections; a further one evicts the oldest. Far above what scrapers and
 /// probes need, yet low enough to expose a connection leak before it costs memory.
 const CONNECTIONS_MAX: usize = 256;
 
@@ -62,15 +64,19 @@ pub struct Check {
     pub detail: String,
 }
 
-/// Serves until `stop`, then ends within a second. Connections are tasks of `exec`.
+/// Serves until `stop`, then ends within a second. Connections are tasks of `exec`. With `tls`, it
+/// serves both HTTPS and plain HTTP.
 pub async fn serve(
     mut listener: Box<dyn Listener>,
     probe: Arc<dyn Probe>,
+    tls: Option<Arc<Tls>>,
     exec: Arc<dyn Exec>,
     stop: CancellationToken,
 ) {
     let router = router(probe);
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    // One slot is for the connection that causes an eviction.
+    let open = Strangers::new(CONNECTIONS_MAX - 1);
     loop {
         let accepted = stop.run_until_cancelled(async {
             let slot = slots.clone().acquire_owned().await.expect("the semaphore is never closed");
@@ -81,11 +87,12 @@ pub async fn serve(
         };
         match accepted {
             Ok((stream, _)) => {
-                let connection = connection(stream, router.clone(), stop.clone());
+                let connection = connection(stream, tls.clone(), router.clone(), stop.clone());
+                let evicted = open.add_evicting();
                 exec.spawn(
                     "http connection",
                     Box::pin(async move {
-                        connection.await;
+                        tokio::select! { biased; () = connection => {}, () = evicted => {} }
                         drop(slot);
                     }),
                 );
@@ -103,7 +110,17 @@ pub async fn serve(
     let _ = tokio::time::timeout(GRACE, all).await;
 }
 
-async fn connection(stream: Box<dyn Stream>, router: Router, stop: CancellationToken) {
+async fn connection(
+    mut stream: Box<dyn Stream>,
+    tls: Option<Arc<Tls>>,
+    router: Router,
+    stop: CancellationToken,
+) {
+    if let Some(tls) = tls {
+        let opening = tokio::time::timeout(HEADERS_WAIT_MAX, tls.accept_http(stream));
+        let Some(Ok(Ok(opened))) = stop.run_until_cancelled(opening).await else { return };
+        stream = opened;
+    }
     let mut builder = auto::Builder::new(TokioExecutor::new()).http1_only();
     builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADERS_WAIT_MAX);
     let service = TowerToHyperService::new(router);

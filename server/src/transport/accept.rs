@@ -6,7 +6,6 @@
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -25,10 +24,12 @@ use super::hub::Hub;
 use super::message::{IN_FLIGHT_MAX, Item, MESSAGE_BYTES_MAX};
 use super::outbox::Outbox;
 use super::peer::Peer;
+use super::socket;
+use crate::net::strangers::{Stranger, Strangers};
 use crate::net::{Listener, Stream};
 
-/// Maximum unidentified and guest connections. Further ones are closed; members' connections are
-/// unaffected.
+/// Maximum unidentified and guest connections. A further one evicts the oldest; members'
+/// connections are unaffected.
 const GUESTS_MAX: usize = 128;
 /// Maximum requests in progress per connection; further ones get "unreachable". A correct sender
 /// observes the same limit.
@@ -38,7 +39,7 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Accepts until the transport ends.
 pub(crate) async fn run(hub: Arc<Hub>, mut listener: Box<dyn Listener>) {
-    let guests = Arc::new(AtomicUsize::new(0));
+    let guests = Strangers::new(GUESTS_MAX);
     loop {
         let (stream, address) = match listener.accept().await {
             Ok(accepted) => accepted,
@@ -48,10 +49,7 @@ pub(crate) async fn run(hub: Arc<Hub>, mut listener: Box<dyn Listener>) {
                 continue;
             }
         };
-        let Some(guest) = GuestSlot::try_acquire(&guests) else {
-            tracing::warn!(address, "closing a connection: {GUESTS_MAX} are already unidentified");
-            continue;
-        };
+        let guest = guests.add_evicting();
         let task_hub = hub.clone();
         hub.spawn("connection of a peer", async move {
             serve(&task_hub, stream, &address, guest).await;
@@ -59,24 +57,13 @@ pub(crate) async fn run(hub: Arc<Hub>, mut listener: Box<dyn Listener>) {
     }
 }
 
-/// Slot of an unidentified or guest connection.
-struct GuestSlot(Arc<AtomicUsize>);
-
-impl GuestSlot {
-    fn try_acquire(guests: &Arc<AtomicUsize>) -> Option<Self> {
-        let slot = Self(guests.clone());
-        (guests.fetch_add(1, Ordering::Relaxed) < GUESTS_MAX).then_some(slot)
-    }
-}
-
-impl Drop for GuestSlot {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-async fn serve(hub: &Arc<Hub>, stream: Box<dyn Stream>, address: &str, guest: GuestSlot) {
-    let mut link = match handshake::receive(hub, stream).await {
+async fn serve(hub: &Arc<Hub>, stream: Box<dyn Stream>, address: &str, mut guest: Stranger) {
+    let received = tokio::select! {
+        biased;
+        received = handshake::receive(hub, stream, address) => received,
+        () = &mut guest => return,
+    };
+    let mut link = match received {
         Ok(link) => link,
         Err(why) => {
             // Omit the port, which changes with every attempt.
@@ -88,9 +75,16 @@ async fn serve(hub: &Arc<Hub>, stream: Box<dyn Stream>, address: &str, guest: Gu
     };
     match link.access {
         Access::Guest => {
-            let why = match handshake::send_hello(hub, &mut link).await {
-                Ok(()) => run_connection(hub, None, &mut link).await,
-                Err(why) => why,
+            let serve = async {
+                match handshake::send_hello(hub, &mut link).await {
+                    Ok(()) => run_connection(hub, None, &mut link).await,
+                    Err(why) => why,
+                }
+            };
+            let why = tokio::select! {
+                biased;
+                why = serve => why,
+                () = guest => LinkError::Replaced,
             };
             tracing::debug!(address, %why, "guest disconnected");
         }
@@ -107,6 +101,9 @@ async fn serve_member(hub: &Arc<Hub>, peer: &Peer, mut link: Link) {
     let start_count = link.from.start_count;
     let registration = hub.gates.register(peer.node, connection, start_count, &hub.stop);
     peer.mark_connected();
+    if let Some(session) = &link.session {
+        peer.record_certificate(session);
+    }
     // The peer is up, so lanes in backoff can redial now.
     peer.skip_backoff();
     let gate = registration.gate.clone();
@@ -133,7 +130,7 @@ type Member<'a> = Option<(&'a Peer, &'a Gate)>;
 
 /// Serves the connection until it breaks.
 async fn run_connection(hub: &Arc<Hub>, member: Member<'_>, link: &mut Link) -> LinkError {
-    let Link { reader, writer, activity, from, .. } = link;
+    let Link { reader, writer, activity, from, session, .. } = link;
     let outbox = Outbox::default();
     let inbound = InboundConnection { hub, member, from, outbox: &outbox };
     let read = async {
@@ -150,6 +147,7 @@ async fn run_connection(hub: &Arc<Hub>, member: Member<'_>, link: &mut Link) -> 
     };
     tokio::select! {
         biased;
+        why = socket::until_invalid(hub, session.as_ref()) => why,
         why = read => why,
         why = write => why,
         why = activity.watch(|| outbox.force_send()) => why,

@@ -55,7 +55,7 @@ async fn server() -> Server {
     let address = listener.local_address();
     let (node, stop) = (Arc::new(Node::default()), CancellationToken::new());
     let exec = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 1));
-    let done = tokio::spawn(serve(listener, node.clone(), exec.clone(), stop.clone()));
+    let done = tokio::spawn(serve(listener, node.clone(), None, exec.clone(), stop.clone()));
     Server { address, node, stop, exec, done }
 }
 
@@ -146,4 +146,15 @@ async fn bad_connections_block_no_client() {
         let _ = timeout(SOON, stream.read_to_end(&mut rest)).await.expect("closed with the node");
     }
     assert!(TcpStream::connect(address).await.is_err(), "the listener is closed");
+}
+
+#[tokio::test]
+async fn idle_connections_block_no_probe() {
+    let server = server().await;
+    let mut idle = Vec::new();
+    for _ in 0..300 {
+        idle.push(server.connect().await);
+    }
+    assert!(server.ask("GET", "/livez").await.starts_with("HTTP/1.1 200"));
+    server.end().await;
 }

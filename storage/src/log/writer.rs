@@ -32,8 +32,9 @@ use std::sync::{Arc, Weak};
 use tokio::time::Instant;
 
 use super::cleaner;
-use super::index::{Damage, Location, OpSeq, WrittenRecord};
-use super::queue::{Change, Done, LogOp, LogShared, LogState, PendingBatch, Rewrite, UsedSegment};
+use super::drafts::{NewRecord, batch_records};
+use super::index::{Damage, Location, WrittenRecord};
+use super::queue::{Change, Done, LogOp, LogShared, LogState, PendingBatch, UsedSegment};
 use super::record::{self, BLOCK, BatchHeader, Draft, HEADER_LEN, Kind, Origin, ReplicaId, align};
 use super::segment::{Segment, SegmentHeader, segment_path};
 use super::spare::Spare;
@@ -102,12 +103,6 @@ struct BatchWrite {
     bytes: u64,
     /// Whether there is anything to sync.
     needs_sync: bool,
-}
-
-/// A record to encode into a batch.
-struct NewRecord<'a> {
-    draft: Draft<'a>,
-    seq: OpSeq,
 }
 
 impl Writer {
@@ -242,14 +237,12 @@ impl Writer {
         let mutant = self.shared.options.mutant;
         let records = batch_records(pending, mutant);
         let has_probe = pending.ops.iter().any(|op| matches!(op.change, Change::Probe));
-        if records.is_empty() && !has_probe && !pending.advances_start {
+        let has_roll = pending.ops.iter().any(|op| matches!(op.change, Change::Roll));
+        let needs_batch = !records.is_empty() || pending.advances_start || has_roll;
+        if !needs_batch && !has_probe {
             return Ok(BatchWrite::default());
         }
-        if records.is_empty()
-            && !pending.advances_start
-            && !self.sealed
-            && self.last_empty.is_some()
-        {
+        if !needs_batch && !self.sealed && self.last_empty.is_some() {
             self.rewrite_last()?;
             return Ok(BatchWrite { needs_sync: true, ..BatchWrite::default() });
         }
@@ -261,6 +254,8 @@ impl Writer {
         let len = BatchHeader::record_len(replicas.len()) + records_len;
         if self.sealed || self.offset + align(len as u64) > self.active.capacity {
             self.roll_segment(len as u64)?;
+        } else if has_roll {
+            self.roll_early(len as u64)?;
         }
         let batch_header = BatchHeader {
             number: self.next_batch,
@@ -420,6 +415,18 @@ impl Writer {
         (self.zeroed_end, self.torn_end) = (0, 0);
         (self.sealed, self.last_empty) = (false, None);
         Ok(())
+    }
+
+    /// Rolls over although a batch of `len` bytes fits the active segment. On a full disk it stays
+    /// there: the remaining space is for records that free the log.
+    fn roll_early(&mut self, len: u64) -> Result<(), Error> {
+        if self.spare.is_none() {
+            return Ok(());
+        }
+        match self.roll_segment(len) {
+            Err(Error::Full { .. }) => Ok(()),
+            rolled => rolled,
+        }
     }
 
     /// Preallocates the next segment if there is no spare.
@@ -591,58 +598,4 @@ fn complete(callbacks: Vec<Done>, outcome: &Result<(), Arc<Error>>) {
     for done in callbacks {
         done(outcome.clone());
     }
-}
-
-/// Returns the records of a batch, in order.
-fn batch_records(pending: &PendingBatch, mutant: Option<Mutant>) -> Vec<NewRecord<'_>> {
-    let mut records = Vec::new();
-    for op in &pending.ops {
-        let draft =
-            |kind, index, body| Draft { kind, rewritten: false, replica: op.replica, index, body };
-        let mut add = |draft| records.push(NewRecord { draft, seq: op.seq });
-        match &op.change {
-            Change::Create => add(draft(Kind::Create, 0, (&[], &[]))),
-            Change::Destroy => add(draft(Kind::Destroy, 0, (&[], &[]))),
-            Change::Forget => add(draft(Kind::Forget, 0, (&[], &[]))),
-            Change::Append(entries) => {
-                for entry in entries {
-                    add(draft(Kind::Entry, entry.index, (&entry.id, &entry.payload)));
-                }
-            }
-            Change::Vote(_)
-                if mutant == Some(Mutant::ForgetsVotes) || Mutant::ForgetsVotes.enabled() => {}
-            Change::Vote(vote) => add(draft(Kind::Vote, 0, (vote, &[]))),
-            Change::Truncate(_)
-                if mutant == Some(Mutant::ForgetsTruncations)
-                    || Mutant::ForgetsTruncations.enabled() => {}
-            Change::Truncate(from) => add(draft(Kind::Truncate, *from, (&[], &[]))),
-            Change::Purge(index, id) => add(draft(Kind::Purge, *index, (id, &[]))),
-            Change::Damaged(why) => add(draft(Kind::Damaged, 0, (why, &[]))),
-            Change::Rewrite(rewrites) => records.extend(rewrites.iter().filter_map(copied_record)),
-            Change::Barrier | Change::Probe => {}
-        }
-    }
-    for (replica, committed, seq) in &pending.committed {
-        let draft = Draft {
-            kind: Kind::Committed,
-            rewritten: false,
-            replica: *replica,
-            index: 0,
-            body: (committed, &[]),
-        };
-        records.push(NewRecord { draft, seq: *seq });
-    }
-    records
-}
-
-fn copied_record(rewrite: &Rewrite) -> Option<NewRecord<'_>> {
-    let body = rewrite.body.as_ref()?;
-    let draft = Draft {
-        kind: rewrite.kind,
-        rewritten: true,
-        replica: rewrite.replica,
-        index: rewrite.index,
-        body: (body, &[]),
-    };
-    Some(NewRecord { draft, seq: rewrite.seq })
 }

@@ -23,7 +23,9 @@ use crate::state::changes::OverlayView;
 use crate::state::checkpoint;
 use crate::state::deferred::Deferred;
 use crate::state::disk_space::{BackgroundError, FlushReservation, RocksListener, SpaceManager};
-use crate::state::engine::{self, Engine, EngineMemory, Engines, FileRange, OpenState, View};
+use crate::state::engine::{
+    self, Engine, EngineMemory, Engines, FileRange, OpenState, SweepMode, View,
+};
 use crate::state::filter::Filter;
 use crate::state::image::{self, Entries};
 use crate::state::key::{self, MetaName};
@@ -33,6 +35,7 @@ use crate::state::rocks_view::{self, DataView, OpenDb, RocksView, map_error};
 use crate::state::row_cache::RowCache;
 
 mod compact;
+mod sweep;
 
 /// Approximate batch size when loading an image.
 const LOAD_BATCH_BYTES: u64 = 1 << 20;
@@ -508,6 +511,10 @@ impl Engine for RocksEngine {
         self.find_garbage()
     }
 
+    fn sweep(&self, range: Range<Vec<u8>>, mode: SweepMode) -> Result<Option<Vec<u8>>, Error> {
+        self.sweep_part(range, mode)
+    }
+
     fn cancel_compactions(&self) {
         if !self.closing.swap(true, Ordering::AcqRel) {
             // Manual compactions stop at their next entry; closing cancels automatic ones.
@@ -525,6 +532,15 @@ impl Engine for RocksEngine {
 
     fn approximate_bytes(&self) -> u64 {
         self.property(properties::LIVE_SST_FILES_SIZE) + self.unflushed_bytes()
+    }
+
+    fn approximate_bytes_in(&self, range: Range<Vec<u8>>) -> Result<u64, Error> {
+        let mut options = rocksdb::SizeApproximationOptions::new();
+        options.set_include_memtables(true);
+        options.set_include_files(true);
+        let ranges = [rocksdb::Range::new(&range.start, &range.end)];
+        let bytes = self.map_err(self.db.get_approximate_sizes_with_options(&options, &ranges))?;
+        Ok(bytes.into_iter().sum())
     }
 
     fn unflushed_bytes(&self) -> u64 {
@@ -581,67 +597,4 @@ impl Engine for RocksEngine {
 }
 
 #[cfg(test)]
-mod tests {
-    use rand::rngs::SmallRng;
-    use rand::{RngExt, SeedableRng};
-
-    use super::*;
-
-    #[test]
-    fn memtable_is_never_sealed_with_deferred_records() {
-        let temporary = tempfile::tempdir().expect("a temporary directory");
-        let engines = RocksEngines::on_disk(&StateOptions::test_min(), Arc::new(|_| {}));
-        let engines = engines.expect("valid options");
-        let engine = engines.open_on_disk(&temporary.path().join("1"), OpenState { create: true });
-        let engine = engine.expect("new");
-        let mut rng = SmallRng::seed_from_u64(1);
-        let (mut sealed, mut deferrals) = (0, 0);
-        for round in 0..4_000_u64 {
-            // Some of the largest values get their own arena blocks.
-            let bytes_max = [40, 400, 4_000, 20_000][round as usize / 50 % 4];
-            let mut batch = Batch::new();
-            batch.put(key::meta(MetaName::APPLIED), vec![0; 8]);
-            for _ in 0..rng.random_range(1..20) {
-                let (user_key, bytes) = (rng.random::<u64>(), rng.random_range(0..bytes_max));
-                batch.put(key::data(1, &user_key.to_be_bytes(), round), vec![7; bytes]);
-            }
-            let has_deferred = !engine.db.deferred.lock().changes().is_empty();
-            let before = engine.property(properties::NUM_ENTRIES_ACTIVE_MEM_TABLE);
-            engine.write(batch).expect("a write");
-            let after = engine.property(properties::NUM_ENTRIES_ACTIVE_MEM_TABLE);
-            // After an explicit flush the new memtable is empty.
-            if after > 0 && after < before {
-                assert!(!has_deferred, "in round {round}");
-                sealed += 1;
-            }
-            deferrals += u64::from(has_deferred);
-        }
-        assert!(sealed > 20 && deferrals > 500, "{sealed} memtables sealed, {deferrals} deferrals");
-    }
-
-    /// Tests the safety net for a case that `deferred` should prevent.
-    #[test]
-    fn flush_without_deferred_records_is_corruption() {
-        let temporary = tempfile::tempdir().expect("a temporary directory");
-        let engines = RocksEngines::on_disk(&StateOptions::test_min(), Arc::new(|_| {}));
-        let engines = engines.expect("valid options");
-        let survives = |raw_flush: bool, name: &str| {
-            let dir = temporary.path().join(name);
-            let engine = engines.open_on_disk(&dir, OpenState { create: true }).expect("new");
-            for value in ["1", "2"] {
-                let mut batch = Batch::new();
-                batch.put(key::meta(MetaName::APPLIED), value);
-                batch.put(key::data(1, b"k", 1), value);
-                engine.write(batch).expect("a write");
-            }
-            match raw_flush {
-                true => engine.db.flush().expect("a flush"),
-                false => engine.flush().expect("a flush"),
-            }
-            drop(engine);
-            engines.open_on_disk(&dir, OpenState { create: false }).map(|_| ())
-        };
-        assert_eq!(survives(false, "whole").map_err(|error| error.to_string()), Ok(()));
-        assert!(matches!(survives(true, "half"), Err(Error::Corruption { .. })));
-    }
-}
+mod tests;

@@ -1,0 +1,89 @@
+//! Authorizes and limits each part of a scan or delete-range, so that a revocation ends the stream.
+
+use std::time::Duration;
+
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::v1::pipeline_request::Operation;
+
+use crate::access::{Caller, Rights};
+use crate::limit::Turn;
+use crate::request::authorize::{audit, charge, check_grants, keyspace_name};
+use crate::request::context::RequestContext;
+use crate::request::router::Router;
+use crate::request::shard_request::is_write;
+
+/// Longest pause of a stream that is over its rate limit. After a longer silence a client would
+/// take the node for dead, so the stream ends with `RATE_LIMITED`, and its token resumes it.
+const PAUSE_MAX: Duration = Duration::from_millis(250);
+
+/// The access checks of one stream.
+pub(super) struct StreamGuard {
+    caller: Caller,
+    operation: Operation,
+    keyspace: u32,
+    /// The context under which the stream runs.
+    pub(super) ctx: RequestContext,
+}
+
+impl StreamGuard {
+    /// Authorizes, charges and audits the request of a stream, which has `bytes`.
+    pub(super) async fn open(
+        router: &Router,
+        caller: Caller,
+        (operation, bytes): (Operation, u64),
+        ctx: RequestContext,
+    ) -> Result<StreamGuard, Fault> {
+        let rights = caller.rights()?;
+        let keyspace = router.authorize(&rights, &operation, &ctx).await?;
+        let keyspace = keyspace.expect("scans and delete-ranges have a keyspace");
+        charge(&rights, &operation, keyspace, bytes)?;
+        if rights.audits(keyspace, is_write(&operation)) {
+            audit(&rights, &operation, None);
+        }
+        Ok(StreamGuard { caller, operation, keyspace, ctx: ctx.authorized_for(&rights, keyspace) })
+    }
+
+    /// Waits until the next part may be built. The turn lasts while it is built.
+    pub(super) async fn before_part(&self, is_first: bool) -> Result<Turn, Fault> {
+        let mut rights = self.caller.rights()?;
+        // `open` has just admitted the first part, and every call must make progress.
+        if !is_first {
+            self.pay_debt(&rights).await?;
+            rights = self.caller.rights()?;
+        }
+        // Flow control lets the caller delay any part, including the first.
+        if rights.is_restricted() {
+            check_grants(&rights, &self.operation, self.keyspace)?;
+        }
+        match rights.account().try_turn(self.keyspace) {
+            Some(turn) => Ok(turn),
+            None => rights.account().turn(self.keyspace, self.ctx.next_page().deadline).await,
+        }
+    }
+
+    /// Pauses until the stream is within its rate limits again.
+    async fn pay_debt(&self, rights: &Rights) -> Result<(), Fault> {
+        let mut paused = Duration::ZERO;
+        loop {
+            let debt = rights.account().debt(self.keyspace);
+            if debt.is_zero() {
+                return Ok(());
+            }
+            paused += debt;
+            if paused > PAUSE_MAX {
+                let message = "the stream is over its rate limit: resume it with its token";
+                let fault = Fault::new(Reason::RateLimited, message).with_retry_after(debt);
+                let keyspace = keyspace_name(&self.operation).unwrap_or_default();
+                return Err(rights.report_refusal(self.caller.action(), keyspace, fault));
+            }
+            tokio::time::sleep(debt).await;
+        }
+    }
+
+    /// Charges a part of `bytes`. `open` has charged the first one's operation.
+    pub(super) fn after_part(&self, is_first: bool, bytes: u64) {
+        if let Ok(rights) = self.caller.rights() {
+            rights.charge_response(self.keyspace, (u64::from(!is_first), bytes));
+        }
+    }
+}

@@ -1,0 +1,268 @@
+//! Tests grants, limits and auditing on the request path. The service is called without a socket,
+//! so a response stream advances only when the test reads it.
+
+use std::path::Path;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_proto::credentials::ID_SECRET;
+use coracle_proto::credentials::Sha256;
+use coracle_proto::limits::PIPELINE_IN_FLIGHT_MAX;
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::v1::kv_service_client::KvServiceClient;
+use coracle_proto::v1::kv_service_server::{KvService, KvServiceServer};
+use coracle_proto::v1::pipeline_request::Operation;
+use coracle_proto::v1::pipeline_response::Result as Answer;
+use coracle_proto::v1::{self, Role};
+use coracle_server::access::{Access, AccessParts, Caller};
+use coracle_server::audit::{Audit, Destination};
+use coracle_server::clock::RealClock;
+use coracle_server::request::context::RequestContext;
+use coracle_server::rpc::kv::Kv;
+use coracle_server::tls::Channel;
+use coracle_storage::exec::RealExec;
+use coracle_storage::fs::faulty::FaultyFs;
+use coracle_storage::fs::read_file;
+use futures_util::FutureExt;
+use futures_util::stream::{self, StreamExt};
+use tokio_util::sync::CancellationToken;
+use tonic::metadata::MetadataMap;
+use tonic::{Request, Streaming};
+
+use crate::service_harness::{Nodes, get, key_on, put, until};
+
+const TOKEN: &str = "coracle_1_secret";
+const AUDIT_FILE: &str = "/audit.log";
+
+/// Node one's service, and a caller that may read and write everything at first.
+struct Setup {
+    nodes: Nodes,
+    kv: Kv,
+    access: Arc<Access>,
+    caller: Caller,
+    audit: Arc<Audit>,
+    fs: Arc<FaultyFs>,
+}
+
+fn grant(role: Role) -> v1::Grant {
+    v1::Grant { principal: "token:app".to_owned(), role: role.into(), ..Default::default() }
+}
+
+impl Setup {
+    async fn start() -> Setup {
+        let (nodes, fs) = (Nodes::start().await, Arc::new(FaultyFs::new(1)));
+        let exec = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 1));
+        let file = Destination::File(AUDIT_FILE.into());
+        let audit = Audit::new(file, fs.clone(), exec.clone(), Arc::new(RealClock)).unwrap();
+        let plain = AccessParts::plain(fs.clone(), exec.clone(), "/".into());
+        let access = Access::open(AccessParts { audit: audit.clone(), ..plain });
+        let hash = Sha256::of(TOKEN.as_bytes()).0.to_vec().into();
+        let token = v1::Token { name: "app".into(), id: "1".into(), hash, ..Default::default() };
+        let policy = v1::Policy {
+            mode: v1::AccessMode::Enforced.into(),
+            grants: vec![grant(Role::Scan), grant(Role::Write)],
+            tokens: vec![token],
+            ..Default::default()
+        };
+        access.install(Some(policy), 1);
+        let header = format!("Bearer {TOKEN}");
+        let caller = Caller::new(&access, "Test", Channel::plain(), Some(header.as_bytes()));
+        let kv = Kv::new(nodes.one.router.clone(), exec);
+        Setup { nodes, kv, access, caller: caller.unwrap(), audit, fs }
+    }
+
+    fn change(&self, edit: impl FnOnce(&mut v1::Policy)) {
+        let mut policy = v1::Policy::clone(&self.access.policy());
+        edit(&mut policy);
+        policy.revision += 1;
+        self.access.install(Some(policy), 1);
+    }
+
+    fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        request.extensions_mut().insert(self.caller.clone());
+        request
+    }
+
+    /// Ends the audit log, and returns its lines.
+    async fn audit_lines(&self) -> Vec<String> {
+        let stop = CancellationToken::new();
+        stop.cancel();
+        self.audit.clone().run(stop).await;
+        let bytes = read_file(&*self.fs, Path::new(AUDIT_FILE)).unwrap();
+        str::from_utf8(&bytes).unwrap().lines().map(str::to_owned).collect()
+    }
+
+    /// Sends these messages on a pipeline, and reads nothing yet.
+    async fn pipeline(&self, messages: Vec<Vec<Operation>>) -> Streaming<v1::PipelineResponses> {
+        let request = |it| v1::PipelineRequest { operation: Some(it), ..Default::default() };
+        let message = |operations: Vec<Operation>| v1::PipelineRequests {
+            requests: operations.into_iter().map(request).collect(),
+        };
+        let messages: Vec<_> = messages.into_iter().map(message).collect();
+        let mut client = KvServiceClient::new(KvServiceServer::new(self.kv.clone()));
+        client.pipeline(self.request(stream::iter(messages))).await.unwrap().into_inner()
+    }
+}
+
+/// Reads all responses, and returns the reasons of the errors.
+async fn errors(mut responses: Streaming<v1::PipelineResponses>) -> Vec<String> {
+    let mut reasons = Vec::new();
+    while let Some(message) = responses.message().await.unwrap() {
+        for response in message.responses {
+            if let Some(Answer::Error(error)) = response.result {
+                reasons.push(error.reason);
+            }
+        }
+    }
+    reasons
+}
+
+#[tokio::test]
+async fn revocation_reaches_the_queued_operations_of_a_pipeline() {
+    const VALUE_BYTES: usize = 900 << 10;
+    let (setup, key) = (Setup::start().await, key_on(1));
+    let read = Operation::Get(get(&key));
+    let write = Operation::Put(put(&key, &"v".repeat(VALUE_BYTES)));
+    // The unread responses of the first message hold all slots.
+    let first = vec![read.clone(); PIPELINE_IN_FLIGHT_MAX];
+    let responses = setup.pipeline(vec![first, vec![read.clone(), read, write]]).await;
+    let (node, served) = (&setup.nodes.one, format!("reason=\"\"}} {PIPELINE_IN_FLIGHT_MAX}"));
+    until(|| node.metrics.render().contains(&served)).await;
+    until(|| node.router.admission().in_flight().1 > VALUE_BYTES as u64).await;
+    setup.change(|policy| policy.grants.clear());
+    assert_eq!(errors(responses).await, ["NOT_ALLOWED"; 3]);
+    assert_eq!(node.value(&key).await, None);
+    setup.nodes.stop().await;
+}
+
+#[tokio::test]
+async fn revocation_reaches_the_first_page_of_an_open_scan() {
+    let setup = Setup::start().await;
+    let opened = setup.kv.scan(setup.request(v1::ScanRequest::default())).await;
+    let mut pages = opened.unwrap().into_inner();
+    setup.change(|policy| policy.grants.clear());
+    let refused = pages.next().await.unwrap().unwrap_err();
+    assert_eq!(Fault::from_status(&refused).reason, Reason::NotAllowed);
+    setup.nodes.stop().await;
+}
+
+#[tokio::test]
+async fn a_retry_under_another_principal_is_applied_once() {
+    let (setup, header) = (Setup::start().await, format!("Bearer {TOKEN}"));
+    let caller =
+        Caller::new(&setup.access, "Test", Channel::encrypted(None), Some(header.as_bytes()));
+    let (caller, router) = (caller.unwrap(), setup.nodes.one.router.clone());
+    let id = v1::RequestId { client: 7, sequence: 1, birth: router.now_ms(), lowest_unanswered: 1 };
+    let write = v1::PutRequest { request_id: Some(id), ..put(&key_on(1), "v") };
+    let version_with = async |secret: &'static str| {
+        let mut metadata = MetadataMap::new();
+        metadata.insert(ID_SECRET, secret.parse().unwrap());
+        let ctx = RequestContext::from_metadata(&metadata).unwrap().pipelined(0);
+        let (rights, write) = (caller.rights().unwrap(), Operation::Put(write.clone()));
+        match router.serve_client(&rights, 0, Some(write), &ctx).await.unwrap().0 {
+            Answer::Put(response) => response.version,
+            other => panic!("{other:?}"),
+        }
+    };
+    let first = version_with("mine").await;
+    setup.change(|policy| {
+        policy.tokens[0].name = "renamed".to_owned();
+        policy.grants[1].principal = "token:renamed".to_owned();
+    });
+    assert_eq!(version_with("mine").await, first);
+    assert!(version_with("theirs").await > first);
+    setup.nodes.stop().await;
+}
+
+#[tokio::test]
+async fn cancelled_writes_and_attempts_on_the_system_keyspace_are_audited() {
+    let (setup, key) = (Setup::start().await, key_on(1));
+    let rule = v1::AuditRule { writes: true, ..Default::default() };
+    setup.change(|policy| policy.audit_rules.push(rule));
+    let cancelled = setup.kv.put(setup.request(put(&key, "v"))).now_or_never();
+    assert!(cancelled.is_none());
+    let reserved = v1::GetRequest { keyspace: "system".to_owned(), ..get("access") };
+    setup.kv.get(setup.request(reserved)).await.unwrap_err();
+    let lines = setup.audit_lines().await;
+    let has = |a: &str, b: &str| lines.iter().any(|line| line.contains(a) && line.contains(b));
+    assert!(has(&key, "OUTCOME_UNKNOWN") && has("system", "NOT_ALLOWED"), "{lines:?}");
+    setup.nodes.stop().await;
+}
+
+#[tokio::test]
+async fn an_oversized_batch_leaves_no_debt() {
+    let setup = Setup::start().await;
+    let limit = v1::Limit { operations_per_second: 100, ..Default::default() };
+    setup.change(|policy| policy.limits.push(limit));
+    let reads = v1::BatchGetRequest { keys: vec!["k".into(); 10_000], ..Default::default() };
+    let operations = vec![v1::Operation::default(); 10_000];
+    let writes = v1::WriteRequest { operations, ..Default::default() };
+    for refused in [
+        setup.kv.batch_get(setup.request(reads)).await.unwrap_err(),
+        setup.kv.write(setup.request(writes)).await.unwrap_err(),
+    ] {
+        assert_eq!(Fault::from_status(&refused).reason, Reason::TooLarge);
+    }
+    setup.kv.get(setup.request(get("k"))).await.unwrap();
+    setup.nodes.stop().await;
+}
+
+#[tokio::test]
+async fn the_gets_of_a_failed_batch_are_charged_once() {
+    let (setup, key) = (Setup::start().await, key_on(1));
+    setup.nodes.one.put(put(&key, &"v".repeat(100 << 10))).await.unwrap();
+    // The node's budget now has room for one response, but not for the batch's two.
+    let _held = setup.nodes.one.router.admission().force_reserve((64 << 20) - (150 << 10));
+    errors(setup.pipeline(vec![vec![Operation::Get(get(&key)); 2]]).await).await;
+    assert_eq!(setup.access.report(true).callers[0].operations, 2);
+    setup.nodes.stop().await;
+}
+
+#[tokio::test]
+async fn an_operation_that_waits_for_its_turn_counts_against_the_budget() {
+    const VALUE_BYTES: usize = 100 << 10;
+    let setup = Setup::start().await;
+    let rights = setup.caller.rights().unwrap();
+    drop([1, 2].map(|keyspace| rights.account().try_turn(keyspace)));
+    // The watcher is polled only twice, so it sees one late tick and never lifts its cap.
+    let mut watcher = pin!(setup.access.limits().clone().watch_load(CancellationToken::new()));
+    for _ in 0..2 {
+        tokio::time::sleep(Duration::from_millis(30)).await;
+        assert!(watcher.as_mut().now_or_never().is_none());
+    }
+    let turns: Vec<_> = (0..1_000).map_while(|_| rights.account().try_turn(1)).collect();
+    let mut write = setup.kv.put(setup.request(put(&key_on(1), &"v".repeat(VALUE_BYTES))));
+    assert!(write.as_mut().now_or_never().is_none());
+    let (requests, bytes) = setup.nodes.one.router.admission().in_flight();
+    assert!(requests == 0 && bytes > VALUE_BYTES as u64, "{requests} requests, {bytes} bytes");
+    drop(turns);
+    write.await.unwrap();
+    setup.nodes.stop().await;
+}
+
+#[tokio::test]
+async fn a_reused_request_id_reveals_no_value_to_a_blind_write() {
+    use v1::operation::Kind;
+    let setup = Setup::start().await;
+    let write = async |request_id, operations| {
+        let keyspace = "rows".to_owned();
+        let request = v1::WriteRequest { keyspace, operations, request_id, route: None };
+        setup.kv.write(setup.request(request)).await.unwrap().into_inner()
+    };
+    let blind = |key: &'static str| {
+        let kind = Some(Kind::Put(v1::PutOperation { value: key.into(), ttl_ms: 0 }));
+        v1::Operation { key: key.into(), condition: None, kind }
+    };
+    write(None, vec![blind("u/open"), blind("u/secret")]).await;
+    setup.change(|policy| policy.grants[0].prefix = "u/open".into());
+    let birth = setup.nodes.one.router.now_ms();
+    let id = Some(v1::RequestId { client: 7, sequence: 1, birth, lowest_unanswered: 1 });
+    let condition = Some(v1::Condition { kind: Some(v1::condition::Kind::IfAbsent(true)) });
+    let value_of = |it: v1::WriteResponse| it.results[0].current.clone().unwrap().value;
+    let failed = write(id, vec![v1::Operation { condition, ..blind("u/open") }]).await;
+    assert_eq!(value_of(failed), "u/open");
+    assert_eq!(value_of(write(id, vec![blind("u/secret")]).await), "");
+    setup.nodes.stop().await;
+}
