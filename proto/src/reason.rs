@@ -241,6 +241,10 @@ reasons! {
     DiskFull = "DISK_FULL", ResourceExhausted, Never, NotApplied;
     /// The keyspace stores more than its quota: only reads and deletes are served.
     QuotaExceeded = "QUOTA_EXCEEDED", ResourceExhausted, Never, NotApplied;
+    /// The keyspace is closed, by an operator or until a restore ends.
+    KeyspaceClosed = "KEYSPACE_CLOSED", FailedPrecondition, Never, NotApplied;
+    /// A node cannot use a backup's bucket; the message names the node and the cause.
+    BucketUnusable = "BUCKET_UNUSABLE", FailedPrecondition, Never, NotApplied;
     /// Data on disk is corrupt. Metadata names the file and the offset.
     Corruption = "CORRUPTION", DataLoss, Never, Unknown;
     /// A bug in the client, the server, or something between them.

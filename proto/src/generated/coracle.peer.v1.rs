@@ -195,7 +195,7 @@ pub struct ClusterCommand {
     pub call: u64,
     #[prost(
         oneof = "cluster_command::Kind",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23"
     )]
     pub kind: ::core::option::Option<cluster_command::Kind>,
 }
@@ -257,7 +257,278 @@ pub mod cluster_command {
         /// An AccessService request for the controller.
         #[prost(message, tag = "19")]
         AccessCall(super::AccessCall),
+        /// A BackupService request for the controller.
+        #[prost(message, tag = "20")]
+        BackupCall(super::BackupCall),
+        /// The controller's list of what the receiver uploads. The response is an UploadReport.
+        #[prost(message, tag = "21")]
+        UploadUpdate(super::UploadUpdate),
+        /// Asks the receiver whether it can write to a bucket. The response is a BucketChecked.
+        #[prost(message, tag = "22")]
+        CheckBucket(super::CheckBucket),
+        /// Asks the receiver to apply a map and finish its older requests.
+        #[prost(message, tag = "23")]
+        AwaitMap(super::AwaitMap),
     }
+}
+/// An encoded coracle.v1 request for the controller, which the sender has authorized. The response
+/// body is the matching coracle.v1 response.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupCall {
+    /// Whether the caller is an admin of all keyspaces.
+    #[prost(bool, tag = "7")]
+    pub is_admin: bool,
+    /// Otherwise, the ids of the keyspaces of which it is an admin.
+    #[prost(uint32, repeated, tag = "8")]
+    pub admin_of: ::prost::alloc::vec::Vec<u32>,
+    #[prost(oneof = "backup_call::Kind", tags = "1, 2, 3, 4, 5, 6")]
+    pub kind: ::core::option::Option<backup_call::Kind>,
+}
+/// Nested message and enum types in `BackupCall`.
+pub mod backup_call {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Kind {
+        /// coracle.v1.CreateBackupRequest.
+        #[prost(bytes, tag = "1")]
+        Create(::prost::bytes::Bytes),
+        /// coracle.v1.ListBackupsRequest.
+        #[prost(bytes, tag = "2")]
+        List(::prost::bytes::Bytes),
+        /// coracle.v1.EndBackupRequest.
+        #[prost(bytes, tag = "3")]
+        End(::prost::bytes::Bytes),
+        /// coracle.v1.BeginRestoreRequest.
+        #[prost(bytes, tag = "4")]
+        BeginRestore(::prost::bytes::Bytes),
+        /// coracle.v1.UpdateRestoreRequest.
+        #[prost(bytes, tag = "5")]
+        UpdateRestore(::prost::bytes::Bytes),
+        /// coracle.v1.SetKeyspaceClosedRequest.
+        #[prost(bytes, tag = "6")]
+        SetClosed(::prost::bytes::Bytes),
+    }
+}
+/// Succeeds once the receiver has stored this map or a newer one, and has answered every request
+/// that it admitted under an older one.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AwaitMap {
+    /// A coracle.v1.ShardMap.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub map: ::prost::bytes::Bytes,
+}
+/// Checks that the receiver's settings allow a URL, and optionally that it reaches the bucket.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CheckBucket {
+    /// The backup's URL, including its name; empty to check only that the receiver knows backups.
+    #[prost(string, tag = "1")]
+    pub url: ::prost::alloc::string::String,
+    /// An object to write; empty for none.
+    #[prost(string, tag = "2")]
+    pub write: ::prost::alloc::string::String,
+    /// An object that another node wrote and that the receiver must find; empty for none.
+    #[prost(string, tag = "3")]
+    pub read: ::prost::alloc::string::String,
+}
+/// See CheckBucket.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BucketChecked {
+    /// Id of the key with which the receiver encrypts; empty if it has none.
+    #[prost(string, tag = "1")]
+    pub key_id: ::prost::alloc::string::String,
+}
+/// Every upload that the receiver should have. It starts new ones, and ends those that are not
+/// listed and deletes their checkpoints.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UploadUpdate {
+    /// The meta group's term. The receiver ignores an update that is older than one it has seen.
+    #[prost(uint64, tag = "1")]
+    pub term: u64,
+    /// Rises with each update within a term.
+    #[prost(uint64, tag = "2")]
+    pub sequence: u64,
+    /// The uploads.
+    #[prost(message, repeated, tag = "3")]
+    pub uploads: ::prost::alloc::vec::Vec<Upload>,
+}
+/// The upload of one shard at one version.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Upload {
+    /// The backup's URL, including its name.
+    #[prost(string, tag = "1")]
+    pub url: ::prost::alloc::string::String,
+    /// The base's folder below it.
+    #[prost(string, tag = "2")]
+    pub folder: ::prost::alloc::string::String,
+    /// The version to read, which the shard's leader has fixed.
+    #[prost(uint64, tag = "3")]
+    pub version: u64,
+    /// The shard.
+    #[prost(uint64, tag = "4")]
+    pub shard: u64,
+    /// First position of its arc when the version was fixed.
+    #[prost(uint64, tag = "5")]
+    pub start: u64,
+    /// One past the last position; 0 means 2^64.
+    #[prost(uint64, tag = "6")]
+    pub end: u64,
+    /// The log index that the replica must have applied.
+    #[prost(uint64, tag = "7")]
+    pub index: u64,
+    /// The keyspaces to copy, each a coracle.v1.Keyspace. Upload messages of one base have the same.
+    #[prost(bytes = "bytes", repeated, tag = "8")]
+    pub keyspaces: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Seed of the position hash.
+    #[prost(uint64, tag = "9")]
+    pub hash_seed: u64,
+    /// False while the controller collects checkpoints: the receiver only makes one.
+    #[prost(bool, tag = "10")]
+    pub may_upload: bool,
+}
+/// A node's response to an UploadUpdate.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UploadReport {
+    /// One for each upload of the update.
+    #[prost(message, repeated, tag = "1")]
+    pub uploads: ::prost::alloc::vec::Vec<UploadStatus>,
+}
+/// See UploadReport.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UploadStatus {
+    /// See Upload.
+    #[prost(string, tag = "1")]
+    pub url: ::prost::alloc::string::String,
+    /// See Upload.
+    #[prost(uint64, tag = "2")]
+    pub version: u64,
+    /// See Upload.
+    #[prost(uint64, tag = "3")]
+    pub shard: u64,
+    /// Current state.
+    #[prost(enumeration = "UploadState", tag = "4")]
+    pub state: i32,
+    /// Why the upload waits or has failed.
+    #[prost(string, tag = "5")]
+    pub message: ::prost::alloc::string::String,
+    /// Records uploaded.
+    #[prost(uint64, tag = "6")]
+    pub records: u64,
+    /// Bytes of their keys and values.
+    #[prost(uint64, tag = "7")]
+    pub bytes: u64,
+    /// Bytes written to the bucket.
+    #[prost(uint64, tag = "8")]
+    pub stored_bytes: u64,
+    /// Size of the checkpoint.
+    #[prost(uint64, tag = "9")]
+    pub checkpoint_bytes: u64,
+    /// When done: the arc's entry for the manifest, as JSON.
+    #[prost(bytes = "bytes", tag = "10")]
+    pub arc: ::prost::bytes::Bytes,
+    /// Id of the key that encrypts the files; empty if they are not encrypted.
+    #[prost(string, tag = "11")]
+    pub key_id: ::prost::alloc::string::String,
+}
+/// Record "backups" of the system keyspace.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BackupRecords {
+    /// Sorted by name.
+    #[prost(message, repeated, tag = "1")]
+    pub backups: ::prost::alloc::vec::Vec<BackupRecord>,
+    /// Recently ended bases, oldest first; each a coracle.v1.Job.
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub ended: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+/// One backup, and its running base.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BackupRecord {
+    /// A coracle.v1.Backup.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub backup: ::prost::bytes::Bytes,
+    /// Recent requests that started a base, newest last.
+    #[prost(message, repeated, tag = "2")]
+    pub asked: ::prost::alloc::vec::Vec<AskedOperation>,
+    /// The running base's keyspaces, each a coracle.v1.Keyspace.
+    #[prost(bytes = "bytes", repeated, tag = "3")]
+    pub keyspaces: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// The running base's arcs in ring order; empty until its version is fixed.
+    #[prost(message, repeated, tag = "4")]
+    pub arcs: ::prost::alloc::vec::Vec<BackupArc>,
+    /// Whether every arc has had its checkpoint.
+    #[prost(bool, tag = "5")]
+    pub has_checkpoints: bool,
+    /// Failed attempts since the last complete base. Each one lengthens the backoff.
+    #[prost(uint32, tag = "6")]
+    pub failures: u32,
+    /// Earliest time of the next attempt, in milliseconds since 1970.
+    #[prost(uint64, tag = "7")]
+    pub not_before_ms: u64,
+    /// When the running base's version was fixed, by the controller's wall clock.
+    #[prost(uint64, tag = "8")]
+    pub fixed_ms: u64,
+}
+/// One arc of a running base.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupArc {
+    /// The shard.
+    #[prost(uint64, tag = "1")]
+    pub shard: u64,
+    /// First position.
+    #[prost(uint64, tag = "2")]
+    pub start: u64,
+    /// One past the last position; 0 means 2^64.
+    #[prost(uint64, tag = "3")]
+    pub end: u64,
+    /// See Upload.
+    #[prost(uint64, tag = "4")]
+    pub index: u64,
+    /// The node that uploads it.
+    #[prost(uint64, tag = "5")]
+    pub node: u64,
+    /// See UploadStatus; empty until the arc is uploaded.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub arc: ::prost::bytes::Bytes,
+}
+/// Record "restores" of the system keyspace.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RestoreRecords {
+    /// Unfinished and recently ended restores, oldest first.
+    #[prost(message, repeated, tag = "1")]
+    pub restores: ::prost::alloc::vec::Vec<RestoreRecord>,
+}
+/// One restore.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RestoreRecord {
+    /// A coracle.v1.Job.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub job: ::prost::bytes::Bytes,
+    /// See coracle.v1.BeginRestoreRequest.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub fingerprint: ::prost::bytes::Bytes,
+    /// The fence of its latest run.
+    #[prost(uint64, tag = "3")]
+    pub fence: u64,
+    /// See coracle.v1.UpdateRestoreRequest.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub position: ::prost::bytes::Bytes,
+    /// Time of its latest report, in milliseconds since 1970.
+    #[prost(uint64, tag = "5")]
+    pub reported_ms: u64,
+    /// Its keyspaces.
+    #[prost(message, repeated, tag = "6")]
+    pub keyspaces: ::prost::alloc::vec::Vec<RestoredKeyspace>,
+}
+/// A keyspace of a restore, and what it was before.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RestoredKeyspace {
+    /// The keyspace's id.
+    #[prost(uint32, tag = "1")]
+    pub id: u32,
+    /// Whether the restore created it.
+    #[prost(bool, tag = "2")]
+    pub created: bool,
+    /// Whether it was closed before.
+    #[prost(bool, tag = "3")]
+    pub was_closed: bool,
 }
 /// What the controller sends every node once a second, and after each change of the policy.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -766,6 +1037,47 @@ impl Lane {
             "LANE_APPENDS" => Some(Self::Appends),
             "LANE_BULK" => Some(Self::Bulk),
             "LANE_FORWARD" => Some(Self::Forward),
+            _ => None,
+        }
+    }
+}
+/// Progress of an upload.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum UploadState {
+    /// Unspecified.
+    Unspecified = 0,
+    /// The checkpoint does not exist yet.
+    Preparing = 1,
+    /// The checkpoint is durable. Its upload runs, or waits for its turn or the bucket.
+    Uploading = 2,
+    /// All files and their list are in the bucket.
+    Done = 3,
+    /// This node cannot complete the upload.
+    Failed = 4,
+}
+impl UploadState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "UPLOAD_STATE_UNSPECIFIED",
+            Self::Preparing => "UPLOAD_STATE_PREPARING",
+            Self::Uploading => "UPLOAD_STATE_UPLOADING",
+            Self::Done => "UPLOAD_STATE_DONE",
+            Self::Failed => "UPLOAD_STATE_FAILED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "UPLOAD_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "UPLOAD_STATE_PREPARING" => Some(Self::Preparing),
+            "UPLOAD_STATE_UPLOADING" => Some(Self::Uploading),
+            "UPLOAD_STATE_DONE" => Some(Self::Done),
+            "UPLOAD_STATE_FAILED" => Some(Self::Failed),
             _ => None,
         }
     }

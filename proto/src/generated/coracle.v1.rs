@@ -1641,6 +1641,13 @@ pub struct Keyspace {
     /// Increases with every change of the settings. 0 means the defaults.
     #[prost(uint64, tag = "5")]
     pub revision: u64,
+    /// 0 if the keyspace is open. Otherwise only requests that name it as NAME@FENCE are served.
+    #[prost(uint64, tag = "6")]
+    pub fence: u64,
+    /// Writes whose request id was created before this time get RETRY_WINDOW_PASSED, because a
+    /// restored backup may already hold them. Milliseconds since 1970; 0 means none.
+    #[prost(uint64, tag = "7")]
+    pub retries_from_ms: u64,
 }
 /// One replica of a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1760,6 +1767,9 @@ pub struct ShardMap {
     /// newer than the map.
     #[prost(uint64, tag = "10")]
     pub new_shards_from: u64,
+    /// Id of a lost cluster that this one replaces. Its clients may switch to this one.
+    #[prost(string, tag = "11")]
+    pub continues: ::prost::alloc::string::String,
 }
 /// Desired number of read replicas per data shard in one zone.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2659,7 +2669,7 @@ pub mod cluster_service_server {
     }
 }
 /// See AdminService.Init.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct InitRequest {
     /// Number of shards; 0 means 16.
     #[prost(uint32, tag = "1")]
@@ -2670,6 +2680,12 @@ pub struct InitRequest {
     /// Number of nodes to wait for; 0 means no wait.
     #[prost(uint32, tag = "3")]
     pub nodes: u32,
+    /// Whether the default keyspace starts closed, so that nothing is served before a restore.
+    #[prost(bool, tag = "4")]
+    pub closed: bool,
+    /// See ShardMap.continues.
+    #[prost(string, tag = "5")]
+    pub continues: ::prost::alloc::string::String,
 }
 /// See AdminService.Init.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3377,6 +3393,62 @@ pub struct ListOperationsResponse {
     /// Settings and state of the balancer.
     #[prost(message, optional, tag = "2")]
     pub balancing: ::core::option::Option<Balancing>,
+    /// Backups and restores, newest first.
+    #[prost(message, repeated, tag = "3")]
+    pub jobs: ::prost::alloc::vec::Vec<Job>,
+}
+/// An operation that copies data to or from a bucket. It moves no replicas, so it neither waits for
+/// other operations nor delays them.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Job {
+    /// The id, from the same sequence as ClusterOperation.id.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// Purpose of the job.
+    #[prost(enumeration = "JobKind", tag = "2")]
+    pub kind: i32,
+    /// Current state. A restore is paused while no client runs it.
+    #[prost(enumeration = "OperationState", tag = "3")]
+    pub state: i32,
+    /// The backup's URL, including its name.
+    #[prost(string, tag = "4")]
+    pub url: ::prost::alloc::string::String,
+    /// The version of the base; 0 until it is fixed.
+    #[prost(uint64, tag = "5")]
+    pub version: u64,
+    /// Start time in milliseconds since 1970.
+    #[prost(uint64, tag = "6")]
+    pub began_ms: u64,
+    /// End time in milliseconds; 0 until the job ends.
+    #[prost(uint64, tag = "7")]
+    pub ended_ms: u64,
+    /// Bytes of keys and values copied.
+    #[prost(uint64, tag = "8")]
+    pub bytes_done: u64,
+    /// Bytes to copy; an estimate while a backup runs.
+    #[prost(uint64, tag = "9")]
+    pub bytes_all: u64,
+    /// Records copied.
+    #[prost(uint64, tag = "10")]
+    pub records_done: u64,
+    /// Arcs of a backup, or files of a restore, that are complete.
+    #[prost(uint64, tag = "11")]
+    pub parts_done: u64,
+    /// Their total number.
+    #[prost(uint64, tag = "12")]
+    pub parts_all: u64,
+    /// Bytes written to the bucket.
+    #[prost(uint64, tag = "13")]
+    pub stored_bytes: u64,
+    /// Why the job is blocked, or how it ended.
+    #[prost(string, tag = "14")]
+    pub message: ::prost::alloc::string::String,
+    /// Number of times the job was started.
+    #[prost(uint32, tag = "15")]
+    pub attempts: u32,
+    /// Names of the keyspaces of a restore.
+    #[prost(string, repeated, tag = "16")]
+    pub keyspaces: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// See AdminService.ControlOperation.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3391,9 +3463,12 @@ pub struct ControlOperationRequest {
 /// See AdminService.ControlOperation.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ControlOperationResponse {
-    /// The updated operation, or the new one for UNDO.
+    /// The updated operation, or the new one for UNDO. Absent for a job.
     #[prost(message, optional, tag = "1")]
     pub operation: ::core::option::Option<ClusterOperation>,
+    /// The updated job, if the id names one. A job can only be cancelled.
+    #[prost(message, optional, tag = "2")]
+    pub job: ::core::option::Option<Job>,
 }
 /// Settings and state of the balancer.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3695,6 +3770,43 @@ impl OperationState {
             "OPERATION_STATE_DONE" => Some(Self::Done),
             "OPERATION_STATE_CANCELLED" => Some(Self::Cancelled),
             "OPERATION_STATE_FAILED" => Some(Self::Failed),
+            _ => None,
+        }
+    }
+}
+/// Purpose of a job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum JobKind {
+    /// Unspecified.
+    Unspecified = 0,
+    /// One base of a backup.
+    Backup = 1,
+    /// A restore into closed keyspaces.
+    Restore = 2,
+    /// A restore into open keyspaces.
+    RestoreInPlace = 3,
+}
+impl JobKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "JOB_KIND_UNSPECIFIED",
+            Self::Backup => "JOB_KIND_BACKUP",
+            Self::Restore => "JOB_KIND_RESTORE",
+            Self::RestoreInPlace => "JOB_KIND_RESTORE_IN_PLACE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "JOB_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "JOB_KIND_BACKUP" => Some(Self::Backup),
+            "JOB_KIND_RESTORE" => Some(Self::Restore),
+            "JOB_KIND_RESTORE_IN_PLACE" => Some(Self::RestoreInPlace),
             _ => None,
         }
     }
@@ -6512,6 +6624,954 @@ pub mod access_service_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "coracle.v1.AccessService";
     impl<T> tonic::server::NamedService for AccessServiceServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// What a backup copies, where to, how often, and how long it is kept.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupSettings {
+    /// \[a-z0-9\_-\]{1,64}.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The bucket and prefix, under which the name is a folder. Every node's `backup.allow` must cover
+    /// it.
+    #[prost(string, tag = "2")]
+    pub url: ::prost::alloc::string::String,
+    /// Milliseconds from the start of one base to that of the next; 0 for a single base.
+    #[prost(uint64, tag = "3")]
+    pub every_ms: u64,
+    /// Milliseconds for which bases are kept; 0 if the cluster never prunes.
+    #[prost(uint64, tag = "4")]
+    pub keep_ms: u64,
+    /// Months whose first base is kept beyond keep_ms.
+    #[prost(uint32, tag = "5")]
+    pub keep_monthly: u32,
+    /// Names of the keyspaces to leave out.
+    #[prost(string, repeated, tag = "6")]
+    pub without: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// A recorded backup.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Backup {
+    /// Its settings.
+    #[prost(message, optional, tag = "1")]
+    pub settings: ::core::option::Option<BackupSettings>,
+    /// Time of its creation in milliseconds since 1970.
+    #[prost(uint64, tag = "2")]
+    pub created_ms: u64,
+    /// The running base, or else the latest one.
+    #[prost(message, optional, tag = "3")]
+    pub latest: ::core::option::Option<Job>,
+    /// The latest complete base; absent if there is none.
+    #[prost(message, optional, tag = "4")]
+    pub complete: ::core::option::Option<Job>,
+    /// When the next base is due; 0 if none is.
+    #[prost(uint64, tag = "5")]
+    pub next_ms: u64,
+    /// When `coracle backup verify` last passed; 0 if the cluster knows of no such time.
+    #[prost(uint64, tag = "6")]
+    pub verified_ms: u64,
+    /// When the cluster last pruned; 0 if it never has.
+    #[prost(uint64, tag = "7")]
+    pub pruned_ms: u64,
+    /// Why the latest pruning failed; empty if it did not.
+    #[prost(string, tag = "8")]
+    pub prune_error: ::prost::alloc::string::String,
+    /// Whether the latest complete base is encrypted.
+    #[prost(bool, tag = "9")]
+    pub encrypted: bool,
+}
+/// See BackupService.CreateBackup.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CreateBackupRequest {
+    /// The settings.
+    #[prost(message, optional, tag = "1")]
+    pub settings: ::core::option::Option<BackupSettings>,
+    /// Random, and the same on every retry, so that a request starts at most one base. 0 means none.
+    #[prost(uint64, tag = "2")]
+    pub request: u64,
+}
+/// See BackupService.CreateBackup.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CreateBackupResponse {
+    /// The backup. Its latest job is a base whose version will cover every write that was acknowledged
+    /// before the request.
+    #[prost(message, optional, tag = "1")]
+    pub backup: ::core::option::Option<Backup>,
+}
+/// See BackupService.ListBackups.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListBackupsRequest {}
+/// See BackupService.ListBackups.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListBackupsResponse {
+    /// Sorted by name.
+    #[prost(message, repeated, tag = "1")]
+    pub backups: ::prost::alloc::vec::Vec<Backup>,
+}
+/// See BackupService.EndBackup.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EndBackupRequest {
+    /// The backup's name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+}
+/// See BackupService.EndBackup.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EndBackupResponse {
+    /// The backup as it was; absent if there was none.
+    #[prost(message, optional, tag = "1")]
+    pub backup: ::core::option::Option<Backup>,
+}
+/// See BackupService.BeginRestore.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BeginRestoreRequest {
+    /// The backup's URL, for display.
+    #[prost(string, tag = "1")]
+    pub url: ::prost::alloc::string::String,
+    /// The version of the base.
+    #[prost(uint64, tag = "2")]
+    pub version: u64,
+    /// Identifies the work: the base, its keyspaces, their new names and the options. At most 64
+    /// bytes.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub fingerprint: ::prost::bytes::Bytes,
+    /// The keyspaces to fill, with name, entity rule and history. An existing one must have that rule.
+    #[prost(message, repeated, tag = "4")]
+    pub keyspaces: ::prost::alloc::vec::Vec<Keyspace>,
+    /// Whether the keyspaces exist and stay open.
+    #[prost(bool, tag = "5")]
+    pub in_place: bool,
+    /// Random and not 0, and the same on every retry. Requests name a closed keyspace as NAME@FENCE.
+    #[prost(uint64, tag = "6")]
+    pub fence: u64,
+    /// Bytes of keys and values to restore.
+    #[prost(uint64, tag = "7")]
+    pub bytes_all: u64,
+    /// Files to restore.
+    #[prost(uint64, tag = "8")]
+    pub parts_all: u64,
+    /// Restore even though the cluster's clock has not reached the version.
+    #[prost(bool, tag = "9")]
+    pub lower_versions: bool,
+    /// Only validate the request.
+    #[prost(bool, tag = "10")]
+    pub validate_only: bool,
+}
+/// See BackupService.BeginRestore. Once it is sent, only requests with the fence change the
+/// keyspaces.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BeginRestoreResponse {
+    /// The restore; absent with validate_only, unless an unfinished one would be continued.
+    #[prost(message, optional, tag = "1")]
+    pub job: ::core::option::Option<Job>,
+    /// The position that an earlier run recorded; empty if there is none.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub position: ::prost::bytes::Bytes,
+    /// The keyspaces, in the order of the request; empty with validate_only.
+    #[prost(message, repeated, tag = "3")]
+    pub keyspaces: ::prost::alloc::vec::Vec<Keyspace>,
+}
+/// See BackupService.UpdateRestore.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UpdateRestoreRequest {
+    /// The job's id.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// The fence of this run.
+    #[prost(uint64, tag = "2")]
+    pub fence: u64,
+    /// The step.
+    #[prost(enumeration = "RestoreStep", tag = "3")]
+    pub step: i32,
+    /// Where another run would continue, in the client's encoding. At most 4 KiB.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub position: ::prost::bytes::Bytes,
+    /// Bytes of keys and values done.
+    #[prost(uint64, tag = "5")]
+    pub bytes_done: u64,
+    /// Records done.
+    #[prost(uint64, tag = "6")]
+    pub records_done: u64,
+    /// Files done.
+    #[prost(uint64, tag = "7")]
+    pub parts_done: u64,
+    /// Why it pauses or ends. At most 1 KiB.
+    #[prost(string, tag = "8")]
+    pub message: ::prost::alloc::string::String,
+}
+/// See BackupService.UpdateRestore.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UpdateRestoreResponse {
+    /// The updated job.
+    #[prost(message, optional, tag = "1")]
+    pub job: ::core::option::Option<Job>,
+}
+/// See BackupService.SetKeyspaceClosed.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetKeyspaceClosedRequest {
+    /// The keyspace's name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Whether to close it.
+    #[prost(bool, tag = "2")]
+    pub closed: bool,
+}
+/// See BackupService.SetKeyspaceClosed.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetKeyspaceClosedResponse {
+    /// The updated keyspace.
+    #[prost(message, optional, tag = "1")]
+    pub keyspace: ::core::option::Option<Keyspace>,
+}
+/// How a restore goes on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum RestoreStep {
+    /// Invalid.
+    Unspecified = 0,
+    /// It continues. Without such a report for 30 s, the job shows as paused.
+    Progress = 1,
+    /// Every record was written and read back: its keyspaces open.
+    Finish = 2,
+    /// It stops for now. Its keyspaces stay closed, and another run can continue it.
+    Pause = 3,
+    /// It has written nothing and ends: its keyspaces become what they were before.
+    Abandon = 4,
+}
+impl RestoreStep {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "RESTORE_STEP_UNSPECIFIED",
+            Self::Progress => "RESTORE_STEP_PROGRESS",
+            Self::Finish => "RESTORE_STEP_FINISH",
+            Self::Pause => "RESTORE_STEP_PAUSE",
+            Self::Abandon => "RESTORE_STEP_ABANDON",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "RESTORE_STEP_UNSPECIFIED" => Some(Self::Unspecified),
+            "RESTORE_STEP_PROGRESS" => Some(Self::Progress),
+            "RESTORE_STEP_FINISH" => Some(Self::Finish),
+            "RESTORE_STEP_PAUSE" => Some(Self::Pause),
+            "RESTORE_STEP_ABANDON" => Some(Self::Abandon),
+            _ => None,
+        }
+    }
+}
+/// Generated client implementations.
+pub mod backup_service_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Backups, which the nodes write to a bucket, and restores, which a client reads from it. Any node
+    /// of the cluster answers. AdminService lists and cancels their jobs among the operations.
+    #[derive(Debug, Clone)]
+    pub struct BackupServiceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl BackupServiceClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> BackupServiceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> BackupServiceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            BackupServiceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Records a backup and starts its first base. For a backup that exists with the same URL, it
+        /// replaces the settings and starts a base. Needs OPERATE.
+        pub async fn create_backup(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CreateBackupRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CreateBackupResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.BackupService/CreateBackup",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.BackupService", "CreateBackup"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lists the recorded backups. Needs MONITOR.
+        pub async fn list_backups(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListBackupsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListBackupsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.BackupService/ListBackups",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.BackupService", "ListBackups"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Cancels a backup's running base and removes its record. The bucket keeps its objects.
+        /// Idempotent. Needs OPERATE.
+        pub async fn end_backup(
+            &mut self,
+            request: impl tonic::IntoRequest<super::EndBackupRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::EndBackupResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.BackupService/EndBackup",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.BackupService", "EndBackup"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Records a restore and closes its keyspaces, creating those that are missing. If an unfinished
+        /// restore has the same fingerprint, it continues that one under a new fence. Needs ADMIN on the
+        /// keyspaces, and on all to create one.
+        pub async fn begin_restore(
+            &mut self,
+            request: impl tonic::IntoRequest<super::BeginRestoreRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::BeginRestoreResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.BackupService/BeginRestore",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.BackupService", "BeginRestore"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Records the progress or the end of a restore. Fails with CONFLICT if it was cancelled or has a
+        /// newer fence. Needs ADMIN on its keyspaces.
+        pub async fn update_restore(
+            &mut self,
+            request: impl tonic::IntoRequest<super::UpdateRestoreRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::UpdateRestoreResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.BackupService/UpdateRestore",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.BackupService", "UpdateRestore"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Closes a keyspace to all requests, or opens it. Opening cancels a restore into it. Idempotent.
+        /// Needs ADMIN on the keyspace.
+        pub async fn set_keyspace_closed(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetKeyspaceClosedRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetKeyspaceClosedResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.BackupService/SetKeyspaceClosed",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("coracle.v1.BackupService", "SetKeyspaceClosed"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod backup_service_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with BackupServiceServer.
+    #[async_trait]
+    pub trait BackupService: std::marker::Send + std::marker::Sync + 'static {
+        /// Records a backup and starts its first base. For a backup that exists with the same URL, it
+        /// replaces the settings and starts a base. Needs OPERATE.
+        async fn create_backup(
+            &self,
+            request: tonic::Request<super::CreateBackupRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CreateBackupResponse>,
+            tonic::Status,
+        >;
+        /// Lists the recorded backups. Needs MONITOR.
+        async fn list_backups(
+            &self,
+            request: tonic::Request<super::ListBackupsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListBackupsResponse>,
+            tonic::Status,
+        >;
+        /// Cancels a backup's running base and removes its record. The bucket keeps its objects.
+        /// Idempotent. Needs OPERATE.
+        async fn end_backup(
+            &self,
+            request: tonic::Request<super::EndBackupRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::EndBackupResponse>,
+            tonic::Status,
+        >;
+        /// Records a restore and closes its keyspaces, creating those that are missing. If an unfinished
+        /// restore has the same fingerprint, it continues that one under a new fence. Needs ADMIN on the
+        /// keyspaces, and on all to create one.
+        async fn begin_restore(
+            &self,
+            request: tonic::Request<super::BeginRestoreRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::BeginRestoreResponse>,
+            tonic::Status,
+        >;
+        /// Records the progress or the end of a restore. Fails with CONFLICT if it was cancelled or has a
+        /// newer fence. Needs ADMIN on its keyspaces.
+        async fn update_restore(
+            &self,
+            request: tonic::Request<super::UpdateRestoreRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::UpdateRestoreResponse>,
+            tonic::Status,
+        >;
+        /// Closes a keyspace to all requests, or opens it. Opening cancels a restore into it. Idempotent.
+        /// Needs ADMIN on the keyspace.
+        async fn set_keyspace_closed(
+            &self,
+            request: tonic::Request<super::SetKeyspaceClosedRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetKeyspaceClosedResponse>,
+            tonic::Status,
+        >;
+    }
+    /// Backups, which the nodes write to a bucket, and restores, which a client reads from it. Any node
+    /// of the cluster answers. AdminService lists and cancels their jobs among the operations.
+    #[derive(Debug)]
+    pub struct BackupServiceServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> BackupServiceServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for BackupServiceServer<T>
+    where
+        T: BackupService,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/coracle.v1.BackupService/CreateBackup" => {
+                    #[allow(non_camel_case_types)]
+                    struct CreateBackupSvc<T: BackupService>(pub Arc<T>);
+                    impl<
+                        T: BackupService,
+                    > tonic::server::UnaryService<super::CreateBackupRequest>
+                    for CreateBackupSvc<T> {
+                        type Response = super::CreateBackupResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CreateBackupRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as BackupService>::create_backup(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CreateBackupSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.BackupService/ListBackups" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListBackupsSvc<T: BackupService>(pub Arc<T>);
+                    impl<
+                        T: BackupService,
+                    > tonic::server::UnaryService<super::ListBackupsRequest>
+                    for ListBackupsSvc<T> {
+                        type Response = super::ListBackupsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListBackupsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as BackupService>::list_backups(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListBackupsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.BackupService/EndBackup" => {
+                    #[allow(non_camel_case_types)]
+                    struct EndBackupSvc<T: BackupService>(pub Arc<T>);
+                    impl<
+                        T: BackupService,
+                    > tonic::server::UnaryService<super::EndBackupRequest>
+                    for EndBackupSvc<T> {
+                        type Response = super::EndBackupResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::EndBackupRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as BackupService>::end_backup(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = EndBackupSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.BackupService/BeginRestore" => {
+                    #[allow(non_camel_case_types)]
+                    struct BeginRestoreSvc<T: BackupService>(pub Arc<T>);
+                    impl<
+                        T: BackupService,
+                    > tonic::server::UnaryService<super::BeginRestoreRequest>
+                    for BeginRestoreSvc<T> {
+                        type Response = super::BeginRestoreResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::BeginRestoreRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as BackupService>::begin_restore(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = BeginRestoreSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.BackupService/UpdateRestore" => {
+                    #[allow(non_camel_case_types)]
+                    struct UpdateRestoreSvc<T: BackupService>(pub Arc<T>);
+                    impl<
+                        T: BackupService,
+                    > tonic::server::UnaryService<super::UpdateRestoreRequest>
+                    for UpdateRestoreSvc<T> {
+                        type Response = super::UpdateRestoreResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::UpdateRestoreRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as BackupService>::update_restore(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = UpdateRestoreSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.BackupService/SetKeyspaceClosed" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetKeyspaceClosedSvc<T: BackupService>(pub Arc<T>);
+                    impl<
+                        T: BackupService,
+                    > tonic::server::UnaryService<super::SetKeyspaceClosedRequest>
+                    for SetKeyspaceClosedSvc<T> {
+                        type Response = super::SetKeyspaceClosedResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetKeyspaceClosedRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as BackupService>::set_keyspace_closed(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetKeyspaceClosedSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for BackupServiceServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "coracle.v1.BackupService";
+    impl<T> tonic::server::NamedService for BackupServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -1,0 +1,27 @@
+//! Lists the backup crate's modules in dependency order.
+#![doc = include_str!("../README.md")]
+
+mod error;
+mod url;
+mod bucket;
+mod folder;
+#[cfg(feature = "cloud")]
+mod cloud;
+mod memory;
+mod real;
+mod keys;
+pub mod layout;
+pub mod object;
+pub mod manifest;
+pub mod data;
+pub mod base;
+pub mod catalog;
+pub mod verify;
+pub mod prune;
+
+pub use bucket::{Bucket, Buckets, Listing};
+pub use error::Error;
+pub use keys::{Key, Keys};
+pub use memory::MemoryBuckets;
+pub use real::RealBuckets;
+pub use url::BucketUrl;
