@@ -140,6 +140,9 @@ setup() {
 
 # --- commands ----------------------------------------------------------------------------------
 
+# Buckets in S3, GCS and Azure. The demo and the benchmarks do without their dependencies.
+cloud=(--features coracle-cli/cloud)
+
 command="${1:-help}"
 [[ $# -gt 0 ]] && shift
 case "$command" in
@@ -158,13 +161,13 @@ case "$command" in
   test)
     setup
     install_packages "${test_tools[@]}"
-    cargo test --locked --workspace "$@"
+    cargo test --locked --workspace "${cloud[@]}" "$@"
     ;;
   verify)
     setup
     cargo fmt --all --check
-    DOCS_RS=1 cargo clippy --locked --workspace --all-targets --target-dir "$CARGO_TARGET_DIR/lint" -- -D warnings
-    DOCS_RS=1 RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps --quiet --target-dir "$CARGO_TARGET_DIR/lint"
+    DOCS_RS=1 cargo clippy --locked --workspace "${cloud[@]}" --all-targets --target-dir "$CARGO_TARGET_DIR/lint" -- -D warnings
+    DOCS_RS=1 RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace "${cloud[@]}" --no-deps --quiet --target-dir "$CARGO_TARGET_DIR/lint"
     ;;
   fix)
     setup
@@ -172,11 +175,11 @@ case "$command" in
     CORACLE_REGENERATE=1 cargo test --locked --quiet -p coracle-server --test it -- config the_generated_page
     CORACLE_REGENERATE=1 cargo test --locked --quiet -p coracle-cli --test it -- third_party help::
     cargo fmt --all
-    DOCS_RS=1 cargo clippy --locked --workspace --all-targets --fix --allow-dirty --allow-staged --target-dir "$CARGO_TARGET_DIR/lint"
+    DOCS_RS=1 cargo clippy --locked --workspace "${cloud[@]}" --all-targets --fix --allow-dirty --allow-staged --target-dir "$CARGO_TARGET_DIR/lint"
     ;;
   sim | jepsen)
     setup
-    cargo build --locked --quiet -p coracle-cli -p coracle-jepsen
+    cargo build --locked --quiet -p coracle-cli -p coracle-jepsen "${cloud[@]}"
     [[ $command == sim ]] && set -- sim "$@"
     if [[ ${1:-} == elastic && "$*" != *--program* && "$*" != *--help* ]]; then
       say "building release servers, because this test checks latency (20 minutes the first time)"

@@ -11,7 +11,7 @@ COPY . .
 ARG GIT=""
 # The cache mounts keep compiled dependencies, mainly RocksDB, between builds.
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/src/target \
-    CORACLE_GIT="$GIT" cargo build --release --locked -p coracle-cli --features jemalloc \
+    CORACLE_GIT="$GIT" cargo build --release --locked -p coracle-cli --features cloud,jemalloc \
  && install -D target/release/coracle /out/coracle
 
 FROM debian:bookworm-slim

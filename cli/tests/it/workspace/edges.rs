@@ -10,17 +10,19 @@ use super::{expect_none, expect_one};
 const EDGES: &[(&str, &[&str])] = &[
     ("proto", &[]),
     ("storage", &[]),
+    ("backup", &["proto"]),
     ("raft", &["proto", "storage"]),
-    ("server", &["proto", "raft", "storage"]),
+    ("server", &["backup", "proto", "raft", "storage"]),
     ("client", &["proto"]),
-    ("cli", &["client", "proto", "server"]),
-    ("jepsen", &["client", "proto", "raft", "server", "storage"]),
+    ("cli", &["backup", "client", "proto", "server"]),
+    ("jepsen", &["backup", "client", "proto", "raft", "server", "storage"]),
     ("benches", &["client", "proto", "server", "storage"]),
 ];
 
 /// Packages restricted to certain crates, so that replacing one stays local. `benches` measures raw
 /// RocksDB as an upper bound.
 const RESTRICTED: &[(&str, &[&str])] = &[
+    ("object_store", &["backup"]),
     ("openraft", &["raft"]),
     ("openraft-rt", &["raft"]),
     ("openraft-rt-tokio", &["raft"]),
@@ -39,7 +41,8 @@ fn crate_dependencies_match_the_architecture() {
 #[test]
 fn openraft_and_rocksdb_stay_in_one_crate() {
     expect_none(
-        "only raft may depend on openraft, and only storage and benches on RocksDB",
+        "only raft may depend on openraft, only backup on object_store, and only storage and \
+         benches on RocksDB",
         &escaped(&graph::packages()),
     );
 }

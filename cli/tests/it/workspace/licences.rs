@@ -49,6 +49,7 @@ const NATIVE: &[(&str, &str)] = &[
     ("lz4", "RocksDB's compression"),
     ("clang", "reads RocksDB's header while its binding is built"),
     ("aws_lc", "the cryptography of TLS, certificates and JWTs"),
+    ("zstd", "the compression of backups"),
     ("jemalloc", "the allocator of release builds"),
     ("prettyplease02", "not a library; enforces a single version of the code formatter"),
 ];

@@ -19,18 +19,19 @@ Coracle itself is under MIT or Apache-2.0, as you choose (`LICENSE-MIT`, `LICENS
 are the packages of others for Linux on x86-64 and arm64. Every package brings the full text of its
 licence in its sources, on crates.io under its name and version.
 
-Four of them bring C and C++ sources that are compiled in: `rust-librocksdb-sys` RocksDB, which we
+Five of them bring C and C++ sources that are compiled in: `rust-librocksdb-sys` RocksDB, which we
 take under Apache-2.0 (it is also offered under GPL-2.0), with parts of LevelDB under BSD-3-Clause;
 `lz4-sys` the LZ4 library, and `tikv-jemalloc-sys` jemalloc, both under BSD-2-Clause;
-`aws-lc-sys` AWS-LC, a fork of BoringSSL, under the licences in the table.
+`zstd-sys` Zstandard, under BSD-3-Clause; `aws-lc-sys` AWS-LC, a fork of BoringSSL, under the
+licences in the table.
 ";
 
 #[test]
 fn third_party_licences_are_current() {
     // The configuration of a release build.
-    let released = ["-p", "coracle-cli", "--features", "jemalloc", "-e", "normal,no-proc-macro"];
+    let released = ["-p", "coracle-cli", "--all-features", "-e", "normal,no-proc-macro"];
     let program = listed(&released);
-    let all = listed(&["--workspace", "-e", "normal,build,dev"]);
+    let all = listed(&["--workspace", "--all-features", "-e", "normal,build,dev"]);
     let wanted = page(&program, &all);
     let path = tree::root().join(PATH);
     if std::env::var_os("CORACLE_REGENERATE").is_some_and(|value| value == "1") {

@@ -85,11 +85,7 @@ pub(super) fn find<'a>(files: &'a [File], path: &str) -> Option<&'a File> {
     files.iter().find(|file| file.path == path)
 }
 
-/// Returns the top-level directories that contain a manifest.
+/// Returns the directories that contain a crate's manifest.
 pub(super) fn crates(files: &[File]) -> Vec<&str> {
-    files
-        .iter()
-        .filter_map(|file| file.path.strip_suffix("/Cargo.toml"))
-        .filter(|folder| !folder.contains('/'))
-        .collect()
+    files.iter().filter_map(|file| file.path.strip_suffix("/Cargo.toml")).collect()
 }
