@@ -191,6 +191,19 @@ pub const NODES_MAX: usize = 1_000;
 /// keyspaces with long names.
 const SHARD_MAP_BYTES_MAX: usize = 4 * MIB;
 
+// --- backups and restores ----------------------------------------------------------------------
+
+/// Maximum size of a restore's fingerprint: room for any common hash. Beyond: `TOO_LARGE`.
+pub const RESTORE_FINGERPRINT_BYTES_MAX: usize = 64;
+
+/// Maximum size of a restore's position, which every report writes to the meta group. Beyond:
+/// `TOO_LARGE`.
+pub const RESTORE_POSITION_BYTES_MAX: usize = 4 * KIB;
+
+/// Maximum size of a restore's message, which every listing of operations includes. Beyond:
+/// `TOO_LARGE`.
+pub const RESTORE_MESSAGE_BYTES_MAX: usize = KIB;
+
 // --- tokens and errors -------------------------------------------------------------------------
 
 /// Maximum shards in a session token: as many as a cluster can have. Beyond: the token demands
@@ -394,6 +407,23 @@ pub fn check_shards(shards: u32) -> Result<(), LimitError> {
 pub fn check_learners(learners: u64) -> Result<(), LimitError> {
     let got = usize::try_from(learners).unwrap_or(usize::MAX);
     check("LEARNERS_MAX", "learners", "read replicas", got, 0, LEARNERS_MAX as usize)
+}
+
+/// Checks the sizes in a request that begins a restore.
+pub fn check_begin_restore(request: &v1::BeginRestoreRequest) -> Result<(), LimitError> {
+    let (bytes, max) = (request.fingerprint.len(), RESTORE_FINGERPRINT_BYTES_MAX);
+    check("RESTORE_FINGERPRINT_BYTES_MAX", "fingerprint", "bytes", bytes, 0, max)?;
+    // One more for `default`.
+    let (count, max) = (request.keyspaces.len(), KEYSPACES_MAX + 1);
+    check("KEYSPACES_MAX", "keyspaces", "keyspaces", count, 0, max)
+}
+
+/// Checks the sizes in a restore's report.
+pub fn check_update_restore(request: &v1::UpdateRestoreRequest) -> Result<(), LimitError> {
+    let (bytes, max) = (request.position.len(), RESTORE_POSITION_BYTES_MAX);
+    check("RESTORE_POSITION_BYTES_MAX", "position", "bytes", bytes, 0, max)?;
+    let (bytes, max) = (request.message.len(), RESTORE_MESSAGE_BYTES_MAX);
+    check("RESTORE_MESSAGE_BYTES_MAX", "message", "bytes", bytes, 0, max)
 }
 
 /// Returns the server's timeout for a request, given the requested one, if any.

@@ -51,7 +51,7 @@ pub mod metadata {
     pub const LAG_MS: &str = "lag_ms";
     /// The oldest version that can still be read.
     pub const OLDEST_VERSION: &str = "oldest_version";
-    /// The eviction watermark: unknown request ids created at or before it are rejected.
+    /// Unknown request ids created at or before this time are rejected.
     pub const FLOOR: &str = "floor";
     /// Cluster time in milliseconds, for the creation time of the next request id.
     pub const SERVER_TIME_MS: &str = "server_time_ms";
@@ -198,8 +198,9 @@ reasons! {
     /// that may have been applied, a server sends `OUTCOME_UNKNOWN` instead; see
     /// [`Fault::sent_as`].
     Unreachable = "UNREACHABLE", Unavailable, SameRequestId, Unknown;
-    /// The request id is at or below the eviction watermark and cannot be deduplicated. If no
-    /// earlier attempt is unanswered, the write was not applied and may use a new id.
+    /// The request id is at or below the eviction watermark, or older than a restored backup, and
+    /// cannot be deduplicated. If no earlier attempt is unanswered, the write was not applied and
+    /// may use a new id.
     RetryWindowPassed = "RETRY_WINDOW_PASSED", FailedPrecondition, Never, Unknown;
 
     // --- caller errors ---

@@ -14,7 +14,8 @@
 //!    `leader_addr`. On `STALE_ROUTE`, fetch the map again. Unless the metadata say
 //!    `outcome: not_applied`, retry a write only with the same `request_id`.
 //! 5. **Cluster.** Send the map's `cluster_id` in the header `coracle-cluster`, because another
-//!    cluster may take over an address.
+//!    cluster may take over an address. Switch to it only if its map `continues` that id, and then
+//!    begin a new session.
 //! 6. **Unknown values.** Let the nodes route a keyspace with an unknown entity rule, do not read
 //!    from a replica with an unknown role, and use the rest of the map.
 
@@ -30,7 +31,7 @@ use descriptor::check_count;
 pub use descriptor::{
     DEFAULT_KEYSPACE, DEFAULT_KEYSPACE_NAME, DELETED_KEYSPACE_PREFIX, Epoch, Keyspace, KeyspaceId,
     META_SHARD, Node, NodeId, NodeState, ReadReplicas, Replica, ReplicaId, ReplicaRole,
-    SYSTEM_KEYSPACE, SYSTEM_KEYSPACE_NAME, Shard, ShardId, ShardMapError,
+    SYSTEM_KEYSPACE, SYSTEM_KEYSPACE_NAME, Shard, ShardId, ShardMapError, fenced_name, split_fence,
 };
 
 /// Default voters per shard: enough to survive one failure.
@@ -62,6 +63,8 @@ pub struct ShardMap {
     read_replicas: Vec<ReadReplicas>,
     replicas: u32,
     new_shards_from: u64,
+    /// Empty if the cluster replaces none.
+    continues: String,
 }
 
 impl ShardMap {
@@ -123,6 +126,7 @@ impl ShardMap {
             read_replicas: map.read_replicas.iter().map(rule_from_proto).collect(),
             replicas: map.replicas,
             new_shards_from: map.new_shards_from,
+            continues: map.continues.clone(),
         };
         Ok((checked, unsupported))
     }
@@ -140,12 +144,18 @@ impl ShardMap {
             read_replicas: self.read_replicas.iter().map(rule_to_proto).collect(),
             replicas: self.replicas,
             new_shards_from: self.new_shards_from,
+            continues: self.continues.clone(),
         }
     }
 
     /// Returns the cluster id.
     pub fn cluster_id(&self) -> &str {
         &self.cluster_id
+    }
+
+    /// Returns the id of the lost cluster that this one replaces, if any.
+    pub fn continues(&self) -> Option<&str> {
+        Some(self.continues.as_str()).filter(|id| !id.is_empty())
     }
 
     /// Returns the seed of the position hash, fixed at init.
@@ -218,6 +228,17 @@ impl ShardMap {
     pub fn keyspace(&self, name: &str) -> Option<&Keyspace> {
         let name = if name.is_empty() { DEFAULT_KEYSPACE_NAME } else { name };
         self.names.get(name).and_then(|id| self.keyspaces.get(id))
+    }
+
+    /// Looks up the keyspace that a data request names, as `NAME` or `NAME@FENCE`. Also returns the
+    /// request's fence, or 0, which the caller compares with the keyspace's.
+    pub fn requested_keyspace(&self, requested: &str) -> Option<(&Keyspace, u64)> {
+        // No name contains `@`, so a plain one costs a single lookup.
+        if let Some(keyspace) = self.keyspace(requested) {
+            return Some((keyspace, 0));
+        }
+        let (name, fence) = split_fence(requested);
+        Some((self.keyspace(name)?, fence))
     }
 
     /// Returns whether the keyspace exists but needs a newer version.

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use xxhash_rust::xxh3::Xxh3;
+use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use crate::limits::{
     KEY_BYTES_MAX, SCAN_TOKEN_BYTES_MAX, SESSION_SHARDS_MAX, SESSION_TOKEN_BYTES_MAX,
@@ -26,6 +26,8 @@ const KIND_SESSION: u8 = b's';
 const KIND_SCAN: u8 = b'c';
 const KIND_DELETE: u8 = b'd';
 const CRC_BYTES: usize = 4;
+/// Lowest shard id that stands for a cluster in a session token. No real shard's id comes near it.
+const CLUSTER_TAGS_FROM: u64 = 1 << 63;
 
 /// A token that cannot be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -42,6 +44,12 @@ pub enum TokenError {
     /// The token is for a delete-range with another keyspace or range.
     #[error("token belongs to another delete-range: {0} differs")]
     OtherDelete(&'static str),
+    /// The session has observed another cluster, whose log positions mean nothing here.
+    #[error(
+        "the session belongs to another cluster, such as the one that this cluster was restored \
+         from: begin a new session"
+    )]
+    OtherCluster,
 }
 
 impl From<TokenError> for Fault {
@@ -91,6 +99,9 @@ pub enum Need {
 /// A client's observations: the minimum position for reads on each shard, and the highest version,
 /// at which reads evaluate expiry. It only advances; services may pass it on and merge it.
 ///
+/// An exported token names its cluster by a *tag*: an entry at epoch and index 0, whose shard id is
+/// a hash of the cluster id. Releases that know no tags keep it and require nothing for it.
+///
 /// Invariant: `seen` has at most [`SESSION_SHARDS_MAX`] shards. On overflow, every shard requires
 /// [`Need::Linearizable`], which is slower but always safe.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -127,6 +138,23 @@ impl SessionToken {
         }
     }
 
+    /// Tags the token with the cluster that it has observed. A token without log positions is valid
+    /// in every cluster, and gets no tag.
+    pub fn tag(&mut self, cluster_id: &str) {
+        if !self.seen.is_empty() {
+            self.observe(cluster_tag(cluster_id), Seen::default(), 0);
+        }
+    }
+
+    /// Checks that the token has no tag of another cluster.
+    pub fn check_cluster(&self, cluster_id: &str) -> Result<(), TokenError> {
+        let mut tags = self.seen.range(ShardId(CLUSTER_TAGS_FROM)..);
+        match tags.all(|(tag, _)| *tag == cluster_tag(cluster_id)) {
+            true => Ok(()),
+            false => Err(TokenError::OtherCluster),
+        }
+    }
+
     /// Returns the requirement for a read of this shard.
     pub fn need(&self, shard: ShardId) -> Need {
         match self.seen.get(&shard) {
@@ -146,7 +174,7 @@ impl SessionToken {
         self.overflowed
     }
 
-    /// Returns all observed shards.
+    /// Returns all observed shards, followed by the tags.
     pub fn seen(&self) -> impl Iterator<Item = (ShardId, Seen)> + '_ {
         self.seen.iter().map(|(shard, seen)| (*shard, *seen))
     }
@@ -195,6 +223,10 @@ impl SessionToken {
         }
         Ok(SessionToken { version, overflowed, seen })
     }
+}
+
+fn cluster_tag(cluster_id: &str) -> ShardId {
+    ShardId(CLUSTER_TAGS_FROM | xxh3_64(cluster_id.as_bytes()))
 }
 
 /// Position of a scan after a page. Any node can resume from it at the same version, without gaps

@@ -6,6 +6,7 @@ use std::fmt;
 
 use crate::entity::{EntityRule, EntityRuleError};
 use crate::limits::{KeyspaceNameError, check_keyspace_name};
+use crate::reason::{Fault, Reason, metadata};
 use crate::ring::{Arc, Position, TilingError};
 use crate::v1;
 pub use crate::v1::NodeState;
@@ -134,6 +135,10 @@ pub struct Keyspace {
     pub history_ms: u64,
     /// Increases with every change of the settings; 0 means the defaults.
     pub revision: u64,
+    /// 0 if the keyspace is open. Otherwise requests must name it as [`fenced_name`] does.
+    pub fence: u64,
+    /// Earliest creation time of a request id that may write here, in milliseconds; 0 for any.
+    pub retries_from_ms: u64,
 }
 
 /// A node's entry in the map. Unknown addresses are empty.
@@ -357,6 +362,50 @@ impl Keyspace {
             .is_some_and(|id| id == self.id.0.to_string())
     }
 
+    /// Returns whether only requests with the keyspace's fence are served.
+    pub fn is_closed(&self) -> bool {
+        self.fence != 0
+    }
+
+    /// Checks a request's fence, which is 0 if it names none. An open keyspace refuses every fence,
+    /// and so the late requests of a restore that has ended.
+    pub fn check_fence(&self, fence: u64) -> Result<(), Fault> {
+        let name = &self.name;
+        let message = match (self.fence, fence) {
+            (current, named) if current == named => return Ok(()),
+            (_, 0) => format!(
+                "keyspace {name} is closed, by an operator or until its restore ends: look for a \
+                 restore with `coracle operation ls`, or run `coracle keyspace open {name}`"
+            ),
+            (0, _) => format!(
+                "keyspace {name} is open and accepts no fence: the restore that used this one has \
+                 ended or was cancelled; see `coracle operation ls`"
+            ),
+            _ => format!(
+                "keyspace {name} is closed with another fence: a later run of a restore has taken \
+                 over, or an operator has closed it; see `coracle operation ls`"
+            ),
+        };
+        Err(Fault::new(Reason::KeyspaceClosed, message).with(metadata::KEYSPACE, name))
+    }
+
+    /// Checks the creation time of a write's request id. A restored backup may hold an older write,
+    /// but not its result, so a retry would be applied twice. A closed keyspace accepts any time:
+    /// only its restore can write to it.
+    pub fn check_request_id(&self, created_ms: u64) -> Result<(), Fault> {
+        if created_ms >= self.retries_from_ms || self.is_closed() {
+            return Ok(());
+        }
+        let message = format!(
+            "keyspace {} was restored from a backup that may hold this write: use a new request \
+             id, unless an earlier attempt may have been applied",
+            self.name
+        );
+        Err(Fault::new(Reason::RetryWindowPassed, message)
+            .with(metadata::KEYSPACE, &self.name)
+            .with(metadata::FLOOR, self.retries_from_ms - 1))
+    }
+
     /// Validates one keyspace.
     pub fn from_proto(keyspace: &v1::Keyspace) -> Result<Keyspace, ShardMapError> {
         let id = KeyspaceId(keyspace.id);
@@ -380,6 +429,8 @@ impl Keyspace {
             rule,
             history_ms: keyspace.history_ms,
             revision: keyspace.revision,
+            fence: keyspace.fence,
+            retries_from_ms: keyspace.retries_from_ms,
         })
     }
 
@@ -391,8 +442,30 @@ impl Keyspace {
             entity_rule: Some(self.rule.into()),
             history_ms: self.history_ms,
             revision: self.revision,
+            fence: self.fence,
+            retries_from_ms: self.retries_from_ms,
         }
     }
+}
+
+/// Returns the name by which requests address a keyspace with this fence: `NAME@FENCE`, or `NAME`
+/// for 0.
+pub fn fenced_name(name: &str, fence: u64) -> String {
+    match fence {
+        0 => name.to_owned(),
+        _ => format!("{name}@{fence}"),
+    }
+}
+
+/// Splits a request's keyspace into its name and its fence, which is 0 if there is none. Only what
+/// [`fenced_name`] writes counts as a fence; any other `@` stays in the name and makes it invalid.
+pub fn split_fence(requested: &str) -> (&str, u64) {
+    let split = requested.split_once('@').and_then(|(name, digits)| {
+        // `parse` also accepts a sign and leading zeros.
+        let is_canonical = digits.starts_with(|first| matches!(first, '1'..='9'));
+        Some((name, digits.parse().ok().filter(|_| is_canonical && !name.is_empty())?))
+    });
+    split.unwrap_or((requested, 0))
 }
 
 impl Node {

@@ -25,6 +25,25 @@ fn limit<T: std::fmt::Debug>(result: Result<T, LimitError>) -> &'static str {
 }
 
 #[test]
+fn restores() {
+    let begin = |bytes: usize, count: usize| {
+        let (fingerprint, keyspaces) = (vec![0; bytes].into(), vec![Default::default(); count]);
+        let request = v1::BeginRestoreRequest { fingerprint, keyspaces, ..Default::default() };
+        check_begin_restore(&request)
+    };
+    assert_eq!(begin(64, KEYSPACES_MAX + 1), Ok(()));
+    assert_eq!(limit(begin(65, 1)), "RESTORE_FINGERPRINT_BYTES_MAX");
+    assert_eq!(limit(begin(1, KEYSPACES_MAX + 2)), "KEYSPACES_MAX");
+    let update = |position: usize, message: usize| {
+        let (position, message) = (vec![0; position].into(), "m".repeat(message));
+        check_update_restore(&v1::UpdateRestoreRequest { position, message, ..Default::default() })
+    };
+    assert_eq!(update(4_096, 1_024), Ok(()));
+    assert_eq!(limit(update(4_097, 0)), "RESTORE_POSITION_BYTES_MAX");
+    assert_eq!(limit(update(0, 1_025)), "RESTORE_MESSAGE_BYTES_MAX");
+}
+
+#[test]
 fn keys_and_values() {
     assert_eq!(limit(check_key(b"")), "KEY_BYTES_MIN");
     assert_eq!(check_key(b"k"), Ok(()));
@@ -303,6 +322,8 @@ fn the_largest_map_fits_into_a_message() {
         entity_rule: Some(coracle_proto::entity::EntityRule::Prefix(4096).into()),
         history_ms: MOST,
         revision: MOST,
+        fence: MOST,
+        retries_from_ms: MOST,
     };
     let rule = v1::ReadReplicas { zone: "z".repeat(100), learners: u32::MAX };
     let map = v1::ShardMap {
@@ -316,6 +337,7 @@ fn the_largest_map_fits_into_a_message() {
         read_replicas: vec![rule; LEARNERS_MAX as usize],
         replicas: u32::MAX,
         new_shards_from: MOST,
+        continues: "c".repeat(64),
     };
     assert_fits("map", &v1::WatchMapResponse { map: Some(map) });
 }

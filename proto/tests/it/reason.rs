@@ -117,6 +117,8 @@ fn codes_and_meanings_as_published() {
         "ALREADY_INITIALIZED AlreadyExists Never not_applied",
         "DISK_FULL ResourceExhausted Never not_applied",
         "QUOTA_EXCEEDED ResourceExhausted Never not_applied",
+        "KEYSPACE_CLOSED FailedPrecondition Never not_applied",
+        "BUCKET_UNUSABLE FailedPrecondition Never not_applied",
         "CORRUPTION DataLoss Never unknown",
         "INTERNAL Internal Never unknown",
     ];

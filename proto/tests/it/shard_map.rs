@@ -25,7 +25,8 @@ fn shard(id: u64, start: u64, end: u64) -> v1::Shard {
 
 fn keyspace(id: u32, name: &str, rule: EntityRule) -> v1::Keyspace {
     let (name, entity_rule) = (name.to_owned(), Some(rule.into()));
-    v1::Keyspace { id, name, entity_rule, history_ms: 60_000, revision: 2 }
+    let (fence, retries_from_ms) = (if id == 2 { 123 } else { 0 }, 77);
+    v1::Keyspace { id, name, entity_rule, history_ms: 60_000, revision: 2, fence, retries_from_ms }
 }
 
 fn map(shards: u32) -> v1::ShardMap {
@@ -55,6 +56,7 @@ fn map(shards: u32) -> v1::ShardMap {
         read_replicas: vec![v1::ReadReplicas { zone: "a".into(), learners: 2 }],
         replicas: 5,
         new_shards_from: 9,
+        continues: "c0".into(),
     }
 }
 
@@ -94,6 +96,30 @@ fn parts_are_found() {
     assert_eq!((map.shards().len(), map.all_shards().count()), (4, 5));
     assert_eq!(map.shards()[0].voters().count(), 3);
     assert_eq!(map.shards()[0].replica_on(NodeId(2)).expect("there").id, ReplicaId(5));
+}
+
+#[test]
+fn a_request_may_name_a_fence() {
+    let map = checked(&map(1));
+    let found = |name: &str| map.requested_keyspace(name).map(|(it, fence)| (it.id.0, fence));
+    assert_eq!([found("users"), found("users@5")], [Some((2, 0)), Some((2, 5))]);
+    assert_eq!(found(&fenced_name("default", u64::MAX)), Some((1, u64::MAX)));
+    assert_eq!([found(""), found(&fenced_name("default", 0))], [Some((1, 0)); 2]);
+    assert_eq!(found("orders@5"), None);
+    for fence in ["", "0", "05", "+5", "5@5", "x", "18446744073709551616"] {
+        let name = format!("users@{fence}");
+        assert_eq!((split_fence(&name), found(&name)), ((name.as_str(), 0), None));
+    }
+    assert_eq!(split_fence("@5"), ("@5", 0));
+    assert_eq!(map.keyspace("users@123"), None, "only data requests have a fence");
+    let is_closed = |name| map.keyspace(name).expect("in the map").is_closed();
+    assert!(is_closed("users") && !is_closed("default"));
+}
+
+#[test]
+fn a_map_names_the_cluster_that_it_continues() {
+    assert_eq!(checked(&map(1)).continues(), Some("c0"));
+    assert_eq!(checked(&v1::ShardMap { continues: String::new(), ..map(1) }).continues(), None);
 }
 
 #[test]

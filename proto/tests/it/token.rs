@@ -86,6 +86,25 @@ fn a_session_never_forgets() {
 }
 
 #[test]
+fn a_session_names_the_clusters_that_it_has_observed() {
+    let of = |cluster| {
+        let mut token = SessionToken::default();
+        token.observe(ShardId(1), seen(2, 10), 100);
+        token.tag(cluster);
+        SessionToken::decode(&token.encode()).expect("a tag is an ordinary entry")
+    };
+    let mut old = of("old");
+    assert_eq!(old.check_cluster("old"), Ok(()));
+    assert_eq!(old.check_cluster("new"), Err(TokenError::OtherCluster));
+    assert_eq!(old.need(ShardId(1)), Need::Applied(seen(2, 10)));
+    old.merge(&of("new"));
+    assert!(old.check_cluster("old").is_err() && old.check_cluster("new").is_err());
+    let mut empty = SessionToken::default();
+    empty.tag("old");
+    assert_eq!(empty, SessionToken::default());
+}
+
+#[test]
 fn a_full_session_reads_linearizably() {
     let mut token = SessionToken::default();
     for shard in 0..SESSION_SHARDS_MAX as u64 {
