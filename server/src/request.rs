@@ -13,6 +13,7 @@
 //!
 //! Pipelined gets for a shard that this node leads enter through `get_batch` instead.
 //! [`scan`] and [`delete_range`] span shards, and send each page or step through the router.
+//! `closed` explains how requests are kept out of a closed keyspace.
 
 pub mod context;
 pub(crate) mod error;
@@ -27,12 +28,15 @@ pub(crate) mod shard_request;
 mod target;
 mod retry;
 mod trace;
+mod write_tracker;
+mod refresh_pacer;
 pub mod router;
+mod closed;
 mod local;
 mod forward;
 mod newer_owner;
 pub(crate) mod authorize;
 pub(crate) mod get_batch;
-mod fix_version;
+pub(crate) mod fix_version;
 pub mod scan;
 pub mod delete_range;

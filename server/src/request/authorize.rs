@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::shard_map::{DEFAULT_KEYSPACE_NAME, split_fence};
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::v1::{self, Role};
@@ -12,7 +13,7 @@ use super::admission::Permit;
 use super::context::{Origin, RequestContext};
 use super::response::payload_bytes;
 use super::router::Router;
-use super::shard_request::{self, is_write, name_of, open_keyspace};
+use super::shard_request::{self, find_keyspace, is_write, name_of};
 use crate::access::{Keys, Need, Rights};
 use crate::limit::Turn;
 
@@ -90,9 +91,12 @@ impl Router {
         Box::pin(rights.account().turn(keyspace, ctx.deadline)).await
     }
 
-    /// Looks up a client's keyspace, in a refreshed map if the cached one lacks it.
+    /// Looks up a client's keyspace, open or closed, in a refreshed map if the cached one lacks it.
     pub(crate) async fn keyspace_id(&self, name: &str, ctx: &RequestContext) -> Result<u32, Fault> {
-        let find = || Ok(open_keyspace(&*self.current_map()?, name, Origin::Client)?.id.0);
+        let find = || match find_keyspace(&*self.current_map()?, name, Origin::Client)? {
+            (keyspace, 0) => Ok(keyspace.id.0),
+            _ => Err(Fault::invalid("keyspace", "only reads and writes name a fence: omit it")),
+        };
         match find() {
             Err(Fault { reason: Reason::UnknownKeyspace, .. }) => {
                 Box::pin(self.refresh(ctx.deadline)).await;
@@ -117,20 +121,10 @@ fn check_count(operation: &Operation) -> Result<(), limits::LimitError> {
     }
 }
 
-/// Returns the name of an operation's keyspace, with the default spelled out.
+/// Returns the name of an operation's keyspace, without a fence and with the default spelled out.
 pub(crate) fn keyspace_name(operation: &Operation) -> Option<&str> {
-    let name = match operation {
-        Operation::Get(request) => &request.keyspace,
-        Operation::BatchGet(request) => &request.keyspace,
-        Operation::Put(request) => &request.keyspace,
-        Operation::Delete(request) => &request.keyspace,
-        Operation::Write(request) => &request.keyspace,
-        Operation::Scan(request) => &request.keyspace,
-        Operation::DeleteRange(request) => &request.keyspace,
-        Operation::FixVersion(request) => &request.page.as_ref()?.keyspace,
-        Operation::PinVersion(_) => return None,
-    };
-    Some(if name.is_empty() { coracle_proto::shard_map::DEFAULT_KEYSPACE_NAME } else { name })
+    let (name, _) = split_fence(shard_request::requested_keyspace(operation)?);
+    Some(if name.is_empty() { DEFAULT_KEYSPACE_NAME } else { name })
 }
 
 /// Checks that the caller has every role that an operation needs in the keyspace with this id.

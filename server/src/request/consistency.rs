@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{ShardId, ShardMap};
-use coracle_proto::token::{Need, SessionToken};
+use coracle_proto::token::{Need, SessionToken, TokenError};
 use coracle_proto::{limits, v1};
 
 /// Keys to read.
@@ -60,8 +60,11 @@ pub(crate) fn required_consistency(
     Ok(match consistency {
         v1::Consistency::Any => ReadConsistency::Any,
         v1::Consistency::Session => {
-            let token = SessionToken::decode(&read.session)
-                .map_err(|error| Fault::invalid("read.session", error.to_string()))?;
+            let invalid = |error: TokenError| Fault::invalid("read.session", error.to_string());
+            let token = SessionToken::decode(&read.session).map_err(invalid)?;
+            if let Some(map) = map {
+                token.check_cluster(map.cluster_id()).map_err(invalid)?;
+            }
             let expiry_version_min = token.version();
             let index = match token.need(shard) {
                 Need::Nothing => 0,

@@ -92,6 +92,7 @@ impl DeleteRange {
         }
         // A node that is shutting down would not reach the second step.
         router.admission().admit_part(request.encoded_len() as u64, ctx.origin)?;
+        router.check_fence(&request.keyspace, &ctx).await?;
         let token = match initial_token(&router, &request, &ctx) {
             Err(Fault { reason: Reason::UnknownKeyspace | Reason::StaleRoute, .. }) => {
                 router.refresh(ctx.deadline).await;

@@ -84,8 +84,10 @@ impl RangeSpec {
             requested => requested.min(DELETE_RANGE_KEYS_MAX),
         };
         let hashing = KeyHashing { rule: keyspace.rule, hash_seed: map.hash_seed() };
+        let id = required_id(request.request_id.as_ref())?;
+        keyspace.check_request_id(id.created_ms)?;
         Ok(RangeSpec {
-            id: required_id(request.request_id.as_ref())?,
+            id,
             keyspace: keyspace.id.0,
             start,
             end: requested.end,

@@ -78,6 +78,7 @@ impl Router {
             }
             ShardOp::Write { write, kind } => {
                 check_not_deleted(group, request.keyspace).map_err(to_fault)?;
+                check_fence_is_current(map, group, request.keyspace).map_err(to_fault)?;
                 self.parts.gate.check(request.shard, only_deletes(&write))?;
                 let reply = self.write(group, request.shard, write, deadline, trace);
                 let reply = reply.await.map_err(to_fault)?;
@@ -161,6 +162,7 @@ impl Router {
                 unreachable!("handled by the caller")
             }
             ShardOp::DeleteRange(spec) => {
+                check_fence_is_current(map, group, request.keyspace).map_err(to_fault)?;
                 self.parts.gate.check(request.shard, true)?;
                 let prepared = delete_step::prepare(group, &spec, request.epoch, deadline)
                     .await
@@ -254,6 +256,16 @@ fn check_not_deleted(group: &Group, keyspace: KeyspaceId) -> Result<(), ServeErr
     match group.settings_revision(keyspace.0) {
         REVISION_DELETED => Err(ServeError::StaleRoute(group.descriptor())),
         _ => Ok(()),
+    }
+}
+
+/// Refuses a write to a closed keyspace whose settings the group knows better than `map`. Every new
+/// fence raises the revision, and a node that was down may lead before it has the new map.
+fn check_fence_is_current(map: &ShardMap, group: &Group, id: KeyspaceId) -> Result<(), ServeError> {
+    let closed = map.keyspace_by_id(id).filter(|it| it.is_closed() && !it.is_deleted());
+    match closed.is_some_and(|keyspace| group.settings_revision(id.0) > keyspace.revision) {
+        true => Err(ServeError::StaleRoute(group.descriptor())),
+        false => Ok(()),
     }
 }
 

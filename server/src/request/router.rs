@@ -27,12 +27,14 @@ use super::admission::{Admission, Permit};
 use super::consistency::required_consistency;
 use super::context::{Origin, RequestContext};
 use super::error::{self, LeaderHint, mismatched};
+use super::refresh_pacer::RefreshPacer;
 use super::request_ids::{IssuedId, RequestIds};
 use super::response::{self, payload_bytes};
 use super::retry::{RetryAction, RetryState};
 use super::shard_request::{self, NewerOwner, ShardRequest, is_write, name_of};
 use super::target::{AttemptHistory, RouteTarget, choose_target, leader_in, leads, reads_locally};
 use super::trace::{RequestTrace, SlowLog, TraceStep};
+use super::write_tracker::WriteTracker;
 use crate::load::Loads;
 use crate::metrics::{Metrics, ReadCounters, Stage, Stages};
 use crate::shard_map::{MapCache, MapSource};
@@ -108,6 +110,8 @@ pub struct Router {
     pub(super) parts: RouterParts,
     pub(super) stages: Stages,
     pub(super) reads: ReadCounters,
+    pub(super) writes: WriteTracker,
+    pub(super) pacer: RefreshPacer,
     slow_log: SlowLog,
     /// Serializes shard map refreshes; holds the start time of the last one.
     refreshing: tokio::sync::Mutex<Option<Instant>>,
@@ -185,7 +189,14 @@ impl Router {
             _ => {
                 // Held until the write completes, so that the client watermark cannot pass it.
                 let issued = self.assign_id(&mut operation);
-                self.execute_with_retries(&operation, ctx, issued.is_some(), &mut trace).await
+                let is_own = issued.is_some();
+                match self.execute_with_retries(&operation, ctx, is_own, &mut trace).await {
+                    Err(fault) if is_own && fault.reason == Reason::RetryWindowPassed => {
+                        Box::pin(self.repeat_under_new_id(&mut operation, fault, ctx, &mut trace))
+                            .await
+                    }
+                    result => result,
+                }
             }
         };
         let reason = result.as_ref().err().map(|fault| fault.reason);
@@ -194,7 +205,7 @@ impl Router {
     }
 
     /// Assigns a request id to a write that has none.
-    fn assign_id(&self, operation: &mut Operation) -> Option<IssuedId> {
+    pub(super) fn assign_id(&self, operation: &mut Operation) -> Option<IssuedId> {
         shard_request::request_id(operation).filter(|id| id.is_none())?;
         let map = self.parts.map.current();
         let shard = map.and_then(|map| shard_request::shard_of_first_key(&map, operation));
@@ -204,7 +215,7 @@ impl Router {
     }
 
     /// Serves a single-shard operation, with retries.
-    async fn execute_with_retries(
+    pub(super) async fn execute_with_retries(
         &self,
         operation: &Operation,
         ctx: &RequestContext,
@@ -283,6 +294,8 @@ impl Router {
             self.stages.count_expired(Stage::Queue);
             return Err(error::expired());
         }
+        // Before the map is read: see `await_older_requests`.
+        let _tracked = is_write(operation).then(|| self.writes.begin());
         let (map, request) = self.resolve_route(owner, operation, ctx).await?;
         let group = self.parts.host.group(request.shard);
         // Fast path: most requests arrive at the leader, so skip reading the full group status.
@@ -331,7 +344,7 @@ impl Router {
     }
 
     /// Resolves an operation against the cached shard map. Refreshes the map and tries once more if
-    /// the keyspace is unknown or the route disagrees with it.
+    /// the keyspace is unknown or closed, or the route disagrees with it.
     async fn resolve_route(
         &self,
         owner: Option<NewerOwner>,
@@ -356,16 +369,22 @@ impl Router {
             }
             Ok((map, request))
         };
-        match resolve(self.current_map()?) {
-            Err(fault)
-                if fault.reason == Reason::UnknownKeyspace
-                    || fault.reason == Reason::StaleRoute =>
-            {
+        let resolved = match resolve(self.current_map()?) {
+            Err(Fault { reason: Reason::UnknownKeyspace | Reason::StaleRoute, .. }) => {
                 Box::pin(self.refresh(ctx.deadline)).await;
                 resolve(self.current_map()?)
             }
+            Err(Fault { reason: Reason::KeyspaceClosed, .. }) => {
+                let name = shard_request::requested_keyspace(operation).unwrap_or_default();
+                Box::pin(self.refresh_before_refusal(name, ctx)).await;
+                resolve(self.current_map()?)
+            }
             result => result,
-        }
+        };
+        resolved.map_err(|fault| match fault.reason {
+            Reason::RetryWindowPassed => self.with_time_for_new_id(fault),
+            _ => fault,
+        })
     }
 }
 
@@ -420,7 +439,11 @@ impl Router {
     /// Refreshes the shard map. A caller that arrives during a refresh waits for the next one, so
     /// it sees every change made before its call.
     pub async fn refresh(&self, deadline: Instant) {
-        let called_at = Instant::now();
+        self.refresh_since(Instant::now(), deadline).await;
+    }
+
+    /// Refreshes the shard map, unless a refresh has begun since `called_at`.
+    pub(super) async fn refresh_since(&self, called_at: Instant, deadline: Instant) {
         let refresh = async {
             let mut last = self.refreshing.lock().await;
             if last.is_none_or(|last| last < called_at) {
@@ -463,6 +486,7 @@ impl Router {
         limits::check_batch_get(&request.keys)?;
         // Invalid read options are invalid for every shard.
         required_consistency(request.read.as_ref(), (META_SHARD, 0), None)?;
+        self.check_fence(&request.keyspace, ctx).await?;
         for _ in 1..PARTITIONINGS_MAX {
             match self.batch_get_once(request, ctx, trace).await {
                 Err(fault) if fault.reason == Reason::StaleRoute && ctx.origin != Origin::Peer => {
@@ -525,7 +549,8 @@ impl Router {
     pub fn new(parts: RouterParts) -> Arc<Router> {
         let (stages, reads) = (parts.metrics.stages(), parts.metrics.reads());
         let (slow_log, refreshing) = (SlowLog::default(), tokio::sync::Mutex::default());
-        Arc::new(Router { parts, stages, reads, slow_log, refreshing })
+        let (writes, pacer) = (WriteTracker::default(), RefreshPacer::new());
+        Arc::new(Router { parts, stages, reads, writes, pacer, slow_log, refreshing })
     }
 
     /// Returns this node's id.

@@ -130,6 +130,7 @@ impl Scan {
         limits::check_scan(&request)?;
         limits::check_read(request.read.as_ref())?;
         request.read.iter().try_for_each(|read| router.check_read_version(read))?;
+        router.check_fence(&request.keyspace, &ctx).await?;
         let resolve = || {
             let map = router.current_map()?;
             let keyspace = open_keyspace(&map, &request.keyspace, ctx.origin)?;
@@ -178,13 +179,20 @@ impl Scan {
         if self.done {
             return Ok(None);
         }
+        let ctx = self.ctx.next_page();
+        // A page that is prefetched or built from buffered entries does not pass the router.
+        if let Err(fault) = self.router.check_fence(&self.request.keyspace, &ctx).await {
+            self.done = true;
+            self.release();
+            return Err(fault);
+        }
         let page = match self.prefetched.take() {
             Some((page, _)) => {
                 let bytes = self.buffered_bytes() as u64;
                 self.reservation.resize(bytes).expect("shrinking always succeeds");
                 Ok(page)
             }
-            None => self.admitted_page(&self.ctx.next_page()).await,
+            None => self.admitted_page(&ctx).await,
         };
         self.done = page.as_ref().map_or(true, |page| page.done);
         if self.done {

@@ -3,7 +3,9 @@
 
 use bytes::Bytes;
 use coracle_proto::reason::{Fault, Reason, metadata};
-use coracle_proto::shard_map::{Keyspace, KeyspaceId, SYSTEM_KEYSPACE, ShardId, ShardMap};
+use coracle_proto::shard_map::{
+    Keyspace, KeyspaceId, SYSTEM_KEYSPACE, ShardId, ShardMap, split_fence,
+};
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::{limits, v1};
 use coracle_raft::command::{self, Change, Condition};
@@ -194,15 +196,33 @@ pub(crate) fn resolve(
     }
 }
 
-/// Looks up a keyspace and checks that the caller may access it.
+/// Looks up a keyspace to read or write, and checks the fence in `name`. The check ignores the
+/// origin, which a forwarded request loses.
 pub(crate) fn open_keyspace<'a>(
     map: &'a ShardMap,
     name: &str,
     origin: Origin,
 ) -> Result<&'a Keyspace, Fault> {
-    let is_hidden = |keyspace: &&Keyspace| keyspace.is_deleted() && origin == Origin::Client;
-    let Some(keyspace) = map.keyspace(name).filter(|there| !is_hidden(there)) else {
+    let (keyspace, fence) = find_keyspace(map, name, origin)?;
+    match keyspace.check_fence(fence) {
+        // Only the cleanup can address a deleted keyspace.
+        Err(fault) if !keyspace.is_deleted() => Err(fault.with(metadata::MAP_EPOCH, map.epoch())),
+        _ => Ok(keyspace),
+    }
+}
+
+/// Looks up a keyspace, open or closed, and checks that the caller may address it. Also returns the
+/// fence in `name`, or 0.
+pub(crate) fn find_keyspace<'a>(
+    map: &'a ShardMap,
+    name: &str,
+    origin: Origin,
+) -> Result<(&'a Keyspace, u64), Fault> {
+    let is_hidden = |keyspace: &Keyspace| keyspace.is_deleted() && origin == Origin::Client;
+    let found = map.requested_keyspace(name).filter(|(keyspace, _)| !is_hidden(keyspace));
+    let Some((keyspace, fence)) = found else {
         let fault = Fault::new(Reason::UnknownKeyspace, "there is no keyspace of this name");
+        let (name, _) = split_fence(name);
         let truncated: String = name.chars().take(limits::KEYSPACE_NAME_MAX).collect();
         return Err(fault.with(metadata::KEYSPACE, truncated));
     };
@@ -210,7 +230,7 @@ pub(crate) fn open_keyspace<'a>(
         let message = "the keyspace system is reserved for the cluster";
         return Err(Fault::new(Reason::NotAllowed, message));
     }
-    Ok(keyspace)
+    Ok((keyspace, fence))
 }
 
 fn pin_version(
@@ -226,7 +246,8 @@ fn pin_version(
     if route.shard == 0 {
         return Err(Fault::invalid("route.shard", "pinning a version requires a shard id"));
     }
-    let keyspace = open_keyspace(map, &request.keyspace, origin)?.id;
+    // A pin reads and writes no key, so it needs no fence.
+    let keyspace = find_keyspace(map, &request.keyspace, origin)?.0.id;
     let (shard, epoch) = (ShardId(route.shard), route.shard_epoch);
     let op = ShardOp::Pin { version: request.version, until_ms: request.until_ms };
     Ok(ShardRequest { shard, epoch, position: None, keyspace, op })
@@ -368,10 +389,26 @@ pub(crate) fn first_key(operation: &Operation) -> Option<(&str, &Bytes)> {
     })
 }
 
+/// Returns the keyspace that an operation reads or writes, as the request names it.
+pub(crate) fn requested_keyspace(operation: &Operation) -> Option<&str> {
+    let name = match operation {
+        Operation::Get(request) => &request.keyspace,
+        Operation::BatchGet(request) => &request.keyspace,
+        Operation::Put(request) => &request.keyspace,
+        Operation::Delete(request) => &request.keyspace,
+        Operation::Write(request) => &request.keyspace,
+        Operation::Scan(request) => &request.keyspace,
+        Operation::DeleteRange(request) => &request.keyspace,
+        Operation::FixVersion(request) => &request.page.as_ref()?.keyspace,
+        Operation::PinVersion(_) => return None,
+    };
+    Some(name)
+}
+
 /// Returns the shard of the operation's first key.
 pub(crate) fn shard_of_first_key(map: &ShardMap, operation: &Operation) -> Option<ShardId> {
     let (keyspace, key) = first_key(operation)?;
-    Some(map.locate_key(map.keyspace(keyspace)?, key).id)
+    Some(map.locate_key(map.requested_keyspace(keyspace)?.0, key).id)
 }
 
 /// Location of a key or entity.
@@ -450,6 +487,7 @@ struct UnroutedWrite<'a> {
 impl UnroutedWrite<'_> {
     fn resolve(self, map: &ShardMap, kind: WriteKind) -> Result<ShardRequest, Fault> {
         let id = required_id(self.id)?;
+        self.keyspace.check_request_id(id.created_ms)?;
         let location = locate(map, self.keyspace, &self.operations[0].key, self.route);
         let write = command::Write {
             id,

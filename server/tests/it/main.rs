@@ -19,6 +19,7 @@ mod metrics;
 mod node_lifecycle;
 mod node_starts;
 mod service_access;
+mod service_closed;
 mod service_delete;
 mod service_forward;
 mod service_kv;

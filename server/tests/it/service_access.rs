@@ -30,6 +30,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Streaming};
 
+use crate::service_closed::fenced;
 use crate::service_harness::{Nodes, get, key_on, put, until};
 
 const TOKEN: &str = "coracle_1_secret";
@@ -264,5 +265,27 @@ async fn a_reused_request_id_reveals_no_value_to_a_blind_write() {
     let failed = write(id, vec![v1::Operation { condition, ..blind("u/open") }]).await;
     assert_eq!(value_of(failed), "u/open");
     assert_eq!(value_of(write(id, vec![blind("u/secret")]).await), "");
+    setup.nodes.stop().await;
+}
+
+#[tokio::test]
+async fn a_closed_keyspace_refuses_batched_gets_and_is_audited_by_its_name() {
+    let (setup, key) = (Setup::start().await, key_on(1));
+    let rule = v1::AuditRule { writes: true, ..Default::default() };
+    setup.change(|policy| policy.audit_rules.push(rule));
+    setup.nodes.one.map.update_from_proto(&fenced(2, 7)).unwrap();
+    let gets = |name: &str| {
+        vec![Operation::Get(v1::GetRequest { keyspace: name.to_owned(), ..get(&key) }); 2]
+    };
+    let responses = setup.pipeline(vec![gets(""), gets("default@7")]).await;
+    assert_eq!(errors(responses).await, ["KEYSPACE_CLOSED"; 2]);
+    let write = v1::PutRequest { keyspace: "default@7".to_owned(), ..put(&key, "v") };
+    setup.kv.put(setup.request(write.clone())).await.unwrap();
+    setup.change(|policy| policy.grants.clear());
+    let refused = setup.kv.put(setup.request(write)).await.unwrap_err();
+    assert_eq!(Fault::from_status(&refused).reason, Reason::NotAllowed, "a fence grants nothing");
+    let lines = setup.audit_lines().await;
+    assert!(lines.iter().any(|line| line.contains(&key) && line.contains("default")), "{lines:?}");
+    assert!(!lines.iter().any(|line| line.contains("@7")), "{lines:?}");
     setup.nodes.stop().await;
 }

@@ -249,7 +249,7 @@ pub(crate) fn shard_map(epoch: u64) -> v1::ShardMap {
         name: name.to_owned(),
         entity_rule: Some(v1::EntityRule { kind: Some(kind) }),
         history_ms: 60_000,
-        revision: 0,
+        ..Default::default()
     };
     let node = |id: u64| v1::Node {
         id,
@@ -269,6 +269,7 @@ pub(crate) fn shard_map(epoch: u64) -> v1::ShardMap {
         read_replicas: Vec::new(),
         replicas: 0,
         new_shards_from: 5,
+        continues: String::new(),
     }
 }
 

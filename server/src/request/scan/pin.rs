@@ -65,7 +65,7 @@ impl PinState {
         ctx: &RequestContext,
     ) -> Result<(), Fault> {
         let map = router.current_map()?;
-        let retention_ms = map.keyspace(keyspace).map_or(0, |keyspace| keyspace.history_ms);
+        let retention_ms = map.requested_keyspace(keyspace).map_or(0, |(it, _)| it.history_ms);
         let now_ms = router.now_ms();
         if !self.is_due(version, retention_ms, now_ms) {
             return Ok(());
