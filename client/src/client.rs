@@ -45,6 +45,10 @@ const TLS_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A handle to a Coracle cluster. Create one per process and clone it: clones share connections,
 /// shard map and retry budget. Dropping the last handle stops the background tasks.
 ///
+/// It refuses every other cluster, except one that was created with `--continues` and this
+/// cluster's id. If it finds that one at a seed or at a node's address, it switches for good, with
+/// an empty session.
+///
 /// Its methods use the keyspace `default`; for others see [`Client::keyspace`].
 #[derive(Clone)]
 pub struct Client {
@@ -105,7 +109,8 @@ impl Client {
         }
     }
 
-    /// Returns a handle to a keyspace. Its existence is checked on use.
+    /// Returns a handle to a keyspace. Its existence is checked on use. A restore addresses a
+    /// keyspace that it has closed as `NAME@FENCE`.
     pub fn keyspace(&self, name: impl Into<String>) -> Keyspace {
         let keyspace = Arc::from(name.into());
         Keyspace { context: CallContext { keyspace, ..self.default.context.clone() } }
@@ -133,7 +138,9 @@ impl Client {
         self.default.context.driver.watcher.session.mark()
     }
 
-    /// Merges another client's session mark. Fails with `InvalidArgument` if the mark is damaged.
+    /// Merges another client's session mark. Fails with `InvalidArgument`, and changes nothing, if
+    /// the mark is damaged or belongs to another cluster. That includes a lost cluster that this
+    /// one continues: the backup may lack what the mark has seen.
     pub fn take_in(&self, mark: &SessionMark) -> Result<(), Error> {
         let merged = self.default.context.driver.watcher.session.merge(mark);
         merged.map_err(|error| Error::invalid(error.to_string()))

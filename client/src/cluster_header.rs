@@ -1,23 +1,73 @@
-//! Adds the cluster id header to every call, once the first shard map has supplied the id.
+//! Adds the cluster id header to every call, once the first shard map has supplied the id, and
+//! collects the addresses at which another cluster has refused it.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 
 use coracle_proto::cluster;
+use coracle_proto::reason::{Fault, Reason};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::service::Interceptor;
 use tonic::{Request, Status};
 
-/// The cluster id, shared by all connections of a client.
+/// Number of times that a client has switched to a cluster that continues its own. Log positions,
+/// leaders and resume tokens are valid only in the era of the connection that delivered them.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub(crate) struct Era(u64);
+
+/// The cluster id, shared by all connections of one era.
 #[derive(Clone, Default)]
-pub(crate) struct ClusterHeader(Arc<OnceLock<AsciiMetadataValue>>);
+pub(crate) struct ClusterHeader(Arc<Shared>);
+
+#[derive(Default)]
+struct Shared {
+    era: Era,
+    id: OnceLock<AsciiMetadataValue>,
+    /// Addresses that belong to another cluster: at most the map's nodes and the seeds.
+    foreign: Mutex<BTreeSet<String>>,
+    found_foreign: Notify,
+}
 
 impl ClusterHeader {
     /// Sets the cluster id. It never changes afterwards.
     pub(crate) fn set(&self, cluster_id: &str) {
-        if self.0.get().is_none()
+        if self.0.id.get().is_none()
             && let Ok(id) = cluster_id.parse()
         {
-            self.0.get_or_init(|| id);
+            self.0.id.get_or_init(|| id);
+        }
+    }
+
+    /// Returns the header of the next era.
+    pub(crate) fn successor(&self, cluster_id: &str) -> ClusterHeader {
+        let era = Era(self.0.era.0 + 1);
+        let header = ClusterHeader(Arc::new(Shared { era, ..Shared::default() }));
+        header.set(cluster_id);
+        header
+    }
+
+    pub(crate) fn era(&self) -> Era {
+        self.0.era
+    }
+
+    /// Records `address` if its error says that it belongs to another cluster.
+    pub(crate) fn observe_error(&self, address: &str, status: &Status) {
+        if Fault::from_status(status).reason == Reason::WrongCluster {
+            self.0.foreign.lock().insert(address.to_owned());
+            self.0.found_foreign.notify_one();
+        }
+    }
+
+    /// Waits for addresses that belong to another cluster, and takes them.
+    pub(crate) async fn take_foreign(&self) -> BTreeSet<String> {
+        loop {
+            let addresses = std::mem::take(&mut *self.0.foreign.lock());
+            if !addresses.is_empty() {
+                return addresses;
+            }
+            self.0.found_foreign.notified().await;
         }
     }
 }
@@ -35,7 +85,7 @@ pub(crate) fn any_cluster<T>(message: T) -> Request<T> {
 
 impl Interceptor for ClusterHeader {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        let header = self.0.get().filter(|_| request.extensions().get::<AnyCluster>().is_none());
+        let header = self.0.id.get().filter(|_| request.extensions().get::<AnyCluster>().is_none());
         if let Some(id) = header {
             request.metadata_mut().insert(cluster::HEADER, id.clone());
         }

@@ -12,6 +12,7 @@ use coracle_proto::reason::{Fault, Outcome, Reason};
 use coracle_proto::v1::WatchMapRequest;
 use coracle_proto::v1::access_service_client::AccessServiceClient;
 use coracle_proto::v1::admin_service_client::AdminServiceClient;
+use coracle_proto::v1::backup_service_client::BackupServiceClient;
 use coracle_proto::v1::cluster_service_client::ClusterServiceClient;
 use coracle_proto::v1::kv_service_client::KvServiceClient;
 use parking_lot::Mutex;
@@ -25,7 +26,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{ConnectError, Request, Status};
 
-use crate::cluster_header::ClusterHeader;
+use crate::cluster_header::{ClusterHeader, Era};
 use crate::connector::{Connector, Encryption};
 use crate::net::Net;
 use crate::renewal::Renewal;
@@ -84,8 +85,8 @@ pub(crate) struct Dialer {
     renewal: Option<Arc<Renewal>>,
     /// The same on all connections, whatever their credentials.
     id_secret: Option<AsciiMetadataValue>,
-    /// The cluster id, shared by all connections.
-    pub(crate) cluster_header: ClusterHeader,
+    /// The header of new connections.
+    cluster_header: Mutex<ClusterHeader>,
 }
 
 /// The channels to one node. Each connects on first use and reconnects after a break.
@@ -93,6 +94,8 @@ pub(crate) struct Connection {
     address: String,
     /// Generation of the credentials, which are fixed for the life of the channels.
     generation: u64,
+    /// Fixed as well, so that every response is known to come from one cluster.
+    cluster_header: ClusterHeader,
     channel: ClusterChannel,
     /// A separate connection, because stalled scans fill its window and would block every call.
     scans: ClusterChannel,
@@ -123,8 +126,20 @@ impl Dialer {
             connect_timeout,
             id_secret: renewal.is_some().then(new_id_secret),
             renewal,
-            cluster_header: ClusterHeader::default(),
+            cluster_header: Mutex::default(),
         }
+    }
+
+    /// Returns the header of new connections.
+    pub(crate) fn cluster_header(&self) -> ClusterHeader {
+        self.cluster_header.lock().clone()
+    }
+
+    /// Addresses new connections to another cluster, and returns their era.
+    pub(crate) fn switch_to(&self, cluster_id: &str) -> Era {
+        let mut header = self.cluster_header.lock();
+        *header = header.successor(cluster_id);
+        header.era()
     }
 
     /// Returns the generation of the credentials; always 0 without credentials.
@@ -175,7 +190,7 @@ impl Dialer {
             .http2_keep_alive_interval(PING_INTERVAL)
             .keep_alive_timeout(PING_TIMEOUT)
             .keep_alive_while_idle(true);
-        let (net, cluster) = (self.net.clone(), self.cluster_header.clone());
+        let (net, cluster) = (self.net.clone(), self.cluster_header());
         let mut connector = Connector { net, address: address.to_owned(), encryption: None };
         let mut headers =
             CallHeaders { cluster, authorization: None, id_secret: self.id_secret.clone() };
@@ -199,6 +214,7 @@ impl Dialer {
         Some(Connection {
             address: address.to_owned(),
             generation,
+            cluster_header: headers.cluster.clone(),
             channel: channel(STREAM_WINDOW, CONNECTION_WINDOW, FRAME_BYTES),
             scans: channel(SCAN_STREAM_WINDOW, SCAN_CONNECTION_WINDOW, SCAN_FRAME_BYTES),
             health: Mutex::default(),
@@ -237,6 +253,16 @@ impl Connection {
         self.generation
     }
 
+    /// Returns the era of the cluster that this connection addresses.
+    pub(crate) fn era(&self) -> Era {
+        self.cluster_header.era()
+    }
+
+    /// Reports the node's address if its error says that it belongs to another cluster.
+    pub(crate) fn observe_error(&self, status: &Status) {
+        self.cluster_header.observe_error(&self.address, status);
+    }
+
     pub(crate) fn kv(&self) -> KvServiceClient<ClusterChannel> {
         KvServiceClient::new(self.channel.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
@@ -257,6 +283,10 @@ impl Connection {
 
     pub(crate) fn access(&self) -> AccessServiceClient<ClusterChannel> {
         AccessServiceClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
+    }
+
+    pub(crate) fn backup(&self) -> BackupServiceClient<ClusterChannel> {
+        BackupServiceClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
     /// Records a response from the node, including an error response.
@@ -313,6 +343,9 @@ impl Connection {
         // The cheapest request: the node accepts it immediately and has no such map to send.
         let request = WatchMapRequest { from_epoch: u64::MAX };
         let result = timeout(PING_TIMEOUT, self.cluster().watch_map(request)).await;
+        if let Ok(Err(status)) = &result {
+            self.observe_error(status);
+        }
         result.is_ok_and(|answer| answer.err().is_none_or(|status| refusal_of(&status).is_some()))
     }
 

@@ -5,6 +5,9 @@
 //! *unresolved* until a result arrives. If it ends unresolved, its outcome is unknown, whatever the
 //! last error was. A failed condition is a result. If the server no longer has the compared value,
 //! the client resends the write under a new request id.
+//!
+//! A write also keeps its id when the client switches to a restored cluster. That cluster refuses
+//! every id that its backup may hold, so the write is applied once or ends unresolved.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -143,14 +146,19 @@ impl Driver {
     /// Classifies a node's error for a call on `keyspace`. See [`Failure::of`] for `leader`.
     pub(crate) fn failure_of(
         &self,
-        reason: Reason,
+        fault: &Fault,
         keyspace: &str,
         leader: Option<NodeId>,
     ) -> Failure {
         // One of the two maps is stale: the node may have been down when the keyspace was created.
         let is_known = || self.watcher.routes.table().has_keyspace(keyspace);
-        match reason {
+        let has_opened = || {
+            let (epoch, table) = (fault.number(metadata::MAP_EPOCH), self.watcher.routes.table());
+            epoch.is_some_and(|epoch| table.accepts_fence_after(keyspace, epoch))
+        };
+        match fault.reason {
             Reason::UnknownKeyspace if is_known() => Failure::StaleRoute,
+            Reason::KeyspaceClosed if has_opened() => Failure::StaleRoute,
             reason => Failure::of(reason, leader),
         }
     }
@@ -347,17 +355,18 @@ impl<'a> RetryLoop<'a> {
         if is_get && result.is_ok() {
             self.driver.selector.record(node, started.elapsed(), Instant::now());
         }
+        let era = pipeline.connection().era();
         match result {
             Ok(Answer::Error(error)) => {
                 let fault = Fault::from_pipeline(&error);
-                Err(self.classify(route, node, fault))
+                Err(self.classify(route, (node, era), fault))
             }
             Ok(answer) if value_may_be_missing(&answer) => {
                 let message = "the compared value is no longer retained";
-                Err(self.classify(route, node, Fault::new(Reason::VersionGone, message)))
+                Err(self.classify(route, (node, era), Fault::new(Reason::VersionGone, message)))
             }
             Ok(answer) => {
-                self.observe(&answer);
+                self.observe(era, &answer);
                 Ok(answer)
             }
             Err((failure, fault)) => {

@@ -47,7 +47,7 @@ pub enum ErrorKind {
     DiskFull,
     /// No response arrived in time.
     TimedOut,
-    /// The write is too old to be deduplicated.
+    /// The write is too old to be deduplicated, or a restored backup may hold it.
     RetryWindowPassed,
     /// Data on disk is corrupt.
     Corruption,
@@ -61,6 +61,11 @@ pub enum ErrorKind {
     RateLimited,
     /// The keyspace is over its quota: only reads and deletes are served.
     QuotaExceeded,
+    /// The keyspace is closed, by an operator or until its restore ends. Also returned for a
+    /// `NAME@FENCE` whose fence is no longer the keyspace's.
+    KeyspaceClosed,
+    /// A node cannot use a backup's bucket; the message names the node and the cause.
+    BucketUnusable,
 }
 
 /// The contents of an error.
@@ -215,6 +220,8 @@ impl ErrorKind {
             Reason::Unauthenticated => ErrorKind::Unauthenticated,
             Reason::RateLimited => ErrorKind::RateLimited,
             Reason::QuotaExceeded => ErrorKind::QuotaExceeded,
+            Reason::KeyspaceClosed => ErrorKind::KeyspaceClosed,
+            Reason::BucketUnusable => ErrorKind::BucketUnusable,
             Reason::DiskFull => ErrorKind::DiskFull,
             Reason::OutcomeUnknown | Reason::DeadlineNotApplied => ErrorKind::TimedOut,
             Reason::RetryWindowPassed => ErrorKind::RetryWindowPassed,

@@ -1,5 +1,8 @@
 //! Keeps the cached shard map current: watches one node's `WatchMap` stream, switches nodes when it
 //! breaks, and fetches a map when a call finds its route stale.
+//!
+//! If an address belongs to a cluster that continues the client's, the watcher switches to that
+//! cluster. It does so even while nodes of the old one still respond: they may be all that is left.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,13 +10,14 @@ use std::time::Duration;
 
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1::{GetMapRequest, ShardMap, WatchMapRequest};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Status;
 
+use crate::cluster_header::{Era, any_cluster};
 use crate::connection::{refusal_of, rejection_of};
 use crate::pipeline::{Pipeline, Pool};
 use crate::route::{RouteTable, Routes};
@@ -33,6 +37,8 @@ pub(crate) struct MapWatcher {
     pub(crate) routes: Routes,
     pub(crate) pool: Pool,
     pub(crate) session: Arc<Session>,
+    /// Write-locked while routes, connections and session switch to another cluster.
+    era: RwLock<Era>,
     seeds: Vec<String>,
     attempt_timeout: Duration,
     random: Mutex<StdRng>,
@@ -68,6 +74,7 @@ impl MapWatcher {
             routes: Routes::new(),
             pool,
             session,
+            era: RwLock::default(),
             seeds,
             attempt_timeout,
             random: Mutex::new(StdRng::seed_from_u64(seed)),
@@ -115,18 +122,70 @@ impl MapWatcher {
         self.last_failure.lock().clone()
     }
 
-    /// Watches the map forever. Starts over when the credentials change.
+    /// Runs `observe`, which records a response in routes or session, unless the client has left
+    /// the cluster of `era`.
+    pub(crate) fn observe_in(&self, era: Era, observe: impl FnOnce()) {
+        let current = self.era.read();
+        if *current == era {
+            observe();
+        }
+    }
+
+    /// Watches the map forever. Starts over when the credentials or the cluster change.
     pub(crate) async fn run(self: Arc<Self>) {
         let dialer = self.pool.dialer();
+        let mut left = Vec::new();
         loop {
             let generation = dialer.generation();
             self.pool.replace_outdated();
             tokio::select! {
                 biased;
                 () = dialer.renewed(generation) => {}
+                () = self.switch_to_successor(&mut left) => {}
                 () = self.watch_in_turn(generation) => {}
             }
         }
+    }
+
+    /// Waits until a node's cluster continues the client's, and switches to it. `left` has the ids
+    /// of the client's earlier clusters, to which it never returns.
+    async fn switch_to_successor(&self, left: &mut Vec<String>) {
+        let header = self.pool.dialer().cluster_header();
+        loop {
+            for address in header.take_foreign().await {
+                let Some(map) = self.foreign_map(&address).await else { continue };
+                let table = self.routes.successor(&map).filter(|_| !left.contains(&map.cluster_id));
+                if let Some(table) = table {
+                    self.switch_to(table, &map);
+                    left.push(map.continues);
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Fetches the map of another cluster's node. After a failure, the node's probe reports the
+    /// address again.
+    async fn foreign_map(&self, address: &str) -> Option<ShardMap> {
+        let pipeline = self.pool.get(address)?;
+        let mut client = pipeline.connection().cluster();
+        let fetching = client.get_map(any_cluster(GetMapRequest {}));
+        timeout(self.attempt_timeout, fetching).await.ok()?.ok()?.into_inner().map
+    }
+
+    fn switch_to(&self, table: RouteTable, map: &ShardMap) {
+        let mut era = self.era.write();
+        // In this order, a call that gets a new connection sends nothing from the old session.
+        self.session.switch_to(&map.cluster_id);
+        self.session.observe_server_time(map.server_time_ms);
+        *era = self.pool.switch_to(&map.cluster_id);
+        self.routes.switch_to(table);
+        drop(era);
+        tracing::warn!(
+            old = map.continues.as_str(),
+            new = map.cluster_id.as_str(),
+            "switched to a cluster that continues the client's: writes after its backup are lost"
+        );
     }
 
     /// Watches one node after another. Never returns.
@@ -164,6 +223,7 @@ impl MapWatcher {
             why = self.watch_stream(&pipeline, &mut got_map) => why,
             () = pipeline.connection().went_down() => Status::unavailable("went down"),
         };
+        pipeline.connection().observe_error(&why);
         let is_refused = refusal_of(&why).is_some();
         if is_refused {
             pipeline.connection().record_response();
@@ -315,11 +375,16 @@ impl MapWatcher {
     }
 
     fn install(&self, map: ShardMap) -> Result<(), Status> {
-        self.session.observe_server_time(map.server_time_ms);
+        let _no_switch = self.era.read();
+        // Before the routes, which wake the calls that wait for a first map and need the time.
+        if self.routes.table().cluster_id().is_none_or(|own| own == map.cluster_id) {
+            self.session.observe_server_time(map.server_time_ms);
+        }
         self.routes.install(&map)?;
         let table = self.routes.table();
         if let Some(cluster_id) = table.cluster_id() {
-            self.pool.dialer().cluster_header.set(cluster_id);
+            self.session.set_cluster(cluster_id);
+            self.pool.dialer().cluster_header().set(cluster_id);
         }
         self.pool.retain(|address| {
             table.has_address(address) || self.seeds.iter().any(|seed| seed == address)

@@ -29,6 +29,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 use tonic::Status;
 
+use crate::cluster_header::Era;
 use crate::connection::{Connection, Dialer, fault_of, refusal_of};
 use crate::node_limiter::{NodeLimiter, Slot, SlotOutcome};
 use crate::stats::Counters;
@@ -148,6 +149,14 @@ impl Pool {
     pub(crate) fn replace_outdated(&self) {
         let addresses: Vec<String> = self.by_address.lock().keys().cloned().collect();
         addresses.iter().for_each(|address| drop(self.get(address)));
+    }
+
+    /// Drops all pipelines, and addresses new ones to another cluster. Returns their era. Calls in
+    /// flight still finish.
+    pub(crate) fn switch_to(&self, cluster_id: &str) -> Era {
+        let mut by_address = self.by_address.lock();
+        by_address.clear();
+        self.dialer.switch_to(cluster_id)
     }
 
     /// Returns whether the node at `address` is believed to be reachable.

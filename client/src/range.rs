@@ -270,8 +270,7 @@ impl RangeDeleter {
         if std::mem::replace(&mut self.last_stream, self.call.streams_opened) != self.last_stream {
             self.deleted_before = self.deleted;
         }
-        let session = &self.context.driver.watcher.session;
-        report.steps.iter().for_each(|served| session.observe(served, report.version));
+        self.call.observe(report.steps.iter(), report.version);
         self.deleted = self.deleted_before + report.deleted;
         Ok(Some(DeleteProgress { deleted: self.deleted, ..DeleteProgress::from_wire(report) }))
     }

@@ -9,6 +9,7 @@ use coracle_proto::v1;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Response, Status, Streaming};
 
+use crate::cluster_header::Era;
 use crate::connection::{Connection, fault_of};
 use crate::driver::{Driver, UNREACHABLE_AFTER};
 use crate::pipeline::Pipeline;
@@ -68,6 +69,8 @@ pub(crate) struct ResumingCall<R: Resumable> {
     timeout: Duration,
     pub(crate) request: R,
     stream: Option<(Arc<Pipeline>, Streaming<R::Part>)>,
+    /// Era of the last part, and so of the resume token; `None` before the first.
+    era: Option<Era>,
     /// Addresses that failed since the last part, oldest first.
     failed_nodes: Vec<String>,
     /// Number of streams opened.
@@ -85,6 +88,7 @@ impl<R: Resumable> ResumingCall<R> {
             timeout,
             request,
             stream,
+            era: None,
             failed_nodes,
             streams_opened: 0,
             outcome_unknown: false,
@@ -120,7 +124,7 @@ impl<R: Resumable> ResumingCall<R> {
                         // Without an answer, the cached map decides.
                         drop(driver.watcher.look_up_keyspace(&keyspace, deadline).await);
                     }
-                    (driver.failure_of(fault.reason, &keyspace, None), fault)
+                    (driver.failure_of(&fault, &keyspace, None), fault)
                 }
             };
             self.stream = None;
@@ -157,6 +161,12 @@ impl<R: Resumable> ResumingCall<R> {
         }
     }
 
+    /// Records the log positions of the last part, and the version that it wrote or read.
+    pub(crate) fn observe<'a>(&self, served: impl Iterator<Item = &'a v1::Served>, version: u64) {
+        let (watcher, Some(era)) = (&self.driver.watcher, self.era) else { return };
+        watcher.observe_in(era, || served.for_each(|at| watcher.session.observe(at, version)));
+    }
+
     /// Returns the generation of the next attempt's credentials. An open stream keeps its own.
     fn generation(&self) -> u64 {
         match &self.stream {
@@ -174,6 +184,14 @@ impl<R: Resumable> ResumingCall<R> {
             record_failure(&mut self.failed_nodes, pipeline.connection().address());
         } else {
             let pipeline = self.choose_node()?;
+            if self.era.is_some_and(|era| era != pipeline.connection().era()) {
+                // Restored keys have higher versions than the token, so it would skip them all.
+                let message = format!(
+                    "a restored cluster has replaced the one where this {} began: start it again",
+                    R::NAMES.0
+                );
+                return Err(Fault::new(Reason::VersionGone, message));
+            }
             record_failure(&mut self.failed_nodes, pipeline.connection().address());
             let opening = self.request.clone().open(pipeline.connection());
             let answer = match timeout_at(accept_by, opening).await {
@@ -200,6 +218,7 @@ impl<R: Resumable> ResumingCall<R> {
             Err(_) => return Err(timeout_fault::<R>(pipeline, started)),
         };
         pipeline.connection().record_response();
+        self.era = Some(pipeline.connection().era());
         self.failed_nodes.clear();
         match self.request.advance(&part) {
             AfterPart::Continue => {}

@@ -87,6 +87,8 @@ impl Failure {
             | Reason::Unsupported
             | Reason::AlreadyInitialized
             | Reason::QuotaExceeded
+            | Reason::KeyspaceClosed
+            | Reason::BucketUnusable
             | Reason::DiskFull
             | Reason::Corruption
             | Reason::Internal => Failure::Fatal,

@@ -27,7 +27,8 @@ pub(crate) struct Routes {
 /// All collections are ordered, so that a seeded client is deterministic.
 ///
 /// Invariants:
-/// - the epoch of `map` never decreases, and its cluster never changes;
+/// - the epoch of `map` never decreases, and its cluster never changes, unless
+///   [`Routes::switch_to`] replaces the whole table;
 /// - `leaders` holds each shard's leader of the highest term seen.
 #[derive(Clone, Default)]
 pub(crate) struct RouteTable {
@@ -89,6 +90,27 @@ impl Routes {
     /// rejected.
     pub(crate) fn install(&self, map: &v1::ShardMap) -> Result<(), Status> {
         self.update(|table| table.install(map))
+    }
+
+    /// Returns a table for a map of another cluster, if that one continues the client's.
+    pub(crate) fn successor(&self, wire: &v1::ShardMap) -> Option<RouteTable> {
+        let current = self.table.load();
+        let own = current.cluster_id()?;
+        if wire.continues != own || wire.cluster_id == own {
+            return None;
+        }
+        let mut table = RouteTable::default();
+        table.install(wire).ok()?;
+        table.is_ready().then_some(table)
+    }
+
+    /// Replaces everything known about the cluster by a table from [`Routes::successor`].
+    pub(crate) fn switch_to(&self, successor: RouteTable) {
+        self.update(|table| {
+            *table = RouteTable { maps_received: table.maps_received + 1, ..successor };
+            Ok(())
+        })
+        .expect("replacing the table cannot fail");
     }
 
     /// Records that `node` leads the shard in `term`. `confirmed` means it just responded as leader.
@@ -252,8 +274,15 @@ impl RouteTable {
 
     /// Returns whether the map has this keyspace and it is not deleted.
     pub(crate) fn has_keyspace(&self, name: &str) -> bool {
-        let cached = self.map.as_ref().and_then(|map| map.keyspace(name));
-        cached.is_some_and(|keyspace| !keyspace.is_deleted())
+        let cached = self.map.as_ref().and_then(|map| map.requested_keyspace(name));
+        cached.is_some_and(|(keyspace, _)| !keyspace.is_deleted())
+    }
+
+    /// Returns whether the map is newer than `epoch` and accepts the fence in `name`, or its lack.
+    pub(crate) fn accepts_fence_after(&self, name: &str, epoch: u64) -> bool {
+        let newer = self.map.as_ref().filter(|map| map.epoch().0 > epoch);
+        let cached = newer.and_then(|map| map.requested_keyspace(name));
+        cached.is_some_and(|(keyspace, fence)| keyspace.fence == fence)
     }
 
     pub(crate) fn address(&self, node: NodeId) -> Option<&str> {
@@ -276,17 +305,19 @@ impl RouteTable {
     /// Returns the route to the shard that holds `key`.
     pub(crate) fn route(&self, keyspace: &str, key: &[u8]) -> Result<Route, NoRoute> {
         let map = self.map.as_ref().ok_or(NoRoute::NoMap)?;
-        let keyspace = map.keyspace(keyspace).ok_or_else(|| match map.is_newer(keyspace) {
+        let no_route = || match map.is_newer(shard_map::split_fence(keyspace).0) {
             true => NoRoute::UnsupportedKeyspace,
             false => NoRoute::UnknownKeyspace,
-        })?;
+        };
+        // The nodes check the fence: this map may be out of date.
+        let (keyspace, _) = map.requested_keyspace(keyspace).ok_or_else(no_route)?;
         Ok(self.route_to(map, map.locate_key(keyspace, key)))
     }
 
     /// Returns the route for a range, or `None` if the range may span shards.
     pub(crate) fn route_of_range(&self, scan: &v1::ScanRequest) -> Option<Route> {
         let map = self.map.as_ref()?;
-        let keyspace = map.keyspace(&scan.keyspace)?;
+        let (keyspace, _) = map.requested_keyspace(&scan.keyspace)?;
         let by_prefix = keyspace.rule.entity_of_prefix(&scan.prefix);
         let entity = by_prefix.or_else(|| keyspace.rule.entity_of_range(&scan.start, &scan.end))?;
         Some(self.route_to(map, map.locate_key(keyspace, entity)))

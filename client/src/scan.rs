@@ -4,7 +4,6 @@
 use std::collections::VecDeque;
 use std::ops::{Range, RangeFrom, RangeFull, RangeTo};
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -20,7 +19,6 @@ use crate::driver::{TIMEOUT_MAX, closed_error};
 use crate::error::Error;
 use crate::request::{CallContext, version_zero_error};
 use crate::resume::{AfterPart, Resumable, ResumingCall, StreamError};
-use crate::session::Session;
 
 /// A range of keys: `a..b`, `a..`, `..b` or `..`.
 pub trait KeyRange {
@@ -148,9 +146,8 @@ impl Scan {
         let driver = self.context.driver.clone();
         let timeout = self.context.timeout.unwrap_or(driver.settings.operation_timeout);
         let timeout = timeout.min(TIMEOUT_MAX);
-        let session = driver.watcher.session.clone();
         let pages = ResumingCall::new(driver, timeout, self.request);
-        let mut pager = Pager { pages, session, checked: false };
+        let mut pager = Pager { pages, checked: false };
         pager.pages.done = self.is_empty;
         let pages = try_unfold(pager, |mut pager| async move {
             let page = pager.next_page().await?;
@@ -202,7 +199,6 @@ impl Stream for ScanStream {
 /// A scan in progress.
 struct Pager {
     pages: ResumingCall<v1::ScanRequest>,
-    session: Arc<Session>,
     checked: bool,
 }
 
@@ -222,8 +218,7 @@ impl Pager {
             StreamError::Fault(fault, attempts) => Error::from_fault(*fault, attempts, false),
         })?;
         if let Some(page) = &page {
-            let positions = page.served.iter().chain(&page.steps);
-            positions.for_each(|served| self.session.observe(served, page.version));
+            self.pages.observe(page.served.iter().chain(&page.steps), page.version);
         }
         Ok(page.map(|page| Page {
             entries: page.entries.into_iter().map(KeyValue::from_wire).collect(),

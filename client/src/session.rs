@@ -35,7 +35,8 @@ pub enum Consistency {
 }
 
 /// An opaque record of what a client has seen. The session reads of a client that merges it are
-/// never behind it. It can be stored as bytes and stays valid across restarts.
+/// never behind it. It can be stored as bytes and stays valid across restarts, but only in its own
+/// cluster.
 #[derive(Clone, Debug, Eq, PartialEq, Hash)]
 pub struct SessionMark(Bytes);
 
@@ -81,6 +82,8 @@ pub(crate) struct Session {
     /// Cluster time at `started`, derived from the latest response; 0 before the first.
     started_ms: AtomicU64,
     token: Mutex<SessionToken>,
+    /// The cluster that `token` observes; `None` before the first map. Locked before `token`.
+    cluster_id: Mutex<Option<String>>,
 }
 
 impl Session {
@@ -90,7 +93,22 @@ impl Session {
             started: Instant::now(),
             started_ms: AtomicU64::new(0),
             token: Mutex::default(),
+            cluster_id: Mutex::default(),
         }
+    }
+
+    /// Records the client's first cluster. A mark merged before stays, and the nodes refuse it if
+    /// it belongs to another one.
+    pub(crate) fn set_cluster(&self, cluster_id: &str) {
+        self.cluster_id.lock().get_or_insert_with(|| cluster_id.to_owned());
+    }
+
+    /// Begins an empty session in another cluster. Request ids go on: an unresolved write must keep
+    /// its id, and no id may be issued twice.
+    pub(crate) fn switch_to(&self, cluster_id: &str) {
+        let mut current = self.cluster_id.lock();
+        *current = Some(cluster_id.to_owned());
+        *self.token.lock() = SessionToken::default();
     }
 
     /// Records a response's log position and the `version` that it wrote or read.
@@ -107,12 +125,21 @@ impl Session {
 
     /// Returns the mark for all shards.
     pub(crate) fn mark(&self) -> SessionMark {
-        SessionMark(self.token.lock().encode())
+        let cluster_id = self.cluster_id.lock();
+        let mut token = self.token.lock().clone();
+        if let Some(cluster_id) = cluster_id.as_deref() {
+            token.tag(cluster_id);
+        }
+        SessionMark(token.encode())
     }
 
-    /// Merges another client's mark.
+    /// Merges another client's mark, unless it is known to belong to another cluster.
     pub(crate) fn merge(&self, mark: &SessionMark) -> Result<(), TokenError> {
         let other = SessionToken::decode(&mark.0)?;
+        let cluster_id = self.cluster_id.lock();
+        if let Some(cluster_id) = cluster_id.as_deref() {
+            other.check_cluster(cluster_id)?;
+        }
         self.token.lock().merge(&other);
         Ok(())
     }

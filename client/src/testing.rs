@@ -161,6 +161,7 @@ impl FakeCluster {
             page_entries: usize::MAX,
             initialized: true,
             cluster_id: "fake".to_owned(),
+            continues: String::new(),
         }
     }
 
@@ -206,6 +207,27 @@ impl FakeCluster {
         };
         let created = self.change(|model| model.create_keyspace(&request));
         created.unwrap_or_else(|fault| panic!("keyspace {name:?}: {fault}"));
+    }
+
+    /// Closes a keyspace: only requests that name it as `NAME@FENCE` are served.
+    ///
+    /// # Panics
+    /// If the keyspace does not exist, or the fence is 0.
+    pub fn close_keyspace(&self, name: &str, fence: u64) {
+        assert!(fence > 0, "the fence of a closed keyspace must not be 0");
+        self.change(|model| model.change_keyspace(name, |keyspace| keyspace.fence = fence));
+    }
+
+    /// Opens a keyspace as the end of a restore does. Writes that began earlier need a new request
+    /// id, so those that may have been applied end with an unknown outcome.
+    ///
+    /// # Panics
+    /// If the keyspace does not exist.
+    pub fn open_keyspace(&self, name: &str) {
+        self.change(|model| {
+            let now_ms = model.now_ms();
+            model.change_keyspace(name, |it| (it.fence, it.retries_from_ms) = (0, now_ms));
+        });
     }
 
     // --- time ---

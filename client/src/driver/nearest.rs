@@ -57,14 +57,18 @@ impl RetryLoop<'_> {
         }
         self.attempts = self.attempts.saturating_add(1);
         let operation = self.build_operation(route);
+        let era_of = |candidate: &Candidate| candidate.pipeline.connection().era();
+        let (first_node, first_era) = (first.node, era_of(&first));
+        let second_era = second.as_ref().map_or(first_era, era_of);
         let (node, result) = self.read_hedged(first, second, operation).await;
+        let era = if node == first_node { first_era } else { second_era };
         Some(match result {
             Ok(Answer::Error(error)) => {
-                let failed = self.classify(route, node, Fault::from_pipeline(&error));
+                let failed = self.classify(route, (node, era), Fault::from_pipeline(&error));
                 Err(self.fall_back(route, node, failed))
             }
             Ok(answer) => {
-                self.observe(&answer);
+                self.observe(era, &answer);
                 Ok(answer)
             }
             Err((failure, fault)) => {

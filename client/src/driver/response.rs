@@ -5,13 +5,18 @@ use coracle_proto::v1;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 
 use super::{AttemptError, RetryLoop};
+use crate::cluster_header::Era;
 use crate::retry::Failure;
 use crate::route::Route;
 use crate::topology::{NodeId, ShardId};
 
 impl RetryLoop<'_> {
-    /// Updates the known leader, cluster time and session from a response.
-    pub(super) fn observe(&self, answer: &Answer) {
+    /// Updates the known leader, cluster time and session from a response on a connection of `era`.
+    pub(super) fn observe(&self, era: Era, answer: &Answer) {
+        self.driver.watcher.observe_in(era, || self.observe_answer(answer));
+    }
+
+    fn observe_answer(&self, answer: &Answer) {
         let version = |entry: Option<&v1::Entry>| entry.map_or(0, |entry| entry.version);
         let (served, version) = match answer {
             Answer::Get(response) => (response.served.as_ref(), version(response.entry.as_ref())),
@@ -43,8 +48,31 @@ impl RetryLoop<'_> {
         }
     }
 
-    /// Updates routes and session from a node's error, and classifies the error.
-    pub(super) fn classify(&self, route: &Route, responder: NodeId, fault: Fault) -> AttemptError {
+    /// Updates routes and session from the error of a node on a connection of `era`, and classifies
+    /// the error.
+    pub(super) fn classify(
+        &self,
+        route: &Route,
+        (responder, era): (NodeId, Era),
+        fault: Fault,
+    ) -> AttemptError {
+        let watcher = &self.driver.watcher;
+        watcher.observe_in(era, || self.observe_error(route, responder, &fault));
+        let table = watcher.routes.table();
+        let is_candidate = |node: &NodeId| {
+            let address = table.address(*node);
+            *node != responder && address.is_some_and(|address| watcher.pool.is_usable(address))
+        };
+        let leader = leader_of(&fault).filter(is_candidate);
+        let failure = match fault.reason {
+            // For a write, this reason has no other meaning.
+            Reason::VersionGone if self.is_write => Failure::ComparedValueGone,
+            _ => self.driver.failure_of(&fault, &self.call.keyspace, leader),
+        };
+        AttemptError { failure, fault, node: Some(responder), cut_short: false }
+    }
+
+    fn observe_error(&self, route: &Route, responder: NodeId, fault: &Fault) {
         let watcher = &self.driver.watcher;
         if let Some(time) = fault.number(metadata::SERVER_TIME_MS) {
             watcher.session.observe_server_time(time);
@@ -55,13 +83,12 @@ impl RetryLoop<'_> {
             let served = v1::Served { shard: shard.0, shard_epoch, index, ..Default::default() };
             watcher.session.observe(&served, 0);
         }
-        let leader = fault.number(metadata::LEADER_NODE).filter(|node| *node != 0).map(NodeId);
         match (fault.reason, fault.number(metadata::EPOCH)) {
             (Reason::NotLeader, _) => watcher.routes.observe_follower(shard, responder),
             (Reason::StaleRoute, Some(epoch)) => watcher.routes.observe_epoch(shard, epoch),
             _ => {}
         }
-        if let Some(leader) = leader {
+        if let Some(leader) = leader_of(fault) {
             if let Some(address) = fault.text(metadata::LEADER_ADDR) {
                 watcher.routes.observe_address(leader, address);
             }
@@ -69,17 +96,9 @@ impl RetryLoop<'_> {
                 watcher.routes.observe_leader(shard, leader, term, false);
             }
         }
-        let table = watcher.routes.table();
-        let is_candidate = |node: &NodeId| {
-            let address = table.address(*node);
-            *node != responder && address.is_some_and(|address| watcher.pool.is_usable(address))
-        };
-        let leader = leader.filter(is_candidate);
-        let failure = match fault.reason {
-            // For a write, this reason has no other meaning.
-            Reason::VersionGone if self.is_write => Failure::ComparedValueGone,
-            reason => self.driver.failure_of(reason, &self.call.keyspace, leader),
-        };
-        AttemptError { failure, fault, node: Some(responder), cut_short: false }
     }
+}
+
+fn leader_of(fault: &Fault) -> Option<NodeId> {
+    fault.number(metadata::LEADER_NODE).filter(|node| *node != 0).map(NodeId)
 }

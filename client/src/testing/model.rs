@@ -10,7 +10,7 @@ use coracle_proto::limits;
 use coracle_proto::reason::{Fault, Reason, metadata};
 use coracle_proto::ring::equal_arcs;
 use coracle_proto::shard_map::{
-    DEFAULT_KEYSPACE, DEFAULT_KEYSPACE_NAME, Keyspace, KeyspaceId, Shard, ShardMap,
+    DEFAULT_KEYSPACE, DEFAULT_KEYSPACE_NAME, Keyspace, KeyspaceId, Shard, ShardMap, split_fence,
 };
 use coracle_proto::v1;
 use tokio::time::Instant;
@@ -247,6 +247,7 @@ impl Model {
             entity_rule: Some(rule.into()),
             history_ms,
             revision: 1,
+            ..Default::default()
         };
         if !request.validate_only {
             self.next_keyspace += 1;
@@ -318,6 +319,23 @@ impl Model {
         Ok(keyspace)
     }
 
+    /// Looks up the keyspace of a data request, and checks its fence.
+    pub(super) fn requested_keyspace(&self, requested: &str) -> Result<&Keyspace, Fault> {
+        let (name, fence) = split_fence(requested);
+        let keyspace = self.keyspace(name)?;
+        keyspace.check_fence(fence)?;
+        Ok(keyspace)
+    }
+
+    /// Changes a keyspace's record in the map.
+    pub(super) fn change_keyspace(&mut self, name: &str, change: impl FnOnce(&mut v1::Keyspace)) {
+        self.change_map(|map| {
+            map.epoch += 1;
+            let found = map.keyspaces.iter_mut().find(|keyspace| keyspace.name == name);
+            change(found.unwrap_or_else(|| panic!("there is no keyspace {name:?}")));
+        });
+    }
+
     /// Locates a key and checks the caller's route.
     pub(super) fn locate(
         &self,
@@ -325,7 +343,7 @@ impl Model {
         key: &[u8],
         route: Option<&v1::Route>,
     ) -> Result<KeyLocation, Fault> {
-        let keyspace = self.keyspace(keyspace)?;
+        let keyspace = self.requested_keyspace(keyspace)?;
         let shard = self.map.locate_key(keyspace, key);
         self.check_route(shard, route)?;
         Ok(KeyLocation { keyspace: keyspace.id, shard: shard.id })
@@ -529,7 +547,7 @@ fn initial_map(shape: &Shape) -> v1::ShardMap {
         name: name.to_owned(),
         entity_rule: Some(EntityRule::Whole.into()),
         history_ms: limits::HISTORY_DEFAULT.as_millis() as u64,
-        revision: 0,
+        ..Default::default()
     };
     let arcs = equal_arcs(shape.shards).into_iter().map(|arc| (arc.start().0, arc.end()));
     let arcs = std::iter::once((0, 0)).chain(arcs).enumerate();
@@ -544,5 +562,6 @@ fn initial_map(shape: &Shape) -> v1::ShardMap {
         read_replicas: Vec::new(),
         replicas: voters,
         new_shards_from: 0,
+        continues: shape.continues.clone(),
     }
 }

@@ -77,7 +77,7 @@ impl Model {
 
     /// Returns the request's token, or an initial one.
     fn initial_token(&self, request: &v1::DeleteRangeRequest) -> Result<DeleteToken, Fault> {
-        let keyspace = self.keyspace(&request.keyspace)?;
+        let keyspace = self.requested_keyspace(&request.keyspace)?;
         let Some(requested) = delete_range::read(&self.map, keyspace, request)? else {
             return Ok(DeleteToken { rest: None, ..DeleteToken::begin(request, keyspace.id) });
         };
@@ -178,7 +178,7 @@ impl Model {
 
     /// Resolves a request into a step on one shard.
     fn resolve_step(&self, request: &v1::DeleteRangeRequest) -> Result<DeleteStep, Fault> {
-        let keyspace = self.keyspace(&request.keyspace)?;
+        let keyspace = self.requested_keyspace(&request.keyspace)?;
         let Some(requested) = delete_range::read(&self.map, keyspace, request)? else {
             return Err(Fault::invalid("end", "the range is empty"));
         };

@@ -90,7 +90,7 @@ impl Model {
         key: &Bytes,
         read: Option<&v1::ReadOptions>,
     ) -> Result<(Option<v1::Entry>, v1::Served), ReadMiss> {
-        let level = read_level(read, location.shard)?;
+        let level = read_level(read, location.shard, self.map.cluster_id())?;
         let view = self.view(receiver, location, level)?;
         let stored = self.lookup(location.keyspace, key, view.version).cloned();
         let can_expire = stored.as_ref().is_some_and(|stored| stored.expires_at != 0);
@@ -207,7 +207,11 @@ impl Model {
     }
 }
 
-fn read_level(read: Option<&v1::ReadOptions>, shard: ShardId) -> Result<ReadLevel, Fault> {
+fn read_level(
+    read: Option<&v1::ReadOptions>,
+    shard: ShardId,
+    cluster_id: &str,
+) -> Result<ReadLevel, Fault> {
     limits::check_read(read)?;
     let Some(read) = read else { return Ok(ReadLevel::Linearizable { expiry_version_min: 0 }) };
     if read.at_version > 0 {
@@ -221,6 +225,7 @@ fn read_level(read: Option<&v1::ReadOptions>, shard: ShardId) -> Result<ReadLeve
         v1::Consistency::Bounded => ReadLevel::Bounded { lag_ms: read.max_staleness_ms },
         v1::Consistency::Session => {
             let token = SessionToken::decode(&read.session)
+                .and_then(|token| token.check_cluster(cluster_id).map(|()| token))
                 .map_err(|error| Fault::invalid("read.session", error.to_string()))?;
             let expiry_version_min = token.version();
             match token.need(shard) {

@@ -41,7 +41,7 @@ impl Model {
             let message = "the fake cluster does not support node-to-node scans of one shard";
             return Err(Fault::new(Reason::Unsupported, message));
         }
-        let keyspace = self.keyspace(&request.keyspace)?.clone();
+        let keyspace = self.requested_keyspace(&request.keyspace)?.clone();
         let at_version = request.read.as_ref().map_or(0, |read| read.at_version);
         let mut token = match request.resume_token.is_empty() {
             true => ScanToken::begin(&request, keyspace.id, at_version),

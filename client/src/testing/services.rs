@@ -450,7 +450,7 @@ impl AdminService for FakeNode {
     ) -> Result<Response<v1::ControlOperationResponse>, Status> {
         let request = request.into_inner();
         let operation = self.cluster.change(|model| model.control_operation(&request))?;
-        Ok(Response::new(v1::ControlOperationResponse { operation: Some(operation) }))
+        Ok(Response::new(v1::ControlOperationResponse { operation: Some(operation), job: None }))
     }
 
     async fn split_shard(

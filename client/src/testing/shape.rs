@@ -16,6 +16,7 @@ pub struct Shape {
     pub(super) page_entries: usize,
     pub(super) initialized: bool,
     pub(super) cluster_id: String,
+    pub(super) continues: String,
 }
 
 impl Shape {
@@ -64,6 +65,11 @@ impl Shape {
     /// Sets the cluster id. Default: `fake`. Like servers, nodes reject clients of another cluster.
     pub fn cluster_id(self, id: impl Into<String>) -> Shape {
         Shape { cluster_id: id.into(), ..self }
+    }
+
+    /// Names a lost cluster that this one replaces, so that its clients switch to this one.
+    pub fn continues(self, id: impl Into<String>) -> Shape {
+        Shape { continues: id.into(), ..self }
     }
 
     /// Leaves the cluster uninitialized until [`Admin::init`](crate::Admin::init).

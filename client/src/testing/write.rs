@@ -81,7 +81,7 @@ impl Write {
 impl Model {
     /// Executes a write received by `receiver`.
     pub(super) fn write(&mut self, receiver: NodeId, write: &Write) -> Result<Answer, Fault> {
-        let keyspace = self.keyspace(&write.keyspace)?;
+        let keyspace = self.requested_keyspace(&write.keyspace)?;
         check_one_entity(keyspace, &write.operations)?;
         write.operations.iter().try_for_each(check_operation)?;
         let first = &write.operations[0].key;
@@ -101,6 +101,10 @@ impl Model {
         evaluate: impl FnOnce(&mut Model, u64) -> Verdict,
     ) -> Result<StoredResult, Fault> {
         let now_ms = self.now_ms();
+        if let Some((id, keyspace)) = id.zip(self.map.keyspace_by_id(location.keyspace)) {
+            let checked = keyspace.check_request_id(id.birth);
+            checked.map_err(|fault| fault.with(metadata::SERVER_TIME_MS, now_ms))?;
+        }
         let group = self.groups.get_mut(&location.shard).expect("the shard exists");
         if let Some(id) = id {
             match group.dedup.admit(id, now_ms) {

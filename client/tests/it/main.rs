@@ -14,6 +14,7 @@ mod scans;
 mod sick_node;
 mod refusals;
 mod renewal;
+mod restores;
 mod tls;
 mod harness;
 mod tls_front;
