@@ -7,9 +7,11 @@ mod report;
 mod plan;
 mod reshape_progress;
 mod operations;
+mod jobs;
 mod reshape;
 mod replicas;
 pub mod access;
+mod backup;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,6 +23,11 @@ use coracle_proto::v1;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Response, Status};
 
+pub use backup::{
+    Backup, BackupAdmin, BackupSettings, BeginRestore, RestoreBegun, RestoreKeyspace, RestoreStep,
+    UpdateRestore,
+};
+pub use jobs::{Job, JobKind};
 pub use operations::{
     Balancer, Balancing, BalancingChange, ClusterOperation, Control, OperationId, OperationKind,
     OperationMove, OperationState, Operations,
@@ -80,6 +87,15 @@ pub struct Init {
     pub nodes: u32,
 }
 
+/// Options of [`Admin::init_for_restore`].
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct ForRestore {
+    /// Whether the default keyspace starts closed, so that nothing is served before a restore.
+    pub closed: bool,
+    /// Id of a lost cluster that the new one replaces. Its clients may switch to the new one.
+    pub continues: Option<String>,
+}
+
 /// Result of [`Admin::init`].
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Initialized {
@@ -106,6 +122,16 @@ pub struct NewKeyspace {
     pub validate_only: bool,
 }
 
+/// A keyspace, and whether it serves requests.
+#[derive(Clone, Debug, Eq, PartialEq)]
+#[non_exhaustive]
+pub struct KeyspaceState {
+    /// Its id, name and settings.
+    pub info: KeyspaceInfo,
+    /// `None` if it is open. Otherwise only requests that name it as `NAME@FENCE` are served.
+    pub fence: Option<u64>,
+}
+
 /// Size of a replica's state before and after a compaction.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Compacted {
@@ -127,6 +153,18 @@ impl NewKeyspace {
     }
 }
 
+impl KeyspaceState {
+    /// Returns whether the keyspace refuses ordinary requests.
+    pub fn is_closed(&self) -> bool {
+        self.fence.is_some()
+    }
+
+    fn from_wire(keyspace: &v1::Keyspace) -> Result<KeyspaceState, Error> {
+        let fence = (keyspace.fence != 0).then_some(keyspace.fence);
+        Ok(KeyspaceState { info: parse_keyspace(keyspace)?, fence })
+    }
+}
+
 impl Admin {
     pub(crate) fn new(driver: Arc<Driver>) -> Admin {
         Admin { driver }
@@ -135,11 +173,23 @@ impl Admin {
     /// Bootstraps a cluster from the nodes known to the first reachable seed. Call it once per
     /// cluster.
     pub async fn init(&self, init: Init) -> Result<Initialized, Error> {
+        self.init_for_restore(init, ForRestore::default()).await
+    }
+
+    /// Like [`Admin::init`], for a cluster that a restore will fill. Nodes of a release without
+    /// backups ignore the options.
+    pub async fn init_for_restore(
+        &self,
+        init: Init,
+        options: ForRestore,
+    ) -> Result<Initialized, Error> {
         limits::check_shards(init.shards)?;
         let Init { shards, replicas, nodes } = init;
-        let request = v1::InitRequest { shards, replicas, nodes };
-        let response = self.call_any(INIT_TIMEOUT, true, |node: Arc<Pipeline>| async move {
-            node.connection().admin().init(request).await
+        let (closed, continues) = (options.closed, options.continues.unwrap_or_default());
+        let request = v1::InitRequest { shards, replicas, nodes, closed, continues };
+        let response = self.call_any(INIT_TIMEOUT, true, |node: Arc<Pipeline>| {
+            let request = request.clone();
+            async move { node.connection().admin().init(request).await }
         });
         let v1::InitResponse { cluster_id, shards, replicas, warnings } = response.await?;
         Ok(Initialized { cluster_id, shards, replicas, warnings })
@@ -174,6 +224,11 @@ impl Admin {
 
     /// Lists the keyspaces by name. Like the map, omits those that need a newer client.
     pub async fn keyspaces(&self) -> Result<Vec<KeyspaceInfo>, Error> {
+        Ok(self.keyspace_states().await?.into_iter().map(|state| state.info).collect())
+    }
+
+    /// Like [`Admin::keyspaces`], and says which ones are closed.
+    pub async fn keyspace_states(&self) -> Result<Vec<KeyspaceState>, Error> {
         let list = self.call_any(self.timeout(), false, |node: Arc<Pipeline>| async move {
             node.connection().cluster().list_keyspaces(v1::ListKeyspacesRequest {}).await
         });
@@ -383,11 +438,36 @@ impl Admin {
         effect: Effect,
         call: impl Fn(Arc<Pipeline>) -> F,
     ) -> Result<T, Error> {
+        let candidates = self.driver.watcher.candidates();
+        self.call_in_turn(&candidates, timeout, node_timeout, effect, call).await
+    }
+
+    /// Returns the nodes to try, starting with the first one that answers a read.
+    async fn responsive_first(&self) -> Vec<String> {
+        let deadline = Instant::now() + self.timeout();
+        let mut candidates = self.driver.watcher.candidates();
+        for _ in 1..candidates.len() {
+            if self.probe(&candidates[0], deadline).await.is_ok() {
+                break;
+            }
+            candidates.rotate_left(1);
+        }
+        candidates
+    }
+
+    /// Like `call_any_within`, on the given nodes.
+    async fn call_in_turn<T, F: RpcFuture<T>>(
+        &self,
+        candidates: &[String],
+        timeout: Duration,
+        node_timeout: Duration,
+        effect: Effect,
+        call: impl Fn(Arc<Pipeline>) -> F,
+    ) -> Result<T, Error> {
         let deadline = Instant::now() + timeout;
         let (mut attempts, mut unresolved) = (0, false);
         let mut last_fault =
             Fault::new(Reason::Unreachable, "no node is known").with_outcome(Outcome::NotApplied);
-        let candidates = self.driver.watcher.candidates();
         for (index, address) in candidates.iter().enumerate() {
             if self.driver.is_closed() {
                 if unresolved {
@@ -498,8 +578,8 @@ fn parse_map(map: Option<v1::ShardMap>) -> Result<ClusterMap, Error> {
     ShardMap::for_client(&map).map(|map| ClusterMap::of(&map)).map_err(invalid_map)
 }
 
-fn supported_keyspaces(keyspaces: &[v1::Keyspace]) -> Vec<KeyspaceInfo> {
-    keyspaces.iter().filter_map(|wire| parse_keyspace(wire).ok()).collect()
+fn supported_keyspaces(keyspaces: &[v1::Keyspace]) -> Vec<KeyspaceState> {
+    keyspaces.iter().filter_map(|wire| KeyspaceState::from_wire(wire).ok()).collect()
 }
 
 fn parse_keyspace(keyspace: &v1::Keyspace) -> Result<KeyspaceInfo, Error> {
@@ -515,6 +595,20 @@ fn invalid_map(error: shard_map::ShardMapError) -> Error {
 mod tests {
     use super::*;
 
+    #[tokio::test]
+    async fn a_cluster_for_a_restore_starts_closed_only_on_request() {
+        for closed in [false, true] {
+            let cluster = crate::testing::FakeCluster::shape().before_init().start();
+            let client = cluster.client_builder().connect_lazy().unwrap();
+            let admin = client.admin();
+            let options = ForRestore { closed, continues: None };
+            admin.init_for_restore(Init::default(), options).await.unwrap();
+            let keyspaces = admin.keyspace_states().await.unwrap();
+            let default = keyspaces.iter().find(|it| it.info.name == "default").unwrap();
+            assert_eq!(default.is_closed(), closed);
+        }
+    }
+
     #[test]
     fn unsupported_keyspace_does_not_hide_others() {
         let named = |id, name: &str, entity_rule| v1::Keyspace {
@@ -529,7 +623,7 @@ mod tests {
             named(2, "newer", newer),
         ]);
         assert_eq!(
-            keyspaces.iter().map(|keyspaces| &keyspaces.name[..]).collect::<Vec<_>>(),
+            keyspaces.iter().map(|keyspace| &keyspace.info.name[..]).collect::<Vec<_>>(),
             ["default"]
         );
     }

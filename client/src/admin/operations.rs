@@ -244,25 +244,24 @@ impl Admin {
 
     /// Lists running and recently ended operations, and the balancer's state.
     pub async fn operations(&self) -> Result<Operations, Error> {
-        self.list_operations(0).await
+        Ok(Operations::from_wire(self.list_operations(0).await?))
     }
 
     /// Returns one operation, or `None` if the id is unknown or no longer retained.
     pub async fn operation(&self, id: OperationId) -> Result<Option<ClusterOperation>, Error> {
-        let list = self.list_operations(id.0).await?;
+        let list = Operations::from_wire(self.list_operations(id.0).await?);
         Ok(list.operations.into_iter().find(|operation| operation.id == id))
     }
 
-    async fn list_operations(&self, id: u64) -> Result<Operations, Error> {
+    pub(super) async fn list_operations(
+        &self,
+        id: u64,
+    ) -> Result<v1::ListOperationsResponse, Error> {
         let request = v1::ListOperationsRequest { id };
         let list = self.call_any(self.timeout(), false, |node: Arc<Pipeline>| async move {
             node.connection().admin().list_operations(request).await
         });
-        let list = list.await?;
-        Ok(Operations {
-            operations: list.operations.into_iter().map(ClusterOperation::from_wire).collect(),
-            balancing: Balancing::from_wire(list.balancing.unwrap_or_default()),
-        })
+        list.await
     }
 
     /// Pauses, resumes, cancels or undoes an operation. `None` selects the only operation to which
@@ -278,12 +277,30 @@ impl Admin {
             Control::Cancel => v1::OperationControl::Cancel,
             Control::Undo => v1::OperationControl::Undo,
         };
-        let id = id.map_or(0, |id| id.0);
+        let response = self.control_operation(id.map_or(0, |id| id.0), control).await?;
+        // A job appears as an operation of unknown kind.
+        let of_job = |job: v1::Job| v1::ClusterOperation {
+            id: job.id,
+            state: job.state,
+            began_ms: job.began_ms,
+            ended_ms: job.ended_ms,
+            message: job.message,
+            ..v1::ClusterOperation::default()
+        };
+        let operation = response.operation.or(response.job.map(of_job));
+        Ok(ClusterOperation::from_wire(operation.unwrap_or_default()))
+    }
+
+    pub(super) async fn control_operation(
+        &self,
+        id: u64,
+        control: v1::OperationControl,
+    ) -> Result<v1::ControlOperationResponse, Error> {
         let request = v1::ControlOperationRequest { id, control: control.into() };
         let response = self.call_any(self.timeout(), true, |node: Arc<Pipeline>| async move {
             node.connection().admin().control_operation(request).await
         });
-        Ok(ClusterOperation::from_wire(response.await?.operation.unwrap_or_default()))
+        response.await
     }
 
     /// Changes the balancer's settings and returns the result.
@@ -375,6 +392,15 @@ impl Admin {
     }
 }
 
+impl Operations {
+    pub(super) fn from_wire(list: v1::ListOperationsResponse) -> Operations {
+        Operations {
+            operations: list.operations.into_iter().map(ClusterOperation::from_wire).collect(),
+            balancing: Balancing::from_wire(list.balancing.unwrap_or_default()),
+        }
+    }
+}
+
 impl ClusterOperation {
     /// Returns whether the operation is done, cancelled or failed.
     pub fn has_ended(&self) -> bool {
@@ -421,7 +447,7 @@ impl ClusterOperation {
 }
 
 impl OperationState {
-    fn from_wire(state: v1::OperationState) -> OperationState {
+    pub(super) fn from_wire(state: v1::OperationState) -> OperationState {
         match state {
             v1::OperationState::Unspecified => OperationState::Unknown,
             v1::OperationState::Pending => OperationState::Pending,

@@ -2,6 +2,7 @@
 
 use coracle_proto::limits;
 use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::shard_map::DEFAULT_KEYSPACE_NAME;
 use coracle_proto::v1;
 
 use super::model::Model;
@@ -24,8 +25,12 @@ impl Model {
         shape.shards = or(request.shards, SHARDS_DEFAULT);
         shape.voters = Some(or(request.replicas, REPLICAS_DEFAULT).min(shape.nodes));
         shape.initialized = true;
+        shape.continues = request.continues;
         let (shards, replicas) = (shape.shards, shape.voters.unwrap_or_default());
         *self = Model::new(&shape);
+        if request.closed {
+            self.change_keyspace(DEFAULT_KEYSPACE_NAME, |keyspace| keyspace.fence = 1);
+        }
         let (cluster_id, warnings) = (self.map.cluster_id().to_owned(), Vec::new());
         Ok(v1::InitResponse { cluster_id, shards, replicas, warnings })
     }

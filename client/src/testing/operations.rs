@@ -252,6 +252,7 @@ impl Model {
         Ok(v1::ListOperationsResponse {
             operations: matching.cloned().collect(),
             balancing: Some(self.balancing()),
+            jobs: Vec::new(),
         })
     }
 

@@ -141,6 +141,28 @@ impl CallerUsage {
     }
 }
 
+impl Erasure {
+    /// Creates the record of an erasure that another cluster made. The keyspace's id is left 0.
+    pub fn new(
+        keyspace: impl Into<String>,
+        prefix_length: u32,
+        prefix_hash: Bytes,
+        erased_at_ms: u64,
+    ) -> Erasure {
+        let keyspace = keyspace.into();
+        Erasure { keyspace, keyspace_id: 0, prefix_length, prefix_hash, erased_at_ms }
+    }
+
+    pub(in crate::admin) fn to_wire(&self) -> v1::Erasure {
+        v1::Erasure {
+            keyspace: Some(v1::KeyspaceRef { name: self.keyspace.clone(), id: self.keyspace_id }),
+            prefix_length: self.prefix_length,
+            prefix_hash: self.prefix_hash.clone(),
+            erased_at_ms: self.erased_at_ms,
+        }
+    }
+}
+
 impl ErasureRecorded {
     pub(super) fn from_wire(response: v1::RecordErasureResponse) -> ErasureRecorded {
         ErasureRecorded {
