@@ -1,0 +1,139 @@
+//! Parses key files, and derives the id of a key and the key of each object.
+
+use std::fmt;
+use std::sync::Arc;
+
+use aws_lc_rs::aead::{AES_256_GCM, LessSafeKey, UnboundKey};
+use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
+use base64::Engine;
+use base64::engine::general_purpose::{STANDARD_NO_PAD, URL_SAFE_NO_PAD};
+
+use crate::error::Error;
+
+/// Size of a key.
+const KEY_BYTES: usize = 32;
+
+/// The id of a key, as an object's header stores it.
+pub(crate) type KeyId = [u8; 8];
+
+/// A secret that encrypts backups. `Debug` shows only its id.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Key {
+    secret: [u8; KEY_BYTES],
+    id: KeyId,
+}
+
+impl Key {
+    /// Parses a key file: exactly 32 bytes, or text with 64 hex digits or with 32 bytes in base64.
+    /// Text may have surrounding white space and a byte order mark.
+    pub fn parse(file_bytes: &[u8]) -> Result<Key, Error> {
+        let secret = file_bytes.try_into().ok().or_else(|| decode(text_of(file_bytes)?.trim()));
+        secret.map(Key::from_secret).ok_or_else(|| {
+            Error::Invalid(format!(
+                "a key file holds 64 hex digits, 32 bytes in base64, or exactly 32 raw bytes; this \
+                 one has {} bytes and is none of these. Make a key with `openssl rand -hex 32`",
+                file_bytes.len()
+            ))
+        })
+    }
+
+    fn from_secret(secret: [u8; KEY_BYTES]) -> Key {
+        let derived = derive(&secret, &[], &[b"coracle backup key id"]);
+        Key { secret, id: std::array::from_fn(|at| derived[at]) }
+    }
+
+    /// Returns the id: 16 hex digits that reveal nothing about the key.
+    pub fn id(&self) -> String {
+        format_id(self.id)
+    }
+
+    pub(crate) fn raw_id(&self) -> KeyId {
+        self.id
+    }
+
+    /// Derives the key of one object. The name is an input too, so that two objects never share a
+    /// key and its nonces, even if their salts are equal.
+    pub(crate) fn cipher(&self, salt: &[u8], name: &[u8]) -> LessSafeKey {
+        let derived = derive(&self.secret, salt, &[b"coracle backup object ", name]);
+        LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &derived).expect("the key has 256 bits"))
+    }
+}
+
+impl fmt::Debug for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Key({})", self.id())
+    }
+}
+
+/// The keys of a node or command: the first encrypts, and all decrypt. The default has none, and
+/// writes and reads only unencrypted objects. Cloning is cheap.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Keys(Arc<[Key]>);
+
+impl Keys {
+    /// Creates a list whose first key encrypts.
+    pub fn new(keys: Vec<Key>) -> Keys {
+        Keys(keys.into())
+    }
+
+    /// Returns the id of the key that encrypts.
+    pub fn first_id(&self) -> Option<String> {
+        self.first().map(Key::id)
+    }
+
+    /// Returns whether there is no key.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn first(&self) -> Option<&Key> {
+        self.0.first()
+    }
+
+    pub(crate) fn find(&self, id: KeyId) -> Option<&Key> {
+        self.0.iter().find(|key| key.id == id)
+    }
+}
+
+/// Formats an id as hex digits, in the order of its bytes.
+pub(crate) fn format_id(id: KeyId) -> String {
+    format!("{:016x}", u64::from_be_bytes(id))
+}
+
+/// Computes 32 bytes of HKDF-SHA256.
+fn derive(secret: &[u8], salt: &[u8], info: &[&[u8]]) -> [u8; KEY_BYTES] {
+    let mut derived = [0; KEY_BYTES];
+    Salt::new(HKDF_SHA256, salt)
+        .extract(secret)
+        .expand(info, HKDF_SHA256)
+        .and_then(|output| output.fill(&mut derived))
+        .expect("HKDF-SHA256 can produce 32 bytes");
+    derived
+}
+
+/// Decodes UTF-8, or the UTF-16 that Windows PowerShell's `>` writes.
+fn text_of(bytes: &[u8]) -> Option<String> {
+    if let Some(utf16) = bytes.strip_prefix(b"\xff\xfe") {
+        let (units, odd) = utf16.as_chunks::<2>();
+        let units: Vec<u16> = units.iter().copied().map(u16::from_le_bytes).collect();
+        return String::from_utf16(&units).ok().filter(|_| odd.is_empty());
+    }
+    String::from_utf8(bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes).to_vec()).ok()
+}
+
+/// Decodes hex, or base64 in either alphabet and with optional padding.
+fn decode(text: &str) -> Option<[u8; KEY_BYTES]> {
+    let bytes = if text.len() == 2 * KEY_BYTES {
+        let digit = |byte: u8| char::from(byte).to_digit(16).map(|digit| digit as u8);
+        let (pairs, _) = text.as_bytes().as_chunks::<2>();
+        let bytes = pairs.iter().map(|&[high, low]| Some((digit(high)? << 4) | digit(low)?));
+        bytes.collect::<Option<Vec<u8>>>()?
+    } else {
+        let text = text.strip_suffix('=').unwrap_or(text);
+        STANDARD_NO_PAD.decode(text).or_else(|_| URL_SAFE_NO_PAD.decode(text)).ok()?
+    };
+    bytes.try_into().ok()
+}
+
+#[cfg(test)]
+mod tests;

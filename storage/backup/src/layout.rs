@@ -1,0 +1,165 @@
+//! Builds and parses the names of objects, which are relative to the backup's URL.
+//!
+//! A *series* is the folder of one backup of one cluster. A `tag` is random for each uploading
+//! process, so that two processes never write different bytes under one name.
+
+/// The manifest's name within a base's folder.
+pub const MANIFEST: &str = "manifest.crb";
+
+/// Digits of a version in a name. Padding makes names sort by version.
+const VERSION_DIGITS: usize = 20;
+
+/// Returns the folder of a backup that a cluster created at `created_ms`.
+pub fn series(created_ms: u64, cluster_id: &str) -> String {
+    let (year, month, day) = date(created_ms);
+    let seconds = created_ms / 1000 % 86_400;
+    let (hour, minute, second) = (seconds / 3600, seconds / 60 % 60, seconds % 60);
+    format!("{year:04}{month:02}{day:02}T{hour:02}{minute:02}{second:02}Z-{cluster_id}")
+}
+
+/// Returns the folder that holds the folders of a series' bases.
+pub fn bases(series: &str) -> String {
+    format!("{series}/base")
+}
+
+/// Returns the folder of the base at `version`.
+pub fn base(series: &str, version: u64) -> String {
+    format!("{}/{version:0VERSION_DIGITS$}", bases(series))
+}
+
+/// Returns the name of the manifest in a base's folder.
+pub fn manifest(folder: &str) -> String {
+    format!("{folder}/{MANIFEST}")
+}
+
+/// Returns the name of a shard's `n`th data file in a base's folder.
+pub fn data_file(folder: &str, shard: u64, tag: u64, n: u32) -> String {
+    format!("{folder}/{shard}-{tag:016x}-{n:06}.crb")
+}
+
+/// Returns the name of a shard's file list in a base's folder.
+pub fn file_list(folder: &str, shard: u64, tag: u64) -> String {
+    format!("{folder}/{shard}-{tag:016x}-list.crb")
+}
+
+/// Returns the folder that holds a series' records of verification.
+pub fn verifications(series: &str) -> String {
+    format!("{series}/verified")
+}
+
+/// Returns the name of the object that says that the base at `version` was verified at `ms`.
+pub fn verified(series: &str, ms: u64, version: u64) -> String {
+    format!("{}/{ms}-{version:0VERSION_DIGITS$}", verifications(series))
+}
+
+/// Returns the folder that holds a series' probes.
+pub fn probes(series: &str) -> String {
+    format!("{series}/probe")
+}
+
+/// Returns the name of the object with which a node checks that it can write.
+pub fn probe(series: &str, tag: u64, node: u64) -> String {
+    format!("{}/{tag:016x}-{node}", probes(series))
+}
+
+/// Returns the cluster id in the name of a series, or `None` for any other folder.
+pub fn parse_series(series: &str) -> Option<&str> {
+    let (begun, cluster_id) = series.split_once('-')?;
+    let (day, time) = begun.strip_suffix('Z')?.split_once('T')?;
+    let is_time = parse_digits(day, 8).and(parse_digits(time, 6)).is_some();
+    (is_time && !cluster_id.is_empty()).then_some(cluster_id)
+}
+
+/// Returns the version that a base's folder, or its last part, names.
+pub fn parse_version(folder: &str) -> Option<u64> {
+    parse_digits(folder.rsplit('/').next()?, VERSION_DIGITS)
+}
+
+/// Returns the time and version in the last part of a name from [`verified`].
+pub fn parse_verified(name: &str) -> Option<(u64, u64)> {
+    let (ms, version) = name.rsplit('/').next()?.split_once('-')?;
+    Some((parse_digits(ms, ms.len())?, parse_digits(version, VERSION_DIGITS)?))
+}
+
+/// Returns whether `name` is a direct child of `folder`, and has no character that a file system or
+/// URL could interpret.
+pub fn is_inside(folder: &str, name: &str) -> bool {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    let child = name.strip_prefix(folder).and_then(|rest| rest.strip_prefix('/'));
+    child.is_some_and(|child| {
+        !child.is_empty() && !child.starts_with('.') && child.bytes().all(is_plain)
+    })
+}
+
+/// Returns the year, month and day in UTC of a time in milliseconds since 1970.
+pub fn date(ms: u64) -> (u64, u64, u64) {
+    // Howard Hinnant's `civil_from_days`: eras have 400 years, and years begin on March 1.
+    let days = ms / 86_400_000 + 719_468;
+    let (era, day_of_era) = (days / 146_097, days % 146_097);
+    let year = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
+    let day_of_year = day_of_era - (365 * year + year / 4 - year / 100);
+    let from_march = (5 * day_of_year + 2) / 153;
+    let day = day_of_year - (153 * from_march + 2) / 5 + 1;
+    let month = (from_march + 2) % 12 + 1;
+    (era * 400 + year + u64::from(month <= 2), month, day)
+}
+
+fn parse_digits(text: &str, digits: usize) -> Option<u64> {
+    let fits = text.len() == digits && text.bytes().all(|byte| byte.is_ascii_digit());
+    text.parse().ok().filter(|_| fits)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_pinned() {
+        let series = series(1_798_248_600_999, "c-1");
+        assert_eq!(series, "20261226T013000Z-c-1");
+        assert_eq!(base("s", 42), "s/base/00000000000000000042");
+        assert_eq!(manifest("f"), "f/manifest.crb");
+        assert_eq!(data_file("f", 7, 0xab, 3), "f/7-00000000000000ab-000003.crb");
+        assert_eq!(file_list("f", 7, 0xab), "f/7-00000000000000ab-list.crb");
+        assert_eq!(verified("s", 9, 42), "s/verified/9-00000000000000000042");
+        assert_eq!(probe("s", 0xab, 2), "s/probe/00000000000000ab-2");
+    }
+
+    #[test]
+    fn only_our_names_parse() {
+        assert_eq!(parse_series(&series(0, "c-1")), Some("c-1"));
+        for other in ["", "lost+found", "20261226T013000Z-", "2026T013000Z-c", "20261226-c"] {
+            assert_eq!(parse_series(other), None, "{other}");
+        }
+        assert_eq!(parse_version(&base("s", u64::MAX)), Some(u64::MAX));
+        for other in ["", "42", "+0000000000000000042", "99999999999999999999"] {
+            assert_eq!(parse_version(other), None, "{other}");
+        }
+        assert_eq!(parse_verified(&verified("a-b", 9, 42)), Some((9, 42)));
+        assert_eq!(parse_verified("9-42"), None);
+    }
+
+    #[test]
+    fn names_cannot_leave_their_folder() {
+        assert!(is_inside("a/b", &data_file("a/b", 1, 2, 3)));
+        for name in ["a/b", "a/b/", "a/bc/d", "a/b/..", "a/b/../c", "a/b/c/d", "/a/b/c", "a/b/%2e"]
+        {
+            assert!(!is_inside("a/b", name), "{name}");
+        }
+    }
+
+    #[test]
+    fn dates_follow_the_calendar() {
+        let mut days = 0;
+        for year in 1970..2401_u64 {
+            let is_leap =
+                year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
+            let lengths = [31, 28 + u64::from(is_leap), 31, 30, 31, 30, 31, 31, 30, 31, 30, 31];
+            for (month, length) in (1..).zip(lengths) {
+                assert_eq!(date(days * 86_400_000), (year, month, 1));
+                days += length;
+                assert_eq!(date(days * 86_400_000 - 1), (year, month, length));
+            }
+        }
+    }
+}
