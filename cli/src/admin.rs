@@ -9,6 +9,7 @@ pub mod health;
 pub mod quorum;
 pub mod progress;
 mod wait;
+pub mod job;
 pub mod operation;
 pub mod plan;
 pub mod rebalance;

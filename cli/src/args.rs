@@ -12,12 +12,17 @@ mod data;
 mod files;
 mod cluster;
 mod access;
+mod time;
+mod source;
+mod backup;
+mod restore;
 pub mod tips;
 
 pub use crate::options::{ColorMode, Format, Global, parse_duration};
 pub use access::{
     Access, Amounts, Audited, Cert, Erase, Explain, GrantScope, Issuer, IssuerArgs, Limit, Token,
 };
+pub use backup::{Backup, CreateBackup, ExportBackup, PruneBackup, RemoveBackup};
 pub use cluster::{
     Apply, BalancerArgs, Node, Operation, OperationArg, Rebalance, Replica, Shard, SplitBy, Switch,
     parse_operation,
@@ -27,6 +32,8 @@ pub use data::{
     parse_increment,
 };
 pub use files::{Column, Export, Import, RecordFormat, Table};
+pub use restore::RestoreArgs;
+pub use source::{LocationArgs, SourceArgs};
 pub use values::{Encoding, parse_entity, parse_node, parse_shard};
 
 /// The command line.
@@ -139,7 +146,8 @@ pub enum Command {
     /// Bootstrap a cluster from running nodes
     #[command(after_help = "Examples:\n  \
         coracle init --nodes 3\n  \
-        coracle init --endpoints n1:7400 --nodes 5 --shards 64")]
+        coracle init --endpoints n1:7400 --nodes 5 --shards 64\n  \
+        coracle init --nodes 3 --closed --continues ID       before coracle restore")]
     Init(Init),
     /// Show cluster health and fault tolerance
     #[command(alias = "health")]
@@ -163,9 +171,14 @@ pub enum Command {
     /// List, watch and cancel background operations
     #[command(subcommand)]
     Operation(Operation),
-    /// Create, change and delete keyspaces
+    /// Create, change, close and delete keyspaces
     #[command(subcommand)]
     Keyspace(Keyspace),
+    /// Create, verify, export and delete backups
+    #[command(subcommand)]
+    Backup(Backup),
+    /// Restore keyspaces from a backup
+    Restore(RestoreArgs),
     /// Create, rotate and revoke certificates
     #[command(subcommand)]
     Cert(Cert),
@@ -292,6 +305,12 @@ pub struct Init {
     /// Voters per shard (default 3, or fewer in a smaller cluster)
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
     pub replicas: u32,
+    /// Start with the default keyspace closed, so that nothing is served before a restore
+    #[arg(long)]
+    pub closed: bool,
+    /// Let running clients of this lost cluster switch to the new one; see coracle backup show
+    #[arg(long, value_name = "ID", requires = "closed")]
+    pub continues: Option<String>,
 }
 
 /// See [`Command::Keyspace`].
@@ -331,11 +350,31 @@ pub enum Keyspace {
         #[arg(long)]
         dry_run: bool,
     },
+    /// Refuse all reads and writes of a keyspace until it is opened
+    #[command(after_help = "Example:\n  coracle keyspace close orders\n\nIts keys are kept. \
+        Requests fail with KEYSPACE_CLOSED (exit code 8).")]
+    Close {
+        /// Keyspace name
+        name: String,
+    },
+    /// Serve a closed keyspace again
+    #[command(after_help = "Example:\n  coracle keyspace open orders\n\nA restore opens its \
+        keyspaces when it is done. Opening one earlier cancels the restore.")]
+    Open {
+        /// Keyspace name
+        name: String,
+        /// Do not ask before cancelling a restore
+        #[arg(long)]
+        yes: bool,
+    },
     /// Delete a keyspace with all its keys
-    #[command(after_help = "Examples:\n  \
+    #[command(
+        visible_alias = "rm",
+        after_help = "Examples:\n  \
          coracle keyspace delete orders\n  \
-         coracle keyspace delete orders --yes       for scripts\n\nThe keys cannot be \
-         recovered. The name can be reused immediately, even with another entity rule.")]
+         coracle keyspace delete orders --yes       for scripts\n\nOnly a backup can bring the \
+         keys back. The name can be reused immediately, even with another\nentity rule."
+    )]
     Delete {
         /// Keyspace name
         name: String,
@@ -431,6 +470,9 @@ pub struct Demo {
     /// Keep the data in this directory
     #[arg(long, value_name = "DIR", conflicts_with = "in_memory")]
     pub data_dir: Option<PathBuf>,
+    /// Allow backups into this directory (default ~/.local/share/coracle/demo-backups)
+    #[arg(long, value_name = "DIR", conflicts_with = "script")]
+    pub backup_dir: Option<PathBuf>,
     /// Store data only in memory
     #[arg(long)]
     pub in_memory: bool,
@@ -473,6 +515,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "keyspace",
         ],
     ),
+    ("Backup", &["backup", "restore"]),
     ("Security", &["cert", "access", "limit", "usage", "erase"]),
     ("Utility", &["config", "context", "version", "completion", "man", "help"]),
 ];

@@ -4,6 +4,7 @@
 //! `process` and `cluster` start the nodes from this same binary. `load` writes, and `ledger`
 //! records which writes were acknowledged. `screen` draws the terminal; `tour` is the script.
 
+mod backups;
 pub mod ports;
 pub mod process;
 pub mod cluster;
@@ -19,6 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_backup::BucketUrl;
 use coracle_client::NodeId;
 use tokio::net::TcpStream;
 use tokio::signal::unix::{SignalKind, signal};
@@ -55,13 +57,14 @@ const ALIVE_TIMEOUT: Duration = Duration::from_millis(200);
 pub async fn run(demo: Demo, output: &Output) -> Result<(), Failure> {
     let program = std::env::current_exe()
         .map_err(|error| Failure::failed(format!("cannot locate this executable: {error}")))?;
+    let backups = backup_folder(&demo, output)?;
     let spec = ClusterSpec {
         program,
         nodes: demo.nodes.into(),
         zones: demo.zones.clone(),
         data_dir: demo.data_dir.clone(),
         in_memory: demo.in_memory,
-        settings: Vec::new(),
+        settings: backups.iter().map(backups::setting).collect(),
         ports: None,
     };
     // Install the handler before starting any node, so that a signal always shuts down cleanly.
@@ -71,7 +74,7 @@ pub async fn run(demo: Demo, output: &Output) -> Result<(), Failure> {
     let mut cluster = LocalCluster::prepare(&spec)?;
     let mut context = None;
     let result = tokio::select! {
-        result = run_cluster(&demo, &mut cluster, &mut context, &screen, output) => result,
+        result = run_cluster(&demo, backups, &mut cluster, &mut context, &screen, output) => result,
         _ = tokio::signal::ctrl_c() => Err(Failure::new(Exit::Interrupted, "interrupted")),
         _ = terminate.recv() => Err(Failure::new(Exit::Interrupted, "interrupted")),
     };
@@ -91,8 +94,23 @@ pub async fn run(demo: Demo, output: &Output) -> Result<(), Failure> {
     result
 }
 
+/// Prepares the folder for backups. A script makes none, and the demo works without the default.
+fn backup_folder(demo: &Demo, output: &Output) -> Result<Option<BucketUrl>, Failure> {
+    if demo.script.is_some() {
+        return Ok(None);
+    }
+    match backups::prepare(demo.backup_dir.as_deref()) {
+        Err(failure) if demo.backup_dir.is_none() => {
+            output.note(&format!("backups need --backup-dir: {}", failure.what));
+            Ok(None)
+        }
+        prepared => prepared.map(Some),
+    }
+}
+
 async fn run_cluster(
     demo: &Demo,
+    backups: Option<BucketUrl>,
     cluster: &mut LocalCluster,
     context: &mut Option<ContextGuard>,
     screen: &Screen<'_>,
@@ -107,6 +125,7 @@ async fn run_cluster(
     let took = cluster.start(on_ready).await?;
     screen.line(&format!("  every shard has a leader                {:.1} s", took.as_secs_f64()));
     *context = write_context(cluster, screen).await;
+    backups.iter().flat_map(backups::instructions).for_each(|line| screen.line(&line));
     match demo.script {
         Some(Script::Tour) => {
             // The tour needs at least this rate to finish in time.

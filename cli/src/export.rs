@@ -51,13 +51,35 @@ struct Summary {
 }
 
 /// The output of an export.
-enum Sink<'a> {
+pub(crate) enum Sink<'a> {
     File(BufWriter<File>, Destination),
     Stdout(&'a Output),
 }
 
-impl Sink<'_> {
-    fn write(&mut self, text: &str) -> Result<(), Failure> {
+impl<'a> Sink<'a> {
+    /// Opens a file, or standard output for `-`, for an export that cannot be resumed. Dropping the
+    /// sink before [`Sink::finish`] leaves an existing file unchanged.
+    pub(crate) fn create(file: &Path, output: &'a Output) -> Result<Sink<'a>, Failure> {
+        if file == Path::new("-") {
+            return Ok(Sink::Stdout(output));
+        }
+        let mut dest = Destination::new(file);
+        let file = open(&dest.write_path, 0)?;
+        dest.remove_on_drop = true;
+        Ok(Sink::File(file, dest))
+    }
+
+    /// Syncs the output, and moves a completed file into place.
+    pub(crate) fn finish(&mut self) -> Result<(), Failure> {
+        self.sync()?;
+        match self {
+            Sink::File(_, dest) => dest.finish(),
+            Sink::Stdout(_) => Ok(()),
+        }
+    }
+
+    /// Appends text.
+    pub(crate) fn write(&mut self, text: &str) -> Result<(), Failure> {
         match self {
             Sink::File(file, dest) => file
                 .write_all(text.as_bytes())
@@ -85,7 +107,7 @@ impl Sink<'_> {
 
 /// The output file of an export.
 #[derive(Debug)]
-struct Destination {
+pub(crate) struct Destination {
     /// The final path.
     final_path: PathBuf,
     /// The path being written: a temporary file next to the final path, or the path itself for a
@@ -152,22 +174,32 @@ fn compression_note(file: &Path) -> Option<String> {
     Some(format!("writing plain text to {file}; to compress: coracle export - | {program} >{file}"))
 }
 
-/// Runs `coracle export`.
-pub async fn run(export: Export, global: &Global, output: &Output) -> Result<(), Failure> {
-    let format = export.format.unwrap_or_else(|| format_of(&export.file));
+/// Returns the requested format, or else that of the file's name. Warns of a misleading name.
+pub(crate) fn choose_format(
+    file: &Path,
+    requested: Option<RecordFormat>,
+    output: &Output,
+) -> Result<RecordFormat, Failure> {
+    let format = requested.unwrap_or_else(|| format_of(file));
     if matches!(format, RecordFormat::Packages | RecordFormat::Csv) {
         let text = "csv and packages can only be imported; export as ndjson or tsv";
         return Err(Failure::usage(text));
     }
-    if export.format.is_none()
-        && let Some(extension) = spreadsheet_extension(&export.file)
+    if requested.is_none()
+        && let Some(extension) = spreadsheet_extension(file)
     {
         output
             .note(&format!("writing ndjson to a .{extension} file; use --format tsv for a table"));
     }
-    if let Some(note) = compression_note(&export.file) {
+    if let Some(note) = compression_note(file) {
         output.note(&note);
     }
+    Ok(format)
+}
+
+/// Runs `coracle export`.
+pub async fn run(export: Export, global: &Global, output: &Output) -> Result<(), Failure> {
+    let format = choose_format(&export.file, export.format, output)?;
     let is_stdout = export.file == Path::new("-");
     if is_stdout && export.resume.is_some() {
         return Err(Failure::usage(
@@ -338,10 +370,7 @@ impl ExportRun<'_> {
 
     /// Moves the completed file into place, then marks the state as done.
     fn finish(&mut self) -> Result<(), Failure> {
-        self.sink.sync()?;
-        if let Sink::File(_, dest) = &self.sink {
-            dest.finish()?;
-        }
+        self.sink.finish()?;
         self.current.done = true;
         match &self.state_file {
             Some(path) => state::save(path, &self.current),

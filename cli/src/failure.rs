@@ -116,7 +116,9 @@ pub fn exit_of(error: &Error) -> Exit {
             Exit::Unreachable
         }
         ErrorKind::NotAllowed | ErrorKind::Unauthenticated => Exit::Denied,
-        ErrorKind::Conflict | ErrorKind::VersionGone => Exit::Precondition,
+        ErrorKind::Conflict | ErrorKind::VersionGone | ErrorKind::KeyspaceClosed => {
+            Exit::Precondition
+        }
         ErrorKind::Overloaded
         | ErrorKind::DiskFull
         | ErrorKind::RateLimited
@@ -137,6 +139,13 @@ fn hint_for(error: &Error) -> Option<&'static str> {
         // The client sets no reason when the keyspace is missing from its own shard map.
         (Some("UNKNOWN_KEYSPACE") | None, ErrorKind::NotFound) => {
             "see coracle keyspace ls, or create it with coracle keyspace create NAME"
+        }
+        (_, ErrorKind::KeyspaceClosed) => {
+            "coracle operation ls shows whether a restore fills it; if not: coracle keyspace open \
+             NAME"
+        }
+        (_, ErrorKind::BucketUnusable) => {
+            "all nodes must reach and allow the URL: coracle config explain backup.allow"
         }
         (Some("UNKNOWN_SHARD"), _) => "coracle shard ls",
         (Some("UNKNOWN_NODE"), _) => "coracle node ls",

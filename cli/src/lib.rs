@@ -21,4 +21,6 @@ pub mod export;
 pub mod delete_range;
 pub mod admin;
 pub mod access;
+pub mod backup;
+pub mod restore;
 pub mod demo;

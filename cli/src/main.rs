@@ -8,7 +8,9 @@ use clap::FromArgMatches;
 use coracle_cli::args::{Cert, Cli, Command, Global, Node, Operation, command, tips};
 use coracle_cli::failure::{Exit, Failure};
 use coracle_cli::output::Output;
-use coracle_cli::{access, admin, cert, data, delete_range, demo, export, import, server, watch};
+use coracle_cli::{
+    access, admin, backup, cert, data, delete_range, demo, export, import, restore, server, watch,
+};
 
 /// Maximum wait for remaining tasks at exit. Terminal reads never finish, and the command has
 /// already awaited everything important.
@@ -107,6 +109,7 @@ async fn dispatch(cli: Cli, output: &Output) -> Result<(), Failure> {
         Command::Keyspace(keyspace) => {
             interruptible(admin::keyspace::run(keyspace, &global, output)).await
         }
+        Command::Backup(command) => interruptible(backup::run(command, &global, output)).await,
         Command::Cert(Cert::Local(command)) => cert::run(command, output),
         Command::Cert(Cert::Revoke { file }) => {
             interruptible(access::revoke::run(&file, &global, output)).await
@@ -120,7 +123,8 @@ async fn dispatch(cli: Cli, output: &Output) -> Result<(), Failure> {
         Command::Version => admin::pages::version(output),
         Command::Completion { shell } => admin::pages::completion(shell, output),
         Command::Man { dir } => admin::pages::man(dir.as_deref(), output),
-        // These two commands handle signals themselves.
+        // These commands handle signals themselves.
+        Command::Restore(args) => restore::run(args, &global, output).await,
         Command::Server(server) => server::run(server, output).await,
         Command::Demo(demo) => demo::run(demo, output).await,
     }

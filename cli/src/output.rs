@@ -17,7 +17,9 @@ use serde::Serialize;
 use crate::failure::Failure;
 use crate::options::{ColorMode, Format, Global};
 
-pub use human::{DAY_MS, bytes, count, count_of, date, duration, latency, plural};
+pub use human::{
+    DAY_MS, bytes, count, count_of, date, duration, exact_duration, latency, plural, timestamp,
+};
 pub use progress::Progress;
 pub use table::{Column, render};
 

@@ -1,5 +1,5 @@
-//! Prompts for confirmation on the terminal. Before all keys of a keyspace are deleted, the user
-//! must type its name or pass `--yes`.
+//! Prompts for confirmation on the terminal. Before data is deleted, the user must type the name of
+//! its keyspace or backup, or pass `--yes`.
 
 use std::io::{self, BufRead, IsTerminal};
 
@@ -14,13 +14,25 @@ pub(crate) async fn confirm_keyspace(
     next: &str,
     output: &Output,
 ) -> Result<(), Failure> {
+    let mismatch = "nothing was deleted: that is not the keyspace's name";
+    confirm_name(keyspace, what, next, mismatch, output).await
+}
+
+/// Like [`confirm_keyspace`] for any name. `mismatch` is the error for another answer.
+pub(crate) async fn confirm_name(
+    name: &str,
+    what: &str,
+    next: &str,
+    mismatch: &str,
+    output: &Output,
+) -> Result<(), Failure> {
     if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
         return Err(Failure::usage(what).next(next));
     }
     let answer = read_answer(&format!("{what}. Type its name to continue:"), output).await?;
-    match answer == keyspace {
+    match answer == name {
         true => Ok(()),
-        false => Err(Failure::usage("nothing was deleted: that is not the keyspace's name")),
+        false => Err(Failure::usage(mismatch)),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use coracle_client::admin::{ClusterOperation, Init};
+use coracle_client::admin::{ClusterOperation, ForRestore, Init, Initialized, Job};
 use coracle_client::{Client, Error, Outcome};
 use serde::Serialize;
 
@@ -15,7 +15,8 @@ use crate::quote::printable;
 use super::client;
 use super::cluster_state::{ClusterState, STATUS_TIMEOUT};
 use super::health::{Health, silent};
-use super::operation::{OperationView, view as operation_view};
+use super::job;
+use super::operation::{OperationView, job_view, view as operation_view};
 use super::progress::{now_ms, progress};
 use super::warnings::{self, Warning};
 
@@ -38,12 +39,13 @@ struct InitView {
 pub async fn init(init: args::Init, global: &Global, output: &Output) -> Result<(), Failure> {
     let target = resolve(global, &EnvVars::read())?;
     let client = target.client_lazy(global)?;
-    let args::Init { nodes, shards, replicas } = init;
+    let args::Init { nodes, shards, replicas, closed, continues } = init;
+    let (init, options) = (Init { shards, replicas, nodes }, ForRestore { closed, continues });
     let started = Instant::now();
     let deadline = started + global.timeout.unwrap_or(TIMEOUT_DEFAULT);
     let attempt = async {
         loop {
-            let result = client.admin().init(Init { shards, replicas, nodes }).await;
+            let result = client.admin().init_for_restore(init, options.clone()).await;
             match &result {
                 Err(error) if is_starting(error) && Instant::now() < deadline => {
                     tokio::time::sleep(CONNECT_BACKOFF).await;
@@ -83,6 +85,22 @@ pub async fn init(init: args::Init, global: &Global, output: &Output) -> Result<
         }
         Err(error) => return Err(Failure::change("initialize the cluster", &error)),
     };
+    print_initialized(result, closed, output)?;
+    if closed { check_closed(&client).await } else { Ok(()) }
+}
+
+/// Fails if the nodes ignored `--closed`, as those of a release without backups do.
+async fn check_closed(client: &Client) -> Result<(), Failure> {
+    // The cluster exists, so a failed read is no reason to fail the command.
+    let keyspaces = client.admin().keyspace_states().await.unwrap_or_default();
+    match keyspaces.iter().all(|keyspace| keyspace.is_closed()) {
+        true => Ok(()),
+        false => Err(Failure::failed("the cluster is initialized, but not closed")
+            .next("upgrade the nodes, then: coracle keyspace close default")),
+    }
+}
+
+fn print_initialized(result: Initialized, closed: bool, output: &Output) -> Result<(), Failure> {
     for warning in &result.warnings {
         output.note(&format!("warning: {}", printable(warning)));
     }
@@ -96,7 +114,11 @@ pub async fn init(init: args::Init, global: &Global, output: &Output) -> Result<
         let InitView { cluster_id, shards, replicas, .. } = &view;
         let shards = count_of(u64::from(*shards), "shard");
         let replicas = count_of(u64::from(*replicas), "replica");
-        format!("cluster {cluster_id}: {shards} × {replicas}. Next: coracle status")
+        let next = match closed {
+            true => ", closed. Next: coracle restore URL --all",
+            false => ". Next: coracle status",
+        };
+        format!("cluster {cluster_id}: {shards} × {replicas}{next}")
     })
 }
 
@@ -218,12 +240,16 @@ struct StatusView {
     /// Total over all shards.
     read_replicas: usize,
     keyspaces: usize,
+    closed_keyspaces: Vec<String>,
     state_bytes: u64,
     log_bytes: u64,
     /// Operations in progress. `None` if the controller could not be queried.
     operations: Option<Vec<OperationView>>,
     #[serde(skip)]
     moving: Vec<String>,
+    /// Progress of backups and restores.
+    #[serde(skip)]
+    copying: Vec<String>,
     /// Replacement notices for unreachable nodes.
     #[serde(skip)]
     outlook: Vec<String>,
@@ -242,8 +268,11 @@ pub async fn status(global: &Global, output: &Output) -> Result<(), Failure> {
     let (cluster, reported) = ClusterState::fetch_with_warnings(&client).await?;
     let health = Health::of(&cluster);
     // This fails without the meta group. The rest of the status is still worth printing.
-    let list = tokio::time::timeout(STATUS_TIMEOUT, client.admin().operations()).await;
-    let list = list.ok().and_then(Result::ok);
+    let admin = client.admin();
+    let list = tokio::time::timeout(STATUS_TIMEOUT, admin.operations_and_jobs());
+    let (list, closed_keyspaces) = tokio::join!(list, closed_keyspaces(&client));
+    let (list, jobs) = list.ok().and_then(Result::ok).unzip();
+    let jobs: Vec<Job> = jobs.into_iter().flatten().filter(|job| !job.has_ended()).collect();
     let balancing = list.as_ref().map(|list| list.balancing.clone());
     let notices = balancing.as_ref().filter(|_| health.is_available());
     let notices =
@@ -271,8 +300,12 @@ pub async fn status(global: &Global, output: &Output) -> Result<(), Failure> {
         state_bytes: groups.map(|group| group.state_bytes).sum(),
         log_bytes: nodes.values().map(|status| status.log_bytes).sum(),
         moving: active.iter().flatten().map(|active| operation_line(active, now)).collect(),
-        operations: active
-            .map(|active| active.iter().map(|active| operation_view(active, now)).collect()),
+        copying: jobs.iter().map(|job| job_line(job, now)).collect(),
+        closed_keyspaces,
+        operations: active.map(|active| {
+            let operations = active.iter().map(|active| operation_view(active, now));
+            operations.chain(jobs.iter().map(|job| job_view(job, now))).collect()
+        }),
         outlook: notices,
         is_manual: balancing.is_some_and(|balancing| !balancing.automatic),
         warnings: warnings::merge(reported),
@@ -290,6 +323,17 @@ pub async fn status(global: &Global, output: &Output) -> Result<(), Failure> {
         None => Ok(()),
         Some((what, next)) => Err(Failure::new(Exit::Unhealthy, what).next(next)),
     }
+}
+
+/// Returns the names of the closed keyspaces, or none if no node lists them in time.
+async fn closed_keyspaces(client: &Client) -> Vec<String> {
+    let listed = tokio::time::timeout(STATUS_TIMEOUT, client.admin().keyspace_states()).await;
+    let keyspaces = listed.ok().and_then(Result::ok).unwrap_or_default().into_iter();
+    keyspaces.filter(|keyspace| keyspace.is_closed()).map(|keyspace| keyspace.info.name).collect()
+}
+
+fn job_line(job: &Job, now: u64) -> String {
+    format!("operation {} ({}): {}", job.id, job.kind, job::progress(job, now))
 }
 
 fn operation_line(active: &ClusterOperation, now: u64) -> String {
@@ -328,6 +372,11 @@ fn status_text(view: &StatusView) -> String {
             .push(format!("moving     {}", plural(count, "replica joining", "replicas joining"))),
     }
     lines.extend(view.moving.iter().map(|text| format!("moving     {text}")));
+    lines.extend(view.copying.iter().map(|text| format!("copying    {text}")));
+    if !view.closed_keyspaces.is_empty() {
+        let closed = view.closed_keyspaces.join(", ");
+        lines.push(format!("closed     {closed}: until a restore ends, or coracle keyspace open"));
+    }
     if view.is_manual {
         lines.push("balancing  off; to enable: coracle rebalance auto on".to_owned());
     }
@@ -392,6 +441,8 @@ mod tests {
             shards: 16,
             read_replicas: 0,
             keyspaces: 1,
+            closed_keyspaces: Vec::new(),
+            copying: Vec::new(),
             state_bytes: 0,
             log_bytes: 0,
             operations: None,
@@ -407,5 +458,7 @@ mod tests {
         assert!(status_text(&view).contains("coracle rebalance auto on"));
         view.read_replicas = 1;
         assert!(status_text(&view).contains("16, 1 read replica\n"));
+        view.closed_keyspaces.push("users".to_owned());
+        assert!(!on.contains("closed") && status_text(&view).contains("closed     users"));
     }
 }

@@ -1,14 +1,14 @@
 //! Implements `coracle keyspace`.
 
-use coracle_client::admin::NewKeyspace;
+use coracle_client::admin::{Job, JobKind, KeyspaceState, NewKeyspace};
 use coracle_client::topology::KeyspaceInfo;
-use coracle_client::{EntityRule, Error};
+use coracle_client::{Admin, EntityRule, Error};
 use serde::Serialize;
 
 use crate::args::{Global, Keyspace};
 use crate::encoding::escape;
-use crate::failure::Failure;
-use crate::output::{Column, Output};
+use crate::failure::{Exit, Failure};
+use crate::output::{Column, Output, exact_duration};
 use crate::prompt;
 
 use super::client;
@@ -20,12 +20,16 @@ struct KeyspaceView {
     name: String,
     entity: String,
     history_ms: u64,
+    /// `open` or `closed`, for the commands that read it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    state: Option<&'static str>,
 }
 
 const COLUMNS: &[Column<KeyspaceView>] = &[
     Column::text("NAME", |keyspace| keyspace.name.clone()),
     Column::text("ENTITY", |keyspace| keyspace.entity.clone()),
-    Column::number("HISTORY", |keyspace| format_retention(keyspace.history_ms)),
+    Column::number("HISTORY", |keyspace| exact_duration(keyspace.history_ms)),
+    Column::text("STATE", |keyspace| keyspace.state.unwrap_or("-").to_owned()),
     Column::number("ID", |keyspace: &KeyspaceView| keyspace.id.to_string()).wide(),
 ];
 
@@ -39,42 +43,26 @@ pub async fn run(command: Keyspace, global: &Global, output: &Output) -> Result<
             let changed = admin.set_history(&name, history, dry_run).await;
             let view = view(changed.map_err(|error| Failure::change(what, &error))?);
             output.item("Keyspace", &view, || {
-                let history = format_retention(view.history_ms);
+                let history = exact_duration(view.history_ms);
                 let verb = if dry_run { "would keep" } else { "keeps" };
                 format!("keyspace {} {verb} a history of {history}", view.name)
             })
         }
         Keyspace::Delete { name, yes, dry_run } => {
-            let keyspaces = admin.keyspaces().await;
-            let keyspaces =
-                keyspaces.map_err(|error| Failure::call("list the keyspaces", &error))?;
-            let Some(keyspace) = keyspaces.into_iter().find(|info| info.name == name) else {
-                let failure = Failure::failed(format!("keyspace {name:?} does not exist"));
-                return Err(failure.next("coracle keyspace ls"));
-            };
-            if !yes && !dry_run {
-                let what = format!("this deletes keyspace {name} with all its keys");
-                prompt::confirm_keyspace(&name, &what, "pass --yes", output).await?;
+            delete(&admin, &name, yes, dry_run, output).await
+        }
+        Keyspace::Close { name } => set_closed(&admin, &name, true, output).await,
+        Keyspace::Open { name, yes } => {
+            if !yes {
+                confirm_opening(&admin, &name, output).await?;
             }
-            let what = format!("delete keyspace {name:?}");
-            let deleted = admin.delete_keyspace(&keyspace, dry_run).await;
-            deleted.map_err(|error| Failure::change(what, &error))?;
-            let view = view(keyspace);
-            output.item("Keyspace", &view, || match dry_run {
-                true => format!(
-                    "keyspace {name} can be deleted. To count its keys: coracle delete-range \
-                     -k {name} --dry-run"
-                ),
-                false => {
-                    format!("keyspace {name} deleted; its disk space is freed within minutes")
-                }
-            })
+            set_closed(&admin, &name, false, output).await
         }
         Keyspace::Ls => {
-            let keyspaces = admin.keyspaces().await;
+            let keyspaces = admin.keyspace_states().await;
             let keyspaces =
                 keyspaces.map_err(|error| Failure::call("list the keyspaces", &error))?;
-            let views: Vec<KeyspaceView> = keyspaces.into_iter().map(view).collect();
+            let views: Vec<KeyspaceView> = keyspaces.into_iter().map(state_view).collect();
             output.list("KeyspaceList", COLUMNS, &views)
         }
         Keyspace::Create { name, entity, history, dry_run } => {
@@ -102,6 +90,73 @@ pub async fn run(command: Keyspace, global: &Global, output: &Output) -> Result<
     }
 }
 
+async fn delete(
+    admin: &Admin,
+    name: &str,
+    yes: bool,
+    dry_run: bool,
+    output: &Output,
+) -> Result<(), Failure> {
+    let keyspaces = admin.keyspaces().await;
+    let keyspaces = keyspaces.map_err(|error| Failure::call("list the keyspaces", &error))?;
+    let Some(keyspace) = keyspaces.into_iter().find(|info| info.name == name) else {
+        let failure = Failure::failed(format!("keyspace {name:?} does not exist"));
+        return Err(failure.next("coracle keyspace ls"));
+    };
+    if !yes && !dry_run {
+        let what = format!("this deletes keyspace {name} with all its keys");
+        prompt::confirm_keyspace(name, &what, "pass --yes", output).await?;
+    }
+    let what = format!("delete keyspace {name:?}");
+    let deleted = admin.delete_keyspace(&keyspace, dry_run).await;
+    deleted.map_err(|error| Failure::change(what, &error))?;
+    output.item("Keyspace", &view(keyspace), || match dry_run {
+        true => format!(
+            "keyspace {name} can be deleted. To count its keys: coracle delete-range -k {name} \
+             --dry-run"
+        ),
+        false => format!("keyspace {name} deleted; its disk space is freed within minutes"),
+    })
+}
+
+async fn set_closed(
+    admin: &Admin,
+    name: &str,
+    closed: bool,
+    output: &Output,
+) -> Result<(), Failure> {
+    let what = format!("{} keyspace {name:?}", if closed { "close" } else { "open" });
+    let changed = admin.backups().set_closed(name, closed).await;
+    let view = state_view(changed.map_err(|error| match Failure::change(what, &error) {
+        failure if failure.exit == Exit::Unknown => {
+            failure.next("some nodes may not have the change yet: rerun the command")
+        }
+        failure => failure,
+    })?);
+    output.item("Keyspace", &view, || match closed {
+        true => format!("keyspace {name} is closed. To serve it: coracle keyspace open {name}"),
+        false => format!("keyspace {name} is open"),
+    })
+}
+
+/// Asks for confirmation if a restore into the keyspace is unfinished.
+async fn confirm_opening(admin: &Admin, name: &str, output: &Output) -> Result<(), Failure> {
+    let (_, jobs) = admin.operations_and_jobs().await.map_err(|error| {
+        Failure::call("check for a restore", &error).next("pass --yes to open it regardless")
+    })?;
+    let fills = |job: &&Job| {
+        job.kind == JobKind::Restore
+            && !job.has_ended()
+            && job.keyspaces.iter().any(|it| it == name)
+    };
+    let Some(restore) = jobs.iter().find(fills) else { return Ok(()) };
+    let id = restore.id;
+    let what = format!("this cancels restore {id} and serves keyspace {name} with keys missing");
+    let next = "let coracle restore finish, or pass --yes";
+    let mismatch = "nothing was changed: that is not the keyspace's name";
+    prompt::confirm_name(name, &what, next, mismatch, output).await
+}
+
 /// Builds the error for a failed create. The usual cause is an existing keyspace with a different
 /// entity rule.
 fn create_failure(what: String, error: &Error) -> Failure {
@@ -115,24 +170,28 @@ fn create_failure(what: String, error: &Error) -> Failure {
     }
 }
 
+fn state_view(keyspace: KeyspaceState) -> KeyspaceView {
+    let state = Some(if keyspace.is_closed() { "closed" } else { "open" });
+    KeyspaceView { state, ..view(keyspace.info) }
+}
+
 fn view(keyspace: KeyspaceInfo) -> KeyspaceView {
     KeyspaceView {
         id: keyspace.id,
         name: keyspace.name,
-        entity: match keyspace.entity_rule {
-            EntityRule::Whole => "whole".to_owned(),
-            EntityRule::Delimiter(byte) => format!("delimiter:{}", escape(&[byte])),
-            EntityRule::Prefix(bytes) => format!("prefix:{bytes}"),
-        },
+        entity: entity_text(keyspace.entity_rule),
+        state: None,
         history_ms: keyspace.history.as_millis() as u64,
     }
 }
 
-/// Formats a retention exactly, in a form that parses again: `90s`, `2h`.
-fn format_retention(ms: u64) -> String {
-    let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s"), (1, "ms")];
-    let exact_unit = units.into_iter().find(|(unit_ms, _)| ms > 0 && ms.is_multiple_of(*unit_ms));
-    exact_unit.map_or_else(|| "0s".to_owned(), |(unit_ms, unit)| format!("{}{unit}", ms / unit_ms))
+/// Formats an entity rule as `--entity` takes it.
+pub fn entity_text(rule: EntityRule) -> String {
+    match rule {
+        EntityRule::Whole => "whole".to_owned(),
+        EntityRule::Delimiter(byte) => format!("delimiter:{}", escape(&[byte])),
+        EntityRule::Prefix(bytes) => format!("prefix:{bytes}"),
+    }
 }
 
 #[cfg(test)]
@@ -144,7 +203,7 @@ mod tests {
     fn history_format_round_trips() {
         for text in ["0s", "1ms", "90s", "2m", "61m", "2h", "25h", "7d"] {
             let ms = parse_duration(text).expect("a duration").as_millis() as u64;
-            assert_eq!(format_retention(ms), text);
+            assert_eq!(exact_duration(ms), text);
         }
     }
 }

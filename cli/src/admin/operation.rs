@@ -1,26 +1,30 @@
 //! Implements `coracle operation`, and formats operations for all commands.
 
+use std::cmp::Reverse;
 use std::time::Duration;
 
 use coracle_client::Client;
 use coracle_client::admin::{
-    ClusterOperation, Control, OperationId, OperationKind, OperationMove, PlannedTransfer,
+    ClusterOperation, Control, Job, OperationId, OperationKind, OperationMove, PlannedTransfer,
 };
 use serde::{Deserialize, Serialize};
 
-use crate::args::{Global, Operation, OperationArg};
+use crate::args::{Format, Global, Operation, OperationArg};
 use crate::failure::{Exit, Failure};
 use crate::output::{Column, Output, bytes, duration, plural};
 
+use super::client;
+use super::job::{self, JobDetails};
 use super::progress::{estimate, now_ms};
-use super::{client, wait};
+use super::wait::{self, WaitMessages, WaitState};
 
 /// JSON form of an operation.
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct OperationView {
     id: u64,
-    /// One of rebalance, move, decommission, repair, balance, undo, split, merge.
+    /// One of rebalance, move, decommission, repair, balance, undo, split, merge; or for a job,
+    /// backup, restore, restore_in_place.
     kind: String,
     /// One of pending, running, paused, done, cancelled, failed.
     state: String,
@@ -42,6 +46,9 @@ pub struct OperationView {
     split: Option<SplitView>,
     /// Set for a merge.
     merge: Option<MergeView>,
+    /// Set for a job.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    job: Option<JobDetails>,
     moves: Vec<MoveView>,
     transfers: Vec<TransferView>,
 }
@@ -115,8 +122,9 @@ pub const COLUMNS: &[Column<OperationView>] = &[
         true if operation.ended_ms.is_none() => "cancelling".to_owned(),
         _ => operation.state.clone(),
     }),
-    Column::number("MOVES", |operation| {
-        format!("{}/{}", operation.moves_done, operation.moves_all)
+    Column::number("MOVES", |operation| match operation.job {
+        Some(_) => "-".to_owned(),
+        None => format!("{}/{}", operation.moves_done, operation.moves_all),
     }),
     Column::number("DATA", |operation| match operation.bytes_all {
         0 => "-".to_owned(),
@@ -130,7 +138,10 @@ pub const COLUMNS: &[Column<OperationView>] = &[
         let remaining = operation.estimate_ms.map(|ms| duration(Duration::from_millis(ms)));
         remaining.map_or_else(|| "-".to_owned(), |remaining| format!("about {remaining}"))
     }),
-    Column::text("MESSAGE", |operation| operation.message.clone()),
+    Column::text("MESSAGE", |operation| match &operation.job {
+        Some(job) => job.summary.clone(),
+        None => operation.message.clone(),
+    }),
 ];
 
 /// Runs an `operation` subcommand.
@@ -138,15 +149,39 @@ pub async fn run(command: Operation, global: &Global, output: &Output) -> Result
     let (_, client) = client(global).await?;
     match command {
         Operation::Ls { .. } => {
-            let list = client.admin().operations().await;
-            let list = list.map_err(|error| Failure::call("list the operations", &error))?;
+            let (operations, jobs) = list(&client).await?;
             let now = now_ms();
-            let views: Vec<_> = list.operations.iter().map(|it| view(it, now)).collect();
+            let mut views: Vec<_> = operations.iter().map(|it| view(it, now)).collect();
+            views.extend(jobs.iter().map(|it| job_view(it, now)));
+            views.sort_by_key(|view| (view.ended_ms.is_some(), Reverse(view.id)));
             output.list("OperationList", COLUMNS, &views)
         }
         Operation::Watch(selector) => watch(&client, selector, global, output).await,
-        Operation::Cancel(selector) => control(&client, selector, Control::Cancel, output).await,
+        Operation::Cancel(selector) => cancel(&client, selector, output).await,
     }
+}
+
+async fn list(client: &Client) -> Result<(Vec<ClusterOperation>, Vec<Job>), Failure> {
+    let list = client.admin().operations_and_jobs().await;
+    let (list, jobs) = list.map_err(|error| Failure::call("list the operations", &error))?;
+    Ok((list.operations, jobs))
+}
+
+/// Cancels an operation or a job. Without an id, it selects a job only if nothing else runs.
+async fn cancel(client: &Client, selector: OperationArg, output: &Output) -> Result<(), Failure> {
+    let (operations, jobs) = list(client).await?;
+    let id = match selector.operation {
+        None if jobs.iter().any(|job| !job.has_ended()) => Some(sole_id(&operations, &jobs)?),
+        id => id,
+    };
+    let Some(id) = id.filter(|id| jobs.iter().any(|job| job.id == *id)) else {
+        return control(client, selector, Control::Cancel, output).await;
+    };
+    let cancelled = client.admin().cancel_job(id).await;
+    let cancelled =
+        cancelled.map_err(|error| Failure::change(format!("cancel operation {id}"), &error))?;
+    let cancelled = wait::found(id, Ok(cancelled))?;
+    output.item("Operation", &job_view(&cancelled, now_ms()), || job::ended_text(&cancelled))
 }
 
 /// Notice printed after an undo or a cancelled balance operation. Both turn automatic balancing
@@ -211,29 +246,38 @@ async fn watch(
     global: &Global,
     output: &Output,
 ) -> Result<(), Failure> {
-    let id = match selector.operation {
-        Some(id) => id,
-        None => sole_operation(client).await?,
-    };
-    let ended = wait::operation(client, id, global, output, |operation| match output.format() {
-        crate::args::Format::Jsonl => {
-            output.json_line(&view(operation, now_ms())).and_then(|()| output.flush())
+    let (operations, jobs) = match selector.operation {
+        // Like the wait itself, this outlasts an election.
+        Some(id) => {
+            let poll = async || list(client).await.map(WaitState::Done);
+            wait::until(&WaitMessages::of_operation(id), global, output, poll).await?
         }
-        _ => Ok(()),
-    });
-    let ended = ended.await?;
-    match output.format() {
-        crate::args::Format::Jsonl => Ok(()),
-        _ => output.item("Operation", &view(&ended, now_ms()), || finished_text(&ended)),
-    }
+        None => list(client).await?,
+    };
+    let id = selector.operation.map_or_else(|| sole_id(&operations, &jobs), Ok)?;
+    let is_streamed = output.format() == Format::Jsonl;
+    let stream = |view: OperationView| match is_streamed {
+        true => output.json_line(&view).and_then(|()| output.flush()),
+        false => Ok(()),
+    };
+    let (view, text) = if jobs.iter().any(|job| job.id == id) {
+        let on_change = |job: &Job| stream(job_view(job, now_ms()));
+        let ended = job::wait(client, id, global, output, on_change).await?;
+        (job_view(&ended, now_ms()), job::ended_text(&ended))
+    } else {
+        let on_change = |operation: &ClusterOperation| stream(view(operation, now_ms()));
+        let ended = wait::operation(client, id, global, output, on_change).await?;
+        (view(&ended, now_ms()), finished_text(&ended))
+    };
+    if is_streamed { Ok(()) } else { output.item("Operation", &view, || text) }
 }
 
-async fn sole_operation(client: &Client) -> Result<OperationId, Failure> {
-    let list = client.admin().operations().await;
-    let list = list.map_err(|error| Failure::call("list the operations", &error))?.operations;
-    let mut active = list.iter().filter(|operation| !operation.has_ended());
+/// Returns the id of the only operation or job in progress.
+fn sole_id(operations: &[ClusterOperation], jobs: &[Job]) -> Result<OperationId, Failure> {
+    let operations = operations.iter().filter(|it| !it.has_ended()).map(|it| it.id);
+    let mut active = operations.chain(jobs.iter().filter(|it| !it.has_ended()).map(|it| it.id));
     match (active.next(), active.next()) {
-        (Some(one), None) => Ok(one.id),
+        (Some(one), None) => Ok(one),
         (None, _) => {
             Err(Failure::failed("no operation is in progress").next("coracle operation ls"))
         }
@@ -320,8 +364,26 @@ pub fn view(operation: &ClusterOperation, now_ms: u64) -> OperationView {
             step: merge.step.to_string(),
             attempts: merge.attempts,
         }),
+        job: None,
         moves: operation.moves.iter().map(move_view).collect(),
         transfers: operation.transfers.iter().map(TransferView::of).collect(),
+    }
+}
+
+/// Converts a job to the JSON form of an operation.
+pub fn job_view(job: &Job, now_ms: u64) -> OperationView {
+    OperationView {
+        id: job.id.0,
+        kind: job.kind.to_string(),
+        state: job.state.to_string(),
+        bytes_done: job.bytes_done,
+        bytes_all: job.bytes_all,
+        began_ms: job.began_ms,
+        ended_ms: job.ended_ms,
+        estimate_ms: job::estimate(job, now_ms).map(|remaining| remaining.as_millis() as u64),
+        message: job.message.clone(),
+        job: Some(JobDetails::of(job)),
+        ..OperationView::default()
     }
 }
 

@@ -3,8 +3,8 @@
 
 use std::time::{Duration, Instant};
 
-use coracle_client::Client;
 use coracle_client::admin::{ClusterOperation, OperationId, OperationState};
+use coracle_client::{Client, Error};
 
 use crate::args::Global;
 use crate::failure::{Exit, Failure};
@@ -33,6 +33,28 @@ pub(super) struct WaitMessages {
     pub(super) what: String,
     /// Hint on how to resume waiting and how to cancel the work.
     pub(super) hint: String,
+}
+
+impl WaitMessages {
+    /// Returns the messages for an operation or job.
+    pub(super) fn of_operation(id: OperationId) -> WaitMessages {
+        WaitMessages {
+            what: format!("operation {id}"),
+            hint: format!(
+                "follow it with coracle operation watch {id}, or stop it with coracle operation \
+                 cancel {id}"
+            ),
+        }
+    }
+}
+
+/// Returns the operation or job that a query found, or the error for one that found none.
+pub(super) fn found<T>(id: OperationId, queried: Result<Option<T>, Error>) -> Result<T, Failure> {
+    let queried = queried.map_err(|error| Failure::call(format!("query operation {id}"), &error));
+    queried?.ok_or_else(|| {
+        Failure::failed(format!("there is no operation {id}"))
+            .next("coracle operation ls lists recent operations")
+    })
 }
 
 /// Polls until the work is done. Retries while the cluster is unreachable.
@@ -92,23 +114,11 @@ pub(super) async fn operation(
     output: &Output,
     mut on_change: impl FnMut(&ClusterOperation) -> Result<(), Failure>,
 ) -> Result<ClusterOperation, Failure> {
-    let messages = WaitMessages {
-        what: format!("operation {id}"),
-        hint: format!(
-            "follow it with coracle operation watch {id}, or stop it with coracle operation \
-             cancel {id}"
-        ),
-    };
+    let messages = WaitMessages::of_operation(id);
     let admin = client.admin();
     let mut last: Option<ClusterOperation> = None;
     let ended = until(&messages, global, output, async || {
-        let current = admin.operation(id).await;
-        let current = current
-            .map_err(|error| Failure::call(format!("query operation {id}"), &error))?
-            .ok_or_else(|| {
-                Failure::failed(format!("there is no operation {id}"))
-                    .next("coracle operation ls lists recent operations")
-            })?;
+        let current = found(id, admin.operation(id).await)?;
         if last.as_ref() != Some(&current) {
             on_change(&current)?;
             last = Some(current.clone());

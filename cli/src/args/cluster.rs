@@ -409,7 +409,8 @@ pub enum Operation {
     #[command(after_help = "Examples:\n  coracle operation watch\n  coracle operation watch 7")]
     Watch(OperationArg),
     /// Cancel an operation: keep completed moves and roll back unfinished ones
-    #[command(after_help = "Example:\n  coracle operation cancel 7")]
+    #[command(after_help = "Example:\n  coracle operation cancel 7\n\nA cancelled backup keeps \
+        its schedule. The keyspaces of a cancelled restore stay closed.")]
     Cancel(OperationArg),
 }
 

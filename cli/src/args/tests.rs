@@ -107,3 +107,23 @@ fn a_server_takes_its_credentials_before_or_after_the_command() {
         assert_eq!(server.settings.credentials, Some(PathBuf::from("node.pem")), "{line}");
     }
 }
+
+#[test]
+fn incomplete_or_conflicting_backup_commands_are_rejected() {
+    for (right, wrong) in [
+        ("backup create a --to b", "backup create a"),
+        ("backup create a --to b --every 1d", "backup create a --to b --every 0s"),
+        ("backup create a --to b --keep 1d", "backup create a --to b --keep-monthly 1"),
+        ("backup show a --at 2026-12-24", "backup show a --at 2026-12-24 --base 1"),
+        ("backup verify a --all --key-file b --key-file c", "backup verify a --all --base 1"),
+        ("backup export a -k b c.tsv", "backup export -k b"),
+        ("backup prune a --keep 1d", "backup prune a"),
+        ("backup rm a --all", "backup rm a"),
+        ("backup rm a --base 1", "backup rm a --base 1 --all"),
+        ("init --closed --continues a", "init --continues a"),
+        ("keyspace rm a", "keyspace close"),
+    ] {
+        assert!(parse_line(right).is_ok(), "{right}");
+        assert!(parse_line(wrong).is_err(), "{wrong}");
+    }
+}

@@ -27,6 +27,9 @@ fn tip(kind: ErrorKind, usage: &str, unknown: &str) -> Option<String> {
              (docs/keys.md)"
                 .to_owned()
         }
+        (ErrorKind::InvalidSubcommand, "restore") if is("backup") => {
+            "restore is a command of its own: coracle restore URL --all".to_owned()
+        }
         (ErrorKind::UnknownArgument, _) if unknown.starts_with('-') => return None,
         (ErrorKind::UnknownArgument, _) if is("put") => {
             "quote arguments that contain spaces: coracle put hello 'big world'".to_owned()
@@ -59,6 +62,7 @@ mod tests {
             ("scan user/", "--prefix user/"),
             ("keyspace set orders --entity delimiter:/", "cannot be changed"),
             ("access grant read a.txt b.txt --to anyone", "quote a *"),
+            ("backup restore", "coracle restore URL"),
             ("keys", "coracle scan --keys-only"),
             ("ttl a", "coracle get KEY -o json"),
         ] {

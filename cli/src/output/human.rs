@@ -19,6 +19,12 @@ pub fn date(ms: u64) -> String {
     format!("{}-{month:02}-{day:02}", era * 400 + year + u64::from(month <= 2))
 }
 
+/// Formats milliseconds since 1970 as a second in UTC: `2027-01-31T14:03:10Z`.
+pub fn timestamp(ms: u64) -> String {
+    let seconds = ms % DAY_MS / 1_000;
+    format!("{}T{:02}:{:02}:{:02}Z", date(ms), seconds / 3_600, seconds / 60 % 60, seconds % 60)
+}
+
 /// Formats a size: `512 B`, `1.5 KiB`, `23 MiB`.
 pub fn bytes(bytes: u64) -> String {
     const UNITS: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
@@ -48,6 +54,13 @@ pub fn duration(span: Duration) -> String {
         3_600..86_400 => format!("{} h", span.as_secs() / 3_600),
         _ => format!("{} d", span.as_secs() / 86_400),
     }
+}
+
+/// Formats a duration exactly, in a form that parses again: `90s`, `2h`.
+pub fn exact_duration(ms: u64) -> String {
+    let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s"), (1, "ms")];
+    let exact_unit = units.into_iter().find(|(unit_ms, _)| ms > 0 && ms.is_multiple_of(*unit_ms));
+    exact_unit.map_or_else(|| "0s".to_owned(), |(unit_ms, unit)| format!("{}{unit}", ms / unit_ms))
 }
 
 /// Formats a latency in milliseconds: `0.4 ms`, `12 ms`, `1 203 ms`.
@@ -91,6 +104,7 @@ mod tests {
         assert_eq!(date(DAY_MS - 1), "1970-01-01");
         assert_eq!(date(951_782_400_000), "2000-02-29");
         assert_eq!(date(1_798_761_599_000), "2026-12-31");
+        assert_eq!(timestamp(1_798_761_599_999), "2026-12-31T23:59:59Z");
         assert_eq!(date(4_107_542_400_000), "2100-03-01");
     }
 

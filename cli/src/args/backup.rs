@@ -1,0 +1,175 @@
+//! Defines the arguments of the backup commands.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{ArgGroup, Args, Subcommand};
+
+use super::files::RecordFormat;
+use super::source::{LocationArgs, SourceArgs};
+use super::values::Encoding;
+use crate::options::parse_duration;
+
+/// See [`Command::Backup`](super::Command::Backup).
+#[derive(Debug, Subcommand)]
+pub enum Backup {
+    /// Back up all keyspaces at one version, once or on a schedule
+    #[command(after_help = "Examples:\n  \
+        coracle backup create main --to /mnt/backups\n  \
+        coracle backup create main --to s3://b/prod --every 1d --keep 30d --keep-monthly 12\n  \
+        coracle backup create main --to s3://bucket/prod --without cache --no-wait\n\nThe nodes \
+        write to URL/NAME, which their setting backup.allow must cover. All nodes must\nshare a \
+        folder. Each run makes a base: a full copy. Repeating the command makes another base\nand \
+        replaces all settings. Ctrl-C and --timeout end only the wait.")]
+    Create(CreateBackup),
+    /// Show the cluster's backups and their latest bases
+    #[command(after_help = "Examples:\n  \
+        coracle backup status\n  \
+        coracle backup status main -o json\n\nExits with code 4 if a backup's latest base failed, \
+        or if it is late: without a complete base\nfor 1.5 intervals and 10 minutes.")]
+    Status {
+        /// Only this backup
+        name: Option<String>,
+    },
+    /// End a backup's schedule and cancel its running base; the bucket keeps its bases
+    #[command(after_help = "Example:\n  coracle backup end main")]
+    End {
+        /// Backup name
+        name: String,
+    },
+    /// List the bases in a bucket; needs no cluster
+    #[command(after_help = "Example:\n  coracle backup ls s3://bucket/prod/main")]
+    Ls(LocationArgs),
+    /// Show what a base holds and how to restore it; needs no cluster
+    #[command(after_help = "Examples:\n  \
+        coracle backup show s3://bucket/prod/main\n  \
+        coracle backup show /mnt/backups/main --at 2026-12-24 --key-file backup.key\n\nA date \
+        alone means the end of that day in UTC.")]
+    Show(SourceArgs),
+    /// Read and check every record of a base; needs no cluster
+    #[command(after_help = "Examples:\n  \
+        coracle backup verify s3://bucket/prod/main\n  \
+        coracle backup verify /mnt/backups/main --all --key-file backup.key\n\nNames each missing \
+        or damaged object, and then exits with code 4. Records a success in the\nbucket, where the \
+        cluster finds it. Run it on another machine, with your copy of the key.")]
+    Verify {
+        /// The base.
+        #[command(flatten)]
+        source: SourceArgs,
+        /// Check all complete bases
+        #[arg(long, conflicts_with_all = ["at_ms", "base"])]
+        all: bool,
+    },
+    /// Export a keyspace of a base to a file for coracle import; needs no cluster
+    #[command(after_help = "Examples:\n  \
+        coracle backup export s3://bucket/prod/main -k users users.ndjson\n  \
+        coracle backup export /mnt/backups/main -k users --prefix user/42/ --at 2026-12-24\n\n\
+        Keys are sorted only within each shard. Erased and expired keys are left out. After a\n\
+        failure, a file is left unchanged, and a pipe ends with a line that import refuses.")]
+    Export(ExportBackup),
+    /// Delete old bases; needs no cluster
+    #[command(after_help = "Examples:\n  \
+        coracle backup prune s3://bucket/prod/main --keep 30d --keep-monthly 12 --dry-run\n  \
+        coracle backup prune /mnt/backups/main --keep 7d\n\nAlways keeps the two newest bases. For \
+        nodes that may not delete; others prune by themselves\nafter coracle backup \
+        create --keep.")]
+    Prune(PruneBackup),
+    /// Delete one base or all; needs no cluster
+    #[command(after_help = "Examples:\n  \
+        coracle backup rm /mnt/backups/main --base 117883645132800000\n  \
+        coracle backup rm s3://bucket/prod/main --all --yes       for scripts\n\nThe bases cannot \
+        be recovered. Before --all, end the schedule: coracle backup end NAME")]
+    Rm(RemoveBackup),
+}
+
+/// See [`Backup::Create`].
+#[derive(Debug, Args)]
+pub struct CreateBackup {
+    /// Backup name: a to z, 0 to 9, _ and -
+    pub name: String,
+    /// Bucket or folder: s3://bucket/prefix, gs://…, az://… or a path
+    #[arg(long, value_name = "URL")]
+    pub to: String,
+    /// Make a new base at this interval (default: only once)
+    #[arg(long, value_name = "TIME", value_parser = parse_positive)]
+    pub every: Option<Duration>,
+    /// Delete bases that are older than this (default: keep all)
+    #[arg(long, value_name = "TIME", value_parser = parse_positive)]
+    pub keep: Option<Duration>,
+    /// Also keep the first base of each of the last N months
+    #[arg(long, value_name = "N", requires = "keep")]
+    pub keep_monthly: Option<u32>,
+    /// Leave out this keyspace; can be repeated
+    #[arg(long, value_name = "KEYSPACE", value_delimiter = ',')]
+    pub without: Vec<String>,
+    /// Return as soon as the base has started
+    #[arg(long)]
+    pub no_wait: bool,
+}
+
+/// See [`Backup::Export`].
+#[derive(Debug, Args)]
+pub struct ExportBackup {
+    /// The base.
+    #[command(flatten)]
+    pub source: SourceArgs,
+    /// Output file, or - for standard output
+    #[arg(default_value = "-")]
+    pub file: PathBuf,
+    /// Keyspace, by its name in the base
+    #[arg(short, long, value_name = "NAME", default_value = "default")]
+    pub keyspace: String,
+    /// Only keys with this prefix
+    #[arg(long, default_value = "", hide_default_value = true)]
+    pub prefix: String,
+    /// Encoding of --prefix; does not affect the output
+    #[arg(long, value_name = "HOW")]
+    pub encoding: Option<Encoding>,
+    /// File format (default: from the file name, otherwise ndjson)
+    #[arg(long)]
+    pub format: Option<RecordFormat>,
+}
+
+/// See [`Backup::Prune`].
+#[derive(Debug, Args)]
+pub struct PruneBackup {
+    /// The backup and its keys.
+    #[command(flatten)]
+    pub location: LocationArgs,
+    /// Delete bases that are older than this
+    #[arg(long, value_name = "TIME", value_parser = parse_positive)]
+    pub keep: Duration,
+    /// Also keep the first base of each of the last N months
+    #[arg(long, value_name = "N")]
+    pub keep_monthly: Option<u32>,
+    /// Only show what would be deleted
+    #[arg(long)]
+    pub dry_run: bool,
+}
+
+/// See [`Backup::Rm`].
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("which").required(true)))]
+pub struct RemoveBackup {
+    /// The backup, including its name: s3://bucket/prod/main or /mnt/backups/main
+    #[arg(value_name = "URL")]
+    pub url: String,
+    /// Delete the base with this version, from coracle backup ls
+    #[arg(long, value_name = "VERSION", group = "which")]
+    pub base: Option<u64>,
+    /// Delete all bases
+    #[arg(long, group = "which")]
+    pub all: bool,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    pub yes: bool,
+    /// Only show what would be deleted
+    #[arg(long)]
+    pub dry_run: bool,
+}
+
+/// Parses a duration other than zero, which could mean "always" as well as "never".
+fn parse_positive(text: &str) -> Result<Duration, String> {
+    let span = Some(parse_duration(text)?).filter(|span| !span.is_zero());
+    span.ok_or_else(|| "use a duration above zero, such as 12h or 30d".to_owned())
+}

@@ -1,0 +1,145 @@
+//! Parses points in time: RFC 3339 and the shorter forms that people type.
+
+use crate::output::{DAY_MS, date};
+
+const MINUTE_MS: u64 = 60_000;
+
+/// Parses a time into milliseconds since 1970. Accepts a space for the `T`, lower case, and times
+/// without seconds. A time needs a zone, because a wrong guess would select the wrong data. A date
+/// alone means the end of that day in UTC.
+pub(super) fn parse_time(text: &str) -> Result<u64, String> {
+    let invalid = || {
+        format!(
+            "invalid time {text:?}: use 2026-12-24T14:03:10Z, '2026-12-24 15:03+01:00', or \
+             2026-12-24 for the end of that day in UTC"
+        )
+    };
+    let upper = text.trim().to_ascii_uppercase();
+    let (day, rest) = upper.split_once(['T', ' ']).unwrap_or((upper.as_str(), ""));
+    let day_ms = parse_day(day).ok_or_else(invalid)?;
+    if day == upper {
+        return Ok(day_ms + DAY_MS - 1);
+    }
+    let rest = rest.trim_start();
+    let (clock, zone) = rest.split_at(rest.find(['Z', 'U', '+', '-', ' ']).unwrap_or(rest.len()));
+    let clock_ms = parse_clock(clock).ok_or_else(invalid)?;
+    if zone.is_empty() {
+        return Err(format!(
+            "{text:?} has no time zone: use {day}T{clock}Z for UTC, or an offset such as \
+             {day}T{clock}+01:00"
+        ));
+    }
+    let offset_ms = parse_zone(zone.trim_start()).ok_or_else(invalid)?;
+    (day_ms + clock_ms).checked_add_signed(-offset_ms).ok_or_else(invalid)
+}
+
+/// Parses `2026-12-24` into the start of that day.
+fn parse_day(text: &str) -> Option<u64> {
+    let [year, month, day] = text.split('-').collect::<Vec<_>>()[..] else { return None };
+    let (year, month, day) = (number(year, 4, 9_999)?, number(month, 2, 12)?, number(day, 2, 31)?);
+    // The inverse of `date`: years start on 1 March.
+    let year = year.checked_sub(u64::from(month <= 2))?;
+    let day_of_year = (153 * ((month + 9) % 12) + 2) / 5 + day.checked_sub(1)?;
+    let days = year * 365 + year / 4 - year / 100 + year / 400 + day_of_year;
+    let ms = days.checked_sub(719_468)? * DAY_MS;
+    // A day that its month lacks comes back as another date.
+    (date(ms) == text).then_some(ms)
+}
+
+/// Parses `14:03`, `14:03:10` or `14:03:10.25`. Whole seconds include their last millisecond, so
+/// that a base's time, which is shown in whole seconds, selects that base.
+fn parse_clock(text: &str) -> Option<u64> {
+    let (hours, minutes, seconds) = match text.split(':').collect::<Vec<_>>()[..] {
+        [hours, minutes] => (hours, minutes, "00"),
+        [hours, minutes, seconds] => (hours, minutes, seconds),
+        _ => return None,
+    };
+    let (seconds, fraction) = seconds.split_once('.').unwrap_or((seconds, "999"));
+    if fraction.is_empty() || !fraction.bytes().all(|digit| digit.is_ascii_digit()) {
+        return None;
+    }
+    let ms = number(&format!("{fraction:0<3.3}"), 3, 999)?;
+    let hours = number(hours, 2, 23).or_else(|| number(hours, 1, 9))?;
+    Some((hours * 60 + number(minutes, 2, 59)?) * MINUTE_MS + number(seconds, 2, 59)? * 1_000 + ms)
+}
+
+/// Parses `Z`, `UTC`, `+01`, `+0100` or `-05:30` into milliseconds ahead of UTC.
+fn parse_zone(text: &str) -> Option<i64> {
+    if matches!(text, "Z" | "UTC") {
+        return Some(0);
+    }
+    let (sign, offset) = match text.split_at_checked(1)? {
+        ("+", offset) => (1, offset),
+        ("-", offset) => (-1, offset),
+        _ => return None,
+    };
+    let (hours, minutes) = offset.split_at_checked(2)?;
+    let minutes = match minutes {
+        "" => 0,
+        _ => number(minutes.strip_prefix(':').unwrap_or(minutes), 2, 59)?,
+    };
+    Some(sign * i64::try_from((number(hours, 2, 23)? * 60 + minutes) * MINUTE_MS).ok()?)
+}
+
+/// Parses a number of exactly `digits` digits that is at most `max`.
+fn number(text: &str, digits: usize, max: u64) -> Option<u64> {
+    let is_plain = text.len() == digits && text.bytes().all(|digit| digit.is_ascii_digit());
+    text.parse().ok().filter(|number| is_plain && *number <= max)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// 2026-12-31T23:59:59Z.
+    const LAST_SECOND_MS: u64 = 1_798_761_599_000;
+
+    #[test]
+    fn all_spellings_of_one_time_agree() {
+        for text in [
+            "2026-12-31T23:59:59Z",
+            "2026-12-31t23:59:59z",
+            " 2026-12-31 23:59:59 utc ",
+            "2027-01-01T00:59:59+01:00",
+            "2027-01-01 0:59:59 +0100",
+            "2027-01-01 00:59:59+01",
+            "2026-12-31T18:29:59-05:30",
+            "2026-12-31T23:59:59.999999Z",
+            "2026-12-31",
+        ] {
+            assert_eq!(parse_time(text), Ok(LAST_SECOND_MS + 999), "{text}");
+        }
+        assert_eq!(parse_time("2026-12-31T23:59:59.25Z"), Ok(LAST_SECOND_MS + 250));
+        assert_eq!(parse_time("2026-12-31T23:59Z"), Ok(LAST_SECOND_MS - 59_000 + 999));
+        assert_eq!(parse_time("2000-02-29T00:00:00.0Z"), Ok(951_782_400_000));
+    }
+
+    #[test]
+    fn a_time_without_a_zone_is_refused_with_the_remedy() {
+        let error = parse_time("2026-12-24 14:03").unwrap_err();
+        assert!(error.contains("no time zone") && error.contains("2026-12-24T14:03Z"), "{error}");
+    }
+
+    #[test]
+    fn impossible_times_are_refused() {
+        for text in [
+            "",
+            "yesterday",
+            "24.12.2026",
+            "2026-02-29",
+            "2026-00-10",
+            "2026-12-00",
+            "0000-01-01",
+            "1969-12-31",
+            "1970-01-01T00:00+01",
+            "2026-12-24T",
+            "2026-12-24T24:00Z",
+            "2026-12-24T14:03:10.Z",
+            "2026-12-24T14:03 CET",
+            "2026-12-24T14:03+1",
+            "2026-12-24T14:03+0é",
+        ] {
+            assert!(parse_time(text).unwrap_err().starts_with("invalid time"), "{text}");
+        }
+    }
+}

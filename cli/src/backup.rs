@@ -1,0 +1,34 @@
+//! Implements `coracle backup`. `create` and `status` talk to the cluster, whose nodes write the
+//! bucket. The other commands read the bucket through `source`, and need no cluster.
+
+pub mod source;
+pub(crate) mod erasures;
+mod create;
+mod status;
+mod list;
+mod show;
+mod verify;
+mod export;
+mod remove;
+
+use crate::args::{Backup, Global};
+use crate::failure::Failure;
+use crate::output::Output;
+
+/// Runs a `backup` subcommand.
+pub async fn run(command: Backup, global: &Global, output: &Output) -> Result<(), Failure> {
+    match command {
+        Backup::Create(args) => create::run(args, global, output).await,
+        Backup::Status { name } => status::run(name.as_deref(), global, output).await,
+        Backup::End { name } => status::end(&name, global, output).await,
+        Backup::Ls(args) => list::run(&args, output).await,
+        Backup::Show(args) => show::run(&args, output).await,
+        Backup::Verify { source, all } => verify::run(&source, all, output).await,
+        Backup::Export(args) => export::run(&args, output).await,
+        Backup::Prune(args) => remove::prune(&args, output).await,
+        Backup::Rm(args) => remove::remove(&args, output).await,
+    }
+}
+
+#[cfg(test)]
+mod tests;

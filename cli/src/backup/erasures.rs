@@ -1,0 +1,218 @@
+//! Finds the erasures that concern a base, and decides which of its records they cover.
+//!
+//! A base is never rewritten, so it keeps keys that `coracle erase` has deleted since. Newer
+//! manifests and the cluster list those erasures.
+//!
+//! | the erasure was made | it concerns | it covers |
+//! |---|---|---|
+//! | after the base | keyspaces of that name, in any cluster | every key with its prefix |
+//! | before the base | the very keyspace of the base | keys that are older than the erasure |
+//!
+//! The name counts because a restored keyspace has a new id. The second row is for a base that was
+//! taken while an erasure was still deleting; what was written after an erasure stays.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use coracle_backup::base::Base;
+use coracle_backup::catalog::BaseName;
+use coracle_backup::manifest::Manifest;
+use coracle_backup::{Bucket, Error, Keys};
+use coracle_proto::credentials::Sha256;
+use coracle_proto::limits::CLOCK_BOUND;
+use coracle_proto::v1;
+
+/// Bits of a version below the millisecond.
+const COUNTER_BITS: u32 = 16;
+
+/// An erasure, and the cluster that recorded it.
+#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(crate) struct Known {
+    pub(crate) cluster_id: String,
+    pub(crate) keyspace: String,
+    pub(crate) keyspace_id: u32,
+    pub(crate) prefix_length: u32,
+    pub(crate) prefix_hash: Sha256,
+    pub(crate) erased_at_ms: u64,
+}
+
+/// The erasures that are known beside one base.
+#[derive(Clone, Debug)]
+pub(crate) struct Erasures {
+    /// The base's cluster.
+    cluster_id: String,
+    /// When the base's version was fixed.
+    taken_at_ms: u64,
+    known: BTreeSet<Known>,
+    /// Why newer manifests could not be read.
+    unread: Vec<Error>,
+}
+
+/// The erased prefixes of one keyspace: by length and hash, the time before which records are
+/// covered.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub(crate) struct Erased(BTreeMap<u32, BTreeMap<Sha256, u64>>);
+
+/// Returns a version's time in milliseconds since 1970.
+pub(crate) fn version_ms(version: u64) -> u64 {
+    version >> COUNTER_BITS
+}
+
+impl Erasures {
+    /// Returns an empty set for a base of this cluster and time.
+    pub(crate) fn new(cluster_id: &str, taken_at_ms: u64) -> Erasures {
+        let (cluster_id, known, unread) = (cluster_id.to_owned(), BTreeSet::new(), Vec::new());
+        Erasures { cluster_id, taken_at_ms, known, unread }
+    }
+
+    /// Reads the erasures of `base`, and of each cluster's newest readable manifest after it, which
+    /// lists all earlier ones too. `bases` is oldest first.
+    ///
+    /// A damaged manifest only leaves a warning: it is the usual reason to read an older base.
+    pub(crate) async fn read(
+        bucket: &Arc<dyn Bucket>,
+        keys: &Keys,
+        bases: &[BaseName],
+        base: &Base,
+    ) -> Result<Erasures, Error> {
+        let mut erasures = Erasures::new(&base.manifest().cluster_id, base.manifest().taken_at_ms);
+        erasures.add_manifest(base.manifest());
+        let mut read_clusters = BTreeSet::new();
+        let newer = bases.iter().rev().take_while(|name| name.folder != base.folder());
+        for name in newer.filter(|name| name.complete) {
+            if read_clusters.contains(&name.cluster_id) {
+                continue;
+            }
+            match Base::open(bucket.clone(), &name.folder, keys.clone()).await {
+                Ok(newer) => {
+                    erasures.add_manifest(newer.manifest());
+                    read_clusters.insert(name.cluster_id.clone());
+                }
+                Err(error @ Error::Unavailable { .. }) => return Err(error),
+                Err(error) => erasures.unread.push(error),
+            }
+        }
+        Ok(erasures)
+    }
+
+    /// Adds erasures from another source.
+    pub(crate) fn add(&mut self, known: impl IntoIterator<Item = Known>) {
+        self.known.extend(known);
+    }
+
+    fn add_manifest(&mut self, manifest: &Manifest) {
+        self.add(manifest.erasures.iter().filter_map(|erasure| {
+            let keyspace = erasure.keyspace.as_ref()?;
+            Some(Known {
+                cluster_id: manifest.cluster_id.clone(),
+                keyspace: keyspace.name.clone(),
+                keyspace_id: keyspace.id,
+                prefix_length: erasure.prefix_length,
+                prefix_hash: Sha256::from_bytes(&erasure.prefix_hash)?,
+                erased_at_ms: erasure.erased_at_ms,
+            })
+        }));
+    }
+
+    /// Returns one line for each manifest whose erasures may be missing.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        let line = |error: &Error| {
+            format!("warning: {error}; an erasure that only this manifest lists is not repeated")
+        };
+        self.unread.iter().map(line).collect()
+    }
+
+    /// Lists the erasures that concern a keyspace of the base. `new_name` is the name under which
+    /// it is restored.
+    pub(crate) fn concerning(&self, keyspace: &v1::Keyspace, new_name: Option<&str>) -> Vec<Known> {
+        let concerns = |known: &&Known| match known.erased_at_ms >= self.taken_at_ms {
+            true => known.keyspace == keyspace.name || Some(known.keyspace.as_str()) == new_name,
+            false => known.cluster_id == self.cluster_id && known.keyspace_id == keyspace.id,
+        };
+        self.known.iter().filter(concerns).cloned().collect()
+    }
+
+    /// Returns the erased prefixes of a keyspace of the base. See [`Erasures::concerning`].
+    pub(crate) fn of(&self, keyspace: &v1::Keyspace, new_name: Option<&str>) -> Erased {
+        let mut erased = Erased::default();
+        for known in self.concerning(keyspace, new_name) {
+            let before_ms = match known.erased_at_ms >= self.taken_at_ms {
+                true => u64::MAX,
+                // The controller's clock dates the erasure, and a shard's clock the record.
+                false => known.erased_at_ms.saturating_sub(CLOCK_BOUND.as_millis() as u64),
+            };
+            let hashes = erased.0.entry(known.prefix_length).or_default();
+            let latest = hashes.entry(known.prefix_hash).or_default();
+            *latest = before_ms.max(*latest);
+        }
+        erased
+    }
+}
+
+impl Erased {
+    /// Returns whether a record of the base was erased. Costs one hash per distinct prefix length.
+    pub(crate) fn covers(&self, key: &[u8], version: u64) -> bool {
+        self.0.iter().any(|(length, hashes)| {
+            let before_ms = key.get(..*length as usize).and_then(|it| hashes.get(&Sha256::of(it)));
+            before_ms.is_some_and(|before_ms| version_ms(version) < *before_ms)
+        })
+    }
+
+    /// Returns bytes that differ between sets that cover different records.
+    pub(crate) fn identity(&self) -> Vec<u8> {
+        let entries = self.0.values().flatten();
+        entries.flat_map(|(hash, ms)| hash.0.into_iter().chain(ms.to_be_bytes())).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TAKEN_MS: u64 = 1_000_000;
+
+    fn erased(cluster_id: &str, keyspace: &str, keyspace_id: u32, erased_at_ms: u64) -> Erased {
+        let mut erasures = Erasures::new("source", TAKEN_MS);
+        erasures.add([Known {
+            cluster_id: cluster_id.to_owned(),
+            keyspace: keyspace.to_owned(),
+            keyspace_id,
+            prefix_length: 2,
+            prefix_hash: Sha256::of(b"7/"),
+            erased_at_ms,
+        }]);
+        let users = v1::Keyspace { id: 5, name: "users".to_owned(), ..v1::Keyspace::default() };
+        erasures.of(&users, Some("users-then"))
+    }
+
+    fn at(ms: u64) -> u64 {
+        ms << COUNTER_BITS
+    }
+
+    #[test]
+    fn a_later_erasure_covers_its_prefix_whatever_the_shards_clock_showed() {
+        let erased = erased("source", "users", 5, TAKEN_MS + 1);
+        assert!(erased.covers(b"7/", at(1)) && erased.covers(b"7/mail", at(2 * TAKEN_MS)));
+        for other in ["7", "70/", "8/mail"] {
+            assert!(!erased.covers(other.as_bytes(), at(1)), "{other}");
+        }
+    }
+
+    #[test]
+    fn a_later_erasure_goes_by_the_old_and_the_new_name() {
+        let covers = |cluster, name, id| erased(cluster, name, id, TAKEN_MS).covers(b"7/a", at(1));
+        assert!(covers("source", "users", 9) && covers("other", "users", 2));
+        assert!(covers("other", "users-then", 2));
+        assert!(!covers("other", "orders", 5));
+    }
+
+    #[test]
+    fn an_earlier_erasure_spares_what_was_written_after_it_and_other_keyspaces() {
+        let own = erased("source", "users", 5, 500_000);
+        assert!(own.covers(b"7/a", at(499_000)));
+        assert!(!own.covers(b"7/a", at(499_900)) && !own.covers(b"7/a", at(600_000)));
+        assert_eq!(erased("other", "users", 5, 500_000), Erased::default());
+        assert_eq!(erased("source", "users", 4, 500_000), Erased::default());
+        assert_ne!(own.identity(), erased("source", "users", 5, TAKEN_MS).identity());
+    }
+}

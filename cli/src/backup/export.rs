@@ -1,0 +1,186 @@
+//! Implements `coracle backup export`: writes one keyspace of a base in the format of `coracle
+//! export`, one data file at a time.
+
+use coracle_backup::Error;
+use coracle_backup::base::Base;
+use coracle_backup::data::Record;
+use coracle_backup::manifest::{Manifest, Part};
+use coracle_proto::v1;
+use serde::Serialize;
+
+use crate::admin::progress::now_ms;
+use crate::args::{Addressing, ExportBackup, RecordFormat};
+use crate::data::decode;
+use crate::export::{Sink, choose_format};
+use crate::failure::Failure;
+use crate::import::record;
+use crate::output::{Output, bytes, count, count_of};
+use crate::quote::printable;
+
+use super::erasures::{Erased, Erasures};
+use super::source::{self, failure};
+
+/// Last line of an export that did not finish. It is a record in no format, so that what a pipe has
+/// received cannot pass for all keys.
+const INCOMPLETE: &str = "coracle backup export did not finish: records are missing\n";
+
+#[derive(Default, Serialize)]
+struct Summary {
+    records: u64,
+    bytes: u64,
+    version: String,
+    /// Records that were left out because their prefix is erased.
+    erased: u64,
+    /// Records that were left out because their time to live has ended.
+    expired: u64,
+}
+
+/// The records to export.
+struct Selection<'a> {
+    keyspace: u32,
+    prefix: &'a [u8],
+    erased: Erased,
+    now_ms: u64,
+}
+
+/// An export's output, which is marked as incomplete if it is dropped before `finish`.
+struct Writer<'a> {
+    sink: Sink<'a>,
+    format: RecordFormat,
+    summary: Summary,
+    is_complete: bool,
+}
+
+/// Runs `coracle backup export`.
+pub(super) async fn run(args: &ExportBackup, output: &Output) -> Result<(), Failure> {
+    let format = choose_format(&args.file, args.format, output)?;
+    let addressing = Addressing { keyspace: None, encoding: args.encoding };
+    let prefix = decode(&addressing, "--prefix", &args.prefix)?;
+    // Created first, so that a pipe also learns of a base that cannot be opened.
+    let sink = Sink::create(&args.file, output)?;
+    let is_stdout = matches!(sink, Sink::Stdout(_));
+    let mut writer = Writer { sink, format, summary: Summary::default(), is_complete: false };
+    let source = source::open(&args.source, output).await?;
+    let keyspace = find_keyspace(source.base.manifest(), &args.keyspace)?;
+    let erasures = Erasures::read(&source.bucket, &source.keys, &source.bases, &source.base).await;
+    let erasures = erasures.map_err(|error| failure("read the erasures", &error))?;
+    erasures.warnings().iter().for_each(|warning| output.note(&printable(warning)));
+    let erased = erasures.of(keyspace, None);
+    let selection = Selection { keyspace: keyspace.id, prefix: &prefix, erased, now_ms: now_ms() };
+    copy(&source.base, &selection, &mut writer, output).await?;
+    let summary = Summary { version: source.name.version.to_string(), ..writer.finish()? };
+    if is_stdout {
+        output.note(&summary.text());
+        return Ok(());
+    }
+    output.item("Export", &summary, || summary.text())
+}
+
+fn find_keyspace<'a>(manifest: &'a Manifest, name: &str) -> Result<&'a v1::Keyspace, Failure> {
+    manifest.keyspaces.iter().find(|keyspace| keyspace.name == name).ok_or_else(|| {
+        let names: Vec<&str> = manifest.keyspaces.iter().map(|it| it.name.as_str()).collect();
+        Failure::failed(format!("the base has no keyspace {name:?}"))
+            .next(printable(&format!("pass -k with one of: {}", names.join(", "))))
+    })
+}
+
+async fn copy(
+    base: &Base,
+    selection: &Selection<'_>,
+    writer: &mut Writer<'_>,
+    output: &Output,
+) -> Result<(), Failure> {
+    let failed = |error: Error| failure("export", &error);
+    let mut progress = output.progress();
+    for arc in &base.manifest().arcs {
+        if !arc.keyspaces.iter().any(|total| total.keyspace == selection.keyspace) {
+            continue;
+        }
+        let files = base.files(arc).await.map_err(failed)?;
+        for file in files.iter().filter(|file| file.parts.iter().any(|it| selection.overlaps(it))) {
+            for record in base.read(file).await.map_err(failed)? {
+                writer.offer(&record.map_err(failed)?, selection)?;
+            }
+            let Summary { records, bytes: size, .. } = writer.summary;
+            progress.update(|| format!("{}, {}", count_of(records, "record"), bytes(size)));
+        }
+    }
+    Ok(())
+}
+
+impl Selection<'_> {
+    /// Returns whether a part of a file may hold a selected record.
+    fn overlaps(&self, part: &Part) -> bool {
+        let (first, last): (&[u8], &[u8]) = (&part.first_key, &part.last_key);
+        part.keyspace == self.keyspace
+            && last >= self.prefix
+            && (first < self.prefix || first.starts_with(self.prefix))
+    }
+}
+
+impl Writer<'_> {
+    /// Writes a record if it is selected, and neither erased nor expired.
+    fn offer(&mut self, found: &Record, selection: &Selection<'_>) -> Result<(), Failure> {
+        if found.keyspace != selection.keyspace || !found.key.starts_with(selection.prefix) {
+            return Ok(());
+        }
+        if selection.erased.covers(&found.key, found.version) {
+            self.summary.erased += 1;
+            return Ok(());
+        }
+        let expires_at_ms = (found.expires_at_ms != 0).then_some(found.expires_at_ms);
+        // `coracle import` refuses an expiry that lies far in the past.
+        if expires_at_ms.is_some_and(|at_ms| at_ms <= selection.now_ms) {
+            self.summary.expired += 1;
+            return Ok(());
+        }
+        let text = record::write(self.format, &found.key, &found.value, expires_at_ms);
+        self.summary.records += 1;
+        self.summary.bytes += text.len() as u64;
+        self.sink.write(&text)
+    }
+
+    fn finish(mut self) -> Result<Summary, Failure> {
+        self.sink.finish()?;
+        self.is_complete = true;
+        Ok(std::mem::take(&mut self.summary))
+    }
+}
+
+impl Drop for Writer<'_> {
+    fn drop(&mut self) {
+        if !self.is_complete {
+            // The command is already failing.
+            let _ = self.sink.write(INCOMPLETE);
+        }
+    }
+}
+
+impl Summary {
+    fn text(&self) -> String {
+        let (records, size) = (count_of(self.records, "record"), bytes(self.bytes));
+        let mut text = format!("{records}, {size}, at version {}", self.version);
+        for (number, why) in [(self.erased, "erased"), (self.expired, "expired")] {
+            if number > 0 {
+                text.push_str(&format!("; {} left out as {why}", count(number)));
+            }
+        }
+        text
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::import::record::{Position, Records};
+
+    #[test]
+    fn import_refuses_the_last_line_of_an_unfinished_export() {
+        for format in [RecordFormat::Ndjson, RecordFormat::Tsv] {
+            let text = record::write(format, b"a", b"1", None) + INCOMPLETE;
+            let parsed = Records::new(text.as_bytes(), format, Position::default());
+            let accepted: Vec<bool> = parsed.map(|it| it.unwrap().record.is_ok()).collect();
+            assert_eq!(accepted, [true, false], "{format:?}");
+        }
+    }
+}

@@ -1,0 +1,221 @@
+//! Opens a backup in a bucket without a cluster: reads its keys, lists its bases and selects one.
+//! Also turns the errors of buckets into command errors.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use coracle_backup::base::Base;
+use coracle_backup::catalog::{self, BaseName, Choice};
+use coracle_backup::{Bucket, BucketUrl, Buckets, Error, Key, Keys, RealBuckets, layout};
+
+use crate::args::{LocationArgs, SourceArgs};
+use crate::context::read_file;
+use crate::failure::{Exit, Failure};
+use crate::output::{Output, timestamp};
+use crate::quote::{printable, shell_word};
+
+/// Comma-separated key files, used without `--key-file`. The nodes' setting `backup.keys` has
+/// another variable, with double underscores.
+const KEYS_VARIABLE: &str = "CORACLE_BACKUP_KEYS";
+
+/// A backup in a bucket.
+pub struct Location {
+    /// The bucket, opened at the backup's URL.
+    pub bucket: Arc<dyn Bucket>,
+    /// The keys that the user gave.
+    pub keys: Keys,
+    /// All bases, oldest first, including incomplete ones.
+    pub bases: Vec<BaseName>,
+}
+
+/// A backup in a bucket, and its selected base.
+pub struct Source {
+    /// The bucket, opened at the backup's URL.
+    pub bucket: Arc<dyn Bucket>,
+    /// The keys that the user gave.
+    pub keys: Keys,
+    /// All bases, oldest first, including incomplete ones.
+    pub bases: Vec<BaseName>,
+    /// The selected one of `bases`.
+    pub name: BaseName,
+    /// Its contents.
+    pub base: Base,
+}
+
+/// Opens the base that the arguments select. Warns of each newer one that has no manifest.
+pub async fn open(args: &SourceArgs, output: &Output) -> Result<Source, Failure> {
+    let location = Location::open(&args.location).await?;
+    let name = location.choose(args, output)?;
+    location.into_source(name).await
+}
+
+/// Parses a URL from the command line. A relative folder becomes absolute.
+pub fn parse_url(text: &str) -> Result<BucketUrl, Failure> {
+    BucketUrl::parse_or_relative(text).map_err(|error| failure("use the URL", &error))
+}
+
+/// Creates the error for a failed access to a backup. `what` completes "cannot …".
+pub fn failure(what: impl std::fmt::Display, error: &Error) -> Failure {
+    let text = printable(&format!("cannot {what}: {error}"));
+    match error {
+        Error::Missing { .. } | Error::Damaged { .. } => Failure::new(Exit::Unhealthy, text).next(
+            "coracle backup verify URL --all shows which bases are intact; select one with --base",
+        ),
+        Error::NoKey { .. } => Failure::new(Exit::Denied, text).next(format!(
+            "pass a copy of the nodes' backup.keys with --key-file FILE, or in {KEYS_VARIABLE}"
+        )),
+        Error::Denied { .. } => Failure::new(Exit::Denied, text)
+            .next("check the folder's permissions, or the bucket's credentials in the environment"),
+        Error::Unavailable { .. } => Failure::new(Exit::Unreachable, text)
+            .next("check that this machine reaches the bucket, then rerun the command"),
+        Error::Invalid(_) => Failure::usage(text),
+    }
+}
+
+/// Formats a backup's URL and key files as arguments of a suggested command.
+pub fn words(url: &BucketUrl, key_files: &[PathBuf]) -> String {
+    let flag = |file: &PathBuf| format!(" --key-file {}", shell_word(&file.to_string_lossy()));
+    shell_word(&url.to_string()) + &key_files.iter().map(flag).collect::<String>()
+}
+
+impl Location {
+    /// Reads the keys and lists the bases. Fails if there is no base.
+    pub async fn open(args: &LocationArgs) -> Result<Location, Failure> {
+        let url = parse_url(&args.url)?;
+        let keys = read_keys(&key_files(args, std::env::var_os(KEYS_VARIABLE)))?;
+        Location::list(&url, keys).await
+    }
+
+    /// Lists the bases at a URL. Fails if there is none.
+    pub async fn list(url: &BucketUrl, keys: Keys) -> Result<Location, Failure> {
+        let failed = |error: Error| failure("list the backup", &error);
+        let bucket = RealBuckets::new().open(url).map_err(failed)?;
+        let bases = catalog::list(&*bucket).await.map_err(failed)?;
+        if bases.is_empty() {
+            let failure = Failure::failed(printable(&format!("there is no backup at {url}")));
+            return Err(failure.next("coracle backup status shows the URL of each backup"));
+        }
+        Ok(Location { bucket, keys, bases })
+    }
+
+    /// Selects a complete base. Warns of each newer one that has no manifest.
+    pub fn choose(&self, args: &SourceArgs, output: &Output) -> Result<BaseName, Failure> {
+        let choice = match (args.base, args.at_ms) {
+            (Some(version), _) => Choice::Version(version),
+            (None, Some(at_ms)) => Choice::AtOrBefore(at_ms),
+            (None, None) => Choice::Newest,
+        };
+        let chosen = catalog::choose(&self.bases, choice).map_err(|error| {
+            let url = self.bucket.url();
+            let what = format!("select a base of {url}");
+            let failure = match error {
+                Error::Missing { object } => {
+                    failure(what, &Error::Missing { object: url.object(&object) })
+                }
+                other => Failure::failed(printable(&format!("cannot {what}: {other}"))),
+            };
+            failure.next(format!("coracle backup ls {}", words(url, &[])))
+        })?;
+        for skipped in &chosen.skipped {
+            output.note(&self.incomplete_warning(skipped));
+        }
+        Ok(chosen.base)
+    }
+
+    /// Formats the warning for a base without a manifest.
+    pub fn incomplete_warning(&self, name: &BaseName) -> String {
+        printable(&format!(
+            "warning: skipping the base of {}, which is running, failed or damaged: {} is missing",
+            timestamp(name.time_ms()),
+            self.bucket.url().object(&layout::manifest(&name.folder))
+        ))
+    }
+
+    /// Reads the manifest of a base.
+    pub async fn base(&self, name: &BaseName) -> Result<Base, Error> {
+        Base::open(self.bucket.clone(), &name.folder, self.keys.clone()).await
+    }
+
+    /// Opens one of the bases.
+    pub async fn into_source(self, name: BaseName) -> Result<Source, Failure> {
+        let base = self.base(&name).await.map_err(|error| failure("open the base", &error))?;
+        let Location { bucket, keys, bases } = self;
+        Ok(Source { bucket, keys, bases, name, base })
+    }
+}
+
+impl Source {
+    /// Returns the backup's URL.
+    pub fn url(&self) -> &BucketUrl {
+        self.bucket.url()
+    }
+
+    /// Formats the arguments that select this base in a suggested command, even after newer ones.
+    pub fn words(&self, args: &LocationArgs) -> String {
+        format!("{} --base {}", words(self.url(), &args.key_files), self.name.version)
+    }
+}
+
+/// Returns the key files from the flags, or else from the variable's value.
+fn key_files(args: &LocationArgs, variable: Option<OsString>) -> Vec<PathBuf> {
+    if !args.key_files.is_empty() {
+        return args.key_files.clone();
+    }
+    let list = variable.unwrap_or_default().to_string_lossy().into_owned();
+    list.split(',').map(str::trim).filter(|file| !file.is_empty()).map(PathBuf::from).collect()
+}
+
+fn read_keys(files: &[PathBuf]) -> Result<Keys, Failure> {
+    files.iter().map(|file| read_key(file)).collect::<Result<_, _>>().map(Keys::new)
+}
+
+fn read_key(file: &Path) -> Result<Key, Failure> {
+    // A message about a missing file would repeat a key that was given in its place.
+    let name = file.as_os_str().as_encoded_bytes();
+    if !file.exists() && !name.contains(&b'.') && Key::parse(name).is_ok() {
+        return Err(Failure::usage("a key file does not exist, and its name looks like a key")
+            .next("put the key in a file, and pass the file's name"));
+    }
+    Key::parse(&read_file(file)?)
+        .map_err(|error| failure(format!("use {}", file.display()), &error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flags_replace_the_variable() {
+        let variable = || Some(OsString::from("new.key, old.key,"));
+        let mut args = LocationArgs::default();
+        assert_eq!(key_files(&args, variable()), ["new.key", "old.key"].map(PathBuf::from));
+        assert!(key_files(&args, None).is_empty());
+        args.key_files.push("a b.key".into());
+        assert_eq!(key_files(&args, variable()), args.key_files);
+        let url = parse_url("/mnt/b/main/").unwrap();
+        assert_eq!(words(&url, &args.key_files), "/mnt/b/main --key-file 'a b.key'");
+    }
+
+    #[test]
+    fn a_key_in_place_of_its_file_is_not_repeated() {
+        let key = "0123456789abcdef".repeat(4);
+        let failure = read_key(Path::new(&key)).err().unwrap();
+        assert!(!format!("{failure:?}").contains(&key), "{failure:?}");
+    }
+
+    #[test]
+    fn scripts_can_tell_damage_from_a_missing_key_and_an_outage() {
+        let (object, text) = (|| "/b/o".to_owned(), || "why".to_owned());
+        for (error, exit) in [
+            (Error::Missing { object: object() }, Exit::Unhealthy),
+            (Error::Damaged { object: object(), why: text() }, Exit::Unhealthy),
+            (Error::NoKey { object: object(), key_id: text() }, Exit::Denied),
+            (Error::Unavailable { object: object(), why: text() }, Exit::Unreachable),
+        ] {
+            let failure = failure("read", &error);
+            assert_eq!(failure.exit, exit);
+            assert!(failure.what.contains("/b/o") && failure.next.is_some(), "{failure:?}");
+        }
+    }
+}

@@ -1,0 +1,295 @@
+//! Implements `coracle backup status` and `coracle backup end`, and formats a backup's settings.
+
+use std::time::Duration;
+
+use coracle_client::admin::{Backup, BackupSettings, Job, OperationState};
+use serde::Serialize;
+
+use crate::admin::operation::{OperationView, job_view};
+use crate::admin::progress::now_ms;
+use crate::admin::{client, job};
+use crate::args::Global;
+use crate::failure::{Exit, Failure};
+use crate::output::{Column, Output, bytes, count, duration, exact_duration};
+use crate::quote::{printable, shell_word};
+
+use super::erasures::version_ms;
+
+/// Time beyond one and a half intervals after which a backup is late.
+const LATE_GRACE: Duration = Duration::from_secs(600);
+
+/// JSON form of a backup's settings.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct SettingsView {
+    name: String,
+    /// Including the name, as the commands that need no cluster take it.
+    url: String,
+    every_ms: Option<u64>,
+    keep_ms: Option<u64>,
+    keep_monthly: u32,
+    without: Vec<String>,
+}
+
+impl SettingsView {
+    pub(super) fn of(backup: &Backup) -> SettingsView {
+        let settings = &backup.settings;
+        SettingsView {
+            name: settings.name.clone(),
+            url: backup.url(),
+            every_ms: settings.every.map(millis),
+            keep_ms: settings.keep.map(millis),
+            keep_monthly: settings.keep_monthly,
+            without: settings.without.clone(),
+        }
+    }
+}
+
+/// Condition of a backup.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum State {
+    /// The latest base is complete.
+    Ok,
+    /// A base is in progress.
+    Running,
+    /// The latest base was cancelled.
+    Cancelled,
+    /// The schedule has not produced a base in time.
+    Late,
+    /// The latest base failed.
+    Failed,
+}
+
+impl State {
+    fn of(backup: &Backup, now_ms: u64) -> State {
+        match backup.latest.as_ref().map(|latest| latest.state) {
+            Some(OperationState::Failed) => State::Failed,
+            _ if is_late(backup, now_ms) => State::Late,
+            Some(OperationState::Done) => State::Ok,
+            Some(OperationState::Cancelled) => State::Cancelled,
+            _ => State::Running,
+        }
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            State::Ok => "ok",
+            State::Running => "running",
+            State::Cancelled => "cancelled",
+            State::Late => "late",
+            State::Failed => "failed",
+        }
+    }
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct BackupView {
+    #[serde(flatten)]
+    settings: SettingsView,
+    /// One of ok, running, cancelled, late, failed.
+    state: &'static str,
+    created_ms: u64,
+    /// The running base, or else the latest one.
+    latest: Option<OperationView>,
+    /// The latest complete base.
+    complete: Option<OperationView>,
+    next_ms: Option<u64>,
+    verified_ms: Option<u64>,
+    pruned_ms: Option<u64>,
+    prune_error: String,
+    encrypted: bool,
+    #[serde(skip)]
+    backup: Backup,
+    #[serde(skip)]
+    now_ms: u64,
+}
+
+impl BackupView {
+    fn of(backup: &Backup, now_ms: u64) -> BackupView {
+        BackupView {
+            settings: SettingsView::of(backup),
+            state: State::of(backup, now_ms).name(),
+            created_ms: backup.created_ms,
+            latest: backup.latest.as_ref().map(|base| job_view(base, now_ms)),
+            complete: backup.complete.as_ref().map(|base| job_view(base, now_ms)),
+            next_ms: backup.next_ms,
+            verified_ms: backup.verified_ms,
+            pruned_ms: backup.pruned_ms,
+            prune_error: backup.prune_error.clone(),
+            encrypted: backup.encrypted,
+            backup: backup.clone(),
+            now_ms,
+        }
+    }
+
+    /// Formats a cell about the latest complete base.
+    fn base_cell(&self, cell: impl FnOnce(&Job) -> String) -> String {
+        self.backup.complete.as_ref().map_or_else(|| "-".to_owned(), cell)
+    }
+
+    /// Formats a time relative to now: `3 h ago`, `in 5 min`.
+    fn relative(&self, at_ms: Option<u64>) -> String {
+        let Some(at_ms) = at_ms else { return "-".to_owned() };
+        let span = duration(Duration::from_millis(at_ms.abs_diff(self.now_ms)));
+        if at_ms > self.now_ms { format!("in {span}") } else { format!("{span} ago") }
+    }
+}
+
+const COLUMNS: &[Column<BackupView>] = &[
+    Column::text("NAME", |it| it.settings.name.clone()),
+    Column::text("STATE", |it| it.state.to_owned()),
+    Column::text("BASE", |it| it.base_cell(|base| it.relative(base.ended_ms))),
+    Column::number("RECORDS", |it| it.base_cell(|base| count(base.records_done))),
+    Column::number("STORED", |it| it.base_cell(|base| bytes(base.stored_bytes))),
+    Column::text("VERIFIED", |it| it.relative(it.verified_ms)),
+    Column::text("NEXT", |it| it.relative(it.next_ms)),
+    Column::text("URL", |it| it.settings.url.clone()),
+    Column::text("VERSION", |it: &BackupView| it.base_cell(|base| base.version.to_string())).wide(),
+    Column::text("ENCRYPTED", |it: &BackupView| if it.encrypted { "yes" } else { "no" }.to_owned())
+        .wide(),
+    Column::text("SCHEDULE", |it: &BackupView| schedule_text(&it.backup.settings)).wide(),
+];
+
+/// Runs `coracle backup status`.
+pub(super) async fn run(
+    name: Option<&str>,
+    global: &Global,
+    output: &Output,
+) -> Result<(), Failure> {
+    let (_, client) = client(global).await?;
+    let backups = client.admin().backups().list().await;
+    let mut backups = backups.map_err(|error| Failure::call("list the backups", &error))?;
+    if let Some(name) = name {
+        backups.retain(|backup| backup.settings.name == name);
+        if backups.is_empty() {
+            return Err(unknown(name));
+        }
+    }
+    let now = now_ms();
+    let views: Vec<BackupView> = backups.iter().map(|it| BackupView::of(it, now)).collect();
+    output.list("BackupList", COLUMNS, &views)?;
+    output.flush()?;
+    if backups.is_empty() {
+        output.note("there is no backup. To make one: coracle backup create NAME --to URL");
+    }
+    backups.iter().flat_map(|backup| notes(backup, now)).for_each(|note| output.note(&note));
+    verdict(&backups, now)
+}
+
+/// Runs `coracle backup end`.
+pub(super) async fn end(name: &str, global: &Global, output: &Output) -> Result<(), Failure> {
+    let (_, client) = client(global).await?;
+    let backups = client.admin().backups();
+    // A repeated request finds no backup, so only the list distinguishes a wrong name.
+    let list = backups.list().await.map_err(|error| Failure::call("list the backups", &error))?;
+    let backup = list.iter().find(|it| it.settings.name == name).ok_or_else(|| unknown(name))?;
+    let ended = backups.end(name).await;
+    ended.map_err(|error| Failure::change(format!("end backup {name}"), &error))?;
+    output.item("Backup", &SettingsView::of(backup), || {
+        let url = shell_word(&backup.url());
+        format!(
+            "backup {name} ended; its bases stay. To delete them: coracle backup rm {url} --all"
+        )
+    })
+}
+
+/// Formats everything but a backup's name and URL: `every 1d, keep 30d, without cache`.
+pub(super) fn schedule_text(settings: &BackupSettings) -> String {
+    let text = |word: &str, span| format!("{word} {}", exact_duration(millis(span)));
+    let mut parts = vec![settings.every.map_or_else(|| "once".to_owned(), |it| text("every", it))];
+    parts.extend(settings.keep.map(|keep| text("keep", keep)));
+    if settings.keep_monthly > 0 {
+        parts.push(format!("keep {} monthly", settings.keep_monthly));
+    }
+    if !settings.without.is_empty() {
+        parts.push(format!("without {}", settings.without.join(" ")));
+    }
+    parts.join(", ")
+}
+
+fn unknown(name: &str) -> Failure {
+    Failure::failed(format!("the cluster has no backup {name:?}"))
+        .next("coracle backup status lists its backups; coracle backup ls URL lists a bucket")
+}
+
+fn millis(span: Duration) -> u64 {
+    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Returns whether the latest complete base is too old. The rule is that of the controller's
+/// warning `backup_late`.
+fn is_late(backup: &Backup, now_ms: u64) -> bool {
+    let since_ms = backup.complete.as_ref().map_or(backup.created_ms, |it| version_ms(it.version));
+    let age = Duration::from_millis(now_ms.saturating_sub(since_ms));
+    backup.settings.every.is_some_and(|every| age > every + every / 2 + LATE_GRACE)
+}
+
+/// Returns what the table has no room for: progress, and the reasons for failures.
+fn notes(backup: &Backup, now_ms: u64) -> Vec<String> {
+    let name = &backup.settings.name;
+    let mut notes = Vec::new();
+    match &backup.latest {
+        Some(base) if !base.has_ended() => {
+            notes.push(format!("{name}: operation {}: {}", base.id, job::progress(base, now_ms)));
+        }
+        Some(base) if base.state == OperationState::Failed => {
+            notes.push(format!("! {name}: operation {} failed: {}", base.id, base.message));
+        }
+        _ => {}
+    }
+    if !backup.prune_error.is_empty() {
+        notes.push(format!("warning: {name}: old bases are not deleted: {}", backup.prune_error));
+    }
+    notes.iter().map(|note| printable(note)).collect()
+}
+
+fn verdict(backups: &[Backup], now_ms: u64) -> Result<(), Failure> {
+    let problem = |backup: &Backup| match State::of(backup, now_ms) {
+        State::Late => Some(format!("backup {} is late", backup.settings.name)),
+        State::Failed => Some(format!("the latest base of {} failed", backup.settings.name)),
+        State::Ok | State::Running | State::Cancelled => None,
+    };
+    let problems: Vec<String> = backups.iter().filter_map(problem).collect();
+    if problems.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::new(Exit::Unhealthy, problems.join("; "))
+        .next("coracle operation ls shows why; repeat coracle backup create to start a base now"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::output::DAY_MS;
+
+    fn backup(every: Option<Duration>, latest: OperationState) -> Backup {
+        let (mut backup, mut base) = (Backup::default(), Job::default());
+        (base.state, base.version) = (OperationState::Done, DAY_MS << 16);
+        (backup.settings, backup.complete) =
+            (BackupSettings::new("main", "/b"), Some(base.clone()));
+        base.state = latest;
+        (backup.settings.every, backup.latest) = (every, Some(base));
+        backup
+    }
+
+    #[test]
+    fn only_a_late_or_failed_backup_is_unhealthy() {
+        use OperationState::{Cancelled, Done, Failed, Running};
+        let daily = Some(Duration::from_millis(DAY_MS));
+        for (every, latest, days, state) in [
+            (daily, Done, 2, State::Ok),
+            (daily, Running, 2, State::Running),
+            (daily, Cancelled, 2, State::Cancelled),
+            (daily, Failed, 2, State::Failed),
+            (daily, Running, 3, State::Late),
+            (None, Done, 400, State::Ok),
+        ] {
+            let backup = backup(every, latest);
+            assert_eq!(State::of(&backup, days * DAY_MS), state);
+            let exit = verdict(&[backup], days * DAY_MS).err().map(|failure| failure.exit);
+            let is_problem = matches!(state, State::Late | State::Failed);
+            assert_eq!(exit, is_problem.then_some(Exit::Unhealthy), "{state:?}");
+        }
+    }
+}

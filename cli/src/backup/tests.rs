@@ -1,0 +1,242 @@
+//! Tests the commands that need no cluster on a backup in a temporary folder.
+
+use std::fs;
+use std::path::PathBuf;
+
+use clap::Parser;
+use coracle_backup::data::FileWriter;
+use coracle_backup::manifest::{ArcEntry, FileList, Manifest};
+use coracle_backup::{Key, Keys, layout};
+use coracle_client::EntityRule;
+use coracle_proto::credentials::Sha256;
+use coracle_proto::v1;
+use tempfile::TempDir;
+
+use super::source::{self, Location};
+use super::{list, show};
+use crate::args::{Cli, Command, Global, LocationArgs, SourceArgs};
+use crate::failure::{Exit, Failure};
+use crate::output::{DAY_MS, Output};
+
+const CLUSTER: &str = "0123456789abcdef0123456789abcdef";
+
+/// 2020-01-01T00:00:00Z.
+const START_MS: u64 = 1_577_836_800_000;
+
+/// A backup named `main`, with the keyspaces `default` and `users`.
+struct Fixture {
+    dir: TempDir,
+    keys: Keys,
+}
+
+fn version(day: u64) -> u64 {
+    (START_MS + day * DAY_MS) << 16
+}
+
+fn folder(day: u64) -> String {
+    layout::base(&layout::series(START_MS, CLUSTER), version(day))
+}
+
+impl Fixture {
+    /// Writes a base for each of the days.
+    fn new(days: &[u64]) -> Fixture {
+        let fixture = Fixture { dir: tempfile::tempdir().unwrap(), keys: Keys::default() };
+        days.iter().for_each(|day| fixture.add_base(*day, Vec::new()));
+        fixture
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    fn object(&self, name: &str) -> PathBuf {
+        self.path("main").join(name)
+    }
+
+    fn put(&self, name: &str, bytes: &[u8]) {
+        fs::create_dir_all(self.object(name).parent().unwrap()).unwrap();
+        fs::write(self.object(name), bytes).unwrap();
+    }
+
+    /// Writes a base with one file per record. The values name the day.
+    fn add_base(&self, day: u64, erasures: Vec<v1::Erasure>) {
+        let (folder, mut list) = (folder(day), FileList::default());
+        let (expired, later) = (START_MS, 9_000_000_000_000);
+        let records =
+            [(1, "a/0", 0), (2, "a/1", 0), (2, "b/1", later), (2, "c/1", 0), (2, "d/1", expired)];
+        for (n, (keyspace, key, expires_at_ms)) in (0..).zip(records) {
+            let name = layout::data_file(&folder, 1, 7, n);
+            let mut writer = FileWriter::new(name.clone(), &self.keys, [1; 32]);
+            let value = format!("day{day}");
+            writer.push(keyspace, key.as_bytes(), value.as_bytes(), version(0), expires_at_ms);
+            let (bytes, entry) = writer.finish();
+            self.put(&name, &bytes);
+            list.files.push(entry);
+        }
+        let (bytes, object) = list.seal(&layout::file_list(&folder, 1, 7), &self.keys, [2; 32]);
+        self.put(&object.name, &bytes);
+        let keyspace = |id, name: &str| v1::Keyspace {
+            id,
+            name: name.to_owned(),
+            entity_rule: Some(EntityRule::Whole.into()),
+            ..v1::Keyspace::default()
+        };
+        let manifest = Manifest {
+            cluster_id: CLUSTER.to_owned(),
+            version: version(day),
+            taken_at_ms: START_MS + day * DAY_MS,
+            replicas: 3,
+            nodes: 5,
+            keyspaces: vec![keyspace(1, "default"), keyspace(2, "users")],
+            erasures,
+            arcs: vec![ArcEntry::new(1, 0, 0, object, &list)],
+            ..Manifest::default()
+        };
+        let name = layout::manifest(&folder);
+        self.put(&name, &manifest.seal(&name, &self.keys, [3; 32]));
+    }
+
+    /// Flips a bit of the file with the key `c/1`.
+    fn damage(&self, day: u64) {
+        let path = self.object(&layout::data_file(&folder(day), 1, 7, 3));
+        let mut bytes = fs::read(&path).unwrap();
+        *bytes.last_mut().unwrap() ^= 1;
+        fs::write(path, bytes).unwrap();
+    }
+
+    /// Runs `coracle backup`. `@` in an argument stands for the temporary folder.
+    async fn run(&self, line: &str) -> Result<(), Failure> {
+        let dir = format!("{}/", self.dir.path().display());
+        let words = format!("coracle backup {line}");
+        let cli = Cli::try_parse_from(words.split(' ').map(|it| it.replace('@', &dir))).unwrap();
+        let Command::Backup(command) = cli.command else { panic!("{line}") };
+        super::run(command, &cli.global, &Output::new(&cli.global)).await
+    }
+
+    async fn export(&self, flags: &str) -> String {
+        self.run(&format!("export @main -k users @out.tsv {flags}")).await.unwrap();
+        fs::read_to_string(self.path("out.tsv")).unwrap()
+    }
+
+    fn location(&self) -> LocationArgs {
+        LocationArgs { url: self.path("main").display().to_string(), key_files: Vec::new() }
+    }
+
+    async fn versions(&self) -> Vec<u64> {
+        let location = Location::open(&self.location()).await.unwrap();
+        location.bases.iter().map(|name| name.version).collect()
+    }
+}
+
+#[tokio::test]
+async fn export_writes_the_selected_base_keyspace_and_prefix() {
+    let backup = Fixture::new(&[1, 2, 3]);
+    fs::remove_file(backup.object(&layout::manifest(&folder(3)))).unwrap();
+    let all = "a/1\tday2\nb/1\tday2\t9000000000000\nc/1\tday2\n";
+    assert_eq!(backup.export("--format tsv").await, all);
+    assert_eq!(backup.export("--prefix a --at 2020-01-02").await, "a/1\tday1\n");
+    assert_eq!(backup.export(&format!("--prefix c/1 --base {}", version(1))).await, "c/1\tday1\n");
+    assert!(backup.run("export @main @out.tsv --at 2020-01-01").await.is_err());
+    let unknown = backup.run("export @main -k orders @out.tsv").await.unwrap_err();
+    assert!(unknown.next.unwrap().ends_with("default, users"));
+}
+
+#[tokio::test]
+async fn export_leaves_out_a_prefix_that_was_erased_later() {
+    let backup = Fixture::new(&[1]);
+    let erasure = v1::Erasure {
+        keyspace: Some(v1::KeyspaceRef { name: "users".to_owned(), id: 2 }),
+        prefix_length: 2,
+        prefix_hash: Sha256::of(b"b/").0.to_vec().into(),
+        erased_at_ms: START_MS + 2 * DAY_MS,
+    };
+    backup.add_base(3, vec![erasure]);
+    assert_eq!(backup.export("--at 2020-01-02").await, "a/1\tday1\nc/1\tday1\n");
+}
+
+#[tokio::test]
+async fn export_of_a_damaged_base_leaves_no_file() {
+    let backup = Fixture::new(&[1]);
+    backup.damage(1);
+    let failure = backup.run("export @main -k users @out.tsv").await.unwrap_err();
+    assert_eq!(failure.exit, Exit::Unhealthy);
+    assert!(failure.what.contains(&layout::data_file(&folder(1), 1, 7, 3)), "{failure:?}");
+    assert!(!backup.path("out.tsv").exists() && !backup.path("out.tsv.part").exists());
+    assert_eq!(backup.export("--prefix a").await, "a/1\tday1\n", "other files are not read");
+}
+
+#[tokio::test]
+async fn verify_records_only_a_success() {
+    let backup = Fixture::new(&[1, 2]);
+    let records = backup.object(&layout::verifications(&layout::series(START_MS, CLUSTER)));
+    backup.damage(1);
+    assert_eq!(backup.run("verify @main --all").await.unwrap_err().exit, Exit::Unhealthy);
+    assert!(!records.exists());
+    backup.run("verify @main").await.unwrap();
+    assert_eq!(fs::read_dir(records).unwrap().count(), 1);
+}
+
+#[tokio::test]
+async fn verify_passes_where_it_cannot_record() {
+    let backup = Fixture::new(&[1]);
+    backup.put(&layout::verifications(&layout::series(START_MS, CLUSTER)), b"not a folder");
+    backup.run("verify @main").await.unwrap();
+}
+
+#[tokio::test]
+async fn an_encrypted_backup_is_listed_without_its_key_and_read_with_it() {
+    let (mut backup, key) = (Fixture::new(&[]), "0123456789abcdef".repeat(4));
+    fs::write(backup.path("backup.key"), &key).unwrap();
+    backup.keys = Keys::new(vec![Key::parse(key.as_bytes()).unwrap()]);
+    backup.add_base(1, Vec::new());
+    let views = list::views(&Location::open(&backup.location()).await.unwrap()).await.unwrap();
+    assert!(views[0].state == "complete" && views[0].totals.is_none(), "{views:?}");
+    assert_eq!(backup.run("verify @main").await.unwrap_err().exit, Exit::Denied);
+    assert_eq!(backup.export("--prefix a --key-file @backup.key").await, "a/1\tday1\n");
+}
+
+#[tokio::test]
+async fn ls_tells_complete_bases_from_the_others() {
+    let backup = Fixture::new(&[1, 2, 3]);
+    backup.put(&layout::manifest(&folder(2)), b"garbage");
+    fs::remove_file(backup.object(&layout::manifest(&folder(3)))).unwrap();
+    let views = list::views(&Location::open(&backup.location()).await.unwrap()).await.unwrap();
+    let states: Vec<&str> = views.iter().map(|view| view.state).collect();
+    assert_eq!(states, ["complete", "unreadable", "incomplete"]);
+    assert_eq!(views[0].totals.as_ref().map(|totals| totals.records), Some(5));
+    let what = backup.run("ls @").await.unwrap_err().what;
+    assert!(what.contains("add the backup's name") && what.ends_with("/main"), "{what}");
+    let unfinished = backup.run(&format!("verify @main --base {}", version(3))).await.unwrap_err();
+    assert_eq!(unfinished.exit, Exit::Unhealthy);
+    assert!(unfinished.what.ends_with("manifest.crb is missing"), "{unfinished:?}");
+}
+
+#[tokio::test]
+async fn show_prints_commands_that_parse() {
+    let backup = Fixture::new(&[1]);
+    let args = SourceArgs { location: backup.location(), ..SourceArgs::default() };
+    let source = source::open(&args, &Output::new(&Global::default())).await.unwrap();
+    let text = show::BaseView::of(&source, &args.location).text();
+    let init = format!("--nodes 5 --shards 1 --replicas 3 --closed --continues {CLUSTER}");
+    assert!(text.contains(&init) && text.contains("2020-01-02T00:00:00Z"), "{text}");
+    let commands: Vec<&str> = text.lines().filter(|it| it.starts_with("  coracle")).collect();
+    assert_eq!(commands.len(), 2, "{text}");
+    for command in commands {
+        Cli::try_parse_from(command.split_whitespace()).unwrap();
+    }
+}
+
+#[tokio::test]
+async fn prune_and_rm_delete_only_what_they_name() {
+    let backup = Fixture::new(&[1, 2, 3]);
+    backup.run("prune @main --keep 1d --dry-run").await.unwrap();
+    backup.run("rm @main --all --dry-run").await.unwrap();
+    assert!(backup.run("rm @main --base 1 --yes").await.is_err());
+    assert_eq!(backup.versions().await, [1, 2, 3].map(version));
+    backup.run("prune @main --keep 1d").await.unwrap();
+    assert_eq!(backup.versions().await, [2, 3].map(version));
+    backup.run(&format!("rm @main --base {} --yes", version(3))).await.unwrap();
+    assert_eq!(backup.versions().await, [version(2)]);
+    backup.run("rm @main --all --yes").await.unwrap();
+    assert!(backup.run("ls @main").await.unwrap_err().what.starts_with("there is no backup"));
+}
