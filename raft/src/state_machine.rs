@@ -44,7 +44,7 @@ use live_state::LiveState;
 use local_groups::{ChildSpec, LocalGroupsRef, StartChild};
 
 pub(crate) use applied_state::AppliedState;
-pub(crate) use live_state::applied_bytes;
+pub(crate) use live_state::{applied_bytes, decode_applied};
 pub use read_view::ReadView;
 pub(crate) use sweep::SweepSchedule;
 

@@ -30,11 +30,13 @@ mod rocks_options;
 mod deferred;
 mod garbage;
 mod rocks_view;
+mod rocks_checkpoint;
 mod rocks_filter;
 mod disk_space;
 mod rocks;
 mod rocks_version;
 mod read;
+mod export;
 mod indexed_batch;
 mod cached_reads;
 mod sample;
@@ -48,6 +50,7 @@ pub use deletes::Deletes;
 pub use engine::{
     Cursor, Engine, EngineMemory, Engines, Entry, FileRange, OpenState, SweepMode, View,
 };
+pub use export::{LiveKey, Slice, SliceRequest, read_slice};
 pub use filter::{ArcFilter, Filter, FilterState};
 pub use indexed_batch::IndexedBatch;
 pub use key::{Key, Kind, MetaName};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use bytes::{BufMut, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use coracle_proto::entity::EntityRule;
 use coracle_storage::state::{ArcFilter, IndexedBatch, MetaName, Sample};
 
@@ -18,6 +18,9 @@ use crate::position::Position;
 use crate::wire::{Malformed, Reader};
 
 const FORMAT_VERSION: u8 = 1;
+
+/// A lookup of `Meta` records.
+type MetaSource<'a> = dyn FnMut(MetaName) -> Result<Option<Bytes>, coracle_storage::Error> + 'a;
 
 /// A group's replicated metadata. Loaded once, changed by `apply`, and stored in every write batch.
 /// After an error it must be discarded with the batch.
@@ -64,25 +67,30 @@ pub struct Membership {
 impl GroupState {
     /// Reads the state written by [`GroupState::store`]. An empty store yields a new group's state.
     pub fn load(batch: &mut IndexedBatch) -> Result<GroupState, ApplyError> {
+        GroupState::read(&mut |name| batch.meta(name))
+    }
+
+    /// Like [`GroupState::load`], from any source of `Meta` records.
+    pub(crate) fn read(meta: &mut MetaSource<'_>) -> Result<GroupState, ApplyError> {
         let mut number = |name, record| {
-            read_record(batch, name, record, |reader| {
+            read_record(meta, name, record, |reader| {
                 check_format(reader)?;
                 reader.u64()
             })
         };
         let clock = number(MetaName::CLOCK, "clock")?.unwrap_or_default();
         let ceiling = number(MetaName::VERSION_CEILING, "ceiling")?.unwrap_or_default();
-        let keyspaces = read_record(batch, MetaName::KEYSPACES, "keyspaces", Keyspaces::get)?;
-        let pins = read_record(batch, MetaName::PINS, "pins", Pins::get)?;
+        let keyspaces = read_record(meta, MetaName::KEYSPACES, "keyspaces", Keyspaces::get)?;
+        let pins = read_record(meta, MetaName::PINS, "pins", Pins::get)?;
         let (keyspaces, pins) = (keyspaces.unwrap_or_default(), pins.unwrap_or_default());
         let history = History::load(clock, keyspaces, pins);
-        let descriptor = read_record(batch, MetaName::DESCRIPTOR, "descriptor", Descriptor::get)?;
-        let dedup = read_record(batch, MetaName::EVICTION_WATERMARK, "floor", Dedup::get)?
+        let descriptor = read_record(meta, MetaName::DESCRIPTOR, "descriptor", Descriptor::get)?;
+        let dedup = read_record(meta, MetaName::EVICTION_WATERMARK, "floor", Dedup::get)?
             .unwrap_or_default();
-        let lineage = read_record(batch, MetaName::LINEAGE, "lineage", LineageRecord::get)?;
-        let rules = read_record(batch, MetaName::RULES, "rules", EntityRules::get)?;
+        let lineage = read_record(meta, MetaName::LINEAGE, "lineage", LineageRecord::get)?;
+        let rules = read_record(meta, MetaName::RULES, "rules", EntityRules::get)?;
         let lineage = Lineage::load(lineage.unwrap_or_default(), rules.unwrap_or_default());
-        let merge = read_record(batch, MetaName::MERGE, "merge", MergeState::get)?;
+        let merge = read_record(meta, MetaName::MERGE, "merge", MergeState::get)?;
         let (merge, membership) = (merge.unwrap_or_default(), Membership::default());
         let stored_descriptor = descriptor.clone();
         Ok(GroupState {
@@ -221,12 +229,12 @@ impl GroupState {
 }
 
 fn read_record<T>(
-    batch: &mut IndexedBatch,
+    meta: &mut MetaSource<'_>,
     name: MetaName,
     record: &'static str,
     read: impl FnOnce(&mut Reader) -> Result<T, Malformed>,
 ) -> Result<Option<T>, ApplyError> {
-    let Some(bytes) = batch.meta(name)? else {
+    let Some(bytes) = meta(name)? else {
         return Ok(None);
     };
     let mut reader = Reader::new(bytes);

@@ -1,11 +1,13 @@
-//! Provides a group's retention calls: keyspace settings, pins and garbage collection.
+//! Provides a group's retention calls: keyspace settings, pins, checkpoints and garbage collection.
 //! `apply::history` defines their semantics.
 
 use std::io;
 use std::ops::Range;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use super::Group;
 use crate::apply::Outcome;
@@ -58,6 +60,21 @@ impl Group {
             Some(Outcome::StaleRoute { .. }) => Err(GroupError::TooStale),
             other => panic!("unexpected reply to a pin: {other:?}"),
         }
+    }
+
+    /// Waits until this replica has applied `index`; [`GroupError::TooStale`] at the deadline.
+    pub async fn wait_for_index(&self, index: u64, deadline: Instant) -> Result<(), GroupError> {
+        let applied = tokio::time::timeout_at(deadline, self.state.wait_for_index(index));
+        let applied = self.stop.run_until_cancelled(applied).await.ok_or(GroupError::Stopped)?;
+        applied.map_err(|_| GroupError::TooStale)
+    }
+
+    /// Creates a durable checkpoint of the applied state, for an
+    /// [`ArcReader`](crate::arc_reader::ArcReader). It keeps its versions readable, and outlives
+    /// the replica. `dir` must not exist; its parent must, on the file system of the stores.
+    /// Continues if the caller gives up.
+    pub async fn checkpoint(&self, dir: PathBuf) -> Result<(), GroupError> {
+        self.with_state(move |state| state.checkpoint(&dir)).await
     }
 
     /// Compacts the whole store, dropping superseded versions, tombstones and expired values that

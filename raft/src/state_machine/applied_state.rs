@@ -5,6 +5,7 @@
 
 use std::io;
 use std::ops::Range;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -158,6 +159,11 @@ impl AppliedState {
         let before = store.engine().approximate_bytes();
         store.compact(None).map_err(io::Error::other)?;
         Ok((before, store.engine().approximate_bytes()))
+    }
+
+    /// Creates a checkpoint of the store in a new directory. Blocks.
+    pub(crate) fn checkpoint(&self, dir: &Path) -> io::Result<()> {
+        self.store()?.engine().checkpoint(dir).map_err(io::Error::other)
     }
 
     /// Returns the ranges that are worth a [`AppliedState::compact_range`]. Blocks.

@@ -185,7 +185,7 @@ pub(super) fn read_applied(store: &ReplicaState) -> io::Result<Option<LogId>> {
     Ok(applied.map(decode_applied).transpose()?.flatten())
 }
 
-pub(super) fn decode_applied(bytes: Bytes) -> io::Result<Option<LogId>> {
+pub(crate) fn decode_applied(bytes: Bytes) -> io::Result<Option<LogId>> {
     let mut reader = Reader::new(bytes);
     let id = get_log_id(&mut reader);
     id.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))

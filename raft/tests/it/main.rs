@@ -11,6 +11,7 @@ mod apply_reshape;
 mod apply_rules;
 mod apply_store;
 mod apply_harness;
+mod arc_reader;
 mod cluster;
 mod clocks;
 mod cluster_retention;

@@ -68,6 +68,10 @@ impl Engines for EndlessEngines {
         Ok(Arc::new(EndlessStore { below, compacting, ended }))
     }
 
+    fn open_checkpoint(&self, dir: &Path) -> Result<Box<dyn View>, Error> {
+        self.below.open_checkpoint(dir)
+    }
+
     fn destroy(&self, dir: &Path) -> Result<(), Error> {
         self.below.destroy(dir)
     }

@@ -205,6 +205,10 @@ pub trait Engines: Send + Sync + 'static {
     /// Opens the store in `dir`. One handle at a time for a directory.
     fn open(&self, dir: &Path, options: OpenState) -> Result<Arc<dyn Engine>, Error>;
 
+    /// Opens the result of an [`Engine::checkpoint`] for reading. The view changes no file, applies
+    /// no compaction filter and uses none of the stores' caches. Keep it as long as needed.
+    fn open_checkpoint(&self, dir: &Path) -> Result<Box<dyn View>, Error>;
+
     /// Removes a closed store and its directory, if it exists.
     fn destroy(&self, dir: &Path) -> Result<(), Error>;
 

@@ -78,6 +78,10 @@ impl Engines for MapEngines {
         Ok(engine)
     }
 
+    fn open_checkpoint(&self, dir: &Path) -> Result<Box<dyn View>, Error> {
+        image_view(&*self.fs, dir)
+    }
+
     fn destroy(&self, dir: &Path) -> Result<(), Error> {
         assert!(
             self.open.lock().get(dir).is_none_or(|engine| engine.strong_count() == 0),
@@ -93,6 +97,12 @@ impl Engines for MapEngines {
     fn rows(&self) -> &Arc<RowCache> {
         &self.rows
     }
+}
+
+/// Loads the image in `dir` as a view.
+pub(super) fn image_view(fs: &dyn Fs, dir: &Path) -> Result<Box<dyn View>, Error> {
+    let entries = image::read(fs, dir)?.ok_or_else(|| engine::missing_error(dir))?;
+    Ok(Box::new(MapView(Arc::new(entries))))
 }
 
 fn create(fs: &dyn Fs, dir: &Path) -> Result<Entries, Error> {

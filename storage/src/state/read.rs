@@ -16,7 +16,7 @@ use crate::state::versioned::{Versioned, damaged, versioned};
 
 /// Versions of one key that a scan iterates before it seeks past the rest. A seek costs about this
 /// many steps.
-const STEPS_BEFORE_SEEK: u32 = 8;
+pub(super) const STEPS_BEFORE_SEEK: u32 = 8;
 
 /// The user keys `start..end` of one keyspace.
 #[derive(Clone, Eq, PartialEq, Debug, Default)]

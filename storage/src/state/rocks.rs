@@ -29,6 +29,8 @@ use crate::state::engine::{
 use crate::state::filter::Filter;
 use crate::state::image::{self, Entries};
 use crate::state::key::{self, MetaName};
+use crate::state::map_engine::image_view;
+use crate::state::rocks_checkpoint::CheckpointView;
 use crate::state::rocks_filter::FilterFactory;
 use crate::state::rocks_options::{PROTECTION_BYTES, RocksResources, StateOptions, WriteBuffer};
 use crate::state::rocks_view::{self, DataView, OpenDb, RocksView, map_error};
@@ -213,6 +215,13 @@ impl Engines for RocksEngines {
             Backend::Memory(dirs) => self.open_in_memory(dirs, dir, options)?,
         };
         Ok(Arc::new(engine))
+    }
+
+    fn open_checkpoint(&self, dir: &Path) -> Result<Box<dyn View>, Error> {
+        match &self.backend {
+            Backend::Disk => Ok(Box::new(CheckpointView::open(dir)?)),
+            Backend::Memory(_) => image_view(&*self.fs, dir),
+        }
     }
 
     fn destroy(&self, dir: &Path) -> Result<(), Error> {

@@ -251,20 +251,29 @@ impl View for RocksView {
     }
 
     fn seek(&self, range: Range<Vec<u8>>, reverse: bool) -> Result<Box<dyn Cursor + '_>, Error> {
-        if range.is_empty() {
-            return Ok(Box::new(EmptyCursor));
-        }
-        let mut options = self.options();
-        options.set_iterate_lower_bound(range.start);
-        options.set_iterate_upper_bound(range.end);
-        let mut iterator = self.db.raw_iterator_opt(options);
-        if reverse {
-            iterator.seek_to_last();
-        } else {
-            iterator.seek_to_first();
-        }
-        Ok(Box::new(RocksCursor { iterator, reverse, consumed: false, db: &self.db }))
+        Ok(cursor(&self.db, self.options(), range, reverse))
     }
+}
+
+/// Implements [`View::seek`] with these read options.
+pub(crate) fn cursor(
+    db: &OpenDb,
+    mut options: ReadOptions,
+    range: Range<Vec<u8>>,
+    reverse: bool,
+) -> Box<dyn Cursor + '_> {
+    if range.is_empty() {
+        return Box::new(EmptyCursor);
+    }
+    options.set_iterate_lower_bound(range.start);
+    options.set_iterate_upper_bound(range.end);
+    let mut iterator = db.raw_iterator_opt(options);
+    if reverse {
+        iterator.seek_to_last();
+    } else {
+        iterator.seek_to_first();
+    }
+    Box::new(RocksCursor { iterator, reverse, consumed: false, db })
 }
 
 /// A view of data keys only: see [`crate::state::Engine::data_view`].

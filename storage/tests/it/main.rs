@@ -13,6 +13,7 @@ mod log_old_segments;
 mod state_checkpoint;
 mod state_compactions;
 mod state_engine;
+mod state_export;
 mod state_filter;
 mod state_model;
 #[cfg(fault_env)]

@@ -28,6 +28,10 @@ impl Engines for SlowStores {
         Ok(Arc::new(SlowStore { engine, coverage, busy: AtomicU64::new(0) }))
     }
 
+    fn open_checkpoint(&self, dir: &Path) -> Result<Box<dyn View>, Error> {
+        self.engines.open_checkpoint(dir)
+    }
+
     fn destroy(&self, dir: &Path) -> Result<(), Error> {
         self.engines.destroy(dir)
     }
