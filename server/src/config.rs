@@ -17,6 +17,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use coracle_backup::BucketUrl;
+
 pub use fd_usage::{FdUsage, read_fd_usage};
 pub use memory::{memory_bytes, resident_bytes};
 pub use problem::{Code, Excerpt, Origin, Problem};
@@ -41,6 +43,8 @@ pub struct Config {
     pub raft: Raft,
     /// `[storage]`
     pub storage: Storage,
+    /// `[backup]`
+    pub backup: Backup,
     /// `[limits]`
     pub limits: Limits,
     /// `[observability]`
@@ -133,6 +137,17 @@ pub struct Storage {
     pub disk_reserve_bytes: u64,
     /// Time after which a deleted or overwritten value is in no file.
     pub forget_after: Duration,
+}
+
+/// Base backups.
+#[derive(Clone, Debug)]
+pub struct Backup {
+    /// The URLs at or below which the node may use a bucket.
+    pub allow: Vec<BucketUrl>,
+    /// Key files. The first encrypts, all decrypt.
+    pub keys: Vec<PathBuf>,
+    /// Bytes per second that all uploads together read from their checkpoints.
+    pub rate: u64,
 }
 
 /// Limits on concurrent work.
@@ -246,6 +261,7 @@ impl Config {
                     .max(2 * values.number("storage.log_segment_bytes")),
                 forget_after: values.duration("storage.forget_after"),
             },
+            backup: values.backup(),
             limits: Limits {
                 connections: values.number("limits.connections") as usize,
                 connection_age: Some(values.duration("limits.connection_age"))
@@ -316,6 +332,15 @@ pub fn split_set(text: &str) -> Result<(String, String), Box<Problem>> {
 struct TypedValues<'a>(&'a BTreeMap<&'static str, Setting>);
 
 impl TypedValues<'_> {
+    fn backup(&self) -> Backup {
+        let url = |text: &String| BucketUrl::parse(text).expect("a parsed URL parses again");
+        Backup {
+            allow: self.texts("backup.allow").iter().map(url).collect(),
+            keys: self.texts("backup.keys").iter().map(PathBuf::from).collect(),
+            rate: self.number("backup.rate"),
+        }
+    }
+
     fn observability(&self) -> Observability {
         Observability {
             log_format: match self.text("observability.log_format").as_str() {
@@ -342,6 +367,13 @@ impl TypedValues<'_> {
         match &self.0[name].value {
             Value::Text(text) => text.clone(),
             other => panic!("{name}: expected text, found {other:?}"),
+        }
+    }
+
+    fn texts(&self, name: &str) -> &[String] {
+        match &self.0[name].value {
+            Value::Texts(texts) => texts,
+            other => panic!("{name}: expected a list, found {other:?}"),
         }
     }
 

@@ -16,6 +16,7 @@ pub mod limit;
 pub mod jwt;
 pub mod access;
 pub mod request;
+pub mod backup;
 pub mod control;
 pub mod rpc;
 pub mod node;

@@ -10,6 +10,7 @@
 mod adapters;
 mod catch_up;
 pub mod data_dir;
+mod data_plane;
 mod memory;
 mod gossip;
 mod keyspace_cleanup;
@@ -36,6 +37,7 @@ use coracle_proto::shard_map::ShardMap;
 use coracle_proto::v1;
 use coracle_proto::v1::access_service_server::AccessServiceServer;
 use coracle_proto::v1::admin_service_server::AdminServiceServer;
+use coracle_proto::v1::backup_service_server::BackupServiceServer;
 use coracle_proto::v1::cluster_service_server::ClusterServiceServer;
 use coracle_proto::v1::kv_service_server::KvServiceServer;
 use coracle_raft::host::Host;
@@ -44,6 +46,7 @@ use coracle_storage::log::Log;
 use tonic::service::Routes;
 
 use crate::audit::{Audit, Destination};
+use crate::backup::load_keys;
 use crate::config::AuditTarget;
 use crate::control;
 use crate::identity;
@@ -51,6 +54,7 @@ use crate::net::{Listener, Net};
 use crate::rpc::access::AccessApi;
 use crate::rpc::admin::{Admin, Operator};
 use crate::rpc::authenticate::authenticated;
+use crate::rpc::backup::BackupApi;
 use crate::rpc::cluster::ClusterApi;
 use crate::rpc::health::{Health, reflection};
 use crate::rpc::http::Probe;
@@ -83,6 +87,7 @@ impl Node {
     pub async fn start(parts: NodeParts) -> Result<Node, String> {
         let config = parts.config.clone();
         let tls = load_tls(&parts)?;
+        let backup_keys = load_keys(&*operator_fs(&parts), &config.backup.keys)?;
         let data_dir = open_data_dir(&parts).map_err(|error| error.to_string())?;
         let audit = open_audit(&parts)?;
         let client = listen(&*parts.net, &config.listen.client, "listen.client").await?;
@@ -93,7 +98,7 @@ impl Node {
             peer: advertised(&peer.local_address(), &config.listen.advertise_peer),
             http: http.local_address(),
         };
-        let ctx = NodeContext::new(parts, data_dir, &addresses, (tls, audit));
+        let ctx = NodeContext::new(parts, data_dir, &addresses, (tls, audit), backup_keys);
         let exec = ctx.parts.exec.clone();
         let stop = ctx.stop.clone();
         let (health, health_server) = Health::new().await;
@@ -205,8 +210,8 @@ fn open_data_dir(parts: &NodeParts) -> Result<Arc<DataDir>, identity::Error> {
     }
 }
 
-/// Returns the file system of credentials and audit log, which are real files even if the node
-/// keeps its data in memory.
+/// Returns the file system of credentials, keys and audit log, which are real files even if the
+/// node keeps its data in memory.
 fn operator_fs(parts: &NodeParts) -> Arc<dyn Fs> {
     if parts.config.test.in_memory { Arc::new(RealFs) } else { parts.fs.clone() }
 }
@@ -287,6 +292,8 @@ impl NodeContext {
         let keyspaces = Arc::new(ControllerKeyspaces(member.controller.clone()));
         let (router, controller) = (member.router.clone(), member.controller.clone());
         let access = AccessApi { access: self.access.clone(), router, controller };
+        let (router, controller) = (member.router.clone(), member.controller.clone());
+        let backups = BackupApi { access: self.access.clone(), router, controller };
         self.access.set_node(member.identity.node.0);
         let watch_load = self.access.limits().clone().watch_load(self.stop.clone());
         self.parts.exec.spawn("watch load", Box::pin(watch_load));
@@ -302,7 +309,8 @@ impl NodeContext {
                     .max_encoding_message_size(limit),
             )
             .add_service(AdminServiceServer::new(Admin(self.clone())))
-            .add_service(AccessServiceServer::new(access).max_encoding_message_size(limit));
+            .add_service(AccessServiceServer::new(access).max_encoding_message_size(limit))
+            .add_service(BackupServiceServer::new(backups).max_encoding_message_size(limit));
         // The cluster id is checked first: another cluster's client must move on, not fail.
         let routes = self.guarded(routes);
         let routes = cluster_check::require_cluster(routes, &member.identity.cluster_id);

@@ -29,6 +29,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_backup::MemoryBuckets;
 use coracle_client::admin::Init;
 use coracle_client::{Builder, Client};
 use coracle_server::config::{Config, Sources};
@@ -82,6 +83,8 @@ pub struct SimCluster {
     pub net: SimNet,
     /// The failpoints of all nodes.
     pub failpoints: Failpoints,
+    /// The object storage that all nodes share.
+    pub buckets: Arc<MemoryBuckets>,
     /// Time of each machine's last power loss.
     power_losses: RefCell<BTreeMap<usize, Instant>>,
     trace: Trace,
@@ -118,7 +121,8 @@ impl SimCluster {
             (0..settings.nodes).map(|at| RefCell::new(MachineState::new(at, &settings, &mut rng)));
         let machines = machines.collect();
         let (failpoints, power_losses) = (Failpoints::default(), RefCell::default());
-        SimCluster { settings, net, failpoints, power_losses, trace, machines, seed }
+        let buckets = Arc::default();
+        SimCluster { settings, net, failpoints, buckets, power_losses, trace, machines, seed }
     }
 
     /// Boots all nodes and bootstraps the cluster.
@@ -271,6 +275,7 @@ impl SimCluster {
             net: self.net.host(&machine.name),
             fs: fs.clone(),
             engines: Arc::new(engines),
+            buckets: self.buckets.clone(),
             exec: exec.clone(),
             clock: Arc::new(machine.clock.clone()),
             locking: Locking::None,

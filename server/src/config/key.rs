@@ -90,11 +90,13 @@ pub(super) const SECTIONS: &[(&str, &str)] = &[
     ("cluster", "Cluster discovery."),
     ("raft", "Raft timing. Use the same values on all nodes of a cluster."),
     ("storage", "Memory and disk."),
+    ("backup", "Base backups. Use the same URLs and keys on all nodes of a cluster."),
     ("limits", "Limits on concurrent work. Requests over a limit are rejected with OVERLOADED."),
     ("observability", "Logs."),
     ("test", "For tests and demos only."),
 ];
 
+const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 const TIB: u64 = 1 << 40;
@@ -264,6 +266,29 @@ pub(super) const KEYS: &[Key] = &[
         default_value: DefaultValue::Fixed("30d"),
         doc: "Time after which a deleted or overwritten value is in no file of a running node. A \
              shorter time makes the node rewrite its files more often.",
+    },
+    Key {
+        name: "backup.allow",
+        kind: Kind::BucketUrls,
+        default_value: DefaultValue::Fixed(""),
+        doc: "URLs at or below which the node may write backups, such as \"s3://bucket/prod\" or \
+             a folder that all nodes share. It refuses all others, so that no request can send \
+             data elsewhere. Credentials come from the environment.",
+    },
+    Key {
+        name: "backup.keys",
+        kind: Kind::KeyFiles,
+        default_value: DefaultValue::Fixed(""),
+        doc: "Files with the keys of backups, read at startup. The first encrypts, all decrypt. \
+             Without a key, backups are not encrypted. Keep a copy elsewhere: an encrypted backup \
+             cannot be restored without its key.",
+    },
+    Key {
+        name: "backup.rate",
+        kind: Kind::Bytes(64 * KIB, TIB),
+        default_value: DefaultValue::Fixed("64MiB"),
+        doc: "Bytes per second that the node reads for base backups, before compression. Lower it \
+             if backups slow down requests.",
     },
     Key {
         name: "limits.connections",

@@ -4,6 +4,7 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use coracle_backup::BucketUrl;
 use rustls::pki_types::DnsName;
 
 use super::problem::{Code, ValueError};
@@ -98,6 +99,10 @@ pub(super) enum Kind {
     /// An address to dial.
     Address,
     Addresses,
+    /// Locations of backups.
+    BucketUrls,
+    /// Paths of files with secret keys.
+    KeyFiles,
 }
 
 /// A setting's value, checked against its kind.
@@ -111,6 +116,7 @@ pub(super) enum Value {
     Listen(SocketAddr),
     Address(Address),
     Addresses(Vec<Address>),
+    Texts(Vec<String>),
     /// Left to be derived at run time.
     Unset,
 }
@@ -150,6 +156,9 @@ const TIME_UNITS: [(&str, u64); 5] =
 /// Maximum length of a zone name, which appears in every node listing and in metric labels.
 const NAME_BYTES_MAX: usize = 64;
 
+/// Length of a backup's key in hexadecimal.
+const KEY_HEX_DIGITS: usize = 64;
+
 impl Kind {
     /// Parses and validates a value.
     pub(super) fn parse(&self, raw: &RawValue<'_>) -> Result<Value, ValueError> {
@@ -181,9 +190,32 @@ impl Kind {
                 let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
                 addresses(parts.map(Ok))
             }
+            (Kind::BucketUrls, _) => self.parse_list(raw, bucket_url),
+            (Kind::KeyFiles, _) => self.parse_list(raw, key_file),
             (_, RawValue::Text(text) | RawValue::Untyped(text)) => self.parse_text(text),
             _ => Err(self.wrong_type(raw)),
         }
+    }
+
+    /// Parses a list, a single string, or untyped text with commas between the items.
+    fn parse_list(
+        &self,
+        raw: &RawValue<'_>,
+        parse_item: fn(&str) -> Result<String, ValueError>,
+    ) -> Result<Value, ValueError> {
+        let parse_typed = |item: &RawValue<'_>| match item {
+            RawValue::Text(text) => parse_item(text),
+            other => Err(self.wrong_type(other)),
+        };
+        let items: Result<Vec<String>, ValueError> = match raw {
+            RawValue::Untyped(text) => {
+                let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
+                parts.map(parse_item).collect()
+            }
+            RawValue::List(items) => items.iter().map(parse_typed).collect(),
+            single => parse_typed(single).map(|item| vec![item]),
+        };
+        items.map(Value::Texts)
     }
 
     fn parse_text(&self, text: &str) -> Result<Value, ValueError> {
@@ -238,7 +270,9 @@ impl Kind {
             | Kind::Count(..)
             | Kind::Bytes(..)
             | Kind::Duration(..)
-            | Kind::Addresses => Err(self.wrong_type(&RawValue::Text(text))),
+            | Kind::Addresses
+            | Kind::BucketUrls
+            | Kind::KeyFiles => Err(self.wrong_type(&RawValue::Text(text))),
         }
     }
 
@@ -249,6 +283,7 @@ impl Kind {
             Kind::Bytes(..) => SIZE_EXAMPLE,
             Kind::Duration(..) => TIME_EXAMPLE,
             Kind::Addresses => "write a list of \"host:port\", for example [\"n1:7500\"]",
+            Kind::BucketUrls | Kind::KeyFiles => "write a list of quoted strings",
             _ => "write a quoted string",
         };
         ValueError::new(Code::Type, format!("{raw} is not {}", self.type_name()), form)
@@ -271,6 +306,8 @@ impl Kind {
             Kind::Listen => "an IP address and a port",
             Kind::Address => "an address",
             Kind::Addresses => "a list of addresses",
+            Kind::BucketUrls => "a list of URLs",
+            Kind::KeyFiles => "a list of paths",
         }
     }
 
@@ -304,6 +341,12 @@ impl Kind {
             Kind::Listen => "\"ip:port\"; port 0 takes any free one".to_owned(),
             Kind::Address => "\"host:port\" as other machines dial it".to_owned(),
             Kind::Addresses => "a list of \"host:port\"".to_owned(),
+            Kind::BucketUrls => {
+                "a list of s3://, gs://, az:// or file:// URLs, or absolute paths".to_owned()
+            }
+            Kind::KeyFiles => {
+                "a list of paths, absolute or relative to the working directory".to_owned()
+            }
         }
     }
 }
@@ -328,6 +371,7 @@ impl fmt::Display for Value {
                 let list: Vec<String> = list.iter().map(|item| format!("\"{item}\"")).collect();
                 write!(f, "[{}]", list.join(", "))
             }
+            Value::Texts(list) => write!(f, "{}", toml::Value::from(list.clone())),
             Value::Unset => Ok(()),
         }
     }
@@ -378,6 +422,27 @@ fn parse_quantity(text: &str, units: &[(&str, u64)], example: &str) -> Result<u6
     };
     let amount = number.parse::<u64>().ok().and_then(|number| number.checked_mul(*factor));
     amount.ok_or_else(|| ValueError::new(Code::Range, format!("{text:?} is too large"), example))
+}
+
+fn bucket_url(text: &str) -> Result<String, ValueError> {
+    BucketUrl::parse(text).map(|url| url.to_string()).map_err(|error| {
+        // A user name or a query may have a secret.
+        let code = if text.contains(['@', '?']) { Code::Credentials } else { Code::Form };
+        let fix = "write for example \"s3://bucket/prod\" or \"/mnt/backups\"";
+        ValueError::new(code, error.to_string(), fix)
+    })
+}
+
+fn key_file(text: &str) -> Result<String, ValueError> {
+    if text.trim().is_empty() {
+        return Err(ValueError::new(Code::Form, "has an empty path", "name a file, or remove it"));
+    }
+    // Later messages quote a path.
+    if text.len() == KEY_HEX_DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        let fix = "write the key to a file, and name that file";
+        return Err(ValueError::new(Code::Credentials, "has a key, not a path", fix));
+    }
+    Ok(text.to_owned())
 }
 
 fn no_unit(number: &str, example: &str) -> ValueError {

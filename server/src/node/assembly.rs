@@ -19,13 +19,15 @@ use super::adapters::{ForwardOverTransport, GatedTransport, GroupMetrics, LocalM
 use super::catch_up::CatchUp;
 use super::context::{NodeContext, NodeParts};
 use super::data_dir::NodeIdentity;
+use super::data_plane::LocalDataPlane;
 use super::gossip::LeaderClock;
 use super::gossip::rollback::LOST_REASON;
 use super::keyspace_cleanup;
 use super::member::{Member, OpenLog};
 use super::memory::MemoryShares;
+use crate::backup::{Uploader, UploaderParts};
 use crate::control::records::Records;
-use crate::control::{AccessControl, Controller, Failpoints};
+use crate::control::{AccessControl, BackupControl, Controller, Failpoints};
 use crate::load::Loads;
 use crate::metrics::Stage;
 use crate::request::admission::Admission;
@@ -92,6 +94,7 @@ impl Member {
         let record = parts.config.node.data_dir.join("FORGOTTEN");
         host.start_forgetting(parts.config.storage.forget_after, record);
         ctx.gossip.set_host(host.clone());
+        let uploader = start_uploader(ctx, &identity, &host)?;
         let records =
             Arc::new(Records::new(host.clone(), clock.clone(), ctx.draw("records client")));
         let controller = Arc::new(Controller {
@@ -112,27 +115,33 @@ impl Member {
             },
             disk_reserve: ctx.gossip.reserve_bytes(),
             access: AccessControl::new(ctx.access.clone(), parts.net.clone(), parts.exec.clone()),
+            backup: BackupControl::new(uploader, ctx.metrics.clone()),
         });
         let router = new_router(ctx, identity.node, &controller, clock);
-        let (reconciler, stop) = (controller.clone(), ctx.stop.clone());
-        parts.exec.spawn("reconcile", Box::pin(async move { reconciler.reconcile(stop).await }));
-        let (keyspaces, stop) = (controller.clone(), ctx.stop.clone());
-        let keyspace_loop = async move { keyspaces.reconcile_keyspaces(stop).await };
-        parts.exec.spawn("sync keyspaces", Box::pin(keyspace_loop));
-        let cleanup = keyspace_cleanup::run(controller.clone(), router.clone(), ctx.stop.clone());
-        parts.exec.spawn("deleted keyspaces", Box::pin(cleanup));
-        let (control, stop) = (controller.clone(), ctx.stop.clone());
-        parts
-            .exec
-            .spawn("replicas", Box::pin(async move { control.run_control_loops(stop).await }));
-        let (rollback, stop) = (ctx.gossip.rollback().clone(), ctx.stop.clone());
-        parts.exec.spawn("lost replicas", Box::pin(rollback.remove_lost(stop)));
-        let shed = ctx.gossip.clone().shed_leaderships(ctx.stop.clone());
-        parts.exec.spawn("nearly full disk", Box::pin(shed));
+        controller.backup.set_data_plane(new_data_plane(ctx, &router));
+        spawn_loops(ctx, &controller, &router);
         let catch_up = spawn_catch_up(ctx, &host, &router);
         let damaged = recovery.recovering;
         Ok(Arc::new(Self { identity, host, log, controller, router, damaged, catch_up }))
     }
+}
+
+/// Spawns the member's control and maintenance loops.
+fn spawn_loops(ctx: &Arc<NodeContext>, controller: &Arc<Controller>, router: &Arc<Router>) {
+    let parts = &ctx.parts;
+    let (reconciler, stop) = (controller.clone(), ctx.stop.clone());
+    parts.exec.spawn("reconcile", Box::pin(async move { reconciler.reconcile(stop).await }));
+    let (keyspaces, stop) = (controller.clone(), ctx.stop.clone());
+    let keyspace_loop = async move { keyspaces.reconcile_keyspaces(stop).await };
+    parts.exec.spawn("sync keyspaces", Box::pin(keyspace_loop));
+    let cleanup = keyspace_cleanup::run(controller.clone(), router.clone(), ctx.stop.clone());
+    parts.exec.spawn("deleted keyspaces", Box::pin(cleanup));
+    let (control, stop) = (controller.clone(), ctx.stop.clone());
+    parts.exec.spawn("replicas", Box::pin(async move { control.run_control_loops(stop).await }));
+    let (rollback, stop) = (ctx.gossip.rollback().clone(), ctx.stop.clone());
+    parts.exec.spawn("lost replicas", Box::pin(rollback.remove_lost(stop)));
+    let shed = ctx.gossip.clone().shed_leaderships(ctx.stop.clone());
+    parts.exec.spawn("nearly full disk", Box::pin(shed));
 }
 
 /// Spawns the task that waits for the existing replicas to catch up.
@@ -174,6 +183,42 @@ fn new_host(
         incarnation: start_count,
         stop: ctx.stop.clone(),
         on_hang: Arc::new(move || on_fatal("the log's disk hangs".to_owned())),
+    })
+}
+
+fn start_uploader(
+    ctx: &Arc<NodeContext>,
+    identity: &NodeIdentity,
+    host: &Arc<Host>,
+) -> Result<Arc<Uploader>, String> {
+    let (parts, config, gossip) = (&ctx.parts, &ctx.parts.config, ctx.gossip.clone());
+    Uploader::start(UploaderParts {
+        host: host.clone(),
+        engines: parts.engines.clone(),
+        exec: parts.exec.clone(),
+        clock: parts.clock.clone(),
+        buckets: parts.buckets.clone(),
+        metrics: ctx.metrics.clone(),
+        dir: config.node.data_dir.join("backups"),
+        allow: config.backup.allow.clone(),
+        keys: ctx.backup_keys.clone(),
+        rate: config.backup.rate,
+        forget_after: config.storage.forget_after,
+        disk_space: Arc::new(move || gossip.space()),
+        reserve_bytes: ctx.gossip.reserve_bytes(),
+        seed: parts.seed,
+        node: identity.node.0,
+        start_count: identity.start_count,
+        stop: ctx.stop.clone(),
+    })
+}
+
+fn new_data_plane(ctx: &NodeContext, router: &Arc<Router>) -> Arc<LocalDataPlane> {
+    Arc::new(LocalDataPlane {
+        router: Arc::downgrade(router),
+        map: ctx.map.clone(),
+        data_dir: ctx.data_dir.clone(),
+        exec: ctx.parts.exec.clone(),
     })
 }
 

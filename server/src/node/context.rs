@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use coracle_backup::{Buckets, Keys};
 use coracle_proto::peer::{self, KnownNode};
 use coracle_raft::types::NodeId;
 use coracle_storage::exec::Exec;
@@ -41,6 +42,8 @@ pub struct NodeParts {
     pub fs: Arc<dyn Fs>,
     /// State stores.
     pub engines: Arc<dyn Engines>,
+    /// Object storage for backups.
+    pub buckets: Arc<dyn Buckets>,
     /// Tasks, threads, blocking work.
     pub exec: Arc<dyn Exec>,
     /// Wall time.
@@ -75,6 +78,8 @@ pub(crate) struct NodeContext {
     /// `None` on a node without credentials.
     pub(crate) tls: Option<Arc<Tls>>,
     pub(crate) access: Arc<Access>,
+    /// The keys in the files of `backup.keys`.
+    pub(super) backup_keys: Keys,
     /// Cancelled when the audit log has written its last event.
     pub(super) audit_closed: CancellationToken,
     /// Cancelled on a stop request: the node reports not ready and transfers its leaderships.
@@ -101,6 +106,7 @@ impl NodeContext {
         data_dir: Arc<DataDir>,
         addresses: &Addresses,
         (tls, audit): (Option<Arc<Tls>>, Arc<Audit>),
+        backup_keys: Keys,
     ) -> Arc<Self> {
         let stop = CancellationToken::new();
         let closing = stop.child_token();
@@ -144,6 +150,7 @@ impl NodeContext {
             transport,
             tls,
             access,
+            backup_keys,
             audit_closed,
             draining: closing.child_token(),
             closing,

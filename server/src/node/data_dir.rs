@@ -1,4 +1,5 @@
-//! Manages the small metadata files of a data directory, next to the log and the shards.
+//! Manages the small metadata files of a data directory, next to the log, the shards and the
+//! checkpoints of backups.
 //!
 //! - `IDENTITY`, `PEERS`: see `identity`.
 //! - `MAP`: cached shard map, so that a restarted cluster can route before the meta group has a
@@ -60,6 +61,8 @@ pub struct DataDir {
     lost_replicas: Mutex<BTreeSet<ReplicaId>>,
     /// Epoch of the shard map found at startup; 0 if there was none.
     initial_epoch: u64,
+    /// Epoch of the last shard map that this process saved. Locked while it saves one.
+    saved_epoch: Mutex<u64>,
 }
 
 impl DataDir {
@@ -88,6 +91,7 @@ impl DataDir {
             starts: Mutex::new(starts),
             lost_replicas: Mutex::default(),
             initial_epoch: 0,
+            saved_epoch: Mutex::default(),
         };
         data_dir.initial_epoch = data_dir.map().map_or(0, |map| map.epoch);
         Ok(Arc::new(data_dir))
@@ -298,12 +302,18 @@ impl DataDir {
         v1::ShardMap::decode(&*self.read("MAP")?).ok()
     }
 
-    /// Persists a shard map for the next start. Returns whether it succeeded. Blocks on disk I/O.
+    /// Persists a shard map for the next start. Returns whether it or a newer one is durable.
+    /// Blocks on disk I/O.
     pub fn save_map(&self, map: &v1::ShardMap) -> bool {
+        let mut saved_epoch = self.saved_epoch.lock();
+        if map.epoch < *saved_epoch {
+            return true;
+        }
         if let Err(error) = self.write("MAP", &map.encode_to_vec()) {
             tracing::warn!(error, "failed to persist the shard map");
             return false;
         }
+        *saved_epoch = map.epoch;
         if is_bootstrapped(map) {
             self.drop_plan();
         }

@@ -38,12 +38,12 @@ impl Operator for NodeContext {
             (ClusterId::generate(&mut *rng).as_str().to_owned(), rng.random())
         };
         let commands = self.commands();
-        let plan =
-            control::plan_and_adopt(&*commands, &*self.data_dir, options, random, deadline).await?;
+        let plan = control::plan_and_adopt(&*commands, &*self.data_dir, &options, random, deadline)
+            .await?;
         let member = tokio::time::timeout_at(deadline, self.wait_for_member()).await;
         let member =
             member.map_err(|_| InitError::TimedOut("for this node to start".to_owned()))?;
-        member.controller.bootstrap(&plan, options, deadline).await
+        member.controller.bootstrap(&plan, &options, deadline).await
     }
 
     async fn set_read_replicas(
@@ -125,7 +125,8 @@ impl Operator for NodeContext {
             problems: self.problems(),
             warnings: {
                 let issuers = member.iter().flat_map(|member| member.controller.access.warnings());
-                self.access.warnings().into_iter().chain(issuers).collect()
+                let backups = member.iter().flat_map(|member| member.controller.backup_warnings());
+                self.access.warnings().into_iter().chain(issuers).chain(backups).collect()
             },
         }
     }

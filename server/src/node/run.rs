@@ -7,6 +7,7 @@ use std::fmt;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use coracle_backup::RealBuckets;
 use coracle_storage::Mutant;
 use coracle_storage::exec::{Exec, RealExec};
 use coracle_storage::fs::faulty::FaultyFs;
@@ -119,6 +120,7 @@ pub async fn run(config: Config) -> Result<RunningNode, StartError> {
         net: Arc::new(RealNet),
         fs,
         engines,
+        buckets: Arc::new(RealBuckets::new()),
         exec: exec.clone() as Arc<dyn Exec>,
         clock: Arc::new(RealClock),
         locking,

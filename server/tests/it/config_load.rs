@@ -377,3 +377,30 @@ fn disk_reserve_is_at_least_two_log_segments() {
     // The first release accepted these sizes, so they must still work.
     assert_eq!([reserve("64MiB"), reserve("256MiB"), reserve("1GiB")], [512, 512, 1024]);
 }
+
+#[test]
+fn backup_lists_come_from_the_file_or_from_text_with_commas() {
+    let backup = load(&Sources::default()).backup;
+    assert!(backup.allow.is_empty() && backup.keys.is_empty());
+    assert_eq!(backup.rate, 64 << 20);
+    let in_file = file("[backup]\nallow = [\"s3://bucket/prod\", \"file:///mnt/b\"]\n");
+    let in_env = env("CORACLE__BACKUP__ALLOW", "s3://bucket/prod, /mnt/b");
+    let shown = file(&load(&in_env).show(false, true));
+    for sources in [in_file, in_env, shown] {
+        let allow: Vec<_> = load(&sources).backup.allow.iter().map(ToString::to_string).collect();
+        assert_eq!(allow, ["s3://bucket/prod", "/mnt/b"]);
+    }
+    let keys = load(&set(&[("backup.keys", "new.key,old.key")])).backup.keys;
+    assert_eq!(keys, ["new.key", "old.key"].map(std::path::PathBuf::from));
+    assert_eq!(codes(&set(&[("backup.allow", "relative/path")])), [Code::Form]);
+    assert_eq!(codes(&file("[backup]\nkeys = [1]\n")), [Code::Type]);
+}
+
+#[test]
+fn secrets_in_backup_settings_are_not_repeated() {
+    let secret = "5e".repeat(32);
+    for line in [format!("allow = [\"s3://me:{secret}@bucket\"]"), format!("keys = \"{secret}\"")] {
+        let shown = text(&problems(&file(&format!("[backup]\n{line}\n"))));
+        assert!(!shown.contains(&secret), "{shown}");
+    }
+}

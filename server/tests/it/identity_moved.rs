@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_backup::MemoryBuckets;
 use coracle_proto::v1;
 use coracle_proto::v1::admin_service_client::AdminServiceClient;
 use coracle_proto::v1::kv_service_client::KvServiceClient;
@@ -63,6 +64,7 @@ impl Location {
             net: Arc::new(RealNet),
             fs: Arc::new(RealFs),
             engines: Arc::new(MapEngines::new(Arc::new(RealFs))),
+            buckets: Arc::new(MemoryBuckets::default()),
             exec: Arc::new(RealExec::new(Handle::current(), 8)),
             clock: Arc::new(RealClock),
             locking: Locking::Process,
@@ -120,7 +122,7 @@ async fn killed_and_copied_cluster_serves_at_new_addresses() {
     for location in &here {
         nodes.push(location.start(&here).await);
     }
-    let init = v1::InitRequest { shards: 1, replicas: 3, nodes: 3 };
+    let init = v1::InitRequest { shards: 1, replicas: 3, nodes: 3, ..Default::default() };
     AdminServiceClient::connect(here[0].url()).await.unwrap().init(init).await.unwrap();
     KvServiceClient::connect(here[0].url()).await.unwrap().put(put("k", "v")).await.unwrap();
     for ((node, from), to) in nodes.into_iter().zip(&here).zip(&elsewhere) {

@@ -4,6 +4,8 @@
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 #![allow(clippy::disallowed_methods, reason = "tests run outside the env")]
 
+mod backup_harness;
+mod backup_upload;
 mod config_load;
 mod config_display;
 mod generated;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use coracle_backup::MemoryBuckets;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1;
 use coracle_proto::v1::admin_service_client::AdminServiceClient;
@@ -64,6 +65,7 @@ impl Machine {
             net: Arc::new(RealNet),
             fs: fs.clone(),
             engines: Arc::new(MapEngines::new(fs)),
+            buckets: Arc::new(MemoryBuckets::default()),
             exec: Arc::new(RealExec::new(Handle::current(), 8)),
             clock: Arc::new(RealClock),
             locking: Locking::None,
@@ -75,7 +77,7 @@ impl Machine {
     /// Starts a single-node cluster.
     async fn start(&self) -> Node {
         let node = Node::start(self.parts()).await.unwrap();
-        let init = v1::InitRequest { shards: 1, replicas: 1, nodes: 1 };
+        let init = v1::InitRequest { shards: 1, replicas: 1, nodes: 1, ..Default::default() };
         AdminServiceClient::new(self.channel().await).init(init).await.unwrap();
         node
     }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use coracle_backup::MemoryBuckets;
 use coracle_proto::v1;
 use coracle_proto::v1::admin_service_client::AdminServiceClient;
 use coracle_proto::v1::kv_service_client::KvServiceClient;
@@ -15,7 +16,7 @@ use coracle_server::identity::Locking;
 use coracle_server::net::{QUIET_PORTS, RealNet, free_addresses};
 use coracle_server::node::{Node, NodeParts};
 use coracle_storage::fs::faulty::FaultyFs;
-use coracle_storage::state::{Engine, Engines, MapEngines, OpenState, RowCache};
+use coracle_storage::state::{Engine, Engines, MapEngines, OpenState, RowCache, View};
 use coracle_storage::{Error, Fs, RealExec};
 use tokio::runtime::Handle;
 use tokio::time::Instant;
@@ -50,6 +51,10 @@ impl Engines for BlockedStores {
             std::thread::sleep(Duration::from_millis(1));
         }
         self.stores.open(dir, options)
+    }
+
+    fn open_checkpoint(&self, dir: &Path) -> Result<Box<dyn View>, Error> {
+        self.stores.open_checkpoint(dir)
     }
 
     fn destroy(&self, dir: &Path) -> Result<(), Error> {
@@ -95,6 +100,7 @@ impl Machine {
             net: Arc::new(RealNet),
             fs: Arc::new(self.files.clone()),
             engines,
+            buckets: Arc::new(MemoryBuckets::default()),
             exec: Arc::new(RealExec::new(Handle::current(), 8)),
             clock: Arc::new(RealClock),
             locking: Locking::None,
@@ -134,7 +140,7 @@ async fn a_node_leads_nothing_before_it_can_serve() {
     for machine in &machines {
         nodes.push(machine.start(&machines).await);
     }
-    let init = v1::InitRequest { shards: SHARDS, replicas: 3, nodes: 3 };
+    let init = v1::InitRequest { shards: SHARDS, replicas: 3, nodes: 3, ..Default::default() };
     AdminServiceClient::connect(machines[0].url()).await.unwrap().init(init).await.unwrap();
     write(&mut KvServiceClient::connect(machines[1].url()).await.unwrap(), "before").await;
     for node in nodes {

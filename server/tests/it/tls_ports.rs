@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_backup::MemoryBuckets;
 use coracle_proto::credentials::NODE_NAME;
 use coracle_server::clock::RealClock;
 use coracle_server::config::Config;
@@ -109,6 +110,7 @@ async fn start(config: Config) -> Node {
         net: Arc::new(RealNet),
         fs: fs.clone(),
         engines: Arc::new(MapEngines::new(fs)),
+        buckets: Arc::new(MemoryBuckets::default()),
         exec: Arc::new(RealExec::new(tokio::runtime::Handle::current(), 2)),
         clock: Arc::new(RealClock),
         locking: Locking::None,

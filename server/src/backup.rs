@@ -1,0 +1,20 @@
+//! Uploads this node's part of base backups. The controller decides what that is.
+//!
+//! An *upload* copies one shard's arc at one version. It first makes a checkpoint of the local
+//! replica, while the version is still readable. From then on it needs no replica: splits, merges,
+//! moves, elections and restarts do not affect it. Once the controller allows it, it reads the
+//! checkpoint and writes data files, then their list.
+
+mod keys;
+mod pacer;
+mod retention;
+mod env;
+mod directory;
+mod upload;
+mod transfer;
+mod lifecycle;
+mod uploader;
+
+pub use env::UploaderParts;
+pub use keys::load_keys;
+pub use uploader::Uploader;

@@ -1,0 +1,182 @@
+//! Copies a checkpoint to the bucket: data files, then their list. It builds the next file while
+//! the bucket takes the previous one, and records each file that is stored.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_backup::data::FileWriter;
+use coracle_backup::manifest::{ArcEntry, FileEntry, FileList};
+use coracle_backup::{Bucket, Error, layout};
+use coracle_proto::peer::{UploadState, UploadStatus};
+use coracle_raft::arc_reader::{ArcReader, ResumeKey};
+use coracle_raft::clock::HybridTime;
+use futures_util::future::try_join;
+
+use super::directory::Step;
+use super::upload::Upload;
+
+/// Stored bytes that one background job reads and compresses. That takes a millisecond or two, so
+/// a request never waits long for the processor.
+const SLICE_BYTES: u64 = 256 << 10;
+/// Wait after the first failed put. It doubles with each further one.
+const BACKOFF_MIN: Duration = Duration::from_millis(200);
+/// Longest wait between puts, and so the longest delay after an outage of the bucket.
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
+
+/// A data file that is not yet in the bucket.
+struct SealedFile {
+    bytes: Bytes,
+    step: Step,
+}
+
+/// An open checkpoint, and the key at which reading continues; `None` at the end.
+struct Source {
+    reader: ArcReader,
+    next: Option<ResumeKey>,
+}
+
+/// One process's part of an upload.
+struct Transfer<'a> {
+    upload: &'a Upload,
+    bucket: Arc<dyn Bucket>,
+    key_id: String,
+    /// Part of each name. An earlier process may have stored a file that it did not record.
+    tag: u64,
+}
+
+/// Uploads what is missing, once the controller allows it. Returns the final status.
+pub(super) async fn run(upload: &Upload) -> Result<UploadStatus, String> {
+    let (env, request) = (&upload.env, &upload.record.request);
+    let key_id = env.parts.keys.first_id().unwrap_or_default();
+    let transfer = Transfer { upload, bucket: env.open(&request.url)?, key_id, tag: env.tag() };
+    let key_id = transfer.key_id.clone();
+    upload.status.lock().key_id.clone_from(&key_id);
+    let recovered =
+        upload.with_dir(move |dir| Ok((dir.store_bytes()?, dir.recover_steps(&key_id)?)));
+    let (checkpoint_bytes, steps) = recovered.await?;
+    upload.status.lock().checkpoint_bytes = checkpoint_bytes;
+    let next = steps.last().map_or(Some(ResumeKey::default()), |step| {
+        step.next.clone().map(|(keyspace, key)| ResumeKey { keyspace, key })
+    });
+    let mut files: Vec<FileEntry> = steps.into_iter().map(|step| step.file).collect();
+    files.iter().for_each(|file| transfer.count(file));
+    upload.allowed.cancelled().await;
+    let _turn = env.turn(&request.url).await;
+    let source = Source { reader: upload.open_checkpoint().await?, next };
+    let (mut source, mut sealed) = transfer.build(source, files.len()).await?;
+    while let Some(file) = sealed {
+        let building = transfer.build(source, files.len() + 1);
+        let (built, stored) = try_join(building, transfer.store(file)).await?;
+        (source, sealed) = built;
+        files.push(stored);
+    }
+    transfer.finish(source, FileList { files }).await
+}
+
+impl Transfer<'_> {
+    /// Builds the file with this number; `None` if no key is left.
+    async fn build(
+        &self,
+        mut source: Source,
+        number: usize,
+    ) -> Result<(Source, Option<SealedFile>), String> {
+        let (env, request) = (&self.upload.env, &self.upload.record.request);
+        let number = u32::try_from(number).map_err(|_| "the arc has too many files")?;
+        let name = layout::data_file(&request.folder, request.shard, self.tag, number);
+        let mut writer = FileWriter::new(name, &env.parts.keys, env.salt());
+        while source.next.is_some() && !writer.is_full() {
+            let job = move || {
+                let bytes_read = source.read_slice(&mut writer)?;
+                Ok((source, writer, bytes_read))
+            };
+            let read = env.background(job).await?;
+            (source, writer) = (read.0, read.1);
+            env.pacer.pay(read.2).await;
+        }
+        if writer.is_empty() {
+            return Ok((source, None));
+        }
+        let (bytes, file) = env.background(move || Ok(writer.finish())).await?;
+        let next = source.next.clone().map(|next| (next.keyspace, next.key));
+        let step = Step { key_id: self.key_id.clone(), file, next };
+        Ok((source, Some(SealedFile { bytes, step })))
+    }
+
+    /// Puts a data file, and only then records it.
+    async fn store(&self, SealedFile { bytes, step }: SealedFile) -> Result<FileEntry, String> {
+        self.put(&step.file.object.name, bytes).await?;
+        let record = self.upload.with_dir(move |dir| dir.append_step(&step).map(|()| step.file));
+        let file = record.await?;
+        self.count(&file);
+        Ok(file)
+    }
+
+    fn count(&self, file: &FileEntry) {
+        let mut status = self.upload.status.lock();
+        status.records += file.records();
+        status.bytes += file.bytes();
+        status.stored_bytes += file.object.size;
+    }
+
+    /// Closes the checkpoint and puts the file list.
+    async fn finish(&self, source: Source, files: FileList) -> Result<UploadStatus, String> {
+        let (env, request) = (&self.upload.env, &self.upload.record.request);
+        let (shard, start, end) = (request.shard, request.start, request.end);
+        let name = layout::file_list(&request.folder, shard, self.tag);
+        let (keys, salt) = (env.parts.keys.clone(), env.salt());
+        let seal = move || {
+            drop(source);
+            let (bytes, list) = files.seal(&name, &keys, salt);
+            Ok((bytes, ArcEntry::new(shard, start, end, list, &files)))
+        };
+        let (bytes, arc) = env.background(seal).await?;
+        self.put(&arc.list.name, bytes).await?;
+        let progress = self.upload.status.lock().clone();
+        Ok(UploadStatus {
+            state: UploadState::Done.into(),
+            stored_bytes: arc.stored_bytes,
+            arc: arc.to_json(),
+            ..progress
+        })
+    }
+
+    /// Puts an object, retrying without end. Refused credentials are retried too: the checkpoint
+    /// stays usable while an operator corrects them.
+    async fn put(&self, name: &str, bytes: Bytes) -> Result<(), String> {
+        let (status, metrics) = (&self.upload.status, &self.upload.env.parts.metrics);
+        let mut backoff = BACKOFF_MIN;
+        loop {
+            match self.bucket.put(name, bytes.clone()).await {
+                Ok(()) => break,
+                Err(Error::Invalid(why)) => return Err(why),
+                Err(error) => {
+                    tracing::warn!(%error, retry_in = ?backoff, "failed to upload a backup's file");
+                    metrics.backup_upload_failures.inc();
+                    status.lock().message = error.to_string();
+                }
+            }
+            tokio::time::sleep(backoff).await;
+            backoff = (backoff * 2).min(BACKOFF_MAX);
+        }
+        metrics.backup_uploaded_bytes.inc_by(bytes.len() as u64);
+        status.lock().message.clear();
+        Ok(())
+    }
+}
+
+impl Source {
+    /// Adds the next keys to a file. Returns the stored bytes read. Blocks.
+    fn read_slice(&mut self, writer: &mut FileWriter) -> Result<u64, String> {
+        let Some(from) = &self.next else { return Ok(0) };
+        let slice = self.reader.read(from, SLICE_BYTES, |live| {
+            let expires_at_ms = HybridTime(live.expires_at_version).ms();
+            writer.push(live.keyspace, live.key, live.value, live.version, expires_at_ms);
+            if writer.is_full() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        });
+        let slice = slice.map_err(|error| error.to_string())?;
+        self.next = slice.next;
+        Ok(slice.bytes_read)
+    }
+}

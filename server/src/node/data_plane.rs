@@ -1,0 +1,177 @@
+//! Gives the controller what backups and restores need from the data plane, which it must not
+//! import.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::v1;
+use coracle_proto::v1::pipeline_request::Operation;
+use coracle_raft::apply::history::RETENTION_MS;
+use coracle_raft::clock::HybridTime;
+use coracle_storage::exec::Exec;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use futures_util::stream::{self, StreamExt};
+use tokio::sync::oneshot;
+
+use super::data_dir::DataDir;
+use crate::control::{DataPlane, FixedArc, FixedRing};
+use crate::request::context::RequestContext;
+use crate::request::error::mismatched;
+use crate::request::fix_version::{self, FAN_OUT_MAX};
+use crate::request::router::Router;
+use crate::shard_map::MapCache;
+
+/// Time to fix and pin a version on all shards. It outlasts an election.
+const FIX_TIMEOUT: Duration = Duration::from_secs(10);
+/// Attempts while shards keep changing; the last error is then returned.
+const ATTEMPTS_MAX: u32 = 8;
+/// Backoff unit between attempts: about the time a split takes to reach the shard map.
+const BACKOFF: Duration = Duration::from_millis(50);
+
+const STOPPING: &str = "the node is stopping";
+
+/// The data plane of this node.
+pub(super) struct LocalDataPlane {
+    /// Weak, because the router holds the controller.
+    pub(super) router: Weak<Router>,
+    pub(super) map: Arc<MapCache>,
+    pub(super) data_dir: Arc<DataDir>,
+    pub(super) exec: Arc<dyn Exec>,
+}
+
+impl DataPlane for LocalDataPlane {
+    fn fix_version(
+        &self,
+        keyspaces: Vec<v1::Keyspace>,
+        from: u64,
+    ) -> BoxFuture<'static, Result<FixedRing, Fault>> {
+        let router = self.router.upgrade();
+        async move {
+            let router = router.ok_or_else(|| Fault::new(Reason::NotLeader, STOPPING))?;
+            let (ctx, mut attempt) = (RequestContext::internal(FIX_TIMEOUT), 1);
+            loop {
+                match fix_and_pin(&router, &keyspaces, from, &ctx).await {
+                    Err(fault) if fault.reason == Reason::StaleRoute && attempt < ATTEMPTS_MAX => {
+                        router.refresh(ctx.deadline).await;
+                        tokio::time::sleep(BACKOFF * attempt).await;
+                        attempt += 1;
+                    }
+                    result => return result,
+                }
+            }
+        }
+        .boxed()
+    }
+
+    fn await_older_requests(&self) -> BoxFuture<'static, ()> {
+        let router = self.router.upgrade();
+        async move {
+            if let Some(router) = router {
+                router.await_older_requests().await;
+            }
+        }
+        .boxed()
+    }
+
+    fn store_map(&self) -> BoxFuture<'static, Result<(), String>> {
+        let (map, data_dir) = (self.map.current(), self.data_dir.clone());
+        let (sender, stored) = oneshot::channel();
+        self.exec.blocking(Box::new(move || {
+            let _ = sender.send(map.is_some_and(|map| data_dir.save_map(&map.to_proto())));
+        }));
+        let result = |stored: Result<bool, _>| match stored {
+            Ok(true) => Ok(()),
+            Ok(false) => Err("cannot store the shard map: check the node's disk".to_owned()),
+            Err(_) => Err(STOPPING.to_owned()),
+        };
+        stored.map(result).boxed()
+    }
+}
+
+/// Lets each leader fix a version that covers its acknowledged writes, then fixes the highest on
+/// the other shards.
+async fn fix_and_pin(
+    router: &Arc<Router>,
+    keyspaces: &[v1::Keyspace],
+    from: u64,
+    ctx: &RequestContext,
+) -> Result<FixedRing, Fault> {
+    let first = fix_version::fix_on_ring(router, |_, _| v1::FixVersionRequest::default(), ctx);
+    let first = first.await?;
+    let version = first.iter().map(|(_, fixed)| fixed.version).fold(from, u64::max);
+    let (mut routes, mut requests, mut fixed) = (Vec::new(), Vec::new(), Vec::new());
+    for (shard, response) in first {
+        // With the epoch of the first response, a split cannot hide a shard.
+        let route = v1::Route { shard, shard_epoch: response.epoch };
+        routes.push(route);
+        if response.version == version {
+            fixed.push((shard, response));
+        } else {
+            let route = Some(route);
+            requests.push(v1::FixVersionRequest { route, version, ..Default::default() });
+        }
+    }
+    fixed.extend(fix_version::fix(router, requests, ctx).await?);
+    let mut arcs = Vec::with_capacity(fixed.len());
+    for (shard, response) in fixed {
+        // The leader had applied all writes up to the version when it responded.
+        let index = response.served.ok_or_else(mismatched)?.index;
+        arcs.push(FixedArc { shard, start: response.start, end: response.end, index });
+    }
+    arcs.sort_by_key(|arc| arc.start);
+    pin(router, pin_requests(&routes, keyspaces, version), *ctx).await?;
+    Ok(FixedRing { version, arcs })
+}
+
+/// Returns the pins that keep a version readable for the default retention in every keyspace.
+fn pin_requests(
+    routes: &[v1::Route],
+    keyspaces: &[v1::Keyspace],
+    version: u64,
+) -> Vec<v1::PinVersionRequest> {
+    let until_ms = HybridTime(version).ms().saturating_add(RETENTION_MS);
+    let mut requests = Vec::new();
+    for keyspace in keyspaces.iter().filter(|keyspace| keyspace.history_ms < RETENTION_MS) {
+        for route in routes {
+            let (route, keyspace) = (Some(*route), keyspace.name.clone());
+            requests.push(v1::PinVersionRequest { route, keyspace, version, until_ms });
+        }
+    }
+    requests
+}
+
+async fn pin(
+    router: &Arc<Router>,
+    requests: Vec<v1::PinVersionRequest>,
+    ctx: RequestContext,
+) -> Result<(), Fault> {
+    let router = router.clone();
+    let send = move |request: v1::PinVersionRequest| {
+        let router = router.clone();
+        async move { router.execute(Operation::PinVersion(request), &ctx).await }
+    };
+    let mut responses = stream::iter(requests).map(send).buffer_unordered(FAN_OUT_MAX);
+    while let Some(response) = responses.next().await {
+        response?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_keyspaces_with_a_short_history_are_pinned_on_every_shard() {
+        let routes = [1, 2].map(|shard| v1::Route { shard, shard_epoch: 3 });
+        let keyspaces = [("short", 59_999), ("long", 60_000)].map(|(name, history_ms)| {
+            v1::Keyspace { name: name.to_owned(), history_ms, ..Default::default() }
+        });
+        let pins = pin_requests(&routes, &keyspaces, HybridTime::at_ms(1_000).0);
+        let pins: Vec<_> =
+            pins.iter().map(|pin| (&*pin.keyspace, pin.route, pin.until_ms)).collect();
+        assert_eq!(pins, routes.map(|route| ("short", Some(route), 61_000)));
+    }
+}
