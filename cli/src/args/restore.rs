@@ -1,0 +1,62 @@
+//! Defines the arguments of `restore`.
+
+use clap::{ArgGroup, Args};
+
+use super::source::SourceArgs;
+use super::values::{Encoding, parse_size};
+
+/// See [`super::Command::Restore`].
+#[derive(Debug, Args)]
+#[command(
+    group(ArgGroup::new("selection").required(true).args(["all", "keyspace"])),
+    after_help = "Examples:\n  \
+        coracle restore s3://b/prod/main --all\n  \
+        coracle restore s3://b/prod/main -k users --as users-then --rate 16MiB\n  \
+        coracle restore s3://b/prod/main -k users --prefix order/ --in-place --dry-run\n\n\
+        Without --in-place, the keyspaces must be empty or missing. They are closed until every\n\
+        record has been written and read back. If a restore stops, the same command continues it."
+)]
+pub struct RestoreArgs {
+    /// The backup and its base.
+    #[command(flatten)]
+    pub source: SourceArgs,
+    /// Restore every keyspace of the backup
+    #[arg(long)]
+    pub all: bool,
+    /// Restore this keyspace of the backup
+    #[arg(short, long, value_name = "NAME")]
+    pub keyspace: Option<String>,
+    /// Restore it under this name
+    #[arg(long = "as", value_name = "NAME", conflicts_with = "all")]
+    pub new_name: Option<String>,
+    /// Only keys with this prefix
+    #[arg(long)]
+    pub prefix: Option<String>,
+    /// Encoding of --prefix
+    #[arg(long, value_name = "HOW")]
+    pub encoding: Option<Encoding>,
+    /// Maximum bytes of keys and values per second, such as 16MiB (default: unlimited)
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    pub rate: Option<u64>,
+    /// Give each record the time to live that it had left at the backup
+    #[arg(long)]
+    pub renew_ttl: bool,
+    /// Restore although the cluster's clock is behind the backup, so that versions go down
+    #[arg(long)]
+    pub lower_versions: bool,
+    /// Also add the backup's grants on these keyspaces; with --all, the cluster-wide ones too
+    #[arg(long)]
+    pub with_grants: bool,
+    /// Keep the keyspaces open, and bring back only the keys that are absent
+    #[arg(long)]
+    pub in_place: bool,
+    /// Also take back changed values, and delete the keys that the backup lacks
+    #[arg(long, requires = "in_place")]
+    pub exact: bool,
+    /// Count what would change and show a few keys, without changing anything
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Do not ask for confirmation of --exact
+    #[arg(long)]
+    pub yes: bool,
+}

@@ -1,0 +1,120 @@
+//! Implements `coracle restore`, an ordinary client that writes a base's records to a cluster.
+//!
+//! `prepare` chooses the base and refuses what cannot work, and `run` records the restore as a job.
+//! `copy` passes the records of `files` to `writer`; for `--exact`, `sweep` then deletes new keys.
+//!
+//! - The recorded position covers only complete files, so a continued run misses nothing.
+//! - Every write is conditional, so repeating one is harmless, and so is one that arrives late.
+//! - A closed keyspace opens only after every record was read back and found equal.
+
+mod task;
+mod retry;
+mod decide;
+mod position;
+mod plan;
+mod files;
+mod key_index;
+mod writer;
+mod copy;
+mod sweep;
+mod control;
+mod prepare;
+mod summary;
+mod run;
+
+use std::pin::pin;
+
+use coracle_proto::limits::check_keyspace_name;
+
+use crate::admin;
+use crate::args::{Addressing, Global, RestoreArgs};
+use crate::backup::source::Location;
+use crate::data::decode;
+use crate::encoding::escape;
+use crate::failure::{Exit, Failure};
+use crate::output::Output;
+use crate::prompt;
+
+use plan::{Mode, Options, Plan};
+
+/// Runs `coracle restore`. It handles Ctrl-C itself, in order to pause the job.
+pub async fn run(args: RestoreArgs, global: &Global, output: &Output) -> Result<(), Failure> {
+    let options = options(&args)?;
+    let mut interrupt = pin!(async {
+        if tokio::signal::ctrl_c().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    });
+    let preparing = async {
+        let backup = Location::open(&args.source.location).await?;
+        let (_, client) = admin::client(global).await?;
+        let prepared = prepare::prepare(&client, &client, &backup, &options, output).await?;
+        if options.mode == Mode::Exact && !options.dry_run && !args.yes {
+            confirm(&prepared.plan, output).await?;
+        }
+        Ok::<_, Failure>((client, prepared))
+    };
+    let (client, prepared) = tokio::select! {
+        biased;
+        () = interrupt.as_mut() => {
+            return Err(Failure::new(Exit::Interrupted, "interrupted; this run changed nothing"));
+        }
+        prepared = preparing => prepared?,
+    };
+    let summary = run::execute(&client, &client, prepared, output, interrupt).await?;
+    output.item("Restore", &summary, || summary.text())?;
+    output.flush()?;
+    for note in summary.notes() {
+        output.note(&note);
+    }
+    Ok(())
+}
+
+fn options(args: &RestoreArgs) -> Result<Options, Failure> {
+    if let Some(name) = &args.new_name {
+        check_keyspace_name(name).map_err(|error| Failure::usage(format!("--as: {error}")))?;
+    }
+    let addressing = Addressing { keyspace: None, encoding: args.encoding };
+    let prefix = decode(&addressing, "--prefix", args.prefix.as_deref().unwrap_or_default())?;
+    // An unset shell variable must not widen --exact to the whole keyspace.
+    if args.prefix.is_some() && prefix.is_empty() {
+        return Err(Failure::usage("--prefix is empty").next("leave it out to restore all keys"));
+    }
+    Ok(Options {
+        source: args.source.clone(),
+        keyspace: args.keyspace.clone(),
+        new_name: args.new_name.clone(),
+        prefix,
+        mode: match (args.in_place, args.exact) {
+            (false, _) => Mode::Closed,
+            (true, false) => Mode::InPlace,
+            (true, true) => Mode::Exact,
+        },
+        bytes_per_second: args.rate,
+        renew_ttl: args.renew_ttl,
+        lower_versions: args.lower_versions,
+        with_grants: args.with_grants,
+        dry_run: args.dry_run,
+    })
+}
+
+/// Asks before `--exact` discards writes.
+async fn confirm(plan: &Plan, output: &Output) -> Result<(), Failure> {
+    let names = plan.names();
+    let keys = match &plan.options.prefix[..] {
+        [] => "all keys".to_owned(),
+        prefix => format!("the keys with prefix \"{}\"", escape(prefix)),
+    };
+    let others = match names.len() {
+        1 => String::new(),
+        all => format!("all {all} keyspaces of the backup, starting with "),
+    };
+    let name = &names[0];
+    let what = format!("this takes back every change to {keys} in {others}keyspace {name}");
+    let mismatch = "nothing was changed: that is not the keyspace's name";
+    let next = "see the changes with --dry-run, or pass --yes";
+    prompt::confirm_name(name, &what, next, mismatch, output).await
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,123 @@
+//! Defines a restore's calls to the controller as a trait, because the client's in-memory cluster
+//! has no jobs, fences or access policy, and implements it for real clusters.
+
+use bytes::Bytes;
+use coracle_client::admin::access::Grant;
+use coracle_client::admin::{
+    BeginRestore, Job, JobKind, OperationId, OperationState, RestoreStep, UpdateRestore,
+};
+use coracle_client::{Client, ErrorKind, Keyspace};
+use coracle_proto::credentials::Sha256;
+
+use crate::backup::erasures::Known;
+use crate::failure::Failure;
+
+use super::retry::{Stop, call};
+
+/// A restore that the cluster has recorded.
+pub(super) struct Recorded {
+    pub(super) id: OperationId,
+    /// What an earlier run recorded; empty if there is none.
+    pub(super) position: Bytes,
+}
+
+/// The controller's part in a restore.
+pub(super) trait Control {
+    /// Returns the versions of the unfinished restores; `None` if the caller may not list them.
+    async fn unfinished(&self) -> Result<Option<Vec<u64>>, Failure>;
+
+    /// Begins or continues a restore. With `validate_only`, returns the one to continue, if any.
+    async fn begin(&self, request: &BeginRestore) -> Result<Option<Recorded>, Failure>;
+
+    /// Records the progress or the end of a restore.
+    async fn update(&self, update: &UpdateRestore) -> Result<(), Stop>;
+
+    /// Lists the cluster's erasures; `None` if the caller may not.
+    async fn erasures(&self) -> Result<Option<Vec<Known>>, Failure>;
+
+    /// Adds grants. Returns the cluster's warnings.
+    async fn grant(&self, grants: &[Grant]) -> Result<Vec<String>, Failure>;
+
+    /// Returns the handle of a keyspace that is closed with this fence.
+    fn fenced(&self, name: &str, fence: u64) -> Keyspace;
+}
+
+impl Control for Client {
+    async fn unfinished(&self) -> Result<Option<Vec<u64>>, Failure> {
+        let admin = self.admin();
+        let jobs = match call(|| admin.operations_and_jobs()).await {
+            Ok((_, jobs)) => jobs,
+            Err(error) if error.kind() == ErrorKind::NotAllowed => return Ok(None),
+            Err(error) => return Err(Failure::call("list the operations", &error)),
+        };
+        // A cancelled restore can be continued while its keyspaces are closed.
+        let is_unfinished = |job: &&Job| job.state != OperationState::Done;
+        let restores = jobs.iter().filter(|job| job.kind != JobKind::Backup).filter(is_unfinished);
+        Ok(Some(restores.map(|job| job.version).collect()))
+    }
+
+    async fn begin(&self, request: &BeginRestore) -> Result<Option<Recorded>, Failure> {
+        let backups = self.admin().backups();
+        let begun = call(|| backups.begin_restore(request)).await.map_err(|error| {
+            let failure = Failure::change("begin the restore", &error);
+            match error.kind() {
+                ErrorKind::Unsupported => {
+                    failure.next("upgrade all nodes; coracle node ls -o wide shows versions")
+                }
+                _ => failure,
+            }
+        })?;
+        Ok(begun.job.map(|job| Recorded { id: job.id, position: begun.position }))
+    }
+
+    async fn update(&self, update: &UpdateRestore) -> Result<(), Stop> {
+        let backups = self.admin().backups();
+        let result = match update.step {
+            // A silent restore shows as paused anyway, so the user is not kept waiting.
+            RestoreStep::Pause => backups.update_restore(update).await,
+            _ => call(|| backups.update_restore(update)).await,
+        };
+        result.map(drop).map_err(|error| match error.kind() {
+            ErrorKind::Conflict => Stop::Superseded(error.display_as_change().to_string()),
+            _ => Failure::change(format!("update restore {}", update.id), &error).into(),
+        })
+    }
+
+    async fn erasures(&self) -> Result<Option<Vec<Known>>, Failure> {
+        let (access, cluster_id) = (self.admin().access(), self.admin().cached_map().cluster_id);
+        let (mut known, mut token) = (Vec::new(), None::<Bytes>);
+        loop {
+            let page = match call(|| access.erasures(token.clone())).await {
+                Ok(page) => page,
+                Err(error) if error.kind() == ErrorKind::NotAllowed => return Ok(None),
+                Err(error) => return Err(Failure::call("list the erasures", &error)),
+            };
+            known.extend(page.erasures.into_iter().filter_map(|erasure| {
+                Some(Known {
+                    cluster_id: cluster_id.clone(),
+                    prefix_hash: Sha256::from_bytes(&erasure.prefix_hash)?,
+                    keyspace: erasure.keyspace,
+                    keyspace_id: erasure.keyspace_id,
+                    prefix_length: erasure.prefix_length,
+                    erased_at_ms: erasure.erased_at_ms,
+                })
+            }));
+            token = page.resume_token;
+            if token.is_none() {
+                return Ok(Some(known));
+            }
+        }
+    }
+
+    async fn grant(&self, grants: &[Grant]) -> Result<Vec<String>, Failure> {
+        let access = self.admin().access();
+        let changed = call(|| access.grant(grants)).await.map_err(|error| {
+            Failure::change("add the backup's grants", &error).next("leave out --with-grants")
+        })?;
+        Ok(changed.warnings)
+    }
+
+    fn fenced(&self, name: &str, fence: u64) -> Keyspace {
+        self.keyspace(format!("{name}@{fence}"))
+    }
+}

@@ -1,0 +1,147 @@
+//! Copies a base's files to the cluster, several at a time, and advances the position over those
+//! that are complete.
+
+use std::cell::RefCell;
+use std::iter::Peekable;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use coracle_backup::Error as BucketError;
+use coracle_backup::data::{Record, Records};
+use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt, TryStreamExt};
+
+use crate::backup::erasures::Erased;
+
+use super::decide::{Expiry, Item};
+use super::files::{Download, downloads};
+use super::plan::Plan;
+use super::position::{Counts, Cursor, Position};
+use super::retry::Stop;
+use super::task::{blocking, spawn};
+use super::writer::Writer;
+
+/// Files in progress, from as many arcs. With the downloads ahead, they take about 180 MiB. It
+/// decides the order of the files: see `plan::ORDER_VERSION`.
+const FILES_IN_FLIGHT: usize = 8;
+
+/// Batches in progress for each file, so that one is written while another is read back.
+const BATCHES_IN_FLIGHT: usize = 2;
+
+/// Maximum records of a batch: enough to make the reads of one shard worth a request.
+const BATCH_RECORDS_MAX: usize = 512;
+
+/// Size at which a batch ends. With the limits above, it bounds the bytes in flight.
+const BATCH_BYTES: u64 = 1 << 20;
+
+/// Minimum batches per second under `--rate`, so that the load is even.
+const PACED_BATCHES_PER_SECOND: u64 = 20;
+
+/// One pass over the files.
+pub(super) struct Pass {
+    pub(super) plan: Arc<Plan>,
+    pub(super) writer: Arc<Writer>,
+    /// In the order of the plan's keyspaces.
+    pub(super) erased: Vec<Erased>,
+    /// Bytes of keys and values done, including those of files in progress.
+    pub(super) bytes_done: Arc<AtomicU64>,
+}
+
+/// Consecutive records of one keyspace.
+struct Batch {
+    /// Index into the plan's keyspaces.
+    keyspace: usize,
+    items: Vec<Item>,
+    bytes: u64,
+}
+
+/// A complete file.
+struct Copied {
+    next: Cursor,
+    bytes: u64,
+    counts: Counts,
+}
+
+/// Copies the files after the position.
+pub(super) async fn copy(pass: Pass, position: &RefCell<Position>) -> Result<(), Stop> {
+    let (pass, from) = (Arc::new(pass), position.borrow().next);
+    pass.bytes_done.store(position.borrow().bytes, Ordering::Relaxed);
+    let mut files = downloads(pass.plan.clone(), FILES_IN_FLIGHT, from)
+        .map_ok(|download| spawn(copy_file(pass.clone(), download)))
+        .try_buffered(FILES_IN_FLIGHT);
+    while let Some(Copied { next, bytes, counts }) = files.try_next().await? {
+        let mut position = position.borrow_mut();
+        position.next = next;
+        position.files += 1;
+        position.bytes += bytes;
+        position.counts.add(counts);
+    }
+    Ok(())
+}
+
+async fn copy_file(pass: Arc<Pass>, download: Download) -> Result<Copied, Stop> {
+    let Download { next, bytes, records } = download;
+    let (mut counts, mut skipped_bytes) = (Counts::default(), bytes);
+    if let Some(records) = records {
+        let mut batches = copy_batches(pass.clone(), records);
+        while let Some((batch_bytes, batch_counts)) = batches.try_next().await? {
+            counts.add(batch_counts);
+            skipped_bytes = skipped_bytes.saturating_sub(batch_bytes);
+            pass.bytes_done.fetch_add(batch_bytes, Ordering::Relaxed);
+        }
+    }
+    pass.bytes_done.fetch_add(skipped_bytes, Ordering::Relaxed);
+    Ok(Copied { next, bytes, counts })
+}
+
+/// Decodes and writes a file's batches, and yields the size and the counts of each.
+fn copy_batches(
+    pass: Arc<Pass>,
+    records: Records,
+) -> BoxStream<'static, Result<(u64, Counts), Stop>> {
+    let writer = pass.writer.clone();
+    let decode = move |mut records: Peekable<Records>| {
+        let pass = pass.clone();
+        blocking(move || match pass.next_batch(&mut records) {
+            Ok(batch) => Ok(batch.map(|batch| (batch, records))),
+            Err(error) => Err(Stop::from(error)),
+        })
+    };
+    stream::try_unfold(records.peekable(), decode)
+        .map_ok(move |batch| write_batch(writer.clone(), batch))
+        .try_buffer_unordered(BATCHES_IN_FLIGHT)
+        .boxed()
+}
+
+async fn write_batch(writer: Arc<Writer>, batch: Batch) -> Result<(u64, Counts), Stop> {
+    let counts = writer.restore(&writer.targets[batch.keyspace], batch.items).await?;
+    Ok((batch.bytes, counts))
+}
+
+impl Pass {
+    /// Decodes the next selected records; `None` at the end of the file.
+    fn next_batch(&self, records: &mut Peekable<Records>) -> Result<Option<Batch>, BucketError> {
+        let options = &self.plan.options;
+        let renew_from = options.renew_ttl.then(|| self.plan.version());
+        let paced = options.bytes_per_second.map(|rate| rate / PACED_BATCHES_PER_SECOND);
+        let bytes_max = paced.map_or(BATCH_BYTES, |paced| paced.min(BATCH_BYTES));
+        let (mut items, mut bytes) = (Vec::new(), 0);
+        while let Some(record) = records.next() {
+            let Record { keyspace: id, key, value, version, expires_at_ms } = record?;
+            let selected = self.plan.index_of(id).filter(|_| key.starts_with(&options.prefix));
+            let Some(keyspace) = selected else { continue };
+            bytes += (key.len() + value.len()) as u64;
+            let is_erased = self.erased[keyspace].covers(&key, version);
+            let expiry = Expiry::of(expires_at_ms, renew_from);
+            items.push(Item { key, value, expiry, is_erased });
+            let continues = matches!(
+                records.peek(),
+                Some(Ok(next)) if next.keyspace == id && next.key.starts_with(&options.prefix)
+            );
+            if !continues || items.len() == BATCH_RECORDS_MAX || bytes >= bytes_max {
+                return Ok(Some(Batch { keyspace, items, bytes }));
+            }
+        }
+        Ok(None)
+    }
+}

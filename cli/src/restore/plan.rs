@@ -1,0 +1,226 @@
+//! Determines what a restore copies from one base: its keyspaces, files and grants, and the
+//! fingerprint by which another run finds the same restore.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_backup::base::Base;
+use coracle_backup::manifest::{ArcEntry, FileEntry, Manifest};
+use coracle_client::EntityRule;
+use coracle_client::admin::access::{ALL_KEYSPACES, Grant, Role};
+use coracle_client::admin::{BeginRestore, RestoreKeyspace};
+use coracle_proto::credentials::Sha256;
+use coracle_proto::v1;
+
+use crate::args::SourceArgs;
+use crate::failure::Failure;
+use crate::quote::printable;
+
+/// Part of every fingerprint. It changes with the order of the files or the encoding of the
+/// position, so that no release continues a restore that it would misread.
+const ORDER_VERSION: u32 = 1;
+
+/// How a restore treats its keyspaces.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Mode {
+    /// They are empty, and closed until they equal the backup.
+    Closed,
+    /// They stay open, and absent keys come back.
+    InPlace,
+    /// They stay open, and every key becomes what it was.
+    Exact,
+}
+
+/// What the user asked for.
+#[derive(Clone)]
+pub(super) struct Options {
+    pub(super) source: SourceArgs,
+    /// A keyspace of the backup; `None` for all.
+    pub(super) keyspace: Option<String>,
+    pub(super) new_name: Option<String>,
+    pub(super) prefix: Bytes,
+    pub(super) mode: Mode,
+    pub(super) bytes_per_second: Option<u64>,
+    pub(super) renew_ttl: bool,
+    pub(super) lower_versions: bool,
+    pub(super) with_grants: bool,
+    pub(super) dry_run: bool,
+}
+
+/// A keyspace of the backup, and the one that it fills.
+pub(super) struct Selected {
+    pub(super) source: v1::Keyspace,
+    pub(super) target: RestoreKeyspace,
+}
+
+/// The options, applied to one base.
+pub(super) struct Plan {
+    pub(super) options: Options,
+    pub(super) base: Base,
+    /// Sorted by their ids in the backup, like the records. Never empty.
+    pub(super) keyspaces: Vec<Selected>,
+}
+
+impl Plan {
+    /// Selects the keyspaces. Fails if the base lacks them.
+    pub(super) fn new(options: Options, base: Base) -> Result<Plan, Failure> {
+        let keyspaces = select(base.manifest(), &options)?;
+        Ok(Plan { options, base, keyspaces })
+    }
+
+    /// Returns the version of the base.
+    pub(super) fn version(&self) -> u64 {
+        self.base.manifest().version
+    }
+
+    /// Returns the names of the keyspaces that are filled.
+    pub(super) fn names(&self) -> Vec<String> {
+        self.keyspaces.iter().map(|selected| selected.target.name.clone()).collect()
+    }
+
+    /// Finds a selected keyspace by its id in the backup.
+    pub(super) fn index_of(&self, keyspace: u32) -> Option<usize> {
+        self.keyspaces.binary_search_by_key(&keyspace, |selected| selected.source.id).ok()
+    }
+
+    /// Returns the arcs with records of the selected keyspaces.
+    pub(super) fn arcs(&self) -> Vec<&ArcEntry> {
+        let is_needed = |arc: &&ArcEntry| {
+            arc.keyspaces.iter().any(|total| self.index_of(total.keyspace).is_some())
+        };
+        self.base.manifest().arcs.iter().filter(is_needed).collect()
+    }
+
+    /// Returns the bytes of keys and values in the selected keyspaces, whatever their prefix.
+    pub(super) fn bytes_all(&self) -> u64 {
+        let totals = self.base.manifest().arcs.iter().flat_map(|arc| &arc.keyspaces);
+        totals.filter(|it| self.index_of(it.keyspace).is_some()).map(|it| it.bytes).sum()
+    }
+
+    /// Returns a file's share of [`Plan::bytes_all`].
+    pub(super) fn bytes_of(&self, file: &FileEntry) -> u64 {
+        let parts = file.parts.iter().filter(|part| self.index_of(part.keyspace).is_some());
+        parts.map(|part| part.bytes).sum()
+    }
+
+    /// Returns whether a file can hold a record to restore.
+    pub(super) fn needs(&self, file: &FileEntry) -> bool {
+        file.parts.iter().any(|part| {
+            self.index_of(part.keyspace).is_some()
+                && may_hold(&part.first_key, &part.last_key, &self.options.prefix)
+        })
+    }
+
+    /// Builds the request that begins or continues the restore under a new fence.
+    pub(super) fn request(&self, validate_only: bool) -> BeginRestore {
+        let (arcs, bytes_all) = (&self.base.manifest().arcs, self.bytes_all());
+        let stored: u64 = arcs.iter().map(|arc| arc.stored_bytes).sum();
+        let plain: u64 = arcs.iter().map(ArcEntry::bytes).sum();
+        let share = (u128::from(stored) * u128::from(bytes_all) / u128::from(plain.max(1))) as u64;
+        // The size of a prefix is unknown, and must not be refused for that of its keyspace.
+        let stored_bytes = if self.options.prefix.is_empty() { share } else { 1 };
+        BeginRestore {
+            url: self.base.bucket().url().to_string(),
+            version: self.version(),
+            fingerprint: Bytes::copy_from_slice(&self.fingerprint().0),
+            keyspaces: self.keyspaces.iter().map(|selected| selected.target.clone()).collect(),
+            in_place: self.options.mode != Mode::Closed,
+            // 0 means open, and `init --closed` uses 1.
+            fence: rand::random::<u64>().max(2),
+            bytes_all,
+            stored_bytes,
+            parts_all: self.arcs().iter().map(|arc| arc.files).sum(),
+            lower_versions: self.options.lower_versions,
+            validate_only,
+        }
+    }
+
+    /// Hashes all that decides which records are written. The URL is left out, so that a copy of
+    /// the bucket continues a restore that met a damaged object. The choice is included, so that
+    /// only the same command continues with a base that it would no longer choose.
+    fn fingerprint(&self) -> Sha256 {
+        let options = &self.options;
+        let choice = (options.source.base, options.source.at_ms);
+        let mode = (options.mode != Mode::Closed, options.mode == Mode::Exact, options.renew_ttl);
+        let ids: Vec<u32> = self.keyspaces.iter().map(|selected| selected.source.id).collect();
+        let (base, prefix) = (self.base.folder(), &options.prefix[..]);
+        let work = (ORDER_VERSION, base, choice, ids, self.names(), prefix, mode);
+        Sha256::of(&serde_json::to_vec(&work).expect("numbers and strings are valid JSON"))
+    }
+
+    /// Returns the backup's grants on the selected keyspaces, under their new names. A restore of
+    /// all keyspaces includes the cluster-wide ones.
+    pub(super) fn grants(&self) -> Vec<Grant> {
+        let convert = |grant: &v1::Grant| {
+            let scope = grant.keyspace.as_ref()?;
+            let keyspace = match scope.name == ALL_KEYSPACES {
+                true => self.options.keyspace.is_none().then_some(ALL_KEYSPACES)?,
+                false => self.keyspaces[self.index_of(scope.id)?].target.name.as_str(),
+            };
+            let converted = Grant::new(grant.principal.clone(), role(grant.role()), keyspace);
+            Some(converted.with_prefix(grant.prefix.clone()))
+        };
+        self.base.manifest().grants.iter().filter_map(convert).collect()
+    }
+}
+
+fn select(manifest: &Manifest, options: &Options) -> Result<Vec<Selected>, Failure> {
+    let held = || manifest.keyspaces.iter().filter(|it| !manifest.without.contains(&it.name));
+    let mut selected = Vec::new();
+    for source in held().filter(|it| options.keyspace.as_ref().is_none_or(|name| *name == it.name))
+    {
+        let entity_rule =
+            EntityRule::from_request(source.entity_rule.as_ref()).map_err(|error| {
+                Failure::failed(printable(&format!(
+                    "cannot restore keyspace {}: {error}",
+                    source.name
+                )))
+            })?;
+        let name = options.new_name.clone().unwrap_or_else(|| source.name.clone());
+        let history = Duration::from_millis(source.history_ms);
+        let target = RestoreKeyspace { name, entity_rule, history };
+        selected.push(Selected { source: source.clone(), target });
+    }
+    if selected.is_empty() {
+        let names: Vec<&str> = held().map(|keyspace| keyspace.name.as_str()).collect();
+        let what = match &options.keyspace {
+            Some(name) if manifest.without.contains(name) => format!("leaves out keyspace {name}"),
+            Some(name) => format!("has no keyspace {name}, only: {}", names.join(", ")),
+            None => "has no keyspaces".to_owned(),
+        };
+        let failure = Failure::failed(printable(&format!("base {} {what}", manifest.version)));
+        return Err(failure.next("coracle backup ls lists other bases; choose one with --base"));
+    }
+    selected.sort_by_key(|selected| selected.source.id);
+    Ok(selected)
+}
+
+/// Returns whether a key with the prefix can lie between two keys, inclusive.
+fn may_hold(first: &[u8], last: &[u8], prefix: &[u8]) -> bool {
+    last >= prefix && (first < prefix || first.starts_with(prefix))
+}
+
+fn role(wire: v1::Role) -> Role {
+    match wire {
+        v1::Role::Read => Role::Read,
+        v1::Role::Scan => Role::Scan,
+        v1::Role::Write => Role::Write,
+        v1::Role::Admin => Role::Admin,
+        v1::Role::Monitor => Role::Monitor,
+        v1::Role::Operate => Role::Operate,
+        v1::Role::Unspecified => Role::Unknown,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_is_skipped_only_if_its_keys_lie_outside_the_prefix() {
+        let holds = |first: &str, last: &str| may_hold(first.as_bytes(), last.as_bytes(), b"m/");
+        assert!(holds("a", "z") && holds("a", "m/") && holds("m/9", "z") && holds("m/1", "m/2"));
+        assert!(!holds("a", "m") && !holds("m0", "z"));
+        assert!(may_hold(b"a", b"b", b""));
+    }
+}

@@ -1,0 +1,164 @@
+//! Repeats calls to the cluster and the bucket while their errors may pass, and defines why a run
+//! stops.
+
+use std::time::Duration;
+
+use coracle_backup::Error as BucketError;
+use coracle_client::{Error, ErrorKind, Outcome};
+use tokio::time::Instant;
+
+use crate::backup::source;
+use crate::failure::Failure;
+
+/// How long one call is repeated: a failover, a node's restart or a write stall. Beyond: the
+/// restore pauses.
+const OUTAGE_MAX: Duration = Duration::from_secs(300);
+
+/// How long a node or the client may be unaware of a new keyspace or fence.
+const STALE_MAP_MAX: Duration = Duration::from_secs(5);
+
+/// First wait after the client's own retries have failed. It doubles each time.
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+
+/// Longest wait, and so the delay with which a restore notices the end of an outage.
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
+
+/// Why a run ends before the restore is complete.
+#[derive(Debug)]
+pub(super) enum Stop {
+    /// An object is missing or damaged, so another run would stop there too.
+    Damaged(BucketError),
+    /// The job was cancelled, or another run has taken it over. The text is the cluster's.
+    Superseded(String),
+    /// The user pressed Ctrl-C.
+    Interrupted,
+    /// Anything else.
+    Failed(Failure),
+}
+
+impl From<Failure> for Stop {
+    fn from(failure: Failure) -> Stop {
+        Stop::Failed(failure)
+    }
+}
+
+impl From<BucketError> for Stop {
+    fn from(error: BucketError) -> Stop {
+        match error {
+            BucketError::Missing { .. } | BucketError::Damaged { .. } => Stop::Damaged(error),
+            _ => Stop::Failed(source::failure("read the backup", &error)),
+        }
+    }
+}
+
+/// The retries of one call.
+pub(super) struct Retries {
+    failing_since: Option<Instant>,
+    backoff: Duration,
+}
+
+impl Retries {
+    pub(super) fn new() -> Retries {
+        Retries { failing_since: None, backoff: BACKOFF_MIN }
+    }
+
+    /// Waits before the next attempt, or returns the error if there is to be none.
+    pub(super) async fn after(&mut self, error: Error) -> Result<(), Error> {
+        let limit = retry_limit(error.kind(), error.reason(), error.outcome());
+        if self.wait(limit, error.retry_after()).await { Ok(()) } else { Err(error) }
+    }
+
+    async fn wait(&mut self, limit: Duration, asked: Option<Duration>) -> bool {
+        if self.failing_since.get_or_insert_with(Instant::now).elapsed() >= limit {
+            return false;
+        }
+        // The jitter keeps a thousand failed writes from returning at once.
+        let backoff = self.backoff.mul_f64(0.5 + rand::random::<f64>() / 2.0);
+        tokio::time::sleep(backoff.max(asked.unwrap_or_default())).await;
+        self.backoff = BACKOFF_MAX.min(self.backoff * 2);
+        true
+    }
+}
+
+/// Returns how long a call is repeated after such an error. Every call of a restore may be
+/// repeated after an unknown outcome: it is idempotent or conditional.
+fn retry_limit(kind: ErrorKind, reason: Option<&str>, outcome: Outcome) -> Duration {
+    match kind {
+        ErrorKind::Unavailable
+        | ErrorKind::Overloaded
+        | ErrorKind::TimedOut
+        | ErrorKind::RateLimited
+        | ErrorKind::RetryWindowPassed
+        | ErrorKind::VersionGone => OUTAGE_MAX,
+        ErrorKind::Closed | ErrorKind::Corruption => Duration::ZERO,
+        _ if matches!(reason, Some("KEYSPACE_CLOSED" | "UNKNOWN_KEYSPACE")) => STALE_MAP_MAX,
+        // The client sets no reason when the keyspace is missing from its own map.
+        ErrorKind::NotFound if reason.is_none() => STALE_MAP_MAX,
+        _ if outcome == Outcome::Unknown => OUTAGE_MAX,
+        _ => Duration::ZERO,
+    }
+}
+
+/// Calls the cluster until it succeeds or its error is final.
+pub(super) async fn call<T, F>(attempt: impl Fn() -> F) -> Result<T, Error>
+where
+    F: Future<Output = Result<T, Error>>,
+{
+    let mut retries = Retries::new();
+    loop {
+        let error = match attempt().await {
+            Ok(output) => return Ok(output),
+            Err(error) => error,
+        };
+        retries.after(error).await?;
+    }
+}
+
+/// Reads from the bucket until it succeeds or its error is final.
+pub(super) async fn fetch<T, F>(attempt: impl Fn() -> F) -> Result<T, BucketError>
+where
+    F: Future<Output = Result<T, BucketError>>,
+{
+    let mut retries = Retries::new();
+    loop {
+        let error = match attempt().await {
+            Err(error @ BucketError::Unavailable { .. }) => error,
+            result => return result,
+        };
+        if !retries.wait(OUTAGE_MAX, None).await {
+            return Err(error);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::future::ready;
+
+    use super::*;
+
+    #[test]
+    fn outages_are_waited_out_and_refusals_are_not() {
+        let limit = |kind, reason| retry_limit(kind, reason, Outcome::NotApplied);
+        assert_eq!(limit(ErrorKind::Unavailable, Some("NO_QUORUM")), OUTAGE_MAX);
+        assert_eq!(limit(ErrorKind::NotFound, None), STALE_MAP_MAX);
+        assert_eq!(limit(ErrorKind::Conflict, Some("KEYSPACE_CLOSED")), STALE_MAP_MAX);
+        for kind in [ErrorKind::Conflict, ErrorKind::NotAllowed, ErrorKind::DiskFull] {
+            assert_eq!(limit(kind, Some("ANY")), Duration::ZERO, "{kind:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn only_an_unreachable_bucket_is_asked_again() {
+        let (object, attempts) = ("a".to_owned(), Cell::new(0));
+        let away = BucketError::Unavailable { object: object.clone(), why: String::new() };
+        let missing = BucketError::Missing { object };
+        let result: Result<(), _> = fetch(|| {
+            attempts.set(attempts.get() + 1);
+            ready(Err(if attempts.get() < 3 { away.clone() } else { missing.clone() }))
+        })
+        .await;
+        assert_eq!((result, attempts.get()), (Err(missing), 3));
+    }
+}

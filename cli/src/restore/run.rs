@@ -1,0 +1,342 @@
+//! Runs a prepared restore as a job of the cluster: begins or continues it, reports its position,
+//! and finishes or pauses it. A dry run takes the same steps without a job.
+
+use std::cell::{Cell, RefCell};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use coracle_client::admin::access::Erasure;
+use coracle_client::admin::{OperationId, RestoreStep, UpdateRestore};
+use coracle_client::{Client, Version};
+use coracle_proto::credentials::Sha256;
+
+use crate::backup::erasures::{Erased, Erasures};
+use crate::failure::{Exit, Failure};
+use crate::output::{Output, bytes};
+use crate::quote::printable;
+
+use super::control::{Control, Recorded};
+use super::copy::{Pass, copy};
+use super::plan::{Mode, Plan};
+use super::position::Position;
+use super::prepare::{Prepared, not_empty, probe};
+use super::retry::{Stop, call};
+use super::summary::{self, Stopped, Summary};
+use super::sweep::sweep;
+use super::writer::{Target, Writer};
+
+/// Interval between reports. A cancelled restore stops within it.
+const REPORT_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Interval between updates of the progress line.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Maximum size of a report's message, which the cluster sets. Beyond: truncated.
+const MESSAGE_BYTES_MAX: usize = 1 << 10;
+
+/// Maximum erasures of one report, which the cluster sets. Further ones go in the next.
+const ERASURES_PER_REPORT: usize = 1_000;
+
+/// One run of a restore.
+struct Run<'a, C> {
+    client: &'a Client,
+    control: &'a C,
+    output: &'a Output,
+    plan: Arc<Plan>,
+    /// `None` for a dry run.
+    id: Option<OperationId>,
+    fence: Cell<u64>,
+    position: RefCell<Position>,
+    /// Whether the position may be recorded, which tells later runs that the keyspaces were empty.
+    has_started: Cell<bool>,
+    /// See [`Pass::bytes_done`].
+    bytes_done: Arc<AtomicU64>,
+}
+
+/// Runs a restore until it is complete, fails, or `interrupt` resolves.
+pub(super) async fn execute(
+    client: &Client,
+    control: &impl Control,
+    prepared: Prepared,
+    output: &Output,
+    mut interrupt: Pin<&mut impl Future<Output = ()>>,
+) -> Result<Summary, Failure> {
+    let (Prepared { plan, erasures, older }, started) = (prepared, Instant::now());
+    let request = plan.request(false);
+    let recorded = match plan.options.dry_run {
+        true => None,
+        false => tokio::select! {
+            biased;
+            recorded = control.begin(&request) => Some(expect_job(recorded?)?),
+            () = interrupt.as_mut() => {
+                let what = "interrupted; the restore may have begun and closed its keyspaces";
+                let next = "run the same command to continue, or see coracle operation ls";
+                return Err(Failure::new(Exit::Interrupted, what).next(next));
+            }
+        },
+    };
+    let run = Run::new(client, control, output, plan, recorded, request.fence)?;
+    let result = tokio::select! {
+        biased;
+        () = interrupt.as_mut() => Err(Stop::Interrupted),
+        result = run.restore(erasures, started) => result,
+    };
+    match result {
+        Ok(result) => result,
+        Err(stop) => Err(run.pause(stop, older).await),
+    }
+}
+
+fn expect_job(recorded: Option<Recorded>) -> Result<Recorded, Failure> {
+    recorded.ok_or_else(|| Failure::failed("the cluster has begun the restore without naming it"))
+}
+
+impl<'a, C: Control> Run<'a, C> {
+    fn new(
+        client: &'a Client,
+        control: &'a C,
+        output: &'a Output,
+        plan: Arc<Plan>,
+        recorded: Option<Recorded>,
+        fence: u64,
+    ) -> Result<Self, Failure> {
+        let position = match &recorded {
+            None => None,
+            Some(Recorded { id, position }) => Position::decode(position).map_err(|error| {
+                let what = format!("cannot read the position of restore {id}: {error}");
+                Failure::failed(what).next("continue it with the release that began it")
+            })?,
+        };
+        let (has_started, position) = (position.is_some(), position.unwrap_or_default());
+        Ok(Run {
+            client,
+            control,
+            output,
+            plan,
+            id: recorded.map(|recorded| recorded.id),
+            fence: Cell::new(fence),
+            bytes_done: Arc::new(AtomicU64::new(position.bytes)),
+            position: RefCell::new(position),
+            has_started: Cell::new(has_started),
+        })
+    }
+
+    /// Takes all steps. After the inner error, the restore has ended and cannot be continued.
+    async fn restore(
+        &self,
+        mut erasures: Erasures,
+        started: Instant,
+    ) -> Result<Result<Summary, Failure>, Stop> {
+        let targets = self.targets();
+        if let Some(refusal) = self.start(&targets).await? {
+            self.report(RestoreStep::Abandon, &refusal.what).await?;
+            return Ok(Err(refusal));
+        }
+        let began = Version(self.position.borrow().began);
+        let writer = Arc::new(Writer::new(&self.plan.options, targets, began));
+        tokio::select! {
+            result = self.write(&writer, &mut erasures) => result?,
+            stop = self.keep_reporting() => return Err(stop),
+            never = self.show_progress() => match never {},
+        }
+        let (grants, with_grants) = (self.plan.grants(), self.plan.options.with_grants);
+        if with_grants && !grants.is_empty() && self.id.is_some() {
+            for warning in self.control.grant(&grants).await? {
+                self.output.note(&format!("warning: {}", printable(&warning)));
+            }
+        }
+        if self.is_fenced() {
+            self.hand_over(&erasures).await?;
+            if writer.may_write_late() {
+                self.replace_fence().await?;
+            }
+        }
+        self.report(RestoreStep::Finish, "").await?;
+        Ok(Ok(Summary {
+            operation: self.id.map(|id| id.0),
+            dry_run: self.id.is_none(),
+            base: self.plan.version().to_string(),
+            keyspaces: self.plan.names(),
+            counts: self.position.borrow().counts,
+            grants_added: if with_grants { grants.len() } else { 0 },
+            grants_left_out: if with_grants { 0 } else { grants.len() },
+            samples: summary::samples(writer.samples()),
+            seconds: started.elapsed().as_secs_f64(),
+        }))
+    }
+
+    fn is_fenced(&self) -> bool {
+        self.plan.options.mode == Mode::Closed && self.id.is_some()
+    }
+
+    fn targets(&self) -> Vec<Target> {
+        let target = |name: String| match self.is_fenced() {
+            true => Target { handle: self.control.fenced(&name, self.fence.get()), name },
+            false => Target { handle: self.client.keyspace(name.as_str()), name },
+        };
+        self.plan.names().into_iter().map(target).collect()
+    }
+
+    /// Records the first position, unless an earlier run has. Returns the refusal instead if a
+    /// keyspace got keys before it was closed.
+    async fn start(&self, targets: &[Target]) -> Result<Option<Failure>, Stop> {
+        if self.plan.options.mode == Mode::Closed && self.id.is_none() {
+            // The keyspaces of this dry run may be missing or closed.
+            return Ok(None);
+        }
+        // The response carries the cluster's time, which decides what has expired.
+        let first = &targets[0];
+        let read = call(|| first.handle.get(Bytes::from_static(b"\0")).into_future()).await;
+        read.map_err(|error| Failure::call(format!("read keyspace {}", first.name), &error))?;
+        if self.has_started.get() {
+            return Ok(None);
+        }
+        for target in targets {
+            let found = probe(&target.handle, &target.name).await?;
+            if !self.is_fenced() {
+                // All keyspaces share the shards' clocks.
+                self.position.borrow_mut().began = found.version.0;
+                break;
+            } else if found.has_keys {
+                return Ok(Some(not_empty(&target.name)));
+            }
+        }
+        self.has_started.set(true);
+        self.report(RestoreStep::Progress, "").await?;
+        Ok(None)
+    }
+
+    /// Makes all changes to the keys.
+    async fn write(&self, writer: &Arc<Writer>, erasures: &mut Erasures) -> Result<(), Stop> {
+        loop {
+            let (erased, hash) = self.erased(erasures);
+            if self.is_fenced() && self.position.borrow().erasures != hash {
+                // Complete files may hold keys that were erased since, so all are checked again.
+                self.position.replace(Position { erasures: hash.clone(), ..Position::default() });
+            }
+            let (plan, bytes_done) = (self.plan.clone(), self.bytes_done.clone());
+            copy(Pass { plan, writer: writer.clone(), erased, bytes_done }, &self.position).await?;
+            erasures.add(self.control.erasures().await?.unwrap_or_default());
+            if self.id.is_none() || self.erased(erasures).1 == hash {
+                break;
+            } else if !self.is_fenced() {
+                self.output.note(
+                    "warning: keys were erased during the restore, which may have brought some \
+                     back: repeat the latest erasures of coracle erase --list",
+                );
+                break;
+            }
+        }
+        match self.plan.options.mode {
+            Mode::Exact => sweep(&self.plan, writer, &self.position).await,
+            Mode::Closed | Mode::InPlace => Ok(()),
+        }
+    }
+
+    /// Returns the erased prefixes of each keyspace, and a hash of them all.
+    fn erased(&self, erasures: &Erasures) -> (Vec<Erased>, String) {
+        let keyspaces = self.plan.keyspaces.iter();
+        let erased: Vec<Erased> =
+            keyspaces.map(|it| erasures.of(&it.source, Some(&it.target.name))).collect();
+        let hashes: Vec<u8> = erased.iter().flat_map(|it| Sha256::of(&it.identity()).0).collect();
+        (erased, Sha256::of(&hashes).to_string())
+    }
+
+    /// Records the erasures for the restored keyspaces, so that this cluster's backups list them.
+    async fn hand_over(&self, erasures: &Erasures) -> Result<(), Stop> {
+        let mut all = Vec::new();
+        for selected in &self.plan.keyspaces {
+            let name = selected.target.name.as_str();
+            all.extend(erasures.concerning(&selected.source, Some(name)).into_iter().map(|it| {
+                let hash = Bytes::copy_from_slice(&it.prefix_hash.0);
+                Erasure::new(name, it.prefix_length, hash, it.erased_at_ms)
+            }));
+        }
+        for erasures in all.chunks(ERASURES_PER_REPORT) {
+            let Some(update) = self.update(RestoreStep::Progress, "") else { break };
+            self.control.update(&UpdateRestore { erasures: erasures.to_vec(), ..update }).await?;
+        }
+        Ok(())
+    }
+
+    /// Takes the restore over from itself. That waits for every write with the old fence, which
+    /// could otherwise bring back a key that a client deletes after the opening.
+    async fn replace_fence(&self) -> Result<(), Stop> {
+        // Fails if the restore is no longer this run's to take over.
+        self.report(RestoreStep::Progress, "").await?;
+        let request = self.plan.request(false);
+        let Recorded { id, .. } = expect_job(self.control.begin(&request).await?)?;
+        if Some(id) != self.id {
+            let (fence, step) = (request.fence, RestoreStep::Abandon);
+            self.control.update(&UpdateRestore { id, fence, step, ..Default::default() }).await?;
+            return Err(Stop::Superseded("it ended just before it was complete".to_owned()));
+        }
+        self.fence.set(request.fence);
+        Ok(())
+    }
+
+    /// Records why the run stops, and builds its error.
+    async fn pause(&self, stop: Stop, older: Option<u64>) -> Failure {
+        let (keyspaces, mode) = (self.plan.names(), self.plan.options.mode);
+        let stopped = Stopped { id: self.id, mode, keyspaces: &keyspaces, older };
+        let message = match &stop {
+            Stop::Superseded(_) => return stopped.failure(stop),
+            Stop::Damaged(error) => error.to_string(),
+            Stop::Interrupted => "interrupted".to_owned(),
+            // The cause may name a key, which the readers of operations must not see.
+            Stop::Failed(_) => "the client has failed".to_owned(),
+        };
+        match (self.report(RestoreStep::Pause, &message).await, stop) {
+            // That explains why the writes were refused.
+            (Err(superseded @ Stop::Superseded(_)), Stop::Failed(_)) => stopped.failure(superseded),
+            (_, stop) => stopped.failure(stop),
+        }
+    }
+
+    async fn keep_reporting(&self) -> Stop {
+        loop {
+            tokio::time::sleep(REPORT_INTERVAL).await;
+            if let Err(stop) = self.report(RestoreStep::Progress, "").await {
+                return stop;
+            }
+        }
+    }
+
+    async fn show_progress(&self) -> std::convert::Infallible {
+        let (mut progress, all) = (self.output.progress(), self.plan.bytes_all());
+        loop {
+            tokio::time::sleep(PROGRESS_INTERVAL).await;
+            let done = self.bytes_done.load(Ordering::Relaxed);
+            progress.update(|| match self.plan.options.mode {
+                Mode::Exact if done >= all => "looking for keys that the backup lacks".to_owned(),
+                _ => format!("{} of {}", bytes(done), bytes(all)),
+            });
+        }
+    }
+
+    async fn report(&self, step: RestoreStep, message: &str) -> Result<(), Stop> {
+        match self.update(step, message) {
+            Some(update) => self.control.update(&update).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Builds a report; `None` in a dry run.
+    fn update(&self, step: RestoreStep, message: &str) -> Option<UpdateRestore> {
+        let position = self.position.borrow();
+        Some(UpdateRestore {
+            id: self.id?,
+            fence: self.fence.get(),
+            step,
+            position: if self.has_started.get() { position.encode() } else { Bytes::new() },
+            bytes_done: self.bytes_done.load(Ordering::Relaxed),
+            records_done: position.counts.written(),
+            parts_done: position.files,
+            message: message[..message.floor_char_boundary(MESSAGE_BYTES_MAX)].to_owned(),
+            erasures: Vec::new(),
+        })
+    }
+}

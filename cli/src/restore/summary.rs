@@ -1,0 +1,183 @@
+//! Words the end of a run: what was restored, or why it stopped and what to do next.
+
+use coracle_client::admin::OperationId;
+use serde::Serialize;
+
+use crate::backup::source;
+use crate::encoding::{Text, escape};
+use crate::failure::{Exit, Failure};
+use crate::output::{count, count_of};
+use crate::quote::printable;
+
+use super::decide::Fate;
+use super::plan::Mode;
+use super::position::Counts;
+use super::retry::Stop;
+use super::writer::Samples;
+
+/// The result of a complete restore or dry run. The counts include earlier runs.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Summary {
+    /// `None` for a dry run.
+    pub(super) operation: Option<u64>,
+    pub(super) dry_run: bool,
+    /// The base's version. A string, like all versions in JSON.
+    pub(super) base: String,
+    pub(super) keyspaces: Vec<String>,
+    #[serde(flatten)]
+    pub(super) counts: Counts,
+    pub(super) grants_added: usize,
+    pub(super) grants_left_out: usize,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) samples: Vec<Sample>,
+    pub(super) seconds: f64,
+}
+
+/// A key that a dry run would change.
+#[derive(Debug, Serialize)]
+pub(super) struct Sample {
+    action: &'static str,
+    keyspace: String,
+    key: Text,
+    #[serde(skip)]
+    escaped: String,
+}
+
+/// Lists a dry run's keys.
+pub(super) fn samples(samples: Samples) -> Vec<Sample> {
+    let mut listed = Vec::new();
+    for (fate, keys) in samples {
+        let action = match fate {
+            Fate::Reverted => "revert",
+            Fate::Deleted => "delete",
+            _ => "restore",
+        };
+        for (keyspace, key) in keys {
+            listed.push(Sample { action, keyspace, key: Text::of(&key), escaped: escape(&key) });
+        }
+    }
+    listed
+}
+
+/// Formats keyspaces for a sentence: `keyspace users`, `3 keyspaces`.
+pub(super) fn keyspaces(names: &[String]) -> String {
+    match names {
+        [name] => format!("keyspace {name}"),
+        _ => format!("{} keyspaces", names.len()),
+    }
+}
+
+impl Summary {
+    /// Formats the result.
+    pub(super) fn text(&self) -> String {
+        let (counts, would) = (&self.counts, if self.dry_run { " would be" } else { "" });
+        let (records, target) = (count_of(counts.restored, "record"), keyspaces(&self.keyspaces));
+        let mut text = format!("{records}{would} restored to {target}");
+        for (number, what) in [
+            (counts.reverted, format!("{}{would} reverted", count_of(counts.reverted, "value"))),
+            (counts.deleted, format!("{}{would} deleted", count_of(counts.deleted, "key"))),
+            (counts.unchanged, format!("{} already as in the backup", count(counts.unchanged))),
+            (counts.changed, format!("{} kept", count_of(counts.changed, "changed value"))),
+            (counts.kept, format!("{} written meanwhile and kept", count_of(counts.kept, "key"))),
+            (counts.expired, format!("{} skipped", count_of(counts.expired, "expired record"))),
+            (counts.erased, format!("{} left out", count_of(counts.erased, "erased record"))),
+            (self.grants_added as u64, format!("{}{would} added", grants(self.grants_added))),
+        ] {
+            if number > 0 {
+                text.push_str(&format!(", {what}"));
+            }
+        }
+        for Sample { action, keyspace, escaped, .. } in &self.samples {
+            text.push_str(&format!("\n  {action:<7} {keyspace} {escaped}"));
+        }
+        text
+    }
+
+    /// Returns advice that follows from the result.
+    pub(super) fn notes(&self) -> Vec<String> {
+        let counts = &self.counts;
+        let live = counts.written() + counts.unchanged + counts.changed + counts.kept;
+        let mut notes = Vec::new();
+        if counts.expired > 0 && live == 0 {
+            notes.push(
+                "all records have expired since the backup: --renew-ttl gives each the time to \
+                 live that it had left"
+                    .to_owned(),
+            );
+        }
+        if counts.changed > 0 {
+            notes.push("--exact also takes back changed values and deletes new keys".to_owned());
+        }
+        if self.grants_left_out > 0 {
+            let grants = grants(self.grants_left_out);
+            notes.push(format!("the backup has {grants} that only --with-grants restores"));
+        }
+        notes
+    }
+}
+
+fn grants(number: usize) -> String {
+    count_of(number as u64, "grant")
+}
+
+/// A run that has stopped.
+pub(super) struct Stopped<'a> {
+    /// `None` for a dry run.
+    pub(super) id: Option<OperationId>,
+    pub(super) mode: Mode,
+    pub(super) keyspaces: &'a [String],
+    /// The version of the base before this one.
+    pub(super) older: Option<u64>,
+}
+
+impl Stopped<'_> {
+    /// Builds the error: the cause, the state that the keyspaces are in, and the next command.
+    pub(super) fn failure(&self, stop: Stop) -> Failure {
+        let mut failure = match stop {
+            Stop::Superseded(why) => {
+                let what = printable(&format!("this run was cancelled or taken over: {why}"));
+                return Failure::new(Exit::Precondition, what).next("coracle operation ls");
+            }
+            Stop::Damaged(error) => {
+                source::failure("read the backup", &error).next(self.after_damage())
+            }
+            Stop::Interrupted => self.continuable(Failure::new(Exit::Interrupted, "interrupted")),
+            Stop::Failed(failure) => self.continuable(failure),
+        };
+        if let Some(id) = self.id {
+            failure.what.push_str(&format!("; restore {id} is paused"));
+            if self.mode == Mode::Closed {
+                let verb = if self.keyspaces.len() == 1 { "stays" } else { "stay" };
+                failure
+                    .what
+                    .push_str(&format!(", and {} {verb} closed", keyspaces(self.keyspaces)));
+            }
+        }
+        failure
+    }
+
+    fn continuable(&self, mut failure: Failure) -> Failure {
+        let Some(id) = self.id else { return failure };
+        // The advice for a write with an unknown outcome is not needed: the next run checks it.
+        let first = failure.next.take().filter(|_| failure.exit != Exit::Unknown);
+        let first = first.map_or(String::new(), |first| format!("{first}; then "));
+        failure.next(format!(
+            "{first}run the same command to continue, or give up: coracle operation cancel {id}"
+        ))
+    }
+
+    fn after_damage(&self) -> String {
+        let repair = "put back a good copy of the object and run the same command";
+        let Some(older) = self.older else { return format!("{repair}; there is no older base") };
+        let cancel = self.id.map_or(String::new(), |id| format!("coracle operation cancel {id}, "));
+        let empty = match (self.id, self.mode) {
+            (Some(_), Mode::Closed) => {
+                "remove what was written (coracle keyspace delete NAME; for default, coracle \
+                 keyspace open and coracle delete-range), "
+            }
+            _ => "",
+        };
+        format!("{repair}. Or use the base before it: {cancel}{empty}restore with --base {older}")
+    }
+}

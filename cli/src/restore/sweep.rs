@@ -1,0 +1,136 @@
+//! Deletes the keys that the backup lacks, for `--exact`, by comparing one scan with the backup's
+//! keys.
+//!
+//! Nothing is deleted before every file has passed its checks. A continued run sweeps from the
+//! start, which is harmless.
+
+use std::cell::RefCell;
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use coracle_backup::data::Records;
+use coracle_client::{KeyValue, Pages};
+use futures_util::TryStreamExt;
+
+use crate::failure::Failure;
+
+use super::decide::{Expiry, Item, Step};
+use super::files::downloads;
+use super::key_index::{IndexWriter, KeyIndex};
+use super::plan::Plan;
+use super::position::{Cursor, Position};
+use super::retry::{Retries, Stop};
+use super::task::blocking;
+use super::writer::{Target, Writer};
+
+/// Deletes the new keys of all selected keyspaces, and counts them in the position.
+pub(super) async fn sweep(
+    plan: &Arc<Plan>,
+    writer: &Writer,
+    position: &RefCell<Position>,
+) -> Result<(), Stop> {
+    let mut index = index_keys(plan).await?;
+    // Counted at the end, because a continued run finds these keys again.
+    let mut kept = 0;
+    for (selected, target) in plan.keyspaces.iter().zip(&writer.targets) {
+        let mut scan = KeyScan { target, prefix: &plan.options.prefix, pages: None, last: None };
+        while let Some(entries) = scan.next_page().await? {
+            let id = selected.source.id;
+            let (returned, new) = blocking(move || new_keys(index, id, entries)).await?;
+            index = returned;
+            let (mut items, mut steps) = (Vec::new(), Vec::new());
+            for KeyValue { key, value, version, .. } in new {
+                if version > writer.began {
+                    kept += 1;
+                } else {
+                    items.push(Item { key, value, expiry: Expiry::Never, is_erased: false });
+                    steps.push(Step::Delete(version));
+                }
+            }
+            writer.pace(&items).await;
+            let counts = writer.apply_all(target, &items, &steps).await?;
+            position.borrow_mut().counts.deleted += counts.deleted;
+            kept += counts.kept;
+        }
+    }
+    position.borrow_mut().counts.kept += kept;
+    Ok(())
+}
+
+/// Reads the selected keys of the base, one arc after the other.
+async fn index_keys(plan: &Arc<Plan>) -> Result<KeyIndex, Stop> {
+    let mut index = IndexWriter::new().map_err(temporary_file)?;
+    let mut files = downloads(plan.clone(), 1, Cursor::default());
+    while let Some(download) = files.try_next().await? {
+        let (Some(records), plan) = (download.records, plan.clone()) else { continue };
+        index = blocking(move || add_keys(index, &plan, records)).await?;
+    }
+    blocking(move || index.finish()).await.map_err(temporary_file)
+}
+
+fn add_keys(mut index: IndexWriter, plan: &Plan, records: Records) -> Result<IndexWriter, Stop> {
+    for record in records {
+        let record = record?;
+        if plan.index_of(record.keyspace).is_some() && record.key.starts_with(&plan.options.prefix)
+        {
+            index.push(record.keyspace, &record.key).map_err(temporary_file)?;
+        }
+    }
+    Ok(index)
+}
+
+/// Keeps the entries whose keys the backup lacks.
+fn new_keys(
+    mut index: KeyIndex,
+    keyspace: u32,
+    entries: Vec<KeyValue>,
+) -> Result<(KeyIndex, Vec<KeyValue>), Stop> {
+    let mut new = Vec::new();
+    for entry in entries {
+        if !index.contains(keyspace, &entry.key).map_err(temporary_file)? {
+            new.push(entry);
+        }
+    }
+    Ok((index, new))
+}
+
+fn temporary_file(error: io::Error) -> Stop {
+    let failure = Failure::io("keep the backup's keys in", std::env::temp_dir(), &error);
+    failure.next("set TMPDIR to a directory with room for them").into()
+}
+
+/// A scan of keys that continues at a newer version after an error.
+struct KeyScan<'a> {
+    target: &'a Target,
+    prefix: &'a Bytes,
+    pages: Option<Pages>,
+    /// The highest key returned.
+    last: Option<Bytes>,
+}
+
+impl KeyScan<'_> {
+    /// Returns the next keys in ascending order, or `None` at the end.
+    async fn next_page(&mut self) -> Result<Option<Vec<KeyValue>>, Failure> {
+        let mut retries = Retries::new();
+        loop {
+            let pages = self.pages.get_or_insert_with(|| {
+                let scan = self.target.handle.scan(self.last.clone().unwrap_or_default()..);
+                scan.prefix(self.prefix.clone()).keys_only().pages()
+            });
+            let error = match pages.try_next().await {
+                Ok(None) => return Ok(None),
+                Ok(Some(mut page)) => {
+                    page.entries.retain(|it| self.last.as_ref().is_none_or(|last| it.key > *last));
+                    let Some(last) = page.entries.last() else { continue };
+                    self.last = Some(last.key.clone());
+                    return Ok(Some(page.entries));
+                }
+                Err(error) => error,
+            };
+            self.pages = None;
+            let what = format!("scan keyspace {}", self.target.name);
+            retries.after(error).await.map_err(|error| Failure::call(what, &error))?;
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! Runs work on other threads, and limits its pace.
+
+use std::pin::Pin;
+use std::sync::{Mutex, PoisonError};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+
+/// A spawned task that ends when it is dropped, so that a stopped restore sends nothing more.
+pub(super) struct Task<T>(JoinHandle<T>);
+
+/// Spawns asynchronous work.
+pub(super) fn spawn<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> Task<T> {
+    Task(tokio::spawn(work))
+}
+
+/// Spawns work that computes or uses the disk. Once started, it runs to its end.
+pub(super) fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Task<T> {
+    Task(tokio::task::spawn_blocking(work))
+}
+
+impl<T> Future for Task<T> {
+    type Output = T;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
+        match Pin::new(&mut self.0).poll(context) {
+            Poll::Ready(Ok(output)) => Poll::Ready(output),
+            Poll::Ready(Err(error)) if error.is_panic() => {
+                std::panic::resume_unwind(error.into_panic())
+            }
+            // A cancelled task means that the runtime is shutting down, which ends the caller too.
+            Poll::Ready(Err(_)) | Poll::Pending => Poll::Pending,
+        }
+    }
+}
+
+impl<T> Drop for Task<T> {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// A limit on bytes per second. Unused time is not saved up, so a stall causes no burst.
+pub(super) struct Pacer {
+    bytes_per_second: Option<u64>,
+    next: Mutex<Instant>,
+}
+
+impl Pacer {
+    /// Creates a pacer; `None` means no limit.
+    pub(super) fn new(bytes_per_second: Option<u64>) -> Pacer {
+        Pacer { bytes_per_second, next: Mutex::new(Instant::now()) }
+    }
+
+    /// Waits until `bytes` may be sent.
+    pub(super) async fn admit(&self, bytes: u64) {
+        if let Some(turn) = self.reserve(bytes, Instant::now()) {
+            tokio::time::sleep_until(turn).await;
+        }
+    }
+
+    fn reserve(&self, bytes: u64, now: Instant) -> Option<Instant> {
+        let span = Duration::from_secs_f64(bytes as f64 / self.bytes_per_second?.max(1) as f64);
+        let mut next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
+        let turn = now.max(*next);
+        *next = turn + span;
+        Some(turn)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn turns_follow_the_rate_and_a_stall_earns_no_burst() {
+        let pacer = Pacer::new(Some(1_000));
+        let start = Instant::now();
+        let at = |ms| start + Duration::from_millis(ms);
+        assert_eq!(pacer.reserve(500, at(0)), Some(at(0)));
+        assert_eq!(pacer.reserve(2_000, at(0)), Some(at(500)));
+        assert_eq!(pacer.reserve(1_000, at(60_000)), Some(at(60_000)));
+        assert_eq!(pacer.reserve(1, at(60_000)), Some(at(61_000)));
+        assert_eq!(Pacer::new(None).reserve(1, start), None);
+    }
+}

@@ -1,0 +1,263 @@
+//! Provides a cluster, a controller and a backup in memory.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use clap::Parser;
+use coracle_backup::data::{FileWriter, Record};
+use coracle_backup::manifest::{ArcEntry, FileList, Manifest};
+use coracle_backup::{Bucket, BucketUrl, Buckets, Keys, MemoryBuckets, catalog, layout};
+use coracle_client::admin::access::Grant;
+use coracle_client::admin::{BeginRestore, OperationId, RestoreStep, UpdateRestore};
+use coracle_client::testing::FakeCluster;
+use coracle_client::{Client, EntityRule, KeyValue, Keyspace};
+use coracle_proto::credentials::Sha256;
+use coracle_proto::v1;
+use futures_util::TryStreamExt;
+use tokio::sync::Notify;
+
+use crate::args::{Cli, Command, Global};
+use crate::backup::erasures::Known;
+use crate::backup::source::Location;
+use crate::failure::Failure;
+use crate::output::Output;
+use crate::restore::control::{Control, Recorded};
+use crate::restore::plan::Options;
+use crate::restore::prepare::{Prepared, prepare};
+use crate::restore::retry::Stop;
+use crate::restore::run::execute;
+use crate::restore::summary::Summary;
+
+const URL: &str = "/backups/main";
+const CLUSTER: &str = "source";
+
+/// More than one group of arcs.
+const ARCS: u64 = 10;
+const RECORDS_PER_FILE: usize = 3;
+
+/// The ids of the backup's keyspaces.
+pub(super) const ORDERS: u32 = 6;
+pub(super) const USERS: u32 = 7;
+
+pub(super) struct Fixture {
+    pub(super) cluster: FakeCluster,
+    pub(super) client: Client,
+    pub(super) buckets: MemoryBuckets,
+    bucket: Arc<dyn Bucket>,
+    /// The cluster's time at the start.
+    pub(super) now_ms: u64,
+    /// The unfinished restore, and its position.
+    job: RefCell<Option<(BeginRestore, Bytes)>>,
+    pub(super) updates: RefCell<Vec<UpdateRestore>>,
+    pub(super) fences: RefCell<Vec<u64>>,
+    pub(super) grants: RefCell<Vec<Grant>>,
+    pub(super) erasures: RefCell<Vec<Known>>,
+    /// Ctrl-C follows the next report of this step, which is recorded unless it is the last one.
+    pub(super) interrupt_at: Cell<Option<RestoreStep>>,
+    pub(super) is_cancelled: Cell<bool>,
+    interrupt: Notify,
+}
+
+pub(super) fn parse(flags: &str) -> Option<Options> {
+    let words = ["coracle", "restore", URL].into_iter().chain(flags.split_whitespace());
+    let Command::Restore(args) = Cli::try_parse_from(words).ok()?.command else { return None };
+    crate::restore::options(&args).ok()
+}
+
+pub(super) fn record(keyspace: u32, key: &str, value: &str) -> Record {
+    let (key, value) = (key.to_owned().into(), value.to_owned().into());
+    Record { keyspace, key, value, version: 1 << 16, expires_at_ms: 0 }
+}
+
+/// Returns the records `00` to `count - 1` of `users`.
+pub(super) fn users(count: usize, value: &str) -> Vec<Record> {
+    (0..count).map(|number| record(USERS, &format!("{number:02}"), value)).collect()
+}
+
+pub(super) fn scope(id: u32, name: &str) -> Option<v1::KeyspaceRef> {
+    Some(v1::KeyspaceRef { name: name.to_owned(), id })
+}
+
+pub(super) fn erasure(prefix: &str, erased_at_ms: u64) -> v1::Erasure {
+    let prefix_hash = Bytes::copy_from_slice(&Sha256::of(prefix.as_bytes()).0);
+    let (keyspace, prefix_length) = (scope(USERS, "users"), prefix.len() as u32);
+    v1::Erasure { keyspace, prefix_length, prefix_hash, erased_at_ms }
+}
+
+impl Fixture {
+    pub(super) async fn new() -> Fixture {
+        Fixture::on(FakeCluster::shape().page_entries(7).start()).await
+    }
+
+    pub(super) async fn on(cluster: FakeCluster) -> Fixture {
+        for name in ["orders", "users", "then"] {
+            cluster.create_keyspace(name, EntityRule::Whole);
+        }
+        let client = cluster.client().await;
+        client.get("time").await.unwrap();
+        let buckets = MemoryBuckets::default();
+        Fixture {
+            now_ms: client.keyspace("default").server_time_ms().unwrap(),
+            bucket: buckets.open(&BucketUrl::parse(URL).unwrap()).unwrap(),
+            cluster,
+            client,
+            buckets,
+            job: RefCell::default(),
+            updates: RefCell::default(),
+            fences: RefCell::default(),
+            grants: RefCell::default(),
+            erasures: RefCell::default(),
+            interrupt_at: Cell::default(),
+            is_cancelled: Cell::default(),
+            interrupt: Notify::new(),
+        }
+    }
+
+    /// Returns the time of an hour of the previous day.
+    pub(super) fn hour(&self, hour: u64) -> u64 {
+        self.now_ms - (24 - hour) * 3_600_000
+    }
+
+    fn folder(&self, hour: u64) -> String {
+        layout::base(&layout::series(self.hour(0), CLUSTER), self.hour(hour) << 16)
+    }
+
+    /// Returns the URL of an arc's first file.
+    pub(super) fn file(&self, hour: u64, arc: u64) -> String {
+        self.bucket.url().object(&layout::data_file(&self.folder(hour), arc + 1, 1, 0))
+    }
+
+    pub(super) fn manifest(&self, hour: u64) -> String {
+        self.bucket.url().object(&layout::manifest(&self.folder(hour)))
+    }
+
+    pub(super) fn add_base(&self, hour: u64, records: Vec<Record>) {
+        self.add_base_with(hour, records, Manifest::default());
+    }
+
+    /// Writes a base with the grants and erasures of `rest`. The records go to the arcs in turn.
+    pub(super) fn add_base_with(&self, hour: u64, mut records: Vec<Record>, rest: Manifest) {
+        let (folder, keys, mut arcs) = (self.folder(hour), Keys::default(), Vec::new());
+        let put = |name: &str, bytes| self.buckets.insert(&self.bucket.url().object(name), bytes);
+        records.sort_by_key(|record| (record.keyspace, record.key.clone()));
+        for arc in 0..ARCS {
+            let own: Vec<_> = records.iter().skip(arc as usize).step_by(ARCS as usize).collect();
+            let mut list = FileList::default();
+            for (n, chunk) in (0..).zip(own.chunks(RECORDS_PER_FILE)) {
+                let name = layout::data_file(&folder, arc + 1, 1, n);
+                let mut writer = FileWriter::new(name.clone(), &keys, [0; 32]);
+                for it in chunk {
+                    writer.push(it.keyspace, &it.key, &it.value, it.version, it.expires_at_ms);
+                }
+                let (bytes, entry) = writer.finish();
+                put(&name, bytes);
+                list.files.push(entry);
+            }
+            let (bytes, object) =
+                list.seal(&layout::file_list(&folder, arc + 1, 1), &keys, [0; 32]);
+            put(&object.name, bytes);
+            arcs.push(ArcEntry::new(arc + 1, arc, (arc + 1) % ARCS, object, &list));
+        }
+        let keyspace = |id, name: &str| v1::Keyspace {
+            id,
+            name: name.to_owned(),
+            entity_rule: Some(EntityRule::Whole.into()),
+            ..v1::Keyspace::default()
+        };
+        let manifest = Manifest {
+            cluster_id: CLUSTER.to_owned(),
+            version: self.hour(hour) << 16,
+            taken_at_ms: self.hour(hour),
+            keyspaces: vec![keyspace(USERS, "users"), keyspace(ORDERS, "orders")],
+            arcs,
+            ..rest
+        };
+        let name = layout::manifest(&folder);
+        put(&name, manifest.seal(&name, &keys, [0; 32]));
+    }
+
+    pub(super) async fn prepare(&self, flags: &str) -> Result<Prepared, Failure> {
+        let bases = catalog::list(&*self.bucket).await.unwrap();
+        let backup = Location { bucket: self.bucket.clone(), keys: Keys::default(), bases };
+        let output = Output::new(&Global::default());
+        prepare(&self.client, self, &backup, &parse(flags).unwrap(), &output).await
+    }
+
+    pub(super) async fn execute(&self, prepared: Prepared) -> Result<Summary, Failure> {
+        let output = Output::new(&Global::default());
+        execute(&self.client, self, prepared, &output, pin!(self.interrupt.notified())).await
+    }
+
+    pub(super) async fn restore(&self, flags: &str) -> Result<Summary, Failure> {
+        self.execute(self.prepare(flags).await?).await
+    }
+
+    pub(super) async fn put(&self, keyspace: &str, key: &'static str, value: &'static str) {
+        self.client.keyspace(keyspace).put(key, value).await.unwrap();
+    }
+
+    pub(super) async fn contents(&self, keyspace: &str) -> BTreeMap<String, String> {
+        let scan = self.client.keyspace(keyspace).scan(..).stream();
+        let entries: Vec<KeyValue> = scan.try_collect().await.unwrap();
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        entries.iter().map(|entry| (text(&entry.key), text(&entry.value))).collect()
+    }
+
+    pub(super) fn last_step(&self) -> Option<RestoreStep> {
+        self.updates.borrow().last().map(|update| update.step)
+    }
+}
+
+impl Control for Fixture {
+    async fn unfinished(&self) -> Result<Option<Vec<u64>>, Failure> {
+        Ok(Some(self.job.borrow().iter().map(|(request, _)| request.version).collect()))
+    }
+
+    async fn begin(&self, request: &BeginRestore) -> Result<Option<Recorded>, Failure> {
+        let mut job = self.job.borrow_mut();
+        let same = job.as_ref().filter(|(earlier, _)| earlier.fingerprint == request.fingerprint);
+        let mut position = same.map(|(_, position)| position.clone());
+        if !request.validate_only {
+            *job = Some((request.clone(), position.get_or_insert_default().clone()));
+            self.fences.borrow_mut().push(request.fence);
+        }
+        Ok(position.map(|position| Recorded { id: OperationId(1), position }))
+    }
+
+    async fn update(&self, update: &UpdateRestore) -> Result<(), Stop> {
+        if self.is_cancelled.get() {
+            return Err(Stop::Superseded("restore 1 has ended".to_owned()));
+        }
+        let is_interrupted = self.interrupt_at.get() == Some(update.step);
+        if !(is_interrupted && update.step == RestoreStep::Finish) {
+            self.updates.borrow_mut().push(update.clone());
+            let (request, _) = self.job.take().expect("a restore has begun");
+            assert_eq!(update.fence, request.fence);
+            if matches!(update.step, RestoreStep::Progress | RestoreStep::Pause) {
+                self.job.replace(Some((request, update.position.clone())));
+            }
+        }
+        if is_interrupted {
+            self.interrupt_at.set(None);
+            self.interrupt.notify_one();
+            std::future::pending::<()>().await;
+        }
+        Ok(())
+    }
+
+    async fn erasures(&self) -> Result<Option<Vec<Known>>, Failure> {
+        Ok(Some(self.erasures.borrow().clone()))
+    }
+
+    async fn grant(&self, grants: &[Grant]) -> Result<Vec<String>, Failure> {
+        self.grants.borrow_mut().extend_from_slice(grants);
+        Ok(Vec::new())
+    }
+
+    fn fenced(&self, name: &str, _fence: u64) -> Keyspace {
+        self.client.keyspace(name)
+    }
+}

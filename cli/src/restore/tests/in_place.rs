@@ -1,0 +1,107 @@
+//! Tests restores into open keyspaces.
+
+use std::cell::RefCell;
+
+use bytes::Bytes;
+use coracle_client::Version;
+use coracle_client::admin::RestoreStep;
+use coracle_client::testing::{Act, FakeCluster, Refusal};
+
+use super::fixture::{Fixture, ORDERS, parse, record, users};
+use crate::restore::decide::{Expiry, Item, Step};
+use crate::restore::position::{Counts, Position};
+use crate::restore::sweep::sweep;
+use crate::restore::writer::{Target, Writer};
+
+/// Restores a backup, and then deletes `10`, changes `11` and `21`, and adds `1new` and `2new`.
+async fn changed(fixture: Fixture) -> Fixture {
+    fixture.add_base(1, [users(40, "old"), vec![record(ORDERS, "1new", "old")]].concat());
+    fixture.restore("--all").await.unwrap();
+    fixture.client.keyspace("users").delete("10").await.unwrap();
+    for key in ["11", "21", "1new", "2new"] {
+        fixture.put("users", key, "new").await;
+    }
+    fixture
+}
+
+/// Lists the keys of `users` that do not have the backup's value.
+async fn new_keys(fixture: &Fixture) -> Vec<String> {
+    let contents = fixture.contents("users").await.into_iter();
+    contents.filter(|(_, value)| value != "old").map(|(key, _)| key).collect()
+}
+
+fn writer(fixture: &Fixture) -> Writer {
+    let target = Target { name: "users".to_owned(), handle: fixture.client.keyspace("users") };
+    Writer::new(&parse("-k users --in-place --exact").unwrap(), vec![target], Version(u64::MAX))
+}
+
+#[tokio::test]
+async fn by_default_only_absent_keys_come_back() {
+    let fixture = changed(Fixture::new().await).await;
+    let counts = fixture.restore("-k users --in-place").await.unwrap().counts;
+    assert_eq!(counts, Counts { restored: 1, changed: 2, unchanged: 37, ..Counts::default() });
+    assert_eq!(fixture.contents("users").await["10"], "old");
+    assert_eq!(new_keys(&fixture).await, ["11", "1new", "21", "2new"]);
+}
+
+#[tokio::test]
+async fn exact_stays_within_the_prefix_does_what_its_dry_run_says_and_is_idempotent() {
+    let fixture = changed(Fixture::new().await).await;
+    let before = fixture.contents("users").await;
+    let dry = fixture.restore("--all --in-place --exact --prefix 1 --dry-run").await.unwrap();
+    assert_eq!(fixture.contents("users").await, before);
+    let keys = "\n  restore users 10\n  revert  users 11\n  delete  users 1new";
+    assert!(dry.text().ends_with(keys), "{}", dry.text());
+
+    let counts = fixture.restore("--all --in-place --exact --prefix 1").await.unwrap().counts;
+    assert_eq!(counts, dry.counts);
+    assert_eq!(new_keys(&fixture).await, ["21", "2new"]);
+    assert_eq!(fixture.contents("orders").await.len(), 1);
+    let again = fixture.restore("--all --in-place --exact --prefix 1").await.unwrap().counts;
+    assert_eq!(again, Counts { unchanged: 11, ..Counts::default() });
+}
+
+#[tokio::test]
+async fn a_continued_run_keeps_what_was_written_since_the_first_began() {
+    let fixture = changed(Fixture::new().await).await;
+    fixture.interrupt_at.set(Some(RestoreStep::Progress));
+    fixture.restore("-k users --in-place --exact").await.unwrap_err();
+    for key in ["30", "3new"] {
+        fixture.put("users", key, "meanwhile").await;
+    }
+    let counts = fixture.restore("-k users --in-place --exact").await.unwrap().counts;
+    assert_eq!((counts.reverted, counts.deleted, counts.kept), (2, 2, 2));
+    assert_eq!(new_keys(&fixture).await, ["30", "3new"]);
+}
+
+#[tokio::test]
+async fn a_key_that_is_written_after_it_was_compared_keeps_its_value() {
+    let fixture = Fixture::new().await;
+    let compared = fixture.client.keyspace("users").put("a", "1").await.unwrap().version;
+    fixture.put("users", "a", "2").await;
+    let (writer, key, value) = (writer(&fixture), Bytes::from("a"), Bytes::from("old"));
+    let items = vec![Item { key, value, expiry: Expiry::Never, is_erased: false }; 3];
+    let steps = [Step::Put(None), Step::Put(Some(compared)), Step::Delete(compared)];
+    let counts = writer.apply_all(&writer.targets[0], &items, &steps).await.unwrap();
+    assert_eq!(counts, Counts { kept: 3, ..Counts::default() });
+    assert_eq!(fixture.contents("users").await["a"], "2");
+}
+
+#[tokio::test]
+async fn the_sweep_needs_every_file_and_outlives_its_scans_version() {
+    let cluster = FakeCluster::shape().nodes(1).page_entries(7).start();
+    let fixture = changed(Fixture::on(cluster).await).await;
+    let plan = fixture.prepare("-k users --in-place --exact").await.unwrap().plan;
+    let (writer, position) = (writer(&fixture), RefCell::new(Position::default()));
+    let before = fixture.contents("users").await;
+    let file = fixture.buckets.remove(&fixture.file(1, 9)).unwrap();
+    assert!(sweep(&plan, &writer, &position).await.is_err());
+    assert_eq!(fixture.contents("users").await, before);
+
+    fixture.buckets.insert(&fixture.file(1, 9), file);
+    let gone = Act::RefuseAfterPages(4, Refusal::new("VERSION_GONE"));
+    fixture.cluster.script(fixture.cluster.nodes()[0], [gone]);
+    sweep(&plan, &writer, &position).await.unwrap();
+    assert_eq!(position.borrow().counts, Counts { deleted: 2, ..Counts::default() });
+    assert_eq!(fixture.contents("users").await.len(), 39);
+}

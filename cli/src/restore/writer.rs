@@ -1,0 +1,249 @@
+//! Writes batches of records to the cluster: into a closed keyspace, where they are read back, or
+//! in place, where they are compared first. `decide` makes the decisions.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_client::{Cas, Entry, Error, Keyspace, Outcome, Version};
+use futures_util::future::try_join_all;
+use tokio::sync::Semaphore;
+
+use crate::admin::progress::now_ms;
+use crate::encoding::escape;
+use crate::failure::Failure;
+
+use super::decide::{self, Fate, Item, Step};
+use super::plan::{Mode, Options};
+use super::position::Counts;
+use super::retry::{Retries, call};
+use super::task::Pacer;
+
+/// Maximum writes in flight: what one node's pipeline takes. Further ones wait here, where neither
+/// their timeout nor their time to live is running.
+const WRITES_IN_FLIGHT_MAX: usize = 1_024;
+
+/// Timeout of one write. It bounds how late a time to live begins.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Times a record is written before a wrong read-back fails the restore.
+const WRITES_PER_RECORD_MAX: u32 = 4;
+
+/// Keys that a dry run shows for each kind of change. Further ones are only counted.
+const SAMPLES_MAX: usize = 5;
+
+/// A keyspace that is filled.
+pub(super) struct Target {
+    /// Its name, without a fence.
+    pub(super) name: String,
+    pub(super) handle: Keyspace,
+}
+
+/// Keys that a dry run would change, each with its keyspace.
+pub(super) type Samples = BTreeMap<Fate, Vec<(String, Bytes)>>;
+
+/// The writes of one run.
+pub(super) struct Writer {
+    /// In the order of the plan's keyspaces.
+    pub(super) targets: Vec<Target>,
+    /// See [`super::position::Position::began`].
+    pub(super) began: Version,
+    mode: Mode,
+    dry_run: bool,
+    pacer: Pacer,
+    permits: Semaphore,
+    may_write_late: AtomicBool,
+    samples: Mutex<Samples>,
+}
+
+impl Target {
+    /// Returns the cluster's time, by which records expire. Only a dry run for a keyspace that does
+    /// not exist yet has no response to take it from.
+    fn now_ms(&self) -> u64 {
+        self.handle.server_time_ms().unwrap_or_else(now_ms)
+    }
+
+    async fn read(&self, items: &[Item]) -> Result<Vec<Option<Entry>>, Failure> {
+        let keys: Vec<Bytes> = items.iter().map(|item| item.key.clone()).collect();
+        let entries = call(|| self.handle.multi_get(keys.clone()).into_future()).await;
+        entries.map_err(|error| Failure::call(format!("read keyspace {}", self.name), &error))
+    }
+
+    /// Sends a step's write once. Returns `None` if it has none, or if the record has expired.
+    async fn send(&self, item: &Item, step: Step) -> Result<Option<Cas>, Error> {
+        let (key, now_ms) = (item.key.clone(), self.now_ms());
+        let pending = match step {
+            Step::Done(_) => return Ok(None),
+            Step::Put(_) if item.expiry.has_passed(now_ms, now_ms) => return Ok(None),
+            Step::Put(version) => {
+                let mut put = self.handle.put(key, item.value.clone()).timeout(WRITE_TIMEOUT);
+                if let Some(ttl) = item.expiry.ttl(now_ms) {
+                    put = put.ttl(ttl);
+                }
+                match version {
+                    Some(version) => put.if_version(version).into_future(),
+                    None => put.if_absent().into_future(),
+                }
+            }
+            Step::Delete(version) => {
+                self.handle.delete(key).timeout(WRITE_TIMEOUT).if_version(version).into_future()
+            }
+        };
+        pending.await.map(Some)
+    }
+
+    fn describe(&self, item: &Item) -> String {
+        format!("key \"{}\" of keyspace {}", escape(&item.key), self.name)
+    }
+}
+
+impl Writer {
+    pub(super) fn new(options: &Options, targets: Vec<Target>, began: Version) -> Writer {
+        Writer {
+            targets,
+            began,
+            mode: options.mode,
+            dry_run: options.dry_run,
+            pacer: Pacer::new(options.bytes_per_second),
+            permits: Semaphore::new(WRITES_IN_FLIGHT_MAX),
+            may_write_late: AtomicBool::new(false),
+            samples: Mutex::default(),
+        }
+    }
+
+    /// Returns whether a write had an unknown outcome, so that it may still be on its way.
+    pub(super) fn may_write_late(&self) -> bool {
+        self.may_write_late.load(Ordering::Relaxed)
+    }
+
+    /// Returns the keys that a dry run has collected.
+    pub(super) fn samples(&self) -> Samples {
+        self.samples.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Restores records of one keyspace.
+    pub(super) async fn restore(
+        &self,
+        target: &Target,
+        items: Vec<Item>,
+    ) -> Result<Counts, Failure> {
+        self.pace(&items).await;
+        let steps = match self.mode {
+            Mode::Closed if !self.dry_run => return self.fill(target, items).await,
+            Mode::Closed => first_steps(&items, target.now_ms()),
+            Mode::InPlace | Mode::Exact => {
+                let entries = target.read(&items).await?;
+                let (began, now_ms) = (self.began, target.now_ms());
+                let began = (self.mode == Mode::Exact).then_some(began);
+                let pairs = items.iter().zip(&entries);
+                pairs.map(|(item, it)| decide::in_place(item, it.as_ref(), began, now_ms)).collect()
+            }
+        };
+        self.apply_all(target, &items, &steps).await
+    }
+
+    /// Waits until the rate allows these records.
+    pub(super) async fn pace(&self, items: &[Item]) {
+        let bytes: usize = items.iter().map(|item| item.key.len() + item.value.len()).sum();
+        self.pacer.admit(bytes as u64).await;
+    }
+
+    /// Writes records to a closed keyspace until each reads back correctly. Those that are left out
+    /// are read too, because an earlier run may have written them.
+    async fn fill(&self, target: &Target, mut items: Vec<Item>) -> Result<Counts, Failure> {
+        let mut counts = Counts::default();
+        let mut steps = first_steps(&items, target.now_ms());
+        for _ in 0..WRITES_PER_RECORD_MAX {
+            let written_ms = target.now_ms();
+            self.apply_all(target, &items, &steps).await?;
+            let entries = target.read(&items).await?;
+            let now_ms = target.now_ms();
+            steps.clear();
+            for (item, entry) in std::mem::take(&mut items).into_iter().zip(entries) {
+                match decide::closed(&item, entry.as_ref(), written_ms, now_ms) {
+                    Step::Done(fate) => counts.count(fate),
+                    step => {
+                        items.push(item);
+                        steps.push(step);
+                    }
+                }
+            }
+            if items.is_empty() {
+                return Ok(counts);
+            }
+        }
+        let key = target.describe(&items[0]);
+        let what = format!(
+            "{key} differs from the backup in its value or expiry after {WRITES_PER_RECORD_MAX} \
+             writes"
+        );
+        Err(Failure::failed(what).next("check the nodes and their clocks with coracle status"))
+    }
+
+    /// Takes one step for each record, concurrently.
+    pub(super) async fn apply_all(
+        &self,
+        target: &Target,
+        items: &[Item],
+        steps: &[Step],
+    ) -> Result<Counts, Failure> {
+        let (mut counts, mut writes) = (Counts::default(), Vec::new());
+        for (item, step) in items.iter().zip(steps) {
+            match *step {
+                Step::Done(fate) => counts.count(fate),
+                step if self.dry_run => {
+                    self.sample(step.fate(), target, item);
+                    counts.count(step.fate());
+                }
+                step => writes.push(self.apply(target, item, step)),
+            }
+        }
+        for fate in try_join_all(writes).await? {
+            counts.count(fate);
+        }
+        Ok(counts)
+    }
+
+    async fn apply(&self, target: &Target, item: &Item, step: Step) -> Result<Fate, Failure> {
+        let _permit = self.permits.acquire().await.expect("the semaphore is never closed");
+        let (mut retries, mut may_be_applied) = (Retries::new(), false);
+        loop {
+            let error = match target.send(item, step).await {
+                Ok(None) => return Ok(Fate::Expired),
+                Ok(Some(Cas::Applied(_))) => return Ok(step.fate()),
+                Ok(Some(Cas::Mismatch { current, .. })) => {
+                    let is_as_wanted = match step {
+                        Step::Delete(_) => current.is_none(),
+                        _ => current.is_some_and(|entry| item.matches(&entry)),
+                    };
+                    return Ok(if may_be_applied && is_as_wanted {
+                        step.fate()
+                    } else {
+                        Fate::Kept
+                    });
+                }
+                Err(error) => error,
+            };
+            may_be_applied |= error.outcome() != Outcome::NotApplied;
+            self.may_write_late.fetch_or(may_be_applied, Ordering::Relaxed);
+            if let Err(error) = retries.after(error).await {
+                return Err(Failure::call(format!("write {}", target.describe(item)), &error));
+            }
+        }
+    }
+
+    fn sample(&self, fate: Fate, target: &Target, item: &Item) {
+        let mut samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        let samples = samples.entry(fate).or_default();
+        if samples.len() < SAMPLES_MAX {
+            samples.push((target.name.clone(), Bytes::copy_from_slice(&item.key)));
+        }
+    }
+}
+
+/// Returns the steps for keys that are presumably absent.
+fn first_steps(items: &[Item], now_ms: u64) -> Vec<Step> {
+    items.iter().map(|item| decide::closed(item, None, now_ms, now_ms)).collect()
+}
