@@ -1,0 +1,191 @@
+//! Finds the bases of a backup by their names, and selects one. It reads no object.
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+
+use crate::bucket::Bucket;
+use crate::error::Error;
+use crate::layout;
+
+/// Concurrent listings, size checks or deletes. They move little data, so latency dominates.
+pub(crate) const CALLS_MAX: usize = 8;
+
+/// Folders that are searched for backups when a URL holds none. Each costs a listing.
+const SUGGESTIONS_MAX: usize = 16;
+
+/// Bits of a version below the millisecond.
+const COUNTER_BITS: u32 = 16;
+
+/// A base as its folder's name describes it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BaseName {
+    /// The folder of its series.
+    pub series: String,
+    /// The cluster that wrote it.
+    pub cluster_id: String,
+    /// Its folder, relative to the backup's URL.
+    pub folder: String,
+    /// The version at which it holds the data.
+    pub version: u64,
+    /// Whether it has a manifest. Otherwise it is running, has failed, or is partly removed.
+    pub complete: bool,
+}
+
+impl BaseName {
+    /// Returns the time of its version, in milliseconds since 1970.
+    pub fn time_ms(&self) -> u64 {
+        self.version >> COUNTER_BITS
+    }
+}
+
+/// A way to select a base.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Choice {
+    /// The newest complete one.
+    Newest,
+    /// The one with this version.
+    Version(u64),
+    /// The newest complete one up to this time, in milliseconds since 1970.
+    AtOrBefore(u64),
+}
+
+/// A selected base.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Chosen {
+    /// The base, which is complete.
+    pub base: BaseName,
+    /// Newer bases that match the choice but have no manifest, oldest first.
+    pub skipped: Vec<BaseName>,
+}
+
+/// Lists the bases of all clusters, oldest first. Ignores objects and folders of other programs.
+///
+/// A URL without a backup gives an empty list. If its subfolders hold backups, the URL lacks the
+/// backup's name, and the error lists them.
+pub async fn list(bucket: &dyn Bucket) -> Result<Vec<BaseName>, Error> {
+    let folders = bucket.list("").await?.folders;
+    if !has_series(&folders) {
+        return refuse_parent(bucket, folders).await.map(|()| Vec::new());
+    }
+    let series = stream::iter(folders).map(|series| bases_of(bucket, series));
+    let found: Vec<_> = series.buffered(CALLS_MAX).try_concat().await?;
+    let checked = stream::iter(found).map(|base| async move {
+        let complete = bucket.size(&layout::manifest(&base.folder)).await?.is_some();
+        Ok::<_, Error>(BaseName { complete, ..base })
+    });
+    let mut bases: Vec<_> = checked.buffered(CALLS_MAX).try_collect().await?;
+    bases.sort_by_key(|base| base.version);
+    Ok(bases)
+}
+
+fn has_series(folders: &[String]) -> bool {
+    folders.iter().any(|folder| layout::parse_series(folder).is_some())
+}
+
+/// Lists the bases of one series, all as incomplete.
+pub(crate) async fn bases_of(bucket: &dyn Bucket, series: String) -> Result<Vec<BaseName>, Error> {
+    let Some(cluster_id) = layout::parse_series(&series) else { return Ok(Vec::new()) };
+    let folders = bucket.list(&layout::bases(&series)).await?.folders;
+    let versions = folders.iter().filter_map(|folder| layout::parse_version(folder));
+    let name = |version| BaseName {
+        series: series.clone(),
+        cluster_id: cluster_id.to_owned(),
+        folder: layout::base(&series, version),
+        version,
+        complete: false,
+    };
+    Ok(versions.map(name).collect())
+}
+
+async fn refuse_parent(bucket: &dyn Bucket, folders: Vec<String>) -> Result<(), Error> {
+    let mut found = Vec::new();
+    for folder in folders.into_iter().take(SUGGESTIONS_MAX) {
+        match bucket.list(&folder).await {
+            Ok(listing) if has_series(&listing.folders) => found.push(bucket.url().object(&folder)),
+            Err(error @ Error::Unavailable { .. }) => return Err(error),
+            // A folder of another program may be unreadable, as `lost+found` is.
+            _ => {}
+        }
+    }
+    if found.is_empty() {
+        return Ok(());
+    }
+    let (url, found) = (bucket.url(), found.join(" or "));
+    Err(Error::Invalid(format!(
+        "there is no backup at {url}; add the backup's name to the URL: {found}"
+    )))
+}
+
+/// Selects a complete base. If only incomplete ones match, the error is [`Error::Missing`] and
+/// names the manifest of the newest.
+pub fn choose(bases: &[BaseName], choice: Choice) -> Result<Chosen, Error> {
+    let matches = |base: &&BaseName| match choice {
+        Choice::Newest => true,
+        Choice::Version(version) => base.version == version,
+        Choice::AtOrBefore(ms) => base.time_ms() <= ms,
+    };
+    let mut matching: Vec<_> = bases.iter().filter(matches).cloned().collect();
+    matching.sort_by_key(|base| base.version);
+    if let Some(at) = matching.iter().rposition(|base| base.complete) {
+        let skipped = matching.split_off(at + 1);
+        return Ok(Chosen { base: matching.swap_remove(at), skipped });
+    }
+    if let Some(newest) = matching.last() {
+        return Err(Error::Missing { object: layout::manifest(&newest.folder) });
+    }
+    let oldest = bases.iter().filter(|base| base.complete).map(BaseName::time_ms).min();
+    Err(Error::Invalid(match (choice, oldest) {
+        (Choice::Version(version), _) => format!("there is no base with version {version}"),
+        (Choice::AtOrBefore(ms), Some(oldest)) => {
+            format!("there is no base up to {}; the oldest is of {}", utc(ms), utc(oldest))
+        }
+        _ => "there is no complete base".to_owned(),
+    }))
+}
+
+/// Formats a time as RFC 3339.
+fn utc(ms: u64) -> String {
+    let ((year, month, day), seconds) = (layout::date(ms), ms / 1000 % 86_400);
+    let (hour, minute, second) = (seconds / 3600, seconds / 60 % 60, seconds % 60);
+    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{:03}Z", ms % 1000)
+}
+
+/// Returns when a base of this cluster last passed a verification.
+pub async fn verified_ms(bucket: &dyn Bucket, cluster_id: &str) -> Result<Option<u64>, Error> {
+    let found = verifications(bucket, series_of(bucket, cluster_id).await?).await?;
+    Ok(found.last().map(|verification| verification.ms))
+}
+
+/// A record that a base passed a verification.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Verification {
+    pub(crate) ms: u64,
+    pub(crate) version: u64,
+    /// The object, relative to the backup's URL.
+    pub(crate) name: String,
+}
+
+/// Lists the series of one cluster, oldest first.
+pub(crate) async fn series_of(bucket: &dyn Bucket, cluster_id: &str) -> Result<Vec<String>, Error> {
+    let mut folders = bucket.list("").await?.folders;
+    folders.retain(|folder| layout::parse_series(folder) == Some(cluster_id));
+    Ok(folders)
+}
+
+/// Lists the verifications in some series, oldest first.
+pub(crate) async fn verifications(
+    bucket: &dyn Bucket,
+    series: Vec<String>,
+) -> Result<Vec<Verification>, Error> {
+    let listings = stream::iter(series).map(|series| async move {
+        let folder = layout::verifications(&series);
+        let objects = bucket.list(&folder).await?.objects;
+        let parsed = objects.into_iter().filter_map(|(name, _)| {
+            let (ms, version) = layout::parse_verified(&name)?;
+            Some(Verification { ms, version, name: format!("{folder}/{name}") })
+        });
+        Ok::<Vec<_>, Error>(parsed.collect())
+    });
+    let mut found: Vec<_> = listings.buffered(CALLS_MAX).try_concat().await?;
+    found.sort_unstable();
+    Ok(found)
+}

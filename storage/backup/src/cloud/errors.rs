@@ -1,0 +1,80 @@
+//! Turns the errors of `object_store` into short causes and what the caller must do.
+//!
+//! `object_store` exposes a response's status and body only as text. The tests against mock
+//! servers fail if that text changes.
+
+use std::error::Error as StdError;
+
+use super::settings::Variables;
+use crate::error::Error;
+
+/// Length of a cause that a server wrote. The rest is cut, since causes go into job records.
+const CAUSE_CHARS_MAX: usize = 240;
+
+pub(super) const NO_BUCKET: &str =
+    "the bucket does not exist: create it, or check its name and the endpoint";
+
+/// Parts of the addresses at which the three clouds' instances get their credentials.
+const METADATA_PATHS: [&str; 3] = ["/latest/api/token", "/computeMetadata/", "/metadata/identity/"];
+
+/// Classifies the failure of a call about `object`.
+pub(super) fn classify(
+    object: String,
+    error: &object_store::Error,
+    variables: &Variables,
+) -> Error {
+    let text = variables.redact(&error.to_string());
+    if METADATA_PATHS.iter().any(|path| text.contains(path)) {
+        let why = "no credentials: the environment has none, and the instance metadata service \
+                   gave none";
+        return Error::Unavailable { object, why: why.to_owned() };
+    }
+    if text.contains("redirect without LOCATION") {
+        let why = "the bucket is in another region: set AWS_REGION".to_owned();
+        return Error::Denied { object, why };
+    }
+    let code = element(&text, "Code");
+    // The answer to an Azure delete has no code.
+    if matches!(code, Some("NoSuchBucket" | "ContainerNotFound"))
+        || text.contains("container does not exist")
+    {
+        return Error::Denied { object, why: NO_BUCKET.to_owned() };
+    }
+    if matches!(error, object_store::Error::NotFound { .. }) {
+        return Error::Missing { object };
+    }
+    let Some(status) = status(&text) else {
+        return Error::Unavailable { object, why: shorten(&variables.redact(&root_cause(error))) };
+    };
+    // The body's other elements can repeat the request's credentials.
+    let details = [code, element(&text, "Message")].into_iter().flatten();
+    let why = shorten(&details.fold(format!("HTTP {status}"), |why, more| why + ": " + more));
+    let is_transient = matches!(status, 408 | 409 | 429 | 500 | 502..)
+        || matches!(code, Some("RequestTimeout" | "IncompleteBody" | "BadDigest"));
+    if is_transient { Error::Unavailable { object, why } } else { Error::Denied { object, why } }
+}
+
+/// Finds the HTTP status of a response, or of a part of an Azure batch.
+fn status(text: &str) -> Option<u16> {
+    let (_, rest) = text.split_once("status code: ").or_else(|| text.split_once("(code: "))?;
+    rest.get(..3)?.parse().ok()
+}
+
+/// Returns the first line of an XML element's text.
+fn element<'a>(text: &'a str, name: &str) -> Option<&'a str> {
+    let (_, rest) = text.split_once(&format!("<{name}>"))?;
+    rest.split(['<', '\n']).next().filter(|line| !line.is_empty())
+}
+
+/// Returns the innermost error, such as "Connection refused". Outer ones repeat the address.
+fn root_cause(error: &object_store::Error) -> String {
+    let mut cause: &dyn StdError = error;
+    while let Some(source) = cause.source() {
+        cause = source;
+    }
+    cause.to_string()
+}
+
+fn shorten(cause: &str) -> String {
+    cause.chars().filter(|char| !char.is_control()).take(CAUSE_CHARS_MAX).collect()
+}
