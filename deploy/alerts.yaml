@@ -67,3 +67,19 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} loses audit events"
           next: check the node's log and the destination in observability.audit
+      - alert: CoracleBackupLate
+        # One and a half intervals and ten minutes, like the warning backup_late.
+        expr: time() - (max by (backup) (coracle_backup_base_timestamp_seconds > 0) or max by (backup) (coracle_backup_created_timestamp_seconds)) > 1.5 * max by (backup) (coracle_backup_interval_seconds > 0) + 600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "backup {{ $labels.backup }} has no complete base from the last {{ $value | humanizeDuration }}"
+          next: coracle backup status
+      - alert: CoracleBackupUnverified
+        # Nodes learn of a verification only if they may list the bucket.
+        expr: time() - (max by (backup) (coracle_backup_verified_timestamp_seconds > 0) or max by (backup) (coracle_backup_created_timestamp_seconds)) > 14 * 24 * 3600 and max by (backup) (coracle_backup_interval_seconds) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "backup {{ $labels.backup }} has passed no verification for {{ $value | humanizeDuration }}"
+          next: coracle backup verify URL, on a machine outside the cluster

@@ -233,6 +233,28 @@ metrics! {
             "Shard load that triggers an automatic split; only on the node that leads the \
              meta group";
     }
+    "Backups" {
+        backup_base: Family<Gauge, 1>, "coracle_backup_base_timestamp_seconds", ["backup"],
+            "Time of the data in the latest complete base, or 0; only on the controller";
+        backup_verified: Family<Gauge, 1>, "coracle_backup_verified_timestamp_seconds", ["backup"],
+            "When `coracle backup verify` last passed, or 0; only on the controller";
+        backup_created: Family<Gauge, 1>, "coracle_backup_created_timestamp_seconds", ["backup"],
+            "When the backup was created; only on the controller";
+        backup_interval: Family<Gauge, 1>, "coracle_backup_interval_seconds", ["backup"],
+            "Time between bases, or 0 without a schedule; only on the controller";
+        backup_done_bytes: Family<Gauge, 1>, "coracle_backup_done_bytes", ["backup"],
+            "Keys and values that the running base has uploaded; only on the controller";
+        backup_all_bytes: Family<Gauge, 1>, "coracle_backup_all_bytes", ["backup"],
+            "Estimated keys and values of the running base; only on the controller";
+        backup_uploaded_bytes: Counter, "coracle_backup_uploaded_bytes_total", [],
+            "Bytes of bases that this node has written to buckets";
+        backup_upload_failures: Counter, "coracle_backup_upload_failures_total", [],
+            "Failures in this node's uploads";
+        restore_done_bytes: Family<Gauge, 1>, "coracle_restore_done_bytes", ["operation"],
+            "Keys and values that an unfinished restore has written; only on the controller";
+        restore_all_bytes: Family<Gauge, 1>, "coracle_restore_all_bytes", ["operation"],
+            "All keys and values of an unfinished restore; only on the controller";
+    }
     "Security" {
         refused: Family<Counter, 1>, "coracle_refused_total", ["reason"],
             "Requests refused for their credential, for lack of a grant, or by a limit";
@@ -256,6 +278,7 @@ metrics! {
 
 /// Values of each label. All are closed sets, which bounds the number of series.
 const LABELS: &[(&str, &str)] = &[
+    ("backup", "name of a backup"),
     ("code", "gRPC code: `OK`, `UNAVAILABLE`, …"),
     (
         "consistency",
@@ -268,6 +291,7 @@ const LABELS: &[(&str, &str)] = &[
     ("limit", "name of a rate limit"),
     ("method", "gRPC method: `Get`, `Put`, …"),
     ("node", "this node: `n1`"),
+    ("operation", "id of an unfinished restore"),
     (
         "part",
         "memory component: `block_cache`, `write_buffers`, `rows`, `log_cache`, `log_index`, \

@@ -37,6 +37,11 @@ impl<M: Clone, const N: usize> Family<M, N> {
         self.series.write().clear();
     }
 
+    /// Removes the series whose label values `keep` rejects.
+    pub fn retain(&self, keep: impl Fn(&[String; N]) -> bool) {
+        self.series.write().retain(|values, _| keep(values));
+    }
+
     /// Removes one series, for example of a removed peer or a moved shard.
     pub fn remove(&self, values: [impl AsRef<str>; N]) {
         self.series.write().remove(&values.map(|value| value.as_ref().to_owned()));

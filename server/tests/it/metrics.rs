@@ -41,6 +41,18 @@ fn touch(metrics: &Metrics) {
     metrics.credentials_end.with(["node"]).set(1_800_000_000);
     metrics.limit_used.with(["batch", "bytes"]).set(0.5);
     metrics.issuer_keys_age_seconds.with(["k8s"]).set(60.0);
+    for family in [
+        &metrics.backup_base,
+        &metrics.backup_verified,
+        &metrics.backup_created,
+        &metrics.backup_interval,
+        &metrics.backup_done_bytes,
+        &metrics.backup_all_bytes,
+        &metrics.restore_done_bytes,
+        &metrics.restore_all_bytes,
+    ] {
+        family.with(["7"]).set(1);
+    }
 }
 
 #[test]

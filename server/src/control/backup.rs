@@ -1,0 +1,30 @@
+//! Runs backups on the controller. A base is a job of one or more attempts, each at a new version:
+//!
+//! 1. `begin` fixes a version on all shards, and records a `plan`: the keyspaces, and one node for
+//!    each arc.
+//! 2. `rounds` sends the plan to those nodes until each arc has a checkpoint. From then on splits,
+//!    merges, moves and elections do not affect the base.
+//! 3. `rounds` lets the nodes upload, and records each complete arc.
+//! 4. `finish` writes the manifest, which makes the base restorable, and prunes older bases.
+//!
+//! `settings`, `jobs`, `plan`, `attempt` and `health` decide in pure functions. Every write names
+//! its attempt and has no effect once that has ended, so the next controller continues from the
+//! records alone.
+
+mod settings;
+mod jobs;
+mod plan;
+mod attempt;
+mod health;
+mod store;
+mod check;
+mod api;
+mod rounds;
+mod begin;
+mod finish;
+mod tasks;
+mod run;
+#[cfg(test)]
+mod testing;
+#[cfg(test)]
+mod tests;
