@@ -8,6 +8,8 @@
 //!    functions return the next step.
 //! 3. The loops record that step or send it to a node, where `commands` executes it.
 //!
+//! `backup` drives the nodes' uploads, and `restore` closes keyspaces while a client fills them.
+//!
 //! Each step is recorded first or idempotent, so the next controller can resume the work.
 
 mod failpoints;
@@ -20,16 +22,20 @@ mod observed;
 mod decide;
 mod interfaces;
 mod reply;
+mod backup_state;
 mod controller;
 mod bootstrap;
 mod commands;
 mod access_round;
+mod restore;
+mod backup;
 mod api;
 mod reconcile;
 #[cfg(test)]
 mod testing;
 
 pub use access_state::AccessControl;
+pub use backup_state::{BackupControl, DataPlane, FixedArc, FixedRing};
 pub use bootstrap::{InitError, InitOptions, join_cluster, plan_and_adopt};
 pub use controller::{AckedMap, Controller};
 pub use failpoints::{Failpoint, Failpoints};

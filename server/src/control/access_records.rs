@@ -7,11 +7,13 @@
 //!
 //! They change independently of the shard map, whose every epoch goes to all clients.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use coracle_proto::reason::Fault;
 use coracle_proto::shard_map::SYSTEM_KEYSPACE;
 use coracle_proto::v1;
-use coracle_raft::command::Condition;
+use coracle_raft::command::{Condition, Operation};
 use coracle_raft::state_machine::ReadView;
 use coracle_storage::state::KeyRange;
 use prost::Message;
@@ -73,9 +75,22 @@ impl Records {
 
     /// Records an erasure, replacing an earlier one of the same prefix.
     pub(super) async fn put_erasure(&self, erasure: &v1::Erasure) -> Result<(), RecordsError> {
-        let keyspace = erasure.keyspace.as_ref().map_or(0, |keyspace| keyspace.id);
-        let key = [ERASURE_PREFIX, &keyspace.to_be_bytes(), &erasure.prefix_hash].concat();
-        self.commit(vec![put(key.into(), erasure, None)]).await.map(drop)
+        self.commit(vec![put(erasure_key(erasure), erasure, None)]).await.map(drop)
+    }
+
+    /// Records the erasures of a backup, except where a later one of the same prefix is recorded.
+    pub(super) async fn merge_erasures(
+        &self,
+        erasures: Vec<v1::Erasure>,
+    ) -> Result<(), RecordsError> {
+        for _ in 0..CONFLICTS_MAX {
+            let erasures = erasures.clone();
+            let writes = self.read_as_leader(move |state| newer_erasures(state, erasures)).await?;
+            if writes.is_empty() || self.commit(writes).await? {
+                return Ok(());
+            }
+        }
+        Err(RecordsError::Unavailable("too many concurrent erasures".to_owned()))
     }
 
     /// Lists the erasures from a page's token on.
@@ -101,4 +116,32 @@ impl Records {
         };
         self.read_as_leader(read).await
     }
+}
+
+fn erasure_key(erasure: &v1::Erasure) -> Bytes {
+    let keyspace = erasure.keyspace.as_ref().map_or(0, |keyspace| keyspace.id);
+    [ERASURE_PREFIX, &keyspace.to_be_bytes(), &erasure.prefix_hash].concat().into()
+}
+
+/// Builds a conditional write for each prefix whose latest erasure is not recorded.
+fn newer_erasures(
+    state: &ReadView,
+    mut erasures: Vec<v1::Erasure>,
+) -> Result<Vec<Operation>, RecordsError> {
+    erasures.sort_by_key(|erasure| erasure.erased_at_ms);
+    let mut writes = BTreeMap::new();
+    for erasure in erasures {
+        let key = erasure_key(&erasure);
+        let found = state.reader.get_at(SYSTEM_KEYSPACE.0, &key, u64::MAX);
+        let mut condition = Condition::IfAbsent;
+        if let Some(found) = found.map_err(|error| unreadable(&error))? {
+            let recorded = v1::Erasure::decode(found.value).map_err(|error| unreadable(&error))?;
+            if recorded.erased_at_ms >= erasure.erased_at_ms {
+                continue;
+            }
+            condition = Condition::IfVersion(found.version);
+        }
+        writes.insert(key.clone(), put(key, &erasure, Some(condition)));
+    }
+    Ok(writes.into_values().collect())
 }

@@ -7,6 +7,7 @@ mod forward;
 mod keyspaces;
 mod delete_keyspace;
 mod read_replicas;
+mod backup;
 pub(super) mod admin;
 mod reshape;
 mod access;

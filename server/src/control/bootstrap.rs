@@ -23,12 +23,15 @@ use super::controller::{COMMAND_TIMEOUT, Controller, FORMING_STALL_MAX, RECONCIL
 use super::decide::operations::REPLICAS_AT_REST_MAX;
 use super::interfaces::{CommandTarget, IdentityStore, PeerCommands};
 use super::reply::{encode, refused_for};
+use crate::identity::ClusterId;
 use crate::placement::{Candidate, place};
 
 /// Default shard count: enough to spread over dozens of nodes before the first split.
 const SHARDS_DEFAULT: u32 = 16;
 /// Default voters per shard: tolerates the loss of one node.
 const REPLICAS_DEFAULT: u32 = 3;
+/// Fence of a default keyspace that starts closed. A fence is no secret, so any but 0 will do.
+const FIRST_FENCE: u64 = 1;
 /// Probe timeout. A node that misses it is left out of the new cluster.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Wait for an added node to join. Shorter than the forwarding node's timeout.
@@ -37,7 +40,7 @@ const ADD_TIMEOUT: Duration = Duration::from_secs(3);
 const JOIN_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Options of init.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct InitOptions {
     /// 0 means 16.
     pub shards: u32,
@@ -45,6 +48,10 @@ pub struct InitOptions {
     pub replicas: u32,
     /// Number of nodes to wait for; 0 uses the nodes known now.
     pub nodes: u32,
+    /// Whether the default keyspace starts closed.
+    pub closed: bool,
+    /// The lost cluster whose clients may switch to the new one.
+    pub continues: Option<ClusterId>,
 }
 
 /// Runs the first phase of init, on a node that may have no cluster yet: plans the cluster and
@@ -52,7 +59,7 @@ pub struct InitOptions {
 pub async fn plan_and_adopt(
     commands: &dyn PeerCommands,
     store: &dyn IdentityStore,
-    options: InitOptions,
+    options: &InitOptions,
     random: (String, u64),
     deadline: Instant,
 ) -> Result<v1::ShardMap, InitError> {
@@ -89,7 +96,7 @@ pub async fn plan_and_adopt(
                 }
                 None => {
                     let nodes = wait_for_nodes(commands, options.nodes, deadline).await?;
-                    first_map(nodes, &options, random)
+                    first_map(nodes, options, random)
                 }
             };
             ShardMap::check_new(&plan).map_err(|error| InitError::Failed(error.to_string()))?;
@@ -225,7 +232,7 @@ impl Controller {
     pub async fn bootstrap(
         &self,
         plan: &v1::ShardMap,
-        options: InitOptions,
+        options: &InitOptions,
         deadline: Instant,
     ) -> Result<(v1::ShardMap, Vec<String>), InitError> {
         if self.map.current().is_some_and(|map| map.epoch().0 > plan.epoch) {
@@ -239,7 +246,7 @@ impl Controller {
             if let (true, Some(map)) = (formed, map) {
                 // Rerunning the plan would adopt whatever nodes then have these addresses.
                 self.identity_store.drop_plan();
-                return Ok((map.to_proto(), warnings(plan, &options)));
+                return Ok((map.to_proto(), warnings(plan, options)));
             }
             wait_to_retry(deadline, "for the shards to be created").await?;
         }
@@ -427,11 +434,12 @@ fn first_map(
         epoch: 1,
         shards: shards.collect(),
         nodes,
-        keyspaces: vec![default_keyspace()],
+        keyspaces: vec![default_keyspace(options.closed)],
         server_time_ms: 0,
         read_replicas: Vec::new(),
         replicas,
         new_shards_from: 0,
+        continues: options.continues.as_ref().map(ClusterId::to_string).unwrap_or_default(),
     }
 }
 
@@ -449,7 +457,7 @@ fn first_node(peer: peer::KnownNode, id: u64) -> v1::Node {
     }
 }
 
-fn default_keyspace() -> v1::Keyspace {
+fn default_keyspace(closed: bool) -> v1::Keyspace {
     let whole = v1::entity_rule::Kind::Whole(v1::WholeKey {});
     v1::Keyspace {
         id: DEFAULT_KEYSPACE.0,
@@ -457,6 +465,8 @@ fn default_keyspace() -> v1::Keyspace {
         entity_rule: Some(v1::EntityRule { kind: Some(whole) }),
         history_ms: HISTORY_DEFAULT.as_millis() as u64,
         revision: 0,
+        fence: if closed { FIRST_FENCE } else { 0 },
+        retries_from_ms: 0,
     }
 }
 
@@ -480,5 +490,37 @@ fn warnings(plan: &v1::ShardMap, options: &InitOptions) -> Vec<String> {
             "only {nodes} of {wanted} replicas per shard, one per node: the cluster survives the loss of {survives} of its nodes"
         ));
     }
+    let resumed = "this init resumed the plan of an earlier one";
+    if options.closed && plan.keyspaces.iter().any(|keyspace| keyspace.fence == 0) {
+        warnings.push(format!("{resumed}, which is not closed: coracle keyspace close default"));
+    }
+    if let Some(lost) = options.continues.as_ref().filter(|lost| lost.as_str() != plan.continues) {
+        warnings.push(format!("{resumed}, which does not continue {lost}: restart its clients"));
+    }
     warnings
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LOST: &str = "01234567-89ab-4def-8123-456789abcdef";
+
+    fn plan(options: &InitOptions) -> v1::ShardMap {
+        first_map(vec![peer::KnownNode::default(); 3], options, ("c".to_owned(), 7))
+    }
+
+    #[test]
+    fn replacement_cluster_starts_closed_and_names_its_predecessor() {
+        let plain = InitOptions::default();
+        let options =
+            InitOptions { closed: true, continues: ClusterId::parse(LOST), ..plain.clone() };
+        let map = ShardMap::from_proto(&plan(&options)).unwrap().to_proto();
+        assert_eq!((map.continues.as_str(), map.keyspaces[0].fence), (LOST, FIRST_FENCE));
+        assert!(warnings(&map, &options).is_empty());
+
+        let earlier = plan(&plain);
+        assert_eq!((earlier.continues.as_str(), earlier.keyspaces[0].fence), ("", 0));
+        assert_eq!(warnings(&earlier, &options).len(), 2, "a resumed plan has neither option");
+    }
 }

@@ -31,6 +31,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::access_state::AccessControl;
+use super::backup_state::BackupControl;
 use super::failpoints::Failpoints;
 use super::interfaces::{CommandTarget, IdentityStore, PeerCommands};
 use super::observed::ObservedState;
@@ -97,6 +98,8 @@ pub struct Controller {
     pub disk_reserve: u64,
     /// Distribution of the access policy.
     pub access: AccessControl,
+    /// State and dependencies of backups and restores.
+    pub backup: BackupControl,
 }
 
 impl Controller {
@@ -149,6 +152,14 @@ impl Controller {
                 Ok(body) => Ok(body),
                 Err(refusal) => return refusal,
             },
+            Kind::BackupCall(call) => return self.handle_backup_call(call).await,
+            Kind::UploadUpdate(update) => {
+                Ok(self.backup.uploader().update(update).encode_to_vec().into())
+            }
+            Kind::CheckBucket(check) => {
+                self.backup.uploader().check(check).await.map(|it| it.encode_to_vec().into())
+            }
+            Kind::AwaitMap(command) => self.handle_await_map(command).await.map(|()| Bytes::new()),
             Kind::Done(_) => Err("expected a command, got a reply".to_owned()),
         };
         match result {

@@ -19,9 +19,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_proto::shard_map::{META_SHARD, SYSTEM_KEYSPACE, ShardMap};
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::shard_map::{Keyspace, KeyspaceId, META_SHARD, SYSTEM_KEYSPACE, ShardMap};
 use coracle_proto::{peer, v1};
 use coracle_raft::apply::Outcome;
+use coracle_raft::apply::history::REVISION_DELETED;
 use coracle_raft::clock::Clock;
 use coracle_raft::command::{Change, Condition, Operation, RequestId, Write};
 use coracle_raft::error::GroupError;
@@ -68,6 +70,14 @@ impl RecordSet {
         let in_progress = splits.filter(|split| split.step() == v1::SplitStep::Split);
         in_progress.map(|split| split.child).fold(self.ids.next_shard, u64::min)
     }
+
+    /// Gives an edited map its epoch, and validates it.
+    pub(super) fn begin_epoch(&mut self) -> Result<(), RecordsError> {
+        self.map.epoch += 1;
+        self.map.new_shards_from = self.first_new_shard();
+        // An invalid map would block every later update too.
+        ShardMap::check_new(&self.map).map_err(|error| RecordsError::Invalid(error.to_string()))
+    }
 }
 
 /// Failure to read or update the records.
@@ -93,6 +103,20 @@ pub enum RecordsError {
     Unknown(String),
 }
 
+impl From<RecordsError> for Fault {
+    fn from(error: RecordsError) -> Fault {
+        let reason = match error {
+            RecordsError::Refused(_) => Reason::Conflict,
+            RecordsError::Invalid(_) => Reason::InvalidArgument,
+            RecordsError::Unknown(_) => Reason::OutcomeUnknown,
+            RecordsError::NotLeader | RecordsError::NoMap | RecordsError::Unavailable(_) => {
+                Reason::NoQuorum
+            }
+        };
+        Fault::new(reason, error.to_string())
+    }
+}
+
 /// Access to the records through the local meta replica.
 pub struct Records {
     host: Arc<Host>,
@@ -116,6 +140,11 @@ impl Records {
     /// Returns the wall clock in milliseconds.
     pub(crate) fn now_ms(&self) -> u64 {
         self.clock.now_ms()
+    }
+
+    /// Returns the wall clock in milliseconds, or 0 while it is out of bounds.
+    pub(super) fn checked_now_ms(&self) -> u64 {
+        self.clock.check().map_or(0, |()| self.clock.now_ms())
     }
 
     fn group(&self) -> Result<Arc<Group>, RecordsError> {
@@ -175,13 +204,22 @@ impl Records {
             if !changed.map_err(RecordsError::Refused)? {
                 return Ok(records);
             }
-            records.map.epoch += 1;
-            records.map.new_shards_from = records.first_new_shard();
-            // An invalid map would block every later update too.
-            ShardMap::check_new(&records.map)
-                .map_err(|error| RecordsError::Invalid(error.to_string()))?;
+            records.begin_epoch()?;
             if self.commit(puts(&records, condition)).await? {
                 return Ok(records);
+            }
+        }
+        Err(RecordsError::Unavailable("too many concurrent updates of the records".to_owned()))
+    }
+
+    /// Takes an id for a job from the operations' counter. The map keeps its epoch, so that a
+    /// scheduled backup invalidates no plan.
+    pub(super) async fn next_operation_id(&self) -> Result<u64, RecordsError> {
+        for _ in 0..CONFLICTS_MAX {
+            let mut records = self.load().await?;
+            records.operations.last_id += 1;
+            if self.commit(puts(&records, Condition::IfVersion(records.version))).await? {
+                return Ok(records.operations.last_id);
             }
         }
         Err(RecordsError::Unavailable("too many concurrent updates of the records".to_owned()))
@@ -254,7 +292,7 @@ pub(super) fn put(key: Bytes, record: &impl Message, condition: Option<Condition
 }
 
 /// Builds the writes of all four records, with a condition on the map.
-fn puts(records: &RecordSet, condition: Condition) -> Vec<Operation> {
+pub(super) fn puts(records: &RecordSet, condition: Condition) -> Vec<Operation> {
     let leaving = peer::LeavingReplicas { replicas: records.leaving.clone() };
     vec![
         put(Bytes::from_static(MAP), &records.map, Some(condition)),
@@ -275,7 +313,8 @@ fn unavailable(error: GroupError) -> RecordsError {
     }
 }
 
-fn read(state: &ReadView) -> Result<RecordSet, RecordsError> {
+/// Reads all four records from one view.
+pub(super) fn read(state: &ReadView) -> Result<RecordSet, RecordsError> {
     let find = |key: &[u8]| {
         let found = state.reader.get_at(SYSTEM_KEYSPACE.0, key, u64::MAX);
         found.map_err(|error| unreadable(&error))
@@ -294,6 +333,15 @@ fn read(state: &ReadView) -> Result<RecordSet, RecordsError> {
             .map_err(|error| unreadable(&error))?,
         version: map.version,
     })
+}
+
+/// Marks a keyspace as deleted, which frees its name and hides it from clients.
+pub(super) fn mark_deleted(keyspace: &mut v1::Keyspace) {
+    keyspace.name = Keyspace::deleted_name(KeyspaceId(keyspace.id));
+    // Groups soon drop its old versions, and evict its settings if a new keyspace needs the slot.
+    (keyspace.history_ms, keyspace.revision) = (0, REVISION_DELETED);
+    // The requests that delete its keys name no fence.
+    (keyspace.fence, keyspace.retries_from_ms) = (0, 0);
 }
 
 /// Returns whether the map records a replica as a voter.

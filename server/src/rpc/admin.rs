@@ -21,6 +21,7 @@ use tonic::{Request, Response, Status};
 
 use crate::access::{Caller, Need};
 use crate::control::{InitError, InitOptions};
+use crate::identity::ClusterId;
 
 /// Timeout of a bootstrap, which waits for nodes that are still starting.
 const INIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -208,8 +209,9 @@ impl AdminService for Admin {
 
 impl Admin {
     async fn run_init(&self, args: &v1::InitRequest) -> Result<v1::InitResponse, Fault> {
-        let options =
-            InitOptions { shards: args.shards, replicas: args.replicas, nodes: args.nodes };
+        let v1::InitRequest { shards, replicas, nodes, closed, .. } = *args;
+        let continues = parse_continues(&args.continues)?;
+        let options = InitOptions { shards, replicas, nodes, closed, continues };
         coracle_proto::limits::check_shards(options.shards.max(1)).map_err(Fault::from)?;
         let result = self.0.init(options, Instant::now() + INIT_TIMEOUT).await;
         let (map, warnings) = result.map_err(init_fault)?;
@@ -305,6 +307,16 @@ pub(crate) fn not_initialized() -> Fault {
     Fault::new(Reason::NotInitialized, message).with_outcome(Outcome::NotApplied)
 }
 
+/// Parses the id of the cluster that a new one replaces; empty means none.
+fn parse_continues(id: &str) -> Result<Option<ClusterId>, Fault> {
+    let message = "the cluster to continue must be a lower-case UUID, as `coracle backup show` \
+                   prints it";
+    match id {
+        "" => Ok(None),
+        _ => ClusterId::parse(id).map(Some).ok_or_else(|| Fault::invalid("continues", message)),
+    }
+}
+
 fn no_local_replica(shard: ShardId) -> Fault {
     Fault::new(Reason::UnknownShard, format!("shard {shard} has no replica on this node"))
 }
@@ -316,4 +328,17 @@ fn init_fault(error: InitError) -> Fault {
         InitError::Failed(_) => Reason::Conflict,
     };
     Fault::new(reason, error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn continued_cluster_is_named_by_its_id() {
+        let id = "01234567-89ab-4def-8123-456789abcdef";
+        assert_eq!(parse_continues(id).unwrap().unwrap().as_str(), id);
+        assert_eq!(parse_continues(""), Ok(None));
+        assert_eq!(parse_continues("prod").unwrap_err().reason, Reason::InvalidArgument);
+    }
 }

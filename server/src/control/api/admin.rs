@@ -91,9 +91,10 @@ impl Controller {
         let wanted =
             |operation: &&v1::ClusterOperation| request.id == 0 || operation.id == request.id;
         let operations = records.operations.list.iter().rev().filter(wanted).cloned().collect();
+        let jobs = self.jobs(request.id).await.map_err(|fault| self.fault_reply(fault))?;
         let observed = self.observed.lock().clone();
         let balancing = balancer_status(&records, &observed, Instant::now());
-        encode(&v1::ListOperationsResponse { operations, balancing: Some(balancing) })
+        encode(&v1::ListOperationsResponse { operations, balancing: Some(balancing), jobs })
     }
 
     async fn handle_start(
@@ -215,10 +216,14 @@ impl Controller {
         request_id: u64,
     ) -> Result<Bytes, peer::CommandDone> {
         let request: v1::ControlOperationRequest = decode(bytes)?;
+        let job = self.control_job(&request).await.map_err(|fault| self.fault_reply(fault))?;
+        if job.is_some() {
+            return encode(&v1::ControlOperationResponse { operation: None, job });
+        }
         let now_ms = self.records.now_ms();
         let changed = self.change_once(request_id, |records| control(records, &request, now_ms));
         let operation = Some(changed.await?);
-        encode(&v1::ControlOperationResponse { operation })
+        encode(&v1::ControlOperationResponse { operation, job: None })
     }
 
     async fn handle_balancing(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {

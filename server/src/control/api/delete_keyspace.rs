@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::keyspaces::decode_keyspace;
 use crate::control::controller::{Controller, PUBLISH_TIMEOUT};
 use crate::control::observed::UNREACHABLE_AFTER;
-use crate::control::records::RecordsError;
+use crate::control::records::{RecordsError, mark_deleted};
 use crate::control::reply::refused;
 
 impl Controller {
@@ -54,6 +54,9 @@ impl Controller {
             Ok(is_change)
         });
         let changed = changed.await;
+        if changed.is_ok() && !request.validate_only {
+            self.end_orphaned_restores().await;
+        }
         let why = format!("there is no keyspace named {}", request.name);
         let map = changed.map(|records| records.map);
         self.keyspace_reply(map, deleted, request.validate_only, why).await
@@ -126,9 +129,7 @@ fn delete(
         };
     };
     let previous = keyspace.clone();
-    keyspace.name = Keyspace::deleted_name(KeyspaceId(keyspace.id));
-    // Groups soon drop its old versions, and evict its settings if a new keyspace needs the slot.
-    (keyspace.history_ms, keyspace.revision) = (0, REVISION_DELETED);
+    mark_deleted(keyspace);
     Ok(Some(previous))
 }
 

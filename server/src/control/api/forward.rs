@@ -6,11 +6,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_proto::peer;
 use coracle_proto::reason::Reason;
 use coracle_proto::shard_map::{META_SHARD, NodeId};
+use coracle_proto::{peer, v1};
 use peer::cluster_command::Kind;
 use peer::elastic::Kind as Elastic;
+use prost::Message;
 use tokio::time::Instant;
 
 use crate::control::controller::{COMMAND_TIMEOUT, Controller, RECONCILE_INTERVAL};
@@ -96,6 +97,7 @@ impl Controller {
 /// Returns whether a command changes state.
 fn is_mutation(kind: &Kind) -> bool {
     use peer::access_call::Kind as Call;
+    use peer::backup_call::Kind as BackupCall;
     match kind {
         Kind::Elastic(admin) => {
             !matches!(admin.kind, Some(Elastic::Plan(_) | Elastic::Operations(_)))
@@ -103,6 +105,13 @@ fn is_mutation(kind: &Kind) -> bool {
         Kind::AccessCall(call) => {
             matches!(call.kind, Some(Call::ChangePolicy(_) | Call::RecordErasure(_)))
         }
+        Kind::BackupCall(call) => match &call.kind {
+            Some(BackupCall::List(_)) => false,
+            Some(BackupCall::BeginRestore(body)) => {
+                !v1::BeginRestoreRequest::decode(body.clone()).is_ok_and(|it| it.validate_only)
+            }
+            _ => true,
+        },
         _ => true,
     }
 }
@@ -138,6 +147,23 @@ mod tests {
 
     fn transport_error(was_sent: bool) -> peer::CommandDone {
         CommandError { why: "gone".to_owned(), was_sent }.into()
+    }
+
+    #[test]
+    fn listing_backups_and_validating_a_restore_change_nothing() {
+        use peer::backup_call::Kind as Call;
+        let changes = |kind| {
+            is_mutation(&Kind::BackupCall(peer::BackupCall {
+                kind: Some(kind),
+                ..Default::default()
+            }))
+        };
+        let begin = |validate_only| {
+            let request = v1::BeginRestoreRequest { validate_only, ..Default::default() };
+            Call::BeginRestore(request.encode_to_vec().into())
+        };
+        assert!(!changes(Call::List(Bytes::new())) && !changes(begin(true)));
+        assert!(changes(Call::Create(Bytes::new())) && changes(begin(false)));
     }
 
     #[test]

@@ -59,13 +59,14 @@ impl Controller {
                 entity_rule: request.entity_rule.or(Some(whole)),
                 history_ms: requested.unwrap_or(HISTORY_DEFAULT.as_millis() as u64),
                 revision: 1,
+                ..Default::default()
             };
             if let Some(existing) =
                 map.keyspaces.iter().find(|existing| existing.name == request.name)
             {
                 // This may be a retry after a lost reply.
-                let (id, revision) = (existing.id, existing.revision);
-                if (v1::Keyspace { id, revision, ..keyspace }) == *existing {
+                let settings = (keyspace.entity_rule, keyspace.history_ms);
+                if (existing.entity_rule, existing.history_ms) == settings {
                     created = Some(existing.clone());
                     return Ok(false);
                 }

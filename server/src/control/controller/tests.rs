@@ -2,9 +2,12 @@
 
 #![allow(clippy::disallowed_methods, reason = "the host runs on the real env")]
 
+mod restores;
+
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use coracle_backup::{Keys, MemoryBuckets};
 use coracle_proto::shard_map::ShardId;
 use coracle_raft::clock::Clock;
 use coracle_raft::error::{ChangeError, GroupError};
@@ -24,10 +27,13 @@ use v1::ReplicaRole;
 
 use super::*;
 use crate::access::{Access, AccessParts};
+use crate::backup::{Uploader, UploaderParts};
+use crate::clock::RealClock;
 use crate::control::access_round::Ask;
 use crate::control::decide::reshape_records;
 use crate::control::interfaces::CommandError;
 use crate::control::{replica_status, testing};
+use crate::metrics::{Build, Metrics};
 use crate::net::RealNet;
 
 /// Node that is reachable and answers probes, but hangs on all other commands.
@@ -230,6 +236,31 @@ fn first_map() -> v1::ShardMap {
     v1::ShardMap { replicas: 1, read_replicas, ..testing::records(shards.into_iter(), 4).map }
 }
 
+/// Builds the backup state of a node that may use no bucket.
+fn backup_control(host: Arc<Host>, exec: Arc<dyn Exec>) -> BackupControl {
+    let metrics = Metrics::new(&Build::default());
+    let uploader = Uploader::start(UploaderParts {
+        host,
+        engines: Arc::new(MapEngines::new(Arc::new(FaultyFs::new(2)))),
+        exec,
+        clock: Arc::new(RealClock),
+        buckets: Arc::new(MemoryBuckets::default()),
+        metrics: metrics.clone(),
+        dir: PathBuf::from("/backups"),
+        allow: Vec::new(),
+        keys: Keys::default(),
+        rate: 1 << 20,
+        forget_after: Duration::from_secs(3_600),
+        disk_space: Arc::new(|| None),
+        reserve_bytes: 0,
+        seed: 1,
+        node: 1,
+        start_count: 1,
+        stop: CancellationToken::new(),
+    });
+    BackupControl::new(uploader.expect("no earlier uploads"), metrics)
+}
+
 /// Starts a controller with this map.
 async fn start(map: v1::ShardMap) -> (Controller, Arc<FakePeers>) {
     let exec: Arc<dyn Exec> = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 8));
@@ -261,6 +292,7 @@ async fn start(map: v1::ShardMap) -> (Controller, Arc<FakePeers>) {
     let (responsive, deleted) = (AtomicBool::new(false), Mutex::default());
     let peers = Arc::new(FakePeers { group, split, maps, cut_off, responsive, deleted });
     let controller = Controller {
+        backup: backup_control(host.clone(), exec.clone()),
         records: Arc::new(Records::new(host.clone(), Arc::new(WallClock), 7)),
         host,
         map: MapCache::new(),

@@ -52,6 +52,19 @@ impl Controller {
             futures_util::future::join_all(adopting).await;
         }
     }
+
+    /// Proposes the missing settings without waiting for the next round, which repeats a failure.
+    pub(in crate::control) async fn adopt_settings(&self) {
+        let Some(map) = self.map.current() else { return };
+        let (groups, mut adopting) = (self.host.groups(), Vec::new());
+        for group in &groups {
+            let missing = missing_settings(group, &map);
+            if group.shard() != META_SHARD && group.leads() && !missing.is_empty() {
+                adopting.push(tokio::time::timeout(ADOPT_TIMEOUT, group.update_settings(missing)));
+            }
+        }
+        futures_util::future::join_all(adopting).await;
+    }
 }
 
 /// Returns the settings that are newer in the map than in the group.

@@ -64,8 +64,9 @@ impl Controller {
         let (replicas, reshape) = (self.reconcile_replicas(&stop), self.reconcile_reshapes(&stop));
         // The loops are independent, so a hung node or an election in one does not delay the
         // others.
-        let access = self.reconcile_access(&stop);
-        futures_util::future::join5(replicas, reports, leaders, reshape, access).await;
+        let (access, backups) = (self.reconcile_access(&stop), self.reconcile_backups(&stop));
+        let others = futures_util::future::join(access, backups);
+        futures_util::future::join5(replicas, reports, leaders, reshape, others).await;
     }
 
     async fn reconcile_replicas(&self, stop: &CancellationToken) {
