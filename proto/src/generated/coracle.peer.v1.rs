@@ -281,6 +281,9 @@ pub struct BackupCall {
     /// Otherwise, the ids of the keyspaces of which it is an admin.
     #[prost(uint32, repeated, tag = "8")]
     pub admin_of: ::prost::alloc::vec::Vec<u32>,
+    /// When the sender received the request, in milliseconds since 1970; 0 if its clock is wrong.
+    #[prost(uint64, tag = "9")]
+    pub received_ms: u64,
     #[prost(oneof = "backup_call::Kind", tags = "1, 2, 3, 4, 5, 6")]
     pub kind: ::core::option::Option<backup_call::Kind>,
 }
@@ -374,7 +377,8 @@ pub struct Upload {
     /// The log index that the replica must have applied.
     #[prost(uint64, tag = "7")]
     pub index: u64,
-    /// The keyspaces to copy, each a coracle.v1.Keyspace. Upload messages of one base have the same.
+    /// The keyspaces to copy, each a coracle.v1.Keyspace. In an update, only the first upload of each
+    /// base has them.
     #[prost(bytes = "bytes", repeated, tag = "8")]
     pub keyspaces: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
     /// Seed of the position hash.
@@ -447,27 +451,46 @@ pub struct BackupRecord {
     /// Recent requests that started a base, newest last.
     #[prost(message, repeated, tag = "2")]
     pub asked: ::prost::alloc::vec::Vec<AskedOperation>,
-    /// The running base's keyspaces, each a coracle.v1.Keyspace.
-    #[prost(bytes = "bytes", repeated, tag = "3")]
-    pub keyspaces: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// The running base's arcs in ring order; empty until its version is fixed.
-    #[prost(message, repeated, tag = "4")]
-    pub arcs: ::prost::alloc::vec::Vec<BackupArc>,
-    /// Whether every arc has had its checkpoint.
-    #[prost(bool, tag = "5")]
+    /// Whether every arc of the running attempt has had its checkpoint.
+    #[prost(bool, tag = "3")]
     pub has_checkpoints: bool,
     /// Failed attempts since the last complete base. Each one lengthens the backoff.
-    #[prost(uint32, tag = "6")]
+    #[prost(uint32, tag = "4")]
     pub failures: u32,
     /// Earliest time of the next attempt, in milliseconds since 1970.
-    #[prost(uint64, tag = "7")]
+    #[prost(uint64, tag = "5")]
     pub not_before_ms: u64,
-    /// When the running base's version was fixed, by the controller's wall clock.
-    #[prost(uint64, tag = "8")]
+    /// Nodes that failed the latest attempts, newest last. Other replicas are preferred.
+    #[prost(uint64, repeated, tag = "6")]
+    pub avoided: ::prost::alloc::vec::Vec<u64>,
+    /// The version of the latest attempt. The next one takes a higher version, and so a new folder.
+    #[prost(uint64, tag = "7")]
+    pub last_version: u64,
+    /// Whether a base was completed since pruning last ended.
+    #[prost(bool, tag = "8")]
+    pub prune_due: bool,
+}
+/// What one attempt at a base copies. Recorded under a key of its own when its version is fixed.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BasePlan {
+    /// The keyspaces to copy, each a coracle.v1.Keyspace.
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    pub keyspaces: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Names of the keyspaces that are left out.
+    #[prost(string, repeated, tag = "2")]
+    pub without: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The arcs in ring order.
+    #[prost(message, repeated, tag = "3")]
+    pub arcs: ::prost::alloc::vec::Vec<BackupArc>,
+    /// When the version was fixed, by the controller's wall clock.
+    #[prost(uint64, tag = "4")]
     pub fixed_ms: u64,
+    /// Id of the key that must encrypt all objects; empty if none does.
+    #[prost(string, tag = "5")]
+    pub key_id: ::prost::alloc::string::String,
 }
 /// One arc of a running base.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BackupArc {
     /// The shard.
     #[prost(uint64, tag = "1")]
@@ -484,9 +507,9 @@ pub struct BackupArc {
     /// The node that uploads it.
     #[prost(uint64, tag = "5")]
     pub node: u64,
-    /// See UploadStatus; empty until the arc is uploaded.
-    #[prost(bytes = "bytes", tag = "6")]
-    pub arc: ::prost::bytes::Bytes,
+    /// Size of that node's replica when the version was fixed.
+    #[prost(uint64, tag = "6")]
+    pub bytes: u64,
 }
 /// Record "restores" of the system keyspace.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -494,6 +517,22 @@ pub struct RestoreRecords {
     /// Unfinished and recently ended restores, oldest first.
     #[prost(message, repeated, tag = "1")]
     pub restores: ::prost::alloc::vec::Vec<RestoreRecord>,
+    /// The fences that the nodes have not confirmed yet, at most one for each keyspace.
+    #[prost(message, repeated, tag = "2")]
+    pub pending: ::prost::alloc::vec::Vec<PendingFence>,
+}
+/// A keyspace on which requests without its fence may still be applied.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PendingFence {
+    /// The keyspace's id.
+    #[prost(uint32, tag = "1")]
+    pub keyspace: u32,
+    /// Epoch of the first map with the fence.
+    #[prost(uint64, tag = "2")]
+    pub epoch: u64,
+    /// Whether a node may still regard the keyspace as open, so that every node must confirm.
+    #[prost(bool, tag = "3")]
+    pub was_open: bool,
 }
 /// One restore.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -516,6 +555,12 @@ pub struct RestoreRecord {
     /// Its keyspaces.
     #[prost(message, repeated, tag = "6")]
     pub keyspaces: ::prost::alloc::vec::Vec<RestoredKeyspace>,
+    /// The fences of recent earlier runs, oldest first.
+    #[prost(uint64, repeated, tag = "7")]
+    pub earlier_fences: ::prost::alloc::vec::Vec<u64>,
+    /// See BackupCall; for the request that began the latest run.
+    #[prost(uint64, tag = "8")]
+    pub received_ms: u64,
 }
 /// A keyspace of a restore, and what it was before.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -526,9 +571,18 @@ pub struct RestoredKeyspace {
     /// Whether the restore created it.
     #[prost(bool, tag = "2")]
     pub created: bool,
-    /// Whether it was closed before.
-    #[prost(bool, tag = "3")]
-    pub was_closed: bool,
+    /// Its history in the backup.
+    #[prost(uint64, tag = "3")]
+    pub history_ms: u64,
+    /// Its fence before the restore; 0 if it was open.
+    #[prost(uint64, tag = "4")]
+    pub fence_before: u64,
+    /// Its history before the restore.
+    #[prost(uint64, tag = "5")]
+    pub history_ms_before: u64,
+    /// Its retries_from_ms before the restore.
+    #[prost(uint64, tag = "6")]
+    pub retries_from_ms_before: u64,
 }
 /// What the controller sends every node once a second, and after each change of the policy.
 #[derive(Clone, PartialEq, ::prost::Message)]

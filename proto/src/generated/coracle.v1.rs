@@ -6757,6 +6757,9 @@ pub struct BeginRestoreRequest {
     /// Only validate the request.
     #[prost(bool, tag = "10")]
     pub validate_only: bool,
+    /// Size of the records in the bucket, to estimate the disk space. 0 means bytes_all.
+    #[prost(uint64, tag = "11")]
+    pub stored_bytes: u64,
 }
 /// See BackupService.BeginRestore. Once it is sent, only requests with the fence change the
 /// keyspaces.
@@ -6773,7 +6776,7 @@ pub struct BeginRestoreResponse {
     pub keyspaces: ::prost::alloc::vec::Vec<Keyspace>,
 }
 /// See BackupService.UpdateRestore.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct UpdateRestoreRequest {
     /// The job's id.
     #[prost(uint64, tag = "1")]
@@ -6799,6 +6802,9 @@ pub struct UpdateRestoreRequest {
     /// Why it pauses or ends. At most 1 KiB.
     #[prost(string, tag = "8")]
     pub message: ::prost::alloc::string::String,
+    /// Erasures to record, each for the restore's keyspace of that name. At most 1,000.
+    #[prost(message, repeated, tag = "9")]
+    pub erasures: ::prost::alloc::vec::Vec<Erasure>,
 }
 /// See BackupService.UpdateRestore.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
