@@ -64,7 +64,7 @@ impl Retries {
 
     /// Waits before the next attempt, or returns the error if there is to be none.
     pub(super) async fn after(&mut self, error: Error) -> Result<(), Error> {
-        let limit = retry_limit(error.kind(), error.reason(), error.outcome());
+        let limit = retry_limit(error.kind(), error.outcome());
         if self.wait(limit, error.retry_after()).await { Ok(()) } else { Err(error) }
     }
 
@@ -82,7 +82,7 @@ impl Retries {
 
 /// Returns how long a call is repeated after such an error. Every call of a restore may be
 /// repeated after an unknown outcome: it is idempotent or conditional.
-fn retry_limit(kind: ErrorKind, reason: Option<&str>, outcome: Outcome) -> Duration {
+fn retry_limit(kind: ErrorKind, outcome: Outcome) -> Duration {
     match kind {
         ErrorKind::Unavailable
         | ErrorKind::Overloaded
@@ -91,9 +91,7 @@ fn retry_limit(kind: ErrorKind, reason: Option<&str>, outcome: Outcome) -> Durat
         | ErrorKind::RetryWindowPassed
         | ErrorKind::VersionGone => OUTAGE_MAX,
         ErrorKind::Closed | ErrorKind::Corruption => Duration::ZERO,
-        _ if matches!(reason, Some("KEYSPACE_CLOSED" | "UNKNOWN_KEYSPACE")) => STALE_MAP_MAX,
-        // The client sets no reason when the keyspace is missing from its own map.
-        ErrorKind::NotFound if reason.is_none() => STALE_MAP_MAX,
+        ErrorKind::KeyspaceClosed | ErrorKind::NotFound => STALE_MAP_MAX,
         _ if outcome == Outcome::Unknown => OUTAGE_MAX,
         _ => Duration::ZERO,
     }
@@ -140,12 +138,12 @@ mod tests {
 
     #[test]
     fn outages_are_waited_out_and_refusals_are_not() {
-        let limit = |kind, reason| retry_limit(kind, reason, Outcome::NotApplied);
-        assert_eq!(limit(ErrorKind::Unavailable, Some("NO_QUORUM")), OUTAGE_MAX);
-        assert_eq!(limit(ErrorKind::NotFound, None), STALE_MAP_MAX);
-        assert_eq!(limit(ErrorKind::Conflict, Some("KEYSPACE_CLOSED")), STALE_MAP_MAX);
+        let limit = |kind| retry_limit(kind, Outcome::NotApplied);
+        assert_eq!(limit(ErrorKind::Unavailable), OUTAGE_MAX);
+        assert_eq!(limit(ErrorKind::NotFound), STALE_MAP_MAX);
+        assert_eq!(limit(ErrorKind::KeyspaceClosed), STALE_MAP_MAX);
         for kind in [ErrorKind::Conflict, ErrorKind::NotAllowed, ErrorKind::DiskFull] {
-            assert_eq!(limit(kind, Some("ANY")), Duration::ZERO, "{kind:?}");
+            assert_eq!(limit(kind), Duration::ZERO, "{kind:?}");
         }
     }
 
