@@ -293,7 +293,7 @@ impl NodeContext {
         let (router, controller) = (member.router.clone(), member.controller.clone());
         let access = AccessApi { access: self.access.clone(), router, controller };
         let (router, controller) = (member.router.clone(), member.controller.clone());
-        let backups = BackupApi { access: self.access.clone(), router, controller };
+        let backups = BackupApi { router, controller };
         self.access.set_node(member.identity.node.0);
         let watch_load = self.access.limits().clone().watch_load(self.stop.clone());
         self.parts.exec.spawn("watch load", Box::pin(watch_load));
