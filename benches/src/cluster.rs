@@ -106,6 +106,11 @@ impl Cluster {
         self.nodes.iter().map(|node| node.process.memory_bytes()).sum()
     }
 
+    /// Returns the total bytes that the nodes have written to disk.
+    pub fn written_bytes(&self) -> u64 {
+        self.nodes.iter().map(|node| node.process.written_bytes()).sum()
+    }
+
     /// Kills the nodes, waits for them to exit, and removes their data.
     pub async fn stop(mut self) {
         for node in &mut self.nodes {

@@ -27,6 +27,7 @@ pub mod section;
 pub mod rounds;
 pub mod security;
 pub mod tenants;
+pub mod backup;
 pub mod aims;
 pub mod page;
 pub mod baseline;

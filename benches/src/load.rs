@@ -230,12 +230,17 @@ pub async fn run(
     Ok(operate((0..opts.callers).map(caller).collect(), opts).await)
 }
 
+/// Returns the number of concurrent single puts with which to preload values of this size.
+pub fn fillers(value_bytes: usize) -> usize {
+    (FILL_BYTES / value_bytes.max(1)).clamp(1, FILLERS)
+}
+
 /// Writes every key once.
 pub async fn fill(system: &System, workload: &Workload) -> Result<(), Failure> {
     let in_batches = matches!(system.bindings.first(), Some(Binding::Etcd(_) | Binding::Redis(_)));
     let (writers, batch) = match in_batches {
         true => (FILLERS_IN_BATCHES, FILL_BATCH),
-        false => ((FILL_BYTES / workload.value_bytes().max(1)).clamp(1, FILLERS), 1),
+        false => (fillers(workload.value_bytes()), 1),
     };
     let next = Arc::new(AtomicU64::new(0));
     let mut filling = JoinSet::new();
@@ -274,7 +279,8 @@ pub async fn read_all(system: &System, workload: &Workload) -> Result<(), Failur
     reads.try_collect::<()>().await.map_err(Failure::of("read the keys"))
 }
 
-async fn put_with_retry(binding: &mut Binding, entries: Vec<Entry>) -> Result<(), String> {
+/// Writes entries of a preload, and repeats the write if it fails.
+pub async fn put_with_retry(binding: &mut Binding, entries: Vec<Entry>) -> Result<(), String> {
     let mut tries = 0;
     loop {
         let done = match &entries[..] {

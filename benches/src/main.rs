@@ -1,5 +1,5 @@
 //! Parses the `coracle-bench` command line and runs the benchmark. Exits with 1 if the run produced
-//! no figures, a response was wrong, or `security` or `tenants` missed its aim.
+//! no figures, a response was wrong, or `security`, `tenants` or `backup` missed its aim.
 //!
 //! Unlike the server, this binary uses the system allocator. With jemalloc it reaches 77,000 to
 //! 92,000 gets/s instead of 109,000 to 117,000.
@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use coracle_benches::aims::{self, Aim};
 use coracle_benches::answer_check::AnswerChecker;
+use coracle_benches::backup::{self, BackupOptions};
 use coracle_benches::baseline::Baseline;
 use coracle_benches::binding::System;
 use coracle_benches::cluster::{ClusterOptions, connect, program};
@@ -86,6 +87,8 @@ enum Command {
     Security(SecurityOptions),
     /// Measures a quiet principal beside a greedy one; fails if a rate limit does not protect it
     Tenants(TenantsOptions),
+    /// Measures latency during a backup, and the speed and memory of backups and restores
+    Backup(BackupOptions),
     /// Runs the greedy principal's load for `tenants`
     #[command(hide = true)]
     Greedy(GreedyOptions),
@@ -330,6 +333,7 @@ fn main() -> ExitCode {
         Command::Overload(opts) => runtime.block_on(run_overload(opts)),
         Command::Security(opts) => runtime.block_on(security::run(opts, &progress)),
         Command::Tenants(opts) => runtime.block_on(tenants::run(opts, &progress)),
+        Command::Backup(opts) => runtime.block_on(backup::run(opts, &progress)),
         Command::Greedy(opts) => runtime.block_on(opts.run()),
         Command::Compare(opts) => runtime.block_on(run_compare(opts)),
         Command::Micro { dir } => runtime.block_on(run_micro(&dir)).map(|_| ()),

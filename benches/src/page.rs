@@ -46,7 +46,7 @@ pub struct ReportPage<'a> {
 }
 
 impl ReportPage<'_> {
-    /// Writes the page and its charts into `docs`. Keeps the previous page's section "Security".
+    /// Writes the page and its charts into `docs`. Keeps the sections of other benchmarks.
     pub fn write(&self, docs: &Path) -> Result<(), Failure> {
         let charts = docs.join("performance");
         let failed = || Failure::of(format!("write into {}", docs.display()));
@@ -54,7 +54,7 @@ impl ReportPage<'_> {
         for (name, svg) in self.charts() {
             fs::write(charts.join(format!("{name}.svg")), svg).map_err(failed())?;
         }
-        let text = self.text() + section::of(&section::read_page(docs)?);
+        let text = self.text() + &section::all(&section::read_page(docs)?);
         fs::write(docs.join("performance.md"), text).map_err(failed())
     }
 
@@ -323,10 +323,11 @@ mod tests {
         };
         let dir = tempfile::tempdir().unwrap();
         page.write(dir.path()).unwrap();
-        section::save(dir.path(), "Cost", "saved figures").unwrap();
+        section::Section::Security.save(dir.path(), "Cost", "saved figures").unwrap();
+        section::Section::Backups.save(dir.path(), "Speed", "saved figures").unwrap();
         page.write(dir.path()).unwrap();
         let text = fs::read_to_string(dir.path().join("performance.md")).unwrap();
-        assert_eq!(section::of(&text).matches("saved figures").count(), 1, "{text}");
+        assert_eq!(section::all(&text).matches("saved figures").count(), 2, "{text}");
         assert!(text.contains("≥ 40.00 × etcd | 42.86 × etcd | ✓"), "{text}");
         assert!(
             text.contains("10 keys of 16 bytes") && text.contains("| ring | 12 | 34 |"),

@@ -67,16 +67,25 @@ impl Process {
             }
             let ended = self.child.try_wait().map_err(Failure::of("poll a child process"))?;
             if ended.is_some() || Instant::now() >= deadline {
-                let log = fs::read_to_string(&self.log).unwrap_or_default();
-                let lines: Vec<&str> = log.lines().rev().take(10).collect();
-                let lines: Vec<&str> = lines.into_iter().rev().collect();
-                let (name, end) = (&self.name, lines.join("\n"));
-                return Err(Failure::new(format!(
-                    "{name} failed to start; its log ends with:\n{end}"
-                )));
+                return Err(self.failure("failed to start"));
             }
             tokio::time::sleep(POLL).await;
         }
+    }
+
+    /// Returns whether the process has ended. Fails with the tail of the log if it has failed.
+    pub fn has_succeeded(&mut self) -> Result<bool, Failure> {
+        match self.child.try_wait().map_err(Failure::of("poll a child process"))? {
+            Some(status) if !status.success() => Err(self.failure(&format!("failed ({status})"))),
+            ended => Ok(ended.is_some()),
+        }
+    }
+
+    fn failure(&self, what: &str) -> Failure {
+        let log = fs::read_to_string(&self.log).unwrap_or_default();
+        let lines: Vec<&str> = log.lines().rev().take(10).collect();
+        let lines: Vec<&str> = lines.into_iter().rev().collect();
+        Failure::new(format!("{} {what}; its log ends with:\n{}", self.name, lines.join("\n")))
     }
 
     /// Returns the process id; `None` after exit.
@@ -91,11 +100,19 @@ impl Process {
 
     /// Returns resident memory in bytes, excluding file mappings.
     pub fn memory_bytes(&self) -> u64 {
-        let of = |id| fs::read_to_string(format!("/proc/{id}/status")).unwrap_or_default();
-        let status = self.id().map(of).unwrap_or_default();
-        let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"));
-        let kib = line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
-        kib.unwrap_or(0) << 10
+        self.counter("status", "RssAnon:").unwrap_or(0) << 10
+    }
+
+    /// Returns the bytes written to disk so far, including those still in the page cache.
+    pub fn written_bytes(&self) -> u64 {
+        self.counter("io", "write_bytes:").unwrap_or(0)
+    }
+
+    /// Returns the number that follows `label` in one of the process's files in `/proc`.
+    fn counter(&self, file: &str, label: &str) -> Option<u64> {
+        let text = fs::read_to_string(format!("/proc/{}/{file}", self.id()?)).ok()?;
+        let line = text.lines().find_map(|line| line.strip_prefix(label))?;
+        line.split_whitespace().next()?.parse().ok()
     }
 
     /// Kills the process and waits for it to exit.
@@ -181,5 +198,16 @@ mod tests {
         let deadline = Instant::now() + START_DEADLINE;
         let failed = process.wait_for(deadline, || async { false }).await.unwrap_err();
         assert!(failed.to_string().contains("it broke"), "{failed}");
+    }
+
+    #[tokio::test]
+    async fn only_exit_code_0_is_a_success() {
+        let dir = tempfile::tempdir().unwrap();
+        for (script, expected) in [("exit 0", Some(true)), ("exit 3", None)] {
+            let (args, log) = (["-c".to_owned(), script.to_owned()], dir.path().join("log"));
+            let mut process = Process::start(Path::new("/bin/sh"), &args, log).unwrap();
+            process.child.wait().await.unwrap();
+            assert_eq!(process.has_succeeded().ok(), expected);
+        }
     }
 }

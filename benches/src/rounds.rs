@@ -1,11 +1,12 @@
-//! Defines what `security` and `tenants` share: their options, data set, order of turns and output.
+//! Defines what `security`, `tenants` and `backup` share: their options, data set, order of turns
+//! and output.
 
 use std::path::PathBuf;
 
 use clap::Args;
 
 use crate::failure::Failure;
-use crate::section;
+use crate::section::Section;
 use crate::workload::{Distribution, Mix, Workload};
 
 /// Number of keys. They fit the caches, so that no disk read hides the cost of a check.
@@ -14,7 +15,7 @@ pub const KEYS: u64 = 50_000;
 /// Options of a benchmark that compares variants in alternating rounds.
 #[derive(Debug, Args)]
 pub struct RoundsOptions {
-    /// Fewer rounds; takes under a minute
+    /// A shorter run with fewer rounds
     #[arg(long)]
     pub quick: bool,
     /// Number of rounds, instead of the default
@@ -37,10 +38,10 @@ impl RoundsOptions {
         self.rounds.map_or(if self.quick { quick } else { full }, usize::from)
     }
 
-    /// Prints the results, and saves them under `title` if `--docs` is given.
-    pub fn publish(&self, title: &str, text: &str) -> Result<(), Failure> {
+    /// Prints the results, and saves them under `title` in `section` if `--docs` is given.
+    pub fn publish(&self, section: Section, title: &str, text: &str) -> Result<(), Failure> {
         print!("{text}");
-        self.docs.as_ref().map_or(Ok(()), |docs| section::save(docs, title, text))
+        self.docs.as_ref().map_or(Ok(()), |docs| section.save(docs, title, text))
     }
 }
 

@@ -17,6 +17,7 @@ use crate::metrics::ThreadTimes;
 use crate::micro;
 use crate::results::Results;
 use crate::rounds::{self, KEYS, RoundsOptions, change, turns};
+use crate::section::Section;
 use crate::secured::{self, Certificates, KEYSPACE, NEVER_REACHED};
 use crate::suite::CALLERS;
 use crate::testbed::SHARDS;
@@ -125,7 +126,7 @@ pub async fn run(opts: SecurityOptions, progress: &dyn Fn(&str)) -> Result<(), F
     for target in targets {
         target.cluster.stop().await;
     }
-    opts.run.publish("Cost", &text(&results, rounds, micro_nanos))?;
+    opts.run.publish(Section::Security, "Cost", &text(&results, rounds, micro_nanos))?;
     match missed(&results) {
         missed if missed.is_empty() => Ok(()),
         missed => Err(Failure::new(format!("the aim is missed:\n{}", missed.join("\n")))),

@@ -18,6 +18,7 @@ use crate::load::{self, LoadOptions};
 use crate::report::{self, Row};
 use crate::results::{Quantile, Results};
 use crate::rounds::{self, KEYS, RoundsOptions, change, turns};
+use crate::section::Section;
 use crate::secured::{self, Certificates, KEYSPACE, NEVER_REACHED};
 use crate::testbed::SHARDS;
 use crate::workload::{Mix, OpKind};
@@ -146,7 +147,7 @@ pub async fn run(opts: TenantsOptions, progress: &dyn Fn(&str)) -> Result<(), Fa
         return Err(Failure::new(format!("wrong responses: {wrong}")));
     }
     let text = format!("{}\n\n{}", method(&opts, rounds, ops, peak), table(&results, ops));
-    opts.run.publish("Tenants", &text)?;
+    opts.run.publish(Section::Security, "Tenants", &text)?;
     match QUIET_KINDS.map(|kind| is_met(&results, Case::RateLimit, kind, ops)) {
         [Some(true), Some(true)] => Ok(()),
         met if met.contains(&Some(false)) => {

@@ -1,0 +1,76 @@
+//! Defines the options of `backup`.
+
+use clap::builder::RangedU64ValueParser;
+use clap::{Args, ValueEnum};
+use coracle_proto::limits::VALUE_BYTES_MAX;
+
+use crate::rounds::RoundsOptions;
+
+const UNITS: [(&str, u64); 3] = [("MiB", 1 << 20), ("GiB", 1 << 30), ("TiB", 1 << 40)];
+
+/// Largest size or rate. It is the upper limit of `backup.rate`.
+const SIZE_MAX: u64 = 1 << 40;
+
+/// Most keys. Their numbers must fit the digits of a key.
+const KEYS_MAX: u64 = 100_000_000_000;
+
+/// Most nodes on one machine.
+const NODES_MAX: u64 = 9;
+
+/// Options of `backup`.
+#[derive(Debug, Args)]
+pub struct BackupOptions {
+    /// Run only this part [default: both]
+    #[arg(long, value_enum, value_name = "PART")]
+    pub(super) only: Option<Part>,
+    /// The nodes' backup.rate
+    #[arg(long, default_value = "64MiB", value_name = "SIZE", value_parser = parse_size)]
+    pub(super) rate: u64,
+    /// Value size of the data to back up
+    #[arg(long, default_value_t = 4_096, value_name = "BYTES")]
+    #[arg(value_parser = RangedU64ValueParser::<usize>::new().range(..=VALUE_BYTES_MAX as u64))]
+    pub(super) value: usize,
+    /// Growth: size of all keys and values, such as 20GiB [default: 1GiB, quick: 256MiB]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    pub(super) growth: Option<u64>,
+    /// Growth: number of keys, instead of a size
+    #[arg(long, value_name = "K", conflicts_with = "growth")]
+    #[arg(value_parser = clap::value_parser!(u64).range(10..=KEYS_MAX))]
+    pub(super) keys: Option<u64>,
+    /// Growth: number of nodes
+    #[arg(long, default_value_t = 1, value_name = "N")]
+    #[arg(value_parser = RangedU64ValueParser::<usize>::new().range(1..=NODES_MAX))]
+    pub(super) nodes: usize,
+    #[command(flatten)]
+    pub(super) run: RoundsOptions,
+}
+
+/// A part of the benchmark.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
+pub(super) enum Part {
+    /// Gets and puts with and without a running base
+    Latency,
+    /// A backup and a restore of a tenth of the data, and of the whole
+    Growth,
+}
+
+fn parse_size(text: &str) -> Result<u64, String> {
+    let in_unit = |(unit, bytes): (&str, u64)| {
+        text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(bytes)
+    };
+    let size = UNITS.into_iter().find_map(in_unit).filter(|size| (1..=SIZE_MAX).contains(size));
+    size.ok_or_else(|| "use a size from 1MiB to 1TiB, such as 64MiB or 20GiB".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_size_needs_a_unit_and_has_limits() {
+        assert_eq!(["64MiB", "20GiB"].map(parse_size), [Ok(64 << 20), Ok(20 << 30)]);
+        for text in ["64", "GiB", "0MiB", "2TiB", "99999999999999TiB"] {
+            assert!(parse_size(text).is_err(), "{text}");
+        }
+    }
+}
