@@ -1,5 +1,5 @@
 //! Runs the current binary on a data directory from the first release. All data must be readable,
-//! writes must work, and file formats must stay the same.
+//! writes and backups must work, and file formats must stay the same.
 //!
 //! `golden/first-release.txt` holds the directory, one file per line, and is never regenerated. It
 //! has two shards with `key-0` to `key-19`, the deleted key `gone`, and the keyspace `orders`.
@@ -95,6 +95,7 @@ impl Node {
         let listen = format!("--listen={endpoint}");
         let rest = ["--peer-listen=127.0.0.1:0", "--http-listen=127.0.0.1:0", SEGMENT, MEMORY];
         let mut server = coracle(home, &["server", &data, &listen]);
+        server.arg(format!("--set=backup.allow={}", home.join("bucket").display()));
         server.args(rest).env("NOTIFY_SOCKET", &name);
         let child = server.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
         let node = Node { child, home: home.to_owned(), endpoint, notify };
@@ -171,6 +172,12 @@ fn first_release_data_is_served_and_keeps_its_formats() {
         let added = format!("new-{turn}");
         node.run(&["put", &added, "written by the newest"]);
         assert_eq!(node.run(&["get", &added]).trim_end(), "written by the newest");
+        if turn == 0 {
+            let bucket = home.path().join("bucket").display().to_string();
+            node.run(&["backup", "create", "main", "--to", &bucket]);
+            node.run(&["restore", &format!("{bucket}/main"), "-k", "orders", "--as", "copy"]);
+        }
+        assert_eq!(node.run(&["get", "o1/b", "-k", "copy"]).trim_end(), "second");
         node.stop();
         assert_eq!(formats(&dir), first, "file formats changed in round {turn}");
     }

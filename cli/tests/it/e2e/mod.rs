@@ -1,6 +1,7 @@
 //! Provides the testbed for end-to-end tests, which use real server processes, sockets, disks, time
 //! and SIGKILL.
 
+mod backup;
 mod bad_input;
 mod commands;
 mod contract;

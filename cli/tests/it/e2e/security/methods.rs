@@ -47,6 +47,9 @@ const PIPELINE: &str = "KvService/Pipeline";
 /// A shard, node or operation that does not exist, so that an allowed request moves nothing.
 const UNKNOWN: u64 = 999;
 
+/// The fence of the restore that [`begin_restore`] begins.
+const FENCE: u64 = 7;
+
 struct Case {
     method: String,
     request: Vec<u8>,
@@ -100,9 +103,12 @@ fn is_refusal(fault: &Fault) -> bool {
 async fn every_method_needs_its_role() {
     let names: Vec<&str> = GRANTS.iter().map(|(name, _)| *name).chain(["nobody"]).collect();
     let cluster = Cluster::start(1, &names).await;
+    let node = cluster.wire(0, NODE);
+    node.put("order/1", "open").await.unwrap();
     let mut cases = data_cases();
     cases.extend(admin_cases(cluster.ports[0].peer.to_string()));
     cases.extend(access_cases());
+    cases.extend(backup_cases(begin_restore(&node).await));
     cases.extend(keyspace_cases());
     let listed = cases.iter().map(|case| case.method.as_str()).chain(WITHOUT_GRANT);
     assert_eq!(listed.map(str::to_owned).collect::<BTreeSet<_>>(), methods(), "add a case");
@@ -110,8 +116,6 @@ async fn every_method_needs_its_role() {
     for (name, grant) in GRANTS {
         cluster.admin(&format!("access grant {grant} --to cert:{name}")).await;
     }
-    let node = cluster.wire(0, NODE);
-    node.put("order/1", "open").await.unwrap();
     let before = state(&node).await;
     let without_grant = WITHOUT_GRANT.map(|method| case(method, &(), &[]));
 
@@ -166,9 +170,10 @@ async fn state(node: &Wire) -> String {
         node.call("AccessService/ListErasures", &()).await.unwrap();
     let list: v1::ListOperationsResponse =
         node.call("AdminService/ListOperations", &()).await.unwrap();
+    let jobs: Vec<_> = list.jobs.iter().map(|job| (job.id, job.bytes_done)).collect();
     let (operations, threshold) = (list.operations, list.balancing.map(|it| it.threshold));
     let cluster = (keyspaces, weights, read_replicas, operations, threshold);
-    format!("{:?}", (entries, cluster, policy, erasures))
+    format!("{:?}", (entries, cluster, policy, erasures, jobs))
 }
 
 fn data_cases() -> Vec<Case> {
@@ -303,6 +308,68 @@ fn access_cases() -> Vec<Case> {
         case("ChangePolicy", &v1::ChangePolicyRequest { change: Some(change) }, allowed)
     }));
     in_service("AccessService", cases)
+}
+
+/// Begins a restore that leaves `shop` open, and returns its id.
+async fn begin_restore(node: &Wire) -> u64 {
+    let map: v1::GetMapResponse = node.call("ClusterService/GetMap", &()).await.unwrap();
+    let mut keyspaces = map.map.unwrap().keyspaces;
+    keyspaces.retain(|keyspace| keyspace.name == "shop");
+    let request = v1::BeginRestoreRequest {
+        fingerprint: "first".into(),
+        keyspaces,
+        in_place: true,
+        fence: FENCE,
+        ..Default::default()
+    };
+    let begun: v1::BeginRestoreResponse =
+        node.call("BackupService/BeginRestore", &request).await.unwrap();
+    begun.job.unwrap().id
+}
+
+/// `restore` is the id of an unfinished restore into `shop`.
+fn backup_cases(restore: u64) -> Vec<Case> {
+    let mut cases = vec![
+        case("CreateBackup", &(), OPERATE),
+        case("ListBackups", &(), MONITOR),
+        case("EndBackup", &v1::EndBackupRequest { name: "main".into() }, OPERATE),
+    ];
+    for step in [v1::RestoreStep::Progress, v1::RestoreStep::Finish] {
+        let update = v1::UpdateRestoreRequest {
+            id: restore,
+            fence: FENCE,
+            step: step.into(),
+            bytes_done: 1,
+            ..Default::default()
+        };
+        cases.push(case("UpdateRestore", &update, OWN));
+    }
+    let targets: [(&[&str], Allowed); 4] = [
+        (&["shop"], OWN),
+        (&["shop", "default"], ADMIN),
+        (&["shop", "missing"], ADMIN),
+        (&[], ADMIN),
+    ];
+    for (fence, (names, allowed)) in (FENCE + 1..).zip(targets) {
+        let keyspace = |name: &&str| v1::Keyspace { name: (*name).into(), ..Default::default() };
+        for validate_only in [true, false] {
+            let begin = v1::BeginRestoreRequest {
+                fingerprint: "second".into(),
+                keyspaces: names.iter().map(keyspace).collect(),
+                fence,
+                validate_only,
+                ..Default::default()
+            };
+            cases.push(case("BeginRestore", &begin, allowed));
+        }
+    }
+    for (name, allowed) in [("shop", OWN), ("missing", ADMIN)] {
+        for closed in [true, false] {
+            let request = v1::SetKeyspaceClosedRequest { name: name.into(), closed };
+            cases.push(case("SetKeyspaceClosed", &request, allowed));
+        }
+    }
+    in_service("BackupService", cases)
 }
 
 /// The last case deletes `shop`.

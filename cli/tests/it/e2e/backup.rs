@@ -1,0 +1,9 @@
+//! Tests backups and restores with real processes and folders as buckets. Each test takes several
+//! steps on one cluster, because starting it takes longer than most steps.
+
+mod records;
+mod site;
+mod buckets;
+mod recovery;
+mod restores;
+mod uploads;
