@@ -17,7 +17,8 @@ die() { printf 'x: %s\n' "$*" >&2; exit 1; }
 # example runs as a test.
 packages=(libclang-dev g++ make python3-venv)
 
-# Needed only by tests. openssl: an independent TLS client. The others fetch and unpack grpcurl.
+# Needed only by tests. openssl: an independent TLS client. The others fetch and unpack grpcurl and
+# SeaweedFS.
 test_tools=(openssl ca-certificates curl zstd)
 
 # Needed only by `./x bench`: the systems to compare with, and valgrind to count instructions.
@@ -138,6 +139,29 @@ setup() {
   invalidate_other_builds
 }
 
+# Puts SeaweedFS, the S3 server of `./x jepsen restore`, on the PATH: conda-forge's build on x86_64,
+# which is downloaded once per user. Elsewhere it must already be there.
+use_seaweedfs() {
+  install_packages "${test_tools[@]}"
+  [[ $(uname -m) == x86_64 ]] || return 0
+  local name=seaweedfs-4.18-hfc2019e_0 made
+  local sha256=9267bfd6eaa3b3c0fd8278f28cca98b8f63c8593b1ab02b309aad26043445288
+  if [[ ! -x $cache/$name/weed ]]; then
+    say "downloading $name from conda-forge (77 MB)"
+    made=$(mktemp -d "$cache/$name.XXXXXX")
+    (cd "$made" \
+      && curl -fsSL --retry 3 --max-time 600 -o package.zip "https://conda.anaconda.org/conda-forge/linux-64/$name.conda" \
+      && sha256sum --quiet -c <<<"$sha256  package.zip" \
+      && python3 -m zipfile -e package.zip . \
+      && tar --zstd -xf "pkg-$name.tar.zst" bin/weed) \
+      || { rm -rf "$made"; die "cannot install SeaweedFS: pass --weed FILE or --bucket folder"; }
+    # Rename atomically; a concurrent run may have finished first.
+    mv -T "$made/bin" "$cache/$name" 2>/dev/null || true
+    rm -rf "$made"
+  fi
+  PATH="$cache/$name:$PATH"
+}
+
 # --- commands ----------------------------------------------------------------------------------
 
 # Buckets in S3, GCS and Azure. The demo and the benchmarks do without their dependencies.
@@ -186,6 +210,7 @@ case "$command" in
       cargo build --locked --quiet --release -p coracle-cli --features coracle-cli/jemalloc
       set -- "$@" --program "$CARGO_TARGET_DIR/release/coracle"
     fi
+    if [[ ${1:-} == restore && ! "$*" =~ --bucket[\ =]folder|--weed|--help ]]; then use_seaweedfs; fi
     exec "$CARGO_TARGET_DIR/debug/coracle-jepsen" "$@"
     ;;
   bench)

@@ -3,6 +3,7 @@
 //! `proxy` sits between nodes and clients.
 
 mod relay;
+mod node_process;
 pub mod process;
 pub mod proxy;
 pub mod quota;

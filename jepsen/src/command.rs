@@ -1,6 +1,7 @@
 //! Defines and dispatches the harness's commands. The exit code is 0 if all checks pass, 1 if one
 //! fails, and 2 if the test could not run.
 
+mod backup;
 mod cases;
 mod chaos;
 mod moves;
@@ -24,6 +25,7 @@ use crate::measure::{
 };
 use crate::replay;
 
+pub use backup::{BackupArgs, BucketKind, Restore};
 pub use cases::Cases;
 pub use chaos::{Run, Table};
 pub use moves::{Elastic, Hot, Lost, PlanArgs, Steps};
@@ -112,6 +114,13 @@ pub enum Command {
         coracle-jepsen security --from old/coracle\n  \
         coracle-jepsen security --only rotation --only limits --dir logs")]
     Security(Security),
+    /// Real processes: a backup under faults, all disks wiped, and restores against a ledger
+    #[command(after_help = "Examples:\n  \
+        coracle-jepsen restore       # needs SeaweedFS: weed on the PATH, or --weed\n  \
+        coracle-jepsen restore --quick --bucket folder --dir logs")]
+    Restore(Restore),
+    /// Real processes: damages each object of a backup; commands must name it or be right
+    Rot(BackupArgs),
 }
 
 /// See [`Command::Check`].
@@ -451,6 +460,8 @@ pub fn run(args: Args) -> ExitCode {
         Command::Hot(cmd) => hot::run(&cmd.options()),
         Command::Lost(cmd) => lost::run(&cmd.options()),
         Command::Security(cmd) => cmd.run(),
+        Command::Restore(cmd) => cmd.run(),
+        Command::Rot(cmd) => cmd.run_rot(),
     };
     match passed {
         Ok(true) => ExitCode::SUCCESS,

@@ -32,7 +32,9 @@ pub mod steps;
 pub mod plan;
 pub mod hot;
 pub mod lost;
+mod scratch;
 pub mod security;
+pub mod backup;
 
 use std::time::Duration;
 

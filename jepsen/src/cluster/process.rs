@@ -2,22 +2,25 @@
 //! binary, sockets and syncs.
 
 use std::collections::BTreeMap;
-use std::fs::{self, OpenOptions};
+use std::fs;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Child;
 use std::time::Duration;
 
 use coracle_client::admin::{BalancingChange, Init, NodeStatus};
 use coracle_client::topology::NodeState;
 use coracle_client::{Client, Credentials, NodeId, ShardId};
 use coracle_server::net::{QUIET_PORTS, free_addresses};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use tempfile::TempDir;
 use tokio::time::Instant;
 
+use super::node_process::Process;
 use super::relay::Relay;
+
+pub use super::node_process::coracle_command;
 
 /// Startup timeout, sized for a slow machine with slow disks.
 const START_DEADLINE: Duration = Duration::from_secs(60);
@@ -67,6 +70,8 @@ pub struct Setup {
     pub exists: bool,
     /// Extra flags of each node, until [`Cluster::set_command`] replaces them.
     pub flags: Vec<Vec<String>>,
+    /// Environment variables of the initial nodes.
+    pub variables: Vec<(String, String)>,
     /// Credentials of [`Cluster::client`]; `None` for plain text.
     pub credentials: Option<Credentials>,
     /// Directory for the nodes' data and logs, which is kept; `None` for a scratch directory.
@@ -109,18 +114,6 @@ pub struct Leader {
     pub at: usize,
 }
 
-struct Process {
-    program: PathBuf,
-    args: Vec<String>,
-    flags: Vec<String>,
-    dir: PathBuf,
-    log: PathBuf,
-    address: String,
-    peer: String,
-    http: String,
-    child: Option<Child>,
-}
-
 impl Cluster {
     /// Starts and bootstraps a cluster; returns when every shard has a leader.
     pub async fn start(program: Option<&Path>, nodes: usize) -> Result<Cluster, String> {
@@ -157,6 +150,7 @@ impl Cluster {
         for (at, client) in clients.iter().enumerate() {
             cluster.push(*client, peers[at], https[at], &join);
             cluster.nodes[at].flags = setup.flags.get(at).cloned().unwrap_or_default();
+            cluster.nodes[at].variables.clone_from(&setup.variables);
             if let Some(relay) = cluster.relay.as_ref().filter(|_| delayed == Some(at)) {
                 let advertise = format!("--set=listen.advertise_peer={}", relay.address());
                 cluster.nodes[at].args.push(advertise);
@@ -193,6 +187,7 @@ impl Cluster {
             program: program.unwrap_or_else(|| self.program.clone()),
             args,
             flags: Vec::new(),
+            variables: Vec::new(),
             log,
             dir,
             address: client.to_string(),
@@ -467,6 +462,11 @@ impl Cluster {
         self.nodes[at].start()
     }
 
+    /// Waits until a node responds, which it does even without a cluster.
+    pub async fn wait_listening(&mut self, at: usize) -> Result<(), String> {
+        self.wait_for(at, Instant::now() + START_DEADLINE, |_| true).await
+    }
+
     /// Waits until a restarted node has opened its log and all its replicas know a leader. It may
     /// have no replicas, if all were moved away.
     pub async fn wait_restarted(&mut self, at: usize) -> Result<(), String> {
@@ -573,17 +573,6 @@ pub fn server_binary(named: Option<PathBuf>) -> Result<PathBuf, String> {
     }
 }
 
-/// Returns a command that inherits no settings meant for the user's own cluster.
-pub fn coracle_command(program: &Path) -> Command {
-    let mut command = Command::new(program);
-    for (name, _) in std::env::vars_os() {
-        if name.to_string_lossy().starts_with("CORACLE_") {
-            command.env_remove(name);
-        }
-    }
-    command
-}
-
 /// Returns the default ports grouped by listener, the order in which [`free_ports`] are assigned.
 fn default_ports(envs: &[NodeEnv]) -> Vec<SocketAddr> {
     let of =
@@ -594,49 +583,4 @@ fn default_ports(envs: &[NodeEnv]) -> Vec<SocketAddr> {
 fn free_ports(count: usize) -> io::Result<Vec<SocketAddr>> {
     // Node ids follow the order of peer addresses, which is the order of the processes.
     free_addresses(Ipv4Addr::LOCALHOST.into(), QUIET_PORTS, count, &mut rand::rng())
-}
-
-impl Process {
-    fn signal(&self, signal: Signal) -> Result<(), String> {
-        let child = self.child.as_ref().ok_or("the node is not running")?;
-        let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
-        let pid = pid.ok_or("invalid process id")?;
-        kill_process(pid, signal).map_err(|error| error.to_string())
-    }
-
-    fn start(&mut self) -> Result<(), String> {
-        assert!(self.child.is_none(), "the node is already running");
-        let failed = |error: io::Error| format!("{}: {error}", self.log.display());
-        let log = OpenOptions::new().create(true).append(true).open(&self.log).map_err(failed)?;
-        let err = log.try_clone().map_err(failed)?;
-        let mut command = coracle_command(&self.program);
-        command.args(&self.args).args(&self.flags).stdin(Stdio::null()).stdout(log).stderr(err);
-        let child = command.spawn();
-        let started = child.map_err(|error| format!("{}: {error}", self.program.display()))?;
-        self.child = Some(started);
-        Ok(())
-    }
-
-    fn kill(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            // Both fail only if the process has already exited.
-            let _ = child.kill();
-            let _ = child.wait();
-        }
-    }
-
-    /// Describes why the process exited on its own; `None` while it runs.
-    fn exit_reason(&mut self) -> Option<String> {
-        let status = self.child.as_mut()?.try_wait().ok()??;
-        let log = fs::read_to_string(&self.log).unwrap_or_default();
-        let tail: Vec<&str> = log.lines().rev().take(20).collect();
-        let tail = tail.into_iter().rev().collect::<Vec<_>>().join("\n");
-        Some(format!("{} ended ({status}):\n{tail}", self.address))
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        self.kill();
-    }
 }

@@ -16,12 +16,12 @@ mod search;
 mod forgetting;
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use super::attempts::Attempts;
 use super::block_on;
 use super::checked_load::{CheckedLoad, LoadShape, Phase};
-use crate::cluster::process::server_binary;
+use super::scratch::{binary, create_dir};
 use forgetting::Removed;
 use testbed::{Stage, Testbed, phase};
 
@@ -66,7 +66,7 @@ pub struct Options {
 pub fn run(opts: &Options) -> Result<bool, String> {
     let program = binary(opts.program.clone())?;
     let from = binary(opts.from.clone().or(Some(program.clone())))?;
-    let dir = create_dir(opts.dir.as_deref())?;
+    let dir = create_dir(opts.dir.as_deref(), "coracle-security-")?;
     println!("files in {}", dir.display());
     let passed = block_on(measure(opts, program, from, dir.clone()));
     if passed == Ok(true) && opts.dir.is_none() {
@@ -75,28 +75,6 @@ pub fn run(opts: &Options) -> Result<bool, String> {
         println!("logs in {}: commands.log, n1.log, n1.audit, and so on", dir.display());
     }
     passed.inspect(|passed| println!("{}", if *passed { "PASS" } else { "FAIL" }))
-}
-
-/// Returns a binary's absolute path, because commands run in another directory.
-fn binary(named: Option<PathBuf>) -> Result<PathBuf, String> {
-    std::path::absolute(server_binary(named)?).map_err(|error| error.to_string())
-}
-
-/// Returns the absolute path of an empty directory.
-fn create_dir(named: Option<&Path>) -> Result<PathBuf, String> {
-    let dir = match named {
-        Some(dir) => dir.to_owned(),
-        None => {
-            let dir = tempfile::Builder::new().prefix("coracle-security-").tempdir();
-            dir.map_err(|error| format!("create a scratch directory: {error}"))?.keep()
-        }
-    };
-    let failed = |error: std::io::Error| format!("{}: {error}", dir.display());
-    fs::create_dir_all(&dir).map_err(failed)?;
-    if fs::read_dir(&dir).map_err(failed)?.next().is_some() {
-        return Err(format!("{} is not empty: pass another --dir", dir.display()));
-    }
-    std::path::absolute(&dir).map_err(failed)
 }
 
 async fn measure(

@@ -1,0 +1,81 @@
+//! Reads whole keyspaces from a cluster, a base or an export.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use coracle_backup::base::Base;
+use coracle_backup::{BucketUrl, Buckets, Error, Keys, RealBuckets, catalog};
+use coracle_client::Client;
+use futures_util::TryStreamExt;
+
+use super::ledger::{Contents, Stored};
+
+fn text(key: &[u8]) -> String {
+    String::from_utf8_lossy(key).into_owned()
+}
+
+/// Scans a keyspace.
+pub(super) async fn scan(client: &Client, keyspace: &str) -> Result<Contents, String> {
+    let (mut entries, mut contents) =
+        (client.keyspace(keyspace).scan(..).stream(), Contents::new());
+    let failed = |error| format!("scan {keyspace}: {error}");
+    while let Some(entry) = entries.try_next().await.map_err(failed)? {
+        let (version, expires_at_ms) = (entry.version.0, entry.expires_at_ms);
+        contents.insert(text(&entry.key), Stored { value: entry.value, version, expires_at_ms });
+    }
+    Ok(contents)
+}
+
+/// Opens the complete bases of a backup, oldest first.
+pub(super) async fn bases(
+    url: &str,
+    variables: Vec<(String, String)>,
+    keys: &Keys,
+) -> Result<Vec<Base>, String> {
+    let open = async {
+        let bucket = RealBuckets::with_variables(variables).open(&BucketUrl::parse(url)?)?;
+        let mut bases = Vec::new();
+        for name in catalog::list(&*bucket).await?.iter().filter(|name| name.complete) {
+            bases.push(Base::open(bucket.clone(), &name.folder, keys.clone()).await?);
+        }
+        Ok::<_, Error>(bases)
+    };
+    open.await.map_err(|error| format!("open the backup: {error}"))
+}
+
+/// Reads all records of a base, by the names of their keyspaces. Fails if a key occurs twice.
+pub(super) async fn records(base: &Base) -> Result<BTreeMap<String, Contents>, String> {
+    let failed = |error: Error| format!("read the base: {error}");
+    let (manifest, mut keyspaces) = (base.manifest(), BTreeMap::<String, Contents>::new());
+    for arc in &manifest.arcs {
+        for file in base.files(arc).await.map_err(failed)? {
+            for record in base.read(&file).await.map_err(failed)? {
+                let record = record.map_err(failed)?;
+                let keyspace = manifest.keyspaces.iter().find(|it| it.id == record.keyspace);
+                let name = &keyspace.ok_or("the base has a record of an unlisted keyspace")?.name;
+                let (key, version) = (text(&record.key), record.version);
+                let expires_at_ms = (record.expires_at_ms != 0).then_some(record.expires_at_ms);
+                let stored = Stored { value: record.value, version, expires_at_ms };
+                if keyspaces.entry(name.clone()).or_default().insert(key.clone(), stored).is_some()
+                {
+                    return Err(format!("the base holds {key} of {name} twice"));
+                }
+            }
+        }
+    }
+    Ok(keyspaces)
+}
+
+/// Reads an export in TSV whose keys and values need no escapes. It has no versions. Returns `None`
+/// if it cannot be read, a line is no record, or a key occurs twice.
+pub(super) fn export(path: &Path) -> Option<Contents> {
+    let mut contents = Contents::new();
+    for line in std::fs::read_to_string(path).ok()?.lines() {
+        let (key, value) = line.split_once('\t')?;
+        let stored = Stored { value: value.to_owned().into(), version: 0, expires_at_ms: None };
+        if contents.insert(key.to_owned(), stored).is_some() {
+            return None;
+        }
+    }
+    Some(contents)
+}
