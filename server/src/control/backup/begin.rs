@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use coracle_backup::BucketUrl;
 use coracle_proto::peer;
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::reason::{Fault, Reason};
@@ -55,6 +56,9 @@ impl Controller {
     ) -> Result<Result<(u64, peer::BasePlan), Failure>, Fault> {
         let starting = || Fault::new(Reason::NotInitialized, "the node is still starting");
         let data_plane = self.backup.data_plane().ok_or_else(starting)?;
+        if let Err(failure) = self.recheck_if_in_doubt(entry).await {
+            return Ok(Err(failure));
+        }
         let before = self.select_keyspaces(entry).await?;
         let fixing = data_plane.fix_version(before.keyspaces.clone(), entry.last_version + 1);
         let unfixed = |why: &str| Failure::new(format!("not all shards fixed a version: {why}"));
@@ -75,6 +79,17 @@ impl Controller {
         let arcs = plan::assign(&ring.arcs, &reports, &entry.avoided);
         let plan = arcs.map(|arcs| peer::BasePlan { keyspaces, without, arcs, fixed_ms, key_id });
         Ok(plan.map(|plan| (ring.version, plan)))
+    }
+
+    /// Checks the nodes again if an attempt could do harm. One that lacks the folder's mount would
+    /// fill its own disk with each retry.
+    async fn recheck_if_in_doubt(&self, entry: &Entry) -> Result<(), Failure> {
+        let url = BucketUrl::parse(&entry.job.url).map_err(|it| Failure::new(it.to_string()))?;
+        if !(url.is_folder() && entry.failures > 0) {
+            return Ok(());
+        }
+        let checked = self.recheck_bucket(&url, entry.created_ms).await;
+        checked.map_err(|fault| Failure::new(fault.message))
     }
 
     async fn select_keyspaces(&self, entry: &Entry) -> Result<Selection, RecordsError> {

@@ -1,4 +1,5 @@
-//! Checks, before a backup is recorded, that every reachable node can write to its bucket.
+//! Checks, before a backup is recorded, that every reachable node can write to its bucket. Some
+//! attempts check again that the nodes share the folder and the key.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -71,6 +72,16 @@ impl Controller {
         result.map(|()| check.created_ms)
     }
 
+    /// Checks that the nodes that can write to a recorded backup's URL still agree.
+    pub(super) async fn recheck_bucket(
+        &self,
+        url: &BucketUrl,
+        created_ms: u64,
+    ) -> Result<(), Fault> {
+        let check = Check { is_recheck: true, ..self.new_check(url, created_ms)? };
+        check.run().boxed().await
+    }
+
     fn new_check(&self, url: &BucketUrl, created_ms: u64) -> Result<Check, RecordsError> {
         let map = self.map.current().ok_or(RecordsError::NoMap)?;
         let (_, local) = self.identity_store.identity().ok_or(RecordsError::NoMap)?;
@@ -82,6 +93,7 @@ impl Controller {
             url: url.clone(),
             series: layout::series(created_ms, map.cluster_id()),
             tag: self.records.new_request_id(),
+            is_recheck: false,
         })
     }
 }
@@ -95,6 +107,8 @@ struct Check {
     url: BucketUrl,
     series: String,
     tag: u64,
+    /// Whether to ignore nodes that an attempt can do without, because their uploads would fail.
+    is_recheck: bool,
 }
 
 impl Check {
@@ -116,9 +130,13 @@ impl Check {
         let writes = join_all(self.nodes.iter().map(|&node| self.ask(node, None))).await;
         let mut keys = Vec::new();
         for (&node, written) in self.nodes.iter().zip(writes) {
-            keys.extend(written?.map(|checked| (node, checked.key_id)));
+            if written.is_ok() || !self.is_recheck {
+                keys.extend(written?.map(|checked| (node, checked.key_id)));
+            }
         }
-        check_same_key(&keys)?;
+        if !self.is_recheck || self.uploader.keys().is_empty() {
+            check_same_key(&keys)?;
+        }
         // A cloud bucket is the same for all nodes, which need not be allowed to read it.
         if !self.url.is_folder() || keys.len() < 2 {
             return Ok(());

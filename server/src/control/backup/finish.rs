@@ -8,7 +8,7 @@ use bytes::Bytes;
 use coracle_backup::base::Base;
 use coracle_backup::manifest::Manifest;
 use coracle_backup::prune::{Retention, prune};
-use coracle_backup::{Bucket, catalog, layout};
+use coracle_backup::{Bucket, Error, catalog, layout};
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::{peer, v1};
 use tokio::sync::oneshot;
@@ -109,23 +109,41 @@ impl Controller {
         let folder = base_folder(entry, &manifest.cluster_id);
         let (sender, receiver) = oneshot::channel();
         let sealed_in = folder.clone();
+        let lists: Vec<String> = manifest.arcs.iter().map(|arc| arc.list.name.clone()).collect();
         // With thousands of arcs, this would delay the other control loops.
         self.access.exec.blocking(Box::new(move || {
             let seal = |()| manifest.seal(&layout::manifest(&sealed_in), &keys, salt);
             let _ = sender.send(manifest.check(&sealed_in).map(seal));
         }));
         match receiver.await.map_err(|_| Fault::new(Reason::Draining, "the node stops"))? {
-            Ok(sealed) => Ok(self.put_manifest(entry, &folder, sealed).await),
+            Ok(sealed) => Ok(self.put_manifest(entry, &folder, &lists, sealed).await),
             Err(why) => Ok(Err(format!("the manifest would be invalid: {why}"))),
         }
     }
 
     /// Retries the put while the bucket blocks it, and shows the cause in the job.
-    async fn put_manifest(&self, entry: &Entry, folder: &str, sealed: Bytes) -> Result<(), String> {
+    async fn put_manifest(
+        &self,
+        entry: &Entry,
+        folder: &str,
+        lists: &[String],
+        sealed: Bytes,
+    ) -> Result<(), String> {
         let (bucket, name) = (self.open_bucket(entry)?, layout::manifest(folder));
         let (began, mut pause) = (Instant::now(), PUT_PAUSE_MIN);
         loop {
-            let Err(error) = bucket.put(&name, sealed.clone()).await else { return Ok(()) };
+            let put = match check_shared(&*bucket, lists).await {
+                Ok(()) => bucket.put(&name, sealed.clone()).await,
+                // No node is blamed: the controller may be the one that lacks the mount.
+                Err(Error::Missing { object }) => {
+                    return Err(format!(
+                        "the controller does not see {object}, which a node wrote: mount one \
+                         shared file system there on all nodes"
+                    ));
+                }
+                Err(error) => Err(error),
+            };
+            let Err(error) = put else { return Ok(()) };
             let message = format!("the controller cannot write the manifest: {error}");
             let as_of = (entry.job.attempts, entry.job.parts_done);
             let progress = Progress { as_of, message: message.clone(), ..Progress::default() };
@@ -212,6 +230,20 @@ impl Controller {
         let opened = self.backup.uploader().open(&entry.job.url);
         opened.map_err(|why| format!("the controller cannot use {}: {why}", entry.job.url))
     }
+}
+
+/// Checks that a folder has the file list of every arc. A node that lacks the mount writes to its
+/// own disk without an error. A cloud bucket is the same for all nodes, which need not read it.
+async fn check_shared(bucket: &dyn Bucket, lists: &[String]) -> Result<(), Error> {
+    if !bucket.url().is_folder() {
+        return Ok(());
+    }
+    for list in lists {
+        if bucket.size(list).await?.is_none() {
+            return Err(Error::Missing { object: bucket.url().object(list) });
+        }
+    }
+    Ok(())
 }
 
 /// Finds a backup in a later record, unless it was ended meanwhile.

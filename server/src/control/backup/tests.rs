@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::control::backup_state::record::AttemptId;
 use crate::control::controller::Controller;
-use cluster::{ALLOWED, Nodes, TIMEOUT, backup_control, start};
+use cluster::{ALLOWED, FOLDER, Nodes, TIMEOUT, backup_control, start};
 
 fn single() -> v1::BackupSettings {
     v1::BackupSettings { name: "main".to_owned(), url: ALLOWED.to_owned(), ..Default::default() }
@@ -152,4 +152,18 @@ async fn an_unusable_bucket_records_nothing_and_an_idle_cluster_sends_nothing() 
     let run = timeout(Duration::from_millis(700), controller.reconcile_backups(&stop));
     run.await.expect_err("the loop never ends");
     assert!(nodes.uploads.lock().is_empty() && controller.backup.cached().version == 0);
+}
+
+#[tokio::test]
+async fn a_node_without_the_mount_gives_no_base_and_uploads_only_once() {
+    let (controller, nodes) = start().await;
+    create(&controller, v1::BackupSettings { url: FOLDER.to_owned(), ..single() }).await.unwrap();
+    nodes.n2_lacks_mount.store(true, SeqCst);
+    run_until(&controller, async || latest(&controller).await.attempts >= 3).await;
+    let message = latest(&controller).await.message;
+    assert!(message.contains("does not see what n2 wrote"), "{message}");
+    assert_eq!(nodes.fixes.load(SeqCst), 1);
+    assert!(!nodes.buckets.objects().keys().any(|name| name.ends_with("manifest.crb")));
+    nodes.n2_lacks_mount.store(false, SeqCst);
+    complete(&controller).await;
 }

@@ -47,6 +47,8 @@ use crate::shard_map::MapCache;
 
 /// The URL that the nodes allow.
 pub(super) const ALLOWED: &str = "s3://bucket/prod";
+/// A folder that they allow too. Like the bucket, it is in memory.
+pub(super) const FOLDER: &str = "/mnt/backups";
 /// Timeout of every wait, sized for a slow machine.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 /// Start of the arc of s2.
@@ -62,11 +64,19 @@ pub(super) struct Nodes {
     pub(super) stuck_shard: AtomicU64,
     /// Whether the uploads of n2 fail.
     pub(super) n2_fails: AtomicBool,
+    /// Whether the writes of n2 succeed without reaching the bucket.
+    pub(super) n2_lacks_mount: AtomicBool,
     /// Number of versions fixed.
     pub(super) fixes: AtomicU64,
 }
 
 impl Nodes {
+    fn write(&self, node: u64, url: &str, name: &str, bytes: Bytes) {
+        if node != 2 || !self.n2_lacks_mount.load(Ordering::SeqCst) {
+            self.buckets.insert(&format!("{url}/{name}"), bytes);
+        }
+    }
+
     fn status(&self, node: u64, upload: &peer::Upload) -> peer::UploadStatus {
         let peer::Upload { url, folder, version, shard, start, end, .. } = upload.clone();
         let mut status = peer::UploadStatus { url, version, shard, ..Default::default() };
@@ -77,7 +87,7 @@ impl Nodes {
         } else {
             let (name, files) = (layout::file_list(&folder, shard, node), FileList::default());
             let (sealed, list) = files.seal(&name, &Keys::default(), [0; 32]);
-            self.buckets.insert(&format!("{}/{name}", upload.url), sealed);
+            self.write(node, &upload.url, &name, sealed);
             status.set_state(UploadState::Done);
             status.arc = ArcEntry::new(shard, start, end, list, &files).to_json();
         }
@@ -99,6 +109,12 @@ impl Nodes {
                 };
                 let replicas = vec![follower(1), follower(2)];
                 peer::NodeReport { replicas, ..Default::default() }.encode_to_vec()
+            }
+            Kind::CheckBucket(check) => {
+                if check.url.starts_with(FOLDER) && !check.write.is_empty() {
+                    self.write(node, &check.url, &check.write, Bytes::new());
+                }
+                Vec::new()
             }
             _ => Vec::new(),
         }
@@ -250,7 +266,7 @@ pub(super) fn backup_control(
         buckets: Arc::new(nodes.buckets.clone()),
         metrics: metrics.clone(),
         dir: PathBuf::from("/backups"),
-        allow: vec![BucketUrl::parse(ALLOWED).expect("a URL")],
+        allow: [ALLOWED, FOLDER].map(|url| BucketUrl::parse(url).expect("a URL")).to_vec(),
         keys: Keys::default(),
         rate: 1 << 20,
         forget_after: Duration::from_secs(3_600),
