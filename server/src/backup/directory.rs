@@ -45,6 +45,9 @@ pub(super) struct Record {
     /// When it arrived, by this node's wall clock.
     #[prost(uint64, tag = "4")]
     pub(super) created_ms: u64,
+    /// Whether the node had a key then.
+    #[prost(bool, tag = "5")]
+    pub(super) is_encrypted: bool,
 }
 
 /// A data file that is in the bucket.

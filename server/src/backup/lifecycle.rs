@@ -57,8 +57,9 @@ async fn prepare(upload: &Upload) -> Result<(), String> {
     };
     let checkpoint_bytes = upload.with_dir(commit).await?;
     drop(slot);
-    let status = status_of(&upload.record.request, UploadState::Uploading);
-    *upload.status.lock() = UploadStatus { checkpoint_bytes, ..status };
+    let mut status = upload.status.lock();
+    status.checkpoint_bytes = checkpoint_bytes;
+    status.set_state(UploadState::Uploading);
     Ok(())
 }
 

@@ -50,9 +50,11 @@ struct Transfer<'a> {
 pub(super) async fn run(upload: &Upload) -> Result<UploadStatus, String> {
     let (env, request) = (&upload.env, &upload.record.request);
     let key_id = env.parts.keys.first_id().unwrap_or_default();
+    if upload.record.is_encrypted && key_id.is_empty() {
+        return Err("the node has restarted without a key: check its backup.keys".to_owned());
+    }
     let transfer = Transfer { upload, bucket: env.open(&request.url)?, key_id, tag: env.tag() };
     let key_id = transfer.key_id.clone();
-    upload.status.lock().key_id.clone_from(&key_id);
     let recovered =
         upload.with_dir(move |dir| Ok((dir.store_bytes()?, dir.recover_steps(&key_id)?)));
     let (checkpoint_bytes, steps) = recovered.await?;

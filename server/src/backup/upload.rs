@@ -42,8 +42,12 @@ impl Upload {
         env: Arc<Env>,
         record: Record,
         dir: UploadDir,
-        status: UploadStatus,
+        mut status: UploadStatus,
     ) -> Arc<Upload> {
+        // The controller compares the key before it allows the transfer.
+        if status.state() != UploadState::Done {
+            status.key_id = env.parts.keys.first_id().unwrap_or_default();
+        }
         Arc::new(Upload {
             env,
             record,

@@ -134,7 +134,8 @@ impl Uploader {
         let name = format!("{:020}-s{}-{:016x}", request.version, request.shard, self.env.tag());
         let dir = UploadDir::new(parts.engines.fs(), parts.dir.join(name));
         let status = status_of(&request, UploadState::Preparing);
-        let record = Record { request, term, sequence, created_ms: parts.clock.now_ms() };
+        let (created_ms, is_encrypted) = (parts.clock.now_ms(), !parts.keys.is_empty());
+        let record = Record { request, term, sequence, created_ms, is_encrypted };
         spawn(&self.env, record, dir, status)
     }
 

@@ -155,3 +155,17 @@ async fn bad_key_file_stops_the_start() {
     let started = Node::start(node_parts(&FaultyFs::new(1), &[("backup.keys", "/none.key")])).await;
     assert!(started.is_err_and(|why| why.contains("/none.key (backup.keys)")));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn key_is_reported_before_the_transfer_and_a_restart_without_it_stores_nothing() {
+    let bed = Testbed::new().await;
+    bed.put("a", "1").await;
+    let (upload, process) = (bed.fix().await, bed.start(1, key(1)));
+    let ready = process.until(&held(&upload), is(UploadState::Uploading)).await;
+    assert_eq!(Some(ready.key_id), key(1).first_id());
+    process.stop().await;
+    let process = bed.start(2, Keys::default());
+    let failed = process.until(&upload, is(UploadState::Failed)).await;
+    assert!(failed.message.contains("backup.keys") && bed.buckets.calls() == 0, "{failed:?}");
+    bed.node.stop().await;
+}

@@ -219,8 +219,7 @@ impl Attempt {
         if status.state() == UploadState::Failed {
             return Some(format!("n{node} cannot upload s{shard}: {}", status.message));
         }
-        let knows_key = status.state() == UploadState::Done || !status.key_id.is_empty();
-        if knows_key && status.key_id != self.plan.key_id {
+        if arc.has_checkpoint() && status.key_id != self.plan.key_id {
             return Some(format!(
                 "n{node} encrypts with {}, the controller with {}: give backup.keys the same first \
                  key on every node",

@@ -82,10 +82,13 @@ impl Controller {
     }
 
     /// Checks the nodes again if an attempt could do harm. One that lacks the folder's mount would
-    /// fill its own disk with each retry.
+    /// fill its own disk with each retry. A controller that lacks the others' key would blame them,
+    /// and write the base itself, unencrypted.
     async fn recheck_if_in_doubt(&self, entry: &Entry) -> Result<(), Failure> {
         let url = BucketUrl::parse(&entry.job.url).map_err(|it| Failure::new(it.to_string()))?;
-        if !(url.is_folder() && entry.failures > 0) {
+        let lacks_key = entry.encrypted && self.backup.uploader().keys().is_empty();
+        let is_in_doubt = lacks_key || (url.is_folder() && entry.failures > 0);
+        if !is_in_doubt {
             return Ok(());
         }
         let checked = self.recheck_bucket(&url, entry.created_ms).await;

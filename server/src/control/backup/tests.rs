@@ -14,7 +14,7 @@ use coracle_proto::v1::{self, OperationState};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::control::backup_state::record::AttemptId;
+use crate::control::backup_state::record::{AttemptId, Backups};
 use crate::control::controller::Controller;
 use cluster::{ALLOWED, FOLDER, Nodes, TIMEOUT, backup_control, start};
 
@@ -166,4 +166,17 @@ async fn a_node_without_the_mount_gives_no_base_and_uploads_only_once() {
     assert!(!nodes.buckets.objects().keys().any(|name| name.ends_with("manifest.crb")));
     nodes.n2_lacks_mount.store(false, SeqCst);
     complete(&controller).await;
+}
+
+#[tokio::test]
+async fn a_controller_without_the_others_key_begins_no_base_of_an_encrypted_backup() {
+    let (controller, nodes) = start().await;
+    create(&controller, single()).await.unwrap();
+    let encrypt = |backups: &mut Backups| backups.entries.get_mut("main").unwrap().encrypted = true;
+    controller.change_backups(encrypt).await.unwrap();
+    *nodes.key_id.lock() = "a".to_owned();
+    run_until(&controller, async || latest(&controller).await.attempts >= 2).await;
+    let message = latest(&controller).await.message;
+    assert!(message.contains("n1 encrypts with no key"), "{message}");
+    assert_eq!(nodes.fixes.load(SeqCst), 0);
 }

@@ -199,9 +199,9 @@ fn all_arcs_need_the_controllers_key() {
     expect_failure(world.round(SECOND, false), &[3], "with key b, the controller with no key");
     let mut world = World::new(&[], Uploading);
     world.attempt.plan.key_id = "a".to_owned();
-    assert_eq!(world.round(SECOND, true), Step::Wait);
-    world.finish(1);
-    expect_failure(world.round(SECOND, true), &[2], "with no key, the controller with key a");
+    world.status(3).key_id = "a".to_owned();
+    // Before uploads are allowed, or n2 would store its arcs unencrypted.
+    expect_failure(world.round(SECOND, false), &[2], "with no key, the controller with key a");
 }
 
 #[test]

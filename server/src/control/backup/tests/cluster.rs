@@ -66,6 +66,8 @@ pub(super) struct Nodes {
     pub(super) n2_fails: AtomicBool,
     /// Whether the writes of n2 succeed without reaching the bucket.
     pub(super) n2_lacks_mount: AtomicBool,
+    /// The key id with which n2 and n3 answer a check.
+    pub(super) key_id: Mutex<String>,
     /// Number of versions fixed.
     pub(super) fixes: AtomicU64,
 }
@@ -114,7 +116,7 @@ impl Nodes {
                 if check.url.starts_with(FOLDER) && !check.write.is_empty() {
                     self.write(node, &check.url, &check.write, Bytes::new());
                 }
-                Vec::new()
+                peer::BucketChecked { key_id: self.key_id.lock().clone() }.encode_to_vec()
             }
             _ => Vec::new(),
         }
