@@ -208,7 +208,10 @@ pub(super) fn complete(backups: &mut Backups, id: AttemptId, plan: &peer::BasePl
 /// Ends an attempt. The job tries again after a pause, or fails if it has no attempt left.
 pub(super) fn fail(backups: &mut Backups, id: AttemptId, failure: &Failure, now_ms: u64) {
     let Some(entry) = running(&mut backups.entries, id) else { return };
-    entry.avoided.retain(|node| !failure.nodes.contains(node));
+    // An avoided node got an arc for lack of others, so the others get another chance.
+    if failure.nodes.iter().any(|node| entry.avoided.contains(node)) {
+        entry.avoided.clear();
+    }
     entry.avoided.extend(&failure.nodes);
     keep_last(&mut entry.avoided, AVOIDED_MAX);
     let doubled = BACKOFF_MS_MIN.saturating_mul(2u64.saturating_pow(entry.failures));

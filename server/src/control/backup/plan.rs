@@ -14,7 +14,7 @@ use crate::control::backup_state::FixedArc;
 const CAUGHT_UP_ENTRIES: u64 = 1_000;
 /// Cost of an arc besides its data, so that small arcs spread over the nodes too.
 const ARC_COST_BYTES: u64 = 1 << 20;
-/// Disk usage from which a node keeps no checkpoint, in percent.
+/// Disk usage from which a node may refuse a checkpoint, in percent.
 const DISK_FULL_PERCENT: u64 = 85;
 
 /// The keyspaces of a base.
@@ -89,7 +89,7 @@ enum Fitness {
 /// A voter that could upload an arc.
 struct Candidate {
     node: u64,
-    /// Whether its node's disk is full, and whether the node failed a recent attempt.
+    /// Whether its node failed a recent attempt, and whether the node's disk is nearly full.
     handicaps: (bool, bool),
     status: v1::GroupStatus,
 }
@@ -144,7 +144,7 @@ fn candidates(
     for (&node, report) in reports {
         let (free, total) = (report.disk_free_bytes, report.disk_total_bytes);
         let is_full = free < total / 100 * (100 - DISK_FULL_PERCENT);
-        let handicaps = (is_full, avoided.contains(&node));
+        let handicaps = (avoided.contains(&node), is_full);
         let statuses = report.replicas.iter().cloned().flat_map(v1::GroupStatus::decode);
         for status in statuses {
             if matches!(status.role.as_str(), "leader" | "follower" | "candidate") {

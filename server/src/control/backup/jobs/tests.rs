@@ -133,7 +133,7 @@ fn a_failed_attempt_starts_over_without_its_progress() {
     assert_eq!((entry.job.version, entry.job.parts_done, entry.job.bytes_done), (0, 0, 0));
     assert_eq!(entry.job.message, "attempt 2 failed: the disk is full");
     assert_eq!((entry.not_before_ms, entry.last_version), (NOW + 2_000, VERSION));
-    assert_eq!(entry.avoided, [3, 2]);
+    assert_eq!(entry.avoided, [2]);
     assert!(entry.is_running() && !entry.has_checkpoints);
 }
 
@@ -155,7 +155,7 @@ fn a_single_base_fails_for_good_and_a_scheduled_one_follows_soon() {
 fn the_backoff_is_capped_and_ends_with_a_complete_base() {
     let mut backups = created(HOUR_MS);
     for id in 8..30 {
-        (0..ATTEMPTS_MAX).for_each(|_| fail_running(&mut backups, &[id]));
+        (0..ATTEMPTS_MAX).for_each(|n| fail_running(&mut backups, &[10 * id + u64::from(n)]));
         assert!(entry(&backups).next_ms <= NOW + BACKOFF_MS_MAX);
         start_next(&mut backups, id - 1, id, NOW);
     }
@@ -263,4 +263,14 @@ fn the_largest_record_fits_half_a_value_and_survives_encoding() {
     let record = backups.to_proto();
     assert!(record.encoded_len() < VALUE_BYTES_MAX / 2, "{}", record.encoded_len());
     assert_eq!(Backups::from_proto(record, 0).unwrap(), backups);
+}
+
+#[test]
+fn a_node_that_keeps_failing_is_avoided_after_all_have_failed() {
+    let mut backups = created(0);
+    fail_running(&mut backups, &[1, 2]);
+    fail_running(&mut backups, &[3]);
+    assert_eq!(entry(&backups).avoided, [1, 2, 3]);
+    fail_running(&mut backups, &[3]);
+    assert_eq!(entry(&backups).avoided, [3]);
 }

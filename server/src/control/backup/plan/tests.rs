@@ -74,7 +74,8 @@ fn failed_and_full_nodes_are_the_last_resort() {
     assert_eq!(nodes(2, &reports, &[1, 2, 3]), [2, 3]);
     let full = reports.get_mut(&3).unwrap();
     (full.disk_total_bytes, full.disk_free_bytes) = (1_000, 149);
-    assert_eq!(nodes(2, &reports, &[1, 2]), [2, 2], "a full disk is certain to fail");
+    assert_eq!(nodes(2, &reports, &[]), [2, 2]);
+    assert_eq!(nodes(2, &reports, &[1, 2]), [3, 3], "a large disk has room beyond 85 %");
 }
 
 #[test]
