@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_backup::base::Base;
 use coracle_backup::manifest::Manifest;
-use coracle_backup::prune::{Retention, prune};
+use coracle_backup::prune::{Retention, prune, remove};
 use coracle_backup::{Bucket, Error, catalog, layout};
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::{peer, v1};
@@ -185,6 +185,7 @@ impl Controller {
             return Err("the controller's clock is out of bounds: coracle status".to_owned());
         }
         let (bucket, keys) = (self.open_bucket(entry)?, self.backup.uploader().keys());
+        remove_abandoned(&*bucket, entry, cluster_id).await.map_err(|error| error.to_string())?;
         let (keep_ms, keep_monthly) = (entry.settings.keep_ms, entry.settings.keep_monthly);
         let retention = Retention { keep_ms, keep_monthly };
         let removed = prune(bucket, &keys, retention, Some(cluster_id), now_ms, false).await;
@@ -241,6 +242,27 @@ async fn check_shared(bucket: &dyn Bucket, lists: &[String]) -> Result<(), Error
     for list in lists {
         if bucket.size(list).await?.is_none() {
             return Err(Error::Missing { object: bucket.url().object(list) });
+        }
+    }
+    Ok(())
+}
+
+/// Removes the files of attempts that have ended since the last complete base. [`prune`] keeps them
+/// until the next one, because the bucket does not show which attempt runs.
+async fn remove_abandoned(
+    bucket: &dyn Bucket,
+    entry: &Entry,
+    cluster_id: &str,
+) -> Result<(), Error> {
+    let complete = entry.complete.as_ref().map_or(0, |job| job.version);
+    let is_fixed = entry.is_running() && entry.job.version != 0;
+    let ended = complete + 1..entry.last_version + u64::from(!is_fixed);
+    if ended.is_empty() {
+        return Ok(());
+    }
+    for base in catalog::list(bucket).await? {
+        if !base.complete && base.cluster_id == cluster_id && ended.contains(&base.version) {
+            remove(bucket, &base).await?;
         }
     }
     Ok(())

@@ -214,6 +214,8 @@ pub(super) fn fail(backups: &mut Backups, id: AttemptId, failure: &Failure, now_
     }
     entry.avoided.extend(&failure.nodes);
     keep_last(&mut entry.avoided, AVOIDED_MAX);
+    // Its files may be what fills the bucket. With all arcs done, a manifest may still arrive.
+    entry.prune_due |= entry.has_checkpoints && entry.job.parts_done < entry.job.parts_all;
     let doubled = BACKOFF_MS_MIN.saturating_mul(2u64.saturating_pow(entry.failures));
     let retry_ms = now_ms + doubled.min(BACKOFF_MS_MAX);
     entry.failures = entry.failures.saturating_add(1);

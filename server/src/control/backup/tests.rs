@@ -180,3 +180,19 @@ async fn a_controller_without_the_others_key_begins_no_base_of_an_encrypted_back
     assert!(message.contains("n1 encrypts with no key"), "{message}");
     assert_eq!(nodes.fixes.load(SeqCst), 0);
 }
+
+#[tokio::test]
+async fn the_files_of_a_failed_attempt_go_before_a_base_is_complete() {
+    let (controller, nodes) = start().await;
+    nodes.stuck_shard.store(1, SeqCst);
+    create(&controller, v1::BackupSettings { keep_ms: 1, ..single() }).await.unwrap();
+    run_until(&controller, async || latest(&controller).await.parts_done == 1).await;
+    let version = latest(&controller).await.version.to_string();
+    let has_files = || nodes.buckets.objects().keys().any(|name| name.contains(&version));
+    assert!(has_files());
+    nodes.n2_fails.store(true, SeqCst);
+    run_until(&controller, async || !has_files()).await;
+    nodes.stuck_shard.store(0, SeqCst);
+    complete(&controller).await;
+    assert_eq!(bases(&nodes).await.len(), 1);
+}
