@@ -22,7 +22,7 @@ use crate::clock::Clock;
 use crate::metrics::Metrics;
 
 /// Checkpoints being made at a time; further ones wait. Each takes milliseconds plus a flush, and
-/// a node runs few flushes at once.
+/// a node runs few flushes at once. The same limit applies to checkpoints being checked.
 const CHECKPOINTS_MAX: usize = 8;
 /// Uploads that transfer at a time; further ones wait. Each holds two data files in memory. They
 /// belong to different backups, so that one unreachable bucket does not stop the others.
@@ -71,6 +71,8 @@ pub(super) struct Env {
     pub(super) parts: UploaderParts,
     pub(super) pacer: Pacer,
     pub(super) checkpoint_slots: Semaphore,
+    /// Separate, or no checkpoint would be reported before all queued ones are made.
+    pub(super) check_slots: Semaphore,
     transfer_slots: Semaphore,
     /// One lock for each backup with a waiting or running transfer, by URL.
     backup_turns: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
@@ -83,6 +85,7 @@ impl Env {
             pacer: Pacer::new(parts.rate),
             parts,
             checkpoint_slots: Semaphore::new(CHECKPOINTS_MAX),
+            check_slots: Semaphore::new(CHECKPOINTS_MAX),
             transfer_slots: Semaphore::new(TRANSFERS_MAX),
             backup_turns: Mutex::default(),
             draws: AtomicU64::new(0),

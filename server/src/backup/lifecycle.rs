@@ -48,7 +48,7 @@ async fn prepare(upload: &Upload) -> Result<(), String> {
     check_space(upload)?;
     upload.with_dir(UploadDir::create).await?;
     make_checkpoint(upload).await?;
-    let slot = upload.env.checkpoint_slots.acquire().await;
+    let slot = upload.env.check_slots.acquire().await;
     let (reader, record) = (upload.open_checkpoint().await?, upload.record.clone());
     let commit = move |dir: &UploadDir| {
         drop(reader);
@@ -89,6 +89,10 @@ async fn make_checkpoint(upload: &Upload) -> Result<(), String> {
         return Err("the replica's state is damaged".to_owned());
     }
     let _slot = env.checkpoint_slots.acquire().await;
+    // Otherwise the next attempt's checkpoints would wait for those of an ended one.
+    if upload.dropped.is_cancelled() {
+        return Err("the upload was dropped".to_owned());
+    }
     let made = group.checkpoint(upload.dir.store()).await;
     made.map_err(|error| format!("cannot make a checkpoint: {error}"))
 }
