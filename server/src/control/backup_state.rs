@@ -21,7 +21,7 @@ use record::Backups;
 /// The part of this node's data plane that backups and restores need.
 pub trait DataPlane: Send + Sync + 'static {
     /// Fixes one version on all shards. It is at least `from`, lies above every acknowledged write,
-    /// and stays readable in `keyspaces` for a minute.
+    /// and stays readable in `keyspaces` for a minute, unless that takes too many pins.
     fn fix_version(
         &self,
         keyspaces: Vec<v1::Keyspace>,

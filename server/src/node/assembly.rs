@@ -219,6 +219,7 @@ fn new_data_plane(ctx: &NodeContext, router: &Arc<Router>) -> Arc<LocalDataPlane
         map: ctx.map.clone(),
         data_dir: ctx.data_dir.clone(),
         exec: ctx.parts.exec.clone(),
+        pins: Arc::default(),
     })
 }
 

@@ -7,13 +7,15 @@ use std::time::Duration;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
-use coracle_raft::apply::history::RETENTION_MS;
+use coracle_raft::apply::history::{PINS_MAX, RETENTION_MS};
 use coracle_raft::clock::HybridTime;
 use coracle_storage::exec::Exec;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt};
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use super::data_dir::DataDir;
 use crate::control::{DataPlane, FixedArc, FixedRing};
@@ -29,6 +31,11 @@ const FIX_TIMEOUT: Duration = Duration::from_secs(10);
 const ATTEMPTS_MAX: u32 = 8;
 /// Backoff unit between attempts: about the time a split takes to reach the shard map.
 const BACKOFF: Duration = Duration::from_millis(50);
+/// Pins of one version in a shard, which leaves scans a few. Beyond: it is not pinned.
+const VERSION_PINS_MAX: usize = PINS_MAX - 4;
+/// Pins of several versions in a shard, as after retries or with a short schedule. Beyond: the next
+/// version is not pinned.
+const OVERLAPPING_PINS_MAX: usize = PINS_MAX / 2;
 
 const STOPPING: &str = "the node is stopping";
 
@@ -39,6 +46,30 @@ pub(super) struct LocalDataPlane {
     pub(super) map: Arc<MapCache>,
     pub(super) data_dir: Arc<DataDir>,
     pub(super) exec: Arc<dyn Exec>,
+    pub(super) pins: Arc<PinBudget>,
+}
+
+/// Keeps bases from taking the pins that scans need. An unpinned version stays readable for five
+/// seconds, and a checkpoint that comes later fails its attempt.
+#[derive(Default)]
+pub(super) struct PinBudget {
+    /// For each pinned version, when it was pinned and its pins per shard.
+    held: Mutex<Vec<(Instant, usize)>>,
+}
+
+impl PinBudget {
+    /// Returns whether a version may take `count` pins in each shard, and counts them if so.
+    fn take(&self, count: usize, now: Instant) -> bool {
+        let mut held = self.held.lock();
+        held.retain(|(at, _)| now.duration_since(*at) < Duration::from_millis(RETENTION_MS));
+        let used: usize = held.iter().map(|(_, count)| count).sum();
+        let limit = if used == 0 { VERSION_PINS_MAX } else { OVERLAPPING_PINS_MAX };
+        let fits = count > 0 && used + count <= limit;
+        if fits {
+            held.push((now, count));
+        }
+        fits
+    }
 }
 
 impl DataPlane for LocalDataPlane {
@@ -47,12 +78,12 @@ impl DataPlane for LocalDataPlane {
         keyspaces: Vec<v1::Keyspace>,
         from: u64,
     ) -> BoxFuture<'static, Result<FixedRing, Fault>> {
-        let router = self.router.upgrade();
+        let (router, pins) = (self.router.upgrade(), self.pins.clone());
         async move {
             let router = router.ok_or_else(|| Fault::new(Reason::NotLeader, STOPPING))?;
             let (ctx, mut attempt) = (RequestContext::internal(FIX_TIMEOUT), 1);
             loop {
-                match fix_and_pin(&router, &keyspaces, from, &ctx).await {
+                match fix_and_pin(&router, &pins, &keyspaces, from, &ctx).await {
                     Err(fault) if fault.reason == Reason::StaleRoute && attempt < ATTEMPTS_MAX => {
                         router.refresh(ctx.deadline).await;
                         tokio::time::sleep(BACKOFF * attempt).await;
@@ -94,6 +125,7 @@ impl DataPlane for LocalDataPlane {
 /// the other shards.
 async fn fix_and_pin(
     router: &Arc<Router>,
+    budget: &PinBudget,
     keyspaces: &[v1::Keyspace],
     from: u64,
     ctx: &RequestContext,
@@ -121,7 +153,10 @@ async fn fix_and_pin(
         arcs.push(FixedArc { shard, start: response.start, end: response.end, index });
     }
     arcs.sort_by_key(|arc| arc.start);
-    pin(router, pin_requests(&routes, keyspaces, version), *ctx).await?;
+    let pins = pin_requests(&routes, keyspaces, version);
+    if budget.take(pins.len() / routes.len().max(1), Instant::now()) {
+        pin(router, pins, *ctx).await?;
+    }
     Ok(FixedRing { version, arcs })
 }
 
@@ -162,6 +197,16 @@ async fn pin(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn bases_leave_pins_for_scans() {
+        let (budget, now) = (PinBudget::default(), Instant::now());
+        let later = now + Duration::from_millis(RETENTION_MS);
+        assert!(!budget.take(VERSION_PINS_MAX + 1, now));
+        assert!(budget.take(VERSION_PINS_MAX, now) && !budget.take(1, now));
+        let taken = (0..PINS_MAX).filter(|_| budget.take(1, later)).count();
+        assert_eq!(taken, OVERLAPPING_PINS_MAX);
+    }
 
     #[test]
     fn only_keyspaces_with_a_short_history_are_pinned_on_every_shard() {
