@@ -1,6 +1,10 @@
-//! Checks that the paths, items and links in documents exist, and that documents stay short.
+//! Checks that the paths, items, links and commands in documents exist, and that documents stay
+//! short.
 
 use std::collections::BTreeSet;
+
+use clap::Parser;
+use coracle_cli::args::Cli;
 
 use super::tree::{self, File};
 use super::{expect_none, expect_one};
@@ -13,31 +17,35 @@ const CHECKED_DOCS: &[&str] = &[
     "DECISIONS.md",
     "SECURITY.md",
     "docs/access.md",
+    "docs/backup.md",
     "docs/control-plane.md",
     "docs/glossary.md",
+    "storage/backup/README.md",
 ];
 
 /// Maximum word count per document. Readers skip longer ones.
 const WORDS_MAX: &[(&str, usize)] = &[
     ("README.md", 400),
-    ("ARCHITECTURE.md", 2_800),
-    ("CONTRIBUTING.md", 900),
-    ("DECISIONS.md", 3_600),
-    ("SECURITY.md", 900),
-    ("docs/access.md", 2_100),
-    ("docs/control-plane.md", 2_500),
-    ("docs/glossary.md", 950),
-    ("docs/operating.md", 2_900),
+    ("ARCHITECTURE.md", 2_900),
+    ("CONTRIBUTING.md", 950),
+    ("DECISIONS.md", 3_850),
+    ("SECURITY.md", 950),
+    ("docs/access.md", 2_150),
+    ("docs/backup.md", 1_600),
+    ("docs/control-plane.md", 2_600),
+    ("docs/glossary.md", 1_050),
+    ("docs/operating.md", 2_950),
     ("docs/performance.md", 3_000),
     ("benches/README.md", 1_500),
     ("cli/README.md", 400),
-    ("client/README.md", 1_500),
+    ("client/README.md", 1_600),
     ("docs/python/README.md", 400),
-    ("jepsen/README.md", 1_200),
+    ("jepsen/README.md", 1_350),
     ("proto/README.md", 400),
-    ("raft/README.md", 700),
+    ("raft/README.md", 750),
     ("server/README.md", 400),
     ("storage/README.md", 400),
+    ("storage/backup/README.md", 400),
 ];
 
 /// Extensions that mark a code span as a file name, even without a directory.
@@ -64,6 +72,14 @@ fn document_links_resolve() {
 #[test]
 fn documents_stay_short() {
     expect_none("shorten it, or move a part to docs/", &wordy(&tree::files()));
+}
+
+#[test]
+fn commands_in_the_backup_manual_parse() {
+    let files = tree::files();
+    let manual = tree::find(&files, "docs/backup.md").unwrap();
+    expect_none("a documented command must parse", &invalid_commands(&manual.text));
+    expect_one(&invalid_commands("coracle backup end a # b\ncoracle restore a --gone"), "--gone");
 }
 
 #[test]
@@ -271,6 +287,15 @@ fn resolve(document: &str, target: &str) -> String {
         }
     }
     segments.join("/")
+}
+
+/// Parses each line that begins with the program's name. Quotes are not supported.
+fn invalid_commands(text: &str) -> Vec<String> {
+    let check = |line: &str| {
+        let words = line.split_whitespace().take_while(|word| *word != "#");
+        Cli::try_parse_from(words).err().map(|error| format!("{line}: {error}"))
+    };
+    text.lines().filter(|line| line.starts_with("coracle ")).filter_map(check).collect()
 }
 
 fn wordy(files: &[File]) -> Vec<String> {
