@@ -140,7 +140,8 @@ impl Client {
 
     /// Merges another client's session mark. Fails with `InvalidArgument`, and changes nothing, if
     /// the mark is damaged or belongs to another cluster. That includes a lost cluster that this
-    /// one continues: the backup may lack what the mark has seen.
+    /// one continues: the backup may lack what the mark has seen. Before its first shard map, a
+    /// client cannot tell: it accepts such a mark, and drops it when the map arrives.
     pub fn take_in(&self, mark: &SessionMark) -> Result<(), Error> {
         let merged = self.default.context.driver.watcher.session.merge(mark);
         merged.map_err(|error| Error::invalid(error.to_string()))

@@ -429,9 +429,7 @@ impl<'a> RetryLoop<'a> {
             (Consistency::Session, Some(route)) => {
                 (v1::Consistency::Session, session.token_for(route.shard, &route.map))
             }
-            (Consistency::Session, None) => {
-                (v1::Consistency::Session, session.mark().as_bytes().clone())
-            }
+            (Consistency::Session, None) => (v1::Consistency::Session, session.token_for_all()),
             (Consistency::Bounded(_), _) => (v1::Consistency::Bounded, bytes::Bytes::new()),
             (Consistency::Any, _) => (v1::Consistency::Any, bytes::Bytes::new()),
         };

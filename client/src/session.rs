@@ -97,10 +97,14 @@ impl Session {
         }
     }
 
-    /// Records the client's first cluster. A mark merged before stays, and the nodes refuse it if
-    /// it belongs to another one.
+    /// Records the client's first cluster. Drops the marks of other clusters that were merged
+    /// before, for which the nodes would refuse every session read of this client.
     pub(crate) fn set_cluster(&self, cluster_id: &str) {
-        self.cluster_id.lock().get_or_insert_with(|| cluster_id.to_owned());
+        let mut current = self.cluster_id.lock();
+        if current.is_none() {
+            *current = Some(cluster_id.to_owned());
+            self.token.lock().drop_other_clusters(cluster_id);
+        }
     }
 
     /// Begins an empty session in another cluster. Request ids go on: an unresolved write must keep
@@ -121,6 +125,11 @@ impl Session {
     /// Returns the token for a session read that `map` routes to `shard`.
     pub(crate) fn token_for(&self, shard: ShardId, map: &ShardMap) -> Bytes {
         self.token.lock().for_read(shard, map).encode()
+    }
+
+    /// Returns the token for a session read of any shards. Unlike a mark, it needs no tag.
+    pub(crate) fn token_for_all(&self) -> Bytes {
+        self.token.lock().encode()
     }
 
     /// Returns the mark for all shards.
@@ -273,6 +282,38 @@ mod tests {
         }
         assert_eq!(carried(&session, 1), [(1, 2, 10), (2, 3, 20), (5, 3, 1)]);
         other.merge(&SessionMark::from_bytes("not a mark")).expect_err("damaged");
+    }
+
+    fn session_in(cluster_id: &str) -> Session {
+        let session = Session::new(7);
+        session.set_cluster(cluster_id);
+        session.observe(&v1::Served { shard: 1, index: 10, ..Default::default() }, 500);
+        session
+    }
+
+    #[test]
+    fn only_a_mark_is_tagged() {
+        let session = session_in("own");
+        let entries = |token: &[u8]| SessionToken::decode(token).expect("a token").seen().count();
+        assert_eq!((entries(&session.token_for_all()), entries(&session.mark().0)), (1, 2));
+    }
+
+    #[test]
+    fn another_clusters_mark_before_the_first_map_fails_no_later_read() {
+        use coracle_proto::token::Need;
+        let need_after = |clusters: &[&str]| {
+            let session = Session::new(8);
+            for cluster_id in clusters {
+                session.merge(&session_in(cluster_id).mark()).expect("no cluster is known yet");
+            }
+            session.set_cluster("own");
+            let token = SessionToken::decode(&session.token_for_all()).expect("a token");
+            token.check_cluster("own").expect("the nodes accept it");
+            token.need(ShardId(1))
+        };
+        assert_eq!(need_after(&["own"]), Need::Applied(Seen { epoch: 0, index: 10 }));
+        assert_eq!(need_after(&["lost"]), Need::Nothing);
+        assert_eq!(need_after(&["lost", "own"]), Need::Linearizable);
     }
 
     /// Shards evict results after ten minutes and reject older request ids.

@@ -155,6 +155,16 @@ impl SessionToken {
         }
     }
 
+    /// Drops the observations of other clusters. If they were merged with this cluster's, the two
+    /// cannot be separated, and the token overflows.
+    pub fn drop_other_clusters(&mut self, cluster_id: &str) {
+        if self.check_cluster(cluster_id).is_err() {
+            let overflowed = self.seen.contains_key(&cluster_tag(cluster_id));
+            let version = if overflowed { self.version } else { 0 };
+            *self = SessionToken { version, overflowed, seen: BTreeMap::new() };
+        }
+    }
+
     /// Returns the requirement for a read of this shard.
     pub fn need(&self, shard: ShardId) -> Need {
         match self.seen.get(&shard) {
