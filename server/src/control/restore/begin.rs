@@ -74,6 +74,7 @@ pub(super) fn begin(
         check_closable(&records.map, restores, request, ctx)?;
         return Ok(index);
     }
+    check_fence_is_new(&records.map, request.fence)?;
     for other in restores.list.iter().filter(|other| competes(other, request)) {
         ctx.check_not_overtaken(other)?;
     }
@@ -111,6 +112,15 @@ fn find_run(restores: &Restores, request: &BeginRestoreRequest) -> Result<Option
         return Err(Fault::invalid("fence", message));
     }
     check_running(restore, request.fence).map(|()| Some(index))
+}
+
+/// Refuses a fence that closes any keyspace. Backups would take that one for partly restored and
+/// leave it out, although the caller may have no right to it.
+fn check_fence_is_new(map: &v1::ShardMap, fence: u64) -> Result<(), Fault> {
+    match fence != 0 && map.keyspaces.iter().any(|keyspace| keyspace.fence == fence) {
+        true => Err(Fault::invalid("fence", "a closed keyspace has this fence: draw another")),
+        false => Ok(()),
+    }
 }
 
 /// Compares more than the fingerprint, which the caller chooses: its rights were checked only for

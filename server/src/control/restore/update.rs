@@ -76,6 +76,8 @@ pub(super) fn erasures(
         let foreign =
             || invalid(format!("an erasure is for no keyspace of restore {}", request.id));
         keyspace.id = found.ok_or_else(foreign)?.0;
+        // A later time would erase, from this cluster's backups, keys that are restored or new.
+        erasure.erased_at_ms = erasure.erased_at_ms.min(restore.job.began_ms);
     }
     Ok(resolved)
 }

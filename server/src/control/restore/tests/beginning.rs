@@ -84,6 +84,14 @@ fn fingerprint_alone_takes_over_no_restore() {
 }
 
 #[test]
+fn fence_of_another_closed_keyspace_is_refused() {
+    let mut world = World::new();
+    let fence = world.set_closed("users", true).unwrap().fence;
+    let taken = request(&["orders"], fence);
+    assert_refused(world.begin(&taken), Reason::InvalidArgument, "draw another");
+}
+
+#[test]
 fn restore_waits_for_the_clock_unless_lower_versions_are_accepted() {
     let mut world = World::new();
     world.now_ms = TAKEN_MS - 90_001;

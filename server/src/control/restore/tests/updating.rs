@@ -177,3 +177,19 @@ fn erasures_get_the_ids_of_the_restored_keyspaces() {
     assert_refused(resolve("orders", 31, 1), Reason::InvalidArgument, "SHA-256");
     assert_refused(resolve("orders", 32, 1_001), Reason::InvalidArgument, "at most 1000");
 }
+
+#[test]
+fn erasures_are_dated_no_later_than_their_restore() {
+    let mut world = World::new();
+    let id = world.begin(&request(&["users"], 5)).unwrap();
+    let erasure = |erased_at_ms: u64| v1::Erasure {
+        keyspace: Some(v1::KeyspaceRef { name: "users".to_owned(), id: USERS }),
+        prefix_length: 4,
+        prefix_hash: vec![1; 32].into(),
+        erased_at_ms,
+    };
+    let erasures = vec![erasure(TAKEN_MS), erasure(u64::MAX)];
+    let report = UpdateRestoreRequest { id, erasures, ..Default::default() };
+    let resolved = update::erasures(&world.restores, &report).unwrap();
+    assert_eq!(resolved, [erasure(TAKEN_MS), erasure(world.now_ms)]);
+}
