@@ -78,6 +78,14 @@ impl Plan {
         self.keyspaces.iter().map(|selected| selected.target.name.clone()).collect()
     }
 
+    /// Returns the names of the keyspaces that `--all` cannot restore from this base.
+    pub(super) fn left_out(&self) -> Vec<String> {
+        match self.options.keyspace {
+            None => self.base.manifest().without.clone(),
+            Some(_) => Vec::new(),
+        }
+    }
+
     /// Finds a selected keyspace by its id in the backup.
     pub(super) fn index_of(&self, keyspace: u32) -> Option<usize> {
         self.keyspaces.binary_search_by_key(&keyspace, |selected| selected.source.id).ok()

@@ -34,7 +34,7 @@ pub(super) struct Counts {
 pub(super) struct Position {
     /// The version at which the first run began. Later writes have higher ones.
     pub(super) began: u64,
-    /// Hash of the erasures that were applied to the complete files.
+    /// Hash of the erasures that were applied to all complete files.
     pub(super) erasures: String,
     /// All files before this place are complete: written and, unless in place, read back.
     pub(super) next: Cursor,

@@ -130,6 +130,9 @@ impl<'a, C: Control> Run<'a, C> {
         mut erasures: Erasures,
         started: Instant,
     ) -> Result<Result<Summary, Failure>, Stop> {
+        if !self.has_started.get() {
+            self.position.borrow_mut().erasures = self.erased(&erasures).1;
+        }
         let targets = self.targets();
         if let Some(refusal) = self.start(&targets).await? {
             self.report(RestoreStep::Abandon, &refusal.what).await?;
@@ -155,14 +158,17 @@ impl<'a, C: Control> Run<'a, C> {
             }
         }
         self.report(RestoreStep::Finish, "").await?;
+        let has_new_erasures = self.position.borrow().erasures != self.erased(&erasures).1;
         Ok(Ok(Summary {
             operation: self.id.map(|id| id.0),
             dry_run: self.id.is_none(),
             base: self.plan.version().to_string(),
             keyspaces: self.plan.names(),
+            keyspaces_left_out: self.plan.left_out(),
             counts: self.position.borrow().counts,
             grants_added: if with_grants { grants.len() } else { 0 },
             grants_left_out: if with_grants { 0 } else { grants.len() },
+            erased_meanwhile: has_new_erasures && self.id.is_some(),
             samples: summary::samples(writer.samples()),
             seconds: started.elapsed().as_secs_f64(),
         }))
@@ -220,13 +226,8 @@ impl<'a, C: Control> Run<'a, C> {
             let (plan, bytes_done) = (self.plan.clone(), self.bytes_done.clone());
             copy(Pass { plan, writer: writer.clone(), erased, bytes_done }, &self.position).await?;
             erasures.add(self.control.erasures().await?.unwrap_or_default());
-            if self.id.is_none() || self.erased(erasures).1 == hash {
-                break;
-            } else if !self.is_fenced() {
-                self.output.note(
-                    "warning: keys were erased during the restore, which may have brought some \
-                     back: repeat the latest erasures of coracle erase --list",
-                );
+            // In place, a key with an erased prefix may be a client's by now, and must stay.
+            if !self.is_fenced() || self.erased(erasures).1 == hash {
                 break;
             }
         }

@@ -25,10 +25,16 @@ pub(super) struct Summary {
     /// The base's version. A string, like all versions in JSON.
     pub(super) base: String,
     pub(super) keyspaces: Vec<String>,
+    /// With `--all`, the keyspaces that the base's cluster had and the base lacks.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) keyspaces_left_out: Vec<String>,
     #[serde(flatten)]
     pub(super) counts: Counts,
     pub(super) grants_added: usize,
     pub(super) grants_left_out: usize,
+    /// Whether keys were erased after the first run of a restore in place began.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) erased_meanwhile: bool,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) samples: Vec<Sample>,
     pub(super) seconds: f64,
@@ -99,6 +105,19 @@ impl Summary {
         let counts = &self.counts;
         let live = counts.written() + counts.unchanged + counts.changed + counts.kept;
         let mut notes = Vec::new();
+        if self.erased_meanwhile {
+            notes.push(
+                "warning: keys were erased during the restore, which may have brought some back: \
+                 repeat the latest erasures of coracle erase --list"
+                    .to_owned(),
+            );
+        }
+        if !self.keyspaces_left_out.is_empty() {
+            notes.push(printable(&format!(
+                "warning: the base leaves out keyspaces that its cluster had: {}",
+                self.keyspaces_left_out.join(", ")
+            )));
+        }
         if counts.expired > 0 && live == 0 {
             notes.push(
                 "all records have expired since the backup: --renew-ttl gives each the time to \

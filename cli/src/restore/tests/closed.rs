@@ -50,6 +50,15 @@ async fn a_keyspace_with_keys_is_refused_before_and_after_it_closes() {
 }
 
 #[tokio::test]
+async fn restoring_all_names_the_keyspaces_that_the_base_leaves_out() {
+    let fixture = Fixture::new().await;
+    let without = vec!["cache".to_owned()];
+    fixture.add_base_with(1, Vec::new(), Manifest { without, ..Manifest::default() });
+    assert!(fixture.restore("--all").await.unwrap().notes()[0].ends_with(": cache"));
+    assert!(fixture.restore("-k users").await.unwrap().notes().is_empty());
+}
+
+#[tokio::test]
 async fn a_dry_run_changes_nothing() {
     let fixture = Fixture::new().await;
     fixture.add_base(1, users(20, "a"));

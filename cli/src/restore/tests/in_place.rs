@@ -6,8 +6,10 @@ use bytes::Bytes;
 use coracle_client::Version;
 use coracle_client::admin::RestoreStep;
 use coracle_client::testing::{Act, FakeCluster, Refusal};
+use coracle_proto::credentials::Sha256;
 
 use super::fixture::{Fixture, ORDERS, parse, record, users};
+use crate::backup::erasures::Known;
 use crate::restore::decide::{Expiry, Item, Step};
 use crate::restore::position::{Counts, Position};
 use crate::restore::sweep::sweep;
@@ -72,6 +74,25 @@ async fn a_continued_run_keeps_what_was_written_since_the_first_began() {
     let counts = fixture.restore("-k users --in-place --exact").await.unwrap().counts;
     assert_eq!((counts.reverted, counts.deleted, counts.kept), (2, 2, 2));
     assert_eq!(new_keys(&fixture).await, ["30", "3new"]);
+}
+
+#[tokio::test]
+async fn an_erasure_during_an_earlier_run_is_reported() {
+    let fixture = Fixture::new().await;
+    fixture.add_base(1, users(30, "a"));
+    fixture.interrupt_at.set(Some(RestoreStep::Finish));
+    fixture.restore("-k users --in-place").await.unwrap_err();
+    fixture.erasures.borrow_mut().push(Known {
+        cluster_id: "target".to_owned(),
+        keyspace: "users".to_owned(),
+        keyspace_id: 2,
+        prefix_length: 1,
+        prefix_hash: Sha256::of(b"2"),
+        erased_at_ms: fixture.now_ms,
+    });
+    let continued = fixture.restore("-k users --in-place").await.unwrap();
+    assert!(continued.erased_meanwhile && continued.notes()[0].contains("coracle erase --list"));
+    assert!(!fixture.restore("-k users --in-place").await.unwrap().erased_meanwhile);
 }
 
 #[tokio::test]
