@@ -102,7 +102,7 @@ async fn check(location: &Location, name: &BaseName, output: &Output) -> Checked
         let mut progress = progress.lock().unwrap_or_else(PoisonError::into_inner);
         progress.update(|| format!("{subject}: {percent} % checked"));
     };
-    let report = verify::verify(&base, &on_progress).await;
+    let report = verify::verify(&base, on_progress).await;
     Checked::of(view, report)
 }
 

@@ -6,7 +6,6 @@
 //! no record is newer than the base.
 
 use std::collections::BTreeMap;
-use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -66,7 +65,7 @@ struct Step {
 
 /// Reads and checks every object and record of a base, and goes on after a problem. Calls
 /// `progress` with the stored bytes that are done, and with their total.
-pub async fn verify(base: &Base, progress: &(dyn Fn(u64, u64) + Sync)) -> Report {
+pub async fn verify(base: &Base, progress: impl Fn(u64, u64)) -> Report {
     let manifest = base.manifest();
     let bounds = &Arc::new(Bounds::new(manifest));
     let steps = stream::iter(0..manifest.arcs.len()).then(|arc| steps_of(base, arc));
@@ -76,7 +75,7 @@ pub async fn verify(base: &Base, progress: &(dyn Fn(u64, u64) + Sync)) -> Report
             Err(problem) => (stored_bytes, Err(problem)),
         }
     });
-    let mut checks = pin!(checks.buffered(FILES_MAX));
+    let mut checks = checks.buffered(FILES_MAX).boxed();
 
     let (mut report, total) = (Report::default(), manifest.stored_bytes());
     let (mut done, mut unavailable) = (0_u64, 0);

@@ -61,7 +61,7 @@ async fn an_interruption_leaves_no_damaged_base() {
         let result = run(&backup, false).await;
         backup.store.set_unavailable(false);
         for base in backup.bases().await.iter().filter(|base| base.complete) {
-            let report = verify::verify(&backup.open(base).await, &|_, _| {}).await;
+            let report = verify::verify(&backup.open(base).await, |_, _| {}).await;
             assert!(report.problems.is_empty(), "after {calls} calls: {report:?}");
         }
         run(&backup, false).await.unwrap();

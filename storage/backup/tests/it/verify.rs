@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use crate::fixture::{Backup, Contents, RECORDS, bad_object, sendable};
 
 async fn bad_objects(backup: &Backup, base: &BaseName) -> Vec<String> {
-    let report = verify(&backup.open(base).await, &|_, _| {}).await;
+    let report = verify(&backup.open(base).await, |_, _| {}).await;
     report.problems.iter().map(|problem| bad_object(problem).to_owned()).collect()
 }
 
@@ -17,7 +17,7 @@ async fn an_intact_base_gives_its_totals() {
     let backup = Backup::new();
     let base = backup.open(&backup.write("a", 1)).await;
     let calls = Mutex::new(Vec::new());
-    let report = sendable(verify(&base, &|done, total| calls.lock().push((done, total)))).await;
+    let report = sendable(verify(&base, |done, total| calls.lock().push((done, total)))).await;
     let (files, total) = (base.manifest().files(), base.manifest().stored_bytes());
     assert_eq!(
         report,
@@ -62,7 +62,7 @@ async fn keys_in_the_wrong_arc_or_order_are_found_in_one_run() {
 async fn records_above_the_version_of_their_base_are_damage() {
     let backup = Backup::new();
     let base = backup.open(&backup.write("a", 0)).await;
-    let problems = verify(&base, &|_, _| {}).await.problems;
+    let problems = verify(&base, |_, _| {}).await.problems;
     assert_eq!(problems.len() as u64, base.manifest().files());
     assert!(problems[0].to_string().contains("version 1"), "{}", problems[0]);
 }
@@ -77,12 +77,12 @@ async fn many_problems_and_an_outage_give_a_bounded_report() {
     for n in 0..PROBLEMS_MAX as u32 + 5 {
         backup.store.remove(&backup.url(&layout::data_file(base.folder(), 0, 0, n))).unwrap();
     }
-    let report = verify(&base, &|_, _| {}).await;
+    let report = verify(&base, |_, _| {}).await;
     assert_eq!((report.problems.len(), report.problems_omitted), (PROBLEMS_MAX, 5));
     assert_eq!(report.records, base.manifest().arcs[1].records());
 
     backup.store.set_unavailable_after(1);
-    let problems = verify(&base, &|_, _| {}).await.problems;
+    let problems = verify(&base, |_, _| {}).await.problems;
     assert!(problems.iter().all(|problem| matches!(problem, Error::Unavailable { .. })));
     assert!(problems.len() < 20 && problems.last().unwrap().to_string().contains("unchecked"));
 }

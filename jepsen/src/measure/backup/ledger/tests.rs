@@ -14,8 +14,11 @@ fn put(key: &str, value: &'static str, ttl_ms: Option<u64>) -> (String, Change) 
     (key.to_owned(), Change::Put { value: value.into(), ttl_ms })
 }
 
+/// The changes of one write, by key.
+type Changes = Vec<(String, Change)>;
+
 /// Returns a ledger with one unit.
-fn ledger(writes: Vec<(Option<u64>, Vec<(String, Change)>)>) -> Ledger {
+fn ledger(writes: Vec<(Option<u64>, Changes)>) -> Ledger {
     let mut ledger = Ledger::default();
     for (version, changes) in writes {
         ledger.record("k", "unit", Write { changes, version });

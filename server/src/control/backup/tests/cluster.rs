@@ -179,6 +179,12 @@ impl DataPlane for Nodes {
     }
 }
 
+impl crate::clock::Clock for Nodes {
+    fn now_ms(&self) -> u64 {
+        Clock::now_ms(self)
+    }
+}
+
 impl Clock for Nodes {
     fn now_ms(&self) -> u64 {
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
