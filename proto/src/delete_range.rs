@@ -84,6 +84,7 @@ fn decode_token(
     let token = DeleteToken::decode(&request.resume_token).map_err(invalid)?;
     check_map_is_current(map, token.keyspace)?;
     token.check(request, keyspace.id).map_err(invalid)?;
+    keyspace.check_version(token.version)?;
     Ok(Some(token))
 }
 

@@ -1648,6 +1648,10 @@ pub struct Keyspace {
     /// restored backup may already hold them. Milliseconds since 1970; 0 means none.
     #[prost(uint64, tag = "7")]
     pub retries_from_ms: u64,
+    /// The version at which a restore opened the keyspace; 0 if none has. Reads and resume tokens with
+    /// a lower version get VERSION_GONE, because they would miss restored keys.
+    #[prost(uint64, tag = "8")]
+    pub readable_from: u64,
 }
 /// One replica of a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6838,7 +6842,7 @@ pub enum RestoreStep {
     Unspecified = 0,
     /// It continues. Without such a report for 30 s, the job shows as paused.
     Progress = 1,
-    /// Every record was written and read back: its keyspaces open.
+    /// Every record was written and read back: its keyspaces open. That needs a quorum in every shard.
     Finish = 2,
     /// It stops for now. Its keyspaces stay closed, and another run can continue it.
     Pause = 3,

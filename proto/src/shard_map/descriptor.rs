@@ -139,6 +139,8 @@ pub struct Keyspace {
     pub fence: u64,
     /// Earliest creation time of a request id that may write here, in milliseconds; 0 for any.
     pub retries_from_ms: u64,
+    /// The version at which a restore opened the keyspace; 0 if none has.
+    pub readable_from: u64,
 }
 
 /// A node's entry in the map. Unknown addresses are empty.
@@ -406,6 +408,22 @@ impl Keyspace {
             .with(metadata::FLOOR, self.retries_from_ms - 1))
     }
 
+    /// Checks the version of a read or a resume token, which is 0 while a leader may choose it. One
+    /// from before the end of a restore would miss restored keys.
+    pub fn check_version(&self, version: u64) -> Result<(), Fault> {
+        if version == 0 || version >= self.readable_from {
+            return Ok(());
+        }
+        let (name, oldest) = (&self.name, self.readable_from);
+        let message = format!(
+            "keyspace {name} was restored after this version, and the oldest is {oldest}: start \
+             again without the version or the resume token"
+        );
+        Err(Fault::new(Reason::VersionGone, message)
+            .with(metadata::KEYSPACE, name)
+            .with(metadata::OLDEST_VERSION, oldest))
+    }
+
     /// Validates one keyspace.
     pub fn from_proto(keyspace: &v1::Keyspace) -> Result<Keyspace, ShardMapError> {
         let id = KeyspaceId(keyspace.id);
@@ -431,6 +449,7 @@ impl Keyspace {
             revision: keyspace.revision,
             fence: keyspace.fence,
             retries_from_ms: keyspace.retries_from_ms,
+            readable_from: keyspace.readable_from,
         })
     }
 
@@ -444,6 +463,7 @@ impl Keyspace {
             revision: self.revision,
             fence: self.fence,
             retries_from_ms: self.retries_from_ms,
+            readable_from: self.readable_from,
         }
     }
 }

@@ -324,6 +324,7 @@ fn the_largest_map_fits_into_a_message() {
         revision: MOST,
         fence: MOST,
         retries_from_ms: MOST,
+        readable_from: MOST,
     };
     let rule = v1::ReadReplicas { zone: "z".repeat(100), learners: u32::MAX };
     let map = v1::ShardMap {

@@ -1,5 +1,6 @@
 //! Tests that valid maps locate every key, invalid ones get specific errors, and none panics.
 
+use coracle_proto::reason::{Reason, metadata};
 use coracle_proto::ring::{Position, TilingError, equal_arcs};
 use coracle_proto::shard_map::*;
 use coracle_proto::{entity::EntityRule, v1};
@@ -24,9 +25,16 @@ fn shard(id: u64, start: u64, end: u64) -> v1::Shard {
 }
 
 fn keyspace(id: u32, name: &str, rule: EntityRule) -> v1::Keyspace {
-    let (name, entity_rule) = (name.to_owned(), Some(rule.into()));
-    let (fence, retries_from_ms) = (if id == 2 { 123 } else { 0 }, 77);
-    v1::Keyspace { id, name, entity_rule, history_ms: 60_000, revision: 2, fence, retries_from_ms }
+    v1::Keyspace {
+        id,
+        name: name.to_owned(),
+        entity_rule: Some(rule.into()),
+        history_ms: 60_000,
+        revision: 2,
+        fence: if id == 2 { 123 } else { 0 },
+        retries_from_ms: 77,
+        readable_from: 88,
+    }
 }
 
 fn map(shards: u32) -> v1::ShardMap {
@@ -308,6 +316,20 @@ fn merging_keeps_the_newer_map_and_the_newer_leaders() {
     let before = old.clone();
     assert!(matches!(old.merge(checked(&foreign)), Err(ShardMapError::Cluster { .. })));
     assert_eq!(old, before);
+}
+
+#[test]
+fn restored_keyspace_refuses_only_versions_from_before_its_opening() {
+    let restored = Keyspace::from_proto(&keyspace(3, "users", EntityRule::Whole)).unwrap();
+    for version in [0, 88, u64::MAX] {
+        restored.check_version(version).unwrap();
+    }
+    for version in [1, 87] {
+        let fault = restored.check_version(version).unwrap_err();
+        assert_eq!(fault.reason, Reason::VersionGone);
+        assert_eq!(fault.number(metadata::OLDEST_VERSION), Some(88));
+    }
+    Keyspace { readable_from: 0, ..restored }.check_version(1).unwrap();
 }
 
 proptest! {

@@ -467,6 +467,7 @@ fn default_keyspace(closed: bool) -> v1::Keyspace {
         revision: 0,
         fence: if closed { FIRST_FENCE } else { 0 },
         retries_from_ms: 0,
+        readable_from: 0,
     }
 }
 

@@ -5,6 +5,9 @@
 //! under an older map may still be under way, so closing a keyspace takes three steps: every node
 //! stores the new map, every node calls [`Router::await_older_requests`], and the controller fixes
 //! a version on all shards. Nothing that was admitted earlier can be written after that.
+//!
+//! A restore opens its keyspaces at a version that is fixed on all shards. Reads and tokens below
+//! it are refused (`Keyspace::check_version`), and a replica below it serves no stale read.
 
 use std::sync::Arc;
 use std::time::Duration;

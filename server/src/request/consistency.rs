@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::shard_map::{ShardId, ShardMap};
+use coracle_proto::shard_map::{Keyspace, ShardId, ShardMap};
 use coracle_proto::token::{Need, SessionToken, TokenError};
 use coracle_proto::{limits, v1};
 
@@ -14,6 +14,22 @@ pub(crate) struct Lookup {
     /// Ring positions and keys.
     pub(crate) keys: Vec<(u64, Bytes)>,
     pub(crate) consistency: ReadConsistency,
+    /// The keyspace's [`Keyspace::readable_from`].
+    pub(crate) readable_from: u64,
+}
+
+impl Lookup {
+    /// Builds a lookup, unless it asks for a version from before the keyspace's restore.
+    pub(crate) fn new(
+        keyspace: &Keyspace,
+        keys: Vec<(u64, Bytes)>,
+        consistency: ReadConsistency,
+    ) -> Result<Lookup, Fault> {
+        if let ReadConsistency::AtVersion(version) = consistency {
+            keyspace.check_version(version)?;
+        }
+        Ok(Lookup { keys, consistency, readable_from: keyspace.readable_from })
+    }
 }
 
 /// Consistency requirement of a read.
@@ -35,6 +51,17 @@ pub(crate) enum ReadConsistency {
     Linearizable { expiry_version_min: u64 },
     /// The state at a version.
     AtVersion(u64),
+}
+
+impl ReadConsistency {
+    /// Returns the requirement on a replica whose own state must not be read.
+    pub(crate) fn without_staleness(self) -> ReadConsistency {
+        match self {
+            Self::Any | Self::Bounded { .. } => Self::Linearizable { expiry_version_min: 0 },
+            Self::Session { expiry_version_min, .. } => Self::Linearizable { expiry_version_min },
+            Self::Linearizable { .. } | Self::AtVersion(_) => self,
+        }
+    }
 }
 
 /// Derives a read's consistency requirement. `epoch` is the caller's epoch for the shard, or 0 if

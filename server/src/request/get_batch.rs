@@ -36,6 +36,8 @@ impl GetBatch {
         let lookup = Lookup {
             keys: Vec::new(),
             consistency: ReadConsistency::Linearizable { expiry_version_min: 0 },
+            // A linearizable read does not use it.
+            readable_from: 0,
         };
         GetBatch { group, shard, keyspace, lookup, indexes: Vec::new() }
     }

@@ -92,7 +92,14 @@ async fn look_up_once(
         ReadConsistency::Linearizable { expiry_version_min } => {
             linearizable(group, query, expiry_version_min, deadline).await
         }
-        other => Box::pin(look_up_relaxed(group, query, other, now_ms, deadline)).await,
+        mut other => {
+            // The replica may lack restored keys. Opening the keyspace raises its revision, whose
+            // entry advances the clock of an idle group too.
+            if lookup.readable_from > 0 && group.clock() < lookup.readable_from {
+                other = other.without_staleness();
+            }
+            Box::pin(look_up_relaxed(group, query, other, now_ms, deadline)).await
+        }
     }
 }
 

@@ -135,6 +135,7 @@ impl PageSpec {
             token.check(request, keyspace.id).map_err(invalid)?;
             token
         };
+        keyspace.check_version(token.version)?;
         let requested = match request.page_bytes as usize {
             0 => SCAN_PAGE_BYTES,
             requested => requested,

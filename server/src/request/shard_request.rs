@@ -144,7 +144,7 @@ pub(crate) fn resolve(
                 Some(map),
             )?;
             let keys = vec![(location.position.unwrap_or(0), request.key.clone())];
-            Ok(location.with_op(ShardOp::Get(Lookup { keys, consistency })))
+            Ok(location.with_op(ShardOp::Get(Lookup::new(keyspace, keys, consistency)?)))
         }
         Operation::BatchGet(request) => batch_get(map, request, origin),
         Operation::Put(request) => {
@@ -282,6 +282,7 @@ fn fix_version(
         Some(page) => {
             limits::check_scan(page)?;
             let keyspace = open_keyspace(map, &page.keyspace, origin)?;
+            keyspace.check_version(request.version)?;
             (keyspace.id, Some(PageSpec::new(map, keyspace, page)?))
         }
         // Never sent to the meta group.
@@ -451,7 +452,7 @@ fn batch_get(
     let consistency =
         required_consistency(request.read.as_ref(), (location.shard, location.epoch), Some(map))?;
     let keys = request.keys.iter().map(|key| (map.position_of(keyspace, key).0, key.clone()));
-    Ok(location.with_op(ShardOp::BatchGet(Lookup { keys: keys.collect(), consistency })))
+    Ok(location.with_op(ShardOp::BatchGet(Lookup::new(keyspace, keys.collect(), consistency)?)))
 }
 
 fn page(map: &ShardMap, request: &v1::ScanRequest, origin: Origin) -> Result<ShardRequest, Fault> {

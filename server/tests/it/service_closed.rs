@@ -1,5 +1,5 @@
 //! Tests closed and restored keyspaces: fences on every path, stale maps, requests that were
-//! admitted before the closing, old request ids, and sessions of another cluster.
+//! admitted before the closing, old request ids and versions, and sessions of another cluster.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -12,6 +12,7 @@ use coracle_proto::shard_map::ShardId;
 use coracle_proto::token::{Seen, SessionToken};
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
+use coracle_raft::clock::HybridTime;
 use coracle_raft::command::Settings;
 use coracle_server::request::context::RequestContext;
 use coracle_server::request::delete_range::DeleteRange;
@@ -289,6 +290,82 @@ async fn a_write_without_an_id_waits_until_new_ids_are_accepted() {
     nodes.two.map.update_from_proto(&restored(from_ms)).unwrap();
     nodes.one.put(put(&key_on(3), "v")).await.unwrap();
     assert!(began.elapsed() >= Duration::from_millis(290));
+    nodes.stop().await;
+}
+
+/// Opens `default` as a restore does, at a version from a clock that is 300 ms ahead.
+async fn open_restored(nodes: &Nodes) -> u64 {
+    let (router, ctx) = (&nodes.one.router, RequestContext::internal(Duration::from_secs(20)));
+    let version = HybridTime::at_ms(router.now_ms() + 300).0;
+    for shard in 1..=4 {
+        let route = Some(v1::Route { shard, shard_epoch: 0 });
+        let fix = v1::FixVersionRequest { route, version, ..Default::default() };
+        router.execute(Operation::FixVersion(fix), &ctx).await.unwrap();
+    }
+    let mut map = shard_map(2);
+    map.keyspaces[1].readable_from = version;
+    install(nodes, &map);
+    version
+}
+
+#[track_caller]
+fn assert_gone<T: std::fmt::Debug>(result: Result<T, Fault>, oldest: u64) {
+    let fault = result.unwrap_err();
+    assert_eq!((fault.reason, fault.outcome), (Reason::VersionGone, Outcome::NotApplied));
+    assert_eq!(fault.number(metadata::OLDEST_VERSION), Some(oldest));
+}
+
+#[tokio::test]
+async fn a_restored_keyspace_refuses_versions_and_tokens_from_before_its_opening() {
+    let nodes = Nodes::start().await;
+    fill(&nodes.one, 12).await;
+    let paged = v1::ScanRequest { page_entries: 2, ..scan() };
+    let resume_token = pages(&nodes.one, paged.clone()).await.unwrap().remove(0).resume_token;
+    let token = delete_call(&nodes.one, "", Default::default()).await.unwrap().resume_token;
+    let oldest = open_restored(&nodes).await;
+
+    let at = |at_version: u64| Some(v1::ReadOptions { at_version, ..Default::default() });
+    let (node, read) = (&nodes.one, at(oldest - 1));
+    assert_gone(node.get(v1::GetRequest { read: read.clone(), ..get("k0000") }).await, oldest);
+    let (keys, keyspace) = (vec!["k0000".into()], String::new());
+    let batch = v1::BatchGetRequest { keyspace, keys, read: read.clone() };
+    assert_gone(node.execute(Operation::BatchGet(batch)).await, oldest);
+    assert_gone(pages(node, v1::ScanRequest { read: read.clone(), ..scan() }).await, oldest);
+    assert_gone(pages(node, v1::ScanRequest { resume_token, ..paged }).await, oldest);
+    assert_gone(delete_call(node, "", token).await, oldest);
+
+    let found = node.get(v1::GetRequest { read: at(oldest), ..get("k0000") }).await.unwrap();
+    assert!(found.entry.is_some());
+    node.get(v1::GetRequest { keyspace: "rows".to_owned(), read, ..get("k") }).await.unwrap();
+    nodes.stop().await;
+}
+
+#[tokio::test]
+async fn new_scans_and_delete_ranges_pass_while_the_opening_is_ahead_of_the_clocks() {
+    let nodes = Nodes::start().await;
+    fill(&nodes.one, 12).await;
+    let oldest = open_restored(&nodes).await;
+    let found = pages(&nodes.two, v1::ScanRequest { page_entries: 2, ..scan() }).await.unwrap();
+    assert_eq!(keys(&found).len(), 12);
+    assert!(found[0].version >= oldest);
+    let token = delete_call(&nodes.one, "", Default::default()).await.unwrap().resume_token;
+    assert_eq!(delete_call(&nodes.one, "", token).await.unwrap().deleted, 12);
+    nodes.stop().await;
+}
+
+#[tokio::test]
+async fn a_replica_serves_no_stale_read_until_it_has_passed_the_opening() {
+    let (nodes, key) = (Nodes::start().await, key_on(1));
+    nodes.one.put(put(&key, "v")).await.unwrap();
+    open_restored(&nodes).await;
+    let consistency = v1::Consistency::Any.into();
+    let read = Some(v1::ReadOptions { consistency, ..Default::default() });
+    let request = v1::GetRequest { read, ..get(&key) };
+    let served = nodes.one.get(request.clone()).await.unwrap().served.unwrap();
+    assert_eq!(served.staleness_ms, 0, "the read was linearizable");
+    let settings = Settings { keyspace: 1, history_ms: 60_000, revision: 1 };
+    nodes.one.host.group(ShardId(1)).unwrap().update_settings(vec![settings]).await.unwrap();
+    assert!(nodes.one.get(request).await.unwrap().served.unwrap().staleness_ms > 0);
     nodes.stop().await;
 }
 

@@ -137,7 +137,7 @@ impl Controller {
         finished.map_err(|_| "it is still serving older requests".to_owned())
     }
 
-    fn started_data_plane(&self) -> Result<Arc<dyn DataPlane>, String> {
+    pub(super) fn started_data_plane(&self) -> Result<Arc<dyn DataPlane>, String> {
         self.backup.data_plane().ok_or_else(|| "the node is still starting".to_owned())
     }
 

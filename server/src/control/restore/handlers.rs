@@ -94,10 +94,11 @@ impl Controller {
         request: v1::UpdateRestoreRequest,
         call: &peer::BackupCall,
     ) -> Result<v1::UpdateRestoreResponse, Fault> {
+        let readable_from = self.fix_opening_version(&request).await?;
         let responsive = BTreeSet::new();
         let ctx = Context { call, responsive: &responsive, now_ms: self.records.now_ms() };
         let updated = self.records.change_restores(|records, restores| {
-            let job = update::update(&mut records.map, restores, &request, ctx)?;
+            let job = update::update(&mut records.map, restores, &request, readable_from, ctx)?;
             Ok((job, update::erasures(restores, &request)?))
         });
         let (map, (job, erasures)) = updated.await?;
@@ -108,6 +109,26 @@ impl Controller {
             self.publish_opened(&map).await;
         }
         Ok(v1::UpdateRestoreResponse { job: Some(job) })
+    }
+
+    /// Fixes the version from which the keyspaces that a report opens are readable; 0 if it opens
+    /// none. It covers the restore's writes, and whatever the clocks show, no leader chooses a
+    /// lower one for a later read or write. The error is retryable.
+    async fn fix_opening_version(&self, request: &v1::UpdateRestoreRequest) -> Result<u64, Fault> {
+        if request.step() != RestoreStep::Finish {
+            return Ok(0);
+        }
+        let (_, restores) = self.records.load_restores().await?;
+        if !update::opens_keyspaces(&restores, request) {
+            return Ok(0);
+        }
+        let unfixed = |why: String| {
+            let message = format!("the keyspaces stay closed until all shards respond: {why}");
+            Fault::new(Reason::NoQuorum, message)
+        };
+        let fixing = self.started_data_plane().map_err(unfixed)?.fix_version(Vec::new(), 0);
+        let ring = fixing.await.map_err(|fault| unfixed(fault.message))?;
+        Ok(ring.version)
     }
 
     /// Closes a keyspace and returns once no request can change it, or opens it.

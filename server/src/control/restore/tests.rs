@@ -23,6 +23,8 @@ const TAKEN_MS: u64 = 1_000_000;
 /// History of the keyspaces in the backup, and of `users` in the cluster.
 const BACKUP_HISTORY_MS: u64 = 60_000;
 const USERS_HISTORY_MS: u64 = 600_000;
+/// The version that the shards fix at the end of a restore.
+const OPENING_VERSION: u64 = 3_000_000 << 16;
 /// Id of `users`.
 const USERS: u32 = 2;
 
@@ -87,8 +89,10 @@ impl World {
     }
 
     fn report(&mut self, request: &UpdateRestoreRequest) -> Result<v1::Job, Fault> {
+        let opens = update::opens_keyspaces(&self.restores, request);
+        let readable_from = if opens { OPENING_VERSION } else { 0 };
         self.change(|records, restores, ctx| {
-            update::update(&mut records.map, restores, request, ctx)
+            update::update(&mut records.map, restores, request, readable_from, ctx)
         })
     }
 

@@ -17,11 +17,20 @@ const ERASURES_MAX: usize = limits::BATCH_OPERATIONS_MAX;
 /// Size of a SHA-256 hash.
 const PREFIX_HASH_BYTES: usize = 32;
 
+/// Returns whether a report would open keyspaces, and so needs a version for [`update`].
+pub(super) fn opens_keyspaces(restores: &Restores, request: &UpdateRestoreRequest) -> bool {
+    let is_run = |it: &Restore| (it.job.id, it.fence) == (request.id, request.fence);
+    request.step() == RestoreStep::Finish
+        && restores.list.iter().any(|it| is_run(it) && !it.has_ended() && !it.is_in_place())
+}
+
 /// Applies a run's report, and returns the job. Repeating the last step of a run changes nothing.
+/// Keyspaces that it opens are readable from the version `readable_from`.
 pub(super) fn update(
     map: &mut v1::ShardMap,
     restores: &mut Restores,
     request: &UpdateRestoreRequest,
+    readable_from: u64,
     ctx: Context<'_>,
 ) -> Result<v1::Job, Fault> {
     limits::check_update_restore(request)?;
@@ -42,7 +51,7 @@ pub(super) fn update(
     check_running(restore, request.fence)?;
     match request.step() {
         RestoreStep::Abandon => undo(map, restore)?,
-        RestoreStep::Finish => open_filled(map, restore),
+        RestoreStep::Finish => open_filled(map, restore, readable_from),
         _ => {}
     }
     note_progress(restore, request, ctx.now_ms);
@@ -97,7 +106,7 @@ fn note_progress(restore: &mut Restore, request: &UpdateRestoreRequest, now_ms: 
 }
 
 /// Opens the keyspaces of a complete restore.
-fn open_filled(map: &mut v1::ShardMap, restore: &Restore) {
+fn open_filled(map: &mut v1::ShardMap, restore: &Restore, readable_from: u64) {
     for keyspace in map.keyspaces.iter_mut().filter(|_| !restore.is_in_place()) {
         let Some(entry) = restore.keyspaces.iter().find(|it| it.id == keyspace.id) else {
             continue;
@@ -106,6 +115,7 @@ fn open_filled(map: &mut v1::ShardMap, restore: &Restore) {
         if keyspace.history_ms == entry.history_ms.max(entry.history_ms_before) {
             keyspace.history_ms = entry.history_ms;
         }
+        keyspace.readable_from = readable_from;
         keyspace.fence = 0;
         keyspace.revision += 1;
     }

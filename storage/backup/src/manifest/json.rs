@@ -105,8 +105,17 @@ impl Message for v1::Keyspace {
     type Shape = Keyspace;
 
     fn into_shape(self) -> Keyspace {
-        let v1::Keyspace { id, name, entity_rule, history_ms, revision, fence, retries_from_ms } =
-            self;
+        // The format omits `readable_from`: a base holds no older versions.
+        let v1::Keyspace {
+            id,
+            name,
+            entity_rule,
+            history_ms,
+            revision,
+            fence,
+            retries_from_ms,
+            readable_from: _,
+        } = self;
         let entity_rule = entity_rule.and_then(|rule| rule.kind).map(|kind| match kind {
             Kind::Whole(_) => EntityRule::Whole,
             Kind::Delimiter(byte) => EntityRule::Delimiter { byte },
@@ -124,7 +133,16 @@ impl Message for v1::Keyspace {
             EntityRule::Prefix { length } => Kind::Prefix(length),
         });
         let entity_rule = kind.map(|kind| v1::EntityRule { kind: Some(kind) });
-        v1::Keyspace { id, name, entity_rule, history_ms, revision, fence, retries_from_ms }
+        v1::Keyspace {
+            id,
+            name,
+            entity_rule,
+            history_ms,
+            revision,
+            fence,
+            retries_from_ms,
+            readable_from: 0,
+        }
     }
 }
 

@@ -81,6 +81,7 @@ fn manifest() -> Manifest {
         revision: 7,
         fence: 8,
         retries_from_ms: 9,
+        readable_from: 0,
     };
     let scope = Some(v1::KeyspaceRef { name: "a".to_owned(), id: 1 });
     Manifest {

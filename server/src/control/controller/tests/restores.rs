@@ -201,6 +201,27 @@ async fn restore_confirms_its_fence_once_and_opens_at_the_end() {
 }
 
 #[tokio::test]
+async fn keyspaces_open_only_at_a_version_that_all_shards_have_fixed() {
+    let (controller, cluster) = start_cluster().await;
+    begin(&controller, &request("default", 5)).await.unwrap();
+    let step = RestoreStep::Finish.into();
+    let finish = v1::UpdateRestoreRequest { id: 1, fence: 5, step, ..Default::default() };
+    let command = call(Call::UpdateRestore, &finish);
+    cluster.is_leaderless.store(true, Ordering::SeqCst);
+    let failed = send::<v1::UpdateRestoreResponse>(&controller, command).await.unwrap_err();
+    assert!(failed.reason.is_empty(), "the calling node retries: {failed:?}");
+    assert_eq!(recorded_map(&controller).await.keyspaces[0].fence, 5);
+
+    // The second report is a retry, which needs no shard.
+    for is_leaderless in [false, true] {
+        cluster.is_leaderless.store(is_leaderless, Ordering::SeqCst);
+        report(&controller, RestoreStep::Finish, finish.clone()).await;
+        let opened = recorded_map(&controller).await.keyspaces.remove(0);
+        assert_eq!((opened.fence, opened.readable_from), (0, 1));
+    }
+}
+
+#[tokio::test]
 async fn retry_resumes_an_interrupted_confirmation() {
     let (controller, cluster) = start_cluster().await;
     let request = request("default", 5);

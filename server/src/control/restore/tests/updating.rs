@@ -41,7 +41,8 @@ fn finishing_opens_the_keyspaces_once() {
     assert_refused(world.step(id, 6, RestoreStep::Finish), Reason::Conflict, "another run");
     let done = world.step(id, 5, RestoreStep::Finish).unwrap();
     assert_eq!((done.state(), done.ended_ms), (OperationState::Done, world.now_ms));
-    let open = |name| v1::Keyspace { retries_from_ms: TAKEN_MS + 500, ..wanted(name) };
+    let (retries_from_ms, readable_from) = (TAKEN_MS + 500, OPENING_VERSION);
+    let open = |name| v1::Keyspace { retries_from_ms, readable_from, ..wanted(name) };
     assert_eq!(world.keyspace("users"), v1::Keyspace { id: USERS, revision: 3, ..open("users") });
     assert_eq!(world.keyspace("orders"), v1::Keyspace { id: 3, revision: 2, ..open("orders") });
 
@@ -52,6 +53,23 @@ fn finishing_opens_the_keyspaces_once() {
     assert_refused(world.step(id, 5, RestoreStep::Abandon), Reason::Conflict, "has ended");
     assert_eq!(world.cancel(id), Some(done));
     assert_eq!(world.state(), before);
+}
+
+#[test]
+fn only_the_end_of_a_current_run_in_closed_keyspaces_needs_a_version() {
+    let mut world = World::new();
+    let closed = world.begin(&request(&["orders"], 5)).unwrap();
+    let open = world.begin(&in_place(&["users"], 6)).unwrap();
+    let opens = |world: &World, id: u64, fence: u64, step: RestoreStep| {
+        let report = UpdateRestoreRequest { id, fence, step: step.into(), ..Default::default() };
+        update::opens_keyspaces(&world.restores, &report)
+    };
+    assert!(opens(&world, closed, 5, RestoreStep::Finish));
+    assert!(!opens(&world, closed, 5, RestoreStep::Abandon));
+    assert!(!opens(&world, closed, 7, RestoreStep::Finish));
+    assert!(!opens(&world, open, 6, RestoreStep::Finish));
+    world.step(closed, 5, RestoreStep::Finish).unwrap();
+    assert!(!opens(&world, closed, 5, RestoreStep::Finish), "a retry");
 }
 
 #[test]
