@@ -13,11 +13,6 @@ use crate::failure::{Exit, Failure};
 use crate::output::{Column, Output, bytes, count, duration, exact_duration};
 use crate::quote::{printable, shell_word};
 
-use super::erasures::version_ms;
-
-/// Time beyond one and a half intervals after which a backup is late.
-const LATE_GRACE: Duration = Duration::from_secs(600);
-
 /// JSON form of a backup's settings.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -64,7 +59,7 @@ impl State {
     fn of(backup: &Backup, now_ms: u64) -> State {
         match backup.latest.as_ref().map(|latest| latest.state) {
             Some(OperationState::Failed) => State::Failed,
-            _ if is_late(backup, now_ms) => State::Late,
+            _ if backup.late_after_ms.is_some_and(|after_ms| now_ms > after_ms) => State::Late,
             Some(OperationState::Done) => State::Ok,
             Some(OperationState::Cancelled) => State::Cancelled,
             _ => State::Running,
@@ -217,14 +212,6 @@ fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Returns whether the latest complete base is too old. The rule is that of the controller's
-/// warning `backup_late`.
-fn is_late(backup: &Backup, now_ms: u64) -> bool {
-    let since_ms = backup.complete.as_ref().map_or(backup.created_ms, |it| version_ms(it.version));
-    let age = Duration::from_millis(now_ms.saturating_sub(since_ms));
-    backup.settings.every.is_some_and(|every| age > every + every / 2 + LATE_GRACE)
-}
-
 /// Returns what the table has no room for: progress, and the reasons for failures.
 fn notes(backup: &Backup, now_ms: u64) -> Vec<String> {
     let name = &backup.settings.name;
@@ -263,21 +250,18 @@ mod tests {
     use super::*;
     use crate::output::DAY_MS;
 
-    fn backup(every: Option<Duration>, latest: OperationState) -> Backup {
+    fn backup(late_after_ms: Option<u64>, latest: OperationState) -> Backup {
         let (mut backup, mut base) = (Backup::default(), Job::default());
-        (base.state, base.version) = (OperationState::Done, DAY_MS << 16);
-        (backup.settings, backup.complete) =
-            (BackupSettings::new("main", "/b"), Some(base.clone()));
-        base.state = latest;
-        (backup.settings.every, backup.latest) = (every, Some(base));
+        (backup.settings, base.state) = (BackupSettings::new("main", "/b"), latest);
+        (backup.late_after_ms, backup.latest) = (late_after_ms, Some(base));
         backup
     }
 
     #[test]
     fn only_a_late_or_failed_backup_is_unhealthy() {
         use OperationState::{Cancelled, Done, Failed, Running};
-        let daily = Some(Duration::from_millis(DAY_MS));
-        for (every, latest, days, state) in [
+        let daily = Some(2 * DAY_MS);
+        for (late_after_ms, latest, days, state) in [
             (daily, Done, 2, State::Ok),
             (daily, Running, 2, State::Running),
             (daily, Cancelled, 2, State::Cancelled),
@@ -285,7 +269,7 @@ mod tests {
             (daily, Running, 3, State::Late),
             (None, Done, 400, State::Ok),
         ] {
-            let backup = backup(every, latest);
+            let backup = backup(late_after_ms, latest);
             assert_eq!(State::of(&backup, days * DAY_MS), state);
             let exit = verdict(&[backup], days * DAY_MS).err().map(|failure| failure.exit);
             let is_problem = matches!(state, State::Late | State::Failed);

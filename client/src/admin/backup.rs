@@ -68,6 +68,8 @@ pub struct Backup {
     pub prune_error: String,
     /// Whether the latest complete base is encrypted.
     pub encrypted: bool,
+    /// The time after which it is late, unless another base completes; `None` without a schedule.
+    pub late_after_ms: Option<u64>,
 }
 
 /// A keyspace that a restore fills.
@@ -311,6 +313,7 @@ impl Backup {
             pruned_ms: non_zero(backup.pruned_ms),
             prune_error: backup.prune_error,
             encrypted: backup.encrypted,
+            late_after_ms: non_zero(backup.late_after_ms),
         }
     }
 }

@@ -6684,6 +6684,9 @@ pub struct Backup {
     /// Whether the latest complete base is encrypted.
     #[prost(bool, tag = "9")]
     pub encrypted: bool,
+    /// The time after which the backup is late, unless another base completes; 0 without a schedule.
+    #[prost(uint64, tag = "10")]
+    pub late_after_ms: u64,
 }
 /// See BackupService.CreateBackup.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -47,6 +47,8 @@ const LEAVING: &[u8] = b"leaving";
 const OPERATIONS: &[u8] = b"operations";
 /// See `access_records`.
 pub(super) const ACCESS: &[u8] = b"access";
+/// See `restore`.
+pub(super) const RESTORES: &[u8] = b"restores";
 
 /// The records, as read at one version.
 #[derive(Debug, Clone)]

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use coracle_proto::v1;
-use coracle_raft::clock::HybridTime;
 
 use crate::control::backup_state::record::{Backups, Entry};
 use crate::control::operations_record::has_ended;
@@ -12,16 +11,9 @@ use crate::metrics::{Family, Gauge, Metrics};
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
 const DAY_MS: u64 = 24 * HOUR_MS;
-/// Time beyond one and a half intervals after which a base is late. The half is for its upload.
-const LATE_GRACE_MS: u64 = 10 * MINUTE_MS;
 /// Time without a passed verification after which a scheduled backup gets a warning. A weekly
 /// verification may fail once.
 const UNVERIFIED_AFTER_MS: u64 = 14 * DAY_MS;
-
-/// Returns the time whose data the latest complete base holds.
-fn base_ms(entry: &Entry) -> Option<u64> {
-    entry.complete.as_ref().map(|job| HybridTime(job.version).ms())
-}
 
 /// Returns the warnings about scheduled backups. `unreadable` says, by name, why the controller
 /// cannot read the results of verifications.
@@ -39,11 +31,10 @@ pub(super) fn warnings(
 }
 
 fn late(entry: &Entry, now_ms: u64) -> Option<v1::NodeProblem> {
-    let age_ms = now_ms.saturating_sub(base_ms(entry).unwrap_or(entry.created_ms));
-    let every_ms = entry.settings.every_ms;
-    if age_ms <= every_ms + every_ms / 2 + LATE_GRACE_MS {
+    if now_ms <= entry.late_after_ms()? {
         return None;
     }
+    let age_ms = now_ms.saturating_sub(entry.base_ms().unwrap_or(entry.created_ms));
     let (name, age) = (&entry.settings.name, roughly(age_ms));
     let mut detail = match entry.complete {
         Some(_) => format!("the latest complete base of backup {name} is {age} old"),
@@ -93,7 +84,7 @@ pub(super) fn export(metrics: &Metrics, backups: &Backups, restores: &[v1::Job])
     };
     per_backup(&metrics.backup_created, |it| Some(it.created_ms / 1_000));
     per_backup(&metrics.backup_interval, |it| Some(it.settings.every_ms / 1_000));
-    per_backup(&metrics.backup_base, |it| Some(base_ms(it).unwrap_or(0) / 1_000));
+    per_backup(&metrics.backup_base, |it| Some(it.base_ms().unwrap_or(0) / 1_000));
     per_backup(&metrics.backup_verified, |it| Some(it.verified_ms / 1_000));
     per_backup(&metrics.backup_done_bytes, |it| it.is_running().then_some(it.job.bytes_done));
     per_backup(&metrics.backup_all_bytes, |it| it.is_running().then_some(it.job.bytes_all));
@@ -113,6 +104,8 @@ fn replace(family: &Family<Gauge, 1>, series: impl Iterator<Item = (String, u64)
 
 #[cfg(test)]
 mod tests {
+    use coracle_raft::clock::HybridTime;
+
     use super::*;
     use crate::control::backup::jobs;
     use crate::control::backup::testing::{FIRST, NOW, created, plan};
@@ -133,12 +126,14 @@ mod tests {
 
     #[test]
     fn a_base_is_late_by_the_age_of_its_data() {
-        let limit_ms = 36 * HOUR_MS + LATE_GRACE_MS;
+        let limit_ms = 36 * HOUR_MS + 10 * MINUTE_MS;
         for backups in [created(DAY_MS), completed(DAY_MS)] {
             assert!(names(&backups, limit_ms).is_empty());
             assert_eq!(names(&backups, limit_ms + 1), ["backup_late"]);
+            assert_eq!(backups.entries["main"].to_backup().late_after_ms, NOW + limit_ms);
         }
         assert!(names(&completed(0), 100 * DAY_MS).is_empty(), "a single base has no schedule");
+        assert_eq!(completed(0).entries["main"].to_backup().late_after_ms, 0);
     }
 
     #[test]

@@ -25,11 +25,11 @@ use prost::Message;
 
 use crate::control::backup_state::record::{AttemptId, Backups};
 use crate::control::controller::Controller;
-use crate::control::records::{self, CONFLICTS_MAX, Records, RecordsError, put, unreadable};
+use crate::control::records::{
+    self, CONFLICTS_MAX, RESTORES, Records, RecordsError, put, unreadable,
+};
 
 const BACKUPS: &[u8] = b"backups";
-/// See `restore`.
-const RESTORES: &[u8] = b"restores";
 const BASE_PREFIX: &[u8] = b"base/";
 
 /// The records of an attempt whose version is fixed.

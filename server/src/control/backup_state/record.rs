@@ -5,7 +5,11 @@
 use std::collections::BTreeMap;
 
 use coracle_proto::{peer, v1};
+use coracle_raft::clock::HybridTime;
 use prost::Message;
+
+/// Time beyond one and a half intervals after which a base is late. The half is for its upload.
+const LATE_GRACE_MS: u64 = 10 * 60_000;
 
 /// The record of backups.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -100,6 +104,18 @@ impl Entry {
         AttemptId { job: self.job.id, attempt: self.job.attempts }
     }
 
+    /// Returns the time whose data the latest complete base holds.
+    pub(in crate::control) fn base_ms(&self) -> Option<u64> {
+        self.complete.as_ref().map(|job| HybridTime(job.version).ms())
+    }
+
+    /// Returns the time after which the backup is late; `None` without a schedule.
+    pub(in crate::control) fn late_after_ms(&self) -> Option<u64> {
+        let (since_ms, every_ms) =
+            (self.base_ms().unwrap_or(self.created_ms), self.settings.every_ms);
+        (every_ms > 0).then(|| since_ms + every_ms + every_ms / 2 + LATE_GRACE_MS)
+    }
+
     /// Returns the backup as operators see it.
     pub(in crate::control) fn to_backup(&self) -> v1::Backup {
         v1::Backup {
@@ -112,6 +128,7 @@ impl Entry {
             pruned_ms: self.pruned_ms,
             prune_error: self.prune_error.clone(),
             encrypted: self.encrypted,
+            late_after_ms: self.late_after_ms().unwrap_or(0),
         }
     }
 

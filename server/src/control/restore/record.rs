@@ -16,10 +16,8 @@ use v1::{JobKind, OperationState};
 
 use crate::control::operations_record::has_ended;
 use crate::control::records::{
-    CONFLICTS_MAX, MAP, RecordSet, Records, RecordsError, put, puts, read, unreadable,
+    CONFLICTS_MAX, MAP, RESTORES, RecordSet, Records, RecordsError, put, puts, read, unreadable,
 };
-
-const RESTORES: &[u8] = b"restores";
 
 /// Restores in the record, which every report rewrites. Beyond it, the oldest ended ones leave.
 pub(super) const RESTORES_MAX: usize = 32;
