@@ -266,7 +266,7 @@ pub mod cluster_command {
         /// Asks the receiver whether it can write to a bucket. The response is a BucketChecked.
         #[prost(message, tag = "22")]
         CheckBucket(super::CheckBucket),
-        /// Asks the receiver to apply a map and finish its older requests.
+        /// Asks the receiver to apply a map and wait for its older writes.
         #[prost(message, tag = "23")]
         AwaitMap(super::AwaitMap),
     }
@@ -311,8 +311,8 @@ pub mod backup_call {
         SetClosed(::prost::bytes::Bytes),
     }
 }
-/// Succeeds once the receiver has stored this map or a newer one, and has answered every request
-/// that it admitted under an older one.
+/// Succeeds once the receiver has stored this map or a newer one, and every write that it
+/// admitted under an older one is proposed or can no longer be. It waits for no read.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AwaitMap {
     /// A coracle.v1.ShardMap.
@@ -466,7 +466,8 @@ pub struct BackupRecord {
     /// The version of the latest attempt. The next one takes a higher version, and so a new folder.
     #[prost(uint64, tag = "7")]
     pub last_version: u64,
-    /// Whether a base was completed since pruning last ended.
+    /// Whether a base was completed, or a failed attempt may have left files, since pruning last
+    /// ended.
     #[prost(bool, tag = "8")]
     pub prune_due: bool,
 }

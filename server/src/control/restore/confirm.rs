@@ -1,6 +1,6 @@
 //! Makes pending fences effective, so that no request without them is applied any more.
 //!
-//! 1. Each node stores the map and answers the requests that it admitted under an older one.
+//! 1. Each node stores the map and waits for the writes that it admitted under an older one.
 //! 2. A version is fixed on all shards. A write that was proposed and then timed out is now either
 //!    applied or lost for good.
 //! 3. The fences are recorded as confirmed.
@@ -29,7 +29,7 @@ use crate::control::observed::UNREACHABLE_AFTER;
 
 /// Timeout of a probe, which needs no I/O. A node that misses it counts as silent.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// Wait for a node to store the map and finish its older requests. Nearly all take milliseconds;
+/// Wait for a node to store the map and finish its older writes. Nearly all take milliseconds;
 /// for the others, the caller retries.
 const AWAIT_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -119,7 +119,7 @@ impl Controller {
         Ok(())
     }
 
-    /// Applies and stores a map on this node, and waits for the requests that it admitted earlier.
+    /// Applies and stores a map on this node, and waits for the writes that it admitted earlier.
     pub(in crate::control) async fn handle_await_map(
         &self,
         command: peer::AwaitMap,
@@ -134,7 +134,7 @@ impl Controller {
         )
         .await;
         stored.map_err(|_| "it is still storing the shard map".to_owned())??;
-        finished.map_err(|_| "it is still serving older requests".to_owned())
+        finished.map_err(|_| "it is still serving older writes".to_owned())
     }
 
     pub(super) fn started_data_plane(&self) -> Result<Arc<dyn DataPlane>, String> {
