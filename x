@@ -205,8 +205,8 @@ case "$command" in
     setup
     cargo build --locked --quiet -p coracle-cli -p coracle-jepsen "${cloud[@]}"
     [[ $command == sim ]] && set -- sim "$@"
-    if [[ ${1:-} == elastic && "$*" != *--program* && "$*" != *--help* ]]; then
-      say "building release servers, because this test checks latency (20 minutes the first time)"
+    if [[ ${1:-} =~ ^(elastic|security)$ && "$*" != *--program* && "$*" != *--help* ]]; then
+      say "building release servers, because this test checks latency or deadlines (20 minutes the first time)"
       cargo build --locked --quiet --release -p coracle-cli --features coracle-cli/jemalloc
       set -- "$@" --program "$CARGO_TARGET_DIR/release/coracle"
     fi

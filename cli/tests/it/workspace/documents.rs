@@ -35,7 +35,7 @@ const WORDS_MAX: &[(&str, usize)] = &[
     ("docs/control-plane.md", 2_600),
     ("docs/glossary.md", 1_050),
     ("docs/operating.md", 2_950),
-    ("docs/performance.md", 3_000),
+    ("docs/performance.md", 3_300),
     ("benches/README.md", 1_500),
     ("cli/README.md", 400),
     ("client/README.md", 1_600),
