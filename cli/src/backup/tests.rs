@@ -229,11 +229,11 @@ async fn show_prints_commands_that_parse() {
 #[tokio::test]
 async fn prune_and_rm_delete_only_what_they_name() {
     let backup = Fixture::new(&[1, 2, 3]);
-    backup.run("prune @main --keep 1d --dry-run").await.unwrap();
+    backup.run("prune @main --keep 12h --dry-run").await.unwrap();
     backup.run("rm @main --all --dry-run").await.unwrap();
     assert!(backup.run("rm @main --base 1 --yes").await.is_err());
     assert_eq!(backup.versions().await, [1, 2, 3].map(version));
-    backup.run("prune @main --keep 1d").await.unwrap();
+    backup.run("prune @main --keep 12h").await.unwrap();
     assert_eq!(backup.versions().await, [2, 3].map(version));
     backup.run(&format!("rm @main --base {} --yes", version(3))).await.unwrap();
     assert_eq!(backup.versions().await, [version(2)]);
