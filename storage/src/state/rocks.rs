@@ -219,6 +219,10 @@ impl Engines for RocksEngines {
 
     fn open_checkpoint(&self, dir: &Path) -> Result<Box<dyn View>, Error> {
         match &self.backend {
+            // RocksDB would create the directory, even to read it.
+            Backend::Disk if !self.fs.try_exists(dir).map_err(|error| Error::io(dir, error))? => {
+                Err(engine::missing_error(dir))
+            }
             Backend::Disk => Ok(Box::new(CheckpointView::open(dir)?)),
             Backend::Memory(_) => image_view(&*self.fs, dir),
         }
