@@ -144,6 +144,12 @@ class Backup:
         folders = sorted((path.parent.name, path.parent) for path in manifests)
         return [folder.relative_to(self.root).as_posix() for _, folder in folders]
 
+    def warn_of_newer(self, base: str) -> None:
+        """Names the missing manifest of each newer base."""
+        for folder in sorted(self.root.glob(f"*/base/{'[0-9]' * 20}")):
+            if folder.name > base[-20:] and not (folder / "manifest.crb").exists():
+                print(f"warning: {folder}/manifest.crb is missing", file=sys.stderr)
+
     def load(self, name: str, kind: int, reference: Json | None) -> io.BytesIO:
         limit = FILE_MAX if kind == DATA_FILE else JSON_MAX
         check((self.root / name).stat().st_size <= limit, "is too large")
@@ -344,6 +350,8 @@ def main() -> None:
         bases = [base for base in backup.bases() if args.base in (None, int(base[-20:]))]
         if not bases:
             sys.exit(f"{args.folder} has no such base: check the folder and --base")
+        if args.base is None:
+            backup.warn_of_newer(bases[-1])
         if args.keyspace is None:
             print_bases(backup, bases)
         else:

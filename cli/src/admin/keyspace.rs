@@ -1,6 +1,6 @@
 //! Implements `coracle keyspace`.
 
-use coracle_client::admin::{Job, JobKind, KeyspaceState, NewKeyspace};
+use coracle_client::admin::{Job, JobKind, KeyspaceState, NewKeyspace, OperationState};
 use coracle_client::topology::KeyspaceInfo;
 use coracle_client::{Admin, EntityRule, Error};
 use serde::Serialize;
@@ -139,19 +139,21 @@ async fn set_closed(
     })
 }
 
-/// Asks for confirmation if a restore into the keyspace is unfinished.
+/// Asks for confirmation if the latest restore into a closed keyspace is unfinished or cancelled.
 async fn confirm_opening(admin: &Admin, name: &str, output: &Output) -> Result<(), Failure> {
     let (_, jobs) = admin.operations_and_jobs().await.map_err(|error| {
         Failure::call("check for a restore", &error).next("pass --yes to open it regardless")
     })?;
-    let fills = |job: &&Job| {
-        job.kind == JobKind::Restore
-            && !job.has_ended()
-            && job.keyspaces.iter().any(|it| it == name)
-    };
-    let Some(restore) = jobs.iter().find(fills) else { return Ok(()) };
+    let fills =
+        |job: &&Job| job.kind == JobKind::Restore && job.keyspaces.iter().any(|it| it == name);
+    let is_partial = |job: &&Job| !job.has_ended() || job.state == OperationState::Cancelled;
+    let Some(restore) = jobs.iter().find(fills).filter(is_partial) else { return Ok(()) };
+    let is_open = |keyspace: &KeyspaceState| keyspace.info.name == name && !keyspace.is_closed();
+    if admin.keyspace_states().await.is_ok_and(|all| all.iter().any(is_open)) {
+        return Ok(());
+    }
     let id = restore.id;
-    let what = format!("this cancels restore {id} and serves keyspace {name} with keys missing");
+    let what = format!("this ends restore {id} and serves keyspace {name} with keys missing");
     let next = "let coracle restore finish, or pass --yes";
     let mismatch = "nothing was changed: that is not the keyspace's name";
     prompt::confirm_name(name, &what, next, mismatch, output).await

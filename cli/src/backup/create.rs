@@ -10,7 +10,7 @@ use crate::admin::{client, job};
 use crate::args::{CreateBackup, Global};
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, bytes};
-use crate::quote::shell_word;
+use crate::quote::{printable, shell_word};
 
 use super::source::parse_url;
 use super::status::{SettingsView, schedule_text};
@@ -62,6 +62,9 @@ pub(super) async fn run(
         });
     }
     let base = job::wait(&client, id, global, output, |_| Ok(())).await?;
+    if !base.message.is_empty() {
+        output.note(&printable(&format!("warning: {}", base.message)));
+    }
     // Only the record says whether the base is encrypted.
     let after = find().await;
     output.item("Backup", &view(&base), || done_text(after.as_ref().unwrap_or(&backup), &base))

@@ -63,7 +63,8 @@ pub fn failure(what: impl std::fmt::Display, error: &Error) -> Failure {
             "coracle backup verify URL --all shows which bases are intact; select one with --base",
         ),
         Error::NoKey { .. } => Failure::new(Exit::Denied, text).next(format!(
-            "pass a copy of the nodes' backup.keys with --key-file FILE, or in {KEYS_VARIABLE}"
+            "pass a copy of the nodes' backup.keys with --key-file FILE, or in {KEYS_VARIABLE}; \
+             a key that was given is another one"
         )),
         Error::Denied { .. } => Failure::new(Exit::Denied, text)
             .next("check the folder's permissions, or the bucket's credentials in the environment"),
@@ -94,7 +95,10 @@ impl Location {
         let bases = catalog::list(&*bucket).await.map_err(failed)?;
         if bases.is_empty() {
             let failure = Failure::failed(printable(&format!("there is no backup at {url}")));
-            return Err(failure.next("coracle backup status shows the URL of each backup"));
+            return Err(failure.next(
+                "give the URL of --to followed by the backup's name, as coracle backup status \
+                 shows it",
+            ));
         }
         Ok(Location { bucket, keys, bases })
     }
@@ -119,6 +123,16 @@ impl Location {
         })?;
         for skipped in &chosen.skipped {
             output.note(&self.incomplete_warning(skipped));
+        }
+        let earlier = self.bases.iter().take_while(|base| base.folder != chosen.base.folder);
+        if let Some(previous) = earlier.filter(|base| base.complete).last()
+            && previous.cluster_id != chosen.base.cluster_id
+            && args.base.is_none()
+        {
+            output.note(&printable(&format!(
+                "warning: this is the first base of cluster {}; the last of cluster {} is --base {}",
+                chosen.base.cluster_id, previous.cluster_id, previous.version
+            )));
         }
         Ok(chosen.base)
     }

@@ -104,6 +104,14 @@ async fn choose(backup: &Location, options: &Options, output: &Output) -> Result
     let name = backup.choose(&options.source, output)?;
     let base = fetch(|| backup.base(&name)).await;
     let base = base.map_err(|error| source::failure("open the base", &error))?;
+    // A new cluster may have been backed up before its restore.
+    let is_empty = options.source.base.is_none() && base.manifest().records() == 0;
+    if let Some(older) = older_than(&backup.bases, base.folder()).filter(|_| is_empty) {
+        let what = format!("base {} has no records: nothing was restored", name.version);
+        let next =
+            format!("select the previous one with --base {older}, or this one by its version");
+        return Err(Failure::new(Exit::Precondition, what).next(next));
+    }
     Plan::new(options.clone(), base)
 }
 

@@ -59,6 +59,16 @@ async fn restoring_all_names_the_keyspaces_that_the_base_leaves_out() {
 }
 
 #[tokio::test]
+async fn an_empty_base_does_not_hide_an_older_one() {
+    let fixture = Fixture::new().await;
+    fixture.add_base(1, users(5, "a"));
+    fixture.add_base(2, Vec::new());
+    let refused = fixture.restore("--all").await.unwrap_err();
+    assert!(refused.what.contains("has no records"), "{refused:?}");
+    assert!(fixture.fences.borrow().is_empty());
+}
+
+#[tokio::test]
 async fn a_dry_run_changes_nothing() {
     let fixture = Fixture::new().await;
     fixture.add_base(1, users(20, "a"));

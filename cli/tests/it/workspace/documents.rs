@@ -31,7 +31,7 @@ const WORDS_MAX: &[(&str, usize)] = &[
     ("DECISIONS.md", 3_850),
     ("SECURITY.md", 950),
     ("docs/access.md", 2_150),
-    ("docs/backup.md", 1_600),
+    ("docs/backup.md", 1_650),
     ("docs/control-plane.md", 2_600),
     ("docs/glossary.md", 1_050),
     ("docs/operating.md", 2_950),
