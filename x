@@ -17,7 +17,8 @@ die() { printf 'x: %s\n' "$*" >&2; exit 1; }
 # example runs as a test.
 packages=(libclang-dev g++ make python3-venv)
 
-# Needed only by tests. openssl: an independent TLS client. The others fetch and unpack grpcurl.
+# Needed only by tests. openssl: an independent TLS client. The others fetch and unpack grpcurl and
+# SeaweedFS.
 test_tools=(openssl ca-certificates curl zstd)
 
 # Needed only by `./x bench`: the systems to compare with, and valgrind to count instructions.
@@ -138,7 +139,33 @@ setup() {
   invalidate_other_builds
 }
 
+# Puts SeaweedFS, the S3 server of `./x jepsen restore`, on the PATH: conda-forge's build on x86_64,
+# which is downloaded once per user. Elsewhere it must already be there.
+use_seaweedfs() {
+  install_packages "${test_tools[@]}"
+  [[ $(uname -m) == x86_64 ]] || return 0
+  local name=seaweedfs-4.18-hfc2019e_0 made
+  local sha256=9267bfd6eaa3b3c0fd8278f28cca98b8f63c8593b1ab02b309aad26043445288
+  if [[ ! -x $cache/$name/weed ]]; then
+    say "downloading $name from conda-forge (77 MB)"
+    made=$(mktemp -d "$cache/$name.XXXXXX")
+    (cd "$made" \
+      && curl -fsSL --retry 3 --max-time 600 -o package.zip "https://conda.anaconda.org/conda-forge/linux-64/$name.conda" \
+      && sha256sum --quiet -c <<<"$sha256  package.zip" \
+      && python3 -m zipfile -e package.zip . \
+      && tar --zstd -xf "pkg-$name.tar.zst" bin/weed) \
+      || { rm -rf "$made"; die "cannot install SeaweedFS: pass --weed FILE or --bucket folder"; }
+    # Rename atomically; a concurrent run may have finished first.
+    mv -T "$made/bin" "$cache/$name" 2>/dev/null || true
+    rm -rf "$made"
+  fi
+  PATH="$cache/$name:$PATH"
+}
+
 # --- commands ----------------------------------------------------------------------------------
+
+# Buckets in S3, GCS and Azure. The demo and the benchmarks do without their dependencies.
+cloud=(--features coracle-cli/cloud)
 
 command="${1:-help}"
 [[ $# -gt 0 ]] && shift
@@ -158,13 +185,13 @@ case "$command" in
   test)
     setup
     install_packages "${test_tools[@]}"
-    cargo test --locked --workspace "$@"
+    cargo test --locked --workspace "${cloud[@]}" "$@"
     ;;
   verify)
     setup
     cargo fmt --all --check
-    DOCS_RS=1 cargo clippy --locked --workspace --all-targets --target-dir "$CARGO_TARGET_DIR/lint" -- -D warnings
-    DOCS_RS=1 RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps --quiet --target-dir "$CARGO_TARGET_DIR/lint"
+    DOCS_RS=1 cargo clippy --locked --workspace "${cloud[@]}" --all-targets --target-dir "$CARGO_TARGET_DIR/lint" -- -D warnings
+    DOCS_RS=1 RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace "${cloud[@]}" --no-deps --quiet --target-dir "$CARGO_TARGET_DIR/lint"
     ;;
   fix)
     setup
@@ -172,17 +199,18 @@ case "$command" in
     CORACLE_REGENERATE=1 cargo test --locked --quiet -p coracle-server --test it -- config the_generated_page
     CORACLE_REGENERATE=1 cargo test --locked --quiet -p coracle-cli --test it -- third_party help::
     cargo fmt --all
-    DOCS_RS=1 cargo clippy --locked --workspace --all-targets --fix --allow-dirty --allow-staged --target-dir "$CARGO_TARGET_DIR/lint"
+    DOCS_RS=1 cargo clippy --locked --workspace "${cloud[@]}" --all-targets --fix --allow-dirty --allow-staged --target-dir "$CARGO_TARGET_DIR/lint"
     ;;
   sim | jepsen)
     setup
-    cargo build --locked --quiet -p coracle-cli -p coracle-jepsen
+    cargo build --locked --quiet -p coracle-cli -p coracle-jepsen "${cloud[@]}"
     [[ $command == sim ]] && set -- sim "$@"
-    if [[ ${1:-} == elastic && "$*" != *--program* && "$*" != *--help* ]]; then
-      say "building release servers, because this test checks latency (20 minutes the first time)"
+    if [[ ${1:-} =~ ^(elastic|security)$ && "$*" != *--program* && "$*" != *--help* ]]; then
+      say "building release servers, because this test checks latency or deadlines (20 minutes the first time)"
       cargo build --locked --quiet --release -p coracle-cli --features coracle-cli/jemalloc
       set -- "$@" --program "$CARGO_TARGET_DIR/release/coracle"
     fi
+    if [[ ${1:-} == restore && ! "$*" =~ --bucket[\ =]folder|--weed|--help ]]; then use_seaweedfs; fi
     exec "$CARGO_TARGET_DIR/debug/coracle-jepsen" "$@"
     ;;
   bench)

@@ -35,7 +35,8 @@ pub enum Consistency {
 }
 
 /// An opaque record of what a client has seen. The session reads of a client that merges it are
-/// never behind it. It can be stored as bytes and stays valid across restarts.
+/// never behind it. It can be stored as bytes and stays valid across restarts, but only in its own
+/// cluster.
 #[derive(Clone, Debug, Eq, PartialEq, Hash)]
 pub struct SessionMark(Bytes);
 
@@ -81,6 +82,8 @@ pub(crate) struct Session {
     /// Cluster time at `started`, derived from the latest response; 0 before the first.
     started_ms: AtomicU64,
     token: Mutex<SessionToken>,
+    /// The cluster that `token` observes; `None` before the first map. Locked before `token`.
+    cluster_id: Mutex<Option<String>>,
 }
 
 impl Session {
@@ -90,7 +93,26 @@ impl Session {
             started: Instant::now(),
             started_ms: AtomicU64::new(0),
             token: Mutex::default(),
+            cluster_id: Mutex::default(),
         }
+    }
+
+    /// Records the client's first cluster. Drops the marks of other clusters that were merged
+    /// before, for which the nodes would refuse every session read of this client.
+    pub(crate) fn set_cluster(&self, cluster_id: &str) {
+        let mut current = self.cluster_id.lock();
+        if current.is_none() {
+            *current = Some(cluster_id.to_owned());
+            self.token.lock().drop_other_clusters(cluster_id);
+        }
+    }
+
+    /// Begins an empty session in another cluster. Request ids go on: an unresolved write must keep
+    /// its id, and no id may be issued twice.
+    pub(crate) fn switch_to(&self, cluster_id: &str) {
+        let mut current = self.cluster_id.lock();
+        *current = Some(cluster_id.to_owned());
+        *self.token.lock() = SessionToken::default();
     }
 
     /// Records a response's log position and the `version` that it wrote or read.
@@ -105,14 +127,28 @@ impl Session {
         self.token.lock().for_read(shard, map).encode()
     }
 
-    /// Returns the mark for all shards.
-    pub(crate) fn mark(&self) -> SessionMark {
-        SessionMark(self.token.lock().encode())
+    /// Returns the token for a session read of any shards. Unlike a mark, it needs no tag.
+    pub(crate) fn token_for_all(&self) -> Bytes {
+        self.token.lock().encode()
     }
 
-    /// Merges another client's mark.
+    /// Returns the mark for all shards.
+    pub(crate) fn mark(&self) -> SessionMark {
+        let cluster_id = self.cluster_id.lock();
+        let mut token = self.token.lock().clone();
+        if let Some(cluster_id) = cluster_id.as_deref() {
+            token.tag(cluster_id);
+        }
+        SessionMark(token.encode())
+    }
+
+    /// Merges another client's mark, unless it is known to belong to another cluster.
     pub(crate) fn merge(&self, mark: &SessionMark) -> Result<(), TokenError> {
         let other = SessionToken::decode(&mark.0)?;
+        let cluster_id = self.cluster_id.lock();
+        if let Some(cluster_id) = cluster_id.as_deref() {
+            other.check_cluster(cluster_id)?;
+        }
         self.token.lock().merge(&other);
         Ok(())
     }
@@ -246,6 +282,38 @@ mod tests {
         }
         assert_eq!(carried(&session, 1), [(1, 2, 10), (2, 3, 20), (5, 3, 1)]);
         other.merge(&SessionMark::from_bytes("not a mark")).expect_err("damaged");
+    }
+
+    fn session_in(cluster_id: &str) -> Session {
+        let session = Session::new(7);
+        session.set_cluster(cluster_id);
+        session.observe(&v1::Served { shard: 1, index: 10, ..Default::default() }, 500);
+        session
+    }
+
+    #[test]
+    fn only_a_mark_is_tagged() {
+        let session = session_in("own");
+        let entries = |token: &[u8]| SessionToken::decode(token).expect("a token").seen().count();
+        assert_eq!((entries(&session.token_for_all()), entries(&session.mark().0)), (1, 2));
+    }
+
+    #[test]
+    fn another_clusters_mark_before_the_first_map_fails_no_later_read() {
+        use coracle_proto::token::Need;
+        let need_after = |clusters: &[&str]| {
+            let session = Session::new(8);
+            for cluster_id in clusters {
+                session.merge(&session_in(cluster_id).mark()).expect("no cluster is known yet");
+            }
+            session.set_cluster("own");
+            let token = SessionToken::decode(&session.token_for_all()).expect("a token");
+            token.check_cluster("own").expect("the nodes accept it");
+            token.need(ShardId(1))
+        };
+        assert_eq!(need_after(&["own"]), Need::Applied(Seen { epoch: 0, index: 10 }));
+        assert_eq!(need_after(&["lost"]), Need::Nothing);
+        assert_eq!(need_after(&["lost", "own"]), Need::Linearizable);
     }
 
     /// Shards evict results after ten minutes and reject older request ids.
