@@ -19,7 +19,8 @@ use crate::process::Process;
 pub(super) const KEYSPACE: &str = "default";
 
 /// The nodes count as idle once they write fewer bytes than this in that time.
-const IDLE_BYTES_MAX: u64 = 1 << 20;
+/// An idle node still syncs a few entries a second, and the kernel may count 64 KiB for each.
+const IDLE_BYTES_MAX: u64 = 8 << 20;
 const IDLE_TIME: Duration = Duration::from_millis(1_500);
 
 /// Longest wait for idle nodes. Then the run goes on with a warning.
