@@ -195,7 +195,7 @@ pub struct ClusterCommand {
     pub call: u64,
     #[prost(
         oneof = "cluster_command::Kind",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24"
     )]
     pub kind: ::core::option::Option<cluster_command::Kind>,
 }
@@ -269,6 +269,9 @@ pub mod cluster_command {
         /// Asks the receiver to apply a map and wait for its older writes.
         #[prost(message, tag = "23")]
         AwaitMap(super::AwaitMap),
+        /// A coracle.v1.NodeStatusRequest. The response is a coracle.v1.NodeStatusResponse.
+        #[prost(bytes, tag = "24")]
+        NodeStatus(::prost::bytes::Bytes),
     }
 }
 /// An encoded coracle.v1 request for the controller, which the sender has authorized. The response

@@ -2879,6 +2879,46 @@ pub struct NodeStatusResponse {
     /// What needs attention but harms no request yet, such as a credential that expires soon.
     #[prost(message, repeated, tag = "13")]
     pub warnings: ::prost::alloc::vec::Vec<NodeProblem>,
+    /// Measurements for the diagnosis. Absent before release 0.2.
+    #[prost(message, optional, tag = "14")]
+    pub vitals: ::core::option::Option<NodeVitals>,
+}
+/// A node's version and its recent measurements. Recent means within about 30 seconds.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeVitals {
+    /// Version of the running program.
+    #[prost(string, tag = "1")]
+    pub version: ::prost::alloc::string::String,
+    /// Recent 99th percentile of the log's syncs in microseconds; 0 if there were too few.
+    #[prost(uint64, tag = "2")]
+    pub sync_p99_us: u64,
+    /// Free space below which the node accepts no writes.
+    #[prost(uint64, tag = "3")]
+    pub disk_reserve_bytes: u64,
+    /// Resident memory of the process; 0 if unknown.
+    #[prost(uint64, tag = "4")]
+    pub memory_bytes: u64,
+    /// Memory of the machine or the container; 0 if unknown.
+    #[prost(uint64, tag = "5")]
+    pub memory_limit_bytes: u64,
+    /// Recent processor use of the process, in thousandths of a core.
+    #[prost(uint64, tag = "6")]
+    pub cpu_millicores: u64,
+    /// Cores available to the process, in thousandths; 0 if unknown.
+    #[prost(uint64, tag = "7")]
+    pub cpu_limit_millicores: u64,
+    /// Recent client requests.
+    #[prost(uint64, tag = "8")]
+    pub requests: u64,
+    /// Those among them that were refused with OVERLOADED.
+    #[prost(uint64, tag = "9")]
+    pub requests_overloaded: u64,
+    /// Leaderships that the node lost in the last five minutes, other than by a transfer.
+    #[prost(uint64, tag = "10")]
+    pub leaderships_lost: u64,
+    /// Shards led by this node in which one key takes so much load that no split can help.
+    #[prost(uint64, repeated, tag = "11")]
+    pub hot_shards: ::prost::alloc::vec::Vec<u64>,
 }
 /// See AdminService.TransferLeader.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -7585,6 +7625,680 @@ pub mod backup_service_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "coracle.v1.BackupService";
     impl<T> tonic::server::NamedService for BackupServiceServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// One problem of one node or of the cluster.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Finding {
+    /// The problem's name, such as disk_full, and the heading of its runbook. Later versions may add
+    /// more.
+    #[prost(string, tag = "1")]
+    pub problem: ::prost::alloc::string::String,
+    /// Its severity.
+    #[prost(enumeration = "Severity", tag = "2")]
+    pub severity: i32,
+    /// The node, such as n3; empty for the cluster.
+    #[prost(string, tag = "3")]
+    pub subject: ::prost::alloc::string::String,
+    /// The affected shards; empty if it does not concern particular shards.
+    #[prost(uint64, repeated, tag = "4")]
+    pub shards: ::prost::alloc::vec::Vec<u64>,
+    /// What was observed, with figures.
+    #[prost(string, tag = "5")]
+    pub evidence: ::prost::alloc::string::String,
+    /// A command line that ends the problem; empty if there is none.
+    #[prost(string, tag = "6")]
+    pub command: ::prost::alloc::string::String,
+    /// What only a person can do, before the command if there is one.
+    #[prost(string, tag = "7")]
+    pub advice: ::prost::alloc::string::String,
+    /// Findings that this one causes. They have no consequences of their own.
+    #[prost(message, repeated, tag = "8")]
+    pub consequences: ::prost::alloc::vec::Vec<Finding>,
+}
+/// See DiagnosisService.Diagnose.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DiagnoseRequest {}
+/// See DiagnosisService.Diagnose.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DiagnoseResponse {
+    /// The causes, most severe first; at most 100 findings with their consequences.
+    #[prost(message, repeated, tag = "1")]
+    pub findings: ::prost::alloc::vec::Vec<Finding>,
+    /// Findings beyond that limit.
+    #[prost(uint32, tag = "2")]
+    pub omitted: u32,
+    /// The answering node; 0 before init.
+    #[prost(uint64, tag = "3")]
+    pub node: u64,
+    /// Empty before init.
+    #[prost(string, tag = "4")]
+    pub cluster_id: ::prost::alloc::string::String,
+    /// Number of the cluster's nodes.
+    #[prost(uint32, tag = "5")]
+    pub nodes: u32,
+    /// Nodes that reported, including the answering one.
+    #[prost(uint32, tag = "6")]
+    pub nodes_heard: u32,
+    /// Number of shards, without the meta group.
+    #[prost(uint32, tag = "7")]
+    pub shards: u32,
+}
+/// See DiagnosisService.NodeActivity.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeActivityRequest {}
+/// See DiagnosisService.NodeActivity.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeActivityResponse {}
+/// See DiagnosisService.SetLogLevel.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetLogLevelRequest {
+    /// One of error, warn, info, debug, trace.
+    #[prost(string, tag = "1")]
+    pub level: ::prost::alloc::string::String,
+    /// Milliseconds after which the configured level returns; at most a day.
+    #[prost(uint64, tag = "2")]
+    pub for_ms: u64,
+}
+/// See DiagnosisService.SetLogLevel.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetLogLevelResponse {
+    /// The configured level.
+    #[prost(string, tag = "1")]
+    pub configured: ::prost::alloc::string::String,
+}
+/// See DiagnosisService.NodeSupport.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeSupportRequest {}
+/// See DiagnosisService.NodeSupport.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeSupportResponse {
+    /// The settings in effect, as TOML.
+    #[prost(string, tag = "1")]
+    pub settings: ::prost::alloc::string::String,
+    /// The text of /metrics.
+    #[prost(string, tag = "2")]
+    pub metrics: ::prost::alloc::string::String,
+    /// The latest log lines, oldest first; at most 1 MiB.
+    #[prost(string, repeated, tag = "3")]
+    pub log: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// How urgent a problem is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Severity {
+    /// Unspecified. Treat it, and any unknown value, as WARNING.
+    Unspecified = 0,
+    /// Needs no action.
+    Info = 1,
+    /// Needs action, but can wait.
+    Warning = 2,
+    /// Requests fail or data is at risk.
+    Critical = 3,
+}
+impl Severity {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "SEVERITY_UNSPECIFIED",
+            Self::Info => "SEVERITY_INFO",
+            Self::Warning => "SEVERITY_WARNING",
+            Self::Critical => "SEVERITY_CRITICAL",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SEVERITY_UNSPECIFIED" => Some(Self::Unspecified),
+            "SEVERITY_INFO" => Some(Self::Info),
+            "SEVERITY_WARNING" => Some(Self::Warning),
+            "SEVERITY_CRITICAL" => Some(Self::Critical),
+            _ => None,
+        }
+    }
+}
+/// Generated client implementations.
+pub mod diagnosis_service_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Diagnosis and live figures. No method needs a quorum, and all work before init.
+    #[derive(Debug, Clone)]
+    pub struct DiagnosisServiceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl DiagnosisServiceClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> DiagnosisServiceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> DiagnosisServiceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            DiagnosisServiceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Asks all nodes for their status, and returns the cluster's problems as this node sees them.
+        /// Callers within 2 s share one collection. Needs MONITOR.
+        pub async fn diagnose(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DiagnoseRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DiagnoseResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.DiagnosisService/Diagnose",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.DiagnosisService", "Diagnose"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns this node's request counts, hot keys and slow requests. Needs MONITOR.
+        pub async fn node_activity(
+            &mut self,
+            request: impl tonic::IntoRequest<super::NodeActivityRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::NodeActivityResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.DiagnosisService/NodeActivity",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.DiagnosisService", "NodeActivity"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Changes this node's log level for a limited time. Needs OPERATE.
+        pub async fn set_log_level(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetLogLevelRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetLogLevelResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.DiagnosisService/SetLogLevel",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.DiagnosisService", "SetLogLevel"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns this node's part of a bug report. It contains no key, value or secret. Needs OPERATE.
+        pub async fn node_support(
+            &mut self,
+            request: impl tonic::IntoRequest<super::NodeSupportRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::NodeSupportResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.DiagnosisService/NodeSupport",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.DiagnosisService", "NodeSupport"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod diagnosis_service_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with DiagnosisServiceServer.
+    #[async_trait]
+    pub trait DiagnosisService: std::marker::Send + std::marker::Sync + 'static {
+        /// Asks all nodes for their status, and returns the cluster's problems as this node sees them.
+        /// Callers within 2 s share one collection. Needs MONITOR.
+        async fn diagnose(
+            &self,
+            request: tonic::Request<super::DiagnoseRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DiagnoseResponse>,
+            tonic::Status,
+        >;
+        /// Returns this node's request counts, hot keys and slow requests. Needs MONITOR.
+        async fn node_activity(
+            &self,
+            request: tonic::Request<super::NodeActivityRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::NodeActivityResponse>,
+            tonic::Status,
+        >;
+        /// Changes this node's log level for a limited time. Needs OPERATE.
+        async fn set_log_level(
+            &self,
+            request: tonic::Request<super::SetLogLevelRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetLogLevelResponse>,
+            tonic::Status,
+        >;
+        /// Returns this node's part of a bug report. It contains no key, value or secret. Needs OPERATE.
+        async fn node_support(
+            &self,
+            request: tonic::Request<super::NodeSupportRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::NodeSupportResponse>,
+            tonic::Status,
+        >;
+    }
+    /// Diagnosis and live figures. No method needs a quorum, and all work before init.
+    #[derive(Debug)]
+    pub struct DiagnosisServiceServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> DiagnosisServiceServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for DiagnosisServiceServer<T>
+    where
+        T: DiagnosisService,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/coracle.v1.DiagnosisService/Diagnose" => {
+                    #[allow(non_camel_case_types)]
+                    struct DiagnoseSvc<T: DiagnosisService>(pub Arc<T>);
+                    impl<
+                        T: DiagnosisService,
+                    > tonic::server::UnaryService<super::DiagnoseRequest>
+                    for DiagnoseSvc<T> {
+                        type Response = super::DiagnoseResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DiagnoseRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as DiagnosisService>::diagnose(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DiagnoseSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.DiagnosisService/NodeActivity" => {
+                    #[allow(non_camel_case_types)]
+                    struct NodeActivitySvc<T: DiagnosisService>(pub Arc<T>);
+                    impl<
+                        T: DiagnosisService,
+                    > tonic::server::UnaryService<super::NodeActivityRequest>
+                    for NodeActivitySvc<T> {
+                        type Response = super::NodeActivityResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::NodeActivityRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as DiagnosisService>::node_activity(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = NodeActivitySvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.DiagnosisService/SetLogLevel" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetLogLevelSvc<T: DiagnosisService>(pub Arc<T>);
+                    impl<
+                        T: DiagnosisService,
+                    > tonic::server::UnaryService<super::SetLogLevelRequest>
+                    for SetLogLevelSvc<T> {
+                        type Response = super::SetLogLevelResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetLogLevelRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as DiagnosisService>::set_log_level(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetLogLevelSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.DiagnosisService/NodeSupport" => {
+                    #[allow(non_camel_case_types)]
+                    struct NodeSupportSvc<T: DiagnosisService>(pub Arc<T>);
+                    impl<
+                        T: DiagnosisService,
+                    > tonic::server::UnaryService<super::NodeSupportRequest>
+                    for NodeSupportSvc<T> {
+                        type Response = super::NodeSupportResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::NodeSupportRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as DiagnosisService>::node_support(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = NodeSupportSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for DiagnosisServiceServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "coracle.v1.DiagnosisService";
+    impl<T> tonic::server::NamedService for DiagnosisServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -11,12 +11,13 @@ use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet};
 
 /// The gRPC services, which reflection exposes.
-const PUBLIC: [&str; 5] = [
+const PUBLIC: [&str; 6] = [
     "coracle/v1/kv.proto",
     "coracle/v1/cluster.proto",
     "coracle/v1/admin.proto",
     "coracle/v1/access.proto",
     "coracle/v1/backup.proto",
+    "coracle/v1/diagnosis.proto",
 ];
 /// The node-to-node protocol.
 const PEER: &str = "coracle/peer/v1/peer.proto";
