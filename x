@@ -17,8 +17,7 @@ die() { printf 'x: %s\n' "$*" >&2; exit 1; }
 # example runs as a test.
 packages=(libclang-dev g++ make python3-venv)
 
-# Needed only by tests. openssl: an independent TLS client. The others fetch and unpack grpcurl and
-# SeaweedFS.
+# Needed only by tests. openssl: an independent TLS client. deploy/tool needs the others.
 test_tools=(openssl ca-certificates curl zstd)
 
 # Needed only by `./x bench`: the systems to compare with, and valgrind to count instructions.
@@ -40,83 +39,11 @@ install_packages() {
   "${sudo[@]}" env DEBIAN_FRONTEND=noninteractive apt-get -o DPkg::Lock::Timeout=120 install -q -y --no-install-recommends "${missing[@]}" >/dev/null
 }
 
-# Prints a crate's source directory, at the version that Cargo.lock pins.
-crate_sources() {
-  cargo metadata --format-version 1 --locked | python3 -c '
-import json, os, sys
-for package in json.load(sys.stdin)["packages"]:
-    if package["name"] == sys.argv[1]:
-        print(os.path.dirname(package["manifest_path"]))' "$1"
-}
-
-# Builds RocksDB as ten large translation units. Compiling file by file takes about ten times as
-# long, because each file parses the same headers.
+# Builds the optimized RocksDB, and points the binding at it.
 build_rocksdb() {
-  local sys lz4
-  sys=$(crate_sources rust-librocksdb-sys)
-  lz4=$(crate_sources lz4-sys)
-  [[ -n $sys && -n $lz4 ]] || die "cargo metadata does not name the RocksDB binding; is Cargo.lock complete?"
-  # RTTI stays enabled, because the binding's event listener needs it.
-  local flags=(-O2 -std=c++20 -fPIC -ffunction-sections -fdata-sections -fno-builtin-memcmp
-    -w -include cstdint
-    -DNDEBUG=1 -DHAVE_ALIGNED_NEW -DHAVE_UINT128_EXTENSION -DLZ4=1 -DOS_LINUX
-    -DROCKSDB_PLATFORM_POSIX -DROCKSDB_LIB_IO_POSIX -DROCKSDB_SCHED_GETCPU_PRESENT
-    -DROCKSDB_AUXV_GETAUXVAL_PRESENT -DROCKSDB_FALLOCATE_PRESENT -DROCKSDB_RANGESYNC_PRESENT
-    -DROCKSDB_PTHREAD_ADAPTIVE_MUTEX -DROCKSDB_BACKTRACE)
-  case "$(uname -m)" in
-    x86_64) flags+=(-msse4.2 -mpclmul) ;;
-    aarch64) flags+=(-march=armv8-a+crc+crypto) ;;
-  esac
-  local key dir
-  key=$(printf '%s\n' "${flags[@]}" "$(basename "$sys")" "$(basename "$lz4")" "$(g++ -dumpfullversion)" "$(g++ -dumpmachine)" 'units 10' | sha256sum | cut -c1-16)
-  dir="$cache/rocksdb/$key"
-  # `complete` is written last and holds the checksums of the archive and headers, so a partial or
-  # damaged build is redone.
-  if ! { [[ -f $dir/complete ]] && (cd "$dir" && sha256sum --quiet -c complete) >/dev/null 2>&1; }; then
-    mkdir -p "$cache/rocksdb"
-    exec 9>"$cache/rocksdb/lock"
-    flock 9
-    if ! { [[ -f $dir/complete ]] && (cd "$dir" && sha256sum --quiet -c complete) >/dev/null 2>&1; }; then
-      local start=$SECONDS
-      say "building RocksDB once for this user, into $dir (about 4 minutes on two cores)"
-      rm -rf "$dir" && mkdir -p "$dir/units" "$dir/include"
-      tr ' ' '\n' <"$sys/rocksdb_lib_sources.txt" | grep '\.cc$' | grep -v '^util/build_version\.cc$' >"$dir/units/sources"
-      split -n r/10 -d "$dir/units/sources" "$dir/units/part"
-      local part
-      for part in "$dir"/units/part*; do
-        sed 's|.*|#include "&"|' "$part" >"$part.cc"
-      done
-      cp "$sys/build_version.cc" "$dir/units/build_version.cc"
-      # One job per 2.5 GiB of available memory: a unit needs up to 2.1 GB.
-      local jobs memory
-      memory=$(awk '/MemAvailable/ {print int($2 / 1048576 / 2.5)}' /proc/meminfo)
-      jobs=$(nproc); ((memory < jobs)) && jobs=$((memory > 0 ? memory : 1))
-      printf '%s\n' "$dir"/units/*.cc | xargs -P "$jobs" -I{} sh -c '
-        out=$1; shift; "$@" -c "$out" -o "${out%.cc}.o" && printf "  compiled %s\n" "$(basename "$out")" >&2' \
-        sh {} g++ "${flags[@]}" -I"$sys/rocksdb/include" -I"$sys/rocksdb" -I"$lz4/liblz4/lib" \
-        || die "RocksDB did not compile; see the errors above"
-      ar crs "$dir/librocksdb.a" "$dir"/units/*.o
-      cp -r "$sys/rocksdb/include/rocksdb" "$dir/include/"
-      rm -rf "$dir/units"
-      (cd "$dir" && find librocksdb.a include -type f -exec sha256sum {} + >complete)
-      say "RocksDB built in $((SECONDS - start)) s"
-    fi
-    flock -u 9
-  fi
-  # RocksDB's fault injection env, for the power cut tests.
-  local shim=storage/tests/fault_env.cc faults
-  faults="$dir/faults-$(sha256sum "$shim" | cut -c1-16)"
-  if [[ ! -f $faults/libcoracle_fault_env.a ]]; then
-    local made
-    made=$(mktemp -d "$dir/faults.XXXXXX")
-    g++ "${flags[@]}" -I"$sys/rocksdb/include" -I"$sys/rocksdb" -c "$shim" -o "$made/fault_env.o" \
-      || die "$shim did not compile; see the errors above"
-    ar crs "$made/libcoracle_fault_env.a" "$made/fault_env.o"
-    rm "$made/fault_env.o"
-    # Rename atomically; a concurrent setup may have finished first.
-    mv -T "$made" "$faults" 2>/dev/null || rm -rf "$made"
-  fi
-  local wanted
+  local built dir faults wanted
+  built=$(PHASE=faults storage/build-rocksdb "$cache")
+  dir=${built%$'\n'*} faults=${built#*$'\n'}
   wanted=$(printf '# Written by ./x setup.\n[env]\nROCKSDB_LIB_DIR = "%s"\nROCKSDB_STATIC = "1"\nROCKSDB_INCLUDE_DIR = "%s"\nCORACLE_FAULT_ENV_DIR = "%s"\n' "$dir" "$dir/include" "$faults")
   [[ -f .cargo/local.toml && $(<.cargo/local.toml) == "$wanted" ]] || printf '%s\n' "$wanted" >.cargo/local.toml
 }
@@ -131,35 +58,31 @@ invalidate_other_builds() {
   printf '%s' "$PWD" >"$last"
 }
 
-setup() {
+fetch() {
   command -v cargo >/dev/null || die "cargo is missing: install Rust with rustup (https://rustup.rs), then run again"
   install_packages "${packages[@]}"
   cargo fetch --locked --quiet
-  build_rocksdb
   invalidate_other_builds
 }
 
-# Puts SeaweedFS, the S3 server of `./x jepsen restore`, on the PATH: conda-forge's build on x86_64,
-# which is downloaded once per user. Elsewhere it must already be there.
-use_seaweedfs() {
-  install_packages "${test_tools[@]}"
-  [[ $(uname -m) == x86_64 ]] || return 0
-  local name=seaweedfs-4.18-hfc2019e_0 made
-  local sha256=9267bfd6eaa3b3c0fd8278f28cca98b8f63c8593b1ab02b309aad26043445288
-  if [[ ! -x $cache/$name/weed ]]; then
-    say "downloading $name from conda-forge (77 MB)"
-    made=$(mktemp -d "$cache/$name.XXXXXX")
-    (cd "$made" \
-      && curl -fsSL --retry 3 --max-time 600 -o package.zip "https://conda.anaconda.org/conda-forge/linux-64/$name.conda" \
-      && sha256sum --quiet -c <<<"$sha256  package.zip" \
-      && python3 -m zipfile -e package.zip . \
-      && tar --zstd -xf "pkg-$name.tar.zst" bin/weed) \
-      || { rm -rf "$made"; die "cannot install SeaweedFS: pass --weed FILE or --bucket folder"; }
-    # Rename atomically; a concurrent run may have finished first.
-    mv -T "$made/bin" "$cache/$name" 2>/dev/null || true
-    rm -rf "$made"
-  fi
-  PATH="$cache/$name:$PATH"
+setup() {
+  fetch
+  build_rocksdb
+}
+
+# Builds the program without optimization, RocksDB included. The last crates compile one after the
+# other, so RocksDB compiles beside them: without ROCKSDB_STATIC, only the final link needs it.
+build_demo() {
+  local dir rocksdb code=0
+  dir=$(PHASE=headers storage/build-rocksdb "$cache" 0)
+  local build=(env ROCKSDB_LIB_DIR="$dir" ROCKSDB_INCLUDE_DIR="$dir/include" ROCKSDB_STATIC=
+    CORACLE_FAULT_ENV_DIR= cargo build --locked --profile demo -p coracle-cli)
+  # A job started with & would ignore Ctrl-C.
+  exec {rocksdb}< <(nice storage/build-rocksdb "$cache" 0)
+  "${build[@]}" --lib || code=$?
+  ((code == 0)) || { kill "$!" 2>/dev/null; exit "$code"; }
+  read -r dir <&"$rocksdb" || exit 1
+  "${build[@]}" --quiet
 }
 
 # --- commands ----------------------------------------------------------------------------------
@@ -176,11 +99,11 @@ case "$command" in
     say "ready: cargo build, ./x demo, ./x test"
     ;;
   demo)
-    setup
-    cargo build --locked -p coracle-cli
+    fetch
+    build_demo
     # Without a terminal the tour runs unattended and ends with a verdict and an exit code.
     if [[ ! -t 0 || ! -t 1 ]] && [[ $# -eq 0 ]]; then set -- --script tour; fi
-    exec "$CARGO_TARGET_DIR/debug/coracle" demo "$@"
+    exec "$CARGO_TARGET_DIR/demo/coracle" demo "$@"
     ;;
   test)
     setup
@@ -210,8 +133,17 @@ case "$command" in
       cargo build --locked --quiet --release -p coracle-cli --features coracle-cli/jemalloc
       set -- "$@" --program "$CARGO_TARGET_DIR/release/coracle"
     fi
-    if [[ ${1:-} == restore && ! "$*" =~ --bucket[\ =]folder|--weed|--help ]]; then use_seaweedfs; fi
+    if [[ ${1:-} == restore && ! "$*" =~ --bucket[\ =]folder|--weed|--help ]]; then
+      install_packages "${test_tools[@]}"
+      weed=$(deploy/tool weed)
+      set -- "$@" --weed "$weed"
+    fi
     exec "$CARGO_TARGET_DIR/debug/coracle-jepsen" "$@"
+    ;;
+  package)
+    fetch
+    install_packages "${test_tools[@]}"
+    exec python3 -B deploy/package "$@"
     ;;
   bench)
     setup
@@ -231,6 +163,7 @@ case "$command" in
 ./x test      run all tests
 ./x verify    check formatting, lints and docs (read-only)
 ./x fix       format, regenerate files, apply lints
+./x package   build and test the .deb, .rpm, tarball, image and chart
 ./x sim       run simulated clusters
 ./x jepsen    run the fault harness
 ./x bench     run the load generator

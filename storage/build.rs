@@ -4,7 +4,8 @@
 fn main() {
     println!("cargo:rustc-check-cfg=cfg(fault_env)");
     println!("cargo:rerun-if-env-changed=CORACLE_FAULT_ENV_DIR");
-    let Some(dir) = std::env::var_os("CORACLE_FAULT_ENV_DIR") else { return };
+    let dir = std::env::var_os("CORACLE_FAULT_ENV_DIR").filter(|dir| !dir.is_empty());
+    let Some(dir) = dir else { return };
     println!("cargo:rustc-cfg=fault_env");
     println!("cargo:rustc-link-search=native={}", dir.display());
     println!("cargo:rustc-link-lib=static=coracle_fault_env");
