@@ -139,16 +139,16 @@ impl Latency<'_> {
 
     /// Measures one turn between the first file of a base and the end of its first shard.
     async fn measure_during_base(&mut self, name: &str) -> Result<(), Failure> {
-        let attempts = self.start_base(name).await?.attempts;
-        let (began, before) = (Instant::now(), self.uploaded_bytes().await?);
+        let before = self.start_base(name).await?;
+        let began = Instant::now();
         self.measure(DURING).await?;
-        let stored = (self.uploaded_bytes().await? - before) / began.elapsed().as_secs_f64();
         tokio::time::sleep(REPORT_DELAY).await;
         let job = self.harness.newest_job().await?;
-        if !is_uploading(&job, attempts) {
+        if !is_uploading(&job, before.attempts) {
             return Err(Failure::new(format!("the base did not last the whole turn: {job:?}")));
         }
-        let uploaded = stored * mib(job.bytes_done) / job.stored_bytes as f64 / NODES as f64;
+        let per_node = mib(job.bytes_done.saturating_sub(before.bytes_done)) / NODES as f64;
+        let uploaded = per_node / began.elapsed().as_secs_f64();
         self.results.record_figure(UPLOADED, uploaded);
         self.end_base(name).await
     }

@@ -419,7 +419,7 @@ pub struct UploadStatus {
     /// Records uploaded.
     #[prost(uint64, tag = "6")]
     pub records: u64,
-    /// Bytes of their keys and values.
+    /// Bytes of the keys and values read so far.
     #[prost(uint64, tag = "7")]
     pub bytes: u64,
     /// Bytes written to the bucket.

@@ -17,9 +17,11 @@ use futures_util::future::try_join;
 use super::directory::Step;
 use super::upload::Upload;
 
-/// Stored bytes that one background job reads and compresses. That takes a millisecond or two, so
-/// a request never waits long for the processor.
+/// Stored bytes that one background job reads and compresses: a millisecond or two of work.
 const SLICE_BYTES: u64 = 256 << 10;
+/// Bytes after which that job yields the processor. Despite its low priority, the scheduler would
+/// let it finish its time slice while a request waits.
+const YIELD_BYTES: usize = 32 << 10;
 /// Wait after the first failed put. It doubles with each further one.
 const BACKOFF_MIN: Duration = Duration::from_millis(200);
 /// Longest wait between puts, and so the longest delay after an outage of the bucket.
@@ -35,6 +37,15 @@ struct SealedFile {
 struct Source {
     reader: ArcReader,
     next: Option<ResumeKey>,
+}
+
+/// The work of one background job.
+#[derive(Default)]
+struct Slice {
+    /// Stored bytes, including old versions.
+    bytes_read: u64,
+    /// Bytes of the keys and values that went into the file.
+    bytes_added: u64,
 }
 
 /// One process's part of an upload.
@@ -64,6 +75,7 @@ pub(super) async fn run(upload: &Upload) -> Result<UploadStatus, String> {
     });
     let mut files: Vec<FileEntry> = steps.into_iter().map(|step| step.file).collect();
     files.iter().for_each(|file| transfer.count(file));
+    upload.status.lock().bytes = files.iter().map(FileEntry::bytes).sum();
     upload.allowed.cancelled().await;
     let _turn = env.turn(&request.url).await;
     let source = Source { reader: upload.open_checkpoint().await?, next };
@@ -90,12 +102,14 @@ impl Transfer<'_> {
         let mut writer = FileWriter::new(name, &env.parts.keys, env.salt());
         while source.next.is_some() && !writer.is_full() {
             let job = move || {
-                let bytes_read = source.read_slice(&mut writer)?;
-                Ok((source, writer, bytes_read))
+                let slice = source.read_slice(&mut writer)?;
+                Ok((source, writer, slice))
             };
-            let read = env.background(job).await?;
-            (source, writer) = (read.0, read.1);
-            env.pacer.pay(read.2).await;
+            let slice;
+            (source, writer, slice) = env.background(job).await?;
+            // At a low rate, a file takes long. Progress must not wait for it.
+            self.upload.status.lock().bytes += slice.bytes_added;
+            env.pacer.pay(slice.bytes_read).await;
         }
         if writer.is_empty() {
             return Ok((source, None));
@@ -118,7 +132,6 @@ impl Transfer<'_> {
     fn count(&self, file: &FileEntry) {
         let mut status = self.upload.status.lock();
         status.records += file.records();
-        status.bytes += file.bytes();
         status.stored_bytes += file.object.size;
     }
 
@@ -169,16 +182,22 @@ impl Transfer<'_> {
 }
 
 impl Source {
-    /// Adds the next keys to a file. Returns the stored bytes read. Blocks.
-    fn read_slice(&mut self, writer: &mut FileWriter) -> Result<u64, String> {
-        let Some(from) = &self.next else { return Ok(0) };
+    /// Adds the next keys to a file. Blocks.
+    fn read_slice(&mut self, writer: &mut FileWriter) -> Result<Slice, String> {
+        let Some(from) = &self.next else { return Ok(Slice::default()) };
+        let (mut added, mut yielded_at) = (0, 0);
         let slice = self.reader.read(from, SLICE_BYTES, |live| {
             let expires_at_ms = HybridTime(live.expires_at_version).ms();
             writer.push(live.keyspace, live.key, live.value, live.version, expires_at_ms);
+            added += live.key.len() + live.value.len();
+            if added - yielded_at >= YIELD_BYTES {
+                yielded_at = added;
+                std::thread::yield_now();
+            }
             if writer.is_full() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
         let slice = slice.map_err(|error| error.to_string())?;
         self.next = slice.next;
-        Ok(slice.bytes_read)
+        Ok(Slice { bytes_read: slice.bytes_read, bytes_added: added as u64 })
     }
 }

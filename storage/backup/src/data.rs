@@ -3,6 +3,7 @@
 use std::fmt;
 use std::iter::FusedIterator;
 
+use aws_lc_rs::digest::{Context, SHA256};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle_proto::limits;
 
@@ -60,6 +61,10 @@ pub struct Record {
 pub struct FileWriter {
     name: String,
     writer: Writer,
+    /// Hash of the first `hashed_bytes` of the object. It grows with each block, so that no call
+    /// takes long.
+    hash: Context,
+    hashed_bytes: usize,
     /// The records of the unfinished block.
     block: Vec<u8>,
     /// The last one's `last_key` is set when the part ends.
@@ -75,6 +80,8 @@ impl FileWriter {
         FileWriter {
             writer: Writer::new(Kind::Data, &name, keys, salt),
             name,
+            hash: Context::new(&SHA256),
+            hashed_bytes: 0,
             block: Vec::new(),
             parts: Vec::new(),
             last_key: Vec::new(),
@@ -109,6 +116,8 @@ impl FileWriter {
         if self.block.len() >= BLOCK_BYTES {
             self.writer.push(&self.block);
             self.block.clear();
+            self.hash.update(&self.writer.stored()[self.hashed_bytes..]);
+            self.hashed_bytes = self.writer.stored().len();
         }
         let shared = if self.block.is_empty() { 0 } else { shared_prefix(&self.last_key, key) };
         let suffix = &key[shared..];
@@ -134,7 +143,7 @@ impl FileWriter {
     /// Returns whether the file has reached [`FULL_STORED_BYTES`], [`FULL_BYTES`] or
     /// [`FULL_RECORDS`]. The unfinished block counts as if it did not compress.
     pub fn is_full(&self) -> bool {
-        (self.writer.stored_bytes() + self.block.len()) as u64 >= FULL_STORED_BYTES
+        (self.writer.stored().len() + self.block.len()) as u64 >= FULL_STORED_BYTES
             || self.bytes >= FULL_BYTES
             || self.records >= FULL_RECORDS
     }
@@ -151,7 +160,9 @@ impl FileWriter {
     pub fn finish(mut self) -> (Bytes, FileEntry) {
         self.end_part();
         let stored = self.writer.finish(&self.block);
-        let object = ObjectRef::new(self.name, &stored);
+        self.hash.update(&stored[self.hashed_bytes..]);
+        let sha256 = self.hash.finish().as_ref().try_into().expect("SHA-256 has 32 bytes");
+        let object = ObjectRef { name: self.name, size: stored.len() as u64, sha256 };
         assert!(object.size <= FILE_BYTES_MAX, "a data file never exceeds FILE_BYTES_MAX");
         (stored, FileEntry { object, parts: self.parts })
     }

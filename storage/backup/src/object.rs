@@ -15,8 +15,9 @@ use crate::keys::{Key, KeyId, Keys, format_id};
 /// The format version that this release writes, and the newest that it reads.
 pub const FORMAT_VERSION: u16 = 1;
 
-/// Uncompressed size at which a block ends. Larger blocks hardly compress better.
-pub(crate) const BLOCK_BYTES: usize = 256 << 10;
+/// Uncompressed size at which a block ends. Larger blocks hardly compress better, and requests wait
+/// longer for the processor while one is compressed.
+pub(crate) const BLOCK_BYTES: usize = 64 << 10;
 
 /// Maximum uncompressed size of a block, which leaves room for the largest record and bounds a
 /// reader's memory. Beyond: the object is damaged.
@@ -113,9 +114,9 @@ impl Writer {
         }
     }
 
-    /// Returns the size of the header and the blocks so far.
-    pub(crate) fn stored_bytes(&self) -> usize {
-        self.stored.len()
+    /// Returns the header and the blocks so far.
+    pub(crate) fn stored(&self) -> &[u8] {
+        &self.stored
     }
 
     /// Appends a block that is not the last.
