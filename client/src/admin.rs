@@ -12,6 +12,7 @@ mod reshape;
 mod replicas;
 pub mod access;
 mod backup;
+mod diagnosis;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,6 +28,7 @@ pub use backup::{
     Backup, BackupAdmin, BackupSettings, BeginRestore, RestoreBegun, RestoreKeyspace, RestoreStep,
     UpdateRestore,
 };
+pub use diagnosis::{Diagnosis, DiagnosisAdmin, Finding, NodeSupport, Severity};
 pub use jobs::{Job, JobKind};
 pub use operations::{
     Balancer, Balancing, BalancingChange, ClusterOperation, Control, OperationId, OperationKind,

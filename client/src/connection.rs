@@ -14,6 +14,7 @@ use coracle_proto::v1::access_service_client::AccessServiceClient;
 use coracle_proto::v1::admin_service_client::AdminServiceClient;
 use coracle_proto::v1::backup_service_client::BackupServiceClient;
 use coracle_proto::v1::cluster_service_client::ClusterServiceClient;
+use coracle_proto::v1::diagnosis_service_client::DiagnosisServiceClient;
 use coracle_proto::v1::kv_service_client::KvServiceClient;
 use parking_lot::Mutex;
 use rand::Rng;
@@ -287,6 +288,11 @@ impl Connection {
 
     pub(crate) fn backup(&self) -> BackupServiceClient<ClusterChannel> {
         BackupServiceClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
+    }
+
+    pub(crate) fn diagnosis(&self) -> DiagnosisServiceClient<ClusterChannel> {
+        DiagnosisServiceClient::new(self.channel.clone())
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
     /// Records a response from the node, including an error response.
