@@ -1,5 +1,5 @@
-//! Defines every error reason with its gRPC code, retry class and write outcome, and [`Fault`], the
-//! error type of both client and server. Retry timing is up to the client.
+//! Defines every error reason with its gRPC code, retry class, write outcome and error class, and
+//! [`Fault`], the error type of both client and server. Retry timing is up to the client.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -116,9 +116,20 @@ pub enum Retry {
     SameRequestId,
 }
 
+/// The effect of an error on the service's error rate.
+enum Class {
+    /// The service could not serve a valid request.
+    Failure,
+    /// The service worked as intended: a redirect, a caller's mistake or a configured limit.
+    Refusal,
+}
+
 /// Generates the enum and its methods from one table, so that they cannot diverge.
 macro_rules! reasons {
-    ($($(#[$doc:meta])* $name:ident = $text:literal, $code:ident, $retry:ident, $outcome:ident;)*) => {
+    ($(
+        $(#[$doc:meta])*
+        $name:ident = $text:literal, $code:ident, $retry:ident, $outcome:ident, $class:ident;
+    )*) => {
         /// The reason why a request failed. Names are part of the API and never change. A version
         /// that does not know a name falls back to the gRPC code.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -150,6 +161,13 @@ macro_rules! reasons {
                 match self { $(Reason::$name => Outcome::$outcome,)* }
             }
 
+            /// Returns whether the service failed, so that the error counts towards the alert
+            /// `errors`. Redirects, callers' mistakes and configured limits do not.
+            pub const fn is_service_failure(self) -> bool {
+                let class = match self { $(Reason::$name => Class::$class,)* };
+                matches!(class, Class::Failure)
+            }
+
             /// Parses a reason's name.
             pub fn parse(text: &str) -> Option<Reason> {
                 match text { $($text => Some(Reason::$name),)* _ => None }
@@ -162,94 +180,94 @@ reasons! {
     // --- routing ---
 
     /// This replica does not lead the shard. Metadata names the leader if known.
-    NotLeader = "NOT_LEADER", Unavailable, Redirect, NotApplied;
+    NotLeader = "NOT_LEADER", Unavailable, Redirect, NotApplied, Refusal;
     /// The route's epoch is out of date, or the shard does not hold the key.
-    StaleRoute = "STALE_ROUTE", Unavailable, RefreshRoute, NotApplied;
+    StaleRoute = "STALE_ROUTE", Unavailable, RefreshRoute, NotApplied, Refusal;
     /// The replica is staler than the read allows.
-    TooStale = "TOO_STALE", Unavailable, Redirect, NotApplied;
+    TooStale = "TOO_STALE", Unavailable, Redirect, NotApplied, Refusal;
     /// The node is shutting down and accepts no new requests.
-    Draining = "DRAINING", Unavailable, Redirect, NotApplied;
+    Draining = "DRAINING", Unavailable, Redirect, NotApplied, Refusal;
 
     /// The address now belongs to a node of another cluster. A newer map or another host name leads
     /// to the right one.
-    WrongCluster = "WRONG_CLUSTER", Unavailable, Redirect, NotApplied;
+    WrongCluster = "WRONG_CLUSTER", Unavailable, Redirect, NotApplied, Refusal;
 
     // --- transient ---
 
     /// The shard has no leader, or its leader has no quorum.
-    NoQuorum = "NO_QUORUM", Unavailable, BackOff, NotApplied;
+    NoQuorum = "NO_QUORUM", Unavailable, BackOff, NotApplied, Failure;
     /// A queue or a budget is full.
-    Overloaded = "OVERLOADED", ResourceExhausted, BackOff, NotApplied;
+    Overloaded = "OVERLOADED", ResourceExhausted, BackOff, NotApplied, Failure;
     /// The caller or the keyspace is over its rate limit. The error says how long to wait.
-    RateLimited = "RATE_LIMITED", ResourceExhausted, BackOff, NotApplied;
+    RateLimited = "RATE_LIMITED", ResourceExhausted, BackOff, NotApplied, Refusal;
     /// The state store cannot keep up with writes.
-    WriteStalled = "WRITE_STALLED", ResourceExhausted, BackOff, NotApplied;
+    WriteStalled = "WRITE_STALLED", ResourceExhausted, BackOff, NotApplied, Failure;
     /// The leader's clock is too far from its peers', or the request id's creation time is too far
     /// ahead of it.
-    ClockOutOfBound = "CLOCK_OUT_OF_BOUND", Unavailable, BackOff, NotApplied;
+    ClockOutOfBound = "CLOCK_OUT_OF_BOUND", Unavailable, BackOff, NotApplied, Failure;
 
     // --- unknown outcome ---
 
     /// The write was proposed, then leadership or the connection was lost or the deadline passed.
     /// Middleware retries `UNAVAILABLE` automatically and would apply a write without a request id
     /// twice. gRPC defines `DEADLINE_EXCEEDED` as possibly successful.
-    OutcomeUnknown = "OUTCOME_UNKNOWN", DeadlineExceeded, SameRequestId, Unknown;
+    OutcomeUnknown = "OUTCOME_UNKNOWN", DeadlineExceeded, SameRequestId, Unknown, Failure;
     /// The connection to the node failed or broke. The calling side creates this error. For a write
     /// that may have been applied, a server sends `OUTCOME_UNKNOWN` instead; see
     /// [`Fault::sent_as`].
-    Unreachable = "UNREACHABLE", Unavailable, SameRequestId, Unknown;
+    Unreachable = "UNREACHABLE", Unavailable, SameRequestId, Unknown, Failure;
     /// The request id is at or below the eviction watermark, or older than a restored backup, and
     /// cannot be deduplicated. If no earlier attempt is unanswered, the write was not applied and
     /// may use a new id.
-    RetryWindowPassed = "RETRY_WINDOW_PASSED", FailedPrecondition, Never, Unknown;
+    RetryWindowPassed = "RETRY_WINDOW_PASSED", FailedPrecondition, Never, Unknown, Refusal;
 
     // --- caller errors ---
 
     /// The deadline passed before anything was proposed or read.
-    DeadlineNotApplied = "DEADLINE_NOT_APPLIED", DeadlineExceeded, Never, NotApplied;
+    DeadlineNotApplied = "DEADLINE_NOT_APPLIED", DeadlineExceeded, Never, NotApplied, Failure;
     /// The request is invalid; the message says why.
-    InvalidArgument = "INVALID_ARGUMENT", InvalidArgument, Never, NotApplied;
+    InvalidArgument = "INVALID_ARGUMENT", InvalidArgument, Never, NotApplied, Refusal;
     /// The request exceeds a limit, which the metadata names.
-    TooLarge = "TOO_LARGE", InvalidArgument, Never, NotApplied;
+    TooLarge = "TOO_LARGE", InvalidArgument, Never, NotApplied, Refusal;
     /// The keys of an atomic batch belong to several entities.
-    CrossEntity = "CROSS_ENTITY", InvalidArgument, Never, NotApplied;
+    CrossEntity = "CROSS_ENTITY", InvalidArgument, Never, NotApplied, Refusal;
     /// The keyspace does not exist. The node tries to refresh its map before reporting this.
-    UnknownKeyspace = "UNKNOWN_KEYSPACE", NotFound, Never, NotApplied;
+    UnknownKeyspace = "UNKNOWN_KEYSPACE", NotFound, Never, NotApplied, Refusal;
     /// A keyspace of that name already exists with other settings.
-    KeyspaceExists = "KEYSPACE_EXISTS", AlreadyExists, Never, NotApplied;
+    KeyspaceExists = "KEYSPACE_EXISTS", AlreadyExists, Never, NotApplied, Refusal;
     /// The shard does not exist.
-    UnknownShard = "UNKNOWN_SHARD", NotFound, Never, NotApplied;
+    UnknownShard = "UNKNOWN_SHARD", NotFound, Never, NotApplied, Refusal;
     /// The node does not exist.
-    UnknownNode = "UNKNOWN_NODE", NotFound, Never, NotApplied;
+    UnknownNode = "UNKNOWN_NODE", NotFound, Never, NotApplied, Refusal;
     /// The version is older than the keyspace's history.
-    VersionGone = "VERSION_GONE", OutOfRange, Never, NotApplied;
+    VersionGone = "VERSION_GONE", OutOfRange, Never, NotApplied, Refusal;
     /// The request was planned for an outdated epoch.
-    Conflict = "CONFLICT", Aborted, Never, NotApplied;
+    Conflict = "CONFLICT", Aborted, Never, NotApplied, Refusal;
     /// The credential is missing, invalid, expired or revoked.
-    Unauthenticated = "UNAUTHENTICATED", Unauthenticated, Never, NotApplied;
+    Unauthenticated = "UNAUTHENTICATED", Unauthenticated, Never, NotApplied, Refusal;
     /// The caller has no grant for the request, or nobody may make it, such as a write to `system`.
-    NotAllowed = "NOT_ALLOWED", PermissionDenied, Never, NotApplied;
+    NotAllowed = "NOT_ALLOWED", PermissionDenied, Never, NotApplied, Refusal;
     /// This version does not support the request.
-    Unsupported = "UNSUPPORTED", Unimplemented, Never, NotApplied;
+    Unsupported = "UNSUPPORTED", Unimplemented, Never, NotApplied, Refusal;
 
     // --- operator action needed ---
 
     /// The cluster is not initialized: run `coracle init`.
-    NotInitialized = "NOT_INITIALIZED", FailedPrecondition, Never, NotApplied;
+    NotInitialized = "NOT_INITIALIZED", FailedPrecondition, Never, NotApplied, Failure;
     /// The cluster is already initialized.
-    AlreadyInitialized = "ALREADY_INITIALIZED", AlreadyExists, Never, NotApplied;
+    AlreadyInitialized = "ALREADY_INITIALIZED", AlreadyExists, Never, NotApplied, Refusal;
     /// A voter's free disk space is below its reserve: only reads and deletes are served.
-    DiskFull = "DISK_FULL", ResourceExhausted, Never, NotApplied;
+    DiskFull = "DISK_FULL", ResourceExhausted, Never, NotApplied, Failure;
     /// The keyspace stores more than its quota: only reads and deletes are served.
-    QuotaExceeded = "QUOTA_EXCEEDED", ResourceExhausted, Never, NotApplied;
+    QuotaExceeded = "QUOTA_EXCEEDED", ResourceExhausted, Never, NotApplied, Refusal;
     /// The keyspace is closed, by an operator or until a restore ends.
-    KeyspaceClosed = "KEYSPACE_CLOSED", FailedPrecondition, Never, NotApplied;
+    KeyspaceClosed = "KEYSPACE_CLOSED", FailedPrecondition, Never, NotApplied, Refusal;
     /// A node cannot use a backup's bucket; the message names the node and the cause.
-    BucketUnusable = "BUCKET_UNUSABLE", FailedPrecondition, Never, NotApplied;
+    BucketUnusable = "BUCKET_UNUSABLE", FailedPrecondition, Never, NotApplied, Refusal;
     /// Data on disk is corrupt. Metadata names the file and the offset.
-    Corruption = "CORRUPTION", DataLoss, Never, Unknown;
+    Corruption = "CORRUPTION", DataLoss, Never, Unknown, Failure;
     /// A bug in the client, the server, or something between them.
-    Internal = "INTERNAL", Internal, Never, Unknown;
+    Internal = "INTERNAL", Internal, Never, Unknown, Failure;
 }
 
 impl fmt::Display for Reason {

@@ -1,6 +1,10 @@
 //! Checks that the commands, files and timeouts in `deploy/` match the binary, and that the server
 //! notifies its service manager.
 
+mod rules;
+mod dashboard;
+mod runbooks;
+
 use std::collections::BTreeMap;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
@@ -12,13 +16,20 @@ use coracle_cli::args::{Cli, Command};
 use coracle_cli::server::DRAIN_TIMEOUT;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::offline::coracle;
+use crate::offline::{coracle, text};
 
 /// Timeout, sized for startup on a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn deploy(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy").join(name)
+}
+
+/// Returns the path of a tool, which `deploy/tool` downloads once per user.
+pub(crate) fn tool(name: &str) -> PathBuf {
+    let output = std::process::Command::new(deploy("tool")).arg(name).output().unwrap();
+    assert!(output.status.success(), "{}", text(&output.stderr));
+    text(&output.stdout).trim_end().into()
 }
 
 /// Parses the systemd unit's settings by section. Panics on duplicates.
@@ -80,25 +91,6 @@ fn sample_config_is_valid() {
         let checked = checked.unwrap();
         let stderr = String::from_utf8_lossy(&checked.stderr).into_owned();
         assert!(checked.status.success(), "{}: {stderr}", file.display());
-    }
-}
-
-#[test]
-fn alerts_and_dashboard_use_existing_metrics() {
-    let alerts = std::fs::read_to_string(deploy("alerts.yaml")).unwrap();
-    let dashboard = std::fs::read_to_string(deploy("dashboard.json")).unwrap();
-    let dashboard: serde_json::Value = serde_json::from_str(&dashboard).unwrap();
-    let panels = dashboard["panels"].as_array().unwrap().iter();
-    let mut queries: Vec<&str> =
-        panels.map(|panel| panel["targets"][0]["expr"].as_str().unwrap()).collect();
-    queries.extend(alerts.lines().filter_map(|line| line.trim().strip_prefix("expr: ")));
-    assert!(queries.len() > 12, "{queries:?}");
-    let metrics = std::fs::read_to_string(deploy("../docs/metrics.md")).unwrap();
-    let is_name = |char: char| char.is_ascii_lowercase() || char == '_';
-    for word in queries.iter().flat_map(|query| query.split(|char| !is_name(char))) {
-        let name = word.strip_suffix("_bucket").unwrap_or(word);
-        let is_ours = name.starts_with("coracle_") || name.starts_with("process_");
-        assert!(!is_ours || metrics.contains(&format!("`{name}`")), "no metric {name}");
     }
 }
 

@@ -1,0 +1,320 @@
+# Prometheus alerts for Coracle. They need rules.yml; see README.md.
+# `critical` should page, and `warning` can wait. The label `problem` names the runbook.
+groups:
+  # What only Prometheus can see.
+  - name: coracle.symptoms
+    rules:
+      # Burn rates of 14.4 and 6 against an objective of 99.9 %. The short window ends the alert
+      # soon after the failures, and the minimum of ten keeps a nearly idle cluster quiet.
+      - alert: CoracleErrors
+        expr: |
+          (
+            job:coracle_request_failures:ratio1h > 14.4 * 0.001
+            and job:coracle_request_failures:ratio5m > 14.4 * 0.001
+            and job:coracle_request_failures:increase1h >= 10
+          ) or (
+            job:coracle_request_failures:ratio6h > 6 * 0.001
+            and job:coracle_request_failures:ratio30m > 6 * 0.001
+            and job:coracle_request_failures:increase6h >= 10
+          )
+        for: 2m
+        labels:
+          severity: critical
+          problem: errors
+        annotations:
+          summary: "Requests fail faster than an objective of 99.9 % allows."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#errors"
+      - alert: CoracleSlow
+        expr: job:coracle_slow_requests:ratio5m > 0.01
+        for: 10m
+        labels:
+          severity: warning
+          problem: slow
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of gets and puts take over 250 ms."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#slow"
+      # The trend of a mostly empty disk means little. 4 GiB is well above the default reserve.
+      - alert: CoracleDiskFilling
+        expr: |
+          coracle_disk_free_bytes < 0.4 * coracle_disk_total_bytes
+          and (
+            predict_linear(coracle_disk_free_bytes[6h], 4 * 24 * 3600) < 0
+            or coracle_disk_free_bytes < 4 * 1024 * 1024 * 1024
+          )
+        for: 1h
+        labels:
+          severity: warning
+          problem: disk_filling
+        annotations:
+          summary: "{{ $labels.instance }}: The disk is filling, and has {{ $value | humanize1024 }}B left."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#disk_filling"
+      - alert: CoracleNotScraped
+        expr: up == 0 and on (job, namespace, instance) instance:coracle_scraped:max1d
+        for: 5m
+        labels:
+          severity: warning
+          problem: not_scraped
+        annotations:
+          summary: "{{ $labels.instance }}: Prometheus cannot scrape the node."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#not_scraped"
+      # No node is left to report a problem. Pods that do not run are no targets, so this ignores `up`.
+      - alert: CoracleNoNodeScraped
+        expr: |
+          count by (job, namespace) (instance:coracle_scraped:max1d)
+          unless count by (job, namespace) (coracle_build_info)
+        for: 3m
+        labels:
+          severity: critical
+          problem: not_scraped
+        annotations:
+          summary: "Prometheus reaches no node of the cluster."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#not_scraped"
+
+  # What the nodes diagnose. Without the maximum over two minutes, a restart or a new controller
+  # would leave a gap and reset `for`.
+  # ./x fix generates the rest of this file.
+  - name: coracle.problems
+    rules:
+      - alert: CoracleQuorumLost
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="quorum_lost"}[2m])) > 0
+        for: 1m
+        labels:
+          severity: critical
+          problem: quorum_lost
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}Shards have lost the majority of their voters, and serve no writes."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#quorum_lost"
+      - alert: CoracleShardsWithoutLeader
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="no_leader"}[2m])) > 0
+        for: 3m
+        labels:
+          severity: critical
+          problem: no_leader
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}Shards have enough voters, but elect no leader."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#no_leader"
+      - alert: CoracleNodeDown
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="node_down"}[2m])) > 0
+        for: 3m
+        labels:
+          severity: warning
+          problem: node_down
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A node does not answer."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#node_down"
+      - alert: CoracleIsolated
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="isolated"}[2m])) > 0
+        for: 3m
+        labels:
+          severity: critical
+          problem: isolated
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A node runs, but reaches no majority of the nodes."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#isolated"
+      - alert: CoracleNetworkSlow
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="network_slow"}[2m])) > 0
+        for: 5m
+        labels:
+          severity: warning
+          problem: network_slow
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A node's messages reach other nodes late or never."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#network_slow"
+      - alert: CoracleOldCopy
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="old_copy"}[2m])) > 0
+        for: 3m
+        labels:
+          severity: warning
+          problem: old_copy
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A node runs on a copy of its data directory, and waits for the others to verify it."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#old_copy"
+      - alert: CoracleUnderReplicated
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="under_replicated"}[2m])) > 0
+        for: 10m
+        labels:
+          severity: warning
+          problem: under_replicated
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}Shards have fewer working voters than configured."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#under_replicated"
+      - alert: CoracleReplicaLags
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="replica_lagging"}[2m])) > 0
+        for: 5m
+        labels:
+          severity: warning
+          problem: replica_lagging
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A node's voters are far behind their leaders."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#replica_lagging"
+      - alert: CoracleReplicaDamaged
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="replica_damaged"}[2m])) > 0
+        for: 1m
+        labels:
+          severity: warning
+          problem: replica_damaged
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A node has replicas with damaged files."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#replica_damaged"
+      - alert: CoracleDiskFull
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="disk_full"}[2m])) > 0
+        for: 1m
+        labels:
+          severity: critical
+          problem: disk_full
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A node has less free disk space than its reserve."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#disk_full"
+      - alert: CoracleLogDiskSlow
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="disk_slow"}[2m])) > 0
+        for: 5m
+        labels:
+          severity: critical
+          problem: disk_slow
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A node's disk takes too long to sync the log."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#disk_slow"
+      - alert: CoracleClockStrays
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="clock_skew"}[2m])) > 0
+        for: 3m
+        labels:
+          severity: warning
+          problem: clock_skew
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A node's clock is 100 ms or more off the others."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#clock_skew"
+      - alert: CoracleMemoryLow
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="memory_low"}[2m])) > 0
+        for: 5m
+        labels:
+          severity: warning
+          problem: memory_low
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A node uses nearly all the memory of its machine or container."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#memory_low"
+      - alert: CoracleFileHandlesLow
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="file_handles_low"}[2m])) > 0
+        for: 3m
+        labels:
+          severity: warning
+          problem: file_handles_low
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A node is short of file handles, and refuses new clients."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#file_handles_low"
+      - alert: CoracleOverloaded
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="overloaded"}[2m])) > 0
+        for: 5m
+        labels:
+          severity: warning
+          problem: overloaded
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A node refuses requests because it has too many."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#overloaded"
+      - alert: CoracleWritesRefused
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="writes_refused"}[2m])) > 0
+        for: 3m
+        labels:
+          severity: critical
+          problem: writes_refused
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}Shards have a leader, but refuse writes."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#writes_refused"
+      - alert: CoracleLeaderFlapping
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="leader_flapping"}[2m])) > 0
+        for: 10m
+        labels:
+          severity: warning
+          problem: leader_flapping
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A node keeps losing its leaderships."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#leader_flapping"
+      - alert: CoracleRebalanceStalled
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="rebalance_stalled"}[2m])) > 0
+        for: 15m
+        labels:
+          severity: warning
+          problem: rebalance_stalled
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}Replicas need to move, but the balancer cannot move them."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#rebalance_stalled"
+      - alert: CoracleOperationStuck
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="operation_stuck"}[2m])) > 0
+        for: 15m
+        labels:
+          severity: warning
+          problem: operation_stuck
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}An operation has been blocked or failing for a long time."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#operation_stuck"
+      - alert: CoracleCapacityLow
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="capacity_low"}[2m])) > 0
+        for: 30m
+        labels:
+          severity: warning
+          problem: capacity_low
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}The cluster lacks the disk space or processors to do without one node."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#capacity_low"
+      - alert: CoracleNotInitialized
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="not_initialized"}[2m])) > 0
+        for: 10m
+        labels:
+          severity: warning
+          problem: not_initialized
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A node runs, but belongs to no cluster."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#not_initialized"
+      - alert: CoracleCredentialExpiring
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="credential_expiring"}[2m])) > 0
+        for: 10m
+        labels:
+          severity: warning
+          problem: credential_expiring
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A certificate or token has at most a quarter of its life left."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#credential_expiring"
+      - alert: CoracleCredentialsRejected
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="credentials_rejected"}[2m])) > 0
+        for: 5m
+        labels:
+          severity: warning
+          problem: credentials_rejected
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A node cannot use its changed credential files, and keeps the previous ones."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#credentials_rejected"
+      - alert: CoracleInsecure
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="insecure"}[2m])) > 0
+        for: 30m
+        labels:
+          severity: warning
+          problem: insecure
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A node accepts plain text although access control is enforced."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#insecure"
+      - alert: CoracleAuditEventsLost
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="audit_lost"}[2m])) > 0
+        for: 1m
+        labels:
+          severity: warning
+          problem: audit_lost
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A node has lost audit events."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#audit_lost"
+      - alert: CoracleBackupLate
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="backup_late"}[2m])) > 0
+        for: 5m
+        labels:
+          severity: warning
+          problem: backup_late
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A scheduled backup has no recent complete base."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#backup_late"
+      - alert: CoracleBackupUnverified
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="backup_unverified"}[2m])) > 0
+        for: 5m
+        labels:
+          severity: warning
+          problem: backup_unverified
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A scheduled backup has passed no verification for two weeks."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#backup_unverified"
