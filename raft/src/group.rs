@@ -78,6 +78,8 @@ pub struct Group {
     embargo: VoteEmbargo,
     /// Set while an initial follower leaves the first election to the planned leader.
     defers_election: AtomicBool,
+    /// The last term in which this replica began a requested leadership transfer.
+    transferred_term: Mutex<Option<u64>>,
     appends: AppendReceiver,
     toggle_lock: Mutex<()>,
     /// Serializes membership changes and reshapes.
@@ -147,6 +149,7 @@ impl Group {
             timing,
             embargo,
             defers_election: AtomicBool::new(defers),
+            transferred_term: Mutex::default(),
             appends,
             toggle_lock: Mutex::default(),
             change_lock: tokio::sync::Mutex::default(),
@@ -552,13 +555,18 @@ impl Group {
         self.snapshots.expire_idle();
     }
 
-    /// Counts won elections and logs a fatal replica error. A failed replica stays down until a
-    /// restart, and its entries stay in the log.
+    /// Counts won elections and lost leaderships, and logs a fatal replica error. A failed replica
+    /// stays down until a restart, and its entries stay in the log.
     async fn watch_role(&self) {
         let mut role = RoleWatch::new(&self.raft);
-        let mut last_term = None;
+        let (mut last_term, mut led_term) = (None, None);
         loop {
             let term = role.leader_term();
+            let has_ended = led_term.is_some() && led_term != term && !self.stop.is_cancelled();
+            if has_ended && led_term != *self.transferred_term.lock() {
+                self.context.observer.deposed();
+            }
+            led_term = term;
             if term.is_some() && term != last_term {
                 last_term = term;
                 self.context.observer.elected();

@@ -36,6 +36,9 @@ pub trait Observer: Send + Sync + 'static {
     /// Records that a local replica became leader.
     fn elected(&self);
 
+    /// Records that a local replica lost its leadership, other than by a requested transfer.
+    fn deposed(&self) {}
+
     /// Records how a number of reads got their read index.
     fn read_indexes(&self, path: ReadPath, reads: usize) {
         let _ = (path, reads);

@@ -58,6 +58,7 @@ impl Group {
             }
             let is_outdated = required_since.elapsed() >= self.timing.heartbeat;
             if let Some(target) = self.ready_target(to, required).await {
+                *self.transferred_term.lock() = Some(status.term);
                 self.start_transfer(target).await?;
                 break;
             }

@@ -70,6 +70,8 @@ pub(crate) struct TestNet {
     pub(crate) read_indexes: AtomicUsize,
     /// Number of leadership transfers sent to a node under the vote embargo.
     pub(crate) to_embargoed: AtomicUsize,
+    /// Number of leaderships lost without a requested transfer.
+    pub(crate) deposed: AtomicUsize,
     /// Bytes of appends delivered.
     pub(crate) appended: AtomicUsize,
     /// Whether a transfer's target is isolated before the request reaches it.
@@ -204,6 +206,16 @@ impl Clock for NodeClock {
     }
 }
 
+impl Observer for TestNet {
+    fn stage(&self, _: Stage, _: Duration) {}
+
+    fn elected(&self) {}
+
+    fn deposed(&self) {
+        self.deposed.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
 pub(crate) struct NoopObserver;
 
 impl Observer for NoopObserver {
@@ -292,7 +304,7 @@ async fn start_with(
         exec,
         clock: Arc::new(NodeClock { node: id, net: net.clone() }),
         transport: Arc::new(TestTransport { from: id, net: net.clone() }),
-        observer: Arc::new(NoopObserver),
+        observer: net.clone(),
         incarnation: start,
         stop: stop.clone(),
         on_hang: Arc::new(|| panic!("the disk hangs")),

@@ -211,3 +211,23 @@ async fn transfer_under_steady_writes(
         transferred = transfer => assert_eq!(transferred, Ok(expected)),
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_an_unrequested_change_of_leader_counts_as_a_loss() {
+    let mut cluster = TestCluster::new().await;
+    cluster.put("k", "v").await;
+    let net = cluster.net.clone();
+    let deposed = || net.deposed.load(Ordering::Relaxed);
+    let (_, first) = cluster.leader().expect("a leader");
+    let (term, before) = (first.status().term, deposed());
+    first.transfer_leadership(None, soon()).await.expect("the followers are healthy");
+    cluster.put("k", "w").await;
+    // A starved machine may hold further elections.
+    assert!(deposed() == before || first.status().term > term + 1);
+
+    let ((second, _), before) = (cluster.leader().expect("a leader"), deposed());
+    net.cut.lock().insert(second);
+    cluster.await_new_leader(second).await;
+    net.cut.lock().clear();
+    until("the loss is counted", || deposed() > before).await;
+}
