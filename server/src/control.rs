@@ -34,9 +34,10 @@ mod reconcile;
 #[cfg(test)]
 mod testing;
 
+pub(crate) use access_round::is_unknown_command;
 pub use access_state::AccessControl;
 pub use backup_state::{BackupControl, DataPlane, FixedArc, FixedRing};
-pub use bootstrap::{InitError, InitOptions, join_cluster, plan_and_adopt};
+pub use bootstrap::{InitError, InitOptions, join_cluster, plan_and_adopt, store_new_plan};
 pub use controller::{AckedMap, Controller};
 pub use failpoints::{Failpoint, Failpoints};
 pub use interfaces::{CommandError, CommandTarget, IdentityStore, PeerCommands};

@@ -6,12 +6,12 @@
 //! lookups by name. Labels never contain a key, client id or request id.
 
 mod family;
+mod handles;
 mod reference;
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::AtomicU64;
 
-use coracle_proto::reason::Reason;
 use parking_lot::Mutex;
 use prometheus_client::encoding::text;
 use prometheus_client::metrics::counter::Counter;
@@ -20,12 +20,15 @@ use prometheus_client::registry::Registry;
 use tokio::time::Instant;
 
 pub use family::Family;
+pub use handles::{Consistency, InFlight, Method, ReadCounters, ReadServed, Stage, Stages};
 pub use reference::page;
 
 /// An integer gauge.
 pub type Gauge = prometheus_client::metrics::gauge::Gauge;
 /// A floating-point gauge.
-pub type GaugeF64 = prometheus_client::metrics::gauge::Gauge<f64, std::sync::atomic::AtomicU64>;
+pub type GaugeF64 = prometheus_client::metrics::gauge::Gauge<f64, AtomicU64>;
+/// A floating-point counter.
+pub type CounterF64 = Counter<f64, AtomicU64>;
 
 /// Type of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,6 +77,15 @@ impl Metric for Counter {
 
     fn make(_: Unlabelled) -> Counter {
         Counter::default()
+    }
+}
+
+impl Metric for CounterF64 {
+    const KIND: Kind = Kind::Counter;
+    type Labels = Unlabelled;
+
+    fn make(_: Unlabelled) -> CounterF64 {
+        CounterF64::default()
     }
 }
 
@@ -159,6 +171,17 @@ metrics! {
         handles_max: Gauge, "process_max_fds", [],
             "File descriptor limit of the process; client connections use at most three \
              quarters of it";
+        process_start_time_seconds: GaugeF64, "process_start_time_seconds", [],
+            "When the node was started, in seconds since 1970";
+        process_cpu_seconds: CounterF64, "process_cpu_seconds_total", [],
+            "Processor time of the process, in user and system mode";
+        cpu_limit_cores: GaugeF64, "coracle_cpu_limit_cores", [],
+            "Cores that the machine or the container lets the process use; 0 if unknown";
+    }
+    "Diagnosis" {
+        problem: Family<GaugeF64, 3>, "coracle_problem", ["cluster_id", "problem", "subject"],
+            "A problem that this node diagnoses, for as long as it lasts; the value is the number \
+             of affected shards, and at least 1";
     }
     "Requests" {
         requests: Family<Counter, 3>, "coracle_requests_total", ["method", "code", "reason"],
@@ -187,6 +210,8 @@ metrics! {
             "Groups with a replica on this node that know no leader";
         raft_elections: Counter, "coracle_raft_elections_total", [],
             "Elections won by replicas on this node";
+        raft_lost_leaderships: Counter, "coracle_raft_lost_leaderships_total", [],
+            "Leaderships that replicas on this node lost, other than by a requested transfer";
         snapshot_sent_bytes: Counter, "coracle_snapshot_sent_bytes_total", [],
             "Snapshot bytes sent to other nodes";
         replica_lag_entries: Family<Gauge, 2>, "coracle_replica_lag_entries", ["shard", "peer"],
@@ -217,6 +242,10 @@ metrics! {
     "Memory" {
         resident_memory_bytes: Gauge, "coracle_resident_memory_bytes", [],
             "Resident memory of the process";
+        process_resident_memory_bytes: Gauge, "process_resident_memory_bytes", [],
+            "Resident memory of the process, under its usual name";
+        memory_limit_bytes: Gauge, "coracle_memory_limit_bytes", [],
+            "Memory of the machine or the container; 0 if unknown";
         memory_bytes: Family<Gauge, 1>, "coracle_memory_bytes", ["part"],
             "Memory used by each budgeted component; the rest is code, stacks and allocator \
              overhead";
@@ -279,6 +308,7 @@ metrics! {
 /// Values of each label. All are closed sets, which bounds the number of series.
 const LABELS: &[(&str, &str)] = &[
     ("backup", "name of a backup"),
+    ("cluster_id", "id of the cluster; empty before `coracle init`"),
     ("code", "gRPC code: `OK`, `UNAVAILABLE`, …"),
     (
         "consistency",
@@ -298,6 +328,7 @@ const LABELS: &[(&str, &str)] = &[
          `log_queue`, `requests`",
     ),
     ("peer", "another node: `n2`"),
+    ("problem", "name of a problem, and of its section in `docs/runbooks.md`"),
     ("reason", "error reason; empty for `OK` and for errors that do not come from Coracle"),
     ("rocksdb", "version of RocksDB"),
     (
@@ -307,6 +338,7 @@ const LABELS: &[(&str, &str)] = &[
     ),
     ("shard", "a shard with a replica on this node: `s7`"),
     ("stage", "`admission`, `queue`, `propose`, `log_sync`, `replicate`, `apply`, `read`"),
+    ("subject", "the node that has the problem: `n3`; empty for the cluster"),
     ("version", "version of the program"),
     ("zone", "this node's failure domain"),
 ];
@@ -324,146 +356,14 @@ pub struct Build {
     pub engine: String,
 }
 
-/// Stages of a request, in order.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Stage {
-    /// Waiting for a pipeline slot after the message was read. A batch of gets counts once.
-    Admission,
-    /// Waiting in the shard's proposal queue.
-    Queue,
-    /// Building the entry and submitting it to the log.
-    Propose,
-    /// The log's write and sync.
-    LogSync,
-    /// Replicating to a majority.
-    Replicate,
-    /// Applying to the state machine.
-    Apply,
-    /// Reading the state.
-    Read,
-}
-
-impl Stage {
-    /// All stages.
-    pub const ALL: [Stage; 7] = [
-        Stage::Admission,
-        Stage::Queue,
-        Stage::Propose,
-        Stage::LogSync,
-        Stage::Replicate,
-        Stage::Apply,
-        Stage::Read,
-    ];
-
-    /// Returns the name used in labels and in the slow-request log.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Stage::Admission => "admission",
-            Stage::Queue => "queue",
-            Stage::Propose => "propose",
-            Stage::LogSync => "log_sync",
-            Stage::Replicate => "replicate",
-            Stage::Apply => "apply",
-            Stage::Read => "read",
-        }
-    }
-}
-
-/// Way in which a replica established that its state is fresh enough for a read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ReadServed {
-    /// Leader with a valid lease.
-    Lease,
-    /// Leader, confirmed by a round of heartbeats.
-    Heartbeats,
-    /// Read index obtained from the leader.
-    Asked,
-    /// An earlier read index was recent enough for a bounded read.
-    Bounded,
-    /// The replica has applied the session mark.
-    Session,
-    /// No freshness was required.
-    Any,
-}
-
-impl ReadServed {
-    const ALL: [ReadServed; 6] = [
-        ReadServed::Lease,
-        ReadServed::Heartbeats,
-        ReadServed::Asked,
-        ReadServed::Bounded,
-        ReadServed::Session,
-        ReadServed::Any,
-    ];
-
-    const fn as_str(self) -> &'static str {
-        match self {
-            ReadServed::Lease => "lease",
-            ReadServed::Heartbeats => "heartbeats",
-            ReadServed::Asked => "asked",
-            ReadServed::Bounded => "bounded",
-            ReadServed::Session => "session",
-            ReadServed::Any => "any",
-        }
-    }
-}
-
-/// The handles of the counters of reads.
-#[derive(Clone, Debug)]
-pub struct ReadCounters([Counter; ReadServed::ALL.len()]);
-
-impl ReadCounters {
-    /// Counts `reads` served in the way `how`.
-    pub fn count(&self, how: ReadServed, reads: u64) {
-        self.0[how as usize].inc_by(reads);
-    }
-}
-
-/// Consistency label of a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Consistency {
-    /// Not a read.
-    None,
-    /// The latest state.
-    Linearizable,
-    /// Not behind the session mark.
-    Session,
-    /// Bounded staleness.
-    Bounded,
-    /// Unbounded staleness.
-    Any,
-}
-
-impl Consistency {
-    const ALL: [Consistency; 5] = [
-        Consistency::None,
-        Consistency::Linearizable,
-        Consistency::Session,
-        Consistency::Bounded,
-        Consistency::Any,
-    ];
-
-    const fn as_str(self) -> &'static str {
-        match self {
-            Consistency::None => "",
-            Consistency::Linearizable => "linearizable",
-            Consistency::Session => "session",
-            Consistency::Bounded => "bounded",
-            Consistency::Any => "any",
-        }
-    }
-}
-
 impl Metrics {
-    /// Creates a node's metrics at zero. Labelled series appear on first use, except for stage
-    /// durations and read counters, which always exist.
+    /// Creates a node's metrics at zero. Labelled series appear on first use, except for those of
+    /// stages and reads, which always exist.
     pub fn new(build: &Build) -> Arc<Metrics> {
         let metrics = Metrics::register();
         let Build { version, git, rocksdb, engine } = build;
         metrics.build_info.with([version, git, rocksdb, engine]).set(1);
-        for stage in Stage::ALL {
-            metrics.stage_duration_seconds.with([stage.as_str()]);
-        }
+        metrics.stages();
         metrics.reads();
         Arc::new(metrics)
     }
@@ -471,34 +371,6 @@ impl Metrics {
     /// Publishes the node's id and zone.
     pub fn identify(&self, node: &str, zone: &str) {
         self.node_info.with([node, zone]).set(1);
-    }
-
-    /// Returns the handles of one gRPC method, for the caller to keep.
-    pub fn method(&self, method: &'static str) -> Method {
-        Method {
-            ok: self.requests.with([method, "OK", ""]),
-            durations: Consistency::ALL.map(|consistency| LazyHistogram {
-                family: self.request_duration_seconds.clone(),
-                labels: [method, consistency.as_str()],
-                handle: Arc::default(),
-            }),
-            method,
-            requests: self.requests.clone(),
-            in_flight: self.requests_in_flight.clone(),
-        }
-    }
-
-    /// Returns the handles of the read counters, for the caller to keep.
-    pub fn reads(&self) -> ReadCounters {
-        ReadCounters(ReadServed::ALL.map(|how| self.reads.with([how.as_str()])))
-    }
-
-    /// Returns the handles of all stages, for the caller to keep.
-    pub fn stages(&self) -> Stages {
-        Stages(Stage::ALL.map(|stage| StageMetrics {
-            duration: self.stage_duration_seconds.with([stage.as_str()]),
-            dropped: self.deadline_dropped.with([stage.as_str()]),
-        }))
     }
 
     /// Renders all metrics in the OpenMetrics text format.
@@ -514,120 +386,5 @@ impl Metrics {
 impl std::fmt::Debug for Metrics {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Metrics").finish_non_exhaustive()
-    }
-}
-
-/// The handles of one gRPC method.
-#[derive(Clone, Debug)]
-pub struct Method {
-    method: &'static str,
-    ok: Counter,
-    requests: Family<Counter, 3>,
-    durations: [LazyHistogram; Consistency::ALL.len()],
-    in_flight: Gauge,
-}
-
-/// A series created on first use, so that `Put`, for example, has none per consistency level.
-#[derive(Clone, Debug)]
-struct LazyHistogram {
-    family: Family<Histogram, 2>,
-    labels: [&'static str; 2],
-    handle: Arc<std::sync::OnceLock<Histogram>>,
-}
-
-impl LazyHistogram {
-    fn get(&self) -> &Histogram {
-        self.handle.get_or_init(|| self.family.with(self.labels))
-    }
-}
-
-impl Method {
-    /// Counts `requests` as in flight until the guard is dropped.
-    pub fn begin(&self, requests: usize) -> InFlight {
-        self.in_flight.inc_by(requests as i64);
-        InFlight(self.in_flight.clone(), requests)
-    }
-
-    /// Records a successful request.
-    pub fn succeed(&self, consistency: Consistency, elapsed: Duration) {
-        self.ok.inc();
-        self.durations[consistency as usize].get().observe(elapsed.as_secs_f64());
-    }
-
-    /// Records a request that failed with `reason`.
-    pub fn fail(&self, reason: Reason, consistency: Consistency, elapsed: Duration) {
-        self.record_failure(code_name(reason.code()), reason.as_str(), consistency, elapsed);
-    }
-
-    /// Records a request that its caller cancelled.
-    pub fn cancel(&self, consistency: Consistency, elapsed: Duration) {
-        self.record_failure("CANCELLED", "", consistency, elapsed);
-    }
-
-    fn record_failure(
-        &self,
-        code: &str,
-        reason: &str,
-        consistency: Consistency,
-        elapsed: Duration,
-    ) {
-        self.requests.with([self.method, code, reason]).inc();
-        self.durations[consistency as usize].get().observe(elapsed.as_secs_f64());
-    }
-}
-
-/// Guard that counts requests as in flight.
-#[derive(Debug)]
-pub struct InFlight(Gauge, usize);
-
-impl Drop for InFlight {
-    fn drop(&mut self) {
-        self.0.dec_by(self.1 as i64);
-    }
-}
-
-/// The handles of all stages.
-#[derive(Clone, Debug)]
-pub struct Stages([StageMetrics; Stage::ALL.len()]);
-
-#[derive(Clone, Debug)]
-struct StageMetrics {
-    duration: Histogram,
-    dropped: Counter,
-}
-
-impl Stages {
-    /// Records the duration of a stage.
-    pub fn observe(&self, stage: Stage, elapsed: Duration) {
-        self.0[stage as usize].duration.observe(elapsed.as_secs_f64());
-    }
-
-    /// Records a request that reached `stage` after its deadline.
-    pub fn count_expired(&self, stage: Stage) {
-        self.0[stage as usize].dropped.inc();
-    }
-}
-
-/// Returns the canonical gRPC name of a status code.
-fn code_name(code: tonic::Code) -> &'static str {
-    use tonic::Code;
-    match code {
-        Code::Ok => "OK",
-        Code::Cancelled => "CANCELLED",
-        Code::Unknown => "UNKNOWN",
-        Code::InvalidArgument => "INVALID_ARGUMENT",
-        Code::DeadlineExceeded => "DEADLINE_EXCEEDED",
-        Code::NotFound => "NOT_FOUND",
-        Code::AlreadyExists => "ALREADY_EXISTS",
-        Code::PermissionDenied => "PERMISSION_DENIED",
-        Code::ResourceExhausted => "RESOURCE_EXHAUSTED",
-        Code::FailedPrecondition => "FAILED_PRECONDITION",
-        Code::Aborted => "ABORTED",
-        Code::OutOfRange => "OUT_OF_RANGE",
-        Code::Unimplemented => "UNIMPLEMENTED",
-        Code::Internal => "INTERNAL",
-        Code::Unavailable => "UNAVAILABLE",
-        Code::DataLoss => "DATA_LOSS",
-        Code::Unauthenticated => "UNAUTHENTICATED",
     }
 }

@@ -6,6 +6,7 @@
 //!
 //! `context` holds the state of both phases. `assembly` builds the components of the second and
 //! joins them through `adapters`. `run` supplies the real env. `shutdown` drains on SIGTERM.
+//! `diagnosis` collects what `crate::diagnosis` judges.
 
 mod adapters;
 mod catch_up;
@@ -15,6 +16,8 @@ mod memory;
 mod gossip;
 mod keyspace_cleanup;
 mod member;
+mod vitals;
+mod planned_stops;
 mod context;
 mod gauges;
 mod persist;
@@ -22,9 +25,14 @@ mod problems;
 mod health;
 mod operator;
 mod peer_handler;
+mod peer_statuses;
+mod alerts;
+mod diagnosis;
 mod assembly;
 mod shutdown;
 mod in_flight;
+mod auto_init;
+mod peer_releases;
 pub(crate) mod run;
 
 use std::path::Path;
@@ -39,6 +47,7 @@ use coracle_proto::v1::access_service_server::AccessServiceServer;
 use coracle_proto::v1::admin_service_server::AdminServiceServer;
 use coracle_proto::v1::backup_service_server::BackupServiceServer;
 use coracle_proto::v1::cluster_service_server::ClusterServiceServer;
+use coracle_proto::v1::diagnosis_service_server::DiagnosisServiceServer;
 use coracle_proto::v1::kv_service_server::KvServiceServer;
 use coracle_raft::host::Host;
 use coracle_storage::fs::{Fs, RealFs};
@@ -56,6 +65,7 @@ use crate::rpc::admin::{Admin, Operator};
 use crate::rpc::authenticate::authenticated;
 use crate::rpc::backup::BackupApi;
 use crate::rpc::cluster::ClusterApi;
+use crate::rpc::diagnosis::DiagnosisApi;
 use crate::rpc::health::{Health, reflection};
 use crate::rpc::http::Probe;
 use crate::rpc::kv::Kv;
@@ -65,6 +75,7 @@ use crate::tls::Tls;
 use adapters::ControllerKeyspaces;
 use context::NodeContext;
 use data_dir::DataDir;
+use diagnosis::NodeDiagnosis;
 use health::NodeHealth;
 use member::Member;
 use operator::still_starting;
@@ -103,7 +114,9 @@ impl Node {
         let stop = ctx.stop.clone();
         let (health, health_server) = Health::new().await;
         let (v1, v1alpha) = reflection();
-        let common = Routes::new(health_server).add_service(v1).add_service(v1alpha);
+        let diagnosis = DiagnosisServiceServer::new(DiagnosisApi(NodeDiagnosis::new(ctx.clone())));
+        let common =
+            Routes::new(health_server).add_service(v1).add_service(v1alpha).add_service(diagnosis);
         let settings = ctx.listener_settings();
         let starting = ctx.guarded(with_fallback_error(common.clone(), still_starting));
         let (listener, accept) = ClientListener::new(client, settings, exec.clone(), starting);
@@ -114,6 +127,7 @@ impl Node {
             crate::rpc::http::serve(http, probe.clone(), ctx.tls.clone(), exec.clone(), stop);
         exec.spawn("http listener", Box::pin(metrics));
         exec.spawn("health", Box::pin(async move { probe.publish(health).await }));
+        exec.spawn("watch problems", Box::pin(ctx.clone().watch_problems()));
         if let Some(tls) = ctx.tls.clone() {
             let reloading = tls.keep_reloading(exec.clone(), ctx.stop.clone());
             exec.spawn("reload credentials", Box::pin(reloading));
@@ -141,6 +155,7 @@ impl Node {
                 ctx.transport.dial_seed(&seed);
             }
         }
+        ctx.spawn_auto_init();
         let task_ctx = ctx.clone();
         let client_listener = listener.clone();
         exec.spawn("node", Box::pin(async move { task_ctx.run(&client_listener, common).await }));
@@ -200,7 +215,7 @@ impl Node {
 
 fn open_data_dir(parts: &NodeParts) -> Result<Arc<DataDir>, identity::Error> {
     let dir: &Path = &parts.config.node.data_dir;
-    let open = || DataDir::open(parts.fs.clone(), dir, parts.locking);
+    let open = || DataDir::open_as(parts.fs.clone(), dir, parts.locking, parts.config.release());
     match open() {
         // Even startup needs some free space.
         Err(identity::Error::Full { .. }) if Log::release_spare(&*parts.fs, &dir.join("log")) => {

@@ -5,8 +5,8 @@
 //! a pipeline stream, `pipeline` queues the operations and passes them on. [`crate::request`]
 //! describes the rest of the path.
 //!
-//! [`cluster`] serves the shard map and keyspaces, `admin`, `access` and `backup` serve operators,
-//! and [`health`] and [`http`] serve probes and metrics.
+//! [`cluster`] serves the shard map and keyspaces, `admin`, `access`, `backup` and `diagnosis`
+//! serve operators, and [`health`] and [`http`] serve probes and metrics.
 //!
 //! [`Router::serve_client`]: crate::request::router::Router::serve_client
 
@@ -24,4 +24,5 @@ pub mod cluster;
 pub(crate) mod admin;
 pub(crate) mod access;
 pub(crate) mod backup;
+pub(crate) mod diagnosis;
 pub mod health;

@@ -24,6 +24,10 @@ pub struct KnownNode {
     /// 0 unless learned from the node itself.
     #[prost(uint64, tag = "7")]
     pub incarnation: u64,
+    /// The software version of this start, such as 0.2.0. Release 0.1.0 neither sends nor relays it,
+    /// so empty means 0.1.0 if the node describes itself, and otherwise unknown.
+    #[prost(string, tag = "8")]
+    pub version: ::prost::alloc::string::String,
 }
 /// One process start of a node, as a peer recorded it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -85,6 +89,10 @@ pub struct Hello {
     /// peers treat the sender as a guest, not as that node.
     #[prost(bool, tag = "21")]
     pub copied: bool,
+    /// The sender only wants the receiver's Hello, to learn its version and cluster. The receiver
+    /// records nothing and closes the connection. `refused` is set too, so that 0.1.0 does the same.
+    #[prost(bool, tag = "22")]
+    pub inquiry: bool,
 }
 /// A Raft request or response of one group, in the raft crate's encoding.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -195,7 +203,7 @@ pub struct ClusterCommand {
     pub call: u64,
     #[prost(
         oneof = "cluster_command::Kind",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25"
     )]
     pub kind: ::core::option::Option<cluster_command::Kind>,
 }
@@ -272,8 +280,14 @@ pub mod cluster_command {
         /// A coracle.v1.NodeStatusRequest. The response is a coracle.v1.NodeStatusResponse.
         #[prost(bytes, tag = "24")]
         NodeStatus(::prost::bytes::Bytes),
+        /// Announces that the sender was asked to stop.
+        #[prost(message, tag = "25")]
+        Stopping(super::Stopping),
     }
 }
+/// Lets the receiver tell a planned stop from a failure, until the sender's next start.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Stopping {}
 /// An encoded coracle.v1 request for the controller, which the sender has authorized. The response
 /// body is the matching coracle.v1 response.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

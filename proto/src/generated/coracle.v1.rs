@@ -2820,6 +2820,12 @@ pub struct PeerStatus {
     /// Age of the last message in milliseconds.
     #[prost(uint64, tag = "4")]
     pub silent_ms: u64,
+    /// The software version of its latest known start; empty if unknown.
+    #[prost(string, tag = "5")]
+    pub version: ::prost::alloc::string::String,
+    /// Whether it announced its stop, and has not started again since.
+    #[prost(bool, tag = "6")]
+    pub stopping: bool,
 }
 /// A problem that a node has detected in itself.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2913,7 +2919,7 @@ pub struct NodeVitals {
     /// Those among them that were refused with OVERLOADED.
     #[prost(uint64, tag = "9")]
     pub requests_overloaded: u64,
-    /// Leaderships that the node lost in the last five minutes, other than by a transfer.
+    /// Leaderships that the node lost in the last five minutes, other than by a requested transfer.
     #[prost(uint64, tag = "10")]
     pub leaderships_lost: u64,
     /// Shards led by this node in which one key takes so much load that no split can help.
@@ -7689,12 +7695,132 @@ pub struct DiagnoseResponse {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodeActivityRequest {}
 /// See DiagnosisService.NodeActivity.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeActivityResponse {
+    /// Milliseconds since the node began to count. Rates follow from the difference between two
+    /// responses; a lower value than before means that the node restarted.
+    #[prost(uint64, tag = "1")]
+    pub counted_ms: u64,
+    /// Upper bounds of the latency buckets in microseconds, ascending.
+    #[prost(uint64, repeated, tag = "2")]
+    pub latency_bounds_us: ::prost::alloc::vec::Vec<u64>,
+    /// Client requests that entered the cluster at this node, by method.
+    #[prost(message, repeated, tag = "3")]
+    pub methods: ::prost::alloc::vec::Vec<MethodActivity>,
+    /// Keys served by this node's replicas.
+    #[prost(message, repeated, tag = "4")]
+    pub shards: ::prost::alloc::vec::Vec<ShardActivity>,
+    /// Keys with at least 1 % of a replica's operations in the last 4 to 8 seconds; at most 1,000.
+    #[prost(message, repeated, tag = "5")]
+    pub hot_keys: ::prost::alloc::vec::Vec<HotKey>,
+    /// Hot keys beyond that limit.
+    #[prost(uint32, tag = "6")]
+    pub hot_keys_omitted: u32,
+    /// The last 256 requests that took longer than observability.slow_request, oldest first.
+    #[prost(message, repeated, tag = "7")]
+    pub slow_requests: ::prost::alloc::vec::Vec<SlowRequest>,
+}
+/// Cumulative counts of one method of KvService.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MethodActivity {
+    /// The method, such as Get.
+    #[prost(string, tag = "1")]
+    pub method: ::prost::alloc::string::String,
+    /// Completed requests.
+    #[prost(uint64, tag = "2")]
+    pub requests: u64,
+    /// Those among them that failed, apart from redirects and the caller's mistakes.
+    #[prost(uint64, tag = "3")]
+    pub errors: u64,
+    /// Requests by latency: one count per bound, then one for the slower requests. A request is in
+    /// one bucket only.
+    #[prost(uint64, repeated, tag = "4")]
+    pub latency_buckets: ::prost::alloc::vec::Vec<u64>,
+}
+/// Cumulative counts of one replica.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct NodeActivityResponse {}
+pub struct ShardActivity {
+    /// The shard.
+    #[prost(uint64, tag = "1")]
+    pub shard: u64,
+    /// Keys read.
+    #[prost(uint64, tag = "2")]
+    pub reads: u64,
+    /// Keys written or deleted.
+    #[prost(uint64, tag = "3")]
+    pub writes: u64,
+}
+/// A key that takes a large part of one replica's load. The rates are estimates from a sample.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HotKey {
+    /// The shard.
+    #[prost(uint64, tag = "1")]
+    pub shard: u64,
+    /// The keyspace's name.
+    #[prost(string, tag = "2")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// The key's first 256 bytes; empty if the caller may not scan the keyspace.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub key: ::prost::bytes::Bytes,
+    /// Length of the whole key; 0 if the caller may not scan the keyspace.
+    #[prost(uint32, tag = "4")]
+    pub key_bytes: u32,
+    /// Reads of the key per second.
+    #[prost(uint64, tag = "5")]
+    pub reads_per_second: u64,
+    /// Writes of the key per second.
+    #[prost(uint64, tag = "6")]
+    pub writes_per_second: u64,
+    /// The key's part of the replica's operations, in thousandths.
+    #[prost(uint32, tag = "7")]
+    pub share_permille: u32,
+}
+/// A slow request. It contains no key and no value.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SlowRequest {
+    /// When it ended, in milliseconds since the Unix epoch.
+    #[prost(uint64, tag = "1")]
+    pub ended_ms: u64,
+    /// The operation, such as put.
+    #[prost(string, tag = "2")]
+    pub operation: ::prost::alloc::string::String,
+    /// The shard of its last attempt; absent if it reached none.
+    #[prost(uint64, optional, tag = "3")]
+    pub shard: ::core::option::Option<u64>,
+    /// Its duration in microseconds.
+    #[prost(uint64, tag = "4")]
+    pub took_us: u64,
+    /// The error's reason; empty if it succeeded.
+    #[prost(string, tag = "5")]
+    pub reason: ::prost::alloc::string::String,
+    /// Its source: client, peer (forwarded by another node) or node (this node's own work).
+    #[prost(string, tag = "6")]
+    pub origin: ::prost::alloc::string::String,
+    /// Its last 12 stages, in order.
+    #[prost(message, repeated, tag = "7")]
+    pub stages: ::prost::alloc::vec::Vec<SlowStage>,
+    /// Stages before those.
+    #[prost(uint32, tag = "8")]
+    pub stages_omitted: u32,
+}
+/// One stage of a slow request.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SlowStage {
+    /// One of queue, replicate, read, tried, forwarded, pause. Later versions may add more.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The node to which the request was forwarded; otherwise 0.
+    #[prost(uint64, tag = "2")]
+    pub node: u64,
+    /// Its duration in microseconds.
+    #[prost(uint64, tag = "3")]
+    pub took_us: u64,
+}
 /// See DiagnosisService.SetLogLevel.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetLogLevelRequest {
-    /// One of error, warn, info, debug, trace.
+    /// One of error, warn, info, debug, trace. It applies to Coracle's own log lines; libraries and
+    /// the audit log keep their configured levels.
     #[prost(string, tag = "1")]
     pub level: ::prost::alloc::string::String,
     /// Milliseconds after which the configured level returns; at most a day.

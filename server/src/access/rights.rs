@@ -7,9 +7,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use bytes::Bytes;
 use coracle_proto::credentials::Sha256;
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::v1::{self, AccessMode};
+use coracle_proto::v1::{self, AccessMode, Role};
 
-use super::grant::{ALL_KEYSPACES, Grants, Need, id_of};
+use super::grant::{ALL_KEYSPACES, Grants, Keys, Need, id_of};
 use super::principal::ANYONE;
 use super::refusals::{Refusals, Subject};
 use super::usage::Counters;
@@ -70,6 +70,12 @@ impl Rights {
     /// Returns whether [`Rights::authorize`] would pass without an audit event.
     pub fn passes(&self, need: &Need<'_>) -> bool {
         self.mode == AccessMode::Open || self.has(need)
+    }
+
+    /// Returns whether the caller could find every key with this prefix by a scan.
+    pub fn may_scan(&self, keyspace: u32, prefix: &[u8]) -> bool {
+        let keys = Keys::Prefix(prefix);
+        self.passes(&Need { role: Role::Scan, keyspace, keyspace_name: "", keys })
     }
 
     /// Checks that the caller may do `action`. A refusal is counted and audited.

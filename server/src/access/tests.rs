@@ -326,3 +326,23 @@ async fn request_ids_are_separated_by_the_secret_or_else_by_the_principal() {
         (0x7f91_0315_9a2b_0f5f, 0x0ff9_be8c_5df2_099e)
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_a_grant_to_scan_reveals_keys() {
+    let mut policy = policy(1, AccessMode::Enforced);
+    policy.grants.push(v1::Grant {
+        principal: "cert:lister".to_owned(),
+        role: Role::Scan.into(),
+        keyspace: Some(v1::KeyspaceRef { name: "shop".to_owned(), id: 2 }),
+        prefix: "order/".into(),
+        ..Default::default()
+    });
+    let access = with_policy(Protection { has_credentials: true, insecure: false }, policy);
+    let may_scan = |name: &str, keyspace: u32, key: &str| {
+        let rights = call(&access, presenting(name), None).unwrap().rights().unwrap();
+        rights.may_scan(keyspace, key.as_bytes())
+    };
+    assert!(may_scan("lister", 2, "order/1") && may_scan("node", 2, "user/1"));
+    assert!(!may_scan("lister", 2, "user/1") && !may_scan("lister", 3, "order/1"));
+    assert!(!may_scan("app", 2, "order/1"), "reading needs the key already");
+}

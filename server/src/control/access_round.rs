@@ -18,9 +18,9 @@ use super::observed::UNREACHABLE_AFTER;
 /// timeout of a command.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// Returns whether this is the error of a node that predates access control. Release 431e8ab uses
-/// the first wording.
-pub(super) fn is_unknown_command(error: &str) -> bool {
+/// Returns whether this is the error of a node that predates a command. Release 431e8ab uses the
+/// first wording.
+pub(crate) fn is_unknown_command(error: &str) -> bool {
     matches!(error, "this command is not known here" | "unknown cluster command")
 }
 

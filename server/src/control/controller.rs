@@ -38,6 +38,7 @@ use super::observed::ObservedState;
 use super::records::{Records, RecordsError};
 use super::reply::refused;
 use crate::load::Loads;
+use crate::release::Release;
 use crate::shard_map::MapCache;
 
 /// Timeout of a cluster command. Creating a replica syncs a few files.
@@ -160,6 +161,9 @@ impl Controller {
                 self.backup.uploader().check(check).await.map(|it| it.encode_to_vec().into())
             }
             Kind::AwaitMap(command) => self.handle_await_map(command).await.map(|()| Bytes::new()),
+            Kind::NodeStatus(_) | Kind::Stopping(_) => {
+                Err("this command is for the node, not for its controller".to_owned())
+            }
             Kind::Done(_) => Err("expected a command, got a reply".to_owned()),
         };
         match result {
@@ -220,7 +224,7 @@ impl Controller {
                 peer_address: from.peer_address.clone(),
                 zone: from.zone.clone(),
                 state: v1::NodeState::Active.into(),
-                version: env!("CARGO_PKG_VERSION").to_owned(),
+                version: Release::name_of_sender(&from.version),
                 http_address: from.http_address.clone(),
                 join_nonce: from.start_count,
                 weight: 0,
@@ -436,7 +440,7 @@ impl Controller {
         if reply.error.is_empty() { Ok(()) } else { Err(reply.error) }
     }
 
-    /// Records the new addresses of nodes that restarted elsewhere.
+    /// Records the new addresses, zones and versions of nodes that restarted.
     async fn refresh_addresses(&self, map: &v1::ShardMap) {
         let peer = self.commands.known_nodes();
         let moved = |node: &v1::Node| {
@@ -444,7 +448,8 @@ impl Controller {
             let same = peer.address == node.address
                 && peer.peer_address == node.peer_address
                 && peer.http_address == node.http_address
-                && peer.zone == node.zone;
+                && peer.zone == node.zone
+                && (peer.version.is_empty() || peer.version == node.version);
             (!same).then(|| peer.clone())
         };
         if map.nodes.iter().all(|node| moved(node).is_none()) {
@@ -458,6 +463,9 @@ impl Controller {
                     node.peer_address = peer.peer_address;
                     node.http_address = peer.http_address;
                     node.zone = peer.zone;
+                    if !peer.version.is_empty() {
+                        node.version = peer.version;
+                    }
                     changed = true;
                 }
             }

@@ -32,6 +32,11 @@ impl<M: Clone, const N: usize> Family<M, N> {
         self.series.write().entry(values).or_insert_with(self.new).clone()
     }
 
+    /// Passes each series and its label values to `visit`.
+    pub fn for_each(&self, mut visit: impl FnMut(&[String; N], &M)) {
+        self.series.read().iter().for_each(|(values, metric)| visit(values, metric));
+    }
+
     /// Removes all series.
     pub fn clear(&self) {
         self.series.write().clear();

@@ -68,6 +68,10 @@ impl Observer for GroupMetrics {
         self.metrics.raft_elections.inc();
     }
 
+    fn deposed(&self) {
+        self.metrics.raft_lost_leaderships.inc();
+    }
+
     fn read_indexes(&self, path: observer::ReadPath, reads: usize) {
         let served = match path {
             observer::ReadPath::Lease => ReadServed::Lease,

@@ -274,7 +274,9 @@ pub(crate) fn open_log(start_count: u64, ctx: &Arc<NodeContext>) -> Result<OpenL
         on_fatal: Arc::new(move |error: &Error| on_fatal(error.to_string())),
         on_sync: {
             let (metrics, stages) = (ctx.metrics.clone(), ctx.metrics.stages());
+            let vitals = ctx.vitals.clone();
             Arc::new(move |elapsed| {
+                vitals.observe_sync(elapsed);
                 metrics.log_fsync_duration_seconds.observe(elapsed.as_secs_f64());
                 stages.observe(Stage::LogSync, elapsed);
             })

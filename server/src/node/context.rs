@@ -20,6 +20,8 @@ use super::adapters::CommandsOverTransport;
 use super::data_dir::DataDir;
 use super::gossip::Gossip;
 use super::member::{Member, OpenLog};
+use super::planned_stops::PlannedStops;
+use super::vitals::Vitals;
 use crate::access::{Access, AccessParts, Protection};
 use crate::audit::Audit;
 use crate::clock::{Clock, PeerClocks};
@@ -73,6 +75,8 @@ pub(crate) struct NodeContext {
     pub(crate) data_dir: Arc<DataDir>,
     pub(crate) map: Arc<MapCache>,
     pub(crate) metrics: Arc<Metrics>,
+    pub(super) vitals: Arc<Vitals>,
+    pub(super) planned_stops: PlannedStops,
     pub(crate) gossip: Arc<Gossip>,
     pub(crate) transport: PeerTransport,
     /// `None` on a node without credentials.
@@ -118,7 +122,8 @@ impl NodeContext {
             tracing::warn!(%error, "ignoring the persisted shard map");
         }
         let clocks = Arc::new(PeerClocks::new(parts.clock.clone()));
-        let metrics = new_metrics(&parts.config);
+        let metrics = new_metrics(&parts.config, &*parts.clock);
+        let vitals = Vitals::new(parts.fs.clone(), metrics.clone(), audit.clone());
         let access = open_access(&parts, (tls.clone(), audit.clone()), &clocks, &metrics);
         let audit_closed = CancellationToken::new();
         let (auditing, closed) = (audit.run(stop.clone()), audit_closed.clone().drop_guard());
@@ -146,6 +151,8 @@ impl NodeContext {
             data_dir,
             map,
             metrics,
+            vitals,
+            planned_stops: PlannedStops::default(),
             gossip,
             transport,
             tls,
@@ -187,14 +194,16 @@ impl NodeContext {
     }
 }
 
-fn new_metrics(config: &Config) -> Arc<Metrics> {
-    Metrics::new(&Build {
+fn new_metrics(config: &Config, clock: &dyn Clock) -> Arc<Metrics> {
+    let metrics = Metrics::new(&Build {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         engine: if config.test.in_memory { "memory" } else { "rocksdb" }.to_owned(),
         // Set by package and image builds.
         git: option_env!("CORACLE_GIT").unwrap_or_default().to_owned(),
         rocksdb: coracle_storage::state::ROCKSDB_VERSION.to_owned(),
-    })
+    });
+    metrics.process_start_time_seconds.set(clock.now_ms() as f64 / 1_000.0);
+    metrics
 }
 
 /// Reads the stored policy, so that it applies from the first connection on.
@@ -238,6 +247,7 @@ fn transport_settings(
             start_count: identity.as_ref().map_or(1, |identity| identity.start_count),
             http_address: addresses.http.clone(),
             incarnation: rng.random_range(1..u64::MAX),
+            version: config.release().to_string(),
         },
         known_peers: data_dir.known_peers(),
         seed: rng.random(),

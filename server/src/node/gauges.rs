@@ -1,5 +1,7 @@
 //! Samples the metrics that are computed at scrape time.
 
+use std::sync::atomic::Ordering;
+
 use coracle_raft::raft_status::RaftRole;
 use coracle_storage::fs::{Fs, Space};
 
@@ -10,11 +12,22 @@ use crate::metrics::Metrics;
 
 /// Updates the process gauges. For `fs` see [`config::read_fd_usage`].
 pub(crate) fn collect_process(metrics: &Metrics, fs: &dyn Fs) {
+    let gauge = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
     if let Some(fds) = config::read_fd_usage(fs) {
-        let gauge = |number| i64::try_from(number).unwrap_or(i64::MAX);
         metrics.open_handles.set(gauge(fds.open));
         metrics.handles_max.set(gauge(fds.max));
     }
+    if let Some(bytes) = config::resident_bytes(fs) {
+        metrics.resident_memory_bytes.set(gauge(bytes));
+        metrics.process_resident_memory_bytes.set(gauge(bytes));
+    }
+    if let Some(time) = config::cpu_time(fs) {
+        // Positive floats are ordered like their bits, so concurrent scrapes cannot lower it.
+        let bits = time.as_secs_f64().to_bits();
+        metrics.process_cpu_seconds.inner().fetch_max(bits, Ordering::Relaxed);
+    }
+    metrics.memory_limit_bytes.set(gauge(config::memory_bytes(fs).unwrap_or(0)));
+    metrics.cpu_limit_cores.set(config::cpu_limit_millicores(fs).unwrap_or(0) as f64 / 1_000.0);
 }
 
 /// Updates all other gauges.

@@ -73,7 +73,7 @@ impl NodeHealth {
                 JoinState::Alone { has_seeds: !ctx.parts.config.cluster.join.is_empty() }
             }
         };
-        let ok = state.is_ready(ctx.started_at.elapsed());
+        let ok = state.is_ready(ctx.started_at.elapsed()) && !ctx.awaits_auto_init();
         let detail = match state {
             JoinState::Member | JoinState::Opening => cluster.unwrap_or_default(),
             JoinState::Copied => {
@@ -176,7 +176,7 @@ impl Probe for NodeHealth {
             let (clocks, space) = (&self.0.gossip.clocks, self.0.gossip.space());
             gauges::collect(&self.0.metrics, &member, clocks, space);
             let (_, requests) = member.router.admission().in_flight();
-            memory::observe(&self.0.metrics, &**fs, &member.log, &**engines, requests);
+            memory::observe(&self.0.metrics, &member.log, &**engines, requests);
         }
         self.0.metrics.render()
     }

@@ -2,10 +2,8 @@
 //! in flight have a separate limit (see `admission`).
 
 use coracle_storage::Log;
-use coracle_storage::fs::Fs;
 use coracle_storage::state::Engines;
 
-use crate::config;
 use crate::metrics::Metrics;
 
 /// Cap on the log cache, which gets an eighth of the budget. It serves followers near the log's
@@ -36,14 +34,8 @@ impl MemoryShares {
     }
 }
 
-/// Updates the memory gauges. The resident size is available only if `fs` is the real file system.
-pub(crate) fn observe(
-    metrics: &Metrics,
-    fs: &dyn Fs,
-    log: &Log,
-    engines: &dyn Engines,
-    requests: u64,
-) {
+/// Updates the gauges of the budget's parts.
+pub(crate) fn observe(metrics: &Metrics, log: &Log, engines: &dyn Engines, requests: u64) {
     let (log, state) = (log.stats(), engines.memory());
     let parts = [
         ("block_cache", state.cache_bytes.saturating_sub(state.write_buffer_bytes)),
@@ -56,9 +48,6 @@ pub(crate) fn observe(
     ];
     for (part, bytes) in parts {
         metrics.memory_bytes.with([part]).set(bytes as i64);
-    }
-    if let Some(bytes) = config::resident_bytes(fs) {
-        metrics.resident_memory_bytes.set(bytes as i64);
     }
 }
 

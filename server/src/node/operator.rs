@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::shard_map::ShardId;
 use coracle_proto::{peer, v1};
 use coracle_raft::host::Host;
 use coracle_raft::types::NodeId;
@@ -14,6 +15,7 @@ use tokio::time::Instant;
 
 use super::context::NodeContext;
 use super::member::Member;
+use super::planned_stops::PlannedStops;
 use crate::control::{self, InitError, InitOptions};
 use crate::identity::ClusterId;
 use crate::rpc::admin::{Operator, not_initialized};
@@ -91,7 +93,7 @@ impl Operator for NodeContext {
                 peer_address: local.peer_address,
                 zone: local.zone,
                 state: v1::NodeState::Active.into(),
-                version: env!("CARGO_PKG_VERSION").to_owned(),
+                version: local.version,
                 http_address: local.http_address,
                 join_nonce: 0,
                 weight: 0,
@@ -110,7 +112,8 @@ impl Operator for NodeContext {
                 .flat_map(|member| member.controller.replica_statuses(true))
                 .collect(),
             peers: {
-                let peers = self.transport.status().into_iter().map(peer_status);
+                let peers = self.transport.status().into_iter();
+                let peers = peers.map(|peer| peer_status(peer, &self.planned_stops));
                 peers.chain(self.unjoined_peers()).collect()
             },
             disk_free_bytes: space.map_or(0, |space| space.free_bytes),
@@ -126,8 +129,15 @@ impl Operator for NodeContext {
             warnings: {
                 let issuers = member.iter().flat_map(|member| member.controller.access.warnings());
                 let backups = member.iter().flat_map(|member| member.controller.backup_warnings());
-                self.access.warnings().into_iter().chain(issuers).chain(backups).collect()
+                let own = self.access.warnings().into_iter().chain(self.vitals.audit_warning());
+                own.chain(issuers).chain(backups).collect()
             },
+            vitals: Some(v1::NodeVitals {
+                version: self.parts.config.release().to_string(),
+                disk_reserve_bytes: self.gossip.reserve_bytes(),
+                hot_shards: member.as_deref().map(hot_shards).unwrap_or_default(),
+                ..self.vitals.report()
+            }),
         }
     }
 }
@@ -175,6 +185,14 @@ fn unverified_copy() -> Fault {
     )
 }
 
+/// Lists the shards that this node leads and in which one key is hot. Expired samples of keys are
+/// freed on the way, so the periodic diagnosis must reach this on every node.
+fn hot_shards(member: &Member) -> Vec<u64> {
+    let mut shards = member.router.activity().hot_shards();
+    shards.retain(|shard| member.host.group(ShardId(*shard)).is_some_and(|group| group.leads()));
+    shards
+}
+
 fn damage_reports(member: &Member) -> Vec<String> {
     let describe = |damage: &coracle_storage::log::Damage| {
         let file = damage.file.display();
@@ -187,10 +205,12 @@ fn damage_reports(member: &Member) -> Vec<String> {
     member.damaged.iter().filter(exists).map(describe).chain(member.host.failed()).collect()
 }
 
-fn peer_status(status: crate::transport::PeerStatus) -> v1::PeerStatus {
+fn peer_status(status: crate::transport::PeerStatus, stops: &PlannedStops) -> v1::PeerStatus {
     v1::PeerStatus {
+        stopping: stops.is_stopping(&status.known),
         node: status.known.node,
         address: status.known.peer_address,
+        version: status.known.version,
         // The other lanes are dialled when they are first needed.
         connected: status.dialled.contains(&crate::transport::Connection::Control),
         silent_ms: status.since_contact.map_or(u64::MAX, |silence| silence.as_millis() as u64),

@@ -1,4 +1,4 @@
-//! Dispatches requests from other nodes to the groups, the router or the controller.
+//! Dispatches requests from other nodes to the groups, the router, the controller or the node.
 
 use std::sync::Arc;
 
@@ -16,6 +16,7 @@ use prost::Message;
 use super::context::NodeContext;
 use crate::control::IdentityStore;
 use crate::request::response::to_pipeline;
+use crate::rpc::admin::Operator;
 use crate::transport::Inbound;
 
 /// Handler of requests from other nodes, also before this node is in a cluster.
@@ -47,10 +48,18 @@ impl Inbound for PeerHandler {
         }
     }
 
-    fn command(&self, _from: KnownNode, command: Kind) -> BoxFuture<'static, Kind> {
+    fn command(&self, from: KnownNode, command: Kind) -> BoxFuture<'static, Kind> {
         let ctx = self.0.clone();
         async move {
             let done = match (ctx.member(), command) {
+                (_, Kind::NodeStatus(_)) => {
+                    let body = ctx.status().encode_to_vec().into();
+                    peer::CommandDone { body, ..Default::default() }
+                }
+                (_, Kind::Stopping(_)) => {
+                    ctx.planned_stops.record(&from, &ctx.transport.peers());
+                    peer::CommandDone::default()
+                }
                 (Some(member), command) => member.controller.handle_command(command).await,
                 (None, Kind::Adopt(adopt)) => {
                     let error = ctx.data_dir.adopt(&adopt).err().unwrap_or_default();

@@ -287,7 +287,7 @@ impl Admin {
 }
 
 /// Runs `act` if the caller has `role`. See [`Caller::administer`].
-async fn administer<Q: Debug + Sync, A>(
+pub(super) async fn administer<Q: Debug + Sync, A>(
     request: &Request<Q>,
     role: Role,
     act: impl Future<Output = Result<A, Fault>>,

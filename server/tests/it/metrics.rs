@@ -37,6 +37,7 @@ fn touch(metrics: &Metrics) {
     metrics.memory_bytes.with(["log_cache"]).set(5);
     metrics.shard_reads_per_second.with(["s1"]).set(4);
     metrics.shard_writes_per_second.with(["s1"]).set(2);
+    metrics.problem.with(["c", "disk_full", "n1"]).set(1.0);
     metrics.refused.with(["NOT_ALLOWED"]).inc();
     metrics.credentials_end.with(["node"]).set(1_800_000_000);
     metrics.limit_used.with(["batch", "bytes"]).set(0.5);
@@ -95,6 +96,8 @@ fn methods_count_answers_by_code_and_reason() {
     put.fail(Reason::NotLeader, Consistency::None, Duration::from_micros(50));
     put.cancel(Consistency::None, Duration::from_secs(1));
     drop(guard);
+    assert_eq!(metrics.requests_completed(Reason::NotLeader), (4, 1));
+    assert_eq!(metrics.requests_completed(Reason::Overloaded), (4, 0));
     let text = metrics.render();
     for line in [
         "coracle_requests_total{method=\"Put\",code=\"OK\",reason=\"\"} 2\n",

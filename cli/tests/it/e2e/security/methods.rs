@@ -107,6 +107,7 @@ async fn every_method_needs_its_role() {
     node.put("order/1", "open").await.unwrap();
     let mut cases = data_cases();
     cases.extend(admin_cases(cluster.ports[0].peer.to_string()));
+    cases.extend(diagnosis_cases());
     cases.extend(access_cases());
     cases.extend(backup_cases(begin_restore(&node).await));
     cases.extend(keyspace_cases());
@@ -257,6 +258,17 @@ fn admin_cases(peer_address: String) -> Vec<Case> {
         cases.push(case("MergeShards", &merge, allowed));
     }
     in_service("AdminService", cases)
+}
+
+/// The log level is invalid, so that an allowed request changes nothing.
+fn diagnosis_cases() -> Vec<Case> {
+    let cases = vec![
+        case("Diagnose", &(), MONITOR),
+        case("NodeActivity", &(), MONITOR),
+        case("SetLogLevel", &(), OPERATE),
+        case("NodeSupport", &(), OPERATE),
+    ];
+    in_service("DiagnosisService", cases)
 }
 
 fn access_cases() -> Vec<Case> {

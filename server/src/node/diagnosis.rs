@@ -1,0 +1,189 @@
+//! Collects the snapshots that [`crate::diagnosis`] judges: periodically for `coracle_problem`, and
+//! on request for `coracle doctor`.
+//!
+//! A periodic snapshot holds only the node's own status, so it costs no message. The controller's
+//! is complete, as a requested one is: some problems show only in a comparison of nodes or in the
+//! cluster's records.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_proto::peer::elastic;
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::v1::{self, NodeState};
+use futures_util::FutureExt;
+use futures_util::future::{Shared, join, join_all};
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use super::alerts::Alerts;
+use super::context::NodeContext;
+use super::health::NodeHealth;
+use super::operator::still_starting;
+use super::peer_statuses::{self, ANSWER_TIMEOUT, Answer};
+use super::planned_stops;
+use crate::activity::Activity;
+use crate::diagnosis::{Snapshot, diagnose};
+use crate::rpc::admin::Operator;
+use crate::rpc::diagnosis::Diagnosed;
+use crate::rpc::http::Probe;
+
+/// Interval of the periodic diagnosis. A problem is exported after two rounds.
+const ROUND_INTERVAL: Duration = Duration::from_secs(5);
+/// Time for which callers share one collection, so that their number does not load the cluster.
+const SHARED_FOR: Duration = Duration::from_secs(2);
+
+/// A requested diagnosis, which may still be in progress.
+type Collection = Shared<oneshot::Receiver<v1::DiagnoseResponse>>;
+
+/// The node behind the diagnosis service.
+pub(super) struct NodeDiagnosis {
+    ctx: Arc<NodeContext>,
+    /// The latest collection, and when it began.
+    latest: Mutex<Option<(Instant, Collection)>>,
+}
+
+impl NodeDiagnosis {
+    pub(super) fn new(ctx: Arc<NodeContext>) -> Arc<NodeDiagnosis> {
+        Arc::new(NodeDiagnosis { ctx, latest: Mutex::default() })
+    }
+
+    /// Returns a recent collection, or begins one. It is a task, so it outlasts a caller that
+    /// disconnects.
+    fn collection(&self) -> Collection {
+        let mut latest = self.latest.lock();
+        if let Some((began, collection)) = &*latest
+            && began.elapsed() < SHARED_FOR
+        {
+            return collection.clone();
+        }
+        let (ctx, (sender, receiver)) = (self.ctx.clone(), oneshot::channel());
+        let collect = async move {
+            if let Some(snapshot) = ctx.stop.run_until_cancelled(ctx.cluster_snapshot()).await {
+                let _ = sender.send(diagnose(&snapshot).to_response());
+            }
+        };
+        self.ctx.parts.exec.spawn("collect statuses", Box::pin(collect));
+        let collection = receiver.shared();
+        *latest = Some((Instant::now(), collection.clone()));
+        collection
+    }
+}
+
+#[tonic::async_trait]
+impl Diagnosed for NodeDiagnosis {
+    async fn diagnose(&self) -> Result<v1::DiagnoseResponse, Fault> {
+        if self.ctx.is_opening() {
+            return Err(still_starting());
+        }
+        if self.ctx.map.current().is_none() {
+            // There is no node to ask, and a shared answer could outlast `init`.
+            return Ok(diagnose(&self.ctx.local_snapshot()).to_response());
+        }
+        let stopping = |_| Fault::new(Reason::NotLeader, "this node is stopping: try another node");
+        self.collection().await.map_err(stopping)
+    }
+
+    fn activity(&self) -> Option<Arc<Activity>> {
+        self.ctx.member().map(|member| member.router.activity().clone())
+    }
+
+    /// Settings name the files of secrets but hold none, and bucket URLs cannot contain any.
+    fn settings(&self) -> String {
+        self.ctx.parts.config.show(true, false)
+    }
+
+    fn metrics(&self) -> String {
+        NodeHealth(self.ctx.clone()).metrics()
+    }
+}
+
+impl NodeContext {
+    /// Keeps the vitals and `coracle_problem` up to date, until the node ends.
+    pub(super) async fn watch_problems(self: Arc<Self>) {
+        let mut alerts = Alerts::new(self.metrics.problem.clone());
+        let rounds = async {
+            loop {
+                tokio::time::sleep(ROUND_INTERVAL).await;
+                self.vitals.sample();
+                let snapshot = match self.member() {
+                    Some(member) if member.controller.leads_meta() => self.cluster_snapshot().await,
+                    _ => self.local_snapshot(),
+                };
+                let found = match self.is_opening() {
+                    true => Vec::new(),
+                    false => diagnose(&snapshot).alerts(),
+                };
+                let cluster_id = self.data_dir.node_identity().map(|identity| identity.cluster_id);
+                alerts.export(&cluster_id.unwrap_or_default(), found);
+            }
+        };
+        let _: Option<()> = self.stop.run_until_cancelled(rounds).await;
+    }
+
+    /// Tells the peers that this node's stop is planned. An unverified copy stays silent: its peers
+    /// would take it for the original.
+    pub(super) async fn announce_stop(&self) {
+        if self.member().is_some() {
+            planned_stops::announce(&*self.commands()).await;
+        }
+    }
+
+    /// Returns whether the node is opening its log and replicas. It may not have contacted its
+    /// peers yet, and would take itself for isolated.
+    fn is_opening(&self) -> bool {
+        let has_cluster = self.data_dir.node_identity().is_some();
+        has_cluster && self.member().is_none() && !self.data_dir.is_unverified()
+    }
+
+    /// Takes a snapshot of what this node knows without asking.
+    fn local_snapshot(&self) -> Snapshot {
+        let local = self.transport.local_node().node;
+        Snapshot {
+            observer: Some(local),
+            map: self.map.current().map(|map| map.to_proto()),
+            nodes: [(local, self.status())].into(),
+            now_ms: self.gossip.clocks.cluster_ms(),
+            ..Snapshot::default()
+        }
+    }
+
+    /// Takes a snapshot with the statuses of all nodes and the controller's records, as far as they
+    /// arrive in time.
+    async fn cluster_snapshot(&self) -> Snapshot {
+        let mut snapshot = self.local_snapshot();
+        let Some(map) = &snapshot.map else { return snapshot };
+        let (commands, mut asked) = (self.commands(), Vec::new());
+        for node in &map.nodes {
+            let has_left = matches!(node.state(), NodeState::Gone | NodeState::Decommissioned);
+            if !has_left && Some(node.id) != snapshot.observer {
+                let answer = peer_statuses::ask(&*commands, &map.cluster_id, node);
+                asked.push(async move { (node.id, answer.await) });
+            }
+        }
+        let (answers, listed) = join(join_all(asked), self.list_operations()).await;
+        for (node, answer) in answers {
+            match answer {
+                Answer::Status(status) => {
+                    snapshot.nodes.insert(node, *status);
+                }
+                Answer::Silent => {
+                    snapshot.unanswered.insert(node);
+                }
+                Answer::Refused => {}
+            }
+        }
+        let v1::ListOperationsResponse { operations, balancing, .. } = listed.unwrap_or_default();
+        Snapshot { operations, balancing, ..snapshot }
+    }
+
+    /// Asks the controller for operations and balancing. They are unknown without a meta quorum.
+    async fn list_operations(&self) -> Option<v1::ListOperationsResponse> {
+        let all = elastic::Kind::Operations(Bytes::new());
+        let body = self.admin_request(all, Instant::now() + ANSWER_TIMEOUT).await.ok()?;
+        v1::ListOperationsResponse::decode(body).ok()
+    }
+}
