@@ -66,13 +66,7 @@ fn commands_parse() {
     assert!(commands.len() > Problem::ALL.len(), "{commands:?}");
     for command in commands {
         assert!(command.starts_with("coracle "), "the drill cannot run {command}");
-        let words = command.split_whitespace().map(|word| match word {
-            "ID" => "7",
-            "NAME" => "disk_full",
-            "URL" => "/mnt/backups/main",
-            _ => word,
-        });
-        if let Err(error) = Cli::try_parse_from(words) {
+        if let Err(error) = Cli::try_parse_from(command.split_whitespace()) {
             panic!("{command}: {error}");
         }
     }
