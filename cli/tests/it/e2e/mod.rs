@@ -22,7 +22,7 @@ mod reshape;
 mod security;
 mod session;
 mod stop;
-mod tools;
+pub(crate) mod tools;
 
 use std::future::Future;
 use std::ops::Range;
