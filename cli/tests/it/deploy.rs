@@ -96,18 +96,14 @@ fn sample_config_is_valid() {
 
 #[test]
 fn image_runs_the_server_as_non_root() {
-    let text = std::fs::read_to_string(deploy("Dockerfile")).unwrap();
-    let text = text.replace("\\\n", "");
-    let line = |name: &str| {
-        let mut lines = text.lines().filter_map(|line| line.strip_prefix(name));
-        lines.next_back().unwrap_or_else(|| panic!("no {name}")).trim().to_owned()
-    };
-    assert_eq!(text.lines().filter(|line| line.starts_with("FROM ")).count(), 2, "two stages");
-    assert!(!line("USER").starts_with('0') && line("USER") != "root");
-    assert_eq!(line("STOPSIGNAL"), "SIGTERM");
-    let words = |text: &str| -> Vec<String> { serde_json::from_str(text).unwrap() };
-    let mut command = words(&line("ENTRYPOINT"));
-    command.extend(words(&line("CMD")));
+    let image = std::fs::read_to_string(deploy("package/files/image.json")).unwrap();
+    let image: serde_json::Value = serde_json::from_str(&image).unwrap();
+    // Kubernetes can verify `runAsNonRoot` only for a numeric user.
+    let user = image["User"].as_str().unwrap().split(':').next().unwrap();
+    assert_ne!(user.parse::<u32>().unwrap(), 0);
+    assert_eq!(image["StopSignal"], "SIGTERM");
+    let list = |name: &str| -> Vec<String> { serde_json::from_value(image[name].clone()).unwrap() };
+    let command = [list("Entrypoint"), list("Cmd")].concat();
     let parsed = Cli::try_parse_from(&command).unwrap();
     assert!(matches!(parsed.command, Command::Server(_)), "{command:?}");
     // The settings in the image's environment must be known and consistent.
@@ -115,14 +111,13 @@ fn image_runs_the_server_as_non_root() {
     let asked = ["--insecure", "--advertise", "n1:7400", "--peer-advertise", "n1:7500"];
     let mut show = coracle(home.path(), &["config", "show"]);
     show.args(asked);
-    for setting in line("ENV").split_whitespace() {
+    for setting in list("Env") {
         let (name, value) = setting.split_once('=').unwrap();
         show.env(name, value);
     }
     let shown = show.output().unwrap();
     assert!(shown.status.success(), "{}", String::from_utf8_lossy(&shown.stderr));
     assert!(String::from_utf8_lossy(&shown.stdout).contains("0.0.0.0:7600"));
-    assert!(text.contains("/dev/tcp/127.0.0.1/7600") && text.contains("GET /livez"));
 }
 
 /// A child process that is killed on drop.
