@@ -40,11 +40,12 @@ pub(crate) fn versioned(physical: &[u8], stored: &Bytes) -> Result<Versioned, Er
     })
 }
 
-/// Reports an undecodable entry. The file is unknown, because RocksDB's checksums matched.
+/// Reports an undecodable entry. The file is unknown, because RocksDB's checksums matched. The key
+/// is left out, because the error reaches logs and support reports.
 pub(super) fn damaged(physical: &[u8], why: &str) -> Error {
     Error::corruption(
         std::path::Path::new("state"),
         0,
-        format!("{why}, at key {}", physical.escape_ascii()),
+        format!("{why}, at a key of {} bytes", physical.len()),
     )
 }
