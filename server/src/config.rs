@@ -11,6 +11,7 @@ mod check;
 mod show;
 mod memory;
 mod fd_usage;
+mod cpu;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -19,12 +20,14 @@ use std::time::Duration;
 
 use coracle_backup::BucketUrl;
 
+pub use cpu::{cpu_limit_millicores, cpu_time};
 pub use fd_usage::{FdUsage, read_fd_usage};
 pub use memory::{memory_bytes, resident_bytes};
 pub use problem::{Code, Excerpt, Origin, Problem};
 pub use source::{Flag, SourceFile, Sources};
 pub use value::Address;
 
+use crate::release::Release;
 use source::{Layers, Setting};
 use value::Value;
 
@@ -111,6 +114,8 @@ pub struct Tls {
 pub struct Cluster {
     /// Peer addresses of the seed nodes. May include this node's.
     pub join: Vec<Address>,
+    /// Number of nodes without data with which the first seed runs init by itself; 0 for never.
+    pub bootstrap_expect: u32,
 }
 
 /// Raft timing.
@@ -211,6 +216,8 @@ pub struct Test {
     pub skip_drain: bool,
     /// Name of the injected defect.
     pub mutant: String,
+    /// The version that the node claims instead of its own.
+    pub version: Option<Release>,
 }
 
 impl Config {
@@ -244,7 +251,7 @@ impl Config {
                 client_ca: values.path("tls.client_ca"),
                 node_name: values.text("tls.node_name"),
             },
-            cluster: Cluster { join: values.addresses("cluster.join") },
+            cluster: values.cluster(),
             raft: Raft {
                 heartbeat_interval: values.duration("raft.heartbeat_interval"),
                 election_timeout_min: values.duration("raft.election_timeout_min"),
@@ -276,10 +283,16 @@ impl Config {
                 hold_steps: values.duration("test.hold_steps"),
                 skip_drain: values.bool("test.skip_drain"),
                 mutant: values.text("test.mutant"),
+                version: Release::parse(&values.text("test.version")),
             },
             settings,
             memory_bytes: sources.memory_bytes,
         })
+    }
+
+    /// Returns the software version that the node reports, records and checks.
+    pub fn release(&self) -> Release {
+        self.test.version.unwrap_or(Release::CURRENT)
     }
 
     /// Returns a sample file with every key commented out: `docs/coracle.toml`.
@@ -332,6 +345,13 @@ pub fn split_set(text: &str) -> Result<(String, String), Box<Problem>> {
 struct TypedValues<'a>(&'a BTreeMap<&'static str, Setting>);
 
 impl TypedValues<'_> {
+    fn cluster(&self) -> Cluster {
+        Cluster {
+            join: self.addresses("cluster.join"),
+            bootstrap_expect: self.number("cluster.bootstrap_expect") as u32,
+        }
+    }
+
     fn backup(&self) -> Backup {
         let url = |text: &String| BucketUrl::parse(text).expect("a parsed URL parses again");
         Backup {

@@ -5,15 +5,17 @@
 //! |---|---|
 //! | `IDENTITY` | `cluster` (UUID), `node`, `hash_seed`, `start_count` |
 //! | `PEERS` | per node: `peer = NODE start_count=N peer=ADDR client=ADDR http=ADDR zone=ZONE` |
+//! | `VERSION` | `version` of the release that ran last, and its `start_count` |
 //! | `LOCK` | id of the process that holds the OS lock on it |
 //!
-//! The first two are checksummed text (see `file`) and are replaced atomically. A start raises and
+//! All but `LOCK` are checksummed text (see `file`) and are replaced atomically. A start raises and
 //! syncs the start count before anything else. Peers remember it, so a copied or rolled-back
 //! directory shows an old or repeated count (see `start_history`).
 
 mod cluster_id;
 mod error;
 mod file;
+mod last_release;
 mod peers;
 mod start_history;
 
@@ -27,7 +29,9 @@ use coracle_raft::types::NodeId;
 use coracle_storage::fs::{read_file, write_file_atomic};
 use coracle_storage::{Fs, OpenMode, ReplicaId};
 
+use crate::release::Release;
 use file::{FieldReader, FieldWriter, exists};
+use last_release::LastRelease;
 
 pub use cluster_id::ClusterId;
 pub use error::{Error, FORMAT};
@@ -40,8 +44,8 @@ const LOCK: &str = "LOCK";
 const REFUSED: &str = "REFUSED";
 
 /// Files allowed in a directory without an identity: leftovers of an interrupted start, the
-/// bootstrap plan and join nonce (both precede the identity), and what `mkfs` creates.
-const PRE_IDENTITY_FILES: [&str; 10] = [
+/// bootstrap plan, join nonce and version (all precede the identity), and what `mkfs` creates.
+const PRE_IDENTITY_FILES: [&str; 12] = [
     LOCK,
     PROBE,
     "IDENTITY.new",
@@ -51,6 +55,8 @@ const PRE_IDENTITY_FILES: [&str; 10] = [
     "INIT.new",
     "JOIN",
     "JOIN.new",
+    "VERSION",
+    "VERSION.new",
     "lost+found",
 ];
 
@@ -105,6 +111,34 @@ struct LockedDir {
     dir: PathBuf,
     /// Unlocked when it is dropped.
     lock: Option<std::fs::File>,
+    /// The version of the program that holds the lock.
+    release: Release,
+}
+
+/// The content of `IDENTITY`.
+struct IdentityFile {
+    cluster_id: ClusterId,
+    node_id: NodeId,
+    hash_seed: u64,
+    start_count: u64,
+}
+
+impl IdentityFile {
+    fn read(fs: &dyn Fs, dir: &Path) -> Result<IdentityFile, Error> {
+        let path = dir.join(IDENTITY);
+        let bytes = read_file(fs, &path).map_err(|error| Error::io(&path, error))?;
+        let mut reader = FieldReader::new(&path, &bytes)?;
+        let cluster = reader.take("cluster")?;
+        let file = IdentityFile {
+            cluster_id: ClusterId::parse(cluster)
+                .ok_or_else(|| reader.damaged(format!("{cluster:?} is not a valid cluster id")))?,
+            node_id: NodeId(reader.take_number("node")?),
+            hash_seed: reader.take_number("hash_seed")?,
+            start_count: reader.take_number("start_count")?,
+        };
+        reader.end()?;
+        Ok(file)
+    }
 }
 
 impl fmt::Debug for LockedDir {
@@ -117,23 +151,37 @@ impl Identity {
     /// Opens or creates a data directory. For an existing node, first increments and syncs the
     /// start count.
     pub fn open(fs: Arc<dyn Fs>, dir: &Path, locking: Locking) -> Result<OpenedDir, Error> {
+        Identity::open_as(fs, dir, locking, Release::CURRENT)
+    }
+
+    /// Opens a data directory as a program of version `release` would. Changes nothing if a release
+    /// that is two or more minor versions away used it last.
+    pub fn open_as(
+        fs: Arc<dyn Fs>,
+        dir: &Path,
+        locking: Locking,
+        release: Release,
+    ) -> Result<OpenedDir, Error> {
         make_dir(&*fs, dir).map_err(|error| Error::io(dir, error))?;
         let names = fs.read_dir(dir).map_err(|error| Error::io(dir, error))?;
         // Check before creating any file, to leave an unrelated directory untouched.
         let existing = names.iter().any(|name| name == IDENTITY);
-        if !existing {
+        if existing {
+            check_release(&*fs, dir, release)?;
+        } else {
             check_empty(dir, &names)?;
         }
         let lock = match locking {
             Locking::Process => Some(lock(dir)?),
             Locking::None => None,
         };
-        let locked = LockedDir { fs, dir: dir.to_owned(), lock };
+        let locked = LockedDir { fs, dir: dir.to_owned(), lock, release };
         // Check again under the lock: another process may just have written an identity.
         if !exists(&*locked.fs, &dir.join(IDENTITY))? {
             locked.check_writable()?;
             return Ok(OpenedDir::Fresh(FreshDir { locked }));
         }
+        check_release(&*locked.fs, dir, release)?;
         locked.check_refused()?;
         let mut identity = Identity::read(locked)?;
         if identity.starts.is_copy(identity.start_count, identity.locked.fingerprint()) {
@@ -152,23 +200,19 @@ impl Identity {
         Ok(OpenedDir::Existing(identity))
     }
 
+    /// Reads the cluster of a directory without locking or changing it; `None` if it has none.
+    pub fn cluster_of(fs: &dyn Fs, dir: &Path) -> Result<Option<ClusterId>, Error> {
+        if !exists(fs, &dir.join(IDENTITY))? {
+            return Ok(None);
+        }
+        Ok(Some(IdentityFile::read(fs, dir)?.cluster_id))
+    }
+
     fn read(locked: LockedDir) -> Result<Identity, Error> {
-        let path = locked.dir.join(IDENTITY);
-        let bytes = read_file(&*locked.fs, &path).map_err(|error| Error::io(&path, error))?;
-        let mut reader = FieldReader::new(&path, &bytes)?;
-        let cluster = reader.take("cluster")?;
+        let IdentityFile { cluster_id, node_id, hash_seed, start_count } =
+            IdentityFile::read(&*locked.fs, &locked.dir)?;
         let starts = StartHistory::load(&*locked.fs, &locked.dir)?;
-        let identity = Identity {
-            starts,
-            cluster_id: ClusterId::parse(cluster)
-                .ok_or_else(|| reader.damaged(format!("{cluster:?} is not a valid cluster id")))?,
-            node_id: NodeId(reader.take_number("node")?),
-            hash_seed: reader.take_number("hash_seed")?,
-            start_count: reader.take_number("start_count")?,
-            locked,
-        };
-        reader.end()?;
-        Ok(identity)
+        Ok(Identity { locked, cluster_id, node_id, hash_seed, start_count, starts })
     }
 
     fn write(&self) -> Result<(), Error> {
@@ -179,6 +223,9 @@ impl Identity {
         fields.put("node", self.node_id.0);
         fields.put("hash_seed", self.hash_seed);
         fields.put("start_count", self.start_count);
+        // The version comes first: a start count without it would be attributed to 0.1.0.
+        let record = LastRelease { release: self.locked.release, start_count: self.start_count };
+        record.save(&*self.locked.fs, &self.locked.dir)?;
         let path = self.locked.dir.join(IDENTITY);
         write_file_atomic(&*self.locked.fs, &path, &fields.finish())
             .map_err(|error| Error::io(&path, error))
@@ -369,6 +416,21 @@ fn make_dir(fs: &dyn Fs, dir: &Path) -> io::Result<()> {
         fs.sync_dir(parent.unwrap_or(Path::new(".")))?;
     }
     Ok(())
+}
+
+/// Refuses a directory with an identity if its last release is incompatible with `own`.
+fn check_release(fs: &dyn Fs, dir: &Path, own: Release) -> Result<(), Error> {
+    let last = match (IdentityFile::read(fs, dir), LastRelease::load(fs, dir)?) {
+        (Ok(file), Some(record)) if file.start_count <= record.start_count => record.release,
+        (Ok(_), _) => Release::FIRST,
+        // A distant release may have written an identity that this one cannot read.
+        (Err(_), Some(record)) => record.release,
+        (Err(error), None) => return Err(error),
+    };
+    match last.step_towards(own) {
+        Some(step) => Err(Error::DistantRelease { dir: dir.to_owned(), last, own, step }),
+        None => Ok(()),
+    }
 }
 
 fn check_empty(dir: &Path, names: &[String]) -> Result<(), Error> {

@@ -22,6 +22,8 @@
 //! Known nodes are gossiped with every Hello, and changes with the next control envelope. A cluster
 //! that restarts at new addresses therefore reconnects as long as one known address is still valid.
 //!
+//! *Versions* are in the Hello too. Both ends refuse a node two or more minor versions away.
+//!
 //! *Encryption* lies below the framing, in `socket`. A certificate proves that the other end is a
 //! node; which one, its Hello says. `renewal` replaces connections when a certificate changes.
 //! Without credentials, or with `listen.insecure`, any process that reaches the peer listener is
@@ -57,6 +59,8 @@ mod accept;
 
 mod seed;
 
+mod inquiry;
+
 use std::collections::BTreeSet;
 use std::future::ready;
 use std::sync::Arc;
@@ -73,6 +77,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 pub use hub::{Inbound, PeerEvents};
+pub use inquiry::Introduction;
 pub use message::Connection;
 pub use peer::PeerStatus;
 
@@ -187,6 +192,17 @@ impl PeerTransport {
     pub fn dial_seed(&self, address: &str) {
         assert!(self.hub.started(), "seeds are dialled after the start");
         self.hub.spawn("seed", seed::run(self.hub.clone(), address.to_owned()));
+    }
+
+    /// Asks the nodes at `address`, which may include this one, to describe themselves. They record
+    /// nothing. Returns the answers that arrive by `deadline`. Works before the start too.
+    pub fn inquire(
+        &self,
+        address: &str,
+        deadline: Instant,
+    ) -> BoxFuture<'static, Vec<Introduction>> {
+        let (hub, address) = (self.hub.clone(), address.to_owned());
+        Box::pin(async move { inquiry::run(&hub, &address, deadline).await })
     }
 
     /// Records a node learned from another source, if it is new or has a higher start count.

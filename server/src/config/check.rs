@@ -1,5 +1,6 @@
 //! Validates settings against each other. A rule is skipped if one of its settings failed to parse.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -23,6 +24,10 @@ const MEMORY_PERCENT_MAX: u64 = 70;
 /// needed.
 const SEGMENTS_MIN: u64 = 4;
 
+/// Seeds that an automatic init of as many or more nodes needs. Only the seeds must confirm that
+/// they have no data, so with fewer, one or two lost disks could start a second cluster.
+const BOOTSTRAP_SEEDS_MIN: u64 = 3;
+
 const LISTENERS: [&str; 3] = ["listen.client", "listen.peer", "listen.http"];
 
 /// Returns all conflicts between settings.
@@ -40,6 +45,7 @@ pub(super) fn check(layers: &Layers, memory_bytes: Option<u64>) -> Vec<Problem> 
     problems.extend(advertise(layers, "listen.advertise_peer", "listen.peer"));
     problems.extend(memory(layers, memory_bytes));
     problems.extend(segments(layers));
+    problems.extend(bootstrap(layers));
     problems
 }
 
@@ -274,6 +280,36 @@ fn memory(layers: &Layers, memory_bytes: Option<u64>) -> Option<Problem> {
             },
         )
     })
+}
+
+fn bootstrap(layers: &Layers) -> Option<Problem> {
+    let (setting, join) =
+        (layers.valid("cluster.bootstrap_expect")?, layers.valid("cluster.join")?);
+    let (Value::Count(expected), Value::Addresses(seeds)) = (&setting.value, &join.value) else {
+        return None;
+    };
+    let distinct = seeds.iter().collect::<BTreeSet<_>>().len();
+    // A single node needs no seed.
+    let required = if *expected > 1 { BOOTSTRAP_SEEDS_MIN.min(*expected) } else { 0 };
+    let message = if *expected > 0 && distinct < seeds.len() {
+        "cluster.bootstrap_expect is set, but cluster.join lists a seed twice".to_owned()
+    } else if (distinct as u64) < required {
+        format!(
+            "cluster.bootstrap_expect ({expected}) needs {required} seeds, but cluster.join lists \
+             {distinct}"
+        )
+    } else {
+        return None;
+    };
+    Some(problem(
+        Code::Bootstrap,
+        message,
+        &[setting],
+        "a seed for each of three nodes, or of all if fewer, to rule out a second cluster",
+        "list the first nodes' peer addresses in cluster.join, in the same order on every node; or \
+         set cluster.bootstrap_expect to 0 and run `coracle init`"
+            .to_owned(),
+    ))
 }
 
 fn segments(layers: &Layers) -> Option<Problem> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use coracle_proto::credentials::NODE_NAME;
 
-use super::value::{Kind, RawValue, Value};
+use super::value::{Kind, OWN_RELEASE, RawValue, Value};
 
 /// One setting.
 #[derive(Debug)]
@@ -120,7 +120,7 @@ pub(super) const KEYS: &[Key] = &[
         kind: Kind::Name,
         default_value: DefaultValue::Fixed("default"),
         doc: "The node's failure domain, such as a rack or an availability zone. Replicas of \
-             a shard are spread over zones first.",
+             a shard are spread over zones first. An empty environment variable is ignored.",
     },
     Key {
         name: "node.stop_delay",
@@ -203,6 +203,15 @@ pub(super) const KEYS: &[Key] = &[
         doc: "Peer addresses of some nodes of the cluster. Use the same list on every node; \
              it may include the node itself. They are tried until one answers. After a \
              restart, all previously known nodes are tried as well.",
+    },
+    Key {
+        name: "cluster.bootstrap_expect",
+        kind: Kind::Count(0, 1_000),
+        default_value: DefaultValue::Fixed("0"),
+        doc: "The first seed in cluster.join runs init by itself once so many nodes without data \
+             are there, and every seed answers that it has none. 0 disables this. Set it back \
+             to 0 afterwards: if all seeds lose their disks, they would form a new, empty \
+             cluster.",
     },
     Key {
         name: "raft.heartbeat_interval",
@@ -386,5 +395,12 @@ pub(super) const KEYS: &[Key] = &[
         default_value: DefaultValue::Fixed("none"),
         doc: "Injects the named defect for the fault harness to find. Not available in \
              release builds.",
+    },
+    Key {
+        name: "test.version",
+        kind: Kind::Release,
+        default_value: DefaultValue::Fixed(OWN_RELEASE),
+        doc: "Makes the node claim this software version, to other nodes and in its data \
+             directory.",
     },
 ];

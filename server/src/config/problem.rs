@@ -32,6 +32,8 @@ pub enum Code {
     Memory,
     /// Inconsistent log sizes.
     LogSizes,
+    /// Too few seeds for an automatic init.
+    Bootstrap,
 }
 
 impl Code {
@@ -51,6 +53,7 @@ impl Code {
             Code::Advertise => "ADVERTISE",
             Code::Memory => "MEMORY",
             Code::LogSizes => "LOG_SIZES",
+            Code::Bootstrap => "BOOTSTRAP",
         }
     }
 }

@@ -8,6 +8,10 @@ use coracle_backup::BucketUrl;
 use rustls::pki_types::DnsName;
 
 use super::problem::{Code, ValueError};
+use crate::release::Release;
+
+/// The word for the program's own version.
+pub(super) const OWN_RELEASE: &str = "own";
 
 /// A dialable address: a host name or IP address, and a port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -86,6 +90,8 @@ pub(super) enum Kind {
     DnsName,
     /// A short name for use in labels and on command lines.
     Name,
+    /// A software version, or [`OWN_RELEASE`].
+    Release,
     /// Directives `level` or `target=level`, separated by commas.
     LogFilter,
     /// One of these words.
@@ -252,6 +258,14 @@ impl Kind {
                 format!("{text:?} is not a name"),
                 "use letters, digits, '.', '_' and '-', for example \"eu-1a\"",
             )),
+            Kind::Release if text == OWN_RELEASE || Release::parse(text).is_some() => {
+                Ok(text_value())
+            }
+            Kind::Release => Err(ValueError::new(
+                Code::Form,
+                format!("{text:?} is not a version"),
+                "write three numbers, for example \"0.3.0\"",
+            )),
             Kind::LogFilter => log_filter(text).map(|()| text_value()),
             Kind::Choice(words) if words.contains(&text) => Ok(text_value()),
             Kind::Choice(words) => {
@@ -297,6 +311,7 @@ impl Kind {
             Kind::ChoiceOrFile(_) => "one of the listed values or a file",
             Kind::DnsName => "a DNS name",
             Kind::Name => "a name",
+            Kind::Release => "a version",
             Kind::LogFilter => "a log filter",
             Kind::Choice(_) => "one of the listed values",
             Kind::Bool => "true or false",
@@ -328,6 +343,7 @@ impl Kind {
                  error, warn, info, debug, trace"
                     .to_owned()
             }
+            Kind::Release => format!("{OWN_RELEASE:?}, or a version such as \"0.3.0\""),
             Kind::Choice(words) => quoted(words),
             Kind::Bool => "true or false".to_owned(),
             Kind::Count(min, max) => format!("a whole number from {min} to {max}"),

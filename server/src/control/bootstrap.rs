@@ -99,13 +99,26 @@ pub async fn plan_and_adopt(
                     first_map(nodes, options, random)
                 }
             };
-            ShardMap::check_new(&plan).map_err(|error| InitError::Failed(error.to_string()))?;
-            store.store_plan(&plan.encode_to_vec()).map_err(InitError::Failed)?;
+            check_and_store(store, &plan)?;
             plan
         }
     };
     adopt_all(commands, store, &plan, deadline).await?;
     Ok(plan)
+}
+
+/// Plans a cluster of `nodes` with the default options. The next [`plan_and_adopt`] resumes it.
+pub fn store_new_plan(
+    store: &dyn IdentityStore,
+    nodes: Vec<peer::KnownNode>,
+    random: (String, u64),
+) -> Result<(), InitError> {
+    check_and_store(store, &first_map(nodes, &InitOptions::default(), random))
+}
+
+fn check_and_store(store: &dyn IdentityStore, plan: &v1::ShardMap) -> Result<(), InitError> {
+    ShardMap::check_new(plan).map_err(|error| InitError::Failed(error.to_string()))?;
+    store.store_plan(&plan.encode_to_vec()).map_err(InitError::Failed)
 }
 
 /// Fetches the plan of an interrupted init from the node that started it, so that any node can
@@ -450,7 +463,7 @@ fn first_node(peer: peer::KnownNode, id: u64) -> v1::Node {
         peer_address: peer.peer_address,
         zone: peer.zone,
         state: v1::NodeState::Active.into(),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
+        version: peer.version,
         http_address: peer.http_address,
         join_nonce: 0,
         weight: 0,

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use coracle_raft::types::NodeId;
 
 use super::cluster_id::ClusterId;
+use crate::release::Release;
 
 /// The newest format that this program reads, and the one that it writes.
 pub const FORMAT: u32 = 1;
@@ -58,6 +59,21 @@ pub enum Error {
         file: PathBuf,
         /// Its format.
         found: u32,
+    },
+    /// A release that is two or more minor versions away used the directory last.
+    #[error(
+        "{} was last used by version {last} and this program is {own}, but a node may move only \
+         one minor version at a time. Install {step} first, and run it on every node", dir.display()
+    )]
+    DistantRelease {
+        /// The directory.
+        dir: PathBuf,
+        /// The version that used it last.
+        last: Release,
+        /// This program's version.
+        own: Release,
+        /// The version to install first.
+        step: String,
     },
     /// The directory belongs to another cluster.
     #[error(

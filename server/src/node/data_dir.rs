@@ -1,7 +1,7 @@
 //! Manages the small metadata files of a data directory, next to the log, the shards and the
 //! checkpoints of backups.
 //!
-//! - `IDENTITY`, `PEERS`: see `identity`.
+//! - `IDENTITY`, `PEERS`, `VERSION`: see `identity`.
 //! - `MAP`: cached shard map, so that a restarted cluster can route before the meta group has a
 //!   leader.
 //! - `ACCESS`: the access policy; see `access`.
@@ -29,6 +29,7 @@ use crate::identity::{
     ClusterId, Error, FreshDir, Identity, Locking, OpenedDir, Peer, PeerStarts, Peers, RolledBack,
     Start, StartHistory,
 };
+use crate::release::Release;
 
 /// Identity of this node within its cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,7 +69,17 @@ pub struct DataDir {
 impl DataDir {
     /// Opens the directory. For an existing node, increments and syncs the start count.
     pub fn open(fs: Arc<dyn Fs>, dir: &Path, locking: Locking) -> Result<Arc<Self>, Error> {
-        let (fresh, identity) = match Identity::open(fs.clone(), dir, locking)? {
+        Self::open_as(fs, dir, locking, Release::CURRENT)
+    }
+
+    /// Opens the directory as a program of version `release` would.
+    pub fn open_as(
+        fs: Arc<dyn Fs>,
+        dir: &Path,
+        locking: Locking,
+        release: Release,
+    ) -> Result<Arc<Self>, Error> {
+        let (fresh, identity) = match Identity::open_as(fs.clone(), dir, locking, release)? {
             OpenedDir::Fresh(fresh) => (Some(fresh), None),
             OpenedDir::Existing(identity) => (None, Some(identity)),
         };

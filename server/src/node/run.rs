@@ -127,6 +127,7 @@ pub async fn run(config: Config) -> Result<RunningNode, StartError> {
         seed,
         on_fatal,
     };
+    Node::check_peer_releases(&parts).await.map_err(StartError)?;
     let node = Node::start(parts).await.map_err(StartError)?;
     Ok(RunningNode { node, exec, fatal, stop_delay, skip_drain })
 }

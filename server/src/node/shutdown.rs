@@ -38,7 +38,8 @@ impl Node {
         let ctx = &self.ctx;
         ctx.draining.cancel();
         let serves_until = Instant::now() + ctx.parts.config.node.stop_delay;
-        let remaining = self.transfer_leaderships(serves_until.min(deadline), deadline).await;
+        let transfers = self.transfer_leaderships(serves_until.min(deadline), deadline);
+        let ((), remaining) = futures_util::future::join(ctx.announce_stop(), transfers).await;
         ctx.closing.cancel();
         // The node stops on timeout too.
         let _ = timeout_at(deadline, self.finish_requests()).await;

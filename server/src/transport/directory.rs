@@ -10,6 +10,7 @@ use coracle_raft::types::NodeId;
 use tokio::time::Instant;
 
 use super::frame::LinkError;
+use crate::release::Release;
 
 /// Wire protocol version. Raise it with every change that an older node could misread.
 pub(crate) const PROTOCOL: u32 = 1;
@@ -192,6 +193,9 @@ impl Directory {
         let Some(from) = &hello.from else {
             return refuse("a Hello without a sender".into());
         };
+        if hello.inquiry {
+            return Err(LinkError::Inquiry);
+        }
         if from.incarnation == self.local.incarnation {
             return Err(LinkError::Myself);
         }
@@ -204,6 +208,7 @@ impl Directory {
         if from.incarnation == 0 {
             return refuse("a Hello without an incarnation".into());
         }
+        check_releases(&self.local, from).map_err(LinkError::Refused)?;
         if hello.cluster_id.is_empty() || self.cluster_id.is_empty() {
             return Ok(Access::Guest);
         }
@@ -269,10 +274,14 @@ impl Directory {
         now: Instant,
     ) -> DirectoryChanges {
         let mut changes = DirectoryChanges::default();
+        let from = hello.from.as_ref().map(|from| KnownNode {
+            version: Release::name_of_sender(&from.version),
+            ..from.clone()
+        });
         if self.cluster_id.is_empty() && !hello.cluster_id.is_empty() && admitted {
             self.join_targets.retain(|_, target| now - target.last_seen < DISCOVERY_TTL);
             // An unverified copy has a higher start count than its original, and would displace it.
-            let sender = hello.from.iter().filter(|_| !hello.copied);
+            let sender = from.iter().filter(|_| !hello.copied);
             for known in sender.chain(&hello.known).filter(|known| known.node != 0) {
                 if self.join_targets.len() < KNOWN_MAX {
                     let (known, cluster_id) = (known.clone(), hello.cluster_id.clone());
@@ -283,7 +292,7 @@ impl Directory {
             return changes;
         }
         let same_cluster = hello.cluster_id == self.cluster_id;
-        if let Some(from) = &hello.from {
+        if let Some(from) = &from {
             if from.node == 0 && admitted {
                 self.record_unjoined(from, true, now);
             } else if same_cluster && !hello.copied && from.node != self.local.node {
@@ -325,6 +334,13 @@ impl Directory {
                 changes.superseded = Some(claimed.clone());
             }
             return;
+        }
+        if let Some(Entry { known, .. }) = self.nodes.get_mut(&claimed.node)
+            && known.version.is_empty()
+            && (known.start_count, known.incarnation) == (claimed.start_count, claimed.incarnation)
+        {
+            // Gossip through a node of release 0.1.0 has lost the version.
+            known.version.clone_from(&claimed.version);
         }
         match self.nodes.get(&claimed.node) {
             None if self.nodes.len() >= KNOWN_MAX => return,
@@ -377,6 +393,20 @@ impl Directory {
     }
 }
 
+/// Checks that two nodes may work together. Both ends log the error, so it takes neither's view.
+fn check_releases(local: &KnownNode, from: &KnownNode) -> Result<(), String> {
+    let releases = Release::of_sender(&local.version).zip(Release::of_sender(&from.version));
+    let (own, other) = releases.ok_or("a Hello with a malformed version")?;
+    let (older, newer) = (own.min(other), own.max(other));
+    match older.step_towards(newer) {
+        Some(step) => Err(format!(
+            "the nodes run versions {older} and {newer}, but may be only one minor version apart: \
+             install {step} first, on every node"
+        )),
+        None => Ok(()),
+    }
+}
+
 fn is_duplicate_start(known: &KnownNode, claimed: &KnownNode) -> bool {
     claimed.start_count == known.start_count
         && claimed.incarnation != known.incarnation
@@ -394,6 +424,7 @@ mod tests {
             peer_address: format!("n{node}:{start_count}"),
             start_count,
             incarnation,
+            version: "0.2.0".to_owned(),
             ..Default::default()
         }
     }
@@ -485,6 +516,22 @@ mod tests {
             let mut changes = DirectoryChanges::default();
             directory.learn_all(std::slice::from_ref(&claimed), now, &mut changes);
             assert_eq!(changes.superseded.is_some(), superseded, "{claimed:?}");
+        }
+    }
+
+    #[test]
+    fn version_comes_from_the_node_itself_if_gossip_lacks_it() {
+        let now = Instant::now();
+        for (sent, recorded) in [("0.3.1", "0.3.1"), ("", "0.1.0")] {
+            let mut directory = directory(1);
+            let with = |version: &str| KnownNode { version: version.to_owned(), ..node(2, 5, 7) };
+            directory.learn_all(&[with("")], now, &mut DirectoryChanges::default());
+            assert_eq!(directory.get(NodeId(2)), Some(&with("")));
+            assert!(directory.check_hello(&hello(with(sent), 1), 2).is_ok());
+            let changes = directory.learn_hello(&hello(with(sent), 1), true, now);
+            assert!(changes.changed.is_empty(), "no connection is reopened");
+            directory.learn_all(&[with("")], now, &mut DirectoryChanges::default());
+            assert_eq!(directory.get(NodeId(2)), Some(&with(recorded)));
         }
     }
 

@@ -53,6 +53,9 @@ pub(crate) enum LinkError {
     /// The address is our own.
     #[error("this is the node itself")]
     Myself,
+    /// The other end wanted only this node's Hello.
+    #[error("the inquiry is answered")]
+    Inquiry,
     #[error("cut off by fault injection")]
     Cut,
     /// Replaced by a newer connection or a newer start of the node.

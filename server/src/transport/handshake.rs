@@ -189,15 +189,16 @@ async fn refuse(
     };
     let mut reply =
         hub.directory(|directory| directory.hello(0, hello.lane, Instant::now(), reason));
-    if reply.cluster_id != hello.cluster_id {
-        reply.known.clear();
-    } else {
+    if reply.cluster_id == hello.cluster_id {
         hub.complete_hello(&mut reply, hello.from.as_ref().map_or(0, |from| from.node));
+    } else if !hello.inquiry {
+        reply.known.clear();
     }
     writer.send(&reply, activity).await
 }
 
-fn halves(stream: Box<dyn Stream>) -> (Reader, Writer) {
+/// Splits a stream that has carried no frame yet.
+pub(crate) fn halves(stream: Box<dyn Stream>) -> (Reader, Writer) {
     let (read, write) = tokio::io::split(stream);
     (FrameReader::new(read, HELLO_BYTES_MAX), FrameWriter::new(write))
 }

@@ -24,7 +24,7 @@ const STARTS_MAX: usize = 4;
 /// Connection status of a peer.
 #[derive(Clone, Debug)]
 pub struct PeerStatus {
-    /// The node, with its newest addresses.
+    /// The node, with its newest addresses. Its version is empty until this process learns it.
     pub known: KnownNode,
     /// Open outbound connections.
     pub dialled: Vec<Connection>,

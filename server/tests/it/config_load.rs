@@ -404,3 +404,32 @@ fn secrets_in_backup_settings_are_not_repeated() {
         assert!(!shown.contains(&secret), "{shown}");
     }
 }
+
+#[test]
+fn environment_of_a_pod_is_accepted() {
+    let mut sources = env("CORACLE__NODE__ZONE", "");
+    for (name, value) in [
+        ("CORACLE_SERVICE_HOST", "10.96.0.7"),
+        ("CORACLE_PORT", "tcp://10.96.0.7:7400"),
+        ("CORACLE_PORT_7400_TCP_ADDR", "10.96.0.7"),
+    ] {
+        sources.env.insert(name.to_owned(), value.to_owned());
+    }
+    assert_eq!(load(&sources).node.zone, "default");
+    sources.file = file("[node]\nzone = \"a\"\n").file;
+    assert_eq!(load(&sources).node.zone, "a");
+    assert_eq!(codes(&env("CORACLE__TLS__CREDENTIALS", "")), [Code::Form]);
+}
+
+#[test]
+fn automatic_init_needs_enough_seeds() {
+    let with = |expect, join| set(&[("cluster.bootstrap_expect", expect), ("cluster.join", join)]);
+    for (expect, join) in [("0", "a:1,a:1"), ("1", ""), ("2", "a:1,b:1"), ("9", "a:1,b:1,c:1")] {
+        assert_eq!(load(&with(expect, join)).cluster.bootstrap_expect.to_string(), expect);
+    }
+    for (expect, join) in [("2", ""), ("9", "a:1,b:1"), ("2", "a:1,b:1,a:1")] {
+        assert_eq!(codes(&with(expect, join)), [Code::Bootstrap], "{expect} with {join}");
+    }
+    let message = problems(&with("3", "all:7500")).remove(0).message;
+    assert_eq!(message, "cluster.bootstrap_expect (3) needs 3 seeds, but cluster.join lists 1");
+}

@@ -27,6 +27,8 @@ use tonic::transport::{Channel, Endpoint};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
+use crate::backup_harness::until;
+use crate::node_pods::Pods;
 use crate::service_harness::{get, put};
 
 const LONG: Duration = Duration::from_secs(20);
@@ -175,6 +177,30 @@ async fn log_waiting_for_disk_space_stays_live() {
     machine.files.fail_writes_as_full(0);
     until(true).await;
     node.stop().await;
+}
+
+/// A restart would not bring the other nodes back.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_without_a_quorum_stays_live() {
+    let pods = Pods::new(2);
+    let mut nodes = Vec::new();
+    for pod in 0..2 {
+        nodes.push(pods.start(pod, ("node.zone", "a")).await.unwrap());
+    }
+    until("the nodes meet", || nodes[0].status().peers.pop()).await;
+    let init = v1::InitRequest { shards: 1, replicas: 2, nodes: 2, ..Default::default() };
+    AdminServiceClient::connect(pods.url(0)).await.unwrap().init(init).await.unwrap();
+    pods.write(0).await;
+    pods.stop(1, &nodes[1]).await;
+    let mut kv = KvServiceClient::connect(pods.url(0)).await.unwrap();
+    // Longer than an election, and than the time after which a disk counts as stalled.
+    let deadline = Instant::now() + Duration::from_millis(1_500);
+    while Instant::now() < deadline {
+        let write = tokio::time::timeout(Duration::from_millis(50), kv.put(put("k", "w"))).await;
+        assert!(!matches!(write, Ok(Ok(_))), "there is no quorum");
+        assert_eq!(nodes[0].live(), Ok(()));
+    }
+    pods.stop(0, &nodes[0]).await;
 }
 
 /// A client that is refused on its only connection has no other node to try.

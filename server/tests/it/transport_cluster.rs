@@ -320,3 +320,34 @@ async fn a_removed_node_stays_out() {
     assert_eq!(nodes[0].recorder.received().len(), received);
     assert_eq!(ids(&nodes[0].transport.peers()), [2], "gossip does not bring it back");
 }
+
+#[tokio::test(start_paused = true)]
+async fn distant_version_is_refused_and_reported() {
+    let net = MemoryNet::default();
+    let nodes = cluster(&net, 2).await;
+    let distant = KnownNode { version: "0.4.0".to_owned(), ..known(3, 1) };
+    let third = Node::start(&net, settings(distant.clone(), &[known(1, 1)])).await;
+    until("its version is known", || nodes[0].transport.peers().contains(&distant)).await;
+    let why = unreachable(third.ask(1, Lane::Appends, "refused", LONG).await);
+    assert!(why.contains("0.2.0 and 0.4.0") && why.contains("install 0.3 first"), "{why}");
+    assert!(nodes[0].recorder.superseded.lock().is_empty(), "no node is asked to exit");
+    nodes[0].reach(2).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn inquiry_describes_any_node_and_leaves_no_trace() {
+    let net = MemoryNet::default();
+    let members = cluster(&net, 2).await;
+    let fresh = |id: u64| KnownNode { node: 0, ..known(id, 1) };
+    let inquirer = Node::start(&net, settings(fresh(3), &[])).await;
+    net.set_name("all:1", &["n1:1", "n3:1", "n9:1"]);
+    let answers = inquirer.transport.inquire("all:1", Instant::now() + LONG).await;
+    let answers: Vec<_> =
+        answers.into_iter().map(|it| (it.node, it.cluster_id, ids(&it.known))).collect();
+    assert_eq!(
+        answers,
+        [(fresh(3), String::new(), vec![]), (known(1, 1), "c".to_owned(), vec![2])]
+    );
+    assert!(members[0].transport.unjoined().is_empty() && inquirer.transport.unjoined().is_empty());
+    assert!(inquirer.transport.join_targets().is_empty());
+}

@@ -154,6 +154,7 @@ pub(crate) fn known(node: u64, start_count: u64) -> KnownNode {
         zone: format!("zone{node}"),
         start_count,
         incarnation: 1000 * (node + 1) + start_count,
+        version: "0.2.0".to_owned(),
         ..Default::default()
     }
 }

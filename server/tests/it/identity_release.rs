@@ -1,0 +1,86 @@
+//! Tests the record of the release that last used a data directory.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use coracle_raft::types::NodeId;
+use coracle_server::identity::{ClusterId, Error, Identity, Locking, OpenedDir};
+use coracle_server::release::Release;
+use coracle_storage::Fs;
+use coracle_storage::fs::faulty::{FaultyFs, Loss};
+use coracle_storage::fs::{read_file, write_file_atomic};
+
+const RECORD: &str = "/data/VERSION";
+
+/// Starts as `version`, and adopts an identity if there is none.
+fn start(fs: &FaultyFs, version: &str) -> Result<Identity, Error> {
+    let release = Release::parse(version).unwrap();
+    let cluster = ClusterId::parse("0b6b2a3e-1c7d-4f00-8a11-5e5e5e5e5e5e").unwrap();
+    match Identity::open_as(Arc::new(fs.clone()), Path::new("/data"), Locking::None, release)? {
+        OpenedDir::Fresh(fresh) => fresh.adopt(cluster, NodeId(3), 99),
+        OpenedDir::Existing(identity) => Ok(identity),
+    }
+}
+
+fn files(fs: &FaultyFs) -> Vec<(String, Vec<u8>)> {
+    let dir = Path::new("/data");
+    let with_content = |name: String| {
+        let content = read_file(fs, &dir.join(&name)).unwrap();
+        (name, content)
+    };
+    fs.read_dir(dir).unwrap().into_iter().map(with_content).collect()
+}
+
+#[track_caller]
+fn assert_refused(fs: &FaultyFs, version: &str, last: &str, step: &str) {
+    let before = files(fs);
+    let error = start(fs, version).unwrap_err().to_string();
+    assert!(error.contains(&format!("last used by version {last} ")), "{error}");
+    assert!(error.contains(&format!("Install {step} first")), "{error}");
+    assert_eq!(files(fs), before, "a refused start changes nothing");
+}
+
+#[test]
+fn directory_moves_one_minor_version_at_a_time() {
+    let fs = FaultyFs::new(1);
+    start(&fs, "0.4.2").unwrap();
+    assert_refused(&fs, "0.6.0", "0.4.2", "0.5");
+    assert_refused(&fs, "0.2.9", "0.4.2", "0.3");
+    for version in ["0.5.0", "0.6.0", "0.6.3", "0.5.0"] {
+        start(&fs, version).unwrap();
+    }
+    // A rollback raises the start count within one run.
+    start(&fs, "0.5.0").unwrap().record_rollback(50, &[], 1).unwrap();
+    start(&fs, "0.6.0").unwrap();
+}
+
+#[test]
+fn starts_without_a_record_are_those_of_the_first_release() {
+    let fs = FaultyFs::new(1);
+    start(&fs, "0.2.0").unwrap();
+    fs.remove_file(Path::new(RECORD)).unwrap();
+    assert_refused(&fs, "0.3.0", "0.1.0", "0.2");
+
+    // After a downgrade, 0.1.0 counts its start and leaves the record as it is.
+    start(&fs, "0.2.0").unwrap();
+    let record = read_file(&fs, Path::new(RECORD)).unwrap();
+    start(&fs, "0.1.0").unwrap();
+    write_file_atomic(&fs, Path::new(RECORD), &record).unwrap();
+    assert_refused(&fs, "0.3.0", "0.1.0", "0.2");
+}
+
+#[test]
+fn crash_never_makes_a_directory_look_like_the_first_release() {
+    for loss in [Loss::All, Loss::Subset, Loss::Nothing] {
+        for op in 1.. {
+            let fs = FaultyFs::new(op);
+            fs.crash_at(op);
+            let _ = start(&fs, "0.7.0").and_then(|_| start(&fs, "0.8.0"));
+            if !fs.crashed() {
+                assert!(op > 10, "only {op} operations");
+                break;
+            }
+            start(&fs.crash(loss), "0.8.0").unwrap_or_else(|why| panic!("{op}, {loss:?}: {why}"));
+        }
+    }
+}
