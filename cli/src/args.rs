@@ -10,12 +10,14 @@ use coracle_client::EntityRule;
 mod values;
 mod data;
 mod files;
+mod top;
 mod cluster;
 mod access;
 mod time;
 mod source;
 mod backup;
 mod restore;
+mod doctor;
 pub mod tips;
 
 pub use crate::options::{ColorMode, Format, Global, parse_duration};
@@ -31,9 +33,11 @@ pub use data::{
     Addressing, Batch, Delete, DeleteRange, Get, Increment, Put, ReadLevel, Scan, SessionFile,
     parse_increment,
 };
+pub use doctor::DoctorArgs;
 pub use files::{Column, Export, Import, RecordFormat, Table};
 pub use restore::RestoreArgs;
 pub use source::{LocationArgs, SourceArgs};
+pub use top::{NodeLog, Top, TopView};
 pub use values::{Encoding, parse_entity, parse_node, parse_shard};
 
 /// The command line.
@@ -156,6 +160,37 @@ pub enum Command {
         #[arg(long)]
         watch: bool,
     },
+    /// Find what is wrong, the cause first, and how to fix it
+    #[command(
+        mut_arg("credentials", |arg| arg.help("Your credentials; with --here, the node's")),
+        after_help = "Examples:\n  \
+        coracle doctor\n  \
+        coracle doctor --wait 5m                between the restarts of an upgrade\n  \
+        coracle doctor --explain disk_slow\n  \
+        coracle doctor --here --config /etc/coracle/coracle.toml\n\nChanges nothing. Exits with \
+        code 4 if anything needs action. If no node answers, it checks this\nmachine and exits \
+        with code 5."
+    )]
+    Doctor {
+        /// What to examine.
+        #[command(flatten)]
+        args: DoctorArgs,
+        /// Sources of server settings.
+        #[command(flatten, next_help_heading = "Server settings, for checking this machine")]
+        settings: Box<Settings>,
+    },
+    /// Collect the cluster's state for a bug report, without keys, values or secrets
+    #[command(after_help = "Example:\n  coracle support >report.json\n\nWhat cannot be reached \
+        or read is listed in the report under \"missing\". The nodes' settings,\nmetrics and logs \
+        need the role operate.")]
+    Support,
+    /// Show live load by node, shard or key, and slow requests
+    #[command(after_help = "Examples:\n  \
+        coracle top\n  \
+        coracle top keys\n  \
+        coracle top slow --once -o json\n\nOn a terminal, refreshes every 2 seconds until \
+        Ctrl-C. Needs no quorum. Only callers who may\nscan a keyspace see its keys.")]
+    Top(Top),
     /// List, add, drain and remove nodes
     #[command(subcommand)]
     Node(Node),
@@ -507,6 +542,8 @@ const GROUPS: &[(&str, &[&str])] = &[
             "server",
             "init",
             "status",
+            "doctor",
+            "top",
             "node",
             "shard",
             "replica",
@@ -517,7 +554,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ),
     ("Backup", &["backup", "restore"]),
     ("Security", &["cert", "access", "limit", "usage", "erase"]),
-    ("Utility", &["config", "context", "version", "completion", "man", "help"]),
+    ("Utility", &["config", "context", "support", "version", "completion", "man", "help"]),
 ];
 
 /// Builds the parser with its grouped help.

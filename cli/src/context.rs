@@ -359,7 +359,8 @@ impl Target {
         }
     }
 
-    fn with_unreachable_hint(&self, failure: Failure) -> Failure {
+    /// Adds the next step that fits the origin of the endpoints.
+    pub fn with_unreachable_hint(&self, failure: Failure) -> Failure {
         let next = match (&self.context, self.origin.as_str()) {
             // A demo that was killed could not remove its context.
             (Some(name), _) if name.starts_with("demo") => {

@@ -151,7 +151,7 @@ fn hint_for(error: &Error) -> Option<&'static str> {
         (Some("UNKNOWN_NODE"), _) => "coracle node ls",
         (_, ErrorKind::NotInitialized) => "start all nodes, then: coracle init --nodes N",
         (_, ErrorKind::Unavailable | ErrorKind::TimedOut) => {
-            "coracle status shows which nodes are reachable; raise --timeout to wait longer"
+            "coracle doctor shows the cause; raise --timeout to wait longer"
         }
         (_, ErrorKind::Overloaded) => "retry later, or with lower concurrency",
         (_, ErrorKind::RateLimited) => "retry at a lower rate; coracle limit ls shows the limits",
@@ -159,7 +159,7 @@ fn hint_for(error: &Error) -> Option<&'static str> {
         // The message ends with the remedy.
         (_, ErrorKind::Unauthenticated) => "coracle context show names the credentials in use",
         (_, ErrorKind::DiskFull) => {
-            "coracle status shows the node: free disk space there, or add a node"
+            "coracle doctor shows the node: free disk space there, or add a node"
         }
         (_, ErrorKind::VersionGone) => {
             "coracle keyspace ls shows the retained history; coracle keyspace set NAME \

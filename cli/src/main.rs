@@ -9,7 +9,8 @@ use coracle_cli::args::{Cert, Cli, Command, Global, Node, Operation, command, ti
 use coracle_cli::failure::{Exit, Failure};
 use coracle_cli::output::Output;
 use coracle_cli::{
-    access, admin, backup, cert, data, delete_range, demo, export, import, restore, server, watch,
+    access, admin, backup, cert, data, delete_range, demo, doctor, export, import, restore, server,
+    top, watch,
 };
 
 /// Maximum wait for remaining tasks at exit. Terminal reads never finish, and the command has
@@ -75,9 +76,7 @@ async fn dispatch(cli: Cli, output: &Output) -> Result<(), Failure> {
         Command::Batch(batch) => {
             run_request(data::batch(batch, &global, output), &global, output).await
         }
-        Command::DeleteRange(delete) => {
-            interruptible(delete_range::run(delete, &global, output)).await
-        }
+        Command::DeleteRange(args) => interruptible(delete_range::run(args, &global, output)).await,
         Command::Scan(scan) => interruptible(data::scan(scan, &global, output)).await,
         Command::Import(import) => interruptible(import::run(import, &global, output)).await,
         Command::Export(export) => interruptible(export::run(export, &global, output)).await,
@@ -86,6 +85,11 @@ async fn dispatch(cli: Cli, output: &Output) -> Result<(), Failure> {
             let status = async || admin::cluster::status(&global, output).await;
             interruptible(watch::show(watch, output, status)).await
         }
+        Command::Doctor { args, settings } => {
+            interruptible(doctor::run(args, *settings, &global, output)).await
+        }
+        Command::Support => interruptible(doctor::support::run(&global, output)).await,
+        Command::Top(args) => interruptible(top::run(args, &global, output)).await,
         Command::Node(Node::Ls { all, watch }) => {
             let list = async || admin::node::run(Node::Ls { all, watch }, &global, output).await;
             interruptible(watch::show(watch, output, list)).await
@@ -97,18 +101,14 @@ async fn dispatch(cli: Cli, output: &Output) -> Result<(), Failure> {
         }
         Command::Node(node) => interruptible(admin::node::run(node, &global, output)).await,
         Command::Shard(shard) => interruptible(admin::shard::run(shard, &global, output)).await,
-        Command::Replica(replica) => {
-            interruptible(admin::replica::run(replica, &global, output)).await
-        }
+        Command::Replica(args) => interruptible(admin::replica::run(args, &global, output)).await,
         Command::Rebalance(rebalance) => {
             interruptible(admin::rebalance::run(rebalance, &global, output)).await
         }
         Command::Operation(operation) => {
             interruptible(admin::operation::run(operation, &global, output)).await
         }
-        Command::Keyspace(keyspace) => {
-            interruptible(admin::keyspace::run(keyspace, &global, output)).await
-        }
+        Command::Keyspace(args) => interruptible(admin::keyspace::run(args, &global, output)).await,
         Command::Backup(command) => interruptible(backup::run(command, &global, output)).await,
         Command::Cert(Cert::Local(command)) => cert::run(command, output),
         Command::Cert(Cert::Revoke { file }) => {

@@ -217,7 +217,8 @@ impl Output {
         }
     }
 
-    fn document<T: Serialize>(&self, kind: &str, content: &T) -> Result<(), Failure> {
+    /// Prints a JSON document, whatever the format.
+    pub fn document<T: Serialize>(&self, kind: &str, content: &T) -> Result<(), Failure> {
         self.json_line(&Document { api_version: API_VERSION, kind, content })
     }
 

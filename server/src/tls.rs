@@ -15,6 +15,7 @@ mod files;
 mod store;
 mod accept;
 mod peer;
+mod inspect;
 
 pub use channel::{Channel, Verified};
 pub use defect::format_time;

@@ -81,7 +81,7 @@ impl Change {
         let nodes = node_names(&self.unreached_nodes);
         let what = format!("the change is stored, but has not reached {nodes}");
         Err(Failure::new(Exit::Unhealthy, what).next(
-            "a node uses its previous policy until it is reached: see coracle status, and rerun \
+            "a node uses its previous policy until it is reached: see coracle doctor, and rerun \
              coracle usage until no node is behind",
         ))
     }

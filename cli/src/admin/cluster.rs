@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use coracle_client::admin::{ClusterOperation, ForRestore, Init, Initialized, Job};
 use coracle_client::{Client, Error, Outcome};
+use coracle_server::diagnosis::{replacement_notices, running_gone_nodes};
 use serde::Serialize;
 
 use crate::args::{self, Global};
@@ -14,7 +15,7 @@ use crate::quote::printable;
 
 use super::client;
 use super::cluster_state::{ClusterState, STATUS_TIMEOUT};
-use super::health::{Health, silent};
+use super::health::Health;
 use super::job;
 use super::operation::{OperationView, job_view, view as operation_view};
 use super::progress::{now_ms, progress};
@@ -276,9 +277,9 @@ pub async fn status(global: &Global, output: &Output) -> Result<(), Failure> {
     let balancing = list.as_ref().map(|list| list.balancing.clone());
     let notices = balancing.as_ref().filter(|_| health.is_available());
     let notices =
-        notices.map(|balancing| silent::replacement_notices(&cluster, balancing.down_after));
+        notices.map(|balancing| replacement_notices(&cluster.snapshot, balancing.down_after));
     let mut notices = notices.unwrap_or_default();
-    let returned = silent::running_gone_nodes(&cluster);
+    let returned = running_gone_nodes(&cluster.snapshot);
     notices.extend(returned.iter().cloned());
     let ClusterState { map, nodes, .. } = cluster;
     let active: Option<Vec<ClusterOperation>> = list.map(|list| {

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coracle_client::admin::{NodeProblem, NodeStatus};
+use coracle_client::admin::{NodeProblem, NodeReport, NodeStatus};
 use coracle_client::topology::{Node, NodeState, Shard};
 use coracle_client::{Client, ClusterMap, Error, ErrorKind, NodeId, ShardId};
+use coracle_server::diagnosis::Snapshot;
 use futures_util::future::join_all;
 
 use crate::args::Global;
@@ -14,7 +15,7 @@ use crate::failure::Failure;
 use super::client;
 
 /// Timeout of a node status request. A slower node is treated as down.
-pub(super) const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+pub const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The shard map together with each node's own status report.
 pub struct ClusterState {
@@ -22,8 +23,8 @@ pub struct ClusterState {
     pub map: ClusterMap,
     /// The status of each node that responded.
     pub nodes: BTreeMap<NodeId, NodeStatus>,
-    /// The problems that those nodes report about themselves.
-    pub problems: Vec<(NodeId, NodeProblem)>,
+    /// The same as input of the diagnosis, with the problems that the nodes report.
+    pub snapshot: Snapshot,
 }
 
 impl ClusterState {
@@ -37,24 +38,26 @@ impl ClusterState {
     pub async fn fetch_with_warnings(
         client: &Client,
     ) -> Result<(ClusterState, Vec<(NodeId, NodeProblem)>), Failure> {
-        let admin = client.admin();
-        let map = admin.map().await.map_err(|error| Failure::call("read the shard map", &error))?;
+        let admin = client.admin().diagnosis();
+        let maps = admin.map_with_wire().await;
+        let (map, wire) = maps.map_err(|error| Failure::call("read the shard map", &error))?;
         let requests = map.nodes.iter().map(|node| {
             let admin = admin.clone();
             async move {
-                let report = admin.node_report(&node.address);
-                Some((node.id, tokio::time::timeout(STATUS_TIMEOUT, report).await.ok()?))
+                let status = admin.wire_status(&node.address);
+                Some((node.id, tokio::time::timeout(STATUS_TIMEOUT, status).await.ok()?))
             }
         });
-        let reports = join_all(requests).await.into_iter().flatten();
-        let (mut nodes, mut problems, mut warnings) = (BTreeMap::new(), Vec::new(), Vec::new());
-        let mut refusal = None;
-        for (node, report) in reports {
-            match report {
+        let statuses = join_all(requests).await.into_iter().flatten();
+        let (mut nodes, mut warnings, mut refusal) = (BTreeMap::new(), Vec::new(), None);
+        let mut wire_nodes = BTreeMap::new();
+        for (node, status) in statuses {
+            match status {
                 // Another node may have reused the address of a removed one.
-                Ok(report) if report.status.node.id == node => {
+                Ok(status) if status.node.as_ref().is_some_and(|it| it.id == node.0) => {
+                    let report = NodeReport::from_wire(status.clone());
+                    wire_nodes.insert(node.0, status);
                     nodes.insert(node, report.status);
-                    problems.extend(report.problems.into_iter().map(|problem| (node, problem)));
                     warnings.extend(report.warnings.into_iter().map(|warning| (node, warning)));
                 }
                 Err(error) if is_refusal(&error) => {
@@ -65,9 +68,10 @@ impl ClusterState {
                 Ok(_) | Err(_) => {}
             }
         }
+        let snapshot = Snapshot::from_client(Some(wire), wire_nodes);
         match refusal.filter(|_| nodes.is_empty()) {
             Some(error) => Err(Failure::call("read the status of the nodes", &error)),
-            None => Ok((ClusterState { map, nodes, problems }, warnings)),
+            None => Ok((ClusterState { map, nodes, snapshot }, warnings)),
         }
     }
 
@@ -95,7 +99,8 @@ impl ClusterState {
     }
 }
 
-fn is_refusal(error: &Error) -> bool {
+/// Returns whether a node refused the caller, and so is reachable.
+pub fn is_refusal(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::NotAllowed | ErrorKind::Unauthenticated)
 }
 

@@ -1,243 +1,90 @@
-//! Computes a cluster's fault tolerance and problems from its collected state. Performs no I/O.
+//! Evaluates a cluster's state with the server's diagnosis, and defines the result's JSON form.
 
-mod sick;
-pub mod silent;
+use std::ops::Deref;
 
-use std::collections::BTreeSet;
+use coracle_server::diagnosis::{self, SickNode};
+use serde::{Serialize, Serializer};
 
-use coracle_client::admin::{GroupStatus, NodeStatus};
-use coracle_client::topology::NodeState;
-use coracle_client::{NodeId, ShardId};
-use serde::Serialize;
-
-use super::cluster_state::{ClusterState, leader, voters};
-use crate::output::plural;
-
-pub use sick::SickNode;
+use super::cluster_state::ClusterState;
 
 /// The health of a cluster.
-#[derive(Clone, Debug, Default, Eq, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default)]
+pub struct Health(diagnosis::Health);
+
+/// JSON form of [`diagnosis::Health`], which documents the fields.
+#[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Health {
-    /// Number of additional nodes that can fail while all keys stay available.
-    pub nodes_to_lose: usize,
-    /// Whether all keys stay available if any one zone fails.
-    pub zone_to_lose: bool,
-    /// Shards where no majority of voters is reachable.
-    pub without_quorum: Vec<u64>,
-    /// Shards whose leader is unknown or down.
-    pub without_leader: Vec<u64>,
-    /// Shards with unreachable voters, or fewer voters than configured.
-    pub under_replicated: Vec<u64>,
-    /// Shards that reject writes, for any reason.
-    pub refusing_writes: Vec<u64>,
-    /// Reachable but unhealthy nodes, each with a cause and a remedy.
-    pub sick_nodes: Vec<SickNode>,
-    /// Nodes in the shard map that are unreachable.
-    pub silent_nodes: Vec<u64>,
-    /// Damaged replicas, as reported by their nodes.
-    pub recovering: Vec<String>,
-    /// Nodes that are transferring their leaderships away.
-    pub draining_nodes: Vec<u64>,
-    /// Nodes that are moving all replicas away. Their remaining replicas still count.
-    pub decommissioning_nodes: Vec<u64>,
-    /// Number of replicas being added.
-    pub joining_replicas: usize,
-    /// Number of additional nodes needed to give every shard all of its voters.
-    #[serde(skip)]
-    pub nodes_missing: usize,
+struct HealthView<'a> {
+    nodes_to_lose: usize,
+    zone_to_lose: bool,
+    without_quorum: &'a [u64],
+    without_leader: &'a [u64],
+    under_replicated: &'a [u64],
+    refusing_writes: &'a [u64],
+    sick_nodes: Vec<SickNodeView<'a>>,
+    silent_nodes: &'a [u64],
+    recovering: &'a [String],
+    draining_nodes: &'a [u64],
+    decommissioning_nodes: &'a [u64],
+    joining_replicas: usize,
+}
+
+#[derive(Serialize)]
+struct SickNodeView<'a> {
+    node: u64,
+    problem: &'a str,
+    detail: &'a str,
+    next: &'a str,
 }
 
 impl Health {
     /// Evaluates the cluster's health.
     pub fn of(cluster: &ClusterState) -> Health {
-        let ClusterState { map, nodes, .. } = cluster;
-        let is_reachable = |node: NodeId| nodes.contains_key(&node);
-        // Removed nodes do not count as missing.
-        let members = || map.nodes.iter().filter(|node| !node.state.has_left());
-        let unreachable = members().filter(|node| !is_reachable(node.id));
-        let ids_in_state = |state: NodeState| {
-            members().filter(move |node| node.state == state).map(|node| node.id.0).collect()
-        };
-        let decommissioning: Vec<u64> = ids_in_state(NodeState::Decommissioning);
-        let hosts = members().count() - decommissioning.len();
-        let voters_wanted = map.voters_wanted.min(hosts);
-        let replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
-        let sick_nodes = sick::find(cluster);
-        let can_write =
-            |node: &NodeId| !sick_nodes.iter().any(|sick| sick.node == node.0 && !sick.can_write());
-        let mut health = Health {
-            nodes_to_lose: usize::MAX,
-            zone_to_lose: true,
-            silent_nodes: unreachable.map(|node| node.id.0).collect(),
-            recovering: sick::recovering(cluster),
-            draining_nodes: ids_in_state(NodeState::Draining),
-            decommissioning_nodes: decommissioning,
-            joining_replicas: replicas.filter(|it| it.joining || it.becomes_voter).count(),
-            nodes_missing: map.voters_wanted.saturating_sub(hosts),
-            ..Health::default()
-        };
-        let zones: BTreeSet<&str> = members().map(|node| node.zone.as_str()).collect();
-        for shard in &map.shards {
-            let voters: Vec<NodeId> = voters(shard).collect();
-            let majority = voters.len() / 2 + 1;
-            let can_vote = |node: &NodeId| {
-                nodes.get(node).is_some_and(|status| !replica_is_down(status, shard.id))
-            };
-            let live: Vec<NodeId> = voters.iter().copied().filter(can_vote).collect();
-            let id = shard.id.0;
-            if live.len() < majority {
-                health.without_quorum.push(id);
-            } else if leader(shard, nodes).is_none() && !leader_refuses_clients(cluster, shard.id) {
-                health.without_leader.push(id);
-            }
-            if live.len() < voters.len().max(voters_wanted) {
-                health.under_replicated.push(id);
-            }
-            // Exclude unhealthy voters: after another failure, writes would depend on them.
-            let live: Vec<NodeId> = live.into_iter().filter(can_write).collect();
-            health.nodes_to_lose = health.nodes_to_lose.min(live.len().saturating_sub(majority));
-            health.zone_to_lose &= zones.iter().all(|zone| {
-                let elsewhere =
-                    live.iter().filter(|id| map.node(**id).is_none_or(|node| node.zone != *zone));
-                elsewhere.count() >= majority
-            });
-        }
-        if map.shards.is_empty() {
-            (health.nodes_to_lose, health.zone_to_lose) = (0, false);
-        }
-        let refusing: BTreeSet<u64> = sick::shards_rejecting_writes(cluster).collect();
-        health.refusing_writes = refusing.into_iter().collect();
-        health.sick_nodes = sick_nodes;
-        health
-    }
-
-    /// Returns whether all keys are available.
-    pub fn is_available(&self) -> bool {
-        self.without_quorum.is_empty() && self.without_leader.is_empty()
-    }
-
-    /// Returns whether there are no problems.
-    pub fn is_healthy(&self) -> bool {
-        self.is_available()
-            && self.under_replicated.is_empty()
-            && self.refusing_writes.is_empty()
-            && self.sick_nodes.is_empty()
-            && self.silent_nodes.is_empty()
-            && self.recovering.is_empty()
-    }
-
-    /// Returns the most severe problem and its remedy, or `None` if the cluster is healthy.
-    pub fn verdict(&self) -> Option<(&'static str, String)> {
-        let default_hint = || "see coracle node ls and coracle shard ls for details".to_owned();
-        if !self.is_available() {
-            let next = "start the nodes that are down; see coracle node ls and coracle shard ls";
-            return Some(("some keys are unavailable", next.to_owned()));
-        }
-        let what = match (&*self.refusing_writes, self.is_healthy()) {
-            (_, true) => return None,
-            ([], false) => "all keys are available, but the cluster is degraded",
-            (_, false) => "some shards reject writes",
-        };
-        let next = match (self.sick_nodes.first(), self.silent_nodes.first()) {
-            (Some(sick), _) => sick.next.clone(),
-            (None, Some(node)) => format!(
-                "start n{node} again with its data directory. Only if it is permanently \
-                 lost: start another node with --join, then run coracle node gone n{node}"
-            ),
-            (None, None) if self.nodes_missing > 0 && !self.under_replicated.is_empty() => {
-                "start another node with --join to host the missing replicas".to_owned()
-            }
-            (None, None) => default_hint(),
-        };
-        Some((what, next))
-    }
-
-    /// Returns the first line of the `status` output.
-    pub fn summary(&self) -> String {
-        if !self.without_quorum.is_empty() {
-            return format!(
-                "Fault tolerance: lost. {} no quorum: bring nodes back",
-                shards_with_verb(&self.without_quorum, "has", "have")
-            );
-        }
-        if !self.refusing_writes.is_empty() {
-            return format!(
-                "Fault tolerance: none for writes. {} writes at the moment",
-                shards_with_verb(&self.refusing_writes, "rejects", "reject")
-            );
-        }
-        let nodes = match self.nodes_to_lose {
-            0 => {
-                return "Fault tolerance: none. Another node failure makes some keys unavailable"
-                    .to_owned();
-            }
-            1 => "any 1 node".to_owned(),
-            count => format!("any {count} nodes"),
-        };
-        let zone = if self.zone_to_lose { ", or any 1 zone," } else { "" };
-        format!("Fault tolerance: can lose {nodes}{zone} without losing data or availability")
-    }
-
-    /// Returns one line per problem.
-    pub fn problems(&self) -> Vec<String> {
-        let shards = |ids: &[u64], what: &str| {
-            let names: Vec<String> = ids.iter().map(u64::to_string).collect();
-            (!ids.is_empty()).then(|| format!("{what}: shards {}", names.join(", ")))
-        };
-        let nodes: Vec<String> = self.silent_nodes.iter().map(|id| format!("n{id}")).collect();
-        let unreachable = (!nodes.is_empty()).then(|| format!("unreachable: {}", nodes.join(", ")));
-        let lists = [
-            unreachable,
-            shards(&self.without_quorum, "no quorum"),
-            shards(&self.without_leader, "no leader"),
-            shards(&self.refusing_writes, "rejecting writes"),
-            shards(&self.under_replicated, "under-replicated"),
-        ];
-        let sick = self.sick_nodes.iter().map(SickNode::summary);
-        let recovering = self.recovering.iter().map(|text| format!("recovering: {text}"));
-        lists.into_iter().flatten().chain(sick).chain(recovering).collect()
+        Health(diagnosis::Health::of(&cluster.snapshot))
     }
 }
 
-/// Starts a sentence about shards: `16 shards and the meta group have`. The meta group is shard 0,
-/// which the cluster's shard count excludes.
-pub(super) fn shards_with_verb(ids: &[u64], one: &str, many: &str) -> String {
-    let count = ids.iter().filter(|id| **id != 0).count();
-    let shards = plural(count, "shard", "shards");
-    match (count, ids.contains(&0)) {
-        (0, true) => format!("The meta group {one}"),
-        (_, true) => format!("{shards} and the meta group {many}"),
-        (1, false) => format!("{shards} {one}"),
-        (_, false) => format!("{shards} {many}"),
+impl Deref for Health {
+    type Target = diagnosis::Health;
+
+    fn deref(&self) -> &diagnosis::Health {
+        &self.0
     }
 }
 
-/// Returns whether a replica of `shard` follows a leader that runs but did not answer. Other nodes
-/// forward requests to that leader.
-fn leader_refuses_clients(cluster: &ClusterState, shard: ShardId) -> bool {
-    let groups = cluster.nodes.values().flat_map(|status| &status.groups);
-    let mut leaders = groups.filter(|group| group.shard == shard).filter_map(|group| group.leader);
-    leaders.any(|node| sick::refuses_clients(cluster, node))
+impl Serialize for Health {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let view = HealthView {
+            nodes_to_lose: self.nodes_to_lose,
+            zone_to_lose: self.zone_to_lose,
+            without_quorum: &self.without_quorum,
+            without_leader: &self.without_leader,
+            under_replicated: &self.under_replicated,
+            refusing_writes: &self.refusing_writes,
+            sick_nodes: self.sick_nodes.iter().map(sick_node_view).collect(),
+            silent_nodes: &self.silent_nodes,
+            recovering: &self.recovering,
+            draining_nodes: &self.draining_nodes,
+            decommissioning_nodes: &self.decommissioning_nodes,
+            joining_replicas: self.joining_replicas,
+        };
+        view.serialize(serializer)
+    }
 }
 
-/// Returns whether a node reports that its replica of `shard` is not running. A replica with
-/// damaged files still votes if it knows its term.
-fn replica_is_down(status: &NodeStatus, shard: ShardId) -> bool {
-    let mut groups = status.groups.iter().filter(|group| group.shard == shard).peekable();
-    let is_down = |group: &GroupStatus| match group.role.as_str() {
-        "absent" | "stopped" => true,
-        role => role == "recovering" && group.term == 0,
-    };
-    groups.peek().is_some() && groups.all(is_down)
+fn sick_node_view(sick: &SickNode) -> SickNodeView<'_> {
+    SickNodeView { node: sick.node, problem: &sick.problem, detail: &sick.detail, next: &sick.next }
 }
 
 #[cfg(test)]
 pub(super) mod tests {
     use std::collections::BTreeMap;
 
-    use coracle_client::ClusterMap;
-    use coracle_client::topology::{Node, Replica, ReplicaId, Shard};
+    use coracle_client::admin::{GroupStatus, NodeStatus};
+    use coracle_client::topology::{Node, NodeState, Replica, ReplicaId, Shard};
+    use coracle_client::{ClusterMap, NodeId, ShardId};
+    use coracle_proto::v1;
+    use serde_json::json;
 
     use super::*;
 
@@ -311,128 +158,42 @@ pub(super) mod tests {
         ids.iter().map(|id| (NodeId(*id), status(*id))).collect()
     }
 
-    /// Evaluates a cluster whose nodes report no problems.
-    fn of(map: &ClusterMap, nodes: &BTreeMap<NodeId, NodeStatus>) -> Health {
-        Health::of(&ClusterState { map: map.clone(), nodes: nodes.clone(), problems: Vec::new() })
-    }
-
-    #[test]
-    fn healthy_cluster_has_no_problems() {
+    /// Builds the state of the cluster of [`map`] when the nodes in `ids` respond.
+    pub(crate) fn cluster(ids: &[u64]) -> ClusterState {
         let map = map();
-        let health = of(&map, &statuses(&map, &[1, 2, 3, 4, 5], 1));
-        assert!(health.is_healthy() && health.zone_to_lose, "{health:?}");
-        assert_eq!(
-            health.summary(),
-            "Fault tolerance: can lose any 1 node, or any 1 zone, without losing data or \
-             availability"
-        );
-        assert_eq!(health.problems(), Vec::<String>::new());
-    }
-
-    #[test]
-    fn a_node_without_replicas_does_not_count() {
-        let map = map();
-        let health = of(&map, &statuses(&map, &[1, 2, 3, 4], 1));
-        assert_eq!((health.nodes_to_lose, health.zone_to_lose), (1, true));
-        assert_eq!(health.problems(), ["unreachable: n5"]);
-    }
-
-    #[test]
-    fn one_lost_voter_exhausts_fault_tolerance() {
-        let map = map();
-        let health = of(&map, &statuses(&map, &[1, 2, 4, 5], 1));
-        assert!(health.is_available() && !health.is_healthy() && !health.zone_to_lose);
-        assert!(health.summary().contains("none"), "{}", health.summary());
-        assert_eq!(health.problems(), ["unreachable: n3", "under-replicated: shards 1"]);
-    }
-
-    #[test]
-    fn remedy_suggests_node_gone_last() {
-        let mut map = map();
-        (map.voters_wanted, map.nodes) = (3, map.nodes[..3].to_vec());
-        let next = |map: &ClusterMap| {
-            let (_, next) =
-                of(map, &statuses(map, &[1, 2], 1)).verdict().expect("a voter is missing");
-            next
+        let (state, role) = (v1::NodeState::Active.into(), v1::ReplicaRole::Voter.into());
+        let node = |id| v1::Node { id, state, ..Default::default() };
+        let replicas = (1..=3).map(|id| v1::Replica { id, node: id, role, ..Default::default() });
+        let shard = v1::Shard { id: 1, replicas: replicas.collect(), ..Default::default() };
+        let (nodes, shards) = ((1..=5).map(node).collect(), vec![shard]);
+        let status = |id: u64| {
+            let role = if id == 1 { "leader" } else { "follower" }.to_owned();
+            let group = v1::GroupStatus { shard: 1, role, term: 1, ..Default::default() };
+            let (node, groups) = (Some(node(id)), vec![group]);
+            (id, v1::NodeStatusResponse { node, groups, ..Default::default() })
         };
-        let unreachable = next(&map);
-        let offsets =
-            ["start n3 again", "--join", "node gone n3"].map(|words| unreachable.find(words));
-        assert!(offsets[0].is_some() && offsets.is_sorted(), "{unreachable}");
-        map.nodes[2].state = NodeState::Gone;
-        assert!(next(&map).starts_with("start another node with --join"), "{}", next(&map));
+        let snapshot = diagnosis::Snapshot {
+            map: Some(v1::ShardMap { nodes, shards, ..Default::default() }),
+            nodes: ids.iter().copied().map(status).collect(),
+            unanswered: (1..=5).filter(|id| !ids.contains(id)).collect(),
+            ..Default::default()
+        };
+        ClusterState { nodes: statuses(&map, ids, 1), map, snapshot }
     }
 
     #[test]
-    fn no_leader_differs_from_no_quorum() {
-        let map = map();
-        let leaderless = of(&map, &statuses(&map, &[2, 3, 4, 5], 1));
-        assert_eq!((leaderless.without_leader, leaderless.without_quorum), (vec![1], vec![]));
-        let lost = of(&map, &statuses(&map, &[3, 4, 5], 1));
-        assert!(lost.summary().contains("1 shard has no quorum"), "{}", lost.summary());
-        assert_eq!((lost.without_leader, lost.without_quorum), (vec![], vec![1]));
-    }
-
-    #[test]
-    fn meta_group_is_not_counted_as_a_shard() {
-        for (without_quorum, expected) in [
-            (vec![0], "lost. The meta group has no quorum"),
-            (vec![0, 1, 2], "lost. 2 shards and the meta group have no quorum"),
-            (vec![1, 2], "lost. 2 shards have no quorum"),
-        ] {
-            let summary = Health { without_quorum, ..Health::default() }.summary();
-            assert!(summary.contains(expected), "{summary}");
-        }
-    }
-
-    #[test]
-    fn two_voters_in_one_zone_lose_zone_tolerance() {
-        let mut map = map();
-        map.shards[0].replicas[2].node = NodeId(4);
-        let health = of(&map, &statuses(&map, &[1, 2, 3, 4, 5], 1));
-        assert_eq!((health.nodes_to_lose, health.zone_to_lose), (1, false));
-    }
-    #[test]
-    fn removed_nodes_are_ignored_but_decommissioning_nodes_count() {
-        let mut map = map();
-        map.voters_wanted = 3;
-        map.nodes[3].state = NodeState::Gone;
-        map.nodes[4].state = NodeState::Decommissioned;
-        let health = of(&map, &statuses(&map, &[1, 2, 3], 1));
-        assert!(health.is_healthy(), "{health:?}");
-        map.nodes[2].state = NodeState::Decommissioning;
-        let health = of(&map, &statuses(&map, &[1, 2, 3], 1));
-        assert!(health.is_healthy(), "{health:?}");
-        assert_eq!((health.nodes_to_lose, health.decommissioning_nodes), (1, vec![3]));
-    }
-
-    #[test]
-    fn stopped_replica_on_a_live_node_does_not_count() {
-        let map = map();
-        for (role, term, nodes_to_lose) in
-            [("absent", 0, 0), ("stopped", 1, 0), ("recovering", 0, 0), ("recovering", 1, 1)]
-        {
-            let mut nodes = statuses(&map, &[1, 2, 3, 4, 5], 1);
-            let group = &mut nodes.get_mut(&NodeId(2)).expect("n2 responds").groups[0];
-            (group.role, group.term) = (role.to_owned(), term);
-            let health = of(&map, &nodes);
-            assert_eq!(health.nodes_to_lose, nodes_to_lose, "{role} in term {term}");
-            assert_eq!(health.under_replicated.is_empty(), nodes_to_lose > 0);
-        }
-    }
-
-    #[test]
-    fn shard_with_too_few_voters_is_under_replicated() {
-        let mut map = map();
-        map.voters_wanted = 3;
-        map.shards[0].replicas.pop();
-        let health = of(&map, &statuses(&map, &[1, 2, 3, 4, 5], 1));
-        assert_eq!((health.under_replicated.clone(), health.nodes_to_lose), (vec![1], 0));
-        assert_eq!(health.problems(), ["under-replicated: shards 1"]);
-        // A shard is not under-replicated if the cluster has no further nodes.
-        for node in &mut map.nodes[2..] {
-            node.state = NodeState::Gone;
-        }
-        assert!(of(&map, &statuses(&map, &[1, 2], 1)).is_healthy());
+    fn json_has_the_released_fields() {
+        let mut cluster = cluster(&[1, 2, 4, 5]);
+        let (name, detail, next) = ("disk_full".into(), "full".into(), "free space".into());
+        let problem = v1::NodeProblem { name, detail, next, ..Default::default() };
+        cluster.snapshot.nodes.get_mut(&2).unwrap().problems.push(problem);
+        let sick =
+            json!({"node": 2, "problem": "disk_full", "detail": "full", "next": "free space"});
+        let expected = json!({
+            "nodesToLose": 0, "zoneToLose": false, "withoutQuorum": [], "withoutLeader": [],
+            "underReplicated": [1], "refusingWrites": [], "sickNodes": [sick], "silentNodes": [3],
+            "recovering": [], "drainingNodes": [], "decommissioningNodes": [], "joiningReplicas": 0,
+        });
+        assert_eq!(json!(Health::of(&cluster)), expected);
     }
 }

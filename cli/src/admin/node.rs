@@ -168,7 +168,7 @@ mod tests {
             let cluster = ClusterState {
                 map: map.clone(),
                 nodes: statuses(&map, reachable, 1),
-                problems: Vec::new(),
+                snapshot: Default::default(),
             };
             let views = views(&cluster);
             let rows = render(&COLUMNS[..2], &views, false, false);
@@ -200,7 +200,7 @@ mod tests {
             silent: std::time::Duration::ZERO,
         };
         nodes.get_mut(&NodeId(1)).expect("n1 responds").peers = vec![peer(2), peer(3), peer(5)];
-        let cluster = ClusterState { map, nodes, problems: Vec::new() };
+        let cluster = ClusterState { map, nodes, snapshot: Default::default() };
         let views = views(&cluster);
         // A decommissioned node that still runs must be stopped, and a down node is missing. Both
         // are listed.
@@ -215,7 +215,7 @@ mod tests {
         let map = map();
         let mut nodes = statuses(&map, &[1, 2], 1);
         nodes.values_mut().for_each(|status| status.draining = true);
-        let views = views(&ClusterState { map, nodes, problems: Vec::new() });
+        let views = views(&ClusterState { map, nodes, snapshot: Default::default() });
         assert_eq!(
             (views[0].state.as_str(), views[0].recorded_state.as_str()),
             ("draining", "active")

@@ -5,13 +5,14 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use coracle_client::ShardId;
+use coracle_server::diagnosis::shards_with_verb;
 
 use crate::args::Global;
 use crate::failure::{Exit, Failure};
 use crate::output::Output;
 
 use super::cluster_state::{ClusterState, voters};
-use super::health::{Health, shards_with_verb};
+use super::health::Health;
 
 /// Delay before reporting what the command is waiting for. A failover finishes sooner.
 const NOTICE_DELAY: Duration = Duration::from_secs(2);
@@ -51,7 +52,8 @@ pub async fn with_diagnosis(
 /// Describes the shards without a quorum, optionally restricted to `only`, and their unreachable
 /// voters.
 fn quorum_loss(cluster: &ClusterState, only: Option<ShardId>) -> Option<String> {
-    let lost = Health::of(cluster).without_quorum;
+    let health = Health::of(cluster);
+    let lost = &health.without_quorum;
     let is_lost = |id: ShardId| lost.contains(&id.0) && only.is_none_or(|only| only == id);
     let shards: Vec<_> = cluster.map.shards.iter().filter(|shard| is_lost(shard.id)).collect();
     let is_unreachable = |node: &coracle_client::NodeId| !cluster.nodes.contains_key(node);
@@ -63,23 +65,19 @@ fn quorum_loss(cluster: &ClusterState, only: Option<ShardId>) -> Option<String> 
     let what = match shards.as_slice() {
         [] => return None,
         [shard] => format!("shard {} has no quorum", shard.id),
-        _ => format!("{} no quorum", shards_with_verb(&lost, "has", "have")),
+        _ => format!("{} no quorum", shards_with_verb(lost, "has", "have")),
     };
     (!names.is_empty()).then(|| format!("{what}: cannot reach {}", names.join(", ")))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::health::tests::{map, statuses};
+    use super::super::health::tests::cluster;
     use super::*;
 
     #[test]
     fn lost_quorum_names_the_unreachable_voters() {
-        let map = map();
-        let of = |reachable: &[u64], only| {
-            let nodes = statuses(&map, reachable, 1);
-            quorum_loss(&ClusterState { map: map.clone(), nodes, problems: Vec::new() }, only)
-        };
+        let of = |reachable: &[u64], only| quorum_loss(&cluster(reachable), only);
         let expected = "shard 1 has no quorum: cannot reach n2, n3";
         assert_eq!(of(&[1, 4, 5], None).as_deref(), Some(expected));
         assert_eq!(of(&[1, 4, 5], Some(ShardId(1))).as_deref(), Some(expected));

@@ -380,7 +380,7 @@ mod tests {
         let learner = Replica { voter: false, id: ReplicaId(5), node: NodeId(5), ..voter };
         map.shards[0].replicas.push(learner);
         let nodes = statuses(&map, &[1, 2, 3, 4, 5], 1);
-        let views = views(&ClusterState { map, nodes, problems: Vec::new() });
+        let views = views(&ClusterState { map, nodes, snapshot: Default::default() });
         let table = render(&COLUMNS[..5], &views, false, false);
         assert_eq!(table, "1  0000000000000000  n1  n1 n2- n3- n4+  3/3\n");
         assert_eq!((&views[0].joining, &views[0].learners), (&vec![4], &vec![5]));

@@ -127,3 +127,16 @@ fn incomplete_or_conflicting_backup_commands_are_rejected() {
         assert!(parse_line(wrong).is_err(), "{wrong}");
     }
 }
+
+#[test]
+fn doctor_has_one_mode_and_credentials_for_both_uses() {
+    for wrong in ["--here --wait 1s", "--here --explain a", "--explain a --wait 1s", "--wait 1"] {
+        assert!(parse_line(&format!("doctor {wrong}")).is_err(), "{wrong}");
+    }
+    for line in ["doctor --credentials a.pem", "--credentials a.pem doctor"] {
+        let Cli { global, command } = parse_line(line).unwrap();
+        let Command::Doctor { settings, .. } = command else { panic!() };
+        let expected = Some(PathBuf::from("a.pem"));
+        assert_eq!((&global.credentials, &settings.credentials), (&expected, &expected), "{line}");
+    }
+}

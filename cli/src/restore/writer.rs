@@ -179,7 +179,7 @@ impl Writer {
             "{key} differs from the backup in its value or expiry after {WRITES_PER_RECORD_MAX} \
              writes"
         );
-        Err(Failure::failed(what).next("check the nodes and their clocks with coracle status"))
+        Err(Failure::failed(what).next("check the nodes and their clocks with coracle doctor"))
     }
 
     /// Takes one step for each record, concurrently.

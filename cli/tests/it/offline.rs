@@ -8,7 +8,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
+use coracle_cli::demo::ports::Ports;
+use serde_json::Value;
 use tempfile::TempDir;
+
+use crate::e2e::free_ports;
 
 /// Builds a `coracle` command with its own home directory and none of the user's Coracle settings.
 pub(crate) fn coracle(home: &Path, args: &[&str]) -> Command {
@@ -217,4 +221,91 @@ fn values_that_cannot_be_read_write_nothing() {
     let output = child.wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(2));
     assert!(text(&output.stderr).contains("too large"), "{}", text(&output.stderr));
+}
+
+/// Builds a `coracle doctor` command for a node with the given ports and directory. Its `PATH` has
+/// no programs, so it asks none of this machine's services about the clock.
+pub(crate) fn doctor_command(home: &Path, ports: Ports, data_dir: &Path, args: &[&str]) -> Command {
+    let mut command = coracle(home, &["doctor"]);
+    command.args(args).env("PATH", home).args([
+        format!("--data-dir={}", data_dir.display()),
+        format!("--listen={}", ports.client),
+        format!("--peer-listen={}", ports.peer),
+        format!("--http-listen={}", ports.http),
+    ]);
+    command
+}
+
+/// Runs `coracle doctor -o json` and asserts its exit code.
+#[track_caller]
+fn doctor(home: &TempDir, ports: Ports, args: &[&str], code: i32) -> Value {
+    let mut command = doctor_command(home.path(), ports, &home.path().join("data"), args);
+    let output = command.args(["-o", "json"]).output().unwrap();
+    let (out, err) = (text(&output.stdout), text(&output.stderr));
+    assert_eq!(output.status.code(), Some(code), "{args:?}\nstdout: {out}\nstderr: {err}");
+    serde_json::from_str(&out).unwrap()
+}
+
+/// Returns the result of the first check with this name.
+fn result_of<'a>(report: &'a Value, name: &str) -> Option<&'a str> {
+    report["checks"].as_array()?.iter().find(|check| check["check"] == name)?["result"].as_str()
+}
+
+#[test]
+fn doctor_here_finds_what_would_stop_a_node_and_leaves_no_file() {
+    let (home, ports) = (home(), free_ports());
+    let _taken = TcpListener::bind(ports.peer).unwrap();
+    let (seed, missing) = (free_ports().peer.to_string(), home.path().join("node.pem"));
+    let args = ["--here", "--join", &seed, "--credentials", missing.to_str().unwrap()];
+    let report = doctor(&home, ports, &args, 4);
+    for (check, result) in [
+        ("settings", "ok"),
+        ("clock", "unknown"),
+        ("client_port", "ok"),
+        ("peer_port", "critical"),
+        ("credentials", "critical"),
+        ("seed", "warning"),
+    ] {
+        assert_eq!(result_of(&report, check), Some(result), "{check}: {report}");
+    }
+    for check in ["disk_space", "disk_sync", "file_handles"] {
+        assert!(result_of(&report, check).is_some(), "{check}: {report}");
+    }
+    assert_eq!(fs::read_dir(home.path()).unwrap().count(), 0);
+
+    let report = doctor(&home, ports, &["--here", "--set", "raft.heartbeat=1s"], 4);
+    assert_eq!(result_of(&report, "settings"), Some("critical"), "{report}");
+    assert_eq!(result_of(&report, "peer_port"), None, "the ports are not known: {report}");
+}
+
+#[test]
+fn doctor_checks_this_machine_if_no_node_answers() {
+    // Like a paused node, it accepts connections and never answers.
+    let paused = TcpListener::bind("127.0.0.1:0").unwrap();
+    let endpoint = paused.local_addr().unwrap().to_string();
+    let args = ["--endpoints", &endpoint, "--timeout", "200ms", "--wait", "0s"];
+    let report = doctor(&home(), free_ports(), &args, 5);
+    assert_eq!(report["healthy"], false);
+    assert_eq!(report["unreached"][0]["address"], endpoint.as_str());
+    assert_eq!(result_of(&report, "client_port"), Some("ok"), "{report}");
+}
+
+#[test]
+fn doctor_explains_a_problem_without_a_cluster() {
+    let home = home();
+    let runbook = text(&run(&home, &["doctor", "--explain", "Disk-Full"], 0).stdout);
+    assert!(runbook.starts_with("## disk_full\n") && !runbook.contains("\n## "), "{runbook}");
+    let unknown = text(&run(&home, &["doctor", "--explain", "disk"], 2).stderr);
+    assert!(unknown.contains("disk_full") && unknown.contains("quorum_lost"), "{unknown}");
+}
+
+#[test]
+fn support_reports_that_nothing_answers() {
+    let endpoint = free_ports().client.to_string();
+    let output = run(&home(), &["support", "--endpoints", &endpoint, "--timeout", "200ms"], 0);
+    let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+    let missing = report["missing"].as_array().unwrap().iter();
+    let parts: Vec<&str> = missing.filter_map(|gap| gap["part"].as_str()).collect();
+    assert_eq!(parts, ["status", "diagnosis", "shardMap", "operations"]);
+    assert_eq!(report["cliVersion"], env!("CARGO_PKG_VERSION"));
 }

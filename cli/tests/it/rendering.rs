@@ -1,6 +1,6 @@
 //! Compares the rendering of plans, operations, the balancer and the ring with the files in
 //! `golden`, to detect layout changes. Uses synthetic cluster state so that every case can be
-//! covered.
+//! covered. Also checks the layout of findings.
 //!
 //! `CORACLE_REGENERATE=1 cargo test -p coracle-cli rendering` regenerates the files.
 
@@ -12,12 +12,15 @@ use coracle_cli::admin::plan::{PlanView, text};
 use coracle_cli::admin::progress::{estimate, progress};
 use coracle_cli::admin::rebalance::status_text;
 use coracle_cli::admin::ring::{RingDiagram, draw};
+use coracle_cli::args::Global;
+use coracle_cli::doctor::findings::DiagnosisView;
 use coracle_client::admin::{
-    Balancer, Balancing, ClusterOperation, OperationId, OperationKind, OperationMove,
+    Balancer, Balancing, ClusterOperation, Diagnosis, OperationId, OperationKind, OperationMove,
     OperationState, Operations, Plan, PlannedMove, PlannedNode, PlannedTransfer,
 };
 use coracle_client::topology::{Node, NodeState, Replica, ReplicaId, Shard};
 use coracle_client::{ClusterMap, NodeId, ShardId};
+use coracle_proto::v1;
 
 use crate::help::{assert_golden, root};
 
@@ -298,4 +301,51 @@ fn estimate_requires_progress() {
     assert_eq!(estimate(&empty, 108_000), None);
     let paused = ClusterOperation { state: OperationState::Paused, ..operation };
     assert_eq!(estimate(&paused, 108_000), None);
+}
+
+/// Formats the findings of a cluster with three nodes and 16 shards.
+fn doctor_text(findings: Vec<v1::Finding>, nodes_heard: u32, global: &Global) -> String {
+    let response =
+        v1::DiagnoseResponse { findings, nodes: 3, nodes_heard, shards: 16, ..Default::default() };
+    DiagnosisView::of(&Diagnosis::from_wire(response), global).text()
+}
+
+fn finding(severity: v1::Severity, problem: &str, subject: &str, evidence: &str) -> v1::Finding {
+    let (problem, subject, evidence) = (problem.into(), subject.into(), evidence.into());
+    v1::Finding { severity: severity.into(), problem, subject, evidence, ..Default::default() }
+}
+
+#[test]
+fn doctor_prints_one_line_without_findings() {
+    let line = |heard| doctor_text(Vec::new(), heard, &Global::default());
+    assert_eq!(line(3), "healthy: 3 nodes, 16 shards");
+    assert_eq!(line(2), "nothing to do, but only 2 of 3 nodes answered");
+}
+
+#[test]
+fn doctor_prints_causes_with_their_consequences_and_remedies() {
+    let slow = v1::Finding {
+        command: "coracle node decommission n3 --wait".to_owned(),
+        advice: "to keep the node, replace its disk instead".to_owned(),
+        consequences: vec![finding(v1::Severity::Warning, "leader_flapping", "n3", "lost 7")],
+        ..finding(v1::Severity::Critical, "disk_slow", "n3", "log sync p99 is 180 ms")
+    };
+    let low = v1::Finding {
+        advice: "add a node".to_owned(),
+        ..finding(v1::Severity::Warning, "capacity_low", "", "90 %\n\x1b[2J")
+    };
+    let expected = r"CRITICAL disk_slow n3: log sync p99 is 180 ms
+  causes WARNING leader_flapping n3: lost 7
+  note: to keep the node, replace its disk instead
+  fix: coracle node decommission n3 --wait        more: coracle doctor --explain disk_slow
+
+WARNING capacity_low: 90 %\u{a}\u{1b}[2J
+  do: add a node
+  more: coracle doctor --explain capacity_low";
+    assert_eq!(doctor_text(vec![slow.clone(), low], 3, &Global::default()), expected);
+
+    let global = Global { context: Some("production".to_owned()), ..Global::default() };
+    let printed = doctor_text(vec![slow], 3, &global);
+    let own_line = "\n  fix: coracle node decommission n3 --wait --context production\n  more: ";
+    assert!(printed.contains(own_line), "{printed}");
 }

@@ -1,15 +1,15 @@
-//! Provides the calls that diagnose a cluster and collect a bug report. Each addresses one node and
-//! needs no quorum.
+//! Provides the calls that diagnose a cluster and collect a bug report. The diagnosis needs no
+//! quorum.
 
 use std::fmt;
 use std::sync::Arc;
 
 use coracle_proto::v1;
 
-use super::{Admin, RpcFuture};
+use super::{Admin, RpcFuture, parse_map};
 use crate::error::Error;
 use crate::pipeline::Pipeline;
-use crate::topology::{NodeId, ShardId};
+use crate::topology::{ClusterMap, NodeId, ShardId};
 
 /// Handle for diagnosis calls, from [`Admin::diagnosis`]. Cheap to clone.
 ///
@@ -127,6 +127,17 @@ impl DiagnosisAdmin {
             node.connection().cluster().get_map(v1::GetMapRequest {}).await
         });
         Ok(response.await?.map.filter(|map| !map.cluster_id.is_empty()))
+    }
+
+    /// Like [`Admin::map`], and also returns the map as it was sent. Not a stable API.
+    #[doc(hidden)]
+    pub async fn map_with_wire(&self) -> Result<(ClusterMap, v1::ShardMap), Error> {
+        let admin = &self.admin;
+        let response = admin.call_any(admin.timeout(), false, |node: Arc<Pipeline>| async move {
+            node.connection().cluster().get_map(v1::GetMapRequest {}).await
+        });
+        let wire = response.await?.map.unwrap_or_default();
+        Ok((parse_map(Some(wire.clone()))?, wire))
     }
 
     /// Returns the operations as they were sent. Needs the meta group. Not a stable API.

@@ -51,7 +51,14 @@ impl Admin {
             self.call_node(address, self.timeout(), false, |node: Arc<Pipeline>| async move {
                 node.connection().admin().node_status(v1::NodeStatusRequest {}).await
             });
-        let mut status = status.await?;
+        Ok(NodeReport::from_wire(status.await?))
+    }
+}
+
+impl NodeReport {
+    /// Converts a response, for the CLI, which needs both forms. Not a stable API.
+    #[doc(hidden)]
+    pub fn from_wire(mut status: v1::NodeStatusResponse) -> NodeReport {
         let problems = std::mem::take(&mut status.problems);
         let warnings = std::mem::take(&mut status.warnings);
         let problem = |problem: v1::NodeProblem| NodeProblem {
@@ -60,10 +67,10 @@ impl Admin {
             next: problem.next,
             shards: problem.shards.into_iter().map(ShardId).collect(),
         };
-        Ok(NodeReport {
+        NodeReport {
             status: NodeStatus::from_wire(status),
             problems: problems.into_iter().map(problem).collect(),
             warnings: warnings.into_iter().map(problem).collect(),
-        })
+        }
     }
 }

@@ -103,7 +103,7 @@ impl Findings {
         let restart =
             |nodes: &[u64], how| format!("restart {}, one at a time, {how}", node_names(nodes));
         Some(if !self.unreported_nodes.is_empty() {
-            "start or upgrade the nodes that did not report; see coracle status".to_owned()
+            "start or upgrade the nodes that did not report; see coracle doctor".to_owned()
         } else if !self.plain_text_nodes.is_empty() {
             let first = if self.has_tls { "" } else { "coracle cert new HOST…, then " };
             let how = "with --credentials node.pem --insecure";

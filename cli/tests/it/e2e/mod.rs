@@ -6,6 +6,7 @@ mod bad_input;
 mod commands;
 mod contract;
 mod demo;
+mod doctor;
 mod faults;
 mod bootstrap;
 mod kv_commands;
