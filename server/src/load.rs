@@ -68,6 +68,14 @@ impl Loads {
         load.map_or(Rates::default(), |load| load.rates(Instant::now()))
     }
 
+    /// Returns each shard with the keys read from and written through its local replica so far.
+    pub fn totals(&self) -> Vec<(ShardId, u64, u64)> {
+        let total = |(shard, load): (&ShardId, &Arc<Load>)| {
+            (*shard, load.reads.load(Ordering::Relaxed), load.writes.load(Ordering::Relaxed))
+        };
+        self.shards.read().iter().map(total).collect()
+    }
+
     /// Drops the counters of shards without a local replica.
     pub fn retain(&self, is_local: impl Fn(ShardId) -> bool) {
         if self.shards.read().keys().any(|shard| !is_local(*shard)) {

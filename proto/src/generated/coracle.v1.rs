@@ -7759,10 +7759,10 @@ pub struct HotKey {
     /// The keyspace's name.
     #[prost(string, tag = "2")]
     pub keyspace: ::prost::alloc::string::String,
-    /// The key's first 256 bytes; empty if the caller may not scan the keyspace.
+    /// The key's first 256 bytes; empty if the caller may not scan the key.
     #[prost(bytes = "bytes", tag = "3")]
     pub key: ::prost::bytes::Bytes,
-    /// Length of the whole key; 0 if the caller may not scan the keyspace.
+    /// Length of the whole key; 0 if the caller may not scan the key.
     #[prost(uint32, tag = "4")]
     pub key_bytes: u32,
     /// Reads of the key per second.

@@ -112,8 +112,9 @@ impl Router {
         let response_bytes = entries.iter().map(value_bytes).sum::<usize>() as u64;
         permit.charge(response_bytes).ok()?;
         rights.charge_response(keyspace, (0, response_bytes));
-        self.parts.loads.count(batch.shard, count as u64, 0);
+        self.count_lookup(batch.shard, batch.keyspace, &batch.lookup, began);
         let mut trace = RequestTrace::default();
+        trace.shard = Some(batch.shard);
         trace.add(TraceStep::Read, began.elapsed());
         let (_, first) = &batch.lookup.keys[0];
         self.log_if_slow("get", began, None, first.len(), ctx, &trace);

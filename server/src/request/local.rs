@@ -25,6 +25,7 @@ use super::shard_request::{ShardOp, ShardRequest};
 use super::target::leader_in;
 use super::trace::{RequestTrace, TraceStep};
 use super::{delete_step, read, response};
+use crate::activity::Access;
 use crate::metrics::{ReadServed, Stage};
 
 /// Retry delay when a group is at its pin limit; pins expire continually.
@@ -62,7 +63,7 @@ impl Router {
             ShardOp::Get(lookup) => {
                 let found = self.serve_read(group, request.keyspace, &lookup, deadline);
                 let (mut entries, served) = found.await.map_err(to_fault)?;
-                self.parts.loads.count(request.shard, 1, 0);
+                self.count_lookup(request.shard, request.keyspace, &lookup, began);
                 trace.add(TraceStep::Read, began.elapsed());
                 let (entry, served) = (entries.pop().flatten(), Some(served));
                 Ok(Answer::Get(v1::GetResponse { entry, served }))
@@ -70,7 +71,7 @@ impl Router {
             ShardOp::BatchGet(lookup) => {
                 let found = self.serve_read(group, request.keyspace, &lookup, deadline);
                 let (entries, served) = found.await.map_err(to_fault)?;
-                self.parts.loads.count(request.shard, entries.len() as u64, 0);
+                self.count_lookup(request.shard, request.keyspace, &lookup, began);
                 trace.add(TraceStep::Read, began.elapsed());
                 let item = |entry| v1::BatchGetItem { entry, served: Some(served) };
                 let items = entries.into_iter().map(item).collect();
@@ -80,6 +81,7 @@ impl Router {
                 check_not_deleted(group, request.keyspace).map_err(to_fault)?;
                 check_fence_is_current(map, group, request.keyspace).map_err(to_fault)?;
                 self.parts.gate.check(request.shard, only_deletes(&write))?;
+                self.sample_write(request.shard, &write, began);
                 let reply = self.write(group, request.shard, write, deadline, trace);
                 let reply = reply.await.map_err(to_fault)?;
                 let served = self.served(group, Position::default(), true);
@@ -87,6 +89,24 @@ impl Router {
             }
             _ => Box::pin(self.serve_uncommon(map, group, request, ctx, trace)).await,
         }
+    }
+
+    /// Counts the keys of a read that a local replica has served, and samples them.
+    pub(super) fn count_lookup(
+        &self,
+        shard: ShardId,
+        keyspace: KeyspaceId,
+        lookup: &Lookup,
+        began: Instant,
+    ) {
+        self.parts.loads.count(shard, lookup.keys.len() as u64, 0);
+        let keys = lookup.keys.iter().map(|(position, key)| (*position, &key[..]));
+        self.activity().sample(shard, Access::read(keyspace), began, keys);
+    }
+
+    fn sample_write(&self, shard: ShardId, write: &command::Write, began: Instant) {
+        let keys = write.operations.iter().map(|operation| (write.position, &operation.key[..]));
+        self.activity().sample(shard, Access::write(KeyspaceId(write.keyspace)), began, keys);
     }
 
     /// Proposes a write to a local replica and waits for its result.

@@ -35,6 +35,7 @@ use super::shard_request::{self, NewerOwner, ShardRequest, is_write, name_of};
 use super::target::{AttemptHistory, RouteTarget, choose_target, leader_in, leads, reads_locally};
 use super::trace::{RequestTrace, SlowLog, TraceStep};
 use super::write_tracker::WriteTracker;
+use crate::activity::Activity;
 use crate::load::Loads;
 use crate::metrics::{Metrics, ReadCounters, Stage, Stages};
 use crate::shard_map::{MapCache, MapSource};
@@ -112,6 +113,7 @@ pub struct Router {
     pub(super) reads: ReadCounters,
     pub(super) writes: WriteTracker,
     pub(super) pacer: RefreshPacer,
+    activity: Arc<Activity>,
     slow_log: SlowLog,
     /// Serializes shard map refreshes; holds the start time of the last one.
     refreshing: tokio::sync::Mutex<Option<Instant>>,
@@ -297,6 +299,7 @@ impl Router {
         // Before the map is read: see `await_older_requests`.
         let _tracked = is_write(operation).then(|| self.writes.begin());
         let (map, request) = self.resolve_route(owner, operation, ctx).await?;
+        trace.shard = Some(request.shard);
         let group = self.parts.host.group(request.shard);
         // Fast path: most requests arrive at the leader, so skip reading the full group status.
         if let Some(group) = group.as_deref().filter(|group| history.term == 0 && group.leads()) {
@@ -550,7 +553,8 @@ impl Router {
         let (stages, reads) = (parts.metrics.stages(), parts.metrics.reads());
         let (slow_log, refreshing) = (SlowLog::default(), tokio::sync::Mutex::default());
         let (writes, pacer) = (WriteTracker::default(), RefreshPacer::new());
-        Arc::new(Router { parts, stages, reads, writes, pacer, slow_log, refreshing })
+        let activity = Activity::new(&parts.metrics, parts.loads.clone(), parts.map.clone());
+        Arc::new(Router { parts, stages, reads, writes, pacer, activity, slow_log, refreshing })
     }
 
     /// Returns this node's id.
@@ -577,6 +581,11 @@ impl Router {
     /// Returns the node's metrics.
     pub fn metrics(&self) -> &Arc<Metrics> {
         &self.parts.metrics
+    }
+
+    /// Returns the node's hot keys, slow requests and request counts.
+    pub fn activity(&self) -> &Arc<Activity> {
+        &self.activity
     }
 
     /// Returns the generator of request ids.
@@ -608,7 +617,7 @@ impl Router {
         clock.check().map_or(0, |()| HybridTime::last_of_ms(clock.now_ms()).0)
     }
 
-    /// Logs the request if it was slow.
+    /// Records and logs the request if it was slow.
     pub(super) fn log_if_slow(
         &self,
         name: &str,
@@ -621,6 +630,7 @@ impl Router {
         let took = began.elapsed();
         if took >= self.parts.slow_threshold {
             self.parts.metrics.slow_requests.inc();
+            self.activity.add_slow(trace.to_slow(name, took, failed, ctx.origin, self.now_ms()));
             let Some(left_out) = self.slow_log.take_line(Instant::now()) else { return };
             let (reason, origin) = (failed.map(|reason| reason.as_str()), ctx.origin);
             tracing::warn!(

@@ -3,9 +3,13 @@
 use std::fmt;
 use std::time::Duration;
 
-use coracle_proto::shard_map::NodeId;
+use coracle_proto::reason::Reason;
+use coracle_proto::shard_map::{NodeId, ShardId};
+use coracle_proto::v1;
 use parking_lot::Mutex;
 use tokio::time::Instant;
+
+use super::context::Origin;
 
 /// Maximum steps kept. After many retries, the last steps show what blocked the request.
 const STEPS_MAX: usize = 12;
@@ -32,9 +36,24 @@ pub(crate) enum TraceStep {
     Backoff,
 }
 
+impl TraceStep {
+    fn name(self) -> &'static str {
+        match self {
+            TraceStep::Queue => "queue",
+            TraceStep::Replicate => "replicate",
+            TraceStep::Read => "read",
+            TraceStep::FailedAttempt => "tried",
+            TraceStep::Forward(_) => "forwarded",
+            TraceStep::Backoff => "pause",
+        }
+    }
+}
+
 /// The steps of one request.
 #[derive(Default)]
 pub(crate) struct RequestTrace {
+    /// The shard of the last attempt.
+    pub(super) shard: Option<ShardId>,
     steps: Vec<(TraceStep, Duration)>,
     dropped: usize,
 }
@@ -48,6 +67,38 @@ impl RequestTrace {
         }
         self.steps.push((step, elapsed));
     }
+
+    /// Describes the request for `coracle top slow`. An error's message may quote keys, so only its
+    /// reason is kept.
+    pub(super) fn to_slow(
+        &self,
+        operation: &str,
+        took: Duration,
+        failed: Option<Reason>,
+        origin: Origin,
+        ended_ms: u64,
+    ) -> v1::SlowRequest {
+        let stage = |(step, elapsed): &(TraceStep, Duration)| v1::SlowStage {
+            name: step.name().to_owned(),
+            node: if let TraceStep::Forward(node) = step { node.0 } else { 0 },
+            took_us: elapsed.as_micros() as u64,
+        };
+        let origin = match origin {
+            Origin::Client => "client",
+            Origin::Peer => "peer",
+            Origin::Node => "node",
+        };
+        v1::SlowRequest {
+            ended_ms,
+            operation: operation.to_owned(),
+            shard: self.shard.map(|shard| shard.0),
+            took_us: took.as_micros() as u64,
+            reason: failed.map_or("", Reason::as_str).to_owned(),
+            origin: origin.to_owned(),
+            stages: self.steps.iter().map(stage).collect(),
+            stages_omitted: self.dropped as u32,
+        }
+    }
 }
 
 impl fmt::Display for RequestTrace {
@@ -59,12 +110,8 @@ impl fmt::Display for RequestTrace {
             let comma = if at > 0 { ", " } else { "" };
             let ms = elapsed.as_secs_f64() * 1e3;
             match step {
-                TraceStep::Queue => write!(f, "{comma}queue {ms:.1} ms")?,
-                TraceStep::Replicate => write!(f, "{comma}replicate {ms:.1} ms")?,
-                TraceStep::Read => write!(f, "{comma}read {ms:.1} ms")?,
-                TraceStep::FailedAttempt => write!(f, "{comma}tried {ms:.1} ms")?,
                 TraceStep::Forward(node) => write!(f, "{comma}forwarded to n{node} {ms:.1} ms")?,
-                TraceStep::Backoff => write!(f, "{comma}pause {ms:.1} ms")?,
+                _ => write!(f, "{comma}{} {ms:.1} ms", step.name())?,
             }
         }
         Ok(())
@@ -116,6 +163,18 @@ mod tests {
         }
         let text = trace.to_string();
         assert!(text.starts_with("2 earlier, pause 20.0 ms, pause"), "{text}");
+    }
+
+    #[test]
+    fn a_slow_request_names_its_stages() {
+        let mut trace = RequestTrace { shard: Some(ShardId(7)), ..RequestTrace::default() };
+        trace.add(TraceStep::Backoff, Duration::from_millis(1));
+        trace.add(TraceStep::Forward(NodeId(3)), Duration::from_millis(2));
+        let took = Duration::from_millis(4);
+        let slow = trace.to_slow("put", took, Some(Reason::NoQuorum), Origin::Client, 9);
+        assert_eq!((slow.shard, slow.took_us, &*slow.reason), (Some(7), 4_000, "NO_QUORUM"));
+        let stages = slow.stages.iter().map(|stage| (&*stage.name, stage.node, stage.took_us));
+        assert_eq!(stages.collect::<Vec<_>>(), [("pause", 0, 1_000), ("forwarded", 3, 2_000)]);
     }
 
     #[test]
