@@ -17,6 +17,7 @@ mod reshape;
 pub mod replica;
 pub mod ring;
 pub mod shard;
+mod node_log;
 mod node_lifecycle;
 pub mod node;
 mod warnings;

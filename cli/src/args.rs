@@ -189,7 +189,7 @@ pub enum Command {
         coracle top\n  \
         coracle top keys\n  \
         coracle top slow --once -o json\n\nOn a terminal, refreshes every 2 seconds until \
-        Ctrl-C. Needs no quorum. Only callers who may\nscan a keyspace see its keys.")]
+        Ctrl-C. Needs no quorum. Only callers who may\nscan a key see it.")]
     Top(Top),
     /// List, add, drain and remove nodes
     #[command(subcommand)]

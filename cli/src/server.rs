@@ -2,21 +2,17 @@
 //! and handles signals and shutdown.
 
 use std::collections::BTreeSet;
-use std::io::IsTerminal;
 use std::path::Path;
 use std::time::Duration;
 
 use coracle_proto::credentials::NODE_NAME;
 use coracle_server::RunningNode;
-use coracle_server::config::{Config, Flag, LogFormat, SourceFile, Sources, split_set};
+use coracle_server::config::{Config, Flag, SourceFile, Sources, split_set};
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tracing_subscriber::layer::{Layer, SubscriberExt};
-use tracing_subscriber::util::SubscriberInitExt;
-use tracing_subscriber::{EnvFilter, fmt};
 
 use crate::args::{Server, Settings};
 use crate::failure::{Exit, Failure, init_command};
-use crate::log_throttle::LogThrottle;
+use crate::logging;
 use crate::notify::Notifier;
 use crate::output::Output;
 use crate::quote::shell_word;
@@ -41,7 +37,7 @@ const PARENT_INTERVAL: Duration = Duration::from_millis(200);
 /// Runs a node until a signal or a fatal error ends it.
 pub async fn run(server: Server, output: &Output) -> Result<(), Failure> {
     let config = load(&server.settings, None)?;
-    let (throttle, logs_json) = start_logs(&config)?;
+    let (throttle, logs_json) = logging::start(&config)?;
     // Listen before starting, so that a signal during log replay is not lost.
     let mut terminate = listen(SignalKind::terminate())?;
     let mut interrupt = listen(SignalKind::interrupt())?;
@@ -50,7 +46,8 @@ pub async fn run(server: Server, output: &Output) -> Result<(), Failure> {
     let join: BTreeSet<String> = config.cluster.join.iter().map(ToString::to_string).collect();
     // The file is written when the node joins a cluster.
     let identity = config.node.data_dir.join("IDENTITY");
-    let is_member = identity.exists();
+    // With `bootstrap_expect`, the node itself logs what it waits for.
+    let needs_init = !identity.exists() && config.cluster.bootstrap_expect == 0;
     let tls_flags = tls_flags(&config);
     let node = tokio::select! {
         node = coracle_server::run(config) => node.map_err(|error| {
@@ -63,7 +60,7 @@ pub async fn run(server: Server, output: &Output) -> Result<(), Failure> {
     };
     let addresses = node.addresses();
     let init_hint =
-        (!is_member).then(|| init_hint(&addresses.client, &addresses.peer, &join, &tls_flags));
+        needs_init.then(|| init_hint(&addresses.client, &addresses.peer, &join, &tls_flags));
     match logs_json {
         // Plain text lines would break a JSON log parser.
         true => {
@@ -219,27 +216,6 @@ fn flags(settings: &Settings) -> Vec<Flag> {
         value: "true".to_owned(),
     });
     given.chain(insecure).collect()
-}
-
-/// Sets up logging to standard error. Returns the rate limiter and whether logs are JSON.
-fn start_logs(config: &Config) -> Result<(LogThrottle, bool), Failure> {
-    let filter = EnvFilter::try_new(&config.observability.log_filter)
-        .map_err(|error| Failure::usage(format!("observability.log_filter: {error}")))?;
-    let terminal = std::io::stderr().is_terminal();
-    let json = match config.observability.log_format {
-        LogFormat::Json => true,
-        LogFormat::Text => false,
-        LogFormat::Auto => !terminal,
-    };
-    let throttle = LogThrottle::default();
-    // Use colours only on a terminal.
-    let lines = fmt::layer().with_writer(std::io::stderr).with_ansi(terminal);
-    let logs = tracing_subscriber::registry().with(filter);
-    match json {
-        true => logs.with(lines.json().with_filter(throttle.clone())).init(),
-        false => logs.with(lines.with_filter(throttle.clone())).init(),
-    }
-    Ok((throttle, json))
 }
 
 /// Returns the flags that a command on this machine needs to reach the node, each after a space.

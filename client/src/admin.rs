@@ -13,6 +13,7 @@ mod replicas;
 pub mod access;
 mod backup;
 mod diagnosis;
+mod activity;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +25,7 @@ use coracle_proto::v1;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Response, Status};
 
+pub use activity::{HotKey, MethodActivity, NodeActivity, ShardActivity, SlowRequest, SlowStage};
 pub use backup::{
     Backup, BackupAdmin, BackupSettings, BeginRestore, RestoreBegun, RestoreKeyspace, RestoreStep,
     UpdateRestore,

@@ -19,7 +19,7 @@ use super::cluster_state::{self, ClusterState, STATUS_TIMEOUT};
 use super::operation::{OperationView, start_failure, view};
 use super::progress::now_ms;
 use super::wait::{WaitMessages, WaitState};
-use super::{client, wait};
+use super::{client, node_log, wait};
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -53,6 +53,7 @@ pub(super) async fn run(command: Node, global: &Global, output: &Output) -> Resu
     let (target, client) = client(global).await?;
     match command {
         Node::Ls { .. } => Ok(()),
+        Node::Log(log) => node_log::run(&client, log, output).await,
         Node::Add { address } => {
             let added = match client.admin().add_node(&address).await {
                 Ok(added) => added,

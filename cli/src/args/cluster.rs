@@ -8,6 +8,7 @@ use coracle_client::admin::OperationId;
 use coracle_client::{NodeId, ShardId};
 
 use super::data::Addressing;
+use super::top::NodeLog;
 use super::values::{parse_node, parse_shard, parse_size};
 use crate::options::parse_duration;
 
@@ -98,6 +99,11 @@ pub enum Node {
         #[arg(long)]
         wait: bool,
     },
+    /// Change a node's log level for a while, without a restart
+    #[command(after_help = "Example:\n  \
+         coracle node log n3 debug --for 10m\n\nLibraries and the audit log keep their \
+         configured levels. A later change replaces this one,\nand a restart ends it.")]
+    Log(NodeLog),
 }
 
 /// See [`Command::Shard`](super::Command::Shard).

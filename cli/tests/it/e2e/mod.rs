@@ -24,6 +24,7 @@ mod security;
 mod session;
 mod stop;
 pub(crate) mod tools;
+mod top;
 
 use std::future::Future;
 use std::ops::Range;

@@ -1,0 +1,46 @@
+//! Implements `coracle node log`, which changes a node's log level for a limited time.
+
+use coracle_client::{Client, ErrorKind};
+use serde::Serialize;
+
+use crate::args::NodeLog;
+use crate::failure::Failure;
+use crate::output::{Output, exact_duration};
+use crate::quote::printable;
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct LogLevelView<'a> {
+    node: u64,
+    level: &'a str,
+    for_ms: u64,
+    /// The filter that applies afterwards.
+    configured: &'a str,
+}
+
+/// Changes the level. Needs no quorum.
+pub(super) async fn run(client: &Client, args: NodeLog, output: &Output) -> Result<(), Failure> {
+    let NodeLog { node, level, lasts } = args;
+    let admin = client.admin();
+    let map = admin.map().await.map_err(|error| Failure::call("read the shard map", &error))?;
+    // Another node may have the address of one that has left.
+    let Some(member) = map.node(node).filter(|member| !member.state.has_left()) else {
+        return Err(
+            Failure::usage(format!("n{node} is not in the cluster")).next("coracle node ls")
+        );
+    };
+    let changed = admin.diagnosis().set_log_level(&member.address, &level, lasts).await;
+    let configured = changed.map_err(|error| match error.kind() {
+        ErrorKind::Unsupported => {
+            Failure::failed(format!("n{node} runs a version whose log level is fixed"))
+                .next("upgrade it, or restart it with another --log")
+        }
+        _ => Failure::change(format!("set the log level of n{node}"), &error),
+    })?;
+    let for_ms = lasts.as_millis() as u64;
+    let view = LogLevelView { node: node.0, level: &level, for_ms, configured: &configured };
+    output.item("NodeLogLevel", &view, || {
+        let (time, configured) = (exact_duration(for_ms), printable(&configured));
+        format!("n{node} logs at level {level} for {time}, then returns to {configured}")
+    })
+}

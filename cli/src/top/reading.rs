@@ -1,0 +1,125 @@
+//! Asks all nodes for their status and activity.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use coracle_client::admin::{DiagnosisAdmin, NodeActivity};
+use coracle_client::topology::Node;
+use coracle_client::{Client, Error, ErrorKind, NodeId};
+use coracle_proto::v1;
+use futures_util::future::join_all;
+use tokio::time::timeout;
+
+use crate::failure::Failure;
+
+/// Time for a node to answer. A slower node is shown as down, so that it delays no refresh further.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The answers of the cluster's nodes at one moment.
+#[derive(Default)]
+pub(super) struct Reading {
+    pub(super) nodes: BTreeMap<NodeId, NodeReading>,
+}
+
+/// The answers of one node.
+pub(super) struct NodeReading {
+    pub(super) status: Option<v1::NodeStatusResponse>,
+    pub(super) activity: Result<NodeActivity, Absence>,
+}
+
+/// The reason why a node's activity is unknown.
+pub(super) enum Absence {
+    /// It did not answer.
+    Down,
+    /// Its version does not report activity.
+    Unsupported,
+    /// It does not accept the caller.
+    Refused(Error),
+}
+
+impl Reading {
+    /// Asks the nodes concurrently. Fails if there is no shard map, or if the nodes that answer all
+    /// refuse the caller.
+    pub(super) async fn take(client: &Client) -> Result<Reading, Failure> {
+        let admin = client.admin();
+        let map = admin.map().await.map_err(|error| Failure::call("read the shard map", &error))?;
+        let diagnosis = &admin.diagnosis();
+        let members = map.nodes.iter().filter(|node| !node.state.has_left());
+        let answers = members.map(|node| async move { (node.id, ask(diagnosis, node).await) });
+        let reading = Reading { nodes: join_all(answers).await.into_iter().collect() };
+        let refusal = reading.nodes.values().find_map(|node| match &node.activity {
+            Err(Absence::Refused(error)) => Some(Failure::call("watch the nodes", error)),
+            _ => None,
+        });
+        match refusal {
+            Some(failure) if reading.nodes.values().all(|node| node.status.is_none()) => {
+                Err(failure)
+            }
+            _ => Ok(reading),
+        }
+    }
+
+    /// Returns the activity of one node, if it reported any.
+    pub(super) fn activity(&self, node: NodeId) -> Option<&NodeActivity> {
+        self.nodes.get(&node)?.activity.as_ref().ok()
+    }
+
+    /// Returns the activity of each node that reported any.
+    pub(super) fn activities(&self) -> impl Iterator<Item = (NodeId, &NodeActivity)> {
+        self.nodes.iter().filter_map(|(id, node)| Some((*id, node.activity.as_ref().ok()?)))
+    }
+}
+
+async fn ask(diagnosis: &DiagnosisAdmin, node: &Node) -> NodeReading {
+    let (status, activity) = tokio::join!(
+        timeout(ANSWER_TIMEOUT, diagnosis.wire_status(&node.address)),
+        timeout(ANSWER_TIMEOUT, diagnosis.node_activity(&node.address)),
+    );
+    let status = status.ok().and_then(Result::ok);
+    let answered_as = status.as_ref().and_then(|status| status.node.as_ref()).map(|node| node.id);
+    if answered_as.is_some_and(|id| id != node.id.0) {
+        // Another node has its address now.
+        return NodeReading { status: None, activity: Err(Absence::Down) };
+    }
+    let activity = activity.map_or(Err(Absence::Down), |answer| answer.map_err(Absence::of));
+    NodeReading { status, activity }
+}
+
+impl Absence {
+    fn of(error: Error) -> Absence {
+        match error.kind() {
+            ErrorKind::Unsupported => Absence::Unsupported,
+            ErrorKind::NotAllowed | ErrorKind::Unauthenticated => Absence::Refused(error),
+            _ => Absence::Down,
+        }
+    }
+}
+
+impl NodeReading {
+    /// Returns the node's state as one word, for JSON.
+    pub(super) fn state(&self) -> &'static str {
+        match self.activity {
+            Ok(_) => "up",
+            Err(Absence::Down) => "down",
+            Err(Absence::Unsupported) => "unsupported",
+            Err(Absence::Refused(_)) => "refused",
+        }
+    }
+
+    /// Returns the node's state for people.
+    pub(super) fn describe(&self) -> String {
+        match self.activity {
+            Err(Absence::Unsupported) => {
+                format!("runs {}", self.version().unwrap_or("an older version"))
+            }
+            _ => self.state().to_owned(),
+        }
+    }
+
+    /// Returns the version that the node itself reports.
+    pub(super) fn version(&self) -> Option<&str> {
+        let status = self.status.as_ref()?;
+        let running = status.vitals.as_ref().map(|vitals| &vitals.version);
+        running.or(status.node.as_ref().map(|node| &node.version)).map(String::as_str)
+    }
+}
