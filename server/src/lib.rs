@@ -1,6 +1,7 @@
 //! Lists the server's modules in dependency order.
 #![doc = include_str!("../README.md")]
 
+pub mod release;
 pub mod config;
 pub mod metrics;
 pub mod clock;
@@ -9,7 +10,9 @@ pub mod net;
 pub mod tls;
 pub mod transport;
 pub mod shard_map;
+pub mod diagnosis;
 pub mod load;
+pub mod activity;
 pub mod placement;
 pub mod audit;
 pub mod limit;

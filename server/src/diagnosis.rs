@@ -1,0 +1,30 @@
+//! Finds a cluster's problems and their causes in a [`Snapshot`]. Performs no I/O.
+//!
+//! Every node runs [`diagnose`] periodically on what it knows, for `coracle_problem`, and on all
+//! nodes' reports for `coracle doctor`. [`Health`] condenses the same facts for `coracle status`.
+
+mod problem;
+mod snapshot;
+mod text;
+mod view;
+mod finding;
+mod remedy;
+mod reach;
+mod reported;
+mod vitals;
+mod replicas;
+mod capacity;
+mod operations;
+mod outcome;
+mod health;
+mod notices;
+#[cfg(test)]
+mod tests;
+
+pub use health::{Health, SickNode};
+pub use notices::{replacement_notices, running_gone_nodes};
+pub use outcome::{Diagnosis, diagnose};
+pub use problem::Problem;
+pub use remedy::COMMAND_EXAMPLES;
+pub use snapshot::Snapshot;
+pub use text::shards_with_verb;

@@ -1,0 +1,260 @@
+//! Computes a cluster's fault tolerance and lists its problems for `coracle status`.
+//!
+//! Unlike a finding, fault tolerance is a promise: only voters whose nodes reported count.
+
+use std::collections::BTreeSet;
+
+use coracle_proto::v1::NodeState;
+
+use super::problem::Problem;
+use super::reach::{self, REFUSES_CLIENTS, refusing_clients_advice};
+use super::replicas::{self, LAG_MAX_MS};
+use super::snapshot::Snapshot;
+use super::text::{node_list, shards_with_verb};
+use super::view::{Presence, ShardView, View};
+
+/// A sick node: reachable but unhealthy.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct SickNode {
+    /// The node id.
+    pub node: u64,
+    /// Short problem name, such as `disk_full`.
+    pub problem: String,
+    /// Description, including measured values.
+    pub detail: String,
+    /// Suggested remedy.
+    pub next: String,
+}
+
+impl SickNode {
+    fn new(node: u64, problem: &str, detail: String, next: String) -> SickNode {
+        SickNode { node, problem: problem.to_owned(), detail, next }
+    }
+
+    /// Returns whether the node's replicas still accept writes and so count toward fault tolerance.
+    fn can_write(&self) -> bool {
+        use Problem::{DiskFull, DiskSlow, Isolated, OldCopy, ReplicaLagging};
+        let problem = Problem::from_name(&self.problem);
+        !matches!(problem, Some(DiskFull | DiskSlow | Isolated | OldCopy | ReplicaLagging))
+    }
+}
+
+/// Returns the unhealthy nodes, with one entry per cause.
+fn sick_nodes(view: &View<'_>) -> Vec<SickNode> {
+    let mut sick: Vec<SickNode> = Vec::new();
+    for (node, status) in view.reports() {
+        // Refused writes are a symptom, and so are listed by shard.
+        let causes = status.problems.iter().filter(|it| it.name != Problem::WritesRefused.name());
+        sick.extend(
+            causes.map(|it| SickNode::new(node, &it.name, it.detail.clone(), it.next.clone())),
+        );
+    }
+    let isolated = reach::cut_off(view).into_iter().map(|(node, others)| {
+        let detail = format!("responds to the CLI, but is cut off from {}", node_list(&others));
+        let next = format!("fix the network between n{node} and its peers");
+        SickNode::new(node, Problem::Isolated.name(), detail, next)
+    });
+    let lagging = replicas::lagging(view)
+        .into_iter()
+        .filter(|(node, lag)| lag.worst_ms > LAG_MAX_MS && view.status(*node).is_some())
+        .map(|(node, lag)| {
+            let next = format!("check the load and disk of n{node}; see coracle replica ls");
+            SickNode::new(node, Problem::ReplicaLagging.name(), lag.evidence(), next)
+        });
+    for found in isolated.chain(lagging) {
+        // A problem that the node reports itself explains the symptoms that its peers observe.
+        if !sick.iter().any(|listed| listed.node == found.node && !listed.can_write()) {
+            sick.push(found);
+        }
+    }
+    for node in view.members.keys().copied() {
+        if view.presence(node) == Presence::Unresponsive {
+            let (detail, next) = (REFUSES_CLIENTS.to_owned(), refusing_clients_advice(node));
+            sick.push(SickNode::new(node, "refusing_clients", detail, next));
+        }
+    }
+    sick.sort_by_key(|sick| sick.node);
+    sick
+}
+
+/// The health of a cluster.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct Health {
+    /// Number of additional nodes that can fail while all keys stay available.
+    pub nodes_to_lose: usize,
+    /// Whether all keys stay available if any one zone fails.
+    pub zone_to_lose: bool,
+    /// Shards where no majority of voters is reachable.
+    pub without_quorum: Vec<u64>,
+    /// Shards whose leader is unknown or down.
+    pub without_leader: Vec<u64>,
+    /// Shards with unreachable voters, or fewer voters than configured.
+    pub under_replicated: Vec<u64>,
+    /// Shards that reject writes, for any reason.
+    pub refusing_writes: Vec<u64>,
+    /// Reachable but unhealthy nodes, each with a cause and a remedy.
+    pub sick_nodes: Vec<SickNode>,
+    /// Nodes in the shard map that are unreachable.
+    pub silent_nodes: Vec<u64>,
+    /// Damaged replicas, as reported by their nodes.
+    pub recovering: Vec<String>,
+    /// Nodes that are transferring their leaderships away.
+    pub draining_nodes: Vec<u64>,
+    /// Nodes that are moving all replicas away. Their remaining replicas still count.
+    pub decommissioning_nodes: Vec<u64>,
+    /// Number of replicas being added.
+    pub joining_replicas: usize,
+    /// Number of additional nodes needed to give every shard all of its voters.
+    pub nodes_missing: usize,
+}
+
+impl Health {
+    /// Evaluates the snapshot of a client that asked all nodes.
+    pub fn of(snapshot: &Snapshot) -> Health {
+        let view = View::new(snapshot);
+        let shards = || snapshot.map.iter().flat_map(|map| &map.shards);
+        let all_replicas = shards().flat_map(|shard| &shard.replicas);
+        let damage = view.reports().flat_map(|(node, status)| {
+            replicas::damage_reports(status).map(move |text| format!("n{node}: {text}"))
+        });
+        let members = view.members.keys().copied();
+        let voters_possible = view.voters_possible();
+        let mut health = Health {
+            nodes_to_lose: if view.shards.is_empty() { 0 } else { usize::MAX },
+            zone_to_lose: !view.shards.is_empty(),
+            refusing_writes: replicas::refusing_writes(&view).into_keys().collect(),
+            sick_nodes: sick_nodes(&view),
+            silent_nodes: members.filter(|node| view.status(*node).is_none()).collect(),
+            recovering: damage.collect(),
+            draining_nodes: view.members_in(NodeState::Draining).collect(),
+            decommissioning_nodes: view.members_in(NodeState::Decommissioning).collect(),
+            joining_replicas: all_replicas.filter(|it| it.joining || it.becomes_voter).count(),
+            nodes_missing: view.voters_configured() - voters_possible,
+            ..Health::default()
+        };
+        let blocked = health.sick_nodes.iter().filter(|sick| !sick.can_write());
+        let blocked: BTreeSet<u64> = blocked.map(|sick| sick.node).collect();
+        for shard in shards().filter_map(|shard| view.shards.get(&shard.id)) {
+            health.add_shard(&view, shard, voters_possible, &blocked);
+        }
+        health
+    }
+
+    fn add_shard(
+        &mut self,
+        view: &View<'_>,
+        shard: &ShardView<'_>,
+        voters_possible: usize,
+        blocked: &BTreeSet<u64>,
+    ) {
+        let can_vote = |node: &u64| view.status(*node).is_some() && !shard.is_stopped_on(*node);
+        let mut live: Vec<u64> = shard.voters.iter().copied().filter(can_vote).collect();
+        // Other nodes forward requests to a leader that runs but did not answer.
+        let has_leader = shard.leader.is_some()
+            || shard.followed().any(|node| view.presence(node) == Presence::Unresponsive);
+        if live.len() < shard.majority() {
+            self.without_quorum.push(shard.id);
+        } else if !has_leader {
+            self.without_leader.push(shard.id);
+        }
+        if live.len() < shard.voters.len().max(voters_possible) {
+            self.under_replicated.push(shard.id);
+        }
+        // Exclude unhealthy voters: after another failure, writes would depend on them.
+        live.retain(|node| !blocked.contains(node));
+        self.nodes_to_lose = self.nodes_to_lose.min(live.len().saturating_sub(shard.majority()));
+        let zone = |node: &u64| view.members.get(node).map(|node| node.zone.as_str());
+        let survives = |lost: &u64| {
+            live.iter().filter(|node| zone(node) != zone(lost)).count() >= shard.majority()
+        };
+        self.zone_to_lose &= !live.is_empty() && live.iter().all(survives);
+    }
+
+    /// Returns whether all keys are available.
+    pub fn is_available(&self) -> bool {
+        self.without_quorum.is_empty() && self.without_leader.is_empty()
+    }
+
+    /// Returns whether there are no problems.
+    pub fn is_healthy(&self) -> bool {
+        self.is_available()
+            && self.under_replicated.is_empty()
+            && self.refusing_writes.is_empty()
+            && self.sick_nodes.is_empty()
+            && self.silent_nodes.is_empty()
+            && self.recovering.is_empty()
+    }
+
+    /// Returns the most severe problem and its remedy, or `None` if the cluster is healthy.
+    pub fn verdict(&self) -> Option<(&'static str, String)> {
+        let default_hint = || "see coracle node ls and coracle shard ls for details".to_owned();
+        if !self.is_available() {
+            let next = "start the nodes that are down; see coracle node ls and coracle shard ls";
+            return Some(("some keys are unavailable", next.to_owned()));
+        }
+        let what = match (&*self.refusing_writes, self.is_healthy()) {
+            (_, true) => return None,
+            ([], false) => "all keys are available, but the cluster is degraded",
+            (_, false) => "some shards reject writes",
+        };
+        let next = match (self.sick_nodes.first(), self.silent_nodes.first()) {
+            (Some(sick), _) => sick.next.clone(),
+            (None, Some(node)) => format!(
+                "start n{node} again with its data directory. Only if it is permanently \
+                 lost: start another node with --join, then run coracle node gone n{node}"
+            ),
+            (None, None) if self.nodes_missing > 0 && !self.under_replicated.is_empty() => {
+                "start another node with --join to host the missing replicas".to_owned()
+            }
+            (None, None) => default_hint(),
+        };
+        Some((what, next))
+    }
+
+    /// Returns the first line of the `status` output.
+    pub fn summary(&self) -> String {
+        if !self.without_quorum.is_empty() {
+            return format!(
+                "Fault tolerance: lost. {} no quorum: bring nodes back",
+                shards_with_verb(&self.without_quorum, "has", "have")
+            );
+        }
+        if !self.refusing_writes.is_empty() {
+            return format!(
+                "Fault tolerance: none for writes. {} writes at the moment",
+                shards_with_verb(&self.refusing_writes, "rejects", "reject")
+            );
+        }
+        let nodes = match self.nodes_to_lose {
+            0 => {
+                return "Fault tolerance: none. Another node failure makes some keys unavailable"
+                    .to_owned();
+            }
+            1 => "any 1 node".to_owned(),
+            count => format!("any {count} nodes"),
+        };
+        let zone = if self.zone_to_lose { ", or any 1 zone," } else { "" };
+        format!("Fault tolerance: can lose {nodes}{zone} without losing data or availability")
+    }
+
+    /// Returns one line per problem.
+    pub fn problems(&self) -> Vec<String> {
+        let shards = |ids: &[u64], what: &str| {
+            let names: Vec<String> = ids.iter().map(u64::to_string).collect();
+            (!ids.is_empty()).then(|| format!("{what}: shards {}", names.join(", ")))
+        };
+        let nodes: Vec<String> = self.silent_nodes.iter().map(|id| format!("n{id}")).collect();
+        let unreachable = (!nodes.is_empty()).then(|| format!("unreachable: {}", nodes.join(", ")));
+        let lists = [
+            unreachable,
+            shards(&self.without_quorum, "no quorum"),
+            shards(&self.without_leader, "no leader"),
+            shards(&self.refusing_writes, "rejecting writes"),
+            shards(&self.under_replicated, "under-replicated"),
+        ];
+        let sick = self.sick_nodes.iter();
+        let sick = sick.map(|it| format!("n{}: {}. next: {}", it.node, it.detail, it.next));
+        let recovering = self.recovering.iter().map(|text| format!("recovering: {text}"));
+        lists.into_iter().flatten().chain(sick).chain(recovering).collect()
+    }
+}

@@ -1,0 +1,141 @@
+//! Lists the problems that a cluster can have. Each has one name in `coracle doctor`, in the metric
+//! `coracle_problem`, in its alert and in `docs/runbooks.md`.
+
+use std::fmt;
+use std::time::Duration;
+
+use coracle_proto::v1::Severity;
+
+/// Defines [`Problem`] from rows of variant, name, severity, minutes pending and summary.
+macro_rules! problems {
+    ($($variant:ident $name:literal $severity:ident $minutes:literal $summary:literal)*) => {
+        /// A kind of problem. The names are a public interface: add, but never rename.
+        #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
+        pub enum Problem {
+            $(#[doc = $summary] $variant,)*
+        }
+
+        impl Problem {
+            /// Every problem, in the order of the runbooks.
+            pub const ALL: [Problem; [$($name),*].len()] = [$(Problem::$variant),*];
+
+            /// Returns the name, such as `disk_full`.
+            pub fn name(self) -> &'static str {
+                match self {
+                    $(Problem::$variant => $name,)*
+                }
+            }
+
+            /// Returns the severity of the alert. `Info` has none. A single finding can differ.
+            pub fn severity(self) -> Severity {
+                match self {
+                    $(Problem::$variant => Severity::$severity,)*
+                }
+            }
+
+            /// Describes the problem in one sentence.
+            pub fn summary(self) -> &'static str {
+                match self {
+                    $(Problem::$variant => $summary,)*
+                }
+            }
+
+            /// Returns the `for` of the alert. Alerts take the maximum over two minutes, so only
+            /// the part beyond two minutes filters out short episodes.
+            pub fn pending(self) -> Duration {
+                Duration::from_mins(match self {
+                    $(Problem::$variant => $minutes,)*
+                })
+            }
+        }
+    };
+}
+
+problems! {
+    QuorumLost "quorum_lost" Critical 1
+        "Shards have lost the majority of their voters, and serve no writes."
+    NoLeader "no_leader" Critical 3
+        "Shards have enough voters, but elect no leader."
+    NodeDown "node_down" Warning 3
+        "A node does not answer."
+    Isolated "isolated" Critical 3
+        "A node runs, but reaches no majority of the nodes."
+    NetworkSlow "network_slow" Warning 5
+        "A node's messages reach other nodes late or never."
+    OldCopy "old_copy" Warning 3
+        "A node runs on a copy of its data directory, and waits for the others to verify it."
+    UnderReplicated "under_replicated" Warning 10
+        "Shards have fewer working voters than configured."
+    ReplicaLagging "replica_lagging" Warning 5
+        "A node's voters are far behind their leaders."
+    ReplicaDamaged "replica_damaged" Warning 1
+        "A node has replicas with damaged files."
+    DiskFull "disk_full" Critical 1
+        "A node has less free disk space than its reserve."
+    DiskSlow "disk_slow" Critical 5
+        "A node's disk takes too long to sync the log."
+    ClockSkew "clock_skew" Warning 3
+        "A node's clock is 100 ms or more off the others."
+    MemoryLow "memory_low" Warning 5
+        "A node uses nearly all the memory of its machine or container."
+    FileHandlesLow "file_handles_low" Warning 3
+        "A node is short of file handles, and refuses new clients."
+    Overloaded "overloaded" Warning 5
+        "A node refuses requests because it has too many."
+    WritesRefused "writes_refused" Critical 3
+        "Shards have a leader, but refuse writes."
+    HotKey "hot_key" Info 10
+        "One key takes so much of a shard's load that no split can help."
+    LeaderFlapping "leader_flapping" Warning 10
+        "A node keeps losing its leaderships."
+    RebalanceStalled "rebalance_stalled" Warning 15
+        "Replicas need to move, but the balancer cannot move them."
+    OperationStuck "operation_stuck" Warning 15
+        "An operation has been blocked or failing for a long time."
+    CapacityLow "capacity_low" Warning 30
+        "The cluster lacks the disk space or processors to do without one node."
+    VersionMismatch "version_mismatch" Info 60
+        "Nodes run different versions."
+    NotInitialized "not_initialized" Warning 10
+        "A node runs, but belongs to no cluster."
+    CredentialExpiring "credential_expiring" Warning 10
+        "A certificate or token has at most a quarter of its life left."
+    CredentialsRejected "credentials_rejected" Warning 5
+        "A node cannot use its changed credential files, and keeps the previous ones."
+    Insecure "insecure" Warning 30
+        "A node accepts plain text although access control is enforced."
+    AuditLost "audit_lost" Warning 1
+        "A node has lost audit events."
+    BackupLate "backup_late" Warning 5
+        "A scheduled backup has no recent complete base."
+    BackupUnverified "backup_unverified" Warning 5
+        "A scheduled backup has passed no verification for two weeks."
+}
+
+impl Problem {
+    /// Returns the problem with this name; `None` if this version does not know it.
+    pub fn from_name(name: &str) -> Option<Problem> {
+        Problem::ALL.into_iter().find(|problem| problem.name() == name)
+    }
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(self.name())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_unique_and_summaries_are_one_sentence() {
+        for problem in Problem::ALL {
+            assert_eq!(Problem::from_name(problem.name()), Some(problem));
+            let summary = problem.summary();
+            assert!(summary.ends_with('.') && !summary.contains(". "), "{summary}");
+        }
+        assert_eq!(Problem::from_name("disk_on_fire"), None);
+    }
+}

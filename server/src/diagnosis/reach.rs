@@ -1,0 +1,209 @@
+//! Finds nodes that are down, starting or cut off, and broken links between nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use coracle_proto::v1::NodeStatusResponse;
+
+use super::finding::{CLUSTER, Draft, Findings};
+use super::problem::Problem;
+use super::remedy;
+use super::text::{count, node_list, span};
+use super::view::{CONTACT_MS, DOWN_MS, Presence, View, is_in_contact};
+
+/// Time that a planned restart may take before it raises an alert.
+const RESTART_MS: u64 = 5 * 60_000;
+
+/// Returns the only finding of an observer that belongs to no cluster or hears no majority. What
+/// such a node believes about the others is worthless.
+pub(super) fn blind_observer(view: &View<'_>) -> Option<Draft> {
+    if let Some(draft) = not_initialized(view) {
+        return Some(draft);
+    }
+    let node = view.snapshot.observer?;
+    let hosts: BTreeSet<u64> = view.hosts().chain([node]).collect();
+    let is_majority = |nodes: usize| nodes * 2 > hosts.len();
+    let answered = hosts.iter().filter(|host| view.status(**host).is_some()).count();
+    let is_silent = |host: &u64| match view.presence(*host) {
+        Presence::Reported | Presence::Unresponsive => false,
+        Presence::Down => true,
+        Presence::Unknown => view.contact(*host).silent_ms() > CONTACT_MS,
+    };
+    let silent: Vec<u64> = hosts.iter().copied().filter(is_silent).collect();
+    let heard = hosts.len() - silent.len();
+    let evidence = if is_majority(heard) {
+        // The node's own check has a shorter timeout.
+        view.reported(node, Problem::Isolated).filter(|_| !is_majority(answered))?.detail.clone()
+    } else {
+        format!("reaches {heard} of {} nodes, and not {}", hosts.len(), node_list(&silent))
+    };
+    Some(match view.reported(node, Problem::OldCopy) {
+        Some(copy) => remedy::for_node(view, Problem::OldCopy, node, &copy.detail),
+        None => remedy::for_node(view, Problem::Isolated, node, &evidence),
+    })
+}
+
+fn not_initialized(view: &View<'_>) -> Option<Draft> {
+    let statuses = || view.snapshot.nodes.values();
+    if view.snapshot.map.is_some() || statuses().any(|status| !status.cluster_id.is_empty()) {
+        return None;
+    }
+    let peers = &statuses().max_by_key(|status| status.peers.len())?.peers;
+    if peers.iter().any(|peer| peer.node != 0) {
+        let draft = Draft::new(Problem::NotInitialized, CLUSTER, "the node has not joined yet");
+        return Some(draft.advice("wait; if it does not join, see its log"));
+    }
+    let others = count(peers.len(), "other node");
+    let evidence = format!("the node belongs to no cluster, and has found {others} without one");
+    let advice = "to join an existing cluster, check the node's seeds instead; for a new cluster, \
+                  first start all its nodes";
+    let draft = Draft::new(Problem::NotInitialized, CLUSTER, evidence);
+    Some(draft.advice(advice).command("coracle init".to_owned()))
+}
+
+/// Adds the findings about absent nodes and the network.
+pub(super) fn find(view: &View<'_>, findings: &mut Findings) {
+    let can_replace = view.shards.values().all(|shard| view.has_quorum(shard));
+    for node in view.members.keys().copied() {
+        match view.presence(node) {
+            Presence::Down => findings.add(down(view, node, can_replace)),
+            Presence::Unresponsive => findings.add(unresponsive(view, node)),
+            Presence::Reported | Presence::Unknown => {}
+        }
+    }
+    for (node, status) in view.reports() {
+        if let Some(draft) = stopping_or_starting(view, node, status) {
+            findings.add(draft.shards(view.shards_on(node)));
+        }
+    }
+    isolated(view, findings);
+    broken_links(view, findings);
+}
+
+fn down(view: &View<'_>, node: u64, can_replace: bool) -> Draft {
+    let contact = view.contact(node);
+    let silent_ms = contact.silent_ms();
+    let evidence = match contact.heard_ms.map(span) {
+        Some(silence) if contact.announced_stop => format!("was stopped {silence} ago"),
+        Some(silence) => format!("does not answer, and was last heard {silence} ago"),
+        None => "does not answer, and no running node has heard it".to_owned(),
+    };
+    let draft = Draft::new(Problem::NodeDown, node, evidence)
+        .shards(view.shards_on(node))
+        .quiet_if(silent_ms < if contact.announced_stop { RESTART_MS } else { DOWN_MS });
+    let start = format!("start n{node} with its data directory, or repair its network");
+    if !can_replace {
+        draft.advice(format!("{start}: it may hold the only copy of acknowledged writes"))
+    } else if view.shards_on(node).is_empty() && silent_ms >= RESTART_MS {
+        let advice = format!("it holds no replicas; to keep the node, {start} instead");
+        draft.advice(advice).command(format!("coracle node gone n{node}"))
+    } else {
+        draft.advice(format!(
+            "{start}. Only if it is permanently lost: start another node with --join, then run \
+             coracle node gone n{node}"
+        ))
+    }
+}
+
+/// Evidence of a node that only its peers can reach.
+pub(super) const REFUSES_CLIENTS: &str =
+    "is connected to its peers, but does not answer new clients";
+
+/// Returns the advice for a node that only its peers can reach. A node that is short of file
+/// handles cannot report that itself, because it refuses the client's connection too.
+pub(super) fn refusing_clients_advice(node: u64) -> String {
+    format!(
+        "wait if n{node} is starting; if its log says that it rejects client connections, raise \
+         ulimit -Hn or limits.connections and restart it"
+    )
+}
+
+fn unresponsive(view: &View<'_>, node: u64) -> Draft {
+    let (evidence, advice) = match view.snapshot.observer {
+        None => (REFUSES_CLIENTS.to_owned(), refusing_clients_advice(node)),
+        Some(observer) => (
+            format!("was heard just now, but does not answer n{observer}"),
+            format!("wait if n{node} is starting; otherwise check its load and its network"),
+        ),
+    };
+    Draft::new(Problem::NodeDown, node, evidence).advice(advice).quiet_if(true)
+}
+
+/// Reports a node in the middle of a restart, so that no other is restarted meanwhile.
+fn stopping_or_starting(view: &View<'_>, node: u64, status: &NodeStatusResponse) -> Option<Draft> {
+    if status.draining {
+        let draft = Draft::new(Problem::NodeDown, node, "is stopping");
+        return Some(draft.advice(format!("start n{node} again once it has ended")).quiet_if(true));
+    }
+    let lacks_map = view.snapshot.observer == Some(node) && view.snapshot.map.is_none();
+    let is_starting = view.is_starting(node) || lacks_map && status.groups.is_empty();
+    (is_starting && view.reported(node, Problem::OldCopy).is_none()).then(|| {
+        Draft::new(Problem::ReplicaLagging, node, "is starting, and runs no replica yet")
+            .advice(format!("wait while n{node} replays its log; its own log shows the progress"))
+            .quiet_if(status.uptime_ms < RESTART_MS)
+    })
+}
+
+/// Returns the reporting nodes that are cut off from most others, in either direction, each with
+/// those others.
+pub(super) fn cut_off(view: &View<'_>) -> BTreeMap<u64, Vec<u64>> {
+    let reports: BTreeMap<u64, &NodeStatusResponse> = view.reports().collect();
+    let mut broken: BTreeMap<u64, BTreeSet<u64>> = BTreeMap::new();
+    for (node, status) in &reports {
+        // Contact proves only that one of the two nodes can dial the other.
+        let others = status.peers.iter().filter(|it| it.node != *node);
+        for peer in others.filter(|it| reports.contains_key(&it.node)) {
+            if !is_in_contact(peer) {
+                broken.entry(*node).or_default().insert(peer.node);
+                broken.entry(peer.node).or_default().insert(*node);
+            }
+        }
+    }
+    broken.retain(|_, others| others.len() * 2 >= reports.len());
+    broken.into_iter().map(|(node, others)| (node, others.into_iter().collect())).collect()
+}
+
+fn isolated(view: &View<'_>, findings: &mut Findings) {
+    let down: Vec<u64> = view.hosts().filter(|node| view.is_down(*node)).collect();
+    // If so many nodes are down, the others cannot help being isolated.
+    let suspects = if down.len() * 2 >= view.hosts().count() { down } else { Vec::new() };
+    let cut_off = cut_off(view);
+    for (node, _) in view.reports() {
+        let evidence = match (view.reported(node, Problem::Isolated), cut_off.get(&node)) {
+            (Some(reported), _) => reported.detail.clone(),
+            (None, Some(others)) => format!("is cut off from {}", node_list(others)),
+            (None, None) => continue,
+        };
+        let draft = remedy::for_node(view, Problem::Isolated, node, &evidence);
+        findings.add(draft.suspect(suspects.iter().copied()));
+    }
+}
+
+/// Finds silent links between nodes that both reach a majority. Each link is listed once, under the
+/// end that has more of them.
+fn broken_links(view: &View<'_>, findings: &mut Findings) {
+    let is_sound = |node: u64| {
+        view.members.contains_key(&node)
+            && view.status(node).is_some()
+            && !view.is_restarting(node)
+            && !findings.has(Problem::Isolated, node)
+    };
+    let mut silent: BTreeMap<u64, BTreeSet<u64>> = BTreeMap::new();
+    for (node, status) in view.reports().filter(|(node, _)| is_sound(*node)) {
+        let peers = status.peers.iter().filter(|peer| peer.silent_ms >= DOWN_MS);
+        for peer in peers.filter(|peer| peer.node != node && is_sound(peer.node)) {
+            silent.entry(node).or_default().insert(peer.node);
+            silent.entry(peer.node).or_default().insert(node);
+        }
+    }
+    let rank = |node: u64| (silent.get(&node).map_or(0, BTreeSet::len), node);
+    for (node, others) in &silent {
+        let others: Vec<u64> =
+            others.iter().copied().filter(|it| rank(*it) < rank(*node)).collect();
+        if !others.is_empty() {
+            let others = node_list(&others);
+            let evidence = format!("has no contact with {others}, although they run");
+            let advice = format!("repair the network between n{node} and {others}");
+            findings.add(Draft::new(Problem::NetworkSlow, *node, evidence).advice(advice));
+        }
+    }
+}

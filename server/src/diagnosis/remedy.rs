@@ -1,0 +1,97 @@
+//! Chooses the command and advice for a problem of one node.
+//!
+//! A finding gets a command only if that ends the problem and loses no data.
+
+use coracle_proto::v1::NodeState;
+
+use super::finding::Draft;
+use super::problem::Problem;
+use super::view::View;
+
+/// One example of each command that findings contain, so that the CLI can test that they parse.
+pub const COMMAND_EXAMPLES: &[&str] = &[
+    "coracle init",
+    "coracle node decommission n3 --wait",
+    "coracle node gone n3",
+    "coracle node undrain n3",
+    "coracle operation cancel 7",
+    "coracle rebalance resume 7",
+    "coracle backup verify s3://bucket/prod/main",
+];
+
+/// Builds the finding of a node's problem, with its remedy.
+pub(super) fn for_node(view: &View<'_>, problem: Problem, node: u64, evidence: &str) -> Draft {
+    let draft = Draft::new(problem, node, evidence);
+    let advice = match problem {
+        Problem::DiskFull | Problem::DiskSlow => return for_disk(view, draft, problem, node),
+        Problem::Isolated => {
+            format!("start nodes that are down, or repair the network between n{node} and them")
+        }
+        Problem::NetworkSlow => format!("check the network link and the load of n{node}"),
+        Problem::OldCopy => format!(
+            "start nodes that are down; if one never comes back, start n{node} in an empty \
+             directory, then run coracle node gone n{node}"
+        ),
+        Problem::ReplicaLagging => format!(
+            "wait if n{node} is catching up; otherwise check its load, disk and network. See \
+             coracle replica ls"
+        ),
+        Problem::ReplicaDamaged => format!(
+            "test the disk and memory of n{node}; the controller rebuilds each replica whose shard \
+             has a quorum. See coracle operation ls"
+        ),
+        Problem::ClockSkew => {
+            format!("correct the clock of n{node}, and check that NTP runs there")
+        }
+        Problem::MemoryLow => {
+            format!("give n{node} more memory, or restart it with smaller caches and limits")
+        }
+        Problem::FileHandlesLow => format!("raise the limit (ulimit -Hn) and restart n{node}"),
+        Problem::Overloaded => {
+            "send fewer requests at a time, or add a node; coracle top shows the load".to_owned()
+        }
+        Problem::HotKey => {
+            "find the key with coracle top keys, then spread its load over several keys".to_owned()
+        }
+        Problem::LeaderFlapping => {
+            format!("check n{node} for pauses, a lack of processor time and packet loss")
+        }
+        Problem::CredentialsRejected => {
+            format!("copy the right node.pem to n{node} before it restarts")
+        }
+        Problem::Insecure => format!("restart n{node} without --insecure"),
+        Problem::AuditLost => {
+            format!("free space for the audit log of n{node}, or audit fewer keyspaces")
+        }
+        _ => format!("see coracle doctor --explain {problem}"),
+    };
+    let comes_with_restart =
+        matches!(problem, Problem::Isolated | Problem::NetworkSlow | Problem::ReplicaLagging);
+    draft.advice(advice).quiet_if(comes_with_restart && view.is_restarting(node))
+}
+
+fn for_disk(view: &View<'_>, draft: Draft, problem: Problem, node: u64) -> Draft {
+    let repair = match problem {
+        Problem::DiskFull => format!("free disk space on n{node}"),
+        _ => format!("stop other programs that use the disk of n{node}, or replace it"),
+    };
+    if view.members_in(NodeState::Decommissioning).any(|leaving| leaving == node) {
+        draft.advice(format!("{repair}, or wait for its decommission: coracle operation ls"))
+    } else if can_do_without(view, node) {
+        draft
+            .command(format!("coracle node decommission n{node} --wait"))
+            .advice(format!("to keep the node, {repair} instead"))
+    } else {
+        draft.advice(format!("{repair}; no other node can take its replicas until you add one"))
+    }
+}
+
+/// Returns whether the other healthy nodes are enough to hold every voter.
+fn can_do_without(view: &View<'_>, node: u64) -> bool {
+    let is_healthy = |other: u64| {
+        let unfit = [Problem::DiskFull, Problem::DiskSlow, Problem::Isolated, Problem::OldCopy];
+        !view.is_down(other) && unfit.iter().all(|it| view.reported(other, *it).is_none())
+    };
+    let others = view.members_in(NodeState::Active).filter(|other| *other != node);
+    view.voters_max > 0 && others.filter(|other| is_healthy(*other)).count() >= view.voters_max
+}

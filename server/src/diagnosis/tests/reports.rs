@@ -1,0 +1,153 @@
+//! Tests findings from the nodes' own reports, their versions and the controller's records.
+
+use coracle_proto::v1::{BalancerState, OperationKind, OperationState};
+
+use super::*;
+
+#[test]
+fn a_reported_problem_keeps_its_evidence_but_not_its_remedy() {
+    for name in [
+        "old_copy",
+        "network_slow",
+        "disk_full",
+        "disk_slow",
+        "clock_skew",
+        "file_handles_low",
+        "credentials_rejected",
+        "insecure",
+        "audit_lost",
+    ] {
+        let mut snapshot = cluster(3);
+        report(&mut snapshot, 2, name);
+        assert_eq!(found(&snapshot), [format!("{name} n2")]);
+        assert_eq!(alerts(&local(&snapshot, 2)), [format!("{name}/n2=1")]);
+        let finding = first(&snapshot);
+        assert_eq!(finding.evidence, "the node's detail");
+        assert!(finding.advice.contains("n2"), "{finding:?}");
+    }
+}
+
+#[test]
+fn an_unknown_name_shows_as_a_warning_without_a_command() {
+    let mut snapshot = cluster(3);
+    status(&mut snapshot, 2).warnings.push(node_problem("disk_on_fire", "90 degrees"));
+    assert_eq!(found(&snapshot), ["disk_on_fire n2"]);
+    let finding = first(&snapshot);
+    assert_eq!(finding.severity(), Severity::Warning);
+    assert_eq!((finding.advice.as_str(), finding.command.as_str()), ("the node's remedy", ""));
+    assert_eq!(alerts(&snapshot), NOTHING);
+}
+
+#[test]
+fn a_shared_certificate_is_one_finding() {
+    let mut snapshot = cluster(3);
+    for status in snapshot.nodes.values_mut() {
+        status.warnings.push(node_problem("credential_expiring", "CA x expires in 9 days"));
+    }
+    assert_eq!(found(&snapshot), ["credential_expiring"]);
+    assert_eq!(first(&snapshot).evidence, "CA x expires in 9 days (seen by n1, n2, n3)");
+}
+
+#[test]
+fn a_backup_url_becomes_a_command_only_if_a_shell_leaves_it_alone() {
+    let plain = "coracle backup verify s3://bucket/prod/main";
+    for (next, command) in [(plain, plain), ("coracle backup verify /mnt/my backups", "")] {
+        let mut snapshot = cluster(3);
+        report(&mut snapshot, 1, "backup_unverified").next = next.to_owned();
+        report(&mut snapshot, 1, "backup_late");
+        assert_eq!(found(&snapshot), ["backup_late", "backup_unverified"]);
+        assert_eq!(diagnose(&snapshot).findings()[1].command, command);
+    }
+}
+
+#[test]
+fn an_upgrade_by_one_minor_version_is_only_information() {
+    for (version, severity) in
+        [("0.1.0", Severity::Info), ("0.2.1", Severity::Info), ("0.4.0", Severity::Warning)]
+    {
+        let mut snapshot = cluster(3);
+        status(&mut snapshot, 1).peers[1].version = version.to_owned();
+        assert_eq!(found(&snapshot), NOTHING, "the node's own report wins");
+        assert_eq!(first(&local(&snapshot, 1)).severity(), severity);
+        status(&mut snapshot, 3).node.as_mut().unwrap().version = version.to_owned();
+        assert_eq!(found(&snapshot), ["version_mismatch"]);
+        assert!(first(&snapshot).evidence.contains(&format!("{version} on n3")));
+    }
+}
+
+fn begin(snapshot: &mut Snapshot, kind: OperationKind, age_ms: u64) -> &mut v1::ClusterOperation {
+    snapshot.operations = vec![v1::ClusterOperation {
+        id: 7,
+        kind: kind.into(),
+        state: OperationState::Running.into(),
+        began_ms: snapshot.now_ms - age_ms,
+        ..Default::default()
+    }];
+    &mut snapshot.operations[0]
+}
+
+fn stall(snapshot: &mut Snapshot, reason: &str) {
+    let (state, reasons) = (BalancerState::Stalled.into(), vec![reason.to_owned()]);
+    snapshot.balancing = Some(v1::Balancing { state, reasons, ..Default::default() });
+}
+
+#[test]
+fn a_small_cluster_stalls_the_balancer_harmlessly() {
+    let mut snapshot = cluster(1);
+    stall(&mut snapshot, "3 shards get fewer than 3 replicas: only 1 nodes may hold them");
+    assert_eq!(first(&snapshot).severity(), Severity::Info);
+    assert_eq!(alerts(&snapshot), NOTHING);
+    stall(&mut snapshot, "3 shards wait for disk space");
+    assert_eq!(alerts(&snapshot), ["rebalance_stalled/=1"]);
+}
+
+#[test]
+fn a_decommission_without_a_spare_node_can_be_withdrawn() {
+    let mut snapshot = cluster(3);
+    set_state(&mut snapshot, 3, NodeState::Decommissioning);
+    stall(&mut snapshot, "n3 still holds 3 replicas");
+    let operation = begin(&mut snapshot, OperationKind::Decommission, 60_000);
+    (operation.node, operation.message) = (3, "n3 still holds 3 replicas".to_owned());
+    assert_eq!(found(&snapshot), ["rebalance_stalled: operation_stuck"]);
+    assert_eq!(first(&snapshot).command, "coracle node undrain n3");
+}
+
+#[test]
+fn a_long_move_is_stuck_only_with_an_obstacle() {
+    let mut snapshot = cluster(4);
+    let state = OperationState::Running.into();
+    let step = v1::OperationMove { shard: 1, to_node: 4, state, attempts: 1, ..Default::default() };
+    begin(&mut snapshot, OperationKind::Move, HOUR_MS).moves.push(step);
+    assert_eq!(found(&snapshot), NOTHING);
+    let mut failing = snapshot.clone();
+    failing.operations[0].moves[0].attempts = 3;
+    assert_eq!(found(&failing), ["operation_stuck"]);
+    assert_eq!(first(&failing).command, "coracle operation cancel 7");
+    failing.operations[0].state = OperationState::Failed.into();
+    assert_eq!(found(&failing), NOTHING);
+    kill(&mut snapshot, 4, 60_000);
+    assert_eq!(found(&snapshot), ["node_down n4: operation_stuck"]);
+}
+
+#[test]
+fn a_split_may_wait_for_its_turn() {
+    for (age_ms, expected) in [(300_000, ""), (600_000, "operation_stuck")] {
+        let mut snapshot = cluster(3);
+        begin(&mut snapshot, OperationKind::Split, age_ms).message = "waits".to_owned();
+        assert_eq!(found(&snapshot).concat(), expected);
+    }
+}
+
+#[test]
+fn a_pause_becomes_a_warning_after_an_hour() {
+    for (age_ms, severity) in [(60_000, Severity::Info), (HOUR_MS, Severity::Warning)] {
+        let mut snapshot = cluster(3);
+        stall(&mut snapshot, "an operation is paused");
+        begin(&mut snapshot, OperationKind::Rebalance, age_ms).state =
+            OperationState::Paused.into();
+        assert_eq!(found(&snapshot), ["operation_stuck"]);
+        let finding = first(&snapshot);
+        assert_eq!(finding.severity(), severity);
+        assert_eq!(finding.command, "coracle rebalance resume 7");
+    }
+}

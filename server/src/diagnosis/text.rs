@@ -1,0 +1,47 @@
+//! Formats counts, lists and durations for findings.
+
+/// Nodes named in one sentence; more would bury the rest of it.
+const NAMES_MAX: usize = 8;
+
+/// Formats `1 shard` or `2 shards`.
+pub(super) fn count(number: usize, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
+/// Formats `n1, n2, n4`.
+pub(super) fn node_list(nodes: &[u64]) -> String {
+    let names: Vec<String> = nodes.iter().take(NAMES_MAX).map(|node| format!("n{node}")).collect();
+    match nodes.len() - names.len() {
+        0 => names.join(", "),
+        more => format!("{} and {more} more", names.join(", ")),
+    }
+}
+
+/// Starts a sentence about shards: `16 shards and the meta group have`. The meta group is shard 0,
+/// which the cluster's shard count excludes.
+pub fn shards_with_verb(ids: &[u64], one: &str, many: &str) -> String {
+    let number = ids.iter().filter(|id| **id != 0).count();
+    let shards = count(number, "shard");
+    match (number, ids.contains(&0)) {
+        (0, true) => format!("The meta group {one}"),
+        (_, true) => format!("{shards} and the meta group {many}"),
+        (1, false) => format!("{shards} {one}"),
+        (_, false) => format!("{shards} {many}"),
+    }
+}
+
+/// Formats a duration of a second or more: `40 s`, `4 min 20 s`, `3 h`.
+pub(super) fn span(ms: u64) -> String {
+    match (ms / 60_000, ms / 1_000 % 60) {
+        (0, seconds) => format!("{seconds} s"),
+        (minutes @ ..10, seconds @ 1..) => format!("{minutes} min {seconds} s"),
+        (minutes @ ..60, _) => format!("{minutes} min"),
+        (minutes @ ..1_440, _) => format!("{} h", minutes / 60),
+        (minutes, _) => format!("{} d", minutes / 1_440),
+    }
+}
+
+/// Returns `part` in percent of `whole`, rounded down; 0 if `whole` is 0.
+pub(super) fn percent(part: impl Into<u128>, whole: impl Into<u128>) -> u128 {
+    (part.into() * 100).checked_div(whole.into()).unwrap_or(0)
+}

@@ -1,0 +1,267 @@
+//! Indexes a snapshot, and derives the facts that several rules need: which nodes are up, and which
+//! voters work and lead.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use coracle_proto::v1::{self, NodeState, NodeStatusResponse, ReplicaRole};
+
+use super::problem::Problem;
+use super::snapshot::Snapshot;
+
+/// Silence up to which a peer counts as in contact. Nodes gossip several times as often.
+pub(super) const CONTACT_MS: u64 = 5_000;
+/// Silence after which a node that was not asked counts as down.
+pub(super) const DOWN_MS: u64 = 10_000;
+/// Time after its start in which a node connects and catches up without raising alerts.
+const SETTLING_MS: u64 = 30_000;
+/// Silences of ten years or more mean that there never was any contact.
+const NEVER_MS: u64 = 10 * 365 * 86_400_000;
+/// Voters per shard if the map does not say.
+const VOTERS_DEFAULT: usize = 3;
+
+/// Whether a node runs.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Presence {
+    /// The snapshot has its status.
+    Reported,
+    /// It did not answer, but a peer is in contact with it.
+    Unresponsive,
+    /// It did not answer or has long been silent, and no peer is in contact with it.
+    Down,
+    /// It was not asked, and nothing suggests that it is down.
+    Unknown,
+}
+
+/// What the reporting nodes together know of one peer.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Contact {
+    /// Time since any of them heard it; `None` if none ever has.
+    pub(super) heard_ms: Option<u64>,
+    /// The longest time that one of them has run without ever hearing it.
+    unheard_ms: u64,
+    is_connected: bool,
+    pub(super) announced_stop: bool,
+}
+
+impl Contact {
+    /// Returns for how long the peer has been silent, at least.
+    pub(super) fn silent_ms(self) -> u64 {
+        self.heard_ms.unwrap_or(self.unheard_ms)
+    }
+}
+
+/// A shard of the map, with what its replicas report.
+pub(super) struct ShardView<'a> {
+    pub(super) id: u64,
+    pub(super) is_forming: bool,
+    pub(super) voters: Vec<u64>,
+    /// The voter that claims leadership in the highest term. The map's hint is not used.
+    pub(super) leader: Option<u64>,
+    /// The reporting nodes' replicas, with their nodes.
+    pub(super) groups: Vec<(u64, &'a v1::GroupStatus)>,
+}
+
+impl ShardView<'_> {
+    pub(super) fn majority(&self) -> usize {
+        self.voters.len() / 2 + 1
+    }
+
+    /// Returns whether `node` reports that its replica does not run. A replica with damaged files
+    /// still votes if it knows its term.
+    pub(super) fn is_stopped_on(&self, node: u64) -> bool {
+        let mut groups = self.groups.iter().filter(|(host, _)| *host == node).peekable();
+        groups.peek().is_some()
+            && groups.all(|(_, group)| match group.role.as_str() {
+                "absent" | "stopped" => true,
+                role => role == "recovering" && group.term == 0,
+            })
+    }
+
+    /// Returns the nodes that replicas take for the leader.
+    pub(super) fn followed(&self) -> impl Iterator<Item = u64> {
+        self.groups.iter().map(|(_, group)| group.leader_node).filter(|node| *node != 0)
+    }
+
+    /// Returns whether another node than `node` leads. An isolated leader does not learn of its
+    /// successor, and keeps reporting on the shard and its members.
+    pub(super) fn has_deposed(&self, node: u64) -> bool {
+        self.leader.is_some_and(|leader| leader != node)
+    }
+}
+
+/// A snapshot with its indexes.
+pub(super) struct View<'a> {
+    pub(super) snapshot: &'a Snapshot,
+    /// The nodes of the map that have not left.
+    pub(super) members: BTreeMap<u64, &'a v1::Node>,
+    pub(super) shards: BTreeMap<u64, ShardView<'a>>,
+    /// The most voters that any shard has.
+    pub(super) voters_max: usize,
+    /// The shards of each node that has replicas.
+    hosted: BTreeMap<u64, Vec<u64>>,
+    /// Nodes that hold a voter of a formed shard.
+    voting: BTreeSet<u64>,
+    left: BTreeSet<u64>,
+    contacts: BTreeMap<u64, Contact>,
+}
+
+impl<'a> View<'a> {
+    pub(super) fn new(snapshot: &'a Snapshot) -> View<'a> {
+        let nodes = || snapshot.map.iter().flat_map(|map| &map.nodes);
+        let mut hosted: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
+        for shard in snapshot.map.iter().flat_map(|map| &map.shards) {
+            for replica in &shard.replicas {
+                hosted.entry(replica.node).or_default().push(shard.id);
+            }
+        }
+        let shards = index_shards(snapshot);
+        let formed = shards.values().filter(|shard| !shard.is_forming);
+        let voting = formed.flat_map(|shard| shard.voters.iter().copied()).collect();
+        View {
+            snapshot,
+            members: nodes().filter(|node| !has_left(node)).map(|node| (node.id, node)).collect(),
+            voters_max: shards.values().map(|shard| shard.voters.len()).max().unwrap_or(0),
+            shards,
+            hosted,
+            voting,
+            left: nodes().filter(|node| has_left(node)).map(|node| node.id).collect(),
+            contacts: index_contacts(snapshot),
+        }
+    }
+
+    pub(super) fn status(&self, node: u64) -> Option<&'a NodeStatusResponse> {
+        self.snapshot.nodes.get(&node)
+    }
+
+    /// Returns the statuses, without those of nodes that have left the cluster.
+    pub(super) fn reports(&self) -> impl Iterator<Item = (u64, &'a NodeStatusResponse)> {
+        let reports = self.snapshot.nodes.iter().map(|(node, status)| (*node, status));
+        reports.filter(|(node, _)| !self.left.contains(node))
+    }
+
+    /// Returns the node's own report of `problem`.
+    pub(super) fn reported(&self, node: u64, problem: Problem) -> Option<&'a v1::NodeProblem> {
+        self.status(node)?.problems.iter().find(|reported| reported.name == problem.name())
+    }
+
+    pub(super) fn contact(&self, node: u64) -> Contact {
+        self.contacts.get(&node).copied().unwrap_or_default()
+    }
+
+    pub(super) fn presence(&self, node: u64) -> Presence {
+        let contact = self.contact(node);
+        let is_missing = self.snapshot.unanswered.contains(&node) || self.left.contains(&node);
+        match (is_missing, contact.is_connected) {
+            _ if self.snapshot.nodes.contains_key(&node) => Presence::Reported,
+            (true, true) => Presence::Unresponsive,
+            (true, false) => Presence::Down,
+            (false, _) if contact.silent_ms() >= DOWN_MS => Presence::Down,
+            (false, _) => Presence::Unknown,
+        }
+    }
+
+    pub(super) fn is_down(&self, node: u64) -> bool {
+        self.presence(node) == Presence::Down
+    }
+
+    /// Returns whether the node should have replicas, but runs none yet.
+    pub(super) fn is_starting(&self, node: u64) -> bool {
+        self.voting.contains(&node) && self.status(node).is_some_and(|it| it.groups.is_empty())
+    }
+
+    /// Returns whether the node has just started or is stopping.
+    pub(super) fn is_restarting(&self, node: u64) -> bool {
+        self.status(node).is_some_and(|status| status.draining || status.uptime_ms < SETTLING_MS)
+    }
+
+    /// Returns whether nothing shows that the voter on `node` has failed.
+    pub(super) fn may_vote(&self, shard: &ShardView<'_>, node: u64) -> bool {
+        !self.is_down(node) && !self.is_starting(node) && !shard.is_stopped_on(node)
+    }
+
+    pub(super) fn has_quorum(&self, shard: &ShardView<'_>) -> bool {
+        let working = shard.voters.iter().filter(|node| self.may_vote(shard, **node));
+        working.count() >= shard.majority()
+    }
+
+    pub(super) fn shards_on(&self, node: u64) -> &[u64] {
+        self.hosted.get(&node).map(Vec::as_slice).unwrap_or_default()
+    }
+
+    /// Returns the nodes with replicas. Others may be long dead without being declared gone.
+    pub(super) fn hosts(&self) -> impl Iterator<Item = u64> {
+        self.hosted.keys().copied()
+    }
+
+    pub(super) fn members_in(&self, state: NodeState) -> impl Iterator<Item = u64> {
+        self.members.values().filter(move |node| node.state() == state).map(|node| node.id)
+    }
+
+    /// Returns the configured number of voters per shard.
+    pub(super) fn voters_configured(&self) -> usize {
+        match self.snapshot.map.as_ref().map_or(0, |map| map.replicas) {
+            0 => VOTERS_DEFAULT,
+            voters => voters as usize,
+        }
+    }
+
+    /// Returns the configured number of voters, or fewer if too few nodes remain to hold them.
+    pub(super) fn voters_possible(&self) -> usize {
+        let leaving = self.members_in(NodeState::Decommissioning).count();
+        self.voters_configured().min(self.members.len() - leaving)
+    }
+}
+
+/// Returns whether the reporting node has a working connection to `peer`.
+pub(super) fn is_in_contact(peer: &v1::PeerStatus) -> bool {
+    peer.connected && peer.silent_ms <= CONTACT_MS
+}
+
+fn has_left(node: &v1::Node) -> bool {
+    matches!(node.state(), NodeState::Decommissioned | NodeState::Gone)
+}
+
+fn index_shards(snapshot: &Snapshot) -> BTreeMap<u64, ShardView<'_>> {
+    let mut shards = BTreeMap::new();
+    for shard in snapshot.map.iter().flat_map(|map| &map.shards) {
+        let voters = shard.replicas.iter().filter(|replica| replica.role() == ReplicaRole::Voter);
+        let view = ShardView {
+            id: shard.id,
+            is_forming: shard.forming,
+            voters: voters.map(|replica| replica.node).collect(),
+            leader: None,
+            groups: Vec::new(),
+        };
+        shards.insert(shard.id, view);
+    }
+    for (node, status) in &snapshot.nodes {
+        for group in &status.groups {
+            if let Some(shard) = shards.get_mut(&group.shard) {
+                shard.groups.push((*node, group));
+            }
+        }
+    }
+    for shard in shards.values_mut() {
+        let voters = shard.groups.iter().filter(|(node, _)| shard.voters.contains(node));
+        let claims = voters.filter(|(_, group)| group.role == "leader");
+        shard.leader = claims.map(|(node, group)| (group.term, *node)).max().map(|(_, node)| node);
+    }
+    shards
+}
+
+fn index_contacts(snapshot: &Snapshot) -> BTreeMap<u64, Contact> {
+    let mut contacts: BTreeMap<u64, Contact> = BTreeMap::new();
+    for status in snapshot.nodes.values() {
+        for peer in &status.peers {
+            let contact = contacts.entry(peer.node).or_default();
+            if peer.silent_ms >= NEVER_MS {
+                contact.unheard_ms = contact.unheard_ms.max(status.uptime_ms);
+            } else {
+                contact.heard_ms = Some(contact.heard_ms.unwrap_or(u64::MAX).min(peer.silent_ms));
+            }
+            contact.is_connected |= is_in_contact(peer);
+            contact.announced_stop |= peer.stopping;
+        }
+    }
+    contacts
+}

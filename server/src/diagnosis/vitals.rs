@@ -1,0 +1,114 @@
+//! Finds problems in the nodes' measurements. Every threshold has a floor, so that a busy or nearly
+//! idle node raises nothing.
+
+use coracle_proto::v1::{NodeStatusResponse, NodeVitals, Severity};
+
+use super::finding::{Draft, Findings};
+use super::problem::Problem;
+use super::remedy;
+use super::text::{percent, shards_with_verb};
+use super::view::View;
+
+/// Sync time (p99) from which a disk is suspect. A busy shared disk reaches a third of it.
+const SYNC_SLOW_US: u64 = 150_000;
+/// Factor by which a suspect disk must be slower than the median of the others.
+const SYNC_OUTLIER_FACTOR: u64 = 5;
+/// Sync time (p99) that is too slow however the other disks do.
+const SYNC_TOO_SLOW_US: u64 = 500_000;
+/// Memory use that leaves too little for a burst of requests or a compaction.
+const MEMORY_PERCENT: u128 = 90;
+/// Share and number of refused requests from which a node is overloaded. Clients retry fewer
+/// without notice.
+const OVERLOADED_PERCENT: u128 = 5;
+const OVERLOADED_MIN: u64 = 100;
+/// Lost leaderships from which a node flaps, and from which they are listed under a known cause.
+const FLAPPING_MIN: u64 = 10;
+const FLAPPING_WITH_CAUSE_MIN: u64 = 3;
+
+/// Adds the findings from measurements. Runs after the problems that nodes report themselves.
+pub(super) fn find(view: &View<'_>, findings: &mut Findings) {
+    for (node, status) in view.reports() {
+        let Some(vitals) = &status.vitals else { continue };
+        let found = [
+            disk_slow(view, node, vitals),
+            memory_low(view, node, vitals),
+            overloaded(view, node, vitals),
+            hot_key(view, node, vitals),
+        ];
+        for draft in found.into_iter().flatten() {
+            if !draft.problem.is_some_and(|problem| findings.has(problem, node)) {
+                findings.add(draft);
+            }
+        }
+        if is_flapping(findings, node, status, vitals) {
+            let evidence = format!("lost {} leaderships in 5 min", vitals.leaderships_lost);
+            findings.add(remedy::for_node(view, Problem::LeaderFlapping, node, &evidence));
+        }
+    }
+}
+
+fn disk_slow(view: &View<'_>, node: u64, vitals: &NodeVitals) -> Option<Draft> {
+    let p99_us = vitals.sync_p99_us;
+    if p99_us < SYNC_SLOW_US {
+        return None;
+    }
+    let others = view.reports().filter(|(other, _)| *other != node);
+    let others = others.filter_map(|(_, status)| Some(status.vitals.as_ref()?.sync_p99_us));
+    let mut others: Vec<u64> = others.filter(|p99_us| *p99_us > 0).collect();
+    others.sort_unstable();
+    let median_us = others.get(others.len().saturating_sub(1) / 2).copied();
+    let own = format!("log sync p99 is {} ms", p99_us / 1_000);
+    let (evidence, is_outlier) = match median_us {
+        Some(median_us) => (
+            format!("{own}, {} ms on other nodes", median_us.div_ceil(1_000)),
+            p99_us / SYNC_OUTLIER_FACTOR >= median_us,
+        ),
+        None => (own, view.members.len() > 1),
+    };
+    if is_outlier {
+        return Some(remedy::for_node(view, Problem::DiskSlow, node, &evidence));
+    }
+    // Moving replicas to equally slow disks would not help.
+    let draft = Draft::new(Problem::DiskSlow, node, evidence)
+        .advice("use faster disks, or stop other programs that use them");
+    Some(if p99_us < SYNC_TOO_SLOW_US { draft.severity(Severity::Info) } else { draft })
+}
+
+fn memory_low(view: &View<'_>, node: u64, vitals: &NodeVitals) -> Option<Draft> {
+    let (used, limit) = (vitals.memory_bytes, vitals.memory_limit_bytes);
+    (percent(used, limit) >= MEMORY_PERCENT).then(|| {
+        let evidence = format!("uses {} of {} MiB of memory", used >> 20, limit >> 20);
+        remedy::for_node(view, Problem::MemoryLow, node, &evidence)
+    })
+}
+
+fn overloaded(view: &View<'_>, node: u64, vitals: &NodeVitals) -> Option<Draft> {
+    let (refused, all) = (vitals.requests_overloaded, vitals.requests);
+    (refused >= OVERLOADED_MIN && percent(refused, all) >= OVERLOADED_PERCENT).then(|| {
+        let evidence = format!("refused {refused} of {all} recent requests with OVERLOADED");
+        remedy::for_node(view, Problem::Overloaded, node, &evidence)
+    })
+}
+
+fn hot_key(view: &View<'_>, node: u64, vitals: &NodeVitals) -> Option<Draft> {
+    let shards = &vitals.hot_shards;
+    (!shards.is_empty()).then(|| {
+        let subject = shards_with_verb(shards, "has", "have");
+        let evidence = format!("{subject} a key with so much load that no split can help");
+        remedy::for_node(view, Problem::HotKey, node, &evidence).shards(shards)
+    })
+}
+
+/// One pause or partition costs a node each leadership once. Only more than that is flapping.
+fn is_flapping(
+    findings: &Findings,
+    node: u64,
+    status: &NodeStatusResponse,
+    vitals: &NodeVitals,
+) -> bool {
+    let lost = vitals.leaderships_lost;
+    match findings.culprit(Problem::LeaderFlapping, &[node]) {
+        Some(_) => lost >= FLAPPING_WITH_CAUSE_MIN,
+        None => lost >= FLAPPING_MIN && lost > status.groups.len() as u64,
+    }
+}
