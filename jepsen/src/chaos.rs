@@ -7,7 +7,7 @@
 //!
 //! `run` needs root, and installs Debian's `iproute2`, `iptables` and `libfaketime`. Each node has
 //! its own network namespace on one bridge, and a small loop-mounted ext4 file system. `run_cases`
-//! tests persistent problems instead of transient faults.
+//! tests persistent problems instead of transient faults, and `doctor` their diagnosis.
 
 mod shell;
 mod tools;
@@ -26,6 +26,7 @@ mod test_run;
 mod run;
 mod table;
 mod cases;
+pub mod doctor;
 
 pub use cases::{CaseOptions, Suite, run_cases};
 pub use fault::names;

@@ -4,6 +4,7 @@
 mod backup;
 mod cases;
 mod chaos;
+mod doctor;
 mod moves;
 mod security;
 mod sim;
@@ -28,6 +29,7 @@ use crate::replay;
 pub use backup::{BackupArgs, BucketKind, Restore};
 pub use cases::Cases;
 pub use chaos::{Run, Table};
+pub use doctor::Doctor;
 pub use moves::{Elastic, Hot, Lost, PlanArgs, Steps};
 pub use mutants::Mutants;
 pub use security::Security;
@@ -80,6 +82,12 @@ pub enum Command {
     Clocks(Cases),
     /// Real processes: restored, cloned and moved data directories; requires root
     Copies(Cases),
+    /// Real processes: each fault is diagnosed, alerted and mended; requires root
+    #[command(after_help = "Examples:\n  \
+        coracle-jepsen doctor --from old/coracle\n  \
+        coracle-jepsen doctor --only killed,disk-full --real-time\n  \
+        coracle-jepsen doctor --quiet 30m")]
+    Doctor(Doctor),
     /// Writes the page on downtime per fault from the results of a run
     Table(Table),
     /// Checks random crash histories of the shared log against a model
@@ -109,6 +117,8 @@ pub enum Command {
     Hot(Hot),
     /// Real processes: checks that the replicas of a lost node are rebuilt automatically
     Lost(Lost),
+    /// Real processes: rolling restarts at new addresses, behind a late load balancer
+    Restart(crate::measure::restart::Options),
     /// Real processes: migration to TLS, rotation of credentials, rate limits and forgetting
     #[command(after_help = "Examples:\n  \
         coracle-jepsen security --from old/coracle\n  \
@@ -406,14 +416,13 @@ pub fn run(args: Args) -> ExitCode {
     let passed = match args.command {
         Command::Sim(cmd) => sim::run(&cmd),
         Command::Mutants(cmd) => mutants::run(&cmd),
-        Command::Check(cmd) => match cmd.history.is_dir() {
-            true => crate::chaos::replay(&cmd.history),
-            false => replay::check(&cmd.history, cmd.html.as_deref()),
-        },
+        Command::Check(cmd) if cmd.history.is_dir() => crate::chaos::replay(&cmd.history),
+        Command::Check(cmd) => replay::check(&cmd.history, cmd.html.as_deref()),
         Command::Run(cmd) => cmd.run(),
         Command::Disk(cmd) => cmd.run(Suite::Disk),
         Command::Clocks(cmd) => cmd.run(Suite::Clocks),
         Command::Copies(cmd) => cmd.run(Suite::Copies),
+        Command::Doctor(cmd) => cmd.run(),
         Command::Table(cmd) => crate::chaos::table(&cmd.dir, &cmd.out),
         Command::LogHistories(histories) => Ok(log_histories(&histories)),
         Command::Failover(cmd) => failover::run(&failover::Options {
@@ -459,6 +468,7 @@ pub fn run(args: Args) -> ExitCode {
         Command::Plan(cmd) => plan::run(&cmd.options()),
         Command::Hot(cmd) => hot::run(&cmd.options()),
         Command::Lost(cmd) => lost::run(&cmd.options()),
+        Command::Restart(options) => crate::measure::restart::run(&options),
         Command::Security(cmd) => cmd.run(),
         Command::Restore(cmd) => cmd.run(),
         Command::Rot(cmd) => cmd.run_rot(),

@@ -160,7 +160,7 @@ fn print_report(report: &CaseReport, took: f64) {
 }
 
 /// Keeps logs and histories and removes everything else.
-fn keep_logs(scratch: tempfile::TempDir) -> PathBuf {
+pub(super) fn keep_logs(scratch: tempfile::TempDir) -> PathBuf {
     let dir = scratch.keep();
     let is_kept =
         |path: &Path| path.extension().is_some_and(|ending| ending == "log" || ending == "jsonl");

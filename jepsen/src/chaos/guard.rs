@@ -42,7 +42,8 @@ impl Guard {
         Guard::start(scratch, &[])
     }
 
-    fn start(scratch: &Path, disks: &[PathBuf]) -> Result<Guard, String> {
+    /// Starts a guard that thaws `disks`, kills leftover processes and removes `scratch`.
+    pub(super) fn start(scratch: &Path, disks: &[PathBuf]) -> Result<Guard, String> {
         let mut command = Command::new("sh");
         command.args(["-c", SCRIPT, "coracle-jepsen-guard"]).arg(scratch).args(disks);
         // A separate process group shields the guard from terminal signals to the harness.

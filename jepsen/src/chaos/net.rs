@@ -98,6 +98,17 @@ impl TestNet {
         self.inside(at, &format!("tc qdisc replace dev eth0 root tbf {rate}")).map(drop)
     }
 
+    /// Limits a node's incoming bandwidth to `kilobits` per second, with a short queue; `None`
+    /// lifts the limit.
+    pub(super) fn slow_inbound(&self, at: usize, kilobits: Option<u32>) -> Result<(), String> {
+        let port = format!("dev {} root", name(at));
+        let change = match kilobits {
+            Some(rate) => format!("replace {port} tbf rate {rate}kbit burst 8kb latency 50ms"),
+            None => format!("del {port}"),
+        };
+        sh(&format!("tc -n bridge qdisc {change}")).map(drop)
+    }
+
     /// Returns how often the bandwidth limit delayed a packet.
     pub(super) fn throttled(&self, at: usize) -> Result<u64, String> {
         let stats = self.inside(at, "tc -s qdisc show dev eth0")?;
