@@ -181,9 +181,15 @@ fn isolated(view: &View<'_>, findings: &mut Findings) {
 /// Finds silent links between nodes that both reach a majority. Each link is listed once, under the
 /// end that has more of them.
 fn broken_links(view: &View<'_>, findings: &mut Findings) {
+    // An observer at one end of the link has no status of the other, but a third node hears it.
+    let runs = |node: u64| match view.presence(node) {
+        Presence::Reported => true,
+        Presence::Unresponsive => !view.contact(node).announced_stop,
+        Presence::Down | Presence::Unknown => false,
+    };
     let is_sound = |node: u64| {
         view.members.contains_key(&node)
-            && view.status(node).is_some()
+            && runs(node)
             && !view.is_restarting(node)
             && !findings.has(Problem::Isolated, node)
     };

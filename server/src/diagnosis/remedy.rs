@@ -53,16 +53,18 @@ pub(super) fn for_node(view: &View<'_>, problem: Problem, node: u64, evidence: &
         Problem::HotKey => {
             "find the key with coracle top keys, then spread its load over several keys".to_owned()
         }
-        Problem::LeaderFlapping => {
-            format!("check n{node} for pauses, a lack of processor time and packet loss")
-        }
+        Problem::LeaderFlapping => format!(
+            "check n{node} for pauses, a lack of processor time and packet loss; losses count for \
+             5 min, or until it restarts"
+        ),
         Problem::CredentialsRejected => {
             format!("copy the right node.pem to n{node} before it restarts")
         }
         Problem::Insecure => format!("restart n{node} without --insecure"),
-        Problem::AuditLost => {
-            format!("free space for the audit log of n{node}, or audit fewer keyspaces")
-        }
+        Problem::AuditLost => format!(
+            "free space for the audit log of n{node}, or audit fewer keyspaces; losses count for \
+             10 min, or until it restarts"
+        ),
         _ => format!("see coracle doctor --explain {problem}"),
     };
     let comes_with_restart =

@@ -59,7 +59,9 @@ fn of_cluster(problem: Problem, reported: &NodeProblem, nodes: &[u64]) -> Draft 
         }
         Problem::BackupUnverified => {
             match next.strip_prefix("coracle backup verify ").filter(|url| is_shell_word(url)) {
-                Some(url) => draft.command(format!("coracle backup verify {url}")),
+                Some(url) => draft
+                    .command(format!("coracle backup verify {url}"))
+                    .advice("the result counts within 5 min, or after coracle backup status"),
                 None => draft.advice("run coracle backup verify with the backup's URL"),
             }
         }

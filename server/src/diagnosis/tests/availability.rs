@@ -144,6 +144,18 @@ fn one_broken_link_is_listed_once() {
 }
 
 #[test]
+fn a_controller_at_either_end_of_a_broken_link_raises_the_same_alert() {
+    for (observer, far_end) in [(2, 3), (3, 2)] {
+        let mut snapshot = cluster(3);
+        cut(&mut snapshot, 2, 3);
+        snapshot.observer = Some(observer);
+        snapshot.nodes.remove(&far_end);
+        snapshot.unanswered.insert(far_end);
+        assert_eq!(alerts(&snapshot), ["network_slow/n3=1"], "seen by n{observer}");
+    }
+}
+
+#[test]
 fn a_node_that_only_its_peers_reach_still_votes() {
     let mut snapshot = cluster(3);
     snapshot.nodes.remove(&1);
