@@ -71,18 +71,21 @@ setup() {
 }
 
 # Builds the program without optimization, RocksDB included. The last crates compile one after the
-# other, so RocksDB compiles beside them: without ROCKSDB_STATIC, only the final link needs it.
+# other, so RocksDB compiles beside them: the binding gets an empty archive, the linker the real one.
 build_demo() {
-  local dir rocksdb code=0
+  local dir rocksdb
   dir=$(PHASE=headers storage/build-rocksdb "$cache" 0)
-  local build=(env ROCKSDB_LIB_DIR="$dir" ROCKSDB_INCLUDE_DIR="$dir/include" ROCKSDB_STATIC=
-    CORACLE_FAULT_ENV_DIR= cargo build --locked --profile demo -p coracle-cli)
+  mkdir -p "$dir/empty"
+  [[ -f $dir/empty/librocksdb.a ]] || ar crs "$dir/empty/librocksdb.a"
+  local cargo=(env ROCKSDB_LIB_DIR="$dir/empty" ROCKSDB_INCLUDE_DIR="$dir/include" ROCKSDB_STATIC=1
+    CORACLE_FAULT_ENV_DIR= cargo) flags=(--locked --profile demo -p coracle-cli)
   # A job started with & would ignore Ctrl-C.
-  exec {rocksdb}< <(nice storage/build-rocksdb "$cache" 0)
-  "${build[@]}" --lib || code=$?
-  ((code == 0)) || { kill "$!" 2>/dev/null; exit "$code"; }
+  exec {rocksdb}< <(nice -n 3 storage/build-rocksdb "$cache" 0)
+  "${cargo[@]}" build "${flags[@]}" --lib
   read -r dir <&"$rocksdb" || exit 1
-  "${build[@]}" --quiet
+  # GNU ld reads libraries in order, so it must know in advance that RocksDB needs lz4.
+  "${cargo[@]}" rustc "${flags[@]}" --quiet --bin coracle -- \
+    -Clink-arg={"$dir/librocksdb.a",-lstdc++,-lm,-lc,-uLZ4_compress_default,-uLZ4_compress_HC}
 }
 
 # --- commands ----------------------------------------------------------------------------------
@@ -120,7 +123,7 @@ case "$command" in
     setup
     CORACLE_REGENERATE=1 cargo test --locked --quiet -p coracle-proto generated
     CORACLE_REGENERATE=1 cargo test --locked --quiet -p coracle-server --test it -- config the_generated_page
-    CORACLE_REGENERATE=1 cargo test --locked --quiet -p coracle-cli --test it -- third_party help::
+    CORACLE_REGENERATE=1 cargo test --locked --quiet -p coracle-cli --test it -- third_party help:: generated_rules
     cargo fmt --all
     DOCS_RS=1 cargo clippy --locked --workspace "${cloud[@]}" --all-targets --fix --allow-dirty --allow-staged --target-dir "$CARGO_TARGET_DIR/lint"
     ;;
