@@ -335,7 +335,6 @@ async fn only_a_grant_to_scan_reveals_keys() {
         role: Role::Scan.into(),
         keyspace: Some(v1::KeyspaceRef { name: "shop".to_owned(), id: 2 }),
         prefix: "order/".into(),
-        ..Default::default()
     });
     let access = with_policy(Protection { has_credentials: true, insecure: false }, policy);
     let may_scan = |name: &str, keyspace: u32, key: &str| {

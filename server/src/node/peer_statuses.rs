@@ -76,6 +76,7 @@ fn status_of_first_release(
 }
 
 #[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "tokio::test expands to Runtime::block_on")]
 mod tests {
     use coracle_proto::peer::{CommandDone, KnownNode};
     use futures_util::FutureExt;

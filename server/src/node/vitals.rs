@@ -182,6 +182,7 @@ impl Vitals {
 }
 
 #[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "tokio::test expands to Runtime::block_on")]
 mod tests {
     use coracle_storage::RealExec;
     use coracle_storage::fs::faulty::FaultyFs;
