@@ -200,12 +200,13 @@ impl Identity {
         Ok(OpenedDir::Existing(identity))
     }
 
-    /// Reads the cluster of a directory without locking or changing it; `None` if it has none.
-    pub fn cluster_of(fs: &dyn Fs, dir: &Path) -> Result<Option<ClusterId>, Error> {
+    /// Reads the cluster of a directory and the release that used it last, without locking or
+    /// changing it; `None` if it has no identity.
+    pub fn last_use(fs: &dyn Fs, dir: &Path) -> Result<Option<(ClusterId, Release)>, Error> {
         if !exists(fs, &dir.join(IDENTITY))? {
             return Ok(None);
         }
-        Ok(Some(IdentityFile::read(fs, dir)?.cluster_id))
+        Ok(Some((IdentityFile::read(fs, dir)?.cluster_id, read_release(fs, dir)?)))
     }
 
     fn read(locked: LockedDir) -> Result<Identity, Error> {
@@ -418,15 +419,20 @@ fn make_dir(fs: &dyn Fs, dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Returns the release that last used a directory with an identity.
+fn read_release(fs: &dyn Fs, dir: &Path) -> Result<Release, Error> {
+    match (IdentityFile::read(fs, dir), LastRelease::load(fs, dir)?) {
+        (Ok(file), Some(record)) if file.start_count <= record.start_count => Ok(record.release),
+        (Ok(_), _) => Ok(Release::FIRST),
+        // A distant release may have written an identity that this one cannot read.
+        (Err(_), Some(record)) => Ok(record.release),
+        (Err(error), None) => Err(error),
+    }
+}
+
 /// Refuses a directory with an identity if its last release is incompatible with `own`.
 fn check_release(fs: &dyn Fs, dir: &Path, own: Release) -> Result<(), Error> {
-    let last = match (IdentityFile::read(fs, dir), LastRelease::load(fs, dir)?) {
-        (Ok(file), Some(record)) if file.start_count <= record.start_count => record.release,
-        (Ok(_), _) => Release::FIRST,
-        // A distant release may have written an identity that this one cannot read.
-        (Err(_), Some(record)) => record.release,
-        (Err(error), None) => return Err(error),
-    };
+    let last = read_release(fs, dir)?;
     match last.step_towards(own) {
         Some(step) => Err(Error::DistantRelease { dir: dir.to_owned(), last, own, step }),
         None => Ok(()),

@@ -46,6 +46,11 @@ impl Release {
         Release::of_sender(text).map(|release| release.to_string()).unwrap_or_default()
     }
 
+    /// Returns whether this is a later minor or major version than `other`.
+    pub(crate) fn is_later_minor_than(self, other: Release) -> bool {
+        (self.major, self.minor) > (other.major, other.minor)
+    }
+
     /// Returns the version to install after `self` on the way to `target`, such as `0.2`, or `None`
     /// if the two are compatible.
     pub fn step_towards(self, target: Release) -> Option<String> {

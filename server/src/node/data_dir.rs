@@ -390,6 +390,11 @@ impl DataDir {
     }
 }
 
+/// Reads the persisted shard map of a directory that is not open.
+pub(super) fn peek_map(fs: &dyn Fs, dir: &Path) -> Option<v1::ShardMap> {
+    v1::ShardMap::decode(&*read_file(fs, &dir.join("MAP")).ok()?).ok()
+}
+
 /// Returns whether bootstrap is complete. The plan must then be dropped: a new process at one of
 /// its addresses would get the original node's identity without its Raft state.
 fn is_bootstrapped(map: &v1::ShardMap) -> bool {

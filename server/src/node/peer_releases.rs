@@ -7,13 +7,15 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coracle_proto::peer::KnownNode;
+use coracle_proto::v1;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::context::NodeParts;
+use super::data_dir::peek_map;
 use super::{Node, load_tls};
-use crate::identity::{ClusterId, Identity, Peers};
+use crate::identity::{Identity, Peers};
 use crate::release::Release;
 use crate::transport::{Introduction, PeerTransport, Settings};
 
@@ -25,13 +27,20 @@ const ROUNDS: usize = 2;
 const ADDRESSES_MAX: usize = 256;
 
 impl Node {
-    /// Fails if another node runs a version that is two or more minor versions away. Call it before
+    /// Fails if another node runs a version that is two or more minor versions away. A removed node
+    /// prevents no start, and an outdated one only a first start or an upgrade. Call it before
     /// [`Node::start`], which checks the data directory's version.
     pub async fn check_peer_releases(parts: &NodeParts) -> Result<(), String> {
         let (fs, dir) = (&*parts.fs, &parts.config.node.data_dir);
         // The start reports an unreadable directory.
-        let (Ok(cluster), Ok(peers)) = (Identity::cluster_of(fs, dir), Peers::load(fs, dir)) else {
+        let (Ok(last_use), Ok(peers)) = (Identity::last_use(fs, dir), Peers::load(fs, dir)) else {
             return Ok(());
+        };
+        let mut start = Start {
+            own: parts.config.release(),
+            last: last_use.as_ref().map(|(_, release)| *release),
+            clusters: last_use.iter().map(|(cluster, _)| cluster.as_str().to_owned()).collect(),
+            nodes: peek_map(fs, dir).map(|map| map.nodes).unwrap_or_default(),
         };
         let seeds = parts.config.cluster.join.iter().map(ToString::to_string);
         let recorded = peers.iter().map(|(_, peer)| peer.peer_address.clone());
@@ -47,8 +56,11 @@ impl Node {
                 .collect();
             let answers = join_all(inquiries).await;
             asked.append(&mut pending);
-            for answer in answers.iter().flatten().filter(|it| counts(it, cluster.as_ref())) {
-                check(&answer.node, parts.config.release())?;
+            if start.clusters.is_empty() {
+                start.clusters = answers.iter().flatten().map(|it| it.cluster_id.clone()).collect();
+            }
+            for answer in answers.iter().flatten().filter(|it| start.heeds(it)) {
+                check(&answer.node, start.own)?;
                 let known = answer.known.iter().map(|known| known.peer_address.clone());
                 pending.extend(known.filter(|address| !asked.contains(address)));
             }
@@ -74,10 +86,42 @@ fn idle_transport(parts: &NodeParts) -> Result<PeerTransport, String> {
     Ok(transport)
 }
 
-/// Returns whether a node can prevent this start. Addresses are reused, so a member heeds only its
-/// own cluster.
-fn counts(answer: &Introduction, cluster: Option<&ClusterId>) -> bool {
-    cluster.is_none_or(|cluster| cluster.as_str() == answer.cluster_id)
+/// What a starting node knows about itself and its cluster.
+struct Start {
+    own: Release,
+    /// The release that last used the directory; `None` for a new node.
+    last: Option<Release>,
+    /// This node's cluster. For a new node, those of its seeds, where an empty id stands for none.
+    clusters: BTreeSet<String>,
+    /// The nodes of the persisted shard map.
+    nodes: Vec<v1::Node>,
+}
+
+impl Start {
+    /// Returns whether a node can prevent this start. Addresses are reused, so other clusters
+    /// cannot.
+    fn heeds(&self, answer: &Introduction) -> bool {
+        self.clusters.contains(&answer.cluster_id)
+            && !self.has_left(answer.node.node)
+            && !self.is_restart_beside_older(&answer.node)
+    }
+
+    fn has_left(&self, id: u64) -> bool {
+        match self.nodes.iter().find(|node| node.id == id) {
+            Some(node) => {
+                matches!(node.state(), v1::NodeState::Gone | v1::NodeState::Decommissioned)
+            }
+            // Ids increase, so a missing one below the highest was pruned.
+            None => self.nodes.iter().any(|node| node.id > id),
+        }
+    }
+
+    /// A node that missed two upgrades may return at any time. The others must still restart.
+    fn is_restart_beside_older(&self, other: &KnownNode) -> bool {
+        let is_far_older = |it: Release| it < self.own && it.step_towards(self.own).is_some();
+        self.last.is_some_and(|last| !self.own.is_later_minor_than(last))
+            && Release::of_sender(&other.version).is_some_and(is_far_older)
+    }
 }
 
 fn check(other: &KnownNode, own: Release) -> Result<(), String> {
@@ -93,4 +137,49 @@ fn check(other: &KnownNode, own: Release) -> Result<(), String> {
          version apart. Install {step} first, on every node; or stop that node if its version is \
          the mistake"
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A start of 0.5.1 in cluster `c`, in which n2 is gone, n3 decommissioned and n4 pruned.
+    fn start_after(last: &str) -> Start {
+        use v1::NodeState::{Active, Decommissioned, Gone};
+        let node = |(id, state): (u64, v1::NodeState)| v1::Node {
+            id,
+            state: state.into(),
+            ..Default::default()
+        };
+        Start {
+            own: Release::parse("0.5.1").unwrap(),
+            last: Release::parse(last),
+            clusters: BTreeSet::from(["c".to_owned()]),
+            nodes: [(1, Active), (2, Gone), (3, Decommissioned), (5, Active)].map(node).to_vec(),
+        }
+    }
+
+    fn answer(cluster: &str, node: u64, version: &str) -> Introduction {
+        let node = KnownNode { node, version: version.to_owned(), ..Default::default() };
+        Introduction { node, cluster_id: cluster.to_owned(), known: Vec::new() }
+    }
+
+    #[test]
+    fn only_current_members_prevent_an_upgrade() {
+        let upgrade = start_after("0.4.0");
+        let mut heeded = vec![1, 2, 3, 4, 5, 6];
+        heeded.retain(|node| upgrade.heeds(&answer("c", *node, "0.3.0")));
+        assert_eq!(heeded, [1, 5, 6], "n6 joined after the map was stored");
+        assert!(!upgrade.heeds(&answer("d", 1, "0.3.0")));
+    }
+
+    #[test]
+    fn only_a_later_version_prevents_a_restart() {
+        for last in ["0.5.0", "0.5.1", "0.6.0"] {
+            let restart = start_after(last);
+            assert!(!restart.heeds(&answer("c", 1, "")), "{last}");
+            assert!(restart.heeds(&answer("c", 1, "0.7.0")), "{last}");
+        }
+        assert!(start_after("").heeds(&answer("c", 1, "")), "a new node");
+    }
 }

@@ -59,4 +59,14 @@ async fn upgrade_goes_one_minor_version_at_a_time() {
     pods.stop(1, &second).await;
     let refused = start(&pods, 0, "0.6.0").await.err().unwrap();
     assert!(refused.contains("was last used by version 0.4.0"), "{refused}");
+
+    // The first node misses an upgrade and returns. The other can still restart, but not upgrade.
+    let second = start(&pods, 1, "0.6.0").await.unwrap();
+    pods.stop(1, &second).await;
+    let first = start(&pods, 0, "0.4.0").await.unwrap();
+    let second = start(&pods, 1, "0.6.0").await.unwrap();
+    pods.stop(1, &second).await;
+    let refused = start(&pods, 1, "0.7.0").await.err().unwrap();
+    assert!(refused.contains("runs version 0.4.0"), "{refused}");
+    pods.stop(0, &first).await;
 }
