@@ -375,7 +375,7 @@ impl Access {
         match is_fetched && since.elapsed() < KEY_FETCH_TIME {
             true => Fault::new(Reason::NoQuorum, format!("{cause}; its keys are being fetched"))
                 .with_retry_after(KEY_FETCH_TIME / 20),
-            false => Fault::new(Reason::Unauthenticated, format!("{cause}: see coracle status")),
+            false => Fault::new(Reason::Unauthenticated, format!("{cause}: see coracle doctor")),
         }
     }
 

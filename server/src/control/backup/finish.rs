@@ -182,7 +182,7 @@ impl Controller {
         // A clock that runs ahead would make every base look old.
         let now_ms = self.records.checked_now_ms();
         if now_ms == 0 {
-            return Err("the controller's clock is out of bounds: coracle status".to_owned());
+            return Err("the controller's clock is out of bounds: coracle doctor".to_owned());
         }
         let (bucket, keys) = (self.open_bucket(entry)?, self.backup.uploader().keys());
         remove_abandoned(&*bucket, entry, cluster_id).await.map_err(|error| error.to_string())?;

@@ -1,4 +1,4 @@
-//! Derives the warnings and gauges of backups. `deploy/alerts.yaml` has the same thresholds.
+//! Derives the warnings and gauges of backups. The diagnosis reports the warnings as problems.
 
 use std::collections::BTreeMap;
 
