@@ -1,4 +1,4 @@
-//! Checks that problems, alerts and runbooks match, and that the runbooks' commands and links work.
+//! Checks that problems, alerts and runbooks match, and that the runbooks' commands parse.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -68,21 +68,6 @@ fn commands_parse() {
         assert!(command.starts_with("coracle "), "the drill cannot run {command}");
         if let Err(error) = Cli::try_parse_from(command.split_whitespace()) {
             panic!("{command}: {error}");
-        }
-    }
-}
-
-#[test]
-fn links_lead_to_headings() {
-    for name in ["runbooks.md", "troubleshooting.md"] {
-        let text = document(name);
-        let targets = text.split("](").skip(1).map(|rest| rest.split_once(')').unwrap().0);
-        for (page, anchor) in targets.filter_map(|target| target.split_once('#')) {
-            let linked = document(if page.is_empty() { name } else { page });
-            let found = linked.lines().filter(|line| line.starts_with('#')).any(|heading| {
-                heading.trim_start_matches(['#', ' ']).to_lowercase().replace(' ', "-") == anchor
-            });
-            assert!(found, "{name} links to {page}#{anchor}");
         }
     }
 }

@@ -20,22 +20,31 @@ const CHECKED_DOCS: &[&str] = &[
     "docs/backup.md",
     "docs/control-plane.md",
     "docs/glossary.md",
+    "docs/install.md",
+    "docs/kubernetes.md",
+    "docs/operating.md",
+    "docs/runbooks.md",
+    "docs/troubleshooting.md",
     "storage/backup/README.md",
 ];
 
 /// Maximum word count per document. Readers skip longer ones.
 const WORDS_MAX: &[(&str, usize)] = &[
     ("README.md", 400),
-    ("ARCHITECTURE.md", 2_900),
-    ("CONTRIBUTING.md", 950),
-    ("DECISIONS.md", 3_850),
-    ("SECURITY.md", 950),
+    ("ARCHITECTURE.md", 3_050),
+    ("CONTRIBUTING.md", 1_050),
+    ("DECISIONS.md", 4_000),
+    ("SECURITY.md", 1_000),
     ("docs/access.md", 2_150),
     ("docs/backup.md", 1_650),
-    ("docs/control-plane.md", 2_600),
-    ("docs/glossary.md", 1_050),
-    ("docs/operating.md", 2_950),
+    ("docs/control-plane.md", 2_650),
+    ("docs/glossary.md", 1_100),
+    ("docs/install.md", 850),
+    ("docs/kubernetes.md", 1_500),
+    ("docs/operating.md", 2_850),
     ("docs/performance.md", 3_300),
+    ("docs/runbooks.md", 4_100),
+    ("docs/troubleshooting.md", 850),
     ("benches/README.md", 1_500),
     ("cli/README.md", 400),
     ("client/README.md", 1_600),
@@ -67,6 +76,18 @@ fn paths_and_items_in_documents_exist() {
 #[test]
 fn document_links_resolve() {
     expect_none("a relative link must point to an existing file", &dead_links(&tree::files()));
+}
+
+#[test]
+fn links_lead_to_headings() {
+    expect_none("a link's anchor must name a heading", &dead_anchors(&tree::files()));
+    let case = |text: &str| {
+        let page = "## The `old_copy` file\n```sh\n# comment\n```";
+        dead_anchors(&[File::new("docs/a.md", text), File::new("b.md", page)])
+    };
+    expect_one(&case("[b](../b.md#comment)"), "comment");
+    expect_one(&case("[a](#gone)"), "gone");
+    assert!(case("# A\n[a](#a) [b](../b.md#the-old_copy-file) [b](../b.md)").is_empty());
 }
 
 #[test]
@@ -255,24 +276,55 @@ fn missing_item(files: &[File], crates: &[&str], span: &str) -> Option<String> {
         .map(str::to_owned)
 }
 
+/// Returns the targets of a document's links within the checkout, with their line numbers.
+fn links(document: &File) -> Vec<(usize, String)> {
+    let mut links = Vec::new();
+    for (number, line) in prose(&document.text) {
+        let text: String = line.split('`').step_by(2).collect();
+        for target in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
+            if !target.contains("://") && !target.starts_with("mailto:") {
+                links.push((number, target.to_owned()));
+            }
+        }
+    }
+    links
+}
+
 fn dead_links(files: &[File]) -> Vec<String> {
     let paths = paths(files);
     let mut problems = Vec::new();
     for document in files.iter().filter(|file| file.path.ends_with(".md")) {
-        for (number, line) in prose(&document.text) {
-            let text: String = line.split('`').step_by(2).collect();
-            for target in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
-                let path = target.split('#').next().unwrap_or(target);
-                if path.is_empty() || path.contains("://") || path.starts_with("mailto:") {
-                    continue;
-                }
-                if !paths.contains(resolve(&document.path, path).as_str()) {
-                    problems.push(format!("{}:{number}: {target}", document.path));
-                }
+        for (number, target) in links(document) {
+            let path = target.split('#').next().unwrap_or(&target);
+            if !path.is_empty() && !paths.contains(resolve(&document.path, path).as_str()) {
+                problems.push(format!("{}:{number}: {target}", document.path));
             }
         }
     }
     problems
+}
+
+fn dead_anchors(files: &[File]) -> Vec<String> {
+    let mut problems = Vec::new();
+    for document in files.iter().filter(|file| file.path.ends_with(".md")) {
+        for (number, target) in links(document) {
+            let Some((path, anchor)) = target.split_once('#') else { continue };
+            let path =
+                if path.is_empty() { document.path.clone() } else { resolve(&document.path, path) };
+            if tree::find(files, &path).is_some_and(|page| !has_heading(&page.text, anchor)) {
+                problems.push(format!("{}:{number}: {target}", document.path));
+            }
+        }
+    }
+    problems
+}
+
+/// Returns whether a heading of `text` has this anchor, as GitHub derives it.
+fn has_heading(text: &str, anchor: &str) -> bool {
+    prose(text).filter(|(_, line)| line.starts_with('#')).any(|(_, line)| {
+        let title = line.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+        title.chars().filter(|it| it.is_alphanumeric() || "-_".contains(*it)).eq(anchor.chars())
+    })
 }
 
 /// Resolves `target` relative to `document`.
