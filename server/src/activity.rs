@@ -71,12 +71,13 @@ impl Activity {
     }
 
     /// Returns the counts, hot keys and slow requests. A key for whose keyspace and first bytes
-    /// `may_see` is false is listed without its bytes and length.
+    /// `may_see` is false is listed without its bytes and length. So is one of a closed keyspace,
+    /// which no grant suffices to scan.
     pub fn report(&self, may_see: impl Fn(KeyspaceId, &[u8]) -> bool) -> v1::NodeActivityResponse {
         let map = self.map.current();
         let to_wire = |hot: HotKey| {
             let keyspace = map.as_ref()?.keyspace_by_id(hot.name.keyspace)?;
-            let is_visible = may_see(keyspace.id, &hot.name.prefix);
+            let is_visible = !keyspace.is_closed() && may_see(keyspace.id, &hot.name.prefix);
             (!keyspace.is_deleted()).then(|| v1::HotKey {
                 shard: hot.shard.0,
                 keyspace: keyspace.name.clone(),
@@ -136,6 +137,10 @@ mod tests {
     use crate::metrics::Build;
 
     fn activity() -> Arc<Activity> {
+        activity_with_fence(0)
+    }
+
+    fn activity_with_fence(fence: u64) -> Arc<Activity> {
         let shard = |id| v1::Shard {
             id,
             epoch: 1,
@@ -146,6 +151,7 @@ mod tests {
             id: DEFAULT_KEYSPACE.0,
             name: "default".to_owned(),
             entity_rule: Some(coracle_proto::entity::EntityRule::Whole.into()),
+            fence,
             ..Default::default()
         };
         let map = ShardMap::from_proto(&v1::ShardMap {
@@ -178,6 +184,14 @@ mod tests {
         assert_eq!(listed(false), [(1, Vec::new(), 0)]);
         tokio::time::advance(Duration::from_secs(8)).await;
         assert!(listed(true).is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_closed_keyspace_shows_no_key() {
+        let activity = activity_with_fence(1);
+        read(&activity, 1, b"secret", 200);
+        let keys = activity.report(|_, _| true).hot_keys;
+        assert_eq!((keys.len(), keys[0].key.len(), keys[0].key_bytes), (1, 0, 0));
     }
 
     #[tokio::test(start_paused = true)]

@@ -186,11 +186,11 @@ impl NodeContext {
         Arc::new(CommandsOverTransport(self.transport.clone()))
     }
 
-    /// Draws a random number; `what` labels it in the trace.
+    /// Draws a random number; `what` labels it in the trace. The number is not logged: some are
+    /// secret, such as the log's salt.
     pub(crate) fn draw(&self, what: &'static str) -> u64 {
-        let drawn = self.rng.lock().random();
-        tracing::trace!(what, drawn, "random draw");
-        drawn
+        tracing::trace!(what, "random draw");
+        self.rng.lock().random()
     }
 }
 
