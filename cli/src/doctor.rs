@@ -85,7 +85,7 @@ pub async fn run(
     let client = target.client_lazy(global)?;
     let Round { survey, diagnosis } = match args.wait {
         Some(limit) => wait(limit, &client, &target, global, output).await?,
-        None => Round::take(&client, &target, global).await?,
+        None => current(&client, &target, global).await?,
     };
     let Some(diagnosis) = diagnosis else {
         // Here these two flags are the caller's, not the node's.
@@ -102,6 +102,10 @@ pub async fn run(
             let what = format!("the cluster is not healthy after {}", duration(limit));
             Err(Failure::new(Exit::Unhealthy, what).next("stop no further node until it is"))
         }
+        None if diagnosis.is_healthy() && !is_whole(&diagnosis) => {
+            let what = "not all nodes reported their status";
+            Err(Failure::new(Exit::Unhealthy, what).next("stop no node until they do"))
+        }
         _ => silent_verdict(diagnosis.is_healthy()),
     }
 }
@@ -115,6 +119,16 @@ fn silent_verdict(is_healthy: bool) -> Result<(), Failure> {
 /// cause no finding, but is not known to be well.
 fn is_whole(diagnosis: &Diagnosis) -> bool {
     diagnosis.is_healthy() && diagnosis.nodes_heard >= diagnosis.nodes
+}
+
+/// Takes one round, or a second one if a good answer may be from before a node's stop.
+async fn current(client: &Client, target: &Target, global: &Global) -> Result<Round, Failure> {
+    let round = Round::take(client, target, global).await?;
+    if !round.diagnosis.as_ref().is_some_and(is_whole) || round.survey.all_ran_for(REUSE_TIME) {
+        return Ok(round);
+    }
+    tokio::time::sleep(REUSE_TIME).await;
+    Round::take(client, target, global).await
 }
 
 /// Repeats the diagnosis until the cluster is whole or `limit` has passed. Returns the last round.

@@ -130,6 +130,15 @@ impl Survey {
         self.map.iter().flat_map(|map| &map.nodes).filter(move |node| !left.contains(&node.state()))
     }
 
+    /// Returns whether every member answered, has run for `time` and is not stopping.
+    pub(super) fn all_ran_for(&self, time: Duration) -> bool {
+        let statuses = self.reports.values().map(|report| &report.status);
+        let steady =
+            statuses.filter(|it| !it.draining && Duration::from_millis(it.uptime_ms) >= time);
+        let steady: BTreeSet<u64> = steady.filter_map(|it| Some(it.node.as_ref()?.id)).collect();
+        self.members().all(|node| steady.contains(&node.id))
+    }
+
     /// Returns the diagnosis of the node that heard most, or `None` if no node answered. If a node
     /// is too old to make one, this program's own diagnosis competes with those of the others.
     pub(super) async fn diagnosis(&self, client: &Client, global: &Global) -> Option<Diagnosis> {
@@ -291,6 +300,24 @@ mod tests {
         let snapshot = survey.snapshot(v1::ListOperationsResponse::default());
         assert_eq!(snapshot.nodes.into_keys().collect::<Vec<_>>(), [1]);
         assert_eq!(snapshot.unanswered, BTreeSet::from([2, 3]));
+    }
+
+    #[test]
+    fn a_silent_stopping_or_just_started_member_is_noticed() {
+        let all_ran = |third: Option<(u64, bool)>| {
+            let mut survey = survey();
+            let states = [(9_000, false); 2].into_iter().chain(third);
+            for (id, (uptime_ms, draining)) in (1..).zip(states) {
+                let node = Some(v1::Node { id, ..Default::default() });
+                let status =
+                    v1::NodeStatusResponse { node, uptime_ms, draining, ..Default::default() };
+                let diagnosis = Err(Miss::Late(Duration::ZERO));
+                survey.reports.insert(format!("x:{id}"), Report { status, diagnosis });
+            }
+            survey.all_ran_for(Duration::from_secs(2))
+        };
+        let thirds = [Some((2_000, false)), Some((1_999, false)), Some((9_000, true)), None];
+        assert_eq!(thirds.map(all_ran), [true, false, false, false]);
     }
 
     /// The fake, like version 0.1, has no diagnosis service.

@@ -22,6 +22,8 @@ async fn doctor_names_the_cause_and_support_reports_what_it_can() {
 
     bench.cluster.kill(2);
     bench.cluster.reap(2).await;
+    // The other nodes may still share the good diagnosis from before the kill.
+    bench.expect(&["doctor"], 4).await;
     let diagnosis = diagnosis_with(&bench, "node_down").await;
     assert_eq!(diagnosis["findings"][0]["problem"], "node_down", "{diagnosis}");
     assert_eq!(diagnosis["nodesHeard"], 2, "{diagnosis}");
