@@ -57,6 +57,17 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: Prometheus cannot scrape the node."
           runbook_url: "file:///usr/share/doc/coracle/runbooks.md#not_scraped"
+      # Each start excuses a node's problems for a while, so a crash loop raises no other alert.
+      - alert: CoracleRestarting
+        expr: |
+          changes(process_start_time_seconds[15m]) >= 5
+          and on (job, namespace, instance) instance:coracle_scraped:max1d
+        labels:
+          severity: warning
+          problem: node_down
+        annotations:
+          summary: "{{ $labels.instance }}: The node keeps restarting."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#node_down"
       # No node is left to report a problem. Pods that do not run are no targets, so this ignores `up`.
       - alert: CoracleNoNodeScraped
         expr: |
@@ -282,6 +293,15 @@ groups:
         annotations:
           summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A node cannot use its changed credential files, and keeps the previous ones."
           runbook_url: "file:///usr/share/doc/coracle/runbooks.md#credentials_rejected"
+      - alert: CoracleIssuerUnreachable
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="issuer_unreachable"}[2m])) > 0
+        for: 15m
+        labels:
+          severity: warning
+          problem: issuer_unreachable
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}The controller cannot fetch a JWT issuer's keys, and keeps the previous ones."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#issuer_unreachable"
       - alert: CoracleInsecure
         expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="insecure"}[2m])) > 0
         for: 30m

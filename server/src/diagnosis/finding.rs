@@ -57,6 +57,8 @@ pub(super) struct Draft {
     pub(super) problem: Option<Problem>,
     /// Whether it is expected, as during a restart, and so raises no alert.
     pub(super) is_quiet: bool,
+    /// Whether its consequences are expected too.
+    pub(super) excuses: bool,
     pub(super) finding: v1::Finding,
     node: u64,
     /// The nodes whose problems can explain it.
@@ -79,7 +81,8 @@ impl Draft {
             evidence: shorten(evidence),
             ..v1::Finding::default()
         };
-        Draft { problem: None, is_quiet: false, finding, node, suspects: vec![node] }
+        let suspects = vec![node];
+        Draft { problem: None, is_quiet: false, excuses: false, finding, node, suspects }
     }
 
     pub(super) fn severity(mut self, severity: Severity) -> Draft {
@@ -105,7 +108,12 @@ impl Draft {
     }
 
     pub(super) fn quiet_if(self, is_quiet: bool) -> Draft {
-        Draft { is_quiet, ..self }
+        Draft { is_quiet, excuses: is_quiet, ..self }
+    }
+
+    /// Raises no alert itself, but lets its consequences raise one unless `excuses`.
+    pub(super) fn quiet_excusing_if(self, excuses: bool) -> Draft {
+        Draft { is_quiet: true, excuses, ..self }
     }
 
     pub(super) fn suspect(mut self, nodes: impl IntoIterator<Item = u64>) -> Draft {

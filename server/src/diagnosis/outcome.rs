@@ -83,7 +83,7 @@ fn members(group: &Group) -> impl Iterator<Item = &Draft> {
 /// An expected cause excuses all but critical consequences.
 fn alert(group: &Group) -> Option<(Problem, &v1::Finding)> {
     let is_excused = |draft: &Draft| {
-        draft.is_quiet || group.cause.is_quiet && draft.finding.severity() < Severity::Critical
+        draft.is_quiet || group.cause.excuses && draft.finding.severity() < Severity::Critical
     };
     let known = members(group)
         .filter(|draft| !is_excused(draft))

@@ -102,6 +102,8 @@ problems! {
         "A certificate or token has at most a quarter of its life left."
     CredentialsRejected "credentials_rejected" Warning 5
         "A node cannot use its changed credential files, and keeps the previous ones."
+    IssuerUnreachable "issuer_unreachable" Warning 15
+        "The controller cannot fetch a JWT issuer's keys, and keeps the previous ones."
     Insecure "insecure" Warning 30
         "A node accepts plain text although access control is enforced."
     AuditLost "audit_lost" Warning 1

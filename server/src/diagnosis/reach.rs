@@ -125,7 +125,13 @@ fn unresponsive(view: &View<'_>, node: u64) -> Draft {
             format!("wait if n{node} is starting; otherwise check its load and its network"),
         ),
     };
-    Draft::new(Problem::NodeDown, node, evidence).advice(advice).quiet_if(true)
+    // A broken link or a planned stop raises its own alert in time. A congested or one-way link,
+    // over which the observer still hears the node, can last for ever and raises none.
+    let observer = view.snapshot.observer.and_then(|observer| view.status(observer));
+    let mut peers = observer.iter().flat_map(|status| &status.peers);
+    let is_heard = peers.any(|peer| peer.node == node && peer.silent_ms <= CONTACT_MS);
+    let excuses = !is_heard || view.contact(node).announced_stop;
+    Draft::new(Problem::NodeDown, node, evidence).advice(advice).quiet_excusing_if(excuses)
 }
 
 /// Reports a node in the middle of a restart, so that no other is restarted meanwhile.

@@ -25,6 +25,7 @@ pub(super) fn find(view: &View<'_>, findings: &mut Findings) {
                 Some(Problem::Isolated | Problem::WritesRefused) => {}
                 Some(
                     problem @ (Problem::CredentialExpiring
+                    | Problem::IssuerUnreachable
                     | Problem::BackupLate
                     | Problem::BackupUnverified),
                 ) => {
@@ -54,6 +55,7 @@ fn of_cluster(problem: Problem, reported: &NodeProblem, nodes: &[u64]) -> Draft 
     let NodeProblem { detail, next, .. } = reported;
     let draft = Draft::new(problem, CLUSTER, detail);
     match problem {
+        Problem::IssuerUnreachable => draft.advice("make the issuer reachable from every node"),
         Problem::BackupLate => {
             draft.advice("remove the cause that coracle backup status shows; the backup retries")
         }

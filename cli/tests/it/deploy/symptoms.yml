@@ -206,3 +206,27 @@ tests:
             exp_annotations:
               summary: "Prometheus reaches no node of the cluster."
               runbook_url: "file:///usr/share/doc/coracle/runbooks.md#not_scraped"
+
+  - name: a crash loop warns, and an upgrade with its rollback or another program does not
+    interval: 1m
+    input_series:
+      - series: process_start_time_seconds{job="kv",instance="a"}
+        values: 0+60x6
+      - series: coracle_build_info{job="kv",instance="a"}
+        values: 1+0x6
+      - series: process_start_time_seconds{job="kv",instance="upgraded"}
+        values: 0 60 60 180+0x3
+      - series: coracle_build_info{job="kv",instance="upgraded"}
+        values: 1+0x6
+      - series: process_start_time_seconds{job="kv",instance="other"}
+        values: 0+60x6
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: CoracleRestarting
+      - eval_time: 5m
+        alertname: CoracleRestarting
+        exp_alerts:
+          - exp_labels: {job: kv, instance: a, severity: warning, problem: node_down}
+            exp_annotations:
+              summary: "a: The node keeps restarting."
+              runbook_url: "file:///usr/share/doc/coracle/runbooks.md#node_down"

@@ -13,10 +13,13 @@ use coracle_server::diagnosis::Problem;
 use super::case::Case;
 
 /// Problems that no case provokes, with the reason.
-pub(super) const UNPROVOKED: &[(Problem, &str)] = &[(
-    Problem::NoLeader,
-    "voters that reach each other elect a leader within a second, unless Raft has a defect",
-)];
+pub(super) const UNPROVOKED: &[(Problem, &str)] = &[
+    (
+        Problem::NoLeader,
+        "voters that reach each other elect a leader within a second, unless Raft has a defect",
+    ),
+    (Problem::IssuerUnreachable, "the testbed has no JWT issuer"),
+];
 
 fn all() -> impl Iterator<Item = &'static Case> {
     let lists = [

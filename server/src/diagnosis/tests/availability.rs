@@ -156,6 +156,18 @@ fn a_controller_at_either_end_of_a_broken_link_raises_the_same_alert() {
 }
 
 #[test]
+fn a_node_that_is_heard_but_answers_too_late_does_not_excuse_its_lag() {
+    let mut snapshot = Snapshot { observer: Some(1), ..cluster(3) };
+    snapshot.nodes.remove(&3);
+    snapshot.unanswered.insert(3);
+    assert_eq!(alerts(&snapshot), NOTHING);
+    lag(&mut snapshot, 3, 60_000);
+    assert_eq!(alerts(&snapshot), ["replica_lagging/n3=3"]);
+    announce_stop(&mut snapshot, 3);
+    assert_eq!(alerts(&snapshot), NOTHING);
+}
+
+#[test]
 fn a_node_that_only_its_peers_reach_still_votes() {
     let mut snapshot = cluster(3);
     snapshot.nodes.remove(&1);

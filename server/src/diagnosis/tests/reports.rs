@@ -49,6 +49,17 @@ fn a_shared_certificate_is_one_finding() {
 }
 
 #[test]
+fn an_unreachable_issuer_raises_the_same_alert_under_any_controller() {
+    for controller in [1, 2] {
+        let mut snapshot = cluster(3);
+        let warning = node_problem("issuer_unreachable", "keeps the previous keys of issuer k8s");
+        status(&mut snapshot, controller).warnings.push(warning);
+        assert_eq!(found(&snapshot), ["issuer_unreachable"]);
+        assert_eq!(alerts(&snapshot), ["issuer_unreachable/=1"]);
+    }
+}
+
+#[test]
 fn a_backup_url_becomes_a_command_only_if_a_shell_leaves_it_alone() {
     let plain = "coracle backup verify s3://bucket/prod/main";
     for (next, command) in [(plain, plain), ("coracle backup verify /mnt/my backups", "")] {

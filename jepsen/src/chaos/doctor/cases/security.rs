@@ -26,7 +26,10 @@ pub(super) const CASES: &[Case] = &[
         name: "foreign-ca",
         about: "a node gets the node.pem of another cluster",
         layout: Layout::of(3, Equipment::Credentials),
-        expected: Expected::of(Problem::CredentialsRejected, "n3"),
+        expected: Expected {
+            related: &["issuer_unreachable"],
+            ..Expected::of(Problem::CredentialsRejected, "n3")
+        },
         needs: Needs::Nothing,
         steps: |drill| Box::pin(foreign_ca(drill)),
     },
