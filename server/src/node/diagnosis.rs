@@ -39,11 +39,22 @@ const SHARED_FOR: Duration = Duration::from_secs(2);
 /// A requested diagnosis, which may still be in progress.
 type Collection = Shared<oneshot::Receiver<v1::DiagnoseResponse>>;
 
+/// The latest collection, and when it began.
+type Latest<T> = Mutex<Option<(Instant, T)>>;
+
+/// Returns the latest collection if it is recent, and otherwise one from `begin`.
+fn recent_or<T: Clone>(latest: &Latest<T>, begin: impl FnOnce() -> T) -> T {
+    let mut latest = latest.lock();
+    match &*latest {
+        Some((began, collection)) if began.elapsed() < SHARED_FOR => collection.clone(),
+        _ => latest.insert((Instant::now(), begin())).1.clone(),
+    }
+}
+
 /// The node behind the diagnosis service.
 pub(super) struct NodeDiagnosis {
     ctx: Arc<NodeContext>,
-    /// The latest collection, and when it began.
-    latest: Mutex<Option<(Instant, Collection)>>,
+    latest: Latest<Collection>,
 }
 
 impl NodeDiagnosis {
@@ -51,15 +62,8 @@ impl NodeDiagnosis {
         Arc::new(NodeDiagnosis { ctx, latest: Mutex::default() })
     }
 
-    /// Returns a recent collection, or begins one. It is a task, so it outlasts a caller that
-    /// disconnects.
-    fn collection(&self) -> Collection {
-        let mut latest = self.latest.lock();
-        if let Some((began, collection)) = &*latest
-            && began.elapsed() < SHARED_FOR
-        {
-            return collection.clone();
-        }
+    /// Begins a collection. It is a task, so it outlasts a caller that disconnects.
+    fn collect(&self) -> Collection {
         let (ctx, (sender, receiver)) = (self.ctx.clone(), oneshot::channel());
         let collect = async move {
             if let Some(snapshot) = ctx.stop.run_until_cancelled(ctx.cluster_snapshot()).await {
@@ -67,9 +71,7 @@ impl NodeDiagnosis {
             }
         };
         self.ctx.parts.exec.spawn("collect statuses", Box::pin(collect));
-        let collection = receiver.shared();
-        *latest = Some((Instant::now(), collection.clone()));
-        collection
+        receiver.shared()
     }
 }
 
@@ -84,7 +86,7 @@ impl Diagnosed for NodeDiagnosis {
             return Ok(diagnose(&self.ctx.local_snapshot()).to_response());
         }
         let stopping = |_| Fault::new(Reason::NotLeader, "this node is stopping: try another node");
-        self.collection().await.map_err(stopping)
+        recent_or(&self.latest, || self.collect()).await.map_err(stopping)
     }
 
     fn activity(&self) -> Option<Arc<Activity>> {
@@ -185,5 +187,21 @@ impl NodeContext {
         let all = elastic::Kind::Operations(Bytes::new());
         let body = self.admin_request(all, Instant::now() + ANSWER_TIMEOUT).await.ok()?;
         v1::ListOperationsResponse::decode(body).ok()
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "tokio::test expands to Runtime::block_on")]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn callers_share_a_collection_for_two_seconds_from_its_start() {
+        let (latest, mut answers) = (Latest::<u32>::default(), Vec::new());
+        for second in 0..5 {
+            answers.push(recent_or(&latest, || second));
+            tokio::time::advance(Duration::from_secs(1)).await;
+        }
+        assert_eq!(answers, [0, 0, 2, 2, 4]);
     }
 }

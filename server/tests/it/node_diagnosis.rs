@@ -68,6 +68,22 @@ async fn until_heard(
     }
 }
 
+#[tokio::test]
+async fn a_node_exports_its_problem_unasked() {
+    let localhost = IpAddr::V4(Ipv4Addr::LOCALHOST);
+    let free = free_addresses(localhost, QUIET_PORTS, 3, &mut rand::rng()).unwrap();
+    let node = start(&free, free[1]).await;
+    // Skips two rounds of the periodic diagnosis.
+    tokio::time::pause();
+    tokio::time::sleep(Duration::from_secs(11)).await;
+    tokio::time::resume();
+    let endpoint = Endpoint::from_shared(format!("http://{}", free[0])).unwrap();
+    let mut client = DiagnosisServiceClient::new(endpoint.connect().await.unwrap());
+    let support = client.node_support(v1::NodeSupportRequest {}).await.unwrap().into_inner();
+    assert!(support.metrics.contains("problem=\"not_initialized\""), "{}", support.metrics);
+    node.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_diagnoses_before_init_and_without_a_quorum() {
     let localhost = IpAddr::V4(Ipv4Addr::LOCALHOST);
