@@ -25,6 +25,6 @@ jobs:
             ~/.cache/coracle/rocksdb
             ~/.cargo/registry/index
             ~/.cargo/registry/cache
-          key: ${{ runner.os }}-${{ runner.arch }}-${{ hashFiles('Cargo.lock', 'rust-toolchain.toml', 'x') }}
+          key: ${{ runner.os }}-${{ runner.arch }}-${{ hashFiles('Cargo.lock', 'rust-toolchain.toml', 'storage/build-rocksdb') }}
           restore-keys: ${{ runner.os }}-${{ runner.arch }}-
       - run: .ci/run

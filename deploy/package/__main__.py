@@ -1,0 +1,118 @@
+"""Builds, packs and checks a release of Coracle.
+
+parts, which always run in this order (default: build pack check):
+  build    compile the program for glibc 2.28 and later
+  pack     make the packages and SHA256SUMS
+  check    install, run, upgrade and remove each package on test machines; needs root
+  source   check `cargo install --git`, and the client as a git dependency
+"""
+
+import argparse
+import os
+import signal
+import sys
+from pathlib import Path
+
+import build
+import check
+import check_source
+import pack
+import release
+from host import CHECKOUT, MACHINE, Failure, expect, install, say
+
+PARTS = ("build", "pack", "check", "source")
+
+
+def _path(text: str) -> Path:
+    if not os.path.exists(text):
+        raise argparse.ArgumentTypeError(f"{text} does not exist")
+    return Path(text).resolve()
+
+
+def _parse() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        "./x package", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    add = parser.add_argument
+    add("parts", nargs="*", metavar="PART")
+    add("--only", metavar="A,B", help=f"formats: {', '.join(release.FORMATS)}")
+    add("--dist", metavar="DIR", type=Path, default=CHECKOUT / "dist", help="default: dist")
+    add("--program", metavar="FILE", type=_path, help="pack this program instead of building one")
+    add(
+        "--previous",
+        metavar="PATH",
+        type=_path,
+        help="the release before: a directory with its packages and SHA256SUMS, or its program "
+        f"(default: build commit {release.PREVIOUS_COMMIT})",
+    )
+    add("--bench", metavar="FILE", type=_path, help="coracle-bench (default: build it)")
+    options = parser.parse_args()
+    options.dist = options.dist.resolve()
+    options.parts = options.parts or (["pack", "check"] if options.program else PARTS[:3])
+    # The chart is the same for all architectures, so only one of them makes it.
+    usual = [kind for kind in release.FORMATS if kind != "chart" or MACHINE == "x86_64"]
+    options.only = options.only.split(",") if options.only else usual
+    for given, known in ((options.parts, PARTS), (options.only, release.FORMATS)):
+        for name in set(given) - set(known):
+            parser.error(f"`{name}` is not one of {', '.join(known)}")
+    if options.program and "build" in options.parts:
+        parser.error("--program replaces the part `build`")
+    return options
+
+
+def _package_checks(options: argparse.Namespace) -> check.Checks:
+    current = release.in_directory(options.dist)
+    for kind in options.only:
+        current.verified(kind)
+    installed = [kind for kind in options.only if kind != "chart"]
+    if not installed:
+        return check.of_packages(options.only, current, current, None)
+    install("curl", "procps")
+    if options.previous and options.previous.is_dir():
+        previous = release.in_directory(options.previous)
+    else:
+        program = options.previous or build.commit(release.PREVIOUS_COMMIT)
+        previous = pack.previous(program, installed)
+    expect(previous.version != current.version, f"both releases have version {current.version}")
+    bench = (options.bench or build.bench()) if "deb" in installed else None
+    return check.of_packages(options.only, previous, current, bench)
+
+
+def _run(options: argparse.Namespace) -> None:
+    needs_root = "check" in options.parts and options.only != ["chart"]
+    expect(
+        os.geteuid() == 0 or not needs_root,
+        "`check` creates namespaces: run it as root, or run only `./x package build pack`",
+    )
+    if "build" in options.parts:
+        build.checkout()
+    if "pack" in options.parts:
+        program = options.program or build.PROGRAM
+        expect(program.is_file(), f"{program} is missing: run `./x package build`")
+        pack.current(program, options.dist, options.only)
+    checks = _package_checks(options) if "check" in options.parts else {}
+    if "source" in options.parts:
+        checks["source: cargo install --git"] = check_source.program
+        checks["source: the client as a git dependency"] = check_source.client
+    if checks:
+        check.run_all(checks)
+
+
+def main() -> int:
+    """Runs the command line, and returns the exit code."""
+    # Packed files get their modes from this.
+    os.umask(0o022)
+    # Ends the test machines, as Ctrl-C does.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        _run(_parse())
+    except Failure as error:
+        say(str(error))
+        return 1
+    except KeyboardInterrupt:
+        return 130
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,83 @@
+"""Compiles the program that all packages contain."""
+
+import os
+import shutil
+import tomllib
+from pathlib import Path
+
+import elf
+import source
+import toolchain
+from host import CACHE, CHECKOUT, expect, install, run, say
+
+FEATURES = ("cloud", "jemalloc")
+PROGRAM = CACHE / "programs" / "checkout"
+
+# libclang: bindgen reads RocksDB's header. make: jemalloc. binutils: ar and readelf.
+TOOLS = ("libclang-dev", "make", "binutils")
+
+# These would replace the flags of .cargo/config.toml, or bring in the machine's own libraries.
+OVERRIDES = (
+    *("RUSTFLAGS", "CARGO_ENCODED_RUSTFLAGS", "CARGO_BUILD_TARGET"),
+    *("CFLAGS", "CXXFLAGS", "LDFLAGS", "LIBRARY_PATH", "CORACLE_FAULT_ENV_DIR"),
+)
+
+
+def checkout() -> Path:
+    """Builds the checkout as it is now."""
+    revision = source.revision()
+    _compile(source.of_checkout(), revision, PROGRAM)
+    return PROGRAM
+
+
+def commit(name: str) -> Path:
+    """Builds an earlier release, once."""
+    program = PROGRAM.with_name(name)
+    if not program.exists():
+        _compile(source.of_commit(name), name, program)
+    return program
+
+
+def bench() -> Path:
+    """Builds the load generator."""
+    say("building coracle-bench")
+    targets = ["-p", "coracle-benches", "--bin", "coracle-bench"]
+    return _cargo_build(source.of_checkout(), source.revision(), *targets) / "coracle-bench"
+
+
+def rocksdb_variables(directory: str) -> dict[str, str]:
+    """Returns the variables that make the binding use a built RocksDB."""
+    return {
+        "ROCKSDB_LIB_DIR": directory,
+        "ROCKSDB_INCLUDE_DIR": f"{directory}/include",
+        "ROCKSDB_STATIC": "1",
+    }
+
+
+def _compile(tree: Path, revision: str, program: Path) -> None:
+    say(f"building {source.version(tree)} ({revision}); the first time takes an hour of CPU")
+    built = _cargo_build(tree, revision) / "coracle"
+    obstacles = elf.needs(built).obstacles()
+    expect(not obstacles, f"{built} is not portable: it {', '.join(obstacles)}")
+    program.parent.mkdir(exist_ok=True)
+    Path(shutil.copy(built, program.with_suffix(".partial"))).replace(program)
+    say(f"built {program}")
+
+
+def _cargo_build(tree: Path, revision: str, *targets: str) -> Path:
+    """Builds coracle-cli, or other targets with its features. Returns the output directory."""
+    install(*TOOLS)
+    for name in OVERRIDES:
+        os.environ.pop(name, None)
+    env = toolchain.environment()
+    run("cargo", "fetch", "--locked", "--quiet", cwd=tree, live=True)
+    # Release 0.1.0 has no such script, and the same RocksDB as its successor.
+    script = tree / "storage/build-rocksdb"
+    script = script if script.exists() else CHECKOUT / "storage/build-rocksdb"
+    env |= rocksdb_variables(run("bash", script, CACHE, env=env, live=True).strip())
+    env |= {"CARGO_TARGET_DIR": str(CACHE / "target"), "CORACLE_GIT": revision}
+    known = tomllib.loads((tree / "cli/Cargo.toml").read_text())["features"]
+    features = ",".join(f"coracle-cli/{name}" for name in FEATURES if name in known)
+    cargo = ["cargo", "build", "--release", "--locked", "--keep-going", "-p", "coracle-cli"]
+    run(*cargo, "--features", features, *targets, cwd=tree, env=env, live=True)
+    return CACHE / "target/release"

@@ -1,0 +1,81 @@
+"""The files that the .deb, the .rpm and the tarball install below /usr."""
+
+import gzip
+import os
+import shutil
+from dataclasses import dataclass
+from pathlib import Path
+
+import elf
+from host import HERE, run, write
+
+COMPLETIONS = {
+    "bash": "share/bash-completion/completions/coracle",
+    "fish": "share/fish/vendor_completions.d/coracle.fish",
+    "zsh": "share/zsh/site-functions/_coracle",
+}
+UNIT = "lib/systemd/system/coracle.service"
+DOCUMENTS = "share/doc/coracle"
+NEEDRESTART = "etc/needrestart/conf.d/coracle.conf"
+
+
+@dataclass(frozen=True)
+class Payload:
+    """A directory laid out like /usr, and facts about the program in it."""
+
+    directory: Path
+    version: str
+    revision: str
+    time: int
+    needs: elf.Needs
+
+    def copy_to(self, prefix: Path) -> None:
+        """Copies the files."""
+        shutil.copytree(self.directory, prefix)
+
+    def copy_to_root(self, root: Path) -> None:
+        """Lays out the files of a system package."""
+        self.copy_to(root / "usr")
+        write(root / NEEDRESTART, (HERE / "files/needrestart.conf").read_text())
+
+
+def script(name: str) -> str:
+    """Returns a script that the .deb and the .rpm share, without its line for shellcheck."""
+    return (HERE / "files" / f"{name}.sh").read_text().partition("\n")[2]
+
+
+def lay_out(program: Path, tree: Path, prefix: Path, debug: Path | None) -> None:
+    """Collects the files from a program and its sources. Moves the line tables to `debug`."""
+    installed = prefix / "bin/coracle"
+    installed.parent.mkdir(parents=True)
+    link = []
+    if debug:
+        run("objcopy", "--only-keep-debug", "--compress-debug-sections=zlib", program, debug)
+        debug.chmod(0o644)
+        link = [f"--add-gnu-debuglink={debug}"]
+    # The symbol table stays, so that backtraces name functions.
+    run("objcopy", "--strip-debug", *link, program, installed)
+    installed.chmod(0o755)
+
+    write(prefix / UNIT, (tree / "deploy/coracle.service").read_text())
+    write(prefix / "share/coracle/coracle.toml", (tree / "deploy/coracle.toml").read_text())
+    for file in tree.glob("deploy/monitoring/*"):
+        write(prefix / "share/coracle/monitoring" / file.name, file.read_text())
+    for pattern in ("docs/*.md", "docs/coracle.toml", "CHANGELOG.md", "*LICENSE*"):
+        for file in tree.glob(pattern):
+            write(prefix / DOCUMENTS / file.name, file.read_text())
+    for shell, path in COMPLETIONS.items():
+        write(prefix / path, run(installed, "completion", shell))
+
+    manual = prefix / "share/man/man1"
+    manual.mkdir(parents=True)
+    run(installed, "man", manual)
+    for page in list(manual.iterdir()):
+        Path(f"{page}.gz").write_bytes(gzip.compress(page.read_bytes(), mtime=0))
+        page.unlink()
+
+
+def set_times(root: Path, time: int) -> None:
+    """Dates all files alike, so that the same input gives the same package."""
+    for path in (root, *root.rglob("*")):
+        os.utime(path, (time, time), follow_symlinks=False)

@@ -1,0 +1,67 @@
+"""The names of a release's files, and what all packages say about the program."""
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from host import MACHINE, architecture, expect, run, sha256, write
+
+# The commit of the release before, from which the checks upgrade.
+PREVIOUS_COMMIT = "431e8ab"
+
+SUMMARY = "A strongly consistent, sharded key-value service"
+DESCRIPTION = "The server and the command line of Coracle, with a systemd unit."
+LICENSE = "MIT OR Apache-2.0"
+
+FORMATS = ("deb", "rpm", "tarball", "image", "chart")
+SUMS = "SHA256SUMS"
+
+
+@dataclass(frozen=True)
+class Release:
+    """The files of one version, for this machine's architecture."""
+
+    directory: Path
+    version: str
+
+    def file(self, kind: str) -> Path:
+        """Returns the path of one of FORMATS, or of `debug`."""
+        names = {
+            "deb": f"coracle_{self.version}_{architecture()}.deb",
+            "rpm": f"coracle-{self.version}-1.{MACHINE}.rpm",
+            "tarball": f"coracle-{self.version}-linux-{MACHINE}.tar.gz",
+            "image": f"coracle-{self.version}-image-{MACHINE}.tar",
+            "chart": f"coracle-{self.version}.tgz",
+            "debug": f"coracle-{self.version}-linux-{MACHINE}.debug",
+        }
+        return self.directory / names[kind]
+
+    def write_sums(self) -> None:
+        """Lists the checksums of the files that exist."""
+        files = [self.file(kind) for kind in (*FORMATS, "debug")]
+        lines = [f"{sha256(file)}  {file.name}\n" for file in sorted(files) if file.exists()]
+        write(self.directory / SUMS, "".join(lines))
+
+    def verified(self, kind: str) -> Path:
+        """Returns the path of a file that has the listed checksum."""
+        file, sums = self.file(kind), self.directory / SUMS
+        expect(file.exists() and sums.exists(), f"{file} or {sums} is missing")
+        listed = f"{sha256(file)}  {file.name}" in sums.read_text().splitlines()
+        expect(listed, f"{file} does not have the checksum in {sums}")
+        return file
+
+
+def in_directory(directory: Path) -> Release:
+    """Returns the release whose packages are in a directory."""
+    sums = directory / SUMS
+    expect(sums.exists(), f"{sums} is missing: download it, or run `./x package pack`")
+    names = sums.read_text().split()[1::2]
+    versions = {name.replace("_", "-").removesuffix(".tgz").split("-")[1] for name in names}
+    expect(len(versions) == 1, f"{sums} must list the files of one version")
+    return Release(directory, versions.pop())
+
+
+def version_of(program: Path) -> str:
+    """Asks a program for its version."""
+    words = run(program, "--version").split()
+    expect(len(words) > 1 and words[0] == "coracle", f"{program} is not a build of Coracle")
+    return words[1]
