@@ -88,6 +88,22 @@ build_demo() {
     -Clink-arg={"$dir/librocksdb.a",-lstdc++,-lm,-lc,-uLZ4_compress_default,-uLZ4_compress_HC}
 }
 
+# Lints the Python and shell files, and checks the types of deploy/package.
+verify_scripts() {
+  local pins=(ruff==0.17.8 mypy==2.5.0) venv
+  venv="$cache/linters/${pins[0]}-${pins[1]}"
+  install_packages shellcheck
+  if [[ ! -f $venv/complete ]]; then
+    python3 -m venv --clear "$venv"
+    "$venv/bin/pip" install --quiet --disable-pip-version-check "${pins[@]}"
+    touch "$venv/complete"
+  fi
+  "$venv/bin/ruff" check --no-cache --quiet .
+  "$venv/bin/ruff" format --no-cache --check --quiet .
+  (cd deploy/package && "$venv/bin/mypy" --strict --no-error-summary --cache-dir "$venv/cache" .)
+  shellcheck x .ci/run deploy/tool storage/build-rocksdb
+}
+
 # --- commands ----------------------------------------------------------------------------------
 
 # Buckets in S3, GCS and Azure. The demo and the benchmarks do without their dependencies.
@@ -116,6 +132,7 @@ case "$command" in
   verify)
     setup
     cargo fmt --all --check
+    verify_scripts
     DOCS_RS=1 cargo clippy --locked --workspace "${cloud[@]}" --all-targets --target-dir "$CARGO_TARGET_DIR/lint" -- -D warnings
     DOCS_RS=1 RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace "${cloud[@]}" --no-deps --quiet --target-dir "$CARGO_TARGET_DIR/lint"
     ;;
