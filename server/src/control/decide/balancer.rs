@@ -123,7 +123,7 @@ pub(in crate::control) fn balancer_status(
         v1::BalancerState::Starting
     } else {
         let plan = make_plan(records, observed, Goal::Balance, now);
-        reasons.extend(observed.full.iter().map(|node| full_disks::describe(*node)));
+        reasons.extend(full_disks::reasons(records, observed));
         reasons.extend(observed.split_refusals.values().cloned());
         reasons.extend(plan.stalls.iter().map(ToString::to_string));
         match reasons.is_empty() {

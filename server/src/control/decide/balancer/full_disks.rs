@@ -94,8 +94,17 @@ fn select_moves(disk: Disk, mut movable: Vec<v1::PlannedMove>) -> Vec<v1::Planne
     moves
 }
 
-/// Explains to operators why a full node is skipped.
-pub(super) fn describe(node: u64) -> String {
+/// Explains to operators why full nodes are skipped. A decommissioned or gone node may still run and
+/// report its disk, but would get no replicas anyway.
+pub(super) fn reasons(records: &RecordSet, observed: &ObservedState) -> Vec<String> {
+    let nodes = records.map.nodes.iter().filter(|node| {
+        observed.full.contains(&node.id)
+            && !matches!(node.state(), NodeState::Decommissioned | NodeState::Gone)
+    });
+    nodes.map(|node| describe(node.id)).collect()
+}
+
+fn describe(node: u64) -> String {
     format!(
         "the disk of n{node} is under its reserve: it takes no replicas, and moves some to \
          nodes with free space"

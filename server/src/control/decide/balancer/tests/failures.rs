@@ -44,6 +44,18 @@ fn a_node_under_its_reserve_gets_no_replicas() {
 }
 
 #[test]
+fn full_disk_of_a_removed_node_does_not_stall_the_balancer() {
+    let (mut records, mut observed, now) = world(1);
+    observed.apply_report(4, &disk(GIB / 2, 20 * GIB), now);
+    assert_eq!(balancer_status(&records, &observed, now).state(), v1::BalancerState::Stalled);
+    for state in [NodeState::Decommissioned, NodeState::Gone] {
+        records.map.nodes[3].state = state.into();
+        let status = balancer_status(&records, &observed, now);
+        assert_eq!(status.state(), v1::BalancerState::Ready, "{state:?}: {:?}", status.reasons);
+    }
+}
+
+#[test]
 fn full_node_sheds_just_enough_replicas() {
     let (mut records, mut observed, now) = world(1);
     records.operations.balancing_off = true;
