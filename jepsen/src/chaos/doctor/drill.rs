@@ -109,6 +109,11 @@ impl Drill {
         Ok(())
     }
 
+    /// Starts the clock again, before the last step of a fault that takes several.
+    pub(super) fn restart_clock(&mut self) {
+        self.since = Instant::now();
+    }
+
     /// Checks the diagnosis, the runbooks and the alert of the live fault.
     pub(super) async fn observe(&mut self) -> Result<(), String> {
         self.prometheus.set_targets(&self.testbed.targets())?;
