@@ -135,7 +135,7 @@ groups:
         expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="old_copy"}[2m])) > 0
         for: 3m
         labels:
-          severity: warning
+          severity: critical
           problem: old_copy
         annotations:
           summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A node runs on a copy of its data directory, and waits for the others to verify it."

@@ -62,7 +62,7 @@ problems! {
         "A node runs, but reaches no majority of the nodes."
     NetworkSlow "network_slow" Warning 5
         "A node's messages reach other nodes late or never."
-    OldCopy "old_copy" Warning 3
+    OldCopy "old_copy" Critical 3
         "A node runs on a copy of its data directory, and waits for the others to verify it."
     UnderReplicated "under_replicated" Warning 10
         "Shards have fewer working voters than configured."

@@ -37,8 +37,8 @@ pub(super) fn for_node(view: &View<'_>, problem: Problem, node: u64, evidence: &
              coracle replica ls"
         ),
         Problem::ReplicaDamaged => format!(
-            "test the disk and memory of n{node}; the controller rebuilds each replica whose shard \
-             has a quorum. See coracle operation ls"
+            "test the disk and memory of n{node}, unless it runs on an old copy of its data; the \
+             controller rebuilds each replica whose shard has a quorum. See coracle operation ls"
         ),
         Problem::ClockSkew => {
             format!("correct the clock of n{node}, and check that NTP runs there")
