@@ -2,7 +2,9 @@
 //!
 //! `admission` decides which requests are rejected meanwhile.
 
+use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use coracle_raft::group::Group;
@@ -16,29 +18,41 @@ use crate::request::admission::Admission;
 
 /// Interval between probes of a replica.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The same interval after [`CATCH_UP_MAX`], when the wait may be long.
+const LATE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout of a probe, which is a read that needs a read index from the leader.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time after which the node reports ready regardless. One shard without a quorum must not hide the
 /// node's other shards from clients that use only ready nodes.
 pub(crate) const CATCH_UP_MAX: Duration = Duration::from_secs(30);
 
-/// Number of replicas still catching up after a restart.
-pub(crate) struct CatchUp(watch::Sender<usize>);
+/// Numbers of replicas still catching up after a restart.
+pub(crate) struct CatchUp {
+    /// Those that readiness waits for: none after [`CATCH_UP_MAX`].
+    remaining: watch::Sender<usize>,
+    /// All of them, however long they take.
+    behind: AtomicUsize,
+}
 
 impl CatchUp {
     /// Starts the count at `replicas`.
     pub(crate) fn new(replicas: usize) -> Arc<CatchUp> {
-        Arc::new(CatchUp(watch::Sender::new(replicas)))
+        Arc::new(CatchUp { remaining: watch::Sender::new(replicas), behind: replicas.into() })
     }
 
-    /// Returns the number of replicas still catching up.
+    /// Returns the number of replicas still catching up, or 0 after [`CATCH_UP_MAX`].
     pub(crate) fn remaining(&self) -> usize {
-        *self.0.borrow()
+        *self.remaining.borrow()
     }
 
-    /// Waits until all replicas have caught up.
+    /// Returns the number of replicas still catching up, also after [`CATCH_UP_MAX`].
+    pub(crate) fn behind(&self) -> usize {
+        self.behind.load(Ordering::Relaxed)
+    }
+
+    /// Waits until all replicas have caught up, for [`CATCH_UP_MAX`] at most.
     pub(crate) async fn done(&self) {
-        let mut remaining = self.0.subscribe();
+        let mut remaining = self.remaining.subscribe();
         // The sender lives in self.
         let _ = remaining.wait_for(|remaining| *remaining == 0).await;
     }
@@ -53,27 +67,33 @@ impl CatchUp {
         stop: CancellationToken,
     ) {
         let wait = |group: Arc<Group>| {
-            let (host, left) = (&host, &self.0);
+            let (host, left, behind) = (&host, &self.remaining, &self.behind);
             async move {
                 caught_up(host, &group).await;
+                behind.fetch_sub(1, Ordering::Relaxed);
                 left.send_modify(|left| *left = left.saturating_sub(1));
             }
         };
-        let all = futures_util::future::join_all(groups.into_iter().map(wait));
-        tokio::select! {
+        let mut all = pin!(futures_util::future::join_all(groups.into_iter().map(wait)));
+        let is_late = tokio::select! {
             () = stop.cancelled() => return,
-            result = tokio::time::timeout(CATCH_UP_MAX, all) => if result.is_err() {
-                let left = self.remaining();
-                tracing::warn!(left, "replicas have no leader after {CATCH_UP_MAX:?}: the node serves without them");
-            },
-        }
+            result = tokio::time::timeout(CATCH_UP_MAX, &mut all) => result.is_err(),
+        };
         admission.set_starting(false);
-        self.0.send_replace(0);
+        let left = self.remaining.send_replace(0);
+        if is_late {
+            tracing::warn!(
+                left,
+                "replicas have no leader after {CATCH_UP_MAX:?}: the node serves without them"
+            );
+            stop.run_until_cancelled(all).await;
+        }
     }
 }
 
 /// Waits until a replica has caught up, stopped or been removed.
 async fn caught_up(host: &Host, group: &Arc<Group>) {
+    let began = Instant::now();
     loop {
         let is_hosted =
             host.group(group.shard()).is_some_and(|current| Arc::ptr_eq(&current, group));
@@ -84,6 +104,7 @@ async fn caught_up(host: &Host, group: &Arc<Group>) {
         if !group.is_under_embargo() && read().await.is_ok() {
             return;
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        let is_late = began.elapsed() > CATCH_UP_MAX;
+        tokio::time::sleep(if is_late { LATE_POLL_INTERVAL } else { POLL_INTERVAL }).await;
     }
 }

@@ -168,6 +168,20 @@ impl Probe for NodeHealth {
         checks.into_iter().chain(gone).collect()
     }
 
+    fn strict(&self) -> Check {
+        let ctx = &self.0;
+        // A node that knows of no cluster has nothing to catch up with.
+        let knows_cluster =
+            || ctx.data_dir.node_identity().is_some() || !ctx.transport.join_targets().is_empty();
+        let obstacle = match ctx.member().map(|member| member.catch_up.behind()) {
+            Some(0) => None,
+            Some(behind) => Some(format!("{behind} replicas are behind or reach no leader")),
+            None => knows_cluster().then(|| "not yet a member of its cluster".to_owned()),
+        };
+        let ok = obstacle.is_none();
+        Check { name: "strict", ok, detail: obstacle.unwrap_or_else(|| "yes".to_owned()) }
+    }
+
     fn metrics(&self) -> String {
         let NodeParts { fs, engines, .. } = &self.0.parts;
         gauges::collect_process(&self.0.metrics, &**fs);

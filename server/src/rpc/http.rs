@@ -2,6 +2,8 @@
 //!
 //! `/livez` fails if a restart would help. It covers the node's own threads and disk; quorum loss
 //! must not restart nodes. `/readyz` reports whether to send requests to this node.
+//! `/readyz?strict` also waits until the node has caught up, however long that takes, so that a
+//! rolling restart may stop the next node.
 
 use std::fmt::Write;
 use std::sync::Arc;
@@ -48,6 +50,9 @@ pub trait Probe: Send + Sync + 'static {
 
     /// Runs the readiness checks. The node is ready if all pass.
     fn ready(&self) -> Vec<Check>;
+
+    /// Runs the further check of `/readyz?strict`.
+    fn strict(&self) -> Check;
 
     /// Renders all metrics in the OpenMetrics text format.
     fn metrics(&self) -> String;
@@ -163,10 +168,13 @@ async fn livez(State(probe): State<Arc<dyn Probe>>) -> Response {
 }
 
 async fn readyz(State(probe): State<Arc<dyn Probe>>, RawQuery(query): RawQuery) -> Response {
-    let verbose = query.is_some_and(|query| {
-        query.split('&').any(|pair| pair == "verbose" || pair.starts_with("verbose="))
-    });
-    let checks = probe.ready();
+    let query = query.unwrap_or_default();
+    let has = |name: &str| query.split('&').any(|pair| pair.split('=').next() == Some(name));
+    let verbose = has("verbose");
+    let mut checks = probe.ready();
+    if has("strict") {
+        checks.push(probe.strict());
+    }
     let ready = checks.iter().all(|check| check.ok);
     plain(
         if ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE },

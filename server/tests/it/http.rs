@@ -37,6 +37,10 @@ impl Probe for Node {
         ]
     }
 
+    fn strict(&self) -> Check {
+        Check { name: "strict", ok: false, detail: "2 replicas are behind".to_owned() }
+    }
+
     fn metrics(&self) -> String {
         "# EOF\n".to_owned()
     }
@@ -100,6 +104,11 @@ async fn health_and_metrics_are_answered() {
         ("/livez", "HTTP/1.1 200 OK", "live\n"),
         ("/readyz", "HTTP/1.1 200 OK", "ready\n"),
         ("/readyz?verbose", "HTTP/1.1 200 OK", "[+] joined: as n1\n[+] disk: 12 GiB free\nready\n"),
+        (
+            "/readyz?strict",
+            "HTTP/1.1 503 Service Unavailable",
+            "[-] strict: 2 replicas are behind\nnot ready\n",
+        ),
         ("/", "HTTP/1.1 404 Not Found", "available paths: /metrics, /livez and /readyz?verbose\n"),
     ] {
         assert_eq!(parts(&server.ask("GET", path).await), (status, body), "{path}");

@@ -137,6 +137,7 @@ async fn full_disk_stays_ready_and_log_replay_stays_live() {
     let starting = std::thread::spawn(move || runtime.block_on(Node::start(parts)));
     assert_eq!(machine.until("/livez", "live").await, OK);
     assert_eq!(machine.until("/readyz", "[-] joined").await, UNAVAILABLE);
+    assert_eq!(machine.until("/readyz?strict", "[-] strict").await, UNAVAILABLE);
     let channel = machine.channel().await;
     let mut health = HealthClient::new(channel.clone());
     let (yes, no) = (1, 2);
@@ -154,6 +155,7 @@ async fn full_disk_stays_ready_and_log_replay_stays_live() {
     reads_slowly.store(false, Ordering::SeqCst);
     let node = starting.join().unwrap().unwrap();
     assert_eq!(machine.until("/readyz?verbose", "[+] caught up").await, OK);
+    assert_eq!(machine.until("/readyz?strict&verbose", "[+] strict").await, OK);
     KvServiceClient::new(channel).get(get("k")).await.expect("on the same connection");
     node.stop().await;
 }
