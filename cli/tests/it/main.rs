@@ -4,6 +4,7 @@
 
 mod access;
 mod cert;
+mod chart;
 mod deploy;
 mod e2e;
 mod help;

@@ -1,0 +1,247 @@
+//! Renders the Helm chart, and checks the result against the binary. What needs a cluster is in
+//! `./x package`, which also validates the value sets in `chart/` on an API server.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+use std::sync::LazyLock;
+
+use clap::Parser;
+use coracle_cli::args::Cli;
+use coracle_cli::server::DRAIN_TIMEOUT;
+use serde_json::{Value, json};
+
+use crate::deploy::tool;
+use crate::offline::{coracle, home, text};
+
+const EXAMPLES: [&str; 3] = ["trial", "production", "platform"];
+
+static HELM: LazyLock<PathBuf> = LazyLock::new(|| tool("helm"));
+
+fn checkout(path: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)
+}
+
+/// Runs Helm with none of the user's settings. Neither `lint` nor `template` contacts a cluster.
+fn helm(args: &[&str], chart: &Path) -> Output {
+    let home = home();
+    Command::new(&*HELM)
+        .env_clear()
+        .env("HOME", home.path())
+        .args(args)
+        .arg(chart)
+        .output()
+        .unwrap()
+}
+
+#[track_caller]
+fn stdout(output: &Output) -> String {
+    assert!(output.status.success(), "{}{}", text(&output.stdout), text(&output.stderr));
+    text(&output.stdout)
+}
+
+fn values(example: &str) -> String {
+    format!("--values={}", checkout(&format!("cli/tests/it/chart/{example}.yaml")).display())
+}
+
+fn template(example: &str, set: &str) -> Output {
+    let args = ["template", "--namespace=db", &values(example), "--set", set, "coracle"];
+    helm(&args, &checkout("deploy/chart"))
+}
+
+/// The objects of a release.
+struct Rendered(Vec<Value>);
+
+impl Rendered {
+    /// Renders a value set with some changes. A second chart converts the YAML to JSON.
+    fn new(example: &str, set: &str) -> Rendered {
+        const CONVERT: &str = r#"{{ $all := list }}
+            {{- range .Files.Get "input" | splitList "\n---\n" }}
+            {{- $all = append $all (fromYaml .) }}{{ end }}
+            {{- dict "items" $all | toJson }}"#;
+        let (input, chart) = (stdout(&template(example, set)), home());
+        fs::create_dir(chart.path().join("templates")).unwrap();
+        for (name, content) in [
+            ("Chart.yaml", "{apiVersion: v2, name: convert, version: 1.0.0}"),
+            ("templates/all.yaml", CONVERT),
+            ("input", input.as_str()),
+        ] {
+            fs::write(chart.path().join(name), content).unwrap();
+        }
+        let converted = stdout(&helm(&["template"], chart.path()));
+        let list: Value = serde_json::from_str(&converted[converted.find('{').unwrap()..]).unwrap();
+        Rendered(list["items"].as_array().unwrap().clone())
+    }
+
+    /// Returns the object of a kind whose name ends with `suffix`.
+    #[track_caller]
+    fn find(&self, kind: &str, suffix: &str) -> &Value {
+        let is_named = |it: &Value| it["metadata"]["name"].as_str().unwrap().ends_with(suffix);
+        self.0.iter().find(|it| it["kind"] == kind && is_named(it)).unwrap()
+    }
+
+    fn pod(&self) -> &Value {
+        &self.find("StatefulSet", "")["spec"]["template"]
+    }
+
+    fn container(&self) -> &Value {
+        &self.pod()["spec"]["containers"][0]
+    }
+
+    /// Returns the variables of the first pod, which has no zone label.
+    fn env(&self) -> BTreeMap<String, String> {
+        let set = self.find("StatefulSet", "")["metadata"]["name"].as_str().unwrap();
+        let pod = format!("{set}-0");
+        let shared = self.container()["envFrom"][0]["configMapRef"]["name"].as_str().unwrap();
+        let mut env: BTreeMap<String, String> =
+            serde_json::from_value(self.find("ConfigMap", shared)["data"].clone()).unwrap();
+        for variable in self.container()["env"].as_array().unwrap() {
+            let value = match variable.get("valueFrom") {
+                Some(from) if from["fieldRef"]["fieldPath"] == "metadata.name" => pod.clone(),
+                Some(_) => String::new(),
+                None => variable["value"].as_str().unwrap().replace("$(POD_NAME)", &pod),
+            };
+            let name = variable["name"].as_str().unwrap();
+            assert!(env.insert(name.to_owned(), value).is_none(), "{name} is set twice");
+        }
+        env
+    }
+}
+
+#[test]
+fn helm_finds_no_fault() {
+    for example in EXAMPLES {
+        stdout(&helm(&["lint", "--strict", &values(example)], &checkout("deploy/chart")));
+    }
+}
+
+#[test]
+fn the_binary_accepts_each_pod() {
+    for example in EXAMPLES {
+        let (rendered, home) = (Rendered::new(example, ""), home());
+        let args: Vec<String> =
+            serde_json::from_value(rendered.container()["args"].clone()).unwrap();
+        Cli::try_parse_from(["coracle".to_owned()].iter().chain(&args)).unwrap();
+        // This validates the settings as `config check` does.
+        let mut show = coracle(home.path(), &["config", "show"]);
+        let shown = stdout(&show.envs(rendered.env()).output().unwrap());
+        let expected: &[&str] = match example {
+            "trial" => &["insecure = true", "bootstrap_expect = 1", "stop_delay = \"10s\""],
+            "production" => &[
+                "insecure = false",
+                "bootstrap_expect = 3",
+                "credentials = \"/etc/coracle/credentials/node.pem\"",
+                "requests_in_flight = 2000000",
+                "allow = [\"s3://bucket/prod\", \"s3://bucket/other\"]",
+            ],
+            _ => &[
+                "bootstrap_expect = 0",
+                "credentials = \"/etc/coracle/credentials\"",
+                "zone = \"east\"",
+                "advertise_peer = \"orders-0.orders-headless.db.svc.east.example.org:7500\"",
+            ],
+        };
+        for setting in expected {
+            assert!(shown.contains(setting), "{example} lacks {setting}:\n{shown}");
+        }
+    }
+}
+
+#[test]
+fn seeds_follow_the_replicas_and_restart_no_pod() {
+    let single = Rendered::new("trial", "");
+    let seed = |number| format!("coracle-{number}.coracle-headless.db.svc.cluster.local:7500");
+    assert_eq!(single.env()["CORACLE__LISTEN__ADVERTISE_PEER"], seed(0));
+    for (set, seeds, expected) in
+        [("replicas=2", 2, "2"), ("replicas=7", 3, "3"), ("bootstrap=false", 1, "0")]
+    {
+        let changed = Rendered::new("trial", set);
+        let seeds: Vec<String> = (0..seeds).map(seed).collect();
+        assert_eq!(changed.env()["CORACLE__CLUSTER__JOIN"], seeds.join(","));
+        assert_eq!(changed.env()["CORACLE__CLUSTER__BOOTSTRAP_EXPECT"], expected);
+        assert_eq!(changed.pod(), single.pod(), "{set}");
+    }
+    assert_ne!(Rendered::new("trial", "config.limits.connections=99").pod(), single.pod());
+}
+
+#[test]
+fn pods_match_the_image_and_stop_one_at_a_time() {
+    let rendered = Rendered::new("production", "");
+    let (pod, container) = (&rendered.pod()["spec"], rendered.container());
+    let version = env!("CARGO_PKG_VERSION");
+    assert_eq!(container["image"], format!("registry.example.org/coracle:{version}"));
+    let labels = &rendered.find("StatefulSet", "")["metadata"]["labels"];
+    assert_eq!(labels["helm.sh/chart"], format!("coracle-{version}"));
+    let image = fs::read_to_string(checkout("deploy/package/files/image.json")).unwrap();
+    let image: Value = serde_json::from_str(&image).unwrap();
+    let user = &pod["securityContext"];
+    assert_eq!(image["User"], format!("{}:{}", user["runAsUser"], user["fsGroup"]));
+
+    let number = |value: &Value| value.as_u64().unwrap();
+    assert_eq!(rendered.env()["CORACLE__NODE__STOP_DELAY"], "45s");
+    assert!(number(&pod["terminationGracePeriodSeconds"]) >= 45 + DRAIN_TIMEOUT.as_secs() + 5);
+    let live = &container["livenessProbe"];
+    assert!((number(&live["failureThreshold"]) - 1) * number(&live["periodSeconds"]) >= 60);
+    assert_eq!(container["readinessProbe"]["httpGet"]["path"], "/readyz?strict");
+    assert_eq!(rendered.find("PodDisruptionBudget", "")["spec"]["maxUnavailable"], 1);
+    assert_eq!(rendered.find("Service", "-headless")["spec"]["publishNotReadyAddresses"], true);
+    assert!(pod["affinity"]["podAntiAffinity"].to_string().contains("requiredDuring"));
+}
+
+#[test]
+fn monitoring_files_arrive_whole() {
+    let rendered = Rendered::new("production", "");
+    let read = |name: &str| fs::read_to_string(checkout("deploy/monitoring").join(name)).unwrap();
+    let dashboard = rendered.find("ConfigMap", "-dashboard");
+    assert_eq!(dashboard["data"]["coracle.json"], read("dashboard.json"));
+    let rule = rendered.find("PrometheusRule", "");
+    let rules = rule["spec"].to_string();
+    for (file, key) in [("alerts.yml", "alert"), ("rules.yml", "record")] {
+        let count = read(file).matches(&format!("- {key}: ")).count();
+        assert_eq!(rules.matches(&format!("\"{key}\":")).count(), count, "{file}");
+    }
+    assert!(rules.contains("{{ $labels.instance }}"));
+    assert!(rules.contains("https://wiki.example.org/runbooks#slow") && !rules.contains("file://"));
+    let monitor = rendered.find("PodMonitor", "");
+    assert_eq!(monitor["spec"]["selector"], rendered.find("StatefulSet", "")["spec"]["selector"]);
+    for object in [dashboard, rule, monitor] {
+        assert_eq!(object["metadata"]["labels"]["release"], json!("prometheus"));
+    }
+}
+
+#[test]
+fn bad_values_are_refused_with_a_remedy() {
+    for (set, message) in [
+        ("image.repository=", "--set image.repository=REGISTRY/coracle"),
+        ("insecure=false", "'*.coracle-headless.db.svc.cluster.local'"),
+        ("trustBundle=bundle", "needs credentialsFormat=tls"),
+        ("fullnameOverride=1st", "must begin with a letter"),
+        ("config.limit.connections=99", "config.limit is no section. There are: backup, "),
+        ("config.limits.conections=99", "In limits there are: connections, "),
+        ("config.node.stop_delay=1s", "Use the value stopDelaySeconds"),
+        ("extraEnv[0].name=CORACLE__LISTEN__PEER", "which the chart sets"),
+        ("replicaCount=5", "replicaCount"),
+        ("replicas=three", "want integer"),
+        ("antiAffinity=none", "'hard', 'soft'"),
+        ("persistence.size=100GB", "/persistence/size"),
+    ] {
+        let output = template("trial", set);
+        let error = text(&output.stderr);
+        assert!(!output.status.success() && error.contains(message), "{set}: {error}");
+    }
+}
+
+#[test]
+fn commands_in_the_manual_parse() {
+    let manual = fs::read_to_string(checkout("docs/kubernetes.md")).unwrap();
+    let lines = manual.lines().map(|line| line.trim_start_matches("kubectl exec coracle-0 -- "));
+    let commands: Vec<&str> = lines.filter(|line| line.starts_with("coracle ")).collect();
+    assert!(commands.len() > 5, "{commands:?}");
+    for command in commands {
+        let words = command.split_whitespace().take_while(|word| *word != "#");
+        if let Err(error) = Cli::try_parse_from(words) {
+            panic!("{command}: {error}");
+        }
+    }
+}

@@ -1,0 +1,111 @@
+{{/* Refuses what values.schema.json cannot, and says what to do instead. */}}
+
+{{- define "coracle.checkValues" -}}
+{{- $values := .Values -}}
+{{- $name := include "coracle.name" . -}}
+{{- if not $values.image.repository -}}
+  {{- fail "image.repository is not set. Copy the image to your registry, and pass --set image.repository=REGISTRY/coracle" -}}
+{{- end -}}
+{{- if not (or $values.credentials $values.insecure) -}}
+  {{- fail (printf "the nodes have no credentials. Run\n  coracle cert new %s\n  kubectl -n %s create secret generic %s-node --from-file=node.pem\nand pass --set credentials=%s-node. Where the whole network is trusted, --set insecure=true does without." (include "coracle.hosts" .) .Release.Namespace $name $name) -}}
+{{- end -}}
+{{- if and $values.trustBundle (ne $values.credentialsFormat "tls") -}}
+  {{- fail "trustBundle needs credentialsFormat=tls: node.pem has its CAs in it" -}}
+{{- end -}}
+{{- /* A pod's revision label is this name and 11 characters, and has at most 63. */ -}}
+{{- if not (regexMatch "^[a-z]([-a-z0-9]{0,50}[a-z0-9])?$" $name) -}}
+  {{- fail (printf "the name %s must begin with a letter, have no dots and have at most 52 characters. Set fullnameOverride" $name) -}}
+{{- end -}}
+{{- include "coracle.checkConfig" . -}}
+{{- range $own := include "coracle.env" . | fromYamlArray -}}
+  {{- range $values.extraEnv -}}
+    {{- if eq .name $own.name -}}
+      {{- fail (printf "extraEnv sets %s, which the chart sets from other values. Remove it" .name) -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}
+{{- end -}}
+
+{{/* A node refuses an unknown setting too, but only after its predecessor has stopped. */}}
+{{- define "coracle.checkConfig" -}}
+{{- $owned := dict
+  "cluster.bootstrap_expect" "Use the value bootstrap"
+  "cluster.join" "The seeds are the first three pods"
+  "listen.advertise_client" "Pods advertise their DNS names: see the value clusterDomain"
+  "listen.advertise_peer" "Pods advertise their DNS names: see the value clusterDomain"
+  "listen.client" "Use the values service.port and ipv6"
+  "listen.http" "Use the value ipv6"
+  "listen.insecure" "Use the value insecure"
+  "listen.peer" "Use the value ipv6"
+  "node.data_dir" "Use the value persistence"
+  "node.stop_delay" "Use the value stopDelaySeconds"
+  "node.zone" "It comes from the pod's zone label, or from CORACLE__NODE__ZONE in extraEnv"
+  "tls.credentials" "Use the value credentials"
+-}}
+{{- $known := dict -}}
+{{- range splitList "\n[" (.Files.Get "settings.toml") | rest -}}
+  {{- $keys := list -}}
+  {{- range regexFindAll "\n#[a-z_]+ =" . -1 }}{{ $keys = append $keys (regexFind "[a-z_]+" .) }}{{ end -}}
+  {{- $_ := set $known (regexFind "[a-z_]+" .) $keys -}}
+{{- end -}}
+{{- range $section, $settings := .Values.config -}}
+  {{- if not (hasKey $known $section) -}}
+    {{- fail (printf "config.%s is no section. There are: %s" $section (keys $known | sortAlpha | join ", ")) -}}
+  {{- end -}}
+  {{- range $key, $_ := $settings -}}
+    {{- if not (has $key (get $known $section)) -}}
+      {{- fail (printf "config.%s.%s is no setting. In %s there are: %s" $section $key $section (get $known $section | join ", ")) -}}
+    {{- end -}}
+    {{- with get $owned (print $section "." $key) -}}
+      {{- fail (printf "config.%s.%s is set by the chart. %s" $section $key .) -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}
+{{- end -}}
+
+{{/* Compares the values with the running cluster, which `helm template` and Argo CD do not see. */}}
+{{- define "coracle.checkCluster" -}}
+{{- $name := include "coracle.name" . -}}
+{{- $kubectl := print "kubectl -n " .Release.Namespace -}}
+{{- $set := lookup "apps/v1" "StatefulSet" .Release.Namespace $name -}}
+{{- $wanted := int .Values.replicas -}}
+
+{{- /* Pods count too, because the StatefulSet is absent while volumes grow. */ -}}
+{{- $count := dig "spec" "replicas" 0 $set | int -}}
+{{- $pods := dict -}}
+{{- range (lookup "v1" "Pod" .Release.Namespace "").items -}}
+  {{- if and (regexMatch (printf "^%s-[0-9]+$" $name) .metadata.name) (not .metadata.deletionTimestamp) -}}
+    {{- $_ := set $pods .metadata.name . -}}
+    {{- $count = regexFind "[0-9]+$" .metadata.name | atoi | add1 | max $count | int -}}
+  {{- end -}}
+{{- end -}}
+
+{{- if and (lt $wanted $count) (not .Values.scaleIn) -}}
+  {{- fail (printf "replicas is %d, but the cluster has %d pods, and the others may hold data. For each pod from %s-%d on, find its node and move its data away:\n  %s exec %s-0 -- coracle node ls\n  %s exec %s-0 -- coracle node decommission NODE --wait\nThen upgrade with --set scaleIn=true." $wanted $count $name $wanted $kubectl $name $kubectl $name) -}}
+{{- end -}}
+
+{{- $volume := dig "metadata" "annotations" "checksum/persistence" "" $set -}}
+{{- if and $volume (ne $volume (toJson .Values.persistence | sha256sum)) -}}
+  {{- $claim := (first $set.spec.volumeClaimTemplates).spec -}}
+  {{- fail (printf "persistence has changed, but a StatefulSet keeps its volumes' size (%s) and class (%s). For larger volumes, run this, which stops no pod, and upgrade again:\n  %s get pvc -l app.kubernetes.io/name=coracle,app.kubernetes.io/instance=%s -o name | xargs %s patch -p '{\"spec\":{\"resources\":{\"requests\":{\"storage\":\"%s\"}}}}'\n  %s delete statefulset %s --cascade=orphan" $claim.resources.requests.storage ($claim.storageClassName | default "default") $kubectl .Release.Name $kubectl .Values.persistence.size $kubectl $name) -}}
+{{- end -}}
+
+{{- /* A rollout begins with the last pod, and before Kubernetes 1.37 ignores the pods below it. */ -}}
+{{- if eq .Values.updateStrategy.type "RollingUpdate" -}}
+  {{- $checksum := include "coracle.podChecksum" . -}}
+  {{- $down := "" -}}
+  {{- range until (min $count $wanted | int) -}}
+    {{- $podName := printf "%s-%d" $name . -}}
+    {{- $pod := get $pods $podName | default dict -}}
+    {{- $isReady := false -}}
+    {{- range dig "status" "conditions" list $pod -}}
+      {{- if and (eq .type "Ready") (eq .status "True") }}{{ $isReady = true }}{{ end -}}
+    {{- end -}}
+    {{- if not $isReady -}}
+      {{- $down = $podName -}}
+    {{- else if and $down (ne $checksum (dig "metadata" "annotations" "checksum/pod" "" $pod)) -}}
+      {{- fail (printf "this upgrade would restart %s while %s is not ready, which can cost the quorum. See what is wrong:\n  %s exec %s -- coracle doctor\nIf the upgrade is the remedy, pass --set updateStrategy.type=OnDelete, delete the pod %s, and upgrade again without that value once it is ready." $podName $down $kubectl $podName $down) -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}
+{{- end -}}

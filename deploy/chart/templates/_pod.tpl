@@ -1,0 +1,159 @@
+{{/*
+The pod. Settings are variables rather than a file, so that they belong to a revision: a pod that
+restarts during a rollout keeps its old ones.
+*/}}
+
+{{- define "coracle.pod" -}}
+{{- $values := .Values -}}
+{{- $image := $values.image -}}
+metadata:
+  labels:
+    {{- merge (include "coracle.selector" . | fromYaml) ($values.podLabels | default dict) | toYaml | nindent 4 }}
+  annotations: {{- $values.podAnnotations | default dict | toYaml | nindent 4 }}
+spec:
+  serviceAccountName: {{ include "coracle.serviceAccount" . | quote }}
+  automountServiceAccountToken: false
+  enableServiceLinks: false
+  terminationGracePeriodSeconds: {{ add $values.stopDelaySeconds 20 }}
+  securityContext: {{- $values.podSecurityContext | default dict | toYaml | nindent 4 }}
+  {{- include "coracle.scheduling" . | nindent 2 }}
+  containers:
+    - name: coracle
+      {{- if $image.digest }}
+      image: {{ print $image.repository "@" $image.digest | quote }}
+      {{- else }}
+      image: {{ print $image.repository ":" ($image.tag | default .Chart.AppVersion) | quote }}
+      {{- end }}
+      imagePullPolicy: {{ $image.pullPolicy }}
+      args: [server]
+      envFrom:
+        - configMapRef:
+            name: {{ include "coracle.name" . }}-cluster
+        {{- with $values.extraEnvFrom }}{{ toYaml . | nindent 8 }}{{ end }}
+      env:
+        {{- include "coracle.env" . | nindent 8 }}
+        {{- with $values.extraEnv }}{{ toYaml . | nindent 8 }}{{ end }}
+      ports:
+        - {name: grpc, containerPort: 7400}
+        - {name: peer, containerPort: 7500}
+        - {name: http, containerPort: 7600}
+      # Fails for a whole minute before a restart. It passes during log replay, so no startup probe.
+      livenessProbe:
+        httpGet: {path: /livez, port: http}
+        periodSeconds: 10
+        timeoutSeconds: 5
+        failureThreshold: 7
+      # Rollouts and evictions wait for this. Without `strict`, it would pass after 30 s regardless.
+      readinessProbe:
+        httpGet: {path: "/readyz?strict", port: http}
+        periodSeconds: 2
+        timeoutSeconds: 2
+        failureThreshold: 3
+      # A node that refuses its settings says why in `kubectl describe pod`.
+      terminationMessagePolicy: FallbackToLogsOnError
+      resources: {{- $values.resources | default dict | toYaml | nindent 8 }}
+      securityContext: {{- $values.securityContext | default dict | toYaml | nindent 8 }}
+      volumeMounts:
+        - {name: data, mountPath: /var/lib/coracle}
+        {{- if $values.credentials }}
+        # A whole directory, because a subPath never sees a renewal.
+        - {name: credentials, mountPath: /etc/coracle/credentials, readOnly: true}
+        {{- end }}
+        {{- with $values.extraVolumeMounts }}{{ toYaml . | nindent 8 }}{{ end }}
+  {{- if or $values.credentials $values.extraVolumes }}
+  volumes:
+    {{- if $values.credentials }}{{ include "coracle.credentials" . | nindent 4 }}{{ end }}
+    {{- with $values.extraVolumes }}{{ toYaml . | nindent 4 }}{{ end }}
+  {{- end }}
+{{- end -}}
+
+{{/* Differs between two pods if a rollout would replace one by the other. */}}
+{{- define "coracle.podChecksum" -}}
+{{ include "coracle.pod" . | fromYaml | toJson | sha256sum }}
+{{- end -}}
+
+{{- define "coracle.env" -}}
+{{- $values := .Values -}}
+{{- $host := print "$(POD_NAME)." (include "coracle.domain" .) -}}
+{{- $any := ternary "[::]" "0.0.0.0" $values.ipv6 -}}
+{{- $hasZone := false -}}
+{{- range $values.extraEnv }}{{ if eq .name "CORACLE__NODE__ZONE" }}{{ $hasZone = true }}{{ end }}{{ end -}}
+- name: POD_NAME
+  valueFrom:
+    fieldRef: {fieldPath: metadata.name}
+{{- if not $hasZone }}
+- name: CORACLE__NODE__ZONE
+  valueFrom:
+    fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
+{{- end }}
+- {name: CORACLE__NODE__DATA_DIR, value: /var/lib/coracle}
+- {name: CORACLE__NODE__STOP_DELAY, value: "{{ int $values.stopDelaySeconds }}s"}
+- {name: CORACLE__LISTEN__CLIENT, value: "{{ $any }}:7400"}
+- {name: CORACLE__LISTEN__PEER, value: "{{ $any }}:7500"}
+- {name: CORACLE__LISTEN__HTTP, value: "{{ $any }}:7600"}
+- {name: CORACLE__LISTEN__ADVERTISE_CLIENT, value: "{{ $host }}:7400"}
+- {name: CORACLE__LISTEN__ADVERTISE_PEER, value: "{{ $host }}:7500"}
+- {name: CORACLE__LISTEN__INSECURE, value: "{{ $values.insecure }}"}
+{{- $path := print "/etc/coracle/credentials" (ternary "/node.pem" "" (eq $values.credentialsFormat "pem")) }}
+{{- if $values.credentials }}
+- {name: CORACLE__TLS__CREDENTIALS, value: {{ $path }}}
+{{- end }}
+{{- range $section, $settings := $values.config }}
+{{- range $key, $value := $settings }}
+- name: {{ printf "CORACLE__%s__%s" $section $key | upper }}
+  {{- if kindIs "slice" $value }}
+  value: {{ join "," $value | quote }}
+  {{- else if kindIs "float64" $value }}
+  value: {{ int64 $value | quote }}
+  {{- else }}
+  value: {{ $value | quote }}
+  {{- end }}
+{{- end }}
+{{- end }}
+# For `kubectl exec POD -- coracle status`.
+- {name: CORACLE_ENDPOINTS, value: "127.0.0.1:7400"}
+{{- if $values.credentials }}
+- {name: CORACLE_CREDENTIALS, value: {{ $path }}}
+{{- end }}
+{{- end -}}
+
+{{- define "coracle.credentials" -}}
+- name: credentials
+  projected:
+    # 0440: the files belong to root, and to the pod's fsGroup.
+    defaultMode: 288
+    sources:
+      - secret:
+          name: {{ .Values.credentials | quote }}
+          items:
+            {{- if eq .Values.credentialsFormat "pem" }}
+            - {key: node.pem, path: node.pem}
+            {{- else }}
+            - {key: tls.crt, path: tls.crt}
+            - {key: tls.key, path: tls.key}
+            {{- with .Values.trustBundle }}
+      - configMap:
+          name: {{ quote . }}
+          items:
+            {{- end }}
+            - {key: ca.crt, path: ca.crt}
+            {{- end }}
+{{- end -}}
+
+{{- define "coracle.scheduling" -}}
+{{- $pods := dict "matchLabels" (include "coracle.selector" . | fromYaml) -}}
+{{- $machines := dict "labelSelector" $pods "topologyKey" "kubernetes.io/hostname" -}}
+{{- $apart := dict "requiredDuringSchedulingIgnoredDuringExecution" (list $machines) -}}
+{{- if eq .Values.antiAffinity "soft" -}}
+{{- $term := dict "weight" 100 "podAffinityTerm" $machines -}}
+{{- $apart = dict "preferredDuringSchedulingIgnoredDuringExecution" (list $term) -}}
+{{- end -}}
+{{- $affinity := deepCopy (.Values.affinity | default dict) -}}
+{{- $_ := set $affinity "podAntiAffinity" ($affinity.podAntiAffinity | default $apart) -}}
+{{- $zones := dict "labelSelector" $pods "topologyKey" "topology.kubernetes.io/zone" "maxSkew" 1 "whenUnsatisfiable" "ScheduleAnyway" -}}
+{{- $fields := dict "affinity" $affinity "topologySpreadConstraints" (.Values.topologySpreadConstraints | default (list $zones)) -}}
+{{- range $name, $value := pick .Values "nodeSelector" "tolerations" "priorityClassName" "imagePullSecrets" -}}
+{{- if $value }}{{ $_ := set $fields $name $value }}{{ end -}}
+{{- end -}}
+{{- toYaml $fields -}}
+{{- end -}}

@@ -1,0 +1,116 @@
+# The values of the chart, with their defaults. docs/kubernetes.md has the procedures.
+
+image:
+  # Required: where you have copied the image, such as REGISTRY/coracle.
+  repository: ""
+  # Default: the chart's version.
+  tag: ""
+  # Takes precedence over the tag.
+  digest: ""
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+
+# Number of nodes. Three survive the loss of one.
+replicas: 3
+# Allows one upgrade to remove pods. Decommission their nodes first.
+scaleIn: false
+# Lets empty pods form a new cluster. Set it for the first install only: otherwise an empty cluster
+# would start serving after the loss of the first three volumes. Changing it restarts no pod.
+bootstrap: false
+
+# Name of the Secret with the nodes' certificate. Required unless `insecure` is set.
+credentials: ""
+# The keys in that Secret. `pem`: node.pem, from `coracle cert new`. `tls`: tls.crt, tls.key and
+# ca.crt, as from cert-manager.
+credentialsFormat: pem
+# With the format `tls`: name of a ConfigMap whose ca.crt replaces that of the Secret.
+trustBundle: ""
+# Accepts plain text, from anyone who reaches the pods. With `credentials`, beside TLS.
+insecure: false
+
+# Settings by section, as `coracle config init` lists them: {backup: {allow: [s3://bucket/prod]}}.
+config: {}
+# How long a pod serves after SIGTERM, for load balancers to react. It has 20 s more to exit.
+stopDelaySeconds: 10
+
+# A node sizes its caches by the memory limit.
+resources:
+  requests:
+    cpu: 1
+  limits:
+    memory: 4Gi
+
+persistence:
+  size: 100Gi
+  # Default: the default class. Choose one whose volumes can be expanded.
+  storageClass: ""
+
+# RollingUpdate replaces one pod at a time. OnDelete replaces only the pods that you delete.
+updateStrategy:
+  type: RollingUpdate
+
+# The Service for clients.
+service:
+  type: ClusterIP
+  port: 7400
+  annotations: {}
+  loadBalancerSourceRanges: []
+clusterDomain: cluster.local
+# Listens on IPv6 addresses too.
+ipv6: false
+
+# `hard`: one pod per machine. `soft`, for tests: if possible. affinity.podAntiAffinity replaces it.
+antiAffinity: hard
+affinity: {}
+# Default: spread over zones if possible.
+topologySpreadConstraints: []
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""
+
+podAnnotations: {}
+podLabels: {}
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  # Gives the node access to its volume and its credentials.
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile:
+    type: RuntimeDefault
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities:
+    drop: [ALL]
+
+# Nodes never call the Kubernetes API. The account is for a cloud's workload identity.
+serviceAccount:
+  create: true
+  # Default: the StatefulSet's name, or `default` without `create`.
+  name: ""
+  annotations: {}
+
+extraEnv: []
+extraEnvFrom: []
+extraVolumes: []
+extraVolumeMounts: []
+
+monitoring:
+  # Adds a PodMonitor, a PrometheusRule and a dashboard. Needs the Prometheus Operator.
+  enabled: false
+  # The labels by which your Prometheus selects them.
+  labels: {}
+  interval: 15s
+  # The rules and the dashboard cover all clusters: enable them in one release only.
+  rules: true
+  dashboard: true
+  # The labels by which Grafana's sidecar finds the dashboard's ConfigMap.
+  dashboardLabels:
+    grafana_dashboard: "1"
+  # Address of your copy of docs/runbooks.md, for the links in alerts.
+  runbookUrl: ""
+
+# Name of the StatefulSet. Default: the release's, with `-coracle` unless it contains that.
+fullnameOverride: ""
