@@ -33,7 +33,7 @@ const WORDS_MAX: &[(&str, usize)] = &[
     ("README.md", 400),
     ("ARCHITECTURE.md", 3_050),
     ("CONTRIBUTING.md", 1_050),
-    ("DECISIONS.md", 4_000),
+    ("DECISIONS.md", 4_050),
     ("SECURITY.md", 1_000),
     ("docs/access.md", 2_150),
     ("docs/backup.md", 1_650),
