@@ -122,6 +122,9 @@ case "$command" in
     build_demo
     # Without a terminal the tour runs unattended and ends with a verdict and an exit code.
     if [[ ! -t 0 || ! -t 1 ]] && [[ $# -eq 0 ]]; then set -- --script tour; fi
+    # This build serves about 600 operations a second on two cores. The tour saturates it.
+    [[ "$*" == *--load* ]] || set -- "$@" --load 100
+    say "the demo's build is not optimized; docs/performance.md has the real rates and latencies"
     exec "$CARGO_TARGET_DIR/demo/coracle" demo "$@"
     ;;
   test)
