@@ -12,6 +12,8 @@ mod reshape;
 mod replicas;
 pub mod access;
 mod backup;
+mod diagnosis;
+mod activity;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,10 +25,12 @@ use coracle_proto::v1;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Response, Status};
 
+pub use activity::{HotKey, MethodActivity, NodeActivity, ShardActivity, SlowRequest, SlowStage};
 pub use backup::{
     Backup, BackupAdmin, BackupSettings, BeginRestore, RestoreBegun, RestoreKeyspace, RestoreStep,
     UpdateRestore,
 };
+pub use diagnosis::{Diagnosis, DiagnosisAdmin, Finding, NodeSupport, Severity};
 pub use jobs::{Job, JobKind};
 pub use operations::{
     Balancer, Balancing, BalancingChange, ClusterOperation, Control, OperationId, OperationKind,

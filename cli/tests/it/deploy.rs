@@ -1,6 +1,10 @@
 //! Checks that the commands, files and timeouts in `deploy/` match the binary, and that the server
 //! notifies its service manager.
 
+mod rules;
+mod dashboard;
+mod runbooks;
+
 use std::collections::BTreeMap;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
@@ -12,13 +16,20 @@ use coracle_cli::args::{Cli, Command};
 use coracle_cli::server::DRAIN_TIMEOUT;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::offline::coracle;
+use crate::offline::{coracle, text};
 
 /// Timeout, sized for startup on a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn deploy(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy").join(name)
+}
+
+/// Returns the path of a tool, which `deploy/tool` downloads once per user.
+pub(crate) fn tool(name: &str) -> PathBuf {
+    let output = std::process::Command::new(deploy("tool")).arg(name).output().unwrap();
+    assert!(output.status.success(), "{}", text(&output.stderr));
+    text(&output.stdout).trim_end().into()
 }
 
 /// Parses the systemd unit's settings by section. Panics on duplicates.
@@ -84,38 +95,15 @@ fn sample_config_is_valid() {
 }
 
 #[test]
-fn alerts_and_dashboard_use_existing_metrics() {
-    let alerts = std::fs::read_to_string(deploy("alerts.yaml")).unwrap();
-    let dashboard = std::fs::read_to_string(deploy("dashboard.json")).unwrap();
-    let dashboard: serde_json::Value = serde_json::from_str(&dashboard).unwrap();
-    let panels = dashboard["panels"].as_array().unwrap().iter();
-    let mut queries: Vec<&str> =
-        panels.map(|panel| panel["targets"][0]["expr"].as_str().unwrap()).collect();
-    queries.extend(alerts.lines().filter_map(|line| line.trim().strip_prefix("expr: ")));
-    assert!(queries.len() > 12, "{queries:?}");
-    let metrics = std::fs::read_to_string(deploy("../docs/metrics.md")).unwrap();
-    let is_name = |char: char| char.is_ascii_lowercase() || char == '_';
-    for word in queries.iter().flat_map(|query| query.split(|char| !is_name(char))) {
-        let name = word.strip_suffix("_bucket").unwrap_or(word);
-        let is_ours = name.starts_with("coracle_") || name.starts_with("process_");
-        assert!(!is_ours || metrics.contains(&format!("`{name}`")), "no metric {name}");
-    }
-}
-
-#[test]
 fn image_runs_the_server_as_non_root() {
-    let text = std::fs::read_to_string(deploy("Dockerfile")).unwrap();
-    let text = text.replace("\\\n", "");
-    let line = |name: &str| {
-        let mut lines = text.lines().filter_map(|line| line.strip_prefix(name));
-        lines.next_back().unwrap_or_else(|| panic!("no {name}")).trim().to_owned()
-    };
-    assert_eq!(text.lines().filter(|line| line.starts_with("FROM ")).count(), 2, "two stages");
-    assert!(!line("USER").starts_with('0') && line("USER") != "root");
-    assert_eq!(line("STOPSIGNAL"), "SIGTERM");
-    let words = |text: &str| -> Vec<String> { serde_json::from_str(text).unwrap() };
-    let mut command = words(&line("ENTRYPOINT"));
-    command.extend(words(&line("CMD")));
+    let image = std::fs::read_to_string(deploy("package/files/image.json")).unwrap();
+    let image: serde_json::Value = serde_json::from_str(&image).unwrap();
+    // Kubernetes can verify `runAsNonRoot` only for a numeric user.
+    let user = image["User"].as_str().unwrap().split(':').next().unwrap();
+    assert_ne!(user.parse::<u32>().unwrap(), 0);
+    assert_eq!(image["StopSignal"], "SIGTERM");
+    let list = |name: &str| -> Vec<String> { serde_json::from_value(image[name].clone()).unwrap() };
+    let command = [list("Entrypoint"), list("Cmd")].concat();
     let parsed = Cli::try_parse_from(&command).unwrap();
     assert!(matches!(parsed.command, Command::Server(_)), "{command:?}");
     // The settings in the image's environment must be known and consistent.
@@ -123,14 +111,13 @@ fn image_runs_the_server_as_non_root() {
     let asked = ["--insecure", "--advertise", "n1:7400", "--peer-advertise", "n1:7500"];
     let mut show = coracle(home.path(), &["config", "show"]);
     show.args(asked);
-    for setting in line("ENV").split_whitespace() {
+    for setting in list("Env") {
         let (name, value) = setting.split_once('=').unwrap();
         show.env(name, value);
     }
     let shown = show.output().unwrap();
     assert!(shown.status.success(), "{}", String::from_utf8_lossy(&shown.stderr));
     assert!(String::from_utf8_lossy(&shown.stdout).contains("0.0.0.0:7600"));
-    assert!(text.contains("/dev/tcp/127.0.0.1/7600") && text.contains("GET /livez"));
 }
 
 /// A child process that is killed on drop.

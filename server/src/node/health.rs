@@ -73,7 +73,7 @@ impl NodeHealth {
                 JoinState::Alone { has_seeds: !ctx.parts.config.cluster.join.is_empty() }
             }
         };
-        let ok = state.is_ready(ctx.started_at.elapsed());
+        let ok = state.is_ready(ctx.started_at.elapsed()) && !ctx.awaits_auto_init();
         let detail = match state {
             JoinState::Member | JoinState::Opening => cluster.unwrap_or_default(),
             JoinState::Copied => {
@@ -168,6 +168,20 @@ impl Probe for NodeHealth {
         checks.into_iter().chain(gone).collect()
     }
 
+    fn strict(&self) -> Check {
+        let ctx = &self.0;
+        // A node that knows of no cluster has nothing to catch up with.
+        let knows_cluster =
+            || ctx.data_dir.node_identity().is_some() || !ctx.transport.join_targets().is_empty();
+        let obstacle = match ctx.member().map(|member| member.catch_up.behind()) {
+            Some(0) => None,
+            Some(behind) => Some(format!("{behind} replicas are behind or reach no leader")),
+            None => knows_cluster().then(|| "not yet a member of its cluster".to_owned()),
+        };
+        let ok = obstacle.is_none();
+        Check { name: "strict", ok, detail: obstacle.unwrap_or_else(|| "yes".to_owned()) }
+    }
+
     fn metrics(&self) -> String {
         let NodeParts { fs, engines, .. } = &self.0.parts;
         gauges::collect_process(&self.0.metrics, &**fs);
@@ -176,7 +190,7 @@ impl Probe for NodeHealth {
             let (clocks, space) = (&self.0.gossip.clocks, self.0.gossip.space());
             gauges::collect(&self.0.metrics, &member, clocks, space);
             let (_, requests) = member.router.admission().in_flight();
-            memory::observe(&self.0.metrics, &**fs, &member.log, &**engines, requests);
+            memory::observe(&self.0.metrics, &member.log, &**engines, requests);
         }
         self.0.metrics.render()
     }

@@ -6,6 +6,7 @@ mod bad_input;
 mod commands;
 mod contract;
 mod demo;
+mod doctor;
 mod faults;
 mod bootstrap;
 mod kv_commands;
@@ -22,7 +23,8 @@ mod reshape;
 mod security;
 mod session;
 mod stop;
-mod tools;
+pub(crate) mod tools;
+mod top;
 
 use std::future::Future;
 use std::ops::Range;
