@@ -65,7 +65,7 @@ class ApiServer:
         return {name: pod["metadata"]["uid"] for name, pod in self.pods().items()}
 
     def wait_for_pods(self, count: int) -> None:
-        """Waits until the controller has seen the latest change, and so many pods exist."""
+        """Waits until the controller has seen the latest change, and `count` pods exist."""
 
         def check() -> None:
             found = self.get("statefulset", "coracle")

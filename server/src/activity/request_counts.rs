@@ -23,7 +23,7 @@ pub(super) struct RequestCounts(Registry);
 struct MethodCounts {
     requests: u64,
     errors: u64,
-    /// Requests that took at most so many microseconds.
+    /// Cumulative request counts, by upper latency bound in microseconds.
     within: BTreeMap<u64, u64>,
 }
 

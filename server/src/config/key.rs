@@ -208,8 +208,8 @@ pub(super) const KEYS: &[Key] = &[
         name: "cluster.bootstrap_expect",
         kind: Kind::Count(0, 1_000),
         default_value: DefaultValue::Fixed("0"),
-        doc: "The first seed in cluster.join runs init by itself once so many nodes without data \
-             are there, and every seed answers that it has none. 0 disables this. Set it back \
+        doc: "The first seed in cluster.join runs init by itself once this many empty nodes \
+             are reachable, and every seed answers that it has none. 0 disables this. Set it back \
              to 0 afterwards: if all seeds lose their disks, they would form a new, empty \
              cluster.",
     },

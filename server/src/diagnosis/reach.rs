@@ -170,7 +170,7 @@ pub(super) fn cut_off(view: &View<'_>) -> BTreeMap<u64, Vec<u64>> {
 
 fn isolated(view: &View<'_>, findings: &mut Findings) {
     let down: Vec<u64> = view.hosts().filter(|node| view.is_down(*node)).collect();
-    // If so many nodes are down, the others cannot help being isolated.
+    // If half the nodes or more are down, they are the cause of the others' isolation.
     let suspects = if down.len() * 2 >= view.hosts().count() { down } else { Vec::new() };
     let cut_off = cut_off(view);
     for (node, _) in view.reports() {

@@ -52,7 +52,7 @@ async fn start(addresses: &[SocketAddr], seed: SocketAddr) -> Node {
     Node::start(parts).await.unwrap()
 }
 
-/// Polls until the diagnosis has heard so many nodes.
+/// Polls until the diagnosis has heard the given number of nodes.
 async fn until_heard(
     client: &mut DiagnosisServiceClient<Channel>,
     nodes: u32,

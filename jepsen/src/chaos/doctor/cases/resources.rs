@@ -12,7 +12,7 @@ use crate::chaos::doctor::memory_limit::MemoryLimit;
 use crate::chaos::doctor::testbed::{Equipment, Layout, N3};
 use crate::chaos::doctor::writes::{Burst, Flood};
 
-/// Idle connections: so many that a fifth of the limit suffices for the node's own files.
+/// Number of idle connections. A fifth of the resulting limit suffices for the node's own files.
 const CONNECTIONS: usize = 300;
 /// Several times the requests that a node admits at once.
 const OVERLOAD: Burst = Burst { puts: 80, keys: 80, value_bytes: 16 };
