@@ -1,4 +1,5 @@
-# Runs `./x package` on both architectures. For a tag, it drafts a release with the files.
+# Runs `./x package` on both architectures, and makes the clients' packages for musl and macOS too.
+# For a tag, it drafts a release with the files.
 name: release
 on:
   push:
@@ -31,22 +32,103 @@ jobs:
           name: ${{ matrix.runner }}
           path: dist
           if-no-files-found: error
+  musl:
+    needs: package
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@v4
+        with:
+          name: ${{ matrix.runner }}
+          path: ${{ runner.temp }}
+      # The server needs glibc, so it runs outside the container.
+      - name: Start a node
+        working-directory: ${{ runner.temp }}
+        run: |
+          tar -xzf coracle-*-linux-*.tar.gz --strip-components=1
+          bin/coracle server --data-dir data --join 127.0.0.1:7500 >node.log 2>&1 &
+          curl --fail --retry 30 --retry-delay 1 --retry-all-errors http://127.0.0.1:7600/livez
+          bin/coracle init --nodes 1
+      # rustup in the image installs the version of rust-toolchain.toml.
+      - name: Build, pack and check on Alpine
+        run: |
+          docker run --rm --network host -v "$PWD:/checkout" -w /checkout rust:alpine sh -ec '
+            apk add build-base git nodejs npm python3
+            python3 -B deploy/package --only wheel,npm --endpoint 127.0.0.1:7400'
+      - uses: actions/upload-artifact@v4
+        with:
+          name: musl-${{ matrix.runner }}
+          path: dist
+          if-no-files-found: error
+  # The server does not run on macOS, so the check uses the cluster in memory.
+  macos:
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [macos-15, macos-15-intel]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: python3 -B deploy/package --only wheel,npm
+      - uses: actions/upload-artifact@v4
+        with:
+          name: ${{ matrix.runner }}
+          path: dist
+          if-no-files-found: error
+  merge:
+    needs: [package, musl, macos]
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@v4
+        with:
+          pattern: "{ubuntu,musl,macos}-*"
+          path: parts
+      # The platforms' npm packages have one name, and differ only in their module.
+      - name: Merge the platforms
+        run: |
+          mkdir dist npm
+          for part in parts/*; do
+            (cd "$part" && sha256sum --check SHA256SUMS)
+            tar -xzf "$part"/coracle-kv-*.tgz -C npm
+            rm "$part"/coracle-kv-*.tgz
+            cp "$part"/coracle* dist/
+          done
+          test "$(find npm -name '*.node' | wc -l)" = 6
+          npm pack --ignore-scripts --pack-destination dist ./npm/package
+          cd dist && sha256sum coracle* >SHA256SUMS
+      - name: Check the merged npm package
+        run: |
+          tar -xzf dist/coracle-*-linux-x86_64.tar.gz -C "$RUNNER_TEMP" --strip-components=1
+          python3 -B deploy/package check --only npm --program "$RUNNER_TEMP/bin/coracle"
+      - uses: actions/upload-artifact@v4
+        with:
+          name: release
+          path: dist
+          if-no-files-found: error
   draft:
     if: github.ref_type == 'tag'
-    needs: package
+    needs: merge
     runs-on: ubuntu-24.04
     permissions:
       contents: write
     steps:
       - uses: actions/download-artifact@v4
         with:
-          path: parts
-      - name: Merge the architectures
-        run: |
-          mkdir dist
-          cp parts/*/coracle* dist/
-          sort -k 2 parts/*/SHA256SUMS >dist/SHA256SUMS
-          cd dist && sha256sum --check SHA256SUMS
+          name: release
+          path: dist
       - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --title "$GITHUB_REF_NAME" dist/*
         env:
           GH_TOKEN: ${{ github.token }}

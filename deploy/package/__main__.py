@@ -1,9 +1,10 @@
 """Builds, packs and checks a release of Coracle.
 
 parts, which always run in this order (default: build pack check):
-  build    compile the program for glibc 2.28 and later
+  build    compile the program and the clients' modules for glibc 2.28 and later
   pack     make the packages and SHA256SUMS
-  check    install, run, upgrade and remove each package on test machines; needs root
+  check    install, run, upgrade and remove each package on test machines; needs root,
+           except for the chart, the wheel and the npm package
   source   check `cargo install --git`, and the client as a git dependency
 """
 
@@ -15,9 +16,12 @@ from pathlib import Path
 
 import build
 import check
+import check_clients
 import check_source
+import modules
 import pack
 import release
+import target
 from host import CHECKOUT, MACHINE, Failure, expect, install, say
 
 PARTS = ("build", "pack", "check", "source")
@@ -37,7 +41,19 @@ def _parse() -> argparse.Namespace:
     add("parts", nargs="*", metavar="PART")
     add("--only", metavar="A,B", help=f"formats: {', '.join(release.FORMATS)}")
     add("--dist", metavar="DIR", type=Path, default=CHECKOUT / "dist", help="default: dist")
-    add("--program", metavar="FILE", type=_path, help="pack this program instead of building one")
+    add("--program", metavar="FILE", type=_path, help="use this program instead of building one")
+    add(
+        "--modules",
+        metavar="DIR",
+        type=_path,
+        help="pack the libraries that cargo left in this directory instead of building them",
+    )
+    add(
+        "--endpoint",
+        metavar="HOST:PORT",
+        help="check the wheel and the npm package against this node of a scratch cluster "
+        "(default: start the program)",
+    )
     add(
         "--previous",
         metavar="PATH",
@@ -48,25 +64,50 @@ def _parse() -> argparse.Namespace:
     add("--bench", metavar="FILE", type=_path, help="coracle-bench (default: build it)")
     options = parser.parse_args()
     options.dist = options.dist.resolve()
-    options.parts = options.parts or (["pack", "check"] if options.program else PARTS[:3])
+    options.parts = options.parts or PARTS[:3]
     # The chart is the same for all architectures, so only one of them makes it.
     usual = [kind for kind in release.FORMATS if kind != "chart" or MACHINE == "x86_64"]
     options.only = options.only.split(",") if options.only else usual
     for given, known in ((options.parts, PARTS), (options.only, release.FORMATS)):
         for name in set(given) - set(known):
             parser.error(f"`{name}` is not one of {', '.join(known)}")
-    if options.program and "build" in options.parts:
-        parser.error("--program replaces the part `build`")
+    options.servers = [kind for kind in options.only if kind in release.SERVER_FORMATS]
+    options.clients = [kind for kind in options.only if kind in release.CLIENT_FORMATS]
     return options
+
+
+def _build(options: argparse.Namespace) -> None:
+    starts_node = "check" in options.parts and not options.endpoint and target.system() == "glibc"
+    if (options.servers or starts_node) and not options.program:
+        build.checkout()
+    if options.clients and not options.modules:
+        modules.checkout()
+
+
+def _pack(options: argparse.Namespace) -> None:
+    program = options.program or build.PROGRAM
+    is_built = program.is_file() or not options.servers
+    expect(is_built, f"{program} is missing: run `./x package build`")
+    current = pack.begin(options.dist)
+    if options.servers:
+        pack.current(program, current, options.servers)
+    for kind in options.clients:
+        pack.client(kind, modules.file(options.modules or modules.DIRECTORY, kind), current)
+
+
+def _client_checks(options: argparse.Namespace) -> check.Checks:
+    program = None if target.system() == "macos" else options.program or build.PROGRAM
+    server = check_clients.Server(options.endpoint, program)
+    return check.of_clients(options.clients, release.in_directory(options.dist), server)
 
 
 def _package_checks(options: argparse.Namespace) -> check.Checks:
     current = release.in_directory(options.dist)
     for kind in options.only:
         current.verified(kind)
-    installed = [kind for kind in options.only if kind != "chart"]
+    installed = [kind for kind in options.servers if kind != "chart"]
     if not installed:
-        return check.of_packages(options.only, current, current, None)
+        return check.of_packages(options.servers, current, current, None)
     install("curl", "procps")
     if options.previous and options.previous.is_dir():
         previous = release.in_directory(options.previous)
@@ -75,22 +116,20 @@ def _package_checks(options: argparse.Namespace) -> check.Checks:
         previous = pack.previous(program, installed)
     expect(previous.version != current.version, f"both releases have version {current.version}")
     bench = (options.bench or build.bench()) if "deb" in installed else None
-    return check.of_packages(options.only, previous, current, bench)
+    return check.of_packages(options.servers, previous, current, bench)
 
 
 def _run(options: argparse.Namespace) -> None:
-    needs_root = "check" in options.parts and options.only != ["chart"]
+    needs_root = "check" in options.parts and set(options.servers) - {"chart"}
     expect(
         os.geteuid() == 0 or not needs_root,
         "`check` creates namespaces: run it as root, or run only `./x package build pack`",
     )
     if "build" in options.parts:
-        build.checkout()
+        _build(options)
     if "pack" in options.parts:
-        program = options.program or build.PROGRAM
-        expect(program.is_file(), f"{program} is missing: run `./x package build`")
-        pack.current(program, options.dist, options.only)
-    checks = _package_checks(options) if "check" in options.parts else {}
+        _pack(options)
+    checks = _package_checks(options) | _client_checks(options) if "check" in options.parts else {}
     if "source" in options.parts:
         checks["source: cargo install --git"] = check_source.program
         checks["source: the client as a git dependency"] = check_source.client

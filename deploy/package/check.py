@@ -7,6 +7,7 @@ from pathlib import Path
 
 import chart
 import check_chart
+import check_clients
 import check_container
 import check_pods
 import check_system
@@ -40,6 +41,12 @@ def of_packages(
             checks["chart: pods without credentials"] = partial(check_pods.insecure, release)
             checks["chart: pods with credentials"] = partial(check_pods.secured, release)
     return checks
+
+
+def of_clients(formats: Sequence[str], release: Release, server: check_clients.Server) -> Checks:
+    """Returns the checks of the wheel and the npm package."""
+    checks = {"wheel": check_clients.wheel, "npm": check_clients.npm}
+    return {f"{kind}: install, example": partial(checks[kind], release, server) for kind in formats}
 
 
 def run_all(checks: Checks) -> None:

@@ -18,8 +18,8 @@ HERE = Path(__file__).resolve().parent
 _USER_CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
 CACHE = Path(os.environ.get("CORACLE_CACHE") or _USER_CACHE / "coracle").resolve() / "package"
 
-# The architecture as the kernel and rpm name it, and as Debian and OCI do.
-MACHINE = platform.machine()
+# The architecture as Linux and rpm name it, and as Debian and OCI do.
+MACHINE = platform.machine().replace("arm64", "aarch64")
 ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 
 Word = str | Path
@@ -89,6 +89,14 @@ def install(*packages: str) -> None:
     apt = [*sudo, "env", "DEBIAN_FRONTEND=noninteractive", "apt-get", "-q"]
     run(*apt, "update")
     run(*apt, "-o", "DPkg::Lock::Timeout=120", "install", "-y", "--no-install-recommends", *missing)
+
+
+def require(**packages: str) -> None:
+    """Installs the Debian package of each program that is not on the PATH."""
+    missing = {program: name for program, name in packages.items() if not shutil.which(program)}
+    if missing:
+        expect(shutil.which("dpkg-query"), f"install {', '.join(missing)} and run again")
+        install(*missing.values())
 
 
 def sha256(path: Path) -> str:

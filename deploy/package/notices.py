@@ -1,9 +1,11 @@
-"""Collects the licence texts of the code that is compiled into the program."""
+"""Collects the licence texts of the code that is compiled into the program and the modules."""
 
 import json
 import re
+from collections.abc import Sequence
 from pathlib import Path
 
+import target
 from build import FEATURES
 from host import run
 
@@ -13,10 +15,23 @@ _NAME = re.compile(r"(LICEN[CS]E|COPYING|COPYRIGHT|NOTICE)([-._].*)?", re.IGNORE
 _PATTERNS = ("*", "*/*", "*/*/*")
 
 
-def collect(tree: Path) -> str:
+def of_program(tree: Path) -> str:
+    """Returns the texts for `coracle`."""
+    header = "The licence files of the packages that THIRD-PARTY-LICENSES.md lists.\n"
+    features = ["--features", ",".join(f"coracle-cli/{name}" for name in FEATURES)]
+    return _collect(tree, header, ["-p", "coracle-cli"], ["--locked", *features])
+
+
+def of_module(tree: Path, crate: str) -> str:
+    """Returns the texts for a module on all platforms, because one npm package serves them all."""
+    header = "The licence files of the Rust packages that the native module contains.\n"
+    platforms = [f"--target={triple}" for triple in target.TRIPLES]
+    return _collect(tree, header, ["-p", crate, *platforms], ["--locked"])
+
+
+def _collect(tree: Path, header: str, selection: Sequence[str], features: Sequence[str]) -> str:
     """Returns each distinct text once, below the names of the files that have it."""
-    features = ["--locked", "--features", ",".join(f"coracle-cli/{name}" for name in FEATURES)]
-    edges = ["-p", "coracle-cli", "--edges", "normal,no-proc-macro", "--prefix", "none"]
+    edges = [*selection, "--edges", "normal,no-proc-macro", "--prefix", "none"]
     lines = run("cargo", "tree", *features, *edges, cwd=tree).splitlines()
     linked = {tuple(line.split()[:2]) for line in lines}
     metadata = json.loads(run("cargo", "metadata", "--format-version", "1", *features, cwd=tree))
@@ -30,5 +45,4 @@ def collect(tree: Path) -> str:
                 text = file.read_text(errors="replace").strip()
                 texts.setdefault(text, []).append(str(file.relative_to(crate.parent)))
     parts = ("\n".join(["=" * 80, *names, "", text, ""]) for text, names in texts.items())
-    header = "The licence files of the packages that THIRD-PARTY-LICENSES.md lists.\n"
     return "\n".join([header, *parts])

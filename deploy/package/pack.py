@@ -1,5 +1,6 @@
-"""Turns one program into the files of a release."""
+"""Turns the program and the modules into the files of a release."""
 
+import shutil
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -7,11 +8,14 @@ import chart
 import deb
 import elf
 import image
+import modules
 import notices
+import npm
 import payload
 import rpm
 import source
 import tarball
+import wheel_file
 from host import CACHE, CHECKOUT, empty_directory, expect, install, say, scratch_directory, write
 from release import FORMATS, PREVIOUS_COMMIT, Release, version_of
 
@@ -22,20 +26,45 @@ MAKERS = {
     "image": image.make,
     "chart": chart.make,
 }
+CLIENT_MAKERS = {"wheel": wheel_file.make, "npm": npm.make}
 
 
-def current(program: Path, directory: Path, formats: Sequence[str]) -> Release:
-    """Packs a program with the checkout's files. Replaces all files of the same version."""
-    release = Release(directory, _version(program, CHECKOUT))
+def begin(directory: Path) -> Release:
+    """Returns the checkout's release. Removes all files of the same version from the directory."""
+    release = Release(directory, source.version(CHECKOUT))
     directory.mkdir(parents=True, exist_ok=True)
-    for kind in FORMATS:
+    for kind in (*FORMATS, "debug"):
         release.file(kind).unlink(missing_ok=True)
+    return release
+
+
+def current(program: Path, release: Release, formats: Sequence[str]) -> None:
+    """Packs a program with the checkout's files."""
+    _version(program, CHECKOUT)
     with scratch_directory() as scratch:
         payload.lay_out(program, CHECKOUT, scratch / "usr", release.file("debug"))
         texts = scratch / "usr" / payload.DOCUMENTS / "THIRD-PARTY-LICENSES.txt"
-        write(texts, notices.collect(CHECKOUT))
+        write(texts, notices.of_program(CHECKOUT))
         _make(release, scratch, source.revision(), formats)
-    return release
+
+
+def client(kind: str, module: Path, release: Release) -> None:
+    """Packs a module with the checkout's files."""
+    expect(module.is_file(), f"{module} is missing: run `./x package build`")
+    if obstacles := modules.obstacles(module):
+        say(f"warning: {module} is not for release: it {', '.join(obstacles)}")
+    tree = source.of_checkout()
+    with scratch_directory() as scratch:
+        licences = scratch / "licences"
+        write(licences / "THIRD-PARTY-LICENSES.txt", notices.of_module(tree, modules.CRATES[kind]))
+        for file in tree.glob("LICENSE-*"):
+            shutil.copy(file, licences)
+        made = CLIENT_MAKERS[kind](tree, module, licences, scratch, source.commit_time())
+        output = Path(shutil.copy(made, release.directory))
+    wanted = release.file(kind)
+    expect(output == wanted, f"made {output.name}, but the workspace's version needs {wanted.name}")
+    say(f"made {output} ({output.stat().st_size / 1e6:.1f} MB)")
+    release.write_sums()
 
 
 def previous(program: Path, formats: Sequence[str]) -> Release:

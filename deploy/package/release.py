@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from pathlib import Path
 
+import target
 from host import MACHINE, architecture, expect, run, sha256, write
 
 # The commit of the release before, from which the checks upgrade.
@@ -12,7 +13,9 @@ SUMMARY = "A strongly consistent, sharded key-value service"
 DESCRIPTION = "The server and the command line of Coracle, with a systemd unit."
 LICENSE = "MIT OR Apache-2.0"
 
-FORMATS = ("deb", "rpm", "tarball", "image", "chart")
+SERVER_FORMATS = ("deb", "rpm", "tarball", "image", "chart")
+CLIENT_FORMATS = ("wheel", "npm")
+FORMATS = (*SERVER_FORMATS, *CLIENT_FORMATS)
 SUMS = "SHA256SUMS"
 
 
@@ -25,12 +28,17 @@ class Release:
 
     def file(self, kind: str) -> Path:
         """Returns the path of one of FORMATS, or of `debug`."""
+        if kind == "wheel":
+            # Its name depends on the glibc that its module needs.
+            pattern = f"coracle_kv-{self.version}-*-{target.wheel_tag('*')}.whl"
+            return max(self.directory.glob(pattern), default=self.directory / pattern)
         names = {
             "deb": f"coracle_{self.version}_{architecture()}.deb",
             "rpm": f"coracle-{self.version}-1.{MACHINE}.rpm",
             "tarball": f"coracle-{self.version}-linux-{MACHINE}.tar.gz",
             "image": f"coracle-{self.version}-image-{MACHINE}.tar",
             "chart": f"coracle-{self.version}.tgz",
+            "npm": f"coracle-kv-{self.version}.tgz",
             "debug": f"coracle-{self.version}-linux-{MACHINE}.debug",
         }
         return self.directory / names[kind]
@@ -54,8 +62,8 @@ def in_directory(directory: Path) -> Release:
     """Returns the release whose packages are in a directory."""
     sums = directory / SUMS
     expect(sums.exists(), f"{sums} is missing: download it, or run `./x package pack`")
-    names = sums.read_text().split()[1::2]
-    versions = {name.replace("_", "-").removesuffix(".tgz").split("-")[1] for name in names}
+    names = sums.read_text().replace("_", "-").replace("coracle-kv-", "coracle-").split()[1::2]
+    versions = {name.removesuffix(".tgz").split("-")[1] for name in names}
     expect(len(versions) == 1, f"{sums} must list the files of one version")
     return Release(directory, versions.pop())
 

@@ -19,6 +19,7 @@ mod rust;
 mod sources;
 mod third_party;
 mod tree;
+mod versions;
 mod vocabulary;
 
 /// Panics with the rule and its violations, if there are any.
