@@ -28,6 +28,7 @@ pub mod rounds;
 pub mod security;
 pub mod tenants;
 pub mod backup;
+pub mod clients;
 pub mod aims;
 pub mod page;
 pub mod baseline;

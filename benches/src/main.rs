@@ -1,5 +1,6 @@
 //! Parses the `coracle-bench` command line and runs the benchmark. Exits with 1 if the run produced
-//! no figures, a response was wrong, or `security`, `tenants` or `backup` missed its aim.
+//! no figures, a response was wrong, or `security`, `tenants`, `backup` or `clients` missed an
+//! aim.
 //!
 //! Unlike the server, this binary uses the system allocator. With jemalloc it reaches 77,000 to
 //! 92,000 gets/s instead of 109,000 to 117,000.
@@ -17,6 +18,7 @@ use coracle_benches::answer_check::AnswerChecker;
 use coracle_benches::backup::{self, BackupOptions};
 use coracle_benches::baseline::Baseline;
 use coracle_benches::binding::System;
+use coracle_benches::clients;
 use coracle_benches::cluster::{ClusterOptions, connect, program};
 use coracle_benches::failure::Failure;
 use coracle_benches::grow::{self, Axis};
@@ -29,6 +31,7 @@ use coracle_benches::peer::etcd::Etcd;
 use coracle_benches::peer::redis::Redis;
 use coracle_benches::report::{self, Row};
 use coracle_benches::results::Results;
+use coracle_benches::rounds::RoundsOptions;
 use coracle_benches::security::{self, SecurityOptions};
 use coracle_benches::stages;
 use coracle_benches::suite::{self, Suite, Timing};
@@ -89,6 +92,8 @@ enum Command {
     Tenants(TenantsOptions),
     /// Measures latency during a backup, and the speed and memory of backups and restores
     Backup(BackupOptions),
+    /// Compares the Python and Node.js clients with the Rust client, redis-py and ioredis
+    Clients(RoundsOptions),
     /// Runs the greedy principal's load for `tenants`
     #[command(hide = true)]
     Greedy(GreedyOptions),
@@ -334,6 +339,7 @@ fn main() -> ExitCode {
         Command::Security(opts) => runtime.block_on(security::run(opts, &progress)),
         Command::Tenants(opts) => runtime.block_on(tenants::run(opts, &progress)),
         Command::Backup(opts) => runtime.block_on(backup::run(opts, &progress)),
+        Command::Clients(opts) => runtime.block_on(clients::run(opts, &progress)),
         Command::Greedy(opts) => runtime.block_on(opts.run()),
         Command::Compare(opts) => runtime.block_on(run_compare(opts)),
         Command::Micro { dir } => runtime.block_on(run_micro(&dir)).map(|_| ()),

@@ -81,6 +81,14 @@ impl Process {
         }
     }
 
+    /// Waits for the process to end. Fails with the tail of the log if it fails or the deadline
+    /// passes.
+    pub async fn wait(&mut self, deadline: Instant) -> Result<(), Failure> {
+        // The next call reports an error or a timeout.
+        let _ = tokio::time::timeout_at(deadline.into(), self.child.wait()).await;
+        if self.has_succeeded()? { Ok(()) } else { Err(self.failure("did not end in time")) }
+    }
+
     fn failure(&self, what: &str) -> Failure {
         let log = fs::read_to_string(&self.log).unwrap_or_default();
         let lines: Vec<&str> = log.lines().rev().take(10).collect();

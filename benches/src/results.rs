@@ -142,6 +142,12 @@ impl Results {
         Spread::of(pairs.map(|(row, by)| row.per_second / by.per_second).collect())
     }
 
+    /// Returns the median and quartiles of the per-round differences between two cells' figures.
+    pub fn difference_spread(&self, cell: &str, minus: &str) -> Option<Spread> {
+        let pairs = self.of(cell).iter().zip(self.of(minus));
+        Spread::of(pairs.map(|(row, minus)| row.per_second - minus.per_second).collect())
+    }
+
     /// Returns the median of the per-round ratios between two cells' latencies.
     pub fn latency_ratio(&self, cell: &str, by: &str, quantile: Quantile) -> Option<f64> {
         self.latency_ratio_spread(cell, by, quantile).map(|spread| spread.median)

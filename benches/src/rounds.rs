@@ -1,6 +1,7 @@
-//! Defines what `security`, `tenants` and `backup` share: their options, data set, order of turns
-//! and output.
+//! Defines what `security`, `tenants`, `backup` and `clients` share: their options, data set, order
+//! of turns and output.
 
+use std::fs;
 use std::path::PathBuf;
 
 use clap::Args;
@@ -27,7 +28,7 @@ pub struct RoundsOptions {
     /// Server binary [default: `coracle` next to this binary]
     #[arg(long, value_name = "FILE")]
     pub program: Option<PathBuf>,
-    /// Also write the results into performance.md in this directory
+    /// Also write the results into the performance pages in this directory
     #[arg(long, value_name = "D")]
     docs: Option<PathBuf>,
 }
@@ -42,6 +43,15 @@ impl RoundsOptions {
     pub fn publish(&self, section: Section, title: &str, text: &str) -> Result<(), Failure> {
         print!("{text}");
         self.docs.as_ref().map_or(Ok(()), |docs| section.save(docs, title, text))
+    }
+
+    /// Prints a page, and saves it as `performance/{name}` if `--docs` is given.
+    pub fn publish_page(&self, name: &str, text: &str) -> Result<(), Failure> {
+        print!("{text}");
+        let Some(docs) = &self.docs else { return Ok(()) };
+        let dir = docs.join("performance");
+        let written = fs::create_dir_all(&dir).and_then(|()| fs::write(dir.join(name), text));
+        written.map_err(Failure::of(format!("write {name} in {}", dir.display())))
     }
 }
 

@@ -52,6 +52,11 @@ impl Redis {
         find("redis-server").map_or("none".to_owned(), |program| version(&program))
     }
 
+    /// Returns the server's address.
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
     /// Returns a client with its own connection.
     pub fn connection(&self) -> Connection {
         Connection::new(self.address)

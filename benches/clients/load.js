@@ -1,0 +1,74 @@
+// Runs one turn of `coracle-bench clients` in Node.js, and prints its figures as JSON.
+//
+// The argument is a JSON object from benches/src/clients/programs.rs. A failed call or a wrong
+// value ends the program.
+"use strict";
+
+const turn = JSON.parse(process.argv[2]);
+const KEYS = Array.from({ length: turn.keys }, (_, n) => `key/${String(n).padStart(12, "0")}`);
+const IS_CORACLE = turn.system === "coracle";
+
+/** Returns a function that reads the keys with the given numbers, and one that disconnects. */
+function connect() {
+  const keys = (numbers) => numbers.map((number) => KEYS[number]);
+  if (IS_CORACLE) {
+    const { Client } = require("../../client/node");
+    const kv = new Client(turn.address);
+    const read = turn.batch === 1 ? (it) => kv.get(KEYS[it[0]]) : (it) => kv.multiGet(keys(it));
+    return { read, close: () => kv.close() };
+  }
+  const Redis = require("ioredis");
+  const redis = new Redis(`redis://${turn.address}`);
+  const read =
+    turn.batch === 1 ? (it) => redis.getBuffer(KEYS[it[0]]) : (it) => redis.mgetBuffer(keys(it));
+  return { read, close: () => redis.quit() };
+}
+
+/** Returns the numbers of random keys for one call. */
+function draw() {
+  const numbers = [];
+  while (numbers.length < turn.batch) numbers.push(Math.floor(Math.random() * turn.keys));
+  return numbers;
+}
+
+/** Checks that a value has the right size and names its key. */
+function check(number, found) {
+  const value = IS_CORACLE ? found?.value : found;
+  if (value?.length !== turn.value_bytes || value.readUInt32BE(4) !== number) {
+    throw new Error(`wrong value for ${KEYS[number]}: ${value?.toString("hex")}`);
+  }
+}
+
+/** Runs all callers for a period, and returns the figures. */
+async function measure(read, seconds) {
+  const latencies = [];
+  const [cpuBefore, start] = [process.cpuUsage(), performance.now()];
+  const call = async () => {
+    while (performance.now() < start + seconds * 1000) {
+      const numbers = draw();
+      const began = performance.now();
+      const answer = await read(numbers);
+      latencies.push(performance.now() - began);
+      if (turn.batch === 1) check(numbers[0], answer);
+      else numbers.forEach((number, at) => check(number, answer[at]));
+    }
+  };
+  await Promise.all(Array.from({ length: turn.callers }, call));
+  const [cpu, elapsedMs] = [process.cpuUsage(cpuBefore), performance.now() - start];
+  return {
+    per_second: (latencies.length / elapsedMs) * 1000,
+    median_us: Float64Array.from(latencies).sort()[latencies.length >> 1] * 1000,
+    cpu_us: (cpu.user + cpu.system) / latencies.length,
+  };
+}
+
+async function main() {
+  const { read, close } = connect();
+  await read(draw());
+  await measure(read, turn.warmup_seconds);
+  const figures = await measure(read, turn.seconds);
+  await close();
+  console.log(JSON.stringify(figures));
+}
+
+main();
