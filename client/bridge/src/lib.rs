@@ -1,1 +1,39 @@
-//! x
+//! Runs the Rust client on a thread of its own for the Python and Node.js modules. It knows neither
+//! language.
+//!
+//! A caller submits a numbered [`Call`] and a [`Mailbox`] to a [`Handle`]. The [`Engine`]'s thread
+//! puts the [`Answer`] or [`Failure`] there and wakes the mailbox's owner.
+//!
+//! Not here: event loops, and the conversion of values. They belong to the two modules.
+
+mod process;
+mod failure;
+pub mod options;
+mod call;
+mod answer;
+mod settings;
+mod mailbox;
+mod log;
+mod engine;
+mod execute;
+mod pending;
+mod worker;
+mod handle;
+mod memory;
+
+pub use answer::{Answer, Reply, WriteResult};
+pub use call::{
+    Action, Call, Condition, DeleteMode, DeleteRange, Kind, Operation, Range, ReadOptions, Scan,
+};
+pub use coracle_client::testing::Counts;
+pub use coracle_client::{
+    BatchOutcome, Consistency, DeleteProgress, Entry, ErrorKind, KeyValue, NodeId,
+    OperationOutcome, Outcome, Page, Read, Served, ShardId, Stats, Version, WhenFull,
+};
+pub use engine::Engine;
+pub use failure::{Details, Failure};
+pub use handle::Handle;
+pub use mailbox::Mailbox;
+pub use memory::MemoryCluster;
+pub use pending::PENDING_MAX;
+pub use settings::{Secret, Settings};

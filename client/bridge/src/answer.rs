@@ -1,0 +1,56 @@
+//! Defines the results of calls as plain data.
+
+use bytes::Bytes;
+use coracle_client::{BatchOutcome, DeleteProgress, Entry, Page, Read, Served, Stats, Version};
+
+use crate::failure::Failure;
+
+/// The number of a call, and its result.
+pub type Reply = (u64, Result<Answer, Failure>);
+
+/// The result of a successful call. Each [`Kind`](crate::Kind) names its variant.
+#[derive(Clone, Debug)]
+pub enum Answer {
+    /// No value.
+    Done,
+    /// The entry, if the key exists, and where it was read.
+    Read(Read),
+    /// One entry per key, in request order; `None` for an absent key.
+    Entries(Vec<Option<Entry>>),
+    /// The result of a single write.
+    Write(WriteResult),
+    /// The result of a batch, and its mark if it was applied.
+    Batch(BatchOutcome, Option<String>),
+    /// One page of a scan. It may be empty even before the last.
+    Page(Page),
+    /// The keys that this call deleted, and the token to continue with unless it is `done`.
+    Deleted(DeleteProgress),
+    /// A mark of everything that the client has seen, for [`Kind::TakeIn`](crate::Kind::TakeIn).
+    SessionMark(Bytes),
+    /// The counters since the handle was created, or since the fork in a child process.
+    Stats(Stats),
+    /// The estimated cluster time, by which TTLs expire, in milliseconds since 1970.
+    ServerTime(u64),
+}
+
+/// The result of a single write. A failed condition is not an error.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct WriteResult {
+    /// Version of the write; `None` if its condition failed.
+    pub version: Option<Version>,
+    /// Mark for a read's `after_write`; `None` if the condition failed.
+    pub mark: Option<String>,
+    /// The entry that failed the condition; `None` if the key was absent or the write was applied.
+    pub current: Option<Entry>,
+    /// New value of the counter after an applied increment; otherwise `None`.
+    pub counter: Option<i64>,
+    /// Position in the shard's log.
+    pub served: Served,
+}
+
+impl WriteResult {
+    /// Returns whether the write was applied.
+    pub fn is_applied(&self) -> bool {
+        self.version.is_some()
+    }
+}

@@ -1,0 +1,269 @@
+//! Defines calls as plain data, and refuses options that contradict each other. The Rust client
+//! checks sizes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_client::scan::KeyRange;
+use coracle_client::{Consistency, Version};
+
+use crate::failure::Failure;
+
+/// One call to a client.
+#[derive(Clone, Debug)]
+pub struct Call {
+    /// `None` for the keyspace `default`.
+    pub keyspace: Option<Arc<str>>,
+    /// Time from submission to the answer, retries included. `None` for the operation timeout.
+    pub timeout: Option<Duration>,
+    /// What to do.
+    pub kind: Kind,
+}
+
+/// The action of a call. Each variant names its [`Answer`](crate::Answer).
+#[derive(Clone, Debug)]
+pub enum Kind {
+    /// Waits for the first shard map. Answers `Done`.
+    Connect,
+    /// Reads one key. Answers `Read`.
+    Get(Bytes, ReadOptions),
+    /// Reads many keys. Answers `Entries`.
+    MultiGet(Vec<Bytes>, ReadOptions),
+    /// Runs one put, delete, increment or check. Answers `Write`.
+    Write(Operation),
+    /// Runs operations on one entity atomically. Answers `Batch`.
+    Batch(Vec<Operation>),
+    /// Reads one page; no scan stays open. Answers `Page`.
+    ScanPage(Scan),
+    /// Deletes a range, or a part of it. Answers `Deleted`.
+    DeleteRange(DeleteRange),
+    /// Answers `SessionMark`.
+    SessionMark,
+    /// Merges another client's session mark. Answers `Done`.
+    TakeIn(Bytes),
+    /// Answers `Stats`. Neither connects nor keeps an idle client open.
+    Stats,
+    /// Waits for the first shard map. Answers `ServerTime`.
+    ServerTime,
+    /// Does what [`Handle::close`](crate::Handle::close) does. Answers `Done` once the client's
+    /// tasks have ended, also if it was closed before.
+    Close,
+}
+
+/// The options of a get or multi-get.
+#[derive(Clone, Debug, Default)]
+pub struct ReadOptions {
+    /// `None` for the client's default. See [`options::consistency`](crate::options::consistency).
+    pub consistency: Option<Consistency>,
+    /// Whether even a linearizable read goes to the nearest replica.
+    pub any_replica: bool,
+    /// The version to read at.
+    pub at: Option<Version>,
+    /// Mark of a write that the read must include. With an empty or damaged mark, and in a
+    /// multi-get, the read is linearizable.
+    pub after_write: Option<String>,
+}
+
+/// A write of one key, alone or in a batch.
+#[derive(Clone, Debug)]
+pub struct Operation {
+    /// The key.
+    pub key: Bytes,
+    /// The change.
+    pub action: Action,
+    /// `None` for an unconditional write. See [`Condition::one_of`].
+    pub condition: Option<Condition>,
+}
+
+/// The change that an [`Operation`] makes.
+#[derive(Clone, Debug)]
+pub enum Action {
+    /// Stores a value.
+    Put {
+        /// The value.
+        value: Bytes,
+        /// `None` for no expiry.
+        ttl: Option<Duration>,
+    },
+    /// Deletes the key.
+    Delete,
+    /// Adds to a decimal counter.
+    Increment {
+        /// The amount, which may be negative.
+        by: i64,
+        /// TTL of a counter that this increment creates. Needs `keep_ttl`.
+        ttl: Option<Duration>,
+        /// Whether the key keeps its TTL.
+        keep_ttl: bool,
+    },
+    /// Only checks the condition, which it needs.
+    Check,
+}
+
+/// A requirement on a key's current state.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub enum Condition {
+    /// The key is absent or expired.
+    Absent,
+    /// The key has this version.
+    Version(Version),
+    /// The key has this value.
+    Value(Bytes),
+}
+
+/// The keys that lie within the bounds and have the prefix. The default is all keys.
+#[derive(Clone, Debug, Default)]
+pub struct Range {
+    /// Inclusive start; empty for none.
+    pub start: Bytes,
+    /// Exclusive end. An end at or before the start makes the range empty.
+    pub end: Option<Bytes>,
+    /// Prefix of all keys; empty for none.
+    pub prefix: Bytes,
+}
+
+/// The request for one page. All pages of a scan repeat it, with only `resume_token` changed.
+#[derive(Clone, Debug, Default)]
+pub struct Scan {
+    /// The keys.
+    pub range: Range,
+    /// Maximum keys of the whole scan.
+    pub limit: Option<u64>,
+    /// Whether keys descend.
+    pub reverse: bool,
+    /// Whether values are omitted.
+    pub keys_only: bool,
+    /// The version to read at; `None` for one that the first page fixes.
+    pub at: Option<Version>,
+    /// Approximate page size; `None` for 1 MiB.
+    pub page_bytes: Option<u32>,
+    /// Token of the previous page; empty for the first.
+    pub resume_token: Bytes,
+}
+
+/// The request to delete a range.
+#[derive(Clone, Debug, Default)]
+pub struct DeleteRange {
+    /// The keys.
+    pub range: Range,
+    /// How much this call deletes.
+    pub mode: DeleteMode,
+    /// Maximum keys that one step deletes on a shard; `None` for 1,000.
+    pub step_keys: Option<u32>,
+    /// Token of an earlier step; empty to begin.
+    pub resume_token: Bytes,
+}
+
+/// The extent of one [`DeleteRange`] call.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub enum DeleteMode {
+    /// All steps. A timeout of the call covers them all; without one, each has the operation
+    /// timeout.
+    #[default]
+    Whole,
+    /// The whole range at one version. It must lie within one entity.
+    Atomic,
+    /// Up to the next progress report. The first only returns a token. The node may run further
+    /// steps before it sees the call end, so the counts can add up to less than was deleted.
+    Step,
+}
+
+impl Call {
+    /// Creates a call on the default keyspace, with the default timeout.
+    pub fn new(kind: Kind) -> Call {
+        Call { keyspace: None, timeout: None, kind }
+    }
+
+    /// Returns whether the call may change data.
+    pub fn is_write(&self) -> bool {
+        matches!(self.kind, Kind::Write(_) | Kind::Batch(_) | Kind::DeleteRange(_))
+    }
+
+    /// Refuses contradictory options, as [`Handle::submit`](crate::Handle::submit) does.
+    pub fn check(&self) -> Result<(), Failure> {
+        refuse_if(
+            self.timeout == Some(Duration::ZERO),
+            "timeout is zero: omit it for the default",
+        )?;
+        match &self.kind {
+            Kind::Get(_, options) | Kind::MultiGet(_, options) => options.check(),
+            Kind::Write(operation) => operation.check(),
+            Kind::Batch(operations) => operations.iter().try_for_each(Operation::check),
+            Kind::DeleteRange(delete) => delete.check(),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Condition {
+    /// Returns the condition among a write's options. Refuses more than one.
+    pub fn one_of(
+        if_absent: bool,
+        if_version: Option<Version>,
+        if_value: Option<Bytes>,
+    ) -> Result<Option<Condition>, Failure> {
+        match (if_absent, if_version, if_value) {
+            (false, None, None) => Ok(None),
+            (true, None, None) => Ok(Some(Condition::Absent)),
+            (false, Some(version), None) => Ok(Some(Condition::Version(version))),
+            (false, None, Some(value)) => Ok(Some(Condition::Value(value))),
+            _ => Err(Failure::invalid(
+                "a write takes one condition: require either absence, a version or a value",
+            )),
+        }
+    }
+}
+
+impl ReadOptions {
+    fn check(&self) -> Result<(), Failure> {
+        let is_relaxed = self.consistency.is_some_and(|level| level != Consistency::Linearizable);
+        refuse_if(
+            self.at.is_some() && (is_relaxed || self.after_write.is_some()),
+            "a read at a version takes neither a consistency level nor a write's mark: omit one",
+        )?;
+        refuse_if(
+            self.after_write.is_some() && self.consistency.is_some(),
+            "a read after a write's mark takes no consistency level: omit one of them",
+        )
+    }
+}
+
+impl Operation {
+    fn check(&self) -> Result<(), Failure> {
+        match self.action {
+            Action::Put { ttl: Some(Duration::ZERO), .. }
+            | Action::Increment { ttl: Some(Duration::ZERO), .. } => {
+                Err(Failure::invalid("ttl is zero: omit it for no expiry"))
+            }
+            Action::Increment { ttl: Some(_), keep_ttl: false, .. } => Err(Failure::invalid(
+                "an increment cannot both set a TTL and clear it: omit one of the options",
+            )),
+            Action::Check if self.condition.is_none() => Err(Failure::invalid(
+                "a check needs a condition: require absence, a version or a value",
+            )),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl DeleteRange {
+    fn check(&self) -> Result<(), Failure> {
+        refuse_if(self.step_keys == Some(0), "a step of 0 keys deletes nothing: give at least 1")?;
+        let has_steps = self.step_keys.is_some() || !self.resume_token.is_empty();
+        refuse_if(
+            self.mode == DeleteMode::Atomic && has_steps,
+            "an atomic delete has no steps: omit the keys per step and the resume token",
+        )
+    }
+}
+
+impl KeyRange for &Range {
+    fn bounds(self) -> (Bytes, Option<Bytes>) {
+        (self.start.clone(), self.end.clone())
+    }
+}
+
+fn refuse_if(is_wrong: bool, message: &str) -> Result<(), Failure> {
+    if is_wrong { Err(Failure::invalid(message)) } else { Ok(()) }
+}

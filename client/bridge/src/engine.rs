@@ -1,0 +1,210 @@
+//! Runs the thread and the runtime that all clients of an engine share, and stops that thread
+//! around a fork.
+
+use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Condvar, Mutex};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use coracle_client::{ErrorKind, Outcome};
+use tokio::runtime::Runtime;
+use tokio::sync::oneshot;
+
+use crate::failure::Failure;
+use crate::log;
+use crate::process::{PerProcess, Process, lock};
+
+/// Maximum wait for name lookups and file reads before a fork or at shutdown. One that takes longer
+/// probably hangs, and is left running.
+const BLOCKING_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// One thread with its runtime, both started by the first call. Clones share them; dropping the
+/// last clone and the last handle shuts them down.
+///
+/// In a child process the engine and its handles start again by themselves, with new connections
+/// and client ids. Calls that were pending at the fork are answered only in the parent.
+#[derive(Clone, Default)]
+pub struct Engine(Arc<PerProcess<Core>>);
+
+/// The engine's state in one process.
+#[derive(Default)]
+pub(crate) struct Core {
+    state: Mutex<State>,
+    /// Whether `state.thread` is set, for calls to read without the lock.
+    is_running: AtomicBool,
+    blocking: Arc<BlockingThreads>,
+}
+
+#[derive(Default)]
+struct State {
+    runtime: Option<Arc<Runtime>>,
+    /// The thread, which ends when the sender is dropped.
+    thread: Option<(oneshot::Sender<()>, JoinHandle<()>)>,
+    /// Forks in progress. No thread runs while there is one.
+    pauses: usize,
+    is_shut_down: bool,
+}
+
+/// The number of the runtime's threads for name lookups and file reads.
+#[derive(Default)]
+struct BlockingThreads {
+    count: Mutex<usize>,
+    ended: Condvar,
+}
+
+impl Engine {
+    /// Creates an engine. Starts no thread.
+    pub fn new() -> Engine {
+        Engine::default()
+    }
+
+    /// Prepares for a fork: joins the thread, then waits up to 1 s for name lookups and file reads,
+    /// which hold locks of the C library. Connections and calls stay, and new calls wait.
+    pub fn pause(&self) {
+        let core = self.core(Process::current());
+        let mut state = lock(&core.state);
+        state.pauses += 1;
+        core.join(&mut state);
+        drop(state);
+        let count = lock(&core.blocking.count);
+        drop(core.blocking.ended.wait_timeout_while(count, BLOCKING_WAIT_MAX, |count| *count > 0));
+    }
+
+    /// Ends one [`Engine::pause`] in the parent. After the last, a new thread continues the
+    /// runtime. If it cannot be started, the next call tries again.
+    pub fn resume(&self) -> Result<(), Failure> {
+        let core = self.core(Process::current());
+        let mut state = lock(&core.state);
+        state.pauses = state.pauses.saturating_sub(1);
+        match state.runtime {
+            Some(_) => core.start(&mut state).map(drop),
+            None => Ok(()),
+        }
+    }
+
+    /// Leaks what a child has inherited, from all engines. Call it only there, right after the fork.
+    /// A new process id has the same effect, but ids can repeat.
+    pub fn abandon(&self) {
+        Process::record_fork();
+    }
+
+    /// Closes all handles, joins the thread, and waits up to 1 s for name lookups and file reads.
+    /// Pending and later calls fail with `Closed`.
+    pub fn shutdown(&self) {
+        self.core(Process::current()).shutdown();
+    }
+
+    pub(crate) fn core(&self, process: Process) -> &Core {
+        self.0.get_or_init(process, Core::default)
+    }
+}
+
+impl Core {
+    /// Starts the thread, unless it runs or is paused.
+    pub(crate) fn ensure_started(&self) -> Result<(), Failure> {
+        match self.is_running.load(Ordering::Relaxed) {
+            true => Ok(()),
+            false => self.runtime().map(drop),
+        }
+    }
+
+    /// Returns the runtime, after [`Core::ensure_started`].
+    pub(crate) fn runtime(&self) -> Result<tokio::runtime::Handle, Failure> {
+        self.start(&mut lock(&self.state))
+    }
+
+    fn start(&self, state: &mut State) -> Result<tokio::runtime::Handle, Failure> {
+        if state.is_shut_down {
+            return Err(Failure::closed(Outcome::NotApplied));
+        }
+        let runtime = match &state.runtime {
+            Some(runtime) => runtime.clone(),
+            None => state.runtime.insert(self.build_runtime().map_err(cannot_start)?).clone(),
+        };
+        let handle = runtime.handle().clone();
+        if state.thread.is_none() && state.pauses == 0 {
+            let (stop, stopped) = oneshot::channel();
+            let thread = std::thread::Builder::new().name("coracle".to_owned());
+            let thread = thread.spawn(move || drop(runtime.block_on(stopped)));
+            state.thread = Some((stop, thread.map_err(cannot_start)?));
+            self.is_running.store(true, Ordering::Relaxed);
+        }
+        Ok(handle)
+    }
+
+    fn build_runtime(&self) -> io::Result<Arc<Runtime>> {
+        log::install();
+        let (starting, ending) = (self.blocking.clone(), self.blocking.clone());
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            // An idle thread would delay `pause`, and Python warns of a fork while one exists.
+            .thread_keep_alive(Duration::ZERO)
+            // Unlike `on_thread_start`, this runs before the thread exists, so `pause` misses none.
+            .thread_name_fn(move || {
+                *lock(&starting.count) += 1;
+                "coracle-io".to_owned()
+            })
+            .on_thread_stop(move || {
+                *lock(&ending.count) -= 1;
+                ending.ended.notify_all();
+            })
+            .build()?;
+        Ok(Arc::new(runtime))
+    }
+
+    fn join(&self, state: &mut State) {
+        self.is_running.store(false, Ordering::Relaxed);
+        if let Some((stop, thread)) = state.thread.take() {
+            drop(stop);
+            // The runtime catches the panics of its tasks, and the thread runs nothing else.
+            drop(thread.join());
+        }
+    }
+
+    fn shutdown(&self) {
+        let mut state = lock(&self.state);
+        state.is_shut_down = true;
+        self.join(&mut state);
+        let runtime = state.runtime.take().and_then(Arc::into_inner);
+        drop(state);
+        if let Some(runtime) = runtime {
+            runtime.shutdown_timeout(BLOCKING_WAIT_MAX);
+        }
+    }
+}
+
+impl Drop for Core {
+    fn drop(&mut self) {
+        self.shutdown();
+    }
+}
+
+fn cannot_start(error: io::Error) -> Failure {
+    let message = format!(
+        "cannot start the client's thread: {error}; check the limits on threads and open files"
+    );
+    Failure::new(ErrorKind::Unavailable, Outcome::NotApplied, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+    use std::time::Instant;
+
+    use super::*;
+
+    #[test]
+    fn pause_waits_for_blocking_work_but_not_forever() {
+        let engine = Engine::new();
+        let core = engine.core(Process::current());
+        let (release, released) = mpsc::channel::<()>();
+        core.runtime().unwrap().spawn_blocking(move || released.recv());
+        let started = Instant::now();
+        engine.pause();
+        assert!((BLOCKING_WAIT_MAX..BLOCKING_WAIT_MAX * 3).contains(&started.elapsed()));
+        drop(release);
+        engine.pause();
+        assert_eq!(*lock(&core.blocking.count), 0, "an idle thread ends at once");
+    }
+}

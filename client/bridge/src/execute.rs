@@ -1,0 +1,215 @@
+//! Translates a call to the Rust client's builders, and its result to an answer.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_client::request::{Delete, Get, MultiGet, Put};
+use coracle_client::{
+    Cas, Client, Consistency, DeleteProgress, ErrorKind, Keyspace, Outcome, Page, SessionMark,
+    Version, range, scan,
+};
+use futures_util::TryStreamExt;
+use tokio::time::{Instant, timeout_at};
+
+use crate::answer::{Answer, WriteResult};
+use crate::call::{Action, Condition, DeleteMode, DeleteRange, Kind, Operation, ReadOptions, Scan};
+use crate::failure::{Failure, interrupted};
+use crate::settings::set;
+
+/// Time after the deadline at which a call of several requests is stopped. Until then the Rust
+/// client can report its own, more precise error.
+const OVERRUN_MAX: Duration = Duration::from_millis(20);
+
+/// The time by which a call ends.
+#[derive(Clone, Copy)]
+pub(crate) struct Deadline {
+    pub(crate) at: Instant,
+    /// Whether the call named a timeout, instead of using the client's.
+    pub(crate) is_explicit: bool,
+}
+
+/// Runs a call. Boxes all but gets, so that their tasks stay small.
+pub(crate) async fn execute(
+    client: Client,
+    keyspace: Keyspace,
+    kind: Kind,
+    deadline: Deadline,
+) -> Result<Answer, Failure> {
+    let timeout = deadline.remaining();
+    match kind {
+        Kind::Get(key, options) => {
+            Ok(Answer::Read(get(&keyspace, key, options).timeout(timeout).read().await?))
+        }
+        Kind::MultiGet(keys, options) => {
+            let reading = multi_get(&keyspace, keys, options).timeout(timeout);
+            deadline.enforce(false, async { Ok(Answer::Entries(reading.await?)) }).await
+        }
+        Kind::Write(operation) => write(&keyspace, operation, timeout).await.map(Answer::Write),
+        Kind::Batch(operations) => {
+            let operations = operations.into_iter().map(batch_operation);
+            let outcome = keyspace.batch(operations).timeout(timeout).await?;
+            let mark = outcome.mark();
+            Ok(Answer::Batch(outcome, mark))
+        }
+        Kind::ScanPage(scan) => Box::pin(scan_page(&keyspace, scan, deadline)).await,
+        Kind::DeleteRange(delete) => Box::pin(delete_range(&keyspace, delete, deadline)).await,
+        Kind::Connect => {
+            Box::pin(client.ready(timeout)).await?;
+            Ok(Answer::Done)
+        }
+        Kind::ServerTime => {
+            Box::pin(client.ready(timeout)).await?;
+            keyspace.server_time_ms().map(Answer::ServerTime).ok_or_else(|| {
+                let message = "no node has reported the cluster time yet: try again";
+                Failure::new(ErrorKind::Unavailable, Outcome::NotApplied, message)
+            })
+        }
+        Kind::SessionMark => Ok(Answer::SessionMark(client.session_mark().as_bytes().clone())),
+        Kind::TakeIn(mark) => {
+            client.take_in(&SessionMark::from_bytes(mark))?;
+            Ok(Answer::Done)
+        }
+        Kind::Stats | Kind::Close => unreachable!("the worker and the handle answer these calls"),
+    }
+}
+
+impl Deadline {
+    fn remaining(self) -> Duration {
+        self.at.saturating_duration_since(Instant::now())
+    }
+
+    /// Stops a call whose requests each have the whole timeout. Others need no timer of their own.
+    async fn enforce(
+        self,
+        is_write: bool,
+        call: impl Future<Output = Result<Answer, Failure>>,
+    ) -> Result<Answer, Failure> {
+        timeout_at(self.at + OVERRUN_MAX, call).await.unwrap_or_else(|_| {
+            let message = "the call did not finish in time: allow a longer timeout";
+            Err(Failure::new(ErrorKind::TimedOut, interrupted(is_write), message))
+        })
+    }
+}
+
+fn get(keyspace: &Keyspace, key: Bytes, options: ReadOptions) -> Get {
+    let mut get = set(keyspace.get(key), options.consistency, Get::consistency);
+    get = set(get, options.at, Get::at);
+    get = set(get, options.after_write.as_deref(), Get::after_write);
+    if options.any_replica { get.from_any_replica() } else { get }
+}
+
+fn multi_get(keyspace: &Keyspace, keys: Vec<Bytes>, options: ReadOptions) -> MultiGet {
+    // A mark names one shard. A linearizable read includes the write on any of them.
+    let level = options.after_write.map(|_| Consistency::Linearizable).or(options.consistency);
+    let mut get = set(keyspace.multi_get(keys), level, MultiGet::consistency);
+    get = set(get, options.at, MultiGet::at);
+    if options.any_replica { get.from_any_replica() } else { get }
+}
+
+/// Sends puts and deletes as such, and all else as a batch of one.
+async fn write(
+    keyspace: &Keyspace,
+    Operation { key, action, condition }: Operation,
+    timeout: Duration,
+) -> Result<WriteResult, Failure> {
+    let delete = |key: Bytes| -> Delete { keyspace.delete(key).timeout(timeout) };
+    let result = match (action, condition) {
+        (Action::Put { value, ttl }, condition) => {
+            let put = set(keyspace.put(key, value), ttl, Put::ttl).timeout(timeout);
+            match condition {
+                None => Cas::Applied(put.await?),
+                Some(Condition::Absent) => put.if_absent().await?,
+                Some(Condition::Version(version)) => put.if_version(version).await?,
+                Some(Condition::Value(value)) => put.if_value(value).await?,
+            }
+        }
+        (Action::Delete, None) => Cas::Applied(delete(key).await?),
+        (Action::Delete, Some(Condition::Version(version))) => {
+            delete(key).if_version(version).await?
+        }
+        (Action::Delete, Some(Condition::Value(value))) => delete(key).if_value(value).await?,
+        (action, condition) => {
+            let is_increment = matches!(action, Action::Increment { .. });
+            let operation = batch_operation(Operation { key, action, condition });
+            let mut outcome = keyspace.batch([operation]).timeout(timeout).await?;
+            let (version, mark, served) = (outcome.applied, outcome.mark(), outcome.served);
+            let result = outcome.results.pop().ok_or_else(no_result)?;
+            let counter = (is_increment && version.is_some()).then_some(result.counter);
+            return Ok(WriteResult { version, mark, current: result.current, counter, served });
+        }
+    };
+    let (written, current, served) = match result {
+        Cas::Applied(written) => (Some(written), None, written.served),
+        Cas::Mismatch { current, served } => (None, current, served),
+    };
+    let (version, mark) = written.map(|written| (written.version, written.mark())).unzip();
+    Ok(WriteResult { version, mark, current, counter: None, served })
+}
+
+fn batch_operation(Operation { key, action, condition }: Operation) -> coracle_client::Operation {
+    use coracle_client::Operation;
+    let operation = match action {
+        Action::Put { value, ttl } => set(Operation::put(key, value), ttl, Operation::ttl),
+        Action::Delete => Operation::delete(key),
+        Action::Increment { by, keep_ttl: false, .. } => Operation::increment(key, by),
+        Action::Increment { by, ttl, keep_ttl: true } => {
+            set(Operation::increment(key, by).keep_ttl(), ttl, Operation::ttl)
+        }
+        Action::Check => Operation::check(key),
+    };
+    match condition {
+        None => operation,
+        Some(Condition::Absent) => operation.if_absent(),
+        Some(Condition::Version(version)) => operation.if_version(version),
+        Some(Condition::Value(value)) => operation.if_value(value),
+    }
+}
+
+async fn scan_page(keyspace: &Keyspace, call: Scan, deadline: Deadline) -> Result<Answer, Failure> {
+    let mut scan = keyspace.scan(&call.range).prefix(call.range.prefix).resume(call.resume_token);
+    scan = set(scan, call.limit, scan::Scan::limit);
+    scan = set(scan, call.at, scan::Scan::at);
+    scan = set(scan, call.page_bytes, scan::Scan::page_bytes);
+    scan = if call.reverse { scan.reverse() } else { scan };
+    scan = if call.keys_only { scan.keys_only() } else { scan };
+    let mut pages = scan.timeout(deadline.remaining()).pages();
+    // An empty range has no page.
+    let empty = || Page {
+        entries: Vec::new(),
+        version: call.at.unwrap_or(Version(0)),
+        resume_token: Bytes::new(),
+        is_last: true,
+    };
+    let page = async { Ok(Answer::Page(pages.try_next().await?.unwrap_or_else(empty))) };
+    deadline.enforce(false, page).await
+}
+
+async fn delete_range(
+    keyspace: &Keyspace,
+    DeleteRange { range, mode, step_keys, resume_token }: DeleteRange,
+    deadline: Deadline,
+) -> Result<Answer, Failure> {
+    // The first report of a stepwise delete only fixes the version.
+    let may_delete = mode != DeleteMode::Step || !resume_token.is_empty();
+    let mut delete = keyspace.delete_range(&range).prefix(range.prefix).resume(resume_token);
+    delete = set(delete, step_keys, range::DeleteRange::step_keys);
+    delete = if mode == DeleteMode::Atomic { delete.atomic() } else { delete };
+    if mode == DeleteMode::Whole && !deadline.is_explicit {
+        return last_report(delete, mode).await;
+    }
+    deadline.enforce(may_delete, last_report(delete.timeout(deadline.remaining()), mode)).await
+}
+
+async fn last_report(delete: range::DeleteRange, mode: DeleteMode) -> Result<Answer, Failure> {
+    let mut reports = delete.stream();
+    loop {
+        let report: DeleteProgress = reports.try_next().await?.ok_or_else(no_result)?;
+        if report.done || mode != DeleteMode::Whole {
+            return Ok(Answer::Deleted(report));
+        }
+    }
+}
+
+fn no_result() -> Failure {
+    Failure::new(ErrorKind::Internal, Outcome::Unknown, "the response has no result")
+}

@@ -1,0 +1,192 @@
+//! Runs one client on the engine's thread: opens it, starts a task for each call, and closes it
+//! while it is idle.
+
+use std::collections::HashMap;
+use std::panic::AssertUnwindSafe;
+use std::pin::pin;
+use std::sync::Arc;
+
+use coracle_client::{Client, ErrorKind, Keyspace, SessionMark, Stats};
+use coracle_proto::limits::KEYSPACES_MAX;
+use coracle_proto::shard_map::DEFAULT_KEYSPACE_NAME;
+use futures_util::FutureExt;
+use tokio::task::{AbortHandle, yield_now};
+use tokio::time::{Instant, sleep};
+
+use crate::answer::Answer;
+use crate::call::Kind;
+use crate::execute::{Deadline, execute};
+use crate::failure::{Failure, interrupted};
+use crate::pending::{Next, PendingCalls, Queued};
+use crate::settings::{TIMEOUT_MAX, Target};
+
+/// The task that owns a handle's Rust client. However it ends, it answers all pending calls.
+pub(crate) struct Worker {
+    target: Arc<Target>,
+    calls: Arc<PendingCalls>,
+    /// `None` before the first call and while idle.
+    open: Option<Open>,
+    /// What the last client had seen when it became idle.
+    mark: Option<SessionMark>,
+    /// The sum of the counters of earlier clients.
+    stats: Stats,
+}
+
+/// An open client.
+struct Open {
+    client: Client,
+    /// Cached, because creating a handle allocates. Emptied at `KEYSPACES_MAX`.
+    keyspaces: HashMap<Option<Arc<str>>, Keyspace>,
+}
+
+impl Worker {
+    pub(crate) fn new(target: Arc<Target>, calls: Arc<PendingCalls>) -> Worker {
+        Worker { target, calls, open: None, mark: None, stats: Stats::default() }
+    }
+
+    /// Serves calls until the handle is closed.
+    pub(crate) async fn run(mut self) {
+        let calls = self.calls.clone();
+        let idle_timeout = self.target.idle_timeout();
+        // Calls never reset this timer. When it fires, it is set from the last of them.
+        let mut idle = pin!(sleep(idle_timeout));
+        let (mut taken, mut tasks) = (Vec::new(), Vec::new());
+        loop {
+            let next = calls.take(&mut taken);
+            tasks.extend(taken.drain(..).filter_map(|queued| self.start(queued)));
+            calls.record_tasks(tasks.drain(..));
+            match next {
+                Next::Take => yield_now().await,
+                Next::End => break,
+                Next::Wait => tokio::select! {
+                    biased;
+                    () = calls.changed.notified() => {}
+                    () = &mut idle, if self.open.is_some() => {
+                        match calls.last_used().map(|last_used| last_used + idle_timeout) {
+                            Some(idle_at) if idle_at > Instant::now() => {
+                                idle.as_mut().reset(idle_at);
+                            }
+                            _ => {
+                                self.close_idle_client();
+                                idle.as_mut().reset(Instant::now() + idle_timeout);
+                            }
+                        }
+                    }
+                },
+            }
+        }
+        if let Some(open) = self.open.take() {
+            open.client.close().await;
+        }
+    }
+
+    /// Answers a call, or returns the task that will.
+    fn start(&mut self, queued: Queued) -> Option<(u64, AbortHandle)> {
+        let id = queued.id;
+        let result = match (&queued.call.kind, &self.open, &self.mark) {
+            (Kind::Stats, ..) => Ok(Answer::Stats(self.total_stats())),
+            (Kind::SessionMark, None, Some(mark)) => {
+                Ok(Answer::SessionMark(mark.as_bytes().clone()))
+            }
+            _ => match self.spawn(queued) {
+                Ok(task) => return Some((id, task)),
+                Err(failure) => Err(failure),
+            },
+        };
+        self.calls.finish(id, result);
+        None
+    }
+
+    fn spawn(&mut self, Queued { id, call, submitted }: Queued) -> Result<AbortHandle, Failure> {
+        let timeout = call.timeout.unwrap_or(self.target.operation_timeout()).min(TIMEOUT_MAX);
+        let deadline = Deadline { at: submitted + timeout, is_explicit: call.timeout.is_some() };
+        let (calls, is_write) = (self.calls.clone(), call.is_write());
+        let open = self.open()?;
+        let (client, keyspace) = (open.client.clone(), open.keyspace(call.keyspace));
+        let task = tokio::spawn(async move {
+            let running = pin!(execute(client, keyspace, call.kind, deadline));
+            calls.finish(id, catch_panic(running, is_write).await);
+        });
+        Ok(task.abort_handle())
+    }
+
+    fn open(&mut self) -> Result<&mut Open, Failure> {
+        match &mut self.open {
+            Some(open) => Ok(open),
+            closed => {
+                let client = self.target.open()?;
+                if let Some(mark) = &self.mark {
+                    client.take_in(mark)?;
+                }
+                Ok(closed.insert(Open { client, keyspaces: HashMap::new() }))
+            }
+        }
+    }
+
+    /// Drops the client, which stops its tasks, and keeps what the next one continues from.
+    fn close_idle_client(&mut self) {
+        self.stats = self.total_stats();
+        self.mark = self.open.take().map(|open| open.client.session_mark());
+    }
+
+    fn total_stats(&self) -> Stats {
+        let mut total = self.open.as_ref().map(|open| open.client.stats()).unwrap_or_default();
+        total.calls += self.stats.calls;
+        total.requests += self.stats.requests;
+        total.nearest += self.stats.nearest;
+        total.moved_on += self.stats.moved_on;
+        total.hedges += self.stats.hedges;
+        total.hedges_won += self.stats.hedges_won;
+        total.queued += self.stats.queued;
+        total
+    }
+}
+
+impl Drop for Worker {
+    fn drop(&mut self) {
+        match std::thread::panicking() {
+            true => self.calls.close(|outcome| {
+                let message = "the client panicked and is closed: report this as a bug";
+                Failure::new(ErrorKind::Internal, outcome, message)
+            }),
+            false => self.calls.close(Failure::closed),
+        }
+        self.calls.end();
+    }
+}
+
+impl Open {
+    fn keyspace(&mut self, name: Option<Arc<str>>) -> Keyspace {
+        if self.keyspaces.len() > KEYSPACES_MAX {
+            self.keyspaces.clear();
+        }
+        let create = |name: &Option<Arc<str>>| {
+            self.client.keyspace(name.as_deref().unwrap_or(DEFAULT_KEYSPACE_NAME))
+        };
+        self.keyspaces.entry(name).or_insert_with_key(create).clone()
+    }
+}
+
+/// Turns a panic into an `Internal` failure.
+async fn catch_panic(
+    call: impl Future<Output = Result<Answer, Failure>>,
+    is_write: bool,
+) -> Result<Answer, Failure> {
+    let result = AssertUnwindSafe(call).catch_unwind().await;
+    result.unwrap_or_else(|panic| Err(Failure::panicked(&*panic, interrupted(is_write))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_panic_is_internal_and_leaves_only_a_write_unknown() {
+        for (is_write, outcome) in [(true, "unknown"), (false, "not_applied")] {
+            let caught = catch_panic(async { panic!("broken {is_write}") }, is_write);
+            let failure = caught.now_or_never().unwrap().unwrap_err();
+            assert_eq!((failure.kind.as_str(), failure.outcome), ("Internal", outcome));
+            assert!(failure.message.contains("broken") && !failure.retryable, "{failure}");
+        }
+    }
+}
