@@ -88,9 +88,10 @@ pub enum Command {
         alias = "incr",
         after_help = "Examples:\n  \
              coracle increment visits\n  \
-             coracle increment stock/7 -5\n\nA missing key counts as 0. A value that is not \
-             an integer is left unchanged (exit code 2).\nIncrementing a key removes its \
-             time to live."
+             coracle increment stock/7 -5\n  \
+             coracle increment rate/ada --ttl 60s\n\nA missing key counts as 0. A value that \
+             is not an integer is left unchanged (exit code 2).\nIncrementing a key removes \
+             its time to live, unless --ttl or --keep-ttl is given."
     )]
     Increment(Increment),
     /// Delete a key
@@ -107,7 +108,7 @@ pub enum Command {
          coracle batch -k orders - <changes.txt\n\nOperations:\n  \
          put KEY VALUE [--ttl TIME]\n  \
          delete KEY\n  \
-         increment KEY [BY]\n  \
+         increment KEY [BY] [--ttl TIME] [--keep-ttl]\n  \
          check KEY                   only checks a condition\n\nEach accepts one condition: \
          --if-absent, --if-version VERSION or --if-value VALUE. If any\ncondition fails, \
          nothing changes (exit code 8). Use '…' or \"…\" around arguments that \

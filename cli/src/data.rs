@@ -101,7 +101,12 @@ pub async fn increment(
     let file = increment.session.file.as_deref();
     let kv = KvContext::new(global, &increment.addressing, file).await?;
     let key = kv.bytes("KEY", &increment.key)?;
-    let counter = kv.keyspace.increment(key.clone(), increment.by).await;
+    let call = kv.keyspace.increment(key.clone(), increment.by);
+    let counter = match increment.ttl {
+        Some(ttl) => call.ttl(ttl).await,
+        None if increment.keep_ttl => call.keep_ttl().await,
+        None => call.await,
+    };
     kv.save_session()?;
     let what = || format!("increment {}", kv.quoted(&key));
     let counter = counter.map_err(|error| Failure::call(what(), &error))?;

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 
+use crate::mark::WriteMark;
 use crate::topology::{NodeId, ShardId};
 
 /// MVCC timestamp of a write. Increases along a shard's log; all keys of a batch share one.
@@ -84,6 +85,14 @@ pub struct Written {
     pub served: Served,
 }
 
+impl Written {
+    /// Returns 52 URL-safe characters that name this write, such as for a cookie. Any client of the
+    /// cluster can pass them to [`Get::after_write`](crate::request::Get::after_write).
+    pub fn mark(&self) -> String {
+        WriteMark { shard: self.served.shard, index: self.served.index }.encode()
+    }
+}
+
 /// Result of a conditional write. A failed condition is not an error.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Cas {
@@ -114,6 +123,13 @@ pub struct BatchOutcome {
     pub results: Vec<OperationOutcome>,
     /// Position in the shard's log.
     pub served: Served,
+}
+
+impl BatchOutcome {
+    /// Returns the batch's [mark](Written::mark); `None` when a condition failed.
+    pub fn mark(&self) -> Option<String> {
+        self.applied.map(|version| Written { version, served: self.served }.mark())
+    }
 }
 
 /// Result of one operation in a batch.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rand::rngs::StdRng;
+use rand::rngs::{StdRng, SysRng};
 use rand::{Rng, SeedableRng};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -18,7 +18,7 @@ use crate::admin::Admin;
 use crate::connection::Dialer;
 use crate::credentials::{Credentials, Token};
 use crate::driver::{CallSettings, Driver, TIMEOUT_MAX};
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 use crate::map_watcher::MapWatcher;
 use crate::net::{AddressMap, MappedNet, Net, RealNet};
 use crate::pipeline::{Pool, Tasks, WhenFull};
@@ -147,13 +147,18 @@ impl Client {
         merged.map_err(|error| Error::invalid(error.to_string()))
     }
 
+    /// Waits for the first shard map of a lazily connected client, as [`Builder::connect`] does.
+    pub async fn ready(&self, timeout: Duration) -> Result<(), Error> {
+        self.default.context.driver.ready(Instant::now() + timeout.min(TIMEOUT_MAX)).await
+    }
+
     /// Returns the handle for admin calls.
     pub fn admin(&self) -> Admin {
         Admin::new(self.default.context.driver.clone())
     }
 
     /// Stops the background tasks and waits for them. Calls in flight and later calls on other
-    /// handles fail with [`ErrorKind::Closed`](crate::ErrorKind::Closed).
+    /// handles fail with [`ErrorKind::Closed`].
     pub async fn close(self) {
         self.default.context.driver.close().await;
     }
@@ -245,7 +250,7 @@ impl Keyspace {
 
     /// Adds to a decimal counter; an absent key counts as 0. Yields [`Counter`](crate::Counter).
     ///
-    /// An increment clears the key's TTL. For an expiring counter, use a put with `if_version`.
+    /// It clears the key's TTL, unless [`Increment::keep_ttl`] or [`Increment::ttl`] follows.
     pub fn increment(&self, key: impl Into<Bytes>, by: i64) -> Increment {
         Increment::new(self.context.clone(), key.into(), by)
     }
@@ -327,8 +332,7 @@ impl Builder {
     }
 
     /// Sets what calls do at the in-flight limit. By default they wait until too little time is
-    /// left for a response, then fail with [`ErrorKind::TimedOut`](crate::ErrorKind::TimedOut)
-    /// without reaching the node.
+    /// left for a response, then fail with [`ErrorKind::TimedOut`] without reaching the node.
     pub fn when_full(mut self, when_full: WhenFull) -> Builder {
         self.settings.when_full = when_full;
         self
@@ -387,8 +391,10 @@ impl Builder {
         self.check()?;
         let mut rng = match self.seed {
             Some(seed) => StdRng::seed_from_u64(seed),
-            None => rand::make_rng(),
+            None => system_rng()?,
         };
+        // Not from `rng`, whose seed a caller may fix.
+        let id_secret = system_rng()?.next_u64();
         // On the wire, 0 means no client.
         let session = Arc::new(Session::new(rng.next_u64().max(1)));
         let tasks = Tasks { tracker: TaskTracker::new(), stop: CancellationToken::new() };
@@ -398,7 +404,7 @@ impl Builder {
             Some(map) => Arc::new(MappedNet { net: self.net, map }),
             None => self.net,
         };
-        let dialer = Dialer::new(net, &self.name, connect_timeout, renewal);
+        let dialer = Dialer::new(net, &self.name, connect_timeout, renewal, id_secret);
         let pool = Pool::new(dialer, self.in_flight_max, tasks.clone());
         let attempt_timeout = self.settings.attempt_timeout;
         let watcher = MapWatcher::new(pool, session, self.seeds, attempt_timeout, rng.next_u64());
@@ -470,4 +476,13 @@ impl Builder {
         }
         Ok(())
     }
+}
+
+/// Seeds a generator from the operating system. A fork copies the state of the thread's generator,
+/// and the cluster would take the writes of two processes with one id for each other's retries.
+fn system_rng() -> Result<StdRng, Error> {
+    StdRng::try_from_rng(&mut SysRng).map_err(|error| {
+        let message = format!("the operating system gave no random bytes for a client id: {error}");
+        Error::unsent(ErrorKind::Internal, message)
+    })
 }

@@ -17,8 +17,6 @@ use coracle_proto::v1::cluster_service_client::ClusterServiceClient;
 use coracle_proto::v1::diagnosis_service_client::DiagnosisServiceClient;
 use coracle_proto::v1::kv_service_client::KvServiceClient;
 use parking_lot::Mutex;
-use rand::Rng;
-use rand::rngs::StdRng;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::metadata::AsciiMetadataValue;
@@ -120,12 +118,13 @@ impl Dialer {
         name: &str,
         connect_timeout: Duration,
         renewal: Option<Arc<Renewal>>,
+        id_secret: u64,
     ) -> Dialer {
         Dialer {
             net,
             name: name.to_owned(),
             connect_timeout,
-            id_secret: renewal.is_some().then(new_id_secret),
+            id_secret: renewal.is_some().then(|| sensitive_header(id_secret)),
             renewal,
             cluster_header: Mutex::default(),
         }
@@ -224,10 +223,8 @@ impl Dialer {
     }
 }
 
-fn new_id_secret() -> AsciiMetadataValue {
-    // Not the client's own generator, whose seed a caller may fix.
-    let mut rng: StdRng = rand::make_rng();
-    let mut secret = AsciiMetadataValue::from(rng.next_u64());
+fn sensitive_header(secret: u64) -> AsciiMetadataValue {
+    let mut secret = AsciiMetadataValue::from(secret);
     secret.set_sensitive(true);
     secret
 }

@@ -23,6 +23,7 @@ use crate::answer::value_may_be_missing;
 use crate::error::{Error, ErrorInner, ErrorKind};
 use crate::hedge::HedgePolicy;
 use crate::map_watcher::MapWatcher;
+use crate::mark::WriteMark;
 use crate::pipeline::{Tasks, WhenFull};
 use crate::refusals::{AfterRefusal, Refusals};
 use crate::replica_selector::ReplicaSelector;
@@ -33,6 +34,7 @@ use crate::session::{Consistency, OpenWrite};
 use crate::stats::Counters;
 use crate::topology::{NodeId, ShardId};
 
+mod after_write;
 mod exchange;
 mod nearest;
 mod response;
@@ -84,6 +86,8 @@ pub(crate) struct Call {
     pub(crate) consistency: Consistency,
     /// Whether even a linearizable read may go to any replica.
     pub(crate) any_replica: bool,
+    /// The write that a get must include. `consistency` is then `Session` or `Any`.
+    pub(crate) after_write: Option<WriteMark>,
 }
 
 impl Driver {
@@ -307,12 +311,13 @@ impl<'a> RetryLoop<'a> {
     async fn attempt(&mut self, route: &Route) -> Result<Answer, AttemptError> {
         if self.tried.is_some() {
             // Boxed, or it would double the future of every linearizable call.
-            match Box::pin(self.attempt_nearest(route)).await {
+            match Box::pin(self.attempt_replica(route)).await {
                 Some(result) => return result,
                 // No replica is left to try: fall back to the leader.
                 None => self.tried = None,
             }
         }
+        self.drop_mark();
         let watcher = &self.driver.watcher;
         let table = watcher.routes.table();
         let avoid = self.avoid.filter(|(_, leader)| *leader == route.leader);
@@ -423,6 +428,9 @@ impl<'a> RetryLoop<'a> {
 
     /// Builds the read options for the shard in `route`, or for all shards without one.
     fn read_options(&self, route: Option<&Route>) -> Option<v1::ReadOptions> {
+        if let Some((route, mark)) = route.zip(self.call.after_write) {
+            return Some(self.options_after(route, mark));
+        }
         let session = &self.driver.watcher.session;
         let (consistency, session) = match (self.call.consistency, route) {
             (Consistency::Linearizable, _) => return None,

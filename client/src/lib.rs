@@ -2,6 +2,7 @@
 #![doc = include_str!("../README.md")]
 
 pub mod topology;
+mod mark;
 pub mod answer;
 pub mod net;
 mod session;

@@ -452,7 +452,7 @@ mod tests {
     use coracle_proto::v1::PutRequest;
 
     fn pipeline(slots: usize) -> Arc<Pipeline> {
-        let dialer = Dialer::new(Arc::new(RealNet), "test", Duration::from_millis(250), None);
+        let dialer = Dialer::new(Arc::new(RealNet), "test", Duration::from_millis(250), None, 0);
         let tasks = Tasks { tracker: TaskTracker::new(), stop: CancellationToken::new() };
         let connection = dialer.dial("localhost:1").expect("an address");
         let limiter = Arc::new(NodeLimiter::new(slots));

@@ -240,7 +240,9 @@ impl RangeDeleter {
         let operation = WireOperation::DeleteRange(self.call.request.clone());
         let CallContext { driver, keyspace, timeout, consistency, .. } = self.context.clone();
         let any_replica = false;
-        let call = Call { keyspace, key, operation, timeout, consistency, any_replica };
+        let after_write = None;
+        let call =
+            Call { keyspace, key, operation, timeout, consistency, any_replica, after_write };
         let answer = driver.call(call).await?;
         match answer {
             Answer::DeleteRange(answer) => Ok(DeleteProgress::from_wire(answer)),

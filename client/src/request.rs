@@ -15,6 +15,7 @@ use futures_util::future::join_all;
 use crate::answer::{BatchOutcome, Cas, Counter, Entry, Read, Served, Version, Written};
 use crate::driver::{Call, Driver};
 use crate::error::{Error, ErrorKind};
+use crate::mark::WriteMark;
 use crate::session::Consistency;
 
 /// The future of an awaited builder.
@@ -32,9 +33,14 @@ pub(crate) struct CallContext {
 
 impl CallContext {
     async fn call(self, key: Bytes, operation: WireOperation) -> Result<Answer, Error> {
-        let CallContext { driver, keyspace, timeout, consistency, any_replica } = self;
-        let call = Call { keyspace, key, operation, timeout, consistency, any_replica };
+        let (driver, call) = self.into_call(key, operation);
         driver.call(call).await
+    }
+
+    fn into_call(self, key: Bytes, operation: WireOperation) -> (Arc<Driver>, Call) {
+        let CallContext { driver, keyspace, timeout, consistency, any_replica } = self;
+        let after_write = None;
+        (driver, Call { keyspace, key, operation, timeout, consistency, any_replica, after_write })
     }
 
     fn keyspace_name(&self) -> String {
@@ -66,11 +72,13 @@ pub struct Get {
     context: CallContext,
     key: Bytes,
     at: Option<Version>,
+    /// `Some(None)` for a damaged mark.
+    after_write: Option<Option<WriteMark>>,
 }
 
 impl Get {
     pub(crate) fn new(context: CallContext, key: Bytes) -> Get {
-        Get { context, key, at: None }
+        Get { context, key, at: None, after_write: None }
     }
 
     /// Sets the call's timeout, retries included.
@@ -100,16 +108,35 @@ impl Get {
         self
     }
 
+    /// Includes the write that returned this [mark](Written::mark), and all that were acknowledged
+    /// before it began; later writes may be missing. The nearest replica that has the write serves
+    /// the read. With an empty or damaged mark, or one of another shard, the leader does.
+    ///
+    /// The mark replaces [`Consistency::Linearizable`]; other levels keep their guarantees. A
+    /// forged mark cannot fail the read, but like an old one it may allow any staleness. The call
+    /// fails if it also has [`Get::at`].
+    pub fn after_write(mut self, mark: &str) -> Get {
+        self.after_write = Some(WriteMark::decode(mark));
+        self
+    }
+
     /// Reads the key and reports where it was read, even if it is absent.
     pub async fn read(mut self) -> Result<Read, Error> {
         limits::check_key(&self.key)?;
+        if self.at.is_some() && self.after_write.is_some() {
+            return Err(Error::invalid("a read takes `at` or `after_write`, not both"));
+        }
         let request = v1::GetRequest {
             keyspace: self.context.keyspace_name(),
             key: self.key.clone(),
             read: self.context.read_options_at(self.at)?,
             ..Default::default()
         };
-        match self.context.call(self.key, WireOperation::Get(request)).await? {
+        let (driver, mut call) = self.context.into_call(self.key, WireOperation::Get(request));
+        if let Some(mark) = self.after_write {
+            call.read_after(mark);
+        }
+        match driver.call(call).await? {
             Answer::Get(response) => Ok(Read {
                 entry: response.entry.map(Entry::from_wire),
                 served: Served::from_wire(response.served.as_ref()),
@@ -313,7 +340,8 @@ impl Operation {
         Operation::of(key, v1::operation::Kind::Delete(v1::DeleteOperation {}))
     }
 
-    /// Adds to a decimal counter; an absent key counts as 0. Clears the key's TTL.
+    /// Adds to a decimal counter; an absent key counts as 0. Clears the key's TTL, unless
+    /// [`Operation::keep_ttl`] or [`Operation::ttl`] follows.
     pub fn increment(key: impl Into<Bytes>, by: i64) -> Operation {
         let increment = v1::IncrementOperation { by };
         Operation::of(key, v1::operation::Kind::Increment(increment))
@@ -324,12 +352,25 @@ impl Operation {
         Operation::of(key, v1::operation::Kind::Check(v1::CheckOperation {}))
     }
 
-    /// Sets the TTL of a put. Other operations ignore it.
-    pub fn ttl(mut self, ttl: Duration) -> Operation {
-        if let Some(v1::operation::Kind::Put(put)) = &mut self.0.kind {
-            // Zero would mean no expiry on the wire. Like an overflow, it becomes a value that
-            // fails the limit check when the batch is sent.
-            put.ttl_ms = ttl_ms(Some(ttl)).unwrap_or(u64::MAX);
+    /// Sets the TTL of a put. For an increment see [`Increment::ttl`]. Other operations ignore it.
+    pub fn ttl(self, ttl: Duration) -> Operation {
+        // Zero would mean no expiry on the wire. Like an overflow, it becomes a value that fails
+        // the limit check when the batch is sent.
+        let ttl_ms = ttl_ms(Some(ttl)).unwrap_or(u64::MAX);
+        let mut operation = self.keep_ttl();
+        match &mut operation.0.kind {
+            Some(v1::operation::Kind::Put(put)) => put.ttl_ms = ttl_ms,
+            Some(v1::operation::Kind::IncrementKeepTtl(increment)) => increment.ttl_ms = ttl_ms,
+            _ => {}
+        }
+        operation
+    }
+
+    /// See [`Increment::keep_ttl`]. Other operations ignore it.
+    pub fn keep_ttl(mut self) -> Operation {
+        if let Some(v1::operation::Kind::Increment(v1::IncrementOperation { by })) = self.0.kind {
+            let increment = v1::IncrementKeepTtlOperation { by, ttl_ms: 0 };
+            self.0.kind = Some(v1::operation::Kind::IncrementKeepTtl(increment));
         }
         self
     }
@@ -407,17 +448,31 @@ impl IntoFuture for Batch {
 /// Builder of a counter increment. Awaiting it yields [`Counter`].
 #[must_use = "a call does nothing unless awaited"]
 pub struct Increment {
-    batch: Batch,
+    context: CallContext,
+    operation: Operation,
+    ttl: Option<Duration>,
 }
 
 impl Increment {
     pub(crate) fn new(context: CallContext, key: Bytes, by: i64) -> Increment {
-        Increment { batch: Batch::new(context, [Operation::increment(key, by)]) }
+        Increment { context, operation: Operation::increment(key, by), ttl: None }
+    }
+
+    /// Keeps the counter's expiry, which a plain increment clears. Fails with
+    /// [`ErrorKind::Unsupported`] until an upgrade from the first release has been finalized.
+    pub fn keep_ttl(self) -> Increment {
+        Increment { operation: self.operation.keep_ttl(), ..self }
+    }
+
+    /// Like [`Increment::keep_ttl`], and gives this TTL to a counter that was absent or expired. A
+    /// counter that exists without a TTL gets none.
+    pub fn ttl(self, ttl: Duration) -> Increment {
+        Increment { operation: self.operation.ttl(ttl), ttl: Some(ttl), ..self }
     }
 
     /// Sets the call's timeout, retries included.
     pub fn timeout(mut self, timeout: Duration) -> Increment {
-        self.batch.context.timeout = Some(timeout);
+        self.context.timeout = Some(timeout);
         self
     }
 }
@@ -428,7 +483,9 @@ impl IntoFuture for Increment {
 
     fn into_future(self) -> Pending<Counter> {
         Box::pin(async move {
-            let outcome = self.batch.send().await?;
+            // Reports a zero TTL as such, not as a broken limit.
+            ttl_ms(self.ttl)?;
+            let outcome = Batch::new(self.context, [self.operation]).send().await?;
             match (outcome.applied, outcome.results.first()) {
                 (Some(version), Some(result)) => Ok(Counter {
                     value: result.counter,

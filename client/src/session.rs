@@ -124,7 +124,12 @@ impl Session {
 
     /// Returns the token for a session read that `map` routes to `shard`.
     pub(crate) fn token_for(&self, shard: ShardId, map: &ShardMap) -> Bytes {
-        self.token.lock().for_read(shard, map).encode()
+        self.for_read(shard, map).encode()
+    }
+
+    /// Returns [`Session::token_for`] before its encoding.
+    pub(crate) fn for_read(&self, shard: ShardId, map: &ShardMap) -> SessionToken {
+        self.token.lock().for_read(shard, map)
     }
 
     /// Returns the token for a session read of any shards. Unlike a mark, it needs no tag.

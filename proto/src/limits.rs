@@ -342,10 +342,14 @@ pub fn check_batch(operations: &[v1::Operation]) -> Result<(), LimitError> {
         check_key(&operation.key)?;
         check_condition(operation.condition.as_ref())?;
         bytes += operation.key.len() + compared_bytes(operation.condition.as_ref());
-        if let Some(v1::operation::Kind::Put(put)) = &operation.kind {
-            check_value(&put.value)?;
-            check_ttl(put.ttl_ms)?;
-            bytes += put.value.len();
+        match &operation.kind {
+            Some(v1::operation::Kind::Put(put)) => {
+                check_value(&put.value)?;
+                check_ttl(put.ttl_ms)?;
+                bytes += put.value.len();
+            }
+            Some(v1::operation::Kind::IncrementKeepTtl(increment)) => check_ttl(increment.ttl_ms)?,
+            _ => {}
         }
     }
     check("BATCH_BYTES_MAX", "operations", "bytes", bytes, 0, BATCH_BYTES_MAX)

@@ -21,7 +21,8 @@
 //! 6. From step 3 on, the result is stored in the same batch, whatever the outcome.
 //!
 //! An increment parses the value as a decimal number and treats an absent, deleted or expired key
-//! as 0. It writes decimal text without expiry, because the TTL belonged to the replaced value.
+//! as 0. It writes decimal text without expiry. `IncrementKeepTtl` instead keeps the expiry of a
+//! live key, and gives its own TTL to any other.
 
 pub mod history;
 pub mod dedup;
@@ -313,17 +314,21 @@ fn evaluate(
                 KeyWrite::Value { value: value.clone(), expires_at: expiry(version, *ttl_ms) }
             }
             Change::Delete => KeyWrite::Tombstone,
-            Change::Increment { by } => {
+            Change::Increment { by } | Change::IncrementKeepTtl { by, .. } => {
                 let before = match writes.get(&operation.key) {
-                    Some(KeyWrite::Value { value, .. }) => Some(value.clone()),
+                    Some(KeyWrite::Value { value, expires_at }) => {
+                        Some((value.clone(), *expires_at))
+                    }
                     Some(KeyWrite::Tombstone) => None,
                     None => live_value(batch, keyspace, &operation.key, version)?
-                        .map(|found| found.value),
+                        .map(|found| (found.value, found.expires_at_version)),
                 };
+                let (before, expires_at) = before.unzip();
+                let expires_at = counter_expiry(&operation.change, expires_at, version);
                 match increment(before.as_deref(), *by) {
                     Ok(number) => {
                         counters.push((op_index, number));
-                        KeyWrite::Value { value: number.to_string().into(), expires_at: 0 }
+                        KeyWrite::Value { value: number.to_string().into(), expires_at }
                     }
                     Err(invalid) => return Ok(Verdict::Invalid(invalid)),
                 }
@@ -374,6 +379,14 @@ fn expiry(version: u64, ttl_ms: u64) -> u64 {
         return 0;
     }
     physical_ms(version).saturating_add(ttl_ms).min(LAST_MS) << COUNTER_BITS
+}
+
+/// Returns a counter's expiry after `change`. `before` is `None` unless the key is live.
+fn counter_expiry(change: &Change, before: Option<u64>, version: u64) -> u64 {
+    match change {
+        Change::IncrementKeepTtl { ttl_ms, .. } => before.unwrap_or(expiry(version, *ttl_ms)),
+        _ => 0,
+    }
 }
 
 fn increment(before: Option<&[u8]>, by: i64) -> Result<i64, Invalid> {

@@ -41,6 +41,7 @@ const CHANGE_DELETE: u8 = 2;
 const CHANGE_INCREMENT: u8 = 3;
 const CHANGE_CHECK: u8 = 4;
 const CHANGE_DELETE_RANGE: u8 = 5;
+const CHANGE_INCREMENT_KEEP_TTL: u8 = 6;
 
 /// Format version, kind, leader timestamp, version ceiling, and the number of writes.
 const ENTRY_OVERHEAD_BYTES: usize = 1 + 1 + 8 + 8 + 4;
@@ -87,10 +88,18 @@ pub enum Change {
     },
     /// Deletes the key, whether or not it exists.
     Delete,
-    /// Adds to the key's decimal value; an absent key counts as 0.
+    /// Adds to the key's decimal value; an absent key counts as 0. Clears its expiry.
     Increment {
         /// May be negative.
         by: i64,
+    },
+    /// Like `Increment`, but a live key keeps its expiry. The first release cannot decode it, so it
+    /// must not be proposed below the active version `formats::COUNTER_TTL`.
+    IncrementKeepTtl {
+        /// May be negative.
+        by: i64,
+        /// Time to live if the key is absent or expired; 0 means no expiry.
+        ttl_ms: u64,
     },
     /// Changes nothing; only the condition is checked.
     Check,
@@ -302,6 +311,7 @@ impl Operation {
         let change = match &self.change {
             Change::Put { value, .. } => 8 + 4 + value.len(),
             Change::Increment { .. } => 8,
+            Change::IncrementKeepTtl { .. } => 8 + 8,
             Change::Delete | Change::Check => 0,
             Change::DeleteRange(range) => range.size(),
         };
@@ -345,6 +355,11 @@ fn put_operation(out: &mut BytesMut, operation: &Operation) {
         Change::Increment { by } => {
             out.put_u8(CHANGE_INCREMENT);
             out.put_i64(*by);
+        }
+        Change::IncrementKeepTtl { by, ttl_ms } => {
+            out.put_u8(CHANGE_INCREMENT_KEEP_TTL);
+            out.put_i64(*by);
+            out.put_u64(*ttl_ms);
         }
         Change::Check => out.put_u8(CHANGE_CHECK),
         Change::DeleteRange(range) => {
@@ -390,6 +405,9 @@ fn get_operation(reader: &mut Reader) -> Result<Operation, DecodeError> {
         CHANGE_DELETE => Change::Delete,
         // The same 64 bits, read as two's complement.
         CHANGE_INCREMENT => Change::Increment { by: reader.u64()? as i64 },
+        CHANGE_INCREMENT_KEEP_TTL => {
+            Change::IncrementKeepTtl { by: reader.u64()? as i64, ttl_ms: reader.u64()? }
+        }
         CHANGE_CHECK => Change::Check,
         CHANGE_DELETE_RANGE => Change::DeleteRange(DeleteRange::get(reader)?),
         found => {

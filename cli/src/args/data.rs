@@ -122,6 +122,12 @@ pub struct Increment {
     /// Keyspace and encoding.
     #[command(flatten)]
     pub addressing: Addressing,
+    /// Time to live of a new counter, such as 30s; an existing counter keeps its own
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    pub ttl: Option<Duration>,
+    /// Keep the counter's time to live
+    #[arg(long)]
+    pub keep_ttl: bool,
     /// Session file.
     #[command(flatten)]
     pub session: SessionFile,

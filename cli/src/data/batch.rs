@@ -152,6 +152,7 @@ fn tokenize(text: &str) -> Result<Vec<Token<'_>>, String> {
 #[derive(Default)]
 struct Flags<'a> {
     ttl: Option<Duration>,
+    keep_ttl: bool,
     condition: Option<Condition<'a>>,
 }
 
@@ -185,6 +186,10 @@ impl<'a> Flags<'a> {
                 self.ttl = Some(ttl);
                 return Ok(());
             }
+            "--keep-ttl" if inline_value.is_none() => {
+                self.keep_ttl = true;
+                return Ok(());
+            }
             "--if-absent" if inline_value.is_none() => Condition::Absent,
             "--if-version" => {
                 let text = value()?;
@@ -194,8 +199,8 @@ impl<'a> Flags<'a> {
             "--if-value" => Condition::Value(value()?),
             _ => {
                 return Err(format!(
-                    "unknown flag {flag:?}: expected --ttl, --if-absent, --if-version or \
-                     --if-value; quote keys and values that start with --"
+                    "unknown flag {flag:?}: expected --ttl, --keep-ttl, --if-absent, \
+                     --if-version or --if-value; quote keys and values that start with --"
                 ));
             }
         };
@@ -247,10 +252,16 @@ fn parse_op(text: &str, encoding: Encoding) -> Result<ParsedOp, String> {
         }
     };
     if let Some(ttl) = flags.ttl {
-        if verb != "put" {
-            return Err("--ttl only applies to put".to_owned());
+        if !matches!(verb, "put" | "increment") {
+            return Err("--ttl only applies to put and increment".to_owned());
         }
         operation = operation.ttl(ttl);
+    }
+    if flags.keep_ttl {
+        if verb != "increment" {
+            return Err("--keep-ttl only applies to increment".to_owned());
+        }
+        operation = operation.keep_ttl();
     }
     let operation = match flags.condition {
         None => operation,
@@ -341,6 +352,7 @@ mod tests {
             ("put a b --ttl 0s", "zero"),
             ("put a b --if-version x", "not a version"),
             ("delete a --ttl 5s", "--ttl only applies to put"),
+            ("put a b --keep-ttl", "--keep-ttl only applies to increment"),
             ("increment a 1.5", "64-bit integer"),
             ("check a", "--if-version"),
         ] {

@@ -5,7 +5,7 @@
 use std::pin::pin;
 use std::sync::Arc;
 
-use coracle_proto::reason::Fault;
+use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use tokio::time::{Instant, sleep_until};
@@ -93,7 +93,10 @@ impl RetryLoop<'_> {
             Failure::Unavailable | Failure::NotLeader { leader: None } => Failure::ReplicaFailed,
             failure => failure,
         };
-        if failure != Failure::Fatal {
+        // A forged mark makes every replica look stale, and must not divert other calls.
+        let blames_mark =
+            self.call.after_write.is_some() && failed.fault.reason == Reason::TooStale;
+        if failure != Failure::Fatal && !blames_mark {
             self.driver.selector.penalize(route.shard, node, Instant::now());
             Counters::add(&self.driver.counters.moved_on);
         }

@@ -157,28 +157,34 @@ impl Model {
         }
         let mut writes: BTreeMap<Bytes, KeyVersion> = BTreeMap::new();
         for (operation, result) in operations.iter().zip(&mut results) {
+            let before = || match writes.get(&operation.key) {
+                Some(stored) => stored.value.is_some().then(|| stored.clone()),
+                None => present(self, &operation.key),
+            };
+            let mut count = |before: Option<&KeyVersion>, by, expires_at| {
+                result.counter = add(before.and_then(|stored| stored.value.as_deref()), by)?;
+                let value = Some(result.counter.to_string().into());
+                Ok(KeyVersion { version, value, expires_at })
+            };
             let stored = match operation.kind.as_ref() {
-                Some(Kind::Put(put)) => KeyVersion {
+                Some(Kind::Put(put)) => Ok(KeyVersion {
                     version,
                     value: Some(put.value.clone()),
                     expires_at: expiry(version, put.ttl_ms),
-                },
-                Some(Kind::Delete(_)) => KeyVersion { version, value: None, expires_at: 0 },
-                Some(Kind::Increment(increment)) => {
-                    let before = match writes.get(&operation.key) {
-                        Some(stored) => stored.value.clone(),
-                        None => present(self, &operation.key).and_then(|stored| stored.value),
-                    };
-                    match add(before.as_deref(), increment.by) {
-                        Ok(counter) => {
-                            result.counter = counter;
-                            let value = Some(counter.to_string().into());
-                            KeyVersion { version, value, expires_at: 0 }
-                        }
-                        Err(why) => return Verdict::Invalid(why),
-                    }
+                }),
+                Some(Kind::Delete(_)) => Ok(KeyVersion { version, value: None, expires_at: 0 }),
+                Some(Kind::Increment(increment)) => count(before().as_ref(), increment.by, 0),
+                Some(Kind::IncrementKeepTtl(increment)) => {
+                    let before = before();
+                    let kept = before.as_ref().map(|stored| stored.expires_at);
+                    let expires_at = kept.unwrap_or(expiry(version, increment.ttl_ms));
+                    count(before.as_ref(), increment.by, expires_at)
                 }
                 Some(Kind::Check(_)) | None => continue,
+            };
+            let stored = match stored {
+                Ok(stored) => stored,
+                Err(why) => return Verdict::Invalid(why),
             };
             writes.insert(operation.key.clone(), stored);
         }

@@ -64,6 +64,17 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 #[test]
+fn golden_bytes_of_an_increment_that_keeps_its_ttl() {
+    let mut entry = sample();
+    let Command::Writes(writes) = &mut entry.command else { panic!("the sample has writes") };
+    writes[1].operations[1].change = Change::IncrementKeepTtl { by: -2, ttl_ms: 1000 };
+    let released = hex(&sample().encode());
+    let before_change = released.strip_suffix("04").expect("the sample ends with a check");
+    let change = "06".to_string() + "fffffffffffffffe" + "00000000000003e8";
+    assert_eq!(hex(&entry.encode()), format!("{before_change}{change}"));
+}
+
+#[test]
 fn golden_bytes_of_every_command() {
     let id = |sequence: &str| {
         format!("00000000000000c1{sequence}00000000000000b10000000000000001")
@@ -313,6 +324,7 @@ fn operations() -> impl Strategy<Value = Operation> {
         (bytes_up_to(40), any::<u64>()).prop_map(|(value, ttl_ms)| Change::Put { value, ttl_ms }),
         Just(Change::Delete),
         any::<i64>().prop_map(|by| Change::Increment { by }),
+        any::<(i64, u64)>().prop_map(|(by, ttl_ms)| Change::IncrementKeepTtl { by, ttl_ms }),
         Just(Change::Check),
         (bytes_up_to(20), any::<u32>(), any::<u64>(), any::<bool>(), owned()).prop_map(
             |(end, limit, fence, whole, owned)| {

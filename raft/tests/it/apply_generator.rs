@@ -104,7 +104,9 @@ fn operations() -> impl Strategy<Value = Operation> {
         4 => (value, prop_oneof![2 => Just(0u64), 1 => 1..5_000u64, 1 => Just(u64::MAX)])
             .prop_map(|(value, ttl_ms)| Change::Put { value, ttl_ms }),
         1 => Just(Change::Delete),
-        3 => (-2..3i64).prop_map(|by| Change::Increment { by }),
+        2 => (-2..3i64).prop_map(|by| Change::Increment { by }),
+        2 => (-2..3i64, prop_oneof![1 => Just(0u64), 3 => 1..5_000u64, 1 => Just(u64::MAX)])
+            .prop_map(|(by, ttl_ms)| Change::IncrementKeepTtl { by, ttl_ms }),
         1 => Just(Change::Check),
     ];
     (0..4u8, condition, change).prop_map(|(key, condition, change)| Operation {

@@ -301,7 +301,7 @@ impl Model {
         let mut counters = Vec::new();
         for operation in &request.operations {
             let cells = after.entry(operation.key.clone()).or_default();
-            let mut counter = None;
+            let (mut counter, mut kept) = (None, None);
             let (value, ttl_ms) = match &operation.change {
                 Change::Check => {
                     counters.push(None);
@@ -310,7 +310,7 @@ impl Model {
                 Change::Put { value, ttl_ms } => (Some(value.clone()), *ttl_ms),
                 Change::Delete => (None, 0),
                 Change::DeleteRange(_) => unreachable!("a delete-range is handled above"),
-                Change::Increment { by } => {
+                Change::Increment { by } | Change::IncrementKeepTtl { by, .. } => {
                     let live = cells.last().filter(|cell| {
                         cell.expires_ms.is_none_or(|expires_ms| version >> 16 < expires_ms)
                     });
@@ -323,7 +323,12 @@ impl Model {
                         return Verdict::Invalid;
                     };
                     counter = Some(sum);
-                    (Some(Bytes::from(sum.to_string())), 0)
+                    let mut new_ttl_ms = 0;
+                    if let Change::IncrementKeepTtl { ttl_ms, .. } = operation.change {
+                        kept = live.filter(|cell| cell.value.is_some()).map(|cell| cell.expires_ms);
+                        new_ttl_ms = ttl_ms;
+                    }
+                    (Some(Bytes::from(sum.to_string())), new_ttl_ms)
                 }
             };
             counters.push(counter);
@@ -331,7 +336,7 @@ impl Model {
             let expires_ms =
                 (ttl_ms != 0).then(|| (version >> 16).saturating_add(ttl_ms).min(last_ms));
             cells.retain(|cell| cell.version < version);
-            cells.push(Cell { version, value, expires_ms });
+            cells.push(Cell { version, value, expires_ms: kept.unwrap_or(expires_ms) });
         }
         self.cells = after;
         Verdict::Applied(counters)

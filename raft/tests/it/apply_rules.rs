@@ -252,6 +252,35 @@ fn an_expired_key_is_absent_from_its_moment_for_reads_conditions_and_counters() 
 }
 
 #[test]
+fn a_counter_keeps_its_first_expiry_and_then_starts_again() {
+    let mut group = group();
+    let start = group.now_ms;
+    let add = || operation("n", Change::IncrementKeepTtl { by: 1, ttl_ms: 100 });
+    let expires_at = |group: &TestGroup, ms: u64| {
+        let end = (start + ms) << 16;
+        group.read_at("n", end - 1).is_some() && group.read_at("n", end).is_none()
+    };
+    let first = request(group.id(1, 1), vec![add()]);
+    group.write(first.clone());
+    group.now_ms = start + 99;
+    assert_eq!(counter(&group.write(request(group.id(1, 2), vec![add(), add()]))), Some(3));
+    assert!(expires_at(&group, 100));
+
+    group.now_ms = start + 100;
+    assert_eq!(counter(&group.write(request(group.id(1, 3), vec![add()]))), Some(1));
+    let retry = group.write(first);
+    assert_eq!((counter(&retry), retry.duplicate), (Some(1), true));
+    assert!(expires_at(&group, 200));
+
+    group.write(request(group.id(1, 4), vec![put_for("n", "5", 30), add()]));
+    assert!(expires_at(&group, 130));
+    group.write(request(group.id(1, 5), vec![operation("n", Change::Delete), add()]));
+    assert!(expires_at(&group, 200));
+    group.write(request(group.id(1, 6), vec![put("n", "5"), add()]));
+    assert_eq!(group.read_at("n", (start + 1_000) << 16).as_deref(), Some(b"6".as_slice()));
+}
+
+#[test]
 fn an_increment_keeps_no_time_to_live() {
     let mut group = group();
     group.write(request(group.id(1, 1), vec![put_for("n", "5", 100)]));

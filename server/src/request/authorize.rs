@@ -184,7 +184,8 @@ pub(crate) fn charge(
     bytes: u64,
 ) -> Result<(), Fault> {
     let adds_data = |part: &v1::Operation| {
-        matches!(part.kind, Some(v1::operation::Kind::Put(_) | v1::operation::Kind::Increment(_)))
+        use v1::operation::Kind::{Increment, IncrementKeepTtl, Put};
+        matches!(part.kind, Some(Put(_) | Increment(_) | IncrementKeepTtl(_)))
     };
     let (operations, grows) = match operation {
         Operation::Put(_) => (1, true),
@@ -279,6 +280,9 @@ mod tests {
             needs(Operation::Write(v1::WriteRequest { operations, ..Default::default() })),
             ["Write a", "Write b", "Read b", "Write c", "Read c", "Read d"]
         );
+        let operations = vec![part("e", Kind::IncrementKeepTtl(Default::default()), None)];
+        let write = Operation::Write(v1::WriteRequest { operations, ..Default::default() });
+        assert_eq!(needs(write), ["Write e", "Read e"]);
     }
 
     #[test]

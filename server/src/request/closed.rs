@@ -57,7 +57,8 @@ impl Router {
         check()
     }
 
-    /// Refreshes the map, since the keyspace may have been opened or may have a new fence.
+    /// Refreshes the map, since the keyspace may have been opened or may have a new fence, or the
+    /// active version may have risen.
     pub(super) async fn refresh_before_refusal(&self, name: &str, ctx: &RequestContext) {
         let (called_at, (_, fence)) = (Instant::now(), split_fence(name));
         let place = self.pacer.try_wait();

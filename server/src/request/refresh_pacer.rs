@@ -1,5 +1,5 @@
-//! Paces the shard map refreshes that precede a `KEYSPACE_CLOSED`. Applications may send their full
-//! load to a closed keyspace for hours, and must not slow down the restore or other keyspaces.
+//! Paces the shard map refreshes that precede a `KEYSPACE_CLOSED` or `UNSUPPORTED`. Applications
+//! may send such requests at full load for hours, and must not slow down a restore or other calls.
 
 use std::time::Duration;
 

@@ -347,7 +347,7 @@ impl Router {
     }
 
     /// Resolves an operation against the cached shard map. Refreshes the map and tries once more if
-    /// the keyspace is unknown or closed, or the route disagrees with it.
+    /// the keyspace is unknown or closed, the active version is too low, or the route disagrees.
     async fn resolve_route(
         &self,
         owner: Option<NewerOwner>,
@@ -377,7 +377,7 @@ impl Router {
                 Box::pin(self.refresh(ctx.deadline)).await;
                 resolve(self.current_map()?)
             }
-            Err(Fault { reason: Reason::KeyspaceClosed, .. }) => {
+            Err(Fault { reason: Reason::KeyspaceClosed | Reason::Unsupported, .. }) => {
                 let name = shard_request::requested_keyspace(operation).unwrap_or_default();
                 Box::pin(self.refresh_before_refusal(name, ctx)).await;
                 resolve(self.current_map()?)

@@ -7,7 +7,7 @@ use coracle_proto::shard_map::{
     Keyspace, KeyspaceId, SYSTEM_KEYSPACE, ShardId, ShardMap, split_fence,
 };
 use coracle_proto::v1::pipeline_request::Operation;
-use coracle_proto::{limits, v1};
+use coracle_proto::{formats, limits, v1};
 use coracle_raft::command::{self, Change, Condition};
 
 use super::consistency::{Lookup, ReadConsistency, required_consistency};
@@ -182,7 +182,7 @@ pub(crate) fn resolve(
                 operations: request
                     .operations
                     .iter()
-                    .map(operation_of)
+                    .map(|operation| operation_of(map, operation))
                     .collect::<Result<_, _>>()?,
                 id: request.request_id.as_ref(),
                 route: request.route.as_ref(),
@@ -510,12 +510,19 @@ fn single_operation(
     Ok(vec![command::Operation { key: key.clone(), condition, change }])
 }
 
-fn operation_of(operation: &v1::Operation) -> Result<command::Operation, Fault> {
+/// Converts an operation of a batch. The node that proposes a write resolves it too, so nothing
+/// above the active version enters a log. That version never falls: an old map only refuses more.
+fn operation_of(map: &ShardMap, operation: &v1::Operation) -> Result<command::Operation, Fault> {
     use v1::operation::Kind;
     let change = match &operation.kind {
         Some(Kind::Put(put)) => Change::Put { value: put.value.clone(), ttl_ms: put.ttl_ms },
         Some(Kind::Delete(_)) => Change::Delete,
         Some(Kind::Increment(increment)) => Change::Increment { by: increment.by },
+        Some(Kind::IncrementKeepTtl(increment)) => {
+            let what = "an increment that keeps or sets a TTL";
+            formats::require(map.active_version(), formats::COUNTER_TTL, what)?;
+            Change::IncrementKeepTtl { by: increment.by, ttl_ms: increment.ttl_ms }
+        }
         Some(Kind::Check(_)) => Change::Check,
         None => {
             let message = "the operation kind is missing or unknown to this version";

@@ -27,6 +27,7 @@ mod node_releases;
 mod node_starts;
 mod service_access;
 mod service_closed;
+mod service_counters;
 mod service_delete;
 mod service_forward;
 mod service_kv;

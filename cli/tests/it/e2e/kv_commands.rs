@@ -18,6 +18,16 @@ async fn counters_and_several_keys() {
     assert_eq!((&counter["kind"], &counter["value"]["utf8"]), (&"Counter".into(), &"-8".into()));
     assert_eq!(counter["key"]["utf8"], "visits");
     assert!(counter["version"].is_string() && counter["shard"].is_u64(), "{counter}");
+    let expiry_after = async |command: &[&str]| {
+        bench.expect(command, 0).await;
+        json(&bench.expect(&["get", "rate", "-o", "json"], 0).await.0)["expiresAtMs"].as_u64()
+    };
+    let first = expiry_after(&["increment", "rate", "--ttl", "1h"]).await;
+    assert!(first.is_some());
+    assert_eq!(expiry_after(&["increment", "rate", "--keep-ttl"]).await, first);
+    assert_eq!(expiry_after(&["batch", "increment rate --keep-ttl"]).await, first);
+    assert_eq!(expiry_after(&["batch", "increment rate --ttl 2h"]).await, first);
+    assert_eq!(expiry_after(&["increment", "rate"]).await, None);
     bench.expect(&["set", "name", "Ada\tL"], 0).await;
     let (_, err) = bench.expect(&["increment", "name"], 2).await;
     assert!(err.contains("\"name\"") && err.contains("decimal number"), "{err}");

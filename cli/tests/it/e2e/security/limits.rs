@@ -138,6 +138,7 @@ async fn quota(cluster: &Cluster) {
     }
     let next = ["QUOTA_EXCEEDED", "coracle limit ls"];
     cluster.expect(CHECKOUT, "put -k shop order/2 paid", 9, &next).await;
+    cluster.expect(CHECKOUT, "increment -k shop order/2 --ttl 1h", 9, &next).await;
     assert_eq!(node.get("order/2").await, Ok(None));
     cluster.expect(NODE, "limit ls", 0, &["(exceeded)"]).await;
     cluster.admin("put another keyspace").await;

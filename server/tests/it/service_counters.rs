@@ -1,0 +1,62 @@
+//! Tests increments that keep a TTL: the active version that they need, and full disks.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use coracle_proto::reason::{Outcome, Reason};
+use coracle_proto::v1::pipeline_request::Operation;
+use coracle_proto::{formats, v1};
+
+use crate::service_harness::{Nodes, get, key_on, shard_map};
+
+fn increment(key: &str, ttl_ms: u64) -> Operation {
+    let increment = v1::IncrementKeepTtlOperation { by: 1, ttl_ms };
+    let kind = Some(v1::operation::Kind::IncrementKeepTtl(increment));
+    let operations = vec![v1::Operation { key: key.to_owned().into(), condition: None, kind }];
+    Operation::Write(v1::WriteRequest { operations, ..Default::default() })
+}
+
+fn map_at(epoch: u64, active_version: u32) -> v1::ShardMap {
+    v1::ShardMap { active_version, ..shard_map(epoch) }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_that_proposes_needs_the_active_version() {
+    let nodes = Nodes::start().await;
+    let key = key_on(3);
+    nodes.one.map.update_from_proto(&map_at(2, formats::COUNTER_TTL)).expect("a valid map");
+    nodes.two.map.update_from_proto(&map_at(2, formats::FIRST)).expect("a valid map");
+    // Node 1 accepts the write and forwards it to node 2.
+    for node in [&nodes.one, &nodes.two] {
+        let fault = node.execute(increment(&key, 60_000)).await.unwrap_err();
+        assert_eq!((fault.reason, fault.outcome), (Reason::Unsupported, Outcome::NotApplied));
+        assert!(fault.message.contains("coracle upgrade finalize"), "{fault}");
+    }
+    assert_eq!(nodes.two.value(&key).await, None);
+
+    // A node refreshes its map before it refuses.
+    *nodes.two.source.newer.lock() = Some(map_at(3, formats::COUNTER_TTL));
+    nodes.one.execute(increment(&key, 60_000)).await.unwrap();
+    assert_eq!(nodes.two.value(&key).await.as_deref(), Some("1"));
+    nodes.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn counter_keeps_its_expiry_and_needs_disk_space() {
+    let nodes = Nodes::start().await;
+    let (node, key) = (&nodes.one, key_on(1));
+    node.map.update_from_proto(&map_at(2, formats::COUNTER_TTL)).expect("a valid map");
+    let count = async || {
+        node.execute(increment(&key, 60_000)).await.unwrap();
+        node.get(get(&key)).await.unwrap().entry.unwrap()
+    };
+    let first = count().await;
+    assert_eq!(first.expires_at_ms, (first.version >> 16) + 60_000);
+    nodes.clock.advance(Duration::from_secs(10));
+    let second = count().await;
+    assert_eq!((&second.value[..], second.expires_at_ms), (&b"2"[..], first.expires_at_ms));
+
+    node.gate.0.store(true, Ordering::SeqCst);
+    assert_eq!(node.execute(increment(&key, 0)).await.unwrap_err().reason, Reason::DiskFull);
+    nodes.stop().await;
+}
