@@ -21,6 +21,7 @@ mod node_log;
 mod node_lifecycle;
 pub mod node;
 mod warnings;
+pub mod upgrade;
 pub mod cluster;
 pub mod keyspace;
 pub mod config;

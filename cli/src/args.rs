@@ -18,6 +18,7 @@ mod source;
 mod backup;
 mod restore;
 mod doctor;
+mod upgrade;
 pub mod tips;
 
 pub use crate::options::{ColorMode, Format, Global, parse_duration};
@@ -38,6 +39,7 @@ pub use files::{Column, Export, Import, RecordFormat, Table};
 pub use restore::RestoreArgs;
 pub use source::{LocationArgs, SourceArgs};
 pub use top::{NodeLog, Top, TopView};
+pub use upgrade::Upgrade;
 pub use values::{Encoding, parse_entity, parse_node, parse_shard};
 
 /// The command line.
@@ -210,6 +212,9 @@ pub enum Command {
     /// Create, change, close and delete keyspaces
     #[command(subcommand)]
     Keyspace(Keyspace),
+    /// Show and finalize an upgrade of the nodes
+    #[command(subcommand)]
+    Upgrade(Upgrade),
     /// Create, verify, export and delete backups
     #[command(subcommand)]
     Backup(Backup),
@@ -551,6 +556,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "rebalance",
             "operation",
             "keyspace",
+            "upgrade",
         ],
     ),
     ("Backup", &["backup", "restore"]),

@@ -109,6 +109,7 @@ async fn dispatch(cli: Cli, output: &Output) -> Result<(), Failure> {
             interruptible(admin::operation::run(operation, &global, output)).await
         }
         Command::Keyspace(args) => interruptible(admin::keyspace::run(args, &global, output)).await,
+        Command::Upgrade(args) => interruptible(admin::upgrade::run(args, &global, output)).await,
         Command::Backup(command) => interruptible(backup::run(command, &global, output)).await,
         Command::Cert(Cert::Local(command)) => cert::run(command, output),
         Command::Cert(Cert::Revoke { file }) => {

@@ -1,5 +1,5 @@
 //! Prompts for confirmation on the terminal. Before data is deleted, the user must type the name of
-//! its keyspace or backup, or pass `--yes`.
+//! its keyspace or backup, or pass `--yes`. Other irreversible commands ask for a word.
 
 use std::io::{self, BufRead, IsTerminal};
 
@@ -26,11 +26,28 @@ pub(crate) async fn confirm_name(
     mismatch: &str,
     output: &Output,
 ) -> Result<(), Failure> {
+    confirm(name, "its name", what, next, mismatch, output).await
+}
+
+/// Asks the user to type `word` before a change that cannot be undone.
+pub(crate) async fn confirm_word(word: &str, what: &str, output: &Output) -> Result<(), Failure> {
+    let mismatch = format!("nothing was changed: the answer is not {word:?}");
+    confirm(word, &format!("{word:?}"), what, "pass --yes", &mismatch, output).await
+}
+
+async fn confirm(
+    expected: &str,
+    label: &str,
+    what: &str,
+    next: &str,
+    mismatch: &str,
+    output: &Output,
+) -> Result<(), Failure> {
     if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
         return Err(Failure::usage(what).next(next));
     }
-    let answer = read_answer(&format!("{what}. Type its name to continue:"), output).await?;
-    match answer == name {
+    let answer = read_answer(&format!("{what}. Type {label} to continue:"), output).await?;
+    match answer == expected {
         true => Ok(()),
         false => Err(Failure::usage(mismatch)),
     }

@@ -14,6 +14,7 @@ pub mod access;
 mod backup;
 mod diagnosis;
 mod activity;
+mod upgrade;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,6 +43,7 @@ pub use report::{NodeProblem, NodeReport};
 pub use reshape::{Merge, Split, SplitAt};
 pub use reshape_progress::{MergeStep, ShardMerge, ShardSplit, SplitStep};
 pub use status::{GroupStatus, MemberStatus, NodeStatus, PeerStatus};
+pub use upgrade::{NodeUpgrade, Upgrade};
 
 use crate::cluster_header::any_cluster;
 use crate::connection::fault_of;

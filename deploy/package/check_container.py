@@ -58,6 +58,7 @@ def image_upgrade(previous: Release, release: Release) -> None:
                 cluster.wait_until_healthy(machines[index])
                 cluster.write()
             cluster.expect_version(release.version)
+            cluster.finalize_upgrade()
             cluster.read_back()
 
 

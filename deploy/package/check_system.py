@@ -108,6 +108,7 @@ def upgrade(kind: str, previous: Release, release: Release, bench: Path | None) 
                 cluster.wait_until_healthy(machine)
                 cluster.write()
         cluster.expect_version(release.version)
+        cluster.finalize_upgrade()
         cluster.read_back()
         for machine in cluster.machines:
             _remove(machine, procedure)

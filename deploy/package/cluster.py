@@ -65,6 +65,12 @@ class Cluster:
         """Waits on a machine as the manual says to between two restarts."""
         machine.run(*self.command("doctor", "--wait", "2m"))
 
+    def finalize_upgrade(self) -> None:
+        """Finalizes an upgrade as the manual says, and writes afterwards."""
+        output = self.coracle("upgrade", "finalize", "--yes")
+        expect("upgrade finalized" in output, f"there was no upgrade to finalize: {output}")
+        self.write()
+
     def expect_version(self, version: str) -> None:
         """Expects that every node runs a version."""
         for machine in self.machines:

@@ -33,6 +33,8 @@ pub mod limits;
 
 pub mod reason;
 
+pub mod formats;
+
 pub mod entity;
 
 pub mod ring;

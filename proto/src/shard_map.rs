@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::limits::{KEYSPACES_MAX, LEARNERS_MAX, NODES_MAX, REPLICAS_MAX, SHARDS_MAX};
 use crate::ring::{self, Arc, Position};
-use crate::v1;
+use crate::{formats, v1};
 
 mod descriptor;
 
@@ -65,6 +65,8 @@ pub struct ShardMap {
     new_shards_from: u64,
     /// Empty if the cluster replaces none.
     continues: String,
+    /// As sent: 0 if the first release wrote the map.
+    active_version: u32,
 }
 
 impl ShardMap {
@@ -127,6 +129,7 @@ impl ShardMap {
             replicas: map.replicas,
             new_shards_from: map.new_shards_from,
             continues: map.continues.clone(),
+            active_version: map.active_version,
         };
         Ok((checked, unsupported))
     }
@@ -145,6 +148,7 @@ impl ShardMap {
             replicas: self.replicas,
             new_shards_from: self.new_shards_from,
             continues: self.continues.clone(),
+            active_version: self.active_version,
         }
     }
 
@@ -156,6 +160,11 @@ impl ShardMap {
     /// Returns the id of the lost cluster that this one replaces, if any.
     pub fn continues(&self) -> Option<&str> {
         Some(self.continues.as_str()).filter(|id| !id.is_empty())
+    }
+
+    /// Returns the newest version of [`formats`] that nodes may write.
+    pub fn active_version(&self) -> u32 {
+        formats::from_wire(self.active_version)
     }
 
     /// Returns the seed of the position hash, fixed at init.

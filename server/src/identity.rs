@@ -11,6 +11,9 @@
 //! All but `LOCK` are checksummed text (see `file`) and are replaced atomically. A start raises and
 //! syncs the start count before anything else. Peers remember it, so a copied or rolled-back
 //! directory shows an old or repeated count (see `start_history`).
+//!
+//! The `format` of `IDENTITY` is the directory's *marked version*. Every release refuses a format
+//! that it does not know, so raising it keeps older programs off the data.
 
 mod cluster_id;
 mod error;
@@ -25,6 +28,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use coracle_proto::formats;
 use coracle_raft::types::NodeId;
 use coracle_storage::fs::{read_file, write_file_atomic};
 use coracle_storage::{Fs, OpenMode, ReplicaId};
@@ -102,6 +106,7 @@ pub struct Identity {
     node_id: NodeId,
     hash_seed: u64,
     start_count: u64,
+    marked_version: u32,
     starts: StartHistory,
 }
 
@@ -121,13 +126,15 @@ struct IdentityFile {
     node_id: NodeId,
     hash_seed: u64,
     start_count: u64,
+    marked_version: u32,
 }
 
 impl IdentityFile {
-    fn read(fs: &dyn Fs, dir: &Path) -> Result<IdentityFile, Error> {
+    /// Refuses a marked version above `newest`.
+    fn read(fs: &dyn Fs, dir: &Path, newest: u32) -> Result<IdentityFile, Error> {
         let path = dir.join(IDENTITY);
         let bytes = read_file(fs, &path).map_err(|error| Error::io(&path, error))?;
-        let mut reader = FieldReader::new(&path, &bytes)?;
+        let (mut reader, marked_version) = FieldReader::with_format(&path, &bytes, newest)?;
         let cluster = reader.take("cluster")?;
         let file = IdentityFile {
             cluster_id: ClusterId::parse(cluster)
@@ -135,6 +142,7 @@ impl IdentityFile {
             node_id: NodeId(reader.take_number("node")?),
             hash_seed: reader.take_number("hash_seed")?,
             start_count: reader.take_number("start_count")?,
+            marked_version,
         };
         reader.end()?;
         Ok(file)
@@ -206,19 +214,21 @@ impl Identity {
         if !exists(fs, &dir.join(IDENTITY))? {
             return Ok(None);
         }
-        Ok(Some((IdentityFile::read(fs, dir)?.cluster_id, read_release(fs, dir)?)))
+        let file = IdentityFile::read(fs, dir, formats::NEWEST)?;
+        Ok(Some((file.cluster_id, read_release(fs, dir)?)))
     }
 
     fn read(locked: LockedDir) -> Result<Identity, Error> {
-        let IdentityFile { cluster_id, node_id, hash_seed, start_count } =
-            IdentityFile::read(&*locked.fs, &locked.dir)?;
+        let IdentityFile { cluster_id, node_id, hash_seed, start_count, marked_version } =
+            IdentityFile::read(&*locked.fs, &locked.dir, locked.release.newest_version())?;
         let starts = StartHistory::load(&*locked.fs, &locked.dir)?;
-        Ok(Identity { locked, cluster_id, node_id, hash_seed, start_count, starts })
+        Ok(Identity { locked, cluster_id, node_id, hash_seed, start_count, marked_version, starts })
     }
 
     fn write(&self) -> Result<(), Error> {
-        let mut fields = FieldWriter::new(
+        let mut fields = FieldWriter::with_format(
             "Who this node is. Written by the node at every start; never copy or edit it.",
+            self.marked_version,
         );
         fields.put("cluster", &self.cluster_id);
         fields.put("node", self.node_id.0);
@@ -250,6 +260,11 @@ impl Identity {
     /// Returns the number of this start, from 1.
     pub fn start_count(&self) -> u64 {
         self.start_count
+    }
+
+    /// Returns the version of formats that a program must know to open the directory.
+    pub fn marked_version(&self) -> u32 {
+        self.marked_version
     }
 
     /// The data directory.
@@ -324,7 +339,24 @@ impl Identity {
         self.start_count = self.start_count.max(highest_start + 1);
         self.starts.record_rollback(self.start_count, replicas);
         self.starts.lost_epoch = map_epoch;
-        // Write STARTS before IDENTITY, so that a crash in between cannot hide the rollback. Omit
+        self.rewrite()
+    }
+
+    /// Raises the marked version to `version`, which this program must know. Durable when it
+    /// returns.
+    pub fn mark_version(&mut self, version: u32) -> Result<(), Error> {
+        let before = self.marked_version;
+        if version <= before {
+            return Ok(());
+        }
+        self.marked_version = version;
+        // After a failure either version may be on the disk, so a retry must write again.
+        self.rewrite().inspect_err(|_| self.marked_version = before)
+    }
+
+    /// Replaces `STARTS` and `IDENTITY` while the node runs.
+    fn rewrite(&mut self) -> Result<(), Error> {
+        // Write STARTS before IDENTITY, so that a crash in between cannot hide a rollback. Omit
         // the fingerprint, or after a crash the new IDENTITY would look like a copy.
         self.starts.fingerprint = None;
         self.save_starts()?;
@@ -347,16 +379,36 @@ impl Identity {
 }
 
 impl FreshDir {
-    /// Assigns an identity to the directory. Durable when it returns.
+    /// Assigns an identity to the directory, in a cluster at the first version. Durable when it
+    /// returns.
     pub fn adopt(
         self,
         cluster_id: ClusterId,
         node_id: NodeId,
         hash_seed: u64,
     ) -> Result<Identity, Error> {
+        self.adopt_marked(cluster_id, node_id, hash_seed, formats::FIRST)
+    }
+
+    /// Assigns an identity and marks the directory with a version, in one write.
+    pub fn adopt_marked(
+        self,
+        cluster_id: ClusterId,
+        node_id: NodeId,
+        hash_seed: u64,
+        marked_version: u32,
+    ) -> Result<Identity, Error> {
         assert!(node_id.0 != 0, "node id 0 means no identity");
-        let (locked, starts) = (self.locked, StartHistory::default());
-        let identity = Identity { locked, cluster_id, node_id, hash_seed, start_count: 1, starts };
+        let (locked, start_count, starts) = (self.locked, 1, StartHistory::default());
+        let identity = Identity {
+            locked,
+            cluster_id,
+            node_id,
+            hash_seed,
+            start_count,
+            marked_version,
+            starts,
+        };
         identity.write()?;
         Ok(identity)
     }
@@ -421,7 +473,7 @@ fn make_dir(fs: &dyn Fs, dir: &Path) -> io::Result<()> {
 
 /// Returns the release that last used a directory with an identity.
 fn read_release(fs: &dyn Fs, dir: &Path) -> Result<Release, Error> {
-    match (IdentityFile::read(fs, dir), LastRelease::load(fs, dir)?) {
+    match (IdentityFile::read(fs, dir, formats::NEWEST), LastRelease::load(fs, dir)?) {
         (Ok(file), Some(record)) if file.start_count <= record.start_count => Ok(record.release),
         (Ok(_), _) => Ok(Release::FIRST),
         // A distant release may have written an identity that this one cannot read.

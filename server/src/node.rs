@@ -21,6 +21,7 @@ mod planned_stops;
 mod context;
 mod gauges;
 mod persist;
+mod older_peers;
 mod problems;
 mod health;
 mod operator;
@@ -298,7 +299,7 @@ impl NodeContext {
         self.metrics.identify(&member.identity.node.to_string(), &self.parts.config.node.zone);
         let ctx = self.clone();
         self.parts.exec.spawn("persist map", Box::pin(async move { ctx.persist_maps().await }));
-        self.persist_peer_starts().await;
+        tokio::join!(self.clone().persist_peer_starts(), self.disconnect_older_peers());
     }
 
     /// Activates membership. Installs the client routes first, so that any client that learns of

@@ -5,6 +5,8 @@
 
 use std::fmt;
 
+use coracle_proto::formats;
+
 /// The last minor version of each earlier major version, from 0 on. Append to it when raising the
 /// major version.
 const LAST_MINORS: &[u32] = &[];
@@ -49,6 +51,12 @@ impl Release {
     /// Returns whether this is a later minor or major version than `other`.
     pub(crate) fn is_later_minor_than(self, other: Release) -> bool {
         (self.major, self.minor) > (other.major, other.minor)
+    }
+
+    /// Returns the newest version of [`formats`] for a node that claims this release. Claiming the
+    /// first release lets a test create a cluster that is not finalized.
+    pub(crate) fn newest_version(self) -> u32 {
+        if self.is_later_minor_than(Release::FIRST) { formats::NEWEST } else { formats::FIRST }
     }
 
     /// Returns the version to install after `self` on the way to `target`, such as `0.2`, or `None`

@@ -242,6 +242,8 @@ struct StatusView {
     read_replicas: usize,
     keyspaces: usize,
     closed_keyspaces: Vec<String>,
+    /// Whether `coracle upgrade finalize` is due.
+    can_finalize: bool,
     state_bytes: u64,
     log_bytes: u64,
     /// Operations in progress. `None` if the controller could not be queried.
@@ -271,7 +273,8 @@ pub async fn status(global: &Global, output: &Output) -> Result<(), Failure> {
     // This fails without the meta group. The rest of the status is still worth printing.
     let admin = client.admin();
     let list = tokio::time::timeout(STATUS_TIMEOUT, admin.operations_and_jobs());
-    let (list, closed_keyspaces) = tokio::join!(list, closed_keyspaces(&client));
+    let (list, closed_keyspaces, can_finalize) =
+        tokio::join!(list, closed_keyspaces(&client), can_finalize(&client));
     let (list, jobs) = list.ok().and_then(Result::ok).unzip();
     let jobs: Vec<Job> = jobs.into_iter().flatten().filter(|job| !job.has_ended()).collect();
     let balancing = list.as_ref().map(|list| list.balancing.clone());
@@ -303,6 +306,7 @@ pub async fn status(global: &Global, output: &Output) -> Result<(), Failure> {
         moving: active.iter().flatten().map(|active| operation_line(active, now)).collect(),
         copying: jobs.iter().map(|job| job_line(job, now)).collect(),
         closed_keyspaces,
+        can_finalize,
         operations: active.map(|active| {
             let operations = active.iter().map(|active| operation_view(active, now));
             operations.chain(jobs.iter().map(|job| job_view(job, now))).collect()
@@ -331,6 +335,12 @@ async fn closed_keyspaces(client: &Client) -> Vec<String> {
     let listed = tokio::time::timeout(STATUS_TIMEOUT, client.admin().keyspace_states()).await;
     let keyspaces = listed.ok().and_then(Result::ok).unwrap_or_default().into_iter();
     keyspaces.filter(|keyspace| keyspace.is_closed()).map(|keyspace| keyspace.info.name).collect()
+}
+
+/// Returns whether an upgrade only awaits finalizing; false if no node says so in time.
+async fn can_finalize(client: &Client) -> bool {
+    let upgrade = tokio::time::timeout(STATUS_TIMEOUT, client.admin().upgrade()).await;
+    upgrade.is_ok_and(|upgrade| upgrade.is_ok_and(|upgrade| upgrade.can_finalize()))
 }
 
 fn job_line(job: &Job, now: u64) -> String {
@@ -377,6 +387,10 @@ fn status_text(view: &StatusView) -> String {
     if !view.closed_keyspaces.is_empty() {
         let closed = view.closed_keyspaces.join(", ");
         lines.push(format!("closed     {closed}: until a restore ends, or coracle keyspace open"));
+    }
+    if view.can_finalize {
+        let hint = "upgrade    all nodes are upgraded; to end it: coracle upgrade finalize";
+        lines.push(hint.to_owned());
     }
     if view.is_manual {
         lines.push("balancing  off; to enable: coracle rebalance auto on".to_owned());

@@ -1,5 +1,5 @@
 //! Runs the current binary on a data directory from the first release. All data must be readable,
-//! writes and backups must work, and file formats must stay the same.
+//! writes and backups must work, and file formats must stay the same until the upgrade is finalized.
 //!
 //! `golden/first-release.txt` holds the directory, one file per line, and is never regenerated. It
 //! has two shards with `key-0` to `key-19`, the deleted key `gone`, and the keyspace `orders`.
@@ -71,7 +71,11 @@ fn formats(dir: &Path) -> BTreeMap<String, String> {
             // Both text and binary files start with their format marker.
             let head = &bytes[..bytes.len().min(16)];
             let first = head.split(|byte| *byte == b'\n').next().unwrap_or_default();
-            formats.insert(name, format!("{:?}", String::from_utf8_lossy(first)));
+            formats.insert(name.clone(), format!("{:?}", String::from_utf8_lossy(first)));
+        }
+        if name == "IDENTITY" {
+            let marked = text(&bytes).lines().nth(1).unwrap().to_owned();
+            formats.insert("marked".to_owned(), marked);
         }
     }
     formats
@@ -116,12 +120,16 @@ impl Node {
         }
     }
 
+    fn attempt(&self, args: &[&str]) -> std::process::Output {
+        let mut args = args.to_vec();
+        args.extend(["--endpoints", &self.endpoint]);
+        coracle(&self.home, &args).output().unwrap()
+    }
+
     /// Runs a command, asserts success and returns its output.
     #[track_caller]
     fn run(&self, args: &[&str]) -> String {
-        let mut args = args.to_vec();
-        args.extend(["--endpoints", &self.endpoint]);
-        let output = coracle(&self.home, &args).output().unwrap();
+        let output = self.attempt(args);
         let (out, err) = (text(&output.stdout), text(&output.stderr));
         assert!(output.status.success(), "{args:?}\nstdout: {out}\nstderr: {err}");
         out
@@ -181,4 +189,38 @@ fn first_release_data_is_served_and_keeps_its_formats() {
         node.stop();
         assert_eq!(formats(&dir), first, "file formats changed in round {turn}");
     }
+}
+
+#[test]
+fn finalizing_needs_confirmation_and_marks_the_directory() {
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path().join("data");
+    unpack(&fs::read_to_string(golden()).unwrap(), &dir);
+    let node = Node::start(home.path(), &dir);
+    let json = |args: &[&str]| -> serde_json::Value {
+        serde_json::from_str(&node.run(&[args, &["-o", "json"]].concat())).unwrap()
+    };
+    let has_hint = || text(&node.attempt(&["status"]).stdout).contains("coracle upgrade finalize");
+    node.run(&["put", "before", "1"]);
+    let status = json(&["upgrade", "status"]);
+    assert!(status["activeVersion"] == 1 && status["canFinalize"] == true, "{status}");
+    assert!(has_hint());
+
+    let unconfirmed = node.attempt(&["upgrade", "finalize"]);
+    assert_eq!(unconfirmed.status.code(), Some(2));
+    assert!(text(&unconfirmed.stderr).contains("--yes"));
+    assert!(fs::read_to_string(dir.join("IDENTITY")).unwrap().contains("\nformat = 1\n"));
+
+    let newest = &status["newestVersion"];
+    let finalized = json(&["upgrade", "finalize", "--yes"]);
+    assert!(finalized["activeVersion"] == *newest && finalized["changed"] == true, "{finalized}");
+    assert_eq!(json(&["upgrade", "finalize"])["changed"], false);
+    assert!(!has_hint());
+    node.stop();
+    assert_eq!(formats(&dir)["marked"], format!("format = {newest}"));
+
+    let node = Node::start(home.path(), &dir);
+    assert_eq!(node.run(&["get", "key-7"]).trim_end(), "value-7");
+    assert!(node.run(&["upgrade", "status"]).contains("nothing to finalize"));
+    node.stop();
 }

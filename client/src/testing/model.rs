@@ -563,5 +563,6 @@ fn initial_map(shape: &Shape) -> v1::ShardMap {
         replicas: voters,
         new_shards_from: 0,
         continues: shape.continues.clone(),
+        active_version: coracle_proto::formats::NEWEST,
     }
 }

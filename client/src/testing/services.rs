@@ -487,6 +487,37 @@ impl AdminService for FakeNode {
         Ok(Response::new(v1::SetNodeWeightResponse { node: Some(node) }))
     }
 
+    async fn get_upgrade(
+        &self,
+        _: Request<v1::GetUpgradeRequest>,
+    ) -> Result<Response<v1::GetUpgradeResponse>, Status> {
+        let map = self.cluster.state.lock().model.wire_map();
+        let version = map.active_version;
+        let upgraded = |node: &v1::Node| v1::NodeUpgrade {
+            node: node.id,
+            newest_version: version,
+            marked_version: version,
+            obstacle: String::new(),
+        };
+        Ok(Response::new(v1::GetUpgradeResponse {
+            active_version: version,
+            newest_version: version,
+            nodes: map.nodes.iter().map(upgraded).collect(),
+        }))
+    }
+
+    async fn finalize_upgrade(
+        &self,
+        request: Request<v1::FinalizeUpgradeRequest>,
+    ) -> Result<Response<v1::FinalizeUpgradeResponse>, Status> {
+        let active_version = self.cluster.state.lock().model.wire_map().active_version;
+        if request.get_ref().version > active_version {
+            let message = format!("the nodes know versions up to {active_version}");
+            return Err(Fault::new(Reason::Conflict, message).into());
+        }
+        Ok(Response::new(v1::FinalizeUpgradeResponse { active_version }))
+    }
+
     async fn set_balancing(
         &self,
         request: Request<v1::SetBalancingRequest>,

@@ -107,3 +107,15 @@ async fn node_calls_go_to_the_given_address() {
     let nonsense = kv.admin().node_status("nonsense").await.expect_err("invalid address");
     assert_eq!(nonsense.kind(), ErrorKind::InvalidArgument);
 }
+
+#[tokio::test(start_paused = true)]
+async fn new_cluster_has_nothing_to_finalize() {
+    let cluster = start(3, 4);
+    let admin = cluster.client().await.admin();
+    let upgrade = admin.upgrade().await.expect("a status");
+    let active = upgrade.active_version;
+    assert!(active > 1 && upgrade.nodes.len() == 3 && !upgrade.can_finalize(), "{upgrade:?}");
+    assert_eq!(admin.finalize_upgrade(active).await.expect("idempotent"), active);
+    let unknown = admin.finalize_upgrade(active + 1).await.expect_err("no node knows it");
+    assert_eq!((unknown.kind(), unknown.outcome()), (ErrorKind::Conflict, Outcome::NotApplied));
+}

@@ -28,6 +28,10 @@ pub struct KnownNode {
     /// so empty means 0.1.0 if the node describes itself, and otherwise unknown.
     #[prost(string, tag = "8")]
     pub version: ::prost::alloc::string::String,
+    /// The newest version of formats that the program of this start knows; 0 means 1. Release 0.1.0
+    /// neither sends nor relays it.
+    #[prost(uint32, tag = "9")]
+    pub newest_version: u32,
 }
 /// One process start of a node, as a peer recorded it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -203,7 +207,7 @@ pub struct ClusterCommand {
     pub call: u64,
     #[prost(
         oneof = "cluster_command::Kind",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26"
     )]
     pub kind: ::core::option::Option<cluster_command::Kind>,
 }
@@ -283,7 +287,28 @@ pub mod cluster_command {
         /// Announces that the sender was asked to stop.
         #[prost(message, tag = "25")]
         Stopping(super::Stopping),
+        /// Asks the receiver to mark its data directory. The response is a VersionReport.
+        #[prost(message, tag = "26")]
+        MarkVersion(super::MarkVersion),
     }
+}
+/// Succeeds once no program that lacks this version of formats can start on the receiver's data
+/// directory. Idempotent.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MarkVersion {
+    /// The version; 0 changes nothing.
+    #[prost(uint32, tag = "1")]
+    pub version: u32,
+}
+/// See MarkVersion.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VersionReport {
+    /// The newest version that the receiver's program knows.
+    #[prost(uint32, tag = "1")]
+    pub newest_version: u32,
+    /// The version with which its data directory is marked.
+    #[prost(uint32, tag = "2")]
+    pub marked_version: u32,
 }
 /// Lets the receiver tell a planned stop from a failure, until the sender's next start.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -861,7 +886,7 @@ pub struct Elastic {
     /// means none.
     #[prost(uint64, tag = "12")]
     pub request: u64,
-    #[prost(oneof = "elastic::Kind", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11")]
+    #[prost(oneof = "elastic::Kind", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 13")]
     pub kind: ::core::option::Option<elastic::Kind>,
 }
 /// Nested message and enum types in `Elastic`.
@@ -901,6 +926,9 @@ pub mod elastic {
         /// coracle.v1.AddNodeRequest.
         #[prost(bytes, tag = "11")]
         AddNode(::prost::bytes::Bytes),
+        /// coracle.v1.FinalizeUpgradeRequest.
+        #[prost(bytes, tag = "13")]
+        FinalizeUpgrade(::prost::bytes::Bytes),
     }
 }
 /// Removes a replica and its data from the receiver and records its id as destroyed, even if it was
@@ -926,6 +954,9 @@ pub struct Adopt {
     /// Seed of the position hash.
     #[prost(uint64, tag = "3")]
     pub hash_seed: u64,
+    /// The cluster's active version, with which the node marks its data directory; 0 means 1.
+    #[prost(uint32, tag = "4")]
+    pub active_version: u32,
 }
 /// Creates a replica of a group on the receiving node, with the group's first membership.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -258,7 +258,7 @@ pub struct Operation {
     /// Optional condition. If any condition fails, the whole batch is not applied.
     #[prost(message, optional, tag = "2")]
     pub condition: ::core::option::Option<Condition>,
-    #[prost(oneof = "operation::Kind", tags = "3, 4, 5, 6")]
+    #[prost(oneof = "operation::Kind", tags = "3, 4, 5, 6, 7")]
     pub kind: ::core::option::Option<operation::Kind>,
 }
 /// Nested message and enum types in `Operation`.
@@ -277,6 +277,10 @@ pub mod operation {
         /// Checks the condition without writing.
         #[prost(message, tag = "6")]
         Check(super::CheckOperation),
+        /// Adds to a decimal counter and keeps its TTL. Needs the cluster's active version 2, or fails
+        /// with UNSUPPORTED. A node of the first release refuses it with INVALID_ARGUMENT.
+        #[prost(message, tag = "7")]
+        IncrementKeepTtl(super::IncrementKeepTtlOperation),
     }
 }
 /// Writes a value.
@@ -293,12 +297,23 @@ pub struct PutOperation {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteOperation {}
 /// Adds to a counter stored as decimal text, and clears the key's TTL. For an expiring counter, use
-/// a put with if_version.
+/// IncrementKeepTtlOperation.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IncrementOperation {
     /// May be negative; overflow fails the batch with INVALID_ARGUMENT.
     #[prost(sint64, tag = "1")]
     pub by: i64,
+}
+/// Adds to a counter stored as decimal text. A key that exists keeps its expiry, or stays without
+/// one. An absent or expired key counts as 0 and gets ttl_ms.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct IncrementKeepTtlOperation {
+    /// May be negative; overflow fails the batch with INVALID_ARGUMENT.
+    #[prost(sint64, tag = "1")]
+    pub by: i64,
+    /// TTL in milliseconds of a counter that this operation creates; 0 means no expiry.
+    #[prost(uint64, tag = "2")]
+    pub ttl_ms: u64,
 }
 /// Only checks the condition.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1774,6 +1789,10 @@ pub struct ShardMap {
     /// Id of a lost cluster that this one replaces. Its clients may switch to this one.
     #[prost(string, tag = "11")]
     pub continues: ::prost::alloc::string::String,
+    /// The newest version of formats that nodes may write; 0 means 1. See
+    /// AdminService.FinalizeUpgrade.
+    #[prost(uint32, tag = "12")]
+    pub active_version: u32,
 }
 /// Desired number of read replicas per data shard in one zone.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3591,6 +3610,52 @@ pub struct SetBalancingResponse {
     #[prost(message, optional, tag = "1")]
     pub balancing: ::core::option::Option<Balancing>,
 }
+/// See AdminService.GetUpgrade.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetUpgradeRequest {}
+/// See AdminService.GetUpgrade.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetUpgradeResponse {
+    /// See ShardMap.active_version.
+    #[prost(uint32, tag = "1")]
+    pub active_version: u32,
+    /// The newest version that any node knows, and at least the active one.
+    #[prost(uint32, tag = "2")]
+    pub newest_version: u32,
+    /// The members, and the nodes that have left but still run.
+    #[prost(message, repeated, tag = "3")]
+    pub nodes: ::prost::alloc::vec::Vec<NodeUpgrade>,
+}
+/// One node's part in an upgrade.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeUpgrade {
+    /// The node.
+    #[prost(uint64, tag = "1")]
+    pub node: u64,
+    /// The newest version that its program knows; 0 if it did not answer.
+    #[prost(uint32, tag = "2")]
+    pub newest_version: u32,
+    /// The version that a program must know to start on its data directory; 0 if it did not answer.
+    #[prost(uint32, tag = "3")]
+    pub marked_version: u32,
+    /// Why it prevents finalizing, and the remedy; empty if it does not.
+    #[prost(string, tag = "4")]
+    pub obstacle: ::prost::alloc::string::String,
+}
+/// See AdminService.FinalizeUpgrade.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FinalizeUpgradeRequest {
+    /// The version to activate; 0 means the newest that any node knows.
+    #[prost(uint32, tag = "1")]
+    pub version: u32,
+}
+/// See AdminService.FinalizeUpgrade.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FinalizeUpgradeResponse {
+    /// The active version, now at least the requested one.
+    #[prost(uint32, tag = "1")]
+    pub active_version: u32,
+}
 /// Purpose of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -4440,6 +4505,57 @@ pub mod admin_service_client {
                 .insert(GrpcMethod::new("coracle.v1.AdminService", "SetBalancing"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns the active version, and asks every node which versions it knows. Needs no quorum.
+        pub async fn get_upgrade(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetUpgradeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetUpgradeResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.AdminService/GetUpgrade",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.AdminService", "GetUpgrade"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Raises the active version, after which older releases cannot come back. Fails with CONFLICT
+        /// while a node is silent or does not know the version. Idempotent.
+        pub async fn finalize_upgrade(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FinalizeUpgradeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FinalizeUpgradeResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.AdminService/FinalizeUpgrade",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.AdminService", "FinalizeUpgrade"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Partitions this node from peers, for fault tests and the demo. The server must run with fault
         /// injection enabled.
         pub async fn inject_fault(
@@ -4605,6 +4721,23 @@ pub mod admin_service_server {
             request: tonic::Request<super::SetBalancingRequest>,
         ) -> std::result::Result<
             tonic::Response<super::SetBalancingResponse>,
+            tonic::Status,
+        >;
+        /// Returns the active version, and asks every node which versions it knows. Needs no quorum.
+        async fn get_upgrade(
+            &self,
+            request: tonic::Request<super::GetUpgradeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetUpgradeResponse>,
+            tonic::Status,
+        >;
+        /// Raises the active version, after which older releases cannot come back. Fails with CONFLICT
+        /// while a node is silent or does not know the version. Idempotent.
+        async fn finalize_upgrade(
+            &self,
+            request: tonic::Request<super::FinalizeUpgradeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FinalizeUpgradeResponse>,
             tonic::Status,
         >;
         /// Partitions this node from peers, for fault tests and the demo. The server must run with fault
@@ -5399,6 +5532,96 @@ pub mod admin_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SetBalancingSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.AdminService/GetUpgrade" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetUpgradeSvc<T: AdminService>(pub Arc<T>);
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::GetUpgradeRequest>
+                    for GetUpgradeSvc<T> {
+                        type Response = super::GetUpgradeResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetUpgradeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as AdminService>::get_upgrade(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetUpgradeSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.AdminService/FinalizeUpgrade" => {
+                    #[allow(non_camel_case_types)]
+                    struct FinalizeUpgradeSvc<T: AdminService>(pub Arc<T>);
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::FinalizeUpgradeRequest>
+                    for FinalizeUpgradeSvc<T> {
+                        type Response = super::FinalizeUpgradeResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::FinalizeUpgradeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as AdminService>::finalize_upgrade(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = FinalizeUpgradeSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

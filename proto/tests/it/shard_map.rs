@@ -65,6 +65,7 @@ fn map(shards: u32) -> v1::ShardMap {
         replicas: 5,
         new_shards_from: 9,
         continues: "c0".into(),
+        active_version: 7,
     }
 }
 
@@ -378,4 +379,10 @@ proptest! {
             prop_assert!(map.locate(Position(probe)).contains(Position(probe)));
         }
     }
+}
+
+#[test]
+fn map_of_the_first_release_is_at_the_first_version() {
+    assert_eq!(checked(&map(1)).active_version(), 7);
+    assert_eq!(checked(&v1::ShardMap { active_version: 0, ..map(1) }).active_version(), 1);
 }

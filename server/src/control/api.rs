@@ -8,6 +8,7 @@ mod keyspaces;
 mod delete_keyspace;
 mod read_replicas;
 mod backup;
+mod upgrade;
 pub(super) mod admin;
 mod reshape;
 mod access;

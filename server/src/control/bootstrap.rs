@@ -13,7 +13,7 @@ use coracle_proto::ring::equal_arcs;
 use coracle_proto::shard_map::{
     DEFAULT_KEYSPACE, DEFAULT_KEYSPACE_NAME, META_SHARD, NodeId, ShardId, ShardMap,
 };
-use coracle_proto::{peer, v1};
+use coracle_proto::{formats, peer, v1};
 use peer::cluster_command::Kind;
 use prost::Message;
 use tokio::time::Instant;
@@ -209,6 +209,7 @@ async fn adopt_all(
             cluster_id: plan.cluster_id.clone(),
             node: node.id,
             hash_seed: plan.hash_seed,
+            active_version: plan.active_version,
         };
         if node.peer_address == local {
             if let Err(error) = store.adopt(&adopt) {
@@ -407,7 +408,8 @@ async fn wait_to_retry(deadline: Instant, what: &str) -> Result<(), InitError> {
     Ok(())
 }
 
-/// Builds the first shard map: node ids in list order, arcs of equal length.
+/// Builds the first shard map: node ids in list order, arcs of equal length, and the newest version
+/// that all nodes know.
 fn first_map(
     nodes: Vec<peer::KnownNode>,
     options: &InitOptions,
@@ -415,6 +417,7 @@ fn first_map(
 ) -> v1::ShardMap {
     let shards = if options.shards == 0 { SHARDS_DEFAULT } else { options.shards };
     let replicas = replicas(options);
+    let known_by_all = nodes.iter().map(|node| node.newest_version).min();
     let nodes: Vec<v1::Node> =
         nodes.into_iter().zip(1..).map(|(peer, id)| first_node(peer, id)).collect();
     let candidates: Vec<Candidate> = nodes
@@ -453,6 +456,7 @@ fn first_map(
         replicas,
         new_shards_from: 0,
         continues: options.continues.as_ref().map(ClusterId::to_string).unwrap_or_default(),
+        active_version: formats::from_wire(known_by_all.unwrap_or(0)),
     }
 }
 
@@ -522,6 +526,16 @@ mod tests {
 
     fn plan(options: &InitOptions) -> v1::ShardMap {
         first_map(vec![peer::KnownNode::default(); 3], options, ("c".to_owned(), 7))
+    }
+
+    #[test]
+    fn new_cluster_starts_at_the_newest_version_that_all_nodes_know() {
+        for (known, expected) in [([2, 2, 2], 2), ([3, 2, 3], 2), ([2, 0, 2], 1)] {
+            let node = |newest_version| peer::KnownNode { newest_version, ..Default::default() };
+            let nodes = known.map(node).to_vec();
+            let map = first_map(nodes, &InitOptions::default(), ("c".to_owned(), 7));
+            assert_eq!(map.active_version, expected, "{known:?}");
+        }
     }
 
     #[test]

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::shard_map::{DEFAULT_KEYSPACE, META_SHARD, NodeId};
-use coracle_proto::{peer, v1};
+use coracle_proto::{formats, peer, v1};
 use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::host::Host;
 use coracle_raft::raft_status::RaftRole;
@@ -161,6 +161,9 @@ impl Controller {
                 self.backup.uploader().check(check).await.map(|it| it.encode_to_vec().into())
             }
             Kind::AwaitMap(command) => self.handle_await_map(command).await.map(|()| Bytes::new()),
+            Kind::MarkVersion(mark) => {
+                self.handle_mark_version(mark).await.map(|it| it.encode_to_vec().into())
+            }
             Kind::NodeStatus(_) | Kind::Stopping(_) => {
                 Err("this command is for the node, not for its controller".to_owned())
             }
@@ -215,6 +218,14 @@ impl Controller {
             return refused("join request has no sender".to_owned());
         };
         let changed = self.records.change(|map, ids| {
+            // The handshake may have preceded `coracle upgrade finalize`.
+            let (newest, active) = (formats::from_wire(from.newest_version), map.active_version);
+            if newest < active {
+                return Err(format!(
+                    "the cluster requires version {active}, but the joining node's program knows \
+                     versions up to {newest}: upgrade it"
+                ));
+            }
             if map.nodes.iter().any(|node| node.join_nonce == from.start_count) {
                 return Ok(false);
             }
@@ -239,6 +250,7 @@ impl Controller {
                     cluster_id: records.map.cluster_id.clone(),
                     node: entry.expect("just found or added").id,
                     hash_seed: records.map.hash_seed,
+                    active_version: records.map.active_version,
                 };
                 let body = adopt.encode_to_vec().into();
                 peer::CommandDone { body, ..Default::default() }

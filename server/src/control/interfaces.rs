@@ -76,6 +76,10 @@ pub trait IdentityStore: Send + Sync + 'static {
     fn identity(&self) -> Option<(String, NodeId)>;
     /// Durably makes the node a cluster member. Idempotent for the same values.
     fn adopt(&self, adopt: &peer::Adopt) -> Result<(), String>;
+    /// Returns the version of formats that a program must know to start on the data directory.
+    fn marked_version(&self) -> u32;
+    /// Durably raises that version on a member. Never lowers it. Blocks on disk I/O.
+    fn mark_version(&self, version: u32) -> Result<(), String>;
     /// Returns the stored plan of an init that this node started, if any.
     fn plan(&self) -> Option<Bytes>;
     /// Durably stores an init plan.

@@ -8,7 +8,7 @@ use coracle_raft::types::NodeId;
 use super::cluster_id::ClusterId;
 use crate::release::Release;
 
-/// The newest format that this program reads, and the one that it writes.
+/// The format of the metadata files. That of `IDENTITY` rises with the cluster's active version.
 pub const FORMAT: u32 = 1;
 
 /// Reason why a node cannot start on a directory. Each message includes the remedy.
@@ -51,7 +51,7 @@ pub enum Error {
     },
     /// A newer release wrote the file.
     #[error(
-        "{} has format {found}, this program reads up to {FORMAT}: start the newer release that \
+        "{} has format {found}, this program reads up to {newest}: start the newer release that \
          wrote it", file.display()
     )]
     Format {
@@ -59,6 +59,8 @@ pub enum Error {
         file: PathBuf,
         /// Its format.
         found: u32,
+        /// The newest format that this program reads.
+        newest: u32,
     },
     /// A release that is two or more minor versions away used the directory last.
     #[error(

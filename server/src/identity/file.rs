@@ -24,7 +24,11 @@ pub(super) struct FieldWriter(String);
 
 impl FieldWriter {
     pub(super) fn new(description: &str) -> FieldWriter {
-        FieldWriter(format!("# {description}\nformat = {FORMAT}\n"))
+        FieldWriter::with_format(description, FORMAT)
+    }
+
+    pub(super) fn with_format(description: &str, format: u32) -> FieldWriter {
+        FieldWriter(format!("# {description}\nformat = {format}\n"))
     }
 
     pub(super) fn put(&mut self, key: &str, value: impl Display) {
@@ -49,6 +53,15 @@ pub(super) struct FieldReader<'a> {
 impl<'a> FieldReader<'a> {
     /// Checks the checksum, then the format.
     pub(super) fn new(path: &Path, bytes: &'a [u8]) -> Result<FieldReader<'a>, Error> {
+        FieldReader::with_format(path, bytes, FORMAT).map(|(reader, _)| reader)
+    }
+
+    /// Accepts any format up to `newest`, and also returns the one found.
+    pub(super) fn with_format(
+        path: &Path,
+        bytes: &'a [u8],
+        newest: u32,
+    ) -> Result<(FieldReader<'a>, u32), Error> {
         let damaged =
             |why: &str| Err(Error::Damaged { file: path.to_owned(), why: why.to_owned() });
         let Ok(text) = str::from_utf8(bytes) else {
@@ -69,12 +82,11 @@ impl<'a> FieldReader<'a> {
         }
         let mut reader =
             FieldReader { path: path.to_owned(), fields: fields.into_iter().peekable() };
-        let found = reader.take_number("format")?;
-        if found != u64::from(FORMAT) {
-            let found = u32::try_from(found).unwrap_or(u32::MAX);
-            return Err(Error::Format { file: reader.path, found });
+        let found = u32::try_from(reader.take_number("format")?).unwrap_or(u32::MAX);
+        if !(FORMAT..=newest).contains(&found) {
+            return Err(Error::Format { file: reader.path, found, newest });
         }
-        Ok(reader)
+        Ok((reader, found))
     }
 
     pub(super) fn take(&mut self, key: &str) -> Result<&'a str, Error> {

@@ -248,6 +248,7 @@ fn transport_settings(
             http_address: addresses.http.clone(),
             incarnation: rng.random_range(1..u64::MAX),
             version: config.release().to_string(),
+            newest_version: config.release().newest_version(),
         },
         known_peers: data_dir.known_peers(),
         seed: rng.random(),

@@ -14,9 +14,10 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use bytes::Bytes;
-use coracle_proto::{peer, v1};
+use coracle_proto::{formats, peer, v1};
 use coracle_raft::types::NodeId;
 use coracle_storage::ReplicaId;
 use coracle_storage::fs::{Fs, read_file, write_file_atomic};
@@ -64,6 +65,10 @@ pub struct DataDir {
     initial_epoch: u64,
     /// Epoch of the last shard map that this process saved. Locked while it saves one.
     saved_epoch: Mutex<u64>,
+    /// Copy of the identity's marked version, so that handshakes never wait for disk I/O.
+    marked_version: AtomicU32,
+    /// The newest version of formats that this program knows.
+    newest_version: u32,
 }
 
 impl DataDir {
@@ -90,6 +95,7 @@ impl DataDir {
             .as_ref()
             .map(|node_identity| node_identity.starts().clone())
             .unwrap_or_default();
+        let marked_version = identity.as_ref().map_or(formats::FIRST, Identity::marked_version);
         let mut data_dir = Self {
             fs,
             dir: dir.to_owned(),
@@ -103,6 +109,8 @@ impl DataDir {
             lost_replicas: Mutex::default(),
             initial_epoch: 0,
             saved_epoch: Mutex::default(),
+            marked_version: AtomicU32::new(marked_version),
+            newest_version: release.newest_version(),
         };
         data_dir.initial_epoch = data_dir.map().map_or(0, |map| map.epoch);
         Ok(Arc::new(data_dir))
@@ -155,6 +163,7 @@ impl DataDir {
         let Some(identity) = identity.as_mut() else { return Ok(()) };
         let changed = change(identity);
         *self.starts.lock() = identity.starts().clone();
+        self.marked_version.store(identity.marked_version(), Ordering::Release);
         changed
     }
 
@@ -320,7 +329,9 @@ impl DataDir {
         if map.epoch < *saved_epoch {
             return true;
         }
-        if let Err(error) = self.write("MAP", &map.encode_to_vec()) {
+        // A directory that was restored from before an upgrade was finalized has no mark yet.
+        let marked = self.mark_version(map.active_version);
+        if let Err(error) = marked.and_then(|()| self.write("MAP", &map.encode_to_vec())) {
             tracing::warn!(error, "failed to persist the shard map");
             return false;
         }
@@ -370,6 +381,16 @@ impl DataDir {
         }
         self.write("JOIN", &new_nonce.to_be_bytes())?;
         Ok(new_nonce)
+    }
+
+    fn check_known(&self, version: u32) -> Result<(), String> {
+        let newest = self.newest_version;
+        match version <= newest {
+            true => Ok(()),
+            false => Err(format!(
+                "this node's program knows versions up to {newest}, not {version}: upgrade it"
+            )),
+        }
     }
 
     fn path(&self, name: &str) -> String {
@@ -431,12 +452,28 @@ impl IdentityStore for DataDir {
         if adopt.node == 0 {
             return Err("0 is not a valid node id".to_owned());
         }
+        let version = formats::from_wire(adopt.active_version);
+        self.check_known(version)?;
         let dir = fresh.take().ok_or("an earlier attempt failed: restart this node")?;
-        let identity = dir.adopt(cluster, NodeId(adopt.node), adopt.hash_seed);
+        let identity = dir.adopt_marked(cluster, NodeId(adopt.node), adopt.hash_seed, version);
         let identity = identity.map_err(|error| error.to_string())?;
+        self.marked_version.store(version, Ordering::Release);
         self.node_identity.send_replace(Some(to_node_identity(&identity)));
         *self.identity.lock() = Some(identity);
         Ok(())
+    }
+
+    fn marked_version(&self) -> u32 {
+        self.marked_version.load(Ordering::Acquire)
+    }
+
+    fn mark_version(&self, version: u32) -> Result<(), String> {
+        if version <= self.marked_version() {
+            return Ok(());
+        }
+        self.check_known(version)?;
+        let marked = self.update_identity(|identity| identity.mark_version(version));
+        marked.map_err(|error| error.to_string())
     }
 
     fn plan(&self) -> Option<Bytes> {

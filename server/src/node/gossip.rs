@@ -32,6 +32,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::data_dir::DataDir;
 use crate::clock::{OutOfBound, PeerClocks};
+use crate::control::IdentityStore;
 use crate::request::router::WriteGate;
 use crate::shard_map::MapCache;
 use crate::transport::PeerEvents;
@@ -240,6 +241,11 @@ impl PeerEvents for Gossip {
 
     fn log_end(&self) -> u64 {
         self.host.get().map_or(0, |host| host.log_end())
+    }
+
+    fn required_version(&self) -> u32 {
+        let active = self.map.current().map_or(0, |map| map.active_version());
+        self.data_dir.marked_version().max(active)
     }
 
     fn is_copy(&self) -> bool {

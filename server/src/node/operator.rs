@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::context::NodeContext;
 use super::member::Member;
 use super::planned_stops::PlannedStops;
-use crate::control::{self, InitError, InitOptions};
+use crate::control::{self, Controller, InitError, InitOptions};
 use crate::identity::ClusterId;
 use crate::rpc::admin::{Operator, not_initialized};
 
@@ -72,6 +72,10 @@ impl Operator for NodeContext {
             let reason = Reason::parse(&done.reason).unwrap_or(Reason::NoQuorum);
             Fault::new(reason, done.error)
         })
+    }
+
+    fn controller(&self) -> Result<Arc<Controller>, Fault> {
+        self.member().map(|member| member.controller.clone()).ok_or_else(self.not_serving())
     }
 
     fn host(&self) -> Result<Arc<Host>, Fault> {

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use crate::access::{Caller, Need};
-use crate::control::{InitError, InitOptions};
+use crate::control::{Controller, InitError, InitOptions};
 use crate::identity::ClusterId;
 
 /// Timeout of a bootstrap, which waits for nodes that are still starting.
@@ -52,6 +52,9 @@ pub(crate) trait Operator: Send + Sync + 'static {
 
     /// Sends a request about replicas or nodes to the controller. Returns the encoded response.
     async fn admin_request(&self, args: elastic::Kind, deadline: Instant) -> Result<Bytes, Fault>;
+
+    /// Returns the node's control plane, or why it does not serve yet.
+    fn controller(&self) -> Result<Arc<Controller>, Fault>;
 
     /// Returns the node's groups, or why it does not serve yet.
     fn host(&self) -> Result<Arc<Host>, Fault>;
@@ -189,6 +192,22 @@ impl AdminService for Admin {
     ) -> Result<Response<v1::SetBalancingResponse>, Status> {
         let role = role_for(*request.get_ref() == v1::SetBalancingRequest::default());
         self.call_controller(elastic::Kind::Balancing, role, request).await
+    }
+
+    async fn get_upgrade(
+        &self,
+        request: Request<v1::GetUpgradeRequest>,
+    ) -> Result<Response<v1::GetUpgradeResponse>, Status> {
+        administer(&request, Role::Monitor, async { self.0.controller()?.upgrade().await }).await
+    }
+
+    async fn finalize_upgrade(
+        &self,
+        request: Request<v1::FinalizeUpgradeRequest>,
+    ) -> Result<Response<v1::FinalizeUpgradeResponse>, Status> {
+        let (args, deadline) = (*request.get_ref(), Instant::now() + CONTROLLER_TIMEOUT);
+        let act = async { self.0.controller()?.finalize_upgrade(args, deadline).await };
+        administer(&request, Role::Operate, act).await
     }
 
     async fn inject_fault(

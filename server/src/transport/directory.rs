@@ -339,8 +339,9 @@ impl Directory {
             && known.version.is_empty()
             && (known.start_count, known.incarnation) == (claimed.start_count, claimed.incarnation)
         {
-            // Gossip through a node of release 0.1.0 has lost the version.
+            // Gossip through a node of release 0.1.0 has lost the versions.
             known.version.clone_from(&claimed.version);
+            known.newest_version = claimed.newest_version;
         }
         match self.nodes.get(&claimed.node) {
             None if self.nodes.len() >= KNOWN_MAX => return,

@@ -8,6 +8,7 @@ use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use coracle_proto::formats;
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::peer::{Envelope, GroupMessage, Hello, KnownNode, Memory, NodeFacts, Start};
 use coracle_raft::types::NodeId;
@@ -76,6 +77,11 @@ pub trait PeerEvents: Send + Sync + 'static {
     /// Returns the last durable batch of this node's log; 0 if there is none.
     fn log_end(&self) -> u64 {
         0
+    }
+
+    /// Returns the version of formats that another node's program must know to connect.
+    fn required_version(&self) -> u32 {
+        formats::FIRST
     }
 
     /// Returns whether this node runs on an unverified copy of a data directory. Peers treat it as
@@ -202,8 +208,10 @@ impl Hub {
         let now = Instant::now();
         let wait_reason = self.wait_reason(hello);
         let filtered = &self.without_duplicates(hello, wait_reason.is_some());
+        let required = self.handlers.get().map_or(0, |it| it.events.required_version());
         let (access, changes) = self.directory(|directory| {
             let access = directory.check_hello(hello, expected);
+            let access = access.and_then(|access| check_version(hello, required).map(|()| access));
             let access = wait_reason.map_or(access, |why| Err(LinkError::Refused(why)));
             let changes = directory.learn_hello(filtered, access.is_ok(), now);
             (access, changes)
@@ -348,4 +356,17 @@ impl Hub {
     pub(crate) fn clear_refusal(&self, who: &str) {
         self.refusals.lock().remove(who);
     }
+}
+
+/// Refuses a sender whose program does not know the `required` version of formats. Both ends log
+/// the error, so it takes neither's view.
+fn check_version(hello: &Hello, required: u32) -> Result<(), LinkError> {
+    let newest = formats::from_wire(hello.from.as_ref().map_or(0, |from| from.newest_version));
+    if newest >= required {
+        return Ok(());
+    }
+    Err(LinkError::Refused(format!(
+        "the cluster requires version {required}, but one of the two nodes runs a program that \
+         knows versions up to {newest}: upgrade that node"
+    )))
 }

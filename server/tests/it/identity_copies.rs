@@ -62,6 +62,15 @@ fn copy_of_a_running_node_is_suspect_until_cleared() {
 }
 
 #[test]
+fn marking_a_directory_neither_looks_like_a_copy_nor_hides_one() {
+    let scratch = tempfile::tempdir().expect("a scratch directory");
+    let dir = |name: &str| scratch.path().join(name);
+    start(&dir("n3")).mark_version(coracle_proto::formats::NEWEST).expect("a healthy disk");
+    copy(&dir("n3"), &dir("copy"));
+    assert!(!is_suspect(&dir("n3")) && is_suspect(&dir("copy")));
+}
+
+#[test]
 fn copy_of_a_stopped_node_is_not_suspect() {
     let scratch = tempfile::tempdir().expect("a scratch directory");
     let dir = |name: &str| scratch.path().join(name);

@@ -206,10 +206,10 @@ fn rewrite(fs: &FaultyFs, from: &str, to: &str) {
 #[test]
 fn newer_format_is_refused() {
     let fs = adopted();
-    rewrite(&fs, "format = 1\n", "format = 2\nshape = round\n");
+    rewrite(&fs, "format = 1\n", "format = 3\nshape = round\n");
     assert_eq!(
         refused(&fs).to_string(),
-        "/srv/data/IDENTITY has format 2, this program reads up to 1: start the newer release that \
+        "/srv/data/IDENTITY has format 3, this program reads up to 2: start the newer release that \
          wrote it"
     );
 }

@@ -1,10 +1,13 @@
-//! Tests the record of the release that last used a data directory.
+//! Tests the record of the release that last used a data directory, and its marked version.
 
 use std::path::Path;
 use std::sync::Arc;
 
+use coracle_proto::formats::NEWEST;
+use coracle_proto::v1;
 use coracle_raft::types::NodeId;
 use coracle_server::identity::{ClusterId, Error, Identity, Locking, OpenedDir};
+use coracle_server::node::data_dir::DataDir;
 use coracle_server::release::Release;
 use coracle_storage::Fs;
 use coracle_storage::fs::faulty::{FaultyFs, Loss};
@@ -83,4 +86,39 @@ fn crash_never_makes_a_directory_look_like_the_first_release() {
             start(&fs.crash(loss), "0.8.0").unwrap_or_else(|why| panic!("{op}, {loss:?}: {why}"));
         }
     }
+}
+
+#[test]
+fn crash_while_marking_leaves_a_directory_that_opens_and_loses_no_confirmed_mark() {
+    for loss in [Loss::All, Loss::Subset, Loss::Nothing] {
+        for op in 1.. {
+            let fs = FaultyFs::new(op);
+            let mut identity = start(&fs, "0.2.0").unwrap();
+            identity.record_start(7, 100).unwrap();
+            fs.crash_at(fs.ops() + op);
+            let is_confirmed = identity.mark_version(NEWEST).is_ok();
+            assert_eq!(identity.marked_version() == NEWEST, is_confirmed, "{op}, {loss:?}");
+            let (has_crashed, fs) = (fs.crashed(), fs.crash(loss));
+            let mut identity = start(&fs, "0.2.0").unwrap();
+            assert!(identity.marked_version() == NEWEST || !is_confirmed, "{op}, {loss:?}");
+            identity.mark_version(NEWEST).unwrap();
+            let before = files(&fs);
+            assert!(matches!(start(&fs, "0.1.0"), Err(Error::Format { newest: 1, .. })));
+            assert_eq!(files(&fs), before, "a refused start changes nothing");
+            if !has_crashed {
+                assert!(op > 10, "only {op} operations");
+                break;
+            }
+        }
+    }
+}
+
+#[test]
+fn restored_directory_is_marked_before_it_stores_a_finalized_map() {
+    let fs = FaultyFs::new(1);
+    start(&fs, "0.1.0").unwrap();
+    let data_dir = DataDir::open(Arc::new(fs.clone()), Path::new("/data"), Locking::None).unwrap();
+    data_dir.record_start(7, 100, &[]).unwrap();
+    assert!(data_dir.save_map(&v1::ShardMap { active_version: NEWEST, ..Default::default() }));
+    assert_eq!(start(&fs.crash(Loss::All), "0.2.0").unwrap().marked_version(), NEWEST);
 }

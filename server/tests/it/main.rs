@@ -25,6 +25,7 @@ mod node_lifecycle;
 mod node_pods;
 mod node_releases;
 mod node_starts;
+mod node_upgrade;
 mod service_access;
 mod service_closed;
 mod service_counters;

@@ -270,6 +270,7 @@ pub(crate) fn shard_map(epoch: u64) -> v1::ShardMap {
         replicas: 0,
         new_shards_from: 5,
         continues: String::new(),
+        active_version: coracle_proto::formats::NEWEST,
     }
 }
 

@@ -62,12 +62,14 @@ pub(super) struct Layout {
     pub(super) settings: &'static [&'static str],
     /// Initial offset of all clocks in seconds.
     pub(super) clocks_s: i64,
+    /// Whether the nodes claim the first release, so that the cluster starts at the first version.
+    pub(super) is_old: bool,
 }
 
 impl Layout {
     /// Returns a layout without extra settings and with right clocks.
     pub(super) const fn of(nodes: usize, equipment: Equipment) -> Layout {
-        Layout { nodes, equipment, settings: &[], clocks_s: 0 }
+        Layout { nodes, equipment, settings: &[], clocks_s: 0, is_old: false }
     }
 
     fn has_credentials(self) -> bool {
@@ -123,6 +125,10 @@ impl Testbed {
                 machines.install(at, &operator.file("node.pem"))?;
                 flags.push(vec![machines.credentials_flag(at)]);
             }
+        }
+        if layout.is_old {
+            flags.resize(nodes, Vec::new());
+            flags.iter_mut().for_each(|flags| flags.push("--set=test.version=0.1.0".to_owned()));
         }
         let cluster = Cluster::start_with(Setup {
             program: Some(program.to_owned()),

@@ -57,6 +57,7 @@ impl Controller {
             Asked::NodeWeight(bytes) => self.handle_node_weight(bytes).await,
             Asked::Split(bytes) => self.handle_split(decode(bytes), request).await,
             Asked::Merge(bytes) => self.handle_merge(decode(bytes), request).await,
+            Asked::FinalizeUpgrade(bytes) => self.handle_finalize(decode(bytes)).await,
         };
         match result {
             Ok(body) => peer::CommandDone { body, ..Default::default() },

@@ -79,6 +79,14 @@ impl IdentityStore for Stub {
         Ok(())
     }
 
+    fn marked_version(&self) -> u32 {
+        coracle_proto::formats::FIRST
+    }
+
+    fn mark_version(&self, _: u32) -> Result<(), String> {
+        Ok(())
+    }
+
     fn plan(&self) -> Option<Bytes> {
         None
     }

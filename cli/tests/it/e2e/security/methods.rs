@@ -247,6 +247,8 @@ fn admin_cases(peer_address: String) -> Vec<Case> {
         case("AddNode", &v1::AddNodeRequest { peer_address }, OPERATE),
         case("SetNodeWeight", &weight, OPERATE),
         case("ControlOperation", &control, OPERATE),
+        case("GetUpgrade", &(), MONITOR),
+        case("FinalizeUpgrade", &(), OPERATE),
         case("InjectFault", &(), OPERATE),
     ];
     for (validate_only, allowed) in [(true, MONITOR), (false, OPERATE)] {

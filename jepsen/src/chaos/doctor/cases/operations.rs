@@ -49,8 +49,8 @@ pub(super) const CASES: &[Case] = &[
     },
     Case {
         name: "old-release",
-        about: "a node of the release before joins",
-        layout: Layout::of(3, Equipment::Plain),
+        about: "a node of the release before joins an upgraded cluster that is not finalized",
+        layout: Layout { is_old: true, ..Layout::of(3, Equipment::Plain) },
         expected: Expected::of(Problem::VersionMismatch, ""),
         needs: Needs::OldRelease,
         steps: |drill| Box::pin(old_release(drill)),
@@ -134,6 +134,9 @@ async fn half_upgraded(drill: &mut Drill) -> Result<(), String> {
 
 async fn old_release(drill: &mut Drill) -> Result<(), String> {
     let old = drill.inputs.from.clone().ok_or("there is no release before")?;
+    for at in 0..drill.testbed.cluster.len() {
+        drill.testbed.restart_as(at, &drill.inputs.program, Vec::new()).await?;
+    }
     drill.begin().await?;
     let at = drill.testbed.add_machine()?;
     drill.testbed.cluster.set_command(at, &old, Vec::new());

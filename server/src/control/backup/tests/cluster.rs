@@ -217,6 +217,14 @@ impl IdentityStore for Nodes {
         Ok(())
     }
 
+    fn marked_version(&self) -> u32 {
+        coracle_proto::formats::FIRST
+    }
+
+    fn mark_version(&self, _: u32) -> Result<(), String> {
+        Ok(())
+    }
+
     fn plan(&self) -> Option<Bytes> {
         None
     }

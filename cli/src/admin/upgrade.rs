@@ -1,0 +1,135 @@
+//! Implements `coracle upgrade`.
+
+use coracle_client::Admin;
+use coracle_client::admin::{NodeUpgrade, Upgrade};
+use serde::Serialize;
+
+use crate::args::{self, Global};
+use crate::failure::{Exit, Failure};
+use crate::output::{Column, Output, render};
+use crate::prompt;
+use crate::quote::printable;
+
+use super::client;
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct UpgradeView {
+    active_version: u32,
+    newest_version: u32,
+    can_finalize: bool,
+    nodes: Vec<NodeView>,
+}
+
+/// The versions are `None` if the node did not answer.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct NodeView {
+    id: u64,
+    newest_version: Option<u32>,
+    marked_version: Option<u32>,
+    obstacle: Option<String>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct FinalizedView {
+    active_version: u32,
+    changed: bool,
+}
+
+const COLUMNS: &[Column<NodeView>] = &[
+    Column::text("NODE", |node| format!("n{}", node.id)),
+    Column::number("KNOWS", |node| version_text(node.newest_version)),
+    Column::number("MARKED", |node| version_text(node.marked_version)),
+];
+
+/// Runs an `upgrade` subcommand.
+pub async fn run(command: args::Upgrade, global: &Global, output: &Output) -> Result<(), Failure> {
+    let (_, client) = client(global).await?;
+    let admin = client.admin();
+    let upgrade = admin.upgrade().await.map_err(|error| {
+        let failure = Failure::call("read the state of the upgrade", &error);
+        match error.reason() {
+            Some("UNSUPPORTED") => {
+                failure.next("the contacted node runs an older release: upgrade every node first")
+            }
+            _ => failure,
+        }
+    })?;
+    match command {
+        args::Upgrade::Status => {
+            let view = view(upgrade);
+            output.item("Upgrade", &view, || status_text(&view, !global.no_headers))
+        }
+        args::Upgrade::Finalize { yes } => finalize(&admin, &upgrade, yes, output).await,
+    }
+}
+
+async fn finalize(
+    admin: &Admin,
+    upgrade: &Upgrade,
+    yes: bool,
+    output: &Output,
+) -> Result<(), Failure> {
+    let (before, version) = (upgrade.active_version, upgrade.newest_version);
+    let obstacles: Vec<&str> =
+        upgrade.nodes.iter().filter_map(|it| it.obstacle.as_deref()).collect();
+    if !obstacles.is_empty() {
+        let what = printable(&format!("cannot finalize yet: {}", obstacles.join("; ")));
+        return Err(Failure::new(Exit::Precondition, what).next("coracle upgrade status"));
+    }
+    if !yes && version > before {
+        let what = format!("this activates version {version}, and older releases cannot come back");
+        prompt::confirm_word("finalize", &what, output).await?;
+    }
+    let active_version = admin.finalize_upgrade(version).await.map_err(|error| {
+        match Failure::change("finalize the upgrade", &error) {
+            failure if failure.exit == Exit::Unknown => failure.next("rerun the command"),
+            failure => failure,
+        }
+    })?;
+    let view = FinalizedView { active_version, changed: active_version > before };
+    output.item("FinalizedUpgrade", &view, || match view.changed {
+        true => format!("upgrade finalized: version {active_version} is active"),
+        false => format!("nothing to finalize: version {active_version} is active"),
+    })
+}
+
+fn view(upgrade: Upgrade) -> UpgradeView {
+    let node = |node: NodeUpgrade| NodeView {
+        id: node.node.0,
+        newest_version: node.newest_version,
+        marked_version: node.marked_version,
+        obstacle: node.obstacle,
+    };
+    UpgradeView {
+        active_version: upgrade.active_version,
+        newest_version: upgrade.newest_version,
+        can_finalize: upgrade.can_finalize(),
+        nodes: upgrade.nodes.into_iter().map(node).collect(),
+    }
+}
+
+fn version_text(version: Option<u32>) -> String {
+    version.map_or_else(|| "-".to_owned(), |version| version.to_string())
+}
+
+fn status_text(view: &UpgradeView, headers: bool) -> String {
+    let (active, newest) = (view.active_version, view.newest_version);
+    let summary = if newest == active {
+        "nothing to finalize".to_owned()
+    } else if view.can_finalize {
+        format!("every node knows version {newest}. Next: coracle upgrade finalize")
+    } else {
+        format!("not every node is ready for version {newest}")
+    };
+    let table = render(COLUMNS, &view.nodes, false, headers);
+    let mut text = format!("version {active} is active; {summary}\n\n{}", table.trim_end());
+    let obstacles = view.nodes.iter().filter_map(|node| node.obstacle.as_deref());
+    let obstacles: Vec<String> = obstacles.map(|it| format!("! {}", printable(it))).collect();
+    if !obstacles.is_empty() {
+        text = format!("{text}\n\n{}", obstacles.join("\n"));
+    }
+    text
+}

@@ -1,0 +1,25 @@
+//! Defines the arguments of `coracle upgrade`.
+
+use clap::Subcommand;
+
+/// The `upgrade` subcommands.
+#[derive(Clone, Copy, Debug, Subcommand)]
+pub enum Upgrade {
+    /// Show the active version, and which versions each node knows
+    #[command(after_help = "Examples:\n  \
+        coracle upgrade status\n  \
+        coracle upgrade status -o json | jq .canFinalize\n\nThe cluster writes only formats up to \
+        its active version. KNOWS is the newest version of a\nnode's program, and MARKED the one \
+        that a program must know to start on its data directory.")]
+    Status,
+    /// Activate the new release's formats; older releases cannot come back
+    #[command(after_help = "Examples:\n  \
+        coracle upgrade finalize\n  \
+        coracle upgrade finalize --yes       for scripts\n\nExits with code 8 while a node is \
+        silent or runs an older release. If it is interrupted, run\nit again.")]
+    Finalize {
+        /// Do not ask for confirmation
+        #[arg(long)]
+        yes: bool,
+    },
+}

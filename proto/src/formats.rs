@@ -1,0 +1,46 @@
+//! Lists the versions of what a cluster writes to its disks and sends between its nodes.
+//!
+//! A cluster uses only formats up to its *active version*, which the shard map names. So during an
+//! upgrade the previous release can read everything, and can come back. `coracle upgrade finalize`
+//! raises the active version once every node knows the next one. It never falls.
+
+use crate::reason::{Fault, Reason};
+
+/// The formats of the first release.
+pub const FIRST: u32 = 1;
+/// Adds the log entry of an increment that keeps or sets a TTL.
+pub const COUNTER_TTL: u32 = 2;
+/// The newest version that this program knows.
+pub const NEWEST: u32 = COUNTER_TTL;
+
+/// Reads a version from a message. The first release sends none, which arrives as 0.
+pub fn from_wire(version: u32) -> u32 {
+    version.max(FIRST)
+}
+
+/// Refuses `what`, a singular noun phrase, if the `active` version is below the `needed` one.
+pub fn require(active: u32, needed: u32, what: &str) -> Result<(), Fault> {
+    let active = from_wire(active);
+    if active >= needed {
+        return Ok(());
+    }
+    let message = format!(
+        "{what} needs active version {needed}, and the cluster is at {active}: upgrade every node, \
+         then run `coracle upgrade finalize`"
+    );
+    Err(Fault::new(Reason::Unsupported, message))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_format_is_refused_until_its_version_is_active() {
+        assert_eq!(require(0, FIRST, "a put"), Ok(()));
+        assert_eq!(require(COUNTER_TTL + 1, COUNTER_TTL, "a counter"), Ok(()));
+        let fault = require(0, COUNTER_TTL, "a counter").unwrap_err();
+        assert_eq!(fault.reason, Reason::Unsupported);
+        assert!(fault.message.contains("is at 1") && fault.message.contains("upgrade finalize"));
+    }
+}

@@ -1,0 +1,148 @@
+//! Tests the cluster's active version: where it starts, what prevents raising it, and which
+//! programs are refused afterwards. A node that claims release 0.1.0 knows only the first version.
+
+use std::path::Path;
+use std::time::Duration;
+
+use coracle_proto::formats::{FIRST, NEWEST};
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::v1;
+use coracle_proto::v1::admin_service_client::AdminServiceClient;
+use coracle_server::node::Node;
+use coracle_storage::Fs;
+use coracle_storage::fs::read_file;
+use tokio::time::Instant;
+use tonic::transport::Channel;
+
+use crate::backup_harness::until;
+use crate::node_pods::Pods;
+
+const LONG: Duration = Duration::from_secs(30);
+const OLD: (&str, &str) = ("test.version", "0.1.0");
+const NEW: (&str, &str) = ("test.version", "0.2.0");
+
+async fn admin(pods: &Pods) -> AdminServiceClient<Channel> {
+    AdminServiceClient::connect(pods.url(0)).await.unwrap()
+}
+
+/// Starts one pod for each release, and forms a cluster with a replica on each.
+async fn cluster(pods: &Pods, releases: &[(&str, &str)]) -> Vec<Node> {
+    let mut nodes = Vec::new();
+    for (pod, release) in releases.iter().enumerate() {
+        nodes.push(pods.start(pod, *release).await.unwrap());
+    }
+    let count = releases.len() as u32;
+    until("the nodes meet", || (nodes[0].status().peers.len() + 1 == nodes.len()).then_some(()))
+        .await;
+    let init = v1::InitRequest { shards: 1, replicas: count, nodes: count, ..Default::default() };
+    admin(pods).await.init(init).await.unwrap();
+    nodes
+}
+
+fn marked(pods: &Pods, pod: usize) -> u32 {
+    let bytes = read_file(&pods.volumes[pod], Path::new("/data/IDENTITY")).unwrap();
+    let text = String::from_utf8(bytes).unwrap();
+    text.lines().find_map(|line| line.strip_prefix("format = ")?.parse().ok()).unwrap()
+}
+
+async fn expect_active(node: &Node, version: u32) {
+    until("the version is active", || (node.map()?.active_version() == version).then_some(()))
+        .await;
+}
+
+/// Repeats finalizing until its result passes the test, since nodes reconnect in the background.
+async fn finalize_until(pods: &Pods, passes: impl Fn(&Result<u32, Fault>) -> bool) {
+    let (mut admin, deadline) = (admin(pods).await, Instant::now() + LONG);
+    loop {
+        let result = admin.finalize_upgrade(v1::FinalizeUpgradeRequest::default()).await;
+        let result = result.map(|response| response.into_inner().active_version);
+        let result = result.map_err(|status| Fault::from_status(&status));
+        if passes(&result) {
+            return;
+        }
+        assert!(Instant::now() < deadline, "{result:?}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+async fn expect_refusal(pods: &Pods, part: &str) {
+    finalize_until(pods, |result| {
+        let fault = result.as_ref().expect_err("a node is not ready");
+        fault.reason == Reason::Conflict && fault.message.contains(part)
+    })
+    .await;
+}
+
+async fn stop_all(pods: &Pods, nodes: &[Node]) {
+    for (pod, node) in nodes.iter().enumerate() {
+        pods.stop(pod, node).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn finalizing_waits_for_every_node_and_then_keeps_older_programs_out() {
+    let pods = Pods::new(1);
+    let mut nodes = cluster(&pods, &[NEW, NEW, OLD]).await;
+    expect_active(&nodes[0], FIRST).await;
+    expect_refusal(&pods, "n3 runs a program that knows versions up to 1: upgrade it").await;
+    pods.stop(2, &nodes[2]).await;
+    expect_refusal(&pods, "coracle node gone n3").await;
+    assert_eq!([0, 1, 2].map(|pod| marked(&pods, pod)), [FIRST; 3], "a refusal changes nothing");
+
+    // Until then, a node can go back and forth.
+    for release in [NEW, OLD] {
+        pods.stop(2, &pods.start(2, release).await.unwrap()).await;
+    }
+    nodes[2] = pods.start(2, NEW).await.unwrap();
+    finalize_until(&pods, |result| *result == Ok(NEWEST)).await;
+    assert_eq!([0, 1, 2].map(|pod| marked(&pods, pod)), [NEWEST; 3]);
+    for node in &nodes {
+        expect_active(node, NEWEST).await;
+    }
+
+    pods.stop(2, &nodes[2]).await;
+    let refused = pods.start(2, OLD).await.err().unwrap();
+    assert!(refused.contains("start the newer release"), "{refused}");
+    let again = admin(&pods).await.finalize_upgrade(v1::FinalizeUpgradeRequest::default()).await;
+    assert_eq!(again.unwrap().into_inner().active_version, NEWEST, "even with a silent node");
+    pods.write(0).await;
+    stop_all(&pods, &nodes[..2]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failed_mark_leaves_the_version_and_finalizing_can_be_repeated() {
+    let pods = Pods::new(1);
+    let mut nodes = cluster(&pods, &[NEW, NEW, OLD]).await;
+    pods.stop(2, &nodes[2]).await;
+    nodes[2] = pods.start(2, NEW).await.unwrap();
+    until("the node serves", || nodes[2].map()).await;
+    pods.volumes[2].fail_writes_as_full(u64::MAX);
+    expect_refusal(&pods, "finalizing is incomplete").await;
+    assert_eq!([0, 2].map(|pod| marked(&pods, pod)), [NEWEST, FIRST]);
+    assert_eq!(nodes[0].map().unwrap().active_version(), FIRST);
+
+    pods.volumes[2].fail_writes_as_full(0);
+    pods.stop(0, &nodes[0]).await;
+    nodes[0] = pods.start(0, NEW).await.unwrap();
+    finalize_until(&pods, |result| *result == Ok(NEWEST)).await;
+    assert_eq!(marked(&pods, 2), NEWEST);
+    stop_all(&pods, &nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_cluster_starts_at_the_newest_version_and_admits_only_nodes_that_know_it() {
+    let pods = Pods::new(1);
+    let mut nodes = cluster(&pods, &[NEW, NEW]).await;
+    expect_active(&nodes[0], NEWEST).await;
+    assert_eq!([0, 1].map(|pod| marked(&pods, pod)), [NEWEST; 2]);
+
+    // The old node starts first, so it has had its chance once the new one has joined.
+    let old = pods.start(3, OLD).await.unwrap();
+    nodes.push(pods.start(2, NEW).await.unwrap());
+    expect_active(&nodes[2], NEWEST).await;
+    assert_eq!(marked(&pods, 2), NEWEST);
+    assert_eq!(nodes[2].map().unwrap().nodes().count(), 3);
+    assert!(!pods.volumes[3].exists(Path::new("/data/IDENTITY")));
+    pods.stop(3, &old).await;
+    stop_all(&pods, &nodes).await;
+}
