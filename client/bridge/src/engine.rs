@@ -83,7 +83,7 @@ impl Engine {
         }
     }
 
-    /// Leaks what a child has inherited, from all engines. Call it only there, right after the fork.
+    /// Leaks what a child has inherited, from all engines. Call it there, right after the fork.
     /// A new process id has the same effect, but ids can repeat.
     pub fn abandon(&self) {
         Process::record_fork();

@@ -53,8 +53,8 @@ impl Handle {
         Handle { local, target, is_closed, engine: engine.clone() }
     }
 
-    /// Starts a call without blocking. Exactly one answer with this `id` reaches the mailbox, unless
-    /// the call is cancelled or refused here. No two calls of a handle may have the same `id`.
+    /// Starts a call without blocking. Exactly one answer with this `id` reaches the mailbox,
+    /// unless the call is cancelled or refused here. A handle's calls must all differ in `id`.
     ///
     /// Refuses with `InvalidArgument` if options contradict each other, with `Overloaded` beyond
     /// [`PENDING_MAX`](crate::PENDING_MAX) calls, and with `Closed`.

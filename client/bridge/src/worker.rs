@@ -10,6 +10,7 @@ use coracle_client::{Client, ErrorKind, Keyspace, SessionMark, Stats};
 use coracle_proto::limits::KEYSPACES_MAX;
 use coracle_proto::shard_map::DEFAULT_KEYSPACE_NAME;
 use futures_util::FutureExt;
+use tokio::task::coop::consume_budget;
 use tokio::task::{AbortHandle, yield_now};
 use tokio::time::{Instant, sleep};
 
@@ -55,6 +56,8 @@ impl Worker {
             let next = calls.take(&mut taken);
             tasks.extend(taken.drain(..).filter_map(|queued| self.start(queued)));
             calls.record_tasks(tasks.drain(..));
+            // A caller that submits without a break must not keep the tasks from running.
+            consume_budget().await;
             match next {
                 Next::Take => yield_now().await,
                 Next::End => break,
