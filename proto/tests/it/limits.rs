@@ -339,6 +339,7 @@ fn the_largest_map_fits_into_a_message() {
         replicas: u32::MAX,
         new_shards_from: MOST,
         continues: "c".repeat(64),
+        active_version: u32::MAX,
     };
     assert_fits("map", &v1::WatchMapResponse { map: Some(map) });
 }
