@@ -1,0 +1,23 @@
+// Lists mistakes that the declarations must catch, from CommonJS.
+
+import { Increment } from "coracle-kv";
+import { MemoryCluster } from "coracle-kv/testing";
+
+export async function mistakes(): Promise<void> {
+  const kv = new MemoryCluster().client();
+  const entry = await kv.get("a");
+  // @ts-expect-error The key may be absent.
+  entry.text;
+  // @ts-expect-error The condition may be undefined.
+  await kv.put("a", "b", { ifVersion: entry?.version });
+  // @ts-expect-error The option is ttlMs.
+  await kv.put("a", "b", { ttl: 60 });
+  // @ts-expect-error Objects need JSON.stringify.
+  await kv.put("a", { name: "Ada" });
+  // @ts-expect-error A counter is a number.
+  const text: string = await kv.increment("a", { ttlMs: 1 });
+  // @ts-expect-error Only operations form a batch.
+  await kv.batch([new Increment(text), { put: "a" }]);
+  // @ts-expect-error Parsed JSON is unknown unless a type is given.
+  entry?.json().name;
+}

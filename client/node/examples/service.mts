@@ -1,0 +1,54 @@
+// Uses the package's declarations from an ES module. `npm run lint` checks the types.
+
+import session from "express-session";
+import Keyv from "keyv";
+import { Check, Client, CoracleError, Delete, Increment, Put } from "coracle-kv";
+import type { Entry, Keyspace, Operation, Outcome, PutOptions } from "coracle-kv";
+import { SessionStore } from "coracle-kv/express-session";
+import { KeyvCoracle } from "coracle-kv/keyv";
+
+interface User {
+  name: string;
+}
+
+const kv = new Client(["n1:7400", "n2:7400"], { name: "shop", token: process.env.TOKEN });
+
+export const sessions = session({ store: new SessionStore(kv), secret: "change me" });
+export const cache = new Keyv<User>({ store: new KeyvCoracle(kv.keyspace("cache")) });
+
+/** Changes a user without losing a concurrent change. */
+export async function rename(id: number, name: string, signal?: AbortSignal): Promise<boolean> {
+  let entry: Entry | null = await kv.get(`user/${id}`, { signal });
+  while (entry) {
+    const options: PutOptions = { ifVersion: entry.version, signal };
+    const changed = JSON.stringify({ ...entry.json<User>(), name });
+    const { applied, current } = await kv.put(`user/${id}`, changed, options);
+    if (applied) return true;
+    entry = current;
+  }
+  return false;
+}
+
+/** Pays an open order, and returns the outcome even if the call fails. */
+export async function pay(orders: Keyspace, id: number): Promise<Outcome> {
+  const operations: Operation[] = [
+    new Check(`${id}/hold`, { ifAbsent: true }),
+    new Put(`${id}/state`, "paid", { ifValue: "open" }),
+    new Increment(`${id}/events`),
+    new Delete(`${id}/reminder`),
+  ];
+  try {
+    return (await orders.batch(operations, { timeoutMs: 500 })).applied ? "applied" : "not_applied";
+  } catch (error) {
+    if (error instanceof CoracleError && error.kind === "TimedOut") return error.outcome;
+    throw error;
+  }
+}
+
+/** Returns one page of names, and the token of the next. */
+export async function names(resume: string | null): Promise<[string[], string | null]> {
+  for await (const page of kv.scanPages({ prefix: "user/", pageBytes: 16_384, resume })) {
+    return [page.items.map((item) => item.json<User>().name), page.resumeToken];
+  }
+  return [[], null];
+}

@@ -1,0 +1,295 @@
+// Checks the arguments of calls, and turns them into the fields that the native module reads.
+"use strict";
+
+const { Buffer } = require("node:buffer");
+// Unlike `instanceof`, this accepts arrays of other realms, such as those of a Jest test.
+const { isUint8Array } = require("node:util").types;
+const { invalid } = require("./errors.js");
+
+/** @typedef {Record<string, any>} Fields */
+/** @typedef {(value: unknown, name: string) => unknown} Check Returns undefined for no field. */
+/** @typedef {Map<string, Check>} Rules */
+
+/** Longest duration: 100 years. A longer one is a mistake, and may overflow a clock. */
+const DURATION_MS_MAX = 100 * 365 * 86_400_000;
+const LONE_SURROGATE = /\p{Surrogate}/u;
+
+/**
+ * Describes a refused argument. Text is not quoted, since it may be a secret.
+ * @param {string} name
+ * @param {string} expected
+ * @param {unknown} value
+ */
+function refuse(name, expected, value) {
+  let found = value === "" ? "an empty string" : `this ${typeof value}`;
+  if (value == null || ["number", "bigint", "boolean"].includes(typeof value)) found = `${value}`;
+  return invalid(`${name} must be ${expected}, not ${found}`);
+}
+
+/** @type {(value: unknown, name: string) => string} */
+function text(value, name) {
+  if (typeof value !== "string") throw refuse(name, "a string", value);
+  // Encoding would replace it, so that different keys would become the same.
+  if (LONE_SURROGATE.test(value)) {
+    throw invalid(`${name} has a lone surrogate, which UTF-8 cannot hold: pass a Buffer`);
+  }
+  return value;
+}
+
+/** @type {(value: unknown, name: string) => string | Uint8Array} */
+function bytes(value, name) {
+  if (typeof value === "string") return text(value, name);
+  if (isUint8Array(value)) return value;
+  throw refuse(name, "a string, Buffer or Uint8Array", value);
+}
+
+/** @type {(value: unknown, name: string) => string | Uint8Array} */
+function storable(value, name) {
+  if (typeof value === "string" || isUint8Array(value)) return bytes(value, name);
+  if (typeof value === "bigint" || Number.isFinite(value)) return String(value);
+  throw refuse(name, "a string, Buffer or finite number (use JSON.stringify for objects)", value);
+}
+
+/**
+ * Copies bytes that are sent later, so that the caller may reuse its buffer.
+ * @param {string | Uint8Array} value
+ */
+function own(value) {
+  return typeof value === "string" ? value : Buffer.from(value);
+}
+
+/** @type {Check} */
+function flag(value, name) {
+  if (typeof value !== "boolean") throw refuse(name, "true or false", value);
+  return value;
+}
+
+/** @type {(value: unknown, name: string) => number} */
+function duration(value, name) {
+  if (typeof value === "number" && value >= 0 && value <= DURATION_MS_MAX) return value;
+  throw refuse(name, "a number of milliseconds, from 0 to 100 years", value);
+}
+
+/** @type {(value: unknown, name: string) => number} */
+function positiveDuration(value, name) {
+  if (typeof value === "number" && value > 0 && value <= DURATION_MS_MAX) return Math.ceil(value);
+  throw refuse(name, "a number of milliseconds, above 0 and up to 100 years", value);
+}
+
+/** @type {(least: number, most: number) => (value: unknown, name: string) => number} */
+const whole = (least, most) => (value, name) => {
+  const fits = typeof value === "number" && value >= least && value <= most;
+  if (fits && Number.isInteger(value)) return value;
+  throw refuse(name, `an integer from ${least} to ${most}`, value);
+};
+
+/** @type {(...choices: string[]) => Check} */
+const oneOf =
+  (...choices) =>
+  (value, name) => {
+    if (typeof value === "string" && choices.includes(value)) return value;
+    throw refuse(name, `one of "${choices.join('", "')}"`, value);
+  };
+
+/** @type {Check} */
+function version(value, name) {
+  if (typeof value === "string" && /^\d{1,20}$/.test(value) && BigInt(value) < 2n ** 64n) {
+    return value;
+  }
+  throw refuse(name, "the version of an entry or write, which is a string of digits", value);
+}
+
+/**
+ * Returns the amount of an increment as decimal text.
+ * @param {unknown} by
+ */
+function amount(by) {
+  if (Number.isSafeInteger(by)) return String(by);
+  if (typeof by === "bigint" && BigInt.asIntN(64, by) === by) return String(by);
+  throw refuse("the amount of an increment", "a safe integer or a 64-bit bigint", by);
+}
+
+/** @type {Check} */
+function signal(value, name) {
+  const { aborted, addEventListener } = Object(value);
+  if (typeof aborted === "boolean" && typeof addEventListener === "function") return value;
+  throw refuse(name, "an AbortSignal", value);
+}
+
+/** @type {(value: unknown, name: string) => Buffer} */
+function base64url(value, name) {
+  if (typeof value === "string" && /^[\w-]*$/.test(value)) return Buffer.from(value, "base64url");
+  throw refuse(name, "the unchanged text that a client returned", value);
+}
+
+/** @type {Check} */
+const resume = (value, name) => (value === null ? undefined : base64url(value, name));
+
+/** @type {Check} */
+function addressMap(value, name) {
+  if (Object.prototype.toString.call(value) !== "[object Object]") {
+    throw refuse(name, 'an object such as { "n1:7400": "localhost:17400" }', value);
+  }
+  return Object.entries(Object(value)).map(([from, to]) => ({ from, to: text(to, name) }));
+}
+
+/** @type {(check: Check) => Check} */
+const required = (check) => (value, name) => {
+  if (value != null) return check(value, name);
+  throw invalid(`${name} is ${value}, and ignoring it could change other data: leave it out`);
+};
+
+/**
+ * Builds rules. Options of the first table may be undefined; those of the second see every value.
+ * @param {Record<string, Check>} optional
+ * @param {Record<string, Check>} [strict]
+ * @returns {Rules}
+ */
+function rules(optional, strict = {}) {
+  const all = new Map(Object.entries(strict));
+  for (const [option, check] of Object.entries(optional)) {
+    all.set(option, (value, name) => (value === undefined ? undefined : check(value, name)));
+  }
+  return all;
+}
+
+/** @type {Check} */
+const bound = (value, name) => own(bytes(value, name));
+/** @type {Check} A mark often comes from a cookie, so anything else counts as a damaged one. */
+const afterWrite = (value) => (typeof value === "string" ? value : "");
+
+const CALL = { timeoutMs: positiveDuration, signal };
+const FRESHNESS = {
+  consistency: oneOf("linearizable", "session", "any"),
+  maxStalenessMs: duration,
+  anyReplica: flag,
+};
+const IF_PRESENT = {
+  ifVersion: required(version),
+  ifValue: required((value, name) => own(storable(value, name))),
+};
+const CONDITION = {
+  ifAbsent: required((value, name) => flag(value, name) || undefined),
+  ...IF_PRESENT,
+};
+const COUNTER = { ttlMs: positiveDuration, keepTtl: flag };
+const STEPS = { all: flag, atomic: flag, stepKeys: whole(1, 10_000), resume };
+const SCAN = {
+  limit: whole(1, Number.MAX_SAFE_INTEGER),
+  reverse: flag,
+  keysOnly: flag,
+  pageBytes: whole(1, 2 ** 32 - 1),
+  resume,
+};
+
+const RULES = {
+  call: rules(CALL),
+  keyspace: rules(FRESHNESS),
+  get: rules({ ...CALL, ...FRESHNESS, at: version }, { afterWrite }),
+  multiGet: rules({ ...CALL, ...FRESHNESS, at: version }),
+  put: rules({ ...CALL, ttlMs: positiveDuration }, CONDITION),
+  delete: rules(CALL, IF_PRESENT),
+  increment: rules({ ...CALL, ...COUNTER }),
+  putOperation: rules({ ttlMs: positiveDuration }, CONDITION),
+  incrementOperation: rules(COUNTER, CONDITION),
+  condition: rules({}, CONDITION),
+  scan: rules({ ...CALL, ...SCAN, at: version, prefix: bound, start: bound, end: bound }),
+  deleteRange: rules(
+    { ...CALL, ...STEPS },
+    { prefix: required(bound), start: required(bound), end: required(bound) },
+  ),
+  client: rules({
+    ...FRESHNESS,
+    name: text,
+    credentials: text,
+    credentialsPem: bytes,
+    nodeName: text,
+    token: text,
+    tokenFile: text,
+    timeoutMs: positiveDuration,
+    attemptTimeoutMs: positiveDuration,
+    connectTimeoutMs: positiveDuration,
+    maxInFlightPerNode: whole(1, 1024),
+    whenFull: oneOf("wait", "refuse"),
+    zone: text,
+    hedgeReads: flag,
+    addressMap,
+    idleTimeoutMs: positiveDuration,
+  }),
+};
+
+/** Groups of options of which a call takes at most one. */
+const EXCLUSIVE = [
+  ["ifAbsent", "ifVersion", "ifValue"],
+  ["consistency", "maxStalenessMs", "at", "afterWrite"],
+  ["credentials", "credentialsPem"],
+  ["token", "tokenFile"],
+];
+
+/**
+ * Checks options and adds them to the fields. Refuses unknown names, since a misspelled condition
+ * or time to live would otherwise be dropped.
+ * @param {Fields} fields
+ * @param {unknown} options
+ * @param {Rules} allowed
+ * @returns {Fields}
+ */
+function withOptions(fields, options, allowed) {
+  if (options === undefined) return fields;
+  const known = () => [...allowed.keys()].join(", ");
+  if (Object.prototype.toString.call(options) !== "[object Object]") {
+    throw refuse("the options", `an object with any of ${known()}`, options);
+  }
+  const given = /** @type {Fields} */ (options);
+  let count = 0;
+  for (const name in given) {
+    const check = allowed.get(name);
+    if (!check) throw invalid(`unknown option ${name}: use ${known()}`);
+    const value = check(given[name], name);
+    if (value === undefined) continue;
+    fields[name] = value;
+    count += 1;
+  }
+  if (count > 1) refuseConflicts(fields);
+  return fields;
+}
+
+/** @param {Fields} fields */
+function refuseConflicts(fields) {
+  for (const group of EXCLUSIVE) {
+    const given = group.filter((name) => name in fields);
+    if (given.length > 1) throw invalid(`${given.join(" and ")} exclude each other: give one`);
+  }
+  if (fields.keepTtl === false && "ttlMs" in fields) {
+    throw invalid("keepTtl: false removes the time to live, so it excludes ttlMs: give one");
+  }
+}
+
+/**
+ * Lists the items of an argument. Refuses a single key, which is iterable too.
+ * @param {unknown} items
+ * @param {string} name
+ * @returns {unknown[]}
+ */
+function list(items, name) {
+  const isList = typeof items === "object" && Symbol.iterator in Object(items);
+  if (!isList || isUint8Array(items)) throw refuse(name, "an array", items);
+  return Array.from(/** @type {Iterable<unknown>} */ (items));
+}
+
+module.exports = {
+  RULES,
+  amount,
+  base64url,
+  bytes,
+  duration,
+  flag,
+  list,
+  own,
+  positiveDuration,
+  rules,
+  storable,
+  text,
+  whole,
+  withOptions,
+};

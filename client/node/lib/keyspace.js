@@ -1,0 +1,267 @@
+// Defines the calls on the keys of one keyspace.
+"use strict";
+
+const { RULES, bytes, list, storable, text, withOptions } = require("./checks.js");
+const { CoracleError, invalid } = require("./errors.js");
+const { mailbox, unwrap } = require("./mailbox.js");
+const { incrementFields, operationFields } = require("./operations.js");
+
+/** @import { Fields } from "./checks.js" */
+/** @import { Handle } from "./native.js" */
+/** @import { Operation } from "./operations.js" */
+/** @import { CallOptions, DeleteOptions, DeleteRangeOptions, Freshness } from "./options.js" */
+/** @import { GetOptions, IncrementOptions, Key, MultiGetOptions } from "./options.js" */
+/** @import { PutOptions, ScanOptions, Value } from "./options.js" */
+/** @import { BatchResult, DeletedRange, Entry, KeyValue, Page, WriteResult } from "./results.js" */
+
+/**
+ * The calls on one keyspace. A `Client` is the keyspace "default"; `keyspace()` returns others.
+ *
+ * Calls run concurrently, and take effect in order only if each is awaited before the next. They
+ * reject with a {@link CoracleError}. A buffer may be reused as soon as the method returns.
+ */
+class Keyspace {
+  #handle;
+  #name;
+  #freshness;
+
+  /**
+   * Not for applications: use `new Client()` and `keyspace()`.
+   * @param {Handle} handle
+   * @param {string} name
+   * @param {Freshness} freshness
+   */
+  constructor(handle, name, freshness) {
+    this.#handle = handle;
+    this.#name = name;
+    this.#freshness = freshness;
+  }
+
+  /**
+   * The keyspace's name.
+   * @returns {string}
+   */
+  get name() {
+    return this.#name;
+  }
+
+  /**
+   * Returns a keyspace of the same client. Its existence is checked on use.
+   * @param {string} name
+   * @param {Freshness} [freshness] Default for its reads, in place of this one's.
+   * @returns {Keyspace}
+   */
+  keyspace(name, freshness) {
+    const defaults = freshness ? withOptions({}, freshness, RULES.keyspace) : this.#freshness;
+    return new Keyspace(this.#handle, text(name, "the keyspace's name"), defaults);
+  }
+
+  /**
+   * Reads a key. By default the read sees every acknowledged write.
+   * @example
+   * const user = (await kv.get("user/42"))?.json();
+   * @param {Key} key
+   * @param {GetOptions} [options]
+   * @returns {Promise<Entry | null>} Null if the key is absent or expired.
+   */
+  async get(key, options) {
+    const fields = { kind: "get", keyspace: this.#name, key: bytes(key, "the key") };
+    return unwrap(await this.#read(withOptions(fields, options, RULES.get)));
+  }
+
+  /**
+   * Reads many keys. Shards are read at different moments, unless `at` names a version.
+   * @param {Iterable<Key>} keys
+   * @param {MultiGetOptions} [options]
+   * @returns {Promise<(Entry | null)[]>} One result for each key, in order.
+   */
+  async multiGet(keys, options) {
+    const checked = list(keys, "the keys").map((key) => bytes(key, "a key"));
+    const fields = { kind: "multiGet", keyspace: this.#name, keys: checked };
+    return unwrap(await this.#read(withOptions(fields, options, RULES.multiGet)));
+  }
+
+  /**
+   * Writes a value, and replaces the key's time to live. The write is durable when this resolves.
+   * @example
+   * const { applied } = await kv.put("lock/report", "me", { ifAbsent: true, ttlMs: 30_000 });
+   * @param {Key} key
+   * @param {Value} value
+   * @param {PutOptions} [options]
+   * @returns {Promise<WriteResult>}
+   */
+  async put(key, value, options) {
+    const fields = { kind: "put", key: bytes(key, "the key"), value: storable(value, "the value") };
+    return unwrap(await this.#send(withOptions(fields, options, RULES.put), true));
+  }
+
+  /**
+   * Deletes a key. Deleting an absent key counts as applied.
+   * @param {Key} key
+   * @param {DeleteOptions} [options]
+   * @returns {Promise<WriteResult>}
+   */
+  async delete(key, options) {
+    const fields = { kind: "delete", key: bytes(key, "the key") };
+    return unwrap(await this.#send(withOptions(fields, options, RULES.delete), true));
+  }
+
+  /**
+   * Adds to a counter, once even if the client retries. An absent key counts as 0. A counter keeps
+   * its time to live. Beyond ±(2⁵³ − 1) the call rejects with the outcome "applied".
+   * @example
+   * if ((await kv.increment(`rate/${ip}`, { ttlMs: 60_000 })) > 100) reject();
+   * @param {Key} key
+   * @param {number | bigint | IncrementOptions} [by] The amount (default 1), or the options.
+   * @param {IncrementOptions} [options]
+   * @returns {Promise<number>} The new value.
+   */
+  async increment(key, by = 1, options) {
+    const fields = incrementFields(by, options, RULES.increment);
+    fields.key = bytes(key, "the key");
+    return exact(unwrap(await this.#send(fields, true)));
+  }
+
+  /**
+   * Applies up to 1,000 operations on keys of one entity atomically: all, or none if a condition
+   * fails. The keyspace's entity rule says which keys belong together.
+   * @example
+   * await orders.batch([new Put("7/state", "paid", { ifValue: "open" }), new Increment("7/n")]);
+   * @param {Iterable<Operation>} operations
+   * @param {CallOptions} [options]
+   * @returns {Promise<BatchResult>}
+   */
+  async batch(operations, options) {
+    const checked = list(operations, "the operations").map(operationFields);
+    const fields = withOptions({ kind: "batch", operations: checked }, options, RULES.call);
+    /** @type {BatchResult} */
+    const batch = unwrap(await this.#send(fields, true));
+    for (const result of batch.results) exact(result.counter);
+    return batch;
+  }
+
+  /**
+   * Reads a range in key order, at one version. The timeout applies to each page.
+   * @example
+   * for await (const item of kv.scan({ prefix: "user/" })) console.log(item.key, item.text);
+   * @param {ScanOptions} [options]
+   * @returns {AsyncGenerator<KeyValue, void, undefined>}
+   */
+  scan(options) {
+    return itemsOf(this.scanPages(options));
+  }
+
+  /**
+   * Reads a range page by page. Any client can continue from a page's `resumeToken`.
+   * @param {ScanOptions} [options]
+   * @returns {AsyncGenerator<Page, void, undefined>}
+   */
+  scanPages(options) {
+    return this.#follow(withOptions({ kind: "scanPage" }, options, RULES.scan), false);
+  }
+
+  /**
+   * Deletes every key of a range that is not written meanwhile. Unless `atomic`, it runs in steps.
+   * `timeoutMs` covers them all; without it, each step has the client's timeout.
+   * @example
+   * await kv.deleteRange({ prefix: "cache/" });
+   * @param {DeleteRangeOptions} options
+   * @returns {Promise<DeletedRange>}
+   */
+  async deleteRange(options) {
+    return unwrap(await this.#send(rangeFields("deleteRange", options), true));
+  }
+
+  /**
+   * Deletes a range as it is iterated, and reports progress. The first report has deleted nothing,
+   * and writes after it survive. Any client can continue from a report's `resumeToken`.
+   * @param {DeleteRangeOptions} options
+   * @returns {AsyncGenerator<DeletedRange, void, undefined>}
+   */
+  deleteRangeSteps(options) {
+    return summed(this.#follow(rangeFields("deleteStep", options), true));
+  }
+
+  /**
+   * Estimates the cluster time, by which keys expire. May be slightly behind.
+   * @returns {Promise<number>} Milliseconds since 1970.
+   */
+  async serverTimeMs() {
+    return unwrap(await this.#send({ kind: "serverTime" }, false));
+  }
+
+  /**
+   * Repeats a call with the resume token of its last answer.
+   * @param {Fields} fields
+   * @param {boolean} isWrite
+   * @returns {AsyncGenerator<any, void, undefined>}
+   */
+  async *#follow(fields, isWrite) {
+    do {
+      const answer = unwrap(await this.#send(fields, isWrite));
+      fields.resume = answer.resumeToken;
+      yield { ...answer, resumeToken: answer.resumeToken?.toString("base64url") ?? null };
+    } while (fields.resume);
+  }
+
+  /** @param {Fields} fields */
+  #read(fields) {
+    const { consistency, maxStalenessMs, anyReplica } = this.#freshness;
+    if (anyReplica && !("afterWrite" in fields)) fields.anyReplica ??= true;
+    if ((consistency ?? maxStalenessMs) !== undefined && !choosesFreshness(fields)) {
+      Object.assign(fields, consistency ? { consistency } : { maxStalenessMs });
+    }
+    return mailbox().send(this.#handle, fields, false);
+  }
+
+  /**
+   * @param {Fields} fields
+   * @param {boolean} isWrite
+   */
+  #send(fields, isWrite) {
+    fields.keyspace = this.#name;
+    return mailbox().send(this.#handle, fields, isWrite);
+  }
+}
+
+/** @param {Fields} fields */
+function choosesFreshness(fields) {
+  return ["consistency", "maxStalenessMs", "at", "afterWrite"].some((name) => name in fields);
+}
+
+/**
+ * Returns a counter. The native module sends text if a number would lose digits.
+ * @param {number | string} counter
+ */
+function exact(counter) {
+  if (typeof counter === "number") return counter;
+  const message =
+    `the counter is now ${counter}, which a number cannot hold exactly; the write was applied: ` +
+    "read the counter with BigInt(entry.text)";
+  throw new CoracleError({ kind: "TooLarge", message, outcome: "applied" });
+}
+
+/**
+ * @param {string} kind
+ * @param {unknown} options
+ */
+function rangeFields(kind, options) {
+  const fields = withOptions({ kind }, options, RULES.deleteRange);
+  if (!(fields.all || fields.prefix?.length || fields.start?.length || "end" in fields)) {
+    throw invalid("this would delete the whole keyspace: give prefix, start or end, or all: true");
+  }
+  return fields;
+}
+
+/** @param {AsyncIterable<Page>} pages */
+async function* itemsOf(pages) {
+  for await (const page of pages) yield* page.items;
+}
+
+/** @param {AsyncIterable<DeletedRange>} steps */
+async function* summed(steps) {
+  let deleted = 0;
+  for await (const step of steps) yield { ...step, deleted: (deleted += step.deleted) };
+}
+
+module.exports = { Keyspace };

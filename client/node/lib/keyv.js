@@ -1,0 +1,139 @@
+// Stores the entries of Keyv 5, and with it those of cache-manager and NestJS.
+"use strict";
+
+const { EventEmitter } = require("node:events");
+const { rules, text, withOptions } = require("./checks.js");
+const { invalid } = require("./errors.js");
+const { Keyspace } = require("./keyspace.js");
+
+/** Conditional deletes of a key that keeps changing. After them the delete is unconditional. */
+const DELETE_ATTEMPTS_MAX = 8;
+const OPTIONS = rules({ prefix: text });
+
+/**
+ * A storage adapter for Keyv. Give each Keyv its own, since Keyv sets its namespace. They can share
+ * a client, which `disconnect` therefore leaves open.
+ * @example
+ * const cache = new Keyv({ store: new KeyvCoracle(kv), namespace: "users" });
+ */
+class KeyvCoracle extends EventEmitter {
+  #kv;
+  #prefix;
+
+  /**
+   * @param {Keyspace} kv A client, or one of its keyspaces.
+   * @param {{ prefix?: string }} [options] `prefix` starts all keys. Default "keyv/".
+   */
+  constructor(kv, options) {
+    super();
+    if (!(kv instanceof Keyspace)) throw invalid("pass a Client or keyspace: new KeyvCoracle(kv)");
+    this.#kv = kv;
+    this.#prefix = String(withOptions({ prefix: "keyv/" }, options, OPTIONS).prefix);
+    /** Keyv offers `iterator()` only for dialects on its own list, so this names one. */
+    this.opts = { dialect: "redis", url: "" };
+    /** The namespace, which Keyv sets. @type {string | undefined} */
+    this.namespace = undefined;
+  }
+
+  /**
+   * Reads a serialized entry; undefined if it is absent.
+   * @param {string} key
+   * @returns {Promise<any>}
+   */
+  async get(key) {
+    return (await this.#kv.get(this.#start() + key))?.text;
+  }
+
+  /**
+   * Reads many serialized entries.
+   * @param {string[]} keys
+   * @returns {Promise<any[]>}
+   */
+  async getMany(keys) {
+    const entries = await this.#kv.multiGet(keys.map((key) => this.#start() + key));
+    return entries.map((entry) => entry?.text);
+  }
+
+  /**
+   * Stores a serialized entry.
+   * @param {string} key
+   * @param {string} value
+   * @param {number} [ttlMs] Without it, or with 0, the entry never expires.
+   * @returns {Promise<void>}
+   */
+  async set(key, value, ttlMs) {
+    if (ttlMs && ttlMs < 0) await this.#kv.delete(this.#start() + key);
+    else await this.#kv.put(this.#start() + key, value, { ttlMs: ttlMs || undefined });
+  }
+
+  /**
+   * Deletes an entry. Of concurrent calls, only one finds that it existed.
+   * @param {string} key
+   * @returns {Promise<boolean>} Whether it existed.
+   */
+  async delete(key) {
+    const stored = this.#start() + key;
+    let entry = await this.#kv.get(stored, { consistency: "linearizable" });
+    for (let attempt = 0; entry; attempt += 1) {
+      const condition = attempt < DELETE_ATTEMPTS_MAX ? { ifVersion: entry.version } : {};
+      const { applied, current } = await this.#kv.delete(stored, condition);
+      if (applied) return true;
+      entry = current;
+    }
+    return false;
+  }
+
+  /**
+   * Deletes many entries.
+   * @param {string[]} keys
+   * @returns {Promise<boolean>} Whether all existed.
+   */
+  async deleteMany(keys) {
+    return (await Promise.all(keys.map((key) => this.delete(key)))).every(Boolean);
+  }
+
+  /**
+   * Tests whether an entry exists.
+   * @param {string} key
+   * @returns {Promise<boolean>}
+   */
+  async has(key) {
+    return (await this.#kv.get(this.#start() + key)) !== null;
+  }
+
+  /**
+   * Tests which entries exist.
+   * @param {string[]} keys
+   * @returns {Promise<boolean[]>}
+   */
+  async hasMany(keys) {
+    return (await this.getMany(keys)).map((value) => value !== undefined);
+  }
+
+  /**
+   * Deletes the entries of this namespace.
+   * @returns {Promise<void>}
+   */
+  async clear() {
+    await this.#kv.deleteRange({ prefix: this.#start() });
+  }
+
+  /**
+   * Lists the keys and serialized entries of a namespace.
+   * @param {string} [namespace]
+   * @returns {AsyncGenerator<[string, any], void>}
+   */
+  async *iterator(namespace) {
+    const prefix = this.#start(namespace);
+    for await (const item of this.#kv.scan({ prefix })) {
+      yield [item.key.slice(prefix.length), item.text];
+    }
+  }
+
+  /** Returns the start of a namespace's keys. Keyv's own prefix is optional and ambiguous. */
+  #start(namespace = this.namespace) {
+    return `${this.#prefix}${encodeURIComponent(namespace ?? "")}/`;
+  }
+}
+
+module.exports = { KeyvCoracle };

@@ -1,0 +1,228 @@
+// Sends calls to the native module and resolves them with its answers. The calls of one turn of the
+// microtask queue cross Node-API together, and so do all answers of one wake-up.
+"use strict";
+
+// Not the globals, which a test's fake timers replace.
+const { setInterval } = require("node:timers");
+const { Reader, Writer } = require("./encoding.js");
+const { CoracleError } = require("./errors.js");
+const { callNative, load } = require("./native.js");
+
+/** @import { Fields } from "./checks.js" */
+/** @import { Failure } from "./errors.js" */
+/** @import { Cluster, Handle } from "./native.js" */
+
+/**
+ * A call without an answer.
+ * @typedef {object} Pending
+ * @property {(answer: unknown) => void} resolve
+ * @property {Handle} handle Keeps the client from being garbage collected.
+ * @property {boolean} isWrite
+ * @property {AbortSignal | undefined} signal
+ */
+
+/** Unsent bytes at which calls cross at once, so that the writer's buffer seldom grows. */
+const UNSENT_BYTES_MAX = 64 * 1024;
+/** Longest interval of a timer. */
+const TIMER_MS_MAX = 2 ** 31 - 1;
+const RESOLVED = Promise.resolve();
+
+/** The answer of a failed call. */
+class Failed {
+  /** @param {Failure} failure */
+  constructor(failure) {
+    this.failure = failure;
+  }
+}
+
+class Mailbox {
+  #port = new (load().Port)(() => this.#deliver(this.#port.take()));
+  /** Referenced only while calls are pending: nothing else keeps the process alive. */
+  #keepAlive = setInterval(() => {}, TIMER_MS_MAX).unref();
+  #writer = new Writer();
+  /** The client of the calls in the writer. @type {Handle | null} */
+  #unsentOf = null;
+  #lastId = 0;
+  /** @type {Map<number, Pending>} */
+  #pending = new Map();
+  /**
+   * One listener for all calls of a signal, since Node.js warns of more than ten.
+   * @type {Map<AbortSignal, { ids: Set<number>, listener: () => void }>}
+   */
+  #signals = new Map();
+
+  /**
+   * Creates a client.
+   * @param {Fields} settings
+   * @param {Cluster | undefined} cluster Undefined for a cluster on the network.
+   * @returns {Handle}
+   */
+  open(settings, cluster) {
+    this.#flush();
+    this.#writer.value(settings);
+    return callNative(() => (cluster ?? this.#port).open(this.#writer.take()));
+  }
+
+  /** @returns {Cluster} */
+  startCluster() {
+    return callNative(() => this.#port.startCluster());
+  }
+
+  /**
+   * Starts a call, and copies its fields before it returns. Pass the answer to {@link unwrap}.
+   * @param {Handle} handle
+   * @param {Fields} fields
+   * @param {boolean} isWrite
+   * @returns {Promise<unknown>}
+   */
+  send(handle, fields, isWrite) {
+    /** @type {AbortSignal | undefined} */
+    const signal = fields.signal;
+    if (signal) {
+      if (signal.aborted) return Promise.resolve(aborted(signal, isWrite, false));
+      fields = { ...fields };
+      delete fields.signal;
+    }
+    const id = ++this.#lastId;
+    this.#write(handle, id, fields);
+    return new Promise((resolve) => {
+      if (this.#pending.size === 0) this.#keepAlive.ref();
+      this.#pending.set(id, { resolve, handle, isWrite, signal });
+      if (signal) this.#watch(signal, id);
+      if (this.#writer.length >= UNSENT_BYTES_MAX) this.#flush();
+    });
+  }
+
+  /**
+   * @param {Handle} handle
+   * @param {number} id
+   * @param {Fields} fields
+   */
+  #write(handle, id, fields) {
+    if (this.#unsentOf !== handle) {
+      this.#flush();
+      this.#unsentOf = handle;
+      RESOLVED.then(() => this.#flush());
+    }
+    const start = this.#writer.length;
+    try {
+      this.#writer.value(id);
+      this.#writer.value(fields);
+    } catch (cause) {
+      this.#writer.length = start;
+      const message = `cannot encode the call (${cause}): send less data at once`;
+      throw new CoracleError({ kind: "TooLarge", message, cause });
+    }
+  }
+
+  #flush() {
+    const handle = this.#unsentOf;
+    if (!handle) return;
+    this.#unsentOf = null;
+    const refused = handle.submit(this.#writer.take());
+    if (refused) this.#deliver(refused);
+  }
+
+  /** @param {Buffer} answers */
+  #deliver(answers) {
+    const reader = new Reader(answers);
+    while (!reader.isDone) {
+      const id = reader.value();
+      const succeeded = reader.value();
+      this.#finish(id, succeeded ? reader.value() : new Failed(reader.value()));
+    }
+  }
+
+  /**
+   * @param {number} id
+   * @param {unknown} answer
+   */
+  #finish(id, answer) {
+    const call = this.#pending.get(id);
+    // An answer may arrive after its call was aborted.
+    if (!call) return;
+    this.#pending.delete(id);
+    if (this.#pending.size === 0) this.#keepAlive.unref();
+    if (call.signal) this.#unwatch(call.signal, id);
+    call.resolve(answer);
+  }
+
+  /**
+   * @param {AbortSignal} signal
+   * @param {number} id
+   */
+  #watch(signal, id) {
+    const known = this.#signals.get(signal);
+    if (known) {
+      known.ids.add(id);
+      return;
+    }
+    const ids = new Set([id]);
+    const listener = () => this.#abort(signal, ids);
+    this.#signals.set(signal, { ids, listener });
+    signal.addEventListener("abort", listener);
+  }
+
+  /**
+   * @param {AbortSignal} signal
+   * @param {number} id
+   */
+  #unwatch(signal, id) {
+    const known = this.#signals.get(signal);
+    known?.ids.delete(id);
+    if (known?.ids.size !== 0) return;
+    this.#signals.delete(signal);
+    signal.removeEventListener("abort", known.listener);
+  }
+
+  /**
+   * @param {AbortSignal} signal
+   * @param {Set<number>} ids
+   */
+  #abort(signal, ids) {
+    // The native module can cancel only calls that it has.
+    this.#flush();
+    for (const id of ids) {
+      const call = this.#pending.get(id);
+      if (!call) continue;
+      call.handle.cancel(id);
+      this.#finish(id, aborted(signal, call.isWrite, true));
+    }
+  }
+}
+
+/**
+ * @param {AbortSignal} signal
+ * @param {boolean} isWrite
+ * @param {boolean} wasSent
+ */
+function aborted(signal, isWrite, wasSent) {
+  const effect = wasSent ? "; the write may have been applied" : "; the write was not applied";
+  return new Failed({
+    kind: "Aborted",
+    message: `the call was aborted${isWrite ? effect : ""}`,
+    outcome: isWrite && wasSent ? "unknown" : "not_applied",
+    cause: signal.reason,
+  });
+}
+
+/**
+ * Returns an answer, or throws its error. Creating the error only here, after the `await`, puts the
+ * caller into its stack.
+ * @param {unknown} answer
+ * @returns {any}
+ */
+function unwrap(answer) {
+  if (answer instanceof Failed) throw new CoracleError(answer.failure);
+  return answer;
+}
+
+/** @type {Mailbox | undefined} */
+let shared;
+
+/** Returns this thread's mailbox. The first use loads the native module. */
+function mailbox() {
+  return (shared ??= new Mailbox());
+}
+
+module.exports = { mailbox, unwrap };

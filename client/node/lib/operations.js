@@ -1,0 +1,99 @@
+// Defines the operations of an atomic batch.
+"use strict";
+
+const { RULES, amount, bytes, own, storable, withOptions } = require("./checks.js");
+const { invalid } = require("./errors.js");
+
+/** @import { Condition, CounterExpiry, Expiry, Key, Value } from "./options.js" */
+
+/** @type {(operation: unknown) => Record<string, unknown> | undefined} */
+let readFields;
+
+/** One operation of a batch: a {@link Put}, {@link Delete}, {@link Increment} or {@link Check}. */
+class Operation {
+  #fields;
+
+  /**
+   * @param {Key} key
+   * @param {Record<string, unknown>} fields
+   */
+  constructor(key, fields) {
+    fields.key = own(bytes(key, "the key"));
+    this.#fields = fields;
+  }
+
+  static {
+    readFields = (operation) => (operation instanceof Operation ? operation.#fields : undefined);
+  }
+}
+
+/** Writes a value in a batch. */
+class Put extends Operation {
+  /**
+   * @param {Key} key
+   * @param {Value} value
+   * @param {Condition & Expiry} [options]
+   */
+  constructor(key, value, options) {
+    const fields = { kind: "put", value: own(storable(value, "the value")) };
+    super(key, withOptions(fields, options, RULES.putOperation));
+  }
+}
+
+/** Deletes a key in a batch. */
+class Delete extends Operation {
+  /**
+   * @param {Key} key
+   * @param {Condition} [options]
+   */
+  constructor(key, options) {
+    super(key, withOptions({ kind: "delete" }, options, RULES.condition));
+  }
+}
+
+/** Adds to a counter in a batch. An absent key counts as 0. */
+class Increment extends Operation {
+  /**
+   * @param {Key} key
+   * @param {number | bigint | (Condition & CounterExpiry)} [by] The amount (default 1), or options.
+   * @param {Condition & CounterExpiry} [options]
+   */
+  constructor(key, by = 1, options) {
+    super(key, incrementFields(by, options, RULES.incrementOperation));
+  }
+}
+
+/** Makes a batch depend on a key that it does not write. */
+class Check extends Operation {
+  /**
+   * @param {Key} key
+   * @param {Condition} condition
+   */
+  constructor(key, condition) {
+    const fields = withOptions({ kind: "check" }, condition, RULES.condition);
+    if (Object.keys(fields).length === 1) {
+      throw invalid("a Check needs a condition: give ifAbsent, ifVersion or ifValue");
+    }
+    super(key, fields);
+  }
+}
+
+/**
+ * Returns the fields of an increment, whose options may stand in place of the amount.
+ * @param {unknown} by
+ * @param {unknown} options
+ * @param {import("./checks.js").Rules} allowed
+ */
+function incrementFields(by, options, allowed) {
+  if (typeof by === "object" && by !== null && options === undefined) [by, options] = [1, by];
+  return withOptions({ kind: "increment", by: amount(by) }, options, allowed);
+}
+
+/** @param {unknown} operation */
+function operationFields(operation) {
+  const fields = readFields(operation);
+  if (fields) return fields;
+  throw invalid("a batch takes operations such as new Put(key, value) and new Delete(key)");
+}
+
+module.exports = { Check, Delete, Increment, Operation, Put, incrementFields, operationFields };

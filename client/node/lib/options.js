@@ -1,0 +1,126 @@
+// Declares the arguments of calls. `checks.js` enforces them at run time.
+"use strict";
+
+/**
+ * A key of 1 to 4,096 bytes. Text is stored as UTF-8.
+ * @typedef {string | Uint8Array} Key
+ */
+
+/**
+ * A value of at most 1 MiB. Text is stored as UTF-8, and a number as its decimal text.
+ * @typedef {string | Uint8Array | number | bigint} Value
+ */
+
+/**
+ * Options of every call.
+ * @typedef {object} CallOptions
+ * @property {number | undefined} [timeoutMs] Timeout, retries included. Default: the client's.
+ * @property {AbortSignal | undefined} [signal] Ends the call. A write's outcome is then unknown.
+ */
+
+/**
+ * How fresh a read must be, and which replica may answer.
+ * @typedef {object} Freshness
+ * @property {"linearizable" | "session" | "any" | undefined} [consistency] "linearizable" (default)
+ *   sees every acknowledged write, "session" all that this client has seen; "any" may be stale.
+ * @property {number | undefined} [maxStalenessMs] Instead: miss no write older than this.
+ * @property {boolean | undefined} [anyReplica] Send even linearizable reads to the nearest replica.
+ */
+
+/**
+ * A read of an earlier state.
+ * @typedef {object} History
+ * @property {string | undefined} [at] Read as of this version, within the keyspace's history.
+ */
+
+/**
+ * A read that includes a given write.
+ * @typedef {object} AfterWrite
+ * @property {string | null | undefined} [afterWrite] A write's `mark`. The nearest replica that
+ *   has it answers. If the mark is missing or damaged, the leader does.
+ */
+
+/**
+ * At most one condition on the key. `undefined` and `null` are refused, because ignoring them would
+ * make the write unconditional.
+ * @typedef {object} Condition
+ * @property {boolean} [ifAbsent] Only if the key is absent or expired.
+ * @property {string} [ifVersion] Only if the key has this version.
+ * @property {Value} [ifValue] Only if the key has this value.
+ */
+
+/**
+ * Expiry of a value.
+ * @typedef {object} Expiry
+ * @property {number | undefined} [ttlMs] Time to live. Without it the value never expires.
+ */
+
+/**
+ * Expiry of a counter.
+ * @typedef {object} CounterExpiry
+ * @property {number | undefined} [ttlMs] Time to live of a counter that this increment creates.
+ * @property {boolean | undefined} [keepTtl] False removes the counter's time to live. Default true.
+ */
+
+/**
+ * A range of keys in byte order.
+ * @typedef {object} Range
+ * @property {Key} [prefix] Only keys with this prefix.
+ * @property {Key} [start] First key, inclusive.
+ * @property {Key} [end] Last key, exclusive.
+ */
+
+/**
+ * The form of a scan.
+ * @typedef {object} ScanShape
+ * @property {number | undefined} [limit] Greatest number of keys.
+ * @property {boolean | undefined} [reverse] Descending key order.
+ * @property {boolean | undefined} [keysOnly] Omit the values.
+ * @property {number | undefined} [pageBytes] Approximate page size. Default 1 MiB; at least 16 KiB.
+ * @property {string | null | undefined} [resume] The `resumeToken` of a page of an equal scan.
+ */
+
+/**
+ * The form of a delete-range.
+ * @typedef {object} DeleteShape
+ * @property {boolean | undefined} [all] Must be true to delete the whole keyspace.
+ * @property {boolean | undefined} [atomic] Delete up to 10,000 keys of one entity at one version.
+ * @property {number | undefined} [stepKeys] Keys that one step deletes on a shard. Default 1,000.
+ * @property {string | null | undefined} [resume] The `resumeToken` of a step of an equal call.
+ */
+
+/** @typedef {CallOptions & Freshness & History & AfterWrite} GetOptions */
+/** @typedef {CallOptions & Freshness & History} MultiGetOptions */
+/** @typedef {CallOptions & Condition & Expiry} PutOptions */
+/** @typedef {CallOptions & Omit<Condition, "ifAbsent">} DeleteOptions */
+/** @typedef {CallOptions & CounterExpiry} IncrementOptions */
+/** @typedef {CallOptions & Range & History & ScanShape} ScanOptions */
+/** @typedef {CallOptions & Range & DeleteShape} DeleteRangeOptions */
+
+/**
+ * Settings of a client's connections.
+ * @typedef {object} Settings
+ * @property {string | undefined} [name] Application name that servers display.
+ * @property {string | undefined} [credentials] Turns on TLS: path of a PEM file with the CA and
+ *   perhaps certificate and key, or of a directory with `ca.crt`, `tls.crt` and `tls.key`. The
+ *   client follows changes of the files.
+ * @property {string | Uint8Array | undefined} [credentialsPem] Instead: the content of such a file.
+ * @property {string | undefined} [nodeName] The nodes' `tls.node_name`, if it is not the default.
+ * @property {string | undefined} [token] A token or JWT. Needs credentials with at least the CA.
+ * @property {string | undefined} [tokenFile] Instead: its file, whose changes the client follows.
+ * @property {number | undefined} [timeoutMs] Timeout of a call, retries included. Default 5,000.
+ * @property {number | undefined} [attemptTimeoutMs] Wait before trying another node. Default 1,000.
+ * @property {number | undefined} [connectTimeoutMs] Wait for a connection. Default 250; TLS 1,000.
+ * @property {number | undefined} [maxInFlightPerNode] Concurrency limit, up to 1,024 (default).
+ * @property {"wait" | "refuse" | undefined} [whenFull] What calls do at that limit. Default "wait".
+ * @property {string | undefined} [zone] The client's zone, which reads from any replica prefer.
+ * @property {boolean | undefined} [hedgeReads] Repeat such a read elsewhere if slow. Default true.
+ * @property {Record<string, string> | undefined} [addressMap] Addresses to dial in place of
+ *   advertised ones, behind NAT or port forwarding.
+ * @property {number | undefined} [idleTimeoutMs] Time without calls after which the connections
+ *   close until the next call. Default five minutes.
+ */
+
+/** @typedef {Settings & Freshness} ClientOptions */
+
+module.exports = {};

@@ -1,0 +1,132 @@
+// Defines the values that successful calls return.
+"use strict";
+
+const { Buffer } = require("node:buffer");
+
+/** A stored value with its metadata. */
+class Entry {
+  /**
+   * @param {Buffer} value
+   * @param {string} version
+   * @param {number | null} expiresAtMs
+   */
+  constructor(value, version, expiresAtMs) {
+    /** The value's bytes. @type {Buffer} */
+    this.value = value;
+    /** Version of the write that stored the value, for `ifVersion` and `at`. @type {string} */
+    this.version = version;
+    /** Expiry in milliseconds since 1970; null for never. @type {number | null} */
+    this.expiresAtMs = expiresAtMs;
+  }
+
+  /**
+   * The value as text. Throws a TypeError unless it is UTF-8.
+   * @returns {string}
+   */
+  get text() {
+    return decode(this.value, "value", "value");
+  }
+
+  /**
+   * Parses the value as JSON. Nothing checks that it is a `T`.
+   * @template [T=unknown]
+   * @returns {T}
+   */
+  json() {
+    return JSON.parse(this.text);
+  }
+}
+
+/** An entry with its key, from a scan. With `keysOnly`, the value is empty. */
+class KeyValue extends Entry {
+  /**
+   * @param {Buffer} keyBytes
+   * @param {Buffer} value
+   * @param {string} version
+   * @param {number | null} expiresAtMs
+   */
+  constructor(keyBytes, value, version, expiresAtMs) {
+    super(value, version, expiresAtMs);
+    /** The key's bytes. @type {Buffer} */
+    this.keyBytes = keyBytes;
+  }
+
+  /**
+   * The key as text. Throws a TypeError unless it is UTF-8.
+   * @returns {string}
+   */
+  get key() {
+    return decode(this.keyBytes, "key", "keyBytes");
+  }
+}
+
+/**
+ * @param {Buffer} bytes
+ * @param {string} what
+ * @param {string} property
+ */
+function decode(bytes, what, property) {
+  const text = bytes.toString();
+  // Decoding puts U+FFFD in place of invalid bytes, but valid text may contain it too.
+  if (text.includes("\ufffd") && !Buffer.from(text).equals(bytes)) {
+    throw new TypeError(`the ${what} is not UTF-8: read its bytes from .${property}`);
+  }
+  return text;
+}
+
+/**
+ * Result of a put or delete. Like any object it is truthy, so test `applied`.
+ * @typedef {object} WriteResult
+ * @property {boolean} applied False if the condition failed and nothing was changed.
+ * @property {string | null} version Version of the write; null unless applied.
+ * @property {string | null} mark URL-safe name of the write for `afterWrite`; null unless applied.
+ * @property {Entry | null} current The entry that failed the condition; null if the key was absent.
+ */
+
+/**
+ * Result of one operation in a batch.
+ * @typedef {object} OperationResult
+ * @property {boolean} conditionFailed Whether this operation's condition failed.
+ * @property {Entry | null} current The entry that failed the condition; null if the key was absent.
+ * @property {boolean} valueLeftOut Whether `current` lacks its value, as in a very large response.
+ * @property {number} counter New value of the counter after an applied increment, else 0.
+ */
+
+/**
+ * Result of an atomic batch.
+ * @typedef {object} BatchResult
+ * @property {boolean} applied False if a condition failed and nothing was changed.
+ * @property {string | null} version Version of all its writes; null unless applied.
+ * @property {string | null} mark URL-safe name of the write for `afterWrite`; null unless applied.
+ * @property {OperationResult[]} results One result for each operation, in order.
+ */
+
+/**
+ * Consecutive entries of a scan.
+ * @typedef {object} Page
+ * @property {KeyValue[]} items Entries in scan order. May be empty even before the last page.
+ * @property {string} version The version at which the whole scan reads.
+ * @property {string | null} resumeToken URL-safe value for `resume`; null on the last page.
+ */
+
+/**
+ * Result or progress of a delete-range.
+ * @typedef {object} DeletedRange
+ * @property {number} deleted Keys deleted so far. Too low if the report of a step was missed.
+ * @property {string} version Version of the last step; "0" if none was needed.
+ * @property {string | null} resumeToken URL-safe value for `resume`; null when all is deleted.
+ */
+
+/**
+ * Counters of a client, summed over its keyspaces.
+ * @typedef {object} Stats
+ * @property {number} calls Gets, writes, and each shard's part of a `multiGet`.
+ * @property {number} requests Requests sent for those calls, including retries and hedges.
+ * @property {number} nearest Calls routed to the nearest replica.
+ * @property {number} movedOn Times that such a call went to another replica.
+ * @property {number} hedges Hedged requests sent to a second replica.
+ * @property {number} hedgesWon Hedged requests that finished first.
+ * @property {number} queuedMs Total time that requests waited before they were sent.
+ */
+
+module.exports = { Entry, KeyValue };

@@ -1,0 +1,95 @@
+//! Encodes the bridge's answers in the shapes that `lib/results.js` and `lib/errors.js` declare.
+
+use coracle_bridge::{Answer, Failure, OperationOutcome, Reply, Stats, WriteResult};
+
+use crate::encoding::{Encode, Writer};
+
+/// Appends a call's number, whether it succeeded, and its answer or failure.
+pub(crate) fn reply((id, result): &Reply, out: &mut Writer) {
+    id.encode(out);
+    result.is_ok().encode(out);
+    match result {
+        Ok(answer) => answer.encode(out),
+        Err(failure) => failure.encode(out),
+    }
+}
+
+impl Encode for Answer {
+    fn encode(&self, out: &mut Writer) {
+        match self {
+            Answer::Done => out.null(),
+            Answer::Read(read) => read.entry.encode(out),
+            Answer::Entries(entries) => entries.encode(out),
+            // Only an increment has a counter, and outside a batch it has no condition.
+            Answer::Write(WriteResult { counter: Some(counter), .. }) => counter.encode(out),
+            Answer::Write(write) => out.record(&[
+                ("applied", &write.is_applied()),
+                ("version", &write.version),
+                ("mark", &write.mark),
+                ("current", &write.current),
+            ]),
+            Answer::Batch(batch, mark) => out.record(&[
+                ("applied", &batch.applied.is_some()),
+                ("version", &batch.applied),
+                ("mark", mark),
+                ("results", &batch.results),
+            ]),
+            Answer::Page(page) => out.record(&[
+                ("items", &page.entries),
+                ("version", &page.version),
+                ("resumeToken", &(!page.is_last).then(|| page.resume_token.clone())),
+            ]),
+            Answer::Deleted(progress) => out.record(&[
+                ("deleted", &progress.deleted),
+                ("version", &progress.version),
+                ("resumeToken", &(!progress.done).then(|| progress.resume_token.clone())),
+            ]),
+            Answer::SessionMark(mark) => mark.encode(out),
+            Answer::Stats(stats) => stats.encode(out),
+            Answer::ServerTime(ms) => ms.encode(out),
+        }
+    }
+}
+
+impl Encode for OperationOutcome {
+    fn encode(&self, out: &mut Writer) {
+        out.record(&[
+            ("conditionFailed", &self.condition_failed),
+            ("current", &self.current),
+            ("valueLeftOut", &self.value_left_out),
+            ("counter", &self.counter),
+        ]);
+    }
+}
+
+impl Encode for Stats {
+    fn encode(&self, out: &mut Writer) {
+        out.record(&[
+            ("calls", &self.calls),
+            ("requests", &self.requests),
+            ("nearest", &self.nearest),
+            ("movedOn", &self.moved_on),
+            ("hedges", &self.hedges),
+            ("hedgesWon", &self.hedges_won),
+            ("queuedMs", &self.queued),
+        ]);
+    }
+}
+
+impl Encode for Failure {
+    fn encode(&self, out: &mut Writer) {
+        out.record(&[
+            ("kind", &self.kind),
+            ("message", &self.message),
+            ("outcome", &self.outcome.to_owned()),
+            ("retryable", &self.retryable),
+            ("reason", &self.reason),
+            ("retryAfterMs", &self.retry_after),
+            ("limit", &self.limit),
+            ("shard", &self.shard),
+            ("node", &self.node),
+            ("attempts", &u64::from(self.attempts)),
+            ("requestId", &self.request_id),
+        ]);
+    }
+}

@@ -1,0 +1,149 @@
+//! Builds the bridge's calls and settings from the fields that `lib/checks.js` has checked.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use coracle_bridge::{
+    Action, Call, Condition, Consistency, DeleteMode, DeleteRange, Failure, Kind, Operation, Range,
+    ReadOptions, Scan, Secret, Settings, Version, WhenFull,
+};
+
+use crate::encoding::{Record, Value, malformed};
+
+pub(crate) fn call(fields: &Record) -> Result<Call, Failure> {
+    let kind = match fields.slice("kind").unwrap_or_default() {
+        b"get" => Kind::Get(fields.bytes("key").unwrap_or_default(), read_options(fields)?),
+        b"multiGet" => Kind::MultiGet(keys(fields)?, read_options(fields)?),
+        b"put" | b"delete" | b"increment" => Kind::Write(operation(fields)?),
+        b"batch" => {
+            let operations = records(fields, "operations").map(|fields| operation(fields?));
+            Kind::Batch(operations.collect::<Result<_, _>>()?)
+        }
+        b"scanPage" => Kind::ScanPage(scan(fields)?),
+        b"deleteRange" => Kind::DeleteRange(delete_range(fields, DeleteMode::Whole)),
+        b"deleteStep" => Kind::DeleteRange(delete_range(fields, DeleteMode::Step)),
+        b"connect" => Kind::Connect,
+        b"sessionMark" => Kind::SessionMark,
+        b"takeIn" => Kind::TakeIn(fields.bytes("mark").unwrap_or_default()),
+        b"stats" => Kind::Stats,
+        b"serverTime" => Kind::ServerTime,
+        b"close" => Kind::Close,
+        _ => return Err(malformed("the kind of a call")),
+    };
+    let keyspace = fields.slice("keyspace").filter(|name| *name != b"default");
+    let keyspace = keyspace.map(|name| Arc::from(String::from_utf8_lossy(name)));
+    Ok(Call { keyspace, timeout: fields.duration("timeoutMs"), kind })
+}
+
+/// Builds the settings. The default consistency stays in JavaScript, where each keyspace has one.
+pub(crate) fn settings(fields: &Record) -> Result<Settings, Failure> {
+    let secret = |path, text| {
+        let path = fields.text(path).map(|path| Secret::Path(path.into()));
+        path.or_else(|| fields.text(text).map(Secret::Text))
+    };
+    let addresses = records(fields, "addressMap").map(|pair| {
+        let pair = pair?;
+        pair.text("from").zip(pair.text("to")).ok_or_else(|| malformed("addressMap"))
+    });
+    Ok(Settings {
+        seeds: fields.text("seeds").unwrap_or_default(),
+        name: fields.text("name"),
+        credentials: secret("credentials", "credentialsPem"),
+        node_name: fields.text("nodeName"),
+        token: secret("tokenFile", "token"),
+        operation_timeout: fields.duration("timeoutMs"),
+        attempt_timeout: fields.duration("attemptTimeoutMs"),
+        connect_timeout: fields.duration("connectTimeoutMs"),
+        max_in_flight_per_node: fields.number("maxInFlightPerNode").map(|count| count as usize),
+        when_full: (fields.slice("whenFull") == Some(b"refuse")).then_some(WhenFull::Refuse),
+        zone: fields.text("zone"),
+        hedge_reads: fields.flag("hedgeReads"),
+        consistency: None,
+        address_map: addresses.collect::<Result<_, _>>()?,
+        idle_timeout: fields.duration("idleTimeoutMs"),
+    })
+}
+
+fn read_options(fields: &Record) -> Result<ReadOptions, Failure> {
+    let consistency = match fields.slice("consistency") {
+        None => fields.duration("maxStalenessMs").map(Consistency::Bounded),
+        Some(b"linearizable") => Some(Consistency::Linearizable),
+        Some(b"session") => Some(Consistency::Session),
+        Some(b"any") => Some(Consistency::Any),
+        Some(_) => return Err(malformed("consistency")),
+    };
+    Ok(ReadOptions {
+        consistency,
+        any_replica: fields.flag("anyReplica").unwrap_or_default(),
+        at: fields.decimal("at")?.map(Version),
+        after_write: fields.text("afterWrite"),
+    })
+}
+
+fn keys(fields: &Record) -> Result<Vec<Bytes>, Failure> {
+    let keys = fields.list("keys").iter().map(|key| match key {
+        Value::Bytes(key) => Ok(Bytes::copy_from_slice(key)),
+        _ => Err(malformed("a key")),
+    });
+    keys.collect()
+}
+
+fn operation(fields: &Record) -> Result<Operation, Failure> {
+    let ttl = fields.duration("ttlMs");
+    let action = match fields.slice("kind").unwrap_or_default() {
+        b"put" => Action::Put { value: fields.bytes("value").unwrap_or_default(), ttl },
+        b"delete" => Action::Delete,
+        b"increment" => Action::Increment {
+            by: fields.decimal("by")?.ok_or_else(|| malformed("an amount"))?,
+            ttl,
+            keep_ttl: fields.flag("keepTtl").unwrap_or(true),
+        },
+        b"check" => Action::Check,
+        _ => return Err(malformed("the kind of an operation")),
+    };
+    let condition = Condition::one_of(
+        fields.flag("ifAbsent").unwrap_or_default(),
+        fields.decimal("ifVersion")?.map(Version),
+        fields.bytes("ifValue"),
+    )?;
+    Ok(Operation { key: fields.bytes("key").unwrap_or_default(), action, condition })
+}
+
+fn scan(fields: &Record) -> Result<Scan, Failure> {
+    Ok(Scan {
+        range: range(fields),
+        limit: fields.number("limit").map(|keys| keys as u64),
+        reverse: fields.flag("reverse").unwrap_or_default(),
+        keys_only: fields.flag("keysOnly").unwrap_or_default(),
+        at: fields.decimal("at")?.map(Version),
+        page_bytes: fields.number("pageBytes").map(|bytes| bytes as u32),
+        resume_token: fields.bytes("resume").unwrap_or_default(),
+    })
+}
+
+fn delete_range(fields: &Record, stepwise: DeleteMode) -> DeleteRange {
+    DeleteRange {
+        range: range(fields),
+        mode: if fields.flag("atomic") == Some(true) { DeleteMode::Atomic } else { stepwise },
+        step_keys: fields.number("stepKeys").map(|keys| keys as u32),
+        resume_token: fields.bytes("resume").unwrap_or_default(),
+    }
+}
+
+fn range(fields: &Record) -> Range {
+    Range {
+        start: fields.bytes("start").unwrap_or_default(),
+        end: fields.bytes("end"),
+        prefix: fields.bytes("prefix").unwrap_or_default(),
+    }
+}
+
+fn records<'a>(
+    fields: &'a Record<'a>,
+    name: &'static str,
+) -> impl Iterator<Item = Result<&'a Record<'a>, Failure>> {
+    fields.list(name).iter().map(move |item| match item {
+        Value::Record(record) => Ok(record),
+        _ => Err(malformed(name)),
+    })
+}

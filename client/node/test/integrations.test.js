@@ -1,0 +1,101 @@
+// Tests the stores for express-session and Keyv, on a cluster in memory.
+"use strict";
+
+const assert = require("node:assert/strict");
+const { test } = require("node:test");
+const { promisify } = require("node:util");
+const { Keyspace } = require("coracle-kv");
+const { SessionStore } = require("coracle-kv/express-session");
+const { KeyvCoracle } = require("coracle-kv/keyv");
+const { Keyv } = require("keyv");
+const { inMemory } = require("./support.js");
+
+const HOUR_MS = 3_600_000;
+
+function sessions(kv, options) {
+  const store = new SessionStore(kv, options);
+  const names = ["get", "set", "touch", "destroy", "all", "length", "clear"];
+  return Object.fromEntries(names.map((name) => [name, promisify(store[name].bind(store))]));
+}
+
+function session(user, hours) {
+  return { user, cookie: { expires: hours && new Date(Date.now() + hours * HOUR_MS) } };
+}
+
+test("sessions expire with their cookies, and are listed and cleared", async (t) => {
+  const { cluster, kv } = inMemory(t);
+  const store = sessions(kv);
+  await kv.put("other", "kept");
+  await store.set("a", session("ada", 1));
+  await store.set("b", session("bob", null));
+  await store.set("c", session("cy", 1));
+  await store.set("c", session("cy", -1));
+  assert.deepEqual(
+    (await store.all()).map(({ id, user }) => id + user),
+    ["aada", "bbob"],
+  );
+  cluster.advance(2 * HOUR_MS);
+  assert.deepEqual([await store.get("a"), await store.length()], [null, 1]);
+  await store.clear();
+  assert.deepEqual([await store.length(), (await kv.get("other")).text], [0, "kept"]);
+  await kv.close();
+  await assert.rejects(store.get("a"), { kind: "Closed" });
+});
+
+test("touch extends the stored session, and never shortens it", async (t) => {
+  const { cluster, kv } = inMemory(t);
+  const store = sessions(kv, { touchAfterMs: HOUR_MS });
+  await store.set("a", session("new", 1));
+  const { version } = await kv.get("session/a");
+  await store.touch("a", session("old", 1.5));
+  assert.equal((await kv.get("session/a")).version, version);
+  await store.touch("a", session("old", 5));
+  await store.touch("a", session("old", 1));
+  cluster.advance(4 * HOUR_MS);
+  assert.equal((await store.get("a")).user, "new");
+  await store.destroy("a");
+  await store.touch("a", session("old", 5));
+  assert.equal(await store.get("a"), null);
+});
+
+test("touch loses against a change between its read and its write", async (t) => {
+  const { kv } = inMemory(t);
+  const store = sessions(kv);
+  const { get } = Keyspace.prototype;
+  const changes = [
+    [() => store.destroy("a"), undefined],
+    [() => store.set("a", session("new", 1)), "new"],
+  ];
+  for (const [change, user] of changes) {
+    await store.set("a", session("old", 1));
+    const read = t.mock.method(Keyspace.prototype, "get", async function (key) {
+      const entry = await get.call(this, key);
+      await change();
+      return entry;
+    });
+    await store.touch("a", session("old", 5));
+    read.mock.restore();
+    assert.equal((await store.get("a"))?.user, user);
+  }
+});
+
+test("Keyv's namespaces are separate, and its entries expire", async (t) => {
+  const { cluster, kv } = inMemory(t);
+  const open = (namespace) =>
+    new Keyv({ store: new KeyvCoracle(kv), namespace, useKeyPrefix: false });
+  const [outer, inner] = [open("a"), open("a/b")];
+  await outer.set("b/k", 1);
+  await inner.set("k", 2);
+  await inner.set("brief", 3, HOUR_MS);
+  cluster.advance(2 * HOUR_MS);
+  assert.deepEqual(await inner.get(["k", "brief"]), [2, undefined]);
+  const listed = [];
+  for await (const pair of outer.iterator()) listed.push(pair);
+  assert.deepEqual(listed, [["b/k", 1]]);
+  await outer.clear();
+  assert.deepEqual([await outer.has("b/k"), await inner.has("k")], [false, true]);
+  assert.deepEqual((await Promise.all([inner.delete("k"), inner.delete("k")])).sort(), [
+    false,
+    true,
+  ]);
+});

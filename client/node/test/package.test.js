@@ -1,0 +1,51 @@
+// Tests the loader's errors and the generated declarations.
+"use strict";
+
+const assert = require("node:assert/strict");
+const fs = require("node:fs");
+const path = require("node:path");
+const { test } = require("node:test");
+const { PACKAGE, project, runModule } = require("./support.js");
+
+test("a platform without a native module gets the list of those that have one", async (t) => {
+  const source = `
+    import { Client } from "coracle-kv";
+    Object.defineProperty(process, "platform", { value: "aix" });
+    new Client("127.0.0.1:1");
+  `;
+  const stderr = new RegExp(`no native module for aix-\\w+, only for .*${process.platform}`);
+  await assert.rejects(runModule(project(t), source), { stderr });
+});
+
+test("a bundle without the native module names the remedy", (t) => {
+  const copy = path.join(project(t), "lib");
+  fs.cpSync(path.join(PACKAGE, "lib"), copy, { recursive: true });
+  assert.throws(() => require(path.join(copy, "native.js")).load(), /mark coracle-kv as external/);
+});
+
+test("the declarations keep the documentation", () => {
+  const ts = require("typescript");
+  const declarations = {};
+  const options = { allowJs: true, declaration: true, emitDeclarationOnly: true, noCheck: true };
+  const sources = ["keyspace", "options", "errors"].map((name) => `${PACKAGE}/lib/${name}.js`);
+  ts.createProgram(sources, {
+    ...options,
+    target: ts.ScriptTarget.ES2022,
+    noLib: true,
+    types: [],
+  }).emit(undefined, (file, text) => (declarations[path.basename(file, ".d.ts")] = text));
+  assert.match(declarations.keyspace, /Reads a key\.[^]*?\*\/\s+get\(/);
+  assert.match(declarations.options, /Only if the key has this version\.\s+\*\/\s+ifVersion\?/);
+  assert.match(declarations.errors, /Whether the write took effect.*\*\/\s+outcome/);
+});
+
+test("the package works when it is loaded again, as by Jest for each test file", async (t) => {
+  const copies = ["first", "second"].map((name) => {
+    const directory = path.join(project(t), name);
+    fs.cpSync(path.join(PACKAGE, "lib"), path.join(directory, "lib"), { recursive: true });
+    fs.symlinkSync(path.join(PACKAGE, "native"), path.join(directory, "native"));
+    return new (require(path.join(directory, "lib", "testing.js")).MemoryCluster)();
+  });
+  const counts = copies.map((cluster, index) => cluster.client().increment("a", index + 1));
+  assert.deepEqual(await Promise.all(counts), [1, 2]);
+});

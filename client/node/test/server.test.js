@@ -1,0 +1,72 @@
+// Tests TLS, tokens and the README's examples on real nodes, started from $CORACLE_PROGRAM.
+"use strict";
+
+const assert = require("node:assert/strict");
+const fs = require("node:fs");
+const path = require("node:path");
+const { test } = require("node:test");
+const { stripVTControlCharacters } = require("node:util");
+const { Client } = require("coracle-kv");
+const { PACKAGE, realNode, runModule } = require("./support.js");
+
+test("the README's examples run", async (t) => {
+  const { directory, seeds, coracle } = await realNode(t, { secured: false });
+  await coracle("keyspace create orders --entity delimiter:/");
+  await coracle("cert new 127.0.0.1");
+  await coracle("cert client checkout");
+  // The example creates its secured clients without connecting them.
+  fs.writeFileSync(path.join(directory, "ci.token"), "header.claims.signature");
+  const readme = fs.readFileSync(path.join(PACKAGE, "README.md"), "utf8");
+  const blocks = [...readme.matchAll(/^```js\n([^]*?)^```/gm)].map((match) => match[1]);
+  const source = ['const [app, secret] = [{ use() {} }, "secret"];', ...blocks].join("\n");
+  const { stdout } = await runModule(directory, source.replaceAll("localhost:7400", seeds));
+  assert.deepEqual(stripVTControlCharacters(stdout).trim().split("\n"), [
+    "{ name: 'Ada' }",
+    "true 1",
+    'user/42 {"name":"Ada"}',
+    "true 1",
+    "tea",
+    "Aborted not_applied",
+    "{ name: 'Ada' }",
+    "1",
+    "null",
+  ]);
+});
+
+test("a secured node accepts certificates and tokens within their grants", async (t) => {
+  const { directory, seeds, coracle } = await realNode(t, { secured: true });
+  await coracle("cert client checkout");
+  await coracle("access token new ci --out ci.token");
+  await coracle("access grant read,write default --to cert:checkout");
+  await coracle("access grant read default --to token:ci");
+  const file = (name) => path.join(directory, name);
+  const content = (name) => fs.readFileSync(file(name), "utf8");
+  const client = (options, address = seeds) => {
+    const kv = new Client(address, { timeoutMs: 30_000, ...options });
+    t.after(() => kv.close());
+    return kv;
+  };
+
+  await client({ credentials: file("checkout.pem") }).put("a", "b");
+  const byFile = client({ credentials: file("trust.pem"), tokenFile: file("ci.token") });
+  const byContent = client(
+    {
+      credentialsPem: Buffer.from(content("trust.pem")),
+      token: content("ci.token"),
+      addressMap: { "127.0.0.1:1": seeds },
+    },
+    "127.0.0.1:1",
+  );
+  for (const kv of [byFile, byContent]) {
+    assert.equal((await kv.get("a")).text, "b");
+    await assert.rejects(kv.put("a", "c"), { kind: "NotAllowed", outcome: "not_applied" });
+  }
+
+  const anonymous = client({ credentials: file("trust.pem") });
+  await assert.rejects(anonymous.connect(), { kind: "Unauthenticated" });
+  await assert.rejects(client({}).connect(), { message: /TLS/ });
+  const misnamed = client({ credentials: file("checkout.pem"), nodeName: "other.example" });
+  await assert.rejects(misnamed.connect(), { message: /certificate/ });
+  assert.throws(() => client({ token: content("ci.token") }), { kind: "InvalidArgument" });
+  assert.throws(() => client({ credentials: file("none.pem") }), { message: /none\.pem/ });
+});
