@@ -4,6 +4,7 @@ import json
 import re
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 import target
 from build import FEATURES
@@ -40,9 +41,19 @@ def _collect(tree: Path, header: str, selection: Sequence[str], features: Sequen
         if not package["source"] or (package["name"], f"v{package['version']}") not in linked:
             continue
         crate = Path(package["manifest_path"]).parent
-        for file in sorted(file for pattern in _PATTERNS for file in crate.glob(pattern)):
-            if _NAME.fullmatch(file.name) and file.is_file() and file.suffix != ".rs":
-                text = file.read_text(errors="replace").strip()
-                texts.setdefault(text, []).append(str(file.relative_to(crate.parent)))
+        files = sorted(file for pattern in _PATTERNS for file in crate.glob(pattern))
+        files = [it for it in files if _NAME.fullmatch(it.name) and it.is_file()]
+        files = [it for it in files if it.suffix != ".rs"]
+        for file in files:
+            text = file.read_text(errors="replace").strip()
+            texts.setdefault(text, []).append(str(file.relative_to(crate.parent)))
+        if not files:
+            texts.setdefault(_without_file(package), []).append(crate.name)
     parts = ("\n".join(["=" * 80, *names, "", text, ""]) for text, names in texts.items())
     return "\n".join([header, *parts])
+
+
+def _without_file(package: dict[str, Any]) -> str:
+    """Returns the notice for a package that is published without its licence file."""
+    lines = [f"Licence: {package['license']}", *(f"Author: {it}" for it in package["authors"])]
+    return "\n".join([*lines, f"Source and licence text: {package['repository']}"])
