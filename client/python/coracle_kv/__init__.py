@@ -1,0 +1,79 @@
+"""The client of Coracle, a sharded, strongly consistent key-value store.
+
+    from coracle_kv import Client
+
+    kv = Client("n1:7400,n2:7400")
+    kv.put("greeting", "hello", ttl=60)
+    entry = kv.get("greeting")
+
+`AsyncClient` has the same calls for asyncio. `coracle_kv.testing` has a cluster in memory.
+"""
+
+from ._async_client import AsyncClient
+from ._client import Client
+from ._errors import (
+    ClosedError,
+    CoracleError,
+    DiskFullError,
+    InvalidArgumentError,
+    NotAllowedError,
+    NotFoundError,
+    OverloadedError,
+    QuotaExceededError,
+    RateLimitedError,
+    TimedOutError,
+    TooLargeError,
+    UnauthenticatedError,
+    UnavailableError,
+    VersionGoneError,
+)
+from ._native import Entry, Item
+from ._native import __version__ as __version__
+from ._operations import Check, Delete, Increment, Operation, Put
+from ._results import (
+    BatchResult,
+    DeletedRange,
+    DeleteProgress,
+    OperationResult,
+    Page,
+    Stats,
+    Written,
+)
+from ._types import Consistency, Data, Duration, Outcome
+
+__all__ = [
+    "AsyncClient",
+    "BatchResult",
+    "Check",
+    "Client",
+    "ClosedError",
+    "Consistency",
+    "CoracleError",
+    "Data",
+    "Delete",
+    "DeleteProgress",
+    "DeletedRange",
+    "DiskFullError",
+    "Duration",
+    "Entry",
+    "Increment",
+    "InvalidArgumentError",
+    "Item",
+    "NotAllowedError",
+    "NotFoundError",
+    "Operation",
+    "OperationResult",
+    "Outcome",
+    "OverloadedError",
+    "Page",
+    "Put",
+    "QuotaExceededError",
+    "RateLimitedError",
+    "Stats",
+    "TimedOutError",
+    "TooLargeError",
+    "UnauthenticatedError",
+    "UnavailableError",
+    "VersionGoneError",
+    "Written",
+]

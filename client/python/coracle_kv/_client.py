@@ -1,0 +1,313 @@
+"""Defines the blocking client. `_async_client` has the same calls for asyncio."""
+
+from collections.abc import Generator, Iterable
+from typing import Any, Literal, Self, overload
+
+from ._base import BaseClient, batch_call, batch_result, key_list, pipeline_calls, pipeline_results
+from ._errors import CoracleError
+from ._mailboxes import wait, wait_all
+from ._native import Entry, Item
+from ._operations import Delete, Increment, Operation, Put, condition
+from ._results import BatchResult, DeletedRange, DeleteProgress, Page, Stats, Written
+from ._types import UNSET, Consistency, Data, Duration, Unset
+
+
+class Client(BaseClient):
+    """A blocking client of a Coracle cluster.
+
+    Create one and share it among threads, greenlets and forked processes. It connects at the
+    first call, and retries each call through failovers until its timeout. A write is applied at
+    most once. A failed call raises `CoracleError`.
+    """
+
+    def get(
+        self,
+        key: Data,
+        *,
+        consistency: Consistency | None = None,
+        max_staleness: Duration | None = None,
+        any_replica: bool | None = None,
+        at: int | None = None,
+        after_write: str | Unset | None = UNSET,
+        timeout: Duration | None = None,
+    ) -> Entry | None:
+        """Reads a key. Returns `None` if it is absent or expired.
+
+        Args:
+            consistency: What the read must see. By default, every acknowledged write.
+            max_staleness: Instead of `consistency`: the read may miss writes younger than this.
+            any_replica: Sends even a linearizable read to the nearest replica.
+            at: Reads the state as of this version, within the keyspace's history.
+            after_write: The `mark` of a write that the read must include; the nearest replica
+                that has it answers. With `None` or a damaged mark, the leader does.
+            timeout: Replaces the client's timeout, retries included.
+        """
+        options = (consistency, max_staleness, any_replica, at)
+        mark = None if after_write is UNSET else after_write or ""
+        return wait(self._calls.get(key, options, mark, timeout))
+
+    def multi_get(
+        self,
+        keys: Iterable[Data],
+        *,
+        consistency: Consistency | None = None,
+        max_staleness: Duration | None = None,
+        any_replica: bool | None = None,
+        at: int | None = None,
+        timeout: Duration | None = None,
+    ) -> list[Entry | None]:
+        """Reads many keys, and returns their entries in the same order. See `get` for options.
+
+        Shards are read at different moments. For a consistent view, scan or pass `at`.
+        """
+        options = (consistency, max_staleness, any_replica, at)
+        return wait(self._calls.multi_get(key_list(keys), options, timeout))
+
+    def put(
+        self,
+        key: Data,
+        value: Data,
+        *,
+        ttl: Duration | None = None,
+        if_absent: bool = False,
+        if_version: int | Unset = UNSET,
+        if_value: Data | Unset = UNSET,
+        timeout: Duration | None = None,
+    ) -> Written:
+        """Writes a value durably. The result is false if the condition failed.
+
+        Args:
+            ttl: Time until the key expires. Without it, the key no longer expires.
+            if_absent: Writes only if the key is absent or expired.
+            if_version: Writes only if the key has this version.
+            if_value: Writes only if the key has this value.
+            timeout: Replaces the client's timeout, retries included.
+        """
+        when = condition(if_absent, if_version, if_value)
+        return Written(*wait(self._calls.put(key, value, ttl, when, timeout)))
+
+    def delete(
+        self,
+        key: Data,
+        *,
+        if_version: int | Unset = UNSET,
+        if_value: Data | Unset = UNSET,
+        timeout: Duration | None = None,
+    ) -> Written:
+        """Deletes a key. The result is false if the condition failed; see `put`.
+
+        Without a condition the result is true even if the key was absent.
+        """
+        when = condition(False, if_version, if_value)
+        return Written(*wait(self._calls.delete(key, when, timeout)))
+
+    def increment(
+        self,
+        key: Data,
+        by: int = 1,
+        *,
+        ttl: Duration | None = None,
+        keep_ttl: bool = True,
+        timeout: Duration | None = None,
+    ) -> int:
+        """Adds to a 64-bit counter, stored as decimal text, and returns its new value.
+
+        Args:
+            by: The amount, which may be negative. An absent key counts as 0.
+            ttl: Time until the counter expires, if this call creates it.
+            keep_ttl: If false, the counter no longer expires.
+            timeout: Replaces the client's timeout, retries included.
+        """
+        return wait(self._calls.increment(key, by, ttl, keep_ttl, timeout))
+
+    def batch(
+        self, operations: Iterable[Operation], *, timeout: Duration | None = None
+    ) -> BatchResult:
+        """Applies all operations atomically, or none if a condition fails.
+
+        The keys must belong to one entity. In a keyspace created with `--entity delimiter:/`,
+        `7/state` and `7/events` do. In the default keyspace, each key is an entity.
+        """
+        return batch_result(*wait(batch_call(self._calls, operations, timeout)))
+
+    @overload
+    def pipeline(
+        self,
+        operations: Iterable[Put | Delete | Increment],
+        *,
+        raise_on_error: Literal[True] = True,
+        timeout: Duration | None = None,
+    ) -> list[Written | int]: ...
+
+    @overload
+    def pipeline(
+        self,
+        operations: Iterable[Put | Delete | Increment],
+        *,
+        raise_on_error: bool,
+        timeout: Duration | None = None,
+    ) -> list[Written | int | CoracleError]: ...
+
+    def pipeline(
+        self,
+        operations: Iterable[Put | Delete | Increment],
+        *,
+        raise_on_error: bool = True,
+        timeout: Duration | None = None,
+    ) -> list[Any]:
+        """Sends writes of any keys concurrently, and returns their results in the order given.
+
+        The writes are not atomic, and are applied in no particular order.
+
+        Args:
+            raise_on_error: Raises the first error, whose `outcome` is that of its own write; other
+                writes may have been applied. If false, errors are returned among the results.
+            timeout: The timeout of each write, counted from when it is sent.
+        """
+        results: list[Any] = []
+        for calls in pipeline_calls(self._calls, operations, timeout):
+            results += pipeline_results(wait_all(calls), raise_on_error)
+        return results
+
+    def scan(
+        self,
+        start: Data | None = None,
+        end: Data | None = None,
+        *,
+        prefix: Data | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
+        at: int | None = None,
+        page_bytes: int | None = None,
+        resume: bytes | None = None,
+        timeout: Duration | None = None,
+    ) -> Generator[Item, None, None]:
+        """Iterates over a range in key order, at one version. It is safe to stop at any point.
+
+        Args:
+            start: The first key of the range.
+            end: The first key after the range.
+            prefix: Restricts the range to keys that begin with it. It is not a pattern.
+            limit: The most items to return.
+            reverse: Iterates in descending order.
+            keys_only: Leaves the values empty.
+            at: Reads as of this version, instead of the time of the first page.
+            page_bytes: Approximate size of the pages that are fetched; 1 MiB by default.
+            resume: The `resume_token` of a page from `scan_pages` with the same arguments.
+            timeout: The timeout of each page.
+        """
+        for page in self.scan_pages(
+            start,
+            end,
+            prefix=prefix,
+            limit=limit,
+            reverse=reverse,
+            keys_only=keys_only,
+            at=at,
+            page_bytes=page_bytes,
+            resume=resume,
+            timeout=timeout,
+        ):
+            yield from page.items
+
+    def scan_pages(
+        self,
+        start: Data | None = None,
+        end: Data | None = None,
+        *,
+        prefix: Data | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
+        at: int | None = None,
+        page_bytes: int | None = None,
+        resume: bytes | None = None,
+        timeout: Duration | None = None,
+    ) -> Generator[Page, None, None]:
+        """Iterates like `scan`, by pages. Any process can continue from a page's token."""
+        keys, options = (start, end, prefix), (limit, reverse, keys_only, at, page_bytes)
+        while True:
+            page = Page(*wait(self._calls.scan_page(keys, options, resume, timeout)))
+            resume, is_last = page.resume_token, page.is_last
+            yield page
+            if is_last:
+                return
+
+    def delete_range(
+        self,
+        start: Data | None = None,
+        end: Data | None = None,
+        *,
+        prefix: Data | None = None,
+        atomic: bool = False,
+        step_keys: int | None = None,
+        timeout: Duration | None = None,
+    ) -> DeletedRange:
+        """Deletes the keys of a range that exist now and are not written meanwhile.
+
+        Args:
+            start: The first key of the range.
+            end: The first key after the range.
+            prefix: Restricts the range to keys that begin with it. `""` selects all keys.
+            atomic: Deletes at one version. The range must lie within one entity, and hold at most
+                10,000 keys.
+            step_keys: The most keys that one step deletes on a shard; 1,000 by default.
+            timeout: The timeout of the whole call. Without it, each step has the client's.
+        """
+        call = self._calls.delete_range((start, end, prefix), atomic, step_keys, timeout)
+        return DeletedRange(*wait(call)[:2])
+
+    def delete_range_steps(
+        self,
+        start: Data | None = None,
+        end: Data | None = None,
+        *,
+        prefix: Data | None = None,
+        step_keys: int | None = None,
+        resume: bytes | None = None,
+        timeout: Duration | None = None,
+    ) -> Generator[DeleteProgress, None, None]:
+        """Deletes like `delete_range` while you iterate. Any process can continue from a token."""
+        keys, deleted, done = (start, end, prefix), 0, False
+        while not done:
+            call = self._calls.delete_step(keys, step_keys, resume, timeout)
+            count, version, resume, done = wait(call)
+            deleted += count
+            yield DeleteProgress(deleted, version, resume, done)
+
+    def connect(self, *, timeout: Duration | None = None) -> None:
+        """Connects now instead of at the first call, to find wrong seeds or credentials early."""
+        wait(self._calls.connect(timeout))
+
+    def session_mark(self) -> bytes:
+        """Returns a mark of all that this client has seen, for `take_in` of another client."""
+        return wait(self._calls.session_mark())
+
+    def take_in(self, mark: bytes) -> None:
+        """Makes this client's session reads include all that another client had seen.
+
+        Raises `InvalidArgumentError` if the mark is damaged or belongs to another cluster.
+        """
+        wait(self._calls.take_in(mark))
+
+    def server_time_ms(self) -> int:
+        """Estimates the cluster time, by which keys expire, in milliseconds since 1970."""
+        return wait(self._calls.server_time())
+
+    def stats(self) -> Stats:
+        """Returns the counters of calls, retries and hedges."""
+        return Stats(*wait(self._calls.stats()))
+
+    def close(self) -> None:
+        """Closes the connections. Pending and later calls, in all keyspaces, raise `ClosedError`.
+
+        A program need not call this before it exits.
+        """
+        wait(self._calls.close())
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()

@@ -1,0 +1,240 @@
+"""Hands calls to the native thread and waits for their answers.
+
+That thread never calls Python. It puts each answer into the caller's mailbox, and writes a byte to
+the mailbox's socket if it was empty. The owner reads the byte first and then takes all answers: in
+the other order, an answer could stay behind without a byte.
+
+Nothing here takes a lock, so signal handlers and finalizers may make calls at any point.
+"""
+
+import asyncio
+import contextvars
+import functools
+import importlib
+import os
+import posix  # Unlike `os`, gevent and eventlet leave it unpatched.
+import socket
+import weakref
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar
+
+from ._errors import CoracleError, create_error
+from ._native import Call, Failure, Mailbox, abandon, is_forking, pause, resume
+
+T = TypeVar("T")
+
+# Limits the mailboxes kept for later blocking calls, as each has two descriptors. Those beyond it
+# are closed after their call.
+IDLE_MAILBOXES_MAX = 64
+# Limits one read of wake-up bytes. Rarely is there more than one; the next read takes any rest.
+WAKE_BYTES_MAX = 64
+
+_mailboxes: weakref.WeakSet[Mailbox] = weakref.WeakSet()
+_idle: list[Mailbox] = []
+# By the loop's `id`. The references are weak, because a mailbox's futures refer to their loop.
+_loops: dict[int, "weakref.ref[_LoopMailbox]"] = {}
+
+
+def wait(call: Call[T]) -> T:
+    """Makes a call, and blocks this thread or greenlet until it ends."""
+    if is_forking():
+        return _during_fork(lambda: wait(call))
+    mailbox = _lease()
+    try:
+        result: Any = mailbox.submit(call)
+        if result is None:
+            result = _receive(mailbox)[0][1]
+    except BaseException:
+        # The mailbox is not reused, so a late answer cannot reach another call.
+        call.cancel()
+        raise
+    _release(mailbox)
+    if type(result) is Failure:
+        raise _exception(result)
+    return result  # type: ignore[no-any-return]
+
+
+def wait_all(calls: Sequence[Call[T]]) -> list[T | CoracleError]:
+    """Makes calls concurrently, and blocks until all have ended."""
+    if is_forking():
+        return _during_fork(lambda: wait_all(calls))
+    mailbox = _lease()
+    results: dict[int, Any] = {}
+    try:
+        for call in calls:
+            if refusal := mailbox.submit(call):
+                results[call.id] = refusal
+        while len(results) < len(calls):
+            results.update(_receive(mailbox))
+    except BaseException:
+        for call in calls:
+            call.cancel()
+        raise
+    _release(mailbox)
+    ordered = (results[call.id] for call in calls)
+    return [_exception(result) if type(result) is Failure else result for result in ordered]
+
+
+async def answer(call: Call[T]) -> T:
+    """Makes a call, and suspends this task until it ends."""
+    loop = asyncio.get_running_loop()
+    reference = _loops.get(id(loop))
+    mailbox = (reference and reference()) or _LoopMailbox(loop)
+    future = mailbox.futures[call.id] = loop.create_future()
+    try:
+        result: Any = mailbox.native.submit(call)
+        if result is None:
+            result = await future
+        else:
+            del mailbox.futures[call.id]
+    except BaseException:
+        mailbox.futures.pop(call.id, None)
+        call.cancel()
+        raise
+    if type(result) is Failure:
+        raise _exception(result)
+    return result  # type: ignore[no-any-return]
+
+
+async def answer_all(calls: Sequence[Call[T]]) -> list[T | CoracleError]:
+    """Makes calls concurrently, and suspends this task until all have ended."""
+
+    async def attempt(call: Call[T]) -> T | CoracleError:
+        try:
+            return await answer(call)
+        except CoracleError as error:
+            return error
+
+    return await asyncio.gather(*map(attempt, calls))
+
+
+class _LoopMailbox:
+    """An event loop's mailbox. The loop's reader keeps it alive, so it closes with the loop."""
+
+    __slots__ = ("__weakref__", "futures", "loop", "native")
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.loop = loop
+        self.native = _create(blocking=False)
+        self.futures: dict[int, asyncio.Future[Any]] = {}
+        # The reader would otherwise keep the context variables of the first caller.
+        contextvars.Context().run(loop.add_reader, self.native.fd, self.deliver)
+        key, loops = id(loop), _loops
+
+        def forget(reference: "weakref.ref[_LoopMailbox]") -> None:
+            if loops.get(key) is reference:
+                loops.pop(key, None)
+
+        loops[key] = weakref.ref(self, forget)
+
+    def deliver(self) -> None:
+        futures, answers = self.futures, self.native.take()
+        for number, result in answers:
+            future = futures.pop(number, None)
+            if future is not None and not future.done():
+                future.set_result(result)
+        if not answers and self.native.is_inherited:
+            self.loop.remove_reader(self.native.fd)
+            for future in futures.values():
+                if not future.done():
+                    future.set_exception(_forked())
+
+
+def _create(*, blocking: bool) -> Mailbox:
+    try:
+        mailbox = Mailbox(blocking)
+    except OSError as error:
+        message = (
+            f"cannot create the socket pair that a call waits on: {error}; "
+            "raise `ulimit -n`, or let fewer threads or greenlets call at once"
+        )
+        raise create_error(message, {"kind": "Overloaded", "retryable": True}) from error
+    _mailboxes.add(mailbox)
+    return mailbox
+
+
+def _lease() -> Mailbox:
+    try:
+        # A fork that runs no hooks leaves the parent's mailboxes here.
+        while (mailbox := _idle.pop()).is_inherited:
+            pass
+        return mailbox
+    except IndexError:
+        pass
+    return _create(blocking=True)
+
+
+def _release(mailbox: Mailbox) -> None:
+    if len(_idle) < IDLE_MAILBOXES_MAX:
+        _idle.append(mailbox)
+
+
+def _receive(mailbox: Mailbox) -> list[tuple[int, Any]]:
+    """Blocks until the mailbox has answers, and takes them."""
+    # Looked up each time, because a program may patch after its first call.
+    switch = _greenlet_switch(socket.socket)
+    while True:
+        if switch is not None:
+            switch(mailbox.fd)
+        if not posix.read(mailbox.fd, WAKE_BYTES_MAX):
+            raise _forked()
+        if answers := mailbox.take():
+            return answers
+
+
+@functools.cache
+def _greenlet_switch(socket_class: type) -> Callable[[int], object] | None:
+    """Returns a function that runs other greenlets until a descriptor is readable.
+
+    The patched sockets themselves belong to one thread, so mailboxes could not be shared.
+    """
+    packages = {base.__module__.partition(".")[0] for base in getattr(socket_class, "__mro__", ())}
+    if "gevent" in packages:
+        return functools.partial(importlib.import_module("gevent.socket").wait_read)
+    if "eventlet" in packages:
+        return functools.partial(importlib.import_module("eventlet.hubs").trampoline, read=True)
+    return None
+
+
+def _exception(failure: Failure) -> CoracleError:
+    return create_error(failure.message, failure.fields())
+
+
+def _forked() -> CoracleError:
+    message = "the process forked during this call, and only the parent continues it"
+    return create_error(message, {"kind": "Closed", "outcome": "unknown"})
+
+
+def _during_fork(work: Callable[[], T]) -> T:
+    """Serves a call from a fork hook or finalizer, which would wait forever for its own fork."""
+    resume()
+    try:
+        return work()
+    finally:
+        pause()
+
+
+def _leave_mailboxes_to_parent() -> None:
+    """Points the inherited descriptors at an ended pipe.
+
+    A greenlet that waited during the fork also exists in the child. It must not read the byte that
+    wakes the parent.
+    """
+    abandon()
+    _idle.clear()
+    _loops.clear()
+    inherited = [mailbox for mailbox in _mailboxes if mailbox.is_inherited]
+    if not inherited:
+        return
+    reader, writer = posix.pipe()
+    posix.close(writer)
+    for mailbox in inherited:
+        posix.dup2(reader, mailbox.fd, inheritable=False)
+    posix.close(reader)
+
+
+os.register_at_fork(
+    before=pause,
+    after_in_parent=resume,
+    after_in_child=_leave_mailboxes_to_parent,
+)

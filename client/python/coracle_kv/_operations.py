@@ -1,0 +1,104 @@
+"""Defines the operations of `batch` and `pipeline`, and checks conditions."""
+
+from dataclasses import KW_ONLY, dataclass
+from typing import TypeAlias
+
+from ._types import UNSET, Data, Duration, Unset
+
+Condition: TypeAlias = tuple[str, object] | None
+"""A condition as the native module takes it: the keyword and its argument."""
+
+
+def condition(if_absent: object, if_version: object, if_value: object) -> Condition:
+    """Returns the one condition that the keywords give, if any."""
+    if if_version is UNSET and if_value is UNSET:
+        if if_absent is False:
+            return None
+        if if_absent is True:
+            return ("if_absent", True)
+    given = [("if_absent", if_absent)] if if_absent is not False else []
+    given += [("if_version", if_version)] if if_version is not UNSET else []
+    given += [("if_value", if_value)] if if_value is not UNSET else []
+    for name, argument in given:
+        if argument is None:
+            raise TypeError(
+                f"{name} is None, and ignoring it would make the write unconditional: "
+                "leave it out, or pass if_absent=True to require that the key is absent"
+            )
+    if not isinstance(if_absent, bool):
+        raise TypeError(f"if_absent must be True or False, not {type(if_absent).__name__}")
+    if len(given) > 1:
+        names = " and ".join(name for name, _ in given)
+        raise TypeError(f"a write takes one condition, but got {names}")
+    return given[0]
+
+
+@dataclass(frozen=True, slots=True)
+class Put:
+    """Writes a value. The arguments are those of `Client.put`."""
+
+    key: Data
+    value: Data
+    _: KW_ONLY
+    ttl: Duration | None = None
+    if_absent: bool = False
+    if_version: int | Unset = UNSET
+    if_value: Data | Unset = UNSET
+
+    def __post_init__(self) -> None:
+        condition_of(self)
+
+
+@dataclass(frozen=True, slots=True)
+class Delete:
+    """Deletes a key. The arguments are those of `Client.delete`."""
+
+    key: Data
+    _: KW_ONLY
+    if_version: int | Unset = UNSET
+    if_value: Data | Unset = UNSET
+
+    def __post_init__(self) -> None:
+        condition_of(self)
+
+
+@dataclass(frozen=True, slots=True)
+class Increment:
+    """Adds to a counter like `Client.increment`. In a batch it may have a condition."""
+
+    key: Data
+    by: int = 1
+    _: KW_ONLY
+    ttl: Duration | None = None
+    keep_ttl: bool = True
+    if_absent: bool = False
+    if_version: int | Unset = UNSET
+    if_value: Data | Unset = UNSET
+
+    def __post_init__(self) -> None:
+        condition_of(self)
+
+
+@dataclass(frozen=True, slots=True)
+class Check:
+    """Makes a batch depend on a key that it does not write."""
+
+    key: Data
+    _: KW_ONLY
+    if_absent: bool = False
+    if_version: int | Unset = UNSET
+    if_value: Data | Unset = UNSET
+
+    def __post_init__(self) -> None:
+        if condition_of(self) is None:
+            raise TypeError("Check needs a condition: pass if_absent, if_version or if_value")
+
+
+Operation: TypeAlias = Put | Delete | Increment | Check
+"""One operation of a batch."""
+
+
+def condition_of(operation: Operation) -> Condition:
+    """Returns an operation's condition, if any."""
+    if_absent = False if isinstance(operation, Delete) else operation.if_absent
+    return condition(if_absent, operation.if_version, operation.if_value)

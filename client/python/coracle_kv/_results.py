@@ -1,0 +1,112 @@
+"""Defines the results of calls, except `Entry` and `Item`, which the native module creates."""
+
+import json
+from dataclasses import dataclass
+from typing import Any
+
+from ._native import Entry, Item
+
+
+def _json(self: Entry) -> Any:
+    """Parses the value as JSON."""
+    return json.loads(self.value)
+
+
+# The native module must not call Python code.
+Entry.json = _json  # type: ignore[method-assign]
+
+
+@dataclass(slots=True)
+class Written:
+    """The result of a put or delete. It is false if the condition failed."""
+
+    applied: bool
+    """Whether the write was applied. Always true without a condition."""
+    version: int | None
+    """Version of the write; `None` if the condition failed."""
+    mark: str | None
+    """URL-safe text for `get(after_write=...)` in any process; `None` if the condition failed."""
+    current: Entry | None
+    """The entry that failed the condition; `None` if the key was absent or the write applied."""
+
+    def __bool__(self) -> bool:
+        return self.applied
+
+
+@dataclass(slots=True)
+class OperationResult:
+    """The result of one operation in a batch."""
+
+    condition_failed: bool
+    """Whether this operation's condition failed."""
+    current: Entry | None
+    """The entry that failed the condition; `None` if the key was absent."""
+    value_left_out: bool
+    """Whether `current` has its version but an empty value, as when the response was too large."""
+    counter: int
+    """New value of the counter after an applied increment; otherwise 0."""
+
+
+@dataclass(slots=True)
+class BatchResult(Written):
+    """The result of a batch. It is false if a condition failed, and then nothing was changed.
+
+    `current` belongs to the first operation whose condition failed.
+    """
+
+    results: list[OperationResult]
+    """One result for each operation, in the order given."""
+
+
+@dataclass(slots=True)
+class Page:
+    """Consecutive items of a scan."""
+
+    items: list[Item]
+    """The items in scan order. May be empty even before the last page."""
+    version: int
+    """The version at which the whole scan reads."""
+    resume_token: bytes
+    """Continues after this page, as `resume=` of a scan with the same arguments."""
+    is_last: bool
+    """Whether the scan ends here."""
+
+
+@dataclass(slots=True)
+class DeletedRange:
+    """The result of a delete-range."""
+
+    deleted: int
+    """Number of deleted keys, without those of steps whose responses were lost."""
+    version: int
+    """Version of the deletion or its last step; 0 if none was needed."""
+
+
+@dataclass(slots=True)
+class DeleteProgress(DeletedRange):
+    """The progress of `delete_range_steps` since its start. `deleted` may be too low."""
+
+    resume_token: bytes
+    """Continues from here, as `resume=` of a call with the same range."""
+    done: bool
+    """Whether the whole range has been deleted."""
+
+
+@dataclass(slots=True)
+class Stats:
+    """A client's counters in this process, summed over its keyspaces."""
+
+    calls: int
+    """Gets, writes, and each shard's part of a `multi_get`."""
+    requests: int
+    """Requests sent for those calls, including retries and hedges."""
+    nearest: int
+    """Calls routed to the nearest replica."""
+    moved_on: int
+    """Times that such a call fell back because the replica failed or was too stale."""
+    hedges: int
+    """Hedged requests sent to a second replica."""
+    hedges_won: int
+    """Hedged requests that finished first."""
+    queued: float
+    """Total seconds that sent requests waited for the concurrency limit and the connection."""

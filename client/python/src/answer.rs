@@ -1,0 +1,57 @@
+//! Converts the bridge's answers. Tuples follow the fields of the classes in `_results.py`.
+
+use coracle_bridge::{self as bridge, Answer, BatchOutcome, Page, Stats, WriteResult};
+use pyo3::IntoPyObjectExt;
+use pyo3::prelude::*;
+use pyo3::types::{PyBytes, PyList};
+
+use crate::entry::{Entry, Item};
+use crate::failure::Failure;
+
+/// Returns the result of a call, which may be a `Failure`.
+pub(crate) fn convert(
+    py: Python<'_>,
+    result: Result<Answer, bridge::Failure>,
+) -> PyResult<Py<PyAny>> {
+    let entry = |entry: Option<bridge::Entry>| entry.map(|entry| Entry::of(py, entry));
+    match result {
+        Err(failure) => Failure(failure).into_py_any(py),
+        Ok(Answer::Done) => Ok(py.None()),
+        Ok(Answer::Read(read)) => entry(read.entry).into_py_any(py),
+        Ok(Answer::Entries(entries)) => {
+            PyList::new(py, entries.into_iter().map(entry))?.into_py_any(py)
+        }
+        Ok(Answer::Write(WriteResult { counter: Some(counter), .. })) => counter.into_py_any(py),
+        Ok(Answer::Write(WriteResult { version, mark, current, .. })) => {
+            let version = version.map(|version| version.0);
+            (version.is_some(), version, mark, entry(current)).into_py_any(py)
+        }
+        Ok(Answer::Batch(outcome, mark)) => batch(py, outcome, mark),
+        Ok(Answer::Page(answer)) => page(py, answer),
+        Ok(Answer::Deleted(step)) => {
+            let token = PyBytes::new(py, &step.resume_token);
+            (step.deleted, step.version.0, token, step.done).into_py_any(py)
+        }
+        Ok(Answer::SessionMark(mark)) => PyBytes::new(py, &mark).into_py_any(py),
+        Ok(Answer::Stats(stats)) => {
+            let Stats { calls, requests, nearest, moved_on, hedges, hedges_won, .. } = stats;
+            let queued = stats.queued.as_secs_f64();
+            (calls, requests, nearest, moved_on, hedges, hedges_won, queued).into_py_any(py)
+        }
+        Ok(Answer::ServerTime(ms)) => ms.into_py_any(py),
+    }
+}
+
+fn batch(py: Python<'_>, outcome: BatchOutcome, mark: Option<String>) -> PyResult<Py<PyAny>> {
+    let results = outcome.results.into_iter().map(|result| {
+        let current = result.current.map(|entry| Entry::of(py, entry));
+        (result.condition_failed, current, result.value_left_out, result.counter)
+    });
+    (outcome.applied.map(|version| version.0), mark, PyList::new(py, results)?).into_py_any(py)
+}
+
+fn page(py: Python<'_>, page: Page) -> PyResult<Py<PyAny>> {
+    let items = page.entries.into_iter().map(|pair| Item::of(py, pair));
+    let items = items.collect::<PyResult<Vec<_>>>()?;
+    (items, page.version.0, PyBytes::new(py, &page.resume_token), page.is_last).into_py_any(py)
+}

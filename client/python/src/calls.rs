@@ -1,0 +1,277 @@
+//! Prepares calls from Python arguments. A mailbox then submits them.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use coracle_bridge::{
+    self as bridge, Action, Consistency, DeleteMode, DeleteRange, Kind, Operation, ReadOptions,
+    Scan,
+};
+use pyo3::exceptions::PyTypeError;
+use pyo3::prelude::*;
+use pyo3::types::{PyList, PyString};
+
+use crate::arguments::{
+    self, Bounds, Object, When, condition, data, duration, flag, integer, optional, range, text,
+    text_or_bytes, version,
+};
+use crate::failure::refused;
+use crate::handle::Handle;
+
+/// The number of the next call. One counter serves all clients, because they share mailboxes.
+static NEXT_ID: AtomicU64 = AtomicU64::new(1);
+
+/// The `consistency`, `max_staleness`, `any_replica` and `at` of a read.
+type Read<'py> = (Object<'py>, Object<'py>, Object<'py>, Object<'py>);
+
+/// The `limit`, `reverse`, `keys_only`, `at` and `page_bytes` of a scan.
+type ScanOptions<'py> = (Object<'py>, Object<'py>, Object<'py>, Object<'py>, Object<'py>);
+
+/// The kind, key, value or amount, `ttl`, `keep_ttl` and condition of a batch's operation.
+type Part<'py> =
+    (Bound<'py, PyString>, Object<'py>, Object<'py>, Object<'py>, Object<'py>, When<'py>);
+
+/// A prepared call. It has its number before it is submitted, so that an exception at any point
+/// can cancel it.
+#[pyclass(frozen, generic, module = "coracle_kv._native")]
+pub(crate) struct Call {
+    #[pyo3(get)]
+    id: u64,
+    handle: Arc<bridge::Handle>,
+    /// `None` once it is submitted.
+    call: Mutex<Option<bridge::Call>>,
+}
+
+/// The calls of one client on one keyspace, with its defaults for reads.
+#[pyclass(frozen, module = "coracle_kv._native")]
+pub(crate) struct Calls {
+    handle: Arc<bridge::Handle>,
+    keyspace: Arc<str>,
+    consistency: Option<Consistency>,
+    any_replica: bool,
+}
+
+impl Call {
+    /// Starts the call. Its answer goes to the mailbox.
+    pub(crate) fn submit(&self, mailbox: &Arc<bridge::Mailbox>) -> Result<(), bridge::Failure> {
+        let call = self.call.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let call = call.ok_or_else(|| bridge::Failure::invalid("a call is submitted only once"))?;
+        self.handle.submit(self.id, call, mailbox)
+    }
+}
+
+#[pymethods]
+impl Call {
+    /// Stops the call, if it is pending.
+    fn cancel(&self) {
+        self.handle.cancel(self.id);
+    }
+}
+
+#[pymethods]
+impl Calls {
+    #[new]
+    fn new(
+        handle: &Bound<'_, Handle>,
+        keyspace: &Object<'_>,
+        consistency: &Object<'_>,
+        max_staleness: &Object<'_>,
+        any_replica: &Object<'_>,
+    ) -> PyResult<Calls> {
+        Ok(Calls {
+            handle: handle.get().0.clone(),
+            keyspace: text("keyspace", keyspace)?.into(),
+            consistency: arguments::consistency(consistency, max_staleness)?,
+            any_replica: flag("any_replica", any_replica)?,
+        })
+    }
+
+    fn get(
+        &self,
+        key: &Object<'_>,
+        read: Read<'_>,
+        after_write: &Object<'_>,
+        timeout: &Object<'_>,
+    ) -> PyResult<Call> {
+        let after_write = optional("after_write", after_write, text_or_bytes)?;
+        self.timed(Kind::Get(data("key", key)?, self.read(&read, after_write)?), timeout)
+    }
+
+    fn multi_get(
+        &self,
+        keys: &Bound<'_, PyList>,
+        read: Read<'_>,
+        timeout: &Object<'_>,
+    ) -> PyResult<Call> {
+        let keys = keys.iter().map(|key| data("a key", &key)).collect::<PyResult<_>>()?;
+        self.timed(Kind::MultiGet(keys, self.read(&read, None)?), timeout)
+    }
+
+    fn put(
+        &self,
+        key: &Object<'_>,
+        value: &Object<'_>,
+        ttl: &Object<'_>,
+        when: When<'_>,
+        timeout: &Object<'_>,
+    ) -> PyResult<Call> {
+        self.timed(Kind::Write(operation(key, put(value, ttl)?, when)?), timeout)
+    }
+
+    fn delete(&self, key: &Object<'_>, when: When<'_>, timeout: &Object<'_>) -> PyResult<Call> {
+        self.timed(Kind::Write(operation(key, Action::Delete, when)?), timeout)
+    }
+
+    fn increment(
+        &self,
+        key: &Object<'_>,
+        by: &Object<'_>,
+        ttl: &Object<'_>,
+        keep_ttl: &Object<'_>,
+        timeout: &Object<'_>,
+    ) -> PyResult<Call> {
+        self.timed(Kind::Write(operation(key, increment(by, ttl, keep_ttl)?, None)?), timeout)
+    }
+
+    fn batch(&self, parts: Vec<Part<'_>>, timeout: &Object<'_>) -> PyResult<Call> {
+        let operations = parts.into_iter().map(|(kind, key, argument, ttl, keep_ttl, when)| {
+            let action = match kind.to_str()? {
+                "put" => put(&argument, &ttl)?,
+                "increment" => increment(&argument, &ttl, &keep_ttl)?,
+                "delete" => Action::Delete,
+                _ => Action::Check,
+            };
+            operation(&key, action, when)
+        });
+        self.timed(Kind::Batch(operations.collect::<PyResult<_>>()?), timeout)
+    }
+
+    fn scan_page(
+        &self,
+        bounds: Bounds<'_>,
+        options: ScanOptions<'_>,
+        resume: &Object<'_>,
+        timeout: &Object<'_>,
+    ) -> PyResult<Call> {
+        let (limit, reverse, keys_only, at, page_bytes) = &options;
+        let scan = Scan {
+            range: range(&bounds)?,
+            limit: optional("limit", limit, integer)?,
+            reverse: flag("reverse", reverse)?,
+            keys_only: flag("keys_only", keys_only)?,
+            at: optional("at", at, version)?,
+            page_bytes: optional("page_bytes", page_bytes, integer)?,
+            resume_token: optional("resume", resume, data)?.unwrap_or_default(),
+        };
+        self.timed(Kind::ScanPage(scan), timeout)
+    }
+
+    fn delete_range(
+        &self,
+        bounds: Bounds<'_>,
+        atomic: &Object<'_>,
+        step_keys: &Object<'_>,
+        timeout: &Object<'_>,
+    ) -> PyResult<Call> {
+        let mode = if flag("atomic", atomic)? { DeleteMode::Atomic } else { DeleteMode::Whole };
+        self.timed(Kind::DeleteRange(delete_range(&bounds, mode, step_keys)?), timeout)
+    }
+
+    fn delete_step(
+        &self,
+        bounds: Bounds<'_>,
+        step_keys: &Object<'_>,
+        resume: &Object<'_>,
+        timeout: &Object<'_>,
+    ) -> PyResult<Call> {
+        let mut delete = delete_range(&bounds, DeleteMode::Step, step_keys)?;
+        delete.resume_token = optional("resume", resume, data)?.unwrap_or_default();
+        self.timed(Kind::DeleteRange(delete), timeout)
+    }
+
+    fn connect(&self, timeout: &Object<'_>) -> PyResult<Call> {
+        self.timed(Kind::Connect, timeout)
+    }
+
+    fn session_mark(&self) -> Call {
+        self.prepare(bridge::Call::new(Kind::SessionMark))
+    }
+
+    fn take_in(&self, mark: &Object<'_>) -> PyResult<Call> {
+        Ok(self.prepare(bridge::Call::new(Kind::TakeIn(data("mark", mark)?))))
+    }
+
+    fn server_time(&self) -> Call {
+        self.prepare(bridge::Call::new(Kind::ServerTime))
+    }
+
+    fn stats(&self) -> Call {
+        self.prepare(bridge::Call::new(Kind::Stats))
+    }
+
+    fn close(&self) -> Call {
+        self.prepare(bridge::Call::new(Kind::Close))
+    }
+}
+
+impl Calls {
+    /// Prepares a call on the keyspace. It is checked now, so that a pipeline with an invalid
+    /// operation sends none.
+    fn timed(&self, kind: Kind, timeout: &Object<'_>) -> PyResult<Call> {
+        let keyspace = Some(self.keyspace.clone());
+        let call =
+            bridge::Call { keyspace, timeout: optional("timeout", timeout, duration)?, kind };
+        call.check().map_err(|failure| refused(timeout.py(), failure))?;
+        Ok(self.prepare(call))
+    }
+
+    fn prepare(&self, call: bridge::Call) -> Call {
+        let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
+        Call { id, handle: self.handle.clone(), call: Mutex::new(Some(call)) }
+    }
+
+    fn read(&self, read: &Read<'_>, after_write: Option<String>) -> PyResult<ReadOptions> {
+        let (consistency, max_staleness, any_replica, at) = read;
+        let at = optional("at", at, version)?;
+        // A version or a mark decides by itself what the read sees and which replica answers.
+        let (default, is_anywhere) = match at.is_some() || after_write.is_some() {
+            true => (None, false),
+            false => (self.consistency, self.any_replica),
+        };
+        Ok(ReadOptions {
+            consistency: arguments::consistency(consistency, max_staleness)?.or(default),
+            any_replica: optional("any_replica", any_replica, flag)?.unwrap_or(is_anywhere),
+            at,
+            after_write,
+        })
+    }
+}
+
+fn operation(key: &Object<'_>, action: Action, when: When<'_>) -> PyResult<Operation> {
+    Ok(Operation { key: data("key", key)?, action, condition: condition(when)? })
+}
+
+fn put(value: &Object<'_>, ttl: &Object<'_>) -> PyResult<Action> {
+    Ok(Action::Put { value: data("value", value)?, ttl: optional("ttl", ttl, duration)? })
+}
+
+fn increment(by: &Object<'_>, ttl: &Object<'_>, keep_ttl: &Object<'_>) -> PyResult<Action> {
+    Ok(Action::Increment {
+        by: integer("by", by)?,
+        ttl: optional("ttl", ttl, duration)?,
+        keep_ttl: flag("keep_ttl", keep_ttl)?,
+    })
+}
+
+fn delete_range(
+    bounds: &Bounds<'_>,
+    mode: DeleteMode,
+    step_keys: &Object<'_>,
+) -> PyResult<DeleteRange> {
+    if bounds.0.is_none() && bounds.1.is_none() && bounds.2.is_none() {
+        let message = "a delete-range needs start, end or prefix: prefix=\"\" deletes all keys";
+        return Err(PyTypeError::new_err(message));
+    }
+    let step_keys = optional("step_keys", step_keys, integer)?;
+    Ok(DeleteRange { range: range(bounds)?, mode, step_keys, ..DeleteRange::default() })
+}

@@ -1,0 +1,104 @@
+"""Starts real one-node clusters from the program that `$CORACLE_PROGRAM` names."""
+
+import contextlib
+import os
+import socket
+import subprocess
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+# An installed package registers the plugin under the same name; a checkout has no entry point.
+pytest_plugins = ["coracle_kv.pytest_plugin"]
+
+# Limits each wait for a node, generously: the machine may be busy.
+DEADLINE_SECONDS = 120
+
+
+@dataclass
+class Server:
+    """A node on loopback. `folder` holds its data, log and certificates."""
+
+    seeds: str
+    folder: Path
+    credentials: Path | None = None
+
+    def command(self, *arguments: object) -> list[str]:
+        program = os.environ.get("CORACLE_PROGRAM")
+        if not program:
+            pytest.fail("set CORACLE_PROGRAM to the path of the coracle program", pytrace=False)
+        return [os.path.abspath(program), *map(str, arguments)]
+
+    def environment(self) -> dict[str, str]:
+        """Returns variables that point commands at this node, whatever the user's context."""
+        env = {name: text for name, text in os.environ.items() if not name.startswith("CORACLE_")}
+        env |= {"CORACLE_ENDPOINTS": self.seeds, "XDG_CONFIG_HOME": str(self.folder)}
+        return env | ({"CORACLE_CREDENTIALS": str(self.credentials)} if self.credentials else {})
+
+    def run(self, *arguments: object, check: bool = True) -> subprocess.CompletedProcess[str]:
+        """Runs `coracle ARGUMENTS` in the folder, with every role."""
+        done = subprocess.run(
+            self.command(*arguments),
+            cwd=self.folder,
+            env=self.environment(),
+            capture_output=True,
+            text=True,
+            timeout=DEADLINE_SECONDS,
+            check=False,
+        )
+        assert not check or done.returncode == 0, done.stderr
+        return done
+
+
+def free_addresses(count: int) -> list[str]:
+    with contextlib.ExitStack() as stack:
+        sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
+        for each in sockets:
+            each.bind(("127.0.0.1", 0))
+        return [f"127.0.0.1:{each.getsockname()[1]}" for each in sockets]
+
+
+@contextlib.contextmanager
+def start_server(folder: Path, *, secured: bool) -> Iterator[Server]:
+    listen, peer, http = free_addresses(3)
+    node = Server(listen, folder)
+    arguments = ["server", "--data-dir", folder / "data", "--listen", listen]
+    arguments += ["--peer-listen", peer, "--http-listen", http, "--join", peer]
+    if secured:
+        node.run("cert", "new", "127.0.0.1")
+        node.credentials = folder / "node.pem"
+        arguments += ["--credentials", node.credentials]
+    env = {name: text for name, text in node.environment().items() if "CORACLE_" not in name}
+    log = folder / "node.log"
+    with log.open("w") as output:
+        process = subprocess.Popen(node.command(*arguments), env=env, stdout=output, stderr=output)
+    try:
+        deadline = time.monotonic() + DEADLINE_SECONDS
+        for step in [("init", "--nodes", 1, "--shards", 2), ("put", "ready", "yes")]:
+            while (done := node.run(*step, check=False)).returncode != 0:
+                if "ALREADY_INITIALIZED" in done.stderr:
+                    break
+                is_starting = process.poll() is None and time.monotonic() < deadline
+                assert is_starting, done.stderr + log.read_text()
+        yield node
+    finally:
+        process.kill()
+        process.wait()
+
+
+@pytest.fixture(scope="session")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
+    """A node without TLS, shared by all tests. Its keyspace `orders` has the delimiter `/`."""
+    with start_server(tmp_path_factory.mktemp("server"), secured=False) as node:
+        node.run("keyspace", "create", "orders", "--entity", "delimiter:/")
+        yield node
+
+
+@pytest.fixture(scope="session")
+def secured_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
+    """A node that requires TLS and grants. Its folder has `trust.pem` and `ca.pem`."""
+    with start_server(tmp_path_factory.mktemp("secured"), secured=True) as node:
+        yield node
