@@ -42,17 +42,17 @@ pub(crate) fn abandon() {
 /// Returns whether the calling thread has paused the engine for a fork.
 #[pyfunction]
 pub(crate) fn is_forking() -> bool {
-    let first = forks().first().copied();
-    match first {
-        None => false,
-        Some((process, _)) if process == std::process::id() => {
-            forks().contains(&(process, thread::current().id()))
-        }
-        // Another module's hook makes a call in the child, before this module's hook has run.
-        Some(_) => {
-            abandon();
-            false
-        }
+    notice_fork();
+    let forks = forks();
+    !forks.is_empty() && forks.contains(&(std::process::id(), thread::current().id()))
+}
+
+/// Runs [`abandon`] early if another module's hook uses this one in the child. Running later, it
+/// would also leak what that hook has created.
+pub(crate) fn notice_fork() {
+    let is_child = forks().first().is_some_and(|(process, _)| *process != std::process::id());
+    if is_child {
+        abandon();
     }
 }
 

@@ -6,7 +6,7 @@ use coracle_bridge::{self as bridge, MemoryCluster};
 use pyo3::prelude::*;
 
 use crate::arguments::{Object, duration, integer, text};
-use crate::engine::ENGINE;
+use crate::engine::{ENGINE, notice_fork};
 use crate::failure::refused;
 use crate::handle::{Handle, settings};
 
@@ -18,6 +18,7 @@ pub(crate) struct Cluster(MemoryCluster);
 impl Cluster {
     #[new]
     fn new() -> Cluster {
+        notice_fork();
         Cluster(MemoryCluster::new(&ENGINE))
     }
 

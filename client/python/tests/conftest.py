@@ -79,7 +79,7 @@ def start_server(folder: Path, *, secured: bool) -> Iterator[Server]:
         deadline = time.monotonic() + DEADLINE_SECONDS
         for step in [("init", "--nodes", 1, "--shards", 2), ("put", "ready", "yes")]:
             while (done := node.run(*step, check=False)).returncode != 0:
-                if "ALREADY_INITIALIZED" in done.stderr:
+                if "already" in done.stderr.lower():
                     break
                 is_starting = process.poll() is None and time.monotonic() < deadline
                 assert is_starting, done.stderr + log.read_text()
