@@ -3,79 +3,116 @@
 //!
 //! Each check uses its own keys, so the cluster may hold other data. A failed check panics. The
 //! suite injects no faults.
+//!
+//! The checks call a [`Subject`]: the Rust client, or a client in another language. They make admin
+//! calls through the Rust client, and check log positions only where the subject reports them.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 
-use crate::admin::NewKeyspace;
-use crate::answer::{Cas, KeyValue, Version};
+use crate::admin::{Admin, NewKeyspace};
+use crate::answer::{KeyValue, Version};
 use crate::client::Client;
 use crate::error::ErrorKind;
-use crate::request::Operation;
-use crate::session::{Consistency, SessionMark};
-use crate::topology::EntityRule;
+use crate::session::Consistency;
 
+mod subject;
+mod rust_client;
+mod handle;
 mod harness;
 mod history;
 
+pub use handle::{Call, Handle};
 pub use harness::KEYSPACE;
+pub use subject::{
+    Answer, BatchResult, Condition, Detail, Failure, Method, Operation, Request, Subject,
+    WriteResult,
+};
 
-use harness::{default, keys, mismatch, ok, refused, run_id, value};
+use harness::{
+    Testbed, keys, mismatch, ok, refused, run_id, value, wait_until_expired, with_entities,
+};
 
 /// Runs all checks in sequence, passing each one's name to `started` first.
 ///
 /// # Panics
 /// If the cluster violates a guarantee.
-pub async fn run(kv: &Client, mut started: impl FnMut(&str)) {
-    let new = NewKeyspace::new(KEYSPACE);
-    let new = NewKeyspace { entity_rule: EntityRule::Delimiter(b'/'), ..new };
-    ok(kv.admin().create_keyspace(new).await);
-    started("versions rise with every write of a key");
-    versions_rise(kv).await;
-    started("a failed condition returns the current entry");
-    conditional_writes(kv).await;
-    started("a batch is atomic");
-    batches_are_atomic(kv).await;
-    started("a cross-entity batch is rejected, naming both keys");
-    entities_are_not_crossed(kv).await;
-    started("counters are decimal and reject other values");
-    decimal_counters(kv).await;
-    started("increments from many tasks add up");
-    increments_add_up(kv).await;
-    started("expired keys are absent for reads, conditions and scans");
-    expired_keys_are_absent(kv).await;
-    started("a multi-get returns keys in request order");
-    multi_get_keeps_order(kv).await;
-    started("a scan shows a range in key order, in both directions");
-    range_scans(kv).await;
-    started("a scan reads one version despite concurrent writes");
-    scans_read_one_version(kv).await;
-    started("a scan continues after its resume token");
-    scans_resume(kv).await;
-    started("a stepwise delete-range deletes exactly its range");
-    history::stepwise_delete_range(kv).await;
-    started("a delete-range within one entity can be atomic");
-    history::atomic_delete_range(kv).await;
-    started("an atomic delete-range rejects too many keys");
-    history::atomic_delete_range_limit(kv).await;
-    started("a read at a version returns the value at that version");
-    history::historical_reads(kv).await;
-    started("a scan at a version returns the state at that version");
-    history::historical_scans(kv).await;
-    started("a longer history does not restore dropped versions");
-    history::history_is_set(kv).await;
-    started("a session reads its own writes and exports its mark");
-    session_reads(kv).await;
-    started("a request that exceeds a limit is not applied");
-    limits_are_enforced(kv).await;
-    started("keyspaces are isolated and keep their entity rule");
-    keyspaces_are_isolated(kv).await;
+pub async fn run(kv: &Client, started: impl FnMut(&str)) {
+    let plain = Handle::new(Arc::new(kv.clone()));
+    let entities = plain.keyspace(KEYSPACE);
+    run_checks(&Testbed { admin: kv.admin(), plain, entities }, started).await;
 }
 
-async fn versions_rise(kv: &Client) {
-    let kv = default(kv);
+/// Runs the checks of [`run`] through `subject`, which is a client of the cluster of `admin`. They
+/// use only keyspaces that begin with `name`, so runs with different names can share a cluster.
+///
+/// # Panics
+/// If the cluster or the subject violates a guarantee.
+pub async fn run_subject(
+    admin: Admin,
+    subject: Arc<dyn Subject>,
+    name: &str,
+    started: impl FnMut(&str),
+) {
+    let entities = Handle::new(subject).keyspace(name);
+    let plain = entities.keyspace(&format!("{name}-plain"));
+    ok(admin.create_keyspace(NewKeyspace::new(plain.name())).await);
+    run_checks(&Testbed { admin, plain, entities }, started).await;
+}
+
+async fn run_checks(testbed: &Testbed, mut started: impl FnMut(&str)) {
+    ok(testbed.admin.create_keyspace(with_entities(testbed.entities.name())).await);
+    started("versions rise with every write of a key");
+    versions_rise(testbed).await;
+    started("a failed condition returns the current entry");
+    conditional_writes(testbed).await;
+    started("a batch is atomic");
+    batches_are_atomic(testbed).await;
+    started("a cross-entity batch is rejected, naming both keys");
+    entities_are_not_crossed(testbed).await;
+    started("counters are decimal and reject other values");
+    decimal_counters(testbed).await;
+    started("a counter keeps its TTL, and gets one when it is created");
+    counters_with_ttl(testbed).await;
+    started("increments from many tasks add up");
+    increments_add_up(testbed).await;
+    started("expired keys are absent for reads, conditions and scans");
+    expired_keys_are_absent(testbed).await;
+    started("a multi-get returns keys in request order");
+    multi_get_keeps_order(testbed).await;
+    started("a scan shows a range in key order, in both directions");
+    range_scans(testbed).await;
+    started("a scan reads one version despite concurrent writes");
+    scans_read_one_version(testbed).await;
+    started("a scan continues after its resume token");
+    scans_resume(testbed).await;
+    started("a stepwise delete-range deletes exactly its range");
+    history::stepwise_delete_range(testbed).await;
+    started("a delete-range within one entity can be atomic");
+    history::atomic_delete_range(testbed).await;
+    started("an atomic delete-range rejects too many keys");
+    history::atomic_delete_range_limit(testbed).await;
+    started("a read at a version returns the value at that version");
+    history::historical_reads(testbed).await;
+    started("a scan at a version returns the state at that version");
+    history::historical_scans(testbed).await;
+    started("a longer history does not restore dropped versions");
+    history::history_is_set(testbed).await;
+    started("a session reads its own writes and exports its mark");
+    session_reads(testbed).await;
+    started("a read after a write's mark includes that write");
+    reads_after_writes(testbed).await;
+    started("a request that exceeds a limit is not applied");
+    limits_are_enforced(testbed).await;
+    started("keyspaces are isolated and keep their entity rule");
+    keyspaces_are_isolated(testbed).await;
+}
+
+async fn versions_rise(testbed: &Testbed) {
+    let kv = &testbed.plain;
     let mut last = Version(0);
     for round in 0..20u32 {
         let written = match round % 4 {
@@ -84,41 +121,42 @@ async fn versions_rise(kv: &Client) {
         };
         assert!(written.version > last, "{} after {last}", written.version);
         last = written.version;
-        let read = ok(kv.get("conformance-version").read().await);
+        let (entry, served) = ok(kv.get("conformance-version").read().await);
         let expected = (round % 4 != 3).then_some(last);
-        assert_eq!(read.entry.map(|entry| entry.version), expected, "round {round}");
-        assert!(read.served.index >= written.served.index, "a read is not behind the write");
+        assert_eq!(entry.map(|entry| entry.version), expected, "round {round}");
+        if let Some((read, written)) = served.zip(written.served) {
+            assert!(read.index >= written.index, "a read is not behind the write");
+        }
     }
     let again = ok(kv.delete("conformance-version").await);
     assert!(again.version > last, "deleting an absent key is a write too");
 }
 
-async fn conditional_writes(kv: &Client) {
-    let kv = default(kv);
+async fn conditional_writes(testbed: &Testbed) {
+    let kv = &testbed.plain;
     let key = "conformance-condition";
     ok(kv.delete(key).await);
-    let first = match ok(kv.put(key, "a").if_absent().await) {
-        Cas::Applied(written) => written.version,
-        Cas::Mismatch { current, .. } => panic!("the key was deleted, found {current:?}"),
-    };
+    let written = ok(kv.put(key, "a").if_absent().await);
+    assert!(written.applied, "the key was deleted, found {:?}", written.current);
+    let first = written.version;
     let current = mismatch(ok(kv.put(key, "b").if_absent().await)).expect("present");
     assert_eq!((&current.value[..], current.version), (&b"a"[..], first));
-    assert!(!ok(kv.put(key, "b").if_version(Version(first.0 + 1)).await).is_applied());
-    assert!(!ok(kv.put(key, "b").if_value("x").await).is_applied());
-    assert!(!ok(kv.delete(key).if_value("x").await).is_applied());
-    assert!(!ok(kv.delete(key).if_version(Version(first.0 - 1)).await).is_applied());
+    assert!(!ok(kv.put(key, "b").if_version(Version(first.0 + 1)).await).applied);
+    assert!(!ok(kv.put(key, "b").if_value("x").await).applied);
+    assert!(!ok(kv.delete(key).if_value("x").await).applied);
+    assert!(!ok(kv.delete(key).if_version(Version(first.0 - 1)).await).applied);
     let unchanged = ok(kv.get(key).await).expect("the key still exists");
     assert_eq!((&unchanged.value[..], unchanged.version), (&b"a"[..], first));
-    assert!(ok(kv.put(key, "b").if_version(first).await).is_applied());
-    assert!(!ok(kv.put(key, "c").if_version(first).await).is_applied(), "only once");
-    assert!(ok(kv.put(key, "c").if_value("b").await).is_applied());
-    assert!(ok(kv.delete(key).if_value("c").await).is_applied());
+    assert!(ok(kv.put(key, "b").if_version(first).await).applied);
+    assert!(!ok(kv.put(key, "c").if_version(first).await).applied, "only once");
+    assert!(ok(kv.put(key, "c").if_value("b").await).applied);
+    assert!(ok(kv.delete(key).if_value("c").await).applied);
     assert_eq!(mismatch(ok(kv.put(key, "d").if_version(first).await)), None, "the key is absent");
     assert_eq!(mismatch(ok(kv.put(key, "d").if_value("c").await)), None);
 }
 
-async fn batches_are_atomic(kv: &Client) {
-    let kv = kv.keyspace(KEYSPACE);
+async fn batches_are_atomic(testbed: &Testbed) {
+    let kv = &testbed.entities;
     for key in ["b/1", "b/2", "b/3", "b/n"] {
         ok(kv.delete(key).await);
     }
@@ -138,7 +176,7 @@ async fn batches_are_atomic(kv: &Client) {
         let entry = ok(kv.get(key).await).expect("the key was written");
         assert_eq!(entry.version, version, "{key}: one version for all");
     }
-    assert_eq!(value(&kv, "b/n").await.as_deref(), Some(&b"3"[..]), "the last write wins");
+    assert_eq!(value(kv, "b/n").await.as_deref(), Some(&b"3"[..]), "the last write wins");
     let failed = ok(kv
         .batch([
             Operation::put("b/2", "changed"),
@@ -153,53 +191,88 @@ async fn batches_are_atomic(kv: &Client) {
     let current = failed.results[1].current.as_ref().expect("the current entry");
     assert_eq!((&current.value[..], current.version), (&b"one"[..], version));
     assert_eq!(failed.results[3].current, None, "the key was absent");
-    assert_eq!(value(&kv, "b/2").await.as_deref(), Some(&b"two"[..]), "nothing has changed");
-    assert_eq!(value(&kv, "b/3").await, None);
+    assert_eq!(value(kv, "b/2").await.as_deref(), Some(&b"two"[..]), "nothing has changed");
+    assert_eq!(value(kv, "b/3").await, None);
 }
 
-async fn entities_are_not_crossed(kv: &Client) {
+async fn entities_are_not_crossed(testbed: &Testbed) {
     let crossing = || [Operation::put("e1/a", "1"), Operation::put("e2/b", "1")];
-    for kv in [kv.keyspace(KEYSPACE), default(kv)] {
+    for kv in [&testbed.entities, &testbed.plain] {
         let error = refused(kv.batch(crossing()).await, ErrorKind::CrossEntity);
-        assert_eq!(error.reason(), Some("CROSS_ENTITY"));
+        assert_eq!(error.reason.as_deref(), Some("CROSS_ENTITY"));
         let text = error.to_string();
         assert!(text.contains("e1/a") && text.contains("e2/b"), "both keys are named: {text}");
-        assert_eq!(value(&kv, "e1/a").await, None, "nothing was written");
+        assert_eq!(value(kv, "e1/a").await, None, "nothing was written");
     }
 }
 
-async fn decimal_counters(kv: &Client) {
-    let kv = default(kv);
+async fn decimal_counters(testbed: &Testbed) {
+    let kv = &testbed.plain;
     let key = "conformance-counter";
     ok(kv.delete(key).await);
-    assert_eq!(ok(kv.increment(key, 7).await).value, 7, "absent counts as 0");
-    assert_eq!(ok(kv.increment(key, -10).await).value, -3);
-    assert_eq!(value(&kv, key).await.as_deref(), Some(&b"-3"[..]), "kept as decimal text");
+    assert_eq!(ok(kv.increment(key, 7).await), 7, "absent counts as 0");
+    assert_eq!(ok(kv.increment(key, -10).await), -3);
+    assert_eq!(value(kv, key).await.as_deref(), Some(&b"-3"[..]), "kept as decimal text");
     ok(kv.put(key, "40").await);
-    assert_eq!(ok(kv.increment(key, 2).await).value, 42);
+    assert_eq!(ok(kv.increment(key, 2).await), 42);
     ok(kv.put(key, "1").ttl(Duration::from_secs(3_600)).await);
-    assert_eq!(ok(kv.increment(key, 1).await).value, 2);
+    assert_eq!(ok(kv.increment(key, 1).await), 2);
     assert_eq!(ok(kv.get(key).await).expect("there").expires_at_ms, None, "TTL is cleared");
     ok(kv.put(key, i64::MAX.to_string()).await);
     refused(kv.increment(key, 1).await, ErrorKind::InvalidArgument);
     ok(kv.put(key, "many").await);
     refused(kv.increment(key, 1).await, ErrorKind::InvalidArgument);
-    assert_eq!(value(&kv, key).await.as_deref(), Some(&b"many"[..]), "the value is unchanged");
+    assert_eq!(value(kv, key).await.as_deref(), Some(&b"many"[..]), "the value is unchanged");
 }
 
-async fn increments_add_up(kv: &Client) {
-    let kv = default(kv);
+async fn counters_with_ttl(testbed: &Testbed) {
+    let kv = &testbed.entities;
+    let (key, hour) = ("c/n", Duration::from_secs(3_600));
+    let stored = async || ok(kv.get(key).await).expect("the counter exists");
+    let in_an_hour = |version: Version| Some((version.0 >> 16) + 3_600_000);
+    ok(kv.delete(key).await);
+    assert_eq!(ok(kv.increment(key, 1).ttl(hour).await), 1);
+    let created = stored().await;
+    assert_eq!(created.expires_at_ms, in_an_hour(created.version), "a new counter gets the TTL");
+    assert_eq!(ok(kv.increment(key, 1).ttl(2 * hour).await), 2);
+    assert_eq!(stored().await.expires_at_ms, created.expires_at_ms, "counted from the first");
+    assert_eq!(ok(kv.increment(key, 1).keep_ttl().await), 3);
+    assert_eq!(stored().await.expires_at_ms, created.expires_at_ms, "the TTL is kept");
+
+    ok(kv.delete(key).await);
+    assert_eq!(ok(kv.increment(key, 1).keep_ttl().await), 1);
+    assert_eq!(ok(kv.increment(key, 1).ttl(hour).await), 2);
+    assert_eq!(stored().await.expires_at_ms, None, "only a new counter gets a TTL");
+
+    ok(kv.delete(key).await);
+    let creates = Operation { ttl: Some(hour), ..Operation::increment(key, 4) };
+    let keeps = Operation { keep_ttl: true, ..Operation::increment(key, 1) };
+    let done = ok(kv.batch([creates, keeps]).await);
+    assert_eq!((done.results[0].counter, done.results[1].counter), (4, 5));
+    assert_eq!(stored().await.expires_at_ms, done.applied.and_then(in_an_hour), "in a batch too");
+
+    ok(kv.delete(key).await);
+    assert_eq!(ok(kv.increment(key, 9).ttl(Duration::from_millis(100)).await), 9);
+    wait_until_expired(kv, key).await;
+    assert_eq!(ok(kv.increment(key, 1).ttl(hour).await), 1, "an expired counter starts again");
+    let again = stored().await;
+    assert_eq!(again.expires_at_ms, in_an_hour(again.version), "with a new TTL");
+    ok(kv.delete(key).await);
+}
+
+async fn increments_add_up(testbed: &Testbed) {
+    let kv = &testbed.plain;
     let key = "conformance-sum";
     ok(kv.delete(key).await);
-    let add = |_| async { ok(kv.increment(key, 1).await).value };
+    let add = |_| async { ok(kv.increment(key, 1).await) };
     let mut seen = futures_util::future::join_all((0..100).map(add)).await;
     seen.sort_unstable();
     assert_eq!(seen, (1..=100).collect::<Vec<i64>>(), "each increment sees a distinct sum");
-    assert_eq!(value(&kv, key).await.as_deref(), Some(&b"100"[..]));
+    assert_eq!(value(kv, key).await.as_deref(), Some(&b"100"[..]));
 }
 
-async fn expired_keys_are_absent(kv: &Client) {
-    let kv = kv.keyspace(KEYSPACE);
+async fn expired_keys_are_absent(testbed: &Testbed) {
+    let kv = &testbed.entities;
     let ttl = Duration::from_millis(1_200);
     for key in ["t/short", "t/long", "t/kept"] {
         ok(kv.delete(key).await);
@@ -212,30 +285,22 @@ async fn expired_keys_are_absent(kv: &Client) {
     let version_ms = entry.version.0 >> 16;
     assert_eq!(entry.expires_at_ms, Some(version_ms + 1_200), "counted from the version");
     assert_eq!(ok(kv.get("t/kept").await).expect("there").expires_at_ms, None);
-    let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
-    while ok(kv.get("t/short").await).is_some() {
-        assert!(tokio::time::Instant::now() < deadline, "the key never expired");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    match ok(kv.put("t/long", "y").if_absent().await) {
-        Cas::Mismatch { current: Some(current), .. } => {
-            let version_ms = current.version.0 >> 16;
-            assert_eq!(current.expires_at_ms, Some(version_ms + 3_600_000), "same as in a read");
-        }
-        other => panic!("expected a mismatch: {other:?}"),
-    }
-    let keys = keys(&kv.scan(..).prefix("t/").stream().try_collect::<Vec<_>>().await);
+    wait_until_expired(kv, "t/short").await;
+    let current = mismatch(ok(kv.put("t/long", "y").if_absent().await)).expect("present");
+    let version_ms = current.version.0 >> 16;
+    assert_eq!(current.expires_at_ms, Some(version_ms + 3_600_000), "same as in a read");
+    let keys = keys(&kv.scan(..).prefix("t/").await);
     assert_eq!(keys, ["t/kept", "t/long"]);
     let session = kv.with_consistency(Consistency::Session);
     assert_eq!(value(&session, "t/short").await, None, "gone for sessions too");
     let again = ok(kv.put("t/short", "z").if_absent().await);
-    assert!(again.is_applied(), "an expired key satisfies if_absent");
-    assert_eq!(ok(kv.increment("t/n", 1).await).value, 1);
+    assert!(again.applied, "an expired key satisfies if_absent");
+    assert_eq!(ok(kv.increment("t/n", 1).await), 1);
     ok(kv.delete("t/n").await);
 }
 
-async fn multi_get_keeps_order(kv: &Client) {
-    let kv = default(kv);
+async fn multi_get_keeps_order(testbed: &Testbed) {
+    let kv = &testbed.plain;
     for number in 0..10 {
         ok(kv.put(format!("conformance-many-{number}"), number.to_string()).await);
     }
@@ -246,14 +311,14 @@ async fn multi_get_keeps_order(kv: &Client) {
     assert_eq!(got, expected.map(|value| value.map(Bytes::from)));
 }
 
-async fn range_scans(kv: &Client) {
-    let kv = kv.keyspace(KEYSPACE);
+async fn range_scans(testbed: &Testbed) {
+    let kv = &testbed.entities;
     // Several entities, so that the keys span shards.
     let all: Vec<String> = (0..30).map(|number| format!("s{number:02}/k")).collect();
     for key in &all {
         ok(kv.put(key.clone(), key.clone()).await);
     }
-    let scanned = async |scan: crate::scan::Scan| keys(&scan.stream().try_collect().await);
+    let scanned = async |scan: Call<Vec<KeyValue>>| keys(&scan.await);
     let range = || kv.scan("s00/k".."s99");
     assert_eq!(scanned(range()).await, all);
     let reverse: Vec<String> = all.iter().rev().cloned().collect();
@@ -264,12 +329,12 @@ async fn range_scans(kv: &Client) {
     assert_eq!(scanned(kv.scan(..).prefix("s1")).await, all[10..20]);
     assert_eq!(scanned(kv.scan("s07/".."s08").prefix("s07/")).await, all[7..8], "one entity");
     assert!(scanned(kv.scan("s08".."s05")).await.is_empty());
-    let pairs: Vec<KeyValue> = ok(range().keys_only().stream().try_collect().await);
+    let pairs: Vec<KeyValue> = ok(range().keys_only().await);
     assert!(pairs.iter().all(|pair| pair.value.is_empty() && pair.version > Version(0)));
 }
 
-async fn scans_read_one_version(kv: &Client) {
-    let kv = kv.keyspace(KEYSPACE);
+async fn scans_read_one_version(testbed: &Testbed) {
+    let kv = &testbed.entities;
     // Several entities, with values large enough for several pages.
     let key = |number: u32| format!("v{number}/k");
     let padding = "x".repeat(300 << 10);
@@ -291,14 +356,14 @@ async fn scans_read_one_version(kv: &Client) {
     }
     assert_eq!(entries.len(), 10, "later inserts are invisible");
     assert!(entries.iter().all(|pair| pair.value.starts_with(b"before")), "so are later updates");
-    let now: Vec<KeyValue> = ok(kv.scan("v".."w").stream().try_collect().await);
+    let now: Vec<KeyValue> = ok(kv.scan("v".."w").await);
     assert_eq!(now.len(), 11, "a new scan sees the new state");
     assert!(now.iter().all(|pair| pair.value == "after"));
     ok(kv.delete("v99/k").await);
 }
 
-async fn scans_resume(kv: &Client) {
-    let kv = kv.keyspace(KEYSPACE);
+async fn scans_resume(testbed: &Testbed) {
+    let kv = &testbed.entities;
     // Large enough for several pages.
     let big = Bytes::from(vec![b'x'; 400 << 10]);
     let all: Vec<String> = (0..8).map(|number| format!("r/{number}")).collect();
@@ -312,11 +377,13 @@ async fn scans_resume(kv: &Client) {
         let Some(page) = ok(pages.try_next().await) else { break };
         found.extend(keys(&Ok(page.entries.clone())));
         assert_eq!(*version.get_or_insert(page.version), page.version, "one version throughout");
-        token = page.resume_token;
+        if !page.is_last || kv.has(Detail::TokenOnLastPage) {
+            token = page.resume_token;
+        }
         // Writes between pages must not affect the rest of the scan.
         ok(kv.put("r/0", "changed").await);
         ok(kv.put("r/9", "new").await);
-        if found.len() >= all.len() {
+        if found.len() >= all.len() || page.is_last {
             break;
         }
     }
@@ -328,27 +395,56 @@ async fn scans_resume(kv: &Client) {
     }
 }
 
-async fn session_reads(kv: &Client) {
-    let session = kv.with_consistency(Consistency::Session);
+async fn session_reads(testbed: &Testbed) {
+    let session = testbed.plain.with_consistency(Consistency::Session);
     let run_id = run_id();
     for round in 0..50u32 {
         let key = format!("conformance-session-{}", round % 7);
         let value = format!("{run_id}-{round}");
         ok(session.put(key.clone(), value.clone()).await);
-        let read = ok(session.get(key.clone()).read().await);
-        let entry = read.entry.expect("the session sees its own write");
-        assert_eq!(entry.value, value, "served by {:?}", read.served);
-        let mark = SessionMark::from_bytes(session.session_mark().as_bytes().clone());
-        ok(session.take_in(&mark));
+        let (entry, served) = ok(session.get(key.clone()).read().await);
+        let entry = entry.expect("the session sees its own write");
+        assert_eq!(entry.value, value, "served by {served:?}");
+        let mark = ok(session.session_mark().await);
+        ok(session.take_in(mark).await);
         let many = ok(session.multi_get([key]).await);
         assert_eq!(many[0].as_ref().map(|entry| &entry.value[..]), Some(value.as_bytes()));
     }
-    let damaged = session.take_in(&SessionMark::from_bytes("no mark"));
+    let damaged = session.take_in("no mark").await;
     refused(damaged, ErrorKind::InvalidArgument);
 }
 
-async fn limits_are_enforced(kv: &Client) {
-    let kv = default(kv);
+async fn reads_after_writes(testbed: &Testbed) {
+    let kv = &testbed.entities;
+    for round in 0..24u32 {
+        // Several entities, so that the keys span shards.
+        let (key, value) = (format!("m{}/k", round % 8), Bytes::from(round.to_string()));
+        let (mark, expected) = match round % 3 {
+            0 => (ok(kv.put(key.clone(), value.clone()).await).mark, Some(value)),
+            1 => {
+                (ok(kv.batch([Operation::put(key.clone(), value.clone())]).await).mark, Some(value))
+            }
+            _ => (ok(kv.delete(key.clone()).await).mark, None),
+        };
+        let mark = mark.expect("an applied write has a mark");
+        let is_url_safe = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.~".contains(&byte);
+        assert!(!mark.is_empty() && mark.bytes().all(is_url_safe), "{mark:?} fits into a cookie");
+        let entry = ok(kv.get(key.clone()).after_write(&mark).await);
+        assert_eq!(entry.map(|entry| entry.value), expected, "round {round}");
+
+        let newest = ok(kv.put(key.clone(), "newer").await).version;
+        for damaged in ["", "no mark", &mark[..mark.len() / 2]] {
+            let (entry, served) = ok(kv.get(key.clone()).after_write(damaged).read().await);
+            assert_eq!(entry.map(|entry| entry.version), Some(newest), "after {damaged:?}");
+            assert!(served.is_none_or(|served| served.leader), "the leader answers: {served:?}");
+        }
+    }
+    assert_eq!(ok(kv.put("m0/k", "x").if_absent().await).mark, None, "nothing was written");
+    assert_eq!(ok(kv.batch([Operation::check("m0/k").if_absent()]).await).mark, None);
+}
+
+async fn limits_are_enforced(testbed: &Testbed) {
+    let kv = &testbed.plain;
     refused(kv.put("", "v").await, ErrorKind::InvalidArgument);
     refused(kv.put(vec![b'k'; 4_097], "v").await, ErrorKind::TooLarge);
     refused(kv.put("conformance-limit", vec![0; (1 << 20) + 1]).await, ErrorKind::TooLarge);
@@ -364,16 +460,14 @@ async fn limits_are_enforced(kv: &Client) {
     assert!(empty.value.is_empty());
 }
 
-async fn keyspaces_are_isolated(kv: &Client) {
-    let other = kv.keyspace(KEYSPACE);
-    ok(default(kv).put("conformance-apart", "here").await);
+async fn keyspaces_are_isolated(testbed: &Testbed) {
+    let (kv, other) = (&testbed.plain, &testbed.entities);
+    ok(kv.put("conformance-apart", "here").await);
     ok(other.delete("conformance-apart").await);
-    assert_eq!(value(&default(kv), "conformance-apart").await.as_deref(), Some(&b"here"[..]));
-    assert_eq!(value(&other, "conformance-apart").await, None);
-    let same =
-        NewKeyspace { entity_rule: EntityRule::Delimiter(b'/'), ..NewKeyspace::new(KEYSPACE) };
-    ok(kv.admin().create_keyspace(same).await);
-    let differs = kv.admin().create_keyspace(NewKeyspace::new(KEYSPACE)).await;
+    assert_eq!(value(kv, "conformance-apart").await.as_deref(), Some(&b"here"[..]));
+    assert_eq!(value(other, "conformance-apart").await, None);
+    ok(testbed.admin.create_keyspace(with_entities(other.name())).await);
+    let differs = testbed.admin.create_keyspace(NewKeyspace::new(other.name())).await;
     refused(differs, ErrorKind::Conflict);
     refused(kv.keyspace("conformance-none").get("k").await, ErrorKind::NotFound);
     refused(kv.keyspace("system").put("k", "v").await, ErrorKind::NotFound);

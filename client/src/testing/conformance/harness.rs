@@ -1,19 +1,33 @@
 //! Provides the keyspaces and assertions that the conformance checks share.
 
-use std::time::SystemTime;
+use std::fmt::{Debug, Display};
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use tokio::time::{Instant, sleep};
 
-use crate::answer::{Cas, Entry, KeyValue};
-use crate::client::{Client, Keyspace};
-use crate::error::{Error, ErrorKind, Outcome};
+use super::handle::Handle;
+use super::subject::{Failure, WriteResult};
+use crate::admin::{Admin, NewKeyspace};
+use crate::answer::{Entry, KeyValue};
+use crate::error::{ErrorKind, Outcome};
+use crate::topology::EntityRule;
 
 /// The keyspace that the checks use, besides `default`: its entities end at `/`.
 pub const KEYSPACE: &str = "conformance";
 
-/// Returns a `Keyspace` handle for `default`.
-pub(super) fn default(kv: &Client) -> Keyspace {
-    kv.keyspace("default")
+/// The handles that the checks use.
+pub(super) struct Testbed {
+    pub(super) admin: Admin,
+    /// A keyspace in which each key is an entity.
+    pub(super) plain: Handle,
+    /// A keyspace whose entities end at `/`.
+    pub(super) entities: Handle,
+}
+
+/// Describes a keyspace whose entities end at `/`.
+pub(super) fn with_entities(name: &str) -> NewKeyspace {
+    NewKeyspace { entity_rule: EntityRule::Delimiter(b'/'), ..NewKeyspace::new(name) }
 }
 
 /// Returns a number that differs on each run.
@@ -23,31 +37,41 @@ pub(super) fn run_id() -> u128 {
 }
 
 #[track_caller]
-pub(super) fn ok<T>(result: Result<T, Error>) -> T {
-    result.unwrap_or_else(|error| panic!("the call failed: {error}"))
+pub(super) fn ok<T>(result: Result<T, impl Display>) -> T {
+    match result {
+        Ok(value) => value,
+        Err(error) => panic!("the call failed: {error}"),
+    }
 }
 
 #[track_caller]
-pub(super) fn refused<T: std::fmt::Debug>(result: Result<T, Error>, kind: ErrorKind) -> Error {
-    let error = result.expect_err("the call is rejected");
-    assert_eq!((error.kind(), error.outcome()), (kind, Outcome::NotApplied), "{error}");
+pub(super) fn refused<T: Debug>(result: Result<T, impl Into<Failure>>, kind: ErrorKind) -> Failure {
+    let error: Failure = result.map_err(Into::into).expect_err("the call is rejected");
+    let as_expected = error.is(kind) && error.outcome == Outcome::NotApplied;
+    assert!(as_expected, "expected {kind:?} and not applied: {error:?}");
     error
 }
 
 #[track_caller]
-pub(super) fn mismatch(cas: Cas) -> Option<Entry> {
-    match cas {
-        Cas::Mismatch { current, .. } => current,
-        Cas::Applied(written) => panic!("the condition held: {written:?}"),
-    }
+pub(super) fn mismatch(result: WriteResult) -> Option<Entry> {
+    assert!(!result.applied, "the condition held: {result:?}");
+    result.current
 }
 
-pub(super) async fn value(kv: &Keyspace, key: &str) -> Option<Bytes> {
+pub(super) async fn value(kv: &Handle, key: &str) -> Option<Bytes> {
     ok(kv.get(key.to_owned()).await).map(|entry| entry.value)
 }
 
+pub(super) async fn wait_until_expired(kv: &Handle, key: &str) {
+    let deadline = Instant::now() + Duration::from_secs(20);
+    while value(kv, key).await.is_some() {
+        assert!(Instant::now() < deadline, "the key never expired");
+        sleep(Duration::from_millis(20)).await;
+    }
+}
+
 #[track_caller]
-pub(super) fn keys(pairs: &Result<Vec<KeyValue>, Error>) -> Vec<String> {
+pub(super) fn keys(pairs: &Result<Vec<KeyValue>, Failure>) -> Vec<String> {
     let pairs = pairs.as_ref().unwrap_or_else(|error| panic!("the scan failed: {error}"));
     pairs.iter().map(|pair| String::from_utf8_lossy(&pair.key).into_owned()).collect()
 }
