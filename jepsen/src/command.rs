@@ -131,6 +131,8 @@ pub enum Command {
     Restore(Restore),
     /// Real processes: damages each object of a backup; commands must name it or be right
     Rot(BackupArgs),
+    /// Real processes: the Python and Node.js clients conform, and stay exact while leaders die
+    Clients(crate::measure::clients::Options),
 }
 
 /// See [`Command::Check`].
@@ -472,6 +474,7 @@ pub fn run(args: Args) -> ExitCode {
         Command::Security(cmd) => cmd.run(),
         Command::Restore(cmd) => cmd.run(),
         Command::Rot(cmd) => cmd.run_rot(),
+        Command::Clients(options) => crate::measure::clients::run(&options),
     };
     match passed {
         Ok(true) => ExitCode::SUCCESS,

@@ -315,6 +315,11 @@ impl Recorder {
         history.events.push(Event { time_us, kind, answer, error, ..invocation });
     }
 
+    /// Returns the number of events of one kind.
+    pub fn count(&self, kind: EventKind) -> u64 {
+        self.0.lock().events.iter().filter(|event| event.kind == kind).count() as u64
+    }
+
     /// Returns the newest event.
     pub fn last(&self) -> Option<Event> {
         self.0.lock().events.last().cloned()

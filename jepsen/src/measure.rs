@@ -36,6 +36,7 @@ pub mod restart;
 mod scratch;
 pub mod security;
 pub mod backup;
+pub mod clients;
 
 use std::time::Duration;
 

@@ -10,7 +10,7 @@ use std::convert::Infallible;
 use std::net::Ipv4Addr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -89,6 +89,8 @@ struct ProxyState {
     dropped: AtomicU64,
     duplicates_applied: AtomicU64,
     duplicates_refused: AtomicU64,
+    counts_follower_reads: AtomicBool,
+    follower_reads: AtomicU64,
 }
 
 impl Proxies {
@@ -128,6 +130,16 @@ impl Proxies {
         self.table.clone()
     }
 
+    /// Starts to count the gets that followers serve, at the cost of decoding every response.
+    pub fn count_follower_reads(&self) {
+        self.shared.counts_follower_reads.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the count since [`Proxies::count_follower_reads`].
+    pub fn follower_reads(&self) -> u64 {
+        self.shared.follower_reads.load(Ordering::Relaxed)
+    }
+
     /// Returns the counts of faults so far.
     pub fn counts(&self) -> FaultCounts {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
@@ -161,11 +173,26 @@ impl ProxyState {
             dropped: AtomicU64::new(0),
             duplicates_applied: AtomicU64::new(0),
             duplicates_refused: AtomicU64::new(0),
+            counts_follower_reads: AtomicBool::new(false),
+            follower_reads: AtomicU64::new(0),
         }
     }
 
     fn chance(&self, share: f64) -> bool {
         share > 0.0 && self.random.lock().random::<f64>() < share
+    }
+
+    fn note_follower_reads(&self, message: &Bytes) {
+        if !self.counts_follower_reads.load(Ordering::Relaxed) {
+            return;
+        }
+        for answer in v1::PipelineResponses::decode(message.clone()).unwrap_or_default().responses {
+            if let Some(Answer::Get(get)) = answer.result
+                && get.served.is_some_and(|served| !served.leader)
+            {
+                self.follower_reads.fetch_add(1, Ordering::Relaxed);
+            }
+        }
     }
 
     /// Randomly drops responses from a message; `None` if none remain.
@@ -308,7 +335,10 @@ impl Proxy {
         let shared = self.shared;
         let answers = answers.filter_map(move |answer| {
             let left = match answer {
-                Ok(message) if is_pipeline => shared.drop_responses(message).map(Ok),
+                Ok(message) if is_pipeline => {
+                    shared.note_follower_reads(&message);
+                    shared.drop_responses(message).map(Ok)
+                }
                 answer => Some(answer),
             };
             std::future::ready(left)

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use coracle_client::{Client, Outcome, ShardId};
+use coracle_client::{Client, Keyspace, Outcome, ShardId};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -26,7 +26,7 @@ use crate::cluster::process::{Cluster, Leader, Setup};
 use crate::cluster::proxy::{FaultCounts, FaultRates, Proxies};
 
 /// Timeout of an increment; long enough that its outcome is always known.
-const INCREMENT_TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const INCREMENT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Interval between progress lines.
 const PROGRESS: Duration = Duration::from_secs(10);
@@ -68,8 +68,8 @@ pub struct Options {
 
 /// The values returned by the acknowledged increments of one counter.
 #[derive(Clone, Debug, Default)]
-struct Acked {
-    values: Vec<i64>,
+pub(super) struct Acked {
+    pub(super) values: Vec<i64>,
 }
 
 /// All outcomes that the clients received.
@@ -84,11 +84,11 @@ struct Ledger {
 
 /// Result of the final check.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-struct Verdict {
+pub(super) struct Verdict {
     expected: i64,
     sum: i64,
     /// Violations, by counter.
-    wrong: Vec<String>,
+    pub(super) wrong: Vec<String>,
 }
 
 /// Runs the test, prints the results, and returns whether it passed: every increment counted once
@@ -128,7 +128,7 @@ async fn one_run(opts: &Options) -> Result<bool, String> {
     }
     progress.abort();
     let took = began.elapsed();
-    let found = read_back(&cluster, opts.counters).await?;
+    let found = read_back(&cluster.client().keyspace("default"), opts.counters).await?;
     let acked: Vec<Acked> = ledger.counters.iter().map(|acked| acked.lock().clone()).collect();
     let verdict = check(&acked, &found);
     Ok(summary(opts, &ledger, proxies.counts(), &changes, &verdict, took))
@@ -203,7 +203,7 @@ async fn increment(
     }
 }
 
-fn key(counter: usize) -> String {
+pub(super) fn key(counter: usize) -> String {
     format!("counter-{counter:03}")
 }
 
@@ -265,7 +265,7 @@ async fn change_leaders(
 }
 
 /// Kills a leader's node and restarts it once its shards have new leaders.
-async fn kill(
+pub(super) async fn kill(
     cluster: &mut Cluster,
     before: &BTreeMap<ShardId, Leader>,
     random: &mut StdRng,
@@ -300,10 +300,10 @@ async fn transfer(
 }
 
 /// Reads all counters linearizably.
-async fn read_back(cluster: &Cluster, counters: usize) -> Result<Vec<i64>, String> {
+pub(super) async fn read_back(kv: &Keyspace, counters: usize) -> Result<Vec<i64>, String> {
     let mut found = Vec::with_capacity(counters);
     for counter in 0..counters {
-        let entry = cluster.client().get(key(counter)).timeout(INCREMENT_TIMEOUT).await;
+        let entry = kv.get(key(counter)).timeout(INCREMENT_TIMEOUT).await;
         let entry = entry.map_err(|error| format!("read {} back: {error}", key(counter)))?;
         let value = entry.map_or(Ok(0), |entry| {
             let text = String::from_utf8_lossy(&entry.value).into_owned();
@@ -316,7 +316,7 @@ async fn read_back(cluster: &Cluster, counters: usize) -> Result<Vec<i64>, Strin
 
 /// Checks that each counter equals its number of acknowledged increments, and that each increment
 /// returned a distinct value.
-fn check(acked: &[Acked], found: &[i64]) -> Verdict {
+pub(super) fn check(acked: &[Acked], found: &[i64]) -> Verdict {
     let mut verdict = Verdict { sum: found.iter().sum(), ..Verdict::default() };
     for (counter, (acked, found)) in acked.iter().zip(found).enumerate() {
         let acknowledged = acked.values.len() as i64;

@@ -4,7 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use coracle_client::{Cas, Client, Consistency, Entry, Error, Outcome, Served, Version};
+use coracle_client::testing::conformance::Failure;
+use coracle_client::{Cas, Client, Consistency, Entry, Outcome, Served, Version};
 use coracle_storage::fs::faulty::SeededRng;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::watch;
@@ -43,13 +44,28 @@ pub struct Load {
     pub open_max: usize,
 }
 
+/// A client that can perform the workload's operations.
+pub trait RegisterClient: Clone {
+    /// Performs one operation. `timeout` overrides the timeout of reads and puts.
+    fn send(
+        &self,
+        key: String,
+        action: &Action,
+        timeout: Option<Duration>,
+        trace: &Trace,
+    ) -> impl Future<Output = Result<Response, Failure>> + Send;
+
+    /// Ends the worker's use of the client.
+    fn close(self) -> impl Future<Output = ()> + Send;
+}
+
 /// The client state that concurrent operations share.
 #[derive(Clone)]
-pub struct Caller {
+pub struct Caller<C = Client> {
     /// The client's number in the history.
     pub number: u32,
     /// The cluster client.
-    pub client: Client,
+    pub client: C,
     /// The history recorder.
     pub recorder: Recorder,
     /// The human-readable trace.
@@ -59,8 +75,8 @@ pub struct Caller {
 }
 
 /// One client of the workload.
-pub struct Worker {
-    caller: Caller,
+pub struct Worker<C = Client> {
+    caller: Caller<C>,
     rng: SeededRng,
     load: Load,
     written: u64,
@@ -73,15 +89,15 @@ pub struct Worker {
 /// Number of versions kept for historical reads; enough to reach well beyond every retention.
 const SEEN_MAX: usize = 500;
 
-impl Worker {
+impl<C: RegisterClient> Worker<C> {
     /// Creates an idle worker.
-    pub fn new(caller: Caller, rng: SeededRng, load: Load) -> Worker {
+    pub fn new(caller: Caller<C>, rng: SeededRng, load: Load) -> Worker<C> {
         let (written, versions, seen_versions) = (0, BTreeMap::new(), Vec::new());
         Worker { caller, rng, load, written, versions, seen_versions }
     }
 
     /// Returns the cluster client.
-    pub fn client(&self) -> &Client {
+    pub fn client(&self) -> &C {
         &self.caller.client
     }
 
@@ -238,11 +254,11 @@ struct Completed {
     response: Option<Response>,
 }
 
-impl Caller {
+impl<C: RegisterClient> Caller<C> {
     /// Performs and records one operation. `timeout` overrides the timeout of reads and puts.
     async fn perform(self, key: String, action: Action, timeout: Option<Duration>) -> Completed {
         let call = self.recorder.invoke(self.trace.now_us(), self.number, &key, &action);
-        let response = self.send(key.clone(), &action, timeout).await;
+        let response = self.client.send(key.clone(), &action, timeout, &self.trace).await;
         let (now, number, verb) = (self.trace.now_us(), self.number, verb(&action));
         let response = match response {
             Ok(response) => {
@@ -255,7 +271,7 @@ impl Caller {
                 Some(response)
             }
             Err(error) => {
-                let unknown = error.outcome() != Outcome::NotApplied;
+                let unknown = error.outcome != Outcome::NotApplied;
                 let how = if unknown { "unknown" } else { "failed" };
                 self.trace.event(format_args!("c{number} #{call} {verb} {key}: {how}: {error}"));
                 self.recorder.failed(now, call, unknown, error.to_string());
@@ -264,13 +280,20 @@ impl Caller {
         };
         Completed { key, action, response }
     }
+}
+
+impl RegisterClient for Client {
+    async fn close(self) {
+        Client::close(self).await;
+    }
 
     async fn send(
         &self,
         key: String,
         action: &Action,
         timeout: Option<Duration>,
-    ) -> Result<Response, Error> {
+        trace: &Trace,
+    ) -> Result<Response, Failure> {
         let from_cas = |cas: Cas| match cas {
             Cas::Applied(written) => {
                 Response::Written { version: written.version.0, at: position(&written.served) }
@@ -280,12 +303,12 @@ impl Caller {
             }
         };
         let put = |key: String, value: &String| {
-            let put = self.client.put(key, value.clone());
+            let put = self.put(key, value.clone());
             if let Some(limit) = timeout { put.timeout(limit) } else { put }
         };
         Ok(match action {
             Action::Get | Action::ReplicaGet | Action::SessionGet | Action::BoundedGet { .. } => {
-                let get = self.client.get(key);
+                let get = self.get(key);
                 let get = if let Some(limit) = timeout { get.timeout(limit) } else { get };
                 let get = match action {
                     Action::ReplicaGet => get.from_any_replica(),
@@ -298,13 +321,13 @@ impl Caller {
                 let read = get.read().await?;
                 let server = if read.served.leader { "the leader" } else { "another replica" };
                 let staleness = read.served.staleness;
-                self.trace.event(format_args!("{} by {server}: {staleness:?}", verb(action)));
+                trace.event(format_args!("{} by {server}: {staleness:?}", verb(action)));
                 let age_ms = Some(staleness.as_millis() as u64);
                 let at = position(&read.served);
                 Response::Read { seen: read.entry.as_ref().map(seen), at, age_ms }
             }
             Action::GetAt { version } => {
-                let read = self.client.get(key).at(Version(*version)).read().await?;
+                let read = self.get(key).at(Version(*version)).read().await?;
                 let at = position(&read.served);
                 Response::Read { seen: read.entry.as_ref().map(seen), at, age_ms: None }
             }
@@ -313,12 +336,12 @@ impl Caller {
                 Response::Written { version: written.version.0, at: position(&written.served) }
             }
             Action::Delete => {
-                let written = self.client.delete(key).await?;
+                let written = self.delete(key).await?;
                 Response::Written { version: written.version.0, at: position(&written.served) }
             }
             Action::DeleteRange => {
                 let end = format!("{key}\0");
-                let deleted = self.client.delete_range(key..end).atomic().await?;
+                let deleted = self.delete_range(key..end).atomic().await?;
                 let at = deleted.served.as_ref().map(position).unwrap_or_default();
                 Response::Written { version: deleted.version.0, at }
             }
@@ -375,7 +398,8 @@ fn position(served: &Served) -> Position {
     }
 }
 
-fn seen(entry: &Entry) -> SeenValue {
+/// Returns an entry as a history records it.
+pub fn seen(entry: &Entry) -> SeenValue {
     let value = String::from_utf8_lossy(&entry.value).into_owned();
     SeenValue { value, version: entry.version.0 }
 }
