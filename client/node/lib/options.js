@@ -37,7 +37,9 @@
  * A read that includes a given write.
  * @typedef {object} AfterWrite
  * @property {string | null | undefined} [afterWrite] A write's `mark`. The nearest replica that
- *   has it answers. If the mark is missing or damaged, the leader does.
+ *   has it answers. If the mark is missing or damaged, the leader does. It replaces the client's
+ *   consistency. Marks are not signed: an old or forged one allows a read as stale as `"any"`, so
+ *   pass no user's mark when reading their permissions.
  */
 
 /**

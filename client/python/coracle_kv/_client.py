@@ -39,7 +39,9 @@ class Client(BaseClient):
             any_replica: Sends even a linearizable read to the nearest replica.
             at: Reads the state as of this version, within the keyspace's history.
             after_write: The `mark` of a write that the read must include; the nearest replica
-                that has it answers. With `None` or a damaged mark, the leader does.
+                that has it answers. With `None` or a damaged mark, the leader does. It replaces
+                the client's consistency. Marks are not signed: an old or forged one allows a
+                read as stale as `"any"`, so pass no user's mark when reading their permissions.
             timeout: Replaces the client's timeout, retries included.
         """
         options = (consistency, max_staleness, any_replica, at)
