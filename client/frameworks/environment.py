@@ -90,7 +90,10 @@ def python_version(version: str) -> Path:
 
     def install(directory: Path) -> None:
         create = ["micromamba", "create", "--yes", "--override-channels", "--channel=conda-forge"]
-        _run(directory, [*create, f"--prefix={directory}/conda", f"python={version}", "python-gil"])
+        # Leaves out free-threaded builds, which the client does not support. They began with 3.13.
+        major, minor = version.split(".")
+        build = f"python={version}.*=" + (f"*_cp{major}{minor}" if int(minor) >= 13 else "*")
+        _run(directory, [*create, f"--prefix={directory}/conda", build])
 
     return _cached(f"python-{version}", version, install) / "conda/bin/python"
 

@@ -1,7 +1,7 @@
-// Runs Keyv's test suite for stores. It is written for Vitest, which needs Node 20, so Jest runs it.
+// Runs Keyv's test suite for stores under Jest, because Vitest does not run on Node 18.
 "use strict";
 
-const { beforeEach, expect, it } = require("@jest/globals");
+const { afterEach, beforeEach, expect, it } = require("@jest/globals");
 const suite = require("@keyv/test-suite");
 const { Client } = require("coracle-kv");
 const { KeyvCoracle } = require("coracle-kv/keyv");
@@ -13,7 +13,12 @@ const LOSS_AT = 10;
 
 const kv = new Client(process.env.SEEDS);
 const store = () => new KeyvCoracle(kv);
-const vitest = { beforeEach, expect, it: (name, test) => it(name, async () => test({ expect })) };
+const vitest = {
+  afterEach,
+  beforeEach,
+  expect,
+  it: (name, test) => it(name, async () => test({ expect })),
+};
 
 let number = 0;
 beforeEach(async () => {
