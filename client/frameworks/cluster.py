@@ -127,6 +127,9 @@ def wait_until_listening(process: Process, address: str) -> None:
 
     def accepts() -> bool:
         process.expect_running()
+        # uvicorn keeps running, and replaces for ever a worker that cannot start.
+        if b"Traceback" in process.log.read_bytes():
+            raise process.failure("failed to start")
         with socket.socket() as probe:
             return probe.connect_ex((host, int(port))) == 0
 
