@@ -20,6 +20,9 @@ packages=(libclang-dev g++ make python3-venv)
 # Needed only by tests. openssl: an independent TLS client. deploy/tool needs the others.
 test_tools=(openssl ca-certificates curl zstd)
 
+# Needed by the npm package, unless Node.js is there already.
+node_tools=(nodejs npm)
+
 # Needed only by `./x bench`: the systems to compare with, and valgrind to count instructions.
 peers=(etcd-server redis-server valgrind)
 
@@ -88,7 +91,28 @@ build_demo() {
     -Clink-arg={"$dir/librocksdb.a",-lstdc++,-lm,-lc,-uLZ4_compress_default,-uLZ4_compress_HC}
 }
 
-# Lints the Python and shell files, and checks the types of deploy/package.
+# Prepares the Python and Node.js packages in the checkout; with a profile's directory, also their
+# native modules.
+develop() {
+  command -v npm >/dev/null || install_packages "${node_tools[@]}"
+  client/develop "$cache" "$@"
+}
+
+# Builds all programs, modules and tests at once. Cargo unifies features over what it is asked to
+# build, so a smaller selection would compile many dependencies a second time.
+build_all() {
+  cargo build --locked --workspace "${cloud[@]}" --lib --bins --test it "$@"
+}
+
+# Runs the tests of the Python and Node.js packages.
+test_clients() {
+  develop "$CARGO_TARGET_DIR/debug"
+  (cd client/python && .venv/bin/python -B -m pytest -q -p no:cacheprovider)
+  (cd client/node && npm test --silent)
+  "$CARGO_TARGET_DIR/debug/coracle-jepsen" clients --quick
+}
+
+# Lints the Python, JavaScript and shell files, and checks the types of their sources.
 verify_scripts() {
   local pins=(ruff==0.17.8 mypy==2.5.0) venv
   venv="$cache/linters/${pins[0]}-${pins[1]}"
@@ -101,13 +125,20 @@ verify_scripts() {
   "$venv/bin/ruff" check --no-cache --quiet .
   "$venv/bin/ruff" format --no-cache --check --quiet .
   (cd deploy/package && "$venv/bin/mypy" --strict --no-error-summary --cache-dir "$venv/cache" .)
-  shellcheck x .ci/run deploy/tool storage/build-rocksdb
+  develop
+  (cd client/python && "$venv/bin/mypy" --strict --no-error-summary --cache-dir "$venv/cache" \
+    --python-executable .venv/bin/python coracle_kv)
+  (cd client/node && npm run --silent lint)
+  shellcheck x .ci/run client/develop deploy/tool storage/build-rocksdb
 }
 
 # --- commands ----------------------------------------------------------------------------------
 
 # Buckets in S3, GCS and Azure. The demo and the benchmarks do without their dependencies.
 cloud=(--features coracle-cli/cloud)
+
+# The server that the tests of the Python and Node.js packages start.
+export CORACLE_PROGRAM="${CORACLE_PROGRAM:-$CARGO_TARGET_DIR/debug/coracle}"
 
 command="${1:-help}"
 [[ $# -gt 0 ]] && shift

@@ -14,6 +14,9 @@ const EDGES: &[(&str, &[&str])] = &[
     ("raft", &["proto", "storage"]),
     ("server", &["backup", "proto", "raft", "storage"]),
     ("client", &["proto"]),
+    ("bridge", &["client", "proto"]),
+    ("python", &["bridge"]),
+    ("node", &["bridge"]),
     ("cli", &["backup", "client", "proto", "server"]),
     ("jepsen", &["backup", "client", "proto", "raft", "server", "storage"]),
     ("benches", &["client", "proto", "server", "storage"]),
@@ -22,10 +25,12 @@ const EDGES: &[(&str, &[&str])] = &[
 /// Packages restricted to certain crates, so that replacing one stays local. `benches` measures raw
 /// RocksDB as an upper bound.
 const RESTRICTED: &[(&str, &[&str])] = &[
+    ("napi", &["node"]),
     ("object_store", &["backup"]),
     ("openraft", &["raft"]),
     ("openraft-rt", &["raft"]),
     ("openraft-rt-tokio", &["raft"]),
+    ("pyo3", &["python"]),
     ("rust-rocksdb", &["storage", "benches"]),
 ];
 
@@ -41,15 +46,15 @@ fn crate_dependencies_match_the_architecture() {
 #[test]
 fn openraft_and_rocksdb_stay_in_one_crate() {
     expect_none(
-        "only raft may depend on openraft, only backup on object_store, and only storage and \
-         benches on RocksDB",
+        "only the crates in RESTRICTED may depend on these packages",
         &escaped(&graph::packages()),
     );
 }
 
-/// The only crate with a build script. The script generates nothing: it checks whether `./x setup`
-/// compiled RocksDB's fault-injection environment, which the power-loss tests need.
-const BUILD_SCRIPT_CRATE: &str = "storage";
+/// The crates with a build script. Neither generates code. That of `storage` checks whether
+/// `./x setup` compiled RocksDB's fault-injection environment, which the power-loss tests need.
+/// That of `node` passes linker flags.
+const BUILD_SCRIPT_CRATES: &[&str] = &["storage", "node"];
 
 #[test]
 fn our_crates_have_no_build_scripts() {
@@ -137,7 +142,7 @@ fn build_scripts(packages: &[Package]) -> Vec<String> {
     packages
         .iter()
         .filter(|package| package.folder().is_some() && package.build_script)
-        .filter(|package| package.folder().is_some_and(|folder| folder != BUILD_SCRIPT_CRATE))
+        .filter(|package| package.folder().is_some_and(|folder| !BUILD_SCRIPT_CRATES.contains(&folder)))
         .map(|package| format!("{} has a build script", package.name))
         .collect()
 }

@@ -51,6 +51,8 @@ const NATIVE: &[(&str, &str)] = &[
     ("aws_lc", "the cryptography of TLS, certificates and JWTs"),
     ("zstd", "the compression of backups"),
     ("jemalloc", "the allocator of release builds"),
+    ("python", "not linked; the interpreter that loads the Python module"),
+    ("pyo3-python", "not a library; enforces a single version of PyO3"),
     ("prettyplease02", "not a library; enforces a single version of the code formatter"),
 ];
 

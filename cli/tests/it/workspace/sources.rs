@@ -151,7 +151,7 @@ const LEFTOVERS: &[&str] = &[
 ];
 
 fn leftovers(files: &[File]) -> Vec<String> {
-    let code = [".rs", ".proto", ".toml", ".py", ".sh", ".yml", "/run"];
+    let code = [".rs", ".proto", ".toml", ".py", ".js", ".sh", ".yml", "/run"];
     let mut problems = Vec::new();
     for file in files {
         if file.path != "x" && !code.iter().any(|end| file.path.ends_with(end)) {

@@ -31,8 +31,10 @@ fn third_party_licences_are_current() {
     // The configuration of a release build.
     let released = ["-p", "coracle-cli", "--all-features", "-e", "normal,no-proc-macro"];
     let program = listed(&released);
+    let modules =
+        listed(&["-p", "coracle-python", "-p", "coracle-node", "-e", "normal,no-proc-macro"]);
     let all = listed(&["--workspace", "--all-features", "-e", "normal,build,dev"]);
-    let wanted = page(&program, &all);
+    let wanted = page(&program, &modules, &all);
     let path = tree::root().join(PATH);
     if std::env::var_os("CORACLE_REGENERATE").is_some_and(|value| value == "1") {
         fs::write(&path, &wanted).expect("the checkout is writable");
@@ -47,9 +49,9 @@ fn third_party_licences_are_current() {
 #[test]
 fn the_rule_can_fail() {
     let line = |name: &str| (name.to_owned(), "1.0.0".to_owned(), "MIT".to_owned());
-    let one = page(&[line("a")].into(), &[line("a"), line("b")].into());
+    let one = page(&[line("a")].into(), &Lines::new(), &[line("a"), line("b")].into());
     assert_eq!(difference(&one, &one), None);
-    let two = page(&[line("a")].into(), &[line("a"), line("c")].into());
+    let two = page(&[line("a")].into(), &Lines::new(), &[line("a"), line("c")].into());
     assert_eq!(
         difference(&two, &one).as_deref(),
         Some("  missing: | c | 1.0.0 | MIT |\n  extra: | b | 1.0.0 | MIT |\n")
@@ -99,11 +101,11 @@ fn parse(tree: &str) -> Lines {
     lines
 }
 
-fn page(program: &Lines, all: &Lines) -> String {
+fn page(program: &Lines, modules: &Lines, all: &Lines) -> String {
     let mut page = HEAD.to_owned();
-    let others: Lines = all.difference(program).cloned().collect();
     table(&mut page, "In the program `coracle`", program);
-    table(&mut page, "Only in the build, the tests and the tools", &others);
+    table(&mut page, "Additionally in the Python and Node.js packages", &(modules - program));
+    table(&mut page, "Only in the build, the tests and the tools", &(all - &(program | modules)));
     page
 }
 

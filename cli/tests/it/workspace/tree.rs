@@ -5,7 +5,18 @@ use std::path::{Path, PathBuf};
 
 /// Directories to skip: version control, and build and demo output. The tests walk the tree instead
 /// of asking git, so that they also work in an unpacked archive or another user's checkout.
-const SKIPPED: &[&str] = &[".git", "target", "dist", "demo-data", "__pycache__", ".venv"];
+const SKIPPED: &[&str] = &[
+    ".git",
+    ".mypy_cache",
+    ".pytest_cache",
+    ".ruff_cache",
+    ".venv",
+    "__pycache__",
+    "demo-data",
+    "dist",
+    "node_modules",
+    "target",
+];
 
 /// One file. Fixtures use [`File::new`].
 pub(super) struct File {
