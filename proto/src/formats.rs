@@ -10,8 +10,10 @@ use crate::reason::{Fault, Reason};
 pub const FIRST: u32 = 1;
 /// Adds the log entry of an increment that keeps or sets a TTL.
 pub const COUNTER_TTL: u32 = 2;
+/// Adds the change log: store format 2, and the log entries that start it and that hold history.
+pub const CHANGE_LOG: u32 = 3;
 /// The newest version that this program knows.
-pub const NEWEST: u32 = COUNTER_TTL;
+pub const NEWEST: u32 = CHANGE_LOG;
 
 /// Reads a version from a message. The first release sends none, which arrives as 0.
 pub fn from_wire(version: u32) -> u32 {

@@ -115,6 +115,22 @@ mutants! {
     TrustsOldDisks = "trusts-old-disks",
     /// A node assigns timestamps from its own clock regardless of clock skew.
     TrustsItsClock = "trusts-its-clock",
+    /// A poll misses a write that comes between its read and its wait.
+    RegistersLate = "registers-late",
+    /// A poll's answer advances watches of keyspaces that it did not ask for.
+    SkipsUnasked = "skips-unasked",
+    /// An answer counts for the arc that was asked for, even after a split.
+    BooksAskedArc = "books-asked-arc",
+    /// A change whose value is gone is reported as a deletion.
+    TellsMissing = "tells-missing",
+    /// A page of changes claims to be complete beyond the group clock.
+    RunsAhead = "runs-ahead",
+    /// A page of changes claims to be complete up to its last change, though records overlap.
+    CutsByLast = "cuts-by-last",
+    /// Compaction drops a deletion just above the GC threshold.
+    DropsChangesEarly = "drops-changes-early",
+    /// A near cache keeps an answer although its key changed during the read.
+    KeepsChanged = "keeps-changed",
 }
 
 impl Mutant {

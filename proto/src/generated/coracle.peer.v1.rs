@@ -192,7 +192,7 @@ pub struct Forward {
     /// True for a response.
     #[prost(bool, tag = "2")]
     pub answer: bool,
-    /// A coracle.v1.PipelineRequest or PipelineResponse.
+    /// A coracle.v1.PipelineRequest or PipelineResponse, or a FeedRequest or FeedResponse.
     #[prost(bytes = "bytes", tag = "3")]
     pub body: ::prost::bytes::Bytes,
     /// In a response: why the request could not be delivered.
@@ -1102,6 +1102,175 @@ pub struct LeavingReplica {
     /// Id of that merge.
     #[prost(uint64, tag = "5")]
     pub merge: u64,
+}
+/// A request of the change feed, in Forward.body. No coracle.v1.PipelineRequest has these field
+/// numbers, so the first two bytes tell the two apart, and an older node answers UNSUPPORTED.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FeedRequest {
+    #[prost(oneof = "feed_request::Kind", tags = "100, 101")]
+    pub kind: ::core::option::Option<feed_request::Kind>,
+}
+/// Nested message and enum types in `FeedRequest`.
+pub mod feed_request {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Kind {
+        /// Reads changes from one shard.
+        #[prost(message, tag = "100")]
+        Changes(super::ChangesRequest),
+        /// Follows the changed keys of the shards that the receiver leads.
+        #[prost(message, tag = "101")]
+        Poll(super::PollRequest),
+    }
+}
+/// The response to a FeedRequest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FeedResponse {
+    #[prost(oneof = "feed_response::Result", tags = "7, 100, 101")]
+    pub result: ::core::option::Option<feed_response::Result>,
+}
+/// Nested message and enum types in `FeedResponse`.
+pub mod feed_response {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Result {
+        /// A coracle.v1.PipelineError, under its number in coracle.v1.PipelineResponse.
+        #[prost(bytes, tag = "7")]
+        Error(::prost::bytes::Bytes),
+        /// See ChangesRequest.
+        #[prost(message, tag = "100")]
+        Changes(super::ChangesResponse),
+        /// See PollRequest.
+        #[prost(message, tag = "101")]
+        Poll(super::PollResponse),
+    }
+}
+/// An arc that the sender believes a shard to hold, and how far it has read there.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShardCursor {
+    /// The shard.
+    #[prost(uint64, tag = "1")]
+    pub shard: u64,
+    /// The first position. The shard must hold it, or the answer is STALE_ROUTE.
+    #[prost(uint64, tag = "2")]
+    pub start: u64,
+    /// One past the last position; 0 means 2^64.
+    #[prost(uint64, tag = "3")]
+    pub end: u64,
+    /// Only changes above this version.
+    #[prost(uint64, tag = "4")]
+    pub after: u64,
+}
+/// Asks a leader for a page of changes, in the order of version and key.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangesRequest {
+    /// The keyspace's id.
+    #[prost(uint32, tag = "1")]
+    pub keyspace: u32,
+    /// The shard, arc and version.
+    #[prost(message, optional, tag = "2")]
+    pub cursor: ::core::option::Option<ShardCursor>,
+    /// If not empty: changes of version cursor.after + 1 up to this key were already received.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub after_key: ::prost::bytes::Bytes,
+    /// Inclusive; empty means from the first key.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub start: ::prost::bytes::Bytes,
+    /// Exclusive; empty means to the last key.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub end: ::prost::bytes::Bytes,
+    /// Omit the values.
+    #[prost(bool, tag = "6")]
+    pub keys_only: bool,
+    /// Also read the replaced entries.
+    #[prost(bool, tag = "7")]
+    pub with_before: bool,
+    /// A version that the sender knows to be fixed or passed on this arc; 0 if none. If the group
+    /// clock is lower, the leader fixes it, so that the last page reaches it.
+    #[prost(uint64, tag = "8")]
+    pub reach: u64,
+    /// The sender's timeout in milliseconds.
+    #[prost(uint64, tag = "9")]
+    pub timeout_ms: u64,
+}
+/// See ChangesRequest.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangesResponse {
+    /// The answer covers the positions from cursor.start to this one, exclusive; 0 means 2^64. After a
+    /// split it is lower than the end that was asked for.
+    #[prost(uint64, tag = "1")]
+    pub end: u64,
+    /// Each is a coracle.v1.Change.
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub changes: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// With this page the changes are complete up to this version. Never below cursor.after.
+    #[prost(uint64, tag = "3")]
+    pub upto: u64,
+    /// If not empty: the page ends within version upto + 1, after this key.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub last_key: ::prost::bytes::Bytes,
+    /// The page ended before the log did.
+    #[prost(bool, tag = "5")]
+    pub more: bool,
+}
+/// Asks a node which keys have changed. It answers once a shard has changed keys, an error or a
+/// smaller arc, or after wait_ms.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PollRequest {
+    /// The ids of the watched keyspaces.
+    #[prost(uint32, repeated, tag = "1")]
+    pub keyspaces: ::prost::alloc::vec::Vec<u32>,
+    /// The arcs. A version of 0 asks only for the present version.
+    #[prost(message, repeated, tag = "2")]
+    pub cursors: ::prost::alloc::vec::Vec<ShardCursor>,
+    /// The longest wait in milliseconds; 0 answers immediately.
+    #[prost(uint64, tag = "3")]
+    pub wait_ms: u64,
+    /// Read linearizably, so that each upto covers every write acknowledged before the request.
+    #[prost(bool, tag = "4")]
+    pub confirm: bool,
+    /// A shard whose version lies below this one fixes its newest version, as far as the node's limit
+    /// on fixing allows. 0 fixes nothing.
+    #[prost(uint64, tag = "5")]
+    pub fix_below: u64,
+}
+/// See PollRequest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PollResponse {
+    /// One for each cursor, in request order.
+    #[prost(message, repeated, tag = "1")]
+    pub shards: ::prost::alloc::vec::Vec<PolledShard>,
+}
+/// The changed keys of one arc.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PolledShard {
+    /// A coracle.v1.PipelineError. If set, the other fields are not.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub error: ::prost::bytes::Bytes,
+    /// As in ChangesResponse.
+    #[prost(uint64, tag = "2")]
+    pub end: u64,
+    /// The keys are complete up to this version. Never below the cursor's.
+    #[prost(uint64, tag = "3")]
+    pub upto: u64,
+    /// The keys that changed above the cursor's version.
+    #[prost(message, repeated, tag = "4")]
+    pub keys: ::prost::alloc::vec::Vec<ChangedKey>,
+    /// The keys are left out: they were too many or too old, or the cursor's version was 0. Any key
+    /// may have changed.
+    #[prost(bool, tag = "5")]
+    pub skipped: bool,
+}
+/// A key in a PolledShard.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangedKey {
+    /// The keyspace's id.
+    #[prost(uint32, tag = "1")]
+    pub keyspace: u32,
+    /// The key.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key: ::prost::bytes::Bytes,
+    /// The version of the change.
+    #[prost(uint64, tag = "3")]
+    pub version: u64,
 }
 /// The purpose of one of the four connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

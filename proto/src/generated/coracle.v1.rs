@@ -710,6 +710,184 @@ pub struct PipelineError {
     #[prost(uint64, tag = "5")]
     pub retry_after_ms: u64,
 }
+/// See FeedService.Snapshot.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SnapshotRequest {}
+/// See FeedService.Snapshot.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SnapshotResponse {
+    /// Every later write gets a higher version.
+    #[prost(uint64, tag = "1")]
+    pub version: u64,
+}
+/// An arc of the ring, and a version up to which its changes are known.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ArcVersion {
+    /// The first position.
+    #[prost(uint64, tag = "1")]
+    pub start: u64,
+    /// One past the last position; 0 means 2^64.
+    #[prost(uint64, tag = "2")]
+    pub end: u64,
+    /// The version.
+    #[prost(uint64, tag = "3")]
+    pub version: u64,
+}
+/// See FeedService.Watch. Bounds are keys; the range is \[start, end).
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WatchRequest {
+    /// Empty means "default".
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// Inclusive; empty means from the first key.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub start: ::prost::bytes::Bytes,
+    /// Exclusive; empty means to the last key.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub end: ::prost::bytes::Bytes,
+    /// Only keys with this prefix; combines with start and end.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub prefix: ::prost::bytes::Bytes,
+    /// Only changes above this version; 0 means from now on.
+    #[prost(uint64, tag = "5")]
+    pub after_version: u64,
+    /// Only entities on these arcs, each above its own version, or above after_version if that is
+    /// higher. At most 4,096, in ring order, without overlap. Empty means the whole ring.
+    #[prost(message, repeated, tag = "6")]
+    pub arcs: ::prost::alloc::vec::Vec<ArcVersion>,
+    /// Omit the values.
+    #[prost(bool, tag = "7")]
+    pub keys_only: bool,
+    /// Also send the entry that each change replaced.
+    #[prost(bool, tag = "8")]
+    pub with_before: bool,
+    /// If not 0, asks for a response with this number in checked. Numbers must rise within a stream.
+    #[prost(uint64, tag = "9")]
+    pub check: u64,
+}
+/// A put or a deletion. Expiry is no change: the put carries expires_at_ms.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Change {
+    /// The key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// The version of the write. All changes of an atomic batch share it.
+    #[prost(uint64, tag = "2")]
+    pub version: u64,
+    /// The new entry; absent for a deletion. The value is empty with keys_only.
+    #[prost(message, optional, tag = "3")]
+    pub entry: ::core::option::Option<Entry>,
+    /// With with_before: the replaced entry; absent if the key did not exist or had expired.
+    #[prost(message, optional, tag = "4")]
+    pub before: ::core::option::Option<Entry>,
+    /// The replaced entry has only its version and expiry, because the response would be too large.
+    #[prost(bool, tag = "5")]
+    pub before_left_out: bool,
+    /// The ring position of the key's entity.
+    #[prost(fixed64, tag = "6")]
+    pub position: u64,
+}
+/// At most 4,096 changes and 1 MiB (or one change that is larger). The first response has no changes,
+/// and its resolved_version is where the watch starts. Another follows at least every 10 s.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WatchResponse {
+    /// Changes of one entity are in the order of their versions. Different entities have no order.
+    #[prost(message, repeated, tag = "1")]
+    pub changes: ::prost::alloc::vec::Vec<Change>,
+    /// With this response, every change up to this version has been sent. Set in every response; it
+    /// never falls.
+    #[prost(uint64, tag = "2")]
+    pub resolved_version: u64,
+    /// Arcs that are complete up to a version at least 5 s above resolved_version, in ring order. To
+    /// resume, send them in WatchRequest.arcs, with the other watched arcs at version 0.
+    #[prost(message, repeated, tag = "3")]
+    pub arcs: ::prost::alloc::vec::Vec<ArcVersion>,
+    /// If not 0: with this response, every change acknowledged before the node received this check has
+    /// been sent, except on the unchecked arcs. It also answers all lower numbers.
+    #[prost(uint64, tag = "4")]
+    pub checked: u64,
+    /// With checked: arcs whose leaders did not answer in time. Their versions are 0.
+    #[prost(message, repeated, tag = "5")]
+    pub unchecked: ::prost::alloc::vec::Vec<ArcVersion>,
+}
+/// A subscription: the value of the key NAME/settings in the keyspace "subscriptions", whose entity
+/// rule is the delimiter "/". Its members' keys are NAME/members/ID, empty, with a TTL of 10 s.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SubscriptionRecord {
+    /// The keyspace whose changes it delivers.
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// That keyspace's id, so that a later keyspace of the same name is not mistaken for it.
+    #[prost(uint32, tag = "2")]
+    pub keyspace_id: u32,
+    /// Only keys with this prefix.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub prefix: ::prost::bytes::Bytes,
+    /// How long unacknowledged changes are kept, in milliseconds; at most seven days.
+    #[prost(uint64, tag = "4")]
+    pub keep_ms: u64,
+    /// Time for a member to acknowledge a change, in milliseconds.
+    #[prost(uint64, tag = "5")]
+    pub ack_timeout_ms: u64,
+    /// Deliver replaced entries too.
+    #[prost(bool, tag = "6")]
+    pub with_before: bool,
+}
+/// One of a subscription's 64 partitions: the value of the key NAME/partitions/NN, from 00 to 63.
+/// Partition n holds the ring positions whose highest six bits are n. Write it only by if_version.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PartitionRecord {
+    /// The owner's member id. The partition is free if this is empty or that member's key is gone.
+    #[prost(string, tag = "1")]
+    pub owner: ::prost::alloc::string::String,
+    /// Arcs that tile the partition, in ring order. Changes up to their versions are acknowledged.
+    #[prost(message, repeated, tag = "2")]
+    pub cursors: ::prost::alloc::vec::Vec<ArcVersion>,
+    /// Set after a failure, while changes are delivered one by one.
+    #[prost(message, optional, tag = "3")]
+    pub attempts: ::core::option::Option<DeliveryAttempts>,
+}
+/// The counted attempts to deliver one change.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeliveryAttempts {
+    /// The change's key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// The change's version. Changes of that version with lower keys are acknowledged.
+    #[prost(uint64, tag = "2")]
+    pub version: u64,
+    /// Attempts begun. After ten, the change goes to the queue NAME-failed.
+    #[prost(uint32, tag = "3")]
+    pub count: u32,
+}
+/// A change that failed ten times: the body of a task in the queue NAME-failed.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FailedChange {
+    /// The change's keyspace.
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// The change's key.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key: ::prost::bytes::Bytes,
+    /// The change's version.
+    #[prost(uint64, tag = "3")]
+    pub version: u64,
+}
+/// A task: a value in the keyspace "queues", whose entity rule is the delimiter "/". Its key is
+/// NAME/due/TIME/ID or NAME/dead/ID. TIME is in milliseconds since 1970, as 16 decimal digits; ID is
+/// 32 hexadecimal digits. The key's version is the lease: move or delete it only by if_version.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TaskRecord {
+    /// At most 64 KiB.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub body: ::prost::bytes::Bytes,
+    /// How often it was taken. After ten attempts it moves to NAME/dead/.
+    #[prost(uint32, tag = "2")]
+    pub attempts: u32,
+    /// When it was pushed, in milliseconds since 1970.
+    #[prost(uint64, tag = "3")]
+    pub created_ms: u64,
+}
 /// Consistency level of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -1611,6 +1789,405 @@ pub mod kv_service_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "coracle.v1.KvService";
     impl<T> tonic::server::NamedService for KvServiceServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Generated client implementations.
+pub mod feed_service_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Streams changes, and fixes versions for reads. Any node serves any keyspace. Errors and headers
+    /// are those of KvService.
+    #[derive(Debug, Clone)]
+    pub struct FeedServiceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl FeedServiceClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> FeedServiceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> FeedServiceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            FeedServiceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Streams the changes of a range. The first request opens the watch; later ones carry only a
+        /// check. Closing the request stream does not end the watch. Needs the role scan and the cluster's
+        /// active version 3. A stream left unread for five minutes ends with OVERLOADED. After any error,
+        /// resume from the last resolved version: later changes may come again, and none is missing. If
+        /// the history does not reach back that far, the error is VERSION_GONE with "oldest_version".
+        pub async fn watch(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<Message = super::WatchRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::WatchResponse>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.FeedService/Watch",
+            );
+            let mut req = request.into_streaming_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.FeedService", "Watch"));
+            self.inner.streaming(req, path, codec).await
+        }
+        /// Fixes one version on all shards, for ReadOptions.at_version and WatchRequest.after_version. It
+        /// covers every write acknowledged before the call, and stays readable for a keyspace's history.
+        pub async fn snapshot(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SnapshotRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SnapshotResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.FeedService/Snapshot",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.FeedService", "Snapshot"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod feed_service_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with FeedServiceServer.
+    #[async_trait]
+    pub trait FeedService: std::marker::Send + std::marker::Sync + 'static {
+        /// Server streaming response type for the Watch method.
+        type WatchStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::WatchResponse, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Streams the changes of a range. The first request opens the watch; later ones carry only a
+        /// check. Closing the request stream does not end the watch. Needs the role scan and the cluster's
+        /// active version 3. A stream left unread for five minutes ends with OVERLOADED. After any error,
+        /// resume from the last resolved version: later changes may come again, and none is missing. If
+        /// the history does not reach back that far, the error is VERSION_GONE with "oldest_version".
+        async fn watch(
+            &self,
+            request: tonic::Request<tonic::Streaming<super::WatchRequest>>,
+        ) -> std::result::Result<tonic::Response<Self::WatchStream>, tonic::Status>;
+        /// Fixes one version on all shards, for ReadOptions.at_version and WatchRequest.after_version. It
+        /// covers every write acknowledged before the call, and stays readable for a keyspace's history.
+        async fn snapshot(
+            &self,
+            request: tonic::Request<super::SnapshotRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SnapshotResponse>,
+            tonic::Status,
+        >;
+    }
+    /// Streams changes, and fixes versions for reads. Any node serves any keyspace. Errors and headers
+    /// are those of KvService.
+    #[derive(Debug)]
+    pub struct FeedServiceServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> FeedServiceServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for FeedServiceServer<T>
+    where
+        T: FeedService,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/coracle.v1.FeedService/Watch" => {
+                    #[allow(non_camel_case_types)]
+                    struct WatchSvc<T: FeedService>(pub Arc<T>);
+                    impl<
+                        T: FeedService,
+                    > tonic::server::StreamingService<super::WatchRequest>
+                    for WatchSvc<T> {
+                        type Response = super::WatchResponse;
+                        type ResponseStream = T::WatchStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                tonic::Streaming<super::WatchRequest>,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as FeedService>::watch(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = WatchSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.FeedService/Snapshot" => {
+                    #[allow(non_camel_case_types)]
+                    struct SnapshotSvc<T: FeedService>(pub Arc<T>);
+                    impl<
+                        T: FeedService,
+                    > tonic::server::UnaryService<super::SnapshotRequest>
+                    for SnapshotSvc<T> {
+                        type Response = super::SnapshotResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SnapshotRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as FeedService>::snapshot(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SnapshotSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for FeedServiceServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "coracle.v1.FeedService";
+    impl<T> tonic::server::NamedService for FeedServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
