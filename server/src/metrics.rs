@@ -201,6 +201,20 @@ metrics! {
         stage_duration_seconds: Family<Histogram, 1>, "coracle_stage_duration_seconds", ["stage"],
             "Duration of each stage of a request";
     }
+    "Change feed" {
+        watches: Gauge, "coracle_watches", [],
+            "Open watches on this node";
+        watch_changes: Counter, "coracle_watch_changes_total", [],
+            "Changes sent to watches, counted once for each watch";
+        watch_lag_seconds: GaugeF64, "coracle_watch_lag_seconds", [],
+            "Age of the version up to which this node knows the slowest shard's changes; 0 \
+             without watches";
+        feed_fixed_versions: Counter, "coracle_feed_fixed_versions_total", [],
+            "Versions that this node has fixed on quiet shards for watches";
+        subscription_lag_seconds: Family<GaugeF64, 1>, "coracle_subscription_lag_seconds", ["subscription"],
+            "Age of a subscription's lowest cursor; only on the node that leads the shard of its \
+             keys";
+    }
     "Raft" {
         raft_groups: Gauge, "coracle_raft_groups", [],
             "Groups with a replica on this node";
@@ -339,6 +353,7 @@ const LABELS: &[(&str, &str)] = &[
     ("shard", "a shard with a replica on this node: `s7`"),
     ("stage", "`admission`, `queue`, `propose`, `log_sync`, `replicate`, `apply`, `read`"),
     ("subject", "the node that has the problem: `n3`; empty for the cluster"),
+    ("subscription", "name of a subscription"),
     ("version", "version of the program"),
     ("zone", "this node's failure domain"),
 ];
