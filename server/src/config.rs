@@ -214,6 +214,8 @@ pub struct Test {
     pub hold_steps: Duration,
     /// Whether the node stops immediately, without draining.
     pub skip_drain: bool,
+    /// Whether the node starts change logs and serves watches.
+    pub change_log: bool,
     /// Name of the injected defect.
     pub mutant: String,
     /// The version that the node claims instead of its own.
@@ -282,6 +284,7 @@ impl Config {
                 in_memory: values.bool("test.in_memory"),
                 hold_steps: values.duration("test.hold_steps"),
                 skip_drain: values.bool("test.skip_drain"),
+                change_log: values.bool("test.change_log"),
                 mutant: values.text("test.mutant"),
                 version: Release::parse(&values.text("test.version")),
             },

@@ -49,6 +49,7 @@ use coracle_proto::v1::admin_service_server::AdminServiceServer;
 use coracle_proto::v1::backup_service_server::BackupServiceServer;
 use coracle_proto::v1::cluster_service_server::ClusterServiceServer;
 use coracle_proto::v1::diagnosis_service_server::DiagnosisServiceServer;
+use coracle_proto::v1::feed_service_server::FeedServiceServer;
 use coracle_proto::v1::kv_service_server::KvServiceServer;
 use coracle_raft::host::Host;
 use coracle_storage::fs::{Fs, RealFs};
@@ -67,6 +68,7 @@ use crate::rpc::authenticate::authenticated;
 use crate::rpc::backup::BackupApi;
 use crate::rpc::cluster::ClusterApi;
 use crate::rpc::diagnosis::DiagnosisApi;
+use crate::rpc::feed::Feed;
 use crate::rpc::health::{Health, reflection};
 use crate::rpc::http::Probe;
 use crate::rpc::kv::Kv;
@@ -313,10 +315,17 @@ impl NodeContext {
         self.access.set_node(member.identity.node.0);
         let watch_load = self.access.limits().clone().watch_load(self.stop.clone());
         self.parts.exec.spawn("watch load", Box::pin(watch_load));
+        let feed =
+            Feed::new(member.router.clone(), member.watches.clone(), member.snapshots.clone());
         let limit = MESSAGE_BYTES_MAX;
         let routes = common
             .add_service(
                 KvServiceServer::new(Kv::new(member.router.clone(), self.parts.exec.clone()))
+                    .max_decoding_message_size(limit)
+                    .max_encoding_message_size(limit),
+            )
+            .add_service(
+                FeedServiceServer::new(feed)
                     .max_decoding_message_size(limit)
                     .max_encoding_message_size(limit),
             )

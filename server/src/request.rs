@@ -13,7 +13,7 @@
 //!
 //! Pipelined gets for a shard that this node leads enter through `get_batch` instead.
 //! [`scan`] and [`delete_range`] span shards, and send each page or step through the router.
-//! `closed` explains how requests are kept out of a closed keyspace.
+//! `closed` explains how requests are kept out of a closed keyspace. [`feed`] streams changes.
 
 pub mod context;
 pub(crate) mod error;
@@ -40,3 +40,4 @@ pub(crate) mod get_batch;
 pub(crate) mod fix_version;
 pub mod scan;
 pub mod delete_range;
+pub mod feed;

@@ -205,6 +205,9 @@ fn finalizing_needs_confirmation_and_marks_the_directory() {
     let status = json(&["upgrade", "status"]);
     assert!(status["activeVersion"] == 1 && status["canFinalize"] == true, "{status}");
     assert!(has_hint());
+    let watch = ["watch", "--prefix", "before", "--with-snapshot", "--limit", "2"];
+    let refused = node.attempt(&watch);
+    assert!(text(&refused.stderr).contains("coracle upgrade finalize"), "{refused:?}");
 
     let unconfirmed = node.attempt(&["upgrade", "finalize"]);
     assert_eq!(unconfirmed.status.code(), Some(2));
@@ -216,6 +219,8 @@ fn finalizing_needs_confirmation_and_marks_the_directory() {
     assert!(finalized["activeVersion"] == *newest && finalized["changed"] == true, "{finalized}");
     assert_eq!(json(&["upgrade", "finalize"])["changed"], false);
     assert!(!has_hint());
+    node.run(&["put", "before-too", "2"]);
+    assert!(node.run(&watch).contains("before-too"));
     node.stop();
     assert_eq!(formats(&dir)["marked"], format!("format = {newest}"));
 

@@ -390,6 +390,13 @@ pub(super) const KEYS: &[Key] = &[
              effect of restarts without draining.",
     },
     Key {
+        name: "test.change_log",
+        kind: Kind::Bool,
+        default_value: DefaultValue::Fixed("true"),
+        doc: "If false, the node starts no change log and refuses watches, to measure what the \
+             log costs. A log that has started goes on.",
+    },
+    Key {
         name: "test.mutant",
         kind: Kind::Name,
         default_value: DefaultValue::Fixed("none"),

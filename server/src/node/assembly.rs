@@ -7,11 +7,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use coracle_proto::shard_map::ShardId;
 use coracle_raft::host::{Host, HostOptions, LogBudget};
 use coracle_raft::lease::Timing;
 use coracle_raft::types::NodeId;
 use coracle_storage::fs::Fs;
-use coracle_storage::log::Log;
+use coracle_storage::log::{Log, Recovery};
 use coracle_storage::{Error, LogOptions};
 use parking_lot::Mutex;
 
@@ -31,6 +32,11 @@ use crate::control::{AccessControl, BackupControl, Controller, Failpoints};
 use crate::load::Loads;
 use crate::metrics::Stage;
 use crate::request::admission::Admission;
+use crate::request::feed::peers::FeedPeers;
+use crate::request::feed::retention::Retention;
+use crate::request::feed::snapshot::Snapshots;
+use crate::request::feed::upkeep;
+use crate::request::feed::watch::Watches;
 use crate::request::request_ids::RequestIds;
 use crate::request::router::{self, Router};
 
@@ -74,12 +80,7 @@ impl Member {
         ctx: &Arc<NodeContext>,
     ) -> Result<Arc<Self>, String> {
         let parts = &ctx.parts;
-        for damage in &recovery.recovering {
-            tracing::error!(
-                replica = damage.replica.0, file = %damage.file.display(), offset = damage.offset,
-                why = %damage.why, "a replica's log is damaged: it does not run"
-            );
-        }
+        log_damage(&recovery);
         let clock = Arc::new(LeaderClock::new(ctx.gossip.clone()));
         let all_open = Arc::new(AtomicBool::new(false));
         let transport =
@@ -121,9 +122,42 @@ impl Member {
         controller.backup.set_data_plane(new_data_plane(ctx, &router));
         spawn_loops(ctx, &controller, &router);
         let catch_up = spawn_catch_up(ctx, &host, &router);
-        let damaged = recovery.recovering;
-        Ok(Arc::new(Self { identity, host, log, controller, router, damaged, catch_up }))
+        let feed_peers = FeedPeers::new(router.clone(), parts.config.test.change_log);
+        let snapshots = Snapshots::new(feed_peers.clone(), parts.exec.clone());
+        Ok(Arc::new(Self {
+            identity,
+            host,
+            log,
+            controller,
+            router,
+            watches: Watches::start(feed_peers.clone(), snapshots.clone(), parts.exec.clone()),
+            retention: spawn_feed_loops(ctx, &feed_peers),
+            feed_peers,
+            snapshots,
+            damaged: recovery.recovering,
+            catch_up,
+        }))
     }
+}
+
+/// Logs the replicas that cannot run.
+fn log_damage(recovery: &Recovery) {
+    for damage in &recovery.recovering {
+        tracing::error!(
+            replica = damage.replica.0, file = %damage.file.display(), offset = damage.offset,
+            why = %damage.why, "a replica's log is damaged: it does not run"
+        );
+    }
+}
+
+/// Spawns the loops that start change logs, fix versions and hold history.
+fn spawn_feed_loops(ctx: &NodeContext, peers: &Arc<FeedPeers>) -> Arc<Retention> {
+    let (exec, gossip) = (&ctx.parts.exec, ctx.gossip.clone());
+    exec.spawn("change logs", Box::pin(upkeep::run(peers.clone(), ctx.stop.clone())));
+    let is_short_of_space = move |shard: ShardId| gossip.is_short_of_space(shard);
+    let retention = Retention::new(peers.clone(), Arc::new(is_short_of_space));
+    exec.spawn("retention", Box::pin(retention.clone().run(ctx.stop.clone())));
+    retention
 }
 
 /// Spawns the member's control and maintenance loops.

@@ -27,10 +27,6 @@ use crate::shard_map::MapCache;
 
 /// Time to fix and pin a version on all shards. It outlasts an election.
 const FIX_TIMEOUT: Duration = Duration::from_secs(10);
-/// Attempts while shards keep changing; the last error is then returned.
-const ATTEMPTS_MAX: u32 = 8;
-/// Backoff unit between attempts: about the time a split takes to reach the shard map.
-const BACKOFF: Duration = Duration::from_millis(50);
 /// Pins of one version in a shard, which leaves scans a few. Beyond: it is not pinned.
 const VERSION_PINS_MAX: usize = PINS_MAX - 4;
 /// Pins of several versions in a shard, as after retries or with a short schedule. Beyond: the next
@@ -81,17 +77,9 @@ impl DataPlane for LocalDataPlane {
         let (router, pins) = (self.router.upgrade(), self.pins.clone());
         async move {
             let router = router.ok_or_else(|| Fault::new(Reason::NotLeader, STOPPING))?;
-            let (ctx, mut attempt) = (RequestContext::internal(FIX_TIMEOUT), 1);
-            loop {
-                match fix_and_pin(&router, &pins, &keyspaces, from, &ctx).await {
-                    Err(fault) if fault.reason == Reason::StaleRoute && attempt < ATTEMPTS_MAX => {
-                        router.refresh(ctx.deadline).await;
-                        tokio::time::sleep(BACKOFF * attempt).await;
-                        attempt += 1;
-                    }
-                    result => return result,
-                }
-            }
+            let ctx = RequestContext::internal(FIX_TIMEOUT);
+            let attempt = || fix_and_pin(&router, &pins, &keyspaces, from, &ctx);
+            fix_version::retry_stale_routes(&router, &ctx, attempt).await
         }
         .boxed()
     }
@@ -121,8 +109,7 @@ impl DataPlane for LocalDataPlane {
     }
 }
 
-/// Lets each leader fix a version that covers its acknowledged writes, then fixes the highest on
-/// the other shards.
+/// Fixes one version on all shards, and pins it if the budget allows.
 async fn fix_and_pin(
     router: &Arc<Router>,
     budget: &PinBudget,
@@ -130,29 +117,14 @@ async fn fix_and_pin(
     from: u64,
     ctx: &RequestContext,
 ) -> Result<FixedRing, Fault> {
-    let first = fix_version::fix_on_ring(router, |_, _| v1::FixVersionRequest::default(), ctx);
-    let first = first.await?;
-    let version = first.iter().map(|(_, fixed)| fixed.version).fold(from, u64::max);
-    let (mut routes, mut requests, mut fixed) = (Vec::new(), Vec::new(), Vec::new());
-    for (shard, response) in first {
-        // With the epoch of the first response, a split cannot hide a shard.
-        let route = v1::Route { shard, shard_epoch: response.epoch };
-        routes.push(route);
-        if response.version == version {
-            fixed.push((shard, response));
-        } else {
-            let route = Some(route);
-            requests.push(v1::FixVersionRequest { route, version, ..Default::default() });
-        }
-    }
-    fixed.extend(fix_version::fix(router, requests, ctx).await?);
-    let mut arcs = Vec::with_capacity(fixed.len());
+    let (version, fixed) = fix_version::fix_everywhere(router, from, ctx).await?;
+    let (mut routes, mut arcs) = (Vec::new(), Vec::new());
     for (shard, response) in fixed {
+        routes.push(v1::Route { shard, shard_epoch: response.epoch });
         // The leader had applied all writes up to the version when it responded.
         let index = response.served.ok_or_else(mismatched)?.index;
         arcs.push(FixedArc { shard, start: response.start, end: response.end, index });
     }
-    arcs.sort_by_key(|arc| arc.start);
     let pins = pin_requests(&routes, keyspaces, version);
     if budget.take(pins.len() / routes.len().max(1), Instant::now()) {
         pin(router, pins, *ctx).await?;

@@ -48,6 +48,9 @@ const SHED_INTERVAL: Duration = Duration::from_secs(1);
 const SHED_AFTER: usize = 5;
 /// Maximum concurrent leadership transfers.
 const SHED_CONCURRENCY: usize = 32;
+/// Free share of the disk below which held history goes, so that a stopped subscription does not
+/// stop writes.
+const HOLD_FREE_PERCENT: u64 = 15;
 
 /// Disk, clock and rollback state shared between this node and its peers.
 pub(crate) struct Gossip {
@@ -129,6 +132,14 @@ impl Gossip {
     /// Whether this node's disk is under its reserve.
     pub(crate) fn disk_full(&self) -> bool {
         self.space().is_some_and(|space| space.free_bytes < self.reserve_bytes)
+    }
+
+    /// Returns whether a shard should give up history that it holds for subscriptions: this node's
+    /// disk is 85 % full, or a voter's is under its reserve. Peers report no disk size.
+    pub(crate) fn is_short_of_space(&self, shard: ShardId) -> bool {
+        let is_low = |space: Space| space.free_bytes < space.total_bytes / 100 * HOLD_FREE_PERCENT;
+        self.space().is_some_and(is_low)
+            || self.voter_disks(shard).iter().any(|(_, disk)| *disk == Disk::Full)
     }
 
     fn is_critically_full(&self) -> bool {

@@ -8,6 +8,10 @@ use coracle_storage::log::{Damage, Log, Recovery};
 use super::catch_up::CatchUp;
 use super::data_dir::NodeIdentity;
 use crate::control::Controller;
+use crate::request::feed::peers::FeedPeers;
+use crate::request::feed::retention::Retention;
+use crate::request::feed::snapshot::Snapshots;
+use crate::request::feed::watch::Watches;
 use crate::request::router::Router;
 
 /// A node in a cluster.
@@ -22,6 +26,14 @@ pub(crate) struct Member {
     pub(crate) controller: Arc<Controller>,
     /// The request path.
     pub(crate) router: Arc<Router>,
+    /// Access to the change logs of all shards.
+    pub(crate) feed_peers: Arc<FeedPeers>,
+    /// Source of versions that are fixed on all shards.
+    pub(crate) snapshots: Arc<Snapshots>,
+    /// The open watches.
+    pub(crate) watches: Arc<Watches>,
+    /// Holds history for subscriptions.
+    pub(crate) retention: Arc<Retention>,
     /// Replicas found corrupt at startup; they do not run.
     pub(crate) damaged: Vec<Damage>,
     /// Catch-up progress of the replicas after a restart.

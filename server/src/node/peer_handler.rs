@@ -15,6 +15,7 @@ use prost::Message;
 
 use super::context::NodeContext;
 use crate::control::IdentityStore;
+use crate::request::feed::peers::FeedPeers;
 use crate::request::response::to_pipeline;
 use crate::rpc::admin::Operator;
 use crate::transport::Inbound;
@@ -43,6 +44,9 @@ impl Inbound for PeerHandler {
 
     fn forward(&self, from: NodeId, body: Bytes) -> BoxFuture<'static, Result<Bytes, String>> {
         match self.0.member() {
+            Some(member) if FeedPeers::is_feed_request(&body) => {
+                member.feed_peers.serve_forwarded(from, body)
+            }
             Some(member) => member.router.serve_forwarded(from, body),
             None => std::future::ready(Ok(not_serving_yet())).boxed(),
         }

@@ -89,7 +89,7 @@ impl Router {
     /// Waits until a new leader other than `target` is known. A partitioned node never responds, and
     /// its successor knows the write's outcome. The leader known at the start does not count: it
     /// was skipped on purpose.
-    async fn leader_changed(&self, shard: ShardId, target: NodeId) {
+    pub(super) async fn leader_changed(&self, shard: ShardId, target: NodeId) {
         let latest_leader = || {
             let map = self.parts.map.current();
             let hinted = map.as_ref().and_then(|map| map.shard(shard)).and_then(|shard| {

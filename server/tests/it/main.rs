@@ -8,6 +8,8 @@ mod backup_harness;
 mod backup_upload;
 mod config_load;
 mod config_display;
+mod feed_changes;
+mod feed_retention;
 mod generated;
 mod http;
 mod identity_copies;

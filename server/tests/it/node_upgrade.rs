@@ -8,6 +8,7 @@ use coracle_proto::formats::{FIRST, NEWEST};
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1;
 use coracle_proto::v1::admin_service_client::AdminServiceClient;
+use coracle_proto::v1::feed_service_client::FeedServiceClient;
 use coracle_server::node::Node;
 use coracle_storage::Fs;
 use coracle_storage::fs::read_file;
@@ -73,6 +74,21 @@ async fn expect_refusal(pods: &Pods, part: &str) {
     .await;
 }
 
+/// Returns how many of a node's groups have a change log, and thus a store of format 2.
+fn change_logs(node: &Node) -> usize {
+    let groups = node.host().map_or_else(Vec::new, |host| host.groups());
+    groups.iter().filter(|group| group.change_log_from().is_some()).count()
+}
+
+/// Opens a watch on the first pod, and returns the version at which it starts.
+async fn watch(pods: &Pods) -> Result<u64, Fault> {
+    let mut feed = FeedServiceClient::connect(pods.url(0)).await.unwrap();
+    let opened = feed.watch(tokio_stream::iter([v1::WatchRequest::default()])).await;
+    let mut responses = opened.map_err(|status| Fault::from_status(&status))?.into_inner();
+    let first = responses.message().await.map_err(|status| Fault::from_status(&status))?;
+    Ok(first.unwrap().resolved_version)
+}
+
 async fn stop_all(pods: &Pods, nodes: &[Node]) {
     for (pod, node) in nodes.iter().enumerate() {
         pods.stop(pod, node).await;
@@ -84,6 +100,9 @@ async fn finalizing_waits_for_every_node_and_then_keeps_older_programs_out() {
     let pods = Pods::new(1);
     let mut nodes = cluster(&pods, &[NEW, NEW, OLD]).await;
     expect_active(&nodes[0], FIRST).await;
+    pods.write(0).await;
+    let refused = watch(&pods).await.unwrap_err();
+    assert!(refused.message.contains("coracle upgrade finalize"), "{refused}");
     expect_refusal(&pods, "n3 runs a program that knows versions up to 1: upgrade it").await;
     pods.stop(2, &nodes[2]).await;
     expect_refusal(&pods, "coracle node gone n3").await;
@@ -94,11 +113,16 @@ async fn finalizing_waits_for_every_node_and_then_keeps_older_programs_out() {
         pods.stop(2, &pods.start(2, release).await.unwrap()).await;
     }
     nodes[2] = pods.start(2, NEW).await.unwrap();
+    assert!(nodes.iter().all(|node| change_logs(node) == 0));
     finalize_until(&pods, |result| *result == Ok(NEWEST)).await;
     assert_eq!([0, 1, 2].map(|pod| marked(&pods, pod)), [NEWEST; 3]);
     for node in &nodes {
         expect_active(node, NEWEST).await;
+        until("only the data shard has a change log", || (change_logs(node) == 1).then_some(()))
+            .await;
     }
+    pods.write(0).await;
+    assert!(watch(&pods).await.unwrap() > 0);
 
     pods.stop(2, &nodes[2]).await;
     let refused = pods.start(2, OLD).await.err().unwrap();
@@ -144,5 +168,19 @@ async fn new_cluster_starts_at_the_newest_version_and_admits_only_nodes_that_kno
     assert_eq!(nodes[2].map().unwrap().nodes().count(), 3);
     assert!(!pods.volumes[3].exists(Path::new("/data/IDENTITY")));
     pods.stop(3, &old).await;
+    stop_all(&pods, &nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_the_change_log_watches_are_refused_and_snapshots_work() {
+    let pods = Pods::new(1);
+    let nodes = cluster(&pods, &[("test.change_log", "false")]).await;
+    expect_active(&nodes[0], NEWEST).await;
+    pods.write(0).await;
+    let mut feed = FeedServiceClient::connect(pods.url(0)).await.unwrap();
+    assert!(feed.snapshot(v1::SnapshotRequest {}).await.unwrap().into_inner().version > 0);
+    let refused = watch(&pods).await.unwrap_err();
+    assert!(refused.reason == Reason::Unsupported && refused.message.contains("test.change_log"));
+    assert_eq!(change_logs(&nodes[0]), 0);
     stop_all(&pods, &nodes).await;
 }

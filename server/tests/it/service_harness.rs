@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_proto::formats::{CHANGE_LOG, NEWEST};
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::ring::equal_arcs;
 use coracle_proto::shard_map::{NodeId, ShardId, ShardMap};
@@ -26,6 +27,10 @@ use coracle_server::load::Loads;
 use coracle_server::metrics::{Build, Metrics};
 use coracle_server::request::admission::Admission;
 use coracle_server::request::context::RequestContext;
+use coracle_server::request::feed::peers::FeedPeers;
+use coracle_server::request::feed::snapshot::Snapshots;
+use coracle_server::request::feed::upkeep;
+use coracle_server::request::feed::watch::Watches;
 use coracle_server::request::request_ids::RequestIds;
 use coracle_server::request::router::{ForwardError, Forwarder, Router, RouterParts, WriteGate};
 use coracle_server::shard_map::{MapCache, MapSource};
@@ -86,6 +91,7 @@ impl Observer for NoopObserver {
 #[derive(Default)]
 pub(crate) struct TestNet {
     routers: Mutex<BTreeMap<NodeId, Arc<Router>>>,
+    feeds: Mutex<BTreeMap<NodeId, Arc<FeedPeers>>>,
     /// Number of responses to drop after serving the request.
     pub(crate) lose: AtomicUsize,
     /// Number of requests to leave hanging forever.
@@ -159,6 +165,10 @@ impl Forwarder for TestForwarder {
             };
             let served = async {
                 tokio::time::sleep(Duration::from_millis(delay)).await;
+                if FeedPeers::is_feed_request(&body) {
+                    let feed = net.feeds.lock()[&to].clone();
+                    return feed.serve_forwarded(from, body).await;
+                }
                 router.serve_forwarded(from, body).await
             };
             let less = |left: usize| left.checked_sub(1);
@@ -208,7 +218,25 @@ impl WriteGate for Gate {
     }
 }
 
+/// A node's change feed.
+pub(crate) struct TestFeed {
+    pub(crate) peers: Arc<FeedPeers>,
+    pub(crate) snapshots: Arc<Snapshots>,
+    pub(crate) watches: Arc<Watches>,
+}
+
+impl TestFeed {
+    fn start(router: &Arc<Router>, exec: Arc<dyn Exec>, stop: &CancellationToken) -> TestFeed {
+        let peers = FeedPeers::new(router.clone(), true);
+        exec.spawn("change logs", Box::pin(upkeep::run(peers.clone(), stop.clone())));
+        let snapshots = Snapshots::new(peers.clone(), exec.clone());
+        let watches = Watches::start(peers.clone(), snapshots.clone(), exec);
+        TestFeed { peers, snapshots, watches }
+    }
+}
+
 pub(crate) struct Node {
+    pub(crate) feed: TestFeed,
     pub(crate) router: Arc<Router>,
     pub(crate) map: Arc<MapCache>,
     pub(crate) source: Arc<Source>,
@@ -270,17 +298,22 @@ pub(crate) fn shard_map(epoch: u64) -> v1::ShardMap {
         replicas: 0,
         new_shards_from: 5,
         continues: String::new(),
-        active_version: coracle_proto::formats::NEWEST,
+        active_version: NEWEST,
     }
 }
 
 impl Nodes {
-    /// Starts both nodes and waits for all leaders.
+    /// Starts both nodes and waits for all leaders and change logs.
     pub(crate) async fn start() -> Nodes {
+        Nodes::start_at(NEWEST).await
+    }
+
+    /// Starts both nodes at an active version.
+    pub(crate) async fn start_at(active_version: u32) -> Nodes {
         let dir = tempfile::tempdir().expect("a scratch directory");
         let (net, clock) = (Arc::new(TestNet::default()), Arc::new(TestClock::default()));
-        let one = start(1, dir.path(), &net, &clock).await;
-        let two = start(2, dir.path(), &net, &clock).await;
+        let one = start(1, active_version, dir.path(), &net, &clock).await;
+        let two = start(2, active_version, dir.path(), &net, &clock).await;
         Nodes { one, two, net, clock, _dir: dir }
     }
 
@@ -293,7 +326,13 @@ impl Nodes {
     }
 }
 
-async fn start(id: u64, dir: &Path, net: &Arc<TestNet>, clock: &Arc<TestClock>) -> Node {
+async fn start(
+    id: u64,
+    active_version: u32,
+    dir: &Path,
+    net: &Arc<TestNet>,
+    clock: &Arc<TestClock>,
+) -> Node {
     let dir = dir.join(id.to_string());
     let exec: Arc<dyn Exec> = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 8));
     let fs: Arc<dyn Fs> = Arc::new(RealFs);
@@ -308,7 +347,7 @@ async fn start(id: u64, dir: &Path, net: &Arc<TestNet>, clock: &Arc<TestClock>) 
         log: log.clone(),
         log_budget: LogBudget { disk_bytes: 64 << 20, index_bytes: 8 << 20 },
         engines: Arc::new(MapEngines::new(fs)),
-        exec,
+        exec: exec.clone(),
         clock: clock.clone(),
         transport: Arc::new(NoPeers),
         observer: Arc::new(NoopObserver),
@@ -318,19 +357,13 @@ async fn start(id: u64, dir: &Path, net: &Arc<TestNet>, clock: &Arc<TestClock>) 
     });
     host.open_all(&recovery).await.expect("the host opens");
     let node = NodeId(id);
-    let map = ShardMap::from_proto(&shard_map(1)).expect("a valid map");
-    for shard in map.shards().iter().filter(|shard| shard.replica_on(node).is_some()) {
-        let arc = shard.arc.map(|arc| (arc.start().0, arc.end()));
-        let initial = Descriptor { shard: shard.id.0, arc, epoch: shard.epoch.0 };
-        let replica = ReplicaId(shard.replicas[0].id.0);
-        let group = host.create(replica, initial).await.expect("a fresh replica");
-        group.initialize([(replica.0, node)].into()).await.expect("the only replica");
-        until(|| group.status().state == RaftRole::Leader && group.descriptor().is_some()).await;
-    }
+    let map = ShardMap::from_proto(&v1::ShardMap { active_version, ..shard_map(1) });
+    let map = map.expect("a valid map");
+    create_groups(&host, &map, node).await;
     let cache = MapCache::new();
     cache.update(map).expect("the first map");
     let source = Arc::new(Source { cache: cache.clone(), ..Source::default() });
-    let (gate, draining) = (Arc::new(Gate::default()), CancellationToken::new());
+    let (gate, draining) = (Arc::new(Gate::default()), stop.child_token());
     let metrics = Metrics::new(&Build::default());
     let router = Router::new(RouterParts {
         node,
@@ -347,7 +380,23 @@ async fn start(id: u64, dir: &Path, net: &Arc<TestNet>, clock: &Arc<TestClock>) 
         slow_threshold: Duration::from_secs(60),
     });
     net.routers.lock().insert(node, router.clone());
-    Node { router, map: cache, source, gate, draining, metrics, host, log, stop }
+    let feed = TestFeed::start(&router, exec, &stop);
+    net.feeds.lock().insert(node, feed.peers.clone());
+    Node { feed, router, map: cache, source, gate, draining, metrics, host, log, stop }
+}
+
+async fn create_groups(host: &Arc<Host>, map: &ShardMap, node: NodeId) {
+    for shard in map.shards().iter().filter(|shard| shard.replica_on(node).is_some()) {
+        let arc = shard.arc.map(|arc| (arc.start().0, arc.end()));
+        let initial = Descriptor { shard: shard.id.0, arc, epoch: shard.epoch.0 };
+        let replica = ReplicaId(shard.replicas[0].id.0);
+        let group = host.create(replica, initial).await.expect("a fresh replica");
+        group.initialize([(replica.0, node)].into()).await.expect("the only replica");
+        until(|| group.status().state == RaftRole::Leader && group.descriptor().is_some()).await;
+        if map.active_version() >= CHANGE_LOG {
+            group.start_change_log().await.expect("a healthy group");
+        }
+    }
 }
 
 /// Polls until the condition holds.

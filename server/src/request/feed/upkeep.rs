@@ -1,0 +1,44 @@
+//! Starts the change logs of the shards that this node leads, once the active version allows it,
+//! and fixes the versions that polls ask for.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{join, join_all};
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use super::leader::Leader;
+use super::peers::FeedPeers;
+
+/// Interval for looking for shards without a change log. Their writes until then are not logged.
+const INTERVAL: Duration = Duration::from_millis(100);
+/// Timeout for starting a log, so that a shard without a quorum does not block the others.
+const START_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Runs until `stop`.
+pub async fn run(peers: Arc<FeedPeers>, stop: CancellationToken) {
+    let leader = &peers.leader;
+    tokio::select! {
+        biased;
+        () = stop.cancelled() => {}
+        _ = join(start_logs(leader), leader.fixer.run()) => {}
+    }
+}
+
+async fn start_logs(leader: &Leader) {
+    loop {
+        if leader.check_enabled().is_ok() {
+            let (groups, deadline) = (leader.led_groups(), Instant::now() + START_TIMEOUT);
+            let mut starts = Vec::new();
+            for group in &groups {
+                if group.change_log_from().is_none() {
+                    starts.push(leader.start_log(group, deadline));
+                }
+            }
+            // The next round checks again, whatever the outcome.
+            join_all(starts).await;
+        }
+        sleep(INTERVAL).await;
+    }
+}
