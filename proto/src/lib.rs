@@ -41,6 +41,10 @@ pub mod ring;
 
 pub mod shard_map;
 
+pub mod feed;
+
+pub mod feed_keys;
+
 pub mod token;
 
 pub mod delete_range;
