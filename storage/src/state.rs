@@ -38,6 +38,7 @@ mod rocks_version;
 mod read;
 mod export;
 mod indexed_batch;
+mod change_record;
 mod cached_reads;
 mod sample;
 mod deletes;
@@ -45,6 +46,7 @@ mod replica_state;
 
 pub use batch::{Batch, BatchOp};
 pub use cached_reads::CachedReads;
+pub use change_record::{ChangeRecord, ChangeWriter, change_records, mark_change_log_format};
 pub use checkpoint::{CHUNK_BYTES, FileEntry, IncomingCheckpoint, Manifest};
 pub use deletes::Deletes;
 pub use engine::{

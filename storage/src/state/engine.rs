@@ -40,9 +40,9 @@ pub trait Engine: Send + Sync + 'static {
     /// one page only.
     fn view(&self) -> Result<Box<dyn View>, Error>;
 
-    /// Returns a view of data keys only, for frequent reads: an open [`Engine::view`] may force the
-    /// writer to copy records. Other records support only point reads, which return their latest
-    /// value.
+    /// Returns a view of data keys and change records only, for frequent reads: an open
+    /// [`Engine::view`] may force the writer to copy records. Other records support only point
+    /// reads, which return their latest value.
     fn data_view(&self) -> Result<Box<dyn View>, Error> {
         self.view()
     }
@@ -80,6 +80,12 @@ pub trait Engine: Send + Sync + 'static {
     /// two versions of a key. Takes a few seconds, and fails like [`Engine::compact`].
     fn sweep(&self, _range: Range<Vec<u8>>, _mode: SweepMode) -> Result<Option<Vec<u8>>, Error> {
         self.compact(None).map(|()| None)
+    }
+
+    /// Deletes the files that hold only change records which the current compaction filter may
+    /// drop. Open views lose those records too. Rewrites nothing.
+    fn delete_old_change_files(&self) -> Result<(), Error> {
+        Ok(())
     }
 
     /// Cancels a running [`Engine::compact`] and fails later ones with [`Error::Stopped`], so that

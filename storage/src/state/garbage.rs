@@ -9,8 +9,8 @@ use std::ops::Range;
 
 use crate::error::Error;
 use crate::state::engine::View;
-use crate::state::filter::{FilterDecision, FilterPass};
-use crate::state::key::Kind;
+use crate::state::filter::{FilterDecision, FilterPass, FilterState};
+use crate::state::key::{self, Kind};
 use crate::state::value::HEADER_BYTES;
 
 /// Sample points per 32 MiB of a part, and entries per point. This reads about 1% of the part.
@@ -69,6 +69,48 @@ pub(crate) fn ranges(
         part.garbage = garbage_ratio(part, view, &mut new_pass()?)?;
     }
     Ok(select_ranges(&parts, files))
+}
+
+/// Returns the ranges of change records that have left the history and justify rewriting their
+/// files. They are the first of each keyspace, so no sampling is needed.
+pub(crate) fn old_record_ranges(
+    files: &[SstFile],
+    view: &dyn View,
+    size_between: impl Fn(&[u8], &[u8]) -> Result<u64, Error>,
+    state: &FilterState,
+) -> Result<Vec<Range<Vec<u8>>>, Error> {
+    let mut cursor = view.seek(Kind::Change.range(), false)?;
+    let mut ranges = Vec::new();
+    while let Some((physical, _)) = cursor.next()? {
+        let Some((keyspace, first)) = key::split_change(&physical) else { continue };
+        let kept_from = state.records_kept_from(keyspace);
+        if first < kept_from {
+            let old = key::change_range(keyspace, first..kept_from);
+            let rewritten = files.iter().filter(|file| file.overlaps(&old.start, &old.end));
+            let rewritten: u64 = rewritten.map(|file| file.bytes).sum();
+            if size_between(&old.start, &old.end)? * REWRITTEN_MAX >= rewritten {
+                ranges.push(old);
+            }
+        }
+        let Some(next) = keyspace.checked_add(1) else { break };
+        cursor.seek_to(&key::change_range(next, 0..0).start)?;
+    }
+    Ok(ranges)
+}
+
+/// Ends the files that reach into the change log at the store's last data key. Otherwise nearly
+/// all their sample points would lie beyond the data.
+pub(crate) fn end_at_data(files: &mut [SstFile], view: &dyn View) -> Result<(), Error> {
+    let data = Kind::Data.range();
+    if files.iter().all(|file| file.last < data.end) {
+        return Ok(());
+    }
+    let last = view.seek(data.clone(), true)?.next()?;
+    let last = last.map_or_else(|| data.start.clone(), |(physical, _)| physical.to_vec());
+    for file in files.iter_mut().filter(|file| file.last >= data.end) {
+        file.last.clone_from(&last);
+    }
+    Ok(())
 }
 
 /// Returns the files that hold data, each with its first data key and its last key.

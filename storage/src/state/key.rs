@@ -23,6 +23,8 @@ pub enum Kind {
     Watermark = 0x04,
     /// One version of one user key.
     Data = 0x10,
+    /// A record of the change log: keys that one Raft entry changed in one keyspace.
+    Change = 0x11,
 }
 
 impl Kind {
@@ -68,6 +70,10 @@ impl MetaName {
     /// Marks that deferred records are missing from RocksDB. Valid only in memory: a store that
     /// opens with it is damaged.
     pub(crate) const DEFERRED: MetaName = MetaName(0x0f);
+    /// The version above which the change log is complete.
+    pub const CHANGE_LOG: MetaName = MetaName(0x10);
+    /// History held for subscriptions.
+    pub const HOLDS: MetaName = MetaName(0x11);
 }
 
 /// A decoded physical key.
@@ -107,7 +113,24 @@ pub enum Key {
         /// The version; newer versions of a key are ordered before older ones.
         version: u64,
     },
+    /// See [`Kind::Change`].
+    Change {
+        /// The keyspace id.
+        keyspace: u32,
+        /// The version of the record's first change.
+        first: u64,
+        /// The shard that wrote it. Splits and merges copy records under their own keys.
+        shard: u64,
+        /// Its number among the records of its entry and keyspace.
+        part: u16,
+    },
 }
+
+/// Highest distance of a change's version from the first version of its record. It tells a reader
+/// how far below its cursor to start; further changes go into the next record.
+pub const CHANGE_OFFSET_MAX: u64 = 1_023;
+/// Kind, keyspace, first version, shard and part.
+const CHANGE_KEY_BYTES: usize = 1 + 4 + 8 + 8 + 2;
 
 const VERSION_BYTES: usize = 8;
 /// Offset of the escaped user key, after kind and keyspace.
@@ -127,6 +150,9 @@ impl Key {
             }
             Key::Watermark { client } => watermark(*client),
             Key::Data { keyspace, key, version } => data(*keyspace, key, *version),
+            Key::Change { keyspace, first, shard, part } => {
+                change(*keyspace, *first, *shard, *part)
+            }
         }
     }
 
@@ -150,6 +176,12 @@ impl Key {
                 let (prefix, version) = split_data(bytes)?;
                 let (keyspace, key) = decode_prefix(prefix)?;
                 Some(Key::Data { keyspace, key, version })
+            }
+            k if k == Kind::Change as u8 => {
+                let (keyspace, first) = split_change(bytes)?;
+                let (rest, part) = rest.split_last_chunk::<2>()?;
+                let shard = u64::from_be_bytes(*rest.last_chunk::<8>()?);
+                Some(Key::Change { keyspace, first, shard, part: u16::from_be_bytes(*part) })
             }
             _ => None,
         }
@@ -236,6 +268,38 @@ pub fn data_range(keyspace: u32, start: &[u8], end: Option<&[u8]>) -> Range<Vec<
         (None, None) => vec![Kind::Data as u8 + 1],
     };
     start..end
+}
+
+/// Returns the key of a change record.
+pub fn change(keyspace: u32, first: u64, shard: u64, part: u16) -> PhysicalKey {
+    PhysicalKey::build(CHANGE_KEY_BYTES, |mut out| {
+        out.put_u8(Kind::Change as u8);
+        out.put_u32(keyspace);
+        out.put_u64(first);
+        out.put_u64(shard);
+        out.put_u16(part);
+    })
+}
+
+/// Returns the physical range of a keyspace's change records whose first versions are in `firsts`.
+/// Its bounds are no keys of records.
+pub(crate) fn change_range(keyspace: u32, firsts: Range<u64>) -> Range<Vec<u8>> {
+    let bound = |first: u64| {
+        let mut bytes = vec![Kind::Change as u8];
+        bytes.put_u32(keyspace);
+        bytes.put_u64(first);
+        bytes
+    };
+    bound(firsts.start)..bound(firsts.end)
+}
+
+/// Returns the keyspace and the first version of a change record; `None` for other keys.
+pub(crate) fn split_change(bytes: &[u8]) -> Option<(u32, u64)> {
+    if bytes.len() != CHANGE_KEY_BYTES || bytes[0] != Kind::Change as u8 {
+        return None;
+    }
+    let (keyspace, rest) = bytes[1..].split_first_chunk::<4>()?;
+    Some((u32::from_be_bytes(*keyspace), u64::from_be_bytes(*rest.first_chunk::<8>()?)))
 }
 
 /// Returns the keyspace of a data key; `None` for other keys.
@@ -330,7 +394,11 @@ mod tests {
 
     #[test]
     fn golden_bytes() {
-        let golden: [(Key, &[u8]); 6] = [
+        let golden: [(Key, &[u8]); 7] = [
+            (
+                Key::Change { keyspace: 7, first: 1, shard: 2, part: 3 },
+                b"\x11\0\0\0\x07\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x02\0\x03",
+            ),
             (Key::Meta(MetaName::APPLIED), b"\x01\x02"),
             (
                 Key::Result { client: 1, sequence: 2, created: 3 },

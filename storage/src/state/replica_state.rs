@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use crate::error::Error;
 use crate::state::batch::Batch;
 use crate::state::cached_reads::CachedReads;
+use crate::state::change_record::CHANGE_LOG_FORMAT;
 use crate::state::deletes::Deletes;
 use crate::state::engine::{Engine, Engines, OpenState};
 use crate::state::filter::Filter;
@@ -21,7 +22,7 @@ use crate::state::row_cache::Rows;
 use crate::state::sample::{self, Sample};
 use crate::state::versioned::{Versioned, versioned};
 
-/// Supported format version of keys, values and `Meta` records.
+/// Format version of a new store. The start of its change log raises it.
 const FORMAT: u32 = 1;
 
 /// The state of one replica. Clones share it.
@@ -78,7 +79,7 @@ impl ReplicaState {
         Ok(Reader::new(self.engine.view()?))
     }
 
-    /// Returns a reader for data keys only (see [`Engine::data_view`]).
+    /// Returns a reader for data keys and change records (see [`Engine::data_view`]).
     pub fn data_reader(&self) -> Result<Reader<'static>, Error> {
         let rows = self.rows.for_next_view();
         Ok(Reader::with_rows(self.engine.data_view()?, rows))
@@ -154,7 +155,7 @@ impl ReplicaState {
         sample::sample(&*self.engine, max)
     }
 
-    /// Returns the keyspaces with any entry in the store, including dead ones.
+    /// Returns the keyspaces with any data entry in the store, including dead ones.
     pub fn keyspaces(&self) -> Result<BTreeSet<u32>, Error> {
         sample::keyspaces(&*self.engine)
     }
@@ -170,8 +171,8 @@ fn check_format(engine: &dyn Engine, dir: &Path) -> Result<(), Error> {
     let file = || dir.to_path_buf();
     match engine.get(&key::meta(MetaName::FORMAT))? {
         Some(bytes) => match <[u8; 4]>::try_from(&bytes[..]).map(u32::from_be_bytes) {
-            Ok(FORMAT) => Ok(()),
-            Ok(found) => Err(Error::Format { file: file(), found, known: FORMAT }),
+            Ok(FORMAT | CHANGE_LOG_FORMAT) => Ok(()),
+            Ok(found) => Err(Error::Format { file: file(), found, known: CHANGE_LOG_FORMAT }),
             Err(_) => {
                 Err(Error::corruption(dir, 0, "the store's format record has a wrong length"))
             }

@@ -36,6 +36,7 @@ use crate::state::rocks_options::{PROTECTION_BYTES, RocksResources, StateOptions
 use crate::state::rocks_view::{self, DataView, OpenDb, RocksView, map_error};
 use crate::state::row_cache::RowCache;
 
+mod change_log;
 mod compact;
 mod sweep;
 
@@ -526,6 +527,10 @@ impl Engine for RocksEngine {
 
     fn sweep(&self, range: Range<Vec<u8>>, mode: SweepMode) -> Result<Option<Vec<u8>>, Error> {
         self.sweep_part(range, mode)
+    }
+
+    fn delete_old_change_files(&self) -> Result<(), Error> {
+        self.delete_old_files()
     }
 
     fn cancel_compactions(&self) {

@@ -276,7 +276,7 @@ pub(crate) fn cursor(
     Box::new(RocksCursor { iterator, reverse, consumed: false, db })
 }
 
-/// A view of data keys only: see [`crate::state::Engine::data_view`].
+/// A view of data keys and change records: see [`crate::state::Engine::data_view`].
 pub(crate) struct DataView(pub(crate) RocksView);
 
 impl View for DataView {
@@ -289,7 +289,7 @@ impl View for DataView {
     }
 
     fn seek(&self, range: Range<Vec<u8>>, reverse: bool) -> Result<Box<dyn Cursor + '_>, Error> {
-        assert!(!is_deferred(&range.start), "a data view can scan only data keys");
+        assert!(!is_deferred(&range.start), "a data view cannot scan deferred records");
         self.0.seek(range, reverse)
     }
 }

@@ -24,7 +24,7 @@ pub struct Sample {
 pub(crate) fn sample(engine: &dyn Engine, max: usize) -> Result<Vec<Sample>, Error> {
     let data = Kind::Data.range();
     let mut files = engine.file_ranges()?;
-    files.retain(|file| file.last[..] >= data.start[..]);
+    files.retain(|file| file.last[..] >= data.start[..] && file.first[..] < data.end[..]);
     if files.is_empty() {
         let total = engine.approximate_bytes();
         let (first, last) = (data.start.clone().into(), data.end.clone().into());

@@ -10,6 +10,7 @@ mod log_format;
 mod log_cleaner;
 mod log_harness;
 mod log_old_segments;
+mod state_change_log;
 mod state_checkpoint;
 mod state_compactions;
 mod state_engine;

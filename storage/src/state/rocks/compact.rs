@@ -84,18 +84,22 @@ impl RocksEngine {
             let (first, last) = (file.start_key?, file.end_key?);
             Some(SstFile { level: file.level, first, last, bytes: file.size as u64 })
         };
-        let files: Vec<SstFile> =
+        let mut files: Vec<SstFile> =
             self.map_err(self.db.live_files())?.into_iter().filter_map(file).collect();
         let view = RocksView::without_cache_fill(self.db.clone());
-        let bytes = |first: &[u8], last: &[u8]| {
+        let bytes = |first: &[u8], last: &[u8]| -> Result<u64, Error> {
             let range = rocksdb::Range::new(first, last);
             let bytes = self.map_err(self.db.get_approximate_sizes(&[range]))?;
             Ok(bytes.into_iter().sum())
         };
-        garbage::ranges(&files, &view, bytes, || {
+        let old_records = garbage::old_record_ranges(&files, &view, bytes, &self.filter.state())?;
+        garbage::end_at_data(&mut files, &view)?;
+        let mut ranges = garbage::ranges(&files, &view, bytes, || {
             self.check_not_closing()?;
             Ok(self.filter.pass(Coverage::Lookup(Box::new(StoreLookup::new(self.db.clone())))))
-        })
+        })?;
+        ranges.extend(old_records);
+        Ok(ranges)
     }
 
     /// Flushes a new file and returns the highest file number. Every file that RocksDB started

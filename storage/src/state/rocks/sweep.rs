@@ -59,7 +59,7 @@ impl RocksEngine {
         Err(failed("compactions repeatedly left old versions"))
     }
 
-    /// Returns the range from the first to the last key with a version that `filter` may drop.
+    /// Returns the range from the first to the last key with an entry that `filter` may drop.
     fn garbage_in(
         &self,
         range: Range<Vec<u8>>,
@@ -71,15 +71,14 @@ impl RocksEngine {
         let (mut first, mut last) = (None, Vec::new());
         while let Some((physical, stored)) = cursor.entry()? {
             self.check_not_closing()?;
-            if pass.decide(physical, stored) != FilterDecision::Keep
-                && let Some((prefix, _)) = key::split_data(physical)
-            {
-                first.get_or_insert_with(|| prefix.to_vec());
-                prefix.clone_into(&mut last);
+            if pass.decide(physical, stored) != FilterDecision::Keep {
+                let start = key::split_data(physical).map_or(physical, |(prefix, _)| prefix);
+                first.get_or_insert_with(|| start.to_vec());
+                physical.clone_into(&mut last);
             }
             cursor.advance();
         }
-        Ok(first.map(|first| first..key::data_prefix_end(&last)))
+        Ok(first.map(|first| first..key_end(&last)))
     }
 }
 
@@ -93,11 +92,16 @@ fn part_end(mut files: Vec<(Vec<u8>, u64)>, range: &Range<Vec<u8>>) -> Option<Ve
         bytes += size;
         bytes >= PART_BYTES
     })?;
-    let end = match key::split_data(&last) {
-        Some((prefix, _)) => key::data_prefix_end(prefix),
-        None => [&last[..], &[0]].concat(),
-    };
+    let end = key_end(&last);
     (end < range.end).then_some(end)
+}
+
+/// Returns the exclusive upper bound of a record, or of all versions of a data key.
+fn key_end(physical: &[u8]) -> Vec<u8> {
+    match key::split_data(physical) {
+        Some((prefix, _)) => key::data_prefix_end(prefix),
+        None => [physical, &[0]].concat(),
+    }
 }
 
 /// Returns whether the file may overwrite or delete other entries in `range`, which no read finds.
