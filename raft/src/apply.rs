@@ -19,13 +19,16 @@
 //! 5. Operations apply in order, each seeing the previous ones. They share the version, so only the
 //!    last on a key is visible: a put followed by an increment leaves one number.
 //! 6. From step 3 on, the result is stored in the same batch, whatever the outcome.
+//! 7. Once the change log has started, each written key is listed there (see `change_log`).
 //!
 //! An increment parses the value as a decimal number and treats an absent, deleted or expired key
 //! as 0. It writes decimal text without expiry. `IncrementKeepTtl` instead keeps the expiry of a
 //! live key, and gives its own TTL to any other.
 
+mod hold;
 pub mod history;
 pub mod dedup;
+mod change_log;
 mod lineage;
 mod merge_state;
 mod result;
@@ -47,6 +50,7 @@ use crate::command::{
 };
 use crate::position::Position;
 use crate::wire::Reader;
+use change_log::EntryChanges;
 use dedup::{IdStatus, WATERMARK_SEQUENCE};
 use history::{COUNTER_BITS, physical_ms};
 use lineage::LineageRecord;
@@ -102,16 +106,10 @@ pub fn apply(
         return Ok(Applied { replies, child, needs_neighbour });
     }
     match decoded.command {
-        Command::Writes(requests) => {
-            replies.reserve(requests.len());
-            for request in &requests {
-                replies.push(apply_write(batch, state, &context, request)?);
-            }
-            // Advance even if no write got a version. Request ids age by this clock: if it went
-            // back under a leader with a slow clock, an evicted id would look recent again.
-            state.clock = state.clock.max(context.timestamp);
-        }
+        Command::Writes(requests) => replies = apply_writes(batch, state, &context, &requests)?,
         Command::RaiseCeiling => {}
+        Command::StartLog => state.start_change_log(),
+        Command::Holds { read_at, holds } => state.history.set_holds(read_at, &holds),
         Command::InitDescriptor(descriptor) => {
             state.descriptor.get_or_insert(descriptor);
         }
@@ -187,8 +185,10 @@ fn frozen_replies(state: &mut GroupState, context: &EntryContext, command: &Comm
         Command::Writes(requests) => {
             requests.iter().map(|_| context.reply(stale.clone())).collect()
         }
-        // Raising the version ceiling has no reply on success, so a reply signals refusal.
-        Command::Pin(_) | Command::RaiseCeiling => vec![context.reply(stale)],
+        // Except for a pin, these have no reply on success, so a reply signals refusal.
+        Command::Pin(_) | Command::RaiseCeiling | Command::StartLog | Command::Holds { .. } => {
+            vec![context.reply(stale)]
+        }
         Command::InitDescriptor(_) | Command::Settings(_) => Vec::new(),
         Command::Freeze(plan) => {
             vec![context.reply(Outcome::Reshaped(merge::freeze(state, context, plan)))]
@@ -202,8 +202,27 @@ fn frozen_replies(state: &mut GroupState, context: &EntryContext, command: &Comm
     }
 }
 
+fn apply_writes(
+    batch: &mut IndexedBatch,
+    state: &mut GroupState,
+    context: &EntryContext,
+    requests: &[Write],
+) -> Result<Vec<Reply>, ApplyError> {
+    let mut changes = state.change_log.begin_entry(state.descriptor.as_ref(), requests.len());
+    let mut replies = Vec::with_capacity(requests.len());
+    for request in requests {
+        replies.push(apply_write(batch, &mut changes, state, context, request)?);
+    }
+    changes.finish(batch);
+    // Advance even if no write got a version. Request ids age by this clock: if it went back under
+    // a leader with a slow clock, an evicted id would look recent again.
+    state.clock = state.clock.max(context.timestamp);
+    Ok(replies)
+}
+
 fn apply_write(
     batch: &mut IndexedBatch,
+    changes: &mut EntryChanges,
     state: &mut GroupState,
     context: &EntryContext,
     request: &Write,
@@ -247,9 +266,9 @@ fn apply_write(
         Some(range) => {
             let descriptor = state.descriptor.as_ref();
             let descriptor = descriptor.expect("a serving group has a descriptor");
-            delete_range::evaluate(batch, descriptor, request, range, version)?
+            delete_range::evaluate(batch, changes, descriptor, request, range, version)?
         }
-        None => evaluate(batch, request, version)?,
+        None => evaluate(batch, changes, request, version)?,
     };
     let stored = StoredResult { term: context.term, index: context.index, version, verdict };
     state.dedup.store_result(batch, &request.id, stored.encode())?;
@@ -284,6 +303,7 @@ enum KeyWrite {
 /// Evaluates a write at its version and, if it succeeds, adds it to the batch.
 fn evaluate(
     batch: &mut IndexedBatch,
+    changes: &mut EntryChanges,
     request: &Write,
     version: u64,
 ) -> Result<Verdict, ApplyError> {
@@ -345,6 +365,7 @@ fn evaluate(
             }
             KeyWrite::Tombstone => batch.delete(keyspace, key, version),
         }
+        changes.add(batch, keyspace, key, version);
     }
     Ok(Verdict::Applied { operations, counters })
 }

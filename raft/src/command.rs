@@ -17,7 +17,7 @@ use encoding::{put_bytes, put_len};
 pub use delete_range::{DeleteRange, KeyHashing, NO_FENCE};
 pub use encoding::{DecodeError, FORMAT_VERSION};
 pub use reshape::{AbsorbShard, AnnounceMerge, EndMerge, FreezeShard, PlannedState, SplitShard};
-pub use retention::{Pin, Settings};
+pub use retention::{Hold, Pin, Settings};
 
 const KIND_WRITES: u8 = 1;
 const KIND_RAISE_CEILING: u8 = 2;
@@ -30,6 +30,8 @@ const KIND_FREEZE: u8 = 8;
 const KIND_THAW: u8 = 9;
 const KIND_ABSORB: u8 = 10;
 const KIND_END_MERGE: u8 = 11;
+const KIND_START_LOG: u8 = 13;
+const KIND_HOLDS: u8 = 14;
 
 const CONDITION_NONE: u8 = 0;
 const CONDITION_IF_ABSENT: u8 = 1;
@@ -161,6 +163,16 @@ pub enum Command {
     Absorb(AbsorbShard),
     /// Ends a completed or cancelled merge.
     EndMerge(EndMerge),
+    /// Starts the change log at the group clock, unless it runs. Like `Holds`, it must not be
+    /// proposed below the active version `formats::CHANGE_LOG`.
+    StartLog,
+    /// Replaces all holds. Does not advance the group clock.
+    Holds {
+        /// The version at which the subscriptions were read. Lower ones than before have no effect.
+        read_at: u64,
+        /// One per keyspace.
+        holds: Vec<Hold>,
+    },
 }
 
 /// A command with its leader timestamp and version ceiling.
@@ -191,6 +203,8 @@ impl TimestampedCommand {
             Command::Thaw(_) => KIND_THAW,
             Command::Absorb(_) => KIND_ABSORB,
             Command::EndMerge(_) => KIND_END_MERGE,
+            Command::StartLog => KIND_START_LOG,
+            Command::Holds { .. } => KIND_HOLDS,
         });
         out.put_u64(self.timestamp);
         out.put_u64(self.ceiling);
@@ -199,7 +213,7 @@ impl TimestampedCommand {
                 put_len(&mut out, writes.len());
                 writes.iter().for_each(|write| put_write(&mut out, write));
             }
-            Command::RaiseCeiling => {}
+            Command::RaiseCeiling | Command::StartLog => {}
             Command::InitDescriptor(descriptor) => descriptor.put(&mut out),
             Command::Settings(settings) => {
                 put_len(&mut out, settings.len());
@@ -211,6 +225,11 @@ impl TimestampedCommand {
             Command::Freeze(freeze) => freeze.put(&mut out),
             Command::Thaw(end) | Command::EndMerge(end) => end.put(&mut out),
             Command::Absorb(absorb) => absorb.put(&mut out),
+            Command::Holds { read_at, holds } => {
+                out.put_u64(*read_at);
+                put_len(&mut out, holds.len());
+                holds.iter().for_each(|hold| hold.put(&mut out));
+            }
         }
         out.freeze()
     }
@@ -250,6 +269,12 @@ impl TimestampedCommand {
             KIND_THAW => Command::Thaw(EndMerge::get(&mut reader)?),
             KIND_ABSORB => Command::Absorb(AbsorbShard::get(&mut reader)?),
             KIND_END_MERGE => Command::EndMerge(EndMerge::get(&mut reader)?),
+            KIND_START_LOG => Command::StartLog,
+            KIND_HOLDS => {
+                let (read_at, count) = (reader.u64()?, reader.count(Hold::BYTES)?);
+                let holds = (0..count).map(|_| Hold::get(&mut reader));
+                Command::Holds { read_at, holds: holds.collect::<Result<_, _>>()? }
+            }
             found => {
                 return Err(DecodeError::UnknownKind { what: "command", found });
             }
@@ -271,7 +296,7 @@ impl Command {
         ENTRY_OVERHEAD_BYTES
             + match self {
                 Command::Writes(writes) => writes.iter().map(Write::size).sum(),
-                Command::RaiseCeiling => 0,
+                Command::RaiseCeiling | Command::StartLog => 0,
                 Command::InitDescriptor(_) => 64,
                 Command::Settings(settings) => settings.len() * Settings::BYTES,
                 Command::Pin(_) => Pin::BYTES,
@@ -280,6 +305,7 @@ impl Command {
                 Command::Freeze(_) => FreezeShard::BYTES,
                 Command::Thaw(_) | Command::EndMerge(_) => EndMerge::BYTES,
                 Command::Absorb(absorb) => absorb.size(),
+                Command::Holds { holds, .. } => 8 + holds.len() * Hold::BYTES,
             }
     }
 }

@@ -11,6 +11,7 @@ mod bootstrap;
 mod transfer;
 mod membership;
 mod history;
+mod change_log;
 mod purge;
 mod split;
 mod merge;

@@ -15,6 +15,7 @@ mod entry;
 mod log_store;
 pub mod network;
 pub mod state_machine;
+pub mod change_log;
 pub mod arc_reader;
 pub mod raft_status;
 pub mod lag;

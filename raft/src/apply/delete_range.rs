@@ -28,6 +28,7 @@ use bytes::Bytes;
 use coracle_storage::Mutant;
 use coracle_storage::state::{IndexedBatch, KeyRange};
 
+use super::change_log::EntryChanges;
 use super::reply::ApplyError;
 use super::result::Verdict;
 use crate::command::descriptor::Descriptor;
@@ -66,6 +67,7 @@ pub(super) fn is_fence_ahead(request: &Write, version: u64) -> bool {
 /// Evaluates a delete-range at its version and, if it succeeds, writes its tombstones.
 pub(super) fn evaluate(
     batch: &mut IndexedBatch,
+    changes: &mut EntryChanges,
     descriptor: &Descriptor,
     request: &Write,
     range: &DeleteRange,
@@ -85,6 +87,7 @@ pub(super) fn evaluate(
     let skipped = usize::from(Mutant::LeavesFirstKeys.enabled() && keys.len() == limit);
     for key in &keys[skipped..] {
         batch.delete(request.keyspace, key, version);
+        changes.add(batch, request.keyspace, key, version);
     }
     Ok(Verdict::RangeDeleted { deleted: keys.len() as u32, next, arc: descriptor.arc })
 }

@@ -7,8 +7,10 @@ use bytes::{BufMut, Bytes, BytesMut};
 use coracle_proto::entity::EntityRule;
 use coracle_storage::state::{ArcFilter, IndexedBatch, MetaName, Sample};
 
+use super::change_log::ChangeLog;
 use super::dedup::Dedup;
 use super::history::{History, Keyspaces, Pins};
+use super::hold::Holds;
 use super::lineage::{Lineage, LineageRecord};
 use super::merge_state::MergeState;
 use super::reply::ApplyError;
@@ -36,7 +38,7 @@ pub struct GroupState {
     /// The highest version at which any leader may have served reads. The next leader's timestamps
     /// start above it.
     pub ceiling: u64,
-    /// Retention settings and pins, which determine each keyspace's GC threshold.
+    /// Retention settings, pins and holds, which determine each keyspace's GC threshold.
     pub history: History,
     /// The shard's arc and epoch. `None` until the first descriptor is applied; until then the
     /// group serves nothing.
@@ -45,6 +47,8 @@ pub struct GroupState {
     pub dedup: Dedup,
     /// The group's lineage and entity rules.
     pub(crate) lineage: Lineage,
+    /// The start of the change log.
+    pub(crate) change_log: ChangeLog,
     /// Merge progress.
     pub merge: MergeState,
     /// The membership as of the last applied entry. Set by the state machine.
@@ -83,7 +87,9 @@ impl GroupState {
         let keyspaces = read_record(meta, MetaName::KEYSPACES, "keyspaces", Keyspaces::get)?;
         let pins = read_record(meta, MetaName::PINS, "pins", Pins::get)?;
         let (keyspaces, pins) = (keyspaces.unwrap_or_default(), pins.unwrap_or_default());
-        let history = History::load(clock, keyspaces, pins);
+        let holds = read_record(meta, MetaName::HOLDS, "holds", Holds::get)?;
+        let history = History::load(clock, keyspaces, pins, holds);
+        let change_log = read_record(meta, MetaName::CHANGE_LOG, "change log", ChangeLog::get)?;
         let descriptor = read_record(meta, MetaName::DESCRIPTOR, "descriptor", Descriptor::get)?;
         let dedup = read_record(meta, MetaName::EVICTION_WATERMARK, "floor", Dedup::get)?
             .unwrap_or_default();
@@ -100,6 +106,7 @@ impl GroupState {
             descriptor,
             dedup,
             lineage,
+            change_log: change_log.unwrap_or_default(),
             merge,
             membership,
             stored_descriptor,
@@ -121,6 +128,10 @@ impl GroupState {
             batch.put_meta(MetaName::KEYSPACES, keyspaces.freeze());
             batch.put_meta(MetaName::PINS, pins.freeze());
         }
+        if let Some(holds) = self.history.take_changed_holds() {
+            batch.put_meta(MetaName::HOLDS, holds.freeze());
+        }
+        self.change_log.store(batch);
         if let Some((lineage, rules)) = self.lineage.take_changed() {
             batch.put_meta(MetaName::LINEAGE, lineage.freeze());
             batch.put_meta(MetaName::RULES, rules.freeze());
@@ -138,6 +149,18 @@ impl GroupState {
             descriptor.put(&mut out);
             batch.put_meta(MetaName::DESCRIPTOR, out.freeze());
             self.stored_descriptor = self.descriptor.clone();
+        }
+    }
+
+    /// Returns the version above which the change log is complete; `None` until it has started.
+    pub fn change_log_from(&self) -> Option<u64> {
+        self.change_log.complete_above()
+    }
+
+    /// Starts the change log, unless it runs or the group has no arc.
+    pub(crate) fn start_change_log(&mut self) {
+        if self.descriptor.as_ref().is_some_and(|descriptor| descriptor.arc.is_some()) {
+            self.change_log.start(self.clock);
         }
     }
 
@@ -212,6 +235,7 @@ impl GroupState {
     /// Writes all records to the batch, changed or not.
     pub(crate) fn store_all(&mut self, batch: &mut IndexedBatch) {
         self.history.mark_changed();
+        self.change_log.mark_changed();
         self.lineage.mark_changed();
         self.merge.mark_changed();
         self.stored_descriptor = None;

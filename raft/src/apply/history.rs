@@ -1,5 +1,5 @@
-//! Computes each keyspace's GC threshold from its retention settings and pins. Compaction drops
-//! data based on the flushed copy of this state.
+//! Computes each keyspace's GC threshold from its retention settings, pins and holds. Compaction
+//! drops data based on the flushed copy of this state.
 //!
 //! **The GC threshold** is the lowest readable version: the group clock minus the keyspace's
 //! retention. It never decreases. A longer retention takes effect from the previous threshold
@@ -10,13 +10,16 @@
 //! for the same keyspace and version share one pin, which lasts until the latest requested time.
 //! Pins have no owner and cannot be released: callers request short periods, renew as needed, and
 //! let them expire.
+//!
+//! **A hold** keeps a keyspace's GC threshold at its subscriptions' lowest cursor (see `hold`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
 
-use crate::command::{Pin, Settings};
+use super::hold::Holds;
+use crate::command::{Hold, Pin, Settings};
 use crate::wire::{Malformed, Reader};
 
 /// Retention of superseded versions in a keyspace without settings: 60 s, twice the longest
@@ -70,7 +73,7 @@ struct Retention {
     min_threshold: u64,
 }
 
-/// A group's retention settings and pins. Part of the replicated state.
+/// A group's retention settings, pins and holds. Part of the replicated state.
 ///
 /// Invariants:
 /// - a keyspace's GC threshold never decreases
@@ -82,8 +85,12 @@ pub struct History {
     keyspaces: Arc<BTreeMap<u32, Retention>>,
     /// Expiry time, by keyspace and version.
     pins: BTreeMap<(u32, u64), u64>,
-    /// Whether the stored records are out of date.
+    /// Whether the stored settings and pins are out of date.
     changed: bool,
+    /// `None` until holds are first set; the store has no record of them until then.
+    holds: Option<Arc<Holds>>,
+    /// Whether the stored holds are out of date.
+    holds_changed: bool,
 }
 
 impl History {
@@ -96,7 +103,26 @@ impl History {
         let unpinned = (horizon_ms << COUNTER_BITS)
             .max(retention.map_or(0, |retention| retention.min_threshold));
         let mut pins = self.pins.range((keyspace, 0)..=(keyspace, u64::MAX));
-        pins.next().map_or(unpinned, |((_, version), _)| unpinned.min(*version))
+        let unheld = pins.next().map_or(unpinned, |((_, version), _)| unpinned.min(*version));
+        let Some(holds) = &self.holds else { return unheld };
+        holds.threshold(keyspace, unheld, |keep_ms| {
+            physical_ms(self.clock).saturating_sub(keep_ms) << COUNTER_BITS
+        })
+    }
+
+    /// Returns the holds as they were set, ordered by keyspace.
+    pub fn holds(&self) -> Vec<Hold> {
+        self.holds.iter().flat_map(|holds| holds.iter()).collect()
+    }
+
+    /// Replaces all holds, unless those in place were read at a higher version.
+    pub(crate) fn set_holds(&mut self, read_at: u64, holds: &[Hold]) {
+        if self.holds.as_ref().is_some_and(|holds| holds.read_at() > read_at) {
+            return;
+        }
+        let holds = holds.iter().copied().take(KEYSPACES_MAX);
+        let holds = Holds::new(read_at, holds, |keyspace| self.threshold(keyspace));
+        (self.holds, self.holds_changed) = (Some(Arc::new(holds)), true);
     }
 
     /// Returns the revision of a keyspace's settings; 0 if there are none.
@@ -104,14 +130,15 @@ impl History {
         self.keyspaces.get(&keyspace).map_or(0, |retention| retention.revision)
     }
 
-    /// Returns the GC thresholds of the keyspaces that have settings or pins.
+    /// Returns the GC thresholds of the keyspaces that have settings, pins or holds.
     pub(crate) fn thresholds(&self) -> BTreeMap<u32, u64> {
         let pinned = self.pins.keys().map(|(keyspace, _)| *keyspace);
-        let keyspaces = self.keyspaces.keys().copied().chain(pinned);
+        let held = self.holds().into_iter().map(|hold| hold.keyspace);
+        let keyspaces = self.keyspaces.keys().copied().chain(pinned).chain(held);
         keyspaces.map(|keyspace| (keyspace, self.threshold(keyspace))).collect()
     }
 
-    /// Returns the GC threshold of a keyspace without settings or pins.
+    /// Returns the GC threshold of a keyspace without settings, pins or holds.
     pub(crate) fn default_threshold(&self) -> u64 {
         physical_ms(self.clock).saturating_sub(RETENTION_MS) << COUNTER_BITS
     }
@@ -170,13 +197,24 @@ impl History {
     }
 
     /// Builds the state from its records and the group clock.
-    pub(crate) fn load(clock: u64, keyspaces: Keyspaces, pins: Pins) -> History {
-        History { clock, keyspaces: Arc::new(keyspaces.0), pins: pins.0, changed: false }
+    pub(crate) fn load(
+        clock: u64,
+        keyspaces: Keyspaces,
+        pins: Pins,
+        holds: Option<Holds>,
+    ) -> History {
+        let (keyspaces, holds) = (Arc::new(keyspaces.0), holds.map(Arc::new));
+        History { clock, keyspaces, pins: pins.0, changed: false, holds, holds_changed: false }
     }
 
     /// Merges another group's state. Each keyspace keeps the newer settings, the higher GC
-    /// threshold, and both groups' pins at or above it.
+    /// threshold, and both groups' pins at or above it. The holds that were read later win.
     pub(crate) fn merge(&mut self, other: &History) {
+        let newer = other.holds.iter().chain(&self.holds).max_by_key(|holds| holds.read_at());
+        let holds = newer.map(|holds| {
+            let floor = |keyspace| self.threshold(keyspace).max(other.threshold(keyspace));
+            Arc::new(Holds::new(holds.read_at(), holds.iter(), floor))
+        });
         let mut pins = other.pins.clone();
         for (pin, until_ms) in &self.pins {
             let expiry_ms = pins.entry(*pin).or_default();
@@ -197,14 +235,23 @@ impl History {
         }
         pins.retain(|(keyspace, version), _| *version >= keyspaces[keyspace].min_threshold);
         (self.keyspaces, self.pins, self.changed) = (Arc::new(keyspaces), pins, true);
+        self.holds_changed = holds.is_some();
+        self.holds = holds;
     }
 
     /// Marks the records as changed, for writing them to another store.
     pub(crate) fn mark_changed(&mut self) {
         self.changed = true;
+        self.holds_changed = self.holds.is_some();
     }
 
-    /// Returns both encoded records if they changed.
+    /// Returns the encoded holds if they changed.
+    pub(crate) fn take_changed_holds(&mut self) -> Option<BytesMut> {
+        let changed = std::mem::take(&mut self.holds_changed);
+        self.holds.as_ref().filter(|_| changed).map(|holds| holds.encode())
+    }
+
+    /// Returns the encoded settings and pins if they changed.
     pub(crate) fn take_changed(&mut self) -> Option<(BytesMut, BytesMut)> {
         if !std::mem::replace(&mut self.changed, false) {
             return None;
@@ -274,4 +321,47 @@ fn read_header(reader: &mut Reader, item_bytes: usize) -> Result<usize, Malforme
 /// Returns a version's physical part, in milliseconds.
 pub(crate) fn physical_ms(version: u64) -> u64 {
     version >> COUNTER_BITS
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns a history that was held at `held_s` from then until 500 s.
+    fn held(read_at: u64, held_s: u64) -> History {
+        let mut history = History::default();
+        history.end_entry(at(held_s));
+        history.set_holds(read_at, &[hold(held_s)]);
+        history.end_entry(at(500));
+        history
+    }
+
+    fn hold(seconds: u64) -> Hold {
+        Hold { keyspace: 1, version: at(seconds), keep_ms: 1_000_000 }
+    }
+
+    fn at(seconds: u64) -> u64 {
+        (seconds * 1_000) << COUNTER_BITS
+    }
+
+    #[test]
+    fn merge_keeps_the_newer_holds_and_the_higher_threshold() {
+        let (newer, older) = (held(9, 100), held(8, 200));
+        for (mut merged, other) in [(newer.clone(), &older), (older.clone(), &newer)] {
+            merged.merge(other);
+            merged.end_entry(at(600));
+            assert_eq!(merged.holds(), [hold(100)]);
+            assert_eq!(merged.thresholds(), BTreeMap::from([(1, at(200))]));
+            assert!(merged.take_changed_holds().is_some());
+        }
+    }
+
+    #[test]
+    fn merge_with_an_unheld_group_keeps_the_hold_from_that_groups_threshold() {
+        let mut merged = History::default();
+        merged.end_entry(at(500));
+        merged.merge(&held(9, 100));
+        merged.end_entry(at(600));
+        assert_eq!(merged.threshold(1), at(440));
+    }
 }

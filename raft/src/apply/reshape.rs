@@ -6,10 +6,10 @@
 //! A split applies only at the planned epoch and membership, outside a joint configuration, with
 //! one child replica per parent replica, at a position inside the arc. Otherwise nothing changes.
 //!
-//! The child inherits the clock, version ceiling, retention settings, pins, results and watermarks.
-//! So later versions exceed all that were served, pinned versions stay readable on both sides, and
-//! retries find their results. The parent's arc ends where the child's begins. Both get a new
-//! epoch, so requests with the old one are rerouted.
+//! The child inherits the clock, version ceiling, retention settings, pins, holds, change log,
+//! results and watermarks. So later versions exceed all that were served, pinned versions stay
+//! readable on both sides, and retries find their results. The parent's arc ends where the child's
+//! begins. Both get a new epoch, so requests with the old one are rerouted.
 
 use std::collections::{BTreeMap, BTreeSet};
 

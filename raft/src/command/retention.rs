@@ -1,4 +1,5 @@
-//! Defines the retention commands, keyspace settings and pins. `apply::history` applies them.
+//! Defines the retention commands: keyspace settings, pins and holds. `apply::history` applies
+//! them.
 
 use bytes::{BufMut, BytesMut};
 
@@ -24,6 +25,17 @@ pub struct Pin {
     pub version: u64,
     /// Expiry time, in milliseconds of the group clock.
     pub until_ms: u64,
+}
+
+/// A request to keep a keyspace's changes for its subscriptions.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub struct Hold {
+    /// The keyspace.
+    pub keyspace: u32,
+    /// The version at which the GC threshold waits.
+    pub version: u64,
+    /// The longest time by which the GC threshold trails the group clock because of this hold.
+    pub keep_ms: u64,
 }
 
 impl Settings {
@@ -55,5 +67,21 @@ impl Pin {
     pub(crate) fn get(reader: &mut Reader) -> Result<Pin, Malformed> {
         let keyspace = reader.u32()?;
         Ok(Pin { keyspace, version: reader.u64()?, until_ms: reader.u64()? })
+    }
+}
+
+impl Hold {
+    /// Encoded size.
+    pub(crate) const BYTES: usize = 20;
+
+    pub(crate) fn put(&self, out: &mut BytesMut) {
+        out.put_u32(self.keyspace);
+        out.put_u64(self.version);
+        out.put_u64(self.keep_ms);
+    }
+
+    pub(crate) fn get(reader: &mut Reader) -> Result<Hold, Malformed> {
+        let keyspace = reader.u32()?;
+        Ok(Hold { keyspace, version: reader.u64()?, keep_ms: reader.u64()? })
     }
 }

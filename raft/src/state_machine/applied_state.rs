@@ -148,6 +148,10 @@ impl AppliedState {
         self.0.summary.read().history.clone()
     }
 
+    pub(crate) fn change_log_from(&self) -> Option<u64> {
+        self.0.summary.read().change_log_from
+    }
+
     pub(crate) fn settings_revision(&self, keyspace: u32) -> u64 {
         self.0.summary.read().history.revision(keyspace)
     }

@@ -63,5 +63,9 @@ fn flush(store: &ReplicaState, filter: FilterState) -> Result<(), coracle_storag
     // Only durable state may drive compaction: replay after a crash must evaluate every condition
     // as before.
     store.filter().set(filter);
+    if let Err(error) = store.engine().delete_old_change_files() {
+        // The state is durable, and the next flush or a compaction removes these records.
+        tracing::warn!(%error, "failed to delete old files of the change log");
+    }
     Ok(())
 }

@@ -40,6 +40,7 @@ pub(super) struct Summary {
     pub(super) ceiling: u64,
     pub(super) descriptor: Option<Descriptor>,
     pub(super) history: History,
+    pub(super) change_log_from: Option<u64>,
     /// Weak, so that statistics do not keep a store open during a swap.
     pub(super) engine: Weak<dyn Engine>,
     /// Expires when the store is closed.
@@ -71,6 +72,7 @@ impl LiveState {
             filter: store.filter().clone(),
             descriptor: self.group.descriptor.clone(),
             history: self.group.history.clone(),
+            change_log_from: self.group.change_log_from(),
             engine: Arc::downgrade(store.engine()),
             open_marker: store.engine().open_marker(),
             clean_epoch: self.clean_epoch,

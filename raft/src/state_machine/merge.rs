@@ -6,7 +6,7 @@
 use std::io;
 
 use coracle_storage::Mutant;
-use coracle_storage::state::{Batch, Kind, MetaName, ReplicaState, key};
+use coracle_storage::state::{Batch, Kind, MetaName, ReplicaState, View, key};
 
 use super::applied_state::{AppliedState, no_store};
 use super::live_state::encode_clean_epoch;
@@ -74,7 +74,8 @@ impl AppliedState {
         self.store()?.engine().check_space_for(bytes).map_err(io::Error::other)
     }
 
-    /// Copies the keys inside the neighbour's arc. Idempotent.
+    /// Copies the keys inside the neighbour's arc, and its change log if both groups have one.
+    /// Idempotent.
     pub(super) fn ingest(
         &self,
         frozen_replica: &FrozenReplica,
@@ -111,6 +112,10 @@ impl AppliedState {
             }
         }
         store.write(batch).map_err(io::Error::other)?;
+        let has_log = self.change_log_from().is_some();
+        if has_log && frozen_replica.state.change_log_from().is_some() {
+            ingest_change_log(&store, &*view).map_err(io::Error::other)?;
+        }
         // These writes bypass the backlog, so a prepared child store may lack them.
         self.0.current.write().backlog = None;
         Ok(())
@@ -205,6 +210,21 @@ impl AppliedState {
     pub(crate) fn dedup_size(&self) -> DedupSize {
         self.0.summary.read().dedup_size
     }
+}
+
+/// Copies all change records under their own keys, so those from before a split are not doubled.
+fn ingest_change_log(store: &ReplicaState, from: &dyn View) -> Result<(), coracle_storage::Error> {
+    let mut cursor = from.seek(Kind::Change.range(), false)?;
+    let (mut batch, mut bytes) = (Batch::new(), 0);
+    while let Some((raw_key, stored)) = cursor.next()? {
+        if bytes >= INGEST_BATCH_BYTES {
+            store.write(std::mem::take(&mut batch))?;
+            bytes = 0;
+        }
+        bytes += raw_key.len() + stored.len();
+        batch.put(raw_key, stored);
+    }
+    store.write(batch)
 }
 
 #[cfg(test)]

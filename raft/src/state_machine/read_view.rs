@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use coracle_storage::state::{Filter, Reader};
+use coracle_storage::state::{Filter, FilterState, Reader};
 
 use super::applied_state::AppliedState;
 use crate::apply::history::History;
@@ -15,8 +15,8 @@ use crate::types::{Position, StoredMembership, position};
 
 /// A consistent view of a replica's state.
 pub struct ReadView {
-    /// The reader of keys and versions. Other records support only point lookups, which see the
-    /// latest state.
+    /// The reader of keys, versions and change records. Other records support only point lookups,
+    /// which see the latest state.
     pub reader: Reader<'static>,
     /// The descriptor of this view. `None` if the group has none yet or is frozen; it then serves
     /// nothing.
@@ -27,6 +27,8 @@ pub struct ReadView {
     pub position: Position,
     /// The group clock: the highest version in the view.
     pub clock: u64,
+    /// The version above which the change log is complete; `None` until it has started.
+    pub change_log_from: Option<u64>,
     history: History,
     filter: Arc<Filter>,
     /// The membership as of this view.
@@ -45,15 +47,28 @@ impl ReadView {
     /// a fixed version checks the GC threshold instead.
     pub fn is_complete(&self, keyspace: u32) -> bool {
         let filter = self.filter.state();
+        filter.threshold(keyspace) <= self.clock && self.is_arc_kept_by(&filter)
+    }
+
+    /// Returns the GC threshold that compaction may have used so far. It can exceed the view's.
+    pub(crate) fn compacted_threshold(&self, keyspace: u32) -> u64 {
+        self.filter.state().threshold(keyspace)
+    }
+
+    /// Returns whether compaction has kept the whole arc of the view so far.
+    pub(crate) fn is_arc_kept(&self) -> bool {
+        self.is_arc_kept_by(&self.filter.state())
+    }
+
+    fn is_arc_kept_by(&self, filter: &FilterState) -> bool {
         let arc = self.descriptor.as_ref().and_then(|descriptor| descriptor.arc);
         // A paused filter drops nothing, and its extent may predate a merge.
-        let covers_arc = filter.paused
+        filter.paused
             || filter.arc.is_none()
             || match (filter.arc_bounds, arc) {
                 (Some(bounds), Some(arc)) => covers(bounds, arc),
                 (bounds, arc) => bounds == arc,
-            };
-        filter.threshold(keyspace) <= self.clock && covers_arc
+            }
     }
 }
 
@@ -76,6 +91,7 @@ impl AppliedState {
             raw_descriptor: current.group.descriptor.clone(),
             position: current.last_applied.as_ref().map(position).unwrap_or_default(),
             clock: current.group.clock,
+            change_log_from: current.group.change_log_from(),
             history: current.group.history.clone(),
             filter: store.filter().clone(),
             membership: current.membership.clone(),
@@ -97,6 +113,7 @@ impl AppliedState {
             raw_descriptor: summary.descriptor.clone(),
             position: summary.position,
             clock: summary.clock,
+            change_log_from: summary.change_log_from,
             history: summary.history.clone(),
             filter: summary.filter.clone(),
             membership: summary.membership.clone(),

@@ -87,7 +87,7 @@ impl AppliedState {
         let store = self.store()?;
         let Some(mut sweep) = self.due_sweep(&store, schedule)? else { return Ok(false) };
         if !sweep.next.is_empty() {
-            let range = sweep.next.to_vec()..Kind::Data.range().end;
+            let range = sweep.next.to_vec()..Kind::Change.range().end;
             sweep.next = self.sweep_part(range, SweepMode::Thorough)?.unwrap_or_default().into();
         }
         let mut batch = store.indexed_batch();

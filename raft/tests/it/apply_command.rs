@@ -8,7 +8,7 @@ use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::entity_rules::EntityRules;
 use coracle_raft::command::{
     AbsorbShard, AnnounceMerge, Change, Command, Condition, DecodeError, DeleteRange, EndMerge,
-    FreezeShard, KeyHashing, NO_FENCE, Operation, Pin, PlannedState, RequestId, Settings,
+    FreezeShard, Hold, KeyHashing, NO_FENCE, Operation, Pin, PlannedState, RequestId, Settings,
     SplitShard, TimestampedCommand, Write,
 };
 use coracle_raft::types::Position;
@@ -354,10 +354,19 @@ fn requests() -> impl Strategy<Value = Write> {
     })
 }
 
+fn holds() -> impl Strategy<Value = Command> {
+    let hold = any::<(u32, u64, u64)>().prop_map(|(keyspace, version, keep_ms)| Hold {
+        keyspace,
+        version,
+        keep_ms,
+    });
+    (any::<u64>(), vec(hold, 0..4)).prop_map(|(read_at, holds)| Command::Holds { read_at, holds })
+}
+
 fn entries() -> impl Strategy<Value = TimestampedCommand> {
     let command = prop_oneof![
         4 => vec(requests(), 0..4).prop_map(Command::Writes),
-        1 => Just(Command::RaiseCeiling),
+        1 => prop_oneof![Just(Command::RaiseCeiling), Just(Command::StartLog), holds()],
         1 => (any::<u64>(), 1..u64::MAX, any::<bool>()).prop_map(|(shard, epoch, meta)| {
             let arc = (!meta).then_some((epoch / 2, epoch));
             Command::InitDescriptor(Descriptor { shard, arc, epoch })

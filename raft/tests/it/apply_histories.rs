@@ -63,7 +63,7 @@ fn check_counts(raw: &Raw, dedup: &Dedup) {
                 ));
             }
             Key::ResultAge { .. } => ages += 1,
-            Key::Meta(_) | Key::Data { .. } => {}
+            Key::Meta(_) | Key::Data { .. } | Key::Change { .. } => {}
         }
     }
     assert_eq!((dedup.results, dedup.result_bytes, dedup.watermarks), (results, bytes, watermarks));

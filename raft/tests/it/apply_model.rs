@@ -120,7 +120,7 @@ impl Model {
                 };
                 assert_eq!(*reply, wanted, "{pin:?}");
             }
-            _ => unreachable!("reshapes are tested in `apply_reshape`"),
+            _ => unreachable!("see `apply_reshape`, `change_log` and `holds`"),
         }
         self.ceiling = self.ceiling.max(timestamped.ceiling).max(self.clock);
         self.end_entry();

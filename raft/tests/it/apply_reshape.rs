@@ -401,6 +401,8 @@ fn all_commands(group: &TestGroup) -> Vec<Command> {
         Command::Pin(Pin { keyspace: KEYSPACE, version: now_ms << 16, until_ms: now_ms + 100_000 }),
         Command::Split(SplitShard { planned: PLANNED, at: AT + 1, ..plan() }),
         Command::Absorb(plan_to_absorb(group)),
+        Command::StartLog,
+        Command::Holds { read_at: 1, holds: Vec::new() },
     ];
     for merge in [7, 8] {
         all.extend([announce(merge, true), announce(merge, false), freeze(merge)]);
@@ -421,8 +423,10 @@ fn all_commands(group: &TestGroup) -> Vec<Command> {
         Command::Thaw(_) => 8,
         Command::Absorb(_) => 9,
         Command::EndMerge(_) => 10,
+        Command::StartLog => 11,
+        Command::Holds { .. } => 12,
     };
-    assert_eq!(all.iter().map(name).collect::<BTreeSet<_>>(), (0..=10).collect());
+    assert_eq!(all.iter().map(name).collect::<BTreeSet<_>>(), (0..=12).collect());
     all
 }
 
