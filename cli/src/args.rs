@@ -9,6 +9,7 @@ use coracle_client::EntityRule;
 
 mod values;
 mod data;
+mod feed;
 mod files;
 mod top;
 mod cluster;
@@ -35,6 +36,7 @@ pub use data::{
     parse_increment,
 };
 pub use doctor::DoctorArgs;
+pub use feed::{CreateSubscription, Feed, Queue, Subscription, Watch};
 pub use files::{Column, Export, Import, RecordFormat, Table};
 pub use restore::RestoreArgs;
 pub use source::{LocationArgs, SourceArgs};
@@ -142,6 +144,9 @@ pub enum Command {
         coracle export all.ndjson --resume all.state\n  \
         coracle export --prefix user/ | gzip >users.ndjson.gz")]
     Export(Export),
+    /// The commands of the change feed.
+    #[command(flatten)]
+    Feed(Feed),
     /// Run a node
     #[command(after_help = "Examples:\n  \
          coracle server --data-dir /var/lib/coracle --join n1:7500,n2:7500,n3:7500\n  \
@@ -542,6 +547,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         "Key-value",
         &["put", "get", "increment", "delete", "batch", "delete-range", "scan", "import", "export"],
     ),
+    ("Change feed", &["watch", "subscription", "queue"]),
     (
         "Cluster",
         &[

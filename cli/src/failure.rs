@@ -14,7 +14,7 @@ pub enum Exit {
     Failed = 1,
     /// Invalid arguments or an invalid request.
     Usage = 2,
-    /// `get` of a key that does not exist.
+    /// `get` of a key that does not exist, or `queue retry` of a task that is not dead.
     NotFound = 3,
     /// A check found a problem.
     Unhealthy = 4,

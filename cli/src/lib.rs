@@ -21,6 +21,7 @@ pub mod import;
 pub mod export;
 pub mod delete_range;
 pub mod admin;
+pub mod feed;
 pub mod top;
 pub mod doctor;
 pub mod access;

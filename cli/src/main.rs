@@ -9,8 +9,8 @@ use coracle_cli::args::{Cert, Cli, Command, Global, Node, Operation, command, ti
 use coracle_cli::failure::{Exit, Failure};
 use coracle_cli::output::Output;
 use coracle_cli::{
-    access, admin, backup, cert, data, delete_range, demo, doctor, export, import, restore, server,
-    top, watch,
+    access, admin, backup, cert, data, delete_range, demo, doctor, export, feed, import, restore,
+    server, top, watch,
 };
 
 /// Maximum wait for remaining tasks at exit. Terminal reads never finish, and the command has
@@ -80,6 +80,7 @@ async fn dispatch(cli: Cli, output: &Output) -> Result<(), Failure> {
         Command::Scan(scan) => interruptible(data::scan(scan, &global, output)).await,
         Command::Import(import) => interruptible(import::run(import, &global, output)).await,
         Command::Export(export) => interruptible(export::run(export, &global, output)).await,
+        Command::Feed(command) => interruptible(feed::run(command, &global, output)).await,
         Command::Init(init) => interruptible(admin::cluster::init(init, &global, output)).await,
         Command::Status { watch } => {
             let status = async || admin::cluster::status(&global, output).await;

@@ -338,3 +338,21 @@ groups:
         annotations:
           summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A scheduled backup has passed no verification for two weeks."
           runbook_url: "file:///usr/share/doc/coracle/runbooks.md#backup_unverified"
+      - alert: CoracleSubscriptionLate
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="subscription_late"}[2m])) > 0
+        for: 5m
+        labels:
+          severity: warning
+          problem: subscription_late
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A subscription lags by half of the time for which it keeps changes."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#subscription_late"
+      - alert: CoracleSubscriptionGap
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="subscription_gap"}[2m])) > 0
+        for: 1m
+        labels:
+          severity: critical
+          problem: subscription_gap
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A subscription has lost changes that its members had not acknowledged."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#subscription_gap"

@@ -27,4 +27,4 @@ pub use outcome::{Diagnosis, diagnose};
 pub use problem::Problem;
 pub use remedy::COMMAND_EXAMPLES;
 pub use snapshot::Snapshot;
-pub use text::shards_with_verb;
+pub use text::{shards_with_verb, span};

@@ -5,8 +5,9 @@
 //! a pipeline stream, `pipeline` queues the operations and passes them on. [`crate::request`]
 //! describes the rest of the path.
 //!
-//! [`cluster`] serves the shard map and keyspaces, `admin`, `access`, `backup` and `diagnosis`
-//! serve operators, and [`health`] and [`http`] serve probes and metrics.
+//! [`feed`] serves watches and snapshots, and [`cluster`] the shard map and keyspaces. `admin`,
+//! `access`, `backup` and `diagnosis` serve operators, and [`health`] and [`http`] serve probes and
+//! metrics.
 //!
 //! [`Router::serve_client`]: crate::request::router::Router::serve_client
 
@@ -20,6 +21,7 @@ mod kv_metrics;
 mod pipeline;
 mod stream_guard;
 pub mod kv;
+pub mod feed;
 pub mod cluster;
 pub(crate) mod admin;
 pub(crate) mod access;

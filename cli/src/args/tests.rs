@@ -140,3 +140,23 @@ fn doctor_has_one_mode_and_credentials_for_both_uses() {
         assert_eq!((&global.credentials, &settings.credentials), (&expected, &expected), "{line}");
     }
 }
+
+#[test]
+fn incomplete_or_conflicting_feed_commands_are_rejected() {
+    let retry = format!("queue retry a {}", "0f".repeat(16));
+    let retry_both = format!("{retry} --all");
+    for (right, wrong) in [
+        ("watch --after 1", "watch --after 0"),
+        ("watch --with-snapshot", "watch --with-snapshot --after 1"),
+        ("watch --with-before", "watch --with-before --keys-only"),
+        ("subscription create a --keep 1h", "subscription create a --keep 1"),
+        ("subscription seek a --now", "subscription seek a"),
+        ("subscription seek a --after 1", "subscription seek a --after 1 --now"),
+        ("queue retry a --all", "queue retry a"),
+        (retry.as_str(), retry_both.as_str()),
+        (retry.as_str(), "queue retry a xyz"),
+    ] {
+        assert!(parse_line(right).is_ok(), "{right}");
+        assert!(parse_line(wrong).is_err(), "{wrong}");
+    }
+}

@@ -40,6 +40,9 @@ fn tip(kind: ErrorKind, usage: &str, unknown: &str) -> Option<String> {
         (ErrorKind::UnknownArgument, _) if is("scan") => {
             format!("to scan by prefix: coracle scan --prefix {unknown}")
         }
+        (ErrorKind::UnknownArgument, _) if is("watch") => {
+            format!("to watch by prefix: coracle watch --prefix {unknown}")
+        }
         (ErrorKind::InvalidSubcommand, "keys" | "ls" | "list") if is("[OPTIONS]") => {
             "coracle scan --keys-only lists keys, coracle keyspace ls lists keyspaces".to_owned()
         }
@@ -60,6 +63,7 @@ mod tests {
         for (line, expected) in [
             ("put greeting hello world", "quote arguments"),
             ("scan user/", "--prefix user/"),
+            ("watch user/", "watch --prefix user/"),
             ("keyspace set orders --entity delimiter:/", "cannot be changed"),
             ("access grant read a.txt b.txt --to anyone", "quote a *"),
             ("backup restore", "coracle restore URL"),

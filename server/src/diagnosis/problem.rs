@@ -112,6 +112,10 @@ problems! {
         "A scheduled backup has no recent complete base."
     BackupUnverified "backup_unverified" Warning 5
         "A scheduled backup has passed no verification for two weeks."
+    SubscriptionLate "subscription_late" Warning 5
+        "A subscription lags by half of the time for which it keeps changes."
+    SubscriptionGap "subscription_gap" Critical 1
+        "A subscription has lost changes that its members had not acknowledged."
 }
 
 impl Problem {

@@ -27,7 +27,9 @@ pub(super) fn find(view: &View<'_>, findings: &mut Findings) {
                     problem @ (Problem::CredentialExpiring
                     | Problem::IssuerUnreachable
                     | Problem::BackupLate
-                    | Problem::BackupUnverified),
+                    | Problem::BackupUnverified
+                    | Problem::SubscriptionLate
+                    | Problem::SubscriptionGap),
                 ) => {
                     let entry = shared.entry((problem, detail.as_str()));
                     entry.or_insert((reported, Vec::new())).1.push(node);
@@ -67,6 +69,15 @@ fn of_cluster(problem: Problem, reported: &NodeProblem, nodes: &[u64]) -> Draft 
                 None => draft.advice("run coracle backup verify with the backup's URL"),
             }
         }
+        // Seeking ends both, but skips changes, so neither has a command.
+        Problem::SubscriptionLate => draft.advice(
+            "start or add members, or remove the subscription if it is unused; see coracle \
+             subscription ls",
+        ),
+        Problem::SubscriptionGap => draft.advice(
+            "rebuild what its members maintain from a snapshot, then run coracle subscription \
+             seek; see coracle doctor --explain subscription_gap",
+        ),
         _ => Draft::new(problem, CLUSTER, format!("{detail} (seen by {})", node_list(nodes)))
             .advice(format!("renew it: {next}")),
     }

@@ -31,7 +31,7 @@ pub fn shards_with_verb(ids: &[u64], one: &str, many: &str) -> String {
 }
 
 /// Formats a duration of a second or more: `40 s`, `4 min 20 s`, `3 h`.
-pub(super) fn span(ms: u64) -> String {
+pub fn span(ms: u64) -> String {
     match (ms / 60_000, ms / 1_000 % 60) {
         (0, seconds) => format!("{seconds} s"),
         (minutes @ ..10, seconds @ 1..) => format!("{minutes} min {seconds} s"),

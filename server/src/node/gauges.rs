@@ -81,6 +81,7 @@ pub(crate) fn collect(
     for (issuer, age) in member.controller.access.key_ages() {
         metrics.issuer_keys_age_seconds.with([issuer]).set(age);
     }
+    collect_feed(metrics, member);
     if let Some(space) = space {
         metrics.disk_free_bytes.set(space.free_bytes as i64);
         metrics.disk_total_bytes.set(space.total_bytes as i64);
@@ -88,5 +89,16 @@ pub(crate) fn collect(
     for (peer, offset_ms) in clocks.offsets() {
         let peer = format!("n{peer}");
         metrics.clock_offset_seconds.with([peer.as_str()]).set(offset_ms as f64 / 1_000.0);
+    }
+}
+
+fn collect_feed(metrics: &Metrics, member: &Member) {
+    metrics.watches.set(member.watches.count() as i64);
+    metrics.watch_lag_seconds.set(member.watches.lag().as_secs_f64());
+    let subscriptions = member.retention.subscriptions();
+    let lags = &metrics.subscription_lag_seconds;
+    lags.retain(|[name]| subscriptions.iter().any(|subscription| subscription.name == *name));
+    for subscription in &subscriptions {
+        lags.with([subscription.name.as_str()]).set(subscription.lag.as_secs_f64());
     }
 }

@@ -134,7 +134,7 @@ impl Operator for NodeContext {
                 let issuers = member.iter().flat_map(|member| member.controller.access.warnings());
                 let backups = member.iter().flat_map(|member| member.controller.backup_warnings());
                 let own = self.access.warnings().into_iter().chain(self.vitals.audit_warning());
-                own.chain(issuers).chain(backups).collect()
+                own.chain(issuers).chain(backups).chain(self.subscription_warnings()).collect()
             },
             vitals: Some(v1::NodeVitals {
                 version: self.parts.config.release().to_string(),

@@ -13,6 +13,8 @@ use coracle_storage::fs::Space;
 
 use super::context::NodeContext;
 use crate::config::{self, FdUsage};
+use crate::diagnosis::{Problem, span};
+use crate::request::feed::retention::SubscriptionLag;
 use crate::request::router::WriteGate;
 use crate::rpc::listener;
 
@@ -113,6 +115,26 @@ fn problems(state: &Diagnostics) -> Vec<NodeProblem> {
     found
 }
 
+/// Returns the warning about a subscription that has lost changes, or has used half of its time.
+fn subscription_warning(subscription: &SubscriptionLag) -> Option<NodeProblem> {
+    let SubscriptionLag { name, keyspace, lag, keep, has_gap } = subscription;
+    let (problem, outcome) = match has_gap {
+        true => (Problem::SubscriptionGap, "has lost changes"),
+        false if *lag >= *keep / 2 => (Problem::SubscriptionLate, "is late"),
+        false => return None,
+    };
+    let [lag, keep] = [lag, keep].map(|it| span(u64::try_from(it.as_millis()).unwrap_or(u64::MAX)));
+    Some(NodeProblem {
+        name: problem.name().to_owned(),
+        detail: format!(
+            "subscription {name} of keyspace {keyspace} {outcome}: it is {lag} behind, and keeps \
+             changes for {keep}"
+        ),
+        next: format!("coracle doctor --explain {problem}"),
+        shards: Vec::new(),
+    })
+}
+
 /// Returns this node and all nodes with replicas. Other nodes may be long dead without being
 /// declared gone.
 fn replica_nodes(map: &ShardMap, local_node: u64) -> BTreeSet<NodeId> {
@@ -131,6 +153,12 @@ impl NodeContext {
     /// Lists this node's problems, from local state only.
     pub(crate) fn problems(&self) -> Vec<NodeProblem> {
         problems(&self.diagnostics())
+    }
+
+    /// Lists the warnings about the subscriptions whose keys lie in shards that this node leads.
+    pub(super) fn subscription_warnings(&self) -> Vec<NodeProblem> {
+        let subscriptions = self.member().map(|member| member.retention.subscriptions());
+        subscriptions.iter().flatten().filter_map(subscription_warning).collect()
     }
 
     fn diagnostics(&self) -> Diagnostics {
@@ -232,6 +260,27 @@ mod tests {
             let found = found(&state);
             assert_eq!(found.len(), 1, "{found:?}");
             assert!(found[0].0 == name && found[0].1.contains(next), "{found:?}");
+        }
+    }
+
+    #[test]
+    fn a_subscription_is_late_from_half_of_its_time() {
+        let warning = |lag_minutes: u64, has_gap: bool| {
+            subscription_warning(&SubscriptionLag {
+                name: "mailer".to_owned(),
+                keyspace: "orders".to_owned(),
+                lag: Duration::from_mins(lag_minutes),
+                keep: Duration::from_mins(40),
+                has_gap,
+            })
+        };
+        assert_eq!(warning(19, false), None);
+        let late = warning(20, false).unwrap();
+        assert_eq!(late.name, "subscription_late");
+        assert!(late.detail.contains("mailer of keyspace orders is late: it is 20 min behind"));
+        // Full disks cause a gap at any lag.
+        for lag_minutes in [1, 50] {
+            assert_eq!(warning(lag_minutes, true).unwrap().name, "subscription_gap");
         }
     }
 

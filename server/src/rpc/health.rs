@@ -2,7 +2,7 @@
 //! node supplies the health status.
 
 use coracle_proto::FILE_DESCRIPTOR_SET;
-use coracle_proto::v1::kv_service_server::SERVICE_NAME;
+use coracle_proto::v1::{feed_service_server, kv_service_server};
 use tonic_health::ServingStatus;
 use tonic_health::pb::health_server::{Health as HealthApi, HealthServer};
 use tonic_health::server::{HealthReporter, health_reporter};
@@ -46,7 +46,8 @@ impl Health {
         let HealthStatus { alive, ready, stopping } = health;
         let ready = ready && !stopping;
         for (service, serving) in [
-            (SERVICE_NAME, ready),
+            (kv_service_server::SERVICE_NAME, ready),
+            (feed_service_server::SERVICE_NAME, ready),
             (READINESS, ready),
             (PROCESS, alive && !stopping),
             (LIVENESS, alive),

@@ -1,4 +1,5 @@
-//! Authorizes and limits each part of a scan or delete-range, so that a revocation ends the stream.
+//! Authorizes and limits each part of a scan, delete-range or watch, so that a revocation ends the
+//! stream.
 
 use std::time::Duration;
 
@@ -52,12 +53,28 @@ impl StreamGuard {
             rights = self.caller.rights()?;
         }
         // Flow control lets the caller delay any part, including the first.
-        if rights.is_restricted() {
-            check_grants(&rights, &self.operation, self.keyspace)?;
-        }
+        self.check_rights(&rights)?;
         match rights.account().try_turn(self.keyspace) {
             Some(turn) => Ok(turn),
             None => rights.account().turn(self.keyspace, self.ctx.next_page().deadline).await,
+        }
+    }
+
+    /// Checks that the caller's credential and grants still allow the stream.
+    pub(super) fn check(&self) -> Result<(), Fault> {
+        let rights = self.caller.rights()?;
+        self.check_rights(&rights)
+    }
+
+    /// Returns the time until the stream is within its rate limits again.
+    pub(super) fn debt(&self) -> Result<Duration, Fault> {
+        Ok(self.caller.rights()?.account().debt(self.keyspace))
+    }
+
+    fn check_rights(&self, rights: &Rights) -> Result<(), Fault> {
+        match rights.is_restricted() {
+            true => check_grants(rights, &self.operation, self.keyspace),
+            false => Ok(()),
         }
     }
 

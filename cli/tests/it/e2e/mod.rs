@@ -8,6 +8,7 @@ mod contract;
 mod demo;
 mod doctor;
 mod faults;
+mod feed_commands;
 mod bootstrap;
 mod kv_commands;
 mod fd_limit;

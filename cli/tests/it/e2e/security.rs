@@ -12,3 +12,4 @@ mod other_clients;
 mod ports;
 mod quick_start;
 mod revocation;
+mod watches;

@@ -60,6 +60,18 @@ fn an_unreachable_issuer_raises_the_same_alert_under_any_controller() {
 }
 
 #[test]
+fn a_subscription_raises_the_same_alert_under_any_leader() {
+    for (leader, name) in [(1, "subscription_late"), (2, "subscription_gap")] {
+        let mut snapshot = cluster(3);
+        status(&mut snapshot, leader).warnings.push(node_problem(name, "subscription mailer"));
+        assert_eq!(found(&snapshot), [name]);
+        assert_eq!(alerts(&local(&snapshot, leader)), [format!("{name}/=1")]);
+        let finding = first(&snapshot);
+        assert!(finding.command.is_empty() && finding.advice.contains("members"), "{finding:?}");
+    }
+}
+
+#[test]
 fn a_backup_url_becomes_a_command_only_if_a_shell_leaves_it_alone() {
     let plain = "coracle backup verify s3://bucket/prod/main";
     for (next, command) in [(plain, plain), ("coracle backup verify /mnt/my backups", "")] {

@@ -39,8 +39,12 @@ const OPERATE: Allowed = &["operator", "root"];
 const ADMIN: Allowed = &["root"];
 
 /// The methods that need a valid credential, but no grant.
-const WITHOUT_GRANT: [&str; 3] =
-    ["ClusterService/WatchMap", "ClusterService/GetMap", "ClusterService/ListKeyspaces"];
+const WITHOUT_GRANT: [&str; 4] = [
+    "ClusterService/WatchMap",
+    "ClusterService/GetMap",
+    "ClusterService/ListKeyspaces",
+    "FeedService/Snapshot",
+];
 
 const PIPELINE: &str = "KvService/Pipeline";
 
@@ -196,6 +200,7 @@ fn data_cases() -> Vec<Case> {
         case("KvService/Delete", &delete, WRITE),
         case("KvService/Write", &write, WRITE),
         case("KvService/DeleteRange", &range, WRITE),
+        case("FeedService/Watch", &wire::watch("order/"), SCAN),
     ];
     let with_page =
         v1::FixVersionRequest { page: Some(Box::new(scan.clone())), ..Default::default() };

@@ -258,6 +258,11 @@ pub(super) fn scan(prefix: &str) -> v1::ScanRequest {
     v1::ScanRequest { keyspace: "shop".into(), prefix: bytes(prefix), ..Default::default() }
 }
 
+/// Builds a watch in the keyspace `shop`.
+pub(super) fn watch(prefix: &str) -> v1::WatchRequest {
+    v1::WatchRequest { keyspace: "shop".into(), prefix: bytes(prefix), ..Default::default() }
+}
+
 /// Builds an atomic delete-range in the keyspace `shop`.
 pub(super) fn delete_range(prefix: &str) -> v1::DeleteRangeRequest {
     let (keyspace, prefix) = ("shop".into(), bytes(prefix));

@@ -1,0 +1,171 @@
+//! Defines the commands of the change feed: watches, subscriptions and queues.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use coracle_client::queue::TaskId;
+
+use super::data::Addressing;
+use super::values::Encoding;
+use crate::options::parse_duration;
+
+/// See [`super::Command::Feed`].
+#[derive(Debug, Subcommand)]
+pub enum Feed {
+    /// Print the changes of keys as they happen
+    #[command(after_help = "Examples:\n  \
+        coracle watch --prefix user/42/\n  \
+        coracle watch -k orders --with-snapshot -o jsonl\n  \
+        coracle watch -k orders --after VERSION --limit 100\n\nRuns until Ctrl-C. Changes of one \
+        entity come in order. -o jsonl and -o wide also print resolved\nversions: all changes up \
+        to one have been printed, so --after resumes from it. Exits with code 8\nif the \
+        keyspace's history does not reach back that far.")]
+    Watch(Watch),
+    /// Manage consumer groups, whose members share a keyspace's changes
+    #[command(subcommand)]
+    Subscription(Subscription),
+    /// Manage work queues and their dead tasks
+    #[command(subcommand)]
+    Queue(Queue),
+}
+
+/// See [`Feed::Watch`].
+#[derive(Debug, Args)]
+pub struct Watch {
+    /// Only keys with this prefix
+    #[arg(long, default_value = "", hide_default_value = true)]
+    pub prefix: String,
+    /// Start of the range (inclusive)
+    #[arg(long, default_value = "", hide_default_value = true)]
+    pub start: String,
+    /// End of the range (exclusive)
+    #[arg(long)]
+    pub end: Option<String>,
+    /// Begin with the changes above this version, instead of now
+    #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u64).range(1..))]
+    pub after: Option<u64>,
+    /// First print the existing keys, as puts
+    #[arg(long, conflicts_with = "after")]
+    pub with_snapshot: bool,
+    /// Also print the value that each change replaced
+    #[arg(long, conflicts_with = "keys_only")]
+    pub with_before: bool,
+    /// Omit the values
+    #[arg(long)]
+    pub keys_only: bool,
+    /// Exit after this many changes
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    pub limit: Option<u64>,
+    /// Keyspace and encoding.
+    #[command(flatten)]
+    pub addressing: Addressing,
+}
+
+/// See [`Feed::Subscription`].
+#[derive(Debug, Subcommand)]
+pub enum Subscription {
+    /// Create a subscription, which keeps changes until its members acknowledge them
+    #[command(after_help = "Examples:\n  \
+        coracle subscription create mailer --keyspace orders --keep 24h\n  \
+        coracle subscription create audit -k users --prefix admin/ --with-before\n\nAlso creates \
+        the keyspaces subscriptions and queues, if they are missing. An existing\nsubscription \
+        keeps its settings and its position.")]
+    Create(CreateSubscription),
+    /// List the subscriptions, with their members and their lag
+    Ls,
+    /// Move a subscription back to repeat changes, or ahead to skip them
+    #[command(after_help = "Examples:\n  \
+        coracle subscription seek mailer --after VERSION\n  \
+        coracle subscription seek mailer --now\n\nRunning members continue from the new position. \
+        Skipped changes are never delivered.")]
+    Seek {
+        /// Subscription name
+        name: String,
+        /// Deliver the changes above this version
+        #[arg(long, value_name = "VERSION", required_unless_present = "now", value_parser = clap::value_parser!(u64).range(1..))]
+        after: Option<u64>,
+        /// Skip all changes until now
+        #[arg(long, conflicts_with = "after")]
+        now: bool,
+    },
+    /// Remove a subscription, and release the changes that it keeps
+    Rm {
+        /// Subscription name
+        name: String,
+        /// Do not ask for confirmation
+        #[arg(long)]
+        yes: bool,
+    },
+}
+
+/// See [`Subscription::Create`].
+#[derive(Debug, Args)]
+pub struct CreateSubscription {
+    /// Subscription name: a to z, 0 to 9, _ and -
+    pub name: String,
+    /// Only keys with this prefix
+    #[arg(long, default_value = "", hide_default_value = true)]
+    pub prefix: String,
+    /// How long unacknowledged changes are kept (default 24h, at most 7d)
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    pub keep: Option<Duration>,
+    /// Time for a member to acknowledge a change (default 30s)
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    pub ack_timeout: Option<Duration>,
+    /// Also deliver the value that each change replaced
+    #[arg(long)]
+    pub with_before: bool,
+    /// Begin with the changes above this version, instead of now
+    #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u64).range(1..))]
+    pub after: Option<u64>,
+    /// Keyspace and encoding.
+    #[command(flatten)]
+    pub addressing: Addressing,
+}
+
+/// See [`Feed::Queue`].
+#[derive(Debug, Subcommand)]
+pub enum Queue {
+    /// Create a queue
+    #[command(after_help = "Example:\n  coracle queue create thumbnails\n\nAlso creates the \
+        keyspace queues, if it is missing.")]
+    Create {
+        /// Queue name: a to z, 0 to 9, _ and -
+        name: String,
+    },
+    /// List the queues, with their numbers of tasks
+    #[command(after_help = "LATER counts the tasks that are delayed, or taken by a worker.")]
+    Ls,
+    /// List a queue's tasks that have failed ten times
+    Dead {
+        /// Queue name
+        name: String,
+        /// Maximum number of tasks
+        #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u16).range(1..))]
+        limit: u16,
+        /// Encoding of the tasks' bodies
+        #[arg(long, value_name = "HOW")]
+        encoding: Option<Encoding>,
+    },
+    /// Hand dead tasks out again
+    #[command(after_help = "Examples:\n  \
+        coracle queue retry thumbnails ID\n  \
+        coracle queue retry thumbnails --all\n\nExits with code 3 if an ID is not among the dead \
+        tasks. The others are still retried.")]
+    Retry {
+        /// Queue name
+        name: String,
+        /// Tasks, as coracle queue dead lists them
+        #[arg(value_name = "ID", required_unless_present = "all", value_parser = parse_task)]
+        ids: Vec<TaskId>,
+        /// Retry all dead tasks
+        #[arg(long, conflicts_with = "ids")]
+        all: bool,
+    },
+}
+
+fn parse_task(text: &str) -> Result<TaskId, String> {
+    text.parse().map_err(|_| {
+        format!("invalid task {text:?}: use the 32 hex digits that coracle queue dead shows")
+    })
+}

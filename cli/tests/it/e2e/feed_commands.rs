@@ -1,0 +1,150 @@
+//! Tests `coracle watch`, `coracle subscription` and `coracle queue` against a real node.
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use serde_json::Value;
+use tokio::io::{AsyncBufReadExt, BufReader};
+
+use super::{Testbed, until};
+use crate::offline::coracle;
+
+/// Longest wait for anything, sized for a loaded machine.
+const DEADLINE: Duration = Duration::from_secs(60);
+
+async fn run(bench: &Testbed, line: &str, code: i32) -> (String, String) {
+    bench.expect(&line.split(' ').collect::<Vec<_>>(), code).await
+}
+
+async fn json(bench: &Testbed, line: &str) -> Value {
+    let (out, _) = run(bench, &format!("{line} -o json"), 0).await;
+    serde_json::from_str(&out).unwrap_or_else(|error| panic!("{line}: {error}: {out}"))
+}
+
+/// Runs a write in the keyspace `orders`, and returns its version.
+async fn write(bench: &Testbed, line: &str) -> String {
+    json(bench, &format!("{line} -k orders")).await["version"].as_str().unwrap().to_owned()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watches_subscriptions_and_queues() {
+    let bench = Testbed::start(1).await;
+    run(&bench, "keyspace create orders --entity delimiter:/ --history 1h", 0).await;
+    live_watch(&bench).await;
+    let version = write(&bench, "put 7/state open").await;
+    resumed_watch(&bench, &version).await;
+    subscriptions(&bench, &version).await;
+    queues(&bench).await;
+    bench.stop().await;
+}
+
+async fn live_watch(bench: &Testbed) {
+    write(bench, "put 5/a old").await;
+    let line = "watch -k orders --prefix 5/ --with-snapshot --limit 2 -o jsonl --endpoints";
+    let mut command = coracle(bench.home.path(), &line.split(' ').collect::<Vec<_>>());
+    command.arg(bench.endpoints()).stdout(Stdio::piped());
+    let mut child = tokio::process::Command::from(command).kill_on_drop(true).spawn().unwrap();
+    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+    let mut next = async || -> Value {
+        let line = tokio::time::timeout(DEADLINE, lines.next_line()).await;
+        serde_json::from_str(&line.expect("each event is flushed").unwrap().unwrap()).unwrap()
+    };
+    assert_eq!(next().await["value"]["utf8"], "old");
+    assert_eq!(next().await["type"], "resolved");
+    until("the node counts the watch", DEADLINE, async || {
+        run(bench, "support", 0).await.0.contains("coracle_watches 1")
+    })
+    .await;
+    let version = write(bench, "put 5/b new --ttl 1h").await;
+    let mut event = next().await;
+    while event["type"] == "resolved" {
+        event = next().await;
+    }
+    assert_eq!((&event["type"], &event["key"]["utf8"]), (&"put".into(), &"5/b".into()));
+    assert!(event["version"] == version && event["expiresAtMs"].is_u64(), "{event}");
+    assert!(child.wait().await.unwrap().success());
+}
+
+async fn resumed_watch(bench: &Testbed, after: &str) {
+    write(bench, "put 8/state open").await;
+    write(bench, "put 7/state paid").await;
+    let deleted = write(bench, "delete 7/state").await;
+    let watch = format!("watch -k orders --after {after} --limit 2");
+    for (flags, expected) in [
+        ("--prefix 7/", "put\t7/state\tpaid\ndelete\t7/state\t\n"),
+        ("--start 7 --end 8 --keys-only", "put\t7/state\ndelete\t7/state\n"),
+        ("--prefix 7/ --with-before", "put\t7/state\tpaid\topen\ndelete\t7/state\t\tpaid\n"),
+    ] {
+        assert_eq!(run(bench, &format!("{watch} {flags}"), 0).await.0, expected);
+    }
+    let list = json(bench, &format!("{watch} --prefix 7/ --with-before")).await;
+    let last = list["items"].as_array().unwrap().last().unwrap();
+    assert!(last["type"] == "delete" && last["version"] == deleted, "{list}");
+    assert!(last["value"].is_null() && last["before"]["value"]["utf8"] == "paid", "{list}");
+
+    let (out, err) = run(bench, "watch -k orders --after 1 --limit 1", 8).await;
+    assert!(out.is_empty() && err.contains("--with-snapshot"), "{out}{err}");
+    assert!(run(bench, "watch -o json", 2).await.1.contains("-o jsonl"));
+    assert!(run(bench, "watch -k nowhere", 1).await.1.contains("keyspace ls"));
+}
+
+async fn subscriptions(bench: &Testbed, version: &str) {
+    assert_eq!(run(bench, "subscription ls --no-headers", 0).await.0, "");
+    let (_, err) = run(bench, "queue dead thumbnails", 1).await;
+    assert!(err.contains("coracle queue create") && !err.contains("keyspace create"), "{err}");
+    let create = "subscription create mailer -k orders --prefix 7/";
+    assert!(run(bench, &format!("{create} --keep 2h"), 0).await.0.contains("mailer created"));
+    let (again, _) = run(bench, &format!("{create} --keep 3h"), 0).await;
+    assert!(again.contains("already exists") && again.contains("for 2h"), "{again}");
+    run(bench, "subscription create Mailer -k orders", 2).await;
+
+    run(bench, &format!("subscription seek mailer --after {version}"), 0).await;
+    let list = json(bench, "subscription ls").await;
+    let mailer = &list["items"][0];
+    assert!(mailer["acknowledged"] == version && mailer["prefix"]["utf8"] == "7/", "{list}");
+    assert!(mailer["keepMs"] == 7_200_000 && mailer["members"] == 0, "{list}");
+    let moved = json(bench, "subscription seek mailer --now").await;
+    let number = |text: &str| text.parse::<u64>().unwrap();
+    assert!(number(moved["acknowledged"].as_str().unwrap()) > number(version), "{moved}");
+    until("the node measures the lag", DEADLINE, async || {
+        // A report is large, and the node measures only every ten seconds.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        run(bench, "support", 0).await.0.contains("coracle_subscription_lag_seconds{")
+    })
+    .await;
+
+    assert!(run(bench, "subscription rm mailer", 2).await.1.contains("--yes"));
+    assert_eq!(json(bench, "subscription rm mailer --yes").await["removed"], true);
+    assert_eq!(json(bench, "subscription rm mailer --yes").await["removed"], false);
+    assert_eq!(run(bench, "subscription ls --no-headers", 0).await.0, "");
+}
+
+async fn queues(bench: &Testbed) {
+    run(bench, "queue create thumbnails", 0).await;
+    let queue = bench.cluster.client().queue("thumbnails");
+    for body in ["a.jpg", "b.jpg", "c.jpg"] {
+        queue.push(body).await.unwrap();
+    }
+    until("all tasks are dead", DEADLINE, async || {
+        for task in queue.try_take(3).await.unwrap() {
+            task.retry_after(Duration::ZERO).await.unwrap();
+        }
+        queue.info().await.unwrap().dead == 3
+    })
+    .await;
+    let dead = json(bench, "queue dead thumbnails --limit 2").await;
+    assert_eq!(dead["items"].as_array().unwrap().len(), 2, "{dead}");
+    let task = &dead["items"][0];
+    assert!(task["body"]["utf8"].as_str().unwrap().ends_with(".jpg"), "{dead}");
+    assert_eq!(task["attempts"], 10);
+
+    let retry = format!("queue retry thumbnails {}", task["id"].as_str().unwrap());
+    assert_eq!(run(bench, &retry, 0).await.0, "1 task retried\n");
+    assert!(run(bench, &retry, 3).await.1.contains("no dead task"));
+    assert_eq!(run(bench, "queue retry thumbnails --all", 0).await.0, "2 tasks retried\n");
+    let list = json(bench, "queue ls").await;
+    let mut items = list["items"].as_array().unwrap().iter();
+    let row = items.find(|row| row["name"] == "thumbnails").unwrap();
+    let count = |name: &str| row[name].as_u64().unwrap();
+    assert_eq!((count("due") + count("later"), count("dead")), (3, 0), "{list}");
+}
