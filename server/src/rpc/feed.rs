@@ -124,8 +124,8 @@ impl FeedService for Feed {
 
 /// A watch with its caller's checks and limits.
 ///
-/// Over a rate limit, it pauses instead of ending as a scan does. A client resumes from its resolved
-/// version, which may lie many pages back, so it could receive the same pages for ever.
+/// Over a rate limit, it pauses instead of ending as a scan does. A client resumes from its
+/// resolved version, which may lie many pages back, so it could receive the same pages for ever.
 struct OpenWatch {
     watch: Watch,
     guard: StreamGuard,
