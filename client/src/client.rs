@@ -15,6 +15,7 @@ use coracle_proto::limits::PIPELINE_IN_FLIGHT_MAX;
 use coracle_proto::shard_map::DEFAULT_KEYSPACE_NAME;
 
 use crate::admin::Admin;
+use crate::cache_store::{CacheSettings, CacheStats};
 use crate::connection::Dialer;
 use crate::credentials::{Credentials, Token};
 use crate::driver::{CallSettings, Driver, TIMEOUT_MAX};
@@ -27,7 +28,9 @@ use crate::renewal::Renewal;
 use crate::request::{Batch, CallContext, Delete, Get, Increment, MultiGet, Operation, Put};
 use crate::scan::{KeyRange, Scan};
 use crate::session::{Consistency, Session, SessionMark};
+use crate::snapshot::Snapshot;
 use crate::stats::Stats;
+use crate::watch::Watch;
 
 /// Default timeout of a call, retries included: the length of five failovers.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -98,6 +101,7 @@ impl Client {
                 fresh_request_ids: false,
                 zone: None,
                 hedge_reads: true,
+                cache: CacheSettings::default(),
             },
             connect_timeout: None,
             credentials: None,
@@ -130,6 +134,12 @@ impl Client {
     /// Returns the client's counters, summed over all its handles.
     pub fn stats(&self) -> Stats {
         self.default.context.driver.counters.stats()
+    }
+
+    /// Returns the counters of the [near cache](Builder::near_cache).
+    pub fn cache_stats(&self) -> CacheStats {
+        let cache = self.default.context.driver.cache.as_ref();
+        cache.map(|cache| cache.table().stats()).unwrap_or_default()
     }
 
     /// Returns a mark of everything this client has seen, across handles and keyspaces. Another
@@ -202,6 +212,32 @@ impl Client {
     pub fn scan(&self, range: impl KeyRange) -> Scan {
         self.default.scan(range)
     }
+
+    /// See [`Keyspace::watch`].
+    pub fn watch(&self, range: impl KeyRange) -> Watch {
+        self.default.watch(range)
+    }
+
+    /// Fixes one version for reads of any keys and keyspaces. Every shard needs a quorum.
+    pub async fn snapshot(&self) -> Result<Snapshot, Error> {
+        Snapshot::take(self.default.context.clone()).await
+    }
+
+    /// Returns the context of calls on a keyspace.
+    pub(crate) fn call_context(&self, keyspace: &str) -> CallContext {
+        CallContext { keyspace: Arc::from(keyspace), ..self.default.context.clone() }
+    }
+
+    /// Runs a task until it ends or the client is closed. A task that holds a handle keeps the
+    /// client alive.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.default.context.driver.spawn(task);
+    }
+
+    /// Returns a random number that follows [`Builder::seed`].
+    pub(crate) fn random(&self) -> u64 {
+        self.default.context.driver.watcher.random_bits()
+    }
 }
 
 impl Keyspace {
@@ -269,6 +305,11 @@ impl Keyspace {
     /// Reads a range in key order at one version: `scan("a".."b")`, `scan(..).prefix("user/")`.
     pub fn scan(&self, range: impl KeyRange) -> Scan {
         Scan::new(self.context.clone(), range)
+    }
+
+    /// Streams the changes of a range: `watch("a".."b")`, `watch(..).prefix("user/42/")`.
+    pub fn watch(&self, range: impl KeyRange) -> Watch {
+        Watch::new(self.context.clone(), range)
     }
 }
 
@@ -354,6 +395,13 @@ impl Builder {
         self
     }
 
+    /// Gives the client a near cache of this size, shared by all keyspaces. Only [`Get::cached`]
+    /// reads use it. A key costs its own size, its value's, and 384 bytes. Default: none.
+    pub fn near_cache(mut self, bytes: usize) -> Builder {
+        self.settings.cache.bytes_max = Some(bytes);
+        self
+    }
+
     /// Sets the network implementation. Default: TCP.
     pub fn net(mut self, net: Arc<dyn Net>) -> Builder {
         self.net = net;
@@ -376,11 +424,20 @@ impl Builder {
         self
     }
 
+    /// Breaks the client on purpose: the near cache keeps an answer although its key changed during
+    /// the read. Test harnesses use it to prove that they detect stale reads.
+    #[doc(hidden)]
+    pub fn unsafe_keep_changed_for_tests(mut self) -> Builder {
+        self.settings.cache.keeps_changed = true;
+        self
+    }
+
     /// Seeds all random choices, for simulations. These include the client id, so two clients of
     /// one cluster must never share a seed: the cluster would treat one's writes as retries of the
-    /// other's.
+    /// other's. The near cache of a seeded client ignores the wall clock.
     pub fn seed(mut self, seed: u64) -> Builder {
         self.seed = Some(seed);
+        self.settings.cache.ignores_wall_clock = true;
         self
     }
 
@@ -462,6 +519,9 @@ impl Builder {
             )));
         }
         let settings = &self.settings;
+        if settings.cache.bytes_max == Some(0) {
+            return Err(Error::invalid("near_cache is 0 bytes: omit it for no cache"));
+        }
         let timeouts = [
             ("operation_timeout", settings.operation_timeout),
             ("attempt_timeout", settings.attempt_timeout),

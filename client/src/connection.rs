@@ -1,5 +1,5 @@
-//! Keeps two gRPC channels to a node, one for calls and one for scans, and tracks whether the node
-//! is reachable.
+//! Keeps the gRPC channels to a node, separate ones for calls, scans and watches, and tracks
+//! whether the node is reachable.
 
 use std::error::Error;
 use std::pin::pin;
@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_proto::credentials::ID_SECRET;
-use coracle_proto::limits::MESSAGE_BYTES_MAX;
+use coracle_proto::limits::{MESSAGE_BYTES_MAX, PIPELINE_IN_FLIGHT_MAX};
 use coracle_proto::reason::{Fault, Outcome, Reason};
 use coracle_proto::v1::WatchMapRequest;
 use coracle_proto::v1::access_service_client::AccessServiceClient;
@@ -15,6 +15,7 @@ use coracle_proto::v1::admin_service_client::AdminServiceClient;
 use coracle_proto::v1::backup_service_client::BackupServiceClient;
 use coracle_proto::v1::cluster_service_client::ClusterServiceClient;
 use coracle_proto::v1::diagnosis_service_client::DiagnosisServiceClient;
+use coracle_proto::v1::feed_service_client::FeedServiceClient;
 use coracle_proto::v1::kv_service_client::KvServiceClient;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -54,6 +55,15 @@ const CONNECTION_WINDOW: u32 = 16 << 20;
 /// readers can stall before they block the others on the connection.
 const SCAN_STREAM_WINDOW: u32 = 2 << 20;
 const SCAN_CONNECTION_WINDOW: u32 = 32 << 20;
+
+/// Watches on one channel. A node accepts no more than `PIPELINE_IN_FLIGHT_MAX` streams on a
+/// connection, and some may still be closing. Further watches get another channel.
+const CHANNEL_WATCHES_MAX: usize = PIPELINE_IN_FLIGHT_MAX - 24;
+
+/// Receive windows for watches. One buffers a full response, and the connection has room for all
+/// of them, so that a reader that stalls never blocks another.
+const WATCH_STREAM_WINDOW: u32 = 1 << 20;
+const WATCH_CONNECTION_WINDOW: u32 = WATCH_STREAM_WINDOW * PIPELINE_IN_FLIGHT_MAX as u32;
 
 /// Largest HTTP/2 response frame (the default is 16 KiB). Each frame costs both sides a system
 /// call, but a large one delays other streams.
@@ -98,8 +108,21 @@ pub(crate) struct Connection {
     channel: ClusterChannel,
     /// A separate connection, because stalled scans fill its window and would block every call.
     scans: ClusterChannel,
+    /// The channels for watches, created on demand. Each [`WatchSlot`] holds one reference.
+    watches: Mutex<Vec<Arc<ClusterChannel>>>,
+    factory: ChannelFactory,
     health: Mutex<NodeHealth>,
     went_down: Notify,
+}
+
+/// The place of one watch on a channel. Dropping it frees the place.
+pub(crate) struct WatchSlot(Arc<ClusterChannel>);
+
+/// What all channels to one node have in common.
+struct ChannelFactory {
+    endpoint: Endpoint,
+    connector: Connector,
+    headers: CallHeaders,
 }
 
 #[derive(Debug, Default)]
@@ -204,22 +227,35 @@ impl Dialer {
             }
             None => (endpoint.connect_timeout(self.connect_timeout), 0),
         };
-        let channel = |stream_window, connection_window, frame: u32| {
-            let endpoint = endpoint.clone().initial_stream_window_size(stream_window);
-            let endpoint = endpoint.initial_connection_window_size(connection_window);
-            let endpoint = endpoint.max_frame_size(frame);
-            let channel = endpoint.connect_with_connector_lazy(connector.clone());
-            InterceptedService::new(channel, headers.clone())
-        };
+        let factory = ChannelFactory { endpoint, connector, headers };
         Some(Connection {
             address: address.to_owned(),
             generation,
-            cluster_header: headers.cluster.clone(),
-            channel: channel(STREAM_WINDOW, CONNECTION_WINDOW, FRAME_BYTES),
-            scans: channel(SCAN_STREAM_WINDOW, SCAN_CONNECTION_WINDOW, SCAN_FRAME_BYTES),
+            cluster_header: factory.headers.cluster.clone(),
+            channel: factory.channel(STREAM_WINDOW, CONNECTION_WINDOW, FRAME_BYTES),
+            scans: factory.channel(SCAN_STREAM_WINDOW, SCAN_CONNECTION_WINDOW, SCAN_FRAME_BYTES),
+            watches: Mutex::default(),
+            factory,
             health: Mutex::default(),
             went_down: Notify::new(),
         })
+    }
+}
+
+impl ChannelFactory {
+    fn channel(&self, stream_window: u32, connection_window: u32, frame: u32) -> ClusterChannel {
+        let endpoint = self.endpoint.clone().initial_stream_window_size(stream_window);
+        let endpoint = endpoint.initial_connection_window_size(connection_window);
+        let endpoint = endpoint.max_frame_size(frame);
+        let channel = endpoint.connect_with_connector_lazy(self.connector.clone());
+        InterceptedService::new(channel, self.headers.clone())
+    }
+}
+
+impl WatchSlot {
+    pub(crate) fn feed(&self) -> FeedServiceClient<ClusterChannel> {
+        let channel = ClusterChannel::clone(&self.0);
+        FeedServiceClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 }
 
@@ -269,6 +305,25 @@ impl Connection {
 
     pub(crate) fn scans(&self) -> KvServiceClient<ClusterChannel> {
         KvServiceClient::new(self.scans.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
+    }
+
+    /// Returns the client for snapshots. A watch needs a [`Connection::watch_slot`].
+    pub(crate) fn feed(&self) -> FeedServiceClient<ClusterChannel> {
+        FeedServiceClient::new(self.channel.clone())
+    }
+
+    /// Takes a place on the first channel for watches that has one.
+    pub(crate) fn watch_slot(&self) -> WatchSlot {
+        let mut channels = self.watches.lock();
+        if let Some(free) = channels.iter().find(|it| Arc::strong_count(it) <= CHANNEL_WATCHES_MAX)
+        {
+            return WatchSlot(free.clone());
+        }
+        let channel =
+            self.factory.channel(WATCH_STREAM_WINDOW, WATCH_CONNECTION_WINDOW, FRAME_BYTES);
+        let channel = Arc::new(channel);
+        channels.push(channel.clone());
+        WatchSlot(channel)
     }
 
     pub(crate) fn cluster(&self) -> ClusterServiceClient<ClusterChannel> {

@@ -17,9 +17,10 @@ use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use tokio::time::{Instant, sleep};
-use tokio_util::sync::DropGuard;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::answer::value_may_be_missing;
+use crate::cache_store::{CacheSettings, CacheStore};
 use crate::error::{Error, ErrorInner, ErrorKind};
 use crate::hedge::HedgePolicy;
 use crate::map_watcher::MapWatcher;
@@ -51,6 +52,7 @@ pub(crate) struct Driver {
     pub(crate) watcher: Arc<MapWatcher>,
     pub(crate) settings: CallSettings,
     pub(crate) counters: Arc<Counters>,
+    pub(crate) cache: Option<Arc<CacheStore>>,
     budget: RetryBudget,
     selector: ReplicaSelector,
     /// Hedging state for gets and for batch gets.
@@ -71,6 +73,7 @@ pub(crate) struct CallSettings {
     pub(crate) zone: Option<String>,
     /// Whether slow reads are hedged.
     pub(crate) hedge_reads: bool,
+    pub(crate) cache: CacheSettings,
 }
 
 /// One logical call.
@@ -105,6 +108,7 @@ impl Driver {
         let stop = tasks.stop.clone().drop_guard();
         Driver {
             counters: watcher.pool.counters.clone(),
+            cache: CacheStore::new(settings.cache).map(Arc::new),
             watcher,
             settings,
             budget: RetryBudget::new(Instant::now()),
@@ -118,7 +122,21 @@ impl Driver {
     /// Runs a call to completion.
     pub(crate) async fn call(&self, call: Call) -> Result<Answer, Error> {
         let mut retry_loop = RetryLoop::new(self, call);
-        retry_loop.run().await
+        let Some(cache) = &self.cache else { return retry_loop.run().await };
+        let _write = cache.begin_write(&retry_loop.call.keyspace, &retry_loop.call.operation);
+        let answer = retry_loop.run().await?;
+        cache.observe_read(&retry_loop.call.keyspace, &retry_loop.call.operation, &answer);
+        Ok(answer)
+    }
+
+    /// Runs a task until it ends, the client is closed, or its last handle is dropped.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.tasks.tracker.spawn(self.stop_token().run_until_cancelled_owned(task));
+    }
+
+    /// Returns a token that is cancelled when the client is closed or dropped.
+    pub(crate) fn stop_token(&self) -> CancellationToken {
+        self.tasks.stop.child_token()
     }
 
     /// Waits for a first map. Fails early if the client and the nodes do not accept each other.

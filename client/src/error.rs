@@ -10,6 +10,7 @@ use coracle_proto::limits::{KeyspaceNameError, LimitError};
 pub use coracle_proto::reason::Outcome;
 use coracle_proto::reason::{Fault, Reason, metadata};
 
+use crate::answer::Version;
 use crate::session::RequestId;
 use crate::topology::{NodeId, ShardId};
 
@@ -179,6 +180,12 @@ impl Error {
     /// [`ErrorKind::TooLarge`].
     pub fn limit(&self) -> Option<&str> {
         self.0.fault.as_ref().and_then(|fault| fault.text(metadata::LIMIT))
+    }
+
+    /// Returns the oldest version that was still readable, if a node rejected the call as
+    /// [`ErrorKind::VersionGone`]. It rises as history passes.
+    pub fn oldest_version(&self) -> Option<Version> {
+        self.0.fault.as_ref().and_then(|fault| fault.number(metadata::OLDEST_VERSION)).map(Version)
     }
 
     /// Returns the service's error reason, such as `NO_QUORUM`.

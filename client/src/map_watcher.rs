@@ -91,6 +91,11 @@ impl MapWatcher {
         self.random.lock().random::<f64>()
     }
 
+    /// Returns 64 random bits.
+    pub(crate) fn random_bits(&self) -> u64 {
+        self.random.lock().random::<u64>()
+    }
+
     /// Returns all addresses to try, starting at a random one. Nodes that are down come later, and
     /// seeds that are missing from the map or have left the cluster come last.
     pub(crate) fn candidates(&self) -> Vec<String> {

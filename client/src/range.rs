@@ -253,6 +253,9 @@ impl RangeDeleter {
     async fn next_report(&mut self) -> Result<Option<DeleteProgress>, Error> {
         // A call without a token only fixes the version and never deletes.
         let has_token = !self.call.request.resume_token.is_empty();
+        let CallContext { driver, keyspace, .. } = &self.context;
+        let cache = driver.cache.as_ref();
+        let _write = cache.map(|cache| cache.begin_delete(keyspace, &self.call.request));
         let report = self.call.next().await;
         let response_lost = std::mem::take(&mut self.call.outcome_unknown) && has_token;
         self.may_have_deleted |= response_lost || (has_token && report.is_ok());

@@ -69,11 +69,11 @@ pub(crate) fn version_zero_error() -> Error {
 /// Builder of a single-key read. Awaiting it yields `Option<Entry>`.
 #[must_use = "a call does nothing unless awaited"]
 pub struct Get {
-    context: CallContext,
-    key: Bytes,
-    at: Option<Version>,
+    pub(crate) context: CallContext,
+    pub(crate) key: Bytes,
+    pub(crate) at: Option<Version>,
     /// `Some(None)` for a damaged mark.
-    after_write: Option<Option<WriteMark>>,
+    pub(crate) after_write: Option<Option<WriteMark>>,
 }
 
 impl Get {

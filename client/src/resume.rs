@@ -12,6 +12,7 @@ use tonic::{Response, Status, Streaming};
 use crate::cluster_header::Era;
 use crate::connection::{Connection, fault_of};
 use crate::driver::{Driver, UNREACHABLE_AFTER};
+use crate::map_watcher::MapWatcher;
 use crate::pipeline::Pipeline;
 use crate::refusals::{AfterRefusal, Refusals};
 use crate::retry::{AttemptInfo, Decision, Failure, decide};
@@ -183,7 +184,8 @@ impl<R: Resumable> ResumingCall<R> {
         if let Some((pipeline, _)) = &self.stream {
             record_failure(&mut self.failed_nodes, pipeline.connection().address());
         } else {
-            let pipeline = self.choose_node()?;
+            let pipeline =
+                choose_node(&self.driver.watcher, &self.request.range(), &self.failed_nodes)?;
             if self.era.is_some_and(|era| era != pipeline.connection().era()) {
                 // Restored keys have higher versions than the token, so it would skip them all.
                 let message = format!(
@@ -231,38 +233,41 @@ impl<R: Resumable> ResumingCall<R> {
         }
         Ok(part)
     }
+}
 
-    /// Picks the leader for a single-entity range, otherwise any node. Nodes that failed this call
-    /// come later, oldest failure first; nodes that are down come last.
-    fn choose_node(&self) -> Result<Arc<Pipeline>, Fault> {
-        let watcher = &self.driver.watcher;
-        let table = watcher.routes.table();
-        let leader = table.route_of_range(&self.request.range());
-        let leader = leader.and_then(|route| route.leader.node);
-        let leader = leader.and_then(|node| table.address(node)).map(str::to_owned);
-        let leader = leader.filter(|address| watcher.pool.is_usable(address));
-        let mut candidates: Vec<String> = leader.into_iter().collect();
-        candidates.extend(watcher.candidates());
-        candidates.sort_by_key(|address| {
-            let rank = self.failed_nodes.iter().position(|failed| failed == address);
-            (!watcher.is_healthy(&table, address), rank)
-        });
-        candidates.iter().find_map(|address| watcher.pool.get(address)).ok_or_else(|| {
-            let fault = Fault::new(Reason::Unreachable, "no node is known");
-            fault.with_outcome(Outcome::NotApplied)
-        })
-    }
+/// Picks the leader for a single-entity range, otherwise any node. Nodes that failed this call
+/// come later, oldest failure first; nodes that are down come last.
+pub(crate) fn choose_node(
+    watcher: &MapWatcher,
+    range: &v1::ScanRequest,
+    failed_nodes: &[String],
+) -> Result<Arc<Pipeline>, Fault> {
+    let table = watcher.routes.table();
+    let leader = table.route_of_range(range);
+    let leader = leader.and_then(|route| route.leader.node);
+    let leader = leader.and_then(|node| table.address(node)).map(str::to_owned);
+    let leader = leader.filter(|address| watcher.pool.is_usable(address));
+    let mut candidates: Vec<String> = leader.into_iter().collect();
+    candidates.extend(watcher.candidates());
+    candidates.sort_by_key(|address| {
+        let rank = failed_nodes.iter().position(|failed| failed == address);
+        (!watcher.is_healthy(&table, address), rank)
+    });
+    candidates.iter().find_map(|address| watcher.pool.get(address)).ok_or_else(|| {
+        let fault = Fault::new(Reason::Unreachable, "no node is known");
+        fault.with_outcome(Outcome::NotApplied)
+    })
 }
 
 /// Returns an attempt's timeout, chosen so that several attempts fit. Later attempts wait longer,
 /// because a part can be slow on a healthy node.
-fn time_limit(attempt_timeout: Duration, timeout: Duration, attempts: u32) -> Duration {
+pub(crate) fn time_limit(attempt_timeout: Duration, timeout: Duration, attempts: u32) -> Duration {
     let first = attempt_timeout.min((timeout / TIMEOUT_DIVISOR).max(ATTEMPT_MIN));
     first.saturating_mul(attempts.div_ceil(2))
 }
 
 /// Records `address` as the most recent failure.
-fn record_failure(failed: &mut Vec<String>, address: &str) {
+pub(crate) fn record_failure(failed: &mut Vec<String>, address: &str) {
     failed.retain(|other| other != address);
     failed.push(address.to_owned());
 }

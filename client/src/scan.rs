@@ -4,6 +4,7 @@
 use std::collections::VecDeque;
 use std::ops::{Range, RangeFrom, RangeFull, RangeTo};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use futures_util::stream::try_unfold;
 use tonic::{Response, Status, Streaming};
 
 use crate::answer::{KeyValue, Version};
+use crate::cache_store::CacheStore;
 use crate::connection::Connection;
 use crate::driver::{TIMEOUT_MAX, closed_error};
 use crate::error::Error;
@@ -146,8 +148,9 @@ impl Scan {
         let driver = self.context.driver.clone();
         let timeout = self.context.timeout.unwrap_or(driver.settings.operation_timeout);
         let timeout = timeout.min(TIMEOUT_MAX);
+        let cache = driver.cache.clone();
         let pages = ResumingCall::new(driver, timeout, self.request);
-        let mut pager = Pager { pages, checked: false };
+        let mut pager = Pager { pages, checked: false, cache };
         pager.pages.done = self.is_empty;
         let pages = try_unfold(pager, |mut pager| async move {
             let page = pager.next_page().await?;
@@ -200,6 +203,8 @@ impl Stream for ScanStream {
 struct Pager {
     pages: ResumingCall<v1::ScanRequest>,
     checked: bool,
+    /// The near cache, until the first page has removed the range from it.
+    cache: Option<Arc<CacheStore>>,
 }
 
 impl Pager {
@@ -219,6 +224,9 @@ impl Pager {
         })?;
         if let Some(page) = &page {
             self.pages.observe(page.served.iter().chain(&page.steps), page.version);
+            if let Some(cache) = self.cache.take() {
+                cache.observe_scan(&self.pages.request);
+            }
         }
         Ok(page.map(|page| Page {
             entries: page.entries.into_iter().map(KeyValue::from_wire).collect(),

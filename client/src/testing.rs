@@ -2,10 +2,10 @@
 //! sockets or disks.
 //!
 //! A [`FakeCluster`] implements the whole contract: versions, conditions, atomic batches, counters,
-//! TTLs, scans at one version, delete-ranges, historical reads, sessions and exactly-once writes.
-//! It models nodes, leaders, replicas and a shard map behind the client's network interface
-//! ([`net`](crate::net)), so the client behaves as it does in production. The [`conformance`] suite
-//! runs against both fake and real clusters.
+//! TTLs, scans at one version, delete-ranges, historical reads, sessions, exactly-once writes,
+//! snapshots and watches. It models nodes, leaders, replicas and a shard map behind the client's
+//! network interface ([`net`](crate::net)), so the client behaves as it does in production. The
+//! [`conformance`] suite runs against both fake and real clusters.
 //!
 //! Tests can inject slow nodes, lost responses, errors, leader changes and node failures. With
 //! tokio's paused clock (`#[tokio::test(start_paused = true)]`), timeouts take no real time and
@@ -53,6 +53,9 @@
 //! Splits, merges and moves complete instantly. Full disks, clock skew and the limit on versions
 //! that an atomic delete-range examines are not modelled. To test those, use a real cluster:
 //! `coracle demo`.
+//!
+//! Watches and snapshots follow the state of nodes and shards. They are not counted as requests,
+//! and ignore the delays, losses and scripts of requests.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -63,7 +66,7 @@ use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::watch::Sender;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::client::{Builder, Client};
@@ -76,6 +79,7 @@ mod faults;
 mod links;
 mod request_log;
 mod group;
+mod change_log;
 mod model;
 mod read;
 mod write;
@@ -84,7 +88,9 @@ mod range;
 mod admin;
 mod operations;
 mod reshape;
+mod watch;
 mod services;
+mod feed;
 mod wire;
 pub mod conformance;
 
@@ -109,7 +115,7 @@ const CATCH_UP_MAX: Duration = Duration::from_millis(250);
 pub struct FakeCluster {
     state: Arc<Mutex<FakeState>>,
     /// The map that watchers receive.
-    published: watch::Sender<v1::ShardMap>,
+    published: Sender<v1::ShardMap>,
     clients: Arc<AtomicU64>,
 }
 
@@ -134,7 +140,7 @@ impl Shape {
         assert!(self.page_entries > 0, "page_entries must be positive: {self:?}");
         let model = Model::new(&self);
         let links = Links::new(model.nodes());
-        let published = watch::Sender::new(model.wire_map());
+        let published = Sender::new(model.wire_map());
         let (faults, log) = (Faults::default(), RequestLog::default());
         let state = FakeState { model, faults, links, log, map_is_held: false };
         let clients = Arc::new(AtomicU64::new(0));
@@ -287,6 +293,7 @@ impl FakeCluster {
         let mut state = self.state.lock();
         state.links.set_up(node, true);
         state.model.down.remove(&node);
+        state.model.changes.wake();
     }
 
     /// Stops a node and elects new leaders for its shards.
@@ -338,14 +345,16 @@ impl FakeCluster {
     }
 
     /// Simulates a lost quorum: the shard neither executes nor answers writes and linearizable
-    /// reads.
+    /// reads, and holds back the resolved version of watches.
     pub fn silence(&self, shard: ShardId) {
         self.state.lock().faults.silent_shards.insert(shard);
     }
 
     /// Ends [`FakeCluster::silence`].
     pub fn unsilence(&self, shard: ShardId) {
-        self.state.lock().faults.silent_shards.remove(&shard);
+        let mut state = self.state.lock();
+        state.faults.silent_shards.remove(&shard);
+        state.model.changes.wake();
     }
 
     /// Delays every `nth` request, counted across all nodes.
@@ -370,6 +379,11 @@ impl FakeCluster {
     /// Rejects the next `requests` requests, retries included.
     pub fn refuse(&self, requests: u64, refusal: Refusal) {
         self.state.lock().faults.refusals = Some((requests, refusal));
+    }
+
+    /// Rejects every new watch, until it is called with `None`. Open watches go on.
+    pub fn refuse_watches(&self, refusal: Option<Refusal>) {
+        self.state.lock().faults.watch_refusal = refusal;
     }
 
     /// Queues actions for the node's next requests. They take precedence over other injected
@@ -411,6 +425,7 @@ impl FakeCluster {
     fn change<T>(&self, change: impl FnOnce(&mut Model) -> T) -> T {
         let mut state = self.state.lock();
         let result = change(&mut state.model);
+        state.model.changes.wake();
         if !state.map_is_held {
             let map = state.model.wire_map();
             self.published.send_replace(map);

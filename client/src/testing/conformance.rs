@@ -24,6 +24,7 @@ mod rust_client;
 mod handle;
 mod harness;
 mod history;
+mod feed;
 
 pub use handle::{Call, Handle};
 pub use harness::KEYSPACE;
@@ -40,14 +41,21 @@ use harness::{
 ///
 /// # Panics
 /// If the cluster violates a guarantee.
-pub async fn run(kv: &Client, started: impl FnMut(&str)) {
+pub async fn run(kv: &Client, mut started: impl FnMut(&str)) {
     let plain = Handle::new(Arc::new(kv.clone()));
     let entities = plain.keyspace(KEYSPACE);
-    run_checks(&Testbed { admin: kv.admin(), plain, entities }, started).await;
+    run_checks(&Testbed { admin: kv.admin(), plain, entities }, &mut started).await;
+    started("a watch reports each write once, and resumes after a version");
+    feed::watches_report_each_write(kv).await;
+    started("a snapshot reads several keyspaces at one version");
+    feed::snapshots_span_keyspaces(kv).await;
+    started("a watch continues its snapshot");
+    feed::watches_continue_snapshots(kv).await;
 }
 
-/// Runs the checks of [`run`] through `subject`, which is a client of the cluster of `admin`. They
-/// use only keyspaces that begin with `name`, so runs with different names can share a cluster.
+/// Runs the checks of [`run`], except those of watches and snapshots, through `subject`, which is a
+/// client of the cluster of `admin`. They use only keyspaces that begin with `name`, so runs with
+/// different names can share a cluster.
 ///
 /// # Panics
 /// If the cluster or the subject violates a guarantee.

@@ -109,6 +109,8 @@ pub(super) struct Faults {
     pub(super) requests_to_lose: u64,
     /// Number of requests to reject, and the error to return.
     pub(super) refusals: Option<(u64, Refusal)>,
+    /// The error for every new watch.
+    pub(super) watch_refusal: Option<Refusal>,
     pub(super) silent_shards: BTreeSet<ShardId>,
     pub(super) delay: Duration,
     pub(super) node_delays: BTreeMap<NodeId, Duration>,

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::entity::EntityRule;
+use coracle_proto::feed_keys::{self, SUBSCRIPTIONS};
 use coracle_proto::limits;
 use coracle_proto::reason::{Fault, Reason, metadata};
 use coracle_proto::ring::equal_arcs;
@@ -16,6 +17,7 @@ use coracle_proto::v1;
 use tokio::time::Instant;
 
 use super::addresses::address;
+use super::change_log::ChangeLog;
 use super::group::{FakeGroup, LogPosition};
 use super::shape::Shape;
 use crate::topology::{NodeId, ShardId};
@@ -40,9 +42,10 @@ pub(super) struct Model {
     pub(super) map: ShardMap,
     pub(super) groups: BTreeMap<ShardId, FakeGroup>,
     pub(super) keys: BTreeMap<(KeyspaceId, Bytes), Vec<KeyVersion>>,
+    pub(super) changes: ChangeLog,
     /// Id of the next keyspace. Ids are never reused.
     next_keyspace: u32,
-    /// GC threshold at the last change of history. A longer history does not lower it.
+    /// GC threshold at the last change of history or holds. Neither lowers it.
     gc_thresholds: BTreeMap<KeyspaceId, u64>,
     pub(super) down: BTreeSet<NodeId>,
     pub(super) lags: BTreeMap<NodeId, Duration>,
@@ -130,6 +133,7 @@ impl Model {
             map,
             groups,
             keys: BTreeMap::new(),
+            changes: ChangeLog::default(),
             next_keyspace: DEFAULT_KEYSPACE.0 + 1,
             gc_thresholds: BTreeMap::new(),
             down: BTreeSet::new(),
@@ -306,6 +310,8 @@ impl Model {
                 map.epoch += 1;
                 map.keyspaces.retain(|existing| existing.id != deleted.id);
             });
+            self.changes.remove(KeyspaceId(deleted.id));
+            self.update_holds();
         }
         Ok(deleted)
     }
@@ -455,14 +461,47 @@ impl Model {
 
     /// Returns the keyspace's GC threshold.
     pub(super) fn gc_threshold(&self, keyspace: KeyspaceId) -> u64 {
-        let history_ms =
-            self.map.keyspace_by_id(keyspace).map_or(0, |existing| existing.history_ms);
-        let retention_ms = history_ms.max(HISTORY_MS_MIN);
+        let ago = |ms: u64| version_at(self.now_ms().saturating_sub(ms));
+        let held = self.changes.holds(keyspace).map(|(version, keep_ms)| version.max(ago(keep_ms)));
         let previous = self.gc_thresholds.get(&keyspace).copied().unwrap_or_default();
-        version_at(self.now_ms().saturating_sub(retention_ms)).max(previous)
+        held.fold(ago(self.history_ms(keyspace)), u64::min).max(previous)
     }
 
-    /// Writes new versions of keys and drops versions that are no longer readable.
+    /// Returns the keyspace's history, or the minimum if that is longer.
+    pub(super) fn history_ms(&self, keyspace: KeyspaceId) -> u64 {
+        let history_ms = self.map.keyspace_by_id(keyspace).map_or(0, |found| found.history_ms);
+        history_ms.max(HISTORY_MS_MIN)
+    }
+
+    /// Reads the subscriptions' cursors, which hold history. Servers do so every 10 s.
+    fn update_holds(&mut self) {
+        let keyspaces = self.map.keyspaces().map(|keyspace| keyspace.id);
+        self.gc_thresholds = keyspaces.map(|id| (id, self.gc_threshold(id))).collect();
+        let id = self.map.keyspace(SUBSCRIPTIONS).map(|keyspace| keyspace.id);
+        let range = |id: KeyspaceId| (id, Bytes::new())..(KeyspaceId(id.0 + 1), Bytes::new());
+        let keys = id.into_iter().flat_map(|id| self.keys.range(range(id)));
+        let entries = keys.filter_map(|((_, key), versions)| {
+            Some((&key[..], versions.last()?.value.as_deref()?))
+        });
+        self.changes.subscriptions = feed_keys::progress(entries);
+    }
+
+    /// Describes a write that is about to be stored.
+    fn change_of(&self, keyspace: KeyspaceId, key: &Bytes, stored: &KeyVersion) -> v1::Change {
+        let version = stored.version;
+        let before = self.lookup(keyspace, key, version).filter(|old| !old.is_absent_at(version));
+        let keyspace = self.map.keyspace_by_id(keyspace).expect("the keyspace exists");
+        v1::Change {
+            key: key.clone(),
+            version,
+            entry: stored.value.is_some().then(|| stored.entry()),
+            before: before.map(KeyVersion::entry),
+            before_left_out: false,
+            position: self.map.position_of(keyspace, key).0,
+        }
+    }
+
+    /// Writes new versions of keys, logs them, and drops versions that are no longer readable.
     pub(super) fn put_all(
         &mut self,
         keyspace: KeyspaceId,
@@ -470,11 +509,16 @@ impl Model {
     ) {
         let gc_threshold = self.gc_threshold(keyspace);
         for (key, stored) in writes {
+            let change = self.change_of(keyspace, &key, &stored);
+            self.changes.append(keyspace, change, gc_threshold);
             let versions = self.keys.entry((keyspace, key)).or_default();
             versions.push(stored);
             // Keep the version that a read at the GC threshold sees.
             let reachable = versions.iter().rposition(|stored| stored.version <= gc_threshold);
             versions.drain(..reachable.unwrap_or(0));
+        }
+        if self.map.keyspace(SUBSCRIPTIONS).is_some_and(|found| found.id == keyspace) {
+            self.update_holds();
         }
     }
 }

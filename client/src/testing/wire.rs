@@ -6,6 +6,7 @@ use coracle_proto::cluster::{HEADER, check};
 use coracle_proto::limits::MESSAGE_BYTES_MAX;
 use coracle_proto::v1::admin_service_server::AdminServiceServer;
 use coracle_proto::v1::cluster_service_server::ClusterServiceServer;
+use coracle_proto::v1::feed_service_server::FeedServiceServer;
 use coracle_proto::v1::kv_service_server::KvServiceServer;
 use tokio::io::{copy_bidirectional, duplex};
 use tokio::time::{Duration, sleep};
@@ -67,6 +68,7 @@ impl Net for FakeCluster {
             let serving = Server::builder()
                 .layer(InterceptorLayer::new(check_cluster))
                 .add_service(kv)
+                .add_service(FeedServiceServer::new(node.clone()))
                 .add_service(ClusterServiceServer::new(node.clone()))
                 .add_service(AdminServiceServer::new(node))
                 .serve_with_incoming(server_end);

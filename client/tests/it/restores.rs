@@ -188,3 +188,13 @@ async fn a_scan_does_not_resume_in_the_new_cluster() {
     assert_eq!(error.kind(), ErrorKind::VersionGone);
     assert_eq!(clusters.new.take_requests(), []);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_watch_does_not_resume_in_the_new_cluster() {
+    let (clusters, kv) = Clusters::start().await;
+    let mut events = kv.watch(..).stream();
+    events.try_next().await.expect("the start");
+    clusters.replace(3);
+    let error = events.try_next().await.expect_err("its version means nothing there");
+    assert_eq!(error.kind(), ErrorKind::VersionGone);
+}

@@ -1,0 +1,22 @@
+//! Measures ages by two clocks. The monotonic one stands still while a machine is suspended, and
+//! the wall clock can be set back, so the one that has moved further counts.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// A reading of both clocks.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Moment {
+    pub(super) monotonic: Instant,
+    /// Time since 1970; always zero in simulations.
+    pub(super) wall: Duration,
+}
+
+impl Moment {
+    /// Returns the time since `earlier`, by the clock that has moved further.
+    pub(crate) fn since(self, earlier: Moment) -> Duration {
+        let monotonic = self.monotonic.saturating_duration_since(earlier.monotonic);
+        monotonic.max(self.wall.saturating_sub(earlier.wall))
+    }
+}
