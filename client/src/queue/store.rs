@@ -1,0 +1,85 @@
+//! Creates and reads the keyspaces in which queues and subscriptions keep their keys.
+
+use std::time::Duration;
+
+use futures_util::TryStreamExt;
+
+use crate::admin::NewKeyspace;
+use crate::answer::{KeyValue, Version};
+use crate::client::{Client, Keyspace};
+use crate::error::{Error, ErrorKind};
+use crate::scan::Scan;
+use crate::session::Consistency;
+use crate::topology::EntityRule;
+
+/// Makes each queue or subscription one entity, so that a batch can span its keys.
+const RULE: EntityRule = EntityRule::Delimiter(b'/');
+
+/// The low bits of a version, which count writes within a millisecond.
+const LOGICAL_BITS: u32 = 16;
+
+/// Returns a handle whose reads are linearizable, whatever the default of `client` is.
+pub(crate) fn open(client: &Client, keyspace: &str) -> Keyspace {
+    client.keyspace(keyspace).with_consistency(Consistency::Linearizable)
+}
+
+/// Creates the keyspace unless it exists, and checks its entity rule.
+pub(crate) async fn create(client: &Client, keyspace: &str) -> Result<(), Error> {
+    let admin = client.admin();
+    let existing = admin.map().await?.keyspaces.into_iter().find(|it| it.name == keyspace);
+    let new = NewKeyspace { entity_rule: RULE, ..NewKeyspace::new(keyspace) };
+    let info = match existing {
+        Some(info) => info,
+        None => admin.create_keyspace(new).await?,
+    };
+    if info.entity_rule != RULE {
+        let message = format!(
+            "keyspace {keyspace:?} exists with another entity rule than the delimiter \"/\": move \
+             its keys elsewhere and delete it"
+        );
+        return Err(Error::unsent(ErrorKind::Conflict, message));
+    }
+    Ok(())
+}
+
+/// Adds the remedy to the error for a missing keyspace. `noun` is `queue` or `subscription`.
+pub(crate) fn explain(error: Error, noun: &str) -> Error {
+    if error.kind() != ErrorKind::NotFound {
+        return error;
+    }
+    Error::unsent(ErrorKind::NotFound, format!("{error}: run `coracle {noun} create` first"))
+}
+
+/// Checks that a name is `[a-z0-9_-]{1,len_max}`.
+pub(crate) fn check_name(noun: &str, name: &str, len_max: usize) -> Result<(), Error> {
+    let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-');
+    if (1..=len_max).contains(&name.len()) && name.bytes().all(is_allowed) {
+        return Ok(());
+    }
+    Err(Error::invalid(format!("{noun} name {name:?} must be 1 to {len_max} of a-z, 0-9, _ and -")))
+}
+
+/// Returns all entries of a scan, and the version at which it read.
+pub(crate) async fn read_all(scan: Scan) -> Result<(Vec<KeyValue>, Version), Error> {
+    let (mut pages, mut entries, mut version) = (scan.pages(), Vec::new(), Version(0));
+    while let Some(page) = pages.try_next().await? {
+        entries.extend(page.entries);
+        version = page.version;
+    }
+    Ok((entries, version))
+}
+
+/// Returns the time of a version in milliseconds since 1970.
+pub(crate) fn time_ms(version: Version) -> u64 {
+    version.0 >> LOGICAL_BITS
+}
+
+/// Returns the first version of a millisecond.
+pub(crate) fn version_at(time_ms: u64) -> Version {
+    Version(time_ms << LOGICAL_BITS)
+}
+
+/// Converts a span to milliseconds, rounding up.
+pub(crate) fn millis(span: Duration) -> u64 {
+    u64::try_from(span.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
+}

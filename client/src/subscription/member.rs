@@ -1,0 +1,197 @@
+//! Defines the consumer's side of a member: the stream of messages, and their acknowledgement.
+
+use std::fmt;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use futures_util::Stream;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::partition::Partition;
+use super::runner::{Runner, Shared};
+use super::state::{Next, State, Ticket};
+use crate::answer::Version;
+use crate::client::Client;
+use crate::error::Error;
+use crate::watch::Change;
+
+/// One member of a subscription, as a stream of its share of the changes. It joins at the first
+/// poll, waits out outages, and ends after any other error.
+///
+/// The next change of an entity comes once the previous one is acknowledged. A member that is not
+/// polled for the acknowledgement timeout while changes wait gives up its partitions until it is.
+///
+/// Dropping it counts as a death: others take over after 10 s, and repeat the last changes. Call
+/// [`Member::leave`] to avoid both.
+#[must_use = "a member joins when its stream is polled"]
+pub struct Member {
+    client: Client,
+    shared: Arc<Shared>,
+    /// The subscription's name, until the member joins.
+    name: Option<String>,
+    has_ended: bool,
+    /// Stops the background task.
+    stop: Option<DropGuard>,
+}
+
+/// What a member receives.
+#[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "nearly every message is a change")]
+pub enum Message {
+    /// A change to acknowledge.
+    Change(Delivery),
+    /// Changes may have been lost, because the subscription fell behind its history. Rebuild what
+    /// depends on them from a snapshot. Receiving a gap acknowledges it.
+    Gap {
+        /// The partition, from 0 to 63. Each reports its own gap.
+        partition: u8,
+        /// The lost changes lie above this version.
+        after: Version,
+        /// Deliveries go on above this version.
+        oldest: Version,
+    },
+}
+
+/// One attempt to deliver a change. Dropping it fails it.
+#[must_use = "a delivery fails unless it is acknowledged"]
+pub struct Delivery {
+    change: Change,
+    attempt: u32,
+    ticket: Ticket,
+    is_acknowledged: bool,
+    shared: Arc<Shared>,
+}
+
+impl Member {
+    /// Creates a member. With an invalid name, its stream has only that error.
+    pub(super) fn new(client: Client, name: Result<String, Error>) -> Member {
+        let id = format!("{:016x}{:016x}", client.random(), client.random());
+        let mut state = State::new(id, Instant::now());
+        state.end = name.clone().err().map(Err);
+        let (state, writer, reader) = (Mutex::new(state), Notify::new(), Notify::new());
+        let shared = Arc::new(Shared { state, writer, reader });
+        Member { client, shared, name: name.ok(), has_ended: false, stop: None }
+    }
+
+    /// Waits for the deliveries that are out, stores the cursors, and frees the partitions, which
+    /// other members take within 3 s. Returns the error that has ended the stream, if any.
+    pub async fn leave(self) -> Result<(), Error> {
+        if self.name.is_some() {
+            return Ok(());
+        }
+        self.shared.state.lock().wants_to_leave = true;
+        self.shared.writer.notify_one();
+        poll_fn(|context| {
+            let mut state = self.shared.state.lock();
+            state.consumer = Some(context.waker().clone());
+            state.end.clone().map_or(Poll::Pending, Poll::Ready)
+        })
+        .await
+    }
+
+    fn join(&mut self, name: String) {
+        let (runner, stop) =
+            (Runner::new(self.client.clone(), name, self.shared.clone()), CancellationToken::new());
+        self.stop = Some(stop.clone().drop_guard());
+        self.client.spawn(async move {
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => {}
+                () = runner.run() => {}
+            }
+        });
+    }
+}
+
+impl Stream for Member {
+    type Item = Result<Message, Error>;
+
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let member = self.get_mut();
+        if member.has_ended {
+            return Poll::Ready(None);
+        }
+        if let Some(name) = member.name.take() {
+            member.join(name);
+        }
+        let mut state = member.shared.state.lock();
+        if let Some(end) = state.end.clone() {
+            member.has_ended = true;
+            return Poll::Ready(end.err().map(Err));
+        }
+        let next = state.next(Instant::now());
+        state.consumer = next.is_none().then(|| context.waker().clone());
+        if std::mem::take(&mut state.stands_aside) || state.find(Partition::wants_count).is_some() {
+            member.shared.writer.notify_one();
+        }
+        drop(state);
+        let message = match next {
+            None => return Poll::Pending,
+            Some(Next::Gap { partition, after, oldest }) => {
+                Message::Gap { partition, after: Version(after), oldest: Version(oldest) }
+            }
+            Some(Next::Change { change, attempt, ticket }) => {
+                let (change, shared) = (Change::from_wire(change), member.shared.clone());
+                Message::Change(Delivery {
+                    change,
+                    attempt,
+                    ticket,
+                    is_acknowledged: false,
+                    shared,
+                })
+            }
+        };
+        Poll::Ready(Some(Ok(message)))
+    }
+}
+
+impl Delivery {
+    /// Returns the change.
+    pub fn change(&self) -> &Change {
+        &self.change
+    }
+
+    /// Returns the number of this attempt, from 1 to 10. A first attempt that ends with its
+    /// member's death is not counted.
+    pub fn attempt(&self) -> u32 {
+        self.attempt
+    }
+
+    /// Acknowledges the change. The member stores that within 2 s, unless it loses the partition.
+    pub fn ack(mut self) {
+        self.is_acknowledged = true;
+    }
+
+    /// Fails the attempt. The change comes again after 0.1 to 2 s; after ten attempts, its key and
+    /// version go to the queue `NAME-failed`.
+    pub fn fail(self) {}
+}
+
+impl Drop for Delivery {
+    fn drop(&mut self) {
+        let mut state = self.shared.state.lock();
+        let was_full = !state.has_room();
+        state.settle(&self.ticket, self.is_acknowledged, Instant::now());
+        if !self.is_acknowledged || self.attempt > 1 || state.find(Partition::is_leaving).is_some()
+        {
+            self.shared.writer.notify_one();
+        }
+        drop(state);
+        if was_full {
+            self.shared.reader.notify_one();
+        }
+        self.shared.wake_consumer();
+    }
+}
+
+impl fmt::Debug for Delivery {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut out = out.debug_struct("Delivery");
+        out.field("change", &self.change).field("attempt", &self.attempt).finish_non_exhaustive()
+    }
+}

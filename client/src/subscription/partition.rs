@@ -1,0 +1,388 @@
+//! Decides, for one partition that a member owns, which change to deliver next and which cursors to
+//! store.
+//!
+//! Normally the changes of several entities are out at once, one for each. After a failure or a
+//! death they go one by one, in the order of version and key, and each attempt is stored first.
+//!
+//! The stored record skips every acknowledged change that a resolved version covers. An entity
+//! whose change is still open gets an arc of its own, so that it does not hold the others back.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_proto::v1;
+use prost::Message;
+use tokio::time::Instant;
+
+use super::cursors::{Cursors, arc_of};
+use super::shares::Stored;
+use crate::queue::ATTEMPTS_MAX;
+
+/// Entities of a partition whose changes may be out at once. Each can add two arcs to the record.
+/// Further changes wait.
+const ENTITIES_MAX: usize = 16;
+
+/// Changes searched for one whose entity is free. It bounds the work when one entity has many.
+const SEARCH_MAX: usize = 64;
+
+/// Estimated memory of a buffered change, apart from its key and values.
+const CHANGE_OVERHEAD_BYTES: usize = 256;
+
+/// Wait after a change's first failure. It doubles, so that ten attempts outlast a short outage.
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+
+/// Longest wait between attempts, during which the partition stands still.
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
+
+/// A change's version and key.
+pub(super) type ChangeId = (u64, Bytes);
+
+/// An owned partition.
+///
+/// Invariants:
+/// - every change up to `received` is in `open`, is acknowledged, or lies in a gap;
+/// - stored cursors never fall, and never pass an open change or an unreported gap.
+pub(super) struct Partition {
+    stored: Stored,
+    received: Cursors,
+    /// Changes that are not acknowledged.
+    open: BTreeMap<ChangeId, Open>,
+    /// The deadlines of the open changes that are out.
+    out: BTreeMap<ChangeId, Instant>,
+    /// Acknowledged changes above `received`, with their positions. A watch may repeat them.
+    acknowledged: BTreeMap<ChangeId, u64>,
+    /// The highest version of an acknowledged change.
+    highest_acknowledged: u64,
+    /// The previous owner's attempts, until their version is received completely.
+    inherited: Option<v1::DeliveryAttempts>,
+    /// Changes up to this version go one by one.
+    one_by_one_upto: u64,
+    /// Changes up to this version may have killed the previous owner.
+    suspect_upto: u64,
+    /// Lost changes that the consumer has not heard of: above the first version, up to the second.
+    gap: Option<(u64, u64)>,
+    is_leaving: bool,
+    bytes: usize,
+}
+
+struct Open {
+    change: v1::Change,
+    /// How often it was handed out.
+    attempts: u32,
+    /// Identifies the last of these deliveries.
+    ticket: Option<u64>,
+    retry_at: Option<Instant>,
+    count: Count,
+}
+
+/// Whether the next attempt at a change is stored.
+#[derive(Clone, Copy, Eq, PartialEq)]
+enum Count {
+    No,
+    Wanted,
+    Stored,
+}
+
+/// What a partition has for the consumer.
+#[derive(Debug, PartialEq)]
+pub(super) enum Offer {
+    Change { change: v1::Change, attempt: u32 },
+    Gap { after: u64, oldest: u64 },
+}
+
+impl Partition {
+    /// Starts from a record that names this member. `suspect_upto` is 0 unless its owner has died.
+    pub(super) fn new(stored: Stored, suspect_upto: u64) -> Partition {
+        let inherited = stored.record.attempts.clone();
+        Partition {
+            received: stored.cursors.clone(),
+            stored,
+            open: BTreeMap::new(),
+            out: BTreeMap::new(),
+            acknowledged: BTreeMap::new(),
+            highest_acknowledged: inherited.as_ref().map_or(0, |attempts| attempts.version),
+            inherited,
+            one_by_one_upto: suspect_upto,
+            suspect_upto,
+            gap: None,
+            is_leaving: false,
+            bytes: 0,
+        }
+    }
+
+    /// Returns the version up to which all changes have arrived.
+    pub(super) fn complete(&self) -> u64 {
+        self.received.lowest()
+    }
+
+    /// Buffers a change, unless it has arrived before.
+    pub(super) fn receive(&mut self, change: v1::Change) {
+        let id = (change.version, change.key.clone());
+        let inherited = self.inherited.as_ref().filter(|it| it.version == change.version);
+        if change.version <= self.received.at(change.position)
+            || inherited.is_some_and(|it| change.key < it.key)
+            || self.acknowledged.contains_key(&id)
+            || self.open.contains_key(&id)
+        {
+            return;
+        }
+        let attempts = inherited.filter(|it| it.key == change.key).map_or(0, |it| it.count);
+        if attempts > 0 {
+            self.one_by_one_upto = self.one_by_one_upto.max(change.version);
+        }
+        self.bytes += change.encoded_len() + CHANGE_OVERHEAD_BYTES;
+        let open = Open { change, attempts, ticket: None, retry_at: None, count: Count::No };
+        self.open.insert(id, open);
+    }
+
+    /// Notes that all changes have arrived up to `version`, and on `arcs` up to theirs.
+    pub(super) fn resolve(&mut self, version: u64, arcs: &[v1::ArcVersion]) {
+        self.received.raise(arc_of(self.stored.number, version));
+        arcs.iter().for_each(|arc| self.received.raise(*arc));
+        self.acknowledged.retain(|id, position| id.0 > self.received.at(*position));
+        self.inherited.take_if(|it| it.version <= self.received.lowest());
+    }
+
+    /// Gives up the changes up to `oldest` that have not arrived.
+    pub(super) fn skip_to(&mut self, oldest: u64) {
+        if self.complete() < oldest {
+            self.gap = Some((self.gap.map_or(self.complete(), |(after, _)| after), oldest));
+            self.resolve(oldest, &[]);
+        }
+    }
+
+    /// Hands out what is ready. If the next attempt must be stored first and `may_count` is set,
+    /// asks for that: see [`Partition::wants_count`].
+    pub(super) fn offer(
+        &mut self,
+        now: Instant,
+        (ticket, deadline): (u64, Instant),
+        may_count: bool,
+    ) -> Option<Offer> {
+        if self.is_leaving {
+            return None;
+        }
+        if let Some((after, oldest)) = self.gap.take() {
+            return Some(Offer::Gap { after, oldest });
+        }
+        let id = match self.is_one_by_one() {
+            true => self.next_counted(now, may_count)?,
+            false => self.next_free()?,
+        };
+        let open = self.open.get_mut(&id)?;
+        open.attempts += 1;
+        (open.ticket, open.retry_at, open.count) = (Some(ticket), None, Count::No);
+        self.out.insert(id, deadline);
+        Some(Offer::Change { change: open.change.clone(), attempt: open.attempts })
+    }
+
+    /// Ends a delivery. A late acknowledgement counts unless the change was handed out again.
+    pub(super) fn settle(&mut self, id: &ChangeId, ticket: u64, is_ack: bool, now: Instant) {
+        if self.open.get(id).is_some_and(|open| open.ticket == Some(ticket)) {
+            if is_ack { self.close(id) } else { self.fail(id, now) }
+        }
+    }
+
+    /// Lets the cursors pass a change.
+    pub(super) fn close(&mut self, id: &ChangeId) {
+        let Some(Open { change, .. }) = self.open.remove(id) else { return };
+        self.out.remove(id);
+        self.bytes -= change.encoded_len() + CHANGE_OVERHEAD_BYTES;
+        self.highest_acknowledged = self.highest_acknowledged.max(change.version);
+        if change.version > self.received.at(change.position) {
+            self.acknowledged.insert(id.clone(), change.position);
+        }
+    }
+
+    /// Fails the deliveries whose time is over.
+    pub(super) fn expire(&mut self, now: Instant) {
+        let late = self.out.iter().filter(|(_, deadline)| **deadline <= now);
+        for id in late.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
+            self.fail(&id, now);
+        }
+    }
+
+    /// Returns the next time after `now` at which a delivery expires or a backoff ends.
+    pub(super) fn wake_at(&self, now: Instant) -> Option<Instant> {
+        let retry_at = self.first().and_then(|open| open.retry_at).filter(|at| *at > now);
+        self.out.values().copied().chain(retry_at).min()
+    }
+
+    /// Returns the change that belongs in the dead-letter queue.
+    pub(super) fn exhausted(&self) -> Option<ChangeId> {
+        let (id, open) = self.open.first_key_value()?;
+        (open.attempts >= ATTEMPTS_MAX && !self.out.contains_key(id)).then(|| id.clone())
+    }
+
+    /// Returns the record to store, or `None` if it is stored. With `release` it has no owner.
+    pub(super) fn unsaved(&self, release: bool) -> Option<Stored> {
+        let cursors = self.acknowledged_cursors();
+        let owner = if release { String::new() } else { self.stored.record.owner.clone() };
+        let attempts = self.attempts();
+        let record = v1::PartitionRecord { owner, cursors: cursors.to_wire(), attempts };
+        let Stored { number, lease, .. } = self.stored;
+        (record != self.stored.record).then_some(Stored { number, record, cursors, lease })
+    }
+
+    /// Returns whether the attempts differ from the stored ones.
+    pub(super) fn has_unsaved_attempts(&self) -> bool {
+        self.attempts() != self.stored.record.attempts
+    }
+
+    /// Notes a record that this member has written.
+    pub(super) fn saved(&mut self, stored: Stored) {
+        if let Some(it) = &stored.record.attempts
+            && let Some(open) = self.open.get_mut(&(it.version, it.key.clone()))
+            && open.count == Count::Wanted
+            && it.count > open.attempts
+        {
+            open.count = Count::Stored;
+        }
+        self.stored = stored;
+    }
+
+    /// Stops deliveries for good, so that the partition can be given up.
+    pub(super) fn leave(&mut self) {
+        self.is_leaving = true;
+        if let Some(mut first) = self.open.first_entry() {
+            first.get_mut().count = Count::No;
+        }
+    }
+
+    pub(super) fn is_leaving(&self) -> bool {
+        self.is_leaving
+    }
+
+    /// Returns whether nothing is out, and the record would cover every acknowledgement.
+    pub(super) fn is_settled(&self) -> bool {
+        self.out.is_empty() && self.acknowledged.is_empty()
+    }
+
+    pub(super) fn has_deliveries_out(&self) -> bool {
+        !self.out.is_empty()
+    }
+
+    /// Returns whether an attempt waits to be stored.
+    pub(super) fn wants_count(&self) -> bool {
+        self.first().is_some_and(|open| open.count == Count::Wanted)
+    }
+
+    /// Returns whether an attempt is being counted or is counted, and has not begun.
+    pub(super) fn is_counting(&self) -> bool {
+        self.first().is_some_and(|open| open.count != Count::No)
+    }
+
+    /// Returns whether a change that may have killed a member is at its last attempt.
+    pub(super) fn is_at_last_suspect_attempt(&self) -> bool {
+        let Some((id, open)) = self.open.first_key_value() else { return false };
+        let attempt = open.attempts.saturating_add(u32::from(!self.out.contains_key(id)));
+        attempt == ATTEMPTS_MAX && id.0 <= self.suspect_upto && self.has_work()
+    }
+
+    /// Returns whether the consumer can go on without a further response of the watch.
+    pub(super) fn has_work(&self) -> bool {
+        let is_ready =
+            |open: &Open| !self.is_one_by_one() || open.change.version <= self.complete();
+        let has_offer = self.gap.is_some() || self.first().is_some_and(is_ready);
+        self.has_deliveries_out() || (has_offer && !self.is_leaving)
+    }
+
+    /// Returns the estimated memory of the open changes.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    fn first(&self) -> Option<&Open> {
+        self.open.values().next()
+    }
+
+    fn is_one_by_one(&self) -> bool {
+        self.first().is_some_and(|open| open.change.version <= self.one_by_one_upto)
+    }
+
+    /// Returns the first change once its attempt is stored. The record then claims that all changes
+    /// before it are acknowledged, so they must all have arrived.
+    fn next_counted(&mut self, now: Instant, may_count: bool) -> Option<ChangeId> {
+        let complete = self.complete();
+        let (id, open) = self.open.iter_mut().next()?;
+        let is_ready = self.out.is_empty()
+            && id.0 <= complete
+            && self.inherited.is_none()
+            && open.attempts < ATTEMPTS_MAX
+            && open.retry_at.is_none_or(|at| at <= now);
+        if is_ready && may_count && open.count == Count::No {
+            open.count = Count::Wanted;
+        }
+        (is_ready && open.count == Count::Stored).then(|| id.clone())
+    }
+
+    /// Returns the first change whose entity has no earlier open change.
+    fn next_free(&self) -> Option<ChangeId> {
+        let mut busy = Vec::new();
+        let mut changes = self.open.iter().take(SEARCH_MAX).peekable();
+        while let Some((id, Open { change, .. })) = changes.next() {
+            if busy.contains(&change.position) {
+                continue;
+            }
+            // The record can describe a half-acknowledged batch only if it comes first.
+            let is_in_batch = changes.peek().is_some_and(|(next_id, next)| {
+                (next_id.0, next.change.position) == (id.0, change.position)
+            });
+            if !self.out.contains_key(id) && (busy.is_empty() || !is_in_batch) {
+                return Some(id.clone());
+            }
+            busy.push(change.position);
+            if busy.len() == ENTITIES_MAX {
+                break;
+            }
+        }
+        None
+    }
+
+    fn fail(&mut self, id: &ChangeId, now: Instant) {
+        if let (Some(_), Some(open)) = (self.out.remove(id), self.open.get_mut(id)) {
+            open.retry_at = Some(now + BACKOFF_MAX.min(BACKOFF_MIN * (1 << (open.attempts - 1))));
+            self.one_by_one_upto = self.one_by_one_upto.max(id.0);
+        }
+    }
+
+    fn acknowledged_cursors(&self) -> Cursors {
+        let (number, mut cursors, mut apart) = (self.stored.number, self.received.clone(), vec![]);
+        for Open { change, .. } in self.open.values() {
+            let (start, version) = (change.position, change.version - 1);
+            if apart.contains(&start) {
+                continue;
+            }
+            if change.version > self.highest_acknowledged || apart.len() == ENTITIES_MAX {
+                cursors.lower(arc_of(number, version));
+                break;
+            }
+            cursors.lower(v1::ArcVersion { start, end: start.wrapping_add(1), version });
+            apart.push(start);
+        }
+        if let Some((after, _)) = self.gap {
+            cursors.lower(arc_of(number, after));
+        }
+        self.stored.record.cursors.iter().for_each(|arc| cursors.raise(*arc));
+        cursors
+    }
+
+    /// Names the first open change if it has failed, or if its version is partly acknowledged.
+    fn attempts(&self) -> Option<v1::DeliveryAttempts> {
+        if self.inherited.is_some() {
+            return self.inherited.clone();
+        }
+        let ((version, key), open) = self.open.first_key_value()?;
+        let count = match self.is_one_by_one() {
+            true => open.attempts + u32::from(open.count != Count::No),
+            false => 0,
+        };
+        let is_needed = count > 0 || *version <= self.highest_acknowledged;
+        let attempts = v1::DeliveryAttempts { key: key.clone(), version: *version, count };
+        (is_needed && *version <= self.complete()).then_some(attempts)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,410 @@
+//! Runs a member in the background: renews its key, takes and gives up partitions, stores cursors,
+//! and reads the watch.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_proto::feed_keys::{SUBSCRIPTIONS, SubscriptionKey, subscription_key};
+use coracle_proto::v1;
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::partition::Partition;
+use super::shares::{Roster, Stored};
+use super::state::State;
+use crate::answer::Version;
+use crate::client::{Client, Keyspace};
+use crate::driver::closed_error;
+use crate::error::{Error, ErrorKind};
+use crate::queue::store;
+use crate::request::Operation;
+use crate::watch::RawWatch;
+
+/// How long a member's key outlives its last renewal. Then others take its partitions.
+const MEMBER_TTL: Duration = Duration::from_secs(10);
+
+/// Time between renewals, so that one can fail without a pause in deliveries.
+const RENEW_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Time between writes of the cursors. A death repeats what was acknowledged since the last.
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Wait after a failed write or watch, or a write that another member has preceded.
+const RETRY_WAIT: Duration = Duration::from_millis(250);
+
+/// How long a leaving member waits for a resolved version that covers its acknowledgements. After
+/// that it leaves, and those changes come again.
+const SETTLE_WAIT: Duration = Duration::from_secs(7);
+
+/// Writes in which a leaving member tries to free its partitions. Then they wait for its TTL.
+const LEAVE_ATTEMPTS_MAX: usize = 3;
+
+/// The oldest readable version moves on while a watch opens. So a gap that follows another within
+/// this time skips ahead: by a second, then twice as far each time, and at most by this time.
+const GAP_MARGIN_MAX: Duration = Duration::from_secs(32);
+
+/// The state of a member, and the signals between its consumer and its background task.
+pub(super) struct Shared {
+    pub(super) state: Mutex<State>,
+    /// There may be something to write.
+    pub(super) writer: Notify,
+    /// There may be room in the buffer, or other partitions to watch.
+    pub(super) reader: Notify,
+}
+
+/// The background task of a member. Dropping it ends the member's stream.
+pub(super) struct Runner {
+    client: Client,
+    keyspace: Keyspace,
+    name: String,
+    id: String,
+    shared: Arc<Shared>,
+}
+
+/// When the writing half acts next.
+struct Schedule {
+    renew_at: Instant,
+    save_at: Instant,
+    /// When a leaving member stops waiting for a resolved version.
+    leave_at: Option<Instant>,
+}
+
+impl Shared {
+    /// Makes a waiting consumer look again.
+    pub(super) fn wake_consumer(&self) {
+        let mut state = self.state.lock();
+        if let Some(consumer) = state.consumer.take() {
+            state.active_at = Instant::now();
+            drop(state);
+            consumer.wake();
+        }
+    }
+}
+
+impl Runner {
+    pub(super) fn new(client: Client, name: String, shared: Arc<Shared>) -> Runner {
+        let id = shared.state.lock().id.clone();
+        Runner { keyspace: store::open(&client, SUBSCRIPTIONS), client, name, id, shared }
+    }
+
+    /// Runs until the member has left, or an error needs the attention of a person.
+    pub(super) async fn run(self) {
+        let end = tokio::select! {
+            biased;
+            end = self.write() => end,
+            error = self.read() => Err(error),
+        };
+        // After an error this is a courtesy: the key also expires.
+        let left = self.depart().await;
+        self.shared.state.lock().end = Some(end.and(left));
+    }
+
+    /// Keeps the keys up to date. Returns when the member is ready to leave.
+    async fn write(&self) -> Result<(), Error> {
+        let now = Instant::now();
+        let mut schedule = Schedule { renew_at: now, save_at: now, leave_at: None };
+        while !self.is_ready_to_leave(&mut schedule) {
+            let is_current = match self.write_due(&mut schedule).await {
+                Ok(is_current) => is_current,
+                Err(error) => self.tolerate(error).map(|()| false)?,
+            };
+            let now = Instant::now();
+            let wake_at = self.shared.state.lock().wake_at(now).unwrap_or(schedule.save_at);
+            self.shared.reader.notify_one();
+            self.shared.wake_consumer();
+            if is_current {
+                let wake_at = wake_at.min(schedule.save_at).min(schedule.renew_at);
+                // The timeout is the usual way to the next round.
+                let _ = timeout_at(wake_at, self.shared.writer.notified()).await;
+            } else {
+                sleep(RETRY_WAIT).await;
+                schedule.renew_at = now;
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails late deliveries, and returns whether a member that wants to leave can do so.
+    fn is_ready_to_leave(&self, schedule: &mut Schedule) -> bool {
+        let (mut state, now) = (self.shared.state.lock(), Instant::now());
+        state.partitions.values_mut().for_each(|partition| partition.expire(now));
+        if !state.wants_to_leave {
+            return false;
+        }
+        state.partitions.values_mut().for_each(Partition::leave);
+        state.find(Partition::has_deliveries_out).is_none()
+            && (state.partitions.values().all(Partition::is_settled)
+                || now >= *schedule.leave_at.get_or_insert(now + SETTLE_WAIT))
+    }
+
+    /// Does the writes that are due. Returns false if another writer has changed a partition.
+    async fn write_due(&self, schedule: &mut Schedule) -> Result<bool, Error> {
+        let now = Instant::now();
+        let is_stalled = {
+            let mut state = self.shared.state.lock();
+            state.stands_aside = state.is_stalled(now);
+            state.stands_aside
+        };
+        if is_stalled {
+            self.stand_aside().await?;
+            return Ok(false);
+        }
+        if now >= schedule.renew_at {
+            schedule.renew_at = now + RENEW_INTERVAL;
+            if !self.renew().await? {
+                return Ok(false);
+            }
+        }
+        let is_periodic = now >= schedule.save_at;
+        let unsaved = self.shared.state.lock().unsaved(is_periodic);
+        if !self.save(unsaved).await? {
+            return Ok(false);
+        }
+        if is_periodic {
+            schedule.save_at = now + SAVE_INTERVAL;
+        }
+        self.push_dead_letters().await?;
+        Ok(true)
+    }
+
+    /// Leaves the partitions to other members until the consumer asks for a message again.
+    async fn stand_aside(&self) -> Result<(), Error> {
+        tracing::warn!(
+            subscription = self.name,
+            "the consumer takes no messages: giving up its partitions until it does"
+        );
+        self.depart().await.or_else(|error| self.tolerate(error))?;
+        let is_back = |state: &State| !state.stands_aside || state.wants_to_leave;
+        while !is_back(&self.shared.state.lock()) {
+            self.shared.writer.notified().await;
+        }
+        Ok(())
+    }
+
+    /// Renews the member's key, reads all keys, and takes free partitions. Returns false if another
+    /// member was faster.
+    async fn renew(&self) -> Result<bool, Error> {
+        let sent = Instant::now();
+        let put = self.keyspace.put(self.key(SubscriptionKey::Member(&self.id)), "");
+        put.ttl(MEMBER_TTL).await.map_err(explain)?;
+        let roster = self.roster().await?;
+        self.check_keyspace(&roster.settings)?;
+        let mut free = self.shared.state.lock().renewed(sent, &roster);
+        if free.is_empty() || self.shared.state.lock().wants_to_leave {
+            return Ok(true);
+        }
+        let owners: Vec<String> = free
+            .iter_mut()
+            .map(|stored| std::mem::replace(&mut stored.record.owner, self.id.clone()))
+            .collect();
+        let mut dead: Vec<&String> = owners.iter().filter(|owner| !owner.is_empty()).collect();
+        dead.sort();
+        dead.dedup();
+        let is_gone = |id: &String| Operation::check(self.key(SubscriptionKey::Member(id)));
+        let mut operations: Vec<_> = dead.into_iter().map(|id| is_gone(id).if_absent()).collect();
+        operations.extend(free.iter().map(|stored| self.put(stored)));
+        let Some(lease) = self.keyspace.batch(operations).await?.applied else { return Ok(false) };
+        let mut state = self.shared.state.lock();
+        for (stored, owner) in free.into_iter().zip(owners) {
+            state.adopt(Stored { lease, ..stored }, if owner.is_empty() { 0 } else { lease.0 });
+        }
+        Ok(true)
+    }
+
+    async fn roster(&self) -> Result<Roster, Error> {
+        let scan = self.keyspace.scan(..).prefix(format!("{}/", self.name));
+        let (entries, version) = store::read_all(scan).await.map_err(explain)?;
+        Roster::decode(&self.name, &entries, version)
+    }
+
+    /// Refuses a later keyspace of the same name. A lower id only means that the map is stale.
+    fn check_keyspace(&self, settings: &v1::SubscriptionRecord) -> Result<(), Error> {
+        let keyspaces = self.client.admin().cached_map().keyspaces;
+        if keyspaces.iter().any(|it| it.name == settings.keyspace && it.id > settings.keyspace_id) {
+            let message = format!(
+                "keyspace {:?} was deleted and created again: remove subscription {:?}, and create \
+                 it again",
+                settings.keyspace, self.name
+            );
+            return Err(Error::unsent(ErrorKind::NotFound, message));
+        }
+        Ok(())
+    }
+
+    /// Writes records atomically. Returns false if one of them has another version.
+    async fn save(&self, records: Vec<Stored>) -> Result<bool, Error> {
+        if records.is_empty() {
+            return Ok(true);
+        }
+        let batch = self.keyspace.batch(records.iter().map(|stored| self.put(stored)));
+        let Some(lease) = batch.await?.applied else { return Ok(false) };
+        let mut state = self.shared.state.lock();
+        records.into_iter().for_each(|stored| state.saved(Stored { lease, ..stored }));
+        Ok(true)
+    }
+
+    /// Pushes each change that has failed ten times, and only then lets the cursors pass it.
+    async fn push_dead_letters(&self) -> Result<(), Error> {
+        loop {
+            let (number, id, keyspace) = {
+                let state = self.shared.state.lock();
+                let mut partitions = state.partitions.iter();
+                match partitions.find_map(|(number, it)| Some((*number, it.exhausted()?))) {
+                    Some((number, id)) if state.has_lease(Instant::now()) => {
+                        (number, id, state.settings.keyspace.clone())
+                    }
+                    _ => return Ok(()),
+                }
+            };
+            let failed = v1::FailedChange { keyspace, key: id.1.clone(), version: id.0 };
+            let queue = format!("{}-failed", self.name);
+            let task = self.client.queue(&queue).push(failed.encode_to_vec()).await?;
+            tracing::warn!(queue, %task, "a change has failed ten times: it is now a dead letter");
+            if let Some(partition) = self.shared.state.lock().partitions.get_mut(&number) {
+                partition.close(&id);
+            }
+        }
+    }
+
+    /// Frees all partitions with their last cursors, and deletes the member's key.
+    async fn depart(&self) -> Result<(), Error> {
+        let freed = self.free_partitions().await;
+        {
+            let mut state = self.shared.state.lock();
+            state.partitions.clear();
+            state.generation += 1;
+        }
+        self.shared.reader.notify_one();
+        freed?;
+        self.keyspace.delete(self.key(SubscriptionKey::Member(&self.id))).await?;
+        Ok(())
+    }
+
+    async fn free_partitions(&self) -> Result<(), Error> {
+        for _ in 0..LEAVE_ATTEMPTS_MAX {
+            let records = {
+                let mut state = self.shared.state.lock();
+                state.partitions.values_mut().for_each(Partition::leave);
+                state.partitions.values().filter_map(|it| it.unsaved(true)).collect()
+            };
+            if self.save(records).await? {
+                return Ok(());
+            }
+            match self.roster().await {
+                Ok(roster) => self.shared.state.lock().observe(&roster),
+                Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+                Err(error) => return Err(error),
+            }
+        }
+        let message = format!(
+            "the partitions of subscription {:?} keep changing: others take them within 10 s",
+            self.name
+        );
+        Err(Error::unsent(ErrorKind::Conflict, message))
+    }
+
+    /// Watches the owned partitions, and starts again whenever they change.
+    async fn read(&self) -> Error {
+        let mut last_gap = None;
+        loop {
+            let (generation, request) = {
+                let state = self.shared.state.lock();
+                (state.generation, state.watch_request())
+            };
+            let Some(request) = request else {
+                self.until(|state| state.generation != generation).await;
+                continue;
+            };
+            let Err(error) = self.follow(generation, request).await else { continue };
+            if let Some(oldest) = error.oldest_version() {
+                self.skip_gap(oldest, &mut last_gap);
+            } else if let Err(error) = self.tolerate(error) {
+                return error;
+            }
+            sleep(RETRY_WAIT).await;
+        }
+    }
+
+    /// Reads one watch until it fails or the partitions change.
+    async fn follow(&self, generation: u64, request: v1::WatchRequest) -> Result<(), Error> {
+        let mut watch = RawWatch::new(self.client.call_context(&request.keyspace), request);
+        loop {
+            self.until(|state| state.generation != generation || state.has_room()).await;
+            let response = tokio::select! {
+                biased;
+                () = self.until(|state| state.generation != generation) => return Ok(()),
+                response = watch.next() => response?,
+            };
+            {
+                let mut state = self.shared.state.lock();
+                if state.generation == generation {
+                    state.receive(response);
+                }
+                if state.find(|it| it.is_leaving() || it.exhausted().is_some()).is_some() {
+                    self.shared.writer.notify_one();
+                }
+            }
+            self.shared.wake_consumer();
+        }
+    }
+
+    /// Moves the partitions whose history is gone to a readable version. `last` is the time of the
+    /// previous gap and its margin.
+    fn skip_gap(&self, oldest: Version, last: &mut Option<(Instant, Duration)>) {
+        let margin = match *last {
+            Some((at, margin)) if at.elapsed() < GAP_MARGIN_MAX => {
+                (margin * 2).clamp(Duration::from_secs(1), GAP_MARGIN_MAX)
+            }
+            _ => Duration::ZERO,
+        };
+        *last = Some((Instant::now(), margin));
+        let now_ms = self.keyspace.server_time_ms().unwrap_or(0);
+        let ahead = store::version_at(now_ms.min(store::time_ms(oldest) + store::millis(margin)));
+        let mut state = self.shared.state.lock();
+        let behind = state.partitions.values_mut().filter(|it| it.complete() < oldest.0);
+        behind.for_each(|partition| partition.skip_to(oldest.max(ahead).0));
+        drop(state);
+        self.shared.wake_consumer();
+    }
+
+    async fn until(&self, holds: impl Fn(&State) -> bool) {
+        while !holds(&self.shared.state.lock()) {
+            self.shared.reader.notified().await;
+        }
+    }
+
+    /// Logs an error that may pass by itself, and returns any other.
+    fn tolerate(&self, error: Error) -> Result<(), Error> {
+        use ErrorKind::*;
+        match error.kind() {
+            Unavailable | Overloaded | TimedOut | RateLimited | DiskFull | QuotaExceeded
+            | RetryWindowPassed | KeyspaceClosed | Conflict => {
+                tracing::warn!(subscription = self.name, %error, "a member tries again");
+                Ok(())
+            }
+            _ => Err(error),
+        }
+    }
+
+    fn put(&self, stored: &Stored) -> Operation {
+        let key = self.key(SubscriptionKey::Partition(stored.number));
+        Operation::put(key, stored.record.encode_to_vec()).if_version(stored.lease)
+    }
+
+    fn key(&self, key: SubscriptionKey<'_>) -> Vec<u8> {
+        subscription_key(&self.name, key)
+    }
+}
+
+impl Drop for Runner {
+    fn drop(&mut self) {
+        self.shared.state.lock().end.get_or_insert_with(|| Err(closed_error()));
+        self.shared.wake_consumer();
+    }
+}
+
+pub(super) fn explain(error: Error) -> Error {
+    store::explain(error, "subscription")
+}

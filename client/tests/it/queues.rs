@@ -1,0 +1,163 @@
+//! Tests work queues: leases, attempts, dead tasks, delays and tasks that are written late.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use coracle_client::testing::FakeCluster;
+use coracle_client::{EntityRule, ErrorKind, Queue, Task};
+use coracle_proto::v1;
+use futures_util::future::{join, join_all};
+use prost::Message;
+use tokio::time::{Instant, timeout};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+async fn start() -> (FakeCluster, Queue) {
+    let fake = FakeCluster::start();
+    let queue = fake.client().await.queue("jobs");
+    queue.create().await.unwrap();
+    (fake, queue)
+}
+
+async fn take(queue: &Queue) -> Task {
+    timeout(100 * SECOND, queue.take()).await.expect("a task in time").unwrap()
+}
+
+async fn counts(queue: &Queue) -> (u64, u64, u64) {
+    let info = queue.info().await.unwrap();
+    (info.due, info.later, info.dead)
+}
+
+#[tokio::test(start_paused = true)]
+async fn competing_workers_finish_each_task_once() {
+    let (fake, queue) = start().await;
+    let mut pushed = BTreeSet::new();
+    for number in 0..40 {
+        pushed.insert(queue.push(number.to_string()).await.unwrap());
+    }
+    let work = |_| async {
+        let (queue, mut done) = (fake.client().await.queue("jobs"), Vec::new());
+        loop {
+            let tasks = queue.try_take(3).await.unwrap();
+            assert!(tasks.len() <= 3);
+            if tasks.is_empty() {
+                return done;
+            }
+            for task in tasks {
+                done.push(task.id());
+                assert!(task.done().await.unwrap());
+            }
+        }
+    };
+    let mut done = join_all((0..4).map(work)).await.concat();
+    done.sort();
+    assert_eq!(done, Vec::from_iter(pushed));
+    assert_eq!(counts(&queue).await, (0, 0, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn done_succeeds_only_for_the_holder_of_the_current_lease() {
+    let (fake, queue) = start().await;
+    let id = queue.push("a").await.unwrap();
+    let (first, started) = (take(&queue).await, Instant::now());
+    assert_eq!(counts(&queue).await, (0, 1, 0));
+    let second = take(&queue).await;
+    assert!((29..=30).contains(&started.elapsed().as_secs()), "{:?}", started.elapsed());
+    let third = take(&queue).await;
+    assert_eq!((third.id(), &third.body()[..], third.attempt()), (id, &b"a"[..], 3));
+    assert!(!first.done().await.unwrap());
+    assert!(!second.retry_after(SECOND).await.unwrap());
+    fake.lose_answers(1);
+    assert!(third.done().await.unwrap());
+    assert_eq!(counts(&queue).await, (0, 0, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_task_is_dead_after_ten_failures_or_deaths() {
+    for is_death in [false, true] {
+        let queue = start().await.1.visibility_timeout(SECOND);
+        let id = queue.push("a").await.unwrap();
+        for attempt in 1..=10 {
+            let task = take(&queue).await;
+            assert_eq!(task.attempt(), attempt);
+            assert!(is_death || task.retry_after(SECOND).await.unwrap());
+        }
+        assert!(timeout(5 * SECOND, queue.take()).await.is_err());
+        let dead = queue.dead(5).await.unwrap();
+        assert_eq!(Vec::from_iter(dead.iter().map(|it| (it.id, it.attempts))), [(id, 10)]);
+        assert_eq!(counts(&queue).await, (0, 0, 1));
+        assert!(queue.retry_dead(id).await.unwrap());
+        assert!(!queue.retry_dead(id).await.unwrap());
+        assert_eq!(take(&queue).await.attempt(), 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_worker_takes_a_task_when_it_is_due() {
+    let (fake, queue) = start().await;
+    let producer = fake.client().await.queue("jobs");
+    for delay in [Duration::ZERO, 2 * SECOND, 13 * SECOND] {
+        let push = async {
+            assert!(timeout(SECOND, producer.take()).await.is_err());
+            producer.push_after("a", delay).await.unwrap();
+            Instant::now()
+        };
+        let (task, pushed) = join(take(&queue), push).await;
+        assert!(pushed.elapsed().abs_diff(delay) < SECOND / 4, "{:?}", pushed.elapsed());
+        assert!(task.done().await.unwrap());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_task_that_is_written_late_is_found_by_the_sweep_or_the_watch() {
+    let (fake, queue) = start().await;
+    let keys = fake.client().await.keyspace("queues");
+    let write_late = || {
+        let record = v1::TaskRecord { body: "late".into(), ..Default::default() };
+        keys.put(format!("jobs/due/{:016}/{:032x}", 5, 1), record.encode_to_vec())
+    };
+    assert!(queue.try_take(1).await.unwrap().is_empty());
+    write_late().await.unwrap();
+    assert!(queue.try_take(1).await.unwrap().is_empty());
+    assert!(take(&queue).await.done().await.unwrap());
+
+    let write = async {
+        assert!(timeout(SECOND, queue.take()).await.is_err());
+        write_late().await.unwrap();
+        Instant::now()
+    };
+    let (task, written) = join(take(&queue), write).await;
+    assert_eq!(task.body(), "late");
+    assert!(written.elapsed() < SECOND);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_value_that_is_no_task_goes_to_the_dead_tasks() {
+    let (fake, queue) = start().await;
+    let keys = fake.client().await.keyspace("queues");
+    keys.put(format!("jobs/due/{:016}/{:032x}", 5, 1), vec![0xff]).await.unwrap();
+    assert!(queue.try_take(1).await.unwrap().is_empty());
+    assert_eq!(queue.dead(1).await.unwrap()[0].body, vec![0xff]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn queues_are_listed_and_mistakes_are_explained() {
+    let fake = FakeCluster::start();
+    let client = fake.client().await;
+    let queue = client.queue("a");
+    let missing = queue.push("x").await.unwrap_err();
+    assert!(missing.to_string().contains("coracle queue create"), "{missing}");
+    queue.create().await.unwrap();
+    client.queue("a-b").push("x").await.unwrap();
+    let listed = client.queues().await.unwrap();
+    assert_eq!(Vec::from_iter(listed.iter().map(|it| (&*it.name, it.due))), [("a", 0), ("a-b", 1)]);
+
+    assert_eq!(client.queue("a/b").push("x").await.unwrap_err().kind(), ErrorKind::InvalidArgument);
+    queue.push(vec![0; 64 << 10]).await.unwrap();
+    assert_eq!(queue.push(vec![0; (64 << 10) + 1]).await.unwrap_err().kind(), ErrorKind::TooLarge);
+
+    let other = FakeCluster::start();
+    other.create_keyspace("queues", EntityRule::Whole);
+    let refused = other.client().await.queue("a").create().await.unwrap_err();
+    assert_eq!(refused.kind(), ErrorKind::Conflict);
+}

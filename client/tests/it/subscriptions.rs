@@ -1,0 +1,304 @@
+//! Tests subscriptions: order, shares, deaths, lost leases, dead letters, gaps and administration.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use coracle_client::admin::NewKeyspace;
+use coracle_client::subscription::{Delivery, Member, Message, NewSubscription};
+use coracle_client::testing::FakeCluster;
+use coracle_client::{Client, ErrorKind, Subscription, Version};
+use coracle_proto::v1;
+use futures_util::StreamExt;
+use futures_util::future::join;
+use prost::Message as _;
+use tokio::time::{Instant, timeout, timeout_at};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+async fn start_with(new: NewSubscription) -> (FakeCluster, Client, Subscription) {
+    let fake = FakeCluster::start();
+    let client = fake.client().await;
+    let mailer = client.subscribe("mailer");
+    assert!(mailer.create(new).await.unwrap());
+    (fake, client, mailer)
+}
+
+async fn start() -> (FakeCluster, Client, Subscription) {
+    start_with(NewSubscription::new("default")).await
+}
+
+async fn message(member: &mut Member) -> Message {
+    timeout(100 * SECOND, member.next()).await.expect("a message in time").unwrap().unwrap()
+}
+
+async fn delivery(member: &mut Member) -> Delivery {
+    match message(member).await {
+        Message::Change(delivery) => delivery,
+        gap => panic!("{gap:?}"),
+    }
+}
+
+/// Acknowledges what arrives within some seconds, and returns its versions.
+async fn consume(member: &mut Member, seconds: u32) -> Vec<Version> {
+    let (until, mut versions) = (Instant::now() + seconds * SECOND, Vec::new());
+    while let Ok(delivery) = timeout_at(until, delivery(member)).await {
+        versions.push(delivery.change().version);
+        delivery.ack();
+    }
+    versions
+}
+
+async fn put(client: &Client, key: &str) -> Version {
+    client.put(key.to_owned(), "").await.unwrap().version
+}
+
+async fn put_many(client: &Client, keys: usize) -> Vec<Version> {
+    let mut versions = Vec::new();
+    for key in 0..keys {
+        versions.push(put(client, &key.to_string()).await);
+    }
+    sorted(versions)
+}
+
+fn sorted(mut versions: Vec<Version>) -> Vec<Version> {
+    versions.sort();
+    versions
+}
+
+async fn dead_letters(client: &Client) -> Vec<v1::FailedChange> {
+    let tasks = client.queue("mailer-failed").try_take(100).await.unwrap();
+    tasks.iter().map(|task| v1::FailedChange::decode(&task.body()[..]).unwrap()).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_change_fails_ten_times_before_the_next_of_its_entity_comes() {
+    let (_fake, client, mailer) = start().await;
+    let (poison, next) = (put(&client, "a").await, put(&client, "a").await);
+    let mut member = mailer.stream();
+    for attempt in 1..=10 {
+        let delivery = delivery(&mut member).await;
+        assert_eq!((delivery.change().version, delivery.attempt()), (poison, attempt));
+        delivery.fail();
+    }
+    assert_eq!(consume(&mut member, 5).await, [next]);
+    let failed =
+        v1::FailedChange { keyspace: "default".into(), key: "a".into(), version: poison.0 };
+    assert_eq!(dead_letters(&client).await, [failed]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_change_without_an_answer_comes_again_and_its_late_ack_is_ignored() {
+    let new = NewSubscription::new("default").ack_timeout(5 * SECOND);
+    let (_fake, client, mailer) = start_with(new).await;
+    let version = put(&client, "a").await;
+    let mut member = mailer.stream();
+    let (first, started) = (delivery(&mut member).await, Instant::now());
+    let second = delivery(&mut member).await;
+    assert_eq!((second.attempt(), started.elapsed().as_secs()), (2, 5));
+    first.ack();
+    drop(second);
+    assert_eq!(consume(&mut member, 5).await, [version]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_death_repeats_only_what_was_not_acknowledged() {
+    let (_fake, client, mailer) = start().await;
+    put_many(&client, 200).await;
+    let mut first = mailer.clone().stream();
+    let open = delivery(&mut first).await;
+    assert_eq!(consume(&mut first, 2).await.len(), 199);
+    drop(first);
+    assert_eq!(consume(&mut mailer.stream(), 20).await, [open.change().version]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn of_the_changes_that_die_with_their_members_only_the_cause_becomes_a_dead_letter() {
+    let (_fake, client, mailer) = start().await;
+    for key in ["poison", "a", "b"] {
+        put(&client, key).await;
+    }
+    let mut acknowledged = BTreeSet::new();
+    for _ in 0..13 {
+        // The member works on several changes for a second, and dies first if one is the poison.
+        let (mut member, mut wait) = (mailer.clone().stream(), 20 * SECOND);
+        let mut out = Vec::new();
+        loop {
+            match timeout(wait, delivery(&mut member)).await {
+                Ok(delivery) => out.push(delivery),
+                Err(_) if out.is_empty() || out.iter().any(|it| it.change().key == "poison") => {
+                    break;
+                }
+                Err(_) => out.drain(..).for_each(|delivery| {
+                    assert!(acknowledged.insert(delivery.change().key.clone()));
+                    delivery.ack();
+                }),
+            }
+            wait = if out.is_empty() { 20 * SECOND } else { SECOND };
+        }
+        drop(member);
+    }
+    assert_eq!(Vec::from_iter(acknowledged), ["a", "b"]);
+    let keys = dead_letters(&client).await.into_iter().map(|failed| failed.key);
+    assert_eq!(Vec::from_iter(keys), ["poison"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn members_share_the_changes_and_hand_over_without_repeats() {
+    let (fake, client, mailer) = start().await;
+    let mut first = mailer.clone().stream();
+    let mut second = fake.client().await.subscribe("mailer").stream();
+    assert_eq!(consume(&mut first, 1).await, []);
+    let (mut written, mut seen, mut shares) = (Vec::new(), Vec::new(), (0, 0));
+    for _ in 0..10 {
+        written.extend(put_many(&client, 40).await);
+        let (one, two) = join(consume(&mut first, 1), consume(&mut second, 1)).await;
+        shares = (one.len(), two.len());
+        seen.extend([one, two].concat());
+    }
+    assert!(shares.0 >= 10 && shares.1 >= 10, "{shares:?}");
+    assert_eq!(mailer.info().await.unwrap().members, 2);
+    written.extend(put_many(&client, 40).await);
+    first.leave().await.unwrap();
+    seen.extend(consume(&mut second, 4).await);
+    assert_eq!(sorted(seen), sorted(written.clone()));
+    consume(&mut second, 2).await;
+    let info = mailer.info().await.unwrap();
+    assert!(info.members == 1 && written.iter().all(|it| *it <= info.acknowledged), "{info:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_has_slept_through_its_lease_cannot_acknowledge() {
+    let (fake, client, mailer) = start().await;
+    let version = put(&client, "a").await;
+    let mut sleeper = mailer.clone().stream();
+    let stale = delivery(&mut sleeper).await;
+    // The member's key expires, though its own clock has not moved.
+    fake.advance(11 * SECOND);
+    let mut other = fake.client().await.subscribe("mailer").stream();
+    let current = delivery(&mut other).await;
+    stale.ack();
+    assert_eq!(current.change().version, version);
+    assert_eq!(consume(&mut sleeper, 10).await, []);
+    assert!(mailer.info().await.unwrap().acknowledged < version);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_delivers_nothing_without_a_renewal() {
+    let (fake, client, mailer) = start().await;
+    let (_, next) = (put(&client, "a").await, put(&client, "a").await);
+    let mut member = mailer.stream();
+    let first = delivery(&mut member).await;
+    fake.shards().into_iter().for_each(|shard| fake.silence(shard));
+    assert_eq!(consume(&mut member, 7).await, []);
+    first.ack();
+    assert_eq!(consume(&mut member, 10).await, []);
+    fake.shards().into_iter().for_each(|shard| fake.unsilence(shard));
+    assert_eq!(consume(&mut member, 10).await, [next]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_responses_and_a_failed_node_repeat_nothing() {
+    let (fake, client, mailer) = start().await;
+    let (mut member, mut written, mut seen) = (mailer.stream(), Vec::new(), Vec::new());
+    for round in 0..3 {
+        written.extend(put_many(&client, 20).await);
+        match round {
+            0 => {}
+            1 => fake.fail_over(fake.nodes()[0]),
+            _ => fake.lose_answers(12),
+        }
+        seen.extend(consume(&mut member, 2).await);
+    }
+    seen.extend(consume(&mut member, 40).await);
+    assert_eq!(sorted(seen), sorted(written));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_consumer_that_hangs_gives_up_its_partitions_until_it_is_back() {
+    let (_fake, client, mailer) = start().await;
+    let (mut hung, mut other) = (mailer.clone().stream(), mailer.stream());
+    assert_eq!(consume(&mut hung, 1).await, []);
+    let written = put_many(&client, 20).await;
+    assert_eq!(sorted(consume(&mut other, 40).await), written);
+    other.leave().await.unwrap();
+    let version = put(&client, "a").await;
+    assert_eq!(consume(&mut hung, 5).await, [version]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn changes_are_kept_beyond_the_history_and_then_reported_as_gaps() {
+    let (fake, client, mailer) =
+        start_with(NewSubscription::new("default").keep(600 * SECOND)).await;
+    let kept = put(&client, "a").await;
+    fake.advance(300 * SECOND);
+    let mut member = mailer.clone().stream();
+    assert_eq!(consume(&mut member, 2).await, [kept]);
+    member.leave().await.unwrap();
+
+    let lost = put(&client, "a").await;
+    fake.advance(900 * SECOND);
+    let later = put_many(&client, 20).await;
+    let (mut member, mut gaps, mut seen) = (mailer.stream(), BTreeSet::new(), Vec::new());
+    while let Ok(message) = timeout(10 * SECOND, message(&mut member)).await {
+        match message {
+            Message::Gap { partition, after, oldest } if (after..oldest).contains(&lost) => {
+                gaps.insert(partition);
+            }
+            Message::Gap { .. } => {}
+            Message::Change(delivery) => {
+                seen.push(delivery.change().version);
+                delivery.ack();
+            }
+        }
+    }
+    assert_eq!((gaps.len(), sorted(seen)), (64, later));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_seek_moves_a_running_member_and_a_removal_ends_it() {
+    let (_fake, client, mailer) = start_with(NewSubscription::new("default").prefix("a")).await;
+    let mut member = mailer.clone().stream();
+    let (first, second) = (put(&client, "a").await, put(&client, "a").await);
+    put(&client, "b").await;
+    assert_eq!(consume(&mut member, 2).await, [first, second]);
+    mailer.seek(Some(first)).await.unwrap();
+    assert_eq!(consume(&mut member, 4).await, [second]);
+    member.leave().await.unwrap();
+
+    put(&client, "a").await;
+    mailer.seek(None).await.unwrap();
+    let mut member = mailer.clone().stream();
+    assert_eq!(consume(&mut member, 2).await, []);
+    assert!(mailer.remove().await.unwrap());
+    assert!(!mailer.remove().await.unwrap());
+    assert_eq!(member.next().await.unwrap().unwrap_err().kind(), ErrorKind::NotFound);
+    assert!(member.next().await.is_none());
+    assert_eq!(client.subscriptions().await.unwrap(), []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn mistakes_are_refused_and_a_closed_client_ends_its_members() {
+    let (_fake, client, mailer) = start().await;
+    let new = || NewSubscription::new("default");
+    assert!(!mailer.create(new().prefix("other")).await.unwrap());
+    assert_eq!(mailer.info().await.unwrap().prefix, "");
+    let short = NewKeyspace { history: Some(59 * SECOND), ..NewKeyspace::new("short") };
+    client.admin().create_keyspace(short).await.unwrap();
+    for wrong in [
+        NewSubscription::new("short"),
+        new().keep(8 * 24 * 3_600 * SECOND),
+        new().ack_timeout(Duration::ZERO),
+        new().after(Version(0)),
+        new().after(Version(u64::MAX)),
+    ] {
+        let error = client.subscribe("other").create(wrong.clone()).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::InvalidArgument, "{wrong:?}");
+    }
+    let error = client.subscribe("a".repeat(58)).stream().next().await.unwrap().unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::InvalidArgument);
+
+    let mut member = mailer.stream();
+    assert_eq!(consume(&mut member, 1).await, []);
+    client.close().await;
+    assert_eq!(member.next().await.unwrap().unwrap_err().kind(), ErrorKind::Closed);
+}
