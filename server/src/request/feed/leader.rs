@@ -30,7 +30,7 @@ pub(super) struct Leader {
     pub(super) router: Arc<Router>,
     pub(super) fixer: Fixer,
     /// The setting `test.change_log`.
-    starts_logs: bool,
+    pub(super) starts_logs: bool,
 }
 
 impl Leader {

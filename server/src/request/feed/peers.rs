@@ -48,6 +48,11 @@ impl FeedPeers {
         &self.leader.router
     }
 
+    /// Returns whether this node starts change logs: the setting `test.change_log`.
+    pub fn starts_logs(&self) -> bool {
+        self.leader.starts_logs
+    }
+
     /// Fails with `UNSUPPORTED` before the upgrade is finalized, and without `starts_logs`.
     pub fn check_enabled(&self) -> Result<(), Fault> {
         self.leader.check_enabled()
