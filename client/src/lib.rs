@@ -24,26 +24,38 @@ mod node_limiter;
 mod pipeline;
 mod map_watcher;
 mod refusals;
+mod cache_store;
 mod driver;
 pub mod admin;
 pub mod request;
 mod resume;
 pub mod scan;
 pub mod range;
+mod any_node;
+mod snapshot;
+pub mod watch;
+pub mod near_cache;
 mod client;
+pub mod queue;
+pub mod subscription;
 pub mod testing;
 
 pub use admin::Admin;
 pub use answer::{
     BatchOutcome, Cas, Counter, Entry, KeyValue, OperationOutcome, Read, Served, Version, Written,
 };
+pub use cache_store::CacheStats;
 pub use client::{Builder, Client, Keyspace};
 pub use credentials::{Credentials, Token};
 pub use error::{Error, ErrorKind, Outcome};
 pub use pipeline::WhenFull;
+pub use queue::{Queue, Task};
 pub use range::{DeleteProgress, DeletedRange};
 pub use request::Operation;
 pub use scan::{Page, Pages, ScanStream};
 pub use session::{Consistency, RequestId, SessionMark};
+pub use snapshot::Snapshot;
 pub use stats::Stats;
+pub use subscription::Subscription;
 pub use topology::{ClusterMap, EntityRule, NodeId, ShardId};
+pub use watch::{Change, Event, WatchStream};
