@@ -133,6 +133,9 @@ pub enum Command {
     Rot(BackupArgs),
     /// Real processes: the Python and Node.js clients conform, and stay exact while leaders die
     Clients(crate::measure::clients::Options),
+    /// The change feed: a reader that stops, and near caches while nodes fail
+    #[command(subcommand)]
+    Feed(crate::measure::feed::Test),
 }
 
 /// See [`Command::Check`].
@@ -189,6 +192,22 @@ pub struct Failover {
     /// Server binary (default: `coracle` next to this binary)
     #[arg(long, value_name = "FILE")]
     pub program: Option<PathBuf>,
+}
+
+impl Failover {
+    fn options(self) -> failover::Options {
+        failover::Options {
+            program: self.program,
+            nodes: self.nodes,
+            rounds: self.kills,
+            how: match self.how {
+                LeaderFault::Kill => failover::LeaderFault::Kill,
+                LeaderFault::Stop => failover::LeaderFault::Stop,
+                LeaderFault::Cut => failover::LeaderFault::Cut,
+            },
+            p99_max: self.p99_ms_max.map(Duration::from_millis),
+        }
+    }
 }
 
 /// A fault injected into a leader.
@@ -427,17 +446,7 @@ pub fn run(args: Args) -> ExitCode {
         Command::Doctor(cmd) => cmd.run(),
         Command::Table(cmd) => crate::chaos::table(&cmd.dir, &cmd.out),
         Command::LogHistories(histories) => Ok(log_histories(&histories)),
-        Command::Failover(cmd) => failover::run(&failover::Options {
-            program: cmd.program,
-            nodes: cmd.nodes,
-            rounds: cmd.kills,
-            how: match cmd.how {
-                LeaderFault::Kill => failover::LeaderFault::Kill,
-                LeaderFault::Stop => failover::LeaderFault::Stop,
-                LeaderFault::Cut => failover::LeaderFault::Cut,
-            },
-            p99_max: cmd.p99_ms_max.map(Duration::from_millis),
-        }),
+        Command::Failover(cmd) => failover::run(&cmd.options()),
         Command::Saturation(cmd) => saturation::run(&saturation::Options {
             program: cmd.program,
             nodes: cmd.nodes,
@@ -475,6 +484,7 @@ pub fn run(args: Args) -> ExitCode {
         Command::Restore(cmd) => cmd.run(),
         Command::Rot(cmd) => cmd.run_rot(),
         Command::Clients(options) => crate::measure::clients::run(&options),
+        Command::Feed(test) => crate::measure::feed::run(&test),
     };
     match passed {
         Ok(true) => ExitCode::SUCCESS,

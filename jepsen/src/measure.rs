@@ -37,6 +37,7 @@ mod scratch;
 pub mod security;
 pub mod backup;
 pub mod clients;
+pub mod feed;
 
 use std::time::Duration;
 
@@ -79,7 +80,7 @@ impl std::fmt::Display for Quantiles {
 }
 
 /// Runs a measurement on a new runtime.
-fn block_on(run: impl Future<Output = Result<bool, String>>) -> Result<bool, String> {
+fn block_on<T>(run: impl Future<Output = Result<T, String>>) -> Result<T, String> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     runtime.map_err(|error| format!("a runtime: {error}"))?.block_on(run)
 }

@@ -32,7 +32,7 @@ use crate::history::{Action, EventKind, History, Response, SeenValue};
 use crate::nemesis::{self, Nemesis};
 use crate::rng;
 use crate::situation::Situation;
-pub use params::{Options, RunParams, parse_mutant};
+pub use params::{FeedWorkload, Options, RunParams, parse_mutant};
 use state::{OPERATION_TIMEOUT, Run, SAMPLE_INTERVAL, client_name};
 
 /// Bootstrap timeout; healthy machines need a second or two.
@@ -120,8 +120,8 @@ impl Run {
         self.report()
     }
 
-    /// Sets the drawn retention on the registers' keyspace, and creates the side workload's
-    /// keyspace.
+    /// Sets the drawn retention on the registers' keyspace, and creates the side workloads'
+    /// keyspaces.
     async fn set_keyspaces(&mut self) {
         let setup = async {
             let client = self.cluster.client("settings").connect_lazy()?;
@@ -130,7 +130,9 @@ impl Run {
                 let history = Duration::from_millis(history_ms);
                 admin.set_history("default", history, false).await?;
             }
-            admin.create_keyspace(self.side.keyspace()).await?;
+            for side in &self.sides {
+                side.set_up(&client).await?;
+            }
             client.close().await;
             Ok::<(), Error>(())
         };
@@ -159,13 +161,13 @@ impl Run {
             Ok(worker) => drop(workers.spawn(worker.run_read_only(stopped.clone()))),
             Err(why) => self.violations.push(why),
         }
-        if let Err(why) =
-            self.side.start(&self.cluster, self.seed, OPERATION_TIMEOUT, &stopped, &mut workers)
-        {
-            self.violations.push(why);
+        for side in &self.sides {
+            let started =
+                side.start(&self.cluster, self.seed, OPERATION_TIMEOUT, &stopped, &mut workers);
+            self.violations.extend(started.err());
         }
         // The read-only client must be last.
-        let side = self.side.clients.iter().cloned();
+        let side = self.sides.iter().flat_map(|side| side.clients.iter().cloned());
         let clients = side.chain((1..=reader).map(client_name)).collect();
         let seed = rng::of(self.seed, "nemesis").next_u64();
         let (trace, mix) = (self.trace.clone(), self.mix.clone());
@@ -219,8 +221,12 @@ impl Run {
         self.violations.extend(violations.iter().map(ToString::to_string));
         let unexplained = search::check(&history).into_iter().map(Violation::from);
         self.violations.extend(unexplained.map(|violation| violation.to_string()));
-        self.violations.extend(self.side.check());
+        self.violations.extend(self.sides.iter().flat_map(|side| side.check()));
         self.violations.extend(self.monitor.borrow().violations().iter().cloned());
+        if let (Some(workload), Some(_)) = (self.options.params.feed, self.options.params.mutant) {
+            let prefix = format!("{}: ", workload.name());
+            self.violations.retain(|violation| violation.starts_with(&prefix));
+        }
         if let Some(path) = &self.options.history
             && let Err(error) = write_history(&history, path)
         {

@@ -10,11 +10,16 @@ pub mod session;
 pub mod scan;
 pub mod expiry;
 pub mod range;
+pub mod feed;
+pub mod snapshot;
+pub mod cached;
+pub mod queue;
+pub mod subscription;
 
 use std::time::Duration;
 
 use coracle_client::admin::NewKeyspace;
-use coracle_client::{Client, Error, Outcome};
+use coracle_client::{Builder, Client, Error, Outcome};
 use coracle_storage::fs::faulty::SeededRng;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -89,6 +94,17 @@ pub trait Workload: 'static {
         NewKeyspace::new(Self::NAME)
     }
 
+    /// Creates what the workload needs in the cluster; by default its keyspace.
+    fn set_up(client: Client) -> impl Future<Output = Result<(), Error>> + Send {
+        let keyspace = Self::keyspace();
+        async move { client.admin().create_keyspace(keyspace).await.map(drop) }
+    }
+
+    /// Adds the workload's options to one of its clients.
+    fn configure(builder: Builder) -> Builder {
+        builder
+    }
+
     /// Runs one client until the stop signal.
     fn work(actor: Actor, calls: Calls<Self::Op>) -> impl Future<Output = ()> + Send;
 
@@ -100,6 +116,24 @@ pub trait Workload: 'static {
 
     /// Returns the violations in a history.
     fn check(calls: &[Call<Self::Op>]) -> Vec<Violation>;
+}
+
+/// Runs `work` until the stop signal cancels it.
+async fn until_stopped(mut stop: watch::Receiver<bool>, work: impl Future<Output = ()>) {
+    let stopped = async {
+        // A dropped sender also means stop.
+        let _ = stop.wait_for(|is_stopped| *is_stopped).await;
+    };
+    tokio::select! {
+        biased;
+        () = stopped => {}
+        () = work => {}
+    }
+}
+
+/// Parses a decimal number. Other data give a number that no client writes, which checkers report.
+fn number_in(text: &[u8]) -> u64 {
+    std::str::from_utf8(text).ok().and_then(|text| text.parse().ok()).unwrap_or(u64::MAX)
 }
 
 /// Maps a write's error to its outcome.

@@ -48,7 +48,7 @@ impl Load {
         seed: u64,
     ) -> Result<Load, String> {
         let client = cluster.client();
-        workloads::create_keyspaces(client, probes::NAME).await?;
+        workloads::create_keyspaces(client, &workloads, probes::NAME).await?;
         let probes = Probes::start(client).await?;
         let (stop, stopped) = watch::channel(false);
         let (mut tasks, mut rng) = (JoinSet::new(), SeededRng::new(seed));

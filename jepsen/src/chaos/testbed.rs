@@ -41,12 +41,16 @@ pub(super) fn zone_of(at: usize) -> usize {
 
 /// Creates a client in one of the nodes' zones.
 pub(super) fn client(cluster: &Cluster, name: &str, number: u32) -> Result<Client, String> {
+    builder(cluster, name, number).connect_lazy().map_err(|error| error.to_string())
+}
+
+/// Returns the builder of such a client.
+pub(super) fn builder(cluster: &Cluster, name: &str, number: u32) -> coracle_client::Builder {
     let builder = Client::builder().seeds(cluster.addresses()).name(name);
     // Longer than any failover: a timed-out write has an unknown outcome, which weakens the
     // checkers.
     let builder = builder.operation_timeout(Duration::from_secs(20));
-    let builder = builder.zone(format!("z{}", number % 3));
-    builder.connect_lazy().map_err(|error| error.to_string())
+    builder.zone(format!("z{}", number % 3))
 }
 
 /// The cluster under test with its network, disks and clocks.

@@ -3,14 +3,15 @@
 //!
 //! Each workload has its own keyspace: registers (with both linearizability checkers), a set,
 //! counters, bank transfers as atomic batches, lists appended to by conditional writes, sessions,
-//! scans during writes, and expiring keys.
+//! scans during writes, expiring keys, watches, snapshots, cached reads, a queue and a
+//! subscription.
 
 use std::fs::File;
 use std::io::{BufReader, BufWriter, Write};
 use std::path::Path;
 
 use coracle_client::admin::NewKeyspace;
-use coracle_client::{Client, EntityRule};
+use coracle_client::{Client, Error};
 use coracle_storage::fs::faulty::SeededRng;
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
@@ -25,7 +26,10 @@ use crate::history::{History, Recorder};
 use crate::situation::Coverage;
 use crate::trace::{Detail, Trace};
 use crate::workload::register::{Caller, Load, Worker};
-use crate::workload::{Actor, Workload, bank, counter, expiry, list, scan, session, set};
+use crate::workload::{
+    Actor, Workload, bank, cached, counter, expiry, feed, list, queue, scan, session, set,
+    snapshot, subscription,
+};
 
 /// Concurrent register clients; more would make the linearizability search expensive.
 const REGISTER_CLIENTS: u32 = 5;
@@ -52,6 +56,9 @@ pub(super) struct StartContext<'a> {
 /// A workload, independent of its history type.
 pub(super) trait DynWorkload {
     fn name(&self) -> &'static str;
+
+    /// Creates what the workload needs in the cluster.
+    fn set_up(&self, client: Client) -> BoxFuture<'static, Result<(), Error>>;
 
     /// Starts the workload's clients.
     fn start(&self, ctx: StartContext<'_>) -> Result<(), String>;
@@ -83,22 +90,26 @@ pub(super) fn all(began: Instant) -> Vec<Box<dyn DynWorkload>> {
         Box::new(CallWorkload::<session::Session>(Calls::since(began))),
         Box::new(CallWorkload::<scan::Scan>(Calls::since(began))),
         Box::new(CallWorkload::<expiry::Expiry>(Calls::since(began))),
+        Box::new(CallWorkload::<feed::Feed>(Calls::since(began))),
+        Box::new(CallWorkload::<snapshot::Snapshots>(Calls::since(began))),
+        Box::new(CallWorkload::<cached::Cached>(Calls::since(began))),
+        Box::new(CallWorkload::<queue::Queues>(Calls::since(began))),
+        Box::new(CallWorkload::<subscription::Subscriptions>(Calls::since(began))),
     ]
 }
 
-/// Creates the keyspaces of the workloads and probes. Registers use the default keyspace.
-pub(super) async fn create_keyspaces(client: &Client, probes: &str) -> Result<(), String> {
-    let names = [set::Set::NAME, counter::Counter::NAME, bank::Bank::NAME, list::List::NAME];
-    let more = [session::Session::NAME, scan::Scan::NAME, expiry::Expiry::NAME, probes];
-    for name in names.into_iter().chain(more) {
-        let mut new = NewKeyspace::new(name);
-        if name == bank::Bank::NAME {
-            new.entity_rule = EntityRule::Delimiter(b'/');
-        }
-        let made = client.admin().create_keyspace(new).await;
-        made.map_err(|error| format!("keyspace {name}: {error}"))?;
+/// Creates the keyspaces of the workloads and probes.
+pub(super) async fn create_keyspaces(
+    client: &Client,
+    workloads: &[Box<dyn DynWorkload>],
+    probes: &str,
+) -> Result<(), String> {
+    for workload in workloads {
+        let made = workload.set_up(client.clone()).await;
+        made.map_err(|error| format!("set up {}: {error}", workload.name()))?;
     }
-    Ok(())
+    let made = client.admin().create_keyspace(NewKeyspace::new(probes)).await;
+    made.map(drop).map_err(|error| format!("keyspace {probes}: {error}"))
 }
 
 /// Adapter for a workload that records calls.
@@ -109,11 +120,16 @@ impl<W: Workload> DynWorkload for CallWorkload<W> {
         W::NAME
     }
 
+    fn set_up(&self, client: Client) -> BoxFuture<'static, Result<(), Error>> {
+        Box::pin(W::set_up(client))
+    }
+
     fn start(&self, ctx: StartContext<'_>) -> Result<(), String> {
         for number in 1..=W::CLIENTS {
+            let builder = W::configure(testbed::builder(ctx.cluster, W::NAME, number));
             let actor = Actor {
                 number,
-                client: testbed::client(ctx.cluster, W::NAME, number)?,
+                client: builder.connect_lazy().map_err(|error| error.to_string())?,
                 rng: SeededRng::new(ctx.rng.next_u64()),
                 stop: ctx.stop.clone(),
                 pause: W::PAUSE,
@@ -179,6 +195,11 @@ impl Registers {
 impl DynWorkload for Registers {
     fn name(&self) -> &'static str {
         Registers::NAME
+    }
+
+    fn set_up(&self, _: Client) -> BoxFuture<'static, Result<(), Error>> {
+        // Registers use the default keyspace.
+        Box::pin(async { Ok(()) })
     }
 
     fn start(&self, ctx: StartContext<'_>) -> Result<(), String> {

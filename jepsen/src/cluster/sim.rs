@@ -207,9 +207,12 @@ impl SimCluster {
             .name(name)
             .net(self.net.host(name))
             .seed(rng::of(self.seed, name).next_u64());
-        match Mutant::RetriesUnderNewIds.enabled() {
-            true => builder.unsafe_fresh_request_ids_for_tests(),
-            false => builder,
+        if Mutant::RetriesUnderNewIds.enabled() {
+            builder.unsafe_fresh_request_ids_for_tests()
+        } else if Mutant::KeepsChanged.enabled() {
+            builder.unsafe_keep_changed_for_tests()
+        } else {
+            builder
         }
     }
 

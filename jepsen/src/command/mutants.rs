@@ -14,6 +14,10 @@
 //! `ignores-ceilings` needs reads at future versions just before a transfer to a node whose clock
 //! is behind. `unknown-is-not-applied` needs deadlines that expire while the entry is in flight.
 //!
+//! A mutant of the change feed runs with its workload in every seed, and only that workload's
+//! violations count. `--feed NAME` does the same for any mutant: `mutants --feed feed --only
+//! fixes-nothing --only ignores-ceilings` shows that watches depend on fixed versions.
+//!
 //! Real processes detect some mutants with `run --only FAULTS --times 2 --mutant NAME`: `crash`
 //! detects `swaps-answers`, `ignores-conditions`, `fixes-nothing` and `applies-out-of-order`;
 //! `pause,cut,loss` detects `skips-read-index` and `forgets-request-ids`; `cut,cut-one-way` detects
@@ -25,13 +29,14 @@
 //! long history or log, a clock error too small for a node to notice, short deadlines or concurrent
 //! snapshots.
 
-use std::time::{Duration, Instant};
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 use coracle_storage::Mutant;
 
 use super::sim::cores;
-use crate::simulation::{RunParams, parse_mutant};
-use crate::sweep::{Summary, Sweep};
+use crate::simulation::{FeedWorkload, RunParams, parse_mutant};
+use crate::sweep::{Summary, Sweep, reproduction};
 
 /// See [`Command::Mutants`](super::Command::Mutants).
 #[derive(Debug, clap::Args)]
@@ -39,6 +44,9 @@ pub struct Mutants {
     /// Test only this mutant; repeatable
     #[arg(long, value_name = "NAME", value_parser = parse_mutant)]
     pub only: Vec<Mutant>,
+    /// Require this workload of the change feed to detect the mutants
+    #[arg(long, value_name = "NAME")]
+    pub feed: Option<FeedWorkload>,
     /// Number of seeds within which each mutant must be detected
     #[arg(long, value_name = "N", default_value_t = 200)]
     pub seeds: u64,
@@ -75,13 +83,16 @@ pub(super) fn run(cmd: &Mutants) -> Result<bool, String> {
         return Err("release builds have no mutants: build without --release".into());
     }
     println!("{:width$} {:>5} {:>6} {:>8}  found by", "defect", "seed", "seeds", "took");
-    let (mut missed, mut needed) = (Vec::new(), 0);
+    let mut missed = Vec::new();
+    let mut needed: BTreeMap<Option<FeedWorkload>, u64> = BTreeMap::new();
     for mutant in mutants.iter().copied() {
-        let summary = sweep(cmd, cmd.seeds, Some(mutant))?.run(|_| ());
+        let feed = cmd.feed.or(workload_of(mutant));
+        let summary = sweep(cmd, cmd.seeds, Some(mutant), feed)?.run(|_| ());
         let (seeds, took) = (summary.reports.len(), format_secs(summary.elapsed));
         match found(&summary) {
             Some(Detection { seed, by }) => {
-                needed = needed.max(summary.reports.len() as u64);
+                let needed = needed.entry(feed).or_default();
+                *needed = (seeds as u64).max(*needed);
                 println!("{:width$} {seed:>5} {seeds:>6} {took:>8}  {by}", mutant.name());
             }
             None => {
@@ -90,28 +101,51 @@ pub(super) fn run(cmd: &Mutants) -> Result<bool, String> {
             }
         }
     }
-    let began = Instant::now();
-    let sound = sweep(cmd, needed, None)?.run(|_| ());
-    let failed = sound.failed();
-    let took = format_secs(began.elapsed());
-    println!("without a mutant: {needed} seeds, {} failed, {took}", failed.len());
-    for seed in &failed {
-        println!("  again: coracle-jepsen sim --seed {seed} --seconds {} --trace", cmd.seconds);
+    let mut is_sound = true;
+    for (feed, seeds) in needed {
+        let control = sweep(cmd, seeds, None, feed)?;
+        let summary = control.run(|_| ());
+        let (failed, took) = (summary.failed(), format_secs(summary.elapsed));
+        let with = feed.map(|feed| format!(" with --feed {}", feed.name())).unwrap_or_default();
+        println!("without a mutant: {seeds} seeds{with}, {} failed, {took}", failed.len());
+        for seed in &failed {
+            println!("  again: {}", reproduction(*seed, &control.params));
+        }
+        is_sound &= failed.is_empty();
     }
     match missed.is_empty() {
         true => println!("all {} mutants were found", mutants.len()),
         false => println!("not found: {}", missed.join(", ")),
     }
-    Ok(missed.is_empty() && failed.is_empty())
+    Ok(missed.is_empty() && is_sound)
 }
 
-fn sweep(cmd: &Mutants, seeds: u64, mutant: Option<Mutant>) -> Result<Sweep, String> {
+fn sweep(
+    cmd: &Mutants,
+    seeds: u64,
+    mutant: Option<Mutant>,
+    feed: Option<FeedWorkload>,
+) -> Result<Sweep, String> {
     let program =
         std::env::current_exe().map_err(|error| format!("current executable: {error}"))?;
     let (from, jobs) = (cmd.from, cmd.jobs.unwrap_or_else(cores));
-    let (until_failure, cmd) =
-        (mutant.is_some(), RunParams { mutant, ..RunParams::seconds(cmd.seconds) });
-    Ok(Sweep { program, from, seeds, jobs, until_failure, params: cmd })
+    let params = RunParams { mutant, feed, ..RunParams::seconds(cmd.seconds) };
+    Ok(Sweep { program, from, seeds, jobs, until_failure: mutant.is_some(), params })
+}
+
+/// Returns the workload that must detect a mutant of the change feed.
+fn workload_of(mutant: Mutant) -> Option<FeedWorkload> {
+    match mutant {
+        Mutant::RegistersLate
+        | Mutant::SkipsUnasked
+        | Mutant::BooksAskedArc
+        | Mutant::TellsMissing
+        | Mutant::RunsAhead
+        | Mutant::CutsByLast
+        | Mutant::DropsChangesEarly => Some(FeedWorkload::Feed),
+        Mutant::KeepsChanged => Some(FeedWorkload::Cached),
+        _ => None,
+    }
 }
 
 /// Returns the first failing seed and its violation.

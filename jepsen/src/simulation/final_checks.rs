@@ -71,8 +71,10 @@ pub(super) async fn check(run: &mut Run) {
         let problems = without_settings(&run.cluster, revision).join("; ");
         run.violations.push(format!("every replica has its keyspaces' settings: {problems}"));
     }
-    let final_read = run.side.read_final(&run.cluster, RESPONSES_TIMEOUT).await;
-    run.violations.extend(final_read.err());
+    for side in &run.sides {
+        let final_read = side.read_final(&run.cluster, RESPONSES_TIMEOUT).await;
+        run.violations.extend(final_read.err());
+    }
     run.violations.extend(replicas_agree::check(&run.cluster, AGREEMENT_TIMEOUT).await);
     run.violations.extend(leaks::check(&run.cluster).await);
     for at in 0..run.cluster.len() {

@@ -3,6 +3,7 @@
 
 use std::path::PathBuf;
 
+use clap::ValueEnum;
 use coracle_storage::Mutant;
 
 use crate::nemesis::Fault;
@@ -40,12 +41,38 @@ pub struct RunParams {
     /// Fault kinds to exclude from the seed's mix
     #[arg(long, value_name = "KIND", value_delimiter = ',')]
     pub without: Vec<Fault>,
+    /// Run this workload of the change feed; with a mutant, only its violations count
+    #[arg(long, value_name = "NAME")]
+    pub feed: Option<FeedWorkload>,
     /// Make disks ignore syncs; the run must fail
     #[arg(long)]
     pub lying_disks: bool,
     /// Enable a deliberate bug (see `mutants`); the run must fail
     #[arg(long, value_name = "NAME", value_parser = parse_mutant)]
     pub mutant: Option<Mutant>,
+}
+
+/// A workload of the change feed.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, Ord, PartialOrd, ValueEnum)]
+pub enum FeedWorkload {
+    /// Watches that break and resume
+    Feed,
+    /// Reads of two keyspaces at one version
+    Snapshot,
+    /// Reads through near caches
+    Cached,
+    /// A work queue
+    Queue,
+    /// A subscription whose members die
+    Subscription,
+}
+
+impl FeedWorkload {
+    /// Returns the name used on the command line and in violations.
+    pub fn name(self) -> String {
+        let value = self.to_possible_value().expect("no variant is hidden");
+        value.get_name().to_owned()
+    }
 }
 
 /// Parses a mutant's name.
@@ -58,8 +85,8 @@ impl RunParams {
     /// Sets only the duration.
     pub fn seconds(seconds: u64) -> RunParams {
         let (nodes, shards, clients, keys) = (None, None, None, None);
-        let (without, lying_disks, mutant) = (Vec::new(), false, None);
-        RunParams { seconds, nodes, shards, clients, keys, without, lying_disks, mutant }
+        let (without, feed, lying_disks, mutant) = (Vec::new(), None, false, None);
+        RunParams { seconds, nodes, shards, clients, keys, without, feed, lying_disks, mutant }
     }
 
     /// Returns the equivalent command-line arguments.
@@ -74,6 +101,7 @@ impl RunParams {
         add("--keys", self.keys.map(|keys| keys.to_string()));
         let without: Vec<String> = self.without.iter().map(|fault| fault.name()).collect();
         add("--without", (!without.is_empty()).then(|| without.join(",")));
+        add("--feed", self.feed.map(FeedWorkload::name));
         add("--mutant", self.mutant.map(|mutant| mutant.name().to_owned()));
         args.extend(self.lying_disks.then(|| "--lying-disks".to_owned()));
         args

@@ -1,20 +1,23 @@
-//! Picks and runs a seed's side workload, concurrently with the registers: counters, atomic
-//! batches, lists, sets, scans, delete-ranges or expiring keys. Each has its own keyspace and
-//! checker.
+//! Picks and runs a seed's side workloads, concurrently with the registers: counters, atomic
+//! batches, lists, sets, scans, delete-ranges or expiring keys, and in half of the seeds one of the
+//! change feed. Each has its own keyspace and checker.
 
 use std::time::Duration;
 
-use coracle_client::Client;
-use coracle_client::admin::NewKeyspace;
+use coracle_client::{Builder, Client, Error};
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use super::params::FeedWorkload;
 use crate::cluster::sim::SimCluster;
 use crate::history::calls::Calls;
 use crate::rng;
-use crate::workload::{Actor, Workload, bank, counter, expiry, list, range, scan, set};
+use crate::workload::{
+    Actor, Workload, bank, cached, counter, expiry, feed, list, queue, range, scan, set, snapshot,
+    subscription,
+};
 
 /// Number of clients; fewer than with real processes, to bound the cost of a run.
 const CLIENTS: u32 = 2;
@@ -27,15 +30,37 @@ pub(super) struct SideWorkload {
     pub(super) name: &'static str,
     /// The host names of its clients.
     pub(super) clients: Vec<String>,
-    keyspace: fn() -> NewKeyspace,
+    set_up: fn(Client) -> BoxFuture<'static, Result<(), Error>>,
+    configure: fn(Builder) -> Builder,
     work: Box<dyn Fn(Actor) -> BoxFuture<'static, ()>>,
     read_final: Box<dyn Fn(Client) -> BoxFuture<'static, Result<(), String>>>,
     check: Box<dyn Fn() -> Vec<String>>,
 }
 
-/// Draws a seed's workload. Counters have double weight, because they best expose writes applied
-/// twice.
-pub(super) fn draw(seed: u64) -> SideWorkload {
+/// Draws a seed's workloads. `named` overrides the draw of the change feed's, which comes last.
+pub(super) fn draw(seed: u64, named: Option<FeedWorkload>) -> Vec<SideWorkload> {
+    // Watches have the most defects to find.
+    let drawn = match rng::of(seed, "feed workload").below(16) {
+        0..=3 => Some(FeedWorkload::Feed),
+        4 => Some(FeedWorkload::Snapshot),
+        5 => Some(FeedWorkload::Cached),
+        6 => Some(FeedWorkload::Queue),
+        7 => Some(FeedWorkload::Subscription),
+        _ => None,
+    };
+    let of_feed = named.or(drawn).map(|workload| match workload {
+        FeedWorkload::Feed => of::<feed::Feed>(),
+        FeedWorkload::Snapshot => of::<snapshot::Snapshots>(),
+        FeedWorkload::Cached => of::<cached::Cached>(),
+        FeedWorkload::Queue => of::<queue::Queues>(),
+        FeedWorkload::Subscription => of::<subscription::Subscriptions>(),
+    });
+    [draw_basic(seed)].into_iter().chain(of_feed).collect()
+}
+
+/// Draws the workload that every seed has. Counters have double weight, because they best expose
+/// writes applied twice.
+fn draw_basic(seed: u64) -> SideWorkload {
     let all = [
         of::<counter::Counter>,
         of::<counter::Counter>,
@@ -55,7 +80,8 @@ fn of<W: Workload>() -> SideWorkload {
     SideWorkload {
         name: W::NAME,
         clients: (1..=CLIENTS).map(|number| format!("{}-{number}", W::NAME)).collect(),
-        keyspace: W::keyspace,
+        set_up: |client| Box::pin(W::set_up(client)),
+        configure: W::configure,
         work: Box::new(move |actor| Box::pin(W::work(actor, for_work.clone()))),
         read_final: Box::new(move |client| Box::pin(W::read_final(client, for_read.clone()))),
         check: Box::new(move || {
@@ -66,9 +92,9 @@ fn of<W: Workload>() -> SideWorkload {
 }
 
 impl SideWorkload {
-    /// Returns the keyspace that the workload needs.
-    pub(super) fn keyspace(&self) -> NewKeyspace {
-        (self.keyspace)()
+    /// Creates what the workload needs in the cluster.
+    pub(super) async fn set_up(&self, client: &Client) -> Result<(), Error> {
+        (self.set_up)(client.clone()).await
     }
 
     /// Starts the workload's clients.
@@ -81,7 +107,8 @@ impl SideWorkload {
         workers: &mut JoinSet<()>,
     ) -> Result<(), String> {
         for (number, name) in (1..).zip(&self.clients) {
-            let client = cluster.client(name).operation_timeout(operation_timeout);
+            let builder = cluster.client(name).operation_timeout(operation_timeout);
+            let client = (self.configure)(builder);
             let client = client.connect_lazy().map_err(|error| format!("{name}: {error}"))?;
             let rng = rng::of(seed, name);
             let actor = Actor { number, client, rng, stop: stop.clone(), pause: PAUSE };

@@ -32,8 +32,8 @@ pub(super) struct Run {
     /// Number of extra clients, including those of the final checks.
     pub(super) extra_clients: u32,
     pub(super) retention_ms: Option<u64>,
-    /// The side workload, which has its own clients.
-    pub(super) side: SideWorkload,
+    /// The side workloads, which have their own clients.
+    pub(super) sides: Vec<SideWorkload>,
     pub(super) trace: Trace,
     pub(super) cluster: SimCluster,
     pub(super) monitor: RefCell<Monitor>,
@@ -52,10 +52,10 @@ impl Run {
         let mut mix = Mix::draw(seed);
         mix.0.retain(|fault| !options.params.without.contains(fault));
         let retention_ms = draw::retention_ms(seed);
-        let side = side_workload::draw(seed);
+        let sides = side_workload::draw(seed, options.params.feed);
         trace.event(format_args!(
             "seed {seed}: {settings:?}, {mix:?}, {clients} clients, {load:?}, history {retention_ms:?}, {}",
-            side.name
+            sides.iter().map(|side| side.name).collect::<Vec<_>>().join(", ")
         ));
         let cluster = SimCluster::new(settings, rng::of(seed, "cluster").next_u64(), trace.clone());
         Run {
@@ -67,7 +67,7 @@ impl Run {
             // The first extra client only reads.
             extra_clients: 1,
             retention_ms,
-            side,
+            sides,
             trace,
             cluster,
             monitor: RefCell::default(),

@@ -7,6 +7,7 @@ mod resources;
 mod operations;
 mod security;
 mod backups;
+mod subscriptions;
 
 use coracle_server::diagnosis::Problem;
 
@@ -30,6 +31,7 @@ fn all() -> impl Iterator<Item = &'static Case> {
         operations::CASES,
         security::CASES,
         backups::CASES,
+        subscriptions::CASES,
     ];
     lists.into_iter().flatten()
 }

@@ -137,6 +137,10 @@ impl Engine for SlowStore {
         self.engine.garbage()
     }
 
+    fn delete_old_change_files(&self) -> Result<(), Error> {
+        self.engine.delete_old_change_files()
+    }
+
     fn cancel_compactions(&self) {
         self.engine.cancel_compactions();
     }

@@ -1,0 +1,134 @@
+//! Checks histories of a subscription: every change is acknowledged, dead or in a reported gap, and
+//! those of an entity come in order.
+//!
+//! A member that cannot write its cursors has its changes delivered again, so a repeat after an
+//! acknowledgement is a violation only once all faults have ended.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::queues::ATTEMPTS_MAX;
+use super::{FINAL_READ, Violation};
+use crate::history::calls::{Call, CallEnd};
+
+const DELIVERED: &str = "a change is delivered until it is acknowledged or has failed ten times";
+const WRITTEN: &str = "only written changes are delivered";
+const ORDER: &str = "changes of an entity are delivered in order";
+const AGAIN: &str = "an acknowledged change does not come again while its member lives";
+const TEN: &str = "a change has at most ten attempts";
+
+/// An operation of the subscription workload. Each key is an entity.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SubscriptionOp {
+    /// Writes a key.
+    Write {
+        /// The key's number.
+        key: u64,
+        /// The acknowledged version; 0 without a response.
+        version: u64,
+    },
+    /// Starts a member, in place of the client's previous one. Client 0 runs after the faults.
+    Join,
+    /// Receives a change.
+    Deliver {
+        /// The key's number.
+        key: u64,
+        /// The change's version.
+        version: u64,
+        /// The attempt.
+        attempt: u32,
+        /// Whether the member acknowledges it.
+        is_acknowledged: bool,
+    },
+    /// Receives a gap.
+    Gap {
+        /// The version after which changes are missing.
+        after: u64,
+        /// The version up to which they are.
+        oldest: u64,
+    },
+    /// Finds a dead letter.
+    Dead {
+        /// The key's number.
+        key: u64,
+        /// The change's version.
+        version: u64,
+    },
+    /// Completes the final read.
+    Final,
+}
+
+/// Returns the indexes of the acknowledged writes that the subscription still has to deliver.
+pub fn outstanding(calls: &[Call<SubscriptionOp>]) -> Vec<usize> {
+    let (mut settled, mut gaps) = (BTreeSet::new(), BTreeSet::new());
+    for call in calls {
+        match call.act {
+            SubscriptionOp::Deliver { key, version, is_acknowledged: true, .. }
+            | SubscriptionOp::Dead { key, version } => {
+                settled.insert((key, version));
+            }
+            SubscriptionOp::Gap { after, oldest } => {
+                gaps.insert((after, oldest));
+            }
+            _ => {}
+        }
+    }
+    let is_outstanding = |at: &usize| {
+        let SubscriptionOp::Write { key, version } = calls[*at].act else { return false };
+        let is_in_gap = gaps.iter().any(|(after, oldest)| *after < version && version <= *oldest);
+        calls[*at].is_ok() && !is_in_gap && !settled.contains(&(key, version))
+    };
+    (0..calls.len()).filter(is_outstanding).collect()
+}
+
+/// Returns the violations in a history; their `calls` are indexes into it.
+pub fn check(calls: &[Call<SubscriptionOp>]) -> Vec<Violation> {
+    if !calls.iter().any(|call| call.act == SubscriptionOp::Final) {
+        let why = "no member ran after the faults".to_owned();
+        return vec![Violation { rule: FINAL_READ, key: "all".into(), why, calls: Vec::new() }];
+    }
+    let violation = |rule, at: usize| {
+        let key = match calls[at].act {
+            SubscriptionOp::Write { key, .. } | SubscriptionOp::Deliver { key, .. } => key,
+            _ => 0,
+        };
+        let why = format!("{:?}", calls[at].act);
+        Violation { rule, key: key.to_string(), why, calls: vec![at as u64] }
+    };
+    let mut violations: Vec<Violation> =
+        outstanding(calls).into_iter().map(|at| violation(DELIVERED, at)).collect();
+    let (mut written, mut unknown) = (BTreeSet::new(), BTreeSet::new());
+    for call in calls {
+        let SubscriptionOp::Write { key, version } = call.act else { continue };
+        if call.is_ok() {
+            written.insert((key, version));
+        } else if call.end == CallEnd::Unknown {
+            unknown.insert(key);
+        }
+    }
+    let mut delivered: BTreeMap<u64, BTreeSet<u64>> = BTreeMap::new();
+    let mut acknowledged_in_calm = BTreeSet::new();
+    for (at, call) in calls.iter().enumerate() {
+        if call.act == SubscriptionOp::Join {
+            acknowledged_in_calm.clear();
+        }
+        let SubscriptionOp::Deliver { key, version, attempt, is_acknowledged } = call.act else {
+            continue;
+        };
+        let versions = delivered.entry(key).or_default();
+        let is_late = versions.insert(version) && versions.last() != Some(&version);
+        let broken = [
+            (WRITTEN, !written.contains(&(key, version)) && !unknown.contains(&key)),
+            (ORDER, is_late),
+            (TEN, attempt > ATTEMPTS_MAX),
+            (AGAIN, acknowledged_in_calm.contains(&(key, version))),
+        ];
+        violations.extend(broken.iter().filter(|it| it.1).map(|it| violation(it.0, at)));
+        if call.client == 0 && is_acknowledged {
+            acknowledged_in_calm.insert((key, version));
+        }
+    }
+    violations
+}
