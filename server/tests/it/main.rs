@@ -10,6 +10,7 @@ mod config_load;
 mod config_display;
 mod feed_changes;
 mod feed_retention;
+mod feed_watch;
 mod generated;
 mod http;
 mod identity_copies;

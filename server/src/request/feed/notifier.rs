@@ -1,0 +1,351 @@
+//! Follows the changed keys of all shards while the node has watches, by one long poll to each node
+//! that leads any. It is the only task and timer of all idle watches.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_proto::peer::{PollRequest, PollResponse, ShardCursor};
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::ring::Position;
+use coracle_proto::shard_map::{NodeId, ShardId, ShardMap};
+use coracle_raft::clock::HybridTime;
+use futures_util::future::{AbortHandle, BoxFuture, abortable};
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::checks::ROUND_INTERVAL;
+use super::cursors::{ArcMap, Span};
+use super::peers::{FeedPeers, decode_error};
+use super::registry::Registry;
+
+/// Period of the work that depends on time. A resolved version follows a change after three ticks.
+const TICK: Duration = Duration::from_millis(250);
+/// Minimum time between the starts of polls to one node. Under load, changes gather meanwhile.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Minimum age of a poll that is replaced because it lacks an arc or a keyspace. The other node
+/// keeps a replaced poll until its wait ends, so this limits how many it has.
+const REPLACE_AGE: Duration = Duration::from_millis(250);
+/// Wait of a poll, in milliseconds.
+const WAIT_MS: u64 = 10_000;
+/// Wait of a poll that asks for versions to be fixed. It ends once all are, so a shard that cannot
+/// fix one delays the others by this much.
+const FIXING_WAIT_MS: u64 = 250;
+/// Time for which an arc is left out after an error, since errors end a poll immediately.
+const ERROR_PAUSE: Duration = Duration::from_millis(100);
+/// Age of its version from which a shard counts as quiet: more than clocks differ.
+const QUIET_MS: u64 = 1_000;
+/// Lag from which the slowest shard is logged, and the time between such lines. Well above the lag
+/// of a quiet shard.
+const LAG_LOGGED: Duration = Duration::from_secs(20);
+/// Time for a refresh of the map.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Runs the notifier until the node shuts down. `wake` is notified for a new watch or check.
+pub(super) async fn run(peers: Arc<FeedPeers>, registry: Arc<Mutex<Registry>>, wake: Arc<Notify>) {
+    let follow = async {
+        loop {
+            wake.notified().await;
+            Notifier::new(peers.clone(), registry.clone()).follow(&wake).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        () = peers.router().admission().shutdown().cancelled() => {}
+        () = follow => {}
+    }
+    registry.lock().wake_all();
+}
+
+/// The notifier's state from a node's first watch to its last.
+struct Notifier {
+    peers: Arc<FeedPeers>,
+    registry: Arc<Mutex<Registry>>,
+    events: FuturesUnordered<BoxFuture<'static, Event>>,
+    polls: BTreeMap<NodeId, LastPoll>,
+    leaders: BTreeMap<ShardId, Leader>,
+    /// Until when arcs are left out of polls.
+    paused: ArcMap<Option<Instant>>,
+    is_refreshing: bool,
+    /// The version that quiet shards must reach.
+    fix_below: u64,
+    /// The version owed to watches at the last tick. Busy shards pass it by the next one, and so
+    /// need not fix it.
+    owed: u64,
+    quiet_fixed_at: Option<Instant>,
+    logged_at: Option<Instant>,
+}
+
+enum Event {
+    Polled(NodeId, Arc<PollRequest>, Result<PollResponse, Fault>),
+    /// A poll of a round got no answer in time.
+    Unconfirmed,
+    Replaced,
+    Refreshed,
+}
+
+struct LastPoll {
+    sent_at: Instant,
+    /// `None` once it has ended.
+    running: Option<(Arc<PollRequest>, AbortHandle)>,
+}
+
+struct Leader {
+    /// The leader according to this node's groups and map, at the last tick.
+    guess: Option<NodeId>,
+    /// The node to ask: the guess, or another one after an error.
+    node: Option<NodeId>,
+}
+
+impl Notifier {
+    fn new(peers: Arc<FeedPeers>, registry: Arc<Mutex<Registry>>) -> Notifier {
+        Notifier {
+            peers,
+            registry,
+            events: FuturesUnordered::new(),
+            polls: BTreeMap::new(),
+            leaders: BTreeMap::new(),
+            paused: ArcMap::default(),
+            is_refreshing: false,
+            fix_below: 0,
+            owed: 0,
+            quiet_fixed_at: None,
+            logged_at: None,
+        }
+    }
+
+    /// Polls until no watch is left.
+    async fn follow(mut self, wake: &Notify) {
+        let mut tick_at = Instant::now();
+        while !self.registry.lock().reset_if_empty() {
+            let map = self.peers.router().current_map().expect("a node with watches has a map");
+            let now = Instant::now();
+            if now >= tick_at {
+                self.tick(&map, now);
+                tick_at = now + TICK;
+            }
+            let resume_at = self.resume_arcs(now);
+            let requests = self.plan(&map);
+            let round_at = self.start_round(&requests, now);
+            let polls = requests.into_iter().filter_map(|(node, it)| self.poll(node, it, now));
+            let wake_at = polls.chain(resume_at).chain(round_at).fold(tick_at, Ord::min);
+            let event = tokio::select! {
+                biased;
+                Some(event) = self.events.next() => Some(event),
+                () = wake.notified() => None,
+                () = sleep_until(wake_at) => None,
+            };
+            match event {
+                Some(Event::Polled(node, request, result)) => self.receive(node, &request, result),
+                Some(Event::Unconfirmed) => self.end_round_poll(),
+                Some(Event::Refreshed) => self.is_refreshing = false,
+                Some(Event::Replaced) | None => {}
+            }
+        }
+    }
+
+    fn tick(&mut self, map: &ShardMap, now: Instant) {
+        let now_ms = self.peers.router().now_ms();
+        let (interval, owed, slowest) = {
+            let mut registry = self.registry.lock();
+            (registry.tick(map, now), registry.owed, registry.slowest(now_ms, now))
+        };
+        self.fix_below = self.fix_below.max(std::mem::replace(&mut self.owed, owed));
+        if self.quiet_fixed_at.is_none_or(|at| now >= at + interval) {
+            self.quiet_fixed_at = Some(now);
+            // If the clock is out of bounds, it gives no version, and all shards count as quiet.
+            let newest_ms = HybridTime(self.peers.router().newest_version()).ms();
+            let quiet = HybridTime::at_ms(newest_ms.saturating_sub(QUIET_MS)).0;
+            self.fix_below = self.fix_below.max(if newest_ms > 0 { quiet } else { self.highest() });
+        }
+        self.leaders.retain(|shard, leader| {
+            let is_known = map.shard(*shard).is_some() && leader.node.is_some();
+            is_known && self.peers.leader_of(*shard, None) == leader.guess
+        });
+        if let Some((span, lag)) = slowest.filter(|(_, lag)| *lag >= LAG_LOGGED)
+            && self.logged_at.is_none_or(|at| now >= at + LAG_LOGGED)
+        {
+            self.logged_at = Some(now);
+            let shard = map.locate(Position(span.first)).id;
+            tracing::warn!(%shard, ?lag, "a shard holds back the resolved versions of watches");
+        }
+    }
+
+    /// Returns a version that no shard is known to have reached.
+    fn highest(&self) -> u64 {
+        let registry = self.registry.lock();
+        registry.frontier.iter().map(|(_, version)| *version).max().unwrap_or(0) + 1
+    }
+
+    /// Ends the pauses that are over. Returns the end of the next one.
+    fn resume_arcs(&mut self, now: Instant) -> Option<Instant> {
+        self.paused.update(Span::RING, |_, until| *until = until.filter(|until| *until > now));
+        self.paused.coalesce();
+        self.paused.iter().filter_map(|(_, until)| *until).min()
+    }
+
+    /// Returns the poll that each node should have. After a merge a shard has two cursors, until
+    /// their versions are equal.
+    fn plan(&mut self, map: &ShardMap) -> BTreeMap<NodeId, PollRequest> {
+        let (frontier, keyspaces) = {
+            let mut registry = self.registry.lock();
+            registry.frontier.coalesce();
+            (registry.frontier.clone(), registry.keyspace_ids())
+        };
+        let mut cursors: BTreeMap<NodeId, Vec<ShardCursor>> = BTreeMap::new();
+        for shard in map.shards() {
+            let leader = self.leaders.entry(shard.id).or_insert_with(|| {
+                let guess = self.peers.leader_of(shard.id, None);
+                Leader { guess, node: guess }
+            });
+            let Some(node) = leader.node else { continue };
+            let open = self.paused.within(Span::of(shard)).filter(|(_, until)| until.is_none());
+            for (span, after) in open.flat_map(|(span, _)| frontier.within(span)) {
+                let (start, end) = (span.first, span.end());
+                let cursor = ShardCursor { shard: shard.id.0, start, end, after: *after };
+                cursors.entry(node).or_default().push(cursor);
+            }
+        }
+        let fix_below = self.fix_below;
+        let request = |cursors: Vec<ShardCursor>| {
+            let fixes = cursors.iter().any(|cursor| cursor.after < fix_below);
+            let wait_ms = if fixes { FIXING_WAIT_MS } else { WAIT_MS };
+            let keyspaces = keyspaces.clone();
+            PollRequest { keyspaces, cursors, wait_ms, confirm: false, fix_below }
+        };
+        cursors.into_iter().map(|(node, cursors)| (node, request(cursors))).collect()
+    }
+
+    /// Sends a poll, unless a running one serves as well. Returns when to try again if it is early.
+    fn poll(&mut self, node: NodeId, request: PollRequest, now: Instant) -> Option<Instant> {
+        if let Some(last) = self.polls.get(&node) {
+            let due_at = match &last.running {
+                Some((running, _)) if covers(running, &request) => return None,
+                Some(_) => last.sent_at + REPLACE_AGE,
+                None => last.sent_at + POLL_INTERVAL,
+            };
+            if now < due_at {
+                return Some(due_at);
+            }
+            if let Some((_, abort)) = &last.running {
+                abort.abort();
+            }
+        }
+        let request = Arc::new(request);
+        let (answer, abort) = abortable(ask(self.peers.clone(), node, request.clone()));
+        self.events.push(Box::pin(async move { answer.await.unwrap_or(Event::Replaced) }));
+        self.polls.insert(node, LastPoll { sent_at: now, running: Some((request, abort)) });
+        None
+    }
+
+    /// Starts a round if checks wait for one. Returns when to try again if it is early.
+    fn start_round(
+        &mut self,
+        requests: &BTreeMap<NodeId, PollRequest>,
+        now: Instant,
+    ) -> Option<Instant> {
+        let mut registry = self.registry.lock();
+        let due_at = registry.rounds.due_at(now)?;
+        if now < due_at {
+            return Some(due_at);
+        }
+        registry.rounds.start(requests.len(), now);
+        for (node, request) in requests {
+            let request =
+                PollRequest { wait_ms: 0, confirm: true, fix_below: 0, ..request.clone() };
+            let answer = timeout(ROUND_INTERVAL, ask(self.peers.clone(), *node, Arc::new(request)));
+            self.events.push(Box::pin(async move { answer.await.unwrap_or(Event::Unconfirmed) }));
+        }
+        None
+    }
+
+    fn receive(
+        &mut self,
+        node: NodeId,
+        request: &PollRequest,
+        result: Result<PollResponse, Fault>,
+    ) {
+        for (index, asked) in request.cursors.iter().enumerate() {
+            let span = Span::new(asked.start, asked.end);
+            match result.as_ref().map(|response| &response.shards[index]) {
+                Err(fault) => self.on_error(node, ShardId(asked.shard), span, fault),
+                Ok(answer) if !answer.error.is_empty() => {
+                    self.on_error(node, ShardId(asked.shard), span, &decode_error(&answer.error));
+                }
+                Ok(answer) => {
+                    let mut registry = self.registry.lock();
+                    let answered = registry.book(&request.keyspaces, asked, answer);
+                    if request.confirm {
+                        registry.rounds.confirm(answered, answer.upto);
+                    }
+                    drop(registry);
+                    if answered != span {
+                        self.on_stale_route(Span { first: answered.end(), ..span });
+                    }
+                }
+            }
+        }
+        if request.confirm {
+            self.end_round_poll();
+        } else if let Some(last) = self.polls.get_mut(&node) {
+            last.running = None;
+        }
+    }
+
+    fn end_round_poll(&mut self) {
+        let mut registry = self.registry.lock();
+        if registry.rounds.end_poll() {
+            registry.wake_checked();
+        }
+    }
+
+    /// Pauses an arc and chooses the next node to ask for it.
+    fn on_error(&mut self, node: NodeId, shard: ShardId, span: Span, fault: &Fault) {
+        if fault.reason == Reason::StaleRoute {
+            self.on_stale_route(span);
+            return;
+        }
+        // The arc may have gone to another node since this poll was sent.
+        if let Some(leader) = self.leaders.get_mut(&shard).filter(|it| it.node == Some(node)) {
+            leader.node = self.peers.leader_of(shard, Some(node));
+            self.pause(span);
+        }
+    }
+
+    /// Pauses an arc that has gone to another shard, and refreshes the map.
+    fn on_stale_route(&mut self, span: Span) {
+        self.pause(span);
+        if !std::mem::replace(&mut self.is_refreshing, true) {
+            let router = self.peers.router().clone();
+            self.events.push(Box::pin(async move {
+                router.refresh(Instant::now() + REFRESH_TIMEOUT).await;
+                Event::Refreshed
+            }));
+        }
+    }
+
+    fn pause(&mut self, span: Span) {
+        let end = Instant::now() + ERROR_PAUSE;
+        self.paused.update(span, |_, until| *until = Some(end));
+    }
+}
+
+async fn ask(peers: Arc<FeedPeers>, node: NodeId, request: Arc<PollRequest>) -> Event {
+    let result = peers.poll(node, PollRequest::clone(&request)).await;
+    Event::Polled(node, request, result)
+}
+
+/// Returns whether a running poll asks for all that `wanted` does, and answers as soon.
+fn covers(running: &PollRequest, wanted: &PollRequest) -> bool {
+    let has_arc = |cursor: &ShardCursor| {
+        let before = running.cursors.partition_point(|asked| asked.start <= cursor.start);
+        running.cursors[..before].last().is_some_and(|asked| {
+            asked.shard == cursor.shard && asked.end.wrapping_sub(1) >= cursor.end.wrapping_sub(1)
+        })
+    };
+    running.wait_ms <= wanted.wait_ms
+        && wanted.keyspaces.iter().all(|id| running.keyspaces.binary_search(id).is_ok())
+        && wanted.cursors.iter().all(has_arc)
+}

@@ -1,0 +1,156 @@
+//! Holds the state of one watch, and decides when it gets a response and what that says.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use coracle_proto::feed::{ARC_AHEAD_MS, ARCS_MAX, RESOLVED_INTERVAL, UNREAD_MAX};
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::v1;
+use coracle_raft::clock::HybridTime;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use super::checks::{Checks, Rounds};
+use super::cursors::{ArcMap, Cursors, Frontier};
+use super::pages::{SelectionId, Slices};
+
+/// Silence after which a watch gets a response in any case. It leaves time for the notifier's next
+/// tick within [`RESOLVED_INTERVAL`].
+const SILENCE_MAX: Duration = RESOLVED_INTERVAL.saturating_sub(Duration::from_millis(500));
+
+/// The link from the registry to a watch's stream.
+#[derive(Default)]
+pub(super) struct Signal {
+    /// Notified when the watch may have something to read or to send.
+    pub(super) wake: Notify,
+    /// Set before the watch leaves the registry with an error.
+    pub(super) ended: OnceLock<Fault>,
+}
+
+/// The state of one watch. It holds no changes: cursors advance as the reader takes responses.
+pub(super) struct Outlet {
+    pub(super) selection: SelectionId,
+    pub(super) keyspace: u32,
+    pub(super) signal: Arc<Signal>,
+    pub(super) cursors: Cursors,
+    pub(super) checks: Checks,
+    /// The version that the resolved version should soon reach, because the range has changed.
+    pub(super) owed: u64,
+    resolved: u64,
+    /// The most arcs to list, so that a request with them and the arcs between them is valid.
+    listed_max: usize,
+    /// Whether to send a response even without news.
+    is_due: bool,
+    /// Whether a higher resolved version is worth a response of its own. Only a tick sets it, or
+    /// such a response would precede every change.
+    is_owed: bool,
+    sent_at: Instant,
+    /// The frontier's lowest version at the last response, or the resolved version if higher.
+    sent_lowest: u64,
+    /// Since when the reader has not asked for a response; `None` while it waits for one.
+    unread_since: Option<Instant>,
+}
+
+impl Outlet {
+    /// Returns the state of a watch that starts after `start`, and its first response.
+    pub(super) fn new(
+        selection: SelectionId,
+        keyspace: u32,
+        start: &ArcMap<u64>,
+        frontier: &Frontier,
+        now: Instant,
+    ) -> (Outlet, v1::WatchResponse) {
+        let listed_max = ARCS_MAX.saturating_sub(start.iter().count()) / 2;
+        let first = progress(start, listed_max);
+        let outlet = Outlet {
+            selection,
+            keyspace,
+            signal: Arc::default(),
+            cursors: Cursors::new(start, frontier),
+            checks: Checks::default(),
+            owed: 0,
+            resolved: first.resolved_version,
+            listed_max,
+            is_due: false,
+            is_owed: false,
+            sent_at: now,
+            sent_lowest: first.resolved_version,
+            unread_since: Some(now),
+        };
+        (outlet, first)
+    }
+
+    /// Returns the response that carries `slices`, without its changes, if there is a reason to
+    /// send one. The cursors must have advanced past the slices.
+    pub(super) fn respond(
+        &mut self,
+        slices: &Slices,
+        frontier: &Frontier,
+        rounds: &Rounds,
+        now: Instant,
+    ) -> Option<v1::WatchResponse> {
+        self.unread_since = None;
+        self.owed = self.owed.max(slices.newest);
+        let (must_send, is_owed) = (self.is_due || !slices.is_empty(), self.is_owed);
+        if !(must_send || is_owed || self.checks.has_round(rounds)) {
+            return None;
+        }
+        let complete = self.cursors.complete(frontier);
+        let answer = self.checks.answer(rounds, &complete, now);
+        if !(must_send || answer.is_some() || (is_owed && lowest(&complete) > self.resolved)) {
+            return None;
+        }
+        let mut response = progress(&complete, self.listed_max);
+        (response.checked, response.unchecked) = answer.unwrap_or_default();
+        self.cursors.compact(frontier);
+        self.resolved = response.resolved_version;
+        self.sent_lowest = self.resolved.max(lowest(frontier));
+        (self.is_due, self.is_owed) = (false, false);
+        (self.sent_at, self.unread_since) = (now, Some(now));
+        Some(response)
+    }
+
+    /// Wakes the stream if time has given it work. `lowest` is the frontier's lowest version, which
+    /// rises once per `interval` on quiet shards. Fails if the reader has stopped.
+    pub(super) fn tick(
+        &mut self,
+        lowest: u64,
+        interval: Duration,
+        rounds: &Rounds,
+        now: Instant,
+    ) -> Result<(), Fault> {
+        if self.unread_since.is_some_and(|since| now >= since + UNREAD_MAX) {
+            let message = format!(
+                "the watch was not read for {} s: resume it from its last resolved version",
+                UNREAD_MAX.as_secs()
+            );
+            return Err(Fault::new(Reason::Overloaded, message));
+        }
+        // Less than an interval, so that each rise is passed on as soon as it is complete.
+        let risen = Duration::from_millis(HybridTime(lowest.saturating_sub(self.sent_lowest)).ms());
+        self.is_due |= risen >= interval * 3 / 4 || now >= self.sent_at + SILENCE_MAX;
+        if self.is_due {
+            self.unread_since.get_or_insert(now);
+        }
+        self.is_owed = self.owed > self.resolved;
+        let waits = self.is_owed || self.checks.has_round(rounds);
+        if self.is_due || waits || self.cursors.is_behind() {
+            self.signal.wake.notify_one();
+        }
+        Ok(())
+    }
+}
+
+/// Returns the lowest version of any arc.
+pub(super) fn lowest(versions: &ArcMap<u64>) -> u64 {
+    versions.iter().map(|(_, version)| *version).min().unwrap_or(0)
+}
+
+/// Returns a response with the resolved version and the arcs that are well ahead of it.
+fn progress(complete: &ArcMap<u64>, listed_max: usize) -> v1::WatchResponse {
+    let resolved_version = lowest(complete);
+    let listed_from = resolved_version.saturating_add(HybridTime::at_ms(ARC_AHEAD_MS).0);
+    let ahead = complete.iter().filter(|(_, version)| **version >= listed_from);
+    let arcs = ahead.take(listed_max).map(|(span, version)| span.at_version(*version)).collect();
+    v1::WatchResponse { resolved_version, arcs, ..Default::default() }
+}
