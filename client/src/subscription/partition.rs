@@ -320,8 +320,9 @@ impl Partition {
     /// Returns the first change whose entity has no earlier open change.
     fn next_free(&self) -> Option<ChangeId> {
         let mut busy = Vec::new();
-        let mut changes = self.open.iter().take(SEARCH_MAX).peekable();
-        while let Some((id, Open { change, .. })) = changes.next() {
+        let mut changes = self.open.iter().peekable();
+        for _ in 0..SEARCH_MAX {
+            let (id, Open { change, .. }) = changes.next()?;
             if busy.contains(&change.position) {
                 continue;
             }

@@ -229,7 +229,7 @@ impl State {
         now < self.lease_until
     }
 
-    /// Returns whether the consumer has let messages wait for longer than it has to acknowledge one.
+    /// Returns whether the consumer has let messages wait beyond the acknowledgement timeout.
     pub(super) fn is_stalled(&self, now: Instant) -> bool {
         self.consumer.is_none()
             && now >= self.active_at + self.ack_timeout()
