@@ -2,9 +2,12 @@
 
 use std::time::Duration;
 
-use coracle_client::NodeId;
 use coracle_client::testing::FakeCluster;
+use coracle_client::{Error, NodeId};
 
+#[allow(dead_code, reason = "its main is for a real cluster")]
+#[path = "../../examples/cache.rs"]
+mod cache;
 #[allow(dead_code, reason = "its main is for a real cluster")]
 #[path = "../../examples/counter.rs"]
 mod counter;
@@ -12,11 +15,20 @@ mod counter;
 #[path = "../../examples/lock.rs"]
 mod lock;
 #[allow(dead_code, reason = "its main is for a real cluster")]
+#[path = "../../examples/mailer.rs"]
+mod mailer;
+#[allow(dead_code, reason = "its main is for a real cluster")]
 #[path = "../../examples/paging.rs"]
 mod paging;
 #[allow(dead_code, reason = "its main is for a real cluster")]
+#[path = "../../examples/search_index.rs"]
+mod search_index;
+#[allow(dead_code, reason = "its main is for a real cluster")]
 #[path = "../../examples/session.rs"]
 mod session;
+#[allow(dead_code, reason = "its main is for a real cluster")]
+#[path = "../../examples/thumbnails.rs"]
+mod thumbnails;
 
 #[tokio::test(start_paused = true)]
 async fn lock_fences_off_a_paused_holder() {
@@ -57,4 +69,34 @@ async fn session_is_handed_over_between_processes() {
 async fn paging_shows_one_state_on_all_pages() {
     let fake = FakeCluster::start();
     paging::run(&fake.client().await, &fake.client().await).await.expect("the example succeeds");
+}
+
+#[tokio::test(start_paused = true)]
+async fn cache_renders_once_per_version_and_shows_edits() {
+    let fake = FakeCluster::start();
+    finish(cache::run(|| fake.client_builder())).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn mailer_survives_the_death_of_a_member() {
+    let fake = FakeCluster::start();
+    finish(mailer::run(&fake.client().await)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn thumbnails_are_retried_and_dead_tasks_listed() {
+    let fake = FakeCluster::start();
+    finish(thumbnails::run(&fake.client().await)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn search_index_follows_resumes_and_rebuilds() {
+    let fake = FakeCluster::start();
+    finish(search_index::run(&fake.client().await, async |pause| fake.advance(pause))).await;
+}
+
+/// Runs an example that would wait for ever for a missing change.
+async fn finish(example: impl Future<Output = Result<(), Error>>) {
+    let ended = tokio::time::timeout(Duration::from_secs(60), example).await;
+    ended.expect("the example ends in time").expect("the example succeeds");
 }
