@@ -16,6 +16,7 @@ mod join;
 mod kill_all;
 mod moves;
 mod python;
+mod feed_python;
 mod ranges;
 mod read_replicas;
 mod replicas;
