@@ -1,6 +1,17 @@
 //! Defines the performance aims and evaluates them against [`Results`].
 
 use crate::results::{Quantile, Results};
+use crate::rounds::change;
+
+/// Numbers of watches for which the change feed is compared with etcd's.
+pub const WATCHES: [usize; 3] = [1, 100, 1_000];
+
+/// Numbers of shards for which the change log's cost is measured. With few shards, many puts share
+/// a record of the log; with many, one or two do.
+pub const GATE_SHARDS: [u32; 2] = [3, 64];
+
+/// The share that the change log may cost puts that nobody watches.
+const LOG_COST_MAX: f64 = 0.02;
 
 /// One row of the table of aims.
 #[derive(Clone, Debug)]
@@ -62,6 +73,39 @@ pub fn of_overload(results: &Results) -> [Aim; 2] {
         overload(results, "goodput during 3 × overload", 0.9, "overload/during"),
         overload(results, "goodput 10 s after it", 0.95, "overload/after"),
     ]
+}
+
+/// Evaluates the aims of watches beside etcd's.
+pub fn of_watch_rates(results: &Results) -> Vec<Aim> {
+    let rates = WATCHES.map(|watches| {
+        let work = format!("changes, watches: {watches}");
+        at_least(results, &work, 2.0, &format!("changes {watches}"))
+    });
+    let delays = WATCHES.map(|watches| {
+        let work = format!("p50 of delay, watches: {watches}");
+        at_most(results, &work, 1.0, &format!("delay {watches}"), Quantile::P50)
+    });
+    rates.into_iter().chain(delays).collect()
+}
+
+/// Evaluates the aims for the cost of the change log.
+pub fn of_change_log(results: &Results) -> Vec<Aim> {
+    let aim = |shards: u32, figure: &str, work: &str, at_least: bool| {
+        let [with, without] = ["with", "without"].map(|it| format!("log {figure} {shards}/{it}"));
+        let ratio = results.ratio_spread(&with, &without);
+        let spread = ratio.map_or(String::new(), |ratio| format!(", {} %", ratio.format(change)));
+        Aim {
+            work: format!("{work}, {shards} shards"),
+            measure: "of no log",
+            aim: if at_least { 1.0 - LOG_COST_MAX } else { 1.0 + LOG_COST_MAX },
+            at_least,
+            reached: ratio.map(|ratio| ratio.median),
+            figures: format!("{} / {}{spread}", rate(results, &with), rate(results, &without)),
+        }
+    };
+    let both =
+        |shards| [aim(shards, "puts", "puts per s", true), aim(shards, "cpu", "µs per put", false)];
+    GATE_SHARDS.into_iter().flat_map(both).collect()
 }
 
 fn rate(results: &Results, cell: &str) -> String {
@@ -170,6 +214,19 @@ fn idle(results: &Results) -> Vec<Aim> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_change_log_may_cost_two_percent() {
+        let mut results = Results::default();
+        for (cell, with) in
+            [("puts 3", 98.5), ("cpu 3", 101.5), ("puts 64", 97.5), ("cpu 64", 102.5)]
+        {
+            results.record_figure(&format!("log {cell}/with"), with);
+            results.record_figure(&format!("log {cell}/without"), 100.0);
+        }
+        let verdicts: Vec<_> = of_change_log(&results).iter().map(Aim::is_met).collect();
+        assert_eq!(verdicts, [true, true, false, false].map(Some));
+    }
 
     #[test]
     fn each_aim_reports_whether_it_is_met() {

@@ -31,4 +31,5 @@ pub mod backup;
 pub mod clients;
 pub mod aims;
 pub mod page;
+pub mod watch;
 pub mod baseline;

@@ -1,6 +1,6 @@
 //! Parses the `coracle-bench` command line and runs the benchmark. Exits with 1 if the run produced
-//! no figures, a response was wrong, or `security`, `tenants`, `backup` or `clients` missed an
-//! aim.
+//! no figures, a response was wrong, or `security`, `tenants`, `backup`, `clients` or `watch`
+//! missed an aim.
 //!
 //! Unlike the server, this binary uses the system allocator. With jemalloc it reaches 77,000 to
 //! 92,000 gets/s instead of 109,000 to 117,000.
@@ -37,6 +37,7 @@ use coracle_benches::stages;
 use coracle_benches::suite::{self, Suite, Timing};
 use coracle_benches::tenants::{self, GreedyOptions, TenantsOptions};
 use coracle_benches::testbed::{Testbed, TestbedOptions, scan};
+use coracle_benches::watch::{self, WatchOptions};
 use coracle_benches::workload::{self, Distribution, Mix, Workload};
 
 /// Benchmarks a Coracle cluster and the limits of this machine.
@@ -94,6 +95,8 @@ enum Command {
     Backup(BackupOptions),
     /// Compares the Python and Node.js clients with the Rust client, redis-py and ioredis
     Clients(RoundsOptions),
+    /// Compares watches with etcd's, and measures what they and the change log cost
+    Watch(WatchOptions),
     /// Runs the greedy principal's load for `tenants`
     #[command(hide = true)]
     Greedy(GreedyOptions),
@@ -340,6 +343,7 @@ fn main() -> ExitCode {
         Command::Tenants(opts) => runtime.block_on(tenants::run(opts, &progress)),
         Command::Backup(opts) => runtime.block_on(backup::run(opts, &progress)),
         Command::Clients(opts) => runtime.block_on(clients::run(opts, &progress)),
+        Command::Watch(opts) => runtime.block_on(watch::run(opts, &progress)),
         Command::Greedy(opts) => runtime.block_on(opts.run()),
         Command::Compare(opts) => runtime.block_on(run_compare(opts)),
         Command::Micro { dir } => runtime.block_on(run_micro(&dir)).map(|_| ()),

@@ -1,12 +1,12 @@
-//! Defines the subset of etcd's `etcdserverpb.KV` gRPC API that the load needs, with the published
-//! field numbers. Not generated, because only three methods and a few fields are used.
+//! Defines the subset of etcd's `KV` and `Watch` gRPC services that the load needs, with the
+//! published field numbers. Not generated, because only four methods and a few fields are used.
 
 use bytes::Bytes;
 use prost::Message;
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;
-use tonic::{Request, Status};
+use tonic::{Request, Status, Streaming};
 use tonic_prost::ProstCodec;
 
 /// A key with its value.
@@ -103,7 +103,54 @@ pub struct TxnResponse {
     pub responses: Vec<ResponseOp>,
 }
 
-/// A client of etcd's key-value service. Clones share the connection.
+/// Opens a watch.
+#[derive(Clone, PartialEq, Message)]
+pub struct WatchRequest {
+    /// The watched keys.
+    #[prost(message, optional, tag = "1")]
+    pub create: Option<WatchedRange>,
+}
+
+/// The keys `[key, range_end)`, from now on.
+#[derive(Clone, PartialEq, Message)]
+pub struct WatchedRange {
+    /// The first key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: Bytes,
+    /// Exclusive end of the range.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub range_end: Bytes,
+}
+
+impl WatchRequest {
+    /// Creates a request for the keys of text that have a prefix.
+    pub fn of_prefix(prefix: Bytes) -> WatchRequest {
+        // No UTF-8 text contains this byte.
+        let range_end = [&prefix[..], b"\xff"].concat().into();
+        WatchRequest { create: Some(WatchedRange { key: prefix, range_end }) }
+    }
+}
+
+/// A response of a watch. The first one has no events.
+#[derive(Clone, PartialEq, Message)]
+pub struct WatchResponse {
+    /// Whether the server has ended the watch.
+    #[prost(bool, tag = "4")]
+    pub canceled: bool,
+    /// The changes.
+    #[prost(message, repeated, tag = "11")]
+    pub events: Vec<Event>,
+}
+
+/// A change.
+#[derive(Clone, PartialEq, Message)]
+pub struct Event {
+    /// The key with its new value.
+    #[prost(message, optional, tag = "2")]
+    pub kv: Option<KeyValue>,
+}
+
+/// A client of etcd's key-value and watch services. Clones share the connection.
 #[derive(Clone)]
 pub struct Kv(Grpc<Channel>);
 
@@ -128,6 +175,19 @@ impl Kv {
         self.call("/etcdserverpb.KV/Txn", request).await
     }
 
+    /// See [`WatchRequest`]. etcd continues a watch after the stream of requests has ended.
+    pub async fn watch(
+        &mut self,
+        request: WatchRequest,
+    ) -> Result<Streaming<WatchResponse>, Status> {
+        let ready = self.0.ready().await;
+        ready.map_err(|error| Status::unavailable(error.to_string()))?;
+        let path = PathAndQuery::from_static("/etcdserverpb.Watch/Watch");
+        let codec = ProstCodec::<WatchRequest, WatchResponse>::default();
+        let answer = self.0.server_streaming(Request::new(request), path, codec);
+        answer.await.map(tonic::Response::into_inner)
+    }
+
     async fn call<A, B>(&mut self, path: &'static str, request: A) -> Result<B, Status>
     where
         A: Message + Send + Sync + 'static,
@@ -144,6 +204,16 @@ impl Kv {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn encoding_of_watches_matches_etcd() {
+        let request = WatchRequest::of_prefix("k".into());
+        assert_eq!(request.encode_to_vec(), b"\x0a\x07\x0a\x01k\x12\x02k\xff");
+        // Header, then one event whose key has a revision.
+        let answer = b"\x0a\x02\x08\x01\x5a\x0a\x12\x08\x0a\x01k\x18\x02\x2a\x01v";
+        let kv = Some(KeyValue { key: "k".into(), value: "v".into() });
+        assert_eq!(WatchResponse::decode(&answer[..]).unwrap().events, [Event { kv }]);
+    }
 
     #[test]
     fn encoding_matches_etcd() {
