@@ -19,7 +19,7 @@ use crate::connection::Dialer;
 use crate::credentials::{Credentials, Token};
 use crate::driver::{CallSettings, Driver, TIMEOUT_MAX};
 use crate::error::{Error, ErrorKind};
-use crate::map_watcher::MapWatcher;
+use crate::map_watcher::{KnownCluster, MapWatcher};
 use crate::net::{AddressMap, MappedNet, Net, RealNet};
 use crate::pipeline::{Pool, Tasks, WhenFull};
 use crate::range::DeleteRange;
@@ -76,6 +76,7 @@ pub struct Builder {
     net: Arc<dyn Net>,
     address_map: Option<Arc<dyn AddressMap>>,
     seed: Option<u64>,
+    earlier: Option<KnownCluster>,
 }
 
 impl Client {
@@ -106,6 +107,7 @@ impl Client {
             net: Arc::new(RealNet),
             address_map: None,
             seed: None,
+            earlier: None,
         }
     }
 
@@ -145,6 +147,12 @@ impl Client {
     pub fn take_in(&self, mark: &SessionMark) -> Result<(), Error> {
         let merged = self.default.context.driver.watcher.session.merge(mark);
         merged.map_err(|error| Error::invalid(error.to_string()))
+    }
+
+    /// Returns the cluster's identity and addresses, for [`Builder::rejoin`]. `None` while the
+    /// client knows no cluster.
+    pub fn known_cluster(&self) -> Option<KnownCluster> {
+        self.default.context.driver.watcher.known_cluster()
     }
 
     /// Waits for the first shard map of a lazily connected client, as [`Builder::connect`] does.
@@ -279,6 +287,13 @@ impl Builder {
         self
     }
 
+    /// Takes the place of an earlier client: refuses the clusters that it would refuse, and tries
+    /// the nodes that it knew if no seed answers.
+    pub fn rejoin(mut self, cluster: KnownCluster) -> Builder {
+        self.earlier = Some(cluster);
+        self
+    }
+
     /// Sets the application name that servers display.
     pub fn name(mut self, name: impl Into<String>) -> Builder {
         self.name = name.into();
@@ -407,7 +422,11 @@ impl Builder {
         let dialer = Dialer::new(net, &self.name, connect_timeout, renewal, id_secret);
         let pool = Pool::new(dialer, self.in_flight_max, tasks.clone());
         let attempt_timeout = self.settings.attempt_timeout;
-        let watcher = MapWatcher::new(pool, session, self.seeds, attempt_timeout, rng.next_u64());
+        let mut watcher =
+            MapWatcher::new(pool, session, self.seeds, attempt_timeout, rng.next_u64());
+        if let Some(cluster) = self.earlier {
+            watcher.rejoin(cluster);
+        }
         let driver = Arc::new(Driver::new(watcher, self.settings, tasks));
         let keyspace = Arc::from(DEFAULT_KEYSPACE_NAME);
         let consistency = Consistency::default();

@@ -40,6 +40,7 @@ pub use answer::{
 pub use client::{Builder, Client, Keyspace};
 pub use credentials::{Credentials, Token};
 pub use error::{Error, ErrorKind, Outcome};
+pub use map_watcher::KnownCluster;
 pub use pipeline::WhenFull;
 pub use range::{DeleteProgress, DeletedRange};
 pub use request::Operation;

@@ -32,6 +32,14 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// a node that is cut off from its peers keeps serving its old map.
 const KEYSPACE_SOURCES: usize = 2;
 
+/// What a client knew of its cluster, so that a later client can take its place. See
+/// [`Builder::rejoin`](crate::Builder::rejoin).
+#[derive(Clone, Debug)]
+pub struct KnownCluster {
+    id: String,
+    addresses: Vec<String>,
+}
+
 /// The map watcher, with the routes, connections and session that it updates.
 pub(crate) struct MapWatcher {
     pub(crate) routes: Routes,
@@ -40,6 +48,8 @@ pub(crate) struct MapWatcher {
     /// Write-locked while routes, connections and session switch to another cluster.
     era: RwLock<Era>,
     seeds: Vec<String>,
+    /// The cluster of an earlier client. It matters only until the first map.
+    earlier: Option<KnownCluster>,
     attempt_timeout: Duration,
     random: Mutex<StdRng>,
     /// Serializes refreshes, so that waiters reuse the map just fetched.
@@ -76,6 +86,7 @@ impl MapWatcher {
             session,
             era: RwLock::default(),
             seeds,
+            earlier: None,
             attempt_timeout,
             random: Mutex::new(StdRng::seed_from_u64(seed)),
             refresh_lock: tokio::sync::Mutex::new(()),
@@ -84,6 +95,26 @@ impl MapWatcher {
             last_failure: Mutex::default(),
             rejection: watch::Sender::new(None),
         }
+    }
+
+    /// Binds a new watcher to an earlier client's cluster.
+    pub(crate) fn rejoin(&mut self, cluster: KnownCluster) {
+        self.session.set_cluster(&cluster.id);
+        // Scans and delete-ranges do not wait for a map.
+        self.pool.dialer().cluster_header().set(&cluster.id);
+        self.earlier = Some(cluster);
+    }
+
+    /// Returns the map's cluster, or before the first map the one to rejoin.
+    pub(crate) fn known_cluster(&self) -> Option<KnownCluster> {
+        let table = self.routes.table();
+        let known = |id: &str| KnownCluster { id: id.to_owned(), addresses: table.addresses() };
+        table.cluster_id().map(known).or_else(|| self.earlier.clone())
+    }
+
+    /// Returns the cluster to rejoin, unless a map has arrived.
+    fn rejoining(&self) -> Option<&KnownCluster> {
+        self.earlier.as_ref().filter(|_| !self.routes.table().is_ready())
     }
 
     /// Returns a uniform random number in `[0, 1)`.
@@ -104,6 +135,10 @@ impl MapWatcher {
         };
         let mut candidates = rotate_randomly(in_map);
         candidates.extend(rotate_randomly(seeds));
+        if let Some(earlier) = self.rejoining() {
+            let others = earlier.addresses.iter().filter(|address| !self.seeds.contains(address));
+            candidates.extend(rotate_randomly(others.cloned().collect()));
+        }
         candidates.sort_by_key(|address| !self.is_healthy(&table, address));
         candidates
     }
@@ -154,8 +189,11 @@ impl MapWatcher {
         loop {
             for address in header.take_foreign().await {
                 let Some(map) = self.foreign_map(&address).await else { continue };
-                let table = self.routes.successor(&map).filter(|_| !left.contains(&map.cluster_id));
-                if let Some(table) = table {
+                let table = match self.rejoining() {
+                    Some(earlier) => Routes::successor_of(&earlier.id, &map),
+                    None => self.routes.successor(&map),
+                };
+                if let Some(table) = table.filter(|_| !left.contains(&map.cluster_id)) {
                     self.switch_to(table, &map);
                     left.push(map.continues);
                     return;
@@ -376,6 +414,15 @@ impl MapWatcher {
 
     fn install(&self, map: ShardMap) -> Result<(), Status> {
         let _no_switch = self.era.read();
+        // A node that is not initialized accepts any header, and may then join another cluster.
+        if let Some(KnownCluster { id, .. }) = self.rejoining()
+            && !map.cluster_id.is_empty()
+            && map.cluster_id != *id
+        {
+            let other = &map.cluster_id;
+            let message = format!("the node belongs to cluster {other}, this client to {id}");
+            return Err(Status::failed_precondition(message));
+        }
         // Before the routes, which wake the calls that wait for a first map and need the time.
         if self.routes.table().cluster_id().is_none_or(|own| own == map.cluster_id) {
             self.session.observe_server_time(map.server_time_ms);

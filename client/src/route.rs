@@ -94,8 +94,11 @@ impl Routes {
 
     /// Returns a table for a map of another cluster, if that one continues the client's.
     pub(crate) fn successor(&self, wire: &v1::ShardMap) -> Option<RouteTable> {
-        let current = self.table.load();
-        let own = current.cluster_id()?;
+        Routes::successor_of(self.table.load().cluster_id()?, wire)
+    }
+
+    /// Returns a table for a map of another cluster, if that one continues the cluster `own`.
+    pub(crate) fn successor_of(own: &str, wire: &v1::ShardMap) -> Option<RouteTable> {
         if wire.continues != own || wire.cluster_id == own {
             return None;
         }

@@ -232,6 +232,11 @@ impl FakeCluster {
 
     // --- time ---
 
+    /// Returns the cluster's wall clock in milliseconds since 1970. It starts at a fixed date.
+    pub fn now_ms(&self) -> u64 {
+        self.state.lock().model.now_ms()
+    }
+
     /// Advances the cluster's wall clock, in addition to elapsed time. TTLs and stored results age
     /// accordingly.
     pub fn advance(&self, by: Duration) {

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use coracle_client::testing::{Counts, FakeCluster};
 use coracle_client::{EntityRule, ErrorKind, NodeId, Outcome};
@@ -34,10 +34,14 @@ struct State {
 }
 
 impl MemoryCluster {
-    /// Creates an empty cluster, whose nodes run on the engine's thread.
+    /// Creates an empty cluster, whose nodes run on the engine's thread. Its clock starts at the
+    /// system's time, with which applications compare expiry times.
     pub fn new(engine: &Engine) -> MemoryCluster {
+        let fake = FakeCluster::start();
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+        advance(&fake, now.saturating_sub(Duration::from_millis(fake.now_ms())));
         let state = State {
-            fake: FakeCluster::start(),
+            fake,
             keyspaces: BTreeMap::from([(DEFAULT_KEYSPACE_NAME.to_owned(), EntityRule::Whole)]),
             stopped: BTreeSet::new(),
             advanced: Duration::ZERO,
@@ -98,7 +102,7 @@ impl MemoryCluster {
             ));
         }
         state.advanced += by;
-        state.fake.advance(by);
+        advance(&state.fake, by);
         Ok(())
     }
 
@@ -164,4 +168,10 @@ impl State {
             Failure::invalid(format!("there is no node {id}: use 1 to {}", nodes.len()))
         })
     }
+}
+
+/// Advances the clock and publishes the map, from which clients learn the time.
+fn advance(fake: &FakeCluster, by: Duration) {
+    fake.advance(by);
+    fake.publish_map();
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use coracle_client::testing::FakeCluster;
 use coracle_client::{
-    Builder, Client, Consistency, Credentials, ErrorKind, Outcome, Token, WhenFull,
+    Builder, Client, Consistency, Credentials, ErrorKind, KnownCluster, Outcome, Token, WhenFull,
 };
 
 use crate::failure::Failure;
@@ -101,7 +101,7 @@ impl Target {
             Failure::new(ErrorKind::Internal, Outcome::NotApplied, message)
         })?;
         let entered = runtime.enter();
-        let checked = target.open().map(drop);
+        let checked = target.open(None).map(drop);
         drop(entered);
         runtime.shutdown_background();
         checked.map(|()| target)
@@ -115,14 +115,16 @@ impl Target {
         self.settings.idle_timeout.unwrap_or(IDLE_TIMEOUT).min(TIMEOUT_MAX)
     }
 
-    /// Creates a client with a new client id. Must be called within a runtime.
-    pub(crate) fn open(&self) -> Result<Client, Failure> {
+    /// Creates a client with a new client id, bound to the cluster of the `earlier` one. Must be
+    /// called within a runtime.
+    pub(crate) fn open(&self, earlier: Option<KnownCluster>) -> Result<Client, Failure> {
         let settings = self.settings.clone();
         let mut builder = match &self.memory {
             Some(cluster) => cluster.client_builder(),
             None => settings.network_builder(),
         };
         builder = builder.operation_timeout(self.operation_timeout());
+        builder = set(builder, earlier, Builder::rejoin);
         builder = set(builder, settings.name, Builder::name);
         builder = set(builder, settings.attempt_timeout, Builder::attempt_timeout);
         let connect_timeout = settings.connect_timeout.map(|timeout| timeout.min(TIMEOUT_MAX));

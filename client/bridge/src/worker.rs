@@ -6,7 +6,7 @@ use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 use std::sync::Arc;
 
-use coracle_client::{Client, ErrorKind, Keyspace, SessionMark, Stats};
+use coracle_client::{Client, ErrorKind, Keyspace, KnownCluster, SessionMark, Stats};
 use coracle_proto::limits::KEYSPACES_MAX;
 use coracle_proto::shard_map::DEFAULT_KEYSPACE_NAME;
 use futures_util::FutureExt;
@@ -29,6 +29,8 @@ pub(crate) struct Worker {
     open: Option<Open>,
     /// What the last client had seen when it became idle.
     mark: Option<SessionMark>,
+    /// The cluster of the last client, to which the next is bound.
+    cluster: Option<KnownCluster>,
     /// The sum of the counters of earlier clients.
     stats: Stats,
 }
@@ -42,7 +44,7 @@ struct Open {
 
 impl Worker {
     pub(crate) fn new(target: Arc<Target>, calls: Arc<PendingCalls>) -> Worker {
-        Worker { target, calls, open: None, mark: None, stats: Stats::default() }
+        Worker { target, calls, open: None, mark: None, cluster: None, stats: Stats::default() }
     }
 
     /// Serves calls until the handle is closed.
@@ -117,7 +119,7 @@ impl Worker {
         match &mut self.open {
             Some(open) => Ok(open),
             closed => {
-                let client = self.target.open()?;
+                let client = self.target.open(self.cluster.clone())?;
                 if let Some(mark) = &self.mark {
                     client.take_in(mark)?;
                 }
@@ -129,7 +131,10 @@ impl Worker {
     /// Drops the client, which stops its tasks, and keeps what the next one continues from.
     fn close_idle_client(&mut self) {
         self.stats = self.total_stats();
-        self.mark = self.open.take().map(|open| open.client.session_mark());
+        if let Some(Open { client, .. }) = self.open.take() {
+            self.mark = Some(client.session_mark());
+            self.cluster = client.known_cluster();
+        }
     }
 
     fn total_stats(&self) -> Stats {
@@ -181,7 +186,55 @@ async fn catch_panic(
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use coracle_client::NodeId;
+    use coracle_client::testing::FakeCluster;
+
     use super::*;
+    use crate::settings::Settings;
+
+    fn target(cluster: &FakeCluster) -> Arc<Target> {
+        Arc::new(Target::new(Settings::default(), Some(cluster.clone())).unwrap())
+    }
+
+    /// Returns a worker that has used a cluster named `first` and is now idle.
+    async fn idle_worker() -> (FakeCluster, Worker) {
+        let cluster = FakeCluster::shape().cluster_id("first").start();
+        let mut worker = Worker::new(target(&cluster), Arc::default());
+        worker.open().unwrap().client.put("k", "first").await.unwrap();
+        worker.close_idle_client();
+        (cluster, worker)
+    }
+
+    #[tokio::test]
+    async fn after_an_idle_time_only_the_same_cluster_or_its_successor_is_accepted() {
+        let (_, mut worker) = idle_worker().await;
+        let other = FakeCluster::shape().cluster_id("other").start();
+        let owner = other.client().await;
+        owner.put("k", "other").await.unwrap();
+        worker.target = target(&other);
+        // The second client follows one that never had a map.
+        for _ in 0..2 {
+            let (client, brief) = (&worker.open().unwrap().client, Duration::from_millis(200));
+            client.delete_range(..).timeout(brief).await.unwrap_err();
+            client.put("k", "stray").timeout(brief).await.unwrap_err();
+            worker.close_idle_client();
+        }
+        assert_eq!(owner.get("k").await.unwrap().unwrap().value, "other");
+
+        worker.target = target(&FakeCluster::shape().cluster_id("next").continues("first").start());
+        worker.open().unwrap().client.put("k", "next").await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn an_idle_client_remembers_the_nodes_beyond_its_seeds() {
+        let (cluster, worker) = idle_worker().await;
+        cluster.fail_over(NodeId(1));
+        let builder = cluster.client_builder().seeds(["n1:7400"]);
+        let client = builder.rejoin(worker.cluster.clone().unwrap()).connect().await.unwrap();
+        assert_eq!(client.get("k").await.unwrap().unwrap().value, "first");
+    }
 
     #[test]
     fn a_panic_is_internal_and_leaves_only_a_write_unknown() {

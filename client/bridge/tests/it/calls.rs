@@ -7,7 +7,9 @@ use coracle_bridge::{
     Scan, Settings,
 };
 
-use crate::harness::{Caller, bytes, failure_of, get, increment, operation, put, start};
+use crate::harness::{
+    Caller, bytes, eventually, failure_of, get, increment, operation, put, start,
+};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -172,4 +174,18 @@ fn failures_carry_the_details_of_the_rust_client() {
     let lost = kv.try_call(Call { timeout, ..Call::new(Kind::Write(put("k", "v"))) }).unwrap_err();
     assert_eq!((lost.outcome, lost.reason.as_deref()), ("unknown", Some("OUTCOME_UNKNOWN")));
     assert!(!lost.retryable && lost.shard.is_some() && lost.request_id.is_some(), "{lost:?}");
+}
+
+#[test]
+fn the_cluster_in_memory_starts_at_the_system_time() {
+    let (_engine, cluster, kv) = start(Settings::default());
+    kv.write(operation("k", Action::Put { value: bytes("v"), ttl: Some(MINUTE * 60) }));
+    let expires_at_ms = kv.read("k", ReadOptions::default()).unwrap().expires_at_ms.unwrap();
+    let expected = std::time::UNIX_EPOCH.elapsed().unwrap() + MINUTE * 60;
+    assert!(Duration::from_millis(expires_at_ms).abs_diff(expected) < MINUTE);
+    cluster.advance(MINUTE * 61).unwrap();
+    eventually(
+        "the client learns the new time",
+        || matches!(kv.call(Kind::ServerTime), Answer::ServerTime(now_ms) if now_ms > expires_at_ms),
+    );
 }
