@@ -278,6 +278,7 @@ function list(items, name) {
 }
 
 module.exports = {
+  DURATION_MS_MAX,
   RULES,
   amount,
   base64url,

@@ -2,7 +2,15 @@
 "use strict";
 
 const { Store } = require("express-session");
-const { duration, flag, positiveDuration, rules, text, withOptions } = require("./checks.js");
+const {
+  DURATION_MS_MAX,
+  duration,
+  flag,
+  positiveDuration,
+  rules,
+  text,
+  withOptions,
+} = require("./checks.js");
 const { invalid } = require("./errors.js");
 const { Keyspace } = require("./keyspace.js");
 
@@ -147,7 +155,11 @@ class SessionStore extends Store {
   /** @param {SessionData} session */
   #ttlMs(session) {
     const expires = session.cookie?.expires;
-    return expires ? new Date(expires).getTime() - Date.now() : this.#options.ttlMs;
+    if (!expires) return this.#options.ttlMs;
+    const ttlMs = new Date(expires).getTime() - Date.now();
+    if (Number.isNaN(ttlMs)) throw invalid("the cookie's expiry is no date: check its maxAge");
+    // A date such as the year 9999 is a common way to say "never".
+    return Math.min(ttlMs, DURATION_MS_MAX);
   }
 }
 

@@ -175,6 +175,7 @@ class Keyspace {
   /**
    * Deletes a range as it is iterated, and reports progress. The first report has deleted nothing,
    * and writes after it survive. Any client can continue from a report's `resumeToken`.
+   * A node may run ahead of the reports, so they can count fewer keys than it deleted.
    * @param {DeleteRangeOptions} options
    * @returns {AsyncGenerator<DeletedRange, void, undefined>}
    */
@@ -197,8 +198,11 @@ class Keyspace {
    * @returns {AsyncGenerator<any, void, undefined>}
    */
   async *#follow(fields, isWrite) {
+    let mayHaveDeleted = false;
     do {
-      const answer = unwrap(await this.#send(fields, isWrite));
+      const answer = unwrap(await this.#send(fields, isWrite), mayHaveDeleted);
+      // A step without a token only fixes the version.
+      mayHaveDeleted = isWrite && fields.resume?.length > 0;
       fields.resume = answer.resumeToken;
       yield { ...answer, resumeToken: answer.resumeToken?.toString("base64url") ?? null };
     } while (fields.resume);

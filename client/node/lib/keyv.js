@@ -2,7 +2,7 @@
 "use strict";
 
 const { EventEmitter } = require("node:events");
-const { rules, text, withOptions } = require("./checks.js");
+const { DURATION_MS_MAX, rules, text, withOptions } = require("./checks.js");
 const { invalid } = require("./errors.js");
 const { Keyspace } = require("./keyspace.js");
 
@@ -58,10 +58,11 @@ class KeyvCoracle extends EventEmitter {
    * Stores a serialized entry.
    * @param {string} key
    * @param {string} value
-   * @param {number} [ttlMs] Without it, or with 0, the entry never expires.
+   * @param {number} [ttlMs] Without it, with 0 or beyond 100 years, the entry never expires.
    * @returns {Promise<void>}
    */
   async set(key, value, ttlMs) {
+    if (ttlMs && ttlMs > DURATION_MS_MAX) ttlMs = 0;
     if (ttlMs && ttlMs < 0) await this.#kv.delete(this.#start() + key);
     else await this.#kv.put(this.#start() + key, value, { ttlMs: ttlMs || undefined });
   }

@@ -210,11 +210,15 @@ function aborted(signal, isWrite, wasSent) {
  * Returns an answer, or throws its error. Creating the error only here, after the `await`, puts the
  * caller into its stack.
  * @param {unknown} answer
+ * @param {boolean} [followsWrites] Whether earlier steps of the same call may have changed data.
  * @returns {any}
  */
-function unwrap(answer) {
-  if (answer instanceof Failed) throw new CoracleError(answer.failure);
-  return answer;
+function unwrap(answer, followsWrites) {
+  if (!(answer instanceof Failed)) return answer;
+  const { failure } = answer;
+  if (!followsWrites || failure.outcome === "unknown") throw new CoracleError(failure);
+  const message = `${failure.message}, but earlier steps may have been applied`;
+  throw new CoracleError({ ...failure, message, outcome: "unknown", retryable: false });
 }
 
 /** @type {Mailbox | undefined} */

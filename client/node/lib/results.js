@@ -112,7 +112,7 @@ function decode(bytes, what, property) {
 /**
  * Result or progress of a delete-range.
  * @typedef {object} DeletedRange
- * @property {number} deleted Keys deleted so far. Too low if the report of a step was missed.
+ * @property {number} deleted Keys deleted so far. Can be too low in steps, or after a retry.
  * @property {string} version Version of the last step; "0" if none was needed.
  * @property {string | null} resumeToken URL-safe value for `resume`; null when all is deleted.
  */

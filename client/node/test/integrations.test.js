@@ -99,3 +99,15 @@ test("Keyv's namespaces are separate, and its entries expire", async (t) => {
     true,
   ]);
 });
+
+test("an expiry in the far future is stored, and one that is no date is refused", async (t) => {
+  const { kv } = inMemory(t);
+  const store = sessions(kv);
+  await store.set("a", { user: "ada", cookie: { expires: new Date("9999-12-31") } });
+  const broken = { user: "bob", cookie: { expires: new Date(NaN) } };
+  await assert.rejects(store.set("a", broken), { kind: "InvalidArgument" });
+  assert.equal((await store.get("a")).user, "ada");
+  const cache = new Keyv({ store: new KeyvCoracle(kv) });
+  await cache.set("k", 1, Number.MAX_SAFE_INTEGER);
+  assert.equal(await cache.get("k"), 1);
+});

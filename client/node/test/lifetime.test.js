@@ -138,3 +138,18 @@ test("a client that is garbage collected closes, but not before its calls end", 
   `;
   assert.equal((await runModule(project(t), source, ["--expose-gc"])).stdout, "1\n");
 });
+
+test("a delete that fails between its steps does not claim to have changed nothing", async (t) => {
+  const { kv } = inMemory(t);
+  await Promise.all(Array.from({ length: 40 }, (_, index) => kv.put(`k/${index}`, "v")));
+  for (const [reports, outcome] of [
+    [1, "not_applied"],
+    [2, "unknown"],
+  ]) {
+    const controller = new AbortController();
+    const steps = kv.deleteRangeSteps({ prefix: "k/", stepKeys: 1, signal: controller.signal });
+    for (let report = 0; report < reports; report++) await steps.next();
+    controller.abort("enough");
+    await assert.rejects(steps.next(), { kind: "Aborted", outcome, cause: "enough" });
+  }
+});
