@@ -3,7 +3,7 @@
 from collections.abc import AsyncGenerator, Iterable
 from typing import Any, Literal, Self, overload
 
-from ._base import BaseClient, batch_call, batch_result, key_list, pipeline_calls, pipeline_results
+from ._base import BaseClient, add_results, batch_call, batch_result, key_list, pipeline_calls
 from ._errors import CoracleError
 from ._mailboxes import answer, answer_all
 from ._native import Entry, Item
@@ -165,13 +165,13 @@ class AsyncClient(BaseClient):
         The writes are not atomic, and are applied in no particular order.
 
         Args:
-            raise_on_error: Raises the first error, whose `outcome` is that of its own write; other
-                writes may have been applied. If false, errors are returned among the results.
+            raise_on_error: Raises the first error. Its `outcome` is `"not_applied"` only if no
+                write was applied. If false, errors are returned among the results.
             timeout: The timeout of each write, counted from when it is sent.
         """
         results: list[Any] = []
         for calls in pipeline_calls(self._calls, operations, timeout):
-            results += pipeline_results(await answer_all(calls), raise_on_error)
+            add_results(results, await answer_all(calls), raise_on_error)
         return results
 
     async def scan(

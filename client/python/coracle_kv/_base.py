@@ -212,7 +212,7 @@ def _path(path: str | os.PathLike[str] | None, name: str, other: str) -> str | N
     """Returns an absolute path, which stays valid when a daemon changes its directory."""
     if path is None:
         return None
-    text = os.fspath(path)
+    text = os.fsdecode(path)
     # The error about a missing file would show the secret.
     if "-----BEGIN" in text or (text.startswith(("coracle_", "eyJ")) and not os.path.exists(text)):
         raise InvalidArgumentError(f"{name} names no file: pass the secret itself as {other}")
@@ -281,11 +281,19 @@ def _single_call(calls: Calls, operation: object, timeout: object) -> Call[Any]:
             raise TypeError(f"a pipeline takes Put, Delete and Increment, not {found}")
 
 
-def pipeline_results(answers: list[Any], raise_on_error: bool) -> list[Any]:
-    """Builds the results of a pipeline's group from the native answers."""
-    results: list[Any] = []
-    for answer in answers:
-        if raise_on_error and isinstance(answer, CoracleError):
-            raise answer
-        results.append(answer if isinstance(answer, int | CoracleError) else Written(*answer))
-    return results
+def add_results(results: list[Any], answers: list[Any], raise_on_error: bool) -> None:
+    """Adds the native answers of a pipeline's group to its results."""
+    results += (it if isinstance(it, int | CoracleError) else Written(*it) for it in answers)
+    error = next((answer for answer in answers if isinstance(answer, CoracleError)), None)
+    if error is None or not raise_on_error:
+        return
+    # The caller sees only this error, and would repeat the whole pipeline if it were safe to.
+    if len(results) > 1 and any(map(_may_be_applied, results)):
+        error.outcome, error.retryable = "unknown", False
+    raise error
+
+
+def _may_be_applied(result: Written | int | CoracleError) -> bool:
+    if isinstance(result, CoracleError):
+        return result.outcome != "not_applied"
+    return isinstance(result, int) or result.applied

@@ -9,17 +9,16 @@ Nothing here takes a lock, so signal handlers and finalizers may make calls at a
 
 import asyncio
 import contextvars
-import functools
-import importlib
 import os
 import posix  # Unlike `os`, gevent and eventlet leave it unpatched.
 import socket
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any, TypeVar
 
 from ._errors import CoracleError, create_error
-from ._native import Call, Failure, Mailbox, abandon, is_forking, pause, resume
+from ._greenlets import HubMailbox, Library, library_of
+from ._native import Call, Failure, Mailbox, abandon, pause, resume, run_briefly
 
 T = TypeVar("T")
 
@@ -28,17 +27,25 @@ T = TypeVar("T")
 IDLE_MAILBOXES_MAX = 64
 # Limits one read of wake-up bytes. Rarely is there more than one; the next read takes any rest.
 WAKE_BYTES_MAX = 64
+# Limits one wait for a wake-up byte. The owner then notices a fork that is stuck on its call, or a
+# signal that came just before the wait.
+TICK_MS = 50
 
 _mailboxes: weakref.WeakSet[Mailbox] = weakref.WeakSet()
 _idle: list[Mailbox] = []
 # By the loop's `id`. The references are weak, because a mailbox's futures refer to their loop.
 _loops: dict[int, "weakref.ref[_LoopMailbox]"] = {}
+_hubs: weakref.WeakKeyDictionary[Any, HubMailbox] = weakref.WeakKeyDictionary()
 
 
 def wait(call: Call[T]) -> T:
     """Makes a call, and blocks this thread or greenlet until it ends."""
-    if is_forking():
-        return _during_fork(lambda: wait(call))
+    # Looked up each time, because a program may patch after its first call.
+    if library_of(socket.socket):
+        [outcome] = wait_all([call])
+        if isinstance(outcome, CoracleError):
+            raise outcome
+        return outcome
     mailbox = _lease()
     try:
         result: Any = mailbox.submit(call)
@@ -56,21 +63,11 @@ def wait(call: Call[T]) -> T:
 
 def wait_all(calls: Sequence[Call[T]]) -> list[T | CoracleError]:
     """Makes calls concurrently, and blocks until all have ended."""
-    if is_forking():
-        return _during_fork(lambda: wait_all(calls))
-    mailbox = _lease()
-    results: dict[int, Any] = {}
-    try:
-        for call in calls:
-            if refusal := mailbox.submit(call):
-                results[call.id] = refusal
-        while len(results) < len(calls):
-            results.update(_receive(mailbox))
-    except BaseException:
-        for call in calls:
-            call.cancel()
-        raise
-    _release(mailbox)
+    library = library_of(socket.socket)
+    shared = _hub_mailbox(library) if library else None
+    results = shared.wait(calls) if shared else _block(calls)
+    if results is None:
+        raise _forked()
     ordered = (results[call.id] for call in calls)
     return [_exception(result) if type(result) is Failure else result for result in ordered]
 
@@ -80,17 +77,18 @@ async def answer(call: Call[T]) -> T:
     loop = asyncio.get_running_loop()
     reference = _loops.get(id(loop))
     mailbox = (reference and reference()) or _LoopMailbox(loop)
-    future = mailbox.futures[call.id] = loop.create_future()
     try:
+        future = mailbox.futures[call.id] = loop.create_future()
         result: Any = mailbox.native.submit(call)
         if result is None:
+            if not mailbox.is_ticking:
+                mailbox.tick_after(TICK_MS / 1000)
             result = await future
-        else:
-            del mailbox.futures[call.id]
     except BaseException:
-        mailbox.futures.pop(call.id, None)
         call.cancel()
         raise
+    finally:
+        mailbox.futures.pop(call.id, None)
     if type(result) is Failure:
         raise _exception(result)
     return result  # type: ignore[no-any-return]
@@ -111,12 +109,14 @@ async def answer_all(calls: Sequence[Call[T]]) -> list[T | CoracleError]:
 class _LoopMailbox:
     """An event loop's mailbox. The loop's reader keeps it alive, so it closes with the loop."""
 
-    __slots__ = ("__weakref__", "futures", "loop", "native")
+    __slots__ = ("__weakref__", "answers", "futures", "is_ticking", "loop", "native")
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
         self.native = _create(blocking=False)
         self.futures: dict[int, asyncio.Future[Any]] = {}
+        self.answers: list[tuple[int, Any]] = []
+        self.is_ticking = False
         # The reader would otherwise keep the context variables of the first caller.
         contextvars.Context().run(loop.add_reader, self.native.fd, self.deliver)
         key, loops = id(loop), _loops
@@ -127,13 +127,30 @@ class _LoopMailbox:
 
         loops[key] = weakref.ref(self, forget)
 
+    def tick_after(self, seconds: float) -> None:
+        self.loop.call_later(seconds, self.tick, context=contextvars.Context())
+        self.is_ticking = True
+
+    def tick(self) -> None:
+        self.is_ticking = False
+        if self.futures:
+            self.tick_after(0 if run_briefly() else TICK_MS / 1000)
+
     def deliver(self) -> None:
-        futures, answers = self.futures, self.native.take()
-        for number, result in answers:
-            future = futures.pop(number, None)
-            if future is not None and not future.done():
-                future.set_result(result)
-        if not answers and self.native.is_inherited:
+        futures, answers = self.futures, self.answers
+        try:
+            self.native.take_into(answers)
+            is_empty = not answers
+            for number, result in answers:
+                future = futures.get(number)
+                if future is not None and not future.done():
+                    future.set_result(result)
+            answers.clear()
+        except BaseException:
+            # A signal handler has raised. No byte announces the remaining answers again.
+            self.loop.call_soon(self.deliver)
+            raise
+        if is_empty and self.native.is_inherited:
             self.loop.remove_reader(self.native.fd)
             for future in futures.values():
                 if not future.done():
@@ -142,11 +159,11 @@ class _LoopMailbox:
 
 def _create(*, blocking: bool) -> Mailbox:
     try:
-        mailbox = Mailbox(blocking)
+        mailbox = Mailbox(blocking, TICK_MS)
     except OSError as error:
         message = (
             f"cannot create the socket pair that a call waits on: {error}; "
-            "raise `ulimit -n`, or let fewer threads or greenlets call at once"
+            "raise `ulimit -n`, or let fewer threads call at once"
         )
         raise create_error(message, {"kind": "Overloaded", "retryable": True}) from error
     _mailboxes.add(mailbox)
@@ -169,31 +186,46 @@ def _release(mailbox: Mailbox) -> None:
         _idle.append(mailbox)
 
 
+def _block(calls: Sequence[Call[Any]]) -> dict[int, Any]:
+    """Makes calls, blocks this thread until all have ended, and returns the results by number."""
+    mailbox = _lease()
+    results: dict[int, Any] = {}
+    try:
+        for call in calls:
+            if refusal := mailbox.submit(call):
+                results[call.id] = refusal
+        while len(results) < len(calls):
+            results.update(_receive(mailbox))
+    except BaseException:
+        for call in calls:
+            call.cancel()
+        raise
+    _release(mailbox)
+    return results
+
+
 def _receive(mailbox: Mailbox) -> list[tuple[int, Any]]:
     """Blocks until the mailbox has answers, and takes them."""
-    # Looked up each time, because a program may patch after its first call.
-    switch = _greenlet_switch(socket.socket)
-    while True:
-        if switch is not None:
-            switch(mailbox.fd)
-        if not posix.read(mailbox.fd, WAKE_BYTES_MAX):
-            raise _forked()
-        if answers := mailbox.take():
-            return answers
+    answers: list[tuple[int, Any]] = []
+    while not answers:
+        try:
+            if not posix.read(mailbox.fd, WAKE_BYTES_MAX):
+                raise _forked()
+        except BlockingIOError:
+            while not answers and run_briefly():
+                mailbox.take_into(answers)
+        else:
+            mailbox.take_into(answers)
+    return answers
 
 
-@functools.cache
-def _greenlet_switch(socket_class: type) -> Callable[[int], object] | None:
-    """Returns a function that runs other greenlets until a descriptor is readable.
-
-    The patched sockets themselves belong to one thread, so mailboxes could not be shared.
-    """
-    packages = {base.__module__.partition(".")[0] for base in getattr(socket_class, "__mro__", ())}
-    if "gevent" in packages:
-        return functools.partial(importlib.import_module("gevent.socket").wait_read)
-    if "eventlet" in packages:
-        return functools.partial(importlib.import_module("eventlet.hubs").trampoline, read=True)
-    return None
+def _hub_mailbox(library: Library) -> HubMailbox | None:
+    """Returns the mailbox of this thread's greenlets, unless the caller must block them all."""
+    hub = library.get_hub()
+    mailbox = _hubs.get(hub)
+    if mailbox is None or mailbox.native.is_inherited:
+        mailbox = _hubs[hub] = HubMailbox(library, _create(blocking=False), TICK_MS / 1000)
+    return mailbox if mailbox.can_switch(hub) else None
 
 
 def _exception(failure: Failure) -> CoracleError:
@@ -205,15 +237,6 @@ def _forked() -> CoracleError:
     return create_error(message, {"kind": "Closed", "outcome": "unknown"})
 
 
-def _during_fork(work: Callable[[], T]) -> T:
-    """Serves a call from a fork hook or finalizer, which would wait forever for its own fork."""
-    resume()
-    try:
-        return work()
-    finally:
-        pause()
-
-
 def _leave_mailboxes_to_parent() -> None:
     """Points the inherited descriptors at an ended pipe.
 
@@ -223,6 +246,7 @@ def _leave_mailboxes_to_parent() -> None:
     abandon()
     _idle.clear()
     _loops.clear()
+    _hubs.clear()
     inherited = [mailbox for mailbox in _mailboxes if mailbox.is_inherited]
     if not inherited:
         return
@@ -230,6 +254,8 @@ def _leave_mailboxes_to_parent() -> None:
     posix.close(writer)
     for mailbox in inherited:
         posix.dup2(reader, mailbox.fd, inheritable=False)
+        # A daemon may close the descriptor, reuse its number, and fork again.
+        _mailboxes.discard(mailbox)
     posix.close(reader)
 
 

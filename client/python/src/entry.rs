@@ -7,6 +7,8 @@ use pyo3::exceptions::PyUnicodeDecodeError;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyInt, PyString, PyTuple};
 
+use crate::collector;
+
 /// Maximum bytes of a value in a `repr`, which may go to a log. The rest is left out.
 const REPR_BYTES_MAX: usize = 64;
 
@@ -73,7 +75,8 @@ impl Entry {
     }
 
     fn __reduce__<'py>(this: &Bound<'py, Entry>) -> PyResult<Bound<'py, PyTuple>> {
-        (this.get_type(), arguments(this)?).into_pyobject(this.py())
+        let parts = (this.get_type(), arguments(this)?);
+        collector::postponed(this.py(), || parts.into_pyobject(this.py()))
     }
 
     fn __repr__(&self, py: Python<'_>) -> PyResult<String> {
@@ -117,12 +120,12 @@ impl Item {
 /// Returns the arguments that create an equal entry or item.
 fn arguments<'py>(object: &Bound<'py, Entry>) -> PyResult<Bound<'py, PyTuple>> {
     let Entry { value, version, expires_at_ms } = object.get();
-    match object.cast::<Item>() {
+    collector::postponed(object.py(), || match object.cast::<Item>() {
         Ok(item) => {
             (&item.get().key_bytes, value, *version, *expires_at_ms).into_pyobject(object.py())
         }
         Err(_) => (value, *version, *expires_at_ms).into_pyobject(object.py()),
-    }
+    })
 }
 
 fn decode<'py>(

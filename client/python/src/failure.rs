@@ -4,6 +4,8 @@ use coracle_bridge as bridge;
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 
+use crate::collector;
+
 /// A failed call. The caller's thread creates the exception from it.
 #[pyclass(frozen, module = "coracle_kv._native")]
 pub(crate) struct Failure(pub(crate) bridge::Failure);
@@ -17,7 +19,7 @@ impl Failure {
 
     /// Returns the attributes of the exception.
     fn fields<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyDict>> {
-        let (failure, fields) = (&self.0, PyDict::new(py));
+        let (failure, fields) = (&self.0, collector::postponed(py, || Ok(PyDict::new(py)))?);
         fields.set_item("kind", &failure.kind)?;
         fields.set_item("outcome", failure.outcome)?;
         fields.set_item("reason", &failure.reason)?;
@@ -44,7 +46,7 @@ pub(crate) fn refused(py: Python<'_>, failure: bridge::Failure) -> PyErr {
         error.setattr("kind", &failure.kind)?;
         Ok(PyErr::from_value(error))
     };
-    create().unwrap_or_else(|error: PyErr| error)
+    collector::postponed(py, create).unwrap_or_else(|error: PyErr| error)
 }
 
 /// Returns an `InvalidArgumentError`.

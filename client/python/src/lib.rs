@@ -7,10 +7,11 @@
 //!   garbage collector, whose finalizers may switch threads, call this module or fork. All classes
 //!   are frozen.
 //! - Python code is not called from here. At exit the interpreter ends a daemon thread by unwinding
-//!   it, which aborts the process if it crosses a Rust frame.
+//!   it, which aborts the process if it crosses a Rust frame. `collector` holds finalizers back.
 //!
 //! Not here: the public API, its documentation, and waiting. They are in `coracle_kv/*.py`.
 
+mod collector;
 mod failure;
 mod arguments;
 mod engine;
@@ -25,6 +26,7 @@ use pyo3::prelude::*;
 
 #[pymodule(gil_used = true)]
 fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
+    collector::prepare(module.py())?;
     module.add("__version__", env!("CARGO_PKG_VERSION"))?;
     module.add_class::<failure::Failure>()?;
     module.add_class::<entry::Entry>()?;
@@ -37,5 +39,5 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(engine::pause, module)?)?;
     module.add_function(wrap_pyfunction!(engine::resume, module)?)?;
     module.add_function(wrap_pyfunction!(engine::abandon, module)?)?;
-    module.add_function(wrap_pyfunction!(engine::is_forking, module)?)
+    module.add_function(wrap_pyfunction!(engine::run_briefly, module)?)
 }

@@ -4,19 +4,22 @@ use std::io::{ErrorKind, Read, Write};
 use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
+use std::time::Duration;
 
 use coracle_bridge as bridge;
 use pyo3::prelude::*;
+use pyo3::types::PyList;
 
-use crate::answer;
 use crate::calls::Call;
+use crate::engine::notice_fork;
 use crate::failure::Failure;
+use crate::{answer, collector};
 
-/// Maximum wake-up bytes that one `take` reads. Rarely is there more than one; any rest wakes the
-/// event loop again.
+/// Maximum wake-up bytes that one `take_into` reads. Rarely is there more than one; any rest wakes
+/// the event loop again.
 const WAKE_BYTES_MAX: usize = 64;
 
-/// The answers that await one blocking call or one event loop.
+/// The answers that await one thread's call, one event loop or one hub of greenlets.
 #[pyclass(frozen, weakref, module = "coracle_kv._native")]
 pub(crate) struct Mailbox {
     answers: Arc<bridge::Mailbox>,
@@ -33,9 +36,12 @@ struct Sockets {
 
 #[pymethods]
 impl Mailbox {
+    /// Creates a mailbox. A blocking read of its socket gives up after `tick_ms`.
     #[new]
-    fn new(is_blocking: bool) -> PyResult<Mailbox> {
+    fn new(is_blocking: bool, tick_ms: u64) -> PyResult<Mailbox> {
+        notice_fork();
         let (reader, writer) = UnixStream::pair()?;
+        reader.set_read_timeout(Some(Duration::from_millis(tick_ms)))?;
         reader.set_nonblocking(!is_blocking)?;
         writer.set_nonblocking(true)?;
         let sockets = Arc::new(Sockets { reader, writer });
@@ -61,14 +67,17 @@ impl Mailbox {
         call.get().submit(&self.answers).err().map(Failure)
     }
 
-    /// Returns the number and the result of each call that has ended.
-    fn take(&self, py: Python<'_>) -> PyResult<Vec<(u64, Py<PyAny>)>> {
-        if !self.is_blocking {
+    /// Appends the number and the result of each call that has ended. A returned list would be lost
+    /// if a signal handler raised before it was stored.
+    fn take_into(&self, answers: &Bound<'_, PyList>) -> PyResult<()> {
+        if !self.is_blocking && !self.answers.is_inherited() {
             // The loop may report a socket that has no byte.
             drop((&self.sockets.reader).read(&mut [0; WAKE_BYTES_MAX]));
         }
-        let replies = self.answers.take().into_iter();
-        replies.map(|(id, result)| Ok((id, answer::convert(py, result)?))).collect()
+        let (py, mut replies) = (answers.py(), self.answers.take().into_iter());
+        collector::postponed(py, || {
+            replies.try_for_each(|(id, result)| answers.append((id, answer::convert(py, result)?)))
+        })
     }
 }
 

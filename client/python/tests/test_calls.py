@@ -65,8 +65,8 @@ def test_both_clients_have_the_same_calls():
 
 
 def test_the_package_has_the_workspaces_version():
-    manifest = tomllib.loads((Path(__file__).parent.parent / "pyproject.toml").read_text())
-    assert manifest["project"]["version"] == coracle_kv.__version__
+    manifest = tomllib.loads((Path(__file__).parents[3] / "Cargo.toml").read_text())
+    assert manifest["workspace"]["package"]["version"] == coracle_kv.__version__
 
 
 def test_values_come_back_as_bytes_text_and_json(kv):
@@ -155,6 +155,19 @@ def test_a_pipeline_reports_each_write(kv, monkeypatch):
     with pytest.raises(InvalidArgumentError):
         kv.pipeline([Put("unsent", ""), Put("k", "", ttl=0)])
     assert kv.get("unsent") is None and kv.pipeline([]) == kv.multi_get([]) == []
+
+
+def test_a_partly_applied_pipeline_is_not_reported_as_safe_to_repeat(kv, monkeypatch):
+    monkeypatch.setattr("coracle_kv._base.PIPELINE_PENDING_MAX", 2)
+    big, count = Put("big", bytes(2 << 20)), Increment("n", 0)
+    for operations, outcome in [
+        ([big, count], "unknown"),
+        ([count, count, big], "unknown"),
+        ([big, Delete("n", if_value="other")], "not_applied"),
+    ]:
+        with pytest.raises(TooLargeError) as raised:
+            kv.pipeline(operations)
+        assert raised.value.outcome == outcome
 
 
 def test_scans_page_and_resume(kv):

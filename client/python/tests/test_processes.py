@@ -62,6 +62,59 @@ def test_fork_hooks_of_other_modules_may_make_calls(server):
     assert run(source, server.seeds) == "5\n"
 
 
+@pytest.mark.parametrize(
+    "call",
+    [
+        "cluster.client().increment('n')",
+        "loop.run_until_complete(cluster.async_client().increment('n'))",
+    ],
+)
+def test_a_fork_hook_may_need_a_lock_that_a_caller_holds(call):
+    output = run(f"""
+        import os, threading
+        lock, holding, forking = threading.Lock(), threading.Event(), threading.Event()
+        # Registered first, so that it runs while the engine is paused.
+        os.register_at_fork(before=lambda: (forking.set(), lock.acquire()))
+        import asyncio
+        from coracle_kv.testing import MemoryCluster
+        from programs import fork, join
+
+        def work():
+            with lock:
+                holding.set()
+                forking.wait()
+                print({call})
+
+        # Creating a loop later would need the lock of `logging`, which its own hook holds.
+        cluster, loop = MemoryCluster(), asyncio.new_event_loop()
+        threading.Thread(target=work).start()
+        holding.wait()
+        join(fork(lambda: MemoryCluster().client().put("k", "v")))
+        print(cluster.client().increment("n"))
+        loop.close()
+    """)
+    assert output == "1\n2\n"
+
+
+def test_a_daemon_keeps_the_descriptors_that_it_reuses():
+    run("""
+        import asyncio, os
+        from coracle_kv import _mailboxes
+        from coracle_kv.testing import MemoryCluster
+        from programs import fork, join
+
+        def daemon():
+            os.dup2(os.open(os.devnull, os.O_WRONLY), mailbox.fd)
+            join(fork(lambda: os.write(mailbox.fd, b"log")))
+
+        loop = asyncio.new_event_loop()
+        loop.run_until_complete(MemoryCluster().async_client().connect())
+        [mailbox] = _mailboxes._mailboxes
+        join(fork(daemon))
+        loop.close()
+    """)
+
+
 def test_only_the_parent_continues_a_call_that_waits_during_a_fork():
     output = run("""
         import os, signal, threading

@@ -60,6 +60,7 @@ def test_plain_text_and_another_ca_fail(node, tmp_path):
         {"token": "coracle_1_secret"},
         {"token_file": "coracle_1_secret"},
         {"credentials": "-----BEGIN PRIVATE KEY-----\nsecret"},
+        {"credentials": b"-----BEGIN PRIVATE KEY-----\nsecret"},
         {"credentials_pem": "secret"},
         {"credentials": "absent.pem"},
     ],

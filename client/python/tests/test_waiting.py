@@ -1,7 +1,9 @@
 """Checks threads, event loops, timeouts, cancellation, signals and the exit of a program."""
 
 import asyncio
+import contextlib
 import gc
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -11,6 +13,7 @@ from programs import descriptors, run, until
 
 # Longer than any test, so that the delayed call stays pending.
 FOREVER = 3600
+ABSENT = ("if_absent", True)
 
 
 def test_threads_and_their_loops_share_a_client(coracle):
@@ -93,14 +96,15 @@ def test_an_unreachable_cluster_is_a_connection_error(coracle):
     assert (raised.value.outcome, raised.value.retryable) == ("not_applied", True)
 
 
-def test_cancelling_frees_a_place(coracle):
+def test_cancelling_frees_a_place(coracle, monkeypatch):
+    monkeypatch.setattr("coracle_kv._mailboxes.run_briefly", lambda: False)
     kv = coracle.async_client(timeout=FOREVER)
 
     async def main():
         task = asyncio.create_task(kv.get("k"))
         await asyncio.sleep(0)
         # While the engine is paused, filling all places costs no requests.
-        mailbox = _native.Mailbox(False)
+        mailbox = _native.Mailbox(False, 1)
         others = [kv._calls.stats() for _ in range(65_535)]
         assert not any(map(mailbox.submit, others))
         with pytest.raises(OverloadedError):
@@ -185,6 +189,53 @@ def test_signal_handlers_and_finalizers_may_make_calls():
     assert output == "1\n200\n"
 
 
+def test_no_finalizer_runs_inside_the_native_module(coracle):
+    kv, mailbox, answers, inside = coracle.client(), _native.Mailbox(False, 1), [], []
+    # More tuples than the interpreter keeps for reuse.
+    for _ in range(5):
+        mailbox.submit(kv._calls.batch([("check", "k", None, None, False, ABSENT)] * 1000, None))
+
+    def take():
+        mailbox.take_into(answers)
+        return len(answers) == 5
+
+    def record(*_):
+        inside.append(sys._getframe(1).f_code is take.__code__)
+
+    gc.callbacks.append(record)
+    try:
+        until(take)
+    finally:
+        gc.callbacks.remove(record)
+    assert gc.isenabled() and not (any(inside) and sys.version_info < (3, 12))
+
+
+@pytest.mark.parametrize("line", range(1, 12))
+def test_an_interrupted_event_loop_loses_no_answer(coracle, line):
+    kv, lines = coracle.async_client(), iter(range(1, 100))
+
+    def interrupt(frame, event, _):
+        if frame.f_code.co_name != "deliver":
+            return None
+        if event == "line" and next(lines) == line:
+            raise KeyboardInterrupt
+        return interrupt
+
+    async def main():
+        async with asyncio.timeout(20):
+            return [await kv.increment("n") for _ in range(3)]
+
+    with contextlib.closing(asyncio.new_event_loop()) as loop:
+        task, tracer = loop.create_task(main()), sys.gettrace()
+        sys.settrace(interrupt)
+        try:
+            with pytest.raises(KeyboardInterrupt):
+                loop.run_until_complete(task)
+        finally:
+            sys.settrace(tracer)
+        assert loop.run_until_complete(task) == [1, 2, 3]
+
+
 @pytest.mark.parametrize("attempt", range(3))
 def test_a_program_exits_in_mid_call_and_atexit_may_call(attempt):
     output = run(f"""{PENDING}
@@ -201,7 +252,7 @@ def test_a_program_exits_in_mid_call_and_atexit_may_call(attempt):
 
 
 def test_a_lack_of_descriptors_says_what_to_do(coracle, monkeypatch):
-    def refuse(blocking):
+    def refuse(*_):
         raise OSError(24, "Too many open files")
 
     monkeypatch.setattr("coracle_kv._mailboxes._idle", [])
