@@ -3,7 +3,7 @@
 //! Each field is named here, so that a new one enters reports only after review. The hash seed
 //! stays out: with it, positions such as a shard's start would confirm guessed keys.
 
-use coracle_proto::v1;
+use coracle_proto::{formats, v1};
 use serde_json::{Value, json};
 
 fn each<T>(items: &[T], convert: impl Fn(&T) -> Value) -> Vec<Value> {
@@ -15,6 +15,7 @@ pub(super) fn map(map: &v1::ShardMap) -> Value {
     json!({
         "clusterId": map.cluster_id,
         "epoch": map.epoch,
+        "activeVersion": formats::from_wire(map.active_version),
         "replicas": map.replicas,
         "readReplicas": each(&map.read_replicas, read_replicas),
         "nodes": each(&map.nodes, node),
@@ -175,5 +176,13 @@ mod tests {
         let nodes = vec![v1::Node { id: 4_321, join_nonce: 7_777, ..Default::default() }];
         let text = map(&v1::ShardMap { hash_seed: 7_777, nodes, ..Default::default() }).to_string();
         assert!(text.contains("4321") && !text.contains("7777"), "{text}");
+    }
+
+    #[test]
+    fn the_map_shows_its_active_version() {
+        for (active_version, shown) in [(0, 1), (2, 2)] {
+            let converted = map(&v1::ShardMap { active_version, ..Default::default() });
+            assert_eq!(converted["activeVersion"], shown);
+        }
     }
 }
