@@ -98,10 +98,10 @@ develop() {
   client/develop "$cache" "$@"
 }
 
-# Builds all programs, modules and tests at once. Cargo unifies features over what it is asked to
-# build, so a smaller selection would compile many dependencies a second time.
+# Builds all programs and modules. Cargo unifies features over what it is asked to build; with the
+# examples, they are those of the tests, so that nothing compiles twice.
 build_all() {
-  cargo build --locked --workspace "${cloud[@]}" --lib --bins --test it "$@"
+  cargo build --locked --workspace "${cloud[@]}" --lib --bins --examples "$@"
 }
 
 # Runs the tests of the Python and Node.js packages.
@@ -126,9 +126,10 @@ verify_scripts() {
   "$venv/bin/ruff" format --no-cache --check --quiet .
   (cd deploy/package && "$venv/bin/mypy" --strict --no-error-summary --cache-dir "$venv/cache" .)
   develop
-  (cd client/python && "$venv/bin/mypy" --strict --no-error-summary --cache-dir "$venv/cache" \
-    --python-executable .venv/bin/python coracle_kv)
+  (cd client/python && .venv/bin/mypy --no-error-summary --cache-dir .venv/cache && .venv/bin/pyright)
+  (cd client/frameworks && "$venv/bin/mypy" --strict --no-error-summary --cache-dir "$venv/cache" ./*.py)
   (cd client/node && npm run --silent lint)
+  client/node/node_modules/.bin/eslint -c client/node/eslint.config.js client/frameworks benches/clients
   shellcheck x .ci/run client/develop deploy/tool storage/build-rocksdb
 }
 
@@ -161,7 +162,19 @@ case "$command" in
   test)
     setup
     install_packages "${test_tools[@]}"
-    cargo test --locked --workspace "${cloud[@]}" "$@"
+    if [[ ${1:-} == clients ]]; then
+      build_all
+    else
+      build_all --tests
+      cargo test --locked --workspace "${cloud[@]}" "$@"
+    fi
+    if [[ ${1:-clients} == clients ]]; then test_clients; fi
+    ;;
+  clients)
+    setup
+    build_all --quiet
+    develop "$CARGO_TARGET_DIR/debug"
+    CORACLE_CACHE=$cache exec python3 -B client/frameworks "$@"
     ;;
   verify)
     setup
@@ -173,14 +186,15 @@ case "$command" in
   fix)
     setup
     CORACLE_REGENERATE=1 cargo test --locked --quiet -p coracle-proto generated
-    CORACLE_REGENERATE=1 cargo test --locked --quiet -p coracle-server --test it -- config the_generated_page
-    CORACLE_REGENERATE=1 cargo test --locked --quiet -p coracle-cli --test it -- third_party help:: generated_rules
+    CORACLE_REGENERATE=1 cargo test --locked --quiet --workspace "${cloud[@]}" --test it -- \
+      config the_generated_page third_party help:: generated_rules
     cargo fmt --all
     DOCS_RS=1 cargo clippy --locked --workspace "${cloud[@]}" --all-targets --fix --allow-dirty --allow-staged --target-dir "$CARGO_TARGET_DIR/lint"
     ;;
   sim | jepsen)
     setup
-    cargo build --locked --quiet -p coracle-cli -p coracle-jepsen "${cloud[@]}"
+    build_all --quiet
+    if [[ ${1:-} == clients ]]; then develop "$CARGO_TARGET_DIR/debug"; fi
     [[ $command == sim ]] && set -- sim "$@"
     if [[ ${1:-} =~ ^(elastic|security)$ && "$*" != *--program* && "$*" != *--help* ]]; then
       say "building release servers, because this test checks latency or deadlines (20 minutes the first time)"
@@ -204,6 +218,11 @@ case "$command" in
     case "${1:-}" in
       # These are Debian's stock packages. The benchmark starts them only while it measures.
       setup | report | compare) install_packages "${peers[@]}" ;;
+      clients)
+        install_packages redis-server
+        python3 -B deploy/package build --only wheel,npm
+        develop "$cache/package/modules"
+        ;;
     esac
     # Only a release build gives meaningful figures.
     cargo build --locked --quiet --release -p coracle-cli -p coracle-benches --features coracle-cli/jemalloc
@@ -215,9 +234,10 @@ case "$command" in
 ./x setup     install build dependencies, build RocksDB once per user
 ./x demo      run five local nodes; without a terminal, run the unattended tour
 ./x test      run all tests
+./x clients   run Python and Node.js frameworks against a real cluster
 ./x verify    check formatting, lints and docs (read-only)
 ./x fix       format, regenerate files, apply lints
-./x package   build and test the .deb, .rpm, tarball, image and chart
+./x package   build and test the .deb, .rpm, tarball, image, chart, wheel and npm package
 ./x sim       run simulated clusters
 ./x jepsen    run the fault harness
 ./x bench     run the load generator
