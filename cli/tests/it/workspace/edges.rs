@@ -142,7 +142,9 @@ fn build_scripts(packages: &[Package]) -> Vec<String> {
     packages
         .iter()
         .filter(|package| package.folder().is_some() && package.build_script)
-        .filter(|package| package.folder().is_some_and(|folder| !BUILD_SCRIPT_CRATES.contains(&folder)))
+        .filter(|package| {
+            package.folder().is_some_and(|folder| !BUILD_SCRIPT_CRATES.contains(&folder))
+        })
         .map(|package| format!("{} has a build script", package.name))
         .collect()
 }
