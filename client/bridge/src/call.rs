@@ -113,7 +113,7 @@ pub enum Condition {
 }
 
 /// The keys that lie within the bounds and have the prefix. The default is all keys.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Range {
     /// Inclusive start; empty for none.
     pub start: Bytes,
@@ -143,7 +143,7 @@ pub struct Scan {
 }
 
 /// The request to delete a range.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct DeleteRange {
     /// The keys.
     pub range: Range,
@@ -164,8 +164,8 @@ pub enum DeleteMode {
     Whole,
     /// The whole range at one version. It must lie within one entity.
     Atomic,
-    /// Up to the next progress report. The first only returns a token. The node may run further
-    /// steps before it sees the call end, so the counts can add up to less than was deleted.
+    /// Up to the next progress report. The first only returns a token. The node runs ahead, so
+    /// the delete stays open for a second, for the same call with the new token.
     Step,
 }
 

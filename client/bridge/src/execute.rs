@@ -1,5 +1,6 @@
 //! Translates a call to the Rust client's builders, and its result to an answer.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,6 +15,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::answer::{Answer, WriteResult};
 use crate::call::{Action, Condition, DeleteMode, DeleteRange, Kind, Operation, ReadOptions, Scan};
 use crate::failure::{Failure, interrupted};
+use crate::resume::{NextStep, OpenDelete, Resumption};
 use crate::settings::set;
 
 /// Time after the deadline at which a call of several requests is stopped. Until then the Rust
@@ -24,13 +26,16 @@ const OVERRUN_MAX: Duration = Duration::from_millis(20);
 #[derive(Clone, Copy)]
 pub(crate) struct Deadline {
     pub(crate) at: Instant,
+    /// The whole time from submission to `at`.
+    pub(crate) timeout: Duration,
     /// Whether the call named a timeout, instead of using the client's.
     pub(crate) is_explicit: bool,
 }
 
 /// Runs a call. Boxes all but gets, so that their tasks stay small.
 pub(crate) async fn execute(
-    client: Client,
+    client: &Client,
+    resumption: &Arc<Resumption>,
     keyspace: Keyspace,
     kind: Kind,
     deadline: Deadline,
@@ -51,8 +56,18 @@ pub(crate) async fn execute(
             let mark = outcome.mark();
             Ok(Answer::Batch(outcome, mark))
         }
-        Kind::ScanPage(scan) => Box::pin(scan_page(&keyspace, scan, deadline)).await,
-        Kind::DeleteRange(delete) => Box::pin(delete_range(&keyspace, delete, deadline)).await,
+        Kind::ScanPage(scan) => {
+            let page = || scan_page(&keyspace, scan.clone(), deadline);
+            Box::pin(resumption.guard(client, &scan.resume_token, false, page)).await
+        }
+        Kind::DeleteRange(delete) => {
+            let run = || delete_range(resumption, &keyspace, delete.clone(), deadline);
+            if delete.mode != DeleteMode::Step && delete.resume_token.is_empty() {
+                // One stream does it all, and checks its cluster itself.
+                return Box::pin(run()).await;
+            }
+            Box::pin(resumption.guard(client, &delete.resume_token, true, run)).await
+        }
         Kind::Connect => {
             Box::pin(client.ready(timeout)).await?;
             Ok(Answer::Done)
@@ -185,27 +200,54 @@ async fn scan_page(keyspace: &Keyspace, call: Scan, deadline: Deadline) -> Resul
 }
 
 async fn delete_range(
+    resumption: &Arc<Resumption>,
     keyspace: &Keyspace,
-    DeleteRange { range, mode, step_keys, resume_token }: DeleteRange,
+    request: DeleteRange,
     deadline: Deadline,
 ) -> Result<Answer, Failure> {
+    let mode = request.mode;
     // The first report of a stepwise delete only fixes the version.
-    let may_delete = mode != DeleteMode::Step || !resume_token.is_empty();
-    let mut delete = keyspace.delete_range(&range).prefix(range.prefix).resume(resume_token);
-    delete = set(delete, step_keys, range::DeleteRange::step_keys);
-    delete = if mode == DeleteMode::Atomic { delete.atomic() } else { delete };
-    if mode == DeleteMode::Whole && !deadline.is_explicit {
-        return last_report(delete, mode).await;
-    }
-    deadline.enforce(may_delete, last_report(delete.timeout(deadline.remaining()), mode)).await
+    let may_delete = mode != DeleteMode::Step || !request.resume_token.is_empty();
+    let is_limited = mode != DeleteMode::Whole || deadline.is_explicit;
+    let mut step =
+        NextStep { keyspace: keyspace.name().to_owned(), request, timeout: deadline.timeout };
+    let mut delete = resumption.unpark(&step).unwrap_or_else(|| {
+        // Later steps inherit this timeout, so a long wait in the queue must not shorten it.
+        let timeout = is_limited.then(|| deadline.remaining().max(deadline.timeout / 10 * 9));
+        open_delete(keyspace, step.request.clone(), timeout)
+    });
+    let deleting = async move {
+        let report = last_report(&mut delete.reports, mode).await?;
+        let deleted = report.deleted - std::mem::replace(&mut delete.reported, report.deleted);
+        if may_delete && !report.done {
+            step.request.resume_token = report.resume_token.clone();
+            resumption.park(step, delete);
+        }
+        Ok(Answer::Deleted(DeleteProgress { deleted, ..report }))
+    };
+    if is_limited { deadline.enforce(may_delete, deleting).await } else { deleting.await }
 }
 
-async fn last_report(delete: range::DeleteRange, mode: DeleteMode) -> Result<Answer, Failure> {
-    let mut reports = delete.stream();
+fn open_delete(
+    keyspace: &Keyspace,
+    DeleteRange { range, mode, step_keys, resume_token }: DeleteRange,
+    timeout: Option<Duration>,
+) -> OpenDelete {
+    let mut delete = keyspace.delete_range(&range).prefix(range.prefix).resume(resume_token);
+    delete = set(delete, step_keys, range::DeleteRange::step_keys);
+    delete = set(delete, timeout, range::DeleteRange::timeout);
+    delete = if mode == DeleteMode::Atomic { delete.atomic() } else { delete };
+    OpenDelete { reports: delete.stream(), reported: 0 }
+}
+
+async fn last_report(
+    reports: &mut range::DeleteStream,
+    mode: DeleteMode,
+) -> Result<DeleteProgress, Failure> {
     loop {
-        let report: DeleteProgress = reports.try_next().await?.ok_or_else(no_result)?;
+        let report = reports.try_next().await?.ok_or_else(no_result)?;
         if report.done || mode != DeleteMode::Whole {
-            return Ok(Answer::Deleted(report));
+            return Ok(report);
         }
     }
 }

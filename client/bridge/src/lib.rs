@@ -15,6 +15,7 @@ mod settings;
 mod mailbox;
 mod log;
 mod engine;
+mod resume;
 mod execute;
 mod pending;
 mod worker;

@@ -19,6 +19,7 @@ use crate::call::Kind;
 use crate::execute::{Deadline, execute};
 use crate::failure::{Failure, interrupted};
 use crate::pending::{Next, PendingCalls, Queued};
+use crate::resume::Resumption;
 use crate::settings::{TIMEOUT_MAX, Target};
 
 /// The task that owns a handle's Rust client. However it ends, it answers all pending calls.
@@ -33,6 +34,7 @@ pub(crate) struct Worker {
     cluster: Option<KnownCluster>,
     /// The sum of the counters of earlier clients.
     stats: Stats,
+    resumption: Arc<Resumption>,
 }
 
 /// An open client.
@@ -44,7 +46,8 @@ struct Open {
 
 impl Worker {
     pub(crate) fn new(target: Arc<Target>, calls: Arc<PendingCalls>) -> Worker {
-        Worker { target, calls, open: None, mark: None, cluster: None, stats: Stats::default() }
+        let (stats, resumption) = (Stats::default(), Arc::default());
+        Worker { target, calls, open: None, mark: None, cluster: None, stats, resumption }
     }
 
     /// Serves calls until the handle is closed.
@@ -80,6 +83,7 @@ impl Worker {
                 },
             }
         }
+        self.resumption.drop_parked();
         if let Some(open) = self.open.take() {
             open.client.close().await;
         }
@@ -104,13 +108,17 @@ impl Worker {
 
     fn spawn(&mut self, Queued { id, call, submitted }: Queued) -> Result<AbortHandle, Failure> {
         let timeout = call.timeout.unwrap_or(self.target.operation_timeout()).min(TIMEOUT_MAX);
-        let deadline = Deadline { at: submitted + timeout, is_explicit: call.timeout.is_some() };
+        let is_explicit = call.timeout.is_some();
+        let deadline = Deadline { at: submitted + timeout, timeout, is_explicit };
+        let resumption = self.resumption.clone();
         let (calls, is_write) = (self.calls.clone(), call.is_write());
         let open = self.open()?;
         let (client, keyspace) = (open.client.clone(), open.keyspace(call.keyspace));
         let task = tokio::spawn(async move {
-            let running = pin!(execute(client, keyspace, call.kind, deadline));
-            calls.finish(id, catch_panic(running, is_write).await);
+            let running = pin!(execute(&client, &resumption, keyspace, call.kind, deadline));
+            let result = catch_panic(running, is_write).await;
+            resumption.note_cluster(&client);
+            calls.finish(id, result);
         });
         Ok(task.abort_handle())
     }
@@ -131,6 +139,7 @@ impl Worker {
     /// Drops the client, which stops its tasks, and keeps what the next one continues from.
     fn close_idle_client(&mut self) {
         self.stats = self.total_stats();
+        self.resumption.drop_parked();
         if let Some(Open { client, .. }) = self.open.take() {
             self.mark = Some(client.session_mark());
             self.cluster = client.known_cluster();
@@ -188,10 +197,12 @@ async fn catch_panic(
 mod tests {
     use std::time::Duration;
 
+    use bytes::Bytes;
     use coracle_client::NodeId;
     use coracle_client::testing::FakeCluster;
 
     use super::*;
+    use crate::call::{DeleteMode, DeleteRange, Scan};
     use crate::settings::Settings;
 
     fn target(cluster: &FakeCluster) -> Arc<Target> {
@@ -234,6 +245,49 @@ mod tests {
         let builder = cluster.client_builder().seeds(["n1:7400"]);
         let client = builder.rejoin(worker.cluster.clone().unwrap()).connect().await.unwrap();
         assert_eq!(client.get("k").await.unwrap().unwrap().value, "first");
+    }
+
+    /// Runs one call of a scan or a stepwise delete, and returns the next token.
+    async fn step(worker: &mut Worker, is_scan: bool, token: &Bytes) -> Result<Bytes, Failure> {
+        let (resume_token, mode) = (token.clone(), DeleteMode::Step);
+        let kind = match is_scan {
+            true => Kind::ScanPage(Scan { resume_token, page_bytes: Some(1), ..Scan::default() }),
+            false => Kind::DeleteRange(DeleteRange { resume_token, mode, ..Default::default() }),
+        };
+        let timeout = Duration::from_secs(20);
+        let deadline = Deadline { at: Instant::now() + timeout, timeout, is_explicit: true };
+        let open = worker.open()?;
+        let (client, keyspace) = (open.client.clone(), open.keyspace(None));
+        match execute(&client, &worker.resumption, keyspace, kind, deadline).await? {
+            Answer::Page(page) => Ok(page.resume_token),
+            Answer::Deleted(progress) => Ok(progress.resume_token),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[tokio::test]
+    async fn a_resume_token_is_refused_after_a_switch_to_a_restored_cluster() {
+        for is_scan in [true, false] {
+            let old = FakeCluster::shape().cluster_id("old").start();
+            let new = FakeCluster::shape().cluster_id("new").continues("old").start();
+            new.advance(Duration::from_secs(1));
+            for client in [old.client().await, new.client().await] {
+                for key in ["a", "b", "c"] {
+                    client.put(key, "v".repeat(20_000)).await.unwrap();
+                }
+            }
+            let mut worker = Worker::new(target(&old), Arc::default());
+            let token = step(&mut worker, is_scan, &Bytes::new()).await.unwrap();
+            worker.close_idle_client();
+            worker.target = target(&new);
+            // The client switches during the first call, and has switched before the second.
+            for _ in 0..2 {
+                let failure = step(&mut worker, is_scan, &token).await.unwrap_err();
+                assert_eq!(failure.kind, "VersionGone", "{failure}");
+            }
+            let token = step(&mut worker, is_scan, &Bytes::new()).await.unwrap();
+            step(&mut worker, is_scan, &token).await.unwrap();
+        }
     }
 
     #[test]

@@ -175,7 +175,7 @@ class Keyspace {
   /**
    * Deletes a range as it is iterated, and reports progress. The first report has deleted nothing,
    * and writes after it survive. Any client can continue from a report's `resumeToken`.
-   * A node may run ahead of the reports, so they can count fewer keys than it deleted.
+   * The node runs ahead of the reports, and stops a second after the last one was taken.
    * @param {DeleteRangeOptions} options
    * @returns {AsyncGenerator<DeletedRange, void, undefined>}
    */

@@ -4,7 +4,7 @@ from collections.abc import Generator, Iterable
 from typing import Any, Literal, Self, overload
 
 from ._base import BaseClient, add_results, batch_call, batch_result, key_list, pipeline_calls
-from ._errors import CoracleError
+from ._errors import CoracleError, note_earlier_steps
 from ._mailboxes import wait, wait_all
 from ._native import Entry, Item
 from ._operations import Delete, Increment, Operation, Put, condition
@@ -270,11 +270,23 @@ class Client(BaseClient):
         resume: bytes | None = None,
         timeout: Duration | None = None,
     ) -> Generator[DeleteProgress, None, None]:
-        """Deletes like `delete_range` while you iterate. Any process can continue from a token."""
+        """Deletes like `delete_range` while you iterate. Any process can continue from a token.
+
+        The node runs ahead of the reports, and stops a second after the last one was taken.
+        """
         keys, deleted, done = (start, end, prefix), 0, False
+        may_have_deleted = False
         while not done:
-            call = self._calls.delete_step(keys, step_keys, resume, timeout)
-            count, version, resume, done = wait(call)
+            # A step without a token only fixes the version.
+            has_token = bool(resume)
+            try:
+                call = self._calls.delete_step(keys, step_keys, resume, timeout)
+                count, version, resume, done = wait(call)
+            except CoracleError as error:
+                if may_have_deleted:
+                    note_earlier_steps(error)
+                raise
+            may_have_deleted = has_token
             deleted += count
             yield DeleteProgress(deleted, version, resume, done)
 

@@ -116,6 +116,13 @@ _CLASSES: dict[str, type[CoracleError]] = {
 }
 
 
+def note_earlier_steps(error: CoracleError) -> None:
+    """Makes the outcome unknown, for the failure of a delete whose earlier steps have run."""
+    if error.outcome != "unknown":
+        error.args = (f"{error}, but earlier steps may have been applied",)
+        error.outcome, error.retryable = "unknown", False
+
+
 def create_error(message: str, fields: dict[str, Any]) -> CoracleError:
     """Creates the exception for `fields["kind"]`."""
     # The message is the only argument, and the rest is in `__dict__`, so pickle needs no help.

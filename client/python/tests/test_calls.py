@@ -190,9 +190,36 @@ def test_ranges_are_deleted_whole_in_steps_and_atomically(kv):
     assert orders.delete_range(prefix="a/").deleted == 5
     assert orders.delete_range("b/1", "b/3", atomic=True).deleted == 2
     *earlier, last = orders.delete_range_steps("c", step_keys=2)
-    assert earlier and last.done
+    assert earlier and last.done and last.deleted == 10
     assert [item.key for item in orders.scan()] == ["b/0", "b/3", "b/4"]
     assert orders.delete_range(prefix="").deleted == 3
+
+
+@pytest.mark.parametrize(("reports", "outcome"), [(1, "not_applied"), (2, "unknown")])
+def test_a_failure_after_a_deleting_step_has_an_unknown_outcome(coracle, reports, outcome):
+    def blocking(kv):
+        steps = kv.delete_range_steps(prefix="k", step_keys=1)
+        for _ in range(reports):
+            next(steps)
+        kv.close()
+        next(steps)
+
+    async def awaiting(kv):
+        steps = kv.delete_range_steps(prefix="k", step_keys=1)
+        for _ in range(reports):
+            await anext(steps)
+        await kv.close()
+        await anext(steps)
+
+    for run in [
+        lambda: blocking(coracle.client()),
+        lambda: asyncio.run(awaiting(coracle.async_client())),
+    ]:
+        coracle.client().pipeline(Put(f"k{n}", "") for n in range(30))
+        with pytest.raises(ClosedError) as raised:
+            run()
+        assert raised.value.outcome == outcome
+        assert ("earlier steps" in str(raised.value)) == (outcome == "unknown")
 
 
 def test_only_a_sound_mark_lets_a_replica_answer(kv):

@@ -151,6 +151,26 @@ fn ranges_are_deleted_whole_or_by_step() {
 }
 
 #[test]
+fn the_steps_of_a_delete_share_a_stream_and_count_every_key() {
+    let (_engine, _cluster, kv) = start(Settings::default());
+    for number in 0..30 {
+        kv.write(put(&format!("k{number}"), "v"));
+    }
+    let (mode, step_keys) = (DeleteMode::Step, Some(1));
+    let mut delete = DeleteRange { range: prefix("k"), mode, step_keys, ..DeleteRange::default() };
+    let mut deleted = 0;
+    loop {
+        let answer = kv.call(Kind::DeleteRange(delete.clone()));
+        let Answer::Deleted(step) = answer else { panic!("{answer:?}") };
+        (delete.resume_token, deleted) = (step.resume_token, deleted + step.deleted);
+        if step.done {
+            break;
+        }
+    }
+    assert_eq!(deleted, 30);
+}
+
+#[test]
 fn faults_of_the_cluster_change_no_count() {
     let attempt_timeout = Some(Duration::from_millis(100));
     let (_engine, cluster, kv) = start(Settings { attempt_timeout, ..Settings::default() });

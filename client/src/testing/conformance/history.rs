@@ -51,8 +51,7 @@ pub(super) async fn stepwise_delete_range(testbed: &Testbed) {
     }
     assert!(ok(steps.try_next().await).is_none(), "the stream ends after done");
     assert!(rounds > 1, "30 keys in steps of one");
-    let least = if kv.has(Detail::ExactProgress) { 30 } else { 1 };
-    assert!((least..=30).contains(&reported), "each key once: {reported} of 30");
+    assert_eq!(reported, 30, "each key once");
     assert_eq!(scan_keys(kv, "d", None).await, outside, "nothing beyond the range");
     assert_eq!(ok(range().await).deleted, 0, "deleted keys are not counted again");
 

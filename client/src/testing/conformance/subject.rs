@@ -36,9 +36,6 @@ pub enum Detail {
     TokenOnLastPage,
     /// An atomic delete-range can be given a resume token, which it refuses.
     AtomicWithToken,
-    /// The progress reports of a delete-range count every key. A client that makes a call for each
-    /// report misses the steps that the node runs after it.
-    ExactProgress,
 }
 
 /// The method that a request or an operation of a batch calls.

@@ -179,7 +179,6 @@ impl Subject for Pipe {
         match detail {
             Detail::TokenOnLastPage => self.mode != Mode::Node,
             Detail::AtomicWithToken => self.mode == Mode::Node,
-            Detail::ExactProgress => false,
         }
     }
 }
