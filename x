@@ -51,21 +51,14 @@ build_rocksdb() {
   [[ -f .cargo/local.toml && $(<.cargo/local.toml) == "$wanted" ]] || printf '%s\n' "$wanted" >.cargo/local.toml
 }
 
-# Forces a rebuild if another checkout used the target directory last. Cargo compares only
-# modification times, so it would reuse that checkout's binaries and tests.
-invalidate_other_builds() {
-  local last="$CARGO_TARGET_DIR/checkout"
-  [[ -f $last && $(<"$last") == "$PWD" ]] && return
-  mkdir -p "$CARGO_TARGET_DIR"
-  find . -name '*.rs' -exec touch {} +
-  printf '%s' "$PWD" >"$last"
-}
+# Runs a cargo command on this checkout, under the path that all checkouts share.
+cargo() { command cargo "$1" --manifest-path "$CARGO_TARGET_DIR/source/Cargo.toml" "${@:2}"; }
 
 fetch() {
-  command -v cargo >/dev/null || die "cargo is missing: install Rust with rustup (https://rustup.rs), then run again"
+  type -P cargo >/dev/null || die "cargo is missing: install Rust with rustup (https://rustup.rs), then run again"
   install_packages "${packages[@]}"
+  python3 -B .cargo/share_builds.py . "$CARGO_TARGET_DIR"
   cargo fetch --locked --quiet
-  invalidate_other_builds
 }
 
 setup() {
@@ -80,14 +73,14 @@ build_demo() {
   dir=$(PHASE=headers storage/build-rocksdb "$cache" 0)
   mkdir -p "$dir/empty"
   [[ -f $dir/empty/librocksdb.a ]] || ar crs "$dir/empty/librocksdb.a"
-  local cargo=(env ROCKSDB_LIB_DIR="$dir/empty" ROCKSDB_INCLUDE_DIR="$dir/include" ROCKSDB_STATIC=1
-    CORACLE_FAULT_ENV_DIR= cargo) flags=(--locked --profile demo -p coracle-cli)
+  local -x ROCKSDB_LIB_DIR="$dir/empty" ROCKSDB_INCLUDE_DIR="$dir/include" ROCKSDB_STATIC=1 CORACLE_FAULT_ENV_DIR=
+  local flags=(--locked --profile demo -p coracle-cli)
   # A job started with & would ignore Ctrl-C.
   exec {rocksdb}< <(nice -n 3 storage/build-rocksdb "$cache" 0)
-  "${cargo[@]}" build "${flags[@]}" --lib
+  cargo build "${flags[@]}" --lib
   read -r dir <&"$rocksdb" || exit 1
   # GNU ld reads libraries in order, so it must know in advance that RocksDB needs lz4.
-  "${cargo[@]}" rustc "${flags[@]}" --quiet --bin coracle -- \
+  cargo rustc "${flags[@]}" --quiet --bin coracle -- \
     -Clink-arg={"$dir/librocksdb.a",-lstdc++,-lm,-lc,-uLZ4_compress_default,-uLZ4_compress_HC}
 }
 
@@ -125,6 +118,7 @@ verify_scripts() {
   "$venv/bin/ruff" check --no-cache --quiet .
   "$venv/bin/ruff" format --no-cache --check --quiet .
   (cd deploy/package && "$venv/bin/mypy" --strict --no-error-summary --cache-dir "$venv/cache" .)
+  "$venv/bin/mypy" --strict --no-error-summary --cache-dir "$venv/cache" .cargo/share_builds.py
   develop
   (cd client/python && .venv/bin/mypy --no-error-summary --cache-dir .venv/cache && .venv/bin/pyright)
   (cd client/frameworks && "$venv/bin/mypy" --strict --no-error-summary --cache-dir "$venv/cache" ./*.py)

@@ -40,6 +40,13 @@ pub struct KnownCluster {
     addresses: Vec<String>,
 }
 
+impl KnownCluster {
+    /// Returns the cluster's id.
+    pub fn id(&self) -> &str {
+        &self.id
+    }
+}
+
 /// The map watcher, with the routes, connections and session that it updates.
 pub(crate) struct MapWatcher {
     pub(crate) routes: Routes,

@@ -450,6 +450,7 @@ mod tests {
     fn status_says_how_to_turn_balancing_on_again() {
         let mut view = StatusView {
             cluster_id: "c".to_owned(),
+            can_finalize: false,
             map_epoch: 1,
             nodes: 3,
             nodes_answering: 3,

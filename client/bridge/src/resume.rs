@@ -137,9 +137,8 @@ impl Resumption {
     }
 }
 
-/// Returns the id of the client's cluster. Only the debug form shows it, as its first string.
 fn cluster_id(client: &Client) -> Option<String> {
-    format!("{:?}", client.known_cluster()?).split('"').nth(1).map(str::to_owned)
+    client.known_cluster().map(|cluster| cluster.id().to_owned())
 }
 
 fn replaced(may_have_written: bool) -> Failure {
