@@ -91,8 +91,9 @@ develop() {
   client/develop "$cache" "$@"
 }
 
-# Builds all programs and modules. Cargo unifies features over what it is asked to build; with the
-# examples, they are those of the tests, so that nothing compiles twice.
+# Builds all programs and modules. Cargo derives each dependency's features and flags from all that
+# it is asked to build. The examples of client and proto bring in the tests' dependencies, so that
+# nothing compiles twice.
 build_all() {
   cargo build --locked --workspace "${cloud[@]}" --lib --bins --examples "$@"
 }
