@@ -48,6 +48,7 @@ pub use cache_store::CacheStats;
 pub use client::{Builder, Client, Keyspace};
 pub use credentials::{Credentials, Token};
 pub use error::{Error, ErrorKind, Outcome};
+pub use map_watcher::KnownCluster;
 pub use pipeline::WhenFull;
 pub use queue::{Queue, Task};
 pub use range::{DeleteProgress, DeletedRange};

@@ -65,8 +65,8 @@ def test_both_clients_have_the_same_calls():
 
 
 def test_the_package_has_the_workspaces_version():
-    manifest = tomllib.loads((Path(__file__).parent.parent / "pyproject.toml").read_text())
-    assert manifest["project"]["version"] == coracle_kv.__version__
+    manifest = tomllib.loads((Path(__file__).parents[3] / "Cargo.toml").read_text())
+    assert manifest["workspace"]["package"]["version"] == coracle_kv.__version__
 
 
 def test_values_come_back_as_bytes_text_and_json(kv):
@@ -157,6 +157,19 @@ def test_a_pipeline_reports_each_write(kv, monkeypatch):
     assert kv.get("unsent") is None and kv.pipeline([]) == kv.multi_get([]) == []
 
 
+def test_a_partly_applied_pipeline_is_not_reported_as_safe_to_repeat(kv, monkeypatch):
+    monkeypatch.setattr("coracle_kv._base.PIPELINE_PENDING_MAX", 2)
+    big, count = Put("big", bytes(2 << 20)), Increment("n", 0)
+    for operations, outcome in [
+        ([big, count], "unknown"),
+        ([count, count, big], "unknown"),
+        ([big, Delete("n", if_value="other")], "not_applied"),
+    ]:
+        with pytest.raises(TooLargeError) as raised:
+            kv.pipeline(operations)
+        assert raised.value.outcome == outcome
+
+
 def test_scans_page_and_resume(kv):
     keys = [f"a/{n:02}" for n in range(40)]
     kv.pipeline(Put(key, bytes(4096)) for key in [*keys, "b"])
@@ -177,9 +190,36 @@ def test_ranges_are_deleted_whole_in_steps_and_atomically(kv):
     assert orders.delete_range(prefix="a/").deleted == 5
     assert orders.delete_range("b/1", "b/3", atomic=True).deleted == 2
     *earlier, last = orders.delete_range_steps("c", step_keys=2)
-    assert earlier and last.done
+    assert earlier and last.done and last.deleted == 10
     assert [item.key for item in orders.scan()] == ["b/0", "b/3", "b/4"]
     assert orders.delete_range(prefix="").deleted == 3
+
+
+@pytest.mark.parametrize(("reports", "outcome"), [(1, "not_applied"), (2, "unknown")])
+def test_a_failure_after_a_deleting_step_has_an_unknown_outcome(coracle, reports, outcome):
+    def blocking(kv):
+        steps = kv.delete_range_steps(prefix="k", step_keys=1)
+        for _ in range(reports):
+            next(steps)
+        kv.close()
+        next(steps)
+
+    async def awaiting(kv):
+        steps = kv.delete_range_steps(prefix="k", step_keys=1)
+        for _ in range(reports):
+            await anext(steps)
+        await kv.close()
+        await anext(steps)
+
+    for run in [
+        lambda: blocking(coracle.client()),
+        lambda: asyncio.run(awaiting(coracle.async_client())),
+    ]:
+        coracle.client().pipeline(Put(f"k{n}", "") for n in range(30))
+        with pytest.raises(ClosedError) as raised:
+            run()
+        assert raised.value.outcome == outcome
+        assert ("earlier steps" in str(raised.value)) == (outcome == "unknown")
 
 
 def test_only_a_sound_mark_lets_a_replica_answer(kv):

@@ -7,7 +7,9 @@ use coracle_bridge::{
     Scan, Settings,
 };
 
-use crate::harness::{Caller, bytes, failure_of, get, increment, operation, put, start};
+use crate::harness::{
+    Caller, bytes, eventually, failure_of, get, increment, operation, put, start,
+};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -149,6 +151,26 @@ fn ranges_are_deleted_whole_or_by_step() {
 }
 
 #[test]
+fn the_steps_of_a_delete_share_a_stream_and_count_every_key() {
+    let (_engine, _cluster, kv) = start(Settings::default());
+    for number in 0..30 {
+        kv.write(put(&format!("k{number}"), "v"));
+    }
+    let (mode, step_keys) = (DeleteMode::Step, Some(1));
+    let mut delete = DeleteRange { range: prefix("k"), mode, step_keys, ..DeleteRange::default() };
+    let mut deleted = 0;
+    loop {
+        let answer = kv.call(Kind::DeleteRange(delete.clone()));
+        let Answer::Deleted(step) = answer else { panic!("{answer:?}") };
+        (delete.resume_token, deleted) = (step.resume_token, deleted + step.deleted);
+        if step.done {
+            break;
+        }
+    }
+    assert_eq!(deleted, 30);
+}
+
+#[test]
 fn faults_of_the_cluster_change_no_count() {
     let attempt_timeout = Some(Duration::from_millis(100));
     let (_engine, cluster, kv) = start(Settings { attempt_timeout, ..Settings::default() });
@@ -172,4 +194,18 @@ fn failures_carry_the_details_of_the_rust_client() {
     let lost = kv.try_call(Call { timeout, ..Call::new(Kind::Write(put("k", "v"))) }).unwrap_err();
     assert_eq!((lost.outcome, lost.reason.as_deref()), ("unknown", Some("OUTCOME_UNKNOWN")));
     assert!(!lost.retryable && lost.shard.is_some() && lost.request_id.is_some(), "{lost:?}");
+}
+
+#[test]
+fn the_cluster_in_memory_starts_at_the_system_time() {
+    let (_engine, cluster, kv) = start(Settings::default());
+    kv.write(operation("k", Action::Put { value: bytes("v"), ttl: Some(MINUTE * 60) }));
+    let expires_at_ms = kv.read("k", ReadOptions::default()).unwrap().expires_at_ms.unwrap();
+    let expected = std::time::UNIX_EPOCH.elapsed().unwrap() + MINUTE * 60;
+    assert!(Duration::from_millis(expires_at_ms).abs_diff(expected) < MINUTE);
+    cluster.advance(MINUTE * 61).unwrap();
+    eventually(
+        "the client learns the new time",
+        || matches!(kv.call(Kind::ServerTime), Answer::ServerTime(now_ms) if now_ms > expires_at_ms),
+    );
 }
