@@ -1,6 +1,9 @@
-//! Tests what apply writes to the change log, and that a split and a merge lose and double nothing.
+//! Tests what apply writes to the change log, and that splits, merges, crashes and snapshots lose
+//! and double nothing.
 
 #![allow(clippy::disallowed_methods, reason = "these hosts use the real env")]
+
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use coracle_raft::apply::dedup::Bounds;
@@ -10,7 +13,8 @@ use coracle_raft::command::{
     Change, Command, Condition, DeleteRange, NO_FENCE, TimestampedCommand, Write,
 };
 use coracle_raft::state_machine::ReadView;
-use coracle_raft::types::ShardId;
+use coracle_raft::types::{NodeId, ShardId};
+use coracle_storage::Failpoint;
 use coracle_storage::state::{Kind, change_records};
 
 use crate::apply_harness::{
@@ -18,11 +22,13 @@ use crate::apply_harness::{
 };
 use crate::apply_store::{Payload, Store};
 use crate::cluster::SHARD;
-use crate::learners::soon;
+use crate::learners::{FOURTH, soon, until};
 use crate::ring_harness::{AT, CHILD, Ring, position, rules};
+use crate::split::stop_at;
 
 const FORMAT_KEY: &[u8] = b"\x01\x01";
 const START_KEY: &[u8] = b"\x01\x10";
+const VOTERS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
 pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
@@ -106,10 +112,22 @@ fn exactly_the_written_keys_are_logged_however_entries_are_batched() {
 /// A change's version and key, and whether it is a put.
 type Listed = (u64, Bytes, bool);
 
+/// Returns a ring with one unlogged write. A group has its descriptor only by its first write.
+async fn described_ring() -> Ring {
+    let ring = Ring::new().await;
+    ring.put("before", "v").await;
+    ring
+}
+
 async fn start(ring: &Ring, shard: ShardId) -> u64 {
     let group = ring.leading(shard).await;
     group.start_change_log().await.expect("the replica leads");
     group.change_log_from().expect("the log has started")
+}
+
+fn page(view: &ReadView, arc: (u64, u64), after: u64) -> Result<ChangePage, ChangesError> {
+    let query = ChangeQuery { keyspace: KEYSPACE, arc, after, ..ChangeQuery::default() };
+    read_changes(view, &query, &|keyspace: u32, key: &[u8]| rules().position(keyspace, key))
 }
 
 async fn read(
@@ -118,10 +136,7 @@ async fn read(
     arc: (u64, u64),
     after: u64,
 ) -> Result<ChangePage, ChangesError> {
-    let query = ChangeQuery { keyspace: KEYSPACE, arc, after, ..ChangeQuery::default() };
-    let read = move |view: &ReadView| {
-        read_changes(view, &query, &|keyspace: u32, key: &[u8]| rules().position(keyspace, key))
-    };
+    let read = move |view: &ReadView| page(view, arc, after);
     ring.leading(shard).await.read(soon(), read).await.expect("the replica leads")
 }
 
@@ -142,11 +157,29 @@ fn listed(page: ChangePage) -> Vec<Listed> {
     page.changes.into_iter().map(|it| (it.version, it.key, it.entry.is_some())).collect()
 }
 
+/// Asserts that a node's replica has format 2, and a log that starts at `from` and lists exactly
+/// the written changes of its arc.
+async fn expect_log(ring: &Ring, node: NodeId, shard: ShardId, from: u64, written: &[Listed]) {
+    let leader = ring.leading(shard).await;
+    let index = leader.read(soon(), |view: &ReadView| view.position.index).await;
+    let index = index.expect("the replica leads");
+    let descriptor = leader.descriptor().expect("described");
+    let arc = descriptor.arc.expect("a data shard");
+    let look = move |view: &ReadView| {
+        let format = view.reader.view().get(FORMAT_KEY).expect("a healthy disk");
+        (format, view.change_log_from, page(view, arc, from).map(listed))
+    };
+    let found = ring.caught_up(node, shard).await.read_local(index, soon(), look).await;
+    let mut owned = written.to_vec();
+    owned.retain(|(_, key, _)| descriptor.owns(KEYSPACE, position(&String::from_utf8_lossy(key))));
+    let expected = (Some(Bytes::from_static(&[0, 0, 0, 2])), Some(from), Ok(owned));
+    assert_eq!(found.expect("the replica runs"), expected, "{shard} on {node}");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn split_and_merge_keep_each_change_once() {
-    let (ring, mut written) = (Ring::new().await, Vec::new());
+    let (ring, mut written) = (described_ring().await, Vec::new());
     assert_eq!(read(&ring, SHARD, (0, 0), 0).await, Err(ChangesError::NotStarted));
-    ring.put("before", "v").await;
     let from = start(&ring, SHARD).await;
     change_keys(&ring, &mut written).await;
     ring.split().await;
@@ -167,7 +200,7 @@ async fn split_and_merge_keep_each_change_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn merge_with_a_shard_without_a_log_needs_a_new_start() {
-    let ring = Ring::new().await;
+    let ring = described_ring().await;
     ring.split().await;
     let first = start(&ring, SHARD).await;
     change_keys(&ring, &mut Vec::new()).await;
@@ -176,4 +209,61 @@ async fn merge_with_a_shard_without_a_log_needs_a_new_start() {
     let oldest = start(&ring, SHARD).await;
     assert_eq!(read(&ring, SHARD, (0, 0), first).await, Err(ChangesError::Gone { oldest }));
     assert_eq!(read(&ring, SHARD, (0, 0), oldest).await.map(listed), Ok(Vec::new()));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn child_prepared_before_the_start_has_the_log_even_after_a_crash() {
+    let (mut ring, mut written) = (described_ring().await, Vec::new());
+    ring.prepare_children().await;
+    // These changes reach the prepared stores only through the backlog.
+    let from = start(&ring, SHARD).await;
+    change_keys(&ring, &mut written).await;
+    ring.split().await;
+    for crashes in [false, true] {
+        if crashes {
+            for node in VOTERS {
+                ring.cluster.stop(node).await;
+            }
+            for node in VOTERS {
+                ring.cluster.restart(node, 2).await;
+            }
+        }
+        change_keys(&ring, &mut written).await;
+        for node in VOTERS {
+            expect_log(&ring, node, SHARD, from, &written).await;
+            expect_log(&ring, node, CHILD, from, &written).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn merged_log_survives_a_crash_after_the_ingest_and_travels_in_a_snapshot() {
+    let (mut ring, mut written) = (described_ring().await, Vec::new());
+    let from = start(&ring, SHARD).await;
+    change_keys(&ring, &mut written).await;
+    ring.split().await;
+    change_keys(&ring, &mut written).await;
+
+    let led = ring.leading(SHARD).await.status().leader;
+    let crashed = VOTERS.into_iter().find(|node| led != Some(*node)).expect("three nodes");
+    let (failpoint, reached) = stop_at(Failpoint::NeighbourIngested);
+    ring.cluster.nodes[&crashed].exec.set_failpoint(failpoint);
+    tokio::select! {
+        () = ring.merge() => panic!("the merge ended without {crashed}"),
+        () = until("the neighbour is ingested", || reached.load(Ordering::SeqCst)) => {}
+    }
+    ring.cluster.stop(crashed).await;
+    ring.cluster.restart(crashed, 2).await;
+    ring.merge().await;
+
+    // A new replica has no neighbour to absorb, so it cannot replay the entries.
+    let snapshots = ring.cluster.net.snapshots.load(Ordering::SeqCst);
+    drop(ring.cluster.make_learner().await);
+    ring.cluster.add_learner().await;
+    ring.caught_up(FOURTH, SHARD).await;
+    assert!(ring.cluster.net.snapshots.load(Ordering::SeqCst) > snapshots);
+    change_keys(&ring, &mut written).await;
+    for node in VOTERS.into_iter().chain([FOURTH]) {
+        expect_log(&ring, node, SHARD, from, &written).await;
+    }
 }

@@ -24,7 +24,7 @@ use coracle_raft::types::NodeId;
 use coracle_storage::exec::RealExec;
 use coracle_storage::fs::RealFs;
 use coracle_storage::log::Log;
-use coracle_storage::state::{Engines, OpenState, RocksEngines, StateOptions};
+use coracle_storage::state::{Engines, Kind, OpenState, RocksEngines, StateOptions};
 use coracle_storage::{LogOptions, ReplicaId};
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
@@ -224,6 +224,15 @@ impl Cluster {
         self.world.clock_ahead_ms.fetch_add(PAST_HISTORY_MS, Ordering::SeqCst);
     }
 
+    async fn change_record_count(&self, node: u64) -> usize {
+        let count = |state: &ReadView| {
+            let view = state.reader.view();
+            let mut cursor = view.seek(Kind::Change.range(), false).expect("readable");
+            std::iter::from_fn(|| cursor.next().expect("readable")).count()
+        };
+        self.group(node).read_local(0, soon(), count).await.expect("it runs")
+    }
+
     async fn expect_live_values(&self, node: u64) {
         for (key, seed) in [("kept", 0), ("overwritten", 4)] {
             let get = move |state: &ReadView| {
@@ -325,6 +334,27 @@ async fn offline_voter_delays_only_its_own_files() {
     let clock = cluster.leader().await.clock();
     until("the voter has caught up", || cluster.group(3).clock() >= clock).await;
     cluster.expect_live_values(3).await;
+    cluster.stop_all().await;
+}
+
+/// Change records list keys, which may be personal data too.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn idle_node_forgets_its_change_records() {
+    let mut cluster = Cluster::of(1).await;
+    cluster.leader().await.start_change_log().await.expect("the replica leads");
+    cluster.fill().await;
+    cluster.discard().await;
+    // This moves them to the bottom level, which no automatic compaction rewrites.
+    cluster.host(1).reclaim(cluster.group(1)).await.expect("a healthy group");
+    assert_eq!(cluster.change_record_count(1).await, 6, "they are still in the history");
+    cluster.pass_history();
+    cluster.start_forgetting(1);
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while cluster.change_record_count(1).await > 0 {
+        assert!(Instant::now() < deadline, "the change records stay");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    cluster.expect_live_values(1).await;
     cluster.stop_all().await;
 }
 
