@@ -212,7 +212,7 @@ case "$command" in
     setup
     case "${1:-}" in
       # These are Debian's stock packages. The benchmark starts them only while it measures.
-      setup | report | compare) install_packages "${peers[@]}" ;;
+      setup | report | compare | watch) install_packages "${peers[@]}" ;;
       clients)
         install_packages redis-server
         python3 -B deploy/package build --only wheel,npm
