@@ -856,7 +856,8 @@ pub struct DeliveryAttempts {
     /// The change's version. Changes of that version with lower keys are acknowledged.
     #[prost(uint64, tag = "2")]
     pub version: u64,
-    /// Attempts begun. After ten, the change goes to the queue NAME-failed.
+    /// Attempts begun. After ten, the change goes to the queue NAME-failed. 0 only marks a version
+    /// of which some changes are acknowledged.
     #[prost(uint32, tag = "3")]
     pub count: u32,
 }
@@ -876,6 +877,8 @@ pub struct FailedChange {
 /// A task: a value in the keyspace "queues", whose entity rule is the delimiter "/". Its key is
 /// NAME/due/TIME/ID or NAME/dead/ID. TIME is in milliseconds since 1970, as 16 decimal digits; ID is
 /// 32 hexadecimal digits. The key's version is the lease: move or delete it only by if_version.
+/// Two more keys have empty values: NAME/created, which lists the queue while it has no tasks, and
+/// NAME/sweep, with a TTL of 60 s, whose writer searches the queue from its start.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TaskRecord {
     /// At most 64 KiB.
