@@ -240,7 +240,9 @@ impl Watcher {
     /// Measures the delay of changes in a quiet cluster, then compares the stream with a scan.
     async fn read_final(mut self) -> Result<(), String> {
         let mut stream = self.open(Start::Snapshot, true);
-        let mut version = 0;
+        self.wait(&mut stream, RESOLVED_TIMEOUT, |it| it.resolved.is_some()).await?;
+        // Not measured: the node may still wait for a poll that the last fault has lost.
+        let mut version = self.put("00/1").await?;
         for write in 0..FINAL_WRITES {
             // Once the previous write is resolved, a new poll begins and no shard is about to fix
             // a version. So nothing reveals this write soon if that poll misses it.

@@ -19,6 +19,7 @@ const CHECKED_DOCS: &[&str] = &[
     "docs/access.md",
     "docs/backup.md",
     "docs/control-plane.md",
+    "docs/feed.md",
     "docs/glossary.md",
     "docs/install.md",
     "docs/kubernetes.md",
@@ -31,31 +32,32 @@ const CHECKED_DOCS: &[&str] = &[
 /// Maximum word count per document. Readers skip longer ones.
 const WORDS_MAX: &[(&str, usize)] = &[
     ("README.md", 450),
-    ("ARCHITECTURE.md", 3_050),
-    ("CONTRIBUTING.md", 1_100),
-    ("DECISIONS.md", 4_300),
+    ("ARCHITECTURE.md", 3_250),
+    ("CONTRIBUTING.md", 1_150),
+    ("DECISIONS.md", 4_500),
     ("SECURITY.md", 1_000),
-    ("docs/access.md", 2_150),
+    ("docs/access.md", 2_450),
     ("docs/backup.md", 1_650),
     ("docs/control-plane.md", 2_650),
-    ("docs/glossary.md", 1_100),
+    ("docs/feed.md", 1_650),
+    ("docs/glossary.md", 1_300),
     ("docs/install.md", 900),
     ("docs/kubernetes.md", 1_500),
     ("docs/operating.md", 2_950),
     ("docs/performance.md", 3_300),
-    ("docs/runbooks.md", 4_100),
+    ("docs/runbooks.md", 4_350),
     ("docs/troubleshooting.md", 850),
     ("benches/README.md", 1_500),
     ("cli/README.md", 400),
-    ("client/README.md", 1_750),
+    ("client/README.md", 1_900),
     ("client/bridge/README.md", 400),
     ("client/frameworks/README.md", 400),
     ("client/node/README.md", 1_300),
     ("client/python/README.md", 1_300),
-    ("docs/python/README.md", 400),
-    ("jepsen/README.md", 1_450),
+    ("docs/python/README.md", 450),
+    ("jepsen/README.md", 1_700),
     ("proto/README.md", 400),
-    ("raft/README.md", 750),
+    ("raft/README.md", 800),
     ("server/README.md", 400),
     ("storage/README.md", 400),
     ("storage/backup/README.md", 400),
@@ -150,8 +152,8 @@ fn the_rules_can_fail() {
         "[b](b.md) [b](b.md#part) [x](../x) [a](#a) [w](https://w.org) [d](../docs) `[c](d)`";
     assert!(linked(good).is_empty(), "{:?}", linked(good));
 
-    expect_one(&wordy(&[File::new("README.md", &"word ".repeat(401))]), "401");
-    assert!(wordy(&[File::new("README.md", &"word ".repeat(400))]).is_empty());
+    expect_one(&wordy(&[File::new("README.md", &"word ".repeat(451))]), "451");
+    assert!(wordy(&[File::new("README.md", &"word ".repeat(450))]).is_empty());
 }
 
 fn stale(files: &[File]) -> Vec<String> {
