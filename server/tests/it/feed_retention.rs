@@ -10,6 +10,7 @@ use coracle_proto::shard_map::ShardId;
 use coracle_proto::v1;
 use coracle_server::request::feed::retention::Retention;
 use prost::Message;
+use tokio::time::Instant;
 
 use crate::feed_changes::{read, request, versions, write};
 use crate::service_harness::{Node, Nodes, shard_map};
@@ -17,14 +18,25 @@ use crate::service_harness::{Node, Nodes, shard_map};
 const MINUTE: Duration = Duration::from_secs(60);
 const KEEP: Duration = Duration::from_secs(3_600);
 
-/// Starts the nodes with a subscription of `default`. Returns its cursor, a write to shard 1.
-async fn subscribed() -> (Nodes, u64) {
+/// Starts the nodes with a keyspace `subscriptions` that has the entity rule of `model`.
+async fn with_keyspace_like(model: &str) -> Nodes {
     let (nodes, mut map) = (Nodes::start().await, shard_map(2));
-    let rows = map.keyspaces[2].clone();
-    map.keyspaces.push(v1::Keyspace { id: 3, name: SUBSCRIPTIONS.to_owned(), ..rows });
+    let model = map.keyspaces.iter().find(|keyspace| keyspace.name == model).unwrap().clone();
+    map.keyspaces.push(v1::Keyspace { id: 3, name: SUBSCRIPTIONS.to_owned(), ..model });
     for node in [&nodes.one, &nodes.two] {
         node.map.update_from_proto(&map).unwrap();
     }
+    nodes
+}
+
+/// Starts the nodes with a subscription of `default`. Returns its cursor, a write to shard 1.
+async fn subscribed() -> (Nodes, u64) {
+    let nodes = with_keyspace_like("rows").await;
+    let cursor = subscribe(&nodes).await;
+    (nodes, cursor)
+}
+
+async fn subscribe(nodes: &Nodes) -> u64 {
     let settings = v1::SubscriptionRecord {
         keyspace: "default".to_owned(),
         keyspace_id: 1,
@@ -34,7 +46,7 @@ async fn subscribed() -> (Nodes, u64) {
     store(&nodes.one, SubscriptionKey::Settings, settings.encode_to_vec()).await;
     let cursor = write(&nodes.one, 1, "acknowledged").await;
     seek(&nodes.one, cursor).await;
-    (nodes, cursor)
+    cursor
 }
 
 async fn store(node: &Node, key: SubscriptionKey<'_>, value: Vec<u8>) {
@@ -123,4 +135,29 @@ async fn a_full_disk_gives_up_the_oldest_history_and_removal_all_of_it() {
     roomy.round().await.unwrap();
     assert_eq!(read(&nodes.one, request(1, middle)).await.unwrap_err().reason, Reason::VersionGone);
     nodes.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rounds_write_nothing_until_there_is_a_subscription() {
+    for (model, holds) in [("rows", 1), ("default", 0)] {
+        let nodes = with_keyspace_like(model).await;
+        let (retention, group) =
+            (retention(&nodes.one, false), nodes.one.host.group(ShardId(1)).unwrap());
+        let applied = async || {
+            let deadline = Instant::now() + MINUTE;
+            group.read(deadline, |view| view.position.index).await.unwrap()
+        };
+        // A snapshot waits for the entries that start the change logs.
+        nodes.one.feed.snapshots.fix(Instant::now() + MINUTE).await.unwrap();
+        retention.round().await.unwrap();
+        let before = applied().await;
+        nodes.clock.advance(MINUTE / 2);
+        retention.round().await.unwrap();
+        assert_eq!(applied().await, before, "with the entity rule of {model}");
+
+        subscribe(&nodes).await;
+        retention.round().await.unwrap();
+        assert_eq!(group.holds().len(), holds, "with the entity rule of {model}");
+        nodes.stop().await;
+    }
 }

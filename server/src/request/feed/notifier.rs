@@ -150,6 +150,9 @@ impl Notifier {
         let now_ms = self.peers.router().now_ms();
         let (interval, owed, slowest) = {
             let mut registry = self.registry.lock();
+            // Read under the lock, or the keyspace of a new watch could be missing, as if deleted.
+            let newest = self.peers.router().map().current();
+            let map = newest.as_deref().unwrap_or(map);
             (registry.tick(map, now), registry.owed, registry.slowest(now_ms, now))
         };
         self.fix_below = self.fix_below.max(std::mem::replace(&mut self.owed, owed));

@@ -10,10 +10,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use coracle_proto::entity::EntityRule;
 use coracle_proto::feed_keys::{
     KEEP_MS_MAX, Progress, SUBSCRIPTIONS, SUBSCRIPTIONS_MAX, SubscriptionKey, progress,
     subscription_key,
 };
+use coracle_proto::peer::{ChangesRequest, ShardCursor};
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{KeyspaceId, SYSTEM_KEYSPACE, ShardId, ShardMap};
 use coracle_proto::v1;
@@ -23,11 +25,12 @@ use coracle_raft::command::Hold;
 use coracle_raft::group::Group;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::peers::FeedPeers;
 use crate::request::context::RequestContext;
+use crate::request::fix_version::FAN_OUT_MAX;
 use crate::request::scan::Scan;
 use crate::request::scan_page::entry_bytes;
 
@@ -67,13 +70,16 @@ pub struct Retention {
     lags: Mutex<Vec<(ShardId, SubscriptionLag)>>,
     /// Whether the last round's map lacked the keyspace `subscriptions`.
     was_absent: AtomicBool,
+    /// That keyspace and the version of its last scan, if the scan found no subscription.
+    empty_at: Mutex<Option<(KeyspaceId, u64)>>,
 }
 
 impl Retention {
     /// Creates it. Holds change only in [`Retention::round`].
     pub fn new(peers: Arc<FeedPeers>, is_short_of_space: IsShortOfSpace) -> Arc<Retention> {
-        let (lags, was_absent) = (Mutex::default(), AtomicBool::new(false));
-        Arc::new(Retention { peers, is_short_of_space, lags, was_absent })
+        let (lags, empty_at) = (Mutex::default(), Mutex::default());
+        let was_absent = AtomicBool::new(false);
+        Arc::new(Retention { peers, is_short_of_space, lags, was_absent, empty_at })
     }
 
     /// Returns the subscriptions whose keys lie in a shard that this node leads.
@@ -113,13 +119,13 @@ impl Retention {
             return Ok(());
         }
         let router = self.peers.router();
-        let is_absent = router.current_map()?.keyspace(SUBSCRIPTIONS).is_none();
-        let was_absent = self.was_absent.swap(is_absent, Ordering::Relaxed);
-        let (read_at, subscriptions) = match (is_absent, was_absent) {
-            (false, _) => self.read_cursors().await?,
+        let records = records_keyspace(&*router.current_map()?);
+        let was_absent = self.was_absent.swap(records.is_none(), Ordering::Relaxed);
+        let (read_at, subscriptions) = match (records, was_absent) {
+            (Some(records), _) => self.read_cursors(records).await?,
             // A node that was down may lead before it has the map with the keyspace.
-            (true, false) => return Ok(()),
-            (true, true) => (router.newest_version(), Vec::new()),
+            (None, false) => return Ok(()),
+            (None, true) => (router.newest_version(), Vec::new()),
         };
         let map = router.current_map()?;
         *self.lags.lock() = self.lags_of(&map, &subscriptions, read_at);
@@ -133,8 +139,47 @@ impl Retention {
         Ok(())
     }
 
+    /// Returns the progress of all subscriptions, and its version. A scan costs each quiet shard a
+    /// log entry, so one that found nothing is repeated only after a change.
+    async fn read_cursors(&self, records: KeyspaceId) -> Result<(u64, Vec<Progress>), Fault> {
+        let empty_at = self.empty_at.lock().take();
+        let (version, subscriptions) = match empty_at.filter(|(id, _)| *id == records) {
+            Some((_, version)) if self.is_unchanged(records, version).await => (version, vec![]),
+            _ => self.scan_cursors().await?,
+        };
+        *self.empty_at.lock() = subscriptions.is_empty().then_some((records, version));
+        Ok((version, subscriptions))
+    }
+
+    /// Returns whether all shards report no change of a keyspace above a version.
+    async fn is_unchanged(&self, keyspace: KeyspaceId, after: u64) -> bool {
+        let Ok(map) = self.peers.router().current_map() else { return false };
+        let deadline = Instant::now() + STEP_TIMEOUT;
+        for shards in map.shards().chunks(FAN_OUT_MAX) {
+            let mut reads = Vec::new();
+            for shard in shards {
+                let Some(arc) = shard.arc else { continue };
+                let (shard, start, end) = (shard.id.0, arc.start().0, arc.end());
+                let request = ChangesRequest {
+                    keyspace: keyspace.0,
+                    cursor: Some(ShardCursor { shard, start, end, after }),
+                    keys_only: true,
+                    ..Default::default()
+                };
+                reads.push(async move {
+                    let page = self.peers.changes(request, deadline).await;
+                    page.is_ok_and(|page| page.end == end && page.changes.is_empty() && !page.more)
+                });
+            }
+            if join_all(reads).await.contains(&false) {
+                return false;
+            }
+        }
+        true
+    }
+
     /// Returns the version of a scan of all subscriptions, and their progress.
-    async fn read_cursors(&self) -> Result<(u64, Vec<Progress>), Fault> {
+    async fn scan_cursors(&self) -> Result<(u64, Vec<Progress>), Fault> {
         let request = v1::ScanRequest { keyspace: SUBSCRIPTIONS.to_owned(), ..Default::default() };
         let ctx = RequestContext::internal(STEP_TIMEOUT);
         let mut scan = Scan::begin(self.peers.router().clone(), request, ctx).await?;
@@ -205,6 +250,12 @@ impl Retention {
         }
         lags
     }
+}
+
+/// Returns the keyspace `subscriptions`. One with another entity rule holds an application's data.
+fn records_keyspace(map: &ShardMap) -> Option<KeyspaceId> {
+    let keyspace = map.keyspace(SUBSCRIPTIONS)?;
+    (keyspace.rule == EntityRule::Delimiter(b'/')).then_some(keyspace.id)
 }
 
 /// Returns a subscription's keyspace, unless it is deleted. An id that the map lacks may be new.
