@@ -18,7 +18,7 @@ use crate::driver::{Driver, closed_error};
 use crate::error::{Error, ErrorKind};
 use crate::request::{CallContext, Get, Pending};
 use crate::session::Consistency;
-use crate::watch::RawWatch;
+use crate::watch::{OnOutage, RawWatch};
 
 /// Interval at which a task considers a check: twice per shortest bound.
 const TICK: Duration = Duration::from_millis(CACHE_BOUND_MIN.as_millis() as u64 / 2);
@@ -173,7 +173,8 @@ impl Invalidator {
             any_replica: false,
         };
         let request = v1::WatchRequest { keys_only: true, ..Default::default() };
-        Some((RawWatch::detached(&context, request), context.driver.watcher.random()))
+        let watch = RawWatch::detached(&context, request, OnOutage::Fail);
+        Some((watch, context.driver.watcher.random()))
     }
 
     /// Applies the watch's responses and sends its checks. Returns `Ok` if the keyspace is unused.

@@ -20,7 +20,7 @@ use crate::snapshot::Snapshot;
 mod resume_point;
 mod raw;
 
-pub(crate) use raw::RawWatch;
+pub(crate) use raw::{OnOutage, RawWatch};
 
 /// Builder of a watch, which streams the changes of a range. By default it starts from now on.
 #[must_use = "a watch begins when its stream is polled"]
@@ -29,6 +29,7 @@ pub struct Watch {
     request: v1::WatchRequest,
     after: Option<Version>,
     with_snapshot: bool,
+    on_outage: OnOutage,
     /// The range is empty. Tracked here because an empty end means unbounded on the wire.
     is_empty: bool,
 }
@@ -79,7 +80,8 @@ impl Watch {
             end: end.unwrap_or_default(),
             ..Default::default()
         };
-        Watch { context, request, after: None, with_snapshot: false, is_empty }
+        let on_outage = OnOutage::Wait;
+        Watch { context, request, after: None, with_snapshot: false, on_outage, is_empty }
     }
 
     /// Restricts the range to keys with this prefix.
@@ -116,9 +118,9 @@ impl Watch {
     }
 
     /// Sets how long the client tries to open the watch, at the start and after each failure.
-    /// Default: the operation timeout. A watch has no overall deadline.
+    /// By default the start has the operation timeout, and an open watch waits out any outage.
     pub fn timeout(mut self, timeout: Duration) -> Watch {
-        self.context.timeout = Some(timeout);
+        (self.context.timeout, self.on_outage) = (Some(timeout), OnOutage::Fail);
         self
     }
 
@@ -139,7 +141,7 @@ impl Watch {
             entries = Some(self.scan(&snapshot));
         }
         self.request.after_version = self.after.map_or(0, |version| version.0);
-        let raw = RawWatch::new(self.context, self.request);
+        let raw = RawWatch::new(self.context, self.request, self.on_outage);
         Ok(Reader { entries, raw, buffered: VecDeque::new(), resolved: None })
     }
 

@@ -63,6 +63,8 @@ pub(super) struct Partition {
     /// Lost changes that the consumer has not heard of: above the first version, up to the second.
     gap: Option<(u64, u64)>,
     is_leaving: bool,
+    /// The watch leaves it out, until the consumer has worked off most of its changes.
+    pub(super) is_paused: bool,
     bytes: usize,
 }
 
@@ -107,6 +109,7 @@ impl Partition {
             suspect_upto,
             gap: None,
             is_leaving: false,
+            is_paused: false,
             bytes: 0,
         }
     }

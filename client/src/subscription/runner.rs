@@ -20,7 +20,7 @@ use crate::driver::closed_error;
 use crate::error::{Error, ErrorKind};
 use crate::queue::store;
 use crate::request::Operation;
-use crate::watch::RawWatch;
+use crate::watch::{OnOutage, RawWatch};
 
 /// How long a member's key outlives its last renewal. Then others take its partitions.
 const MEMBER_TTL: Duration = Duration::from_secs(10);
@@ -112,6 +112,7 @@ impl Runner {
             };
             let now = Instant::now();
             let wake_at = self.shared.state.lock().wake_at(now).unwrap_or(schedule.save_at);
+            self.shared.state.lock().pause_or_resume();
             self.shared.reader.notify_one();
             self.shared.wake_consumer();
             if is_current {
@@ -329,7 +330,8 @@ impl Runner {
 
     /// Reads one watch until it fails or the partitions change.
     async fn follow(&self, generation: u64, request: v1::WatchRequest) -> Result<(), Error> {
-        let mut watch = RawWatch::new(self.client.call_context(&request.keyspace), request);
+        let context = self.client.call_context(&request.keyspace);
+        let mut watch = RawWatch::new(context, request, OnOutage::Fail);
         loop {
             self.until(|state| state.generation != generation || state.has_room()).await;
             let response = tokio::select! {

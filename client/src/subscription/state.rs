@@ -29,6 +29,13 @@ const BUFFER_BYTES: usize = 16 << 20;
 /// the largest partition starts again from its record.
 const BUFFER_BYTES_MAX: usize = 4 * BUFFER_BYTES;
 
+/// Buffered changes from which no further partition is paused: the others could then fill the
+/// buffer beyond [`BUFFER_BYTES_MAX`]. It leaves room for at least two.
+const PAUSE_BYTES_MAX: usize = 5 * BUFFER_BYTES / 2;
+
+/// Buffered changes below which a paused partition is watched again, before it runs out of them.
+const RESUME_BYTES: usize = BUFFER_BYTES / 8;
+
 /// The state of one member.
 pub(super) struct State {
     pub(super) id: String,
@@ -140,11 +147,11 @@ impl State {
         }
     }
 
-    /// Returns the watch of the owned partitions, or `None` without any. Each begins at its lowest
-    /// cursor, and drops what it already has.
+    /// Returns the watch of the partitions that are not paused, or `None` without any. Each begins
+    /// at its lowest cursor, and drops what it already has.
     pub(super) fn watch_request(&self) -> Option<v1::WatchRequest> {
         let mut arcs: Vec<v1::ArcVersion> = Vec::new();
-        for (number, partition) in &self.partitions {
+        for (number, partition) in self.partitions.iter().filter(|(_, it)| !it.is_paused) {
             let arc = arc_of(*number, partition.complete());
             match arcs.last_mut() {
                 Some(last) if (last.end, last.version) == (arc.start, arc.version) => {
@@ -170,7 +177,7 @@ impl State {
                 partition.receive(change);
             }
         }
-        for partition in self.partitions.values_mut() {
+        for partition in self.partitions.values_mut().filter(|it| !it.is_paused) {
             partition.resolve(response.resolved_version, &response.arcs);
         }
         if self.bytes() > BUFFER_BYTES_MAX
@@ -182,7 +189,25 @@ impl State {
 
     /// Returns whether to read the watch.
     pub(super) fn has_room(&self) -> bool {
-        self.bytes() < BUFFER_BYTES || !self.partitions.values().any(Partition::has_work)
+        self.watched().map(Partition::bytes).sum::<usize>() < BUFFER_BYTES
+            || !self.watched().any(Partition::has_work)
+    }
+
+    /// Takes a partition out of the watch if it fills the buffer while another has nothing to do.
+    /// Brings it back once it needs more changes or a resolved version.
+    pub(super) fn pause_or_resume(&mut self) {
+        let may_pause = !self.has_room()
+            && self.bytes() < PAUSE_BYTES_MAX
+            && !self.watched().all(Partition::has_work);
+        for partition in self.partitions.values_mut() {
+            let is_large = match partition.is_paused {
+                true => partition.bytes() >= RESUME_BYTES,
+                false => may_pause && partition.bytes() >= BUFFER_BYTES / 2,
+            };
+            let is_paused = is_large && partition.has_work();
+            self.generation += u64::from(is_paused != partition.is_paused);
+            partition.is_paused = is_paused;
+        }
     }
 
     /// Returns the next message, if one is ready and the lease holds.
@@ -263,5 +288,9 @@ impl State {
 
     fn bytes(&self) -> usize {
         self.partitions.values().map(Partition::bytes).sum()
+    }
+
+    fn watched(&self) -> impl Iterator<Item = &Partition> {
+        self.partitions.values().filter(|partition| !partition.is_paused)
     }
 }

@@ -12,7 +12,7 @@ use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::WatchStream;
 use tonic::{Status, Streaming};
 
@@ -21,13 +21,23 @@ use crate::any_node::AnyNode;
 use crate::cluster_header::Era;
 use crate::connection::{WatchSlot, fault_of};
 use crate::driver::closed_error;
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 use crate::pipeline::Pipeline;
 use crate::request::CallContext;
 
 /// Wait without any progress after which a watch moves to another node. Its own node may be cut off
 /// from the others, and then keeps repeating one resolved version.
 const STALL_MAX: Duration = RESOLVED_INTERVAL.saturating_mul(3);
+
+/// Longest pause between two rounds of attempts in an outage, unless a node asks for more.
+const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
+
+/// What an open watch does when no node accepts it again within the timeout.
+#[derive(Clone, Copy, Eq, PartialEq)]
+pub(crate) enum OnOutage {
+    Fail,
+    Wait,
+}
 
 /// The responses of a watch, across any number of streams. After a new stream has opened, changes
 /// above the last resolved version may come again.
@@ -45,20 +55,28 @@ pub(crate) struct RawWatch {
 
 impl RawWatch {
     /// Creates a watch that opens at the first [`RawWatch::next`].
-    pub(crate) fn new(context: CallContext, request: v1::WatchRequest) -> RawWatch {
-        let detached = RawWatch::detached(&context, request);
+    pub(crate) fn new(
+        context: CallContext,
+        request: v1::WatchRequest,
+        on_outage: OnOutage,
+    ) -> RawWatch {
+        let detached = RawWatch::detached(&context, request, on_outage);
         RawWatch { context: Some(context), ..detached }
     }
 
     /// Creates a watch that ends when the client's last handle is dropped.
-    pub(crate) fn detached(context: &CallContext, mut request: v1::WatchRequest) -> RawWatch {
+    pub(crate) fn detached(
+        context: &CallContext,
+        mut request: v1::WatchRequest,
+        on_outage: OnOutage,
+    ) -> RawWatch {
         if request.keyspace.is_empty() {
             request.keyspace = context.keyspace.as_ref().to_owned();
         }
         let error = feed::check_watch(&request).err();
         let error = error.map(|fault| Error::from_fault(fault, 0, false));
         let (check, checks) = watch::channel(request.check);
-        let follower = Follower::new(context, request, checks);
+        let follower = Follower::new(context, request, checks, on_outage);
         let responses = stream::unfold(follower, |mut follower| async move {
             Some((follower.next().await, follower))
         });
@@ -102,6 +120,7 @@ struct Follower {
     /// The keyspace's id when the client first knew it during this watch.
     keyspace_id: Option<KeyspaceId>,
     has_reopened: bool,
+    on_outage: OnOutage,
     /// Time spent waiting on this stream since it last showed progress.
     stalled: Duration,
 }
@@ -119,6 +138,7 @@ impl Follower {
         context: &CallContext,
         request: v1::WatchRequest,
         checks: watch::Receiver<u64>,
+        on_outage: OnOutage,
     ) -> Follower {
         let v1::WatchRequest { keyspace, start, end, prefix, .. } = request.clone();
         let range = v1::ScanRequest { keyspace, start, end, prefix, ..Default::default() };
@@ -131,11 +151,32 @@ impl Follower {
             era: None,
             keyspace_id: None,
             has_reopened: false,
+            on_outage,
             stalled: Duration::ZERO,
         }
     }
 
     async fn next(&mut self) -> Result<v1::WatchResponse, Error> {
+        loop {
+            let error = match self.try_next().await {
+                Err(error) if self.waits_out(&error) => error,
+                result => return result,
+            };
+            tracing::warn!(keyspace = self.keyspace, %error, "cannot resume a watch, retrying");
+            let pause = OUTAGE_PAUSE.mul_f64(0.5 + self.nodes.watcher.random() / 2.0);
+            sleep(pause.max(error.retry_after().unwrap_or_default())).await;
+        }
+    }
+
+    /// Returns whether the watch has been open, and goes on after this error.
+    fn waits_out(&self, error: &Error) -> bool {
+        use ErrorKind::{Overloaded, RateLimited, TimedOut, Unavailable};
+        self.on_outage == OnOutage::Wait
+            && self.has_reopened
+            && matches!(error.kind(), Unavailable | Overloaded | TimedOut | RateLimited)
+    }
+
+    async fn try_next(&mut self) -> Result<v1::WatchResponse, Error> {
         let response = match self.read().await? {
             Some(response) => response,
             // Boxed, because idle watches are many and this future is large.

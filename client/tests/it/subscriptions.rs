@@ -101,6 +101,22 @@ async fn a_change_without_an_answer_comes_again_and_its_late_ack_is_ignored() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_slow_entity_that_fills_the_buffer_stalls_no_other_and_loses_nothing() {
+    let (_fake, client, mailer) = start().await;
+    let (value, mut slow) = (bytes::Bytes::from(vec![0; 512 << 10]), Vec::new());
+    for _ in 0..40 {
+        slow.push(client.put("slow", value.clone()).await.unwrap().version);
+    }
+    let mut member = mailer.stream();
+    let held = delivery(&mut member).await;
+    assert_eq!(consume(&mut member, 2).await, []);
+    let other = put(&client, "a").await;
+    assert_eq!(consume(&mut member, 5).await, [other]);
+    held.ack();
+    assert_eq!(consume(&mut member, 5).await, slow[1..]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_death_repeats_only_what_was_not_acknowledged() {
     let (_fake, client, mailer) = start().await;
     put_many(&client, 200).await;

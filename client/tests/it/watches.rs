@@ -206,14 +206,15 @@ async fn a_watch_does_not_resume_in_a_new_keyspace_of_the_same_name() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_outage_ends_a_watch_only_after_its_timeout() {
+async fn an_outage_ends_an_open_watch_only_if_it_has_a_timeout() {
     let cluster = start(3, 1);
     let kv = cluster.client().await;
-    let (mut hasty, _) = open(kv.watch(..)).await;
-    let (mut patient, _) = open(kv.watch(..).timeout(60 * SECOND)).await;
+    let (mut hasty, _) = open(kv.watch(..).timeout(5 * SECOND)).await;
+    let (mut patient, _) = open(kv.watch(..)).await;
     cluster.refuse_watches(Some(Refusal::overloaded(SECOND)));
     [N1, N2, N3].into_iter().for_each(|node| cluster.cut(node));
     assert_eq!(failure(&mut hasty).await.kind(), ErrorKind::Overloaded);
+    assert_eq!(failure(&mut kv.watch(..).stream()).await.kind(), ErrorKind::Overloaded);
     let written = write(&kv, "a", 3).await;
     assert_eq!(read_for(&mut patient, 20 * SECOND).await, []);
     cluster.refuse_watches(None);
