@@ -15,16 +15,16 @@ const SECOND: Duration = Duration::from_secs(1);
 async fn start() -> (FakeCluster, Queue) {
     let fake = FakeCluster::start();
     let queue = fake.client().await.queue("jobs");
-    queue.create().await.unwrap();
+    queue.create().await.expect("a new queue");
     (fake, queue)
 }
 
 async fn take(queue: &Queue) -> Task {
-    timeout(100 * SECOND, queue.take()).await.expect("a task in time").unwrap()
+    timeout(100 * SECOND, queue.take()).await.expect("a task in time").expect("a task")
 }
 
 async fn counts(queue: &Queue) -> (u64, u64, u64) {
-    let info = queue.info().await.unwrap();
+    let info = queue.info().await.expect("the counts");
     (info.due, info.later, info.dead)
 }
 

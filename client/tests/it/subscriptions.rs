@@ -6,7 +6,7 @@ use std::time::Duration;
 use coracle_client::admin::NewKeyspace;
 use coracle_client::subscription::{Delivery, Member, Message, NewSubscription};
 use coracle_client::testing::FakeCluster;
-use coracle_client::{Client, ErrorKind, Subscription, Version};
+use coracle_client::{Client, ErrorKind, Subscription, Task, Version};
 use coracle_proto::v1;
 use futures_util::StreamExt;
 use futures_util::future::join;
@@ -19,7 +19,7 @@ async fn start_with(new: NewSubscription) -> (FakeCluster, Client, Subscription)
     let fake = FakeCluster::start();
     let client = fake.client().await;
     let mailer = client.subscribe("mailer");
-    assert!(mailer.create(new).await.unwrap());
+    assert!(mailer.create(new).await.expect("a new subscription"));
     (fake, client, mailer)
 }
 
@@ -28,7 +28,8 @@ async fn start() -> (FakeCluster, Client, Subscription) {
 }
 
 async fn message(member: &mut Member) -> Message {
-    timeout(100 * SECOND, member.next()).await.expect("a message in time").unwrap().unwrap()
+    let next = timeout(100 * SECOND, member.next()).await.expect("a message in time");
+    next.expect("no end").expect("no error")
 }
 
 async fn delivery(member: &mut Member) -> Delivery {
@@ -49,7 +50,7 @@ async fn consume(member: &mut Member, seconds: u32) -> Vec<Version> {
 }
 
 async fn put(client: &Client, key: &str) -> Version {
-    client.put(key.to_owned(), "").await.unwrap().version
+    client.put(key.to_owned(), "").await.expect("a put").version
 }
 
 async fn put_many(client: &Client, keys: usize) -> Vec<Version> {
@@ -66,8 +67,9 @@ fn sorted(mut versions: Vec<Version>) -> Vec<Version> {
 }
 
 async fn dead_letters(client: &Client) -> Vec<v1::FailedChange> {
-    let tasks = client.queue("mailer-failed").try_take(100).await.unwrap();
-    tasks.iter().map(|task| v1::FailedChange::decode(&task.body()[..]).unwrap()).collect()
+    let tasks = client.queue("mailer-failed").try_take(100).await.expect("the dead letters");
+    let decode = |task: &Task| v1::FailedChange::decode(&task.body()[..]).expect("a failed change");
+    tasks.iter().map(decode).collect()
 }
 
 #[tokio::test(start_paused = true)]
