@@ -2,6 +2,7 @@
 "use strict";
 
 const { RULES, base64url, list, text, withOptions } = require("./checks.js");
+const { invalid } = require("./errors.js");
 const { Keyspace } = require("./keyspace.js");
 const { mailbox, unwrap } = require("./mailbox.js");
 
@@ -35,6 +36,10 @@ class Client extends Keyspace {
   constructor(seeds, options) {
     const parts = Array.isArray(seeds) ? list(seeds, "the seeds") : [seeds];
     const joined = parts.map((seed) => text(seed, 'the seeds ("host:port,host:port")')).join(",");
+    // The message omits the URL, which may hold a password.
+    if (/^rediss?:\/\//.test(joined)) {
+      throw invalid('the seeds are a Redis URL: pass Coracle nodes as "host:port"');
+    }
     const settings = withOptions({ seeds: joined }, options, RULES.client);
     const handle = mailbox().open(settings, memoryClusters.get(Object(seeds)));
     const { consistency, maxStalenessMs, anyReplica } = settings;

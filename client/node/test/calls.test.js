@@ -15,6 +15,11 @@ async function collect(items) {
   return all;
 }
 
+test("a Redis URL is refused without showing its password", () => {
+  const message = /^(?!.*secret).*Redis URL/;
+  assert.throws(() => new Client("redis://:secret@127.0.0.1:7400"), { ...INVALID, message });
+});
+
 test("values come back as bytes, text and JSON", async (t) => {
   const { kv } = inMemory(t);
   const values = ["", "a", "é", "abc😀\ufffd", "€".repeat(32), "x".repeat(33), "€".repeat(300_000)];

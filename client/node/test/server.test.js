@@ -26,6 +26,8 @@ test("the README's examples run", async (t) => {
     'user/42 {"name":"Ada"}',
     "true 1",
     "tea",
+    "link/b",
+    "link/c",
     "Aborted not_applied",
     "{ name: 'Ada' }",
     "1",

@@ -130,6 +130,9 @@ class BaseClient:
             "hedge_reads": hedge_reads,
             "address_map": list(dict(address_map or {}).items()),
         }
+        # The message omits the URL, which may hold a password.
+        if str(settings["seeds"]).startswith(("redis://", "rediss://")):
+            raise InvalidArgumentError('seeds is a Redis URL: pass Coracle nodes as "host:port"')
         view = (keyspace, consistency, max_staleness, any_replica)
         self._attach(Handle(settings), settings, view)
 

@@ -252,6 +252,7 @@ def test_relaxed_reads_go_to_the_nearest_replica(kv, coracle):
     [
         (lambda kv: kv.set("k", "v"), AttributeError, "use put"),
         (lambda kv: kv.incr("k"), AttributeError, "use increment"),
+        (lambda _: Client("redis://:secret@127.0.0.1:7400"), ValueError, "Redis URL"),
         (lambda kv: kv.put("k", 1), TypeError, "value must be str or bytes, not int: convert"),
         (lambda kv: kv.put("k", {}), TypeError, "json.dumps"),
         (lambda kv: kv.get(None), TypeError, "key must be str or bytes, not None"),

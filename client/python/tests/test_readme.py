@@ -22,6 +22,7 @@ def example(word):
 OUTPUTS = {
     "lock/report": 'locked\n1\nuser/42 {"name": "Ada", "admin": true}\n',
     "asyncio.run": "True ['7/events', '7/state']\n",
+    "link/": "['link/b', 'link/c']\n",
     "except CoracleError": "",
     "after_write": "Entry(value=b'2 books'",
 }
@@ -51,8 +52,20 @@ def test_the_testing_examples_run():
     run(example("def test_visits") + "test_visits(MemoryCluster())")
 
 
-def test_the_starsessions_example_runs():
-    run(example("SessionMiddleware") + "app.build_middleware_stack()")
+def test_the_starsessions_example_starts_a_session(server):
+    use = """
+import asyncio
+from starlette.responses import Response
+async def log_in(request):
+    request.session["user"] = 42
+    return Response()
+async def send(message):
+    print(dict(message.get("headers", [])).get(b"set-cookie"))
+app.add_route("/", log_in)
+asyncio.run(app({"type": "http", "method": "GET", "path": "/", "headers": []}, None, send))
+"""
+    source = example("SessionMiddleware").replace("127.0.0.1:7400", server.seeds)
+    assert "session=" in run(source + use)
 
 
 def test_the_django_example_runs(server):
