@@ -37,6 +37,7 @@ mod peer_releases;
 pub(crate) mod run;
 
 use std::path::Path;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -88,6 +89,9 @@ pub use context::{Addresses, NodeParts};
 
 /// How long a stopping node waits for its last audit events to be written.
 const AUDIT_WAIT: Duration = Duration::from_secs(1);
+/// How often a stopping node checks whether its log waits for disk space. Short, since it delays
+/// the stop.
+const FULL_LOG_POLL: Duration = Duration::from_millis(100);
 
 /// A running node.
 pub struct Node {
@@ -202,8 +206,7 @@ impl Node {
     pub async fn stop(&self) {
         self.ctx.stop.cancel();
         if let Some(member) = self.ctx.member.send_replace(None) {
-            member.host.shutdown().await;
-            member.log.close();
+            stop_groups(&member.host, &member.log).await;
         }
         self.ctx.transport.stopped().await;
         if let Some((log, _)) = self.ctx.unverified_log.lock().take() {
@@ -214,6 +217,19 @@ impl Node {
         self.ctx.data_dir.record_stop();
         let _ = tokio::time::timeout(AUDIT_WAIT, self.ctx.audit_closed.cancelled()).await;
     }
+}
+
+/// Stops the groups, then closes their log.
+async fn stop_groups(host: &Host, log: &Log) {
+    let mut stopped = pin!(host.shutdown());
+    while tokio::time::timeout(FULL_LOG_POLL, stopped.as_mut()).await.is_err() {
+        // A group may be waiting for a write that nothing retries any more. Closing the log
+        // completes or fails that write.
+        if log.stats().waits_for_space {
+            log.close();
+        }
+    }
+    log.close();
 }
 
 fn open_data_dir(parts: &NodeParts) -> Result<Arc<DataDir>, identity::Error> {
