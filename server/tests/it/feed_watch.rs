@@ -166,6 +166,7 @@ async fn merge(node: &Node) -> v1::ShardMap {
         let plan = PrepareMerge { merge, epoch, other, absorbs, replicas, rules: rules() };
         group.prepare_merge(plan, deadline).await.expect("a healthy group");
     }
+    until(|| right.merge_status().clean_epoch.is_some()).await;
     let frozen = right.freeze(merge, right.descriptor().unwrap().epoch, deadline).await.unwrap();
     let plan = MergePlan {
         merge,
@@ -318,10 +319,15 @@ async fn a_delete_range_is_one_deletion_per_key_and_expiry_is_no_change() {
     let mut reader = Reader::open(&nodes.two, request).await;
     let brief = v1::PutRequest { ttl_ms: 1_000, ..put("k-brief", "v") };
     nodes.one.put(brief).await.unwrap();
-    let request = v1::DeleteRangeRequest { prefix: "k1".into(), ..Default::default() };
-    let ctx = RequestContext::client(None);
-    let mut delete = DeleteRange::begin(nodes.one.router.clone(), request, ctx).await.unwrap();
-    while delete.next_round().await.unwrap().is_some() {}
+    let mut request = v1::DeleteRangeRequest { prefix: "k1".into(), ..Default::default() };
+    // The first call only returns a token, and the second deletes.
+    for _ in 0..2 {
+        let (router, ctx) = (nodes.one.router.clone(), RequestContext::client(None));
+        let mut delete = DeleteRange::begin(router, request.clone(), ctx).await.unwrap();
+        while let Some(progress) = delete.next_round().await.unwrap() {
+            request.resume_token = progress.resume_token;
+        }
+    }
     nodes.clock.advance(Duration::from_secs(3));
     let (_, last) = write(&nodes.one, "k99", "v").await;
     reader.find(|response| response.resolved_version >= last).await;

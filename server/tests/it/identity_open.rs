@@ -5,6 +5,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use coracle_proto::formats::NEWEST;
 use coracle_proto::v1;
 use coracle_raft::types::NodeId;
 use coracle_server::control::IdentityStore;
@@ -206,11 +207,14 @@ fn rewrite(fs: &FaultyFs, from: &str, to: &str) {
 #[test]
 fn newer_format_is_refused() {
     let fs = adopted();
-    rewrite(&fs, "format = 1\n", "format = 3\nshape = round\n");
+    let newer = NEWEST + 1;
+    rewrite(&fs, "format = 1\n", &format!("format = {newer}\nshape = round\n"));
     assert_eq!(
         refused(&fs).to_string(),
-        "/srv/data/IDENTITY has format 3, this program reads up to 2: start the newer release that \
-         wrote it"
+        format!(
+            "/srv/data/IDENTITY has format {newer}, this program reads up to {NEWEST}: start the \
+             newer release that wrote it"
+        )
     );
 }
 

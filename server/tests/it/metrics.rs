@@ -42,6 +42,7 @@ fn touch(metrics: &Metrics) {
     metrics.credentials_end.with(["node"]).set(1_800_000_000);
     metrics.limit_used.with(["batch", "bytes"]).set(0.5);
     metrics.issuer_keys_age_seconds.with(["k8s"]).set(60.0);
+    metrics.subscription_lag_seconds.with(["mailer"]).set(2.5);
     for family in [
         &metrics.backup_base,
         &metrics.backup_verified,
