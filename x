@@ -98,6 +98,18 @@ build_all() {
   cargo build --locked --workspace "${cloud[@]}" --lib --bins --examples "$@"
 }
 
+# Runs the Rust tests. The end-to-end tests mostly wait, so they run beside the others.
+test_rust() {
+  local test=(test --locked --workspace "${cloud[@]}") log=$CARGO_TARGET_DIR/e2e.log e2e code failed=0
+  # A job started with & would ignore Ctrl-C.
+  exec {e2e}< <(cargo "${test[@]}" --test it -- e2e:: &>"$log" && echo 0 || echo 1)
+  cargo "${test[@]}" -- --skip e2e:: || failed=1
+  say "waiting for the end-to-end tests, which write to $log"
+  read -r code <&"$e2e"
+  cat "$log"
+  ((!failed && !code))
+}
+
 # Runs the tests of the Python and Node.js packages.
 test_clients() {
   develop "$CARGO_TARGET_DIR/debug"
@@ -157,13 +169,18 @@ case "$command" in
   test)
     setup
     install_packages "${test_tools[@]}"
-    if [[ ${1:-} == clients ]]; then
-      build_all
-    else
-      build_all --tests
-      cargo test --locked --workspace "${cloud[@]}" "$@"
-    fi
-    if [[ ${1:-clients} == clients ]]; then test_clients; fi
+    case "$*" in
+      '')
+        build_all --tests
+        test_rust
+        test_clients
+        ;;
+      clients)
+        build_all
+        test_clients
+        ;;
+      *) cargo test --locked --workspace "${cloud[@]}" "$@" ;;
+    esac
     ;;
   clients)
     setup
