@@ -17,6 +17,8 @@ import time
 from coracle_client import Client, Failure
 from coracle_feed import Watch, now_ms
 
+log = logging.getLogger(__name__)
+
 # Seconds for which a page may lack an edit. Use at least 1.
 BOUND = 1.0
 # Keys in the near cache. Beyond this the least recently used one goes.
@@ -86,7 +88,7 @@ class NearCache:
                 with Watch(self.client, keyspace=self.keyspace, keys_only=True) as watch:
                     self._follow(watch)
             except Failure as failure:
-                logging.warning("reads are not cached: %s", failure)
+                log.warning("reads are not cached: %s", failure)
                 self.closing.wait(1)
 
     def _follow(self, watch):

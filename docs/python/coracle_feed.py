@@ -12,9 +12,12 @@ import threading
 import time
 
 import grpc
-
-from coracle.v1 import kv_pb2 as kv, kv_pb2_grpc
 from coracle_client import CALL_TIMEOUT, Failure
+
+from coracle.v1 import kv_pb2 as kv
+from coracle.v1 import kv_pb2_grpc
+
+log = logging.getLogger(__name__)
 
 # Seconds without a response after which a watch moves to another node. Nodes send one every 10 s.
 SILENCE_MAX = 30
@@ -192,7 +195,13 @@ class Queue:
         if now >= self.sweep_ms:
             self.from_ms, self.sweep_ms = 0, now + SWEEP_INTERVAL_MS
         start, end = self._due(self.from_ms, b""), self._due(now + LOOK_AHEAD_MS, b"")
-        fields = dict(keyspace="queues", start=start, end=end, keys_only=True, limit=CANDIDATES_MAX)
+        fields = {
+            "keyspace": "queues",
+            "start": start,
+            "end": end,
+            "keys_only": True,
+            "limit": CANDIDATES_MAX,
+        }
         keys = [item.key for item in scan(self.client, **fields)]
         times = {key: int(key.split(b"/")[2]) for key in keys}
         first = min(times.values(), default=now + LOOK_AHEAD_MS)
@@ -257,7 +266,8 @@ class Member:
             if watch is None:
                 time.sleep(RENEW_INTERVAL)
             elif response := watch.next(RENEW_INTERVAL):
-                if all(self._deliver(watch, change, handle) for change in response.changes):
+                handled = (self._deliver(watch, change, handle) for change in response.changes)
+                if all(handled):
                     self.handled = response.resolved_version
 
     def _deliver(self, watch, change, handle):
@@ -270,7 +280,7 @@ class Member:
                 handle(change)
                 return True
             except Exception:
-                logging.exception("attempt %d at %r failed", attempt + 1, change.key)
+                log.exception("attempt %d at %r failed", attempt + 1, change.key)
                 time.sleep(min(0.1 * 2**attempt, 2))
         keyspace = watch.request.keyspace
         failed = kv.FailedChange(keyspace=keyspace, key=change.key, version=change.version)
