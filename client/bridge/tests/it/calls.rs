@@ -113,9 +113,13 @@ fn a_batch_is_atomic_in_its_keyspace() {
 
 #[test]
 fn pages_continue_a_scan_at_its_version() {
-    let (_engine, _cluster, kv) = start(Settings::default());
+    let (_engine, cluster, kv) = start(Settings::default());
     let large = "v".repeat(20_000);
-    let versions = ["a", "k1", "k2", "k3", "k4"].map(|key| kv.write(put(key, &large)).version);
+    let versions = ["a", "k1", "k2", "k3", "k4"].map(|key| {
+        // Versions of different shards have no order within a millisecond.
+        cluster.advance(Duration::from_millis(2)).unwrap();
+        kv.write(put(key, &large)).version
+    });
     let paged = Scan { range: prefix("k"), page_bytes: Some(1), ..Scan::default() };
     let (keys, pages) = scan(&kv, Scan { limit: Some(3), reverse: true, ..paged.clone() });
     assert!(keys == "k4 k3 k2" && pages >= 3, "{keys} in {pages} pages");
