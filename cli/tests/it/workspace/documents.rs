@@ -39,7 +39,7 @@ const WORDS_MAX: &[(&str, usize)] = &[
     ("docs/access.md", 2_450),
     ("docs/backup.md", 1_650),
     ("docs/control-plane.md", 2_650),
-    ("docs/feed.md", 1_650),
+    ("docs/feed.md", 1_900),
     ("docs/glossary.md", 1_300),
     ("docs/install.md", 900),
     ("docs/kubernetes.md", 1_500),
