@@ -15,6 +15,10 @@ const IN_FLIGHT_BYTES_MAX: usize = 256 << 10;
 /// Maximum retransmission delay after a link is unblocked.
 const RETRANSMIT_MS_MAX: u64 = 200;
 
+/// Maximum delay of data whose sender has died. A peer takes its arrival for a sign of life, so a
+/// delay of 2 s would make the restarted node exit as a copy. A real reset overtakes such data.
+const AFTER_DEATH_MS_MAX: u64 = 1_000;
+
 /// Latency of a link.
 #[derive(Clone, Copy, Debug)]
 pub struct LinkSpeed {
@@ -111,6 +115,14 @@ impl Pipe {
         self.reader.take()
     }
 
+    /// Makes the items in flight arrive by `latest`, in order.
+    fn deliver_by(&mut self, latest: Instant) {
+        for (arrives, _) in &mut self.packets {
+            *arrives = (*arrives).min(latest);
+        }
+        self.last_arrival = self.last_arrival.min(latest);
+    }
+
     fn send(&mut self, packet: Packet, slowdown: u64) -> Option<Waker> {
         if let Packet::Data(bytes) = &packet {
             self.bytes += bytes.len();
@@ -155,6 +167,7 @@ impl Connection {
     pub(super) fn kill_end(&mut self, side: usize, sends_reset: bool) -> Vec<Waker> {
         let was_open = self.ends[side] == EndState::Open;
         self.ends[side] = EndState::Dead;
+        self.pipes[side].deliver_by(after_ms(AFTER_DEATH_MS_MAX));
         if sends_reset && was_open {
             self.pipes[side].send(Packet::Reset, 1);
         }
