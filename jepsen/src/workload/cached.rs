@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use coracle_client::{Builder, Client, Error, Keyspace};
-use futures_util::FutureExt;
+use futures_util::future::join_all;
+use futures_util::{FutureExt, TryStreamExt};
 use tokio::time::sleep;
 
 use super::{Actor, Workload, outcome_of};
@@ -20,6 +21,8 @@ const KEYS: u64 = 12;
 const CACHE_BYTES: usize = 1 << 20;
 /// Time for an answer or a change to reach a client, without faults.
 const ARRIVAL: Duration = Duration::from_millis(80);
+/// Time for which answers wait for their caller; long enough for another client to write.
+const BUSY: Duration = Duration::from_millis(600);
 
 /// The cached workload.
 pub struct Cached;
@@ -38,10 +41,11 @@ impl Workload for Cached {
         let (keyspace, number) = (actor.client.keyspace(Self::NAME), actor.number);
         while actor.proceed().await {
             let key = actor.rng.below(KEYS);
-            match actor.rng.below(30) {
-                0 => write(&keyspace, &calls, number, key, true).await,
-                1 | 2 => write(&keyspace, &calls, number, key, false).await,
-                3 => change_during_read(&keyspace, &calls, number, key).await,
+            match actor.rng.below(60) {
+                0 | 1 => write(&keyspace, &calls, number, key, true).await,
+                2..=6 => write(&keyspace, &calls, number, key, false).await,
+                7 => change_during_read(&keyspace, &calls, number, key).await,
+                8 => read_all_slowly(&keyspace, &calls, number).await,
                 // A failed read observes nothing, so it is not recorded.
                 _ => drop(read(&keyspace, &calls, number, key).await),
             }
@@ -97,8 +101,25 @@ async fn read(
     Ok(())
 }
 
-/// Sends a read that misses, and collects its answer only after the key has changed, as a busy
-/// caller would. A cache that keeps this answer fails the next read.
+/// Sends reads of all keys that miss, and collects their answers late. Only the watch shows what
+/// other clients write meanwhile, and a cache that keeps those answers exceeds its bound.
+async fn read_all_slowly(keyspace: &Keyspace, calls: &Calls<CacheOp>, client: u32) {
+    // A scan removes its range from the cache.
+    let mut scan = keyspace.scan(..).stream();
+    while let Ok(Some(_)) = scan.try_next().await {}
+    let mut reads = Vec::new();
+    for key in 0..KEYS {
+        reads.push(read(keyspace, calls, client, key));
+    }
+    let mut slow = Box::pin(join_all(reads));
+    if slow.as_mut().now_or_never().is_none() {
+        sleep(BUSY).await;
+        slow.await;
+    }
+}
+
+/// Sends a read that misses, and collects its answer only after this client has changed the key, as
+/// a busy caller would. A cache that keeps this answer fails the next read.
 async fn change_during_read(keyspace: &Keyspace, calls: &Calls<CacheOp>, client: u32, key: u64) {
     write(keyspace, calls, client, key, false).await;
     sleep(ARRIVAL).await;

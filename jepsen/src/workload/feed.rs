@@ -10,6 +10,7 @@ use coracle_client::{
 };
 use coracle_storage::fs::faulty::SeededRng;
 use futures_util::TryStreamExt;
+use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::{Actor, Workload, number_in, outcome_of, until_stopped};
@@ -25,6 +26,10 @@ const HISTORY: Duration = Duration::from_secs(5);
 const ENTITIES: u64 = 20;
 /// Keys per entity.
 const KEYS: u64 = 3;
+/// Entities that a burst writes concurrently.
+const BURST_ENTITIES: u64 = 8;
+/// Age from which the final read replays changes; within the default history.
+const REPLAYED_US: u64 = 40_000_000;
 /// Minimum time between a stream's scans, to bound the cost of a run.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// Lone writes whose delay the final read measures.
@@ -81,6 +86,17 @@ async fn write(mut actor: Actor, calls: Calls<FeedOp>) {
             calls.push(actor.number, began, end, FeedOp::Clear { prefix });
             continue;
         }
+        if actor.rng.one_in(12) {
+            // Shards give concurrent writes equal versions, so their records overlap after a merge.
+            let mut puts = Vec::new();
+            for at in entity..entity + BURST_ENTITIES {
+                sequence += 1;
+                let (key, value) = (format!("{:02}/0", at % ENTITIES), actor.unique(sequence));
+                puts.push(put(&keyspace, &calls, actor.number, key, value));
+            }
+            join_all(puts).await;
+            continue;
+        }
         let (first, count) = (actor.rng.below(KEYS), if actor.rng.one_in(3) { KEYS } else { 1 });
         let (mut effects, mut operations) = (Vec::new(), Vec::new());
         for at in first..first + count {
@@ -100,6 +116,25 @@ async fn write(mut actor: Actor, calls: Calls<FeedOp>) {
         };
         calls.push(actor.number, began, end, FeedOp::Write { effects, version });
     }
+}
+
+/// Puts a key and records the call; returns the version.
+async fn put(
+    keyspace: &Keyspace,
+    calls: &Calls<FeedOp>,
+    client: u32,
+    key: String,
+    value: u64,
+) -> Result<u64, String> {
+    let began = calls.now_us();
+    let effects = vec![(qualified(keyspace, key.as_bytes()), Some(value))];
+    let written = keyspace.put(key, value.to_string()).await;
+    let (version, end) = match &written {
+        Ok(written) => (written.version.0, CallEnd::Ok),
+        Err(error) => (0, outcome_of(error)),
+    };
+    calls.push(client, began, end, FeedOp::Write { effects, version });
+    written.map(|_| version).map_err(|error| error.to_string())
 }
 
 /// Reads one stream after another, and records them.
@@ -261,21 +296,38 @@ impl Watcher {
             waited?;
         }
         self.wait(&mut stream, RESOLVED_TIMEOUT, |it| it.resolved >= Some(version)).await?;
-        self.scan(self.resolved.unwrap_or(version)).await.map_err(|error| error.to_string())
+        self.scan(self.resolved.unwrap_or(version)).await.map_err(|error| error.to_string())?;
+        drop(stream);
+        timeout(RESOLVED_TIMEOUT, self.replay(version))
+            .await
+            .map_err(|_| format!("the replay is stuck for {RESOLVED_TIMEOUT:?}"))?
+    }
+
+    /// Reads the changes up to a version again, from the logs that splits and merges have left.
+    async fn replay(&mut self, upto: u64) -> Result<(), String> {
+        let since_us = self.calls.now_us().saturating_sub(REPLAYED_US);
+        let after = self.calls.all().iter().find_map(|call| match call.act {
+            FeedOp::Resolved { slot, version, .. } if slot == self.slot => {
+                (call.ended_us >= since_us).then_some(version)
+            }
+            _ => None,
+        });
+        let mut stream = self.open(Start::After(after.unwrap_or(upto)), false);
+        while self.resolved < Some(upto) {
+            let event = match stream.try_next().await {
+                // The version may have been old when it was resolved.
+                Err(error) if error.kind() == ErrorKind::VersionGone => break,
+                next => next.map_err(|error| error.to_string())?,
+            };
+            self.receive(event.ok_or("the watch ended without an error")?);
+        }
+        Ok(())
     }
 
     /// Writes a value that no other client writes; returns the version.
     async fn put(&self, key: &str) -> Result<u64, String> {
-        let began = self.calls.now_us();
-        let value = began << 8;
-        let written = self.keyspace.put(key.to_owned(), value.to_string()).await;
-        let (version, end) = match &written {
-            Ok(written) => (written.version.0, CallEnd::Ok),
-            Err(error) => (0, outcome_of(error)),
-        };
-        let effects = vec![(qualified(&self.keyspace, key.as_bytes()), Some(value))];
-        self.calls.push(self.client, began, end, FeedOp::Write { effects, version });
-        written.map(|_| version).map_err(|error| error.to_string())
+        let value = self.calls.now_us() << 8;
+        put(&self.keyspace, &self.calls, self.client, key.to_owned(), value).await
     }
 
     /// Reads the stream until the condition holds.
