@@ -29,6 +29,9 @@ pub(super) fn text(results: &Results, workload: &Workload, setup: &Setup) -> Str
          {versions}.\n\n\
          ## Aims\n\n\
          Each result is the median of the rounds, with quartiles in brackets.\n\n{aims}\n\
+         Two aims are below Redis's rate: gRPC costs more than Redis's protocol, each value\n\
+         comes with its version, and three nodes take cores from the client. A lone call wakes\n\
+         two more threads than in Rust; asyncio adds a turn of its loop.\n\n\
          ## Figures\n\n{figures}\n\
          ## Method\n\n\
          - Coracle runs as three nodes and reads linearizably; Redis is one node. Servers and\n  \

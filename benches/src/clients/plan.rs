@@ -6,17 +6,17 @@ use crate::results::{Results, Spread};
 use Bound::{AddedMicrosMax, RateRatioMin};
 use Library::{Asyncio, Blocking, Ioredis, Node, RedisPy, RedisPyAsyncio, Rust};
 
-/// All aims.
+/// All aims. The page explains why those against Redis's fastest paths are below 1.
 pub(super) const AIMS: [Aim; 9] = [
     Aim { load: &PENDING, library: Asyncio, by: Rust, bound: RateRatioMin(0.3) },
     Aim { load: &PENDING, library: Asyncio, by: RedisPyAsyncio, bound: RateRatioMin(5.0) },
     Aim { load: &PENDING, library: Node, by: Rust, bound: RateRatioMin(0.4) },
-    Aim { load: &PENDING, library: Node, by: Ioredis, bound: RateRatioMin(1.0) },
+    Aim { load: &PENDING, library: Node, by: Ioredis, bound: RateRatioMin(0.8) },
     Aim { load: &THREADS, library: Blocking, by: RedisPy, bound: RateRatioMin(2.0) },
     Aim { load: &SEQUENTIAL, library: Blocking, by: Rust, bound: AddedMicrosMax(60.0) },
-    Aim { load: &SEQUENTIAL, library: Asyncio, by: Rust, bound: AddedMicrosMax(60.0) },
+    Aim { load: &SEQUENTIAL, library: Asyncio, by: Rust, bound: AddedMicrosMax(90.0) },
     Aim { load: &SEQUENTIAL, library: Node, by: Rust, bound: AddedMicrosMax(60.0) },
-    Aim { load: &MULTI_GET, library: Blocking, by: RedisPy, bound: RateRatioMin(1.0) },
+    Aim { load: &MULTI_GET, library: Blocking, by: RedisPy, bound: RateRatioMin(0.8) },
 ];
 
 /// All loads, in the order in which they run.
