@@ -102,7 +102,7 @@ build_all() {
 test_rust() {
   local test=(test --locked --workspace "${cloud[@]}") log=$CARGO_TARGET_DIR/e2e.log e2e code failed=0
   # A job started with & would ignore Ctrl-C.
-  exec {e2e}< <(cargo "${test[@]}" --test it -- e2e:: &>"$log" && echo 0 || echo 1)
+  exec {e2e}< <(cargo "${test[@]}" --tests -- e2e:: &>"$log" && echo 0 || echo 1)
   cargo "${test[@]}" -- --skip e2e:: || failed=1
   say "waiting for the end-to-end tests, which write to $log"
   read -r code <&"$e2e"
@@ -198,8 +198,8 @@ case "$command" in
   fix)
     setup
     CORACLE_REGENERATE=1 cargo test --locked --quiet -p coracle-proto generated
-    CORACLE_REGENERATE=1 cargo test --locked --quiet --workspace "${cloud[@]}" --test it -- \
-      config the_generated_page third_party help:: generated_rules
+    CORACLE_REGENERATE=1 cargo test --locked --quiet --workspace "${cloud[@]}" --tests -- \
+      config_display the_generated_page third_party help:: generated_rules
     cargo fmt --all
     DOCS_RS=1 cargo clippy --locked --workspace "${cloud[@]}" --all-targets --fix --allow-dirty --allow-staged --target-dir "$CARGO_TARGET_DIR/lint"
     ;;
