@@ -9,6 +9,7 @@ use coracle_client::EntityRule;
 
 mod values;
 mod data;
+mod feed;
 mod files;
 mod top;
 mod cluster;
@@ -18,6 +19,7 @@ mod source;
 mod backup;
 mod restore;
 mod doctor;
+mod upgrade;
 pub mod tips;
 
 pub use crate::options::{ColorMode, Format, Global, parse_duration};
@@ -34,10 +36,12 @@ pub use data::{
     parse_increment,
 };
 pub use doctor::DoctorArgs;
+pub use feed::{CreateSubscription, Feed, Queue, Subscription, Watch};
 pub use files::{Column, Export, Import, RecordFormat, Table};
 pub use restore::RestoreArgs;
 pub use source::{LocationArgs, SourceArgs};
 pub use top::{NodeLog, Top, TopView};
+pub use upgrade::Upgrade;
 pub use values::{Encoding, parse_entity, parse_node, parse_shard};
 
 /// The command line.
@@ -88,9 +92,10 @@ pub enum Command {
         alias = "incr",
         after_help = "Examples:\n  \
              coracle increment visits\n  \
-             coracle increment stock/7 -5\n\nA missing key counts as 0. A value that is not \
-             an integer is left unchanged (exit code 2).\nIncrementing a key removes its \
-             time to live."
+             coracle increment stock/7 -5\n  \
+             coracle increment rate/ada --ttl 60s\n\nA missing key counts as 0. A value that \
+             is not an integer is left unchanged (exit code 2).\nIncrementing a key removes \
+             its time to live, unless --ttl or --keep-ttl is given."
     )]
     Increment(Increment),
     /// Delete a key
@@ -107,7 +112,7 @@ pub enum Command {
          coracle batch -k orders - <changes.txt\n\nOperations:\n  \
          put KEY VALUE [--ttl TIME]\n  \
          delete KEY\n  \
-         increment KEY [BY]\n  \
+         increment KEY [BY] [--ttl TIME] [--keep-ttl]\n  \
          check KEY                   only checks a condition\n\nEach accepts one condition: \
          --if-absent, --if-version VERSION or --if-value VALUE. If any\ncondition fails, \
          nothing changes (exit code 8). Use '…' or \"…\" around arguments that \
@@ -139,6 +144,9 @@ pub enum Command {
         coracle export all.ndjson --resume all.state\n  \
         coracle export --prefix user/ | gzip >users.ndjson.gz")]
     Export(Export),
+    /// The commands of the change feed.
+    #[command(flatten)]
+    Feed(Feed),
     /// Run a node
     #[command(after_help = "Examples:\n  \
          coracle server --data-dir /var/lib/coracle --join n1:7500,n2:7500,n3:7500\n  \
@@ -209,6 +217,9 @@ pub enum Command {
     /// Create, change, close and delete keyspaces
     #[command(subcommand)]
     Keyspace(Keyspace),
+    /// Show and finalize an upgrade of the nodes
+    #[command(subcommand)]
+    Upgrade(Upgrade),
     /// Create, verify, export and delete backups
     #[command(subcommand)]
     Backup(Backup),
@@ -536,6 +547,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         "Key-value",
         &["put", "get", "increment", "delete", "batch", "delete-range", "scan", "import", "export"],
     ),
+    ("Change feed", &["watch", "subscription", "queue"]),
     (
         "Cluster",
         &[
@@ -550,6 +562,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "rebalance",
             "operation",
             "keyspace",
+            "upgrade",
         ],
     ),
     ("Backup", &["backup", "restore"]),

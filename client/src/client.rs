@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rand::rngs::StdRng;
+use rand::rngs::{StdRng, SysRng};
 use rand::{Rng, SeedableRng};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -15,11 +15,12 @@ use coracle_proto::limits::PIPELINE_IN_FLIGHT_MAX;
 use coracle_proto::shard_map::DEFAULT_KEYSPACE_NAME;
 
 use crate::admin::Admin;
+use crate::cache_store::{CacheSettings, CacheStats};
 use crate::connection::Dialer;
 use crate::credentials::{Credentials, Token};
 use crate::driver::{CallSettings, Driver, TIMEOUT_MAX};
-use crate::error::Error;
-use crate::map_watcher::MapWatcher;
+use crate::error::{Error, ErrorKind};
+use crate::map_watcher::{KnownCluster, MapWatcher};
 use crate::net::{AddressMap, MappedNet, Net, RealNet};
 use crate::pipeline::{Pool, Tasks, WhenFull};
 use crate::range::DeleteRange;
@@ -27,7 +28,9 @@ use crate::renewal::Renewal;
 use crate::request::{Batch, CallContext, Delete, Get, Increment, MultiGet, Operation, Put};
 use crate::scan::{KeyRange, Scan};
 use crate::session::{Consistency, Session, SessionMark};
+use crate::snapshot::Snapshot;
 use crate::stats::Stats;
+use crate::watch::Watch;
 
 /// Default timeout of a call, retries included: the length of five failovers.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -76,6 +79,7 @@ pub struct Builder {
     net: Arc<dyn Net>,
     address_map: Option<Arc<dyn AddressMap>>,
     seed: Option<u64>,
+    earlier: Option<KnownCluster>,
 }
 
 impl Client {
@@ -98,6 +102,7 @@ impl Client {
                 fresh_request_ids: false,
                 zone: None,
                 hedge_reads: true,
+                cache: CacheSettings::default(),
             },
             connect_timeout: None,
             credentials: None,
@@ -106,6 +111,7 @@ impl Client {
             net: Arc::new(RealNet),
             address_map: None,
             seed: None,
+            earlier: None,
         }
     }
 
@@ -132,6 +138,12 @@ impl Client {
         self.default.context.driver.counters.stats()
     }
 
+    /// Returns the counters of the [near cache](Builder::near_cache).
+    pub fn cache_stats(&self) -> CacheStats {
+        let cache = self.default.context.driver.cache.as_ref();
+        cache.map(|cache| cache.table().stats()).unwrap_or_default()
+    }
+
     /// Returns a mark of everything this client has seen, across handles and keyspaces. Another
     /// client that merges it returns nothing older from session reads.
     pub fn session_mark(&self) -> SessionMark {
@@ -147,13 +159,24 @@ impl Client {
         merged.map_err(|error| Error::invalid(error.to_string()))
     }
 
+    /// Returns the cluster's identity and addresses, for [`Builder::rejoin`]. `None` while the
+    /// client knows no cluster.
+    pub fn known_cluster(&self) -> Option<KnownCluster> {
+        self.default.context.driver.watcher.known_cluster()
+    }
+
+    /// Waits for the first shard map of a lazily connected client, as [`Builder::connect`] does.
+    pub async fn ready(&self, timeout: Duration) -> Result<(), Error> {
+        self.default.context.driver.ready(Instant::now() + timeout.min(TIMEOUT_MAX)).await
+    }
+
     /// Returns the handle for admin calls.
     pub fn admin(&self) -> Admin {
         Admin::new(self.default.context.driver.clone())
     }
 
     /// Stops the background tasks and waits for them. Calls in flight and later calls on other
-    /// handles fail with [`ErrorKind::Closed`](crate::ErrorKind::Closed).
+    /// handles fail with [`ErrorKind::Closed`].
     pub async fn close(self) {
         self.default.context.driver.close().await;
     }
@@ -196,6 +219,32 @@ impl Client {
     /// See [`Keyspace::scan`].
     pub fn scan(&self, range: impl KeyRange) -> Scan {
         self.default.scan(range)
+    }
+
+    /// See [`Keyspace::watch`].
+    pub fn watch(&self, range: impl KeyRange) -> Watch {
+        self.default.watch(range)
+    }
+
+    /// Fixes one version for reads of any keys and keyspaces. Every shard needs a quorum.
+    pub async fn snapshot(&self) -> Result<Snapshot, Error> {
+        Snapshot::take(self.default.context.clone()).await
+    }
+
+    /// Returns the context of calls on a keyspace.
+    pub(crate) fn call_context(&self, keyspace: &str) -> CallContext {
+        CallContext { keyspace: Arc::from(keyspace), ..self.default.context.clone() }
+    }
+
+    /// Runs a task until it ends or the client is closed. A task that holds a handle keeps the
+    /// client alive.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.default.context.driver.spawn(task);
+    }
+
+    /// Returns a random number that follows [`Builder::seed`].
+    pub(crate) fn random(&self) -> u64 {
+        self.default.context.driver.watcher.random_bits()
     }
 }
 
@@ -245,7 +294,7 @@ impl Keyspace {
 
     /// Adds to a decimal counter; an absent key counts as 0. Yields [`Counter`](crate::Counter).
     ///
-    /// An increment clears the key's TTL. For an expiring counter, use a put with `if_version`.
+    /// It clears the key's TTL, unless [`Increment::keep_ttl`] or [`Increment::ttl`] follows.
     pub fn increment(&self, key: impl Into<Bytes>, by: i64) -> Increment {
         Increment::new(self.context.clone(), key.into(), by)
     }
@@ -265,12 +314,24 @@ impl Keyspace {
     pub fn scan(&self, range: impl KeyRange) -> Scan {
         Scan::new(self.context.clone(), range)
     }
+
+    /// Streams the changes of a range: `watch("a".."b")`, `watch(..).prefix("user/42/")`.
+    pub fn watch(&self, range: impl KeyRange) -> Watch {
+        Watch::new(self.context.clone(), range)
+    }
 }
 
 impl Builder {
     /// Sets the first nodes to contact, at least one `host:port`. The client discovers the others.
     pub fn seeds<S: Into<String>>(mut self, seeds: impl IntoIterator<Item = S>) -> Builder {
         self.seeds = seeds.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// Takes the place of an earlier client: refuses the clusters that it would refuse, and tries
+    /// the nodes that it knew if no seed answers.
+    pub fn rejoin(mut self, cluster: KnownCluster) -> Builder {
+        self.earlier = Some(cluster);
         self
     }
 
@@ -327,8 +388,7 @@ impl Builder {
     }
 
     /// Sets what calls do at the in-flight limit. By default they wait until too little time is
-    /// left for a response, then fail with [`ErrorKind::TimedOut`](crate::ErrorKind::TimedOut)
-    /// without reaching the node.
+    /// left for a response, then fail with [`ErrorKind::TimedOut`] without reaching the node.
     pub fn when_full(mut self, when_full: WhenFull) -> Builder {
         self.settings.when_full = when_full;
         self
@@ -347,6 +407,13 @@ impl Builder {
     /// are. Default: enabled.
     pub fn hedge_reads(mut self, hedge: bool) -> Builder {
         self.settings.hedge_reads = hedge;
+        self
+    }
+
+    /// Gives the client a near cache of this size, shared by all keyspaces. Only [`Get::cached`]
+    /// reads use it. A key costs its own size, its value's, and 384 bytes. Default: none.
+    pub fn near_cache(mut self, bytes: usize) -> Builder {
+        self.settings.cache.bytes_max = Some(bytes);
         self
     }
 
@@ -372,11 +439,20 @@ impl Builder {
         self
     }
 
+    /// Breaks the client on purpose: the near cache keeps an answer although its key changed during
+    /// the read. Test harnesses use it to prove that they detect stale reads.
+    #[doc(hidden)]
+    pub fn unsafe_keep_changed_for_tests(mut self) -> Builder {
+        self.settings.cache.keeps_changed = true;
+        self
+    }
+
     /// Seeds all random choices, for simulations. These include the client id, so two clients of
     /// one cluster must never share a seed: the cluster would treat one's writes as retries of the
-    /// other's.
+    /// other's. The near cache of a seeded client ignores the wall clock.
     pub fn seed(mut self, seed: u64) -> Builder {
         self.seed = Some(seed);
+        self.settings.cache.ignores_wall_clock = true;
         self
     }
 
@@ -387,8 +463,10 @@ impl Builder {
         self.check()?;
         let mut rng = match self.seed {
             Some(seed) => StdRng::seed_from_u64(seed),
-            None => rand::make_rng(),
+            None => system_rng()?,
         };
+        // Not from `rng`, whose seed a caller may fix.
+        let id_secret = system_rng()?.next_u64();
         // On the wire, 0 means no client.
         let session = Arc::new(Session::new(rng.next_u64().max(1)));
         let tasks = Tasks { tracker: TaskTracker::new(), stop: CancellationToken::new() };
@@ -398,10 +476,14 @@ impl Builder {
             Some(map) => Arc::new(MappedNet { net: self.net, map }),
             None => self.net,
         };
-        let dialer = Dialer::new(net, &self.name, connect_timeout, renewal);
+        let dialer = Dialer::new(net, &self.name, connect_timeout, renewal, id_secret);
         let pool = Pool::new(dialer, self.in_flight_max, tasks.clone());
         let attempt_timeout = self.settings.attempt_timeout;
-        let watcher = MapWatcher::new(pool, session, self.seeds, attempt_timeout, rng.next_u64());
+        let mut watcher =
+            MapWatcher::new(pool, session, self.seeds, attempt_timeout, rng.next_u64());
+        if let Some(cluster) = self.earlier {
+            watcher.rejoin(cluster);
+        }
         let driver = Arc::new(Driver::new(watcher, self.settings, tasks));
         let keyspace = Arc::from(DEFAULT_KEYSPACE_NAME);
         let consistency = Consistency::default();
@@ -456,6 +538,9 @@ impl Builder {
             )));
         }
         let settings = &self.settings;
+        if settings.cache.bytes_max == Some(0) {
+            return Err(Error::invalid("near_cache is 0 bytes: omit it for no cache"));
+        }
         let timeouts = [
             ("operation_timeout", settings.operation_timeout),
             ("attempt_timeout", settings.attempt_timeout),
@@ -470,4 +555,13 @@ impl Builder {
         }
         Ok(())
     }
+}
+
+/// Seeds a generator from the operating system. A fork copies the state of the thread's generator,
+/// and the cluster would take the writes of two processes with one id for each other's retries.
+fn system_rng() -> Result<StdRng, Error> {
+    StdRng::try_from_rng(&mut SysRng).map_err(|error| {
+        let message = format!("the operating system gave no random bytes for a client id: {error}");
+        Error::unsent(ErrorKind::Internal, message)
+    })
 }

@@ -17,12 +17,14 @@ use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use tokio::time::{Instant, sleep};
-use tokio_util::sync::DropGuard;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::answer::value_may_be_missing;
+use crate::cache_store::{CacheSettings, CacheStore};
 use crate::error::{Error, ErrorInner, ErrorKind};
 use crate::hedge::HedgePolicy;
 use crate::map_watcher::MapWatcher;
+use crate::mark::WriteMark;
 use crate::pipeline::{Tasks, WhenFull};
 use crate::refusals::{AfterRefusal, Refusals};
 use crate::replica_selector::ReplicaSelector;
@@ -33,6 +35,7 @@ use crate::session::{Consistency, OpenWrite};
 use crate::stats::Counters;
 use crate::topology::{NodeId, ShardId};
 
+mod after_write;
 mod exchange;
 mod nearest;
 mod response;
@@ -49,6 +52,7 @@ pub(crate) struct Driver {
     pub(crate) watcher: Arc<MapWatcher>,
     pub(crate) settings: CallSettings,
     pub(crate) counters: Arc<Counters>,
+    pub(crate) cache: Option<Arc<CacheStore>>,
     budget: RetryBudget,
     selector: ReplicaSelector,
     /// Hedging state for gets and for batch gets.
@@ -69,6 +73,7 @@ pub(crate) struct CallSettings {
     pub(crate) zone: Option<String>,
     /// Whether slow reads are hedged.
     pub(crate) hedge_reads: bool,
+    pub(crate) cache: CacheSettings,
 }
 
 /// One logical call.
@@ -84,6 +89,8 @@ pub(crate) struct Call {
     pub(crate) consistency: Consistency,
     /// Whether even a linearizable read may go to any replica.
     pub(crate) any_replica: bool,
+    /// The write that a get must include. `consistency` is then `Session` or `Any`.
+    pub(crate) after_write: Option<WriteMark>,
 }
 
 impl Driver {
@@ -101,6 +108,7 @@ impl Driver {
         let stop = tasks.stop.clone().drop_guard();
         Driver {
             counters: watcher.pool.counters.clone(),
+            cache: CacheStore::new(settings.cache).map(Arc::new),
             watcher,
             settings,
             budget: RetryBudget::new(Instant::now()),
@@ -114,7 +122,21 @@ impl Driver {
     /// Runs a call to completion.
     pub(crate) async fn call(&self, call: Call) -> Result<Answer, Error> {
         let mut retry_loop = RetryLoop::new(self, call);
-        retry_loop.run().await
+        let Some(cache) = &self.cache else { return retry_loop.run().await };
+        let _write = cache.begin_write(&retry_loop.call.keyspace, &retry_loop.call.operation);
+        let answer = retry_loop.run().await?;
+        cache.observe_read(&retry_loop.call.keyspace, &retry_loop.call.operation, &answer);
+        Ok(answer)
+    }
+
+    /// Runs a task until it ends, the client is closed, or its last handle is dropped.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.tasks.tracker.spawn(self.stop_token().run_until_cancelled_owned(task));
+    }
+
+    /// Returns a token that is cancelled when the client is closed or dropped.
+    pub(crate) fn stop_token(&self) -> CancellationToken {
+        self.tasks.stop.child_token()
     }
 
     /// Waits for a first map. Fails early if the client and the nodes do not accept each other.
@@ -307,12 +329,13 @@ impl<'a> RetryLoop<'a> {
     async fn attempt(&mut self, route: &Route) -> Result<Answer, AttemptError> {
         if self.tried.is_some() {
             // Boxed, or it would double the future of every linearizable call.
-            match Box::pin(self.attempt_nearest(route)).await {
+            match Box::pin(self.attempt_replica(route)).await {
                 Some(result) => return result,
                 // No replica is left to try: fall back to the leader.
                 None => self.tried = None,
             }
         }
+        self.drop_mark();
         let watcher = &self.driver.watcher;
         let table = watcher.routes.table();
         let avoid = self.avoid.filter(|(_, leader)| *leader == route.leader);
@@ -423,6 +446,9 @@ impl<'a> RetryLoop<'a> {
 
     /// Builds the read options for the shard in `route`, or for all shards without one.
     fn read_options(&self, route: Option<&Route>) -> Option<v1::ReadOptions> {
+        if let Some((route, mark)) = route.zip(self.call.after_write) {
+            return Some(self.options_after(route, mark));
+        }
         let session = &self.driver.watcher.session;
         let (consistency, session) = match (self.call.consistency, route) {
             (Consistency::Linearizable, _) => return None,

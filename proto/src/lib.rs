@@ -33,11 +33,17 @@ pub mod limits;
 
 pub mod reason;
 
+pub mod formats;
+
 pub mod entity;
 
 pub mod ring;
 
 pub mod shard_map;
+
+pub mod feed;
+
+pub mod feed_keys;
 
 pub mod token;
 

@@ -17,7 +17,7 @@ use encoding::{put_bytes, put_len};
 pub use delete_range::{DeleteRange, KeyHashing, NO_FENCE};
 pub use encoding::{DecodeError, FORMAT_VERSION};
 pub use reshape::{AbsorbShard, AnnounceMerge, EndMerge, FreezeShard, PlannedState, SplitShard};
-pub use retention::{Pin, Settings};
+pub use retention::{Hold, Pin, Settings};
 
 const KIND_WRITES: u8 = 1;
 const KIND_RAISE_CEILING: u8 = 2;
@@ -30,6 +30,8 @@ const KIND_FREEZE: u8 = 8;
 const KIND_THAW: u8 = 9;
 const KIND_ABSORB: u8 = 10;
 const KIND_END_MERGE: u8 = 11;
+const KIND_START_LOG: u8 = 13;
+const KIND_HOLDS: u8 = 14;
 
 const CONDITION_NONE: u8 = 0;
 const CONDITION_IF_ABSENT: u8 = 1;
@@ -41,6 +43,7 @@ const CHANGE_DELETE: u8 = 2;
 const CHANGE_INCREMENT: u8 = 3;
 const CHANGE_CHECK: u8 = 4;
 const CHANGE_DELETE_RANGE: u8 = 5;
+const CHANGE_INCREMENT_KEEP_TTL: u8 = 6;
 
 /// Format version, kind, leader timestamp, version ceiling, and the number of writes.
 const ENTRY_OVERHEAD_BYTES: usize = 1 + 1 + 8 + 8 + 4;
@@ -87,10 +90,18 @@ pub enum Change {
     },
     /// Deletes the key, whether or not it exists.
     Delete,
-    /// Adds to the key's decimal value; an absent key counts as 0.
+    /// Adds to the key's decimal value; an absent key counts as 0. Clears its expiry.
     Increment {
         /// May be negative.
         by: i64,
+    },
+    /// Like `Increment`, but a live key keeps its expiry. The first release cannot decode it, so it
+    /// must not be proposed below the active version `formats::COUNTER_TTL`.
+    IncrementKeepTtl {
+        /// May be negative.
+        by: i64,
+        /// Time to live if the key is absent or expired; 0 means no expiry.
+        ttl_ms: u64,
     },
     /// Changes nothing; only the condition is checked.
     Check,
@@ -152,6 +163,16 @@ pub enum Command {
     Absorb(AbsorbShard),
     /// Ends a completed or cancelled merge.
     EndMerge(EndMerge),
+    /// Starts the change log at the group clock, unless it runs. Like `Holds`, it must not be
+    /// proposed below the active version `formats::CHANGE_LOG`.
+    StartLog,
+    /// Replaces all holds. Does not advance the group clock.
+    Holds {
+        /// The version at which the subscriptions were read. Lower ones than before have no effect.
+        read_at: u64,
+        /// One per keyspace.
+        holds: Vec<Hold>,
+    },
 }
 
 /// A command with its leader timestamp and version ceiling.
@@ -182,6 +203,8 @@ impl TimestampedCommand {
             Command::Thaw(_) => KIND_THAW,
             Command::Absorb(_) => KIND_ABSORB,
             Command::EndMerge(_) => KIND_END_MERGE,
+            Command::StartLog => KIND_START_LOG,
+            Command::Holds { .. } => KIND_HOLDS,
         });
         out.put_u64(self.timestamp);
         out.put_u64(self.ceiling);
@@ -190,7 +213,7 @@ impl TimestampedCommand {
                 put_len(&mut out, writes.len());
                 writes.iter().for_each(|write| put_write(&mut out, write));
             }
-            Command::RaiseCeiling => {}
+            Command::RaiseCeiling | Command::StartLog => {}
             Command::InitDescriptor(descriptor) => descriptor.put(&mut out),
             Command::Settings(settings) => {
                 put_len(&mut out, settings.len());
@@ -202,6 +225,11 @@ impl TimestampedCommand {
             Command::Freeze(freeze) => freeze.put(&mut out),
             Command::Thaw(end) | Command::EndMerge(end) => end.put(&mut out),
             Command::Absorb(absorb) => absorb.put(&mut out),
+            Command::Holds { read_at, holds } => {
+                out.put_u64(*read_at);
+                put_len(&mut out, holds.len());
+                holds.iter().for_each(|hold| hold.put(&mut out));
+            }
         }
         out.freeze()
     }
@@ -241,6 +269,12 @@ impl TimestampedCommand {
             KIND_THAW => Command::Thaw(EndMerge::get(&mut reader)?),
             KIND_ABSORB => Command::Absorb(AbsorbShard::get(&mut reader)?),
             KIND_END_MERGE => Command::EndMerge(EndMerge::get(&mut reader)?),
+            KIND_START_LOG => Command::StartLog,
+            KIND_HOLDS => {
+                let (read_at, count) = (reader.u64()?, reader.count(Hold::BYTES)?);
+                let holds = (0..count).map(|_| Hold::get(&mut reader));
+                Command::Holds { read_at, holds: holds.collect::<Result<_, _>>()? }
+            }
             found => {
                 return Err(DecodeError::UnknownKind { what: "command", found });
             }
@@ -262,7 +296,7 @@ impl Command {
         ENTRY_OVERHEAD_BYTES
             + match self {
                 Command::Writes(writes) => writes.iter().map(Write::size).sum(),
-                Command::RaiseCeiling => 0,
+                Command::RaiseCeiling | Command::StartLog => 0,
                 Command::InitDescriptor(_) => 64,
                 Command::Settings(settings) => settings.len() * Settings::BYTES,
                 Command::Pin(_) => Pin::BYTES,
@@ -271,6 +305,7 @@ impl Command {
                 Command::Freeze(_) => FreezeShard::BYTES,
                 Command::Thaw(_) | Command::EndMerge(_) => EndMerge::BYTES,
                 Command::Absorb(absorb) => absorb.size(),
+                Command::Holds { holds, .. } => 8 + holds.len() * Hold::BYTES,
             }
     }
 }
@@ -302,6 +337,7 @@ impl Operation {
         let change = match &self.change {
             Change::Put { value, .. } => 8 + 4 + value.len(),
             Change::Increment { .. } => 8,
+            Change::IncrementKeepTtl { .. } => 8 + 8,
             Change::Delete | Change::Check => 0,
             Change::DeleteRange(range) => range.size(),
         };
@@ -345,6 +381,11 @@ fn put_operation(out: &mut BytesMut, operation: &Operation) {
         Change::Increment { by } => {
             out.put_u8(CHANGE_INCREMENT);
             out.put_i64(*by);
+        }
+        Change::IncrementKeepTtl { by, ttl_ms } => {
+            out.put_u8(CHANGE_INCREMENT_KEEP_TTL);
+            out.put_i64(*by);
+            out.put_u64(*ttl_ms);
         }
         Change::Check => out.put_u8(CHANGE_CHECK),
         Change::DeleteRange(range) => {
@@ -390,6 +431,9 @@ fn get_operation(reader: &mut Reader) -> Result<Operation, DecodeError> {
         CHANGE_DELETE => Change::Delete,
         // The same 64 bits, read as two's complement.
         CHANGE_INCREMENT => Change::Increment { by: reader.u64()? as i64 },
+        CHANGE_INCREMENT_KEEP_TTL => {
+            Change::IncrementKeepTtl { by: reader.u64()? as i64, ttl_ms: reader.u64()? }
+        }
         CHANGE_CHECK => Change::Check,
         CHANGE_DELETE_RANGE => Change::DeleteRange(DeleteRange::get(reader)?),
         found => {

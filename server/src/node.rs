@@ -21,6 +21,7 @@ mod planned_stops;
 mod context;
 mod gauges;
 mod persist;
+mod older_peers;
 mod problems;
 mod health;
 mod operator;
@@ -36,6 +37,7 @@ mod peer_releases;
 pub(crate) mod run;
 
 use std::path::Path;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -48,6 +50,7 @@ use coracle_proto::v1::admin_service_server::AdminServiceServer;
 use coracle_proto::v1::backup_service_server::BackupServiceServer;
 use coracle_proto::v1::cluster_service_server::ClusterServiceServer;
 use coracle_proto::v1::diagnosis_service_server::DiagnosisServiceServer;
+use coracle_proto::v1::feed_service_server::FeedServiceServer;
 use coracle_proto::v1::kv_service_server::KvServiceServer;
 use coracle_raft::host::Host;
 use coracle_storage::fs::{Fs, RealFs};
@@ -66,6 +69,7 @@ use crate::rpc::authenticate::authenticated;
 use crate::rpc::backup::BackupApi;
 use crate::rpc::cluster::ClusterApi;
 use crate::rpc::diagnosis::DiagnosisApi;
+use crate::rpc::feed::Feed;
 use crate::rpc::health::{Health, reflection};
 use crate::rpc::http::Probe;
 use crate::rpc::kv::Kv;
@@ -85,6 +89,9 @@ pub use context::{Addresses, NodeParts};
 
 /// How long a stopping node waits for its last audit events to be written.
 const AUDIT_WAIT: Duration = Duration::from_secs(1);
+/// How often a stopping node checks whether its log waits for disk space. Short, since it delays
+/// the stop.
+const FULL_LOG_POLL: Duration = Duration::from_millis(100);
 
 /// A running node.
 pub struct Node {
@@ -199,8 +206,7 @@ impl Node {
     pub async fn stop(&self) {
         self.ctx.stop.cancel();
         if let Some(member) = self.ctx.member.send_replace(None) {
-            member.host.shutdown().await;
-            member.log.close();
+            stop_groups(&member.host, &member.log).await;
         }
         self.ctx.transport.stopped().await;
         if let Some((log, _)) = self.ctx.unverified_log.lock().take() {
@@ -211,6 +217,19 @@ impl Node {
         self.ctx.data_dir.record_stop();
         let _ = tokio::time::timeout(AUDIT_WAIT, self.ctx.audit_closed.cancelled()).await;
     }
+}
+
+/// Stops the groups, then closes their log.
+async fn stop_groups(host: &Host, log: &Log) {
+    let mut stopped = pin!(host.shutdown());
+    while tokio::time::timeout(FULL_LOG_POLL, stopped.as_mut()).await.is_err() {
+        // A group may be waiting for a write that nothing retries any more. Closing the log
+        // completes or fails that write.
+        if log.stats().waits_for_space {
+            log.close();
+        }
+    }
+    log.close();
 }
 
 fn open_data_dir(parts: &NodeParts) -> Result<Arc<DataDir>, identity::Error> {
@@ -298,7 +317,7 @@ impl NodeContext {
         self.metrics.identify(&member.identity.node.to_string(), &self.parts.config.node.zone);
         let ctx = self.clone();
         self.parts.exec.spawn("persist map", Box::pin(async move { ctx.persist_maps().await }));
-        self.persist_peer_starts().await;
+        tokio::join!(self.clone().persist_peer_starts(), self.disconnect_older_peers());
     }
 
     /// Activates membership. Installs the client routes first, so that any client that learns of
@@ -312,10 +331,17 @@ impl NodeContext {
         self.access.set_node(member.identity.node.0);
         let watch_load = self.access.limits().clone().watch_load(self.stop.clone());
         self.parts.exec.spawn("watch load", Box::pin(watch_load));
+        let feed =
+            Feed::new(member.router.clone(), member.watches.clone(), member.snapshots.clone());
         let limit = MESSAGE_BYTES_MAX;
         let routes = common
             .add_service(
                 KvServiceServer::new(Kv::new(member.router.clone(), self.parts.exec.clone()))
+                    .max_decoding_message_size(limit)
+                    .max_encoding_message_size(limit),
+            )
+            .add_service(
+                FeedServiceServer::new(feed)
                     .max_decoding_message_size(limit)
                     .max_encoding_message_size(limit),
             )

@@ -28,6 +28,10 @@ pub struct KnownNode {
     /// so empty means 0.1.0 if the node describes itself, and otherwise unknown.
     #[prost(string, tag = "8")]
     pub version: ::prost::alloc::string::String,
+    /// The newest version of formats that the program of this start knows; 0 means 1. Release 0.1.0
+    /// neither sends nor relays it.
+    #[prost(uint32, tag = "9")]
+    pub newest_version: u32,
 }
 /// One process start of a node, as a peer recorded it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -188,7 +192,7 @@ pub struct Forward {
     /// True for a response.
     #[prost(bool, tag = "2")]
     pub answer: bool,
-    /// A coracle.v1.PipelineRequest or PipelineResponse.
+    /// A coracle.v1.PipelineRequest or PipelineResponse, or a FeedRequest or FeedResponse.
     #[prost(bytes = "bytes", tag = "3")]
     pub body: ::prost::bytes::Bytes,
     /// In a response: why the request could not be delivered.
@@ -203,7 +207,7 @@ pub struct ClusterCommand {
     pub call: u64,
     #[prost(
         oneof = "cluster_command::Kind",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26"
     )]
     pub kind: ::core::option::Option<cluster_command::Kind>,
 }
@@ -283,7 +287,28 @@ pub mod cluster_command {
         /// Announces that the sender was asked to stop.
         #[prost(message, tag = "25")]
         Stopping(super::Stopping),
+        /// Asks the receiver to mark its data directory. The response is a VersionReport.
+        #[prost(message, tag = "26")]
+        MarkVersion(super::MarkVersion),
     }
+}
+/// Succeeds once no program that lacks this version of formats can start on the receiver's data
+/// directory. Idempotent.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MarkVersion {
+    /// The version; 0 changes nothing.
+    #[prost(uint32, tag = "1")]
+    pub version: u32,
+}
+/// See MarkVersion.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VersionReport {
+    /// The newest version that the receiver's program knows.
+    #[prost(uint32, tag = "1")]
+    pub newest_version: u32,
+    /// The version with which its data directory is marked.
+    #[prost(uint32, tag = "2")]
+    pub marked_version: u32,
 }
 /// Lets the receiver tell a planned stop from a failure, until the sender's next start.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -861,7 +886,7 @@ pub struct Elastic {
     /// means none.
     #[prost(uint64, tag = "12")]
     pub request: u64,
-    #[prost(oneof = "elastic::Kind", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11")]
+    #[prost(oneof = "elastic::Kind", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 13")]
     pub kind: ::core::option::Option<elastic::Kind>,
 }
 /// Nested message and enum types in `Elastic`.
@@ -901,6 +926,9 @@ pub mod elastic {
         /// coracle.v1.AddNodeRequest.
         #[prost(bytes, tag = "11")]
         AddNode(::prost::bytes::Bytes),
+        /// coracle.v1.FinalizeUpgradeRequest.
+        #[prost(bytes, tag = "13")]
+        FinalizeUpgrade(::prost::bytes::Bytes),
     }
 }
 /// Removes a replica and its data from the receiver and records its id as destroyed, even if it was
@@ -926,6 +954,9 @@ pub struct Adopt {
     /// Seed of the position hash.
     #[prost(uint64, tag = "3")]
     pub hash_seed: u64,
+    /// The cluster's active version, with which the node marks its data directory; 0 means 1.
+    #[prost(uint32, tag = "4")]
+    pub active_version: u32,
 }
 /// Creates a replica of a group on the receiving node, with the group's first membership.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1071,6 +1102,175 @@ pub struct LeavingReplica {
     /// Id of that merge.
     #[prost(uint64, tag = "5")]
     pub merge: u64,
+}
+/// A request of the change feed, in Forward.body. No coracle.v1.PipelineRequest has these field
+/// numbers, so the first two bytes tell the two apart, and an older node answers UNSUPPORTED.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FeedRequest {
+    #[prost(oneof = "feed_request::Kind", tags = "100, 101")]
+    pub kind: ::core::option::Option<feed_request::Kind>,
+}
+/// Nested message and enum types in `FeedRequest`.
+pub mod feed_request {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Kind {
+        /// Reads changes from one shard.
+        #[prost(message, tag = "100")]
+        Changes(super::ChangesRequest),
+        /// Follows the changed keys of the shards that the receiver leads.
+        #[prost(message, tag = "101")]
+        Poll(super::PollRequest),
+    }
+}
+/// The response to a FeedRequest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FeedResponse {
+    #[prost(oneof = "feed_response::Result", tags = "7, 100, 101")]
+    pub result: ::core::option::Option<feed_response::Result>,
+}
+/// Nested message and enum types in `FeedResponse`.
+pub mod feed_response {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Result {
+        /// A coracle.v1.PipelineError, under its number in coracle.v1.PipelineResponse.
+        #[prost(bytes, tag = "7")]
+        Error(::prost::bytes::Bytes),
+        /// See ChangesRequest.
+        #[prost(message, tag = "100")]
+        Changes(super::ChangesResponse),
+        /// See PollRequest.
+        #[prost(message, tag = "101")]
+        Poll(super::PollResponse),
+    }
+}
+/// An arc that the sender believes a shard to hold, and how far it has read there.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShardCursor {
+    /// The shard.
+    #[prost(uint64, tag = "1")]
+    pub shard: u64,
+    /// The first position. The shard must hold it, or the answer is STALE_ROUTE.
+    #[prost(uint64, tag = "2")]
+    pub start: u64,
+    /// One past the last position; 0 means 2^64.
+    #[prost(uint64, tag = "3")]
+    pub end: u64,
+    /// Only changes above this version.
+    #[prost(uint64, tag = "4")]
+    pub after: u64,
+}
+/// Asks a leader for a page of changes, in the order of version and key.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangesRequest {
+    /// The keyspace's id.
+    #[prost(uint32, tag = "1")]
+    pub keyspace: u32,
+    /// The shard, arc and version.
+    #[prost(message, optional, tag = "2")]
+    pub cursor: ::core::option::Option<ShardCursor>,
+    /// If not empty: changes of version cursor.after + 1 up to this key were already received.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub after_key: ::prost::bytes::Bytes,
+    /// Inclusive; empty means from the first key.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub start: ::prost::bytes::Bytes,
+    /// Exclusive; empty means to the last key.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub end: ::prost::bytes::Bytes,
+    /// Omit the values.
+    #[prost(bool, tag = "6")]
+    pub keys_only: bool,
+    /// Also read the replaced entries.
+    #[prost(bool, tag = "7")]
+    pub with_before: bool,
+    /// A version that the sender knows to be fixed or passed on this arc; 0 if none. If the group
+    /// clock is lower, the leader fixes it, so that the last page reaches it.
+    #[prost(uint64, tag = "8")]
+    pub reach: u64,
+    /// The sender's timeout in milliseconds.
+    #[prost(uint64, tag = "9")]
+    pub timeout_ms: u64,
+}
+/// See ChangesRequest.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangesResponse {
+    /// The answer covers the positions from cursor.start to this one, exclusive; 0 means 2^64. After a
+    /// split it is lower than the end that was asked for.
+    #[prost(uint64, tag = "1")]
+    pub end: u64,
+    /// Each is a coracle.v1.Change.
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub changes: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// With this page the changes are complete up to this version. Never below cursor.after.
+    #[prost(uint64, tag = "3")]
+    pub upto: u64,
+    /// If not empty: the page ends within version upto + 1, after this key.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub last_key: ::prost::bytes::Bytes,
+    /// The page ended before the log did.
+    #[prost(bool, tag = "5")]
+    pub more: bool,
+}
+/// Asks a node which keys have changed. It answers once a shard has changed keys, an error or a
+/// smaller arc, or after wait_ms.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PollRequest {
+    /// The ids of the watched keyspaces.
+    #[prost(uint32, repeated, tag = "1")]
+    pub keyspaces: ::prost::alloc::vec::Vec<u32>,
+    /// The arcs. A version of 0 asks only for the present version.
+    #[prost(message, repeated, tag = "2")]
+    pub cursors: ::prost::alloc::vec::Vec<ShardCursor>,
+    /// The longest wait in milliseconds; 0 answers immediately.
+    #[prost(uint64, tag = "3")]
+    pub wait_ms: u64,
+    /// Read linearizably, so that each upto covers every write acknowledged before the request.
+    #[prost(bool, tag = "4")]
+    pub confirm: bool,
+    /// A shard whose version lies below this one fixes its newest version, as far as the node's limit
+    /// on fixing allows. 0 fixes nothing.
+    #[prost(uint64, tag = "5")]
+    pub fix_below: u64,
+}
+/// See PollRequest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PollResponse {
+    /// One for each cursor, in request order.
+    #[prost(message, repeated, tag = "1")]
+    pub shards: ::prost::alloc::vec::Vec<PolledShard>,
+}
+/// The changed keys of one arc.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PolledShard {
+    /// A coracle.v1.PipelineError. If set, the other fields are not.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub error: ::prost::bytes::Bytes,
+    /// As in ChangesResponse.
+    #[prost(uint64, tag = "2")]
+    pub end: u64,
+    /// The keys are complete up to this version. Never below the cursor's.
+    #[prost(uint64, tag = "3")]
+    pub upto: u64,
+    /// The keys that changed above the cursor's version.
+    #[prost(message, repeated, tag = "4")]
+    pub keys: ::prost::alloc::vec::Vec<ChangedKey>,
+    /// The keys are left out: they were too many or too old, or the cursor's version was 0. Any key
+    /// may have changed.
+    #[prost(bool, tag = "5")]
+    pub skipped: bool,
+}
+/// A key in a PolledShard.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangedKey {
+    /// The keyspace's id.
+    #[prost(uint32, tag = "1")]
+    pub keyspace: u32,
+    /// The key.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key: ::prost::bytes::Bytes,
+    /// The version of the change.
+    #[prost(uint64, tag = "3")]
+    pub version: u64,
 }
 /// The purpose of one of the four connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

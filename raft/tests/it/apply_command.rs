@@ -8,7 +8,7 @@ use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::entity_rules::EntityRules;
 use coracle_raft::command::{
     AbsorbShard, AnnounceMerge, Change, Command, Condition, DecodeError, DeleteRange, EndMerge,
-    FreezeShard, KeyHashing, NO_FENCE, Operation, Pin, PlannedState, RequestId, Settings,
+    FreezeShard, Hold, KeyHashing, NO_FENCE, Operation, Pin, PlannedState, RequestId, Settings,
     SplitShard, TimestampedCommand, Write,
 };
 use coracle_raft::types::Position;
@@ -61,6 +61,17 @@ fn sample() -> TimestampedCommand {
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+#[test]
+fn golden_bytes_of_an_increment_that_keeps_its_ttl() {
+    let mut entry = sample();
+    let Command::Writes(writes) = &mut entry.command else { panic!("the sample has writes") };
+    writes[1].operations[1].change = Change::IncrementKeepTtl { by: -2, ttl_ms: 1000 };
+    let released = hex(&sample().encode());
+    let before_change = released.strip_suffix("04").expect("the sample ends with a check");
+    let change = "06".to_string() + "fffffffffffffffe" + "00000000000003e8";
+    assert_eq!(hex(&entry.encode()), format!("{before_change}{change}"));
 }
 
 #[test]
@@ -313,6 +324,7 @@ fn operations() -> impl Strategy<Value = Operation> {
         (bytes_up_to(40), any::<u64>()).prop_map(|(value, ttl_ms)| Change::Put { value, ttl_ms }),
         Just(Change::Delete),
         any::<i64>().prop_map(|by| Change::Increment { by }),
+        any::<(i64, u64)>().prop_map(|(by, ttl_ms)| Change::IncrementKeepTtl { by, ttl_ms }),
         Just(Change::Check),
         (bytes_up_to(20), any::<u32>(), any::<u64>(), any::<bool>(), owned()).prop_map(
             |(end, limit, fence, whole, owned)| {
@@ -342,10 +354,19 @@ fn requests() -> impl Strategy<Value = Write> {
     })
 }
 
+fn holds() -> impl Strategy<Value = Command> {
+    let hold = any::<(u32, u64, u64)>().prop_map(|(keyspace, version, keep_ms)| Hold {
+        keyspace,
+        version,
+        keep_ms,
+    });
+    (any::<u64>(), vec(hold, 0..4)).prop_map(|(read_at, holds)| Command::Holds { read_at, holds })
+}
+
 fn entries() -> impl Strategy<Value = TimestampedCommand> {
     let command = prop_oneof![
         4 => vec(requests(), 0..4).prop_map(Command::Writes),
-        1 => Just(Command::RaiseCeiling),
+        1 => prop_oneof![Just(Command::RaiseCeiling), Just(Command::StartLog), holds()],
         1 => (any::<u64>(), 1..u64::MAX, any::<bool>()).prop_map(|(shard, epoch, meta)| {
             let arc = (!meta).then_some((epoch / 2, epoch));
             Command::InitDescriptor(Descriptor { shard, arc, epoch })

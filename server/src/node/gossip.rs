@@ -32,6 +32,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::data_dir::DataDir;
 use crate::clock::{OutOfBound, PeerClocks};
+use crate::control::IdentityStore;
 use crate::request::router::WriteGate;
 use crate::shard_map::MapCache;
 use crate::transport::PeerEvents;
@@ -47,6 +48,9 @@ const SHED_INTERVAL: Duration = Duration::from_secs(1);
 const SHED_AFTER: usize = 5;
 /// Maximum concurrent leadership transfers.
 const SHED_CONCURRENCY: usize = 32;
+/// Free share of the disk below which held history goes, so that a stopped subscription does not
+/// stop writes.
+const HOLD_FREE_PERCENT: u64 = 15;
 
 /// Disk, clock and rollback state shared between this node and its peers.
 pub(crate) struct Gossip {
@@ -128,6 +132,14 @@ impl Gossip {
     /// Whether this node's disk is under its reserve.
     pub(crate) fn disk_full(&self) -> bool {
         self.space().is_some_and(|space| space.free_bytes < self.reserve_bytes)
+    }
+
+    /// Returns whether a shard should give up history that it holds for subscriptions: this node's
+    /// disk is 85 % full, or a voter's is under its reserve. Peers report no disk size.
+    pub(crate) fn is_short_of_space(&self, shard: ShardId) -> bool {
+        let is_low = |space: Space| space.free_bytes < space.total_bytes / 100 * HOLD_FREE_PERCENT;
+        self.space().is_some_and(is_low)
+            || self.voter_disks(shard).iter().any(|(_, disk)| *disk == Disk::Full)
     }
 
     fn is_critically_full(&self) -> bool {
@@ -240,6 +252,11 @@ impl PeerEvents for Gossip {
 
     fn log_end(&self) -> u64 {
         self.host.get().map_or(0, |host| host.log_end())
+    }
+
+    fn required_version(&self) -> u32 {
+        let active = self.map.current().map_or(0, |map| map.active_version());
+        self.data_dir.marked_version().max(active)
     }
 
     fn is_copy(&self) -> bool {
