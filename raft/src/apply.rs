@@ -46,7 +46,7 @@ use coracle_storage::state::{self, ArcFilter, IndexedBatch, MetaName, Versioned,
 
 use crate::command::descriptor::Descriptor;
 use crate::command::{
-    AbsorbShard, Change, Command, Condition, RequestId, TimestampedCommand, Write,
+    AbsorbShard, Change, Command, Condition, Operation, RequestId, TimestampedCommand, Write,
 };
 use crate::position::Position;
 use crate::wire::Reader;
@@ -214,6 +214,7 @@ fn apply_writes(
         replies.push(apply_write(batch, &mut changes, state, context, request)?);
     }
     changes.finish(batch);
+    state.dedup.write_watermarks(batch);
     // Advance even if no write got a version. Request ids age by this clock: if it went back under
     // a leader with a slow clock, an evicted id would look recent again.
     state.clock = state.clock.max(context.timestamp);
@@ -268,7 +269,10 @@ fn apply_write(
             let descriptor = descriptor.expect("a serving group has a descriptor");
             delete_range::evaluate(batch, changes, descriptor, request, range, version)?
         }
-        None => evaluate(batch, changes, request, version)?,
+        None => match evaluate_plain_put(batch, changes, request, version) {
+            Some(verdict) => verdict,
+            None => evaluate(batch, changes, request, version)?,
+        },
     };
     let stored = StoredResult { term: context.term, index: context.index, version, verdict };
     state.dedup.store_result(batch, &request.id, stored.encode())?;
@@ -298,6 +302,27 @@ fn invalid_reason(request: &Write) -> Option<&'static str> {
 enum KeyWrite {
     Value { value: Bytes, expires_at: u64 },
     Tombstone,
+}
+
+/// Adds a write to the batch if it is one put without a condition. Has the effect of [`evaluate`],
+/// without its map of written keys.
+fn evaluate_plain_put(
+    batch: &mut IndexedBatch,
+    changes: &mut EntryChanges,
+    request: &Write,
+    version: u64,
+) -> Option<Verdict> {
+    if !coracle_storage::trial::on('6') {
+        return None;
+    }
+    let [Operation { key, condition: None, change: Change::Put { value, ttl_ms } }] =
+        &request.operations[..]
+    else {
+        return None;
+    };
+    batch.put(request.keyspace, key, version, value, expiry(version, *ttl_ms));
+    changes.add(batch, request.keyspace, key, version);
+    Some(Verdict::Applied { operations: 1, counters: Vec::new() })
 }
 
 /// Evaluates a write at its version and, if it succeeds, adds it to the batch.

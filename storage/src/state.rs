@@ -27,6 +27,7 @@ mod image;
 mod map_engine;
 mod write_throttle;
 mod rocks_options;
+mod result_queues;
 mod deferred;
 mod garbage;
 mod rocks_view;

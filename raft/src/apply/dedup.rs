@@ -22,12 +22,14 @@
 
 mod recent;
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use coracle_storage::state::{IndexedBatch, Key, Kind, View, key};
 use coracle_storage::{Error, Mutant};
 
+use super::result::PLAIN_RESULT_BYTES;
 use crate::command::RequestId;
 use crate::wire::{Malformed, Reader};
 use recent::{ClientWatermark, DROP_STEP, DedupCache, ResultInfo};
@@ -76,6 +78,9 @@ const RESULT_OVERHEAD_BYTES: u64 = 100;
 
 const FORMAT_VERSION: u8 = 1;
 
+/// The age index value of a plain result, shared to save an allocation per write.
+static PLAIN_AGE: [u8; 9] = encode_age(RESULT_OVERHEAD_BYTES + PLAIN_RESULT_BYTES as u64);
+
 /// The limits as values, so that tests can lower them. Every group uses [`Bounds::DEFAULT`].
 #[doc(hidden)]
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -107,6 +112,8 @@ pub struct Dedup {
     oldest_ms: u64,
     bounds: Bounds,
     cache: DedupCache,
+    /// Changed client watermarks that are not in the batch yet. Empty between entries.
+    unwritten: BTreeMap<u64, ClientWatermark>,
 }
 
 /// The size of a group's dedup table.
@@ -168,6 +175,7 @@ impl Default for Dedup {
             oldest_ms: 0,
             bounds: Bounds::DEFAULT,
             cache: DedupCache::default(),
+            unwritten: BTreeMap::new(),
         }
     }
 }
@@ -186,7 +194,7 @@ impl Dedup {
     }
 
     /// Classifies an id at `now_ms` and, if it is new, frees space for its result. Advances the
-    /// client watermark whatever the outcome.
+    /// client watermark whatever the outcome. The entry must end with [`Dedup::write_watermarks`].
     pub(crate) fn admit(
         &mut self,
         batch: &mut IndexedBatch,
@@ -379,6 +387,7 @@ impl Dedup {
             batch.delete_raw(raw_key);
             if sequence == WATERMARK_SEQUENCE {
                 batch.delete_raw(key::watermark(client));
+                self.unwritten.remove(&client);
                 self.cache.remove_client(client);
                 self.watermarks = self
                     .watermarks
@@ -454,6 +463,7 @@ impl Dedup {
         while self.is_full(true) && self.oldest_ms < end_ms {
             self.evict_before(batch, end_ms)?;
         }
+        self.write_watermarks(batch);
         Ok(())
     }
 
@@ -469,10 +479,11 @@ impl Dedup {
         self.cache.store(client, ResultInfo { sequence, created_ms, bytes });
         self.results += 1;
         self.result_bytes += bytes;
-        let mut age = BytesMut::with_capacity(9);
-        age.put_u8(FORMAT_VERSION);
-        age.put_u64(bytes);
-        batch.put_new(key::result_age(created_ms, client, sequence), age.freeze());
+        let age = match result.len() {
+            PLAIN_RESULT_BYTES => Bytes::from_static(&PLAIN_AGE),
+            _ => Bytes::copy_from_slice(&encode_age(bytes)),
+        };
+        batch.put_new(key::result_age(created_ms, client, sequence), age);
         batch.put_new(key::result(client, sequence, created_ms), result);
     }
 
@@ -481,11 +492,12 @@ impl Dedup {
     }
 
     fn watermark(
-        &self,
+        &mut self,
         batch: &mut IndexedBatch,
         client: u64,
     ) -> Result<Option<ClientWatermark>, Error> {
-        if let Some(watermark) = self.cache.watermark(client) {
+        let cached = self.cache.watermark(client);
+        if let Some(watermark) = cached.or_else(|| self.unwritten.get(&client).copied()) {
             return Ok(Some(watermark));
         }
         let Some(bytes) = batch.get(&key::watermark(client))? else {
@@ -495,13 +507,24 @@ impl Dedup {
     }
 
     fn put_watermark(&mut self, batch: &mut IndexedBatch, client: u64, watermark: ClientWatermark) {
-        let mut out = BytesMut::with_capacity(25);
-        out.put_u8(FORMAT_VERSION);
-        out.put_u64(watermark.lowest_unanswered);
-        out.put_u64(watermark.dropped_below);
-        out.put_u64(watermark.newest_ms);
-        batch.put_raw(key::watermark(client), out.freeze());
+        self.unwritten.insert(client, watermark);
         self.cache.set_watermark(client, watermark);
+        if !coracle_storage::trial::on('6') {
+            self.write_watermarks(batch);
+        }
+    }
+
+    /// Adds the changed client watermarks to the batch. Runs once per entry, because most writes of
+    /// a busy client raise its watermark.
+    pub(crate) fn write_watermarks(&mut self, batch: &mut IndexedBatch) {
+        while let Some((client, watermark)) = self.unwritten.pop_first() {
+            let mut out = BytesMut::with_capacity(25);
+            out.put_u8(FORMAT_VERSION);
+            out.put_u64(watermark.lowest_unanswered);
+            out.put_u64(watermark.dropped_below);
+            out.put_u64(watermark.newest_ms);
+            batch.put_raw(key::watermark(client), out.freeze());
+        }
     }
 
     /// Returns a working copy for the next batch, moving the cache into it.
@@ -510,6 +533,7 @@ impl Dedup {
     }
 
     pub(crate) fn put(&self, out: &mut BytesMut) {
+        assert!(self.unwritten.is_empty(), "no client watermark is unwritten between entries");
         out.put_u8(FORMAT_VERSION);
         out.put_u64(self.evicted_ms);
         out.put_u64(self.results);
@@ -528,6 +552,7 @@ impl Dedup {
             oldest_ms: reader.u64()?,
             bounds: Bounds::DEFAULT,
             cache: DedupCache::default(),
+            unwritten: BTreeMap::new(),
         })
     }
 }
@@ -569,6 +594,11 @@ fn decode_watermark(bytes: Bytes) -> Result<ClientWatermark, Malformed> {
 fn put_watermark_age(batch: &mut IndexedBatch, newest_ms: u64, client: u64) {
     let age = key::result_age(newest_ms, client, WATERMARK_SEQUENCE);
     batch.put_raw(age, Bytes::from_static(&[FORMAT_VERSION]));
+}
+
+const fn encode_age(result_bytes: u64) -> [u8; 9] {
+    let [a, b, c, d, e, f, g, h] = result_bytes.to_be_bytes();
+    [FORMAT_VERSION, a, b, c, d, e, f, g, h]
 }
 
 fn decode_age(bytes: Bytes) -> Result<u64, Malformed> {

@@ -12,6 +12,9 @@ const VERDICT_INVALID: u8 = 3;
 const VERDICT_RANGE_DELETED: u8 = 4;
 const VERDICT_RANGE_TOO_LARGE: u8 = 5;
 
+/// Encoded size of a success without counters, the result of most writes.
+pub(super) const PLAIN_RESULT_BYTES: usize = 1 + 3 * 8 + 1 + 4 + 4;
+
 /// Limit on the operation count in a corrupt record; far more than an entry can hold.
 const OPERATIONS_MAX: u32 = 1 << 21;
 
@@ -74,7 +77,11 @@ impl Invalid {
 
 impl StoredResult {
     pub(super) fn encode(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(64);
+        // Freezing a buffer with spare capacity takes a second allocation.
+        let mut out = BytesMut::with_capacity(match &self.verdict {
+            Verdict::Applied { counters, .. } => PLAIN_RESULT_BYTES + counters.len() * (4 + 8),
+            _ => 64,
+        });
         out.put_u8(FORMAT_VERSION);
         out.put_u64(self.term);
         out.put_u64(self.index);
@@ -233,6 +240,12 @@ mod tests {
             assert_eq!(stored(verdict.clone()).encode(), bytes);
             assert_eq!(StoredResult::decode(bytes), Ok(stored(verdict)));
         }
+    }
+
+    #[test]
+    fn plain_result_has_its_stated_size() {
+        let plain = stored(Verdict::Applied { operations: 1, counters: Vec::new() });
+        assert_eq!(plain.encode().len(), PLAIN_RESULT_BYTES);
     }
 
     #[test]

@@ -236,6 +236,31 @@ fn evicting_a_client_raises_the_eviction_watermark() {
 }
 
 #[test]
+fn client_raised_and_evicted_in_one_entry_leaves_no_watermark() {
+    let mut group = TestGroup::new(Bounds { watermarks: 1, ..Bounds::DEFAULT });
+    let id = group.id(1, 5);
+    count(&mut group, id);
+    group.now_ms += 3 * AGE_MS_MIN;
+    let ids = [RequestId { lowest_unanswered: 3, ..id }, group.id(2, 1)];
+    let writes = ids.map(|id| request(id, vec![increment("n", 1)]));
+    let replies = group.entry(Command::Writes(writes.into()));
+    assert!(replies[0].duplicate);
+    assert_eq!(counter(&replies[1]), Some(2));
+    assert_eq!(group.store.count(Kind::Watermark), 1);
+}
+
+#[test]
+fn retry_in_the_same_entry_is_known_after_its_client_left_the_cache() {
+    let mut group = TestGroup::new(Bounds::DEFAULT);
+    // More clients than the cache holds, then the first one again.
+    let ids = (1..=1_100).chain([1]).map(|client| group.id(client, 1));
+    let writes = ids.map(|id| request(id, vec![put("k", "v")])).collect();
+    let replies = group.entry(Command::Writes(writes));
+    assert!(replies[1_100].duplicate);
+    assert_eq!(group.store.count(Kind::Watermark), 1_100);
+}
+
+#[test]
 fn results_and_client_watermarks_expire_by_age() {
     let mut group = TestGroup::new(Bounds::DEFAULT);
     for client in 1..=5 {

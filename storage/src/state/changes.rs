@@ -37,7 +37,7 @@ impl KeyChange {
 }
 
 /// Memory per change besides key and value: their handles and a share of a tree node.
-const CHANGE_OVERHEAD_BYTES: usize = 128;
+pub(crate) const CHANGE_OVERHEAD_BYTES: usize = 128;
 
 /// Pending changes in key order, one per key.
 #[derive(Clone, Default)]

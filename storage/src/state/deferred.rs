@@ -21,12 +21,15 @@ use rocksdb::WriteBatch;
 use crate::state::batch::{Batch, BatchOp};
 use crate::state::changes::Changes;
 use crate::state::key::{self, Kind, MetaName};
+use crate::state::result_queues::ResultQueues;
 
 /// Deferred records of one store.
 #[derive(Default)]
 pub(crate) struct Deferred {
     /// Shared with views, copy-on-write.
     changes: Arc<Changes>,
+    /// New results that no view has needed yet. They take precedence over `changes`.
+    results: ResultQueues,
     /// Flushes, checkpoints and compactions in progress. Nothing is deferred while it is above 0.
     pub(crate) bypasses: u32,
 }
@@ -48,11 +51,12 @@ impl Deferred {
                 | BatchOp::Delete(ref key)
                     if is_deferred(key) =>
                 {
-                    self.changes_mut().add(op)
+                    self.add(op)
                 }
                 BatchOp::Put(key, value) | BatchOp::PutNew(key, value) => rest.put(key, value),
                 BatchOp::Delete(key) => rest.delete(key),
                 BatchOp::DeleteRange(from, to) if from < to => {
+                    self.sort_results();
                     self.changes_mut().discard_range(&from, &to);
                     rest.delete_range(from, to);
                 }
@@ -62,6 +66,28 @@ impl Deferred {
         rest
     }
 
+    fn add(&mut self, op: BatchOp) {
+        let rest = if crate::trial::on('6') { self.results.add(op) } else { Some(op) };
+        if let Some(op) = rest {
+            self.changes_mut().add(op);
+        }
+    }
+
+    /// Moves the queued results into `changes`.
+    fn sort_results(&mut self) {
+        if !self.results.is_empty() {
+            let results = mem::take(&mut self.results);
+            let changes = self.changes_mut();
+            results.into_ops().for_each(|op| changes.add(op));
+        }
+    }
+
+    /// Removes and returns all deferred records.
+    fn take(&mut self) -> Changes {
+        self.sort_results();
+        Arc::unwrap_or_clone(mem::take(&mut self.changes))
+    }
+
     /// Returns the changes for mutation, copying them if a view is open. Data writes need no copy.
     fn changes_mut(&mut self) -> &mut Changes {
         Arc::make_mut(&mut self.changes)
@@ -69,8 +95,7 @@ impl Deferred {
 
     /// Moves all deferred records into a write batch.
     pub(crate) fn drain_into(&mut self, ops: &mut WriteBatch) {
-        let changes = mem::take(&mut self.changes);
-        for op in Arc::unwrap_or_clone(changes).into_ops() {
+        for op in self.take().into_ops() {
             match op {
                 BatchOp::Put(key, value) | BatchOp::PutNew(key, value) => ops.put(key, value),
                 BatchOp::Delete(key) => ops.delete(key),
@@ -83,7 +108,8 @@ impl Deferred {
     /// deletion is deferred too, so readers never see it.
     pub(crate) fn add_marker(&mut self, ops: &mut WriteBatch) {
         let marker = key::meta(MetaName::DEFERRED);
-        if self.changes.is_empty() || self.changes.get(&marker).is_some() {
+        let is_empty = self.changes.is_empty() && self.results.is_empty();
+        if is_empty || self.changes.get(&marker).is_some() {
             return;
         }
         ops.put(&marker, b"");
@@ -92,16 +118,117 @@ impl Deferred {
 
     /// Returns the pending value of a key; `None` if nothing is deferred for it.
     pub(crate) fn get(&self, key: &[u8]) -> Option<Option<Bytes>> {
-        self.changes.get(key).map(|value| value.cloned())
+        let queued = self.results.get(key).map(Some);
+        queued.or_else(|| self.changes.get(key)).map(|value| value.cloned())
     }
 
     /// Returns the deferred changes. The next write copies them if they are still held.
-    pub(crate) fn changes(&self) -> Arc<Changes> {
+    pub(crate) fn changes(&mut self) -> Arc<Changes> {
+        self.sort_results();
         self.changes.clone()
     }
 
     /// Returns the memory used by deferred records.
     pub(crate) fn memory_bytes(&self) -> u64 {
-        self.changes.memory_bytes() as u64
+        (self.changes.memory_bytes() + self.results.memory_bytes()) as u64
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use rand::rngs::SmallRng;
+    use rand::{RngExt, SeedableRng};
+
+    use super::*;
+    use crate::state::physical::PhysicalKey;
+
+    type Model = BTreeMap<PhysicalKey, Bytes>;
+
+    fn random_key(random: &mut SmallRng) -> PhysicalKey {
+        let (client, sequence, created) =
+            (random.random_range(0..2), random.random_range(0..8), random.random_range(0..2));
+        match random.random_range(0..9) {
+            0..4 => key::result(client, sequence, created),
+            4..8 => key::result_age(created, client, sequence),
+            _ => key::watermark(client),
+        }
+    }
+
+    fn random_op(random: &mut SmallRng, model: &Model) -> BatchOp {
+        let (key, bytes) = (random_key(random), random.random_range(0..4));
+        let value = Bytes::from(vec![random.random::<u8>(); bytes]);
+        match random.random_range(0..100) {
+            0 => BatchOp::DeleteRange(key.into(), random_key(random).into()),
+            1..40 => BatchOp::Delete(key),
+            40..90 if !model.contains_key(&key) => BatchOp::PutNew(key, value),
+            _ => BatchOp::Put(key, value),
+        }
+    }
+
+    fn apply(model: &mut Model, op: BatchOp) {
+        match op {
+            BatchOp::Put(key, value) | BatchOp::PutNew(key, value) => {
+                model.insert(key, value);
+            }
+            BatchOp::Delete(key) => {
+                model.remove(&key);
+            }
+            BatchOp::DeleteRange(from, to) => {
+                model.retain(|key, _| key[..] < from[..] || key[..] >= to[..]);
+            }
+        }
+    }
+
+    fn overlaid(mut store: Model, changes: Changes) -> Model {
+        changes.into_ops().for_each(|op| apply(&mut store, op));
+        store
+    }
+
+    #[test]
+    fn reads_views_and_drains_match_an_ordered_map() {
+        for seed in 0..20 {
+            let mut random = SmallRng::seed_from_u64(seed);
+            let (mut deferred, mut store, mut model) =
+                (Deferred::default(), Model::new(), Model::new());
+            let mut view = (deferred.changes(), store.clone(), model.clone());
+            for step in 0..3_000 {
+                let op = random_op(&mut random, &model);
+                apply(&mut model, op.clone());
+                if matches!(op, BatchOp::DeleteRange(..)) {
+                    apply(&mut store, op.clone());
+                }
+                deferred.defer(Batch { ops: vec![op] });
+                let key = random_key(&mut random);
+                let found = deferred.get(&key).unwrap_or_else(|| store.get(&key).cloned());
+                assert_eq!(found.as_ref(), model.get(&key), "seed {seed}, step {step}");
+                if random.random_ratio(1, 100) {
+                    let before = deferred.memory_bytes();
+                    let next = (deferred.changes(), store.clone(), model.clone());
+                    assert!(deferred.memory_bytes() <= before, "seed {seed}, step {step}");
+                    let (changes, base, expected) = mem::replace(&mut view, next);
+                    let seen = overlaid(base, Arc::unwrap_or_clone(changes));
+                    assert_eq!(seen, expected, "seed {seed}, step {step}");
+                }
+                if random.random_ratio(1, 200) {
+                    store = overlaid(store, deferred.take());
+                    assert_eq!(store, model, "seed {seed}, step {step}");
+                    assert_eq!(deferred.memory_bytes(), 0);
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn queued_result_is_counted_marked_and_drained() {
+        let mut deferred = Deferred::default();
+        let put = BatchOp::PutNew(key::result(1, 2, 3), vec![0; 1_000].into());
+        let mut ops = deferred.defer(Batch { ops: vec![put] });
+        assert!(ops.is_empty() && deferred.memory_bytes() > 1_000);
+        deferred.add_marker(&mut ops);
+        assert_eq!(ops.len(), 1, "the marker");
+        deferred.drain_into(&mut ops);
+        assert_eq!(ops.len(), 3, "the marker, its deletion and the result");
     }
 }

@@ -153,6 +153,9 @@ impl IndexedBatch {
 
     /// Returns the finished batch.
     pub fn into_batch(self) -> Batch {
+        if self.indexed.is_empty() {
+            return Batch { ops: self.unindexed };
+        }
         Batch { ops: self.indexed.into_ops().chain(self.unindexed).collect() }
     }
 

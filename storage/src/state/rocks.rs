@@ -462,7 +462,7 @@ impl Engine for RocksEngine {
     }
 
     fn view(&self) -> Result<Box<dyn View>, Error> {
-        let deferred = self.db.deferred.lock();
+        let mut deferred = self.db.deferred.lock();
         let below = Box::new(RocksView::new(self.db.clone()));
         Ok(Box::new(OverlayView { changes: deferred.changes(), base: below }))
     }

@@ -95,14 +95,14 @@ impl DedupCache {
         DedupCache(Mutex::new(std::mem::take(&mut *self.0.lock())))
     }
 
-    pub(super) fn watermark(&self, client: u64) -> Option<ClientWatermark> {
-        self.0.lock().clients.get(&client).map(|client| client.watermark)
+    pub(super) fn watermark(&mut self, client: u64) -> Option<ClientWatermark> {
+        self.0.get_mut().clients.get(&client).map(|client| client.watermark)
     }
 
     /// Returns whether the cache proves that no result with this sequence is stored.
-    pub(super) fn proves_absent(&self, client: u64, sequence: u64) -> bool {
-        self.0.lock().clients.get(&client).is_some_and(|client| {
-            let at = client.results.partition_point(|info| info.sequence < sequence);
+    pub(super) fn proves_absent(&mut self, client: u64, sequence: u64) -> bool {
+        self.0.get_mut().clients.get(&client).is_some_and(|client| {
+            let at = client.index_of(sequence, 0);
             let found = client.results.get(at).is_some_and(|info| info.sequence == sequence);
             sequence >= client.complete_from && !found
         })
@@ -195,10 +195,17 @@ impl DedupCache {
 }
 
 impl CachedClient {
-    /// Returns a result's index or insertion point.
+    /// Returns a result's index or insertion point. Tries the ends first, where most are.
     fn index_of(&self, sequence: u64, created_ms: u64) -> usize {
         let key = (sequence, created_ms);
-        self.results.partition_point(|info| (info.sequence, info.created_ms) < key)
+        let is_before = |info: &ResultInfo| (info.sequence, info.created_ms) < key;
+        if self.results.back().is_none_or(is_before) {
+            self.results.len()
+        } else if self.results.front().is_some_and(is_before) {
+            self.results.partition_point(is_before)
+        } else {
+            0
+        }
     }
 
     /// Keeps the newer half of the results and returns the number removed.
