@@ -186,6 +186,11 @@ pub struct TimestampedCommand {
     pub command: Command,
 }
 
+/// Returns whether an encoded [`TimestampedCommand`] holds [`Command::Writes`].
+pub(crate) fn is_writes(encoded: &[u8]) -> bool {
+    encoded.starts_with(&[FORMAT_VERSION, KIND_WRITES])
+}
+
 impl TimestampedCommand {
     /// Encodes the entry's payload.
     pub fn encode(&self) -> Bytes {

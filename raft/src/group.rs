@@ -18,7 +18,7 @@ mod merge;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -36,8 +36,8 @@ use crate::job::blocking;
 use crate::lag::{LogGrowth, Stragglers};
 use crate::lease::{Timing, VoteEmbargo};
 use crate::load_histogram::LoadHistogram;
-use crate::network::NetworkFactory;
 use crate::network::message::{PeerRequest, PeerResponse};
+use crate::network::outgoing::CommitNotices;
 use crate::network::snapshot::Snapshots;
 use crate::network::transport::{ResponseFuture, TransportError};
 use crate::proposer::Proposer;
@@ -74,6 +74,7 @@ pub struct Group {
     proposer: Proposer,
     reads: ReadBatcher,
     snapshots: Arc<Snapshots>,
+    notices: Arc<CommitNotices>,
     installs: Installs,
     timing: Timing,
     embargo: VoteEmbargo,
@@ -108,13 +109,8 @@ impl Group {
         let (fs, slots) = (context.engines.fs(), context.snapshot_slots.clone());
         let snapshots =
             Arc::new(Snapshots::new(fs, context.exec.clone(), slots, &spec.store_path, first_id));
-        let networks = NetworkFactory {
-            shard: spec.shard,
-            transport: context.transport.clone(),
-            snapshots: snapshots.clone(),
-            sessions: Arc::new(AtomicU64::new(first_id)),
-            lease: timing.lease(),
-        };
+        let networks = start::networks(spec.shard, &context, snapshots.clone(), first_id);
+        let notices = networks.notices.clone();
         let defers = !spec.restarted && has_only_bootstrap_entry(&context.log, spec.replica)?;
         let config = config(&timing, !embargo.is_active() && !defers);
         let raft = start_core(&spec, &context, networks, config, &stop).await?;
@@ -146,6 +142,7 @@ impl Group {
             proposer,
             reads,
             snapshots,
+            notices,
             installs: Installs::default(),
             timing,
             embargo,
@@ -385,6 +382,9 @@ impl Group {
                 self.appends.receive(from, session, first, request)
             }
             other => {
+                if matches!(other, PeerRequest::ReadIndex | PeerRequest::Fix { .. }) {
+                    self.notices.release(from);
+                }
                 let group = self.clone();
                 Box::pin(async move {
                     let response = group.handle_unary(other).await;

@@ -15,6 +15,10 @@ use std::time::Duration;
 use coracle_storage::Mutant;
 use tokio::time::Instant;
 
+/// Longest wait of a commit notice for the next entry. It spans the gaps between the entries of a
+/// busy group, and adds as much to the staleness of a follower that nobody waits for.
+const NOTICE_DELAY_MAX: Duration = Duration::from_millis(30);
+
 /// Raft timeouts. [`Timing::check`] validates their relations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
@@ -45,6 +49,23 @@ impl Timing {
     /// Returns the maximum age of a quorum acknowledgement for lease reads.
     pub fn read_lease(&self) -> Duration {
         self.lease() * 3 / 4
+    }
+
+    /// Returns how long a commit notice may wait for the next entry.
+    pub(crate) fn notice_delay(&self) -> Duration {
+        NOTICE_DELAY_MAX.min(self.heartbeat / 2)
+    }
+
+    /// Returns the age up to which an acknowledged append replaces a heartbeat; zero if the
+    /// timeouts leave no room for that.
+    ///
+    /// It is below the heartbeat interval, so an idle group omits none. Together with that interval
+    /// and a tick it is below `election_min`, and below half of the lease.
+    pub(crate) fn heartbeat_omission(&self) -> Duration {
+        // An upper bound for the interval of `runtime::Ticks`.
+        let tick = self.heartbeat * 5 / 8;
+        let gap = self.heartbeat + tick + Duration::from_millis(1);
+        self.election_min.saturating_sub(gap).min(self.heartbeat * 4 / 5)
     }
 
     /// Describes an inconsistency between the timeouts; `None` if they are valid.

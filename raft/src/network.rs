@@ -7,10 +7,11 @@
 pub(crate) mod message;
 pub mod transport;
 pub(crate) mod snapshot;
+pub(crate) mod outgoing;
 
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -29,6 +30,7 @@ use tokio::time::Instant;
 use crate::log_store::READ_BYTES_MAX;
 use crate::types::{LogId, MemberNode, ShardId, TypeConfig, Vote};
 use message::{PeerRequest, PeerResponse};
+use outgoing::{CommitNotices, Outgoing};
 use snapshot::{SnapshotData, Snapshots};
 use transport::{Address, Lane, Transport, TransportError};
 
@@ -61,6 +63,7 @@ pub(crate) struct NetworkFactory {
     pub(crate) sessions: Arc<AtomicU64>,
     /// Time during which followers grant no vote to another candidate.
     pub(crate) lease: Duration,
+    pub(crate) notices: Arc<CommitNotices>,
 }
 
 impl NetworkFactory {
@@ -72,6 +75,7 @@ impl NetworkFactory {
             sessions: self.sessions.clone(),
             snapshot_attempts: 0,
             lease: self.lease,
+            notices: self.notices.clone(),
             heartbeat,
         }
     }
@@ -96,6 +100,7 @@ pub(crate) struct Network {
     snapshots: Arc<Snapshots>,
     sessions: Arc<AtomicU64>,
     lease: Duration,
+    notices: Arc<CommitNotices>,
     heartbeat: bool,
     /// Snapshot transfers that the receiver has accepted since its last complete one.
     snapshot_attempts: u32,
@@ -187,20 +192,15 @@ impl RaftNetworkV2<TypeConfig> for Network {
         }
         let session = self.sessions.fetch_add(1, Ordering::Relaxed);
         let (transport, to) = (self.transport.clone(), self.to);
-        let (mut first, mut previous_flag) = (true, Arc::<AtomicBool>::default());
-        let mut accepts_entries = false;
+        let mut outgoing = Outgoing::new(input, to, self.notices.clone());
+        let (mut first, mut accepts_entries) = (true, false);
         let ack_age_max = self.lease / ACK_AGE_DIVISOR;
         let snapshots = self.snapshots.clone();
         // `ask` enqueues the request when called, so wire order equals stream order. `buffered`
         // yields responses in that order.
-        let responses = input
-            .map(move |request| {
-                let has_entries = !request.entries.is_empty();
-                if !has_entries {
-                    previous_flag.store(true, Ordering::Relaxed);
-                }
-                let (acks_later, sent) = (Arc::<AtomicBool>::default(), Instant::now());
-                previous_flag = acks_later.clone();
+        let responses = stream::poll_fn(move |cx| outgoing.poll_append(cx))
+            .map(move |(request, acks_later)| {
+                let (has_entries, sent) = (!request.entries.is_empty(), Instant::now());
                 let last = last_sent(&request);
                 let message = PeerRequest::Append { session, first, request }.encode();
                 first = false;
@@ -217,7 +217,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
             .map(move |(response, sent, acks_later, has_entries, pause)| {
                 accepts_entries |= has_entries && matches!(response, Ok(Ok(_)));
                 let pause = if accepts_entries { Duration::ZERO } else { pause };
-                // The flag is current, because `buffered` sends pending requests before it yields.
+                // The flag is current, because openraft records a request only when it is polled.
                 let is_old = acks_later.load(Ordering::Relaxed) && sent.elapsed() > ack_age_max;
                 let response = match response {
                     Ok(Ok(_)) if is_old => {

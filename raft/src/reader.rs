@@ -239,6 +239,10 @@ impl ReadBatcher {
     }
 
     async fn wait_applied(&self, index: u64, deadline: Instant) -> Result<(), GroupError> {
+        let waits = index > 0 && self.state.applied().index < index;
+        if waits && self.read_index.should_announce_reads() {
+            self.refresh();
+        }
         let applied = self.state.wait_for_index(index);
         let applied = tokio::time::timeout_at(deadline, applied).await;
         applied.map_err(|_| GroupError::TooStale)

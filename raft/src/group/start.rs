@@ -4,10 +4,13 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use coracle_proto::shard_map::META_SHARD;
 use coracle_storage::log::Log;
 use coracle_storage::{Error, ReplicaId};
+use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Config, SnapshotPolicy};
 use tokio_util::sync::CancellationToken;
 
@@ -16,6 +19,8 @@ use crate::host_context::HostContext;
 use crate::lease::Timing;
 use crate::log_store::LogStore;
 use crate::network::NetworkFactory;
+use crate::network::outgoing::CommitNotices;
+use crate::network::snapshot::Snapshots;
 use crate::raft_status::Raft;
 use crate::state_machine::{self, AppliedState, Startup, StateMachine};
 use crate::types::ShardId;
@@ -29,6 +34,26 @@ pub(crate) struct GroupSpec {
     pub(crate) initial: Descriptor,
     /// Whether the replica existed before this process started.
     pub(crate) restarted: bool,
+}
+
+/// Creates the factory of a group's clients. Stream ids start at `first_id`.
+pub(super) fn networks(
+    shard: ShardId,
+    context: &HostContext,
+    snapshots: Arc<Snapshots>,
+    first_id: u64,
+) -> NetworkFactory {
+    // Nodes act on the records of the meta group as soon as they apply them.
+    let delays = shard != META_SHARD && coracle_storage::trial::on('1');
+    let delay = if delays { context.timing.notice_delay() } else { Duration::ZERO };
+    NetworkFactory {
+        shard,
+        transport: context.transport.clone(),
+        snapshots,
+        sessions: Arc::new(AtomicU64::new(first_id)),
+        lease: context.timing.lease(),
+        notices: Arc::new(CommitNotices::new(delay)),
+    }
 }
 
 /// Starts openraft and replays the entries known to be committed. If an entry would wait for
@@ -61,6 +86,12 @@ pub(super) async fn start_core(
         match context.ticks.scope(core).await {
             Ok(raft) => {
                 startup.end();
+                let metrics = raft.server_metrics();
+                networks.notices.set_voters(move |replica| {
+                    let metrics = metrics.borrow_watched();
+                    let configs = metrics.membership_config.membership().get_joint_config();
+                    configs.iter().any(|voters| voters.contains(&replica.0))
+                });
                 return Ok(raft);
             }
             // Happens at most once: the second attempt replays nothing.
@@ -83,6 +114,8 @@ pub(super) fn config(timing: &Timing, may_elect: bool) -> Config {
     let ms = |duration: Duration| duration.as_millis() as u64;
     Config {
         heartbeat_interval: ms(timing.heartbeat),
+        heartbeat_min_interval: coracle_storage::trial::on('3')
+            .then_some(ms(timing.heartbeat_omission())),
         election_timeout_min: ms(timing.election_min),
         election_timeout_max: ms(timing.election_max),
         enable_elect: may_elect,
@@ -105,5 +138,35 @@ pub(super) fn config(timing: &Timing, may_elect: bool) -> Config {
         // out of quorums and decides how it recovers.
         allow_log_reversion: Some(true),
         ..Config::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn omission_ms(timing: &Timing) -> u64 {
+        let config = config(timing, true).validate().unwrap();
+        config.heartbeat_min_interval.unwrap()
+    }
+
+    #[test]
+    fn omitted_heartbeats_risk_no_election_and_no_lease() {
+        assert_eq!(omission_ms(&Timing::default()), 80);
+        for heartbeat in [10, 11, 50, 100, 333, 10_000] {
+            for election_min in [heartbeat + 1, heartbeat * 2, heartbeat * 4] {
+                let timing = Timing {
+                    heartbeat: Duration::from_millis(heartbeat),
+                    election_min: Duration::from_millis(election_min),
+                    election_max: Duration::from_millis(heartbeat * 5),
+                };
+                assert_eq!(timing.check(), None);
+                let omission = omission_ms(&timing);
+                let gap = omission + heartbeat + heartbeat * 13 / 64 * 3;
+                assert!(omission < heartbeat, "{timing:?}");
+                assert!(omission == 0 || gap < election_min, "{timing:?}");
+                assert!(Duration::from_millis(gap) < timing.lease() / 2, "{timing:?}");
+            }
+        }
     }
 }

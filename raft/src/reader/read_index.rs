@@ -28,6 +28,7 @@ use tokio::time::Instant;
 use crate::clock::HostServices;
 use crate::error::GroupError;
 use crate::network::message::{PeerRequest, PeerResponse, Refused};
+use crate::network::outgoing::READER_PERIOD;
 use crate::network::transport::{Address, Lane, Transport};
 use crate::observer::ReadPath;
 use crate::proposer::{FixTarget, Proposer};
@@ -69,6 +70,8 @@ struct Inner {
     context: Arc<dyn HostServices>,
     samples: Mutex<FreshnessLog>,
     remote_fixes: Semaphore,
+    /// The leader's replica id and the time when this replica last announced its reads.
+    announced: Mutex<Option<(u64, Instant)>>,
 }
 
 impl ReadIndex {
@@ -90,6 +93,7 @@ impl ReadIndex {
             context,
             samples,
             remote_fixes,
+            announced: Mutex::default(),
         }))
     }
 
@@ -106,6 +110,19 @@ impl ReadIndex {
     /// first.
     pub(crate) fn leads(&self) -> bool {
         self.0.raft_status.leader_term().is_ok()
+    }
+
+    /// Returns whether a follower must request a read index now, so that its leader delays no
+    /// commit notice. True at most twice per [`READER_PERIOD`] and leader.
+    pub(crate) fn should_announce_reads(&self) -> bool {
+        let Some((leader, _)) = self.0.raft_status.other_leader() else { return false };
+        let mut announced = self.0.announced.lock();
+        let is_known =
+            announced.is_some_and(|(to, at)| to == leader && at.elapsed() < READER_PERIOD / 2);
+        if !is_known {
+            *announced = Some((leader, Instant::now()));
+        }
+        !is_known
     }
 
     /// Confirms leadership and returns the read index. A non-leader fails with the known leader.
