@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use coracle_storage::exec::Exec;
 
+use crate::batch_interval::BatchInterval;
 use crate::error::GroupError;
 use crate::lease::Timing;
 use crate::observer::Observer;
@@ -62,6 +63,9 @@ pub(crate) trait HostServices: Send + Sync + 'static {
 
     /// Returns whether the log accepts more entries. If not, writes wait in their groups' queues.
     fn log_has_space(&self) -> bool;
+
+    /// Returns the node's batch interval.
+    fn batch_interval(&self) -> Arc<BatchInterval>;
 
     /// Returns the Raft timeouts.
     fn timing(&self) -> Timing;

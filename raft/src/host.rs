@@ -36,6 +36,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::batch_interval::BatchInterval;
 use crate::clock::{Clock, HostServices, HybridTime};
 use crate::command::descriptor::Descriptor;
 use crate::disk_health::{DiskHealth, PROBE_INTERVAL, Probe};
@@ -155,6 +156,7 @@ impl Host {
         let context = Arc::new(HostContext {
             timing: options.timing,
             ticks: Ticks::new(options.timing.heartbeat),
+            batch_interval: BatchInterval::new(),
             log: options.log,
             engines: options.engines,
             exec: options.exec,
@@ -195,6 +197,7 @@ impl Host {
         exec.spawn("garbage", Box::pin(host.clone().run_gc()));
         exec.spawn("growth", Box::pin(host.clone().sample_growth()));
         exec.spawn("commits", Box::pin(host.clone().watch_commits()));
+        exec.spawn("batch interval", Box::pin(host.clone().adjust_batch_interval()));
         host
     }
 
@@ -555,6 +558,20 @@ impl Host {
                         group.transfer_leadership(None, Instant::now() + TRANSFER_TIMEOUT).await;
                 }
             }
+        }
+    }
+
+    /// Lets the batch interval follow the node's load.
+    async fn adjust_batch_interval(self: Arc<Self>) {
+        if !coracle_storage::trial::on('4') {
+            return;
+        }
+        if self.context.exec.simulates_overload() {
+            return self.context.batch_interval.set_longest();
+        }
+        tokio::select! {
+            () = self.context.stop.cancelled() => {}
+            () = self.context.batch_interval.follow_load() => {}
         }
     }
 

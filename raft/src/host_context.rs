@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::batch_interval::BatchInterval;
 use crate::clock::{Clock, HostServices};
 use crate::lease::Timing;
 use crate::network::snapshot::SnapshotSlots;
@@ -22,6 +23,7 @@ use crate::state_machine::local_groups::LocalGroupsRef;
 pub(crate) struct HostContext {
     pub(crate) timing: Timing,
     pub(crate) ticks: Ticks,
+    pub(crate) batch_interval: Arc<BatchInterval>,
     pub(crate) log: Log,
     pub(crate) engines: Arc<dyn Engines>,
     pub(crate) exec: Arc<dyn Exec>,
@@ -54,6 +56,10 @@ impl HostServices for HostContext {
 
     fn log_has_space(&self) -> bool {
         self.log.has_queue_space() && self.log.accepts_entries()
+    }
+
+    fn batch_interval(&self) -> Arc<BatchInterval> {
+        self.batch_interval.clone()
     }
 
     fn timing(&self) -> Timing {

@@ -21,6 +21,7 @@ pub mod raft_status;
 pub mod lag;
 pub mod load_histogram;
 pub mod lease;
+mod batch_interval;
 pub mod clock;
 pub mod disk_health;
 mod host_context;

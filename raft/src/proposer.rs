@@ -6,7 +6,7 @@
 //! One task per group proposes all queued writes as one entry. While an entry is in flight the next
 //! one fills, and lingers briefly so that closed-loop callers can join it: on every replica, an
 //! entry costs a hundred times as much as a write in it. Under light load a write is proposed
-//! immediately.
+//! immediately. On a saturated node, small entries wait for the node's batch interval instead.
 //!
 //! Each write gets exactly one reply: its result if applied, *not applied* only if the entry was
 //! certainly not appended, and *unknown* otherwise.
@@ -28,6 +28,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::apply::history::REVISION_DELETED;
+use crate::batch_interval::Pacer;
 use crate::clock::{CEILING_AHEAD, CEILING_AHEAD_MIN, Clock, HostServices, HybridTime};
 use crate::command::{Change, Command, TimestampedCommand, Write};
 use crate::error::GroupError;
@@ -55,6 +56,8 @@ const LINGER_MAX: Duration = Duration::from_millis(10);
 /// Writes per entry from which batching delays pay off. Below it there are few callers, and a
 /// second entry is proposed immediately.
 const BATCH_WRITES_MIN: usize = 4;
+/// Writes from which an entry waits for no batch interval: they cost more than the entry itself.
+const LARGE_ENTRY_WRITES: usize = 16;
 /// Poll interval while the log has no space.
 const SPACE_POLL: Duration = Duration::from_millis(5);
 /// Time that writes wait for a new leader to apply its term's first entry.
@@ -84,6 +87,7 @@ impl Proposer {
             state,
             clock: context.clock(),
             observer: context.observer(),
+            pacer: Pacer::new(context.batch_interval()),
             context,
             timestamps: Timestamps::default(),
             fix_requests: Vec::new(),
@@ -228,6 +232,7 @@ struct ProposerTask {
     raise_ceiling: bool,
     /// When readers began waiting for the term's first entry.
     waits_since: Option<Instant>,
+    pacer: Pacer,
     /// End of the current batching delay.
     batch_deadline: Instant,
     /// Number of writes in the last entry.
@@ -259,6 +264,8 @@ impl ProposerTask {
                     self.delay_batch(ENTRY_WRITES_MAX, BATCH_DELAY_MAX);
                 }
             }
+            let has_work = is_batching || !in_flight.is_empty();
+            self.pacer.set_active(has_work && self.last_writes < LARGE_ENTRY_WRITES);
             tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
@@ -310,9 +317,19 @@ impl ProposerTask {
     }
 
     /// Returns whether the queued writes should wait for more.
-    fn waits_for_more(&self) -> bool {
-        let mut queue = self.handle.queue.lock();
-        if queue.is_batch_full() || Instant::now() >= self.batch_deadline {
+    fn waits_for_more(&mut self) -> bool {
+        let (mut queue, now) = (self.handle.queue.lock(), Instant::now());
+        if self.last_writes < LARGE_ENTRY_WRITES
+            && !queue.items.is_empty()
+            && let Some(propose_at) = self.pacer.propose_at(now)
+        {
+            // This replaces the group's own delay, which could make it miss the interval's end.
+            let is_urgent = queue.items.iter().any(QueueItem::is_urgent);
+            let may_wait = !is_urgent && self.leader_term().is_ok();
+            queue.batch_target = if may_wait { LARGE_ENTRY_WRITES } else { 0 };
+            self.batch_deadline = propose_at;
+        }
+        if queue.is_batch_full() || now >= self.batch_deadline {
             queue.batch_target = 0;
         }
         queue.is_batching()
@@ -328,6 +345,7 @@ impl ProposerTask {
             return None;
         }
         let items = self.handle.queue.lock().take();
+        self.pacer.reset();
         if items.is_empty() && !needs_ceiling && !self.raise_ceiling {
             return None;
         }

@@ -53,6 +53,12 @@ pub trait Exec: Send + Sync + 'static {
     /// Spawns a task.
     fn spawn(&self, name: &'static str, task: Task);
 
+    /// Returns whether the node must act as if its CPUs were saturated. Only test harnesses
+    /// override it, because work takes no virtual time.
+    fn simulates_overload(&self) -> bool {
+        false
+    }
+
     /// Returns the action to take at a failpoint. Only test harnesses override it; product code
     /// calls `failpoint` or `sync_failpoint`.
     fn failpoint_action(&self, _point: Failpoint, _of: u64) -> FailAction {

@@ -52,6 +52,9 @@ use stores::SlowStores;
 /// Timeout for cleaning up a crashed node. Anything left stays in memory, without disk or network.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// One in this many node processes acts as if its CPUs were saturated, and so delays proposals.
+const OVERLOADED_ONE_IN: u64 = 8;
+
 /// Client connection limit of a node; higher than all clients of a run need.
 pub const CONNECTIONS_MAX: usize = 128;
 
@@ -255,10 +258,12 @@ impl SimCluster {
         let stop_reason: Arc<Mutex<Option<String>>> = Arc::default();
         let (fatal, ended) = (stop_reason.clone(), stop_reason.clone());
         let (net, files, name) = (self.net.clone(), machine.files.clone(), machine.name.clone());
+        let overload = format!("overload {} {}", machine.name, machine.boots);
         let exec = Arc::new(SimExec::new(Machine {
             index: at,
             name: machine.name.clone(),
             disk: machine.disk.clone(),
+            is_overloaded: rng::of(self.seed, &overload).one_in(OVERLOADED_ONE_IN),
             failpoints: self.failpoints.clone(),
             unplug: Box::new(move |failpoint| {
                 files.halt();

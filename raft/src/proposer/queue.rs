@@ -22,6 +22,8 @@ pub(super) const ITEM_BYTES: usize = 64;
 const ENTRY_BYTES_MAX: usize = 1 << 20;
 /// Writes per entry; bounds the time to apply it.
 pub(super) const ENTRY_WRITES_MAX: usize = 1_024;
+/// Time to its deadline below which a write waits for no batch interval: five of the longest.
+const URGENT_WITHIN: Duration = Duration::from_millis(100);
 
 pub(super) type WriteSender = oneshot::Sender<Result<Written, GroupError>>;
 
@@ -70,6 +72,16 @@ pub(super) enum QueueItem {
     Internal(Command, u64, oneshot::Sender<Result<Replies, GroupError>>),
 }
 
+impl QueueItem {
+    /// Returns whether the item must not wait for the node's batch interval.
+    pub(super) fn is_urgent(&self) -> bool {
+        match self {
+            QueueItem::Write(write) => write.deadline.duration_since(write.queued) < URGENT_WITHIN,
+            QueueItem::Internal(..) => true,
+        }
+    }
+}
+
 /// A request to fix a version, which later timestamps will exceed.
 pub(super) struct FixRequest {
     pub(super) target: FixTarget,
@@ -98,11 +110,13 @@ pub(super) struct Queue {
 }
 
 impl Queue {
-    /// Adds an item and returns whether to wake the task: for the first item, and when the batch is
-    /// full. Otherwise the task is already due to run, at the latest when an entry completes.
+    /// Adds an item and returns whether to wake the task: for the first or an urgent item, and when
+    /// the batch is full. Otherwise the task is already due to run, at the latest when an entry
+    /// completes.
     pub(super) fn add(&mut self, item: QueueItem) -> bool {
+        let is_urgent = item.is_urgent();
         self.items.push_back(item);
-        self.items.len() == 1 || self.is_batch_full()
+        self.items.len() == 1 || is_urgent || self.is_batch_full()
     }
 
     /// Returns whether queued writes are in a batching delay.
@@ -181,6 +195,10 @@ mod tests {
     use crate::command::RequestId;
 
     fn write(queue: &mut Queue) -> bool {
+        write_within(queue, Duration::ZERO)
+    }
+
+    fn write_within(queue: &mut Queue, timeout: Duration) -> bool {
         let id = RequestId { client: 1, sequence: 1, created_ms: 1, lowest_unanswered: 0 };
         let request = Write { id, keyspace: 0, position: 0, epoch: 0, operations: Vec::new() };
         let (bytes, now, sender) = (ITEM_BYTES, Instant::now(), oneshot::channel().0);
@@ -188,7 +206,7 @@ mod tests {
         queue.add(QueueItem::Write(PendingWrite {
             request,
             bytes,
-            deadline: now,
+            deadline: now + timeout,
             queued: now,
             sender,
         }))
@@ -204,7 +222,7 @@ mod tests {
     #[test]
     fn first_item_and_full_batch_wake_the_task() {
         let mut queue = Queue { batch_target: 3, ..Queue::default() };
-        assert_eq!([0; 3].map(|_| write(&mut queue)), [true, false, true]);
+        assert_eq!([0; 3].map(|_| write_within(&mut queue, URGENT_WITHIN)), [true, false, true]);
         assert!(queue.is_batch_full());
         assert_eq!((queue.take().len(), queue.bytes), (3, 0));
 

@@ -113,6 +113,8 @@ pub struct Machine {
     pub name: String,
     /// The disk's latency model.
     pub disk: SimDisk,
+    /// Whether the process acts as if its CPUs were saturated.
+    pub is_overloaded: bool,
     /// The cluster's failpoints.
     pub failpoints: Failpoints,
     /// Disconnects disk and network from a node killed at a failpoint. The harness cleans the node
@@ -207,6 +209,10 @@ impl Exec for SimExec {
 
     fn spawn(&self, _name: &'static str, task: Task) {
         self.spawn_tracked(task);
+    }
+
+    fn simulates_overload(&self) -> bool {
+        self.machine.is_overloaded
     }
 
     fn failpoint_action(&self, failpoint: Failpoint, subject: u64) -> FailAction {
