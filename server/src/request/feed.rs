@@ -1,15 +1,18 @@
 //! Serves the change feed: watches, snapshots, and the history that subscriptions need.
 //!
 //! **On a shard's leader**, `leader` reads pages of the change log, `poll` waits for changed keys,
-//! and `fixer` fixes versions on quiet shards. [`peers`] carries these requests from any node.
+//! [`attached`] adds their pages if they are few, and `fixer` fixes versions on quiet shards.
+//! [`peers`] carries these requests from any node.
 //!
 //! **On the client's node**, [`watch`] opens a watch at a version from [`snapshot`]. `notifier`
-//! polls the leaders for all watches together, and `intervals` finds the watches of a changed key.
+//! polls the leaders for all watches together, as often as `pace` allows, and `intervals` finds the
+//! watches of a changed key.
 //!
 //! **In the background**, [`upkeep`] starts the change logs and [`retention`] holds history.
 
 mod fixer;
 mod leader;
+pub mod attached;
 mod poll;
 pub mod peers;
 pub mod snapshot;
@@ -22,5 +25,6 @@ mod pages;
 mod outlet;
 mod registry;
 mod reads;
+mod pace;
 mod notifier;
 pub mod watch;

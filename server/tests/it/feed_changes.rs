@@ -151,6 +151,33 @@ async fn a_poll_waits_for_a_key_of_its_keyspaces_and_ends_at_shutdown() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_small_answer_brings_the_pages_that_reads_would_return() {
+    let nodes = Nodes::start().await;
+    let start = snapshot(&nodes.one).await;
+    write(&nodes.one, 4, "a").await;
+    let version = write(&nodes.one, 4, "b").await;
+    let changed = ChangesRequest { with_before: true, ..request(4, start) };
+    let unchanged = ChangesRequest { end: key_on(4).into(), ..changed.clone() };
+    let pages_after = async |after: u64| {
+        let (peers, selections) = (&nodes.two.feed.peers, vec![unchanged.clone(), changed.clone()]);
+        peers.poll_with_pages(NodeId(2), poll_request(after), selections).await.unwrap().1
+    };
+    let pages = pages_after(start).await;
+    assert_eq!((pages.len(), pages[0].cursor, pages[0].selection), (1, 1, 1));
+    assert_eq!(pages[0].page, read(&nodes.one, changed.clone()).await.unwrap());
+
+    let large = write(&nodes.one, 4, &"v".repeat(100 << 10)).await;
+    assert!(pages_after(version).await.is_empty(), "the page is too large");
+    let small = write(&nodes.one, 4, "c").await;
+    assert!(pages_after(large).await.is_empty(), "the replaced entry is too large");
+    for _ in 0..20 {
+        write(&nodes.one, 4, "d").await;
+    }
+    assert!(pages_after(small).await.is_empty(), "the keys are too many");
+    nodes.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_poll_fixes_quiet_shards_and_answers_each_arc_by_itself() {
     let nodes = Nodes::start().await;
     let start = snapshot(&nodes.one).await;

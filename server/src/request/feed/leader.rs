@@ -63,14 +63,7 @@ impl Leader {
         }
         let group = self.group(&cursor, deadline).await?;
         let page = self.read_page(&group, cursor, request, deadline).await;
-        let page = page.map_err(|error| self.to_fault(&group, error))?;
-        Ok(peer::ChangesResponse {
-            end: page.end,
-            changes: page.changes.into_iter().map(encode_change).collect(),
-            upto: page.upto,
-            last_key: page.last_key,
-            more: page.more,
-        })
+        page.map(encode_page).map_err(|error| self.to_fault(&group, error))
     }
 
     async fn read_page(
@@ -228,6 +221,17 @@ pub(super) fn serve_error(group: &Group, error: ChangesError) -> ServeError {
 /// Encodes an error for a `FeedResponse` or a `PolledShard`.
 pub(super) fn encode_error(fault: &Fault) -> Bytes {
     fault.to_pipeline().encode_to_vec().into()
+}
+
+/// Converts a page for the wire.
+pub(super) fn encode_page(page: ChangePage) -> peer::ChangesResponse {
+    peer::ChangesResponse {
+        end: page.end,
+        changes: page.changes.into_iter().map(encode_change).collect(),
+        upto: page.upto,
+        last_key: page.last_key,
+        more: page.more,
+    }
 }
 
 fn encode_change(change: LoggedChange) -> Bytes {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_proto::peer::{PollRequest, PollResponse, ShardCursor};
+use coracle_proto::peer::{ChangesRequest, PollRequest, PollResponse, ShardCursor};
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::ring::Position;
 use coracle_proto::shard_map::{NodeId, ShardId, ShardMap};
@@ -16,15 +16,17 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout};
 
+use super::attached::AttachedPage;
 use super::checks::ROUND_INTERVAL;
 use super::cursors::{ArcMap, Span};
+use super::pace;
+use super::pages::SelectionId;
 use super::peers::{FeedPeers, decode_error};
+use super::reads::Reads;
 use super::registry::Registry;
 
 /// Period of the work that depends on time. A resolved version follows a change after three ticks.
 const TICK: Duration = Duration::from_millis(250);
-/// Minimum time between the starts of polls to one node. Under load, changes gather meanwhile.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Minimum age of a poll that is replaced because it lacks an arc or a keyspace. The other node
 /// keeps a replaced poll until its wait ends, so this limits how many it has.
 const REPLACE_AGE: Duration = Duration::from_millis(250);
@@ -44,11 +46,16 @@ const LAG_LOGGED: Duration = Duration::from_secs(20);
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs the notifier until the node shuts down. `wake` is notified for a new watch or check.
-pub(super) async fn run(peers: Arc<FeedPeers>, registry: Arc<Mutex<Registry>>, wake: Arc<Notify>) {
+pub(super) async fn run(
+    peers: Arc<FeedPeers>,
+    registry: Arc<Mutex<Registry>>,
+    reads: Arc<Reads>,
+    wake: Arc<Notify>,
+) {
     let follow = async {
         loop {
             wake.notified().await;
-            Notifier::new(peers.clone(), registry.clone()).follow(&wake).await;
+            Notifier::new(peers.clone(), registry.clone(), reads.clone()).follow(&wake).await;
         }
     };
     tokio::select! {
@@ -63,6 +70,7 @@ pub(super) async fn run(peers: Arc<FeedPeers>, registry: Arc<Mutex<Registry>>, w
 struct Notifier {
     peers: Arc<FeedPeers>,
     registry: Arc<Mutex<Registry>>,
+    reads: Arc<Reads>,
     events: FuturesUnordered<BoxFuture<'static, Event>>,
     polls: BTreeMap<NodeId, LastPoll>,
     leaders: BTreeMap<ShardId, Leader>,
@@ -79,15 +87,26 @@ struct Notifier {
 }
 
 enum Event {
-    Polled(NodeId, Arc<PollRequest>, Result<PollResponse, Fault>),
+    Polled(Box<Polled>),
     /// A poll of a round got no answer in time.
     Unconfirmed,
     Replaced,
     Refreshed,
 }
 
+/// A poll that has ended.
+struct Polled {
+    node: NodeId,
+    request: Arc<PollRequest>,
+    /// The selections whose pages it asked for.
+    selections: Vec<SelectionId>,
+    result: Result<(PollResponse, Vec<AttachedPage>), Fault>,
+}
+
 struct LastPoll {
     sent_at: Instant,
+    /// Minimum time from `sent_at` to the next poll, once it has ended.
+    interval: Duration,
     /// `None` once it has ended.
     running: Option<(Arc<PollRequest>, AbortHandle)>,
 }
@@ -100,10 +119,11 @@ struct Leader {
 }
 
 impl Notifier {
-    fn new(peers: Arc<FeedPeers>, registry: Arc<Mutex<Registry>>) -> Notifier {
+    fn new(peers: Arc<FeedPeers>, registry: Arc<Mutex<Registry>>, reads: Arc<Reads>) -> Notifier {
         Notifier {
             peers,
             registry,
+            reads,
             events: FuturesUnordered::new(),
             polls: BTreeMap::new(),
             leaders: BTreeMap::new(),
@@ -138,7 +158,7 @@ impl Notifier {
                 () = sleep_until(wake_at) => None,
             };
             match event {
-                Some(Event::Polled(node, request, result)) => self.receive(node, &request, result),
+                Some(Event::Polled(polled)) => self.receive(*polled),
                 Some(Event::Unconfirmed) => self.end_round_poll(),
                 Some(Event::Refreshed) => self.is_refreshing = false,
                 Some(Event::Replaced) | None => {}
@@ -227,7 +247,7 @@ impl Notifier {
             let due_at = match &last.running {
                 Some((running, _)) if covers(running, &request) => return None,
                 Some(_) => last.sent_at + REPLACE_AGE,
-                None => last.sent_at + POLL_INTERVAL,
+                None => last.sent_at + last.interval,
             };
             if now < due_at {
                 return Some(due_at);
@@ -237,9 +257,14 @@ impl Notifier {
             }
         }
         let request = Arc::new(request);
-        let (answer, abort) = abortable(ask(self.peers.clone(), node, request.clone()));
+        let selections = match coracle_storage::trial::on('w') {
+            true => self.registry.lock().read_selections(now),
+            false => Default::default(),
+        };
+        let (answer, abort) = abortable(ask(self.peers.clone(), node, request.clone(), selections));
         self.events.push(Box::pin(async move { answer.await.unwrap_or(Event::Replaced) }));
-        self.polls.insert(node, LastPoll { sent_at: now, running: Some((request, abort)) });
+        let running = Some((request, abort));
+        self.polls.insert(node, LastPoll { sent_at: now, interval: pace::INTERVAL_MAX, running });
         None
     }
 
@@ -258,18 +283,19 @@ impl Notifier {
         for (node, request) in requests {
             let request =
                 PollRequest { wait_ms: 0, confirm: true, fix_below: 0, ..request.clone() };
-            let answer = timeout(ROUND_INTERVAL, ask(self.peers.clone(), *node, Arc::new(request)));
+            let answer = ask(self.peers.clone(), *node, Arc::new(request), Default::default());
+            let answer = timeout(ROUND_INTERVAL, answer);
             self.events.push(Box::pin(async move { answer.await.unwrap_or(Event::Unconfirmed) }));
         }
         None
     }
 
-    fn receive(
-        &mut self,
-        node: NodeId,
-        request: &PollRequest,
-        result: Result<PollResponse, Fault>,
-    ) {
+    fn receive(&mut self, polled: Polled) {
+        let Polled { node, request, selections, result } = polled;
+        let result = result.map(|(response, pages)| {
+            self.attach(&request, &selections, pages);
+            response
+        });
         for (index, asked) in request.cursors.iter().enumerate() {
             let span = Span::new(asked.start, asked.end);
             match result.as_ref().map(|response| &response.shards[index]) {
@@ -290,10 +316,28 @@ impl Notifier {
                 }
             }
         }
+        let map = self.peers.router().current_map().expect("a node with watches has a map");
+        let (watches, reads) = self.registry.lock().serve_marked(&map);
+        self.reads.start(reads);
         if request.confirm {
             self.end_round_poll();
         } else if let Some(last) = self.polls.get_mut(&node) {
             last.running = None;
+            if let Ok(response) = &result
+                && coracle_storage::trial::on('w')
+            {
+                last.interval = pace::interval(response, watches);
+            }
+        }
+    }
+
+    /// Keeps the pages of an answer. They must be there before their watches are marked.
+    fn attach(&self, request: &PollRequest, selections: &[SelectionId], pages: Vec<AttachedPage>) {
+        for AttachedPage { cursor, selection, after, page } in pages {
+            if let Some((asked, id)) = request.cursors.get(cursor).zip(selections.get(selection)) {
+                let from = ShardCursor { after, ..*asked };
+                self.registry.lock().attach(*id, &from, page, Instant::now());
+            }
         }
     }
 
@@ -335,9 +379,14 @@ impl Notifier {
     }
 }
 
-async fn ask(peers: Arc<FeedPeers>, node: NodeId, request: Arc<PollRequest>) -> Event {
-    let result = peers.poll(node, PollRequest::clone(&request)).await;
-    Event::Polled(node, request, result)
+async fn ask(
+    peers: Arc<FeedPeers>,
+    node: NodeId,
+    request: Arc<PollRequest>,
+    (selections, wanted): (Vec<SelectionId>, Vec<ChangesRequest>),
+) -> Event {
+    let result = peers.poll_with_pages(node, PollRequest::clone(&request), wanted).await;
+    Event::Polled(Box::new(Polled { node, request, selections, result }))
 }
 
 /// Returns whether a running poll asks for all that `wanted` does, and answers as soon.

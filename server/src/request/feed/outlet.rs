@@ -17,6 +17,9 @@ use super::pages::{SelectionId, Slices};
 /// Silence after which a watch gets a response in any case. It leaves time for the notifier's next
 /// tick within [`RESOLVED_INTERVAL`].
 const SILENCE_MAX: Duration = RESOLVED_INTERVAL.saturating_sub(Duration::from_millis(500));
+/// Time after which a reader that asks for no response counts as stopped, and polls bring no pages
+/// for it.
+const READER_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// The link from the registry to a watch's stream.
 #[derive(Default)]
@@ -78,6 +81,16 @@ impl Outlet {
             unread_since: Some(now),
         };
         (outlet, first)
+    }
+
+    /// Returns whether the reader waits for a response.
+    pub(super) fn is_awaited(&self) -> bool {
+        self.unread_since.is_none()
+    }
+
+    /// Returns whether the reader waits for a response, or has just taken one.
+    pub(super) fn is_read(&self, now: Instant) -> bool {
+        self.unread_since.is_none_or(|since| now < since + READER_PAUSE_MAX)
     }
 
     /// Returns the response that carries `slices`, without its changes, if there is a reason to

@@ -16,6 +16,7 @@ use futures_util::future::BoxFuture;
 use prost::Message;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use super::attached::AttachedPage;
 use super::leader::{Leader, cursor_of, encode_error};
 use super::poll;
 use crate::request::error::{self, mismatched};
@@ -73,7 +74,7 @@ impl FeedPeers {
         Box::pin(async move {
             let kind = peer::FeedRequest::decode(body).ok().and_then(|request| request.kind);
             let kind = kind.ok_or_else(|| format!("invalid feed request from node {from}"))?;
-            let served = peers.serve(kind).await;
+            let served = peers.serve(kind, Vec::new()).await.map(|(answer, _)| answer);
             let answer = served.unwrap_or_else(|fault| Answer::Error(encode_error(&fault)));
             Ok(peer::FeedResponse { result: Some(answer) }.encode_to_vec().into())
         })
@@ -118,15 +119,26 @@ impl FeedPeers {
         node: NodeId,
         request: peer::PollRequest,
     ) -> Result<peer::PollResponse, Fault> {
+        self.poll_with_pages(node, request, Vec::new()).await.map(|(response, _)| response)
+    }
+
+    /// Like [`FeedPeers::poll`], and asks for the pages of `selections`, whose cursors are ignored.
+    /// Only this node's own shards supply them.
+    pub async fn poll_with_pages(
+        &self,
+        node: NodeId,
+        request: peer::PollRequest,
+        selections: Vec<peer::ChangesRequest>,
+    ) -> Result<(peer::PollResponse, Vec<AttachedPage>), Fault> {
         self.check_enabled()?;
         let wait = Duration::from_millis(request.wait_ms).min(DEADLINE_MAX);
         let cursors = request.cursors.len();
-        match self.ask(node, Kind::Poll(request), wait + RESPONSE_TIMEOUT).await? {
-            Answer::Poll(response) if response.shards.len() == cursors => {
+        match self.ask(node, Kind::Poll(request), selections, wait + RESPONSE_TIMEOUT).await? {
+            (Answer::Poll(response), pages) if response.shards.len() == cursors => {
                 for shard in response.shards.iter().filter(|shard| !shard.error.is_empty()) {
                     self.learn_leader(&decode_error(&shard.error));
                 }
-                Ok(response)
+                Ok((response, pages))
             }
             _ => Err(mismatched()),
         }
@@ -199,7 +211,7 @@ impl FeedPeers {
         };
         let answer = tokio::select! {
             biased;
-            answer = self.ask(node, kind, time) => answer?,
+            answer = self.ask(node, kind, Vec::new(), time) => answer?.0,
             () = self.router().leader_changed(shard, node) => {
                 return Err(unreachable(node, "the shard has a new leader"));
             }
@@ -213,9 +225,15 @@ impl FeedPeers {
     }
 
     /// Sends a request to one node. Never returns `Answer::Error`.
-    async fn ask(&self, node: NodeId, kind: Kind, time: Duration) -> Result<Answer, Fault> {
+    async fn ask(
+        &self,
+        node: NodeId,
+        kind: Kind,
+        selections: Vec<peer::ChangesRequest>,
+        time: Duration,
+    ) -> Result<(Answer, Vec<AttachedPage>), Fault> {
         if node == self.router().node() {
-            let served = timeout(time, self.serve(kind)).await;
+            let served = timeout(time, self.serve(kind, selections)).await;
             return served.unwrap_or_else(|_| Err(error::expired()));
         }
         let until = Instant::now() + time;
@@ -230,15 +248,24 @@ impl FeedPeers {
         };
         match peer::FeedResponse::decode(body).ok().and_then(|response| response.result) {
             Some(Answer::Error(error)) => Err(decode_error(&error)),
-            Some(answer) => Ok(answer),
+            Some(answer) => Ok((answer, Vec::new())),
             None => Err(mismatched()),
         }
     }
 
-    async fn serve(&self, kind: Kind) -> Result<Answer, Fault> {
+    async fn serve(
+        &self,
+        kind: Kind,
+        selections: Vec<peer::ChangesRequest>,
+    ) -> Result<(Answer, Vec<AttachedPage>), Fault> {
         match kind {
-            Kind::Changes(request) => self.leader.changes(request).await.map(Answer::Changes),
-            Kind::Poll(request) => poll::serve(&self.leader, &request).await.map(Answer::Poll),
+            Kind::Changes(request) => {
+                Ok((Answer::Changes(self.leader.changes(request).await?), Vec::new()))
+            }
+            Kind::Poll(request) => {
+                let (response, pages) = poll::serve(&self.leader, &request, selections).await?;
+                Ok((Answer::Poll(response), pages))
+            }
         }
     }
 

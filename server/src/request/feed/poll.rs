@@ -9,9 +9,12 @@ use std::time::Duration;
 
 use coracle_proto::feed::PAGE_BYTES_MAX;
 use coracle_proto::limits::DEADLINE_MAX;
-use coracle_proto::peer::{ChangedKey, PollRequest, PollResponse, PolledShard, ShardCursor};
+use coracle_proto::peer::{
+    ChangedKey, ChangesRequest, PollRequest, PollResponse, PolledShard, ShardCursor,
+};
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::KeyspaceId;
+use coracle_raft::apply::history::REVISION_DELETED;
 use coracle_raft::change_log::{ChangedKeys, KeyQuery, read_changed_keys};
 use coracle_raft::error::GroupError;
 use coracle_raft::group::Group;
@@ -23,6 +26,7 @@ use prost::Message;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::attached::{self, AttachedPage};
 use super::leader::{Leader, encode_error, is_serving, position, serve_error};
 use crate::request::error::ServeError;
 
@@ -37,34 +41,50 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// read per entry.
 const REREAD_PAUSE: Duration = Duration::from_millis(5);
 
-/// Waits until the poll has something to report, or its time is up.
-pub(super) async fn serve(leader: &Leader, request: &PollRequest) -> Result<PollResponse, Fault> {
+/// Waits until the poll has something to report, or its time is up. Also returns pages of
+/// `selections`.
+pub(super) async fn serve(
+    leader: &Leader,
+    request: &PollRequest,
+    selections: Vec<ChangesRequest>,
+) -> Result<(PollResponse, Vec<AttachedPage>), Fault> {
     tokio::select! {
         biased;
         () = leader.router.admission().shutdown().cancelled() => {
             Err(Fault::new(Reason::Draining, "this node is shutting down"))
         }
-        shards = follow(leader, request) => Ok(PollResponse { shards }),
+        answer = follow(leader, request, selections.into()) => Ok(answer),
     }
 }
 
-async fn follow(leader: &Leader, request: &PollRequest) -> Vec<PolledShard> {
+async fn follow(
+    leader: &Leader,
+    request: &PollRequest,
+    selections: Arc<[ChangesRequest]>,
+) -> (PollResponse, Vec<AttachedPage>) {
     let until = Instant::now() + Duration::from_millis(request.wait_ms).min(DEADLINE_MAX);
     let mut reads = Vec::with_capacity(request.cursors.len());
     for (place, cursor) in request.cursors.iter().enumerate() {
-        reads.push(PolledArc { leader, request, place, cursor: *cursor, reads: 0 }.read());
+        let (selections, cursor, pages) = (selections.clone(), *cursor, Vec::new());
+        reads
+            .push(PolledArc { leader, request, selections, place, cursor, reads: 0, pages }.read());
     }
     let (mut shards, mut waiting) = (Vec::with_capacity(reads.len()), FuturesUnordered::new());
-    for (arc, shard, seen) in join_all(reads).await {
+    let mut pages = Vec::new();
+    for (mut arc, shard, seen) in join_all(reads).await {
+        pages.append(&mut arc.pages);
         shards.push(shard);
         waiting.extend(seen.map(|seen| arc.read_next(seen)));
     }
     while !is_due(request, &shards) {
-        let Ok(Some((arc, shard, seen))) = timeout_at(until, waiting.next()).await else { break };
+        let Ok(Some((mut arc, shard, seen))) = timeout_at(until, waiting.next()).await else {
+            break;
+        };
+        pages.append(&mut arc.pages);
         shards[arc.place] = shard;
         waiting.extend(seen.map(|seen| arc.read_next(seen)));
     }
-    shards
+    (PollResponse { shards }, pages)
 }
 
 /// Returns whether to answer now: a shard has news, or all have reached `fix_below`, which the
@@ -86,11 +106,14 @@ fn is_due(request: &PollRequest, shards: &[PolledShard]) -> bool {
 struct PolledArc<'a> {
     leader: &'a Leader,
     request: &'a PollRequest,
+    selections: Arc<[ChangesRequest]>,
     /// Index in the request and the response.
     place: usize,
     /// Advances over versions without keys, or a long wait would end below the GC threshold.
     cursor: ShardCursor,
     reads: u32,
+    /// The pages of the last read.
+    pages: Vec<AttachedPage>,
 }
 
 /// What a read has seen of its replica.
@@ -110,8 +133,9 @@ impl<'a> PolledArc<'a> {
         let result = self.try_read(Instant::now() + READ_TIMEOUT).await;
         self.reads += 1;
         match result {
-            Ok((shard, seen)) => {
+            Ok((shard, pages, seen)) => {
                 self.cursor.after = shard.upto;
+                self.pages = pages;
                 self.request_fix(&seen.group);
                 (self, shard, Some(seen))
             }
@@ -155,23 +179,26 @@ impl<'a> PolledArc<'a> {
         }
     }
 
-    async fn try_read(&self, deadline: Instant) -> Result<(PolledShard, Seen), Fault> {
+    async fn try_read(
+        &self,
+        deadline: Instant,
+    ) -> Result<(PolledShard, Vec<AttachedPage>, Seen), Fault> {
         let group = self.leader.group(&self.cursor, deadline).await?;
         let mut fixed = self.leader.fixer.subscribe(&group);
         let version = *fixed.borrow_and_update();
         let read = timeout_at(deadline, self.read_keys(&group, version, deadline)).await;
         let read = read.unwrap_or_else(|_| Err(GroupError::TooStale.into()));
-        let (shard, index) = read.map_err(|error| self.leader.to_fault(&group, error))?;
-        Ok((shard, Seen { group, index, fixed }))
+        let (shard, pages, index) = read.map_err(|error| self.leader.to_fault(&group, error))?;
+        Ok((shard, pages, Seen { group, index, fixed }))
     }
 
-    /// Returns the answer and the last index of its view.
+    /// Returns the answer, its pages and the last index of its view.
     async fn read_keys(
         &self,
         group: &Group,
         fixed: u64,
         deadline: Instant,
-    ) -> Result<(PolledShard, u64), ServeError> {
+    ) -> Result<(PolledShard, Vec<AttachedPage>, u64), ServeError> {
         let map = self.leader.router.current_map()?;
         let (ShardCursor { start, end, after, .. }, request) = (self.cursor, self.request);
         // Without a keyspace's entity rule its keys have no positions. The map is about to follow.
@@ -180,16 +207,26 @@ impl<'a> PolledArc<'a> {
         let keyspaces = if skips { Vec::new() } else { request.keyspaces.clone() };
         let bytes_max = (RESPONSE_BYTES_MAX / request.cursors.len()).min(PAGE_BYTES_MAX);
         let query = KeyQuery { keyspaces, arc: (start, end), after, fixed, bytes_max };
+        let (selections, place) = (self.selections.clone(), self.place);
         let read = move |view: &ReadView| {
             let position_of = |keyspace: u32, key: &[u8]| position(&map, keyspace, key);
-            (read_changed_keys(view, &query, &position_of), view.position.index)
+            let changed = read_changed_keys(view, &query, &position_of);
+            let pages = match &changed {
+                Ok(changed) => attached::read(view, &map, &selections, place, &query, changed),
+                Err(_) => Vec::new(),
+            };
+            (changed, pages, view.position.index)
         };
-        let (changed, index) = match request.confirm && self.reads == 0 {
+        let (changed, mut pages, index) = match request.confirm && self.reads == 0 {
             true => group.read(deadline, read).await?,
             false => group.read_local(0, deadline, read).await?,
         };
         let changed = changed.map_err(|error| serve_error(group, error))?;
-        Ok((to_wire(changed, skips, bytes_max), index))
+        // The cleanup of a deleted keyspace is no change that a watch may see.
+        pages.retain(|page| {
+            group.settings_revision(self.selections[page.selection].keyspace) != REVISION_DELETED
+        });
+        Ok((to_wire(changed, skips, bytes_max), pages, index))
     }
 }
 

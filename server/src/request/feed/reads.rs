@@ -9,6 +9,7 @@ use coracle_proto::peer;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::ring::Position;
 use coracle_proto::shard_map::{ShardId, ShardMap};
+use coracle_storage::exec::Exec;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
@@ -34,18 +35,30 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 pub(super) struct Reads {
     peers: Arc<FeedPeers>,
     registry: Arc<Mutex<Registry>>,
+    exec: Arc<dyn Exec>,
     recent: Queue,
     catching_up: Queue,
 }
 
 impl Reads {
-    pub(super) fn new(peers: Arc<FeedPeers>, registry: Arc<Mutex<Registry>>) -> Arc<Reads> {
+    pub(super) fn new(
+        peers: Arc<FeedPeers>,
+        registry: Arc<Mutex<Registry>>,
+        exec: Arc<dyn Exec>,
+    ) -> Arc<Reads> {
         let (recent, catching_up) = (Queue::new(RECENT_READS_MAX), Queue::new(CATCH_UP_READS_MAX));
-        Arc::new(Reads { peers, registry, recent, catching_up })
+        Arc::new(Reads { peers, registry, exec, recent, catching_up })
+    }
+
+    /// Runs each read in a task of its own.
+    pub(super) fn start(self: &Arc<Self>, reads: Vec<Read>) {
+        for read in reads {
+            self.exec.spawn("watch-read", Box::pin(self.clone().run(read)));
+        }
     }
 
     /// Reads a page into the registry. Retries until no watch needs it or the node shuts down.
-    pub(super) async fn run(self: Arc<Self>, read: Read) {
+    async fn run(self: Arc<Self>, read: Read) {
         let attempts = async { while !self.attempt(&read).await {} };
         tokio::select! {
             biased;
@@ -101,15 +114,11 @@ impl Reads {
         let (Query { span, cursor, .. }, selection) = (&read.query, &read.selection);
         let (start, end, after) = (span.first, span.end(), cursor.version);
         let request = peer::ChangesRequest {
-            keyspace: selection.keyspace,
             cursor: Some(peer::ShardCursor { shard: shard.0, start, end, after }),
             after_key: cursor.key.clone(),
-            start: selection.start.clone(),
-            end: selection.end.clone(),
-            keys_only: selection.keys_only,
-            with_before: selection.with_before,
             reach: read.target,
             timeout_ms: READ_TIMEOUT.as_millis() as u64,
+            ..selection.to_request()
         };
         let answer = Box::pin(self.peers.changes(request, Instant::now() + READ_TIMEOUT)).await?;
         Page::decode(&read.query, answer)

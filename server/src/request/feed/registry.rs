@@ -14,8 +14,9 @@ use coracle_raft::clock::HybridTime;
 use coracle_storage::Mutant;
 use tokio::time::Instant;
 
+use super::attached::SELECTIONS_MAX;
 use super::checks::Rounds;
-use super::cursors::{ArcMap, Frontier, Span};
+use super::cursors::{ArcMap, Cursor, Frontier, Span};
 use super::intervals::Intervals;
 use super::outlet::{Outlet, Signal, lowest};
 use super::pages::{Page, Pages, Query, SelectionId, Slices};
@@ -45,6 +46,20 @@ pub(super) struct Selection {
     pub(super) end: Bytes,
     pub(super) keys_only: bool,
     pub(super) with_before: bool,
+}
+
+impl Selection {
+    /// Returns a request for its changes, without a cursor.
+    pub(super) fn to_request(&self) -> peer::ChangesRequest {
+        peer::ChangesRequest {
+            keyspace: self.keyspace,
+            start: self.start.clone(),
+            end: self.end.clone(),
+            keys_only: self.keys_only,
+            with_before: self.with_before,
+            ..Default::default()
+        }
+    }
 }
 
 /// A read that the caller must run until it has finished or abandoned it.
@@ -82,6 +97,8 @@ pub(super) struct Registry {
     pages: Pages,
     /// The reads under way, and the watches that have asked for them.
     reads: BTreeMap<Query, BTreeSet<WatchId>>,
+    /// The watches marked since the last [`Registry::serve_marked`].
+    marked: Vec<WatchId>,
     /// The last id of a watch or a selection. None is used twice.
     last_id: u64,
     /// When the notifier got its first watch.
@@ -193,8 +210,37 @@ impl Registry {
         self.keyspaces.keys().copied().collect()
     }
 
+    /// Returns the selections whose pages a poll should bring: of the oldest, those with a reader.
+    pub(super) fn read_selections(
+        &self,
+        now: Instant,
+    ) -> (Vec<SelectionId>, Vec<peer::ChangesRequest>) {
+        let oldest = self.selections.iter().take(SELECTIONS_MAX);
+        oldest
+            .filter(|(_, (_, watches))| watches.iter().any(|id| self.outlets[id].is_read(now)))
+            .map(|(id, (selection, _))| (*id, selection.to_request()))
+            .unzip()
+    }
+
+    /// Keeps a page that came with a poll, and begins after the cursor's version.
+    pub(super) fn attach(
+        &mut self,
+        selection: SelectionId,
+        from: &peer::ShardCursor,
+        page: peer::ChangesResponse,
+        now: Instant,
+    ) {
+        let (span, cursor) = (Span::new(from.start, from.end), Cursor::new(from.after, &[]));
+        if self.selections.contains_key(&selection)
+            && let Ok(page) = Page::decode(&Query { selection, span, cursor }, page)
+        {
+            self.pages.add(page, now);
+        }
+    }
+
     /// Marks the watches that a poll's answer concerns, and raises the frontier. `keyspaces` are
-    /// those of the poll, in ascending order. Returns the arc that the answer covers.
+    /// those of the poll, in ascending order. Returns the arc that the answer covers. Call
+    /// [`Registry::serve_marked`] after the poll's last arc.
     pub(super) fn book(
         &mut self,
         keyspaces: &[u32],
@@ -213,13 +259,30 @@ impl Registry {
                 let outlet = self.outlets.get_mut(id).expect("a selection lists open watches");
                 for (part, seen) in &parts {
                     if outlet.cursors.mark(*part, unchanged.max(*seen), target) {
-                        outlet.signal.wake.notify_one();
+                        self.marked.push(*id);
                     }
                 }
             }
         }
         self.frontier.update(span, |_, seen| *seen = answer.upto.max(*seen));
         span
+    }
+
+    /// Requests the pages of the marked watches whose readers wait, so that each wakes only once it
+    /// has a page. Returns the number of marked watches, and the new reads.
+    pub(super) fn serve_marked(&mut self, map: &ShardMap) -> (usize, Vec<Read>) {
+        let (mut marked, mut reads) = (std::mem::take(&mut self.marked), Vec::new());
+        marked.sort_unstable();
+        marked.dedup();
+        for id in &marked {
+            let Some(outlet) = self.outlets.get(id) else { continue };
+            if outlet.is_awaited() && coracle_storage::trial::on('w') {
+                reads.extend(self.request_pages(*id, map));
+            } else {
+                outlet.signal.wake.notify_one();
+            }
+        }
+        (marked.len(), reads)
     }
 
     /// Returns the selections that may have changed, each with the versions above which and up to
@@ -394,6 +457,9 @@ impl Registry {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+    use prost::Message;
+
     use super::*;
 
     const MIDDLE: u64 = 1 << 63;
@@ -467,6 +533,48 @@ mod tests {
         }
         watches.into_iter().for_each(|id| registry.remove(id));
         assert!(registry.keyspaces.is_empty() && registry.selection_ids.is_empty());
+    }
+
+    fn is_woken(registry: &Registry, id: WatchId) -> bool {
+        registry.outlets[&id].signal.wake.notified().now_or_never().is_some()
+    }
+
+    /// Returns a page up to version 20, with the change of [`book`].
+    fn page() -> peer::ChangesResponse {
+        let change = v1::Change { key: "m".into(), version: 15, ..Default::default() };
+        let changes = vec![Bytes::from(change.encode_to_vec())];
+        peer::ChangesResponse { changes, upto: 20, ..Default::default() }
+    }
+
+    #[test]
+    fn a_waiting_reader_wakes_only_with_its_page_and_a_stopped_one_causes_no_read() {
+        let (mut registry, map, now) = (registry(), map(), Instant::now());
+        let [waiting, _stopped] = ["a", "b"].map(|start| add(&mut registry, 1, start));
+        assert!(registry.take(waiting, &map, now).response.is_none());
+        let (_, selections) = registry.read_selections(now + Duration::from_secs(60));
+        assert!(selections.len() == 1 && selections[0].start == "a", "{selections:?}");
+        book(&mut registry, 0);
+        let (marked, reads) = registry.serve_marked(&map);
+        assert_eq!((marked, reads.len(), is_woken(&registry, waiting)), (2, 1, false));
+        registry.finish(&reads[0].query, Page::decode(&reads[0].query, page()), now);
+        assert!(is_woken(&registry, waiting));
+    }
+
+    #[test]
+    fn an_attached_page_replaces_the_read_only_if_it_leaves_no_gap() {
+        for (after, reads, version) in [(10, 0, 20), (15, 1, 14)] {
+            let (mut registry, map, now) = (registry(), map(), Instant::now());
+            let id = add(&mut registry, 1, "a");
+            registry.take(id, &map, now);
+            let from = peer::ShardCursor { shard: 1, start: 0, end: 0, after };
+            let (selections, _) = registry.read_selections(now);
+            registry.attach(selections[0], &from, page(), now);
+            book(&mut registry, 0);
+            assert_eq!(registry.serve_marked(&map).1.len(), reads);
+            assert_eq!(is_woken(&registry, id), reads == 0);
+            assert_eq!(registry.take(id, &map, now).response.is_some(), reads == 0);
+            assert_eq!(versions(&registry, id), [version]);
+        }
     }
 
     #[test]

@@ -3,8 +3,9 @@
 //! 1. `notifier` polls the leaders for changed keys. Its progress on each arc is the *frontier*.
 //! 2. `registry` finds the watches of each key (`intervals`) and marks them as behind (`cursors`).
 //!    All others are complete up to the frontier, at no cost.
-//! 3. When its reader asks for a response, a watch that is behind requests pages. `reads` fetches
-//!    each once for all watches that need it, and `pages` keeps it for a few seconds.
+//! 3. While its reader asks for a response, a watch that is behind requests pages. Unless the poll
+//!    has brought them (`attached`), `reads` fetches each once for all watches that need it.
+//!    `pages` keeps them for a few seconds.
 //! 4. `outlet` adds the resolved version, and the answer to a check (`checks`).
 //!
 //! A watch holds cursors and no changes. So a reader that stops costs no memory and no reads: the
@@ -37,7 +38,6 @@ use crate::request::shard_request::open_keyspace;
 pub struct Watches {
     peers: Arc<FeedPeers>,
     snapshots: Arc<Snapshots>,
-    exec: Arc<dyn Exec>,
     registry: Arc<Mutex<Registry>>,
     reads: Arc<Reads>,
     wake_notifier: Arc<Notify>,
@@ -52,10 +52,11 @@ impl Watches {
     ) -> Arc<Watches> {
         let registry = Arc::new(Mutex::new(Registry::default()));
         let wake_notifier = Arc::new(Notify::new());
-        let task = notifier::run(peers.clone(), registry.clone(), wake_notifier.clone());
+        let reads = Reads::new(peers.clone(), registry.clone(), exec.clone());
+        let task =
+            notifier::run(peers.clone(), registry.clone(), reads.clone(), wake_notifier.clone());
         exec.spawn("notifier", Box::pin(task));
-        let reads = Reads::new(peers.clone(), registry.clone());
-        Arc::new(Watches { peers, snapshots, exec, registry, reads, wake_notifier })
+        Arc::new(Watches { peers, snapshots, registry, reads, wake_notifier })
     }
 
     /// Validates and registers a watch. One from now on first fixes a version on all shards; one
@@ -194,9 +195,7 @@ impl Watch {
         watches.check_running()?;
         let map = router.current_map()?;
         let taken = watches.registry.lock().take(self.id, &map, Instant::now());
-        for read in taken.reads {
-            watches.exec.spawn("watch-read", Box::pin(watches.reads.clone().run(read)));
-        }
+        watches.reads.start(taken.reads);
         // After taking, so that no response resolves a version beyond a restore.
         self.check_keyspace(&*router.current_map()?)?;
         let Some((mut response, slices)) = taken.response else { return Ok(None) };
