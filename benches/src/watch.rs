@@ -68,7 +68,7 @@ pub async fn run(opts: WatchOptions, progress: &dyn Fn(&str)) -> Result<(), Fail
         let mut results = Results::default();
         let (text, aims) = match part {
             Part::Rates => rates::run(&harness, opts.run.rounds(1, 3), &mut results).await?,
-            Part::Gate => gate::run(&harness, opts.run.rounds(2, 5), &mut results).await?,
+            Part::Gate => gate::run(&harness, opts.run.rounds(2, 3), &mut results).await?,
             Part::Idle => (idle::run(&harness).await?, Vec::new()),
             Part::Full => {
                 (full::run(&harness, opts.run.rounds(1, 3), &mut results).await?, Vec::new())

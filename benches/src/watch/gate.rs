@@ -1,8 +1,14 @@
 //! Measures what the change log costs puts that nobody watches. One binary runs with and without
-//! it. Each turn has a new cluster, so that no turn pays for the compactions of another.
+//! it, as two clusters that take short turns, so that both meet the same noise.
+//!
+//! A cluster's processor time counts through the other's turns too, so it pays for its own flushes
+//! and compactions. Its rate does not: they slow both clusters.
+
+use std::time::Duration;
 
 use coracle_client::ErrorKind;
 use futures_util::TryStreamExt;
+use tokio::time::Instant;
 
 use crate::aims::{self, Aim, GATE_SHARDS};
 use crate::failure::Failure;
@@ -13,6 +19,19 @@ use crate::suite::CALLERS;
 
 use super::harness::{Harness, Target};
 
+/// Length of a turn: shorter than most bursts of noise, and several times the latency of a put.
+const TURN: Duration = Duration::from_millis(250);
+/// Length of a round, in the harness's windows. A flush more or less must count for little.
+const ROUND_WINDOWS: u32 = 4;
+
+/// A cluster, and the sums of its turns.
+struct Variant {
+    has_log: bool,
+    target: Target,
+    puts: u64,
+    took: Duration,
+}
+
 /// Measures both variants in turn. Returns the text of the page, and the aims.
 pub(super) async fn run(
     harness: &Harness<'_>,
@@ -21,42 +40,62 @@ pub(super) async fn run(
 ) -> Result<(String, Vec<Aim>), Failure> {
     for shards in GATE_SHARDS {
         (harness.progress)(&format!("{shards} shards, with and without the log: {rounds} rounds"));
-        for has_log in (0..rounds).flat_map(|round| turns(&[true, false], round)) {
-            turn(harness, shards, *has_log, results).await?;
+        for round in 0..rounds {
+            let mut variants = Vec::new();
+            for &has_log in turns(&[true, false], round) {
+                let settings = vec![format!("test.change_log={has_log}")];
+                let target = harness.start(3, shards, settings).await?;
+                variants.push(Variant { has_log, target, puts: 0, took: Duration::ZERO });
+            }
+            measure(harness, shards, variants, results).await?;
         }
     }
     let aims = aims::of_change_log(results);
     let text = format!(
         "{CALLERS} callers put values of 256 bytes on three nodes, with the change log and with \
-         `test.change_log = false`. Each turn of {:?} has a new cluster. The figures are medians \
-         of {rounds} rounds, with the quartiles of the change in brackets.\n\n{}",
-        harness.window,
+         `test.change_log = false`. In each round two new clusters take turns of {TURN:?} for \
+         {:?}, and get equally many puts. Processor time includes a cluster's background work \
+         during the other's turns, which slows the rates of both. The figures are medians of \
+         {rounds} rounds, with the quartiles of the change in brackets.\n\n{}",
+        harness.window * ROUND_WINDOWS,
         aims_table(&aims)
     );
     Ok((text, aims))
 }
 
-async fn turn(
+/// Runs one round, and stops its clusters.
+async fn measure(
     harness: &Harness<'_>,
     shards: u32,
-    has_log: bool,
+    mut variants: Vec<Variant>,
     results: &mut Results,
 ) -> Result<(), Failure> {
-    let target = harness.start(3, shards, vec![format!("test.change_log={has_log}")]).await?;
-    let before = target.cluster.cpu_time();
-    let puts = harness.write(&target.writers).await?;
-    let cpu_time = target.cluster.cpu_time().saturating_sub(before);
-    // After the turn, because an open watch costs time.
-    check_log(&target, has_log).await?;
-    target.stop().await;
-    if !puts.errors.is_empty() {
-        return Err(Failure::new(format!("{shards} shards: puts failed: {:?}", puts.errors)));
+    let cpu_times = |variants: &[Variant]| -> Vec<Duration> {
+        variants.iter().map(|variant| variant.target.cluster.cpu_time()).collect()
+    };
+    let (before, end) = (cpu_times(&variants), Instant::now() + harness.window * ROUND_WINDOWS);
+    while Instant::now() < end {
+        // Equal work brings both stores equally close to their next flush and compaction.
+        let next = variants.iter_mut().min_by_key(|variant| variant.puts).expect("two variants");
+        let began = Instant::now();
+        let puts = harness.write_for(&next.target.writers, TURN).await?;
+        if !puts.errors.is_empty() {
+            return Err(Failure::new(format!("{shards} shards: puts failed: {:?}", puts.errors)));
+        }
+        next.puts += puts.ok;
+        next.took += began.elapsed();
     }
-    let (variant, count) = (if has_log { "with" } else { "without" }, puts.ok as f64);
-    let per_second = count / harness.window.as_secs_f64();
-    results.record_figure(&format!("log puts {shards}/{variant}"), per_second);
-    let micros = cpu_time.as_secs_f64() * 1e6 / count;
-    results.record_figure(&format!("log cpu {shards}/{variant}"), micros);
+    let after = cpu_times(&variants);
+    for (variant, (before, after)) in variants.into_iter().zip(before.into_iter().zip(after)) {
+        let Variant { has_log, target, puts, took } = variant;
+        // After the round, because an open watch costs time.
+        check_log(&target, has_log).await?;
+        target.stop().await;
+        let (name, count) = (if has_log { "with" } else { "without" }, puts as f64);
+        results.record_figure(&format!("log puts {shards}/{name}"), count / took.as_secs_f64());
+        let micros = after.saturating_sub(before).as_secs_f64() * 1e6 / count;
+        results.record_figure(&format!("log cpu {shards}/{name}"), micros);
+    }
     Ok(())
 }
 

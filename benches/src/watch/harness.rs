@@ -66,7 +66,16 @@ impl<'a> Harness<'a> {
 
     /// Puts in a closed loop for one turn. There is no warm-up, so the tally has every put.
     pub(super) async fn write(&self, writers: &System) -> Result<Tally, Failure> {
-        let (warmup, window) = (Duration::ZERO, self.window);
+        self.write_for(writers, self.window).await
+    }
+
+    /// Like [`Harness::write`], for a turn of another length.
+    pub(super) async fn write_for(
+        &self,
+        writers: &System,
+        window: Duration,
+    ) -> Result<Tally, Failure> {
+        let warmup = Duration::ZERO;
         let opts = LoadOptions { callers: CALLERS, rate: 0, warmup, window, batch: 1 };
         let tally = load::run(writers, &rounds::workload(Mix::reads(0))?, opts).await?.all();
         match tally.ok {
