@@ -8,6 +8,7 @@ mod append_receiver;
 mod install_state;
 mod install;
 mod bootstrap;
+mod write;
 mod transfer;
 mod membership;
 mod history;
@@ -28,8 +29,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::HostServices;
+use crate::command::Command;
 use crate::command::descriptor::Descriptor;
-use crate::command::{Command, Write};
 use crate::error::GroupError;
 use crate::host_context::HostContext;
 use crate::job::blocking;
@@ -247,15 +248,6 @@ impl Group {
     /// Returns the bytes that recovery would replay; 0 if the state is fully durable.
     pub(crate) fn unflushed_bytes(&self) -> u64 {
         self.state.unflushed_bytes()
-    }
-
-    /// Proposes a write and waits until it is applied. Exactly once: a duplicate gets the original
-    /// reply.
-    pub async fn write(&self, request: Write, deadline: Instant) -> Result<Written, GroupError> {
-        if let Some(arc) = self.descriptor().and_then(|descriptor| descriptor.arc) {
-            self.load.record_write(arc, request.position);
-        }
-        self.proposer.write(request, deadline).await
     }
 
     /// Reads a state that includes every write acknowledged before the call. Works on any replica:

@@ -13,6 +13,7 @@
 
 mod queue;
 mod replies;
+mod writes;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,9 +37,7 @@ use crate::observer::{Observer, Stage};
 use crate::raft_status::{Raft, RaftStatus};
 use crate::state_machine::AppliedState;
 use crate::types::{EncodedCommand, Position, Replies, log_id};
-use queue::{
-    ENTRY_WRITES_MAX, FixRequest, ITEM_BYTES, PendingWrite, QUEUE_BYTES_MAX, Queue, QueueItem,
-};
+use queue::{ENTRY_WRITES_MAX, FixRequest, ITEM_BYTES, QUEUE_BYTES_MAX, Queue, QueueItem};
 use replies::{Proposed, refuse, reply_all, wait_applied};
 
 pub use queue::Written;
@@ -98,33 +97,6 @@ impl Proposer {
             now: 0,
         };
         (handle, task.run(stop))
-    }
-
-    /// Queues a write and waits for its result. When `deadline` passes before it was proposed, it
-    /// is not applied; afterwards the outcome is unknown.
-    pub(crate) async fn write(
-        &self,
-        request: Write,
-        deadline: Instant,
-    ) -> Result<Written, GroupError> {
-        let bytes = request.weight();
-        let (sender, mut receiver) = oneshot::channel();
-        let pending = PendingWrite { request, bytes, deadline, queued: Instant::now(), sender };
-        self.push(bytes, |queue| queue.add(QueueItem::Write(pending)))?;
-        match tokio::time::timeout_at(deadline, &mut receiver).await {
-            Ok(Ok(result)) => result,
-            // The task replies to every write that it takes, unless it is dropped with entries in
-            // flight.
-            Ok(Err(_)) => Err(GroupError::Unknown("the group stopped".to_owned())),
-            Err(_) if Mutant::UnknownIsNotApplied.enabled() => Err(GroupError::Expired),
-            Err(_) => {
-                // If no entry can be proposed, as on a full disk, only this reports the write as
-                // not applied.
-                self.queue.lock().expire(Instant::now());
-                let unknown = || Err(GroupError::Unknown("the deadline passed".to_owned()));
-                receiver.try_recv().unwrap_or_else(|_| unknown())
-            }
-        }
     }
 
     /// Proposes an internal command and waits until it is applied.

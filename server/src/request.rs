@@ -11,7 +11,8 @@
 //! 5. `read` reads a get's key from the group, at the required consistency.
 //! 6. `response` converts the result.
 //!
-//! Pipelined gets for a shard that this node leads enter through `get_batch` instead.
+//! Pipelined gets and puts for a shard that this node leads enter through `get_batch` and
+//! `put_batch` instead.
 //! [`scan`] and [`delete_range`] span shards, and send each page or step through the router.
 //! `closed` explains how requests are kept out of a closed keyspace. [`feed`] streams changes.
 
@@ -37,6 +38,7 @@ mod forward;
 mod newer_owner;
 pub(crate) mod authorize;
 pub(crate) mod get_batch;
+pub(crate) mod put_batch;
 pub(crate) mod fix_version;
 pub mod scan;
 pub mod delete_range;

@@ -101,7 +101,7 @@ impl Router {
             *id = None;
         }
         let _issued = self.assign_id(operation);
-        self.execute_with_retries(operation, ctx, true, trace).await
+        self.execute_with_retries(operation, ctx, true, None, trace).await
     }
 }
 

@@ -14,7 +14,7 @@ use super::context::RequestContext;
 use super::error::{self, LeaderHint};
 use super::response;
 use super::router::{ForwardError, Router};
-use super::target::leader_in;
+use super::target::{latest_leader, leader_in};
 use crate::metrics::Stage;
 
 /// Time reserved for the response of a forwarded request to travel back.
@@ -26,12 +26,14 @@ const FORWARD_TIMEOUT: Duration = Duration::from_secs(2);
 const LEADER_CHECK_DELAY: Duration = Duration::from_millis(100);
 
 impl Router {
-    /// Forwards an operation. Without a response its outcome is unknown.
+    /// Forwards an operation. Without a response its outcome is unknown. `known` is the shard's
+    /// latest known leader.
     pub(super) async fn forward(
         &self,
         to: NodeId,
         operation: Operation,
         shard: ShardId,
+        known: Option<LeaderHint>,
         ctx: &RequestContext,
     ) -> Result<Answer, Fault> {
         let remaining = ctx.remaining().min(FORWARD_TIMEOUT);
@@ -51,7 +53,7 @@ impl Router {
         let result = tokio::select! {
             biased;
             result = forwarded => result,
-            () = self.leader_changed(shard, to) => {
+            () = self.leader_changed_from(known, shard, to) => {
                 Err(ForwardError::Lost("the shard has a new leader".to_owned()))
             }
         };
@@ -90,18 +92,17 @@ impl Router {
     /// its successor knows the write's outcome. The leader known at the start does not count: it
     /// was skipped on purpose.
     pub(super) async fn leader_changed(&self, shard: ShardId, target: NodeId) {
-        let latest_leader = || {
-            let map = self.parts.map.current();
-            let hinted = map.as_ref().and_then(|map| map.shard(shard)).and_then(|shard| {
-                Some(LeaderHint { node: shard.leader?, term: shard.leader_term })
-            });
-            let group = self.parts.host.group(shard);
-            let local = group.and_then(|group| leader_in(&group.status()));
-            hinted.into_iter().chain(local).max_by_key(|leader| leader.term)
-        };
-        let before = latest_leader();
+        self.leader_changed_from(self.known_leader(shard), shard, target).await;
+    }
+
+    fn known_leader(&self, shard: ShardId) -> Option<LeaderHint> {
+        let local = self.parts.host.group(shard).and_then(|group| leader_in(&group.status()));
+        latest_leader(self.parts.map.current().as_deref(), shard, local)
+    }
+
+    async fn leader_changed_from(&self, before: Option<LeaderHint>, shard: ShardId, to: NodeId) {
         tokio::time::sleep(LEADER_CHECK_DELAY).await;
-        while latest_leader().is_none_or(|leader| leader.node == target || Some(leader) == before) {
+        while self.known_leader(shard).is_none_or(|it| it.node == to || Some(it) == before) {
             self.back_off(Some(shard), LEADER_CHECK_DELAY).await;
         }
     }

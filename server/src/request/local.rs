@@ -78,10 +78,9 @@ impl Router {
                 Ok(Answer::BatchGet(v1::BatchGetResponse { items }))
             }
             ShardOp::Write { write, kind } => {
-                check_not_deleted(group, request.keyspace).map_err(to_fault)?;
-                check_fence_is_current(map, group, request.keyspace).map_err(to_fault)?;
-                self.parts.gate.check(request.shard, only_deletes(&write))?;
-                self.sample_write(request.shard, &write, began);
+                self.check_writable(map, group, request.keyspace, only_deletes(&write))?;
+                let writes = std::slice::from_ref(&write);
+                self.sample_writes(request.shard, request.keyspace, writes, began);
                 let reply = self.write(group, request.shard, write, deadline, trace);
                 let reply = reply.await.map_err(to_fault)?;
                 let served = self.served(group, Position::default(), true);
@@ -104,9 +103,32 @@ impl Router {
         self.activity().sample(shard, Access::read(keyspace), began, keys);
     }
 
-    fn sample_write(&self, shard: ShardId, write: &command::Write, began: Instant) {
-        let keys = write.operations.iter().map(|operation| (write.position, &operation.key[..]));
-        self.activity().sample(shard, Access::write(KeyspaceId(write.keyspace)), began, keys);
+    /// Checks that a local replica accepts writes to a keyspace.
+    pub(super) fn check_writable(
+        &self,
+        map: &ShardMap,
+        group: &Group,
+        keyspace: KeyspaceId,
+        only_deletes: bool,
+    ) -> Result<(), Fault> {
+        let to_fault = |error: ServeError| self.to_api_error(map, group.shard(), group, error);
+        check_not_deleted(group, keyspace).map_err(to_fault)?;
+        check_fence_is_current(map, group, keyspace).map_err(to_fault)?;
+        self.parts.gate.check(group.shard(), only_deletes)
+    }
+
+    /// Samples the keys of writes that a local replica begins to serve.
+    pub(super) fn sample_writes(
+        &self,
+        shard: ShardId,
+        keyspace: KeyspaceId,
+        writes: &[command::Write],
+        began: Instant,
+    ) {
+        let keys = writes.iter().flat_map(|write| {
+            write.operations.iter().map(move |operation| (write.position, &operation.key[..]))
+        });
+        self.activity().sample(shard, Access::write(keyspace), began, keys);
     }
 
     /// Proposes a write to a local replica and waits for its result.
@@ -240,7 +262,7 @@ impl Router {
     }
 
     /// Converts a local replica's error, adding its leader hint.
-    fn to_api_error(
+    pub(super) fn to_api_error(
         &self,
         map: &ShardMap,
         shard: ShardId,
@@ -253,7 +275,7 @@ impl Router {
     }
 
     /// Builds the response metadata for the log position `at`.
-    fn served(&self, group: &Group, at: Position, leader: bool) -> v1::Served {
+    pub(super) fn served(&self, group: &Group, at: Position, leader: bool) -> v1::Served {
         v1::Served {
             shard: group.shard().0,
             shard_epoch: group.descriptor().map_or(0, |descriptor| descriptor.epoch),

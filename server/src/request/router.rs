@@ -26,13 +26,15 @@ use tokio::time::Instant;
 use super::admission::{Admission, Permit};
 use super::consistency::required_consistency;
 use super::context::{Origin, RequestContext};
-use super::error::{self, LeaderHint, mismatched};
+use super::error::{self, mismatched};
 use super::refresh_pacer::RefreshPacer;
 use super::request_ids::{IssuedId, RequestIds};
 use super::response::{self, payload_bytes};
 use super::retry::{RetryAction, RetryState};
 use super::shard_request::{self, NewerOwner, ShardRequest, is_write, name_of};
-use super::target::{AttemptHistory, RouteTarget, choose_target, leader_in, leads, reads_locally};
+use super::target::{
+    self, AttemptHistory, RouteTarget, choose_target, leader_in, leads, reads_locally,
+};
 use super::trace::{RequestTrace, SlowLog, TraceStep};
 use super::write_tracker::WriteTracker;
 use crate::activity::Activity;
@@ -192,7 +194,7 @@ impl Router {
                 // Held until the write completes, so that the client watermark cannot pass it.
                 let issued = self.assign_id(&mut operation);
                 let is_own = issued.is_some();
-                match self.execute_with_retries(&operation, ctx, is_own, &mut trace).await {
+                match self.execute_with_retries(&operation, ctx, is_own, None, &mut trace).await {
                     Err(fault) if is_own && fault.reason == Reason::RetryWindowPassed => {
                         Box::pin(self.repeat_under_new_id(&mut operation, fault, ctx, &mut trace))
                             .await
@@ -216,12 +218,14 @@ impl Router {
         Some(issued)
     }
 
-    /// Serves a single-shard operation, with retries.
+    /// Serves a single-shard operation, with retries. `failed` is the error of a first attempt that
+    /// the caller made itself.
     pub(super) async fn execute_with_retries(
         &self,
         operation: &Operation,
         ctx: &RequestContext,
         id_assigned_here: bool,
+        mut failed: Option<Fault>,
         trace: &mut RequestTrace,
     ) -> Result<Answer, Fault> {
         let may_retry = ctx.origin != Origin::Peer && ctx.may_forward;
@@ -230,8 +234,8 @@ impl Router {
             RetryState::new(is_write(operation), id_assigned_here, may_retry, caller_routed);
         let mut history = AttemptHistory::default();
         loop {
-            let fault = match self.attempt(operation, ctx, &history, retry.failures(), trace).await
-            {
+            let (failed, attempt) = (failed.take(), retry.failures());
+            let fault = match self.attempt(failed, operation, ctx, &history, attempt, trace).await {
                 Ok(response) => return Ok(response),
                 Err(fault) => fault,
             };
@@ -262,16 +266,20 @@ impl Router {
     }
 
     /// Tries the shard from the shard map, then the key's new owner if a local replica is ahead of
-    /// the map.
+    /// the map. `failed` stands for the first of the two.
     async fn attempt(
         &self,
+        failed: Option<Fault>,
         operation: &Operation,
         ctx: &RequestContext,
         history: &AttemptHistory,
         attempt: u32,
         trace: &mut RequestTrace,
     ) -> Result<Answer, Fault> {
-        let result = self.attempt_at(None, operation, ctx, history, attempt, trace).await;
+        let result = match failed {
+            Some(fault) => Err(fault),
+            None => self.attempt_at(None, operation, ctx, history, attempt, trace).await,
+        };
         let Err(Fault { reason: Reason::StaleRoute, .. }) = &result else { return result };
         Box::pin(self.refresh(ctx.deadline)).await;
         match self.newer_owner(operation, ctx) {
@@ -324,21 +332,21 @@ impl Router {
             None => RouteTarget::Unknown,
         };
         let began = Instant::now();
+        let local = status.as_ref().and_then(leader_in);
         match (target, group) {
             (RouteTarget::Local, Some(group)) => {
                 Box::pin(self.serve_local(&map, &group, request, ctx, trace)).await
             }
             (RouteTarget::Node(node), _) if ctx.may_forward => {
                 let operation = shard_request::with_route(operation, &request);
-                let response = Box::pin(self.forward(node, operation, request.shard, ctx)).await;
+                let known = target::latest_leader(Some(&map), request.shard, local);
+                let response =
+                    Box::pin(self.forward(node, operation, request.shard, known, ctx)).await;
                 trace.add(TraceStep::Forward(node), began.elapsed());
                 response
             }
             (_, _) => {
-                let hinted = map.shard(request.shard).and_then(|shard| {
-                    Some(LeaderHint { node: shard.leader?, term: shard.leader_term })
-                });
-                let leader = status.as_ref().and_then(leader_in).into_iter().chain(hinted);
+                let leader = local.into_iter().chain(target::hinted_leader(&map, request.shard));
                 let leader = leader.filter(|leader| leader.node != self.parts.node);
                 let leader = leader.max_by_key(|leader| leader.term);
                 Err(error::not_leader(Some(&map), request.shard, leader))
@@ -522,7 +530,7 @@ impl Router {
             let (keyspace, read) = (request.keyspace.clone(), request.read.clone());
             let part = Operation::BatchGet(v1::BatchGetRequest { keyspace, keys, read });
             let mut trace = RequestTrace::default();
-            let response = self.execute_with_retries(&part, ctx, false, &mut trace).await;
+            let response = self.execute_with_retries(&part, ctx, false, None, &mut trace).await;
             response.map(|response| (indexes, response, trace))
         };
         let mut responses =

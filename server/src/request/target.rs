@@ -1,7 +1,7 @@
 //! Chooses the node that serves a request. A pure function of the shard map, the local replica's
 //! status and earlier attempts.
 
-use coracle_proto::shard_map::{NodeId, Shard};
+use coracle_proto::shard_map::{NodeId, Shard, ShardId, ShardMap};
 use coracle_raft::raft_status::{GroupStatus, RaftRole};
 
 use super::error::LeaderHint;
@@ -91,6 +91,22 @@ pub(crate) fn leads(status: &GroupStatus) -> bool {
 /// Returns the leader and its term from a single status reading.
 pub(crate) fn leader_in(status: &GroupStatus) -> Option<LeaderHint> {
     status.leader.map(|node| LeaderHint { node, term: status.term })
+}
+
+/// Returns a shard's leader according to the map.
+pub(crate) fn hinted_leader(map: &ShardMap, shard: ShardId) -> Option<LeaderHint> {
+    let shard = map.shard(shard)?;
+    Some(LeaderHint { node: shard.leader?, term: shard.leader_term })
+}
+
+/// Returns the map's leader or the one that the local replica knows, whichever has the higher term.
+pub(crate) fn latest_leader(
+    map: Option<&ShardMap>,
+    shard: ShardId,
+    local: Option<LeaderHint>,
+) -> Option<LeaderHint> {
+    let hinted = map.and_then(|map| hinted_leader(map, shard));
+    hinted.into_iter().chain(local).max_by_key(|leader| leader.term)
 }
 
 #[cfg(test)]

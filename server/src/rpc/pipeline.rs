@@ -11,8 +11,8 @@
 //! against the byte budget from arrival. Operations over budget are rejected and dropped
 //! immediately.
 //!
-//! Gets in one message for the same local shard run as one batch. Responses that are ready together
-//! are sent in one message.
+//! Gets in one message for the same local shard run as one batch, and so do puts. Responses that
+//! are ready together are sent in one message.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use coracle_proto::limits::{DEADLINE_MAX, PIPELINE_FRAME_BYTES, PIPELINE_IN_FLIGHT_MAX};
 use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::shard_map::ShardId;
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_storage::Exec;
@@ -33,12 +34,13 @@ use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::Status;
 
-use super::kv_metrics::KvMetrics;
+use super::kv_metrics::{KvMetrics, RequestTimer};
 use crate::access::{Caller, Rights};
 use crate::metrics::Stage;
 use crate::request::admission::{Permit, Reservation};
 use crate::request::context::RequestContext;
 use crate::request::get_batch::GetBatch;
+use crate::request::put_batch::{PutBatch, PutResult, group_puts};
 use crate::request::response::{payload_bytes, to_pipeline, value_bytes};
 use crate::request::router::Router;
 
@@ -96,7 +98,7 @@ async fn drive(
     };
     let (closing, error_queue) = (EndGuard(queue.clone()), queue.clone());
     let stages = pipeline.router.metrics().stages();
-    let pipeline = &pipeline;
+    let (pipeline, stages) = (&pipeline, &stages);
     let serve = requests
         .take_until(ended)
         // Stop reading after a stream error, but finish the operations already received.
@@ -110,7 +112,6 @@ async fn drive(
         })
         .then(move |(job, arrived)| {
             let slots = slots.clone().acquire_many_owned(job.operations());
-            let stages = stages.clone();
             async move {
                 let slots = slots.await.expect("it is never closed");
                 stages.observe(Stage::Admission, arrived.elapsed());
@@ -157,18 +158,20 @@ fn check_message(batch: &v1::PipelineRequests, queue: &Mutex<ResponseQueue>) -> 
     allowed
 }
 
-/// Unit of scheduling: one operation or a batch of gets.
+/// Unit of scheduling: one operation, or a batch of gets or puts.
 enum Job {
     One(QueuedRequest),
     /// A batch of gets with its reservation, and the rights that authorized them.
     Gets(GetBatch, Vec<v1::PipelineRequest>, Reservation, Arc<Rights>),
+    /// Likewise, the puts of one shard.
+    Puts(ShardId, Vec<v1::PipelineRequest>, Reservation, Arc<Rights>),
 }
 
 impl Job {
     fn operations(&self) -> u32 {
         match self {
             Job::One(_) => 1,
-            Job::Gets(_, requests, ..) => requests.len() as u32,
+            Job::Gets(_, requests, ..) | Job::Puts(_, requests, ..) => requests.len() as u32,
         }
     }
 }
@@ -191,16 +194,26 @@ fn admit_message(pipeline: &Pipeline, batch: v1::PipelineRequests) -> Vec<Job> {
     };
     let single = |request| Job::One(enqueue(pipeline, &rights, request));
     let batches = pipeline.router.batch_gets(&batch.requests, &rights);
+    let puts = group_puts(pipeline.router.map().current().as_deref(), &batch.requests);
     let mut requests: Vec<_> = batch.requests.into_iter().map(Some).collect();
-    let mut jobs = Vec::with_capacity(requests.len());
-    for gets in batches {
-        let batched: Vec<_> =
-            gets.indexes.iter().filter_map(|index| requests[*index].take()).collect();
+    // Over budget, the operations stay in `requests`: some of them may fit individually.
+    let mut take = |indexes: &[usize]| {
+        let bytes = indexes.iter().filter_map(|index| requests[*index].as_ref()).map(queued_bytes);
         let mut reserved = pipeline.router.admission().force_reserve(0);
-        match reserved.resize(batched.iter().map(queued_bytes).sum()) {
-            Ok(()) => jobs.push(Job::Gets(gets, batched, reserved, rights.clone())),
-            // Some of them may fit individually.
-            Err(_) => jobs.extend(batched.into_iter().map(single)),
+        reserved.resize(bytes.sum()).ok()?;
+        let mut batched = Vec::with_capacity(indexes.len());
+        batched.extend(indexes.iter().filter_map(|index| requests[*index].take()));
+        Some((batched, reserved))
+    };
+    let mut jobs = Vec::new();
+    for gets in batches {
+        if let Some((batched, reserved)) = take(&gets.indexes) {
+            jobs.push(Job::Gets(gets, batched, reserved, rights.clone()));
+        }
+    }
+    for (shard, indexes) in puts {
+        if let Some((batched, reserved)) = take(&indexes) {
+            jobs.push(Job::Puts(shard, batched, reserved, rights.clone()));
         }
     }
     jobs.extend(requests.into_iter().flatten().map(single));
@@ -247,6 +260,11 @@ async fn run_job(
             let ready = serve_queued(pipeline, queued, slots, ctx).await;
             return queue.lock().push([ready]);
         }
+        Job::Puts(shard, requests, reservation, rights) => {
+            // The request permits account for the bytes from here on.
+            drop(reservation);
+            return run_puts(pipeline, &rights, shard, requests, slots, ctx, queue).await;
+        }
         Job::Gets(gets, requests, reservation, rights) => (gets, requests, reservation, rights),
     };
     let mut slot = || slots.split(1).expect("one slot per operation");
@@ -280,6 +298,59 @@ async fn run_job(
             _reservation: Some(reserved),
         });
     queue.lock().push(ready);
+}
+
+/// The id, timer and slot of a put in a batch.
+type PutTag = (u64, RequestTimer, OwnedSemaphorePermit);
+
+/// Serves the puts of one shard as a batch, and concurrently those that the batch does not accept.
+async fn run_puts(
+    pipeline: &Pipeline,
+    rights: &Arc<Rights>,
+    shard: ShardId,
+    requests: Vec<v1::PipelineRequest>,
+    mut slots: OwnedSemaphorePermit,
+    ctx: RequestContext,
+    queue: &Mutex<ResponseQueue>,
+) {
+    let mut batch = match pipeline.caller.is_current(rights) {
+        true => PutBatch::<PutTag>::begin(&pipeline.router, rights, shard, &requests, ctx),
+        false => None,
+    };
+    let mut slot = || slots.split(1).expect("one slot per operation");
+    let mut singles = Vec::new();
+    for mut request in requests {
+        let id = request.id;
+        let is_added = batch.as_mut().is_some_and(|batch| {
+            batch.add(&mut request, |put| (id, pipeline.metrics.start_timer(put), slot()))
+        });
+        if !is_added {
+            singles.push(serve_queued(pipeline, enqueue(pipeline, rights, request), slot(), ctx));
+        }
+    }
+    let together = async move {
+        let Some(batch) = batch else { return };
+        batch.serve(|results| queue.lock().push(results.into_iter().map(put_response))).await;
+    };
+    let individually = async move {
+        if singles.is_empty() {
+            return;
+        }
+        let mut singles: FuturesUnordered<_> = singles.into_iter().collect();
+        while let Some(ready) = singles.next().await {
+            queue.lock().push([ready]);
+        }
+    };
+    futures_util::future::join(together, individually).await;
+}
+
+fn put_response(((id, timer, slot), result): (PutTag, PutResult)) -> ReadyResponse {
+    let mut reserved = None;
+    let response = timer.end(result).map(|(response, permit)| {
+        reserved = Some(permit.end(payload_bytes(&response)));
+        response
+    });
+    ReadyResponse { response: to_pipeline(id, response), _slot: slot, _reservation: reserved }
 }
 
 /// Returns an operation's timeout; 0 in the request selects the maximum.

@@ -228,3 +228,49 @@ async fn batched_gets_match_single_gets() {
     }
     nodes.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn batched_puts_keep_their_own_id_and_response() {
+    let nodes = Nodes::start().await;
+    let mut kv = client(&nodes).await;
+    let keys = (0..).map(|number| format!("key-{number}")).filter(|key| shard_of("", key) == 1);
+    let (birth, route) = (nodes.one.router.now_ms(), v1::Route { shard: 1, shard_epoch: 1 });
+    let numbered = |(sequence, key): (u64, String)| v1::PutRequest {
+        request_id: Some(v1::RequestId { client: 7, sequence, birth, lowest_unanswered: 1 }),
+        route: Some(route),
+        ..put(&key, &key)
+    };
+    let mut puts: Vec<_> = (1..=20).zip(keys).map(numbered).collect();
+    // One put fails before the batch, one in it, and one has a false condition.
+    puts[3].key.clear();
+    puts[5].route = Some(v1::Route { shard_epoch: 99, ..route });
+    let kind = Some(v1::condition::Kind::IfValue("another".into()));
+    puts[7].condition = Some(v1::Condition { kind });
+    let message = batch(0, puts.iter().cloned().map(Operation::Put));
+    let mut answers = kv.pipeline(request_stream(vec![message], true)).await.unwrap().into_inner();
+    let mut got = vec![None; puts.len()];
+    while let Some(batch) = answers.message().await.unwrap() {
+        for answer in batch.responses {
+            let before = got[answer.id as usize].replace(answer.result.expect("a response"));
+            assert!(before.is_none(), "{} is answered twice", answer.id);
+        }
+    }
+    let page = nodes.one.metrics.render();
+    assert!(page.contains("method=\"Put\",code=\"OK\",reason=\"\"} 18\n"), "{page}");
+    assert!(page.contains("_count{stage=\"admission\"} 1\n"), "the puts are one unit: {page}");
+    for (index, (put, got)) in puts.into_iter().zip(got).enumerate() {
+        // A repeated id returns the first result.
+        match (got.expect("all are answered"), nodes.one.put(put).await) {
+            (Answer::Put(got), Ok(again)) => {
+                assert_eq!((got.applied, got.version), (index != 7, again.version), "{index}");
+            }
+            (Answer::Error(got), Err(again)) if [3, 5].contains(&index) => {
+                assert_eq!(got.reason, again.reason.as_str(), "{index}");
+            }
+            (got, again) => panic!("{index}: {got:?}, repeated {again:?}"),
+        }
+    }
+    let admission = nodes.one.router.admission().clone();
+    until(|| admission.in_flight() == (0, 0)).await;
+    nodes.stop().await;
+}
