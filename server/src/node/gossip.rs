@@ -142,6 +142,10 @@ impl Gossip {
             || self.voter_disks(shard).iter().any(|(_, disk)| *disk == Disk::Full)
     }
 
+    fn is_any_peer_full(&self) -> bool {
+        self.peer_disk_full.lock().values().any(|full| *full)
+    }
+
     fn is_critically_full(&self) -> bool {
         let space = self.space();
         space.is_some_and(|space| {
@@ -190,8 +194,7 @@ impl Gossip {
     /// only while a peer's disk is full.
     fn stalled(&self) -> Vec<u64> {
         let pending = || {
-            let is_any_full = self.peer_disk_full.lock().values().any(|full| *full);
-            let host = self.host.get().filter(|_| is_any_full);
+            let host = self.host.get().filter(|_| self.is_any_peer_full());
             let led = host.iter().flat_map(|host| host.groups()).filter(|group| group.leads());
             let pending = led.filter_map(|group| {
                 let status = group.status();
@@ -274,7 +277,8 @@ impl PeerEvents for Gossip {
 
 impl WriteGate for Gossip {
     fn check(&self, shard: ShardId, only_deletes: bool) -> Result<(), Fault> {
-        if only_deletes {
+        // A critically full disk is under its reserve too.
+        if only_deletes || !(self.disk_full() || self.is_any_peer_full()) {
             return Ok(());
         }
         let voters = self.voter_disks(shard);

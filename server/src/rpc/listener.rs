@@ -236,8 +236,7 @@ async fn serve(
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
         .http2_max_header_list_size(16 << 10)
         .max_frame_size(FRAME_BYTES_MAX)
-        .add_routes(Routes::from(axum::Router::new().fallback_service(dispatcher)))
-        .serve_with_incoming_shutdown(incoming, shutdown)
+        .serve_with_incoming_shutdown(dispatcher, incoming, shutdown)
         .await;
     if let Err(error) = result {
         tracing::error!(%error, "client connection failed");
@@ -252,7 +251,7 @@ struct Dispatcher {
     channel: Channel,
 }
 
-impl Service<Request<Body>> for Dispatcher {
+impl Service<Request<tonic::body::Body>> for Dispatcher {
     type Response = Response;
     type Error = Infallible;
     type Future = BoxFuture<'static, Result<Response, Infallible>>;
@@ -261,7 +260,7 @@ impl Service<Request<Body>> for Dispatcher {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+    fn call(&mut self, mut request: Request<tonic::body::Body>) -> Self::Future {
         request.extensions_mut().insert(self.channel.clone());
         let is_long_lived = LONG_LIVED.iter().any(|call| request.uri().path().ends_with(call));
         let guard = (!is_long_lived).then(|| self.calls.begin());
