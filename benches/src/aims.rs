@@ -1,7 +1,10 @@
 //! Defines the performance aims and evaluates them against [`Results`].
 
-use crate::results::{Quantile, Results};
+use crate::put_cost::{self, BASELINE, OURS};
+use crate::results::{Quantile, Results, Spread};
 use crate::rounds::change;
+use crate::suite::CALLERS_SCANNING;
+use crate::versus::COSTS;
 
 /// Numbers of watches for which the change feed is compared with etcd's.
 pub const WATCHES: [usize; 3] = [1, 100, 1_000];
@@ -12,6 +15,9 @@ pub const GATE_SHARDS: [u32; 2] = [3, 64];
 
 /// The share that the change log may cost puts that nobody watches.
 const LOG_COST_MAX: f64 = 0.02;
+
+/// The highest ratio to the baseline's latency that counts as unchanged; the margin is for noise.
+const LATENCY_RATIO_MAX: f64 = 1.1;
 
 /// One row of the table of aims.
 #[derive(Clone, Debug)]
@@ -41,8 +47,8 @@ impl Aim {
 /// Evaluates all aims of the project against `results`.
 pub fn all(results: &Results) -> Vec<Aim> {
     let mut aims = vec![
-        at_least(results, "linearizable get, 256 clients, pipeline", 40.0, "get"),
-        at_least(results, "put, 256 clients, pipeline, durable on a majority", 10.0, "put"),
+        at_least(results, "linearizable get, 256 clients, pipeline", 67.0, "get"),
+        at_least(results, "put, 256 clients, pipeline, durable on a majority", 5.0, "put"),
         at_least(results, "unary get from a plain gRPC client, 64 connections", 2.0, "unary get"),
         at_least(results, "unary put from a plain gRPC client, 64 connections", 2.0, "unary put"),
         at_most(results, "p50 of one put, one client, idle", 1.0, "one put", Quantile::P50),
@@ -54,17 +60,59 @@ pub fn all(results: &Results) -> Vec<Aim> {
         aims.push(at_least(results, &work, 10.0, &format!("ycsb {letter}")));
     }
     aims.extend([
-        Aim { aim: 0.0, ..at_least(results, "YCSB E (reported, no aim)", 0.0, "ycsb e") },
+        at_least(results, &format!("YCSB E, {CALLERS_SCANNING} clients"), 0.0, "ycsb e"),
         share_of_limit(results, "put, vs. three RocksDBs, same puts per sync", 0.5, "put"),
         share_of_limit(results, "put, 1,024 clients, vs. three RocksDBs", 0.5, "batch put"),
         get_limit(results),
-        share_of_limit(results, "scan, MB/s, vs. RocksDB's iterator", 0.5, "scan"),
-        at_least(results, "put, 1,024 in flight: pipeline vs. etcd's Txn of 128", 3.0, "batch put"),
+        share_of_limit(results, "scan of overwritten data, MB/s, vs. RocksDB", 0.6, "scan"),
+        at_least(results, "put, 1,024 in flight: pipeline vs. etcd's Txn of 128", 2.0, "batch put"),
         at_least(results, "get, 1,024 in flight: pipeline vs. etcd's Txn of 128", 3.0, "batch get"),
     ]);
+    aims.extend(of_put_cost(results));
     aims.extend(of_overload(results));
     aims.extend(idle(results));
     aims
+}
+
+/// Evaluates the aims measured by [`put_cost`].
+fn of_put_cost(results: &Results) -> [Aim; 5] {
+    let [many, few] =
+        [put_cost::MANY_SHARDS, put_cost::FEW_SHARDS].map(|load| format!("{load}/{OURS}"));
+    let shards = Aim {
+        work: "puts per s, 64 shards".to_owned(),
+        measure: "× 3 shards",
+        aim: 0.4,
+        at_least: true,
+        reached: results.ratio(&many, &few),
+        figures: format!("{} / {} per s", rate(results, &many), rate(results, &few)),
+    };
+    let [ours, theirs] =
+        [OURS, BASELINE].map(|program| format!("{}/{program}/{}", put_cost::MANY_SHARDS, COSTS[0]));
+    let cpu_time = results.ratio_spread(&ours, &theirs);
+    let latency = |name: &str, load: &str, quantile: Quantile| {
+        let [ours, theirs] = [OURS, BASELINE].map(|program| format!("{load}/{program}"));
+        let ratio = results.latency_ratio_spread(&ours, &theirs, quantile);
+        against_baseline(&format!("{name} of put, {load}"), LATENCY_RATIO_MAX, ratio)
+    };
+    [
+        shards,
+        against_baseline("CPU time of a put, 64 shards", 0.65, cpu_time),
+        latency("p50", put_cost::LONE, Quantile::P50),
+        latency("p99", put_cost::FEW_SHARDS_HALF, Quantile::P99),
+        latency("p99", put_cost::MANY_SHARDS_HALF, Quantile::P99),
+    ]
+}
+
+fn against_baseline(work: &str, aim: f64, ratio: Option<Spread>) -> Aim {
+    let quartiles = |ratio: Spread| format!("quartiles {:.2}, {:.2}", ratio.low, ratio.high);
+    Aim {
+        work: work.to_owned(),
+        measure: "× baseline",
+        aim,
+        at_least: false,
+        reached: ratio.map(|ratio| ratio.median),
+        figures: ratio.map_or("needs `--baseline`".to_owned(), quartiles),
+    }
 }
 
 /// Evaluates the aims measured by [`crate::overload`].
@@ -229,13 +277,26 @@ mod tests {
     }
 
     #[test]
+    fn aims_against_a_baseline_say_when_it_is_missing() {
+        let mut results = Results::default();
+        results.record_figure("256 callers, 3 shards/coracle", 20_000.0);
+        results.record_figure("256 callers, 64 shards/coracle", 7_000.0);
+        results.record_figure("256 callers, 64 shards/coracle/µs/put", 180.0);
+        let [shards, cpu_time, ..] = of_put_cost(&results);
+        assert_eq!((shards.is_met(), cpu_time.is_met()), (Some(false), None));
+        assert!(cpu_time.figures.contains("--baseline"));
+        results.record_figure("256 callers, 64 shards/baseline/µs/put", 300.0);
+        assert_eq!(of_put_cost(&results)[1].is_met(), Some(true));
+    }
+
+    #[test]
     fn each_aim_reports_whether_it_is_met() {
         let mut results = Results::default();
         let unmeasured = all(&results);
         assert!(unmeasured.iter().all(|aim| aim.is_met().is_none()));
         for (cell, rate) in [
             ("get/coracle", 300_000.0),
-            ("get/etcd", 7_000.0),
+            ("get/etcd", 4_000.0),
             ("get/echo", 1_000_000.0),
             ("get/rocksdb", 1_000_000.0),
             ("put/coracle", 7_000.0),

@@ -1,7 +1,6 @@
 //! Measures how Coracle scales: varies one parameter at a time, on dedicated clusters.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use crate::answer_check::AnswerChecker;
 use crate::binding::System;
@@ -10,13 +9,13 @@ use crate::failure::Failure;
 use crate::load::{self, LoadOptions};
 use crate::report::Row;
 use crate::results::Results;
-use crate::suite::CALLERS;
+use crate::suite::{CALLERS, Timing};
 use crate::testbed::{SHARDS, TestbedOptions, cluster_options, preload, scan};
 use crate::workload::{Distribution, Mix, Workload};
 
 /// Key count when another parameter varies: large enough that concurrent writes to one key are
 /// rare.
-const KEYS: u64 = 50_000;
+pub const KEYS: u64 = 50_000;
 
 /// Free disk space required per key: three replicas with their logs and compactions.
 const DISK_BYTES_PER_KEY: u64 = 1_500;
@@ -52,9 +51,9 @@ impl Axis {
     pub fn steps(self) -> &'static [u64] {
         match self {
             Axis::Shards => &[1, 4, 16, 64],
-            Axis::Keys => &[1_000, 10_000, 100_000, 1_000_000, 10_000_000],
-            Axis::Clients => &[1, 4, 16, 64, 256, 1_024],
-            Axis::Values => &[16, 256, 4 << 10, 64 << 10, 1 << 20],
+            Axis::Keys => &[1_000, 100_000, 1_000_000, 10_000_000],
+            Axis::Clients => &[1, 16, 256, 1_024],
+            Axis::Values => &[16, 4 << 10, 64 << 10, 1 << 20],
         }
     }
 }
@@ -63,15 +62,16 @@ impl Axis {
 pub async fn run(
     axis: Axis,
     opts: &TestbedOptions,
-    window: Duration,
+    timing: Timing,
     results: &mut Results,
     progress: &dyn Fn(&str),
 ) -> Result<(), Failure> {
-    let mut running = None;
+    let (mut running, window) = (None, timing.window / 2);
     for step in axis.steps().iter().copied() {
         let (mut shards, mut keys, mut callers, mut value) = (SHARDS, KEYS, CALLERS, 256);
         match axis {
             Axis::Shards => shards = step as u32,
+            Axis::Keys if step > timing.growth_keys_max => continue,
             Axis::Keys => keys = step,
             Axis::Clients => callers = step as usize,
             Axis::Values => {

@@ -16,7 +16,7 @@ use crate::binding::{Binding, Entry, System};
 use crate::failure::Failure;
 use crate::schedule::{latency_start, offset};
 use crate::tally::Tally;
-use crate::workload::{Generator, OpKind, Workload, key};
+use crate::workload::{Generator, OpKind, Workload, key, scattered};
 
 /// Concurrent writers during the preload. Fewer run if their values would exceed `FILL_BYTES` in
 /// flight, which nodes would refuse.
@@ -237,6 +237,21 @@ pub fn fillers(value_bytes: usize) -> usize {
 
 /// Writes every key once.
 pub async fn fill(system: &System, workload: &Workload) -> Result<(), Failure> {
+    write_all(system, workload, |position, _| position).await
+}
+
+/// Writes every key once more, in scattered order. Call it before any load, because it writes
+/// preloaded values.
+pub async fn overwrite(system: &System, workload: &Workload) -> Result<(), Failure> {
+    write_all(system, workload, scattered).await
+}
+
+/// Writes every key once. `order` maps a position and the number of keys to a key's number.
+async fn write_all(
+    system: &System,
+    workload: &Workload,
+    order: fn(u64, u64) -> u64,
+) -> Result<(), Failure> {
     let in_batches = matches!(system.bindings.first(), Some(Binding::Etcd(_) | Binding::Redis(_)));
     let (writers, batch) = match in_batches {
         true => (FILLERS_IN_BATCHES, FILL_BATCH),
@@ -254,9 +269,10 @@ pub async fn fill(system: &System, workload: &Workload) -> Result<(), Failure> {
                 if first >= keys {
                     return Ok(());
                 }
-                let numbers = first..(first + batch as u64).min(keys);
+                let numbers = (first..(first + batch as u64).min(keys)).map(|at| order(at, keys));
                 let entry = |number| (key(number), choices.value(&answer_check::loaded(number)));
-                put_with_retry(&mut binding, numbers.map(entry).collect()).await?;
+                let entries: Vec<Entry> = numbers.map(entry).collect();
+                put_with_retry(&mut binding, entries).await?;
             }
         });
     }

@@ -21,22 +21,23 @@ use coracle_benches::binding::System;
 use coracle_benches::clients;
 use coracle_benches::cluster::{ClusterOptions, connect, program};
 use coracle_benches::failure::Failure;
-use coracle_benches::grow::{self, Axis};
 use coracle_benches::limit::{disk, echo, state_store};
 use coracle_benches::load::{self, LoadOptions};
 use coracle_benches::micro::{self, MicroResult};
 use coracle_benches::overload::Overload;
-use coracle_benches::page::{self, ReportPage};
+use coracle_benches::page;
 use coracle_benches::peer::etcd::Etcd;
 use coracle_benches::peer::redis::Redis;
 use coracle_benches::report::{self, Row};
+use coracle_benches::report_run::{self, ReportOptions};
 use coracle_benches::results::Results;
 use coracle_benches::rounds::RoundsOptions;
 use coracle_benches::security::{self, SecurityOptions};
 use coracle_benches::stages;
-use coracle_benches::suite::{self, Suite, Timing};
+use coracle_benches::suite::{Suite, Timing};
 use coracle_benches::tenants::{self, GreedyOptions, TenantsOptions};
 use coracle_benches::testbed::{Testbed, TestbedOptions, scan};
+use coracle_benches::versus::{self, VersusOptions};
 use coracle_benches::watch::{self, WatchOptions};
 use coracle_benches::workload::{self, Distribution, Mix, Workload};
 
@@ -81,10 +82,12 @@ enum Command {
     /// Measures the limit of the disk or of RocksDB on this machine
     #[command(subcommand)]
     Limit(Limit),
-    /// Starts a local cluster and shows put latency by stage, next to the disk's sync rate
+    /// Starts local clusters and shows the CPU time of puts, and their latency by stage
     Stages(StagesArgs),
     /// Compares with etcd, Redis, RocksDB and a gRPC echo, and writes docs/performance.md
-    Report(Report),
+    Report(ReportOptions),
+    /// Compares server programs in turn: rate, CPU time and latency of puts
+    Versus(VersusOptions),
     /// Starts a local cluster, offers three times its peak load, and shows the goodput
     Overload(OverloadArgs),
     /// Measures the CPU time that access control and TLS cost; fails if the aim is missed
@@ -235,11 +238,12 @@ struct StagesArgs {
     /// Number of nodes
     #[arg(long, default_value_t = 3, value_name = "N")]
     nodes: usize,
-    /// Number of shards; 0 for the default
-    #[arg(long, default_value_t = 0, value_name = "N")]
-    shards: u32,
-    /// Number of callers in each step
-    #[arg(long, value_delimiter = ',', default_value = "1,8,64,256", value_name = "N,M")]
+    /// Number of shards in each cluster; 0 for the server's default [without this and --clients:
+    /// 1 caller on 1 shard, 256 callers on 3 and on 64]
+    #[arg(long, value_delimiter = ',', value_name = "N,M")]
+    shards: Vec<u32>,
+    /// Number of callers in each step on each cluster [with --shards: 1,8,64,256]
+    #[arg(long, alias = "callers", value_delimiter = ',', value_name = "N,M")]
     clients: Vec<usize>,
     /// Number of client instances shared by the callers
     #[arg(long, default_value = "1", value_name = "N")]
@@ -258,31 +262,6 @@ struct StagesArgs {
     /// Also write the results to this JSON file
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
-}
-
-#[derive(Debug, Args)]
-struct Report {
-    /// One short round with fewer keys and no scaling runs; takes at most 8 minutes
-    #[arg(long)]
-    quick: bool,
-    /// Keys to preload [default: 1,000,000, quick: 100,000]
-    #[arg(long, value_name = "K")]
-    keys: Option<u64>,
-    /// Directory on the disk under test
-    #[arg(long, default_value = ".", value_name = "D")]
-    dir: PathBuf,
-    /// Output directory for performance.md
-    #[arg(long, default_value = "docs", value_name = "D")]
-    docs: PathBuf,
-    /// Output file for all measured rows, as NDJSON
-    #[arg(long, default_value = "bench-rows.ndjson", value_name = "FILE")]
-    rows: PathBuf,
-    /// Server binary [default: `coracle` next to this binary]
-    #[arg(long, value_name = "FILE")]
-    program: Option<PathBuf>,
-    /// Measure only these scaling axes
-    #[arg(long, value_delimiter = ',', value_name = "AXIS,AXIS")]
-    only_growth: Vec<Axis>,
 }
 
 #[derive(Debug, Args)]
@@ -337,7 +316,8 @@ fn main() -> ExitCode {
         },
         Command::Limit(limit) => measure_limit(limit),
         Command::Stages(opts) => runtime.block_on(run_stages(opts)),
-        Command::Report(opts) => runtime.block_on(run_report(opts)),
+        Command::Report(opts) => runtime.block_on(report_run::run(opts, &progress)),
+        Command::Versus(opts) => runtime.block_on(versus::run(opts, &progress)),
         Command::Overload(opts) => runtime.block_on(run_overload(opts)),
         Command::Security(opts) => runtime.block_on(security::run(opts, &progress)),
         Command::Tenants(opts) => runtime.block_on(tenants::run(opts, &progress)),
@@ -476,12 +456,12 @@ async fn run_stages(args: StagesArgs) -> Result<(), Failure> {
         cluster: ClusterOptions {
             program: program(args.program)?,
             nodes: args.nodes,
-            shards: args.shards,
+            shards: 0,
             dir: args.dir,
             settings: args.set,
             credentials: None,
         },
-        callers: args.clients,
+        steps: stages::steps(&args.shards, &args.clients),
         connections: args.connections.get(),
         window: Duration::from_secs(args.seconds),
     };
@@ -491,45 +471,6 @@ async fn run_stages(args: StagesArgs) -> Result<(), Failure> {
     json.map_or(Ok(()), |path| report::write_json(path, &found.json()))
 }
 
-async fn run_report(args: Report) -> Result<(), Failure> {
-    let began = Instant::now();
-    let pace = if args.quick { Timing::QUICK } else { Timing::FULL };
-    let keys = args.keys.unwrap_or(if args.quick { 100_000 } else { 1_000_000 });
-    let workload = Workload::new(Mix::reads(0), Distribution::Uniform, keys, 256, 1)?;
-    let opts = TestbedOptions { program: program(args.program)?, dir: args.dir.clone(), workload };
-    let mut results = Results::to_file(&args.rows)?;
-    let (mut parts, mut failed) = (Vec::new(), Ok(()));
-    if args.only_growth.is_empty() {
-        measure(&opts, pace, &mut results).await?;
-        suite::idle(&opts, pace.idle, &mut results, &progress).await?;
-        parts = run_micro(&args.dir).await?;
-    }
-    for axis in Axis::ALL {
-        if args.only_growth.contains(&axis) || (!args.quick && args.only_growth.is_empty()) {
-            // Keep the results so far if an axis fails.
-            if let Err(failure) =
-                grow::run(axis, &opts, pace.window / 2, &mut results, &progress).await
-            {
-                progress(&format!("axis {} aborted: {failure}", axis.name()));
-                failed = Err(failure);
-            }
-        }
-    }
-    let page = ReportPage {
-        results: &results,
-        workload: &opts.workload,
-        rounds: pace.rounds,
-        window: pace.window,
-        took: began.elapsed(),
-        micro: &parts,
-    };
-    page.write(&args.docs)?;
-    print!("{}", page::aims_table(&aims::all(&results)));
-    let page = args.docs.join("performance.md");
-    progress(&format!("{} after {:.0} s", page.display(), began.elapsed().as_secs_f64()));
-    verdict(&results).and(failed)
-}
-
 async fn measure(
     opts: &TestbedOptions,
     pace: Timing,
@@ -537,9 +478,8 @@ async fn measure(
 ) -> Result<(), Failure> {
     let testbed = Testbed::start(opts, &progress).await?;
     Suite { testbed: &testbed, timing: pace, results, progress: &progress }.run().await?;
-    drop(testbed);
     let overload = Overload { rounds: pace.rounds, window: pace.overload };
-    overload.run(opts, results, &progress).await
+    overload.run_on(&testbed, results, &progress).await
 }
 
 async fn run_overload(args: OverloadArgs) -> Result<(), Failure> {
@@ -550,15 +490,7 @@ async fn run_overload(args: OverloadArgs) -> Result<(), Failure> {
     let mut results = Results::default();
     overload.run(&opts, &mut results, &progress).await?;
     print!("{}", page::aims_table(&aims::of_overload(&results)));
-    verdict(&results)
-}
-
-/// Fails if any response was wrong. Slow responses do not fail a run.
-fn verdict(results: &Results) -> Result<(), Failure> {
-    match results.wrong() {
-        wrong if wrong.is_empty() => Ok(()),
-        wrong => Err(Failure::new(format!("wrong responses:\n{}", wrong.join("\n")))),
-    }
+    results.check_responses()
 }
 
 async fn run_micro(dir: &Path) -> Result<Vec<MicroResult>, Failure> {
@@ -596,5 +528,18 @@ async fn run_compare(args: Compare) -> Result<(), Failure> {
             progress(&format!("{worse} figures regressed beyond noise"));
         }
     }
-    verdict(&results)
+    results.check_responses()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_command_line_is_consistent() {
+        <Cli as clap::CommandFactory>::command().debug_assert();
+        let parses = |line: &str| Cli::try_parse_from(line.split(' ')).is_ok();
+        assert!(parses("bench versus a b --shards 64 --callers 1 --rate 9 --unary --set k=v"));
+        assert!(!parses("bench versus") && !parses("bench versus a --seconds 0"));
+    }
 }

@@ -8,26 +8,42 @@ use std::time::Duration;
 use crate::aims::{self, Aim};
 use crate::chart::{BarChart, LineChart};
 use crate::failure::Failure;
-use crate::grow::Axis;
-use crate::micro::MicroResult;
+use crate::grow::{self, Axis};
 use crate::peer::etcd::Etcd;
 use crate::peer::redis::Redis;
-use crate::report::{self, Row};
-use crate::results::Results;
+use crate::put_cost::{self, BASELINE, OURS};
+use crate::report;
+use crate::results::{Quantile, Results};
 use crate::section;
 use crate::stages::{ClusterStats, STAGES};
+use crate::suite::{CALLERS, Timing};
 use crate::testbed::SHARDS;
+use crate::versus;
 use crate::workload::Workload;
 
 /// Summary of the method.
 const METHOD: &str = "\
     Each caller has one operation in flight, and responses are checked. Loads are closed loops, \
     except `half` and `overload/during`, where latency counts from an operation's due time. \
-    `echo` is gRPC alone and `rocksdb` is RocksDB alone. Scans are in MB/s. `benches/README.md` \
-    has the full method.";
+    `echo` is gRPC alone and `rocksdb` is RocksDB alone. Scans run first, after every key was \
+    overwritten once. `benches/README.md` has the full method.";
 
-/// Static text that explains the scaling curves.
-const CURVES: &str = include_str!("../curves.md");
+/// Loads that run on Coracle and on etcd.
+const COMPARED: &str = "get,put,unary get,unary put,batch get,batch put,one get,one put,half get,\
+    half put,ycsb a,ycsb b,ycsb c,ycsb d,ycsb e,ycsb f";
+
+/// Cells whose rate no other table shows.
+const OTHERS: [&str; 9] = [
+    "get/redis",
+    "put/redis",
+    "put/echo",
+    "unary get/echo",
+    "unary put/echo",
+    "disk",
+    "rocksdb singly",
+    "rocksdb 64 threads",
+    "rocksdb batches of 256",
+];
 
 /// Input of the performance page.
 pub struct ReportPage<'a> {
@@ -35,14 +51,10 @@ pub struct ReportPage<'a> {
     pub results: &'a Results,
     /// The preloaded data set.
     pub workload: &'a Workload,
-    /// Rounds per cell.
-    pub rounds: usize,
-    /// Measurement time per cell.
-    pub window: Duration,
+    /// Durations and rounds.
+    pub timing: Timing,
     /// Duration of the whole run.
     pub took: Duration,
-    /// Microbenchmark results.
-    pub micro: &'a [MicroResult],
 }
 
 impl ReportPage<'_> {
@@ -55,7 +67,10 @@ impl ReportPage<'_> {
             fs::write(charts.join(format!("{name}.svg")), svg).map_err(failed())?;
         }
         let text = self.text() + &section::all(&section::read_page(docs)?);
-        fs::write(docs.join("performance.md"), text).map_err(failed())
+        // A failed write must not truncate the page, which holds the only copy of those sections.
+        let new = docs.join("performance.md.new");
+        fs::write(&new, text).map_err(failed())?;
+        fs::rename(new, docs.join("performance.md")).map_err(failed())
     }
 
     /// Renders the page as Markdown.
@@ -70,28 +85,58 @@ impl ReportPage<'_> {
         text.push_str(&aims_table(&aims::all(self.results)));
         text.push_str("\n![get and put, by system](performance/systems.svg)\n");
         text.push_str("\n![YCSB, by system](performance/ycsb.svg)\n");
+        self.costs(&mut text);
         text.push_str("\n## Latency breakdown\n\n");
         self.stages(&mut text);
         text.push_str("\n## Throughput and latency\n\nMedians of the rounds.\n\n");
         self.cells(&mut text);
-        if !self.micro.is_empty() {
-            text.push_str(
-                "\n## Microbenchmarks\n\nBest-case time and instruction count per operation.\n\n",
-            );
-            let _ = writeln!(text, "| {} |\n|---|---|---|", MicroResult::HEADING.join(" | "));
-            for part in self.micro {
-                let _ = writeln!(text, "| {} |", part.cells().join(" | "));
-            }
-        }
         if !self.axes().is_empty() {
-            let _ = writeln!(text, "\n## Growth\n\n{}", CURVES.trim());
-            for axis in self.axes() {
-                let (name, file) = (axis.name(), axis.name().replace(' ', "-"));
-                let _ = writeln!(text, "\n![by {name}](performance/{file}.svg)");
-                let _ = writeln!(text, "\n![p99 by {name}](performance/{file}-p99.svg)");
-            }
+            self.growth(&mut text);
         }
         text
+    }
+
+    fn costs(&self, text: &mut String) {
+        let _ = writeln!(
+            text,
+            "\n## CPU time of puts\n\nTime of all three servers per put and per Raft entry. Medians \
+             of {} rounds; each turn of {:?} has a new, empty cluster. *Half load* is half of the \
+             baseline's peak.\n\n| load | program | {} |\n|{}",
+            self.timing.cost_rounds,
+            put_cost::TURN,
+            versus::HEADING.join(" | "),
+            "---|".repeat(2 + versus::HEADING.len())
+        );
+        for load in put_cost::LOADS {
+            for program in [OURS, BASELINE] {
+                if let Some(cells) = versus::medians(self.results, &format!("{load}/{program}")) {
+                    let _ = writeln!(text, "| {load} | {program} | {} |", cells.join(" | "));
+                }
+            }
+        }
+    }
+
+    fn growth(&self, text: &mut String) {
+        let _ = writeln!(
+            text,
+            "\n## Growth\n\nCoracle only, one turn per point. The defaults are {SHARDS} shards, \
+             {CALLERS} callers, 256-byte values and {} keys; values above 4 KiB have 64 callers.\
+             \n\n| by | steps | puts/s | gets/s |\n|---|---|---|---|",
+            grow::KEYS
+        );
+        let list = |values: Vec<String>| values.join(", ");
+        for axis in self.axes() {
+            let points = ["put", "get"].map(|kind| self.points(axis, kind));
+            let steps = list(points[0].iter().map(|(step, _)| step.to_string()).collect());
+            let [puts, gets] =
+                points.map(|line| list(line.iter().map(|(_, rate)| report::rate(*rate)).collect()));
+            let _ = writeln!(text, "| {} | {steps} | {puts} | {gets} |", axis.name());
+        }
+        for axis in self.axes() {
+            let (name, file) = (axis.name(), axis.name().replace(' ', "-"));
+            let _ = writeln!(text, "\n![by {name}](performance/{file}.svg)");
+            let _ = writeln!(text, "![p99 by {name}](performance/{file}-p99.svg)");
+        }
     }
 
     fn machine(&self, text: &mut String) {
@@ -99,6 +144,12 @@ impl ReportPage<'_> {
             let cores = self.results.rate(&format!("idle neighbour/{system}")).unwrap_or(0.0);
             format!("{system} {:.1} %", cores * 100.0)
         });
+        let Timing { rounds, window, overload, .. } = self.timing;
+        let rounds = format!(
+            "{rounds} of {window:?} per cell (YCSB {:?}, overload {overload:?}), interleaved; one \
+             for cells without an aim",
+            window / 2
+        );
         let rows = [
             ("machine", format!("{}, {}", report::cpu_model(), report::machine())),
             ("kernel", format!("Linux {}", report::kernel())),
@@ -113,7 +164,7 @@ impl ReportPage<'_> {
                     self.workload.value_bytes()
                 ),
             ),
-            ("rounds", format!("{} of {:?} per cell, interleaved", self.rounds, self.window)),
+            ("rounds", rounds),
             ("background load", format!("{} of a core, idle", idle.join(", "))),
             ("command", format!("`{}`", report::command())),
             ("took", format!("{:.0} min", self.took.as_secs_f64() / 60.0)),
@@ -165,20 +216,24 @@ impl ReportPage<'_> {
     }
 
     fn cells(&self, text: &mut String) {
-        text.push_str("| cell | per s | p50 | p99 | p99.9 | failed |\n|---|---|---|---|---|---|\n");
-        for (cell, rows) in self.results.rows() {
-            if is_shown_elsewhere(cell) {
-                continue;
-            }
-            let Some(row) = median_row(rows) else { continue };
-            let failed: u64 = rows.iter().flat_map(|row| row.errors.values()).sum();
-            let latency = |at: usize| match row.latencies[at] {
-                Duration::ZERO => "–".to_owned(),
-                latency => report::duration(latency),
-            };
-            let (rate, p50, p99, p999) =
-                (report::rate(row.per_second), latency(0), latency(1), latency(2));
-            let _ = writeln!(text, "| {cell} | {rate} | {p50} | {p99} | {p999} | {failed} |");
+        text.push_str("| load | Coracle, per s | p50 | p99 | etcd, per s | p50 | p99 | failed |\n");
+        text.push_str("|---|---|---|---|---|---|---|---|\n");
+        let rate = |cell: &str| self.results.rate(cell).map_or("–".to_owned(), report::rate);
+        let figures = |cell: &str| {
+            let [p50, p99] = [Quantile::P50, Quantile::P99].map(|quantile| {
+                self.results.latency(cell, quantile).map_or("–".to_owned(), report::duration)
+            });
+            format!("{} | {p50} | {p99}", rate(cell))
+        };
+        for load in COMPARED.split(',') {
+            let [ours, theirs] = ["coracle", "etcd"].map(|system| format!("{load}/{system}"));
+            let failed = format!("{}/{}", self.results.failed(&ours), self.results.failed(&theirs));
+            let (ours, theirs) = (figures(&ours), figures(&theirs));
+            let _ = writeln!(text, "| {load} | {ours} | {theirs} | {failed} |");
+        }
+        text.push_str("\n| for comparison | per s |\n|---|---|\n");
+        for cell in OTHERS {
+            let _ = writeln!(text, "| {cell} | {} |", rate(cell));
         }
     }
 
@@ -200,7 +255,7 @@ impl ReportPage<'_> {
         let steps = axis.steps().iter().copied();
         let point = |step: u64| {
             let cell = format!("{}/{kind}/{step}", axis.name());
-            let p99 = self.results.latency(&cell, crate::results::Quantile::P99)?;
+            let p99 = self.results.latency(&cell, Quantile::P99)?;
             Some((step as f64, p99.as_secs_f64() * 1e3))
         };
         steps.filter_map(point).collect()
@@ -228,7 +283,7 @@ impl ReportPage<'_> {
             title: "YCSB, operations a second, 256 callers (logarithmic)".to_owned(),
             y_label: "operations a second".to_owned(),
             names: vec!["coracle".to_owned(), "etcd".to_owned()],
-            groups: ('a'..='f').map(group).collect(),
+            groups: ['a', 'b', 'c', 'd', 'f'].map(group).to_vec(),
         };
         charts.push(("ycsb".to_owned(), bars.svg()));
         for axis in self.axes() {
@@ -249,29 +304,13 @@ impl ReportPage<'_> {
     }
 }
 
-/// Returns whether a cell belongs to a growth chart, or is not a rate and appears in another table.
-fn is_shown_elsewhere(cell: &str) -> bool {
-    Axis::ALL.iter().any(|axis| cell.starts_with(&format!("{}/", axis.name())))
-        || cell.starts_with("idle ")
-        || cell.ends_with(", MiB")
-        || cell.ends_with("/puts per sync")
-}
-
-/// Returns the row with the median rate.
-fn median_row(rows: &[Row]) -> Option<Row> {
-    let mut rows = rows.to_vec();
-    rows.sort_by(|a, b| a.per_second.total_cmp(&b.per_second));
-    let at = rows.len().checked_sub(1)? / 2;
-    Some(rows.swap_remove(at))
-}
-
 /// Renders the table of aims as Markdown.
 pub fn aims_table(aims: &[Aim]) -> String {
     let mut text = String::from("| work | aim | reached | | figures |\n|---|---|---|---|---|\n");
     for aim in aims {
         let sign = if aim.at_least { "≥" } else { "≤" };
         let show = |value: f64| match aim.measure {
-            "× etcd" => format!("{value:.2} × etcd"),
+            measure if measure.starts_with('×') => format!("{value:.2} {measure}"),
             "MiB" => format!("{value:.2} MiB"),
             measure => format!("{:.1} % {}", value * 100.0, measure.replace("share", "")),
         };
@@ -294,6 +333,7 @@ pub fn aims_table(aims: &[Aim]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::stages::PutCost;
     use crate::workload::{Distribution, Mix};
 
     #[test]
@@ -301,25 +341,22 @@ mod tests {
         let mut results = Results::default();
         for (cell, rate) in [
             ("get/coracle", 300_000.0),
-            ("get/etcd", 7_000.0),
+            ("get/etcd", 4_000.0),
             ("ycsb a/coracle", 5.0),
             ("clients/put/1", 500.0),
-            ("clients/put/4", 1_500.0),
+            ("clients/put/16", 1_500.0),
         ] {
             results.record_figure(cell, rate);
         }
+        let cost = PutCost { micros_per_put: 300.0, micros_per_entry: 600.0, puts_per_entry: 2.0 };
+        let cell = format!("{}/{OURS}", put_cost::MANY_SHARDS);
+        versus::record(&mut results, &cell, report::Row::figure("put", 4_000.0), cost);
         let workload = Workload::new(Mix::reads(0), Distribution::Uniform, 10, 256, 1).unwrap();
         let page = ReportPage {
             results: &results,
             workload: &workload,
-            rounds: 1,
-            window: Duration::from_secs(3),
+            timing: Timing::QUICK,
             took: Duration::from_secs(120),
-            micro: &[MicroResult {
-                name: "ring".to_owned(),
-                nanos: 12.0,
-                instructions: Some(34.2),
-            }],
         };
         let dir = tempfile::tempdir().unwrap();
         page.write(dir.path()).unwrap();
@@ -328,11 +365,12 @@ mod tests {
         page.write(dir.path()).unwrap();
         let text = fs::read_to_string(dir.path().join("performance.md")).unwrap();
         assert_eq!(section::all(&text).matches("saved figures").count(), 2, "{text}");
-        assert!(text.contains("≥ 40.00 × etcd | 42.86 × etcd | ✓"), "{text}");
+        assert!(text.contains("≥ 67.00 × etcd | 75.00 × etcd | ✓"), "{text}");
         assert!(
-            text.contains("10 keys of 16 bytes") && text.contains("| ring | 12 | 34 |"),
+            text.contains("10 keys of 16 bytes") && text.contains("| 4000 | 300 | 600 | 2.00 |"),
             "{text}"
         );
+        assert!(text.contains("| clients | 1, 16 | 500, 1500 |"), "{text}");
         for link in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
             assert!(dir.path().join(link).exists(), "{link}");
         }

@@ -165,6 +165,14 @@ impl Results {
         self.of(cell).iter().flat_map(|row| row.errors.values()).sum()
     }
 
+    /// Fails if any response was wrong. Slow responses do not fail a run.
+    pub fn check_responses(&self) -> Result<(), Failure> {
+        match self.wrong() {
+            wrong if wrong.is_empty() => Ok(()),
+            wrong => Err(Failure::new(format!("wrong responses:\n{}", wrong.join("\n")))),
+        }
+    }
+
     /// Lists the wrong responses with their cells.
     pub fn wrong(&self) -> Vec<String> {
         let rows =

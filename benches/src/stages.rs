@@ -1,5 +1,5 @@
-//! Breaks down put latency by stage using node metrics, at increasing concurrency. Compares
-//! throughput with the sync rate of the same disk to show the gain from group commit.
+//! Measures the CPU time of puts and breaks down their latency by stage, using node metrics.
+//! Compares throughput with the sync rate of the same disk to show the gain from group commit.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -28,6 +28,9 @@ const SYNC_SECONDS: &str = "coracle_log_fsync_duration_seconds_sum";
 const REQUESTS: &str = "coracle_request_duration_seconds_count";
 const REQUEST_SECONDS: &str = "coracle_request_duration_seconds_sum";
 
+/// Metric for the count of Raft entries that hold writes.
+const ENTRIES: &str = "coracle_stage_duration_seconds_count{stage=\"propose\"}";
+
 /// The stages of a request, in order.
 pub const STAGES: [&str; 7] =
     ["admission", "queue", "propose", "log_sync", "replicate", "apply", "read"];
@@ -37,12 +40,23 @@ pub const STAGES: [&str; 7] =
 pub struct StagesOptions {
     /// The cluster, including the directory on the disk under test.
     pub cluster: ClusterOptions,
-    /// Number of callers in each step.
-    pub callers: Vec<usize>,
+    /// Shards of each cluster, which replace those of `cluster`, and the callers of its steps.
+    pub steps: Vec<(u32, Vec<usize>)>,
     /// Number of client instances shared by the callers.
     pub connections: usize,
     /// Measurement time per step, preceded by a warm-up half as long.
     pub window: Duration,
+}
+
+/// Combines each number of shards with each number of callers. Without either, returns the steps in
+/// which a put has an entry of its own, shares it with many, and shares it with few.
+pub fn steps(shards: &[u32], callers: &[usize]) -> Vec<(u32, Vec<usize>)> {
+    if shards.is_empty() && callers.is_empty() {
+        return vec![(1, vec![1]), (3, vec![256]), (64, vec![256])];
+    }
+    let shards = if shards.is_empty() { vec![0] } else { shards.to_vec() };
+    let callers = if callers.is_empty() { vec![1, 8, 64, 256] } else { callers.to_vec() };
+    shards.into_iter().map(|shards| (shards, callers.clone())).collect()
 }
 
 /// Raw disk sync rates, with one writer and with one writer per node.
@@ -69,15 +83,37 @@ impl DiskLimit {
     }
 }
 
-/// Result at one concurrency level.
+/// Result for one number of shards and callers.
 #[derive(Clone, Debug)]
 pub struct StepResult {
+    /// Number of shards; 0 for the default.
+    pub shards: u32,
     /// Number of callers.
     pub callers: usize,
     /// Put throughput and latency.
     pub puts: Row,
     /// Node metrics during the step.
     pub stats: ClusterStats,
+    /// CPU time of the puts; `None` if none succeeded.
+    pub cost: Option<PutCost>,
+}
+
+/// CPU time of all servers together during a load of puts, including their background work.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct PutCost {
+    /// Microseconds per acknowledged put.
+    pub micros_per_put: f64,
+    /// Microseconds per Raft entry.
+    pub micros_per_entry: f64,
+    /// Acknowledged puts per Raft entry.
+    pub puts_per_entry: f64,
+}
+
+impl PutCost {
+    /// Returns the fields in their order.
+    pub fn figures(self) -> [f64; 3] {
+        [self.micros_per_put, self.micros_per_entry, self.puts_per_entry]
+    }
 }
 
 /// Node and client metrics over one measurement.
@@ -89,6 +125,10 @@ pub struct ClusterStats {
     pub sync_mean: Duration,
     /// Cores used by all servers, and by the load generator.
     pub cores: [f64; 2],
+    /// CPU time of all servers.
+    pub cpu_time: Duration,
+    /// Number of proposed Raft entries that hold writes.
+    pub entries: f64,
     /// Mean server time of a request, from arrival to response.
     pub request: Duration,
     /// Mean time that a request was queued in the client.
@@ -97,16 +137,28 @@ pub struct ClusterStats {
     pub stages: Vec<(&'static str, Duration)>,
 }
 
+impl ClusterStats {
+    /// Returns the cost of the `puts` that were the only load; `None` without puts or entries.
+    pub fn put_cost(&self, puts: u64) -> Option<PutCost> {
+        let (micros, puts) = (self.cpu_time.as_secs_f64() * 1e6, puts as f64);
+        (puts > 0.0 && self.entries > 0.0).then_some(PutCost {
+            micros_per_put: micros / puts,
+            micros_per_entry: micros / self.entries,
+            puts_per_entry: puts / self.entries,
+        })
+    }
+}
+
 /// Results of the stages benchmark.
 #[derive(Clone, Debug)]
 pub struct Comparison {
     /// The disk's limit.
     pub disk: DiskLimit,
-    /// One result per concurrency level, in the order requested.
+    /// One result per step, in the order requested.
     pub steps: Vec<StepResult>,
 }
 
-/// Measures the disk, then the cluster. `progress` receives progress messages.
+/// Measures the disk, then the clusters. `progress` receives progress messages.
 pub async fn run(
     opts: &StagesOptions,
     workload: &Workload,
@@ -116,21 +168,24 @@ pub async fn run(
     let nodes = opts.cluster.nodes;
     let (one, all) = (disk_row(opts, 1).await?, disk_row(opts, nodes).await?);
     let disk = DiskLimit { writers: nodes, one, all };
-    progress(&format!("starting {nodes} servers"));
-    let cluster = Cluster::start(&opts.cluster).await?;
-    let clients = connect(&cluster.addresses(), opts.connections)?;
-    let checker = Arc::new(AnswerChecker::new(workload.keys));
-    let system = System::from_clients(&clients, "default", checker);
-    load::fill(&system, workload).await?;
     let mut steps = Vec::new();
-    for callers in opts.callers.iter().copied() {
-        progress(&format!("{callers} callers"));
-        steps.push(step(opts, &cluster, &clients, &system, workload, callers).await?);
+    for (shards, callers) in &opts.steps {
+        progress(&format!("starting {nodes} servers"));
+        let shards = *shards;
+        let cluster = Cluster::start(&ClusterOptions { shards, ..opts.cluster.clone() }).await?;
+        let clients = connect(&cluster.addresses(), opts.connections)?;
+        let checker = Arc::new(AnswerChecker::new(workload.keys));
+        let system = System::from_clients(&clients, "default", checker);
+        load::fill(&system, workload).await?;
+        for callers in callers.iter().copied() {
+            progress(&format!("{callers} callers"));
+            steps.push(step(opts, &cluster, &clients, &system, workload, shards, callers).await?);
+        }
+        for client in clients {
+            client.close().await;
+        }
+        cluster.stop().await;
     }
-    for client in clients {
-        client.close().await;
-    }
-    cluster.stop().await;
     Ok(Comparison { disk, steps })
 }
 
@@ -152,6 +207,7 @@ async fn step(
     clients: &[Client],
     system: &System,
     workload: &Workload,
+    shards: u32,
     callers: usize,
 ) -> Result<StepResult, Failure> {
     let window = opts.window;
@@ -161,8 +217,9 @@ async fn step(
     load::run(system, workload, warmup).await?;
     let counted = load::run(system, workload, LoadOptions { window, ..warmup });
     let (counted, seen) = with_stats(cluster, clients, counted).await?;
-    let puts = Row::new(format!("put, {callers} clients"), &counted.of(OpKind::Put), window);
-    Ok(StepResult { callers, puts, stats: seen })
+    let tally = counted.of(OpKind::Put);
+    let puts = Row::new(format!("put, {callers} clients"), &tally, window);
+    Ok(StepResult { shards, callers, puts, cost: seen.put_cost(tally.ok), stats: seen })
 }
 
 /// Awaits `work` and returns its result with the client and node metrics for that period.
@@ -191,6 +248,8 @@ pub async fn with_stats<T>(
         syncs_per_second: (syncs > 0.0).then(|| syncs / cluster.nodes() as f64 / seconds),
         sync_mean: mean(metrics.sum(SYNC_SECONDS), syncs),
         cores: [used, used_here].map(|used| used.as_secs_f64() / seconds),
+        cpu_time: used,
+        entries: metrics.sum(ENTRIES),
         request,
         client_queue: mean(queued, requests),
         stages,
@@ -238,11 +297,24 @@ impl StepResult {
         (!disk.is_disturbed() && !is_impossible).then_some(times)
     }
 
+    /// Formats the columns that identify the step.
+    fn names(&self) -> [String; 2] {
+        let shards = if self.shards == 0 { "default".to_owned() } else { self.shards.to_string() };
+        [self.callers.to_string(), shards]
+    }
+
+    fn cost_cells(&self) -> Vec<String> {
+        let figures = self.cost.into_iter().flat_map(PutCost::figures);
+        self.names().into_iter().chain(figures.map(report::rate)).collect()
+    }
+
     fn cells(&self, disk: &DiskLimit) -> Vec<String> {
         let [p50, p99, ..] = self.puts.latencies.map(report::duration);
         let or_unknown = |rate: Option<f64>| rate.map_or("?".to_owned(), report::rate);
+        let [callers, shards] = self.names();
         vec![
-            self.callers.to_string(),
+            callers,
+            shards,
             report::rate(self.puts.per_second),
             p50,
             p99,
@@ -262,6 +334,10 @@ impl StepResult {
             self.stats.stages.iter().map(micros).collect();
         json!({
             "clients": self.callers,
+            "shards": self.shards,
+            "cpu_us_per_put": self.cost.map(|cost| cost.micros_per_put),
+            "cpu_us_per_entry": self.cost.map(|cost| cost.micros_per_entry),
+            "puts_per_entry": self.cost.map(|cost| cost.puts_per_entry),
             "puts": self.puts.json(),
             "syncs_per_second_per_node": self.stats.syncs_per_second,
             "sync_mean_us": self.stats.sync_mean.as_micros() as u64,
@@ -273,8 +349,9 @@ impl StepResult {
     }
 }
 
-const HEADING: [&str; 11] = [
+const HEADING: [&str; 12] = [
     "clients",
+    "shards",
     "puts/s",
     "p50",
     "p99",
@@ -286,6 +363,8 @@ const HEADING: [&str; 11] = [
     "server cores",
     "load cores",
 ];
+
+const COST_HEADING: [&str; 5] = ["clients", "shards", "µs/put", "µs/entry", "puts/entry"];
 
 const DISTURBED: &str = "disk limit unknown: a single writer was slower than each of several, so it waited for a \
      CPU.\nThese figures are from a busy machine: rerun on an idle one.\n";
@@ -304,10 +383,13 @@ impl Comparison {
                 text.push_str(&format!("{} clients: {error}: {count}\n", step.callers));
             }
         }
+        let costs: Vec<_> = self.steps.iter().map(StepResult::cost_cells).collect();
+        text.push_str("\nCPU time of all servers\n");
+        text.push_str(&report::table(&COST_HEADING, &costs));
         let measured = self.steps.iter().filter(|step| !step.stats.stages.is_empty());
         let stages: Vec<_> = measured.map(|step| self.stage_cells(step)).collect();
         if !stages.is_empty() {
-            let heading = [&["clients"], &STAGES[..]].concat();
+            let heading = [&["clients", "shards"], &STAGES[..]].concat();
             text.push_str("\nmean server time per stage\n");
             text.push_str(&report::table(&heading, &stages));
         }
@@ -319,7 +401,7 @@ impl Comparison {
             let found = step.stats.stages.iter().find(|(stage, _)| stage == wanted);
             found.map_or("-".to_owned(), |(_, mean)| report::duration(*mean))
         };
-        std::iter::once(step.callers.to_string()).chain(STAGES.iter().map(of)).collect()
+        step.names().into_iter().chain(STAGES.iter().map(of)).collect()
     }
 
     /// Formats the results as JSON.
@@ -348,12 +430,16 @@ mod tests {
 
     fn step(callers: usize, puts_per_second: u64) -> StepResult {
         StepResult {
+            shards: 3,
+            cost: None,
             callers,
             puts: row(puts_per_second),
             stats: ClusterStats {
                 syncs_per_second: Some(500.0),
                 sync_mean: Duration::from_millis(1),
                 cores: [1.5, 0.5],
+                cpu_time: Duration::from_millis(1_500),
+                entries: 600.0,
                 request: Duration::from_millis(4),
                 client_queue: Duration::ZERO,
                 stages: vec![("queue", Duration::from_millis(2))],
@@ -374,6 +460,21 @@ mod tests {
         assert!(!slow.is_disturbed());
         assert_eq!(step(1, 276).times_disk(&slow), None);
         assert!(step(8, 276).times_disk(&slow).is_some());
+    }
+
+    #[test]
+    fn cpu_time_is_divided_by_puts_and_by_entries() {
+        let mut step = step(256, 3_000);
+        assert_eq!(step.stats.put_cost(0), None);
+        step.cost = step.stats.put_cost(3_000);
+        assert_eq!(step.cost_cells(), ["256", "3", "500", "2500", "5.00"]);
+    }
+
+    #[test]
+    fn flags_replace_the_default_steps() {
+        assert_eq!(steps(&[], &[]), [(1, vec![1]), (3, vec![256]), (64, vec![256])]);
+        assert_eq!(steps(&[], &[8]), [(0, vec![8])]);
+        assert_eq!(steps(&[2, 4], &[1, 8]), [(2, vec![1, 8]), (4, vec![1, 8])]);
     }
 
     #[test]

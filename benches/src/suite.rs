@@ -23,12 +23,18 @@ pub const CALLERS: usize = 256;
 const CALLERS_WIDE: usize = 1_024;
 const BATCH: usize = 128;
 
+/// Callers of YCSB E. etcd serves about six of its scans per second, so the scans of more callers
+/// would outlast the measurement.
+pub const CALLERS_SCANNING: usize = 8;
+
 /// Duration and repetition of the measurements.
 #[derive(Clone, Copy, Debug)]
 pub struct Timing {
     /// Rounds over all cells.
     pub rounds: usize,
-    /// Measurement time per cell.
+    /// Rounds of `put_cost`.
+    pub cost_rounds: usize,
+    /// Measurement time per cell; half of it for YCSB and growth.
     pub window: Duration,
     /// Warm-up time per cell.
     pub warmup: Duration,
@@ -36,24 +42,33 @@ pub struct Timing {
     pub overload: Duration,
     /// Measurement time for an idle cluster.
     pub idle: Duration,
+    /// Most keys on the axis of keys. Ten million take five minutes to preload.
+    pub growth_keys_max: u64,
 }
 
 impl Timing {
-    /// Finishes within 8 minutes.
-    pub const QUICK: Timing = Timing {
-        rounds: 1,
-        window: Duration::from_secs(3),
-        warmup: Duration::from_secs(1),
-        overload: Duration::from_secs(10),
-        idle: Duration::from_secs(8),
-    };
-    /// Finishes within 75 minutes, including the scaling axes.
+    /// The timing of `report --quick` and `compare`.
+    pub const QUICK: Timing =
+        Timing { rounds: 1, cost_rounds: 1, window: Duration::from_secs(3), ..Timing::FULL };
+    /// The default timing.
     pub const FULL: Timing = Timing {
         rounds: 3,
+        cost_rounds: 5,
+        window: Duration::from_secs(4),
+        warmup: Duration::from_secs(1),
+        overload: Duration::from_secs(12),
+        idle: Duration::from_secs(8),
+        growth_keys_max: 1_000_000,
+    };
+    /// The timing of `report --long`.
+    pub const LONG: Timing = Timing {
+        rounds: 3,
+        cost_rounds: 9,
         window: Duration::from_secs(8),
         warmup: Duration::from_secs(2),
         overload: Duration::from_secs(30),
         idle: Duration::from_secs(30),
+        growth_keys_max: 10_000_000,
     };
 }
 
@@ -76,22 +91,38 @@ impl Suite<'_> {
         for (name, cores) in ["coracle", "etcd", "redis"].iter().zip(idle) {
             self.results.record_figure(&format!("idle neighbour/{name}"), cores);
         }
+        // Before any write, so that both stores hold the testbed's data in every round.
+        for _ in 0..self.timing.rounds {
+            self.scans().await?;
+        }
         for round in 1..=self.timing.rounds {
             (self.progress)(&format!("round {round} of {}", self.timing.rounds));
-            self.disk().await?;
             self.gets().await?;
-            // Scan before the puts, whose compactions continue into the following cells.
-            self.scans().await?;
             self.puts().await?;
             self.unary().await?;
-            self.one_caller().await?;
+            self.one_caller("one put", 0).await?;
             self.half_rate().await?;
             self.batches().await?;
-            for letter in 'a'..='f' {
-                self.ycsb(letter).await?;
+            for letter in ['a', 'b', 'c', 'd', 'f'] {
+                self.ycsb(letter, self.opts(CALLERS)).await?;
             }
         }
-        Ok(())
+        self.without_aim().await
+    }
+
+    /// Measures the cells that no aim uses, once.
+    async fn without_aim(&mut self) -> Result<(), Failure> {
+        let (testbed, opts) = (self.testbed, self.opts(CALLERS));
+        self.one_caller("one get", 100).await?;
+        for (name, reads) in [("get", 100), ("put", 0)] {
+            let workload = testbed.workload.with_mix(Mix::reads(reads), Distribution::Uniform);
+            self.cell(&format!("{name}/redis"), &testbed.redis_callers, &workload, opts).await?;
+            self.cell(&format!("unary {name}/echo"), &testbed.echo_callers, &workload, opts)
+                .await?;
+        }
+        self.echo(OpKind::Put, &testbed.workload).await?;
+        self.disk().await?;
+        self.ycsb('e', self.opts(CALLERS_SCANNING)).await
     }
 
     fn opts(&self, callers: usize) -> LoadOptions {
@@ -147,11 +178,11 @@ impl Suite<'_> {
     }
 
     async fn disk(&mut self) -> Result<(), Failure> {
-        let (dir, window) = (self.testbed.dir().to_owned(), self.timing.window);
+        let (dir, window) = (self.testbed.dir().to_owned(), self.timing.window / 2);
         let measured = tokio::task::spawn_blocking(move || disk::run(&dir, 1, 4 << 10, window));
         let tally = measured.await.map_err(Failure::of("measure the disk"))??;
         self.results.record("disk", Row::new("disk", &tally, window));
-        let (window, plain) = (self.timing.window / 2, &self.testbed.plain);
+        let plain = &self.testbed.plain;
         let singly = tokio::task::block_in_place(|| rocksdb::single_puts(plain, window))?;
         self.results.record("rocksdb singly", Row::new("rocksdb singly", &singly, window));
         for (cell, threads, batch) in [("64 threads", 64, 1), ("batches of 256", 1, 256)] {
@@ -171,7 +202,6 @@ impl Suite<'_> {
         let (window, threads) = (self.timing.window, cores());
         let rate = tokio::task::block_in_place(|| testbed.plain.gets(threads, window))?;
         self.figure("get/rocksdb", rate);
-        self.cell("get/redis", &testbed.redis_callers, &workload, opts).await?;
         Ok(())
     }
 
@@ -192,10 +222,7 @@ impl Suite<'_> {
         let opts = self.opts(CALLERS);
         self.cell("put/etcd", &testbed.etcd_callers, &workload, opts).await?;
         let seen = self.cell_with_stats("put/coracle", &testbed.coracle, &workload, opts).await?;
-        self.three_replicas("put", &seen, &workload)?;
-        self.echo(OpKind::Put, &workload).await?;
-        self.cell("put/redis", &testbed.redis_callers, &workload, opts).await?;
-        Ok(())
+        self.three_replicas("put", &seen, &workload)
     }
 
     /// Measures three plain RocksDBs at the puts per sync that the nodes reached.
@@ -224,18 +251,15 @@ impl Suite<'_> {
             let cell = |system: &str| format!("unary {}/{system}", kind.name());
             self.cell(&cell("etcd"), &testbed.etcd_callers, &workload, opts).await?;
             self.cell(&cell("coracle"), &testbed.unary, &workload, opts).await?;
-            self.cell(&cell("echo"), &testbed.echo_callers, &workload, opts).await?;
         }
         Ok(())
     }
 
-    async fn one_caller(&mut self) -> Result<(), Failure> {
+    async fn one_caller(&mut self, name: &str, reads: u32) -> Result<(), Failure> {
         let (testbed, opts) = (self.testbed, self.opts(1));
-        for (name, reads) in [("one put", 0), ("one get", 100)] {
-            let workload = testbed.workload.with_mix(Mix::reads(reads), Distribution::Uniform);
-            self.cell(&format!("{name}/etcd"), &testbed.etcd_callers, &workload, opts).await?;
-            self.cell(&format!("{name}/coracle"), &testbed.coracle, &workload, opts).await?;
-        }
+        let workload = testbed.workload.with_mix(Mix::reads(reads), Distribution::Uniform);
+        self.cell(&format!("{name}/etcd"), &testbed.etcd_callers, &workload, opts).await?;
+        self.cell(&format!("{name}/coracle"), &testbed.coracle, &workload, opts).await?;
         Ok(())
     }
 
@@ -279,9 +303,9 @@ impl Suite<'_> {
         Ok(())
     }
 
-    async fn ycsb(&mut self, letter: char) -> Result<(), Failure> {
+    async fn ycsb(&mut self, letter: char, opts: LoadOptions) -> Result<(), Failure> {
         let Some((mix, distribution)) = ycsb(letter) else { return Ok(()) };
-        let (testbed, opts) = (self.testbed, self.opts(CALLERS));
+        let (testbed, opts) = (self.testbed, LoadOptions { window: opts.window / 2, ..opts });
         let workload = testbed.workload.with_mix(mix, distribution);
         for system in [&testbed.etcd_callers, &testbed.coracle] {
             let name = if system.name == "etcd" { "etcd" } else { "coracle" };

@@ -17,14 +17,14 @@ use crate::binding::{Binding, System};
 use crate::cluster::{Cluster, ClusterOptions, connect};
 use crate::failure::Failure;
 use crate::limit::rocksdb::PlainRocksDb;
-use crate::load::{fill, read_all};
+use crate::load::{fill, overwrite, read_all};
 use crate::peer::etcd::Etcd;
 use crate::peer::redis::Redis;
 use crate::process::{Process, START_DEADLINE, free_ports};
 use crate::workload::Workload;
 
 /// Connections for unary calls, to Coracle and to etcd.
-const CONNECTIONS: usize = 64;
+pub const CONNECTIONS: usize = 64;
 
 /// Number of smart clients. All callers share one pipeline per node.
 const CLIENTS: usize = 1;
@@ -44,7 +44,8 @@ pub struct TestbedOptions {
     pub workload: Workload,
 }
 
-/// All systems, preloaded and warm. Dropping it stops them and removes their data.
+/// All systems, preloaded and warm. In Coracle and plain RocksDB, every key has been overwritten
+/// once. Dropping it stops the systems and removes their data.
 pub struct Testbed {
     /// Three Coracle nodes.
     pub cluster: Cluster,
@@ -86,8 +87,11 @@ impl Testbed {
         let unary = System::from_unary(&cluster.addresses(), CONNECTIONS, checker)?;
         let unary = System { callers: coracle.callers.clone(), ..unary };
         preload(&coracle, workload, progress).await?;
-        scan(&clients[0]).await?;
-        read_all(&coracle, workload).await?;
+        progress("overwriting every key once");
+        overwrite(&coracle, workload).await?;
+        // Early, so that the compactions of both end while the other systems load.
+        progress("loading RocksDB alone");
+        let plain = PlainRocksDb::load(dir, workload)?;
 
         progress("starting three etcd nodes");
         let etcd = Etcd::start(dir).await?;
@@ -107,8 +111,10 @@ impl Testbed {
         let none = Arc::new(AnswerChecker::new(0));
         let echo_callers = System::from_unary(&[echo.to_string()], CONNECTIONS, none)?;
         let echo_callers = System { name: "echo", ..echo_callers };
-        progress("loading RocksDB alone");
-        let plain = PlainRocksDb::load(dir, workload)?;
+        progress("warming the caches");
+        plain.scan()?;
+        scan(&clients[0]).await?;
+        read_all(&coracle, workload).await?;
         Ok(Testbed {
             cluster,
             coracle,

@@ -183,6 +183,13 @@ fn zipfian_of(distribution: Distribution, keys: u64) -> Option<Arc<Zipfian>> {
     (distribution != Distribution::Uniform).then(|| Arc::new(Zipfian::new(keys)))
 }
 
+/// Permutes `0..keys` so that consecutive positions are far apart.
+pub fn scattered(position: u64, keys: u64) -> u64 {
+    // A prime above every number of keys, so it shares no factor with it.
+    const STRIDE: u128 = 2_654_435_761;
+    (u128::from(position) * STRIDE % u128::from(keys)) as u64
+}
+
 /// Returns the key for `number`.
 pub fn key(number: u64) -> Bytes {
     let mut key = *b"key/000000000000";
@@ -293,6 +300,14 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
     use super::*;
+
+    #[test]
+    fn the_scattered_order_has_every_key_once() {
+        let mut numbers: Vec<u64> = (0..1_000).map(|at| scattered(at, 1_000)).collect();
+        assert!(!numbers.is_sorted());
+        numbers.sort_unstable();
+        assert!(numbers.into_iter().eq(0..1_000));
+    }
 
     fn uniform(reads: u32, keys: u64, value: usize, seed: u64) -> Workload {
         Workload::new(Mix::reads(reads), Distribution::Uniform, keys, value, seed).unwrap()

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use crate::answer_check;
 use crate::failure::Failure;
 use crate::tally::Tally;
-use crate::workload::{Workload, key};
+use crate::workload::{Workload, key, scattered};
 
 /// Block cache size: the memory budget of a benchmarked node.
 const CACHE_BYTES: usize = 2 << 30;
@@ -45,28 +45,30 @@ fn synced() -> WriteOptions {
     options
 }
 
+/// Writes every key once. `order` maps a position and the number of keys to a key's number.
+fn write_all(db: &DB, workload: &Workload, order: fn(u64, u64) -> u64) -> Result<(), Failure> {
+    let (mut choices, keys) = (workload.generator(0), workload.keys);
+    for first in (0..keys).step_by(LOAD_BATCH as usize) {
+        let mut batch = WriteBatch::default();
+        for number in (first..(first + LOAD_BATCH).min(keys)).map(|at| order(at, keys)) {
+            batch.put(key(number), choices.value(&answer_check::loaded(number)));
+        }
+        db.write(&batch).map_err(Failure::of("load RocksDB"))?;
+    }
+    Ok(())
+}
+
 impl PlainRocksDb {
-    /// Creates a database that holds the workload's keys.
+    /// Creates a database that holds the workload's keys, each overwritten once in scattered order.
     pub fn load(dir: &Path, workload: &Workload) -> Result<PlainRocksDb, Failure> {
         let dir = tempfile::Builder::new().prefix("coracle-bench-rocksdb-").tempdir_in(dir);
         let dir = dir.map_err(Failure::of("make a directory"))?;
         let db = DB::open(&options(), dir.path()).map_err(Failure::of("open RocksDB"))?;
-        let mut choices = workload.generator(0);
-        let mut number = 0;
-        while number < workload.keys {
-            let mut batch = WriteBatch::default();
-            for number in number..(number + LOAD_BATCH).min(workload.keys) {
-                batch.put(key(number), choices.value(&answer_check::loaded(number)));
-            }
-            db.write(&batch).map_err(Failure::of("load RocksDB"))?;
-            number += LOAD_BATCH;
-        }
+        write_all(&db, workload, |position, _| position)?;
         db.flush().map_err(Failure::of("flush RocksDB"))?;
         db.compact_range(None::<&[u8]>, None::<&[u8]>);
-        let plain = PlainRocksDb { db: Arc::new(db), workload: workload.clone(), _dir: dir };
-        // Warm the cache, as for the other systems.
-        plain.scan()?;
-        Ok(plain)
+        write_all(&db, workload, scattered)?;
+        Ok(PlainRocksDb { db: Arc::new(db), workload: workload.clone(), _dir: dir })
     }
 
     /// Reads keys from `threads` threads and returns their combined rate.
