@@ -7,6 +7,7 @@ pub mod local_groups;
 mod child_backlog;
 mod live_state;
 mod applied_state;
+mod inline;
 mod durability;
 mod read_view;
 mod merge;
@@ -24,8 +25,8 @@ use coracle_storage::fs::Fs;
 use coracle_storage::state::{Engines, OpenState, ReplicaState, checkpoint};
 use coracle_storage::{Failpoint, Mutant, ReplicaId};
 use futures_util::{FutureExt, Stream, StreamExt};
+use openraft::OptionalSend;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
-use openraft::{EntryPayload, OptionalSend};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -38,8 +39,9 @@ use crate::types::{
     Entry, LogId, Membership, Replies, ShardId, SnapshotMeta, StoredMembership, TypeConfig, log_id,
     position,
 };
-use applied_state::{BATCH_BYTES_MAX, BusyGuard, ExtraStep, PreparedBatch};
+use applied_state::{BATCH_BYTES_MAX, BusyGuard, ExtraStep, PreparedBatch, entry_bytes};
 use durability::PendingFlush;
+use inline::{Attempt, Inline};
 use live_state::LiveState;
 use local_groups::{ChildSpec, LocalGroupsRef, StartChild};
 
@@ -57,6 +59,7 @@ const SPACE_POLL: Duration = Duration::from_secs(1);
 pub struct StateMachine {
     parts: MachineParts,
     fs: Arc<dyn Fs>,
+    inline: Inline,
     /// Counter for naming checkpoints.
     checkpoints: u64,
     /// The latest checkpoint. Weak, so that it does not pin obsolete files; senders keep it alive
@@ -114,7 +117,8 @@ impl Startup {
 
 impl StateMachine {
     pub(crate) fn new(parts: MachineParts) -> Self {
-        let machine = Self { fs: parts.engines.fs(), parts, checkpoints: 0, last_checkpoint: None };
+        let (fs, inline) = (parts.engines.fs(), Inline::default());
+        let machine = Self { fs, parts, inline, checkpoints: 0, last_checkpoint: None };
         machine.parts.startup.durable.get_or_init(|| machine.meta());
         machine
     }
@@ -224,9 +228,7 @@ impl StateMachine {
         let (entries, mut applied) = (Arc::new(entries), 0);
         self.failpoint(Failpoint::Apply).await;
         while applied < entries.len() {
-            let (state, rest) = (self.parts.state.clone(), entries.clone());
-            let apply = move || state.apply_batch(&rest[applied..]);
-            let (replies, unwritten) = self.run_blocking(apply).await?;
+            let (replies, unwritten) = self.apply_batch(&entries, applied).await?;
             if replies.iter().zip(&entries[applied..]).any(repeats_an_earlier_term) {
                 self.failpoint(Failpoint::RetryKnown).await;
             }
@@ -240,6 +242,29 @@ impl StateMachine {
             }
         }
         Ok(())
+    }
+
+    /// Runs [`AppliedState::apply_batch`] on `entries[from..]`, on this task if it need not block.
+    async fn apply_batch(
+        &mut self,
+        entries: &Arc<Vec<Entry>>,
+        from: usize,
+    ) -> io::Result<(Vec<Replies>, Option<PreparedBatch>)> {
+        let attempt = match coracle_storage::trial::on('2') {
+            true => self.inline.apply(&self.parts.state, &entries[from..])?,
+            false => Attempt::Declined,
+        };
+        match attempt {
+            Attempt::Applied(replies) => Ok((replies, None)),
+            Attempt::Unwritten(prepared) => {
+                let state = self.parts.state.clone();
+                Ok((self.run_blocking(move || state.write_and_publish(*prepared)).await?, None))
+            }
+            Attempt::Declined => {
+                let (state, entries) = (self.parts.state.clone(), entries.clone());
+                self.run_blocking(move || state.apply_batch(&entries[from..])).await
+            }
+        }
     }
 
     /// Performs the extra steps of a split, freeze or absorb entry and writes its batch.
@@ -504,13 +529,6 @@ fn child_membership(
 fn repeats_an_earlier_term((replies, entry): (&Replies, &Entry)) -> bool {
     let term = position(&entry.log_id).term;
     cfg!(debug_assertions) && replies.0.iter().any(|reply| reply.duplicate && reply.term < term)
-}
-
-fn entry_bytes(entry: &Entry) -> usize {
-    match &entry.payload {
-        EntryPayload::Normal(command) => command.0.len(),
-        _ => 64,
-    }
 }
 
 /// A snapshot builder that only flushes the state, so that the log can be purged and compaction can

@@ -15,6 +15,7 @@
 
 mod physical;
 mod batch;
+mod write_attempt;
 pub mod key;
 pub mod value;
 mod versioned;
@@ -67,3 +68,4 @@ pub use rocks_version::ROCKSDB_VERSION;
 pub use row_cache::RowCache;
 pub use sample::Sample;
 pub use versioned::Versioned;
+pub use write_attempt::WriteAttempt;

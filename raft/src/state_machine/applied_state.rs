@@ -10,10 +10,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use coracle_storage::state::{Batch, Engine, MetaName, ReplicaState};
+use coracle_storage::state::{Batch, Engine, IndexedBatch, MetaName, ReplicaState};
 use coracle_storage::{Mutant, ReplicaId};
 use openraft::EntryPayload;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 use tokio::sync::watch;
 
 use super::child_backlog::ChildBacklog;
@@ -36,8 +36,8 @@ const SAMPLES_MAX: usize = 20_000;
 pub(crate) struct AppliedState(pub(super) Arc<Inner>);
 
 pub(super) struct Inner {
-    /// The store and its metadata. Locked during store writes, so only blocking threads may take
-    /// it.
+    /// The store and its metadata. Locked during store writes, so only blocking threads may wait
+    /// for it.
     pub(super) current: RwLock<LiveState>,
     /// A summary as of the last batch, for async tasks; never locked during a write. Updated under
     /// `current`, so it is never older than an earlier view.
@@ -270,19 +270,6 @@ impl AppliedState {
         self.0.current.read().store.clone().ok_or_else(no_store)
     }
 
-    /// Asserts that entries are applied in order and only once. The log reader checks for gaps.
-    fn check_order(&self, entries: &[Entry]) {
-        let mut before = self.0.current.read().last_applied;
-        for entry in entries {
-            let this = Some(entry.log_id);
-            assert!(
-                before < this,
-                "entries are applied in order, each once: {before:?}, then {this:?}"
-            );
-            before = this;
-        }
-    }
-
     /// Applies entries in one batch, or several if their output is large: a small entry may delete
     /// many keys. Stops at a batch that needs extra steps and returns it unwritten.
     pub(super) fn apply_batch(
@@ -308,16 +295,88 @@ impl AppliedState {
         entries: &[Entry],
         neighbour: Option<&Neighbour<'_>>,
     ) -> io::Result<PreparedBatch> {
-        // Only the state machine writes, one batch at a time, so this copy stays current.
-        let (store, mut group, mut membership) = {
-            let current = self.0.current.read();
-            // Swaps never overlap with apply.
-            let store = current.store.clone().ok_or_else(no_store)?;
-            let (group, membership) = (current.group.for_next_batch(), current.membership.clone());
-            (store, group, membership)
-        };
+        let draft = self.0.current.read().draft()?;
+        let indexed = draft.store.indexed_batch();
+        draft.evaluate(indexed, entries, neighbour)
+    }
+
+    /// Writes a batch and makes it visible.
+    pub(super) fn write_and_publish(
+        &self,
+        mut prepared: PreparedBatch,
+    ) -> io::Result<Vec<Replies>> {
+        let is_ready = prepared.extra_step.is_none();
+        assert!(is_ready, "a batch's prerequisite must be met before it is written");
+        let mut current = self.0.current.write();
+        if current.store.is_none() {
+            return Err(no_store());
+        }
+        let batch = std::mem::take(&mut prepared.batch);
+        current.backlog.take_if(|backlog| !backlog.push(prepared.last, &batch));
+        prepared.store.write(batch).map_err(io::Error::other)?;
+        Ok(self.publish(current, prepared))
+    }
+
+    /// Makes a batch visible. It must have been written under this lock, so that a read sees both
+    /// the batch and its descriptor, or neither.
+    pub(super) fn publish(
+        &self,
+        mut current: RwLockWriteGuard<'_, LiveState>,
+        prepared: PreparedBatch,
+    ) -> Vec<Replies> {
+        let PreparedBatch { store, group, membership, last, replies, splits, .. } = prepared;
+        // Reset only on a split: a cleanup may have finished since the batch was prepared.
+        if splits {
+            current.clean_epoch = None;
+        }
+        let ends_a_merge = current.group.merge.merging.is_some() && group.merge.merging.is_none();
+        current.group = group;
+        if ends_a_merge && current.may_resume_compaction() {
+            // The merge was cancelled. After an absorb, the flush resumes compaction instead.
+            store.filter().set_paused(false);
+        }
+        current.membership = membership;
+        current.last_applied = Some(last);
+        *self.0.summary.write() = current.summary();
+        let index = current.inherited_at();
+        self.0.inherited_at.send_if_modified(|at| std::mem::replace(at, index) != index);
+        // After the unlock this could be the last handle, and closing the store blocks.
+        drop(store);
+        drop(current);
+        self.0.applied.send_replace(position(&last));
+        replies
+    }
+}
+
+/// A working copy of the state for the next batch. Only the state machine writes, one batch at a
+/// time, so it stays current.
+pub(super) struct Draft {
+    store: ReplicaState,
+    group: GroupState,
+    membership: Arc<StoredMembership>,
+    last_applied: Option<LogId>,
+}
+
+impl LiveState {
+    /// Returns a working copy, moving the dedup cache into it.
+    pub(super) fn draft(&self) -> io::Result<Draft> {
+        // Swaps never overlap with apply.
+        let store = self.store.clone().ok_or_else(no_store)?;
+        let (group, membership) = (self.group.for_next_batch(), self.membership.clone());
+        Ok(Draft { store, group, membership, last_applied: self.last_applied })
+    }
+}
+
+impl Draft {
+    /// Implements [`AppliedState::prepare`], with `indexed` as the empty batch.
+    pub(super) fn evaluate(
+        self,
+        mut indexed: IndexedBatch,
+        entries: &[Entry],
+        neighbour: Option<&Neighbour<'_>>,
+    ) -> io::Result<PreparedBatch> {
+        let Draft { store, mut group, mut membership, last_applied } = self;
         let (was_frozen, members_before) = (group.is_frozen(), membership.clone());
-        let mut indexed = store.indexed_batch();
         let (mut replies, mut extra_step) = (Vec::with_capacity(entries.len()), None);
         for entry in entries {
             let full = indexed.bytes() >= BATCH_BYTES_MAX as u64 || needs_own_batch(entry);
@@ -347,7 +406,7 @@ impl AppliedState {
         }
         let entries = &entries[..replies.len()];
         let last = entries.last().expect("a batch holds at least one entry").log_id;
-        self.check_order(entries);
+        check_order(last_applied, entries);
         if group.is_frozen() && !was_frozen {
             extra_step = Some(ExtraStep::Flush);
         }
@@ -361,40 +420,17 @@ impl AppliedState {
         let batch = indexed.into_batch();
         Ok(PreparedBatch { store, group, membership, last, batch, replies, splits, extra_step })
     }
+}
 
-    /// Writes a batch and makes it visible.
-    pub(super) fn write_and_publish(&self, prepared: PreparedBatch) -> io::Result<Vec<Replies>> {
-        let PreparedBatch { store, group, membership, last, batch, replies, splits, extra_step } =
-            prepared;
-        assert!(extra_step.is_none(), "a batch's prerequisite must be met before it is written");
-        {
-            // Write under the lock, so that a read sees both the batch and its descriptor, or
-            // neither.
-            let mut current = self.0.current.write();
-            if current.store.is_none() {
-                return Err(no_store());
-            }
-            current.backlog.take_if(|backlog| !backlog.push(last, &batch));
-            store.write(batch).map_err(io::Error::other)?;
-            // Reset only on a split: a cleanup may have finished since the batch was prepared.
-            if splits {
-                current.clean_epoch = None;
-            }
-            let ends_a_merge =
-                current.group.merge.merging.is_some() && group.merge.merging.is_none();
-            current.group = group;
-            if ends_a_merge && current.may_resume_compaction() {
-                // The merge was cancelled. After an absorb, the flush resumes compaction instead.
-                store.filter().set_paused(false);
-            }
-            current.membership = membership;
-            current.last_applied = Some(last);
-            *self.0.summary.write() = current.summary();
-            let index = current.inherited_at();
-            self.0.inherited_at.send_if_modified(|at| std::mem::replace(at, index) != index);
-        }
-        self.0.applied.send_replace(position(&last));
-        Ok(replies)
+/// Asserts that entries are applied in order and only once. The log reader checks for gaps.
+fn check_order(mut before: Option<LogId>, entries: &[Entry]) {
+    for entry in entries {
+        let this = Some(entry.log_id);
+        assert!(
+            before < this,
+            "entries are applied in order, each once: {before:?}, then {this:?}"
+        );
+        before = this;
     }
 }
 
@@ -457,7 +493,7 @@ pub(super) struct PreparedBatch {
     group: GroupState,
     pub(super) membership: Arc<StoredMembership>,
     last: LogId,
-    batch: Batch,
+    pub(super) batch: Batch,
     replies: Vec<Replies>,
     /// Whether the batch leaves out-of-range keys.
     splits: bool,
@@ -473,6 +509,13 @@ pub(super) enum ExtraStep {
     Flush,
     /// Copy the neighbour's keys, then evaluate the entry again.
     Neighbour(Box<AbsorbShard>),
+}
+
+pub(super) fn entry_bytes(entry: &Entry) -> usize {
+    match &entry.payload {
+        EntryPayload::Normal(command) => command.0.len(),
+        _ => 64,
+    }
 }
 
 fn needs_own_batch(entry: &Entry) -> bool {

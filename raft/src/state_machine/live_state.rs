@@ -176,7 +176,7 @@ pub(super) fn members(stored: &StoredMembership) -> Membership {
 }
 
 pub(crate) fn applied_bytes(id: &LogId) -> Bytes {
-    let mut bytes = BytesMut::new();
+    let mut bytes = BytesMut::with_capacity(size_of::<Option<LogId>>());
     put_log_id(&mut bytes, &Some(*id));
     bytes.freeze()
 }

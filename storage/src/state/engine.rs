@@ -11,6 +11,7 @@ use crate::fs::Fs;
 use crate::state::batch::Batch;
 use crate::state::filter::Filter;
 use crate::state::row_cache::RowCache;
+use crate::state::write_attempt::WriteAttempt;
 
 /// One replica's ordered key-value store, with one writer at a time and any number of readers.
 ///
@@ -21,6 +22,11 @@ use crate::state::row_cache::RowCache;
 pub trait Engine: Send + Sync + 'static {
     /// Returns the latest value of a key.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error>;
+
+    /// Runs [`Engine::get`] as a cached read. Returns `None` if that would block or is unsupported.
+    fn get_cached(&self, _key: &[u8]) -> Result<Option<Option<Bytes>>, Error> {
+        Ok(None)
+    }
 
     /// Returns the first entry at or after `from` that starts with the data prefix `prefix`
     /// ([`crate::state::key::data_prefix`]). Does one seek; a missing key rarely costs a disk read.
@@ -40,6 +46,12 @@ pub trait Engine: Send + Sync + 'static {
     /// one page only.
     fn view(&self) -> Result<Box<dyn View>, Error>;
 
+    /// Returns a view for the store's writer, valid until its next write. The view's reads fail if
+    /// they need file I/O. Returns `None` if taking it would block or is unsupported.
+    fn view_cached(&self) -> Option<Box<dyn View>> {
+        None
+    }
+
     /// Returns a view of data keys and change records only, for frequent reads: an open
     /// [`Engine::view`] may force the writer to copy records. Other records support only point
     /// reads, which return their latest value.
@@ -49,6 +61,16 @@ pub trait Engine: Send + Sync + 'static {
 
     /// Writes atomically; readable when it returns, durable after the next [`Engine::flush`].
     fn write(&self, batch: Batch) -> Result<(), Error>;
+
+    /// Runs [`Engine::write`] unless it would block. Calls `accepted` once the batch can no longer
+    /// be refused, before any of it is readable.
+    fn try_write(
+        &self,
+        batch: Batch,
+        _accepted: &mut dyn FnMut(&Batch),
+    ) -> Result<WriteAttempt, Error> {
+        Ok(WriteAttempt::WouldBlock(batch))
+    }
 
     /// Makes all earlier writes durable. [`Error::Full`] changes nothing; after any other error the
     /// store is unusable.
@@ -240,6 +262,11 @@ pub struct EngineMemory {
     pub write_buffer_bytes: u64,
     /// Row cache (see [`Engines::rows`]).
     pub row_bytes: u64,
+}
+
+/// Returns the error for a cached read that would block.
+pub(crate) fn cache_miss() -> Error {
+    Error::invalid("cache miss: read on a blocking thread")
 }
 
 /// Returns the error for a missing store that must not be created.

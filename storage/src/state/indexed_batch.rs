@@ -8,12 +8,15 @@ use bytes::Bytes;
 use crate::error::Error;
 use crate::state::batch::{Batch, BatchOp};
 use crate::state::changes::{Changes, OverlayView};
-use crate::state::engine::{Engine, View};
+use crate::state::engine::{Engine, View, cache_miss};
 use crate::state::key::{self, MetaName};
 use crate::state::physical::PhysicalKey;
 use crate::state::read::Reader;
 use crate::state::value;
 use crate::state::versioned::{Versioned, versioned};
+
+/// Operations for which a new batch has space: those of a few puts and the `Meta` records.
+const OPS_CAPACITY: usize = 16;
 
 /// A write batch under construction, overlaid on the latest state of a store.
 ///
@@ -25,12 +28,20 @@ pub struct IndexedBatch {
     /// Operations since the last read. Indexed lazily, since most batches are never read.
     unindexed: Vec<BatchOp>,
     bytes: u64,
+    /// Whether reads fail instead of blocking.
+    is_cached: bool,
 }
 
 impl IndexedBatch {
     /// Creates an empty batch over a store.
     pub fn new(engine: Arc<dyn Engine>) -> IndexedBatch {
-        IndexedBatch { engine, indexed: Changes::default(), unindexed: Vec::new(), bytes: 0 }
+        let (indexed, unindexed) = (Changes::default(), Vec::with_capacity(OPS_CAPACITY));
+        IndexedBatch { engine, indexed, unindexed, bytes: 0, is_cached: false }
+    }
+
+    /// Creates an empty batch whose reads fail instead of blocking.
+    pub(crate) fn cached(engine: Arc<dyn Engine>) -> IndexedBatch {
+        IndexedBatch { is_cached: true, ..IndexedBatch::new(engine) }
     }
 
     /// Indexes pending operations before a read.
@@ -58,7 +69,10 @@ impl IndexedBatch {
         let prefix = key::data_prefix(keyspace, user_key);
         let from = key::data_at(&prefix, version_max);
         self.update_index();
-        let base = |from: &[u8]| self.engine.first(from, &prefix);
+        let base = |from: &[u8]| match self.is_cached {
+            true => self.engine.first_cached(from, &prefix)?.ok_or_else(cache_miss),
+            false => self.engine.first(from, &prefix),
+        };
         let first = self.indexed.first(&from, &prefix, base)?;
         first.map(|(physical, stored)| versioned(&physical, &stored)).transpose()
     }
@@ -88,6 +102,7 @@ impl IndexedBatch {
         self.update_index();
         match self.indexed.get(physical) {
             Some(pending) => Ok(pending.cloned()),
+            None if self.is_cached => self.engine.get_cached(physical)?.ok_or_else(cache_miss),
             None => self.engine.get(physical),
         }
     }
@@ -161,6 +176,10 @@ impl IndexedBatch {
 
     fn view(&mut self) -> Result<OverlayView<&Changes>, Error> {
         self.update_index();
-        Ok(OverlayView { changes: &self.indexed, base: self.engine.view()? })
+        let base = match self.is_cached {
+            true => self.engine.view_cached().ok_or_else(cache_miss)?,
+            false => self.engine.view()?,
+        };
+        Ok(OverlayView { changes: &self.indexed, base })
     }
 }

@@ -21,9 +21,12 @@ use crate::state::read::Reader;
 use crate::state::row_cache::Rows;
 use crate::state::sample::{self, Sample};
 use crate::state::versioned::{Versioned, versioned};
+use crate::state::write_attempt::WriteAttempt;
 
 /// Format version of a new store. The start of its change log raises it.
 const FORMAT: u32 = 1;
+/// Largest value that counts as small: copying it takes a few microseconds.
+const SMALL_VALUE_BYTES_MAX: usize = 16 << 10;
 
 /// The state of one replica. Clones share it.
 ///
@@ -93,6 +96,30 @@ impl ReplicaState {
     /// Starts a write batch that can read its own writes.
     pub fn indexed_batch(&self) -> IndexedBatch {
         IndexedBatch::new(self.engine.clone())
+    }
+
+    /// Starts a batch whose reads fail instead of blocking.
+    pub fn cached_batch(&self) -> IndexedBatch {
+        IndexedBatch::cached(self.engine.clone())
+    }
+
+    /// Returns whether a cached read finds that a key is absent or has a small newest value.
+    pub fn is_small_and_cached(&self, keyspace: u32, user_key: &[u8]) -> bool {
+        let prefix = key::data_prefix(keyspace, user_key);
+        match self.engine.first_cached(&key::data_at(&prefix, u64::MAX), &prefix) {
+            Ok(Some(first)) => first.is_none_or(|(_, value)| value.len() <= SMALL_VALUE_BYTES_MAX),
+            Ok(None) | Err(_) => false,
+        }
+    }
+
+    /// Runs [`ReplicaState::write`] unless it would block.
+    pub fn try_write(&self, batch: Batch) -> Result<WriteAttempt, Error> {
+        self.rows.try_write(batch, |batch, update_rows| {
+            self.engine.try_write(batch, &mut |batch: &Batch| {
+                self.deletes.record(batch);
+                update_rows(batch);
+            })
+        })
     }
 
     /// Writes atomically; readable when it returns, durable after the next flush.

@@ -35,7 +35,9 @@ use crate::state::rocks_filter::FilterFactory;
 use crate::state::rocks_options::{PROTECTION_BYTES, RocksResources, StateOptions, WriteBuffer};
 use crate::state::rocks_view::{self, DataView, OpenDb, RocksView, map_error};
 use crate::state::row_cache::RowCache;
+use crate::state::write_attempt::WriteAttempt;
 
+mod cached;
 mod change_log;
 mod compact;
 mod sweep;
@@ -334,27 +336,24 @@ impl RocksEngine {
     /// flushes a full write buffer in the background. `deferred` must be locked since before the
     /// batch was split.
     fn write_ops(&self, deferred: &mut Deferred, mut ops: WriteBatch) -> Result<(), Error> {
-        let size_of_ops =
-            |ops: &WriteBatch| (ops.size_in_bytes() + ops.len() * ENTRY_OVERHEAD_BYTES) as u64;
         let (added, deferred_bytes) = (size_of_ops(&ops), deferred.memory_bytes());
         let allocated = self.db.property_int_value(properties::CUR_SIZE_ACTIVE_MEM_TABLE);
-        let may_seal = allocated.ok().flatten().is_none_or(|allocated| {
-            // Include the deferral marker.
-            self.write_buffer.may_seal(allocated, added + ENTRY_OVERHEAD_BYTES as u64)
-        });
+        self.write_buffer.set_allocated(allocated.ok().flatten());
+        // Include the deferral marker.
+        let may_seal = !self.write_buffer.surely_fits(added + ENTRY_OVERHEAD_BYTES as u64);
         let is_flushing = || {
             self.property(properties::MEM_TABLE_FLUSH_PENDING) > 0
                 || self.property(properties::NUM_RUNNING_FLUSHES) > 0
         };
         let written = self.write_buffer.written.get();
         let is_full = self.write_buffer.is_full(written + added + deferred_bytes, is_flushing);
-        if is_full || may_seal || deferred.bypasses > 0 || deferred_bytes >= DEFERRED_BYTES_MAX {
+        if is_full || may_seal || !may_defer(deferred) {
             deferred.drain_into(&mut ops);
         } else if !ops.is_empty() {
             deferred.add_marker(&mut ops);
         }
         self.write_buffer.deferred.set(deferred.memory_bytes());
-        self.write_buffer.written.set(written + size_of_ops(&ops));
+        self.write_buffer.add(size_of_ops(&ops));
         if !ops.is_empty() {
             self.write_buffer.throttle.wait(size_of_ops(&ops));
             self.map_fatal(self.db.write_opt(&ops, &self.write_options))?;
@@ -427,6 +426,16 @@ impl RocksEngine {
     }
 }
 
+/// Estimates the memtable space of a batch.
+fn size_of_ops(ops: &WriteBatch) -> u64 {
+    (ops.size_in_bytes() + ops.len() * ENTRY_OVERHEAD_BYTES) as u64
+}
+
+/// Returns whether records may stay deferred, provided that no memtable is sealed.
+fn may_defer(deferred: &Deferred) -> bool {
+    deferred.bypasses == 0 && deferred.memory_bytes() < DEFERRED_BYTES_MAX
+}
+
 impl Drop for RocksEngine {
     fn drop(&mut self) {
         if let Some(space) = &self.space {
@@ -449,6 +458,10 @@ impl Engine for RocksEngine {
         self.db.get_latest(key)
     }
 
+    fn get_cached(&self, key: &[u8]) -> Result<Option<Option<Bytes>>, Error> {
+        self.get_from_memory(key)
+    }
+
     fn first(&self, from: &[u8], prefix: &[u8]) -> Result<Option<(Bytes, Bytes)>, Error> {
         rocks_view::first(&self.db, from, prefix)
     }
@@ -467,6 +480,10 @@ impl Engine for RocksEngine {
         Ok(Box::new(OverlayView { changes: deferred.changes(), base: below }))
     }
 
+    fn view_cached(&self) -> Option<Box<dyn View>> {
+        self.view_of_memory()
+    }
+
     fn data_view(&self) -> Result<Box<dyn View>, Error> {
         Ok(Box::new(DataView(RocksView::new(self.db.clone()))))
     }
@@ -478,6 +495,14 @@ impl Engine for RocksEngine {
         self.check_not_failed()?;
         let ops = deferred.defer(batch);
         self.write_ops(&mut deferred, ops)
+    }
+
+    fn try_write(
+        &self,
+        batch: Batch,
+        accepted: &mut dyn FnMut(&Batch),
+    ) -> Result<WriteAttempt, Error> {
+        self.write_to_memory(batch, accepted)
     }
 
     fn flush(&self) -> Result<(), Error> {

@@ -97,7 +97,7 @@ impl StateOptions {
     }
 }
 
-/// RocksDB's own limit on all write buffers, set so that it is never reached.
+/// RocksDB's own limits on all write buffers and on the compaction backlog; never reached.
 const UNLIMITED_BYTES: usize = 1 << 50;
 /// Minimum memory budget. The fixed overhead of open databases would exceed a smaller one.
 const MEMORY_BYTES_MIN: u64 = 16 * MIB;
@@ -176,6 +176,8 @@ pub(crate) struct WriteBuffer {
     pub(crate) written: SharedCounter,
     /// Bytes of deferred records (see `deferred`).
     pub(crate) deferred: SharedCounter,
+    /// Upper bound on the active memtable's size. Asking RocksDB for the size takes its mutex.
+    allocated_max: AtomicU64,
     pub(crate) throttle: WriteThrottle,
 }
 
@@ -195,6 +197,25 @@ impl WriteBuffer {
     /// Returns whether flushes are falling behind, given the `unflushed` bytes.
     pub(crate) fn has_flush_backlog(&self, unflushed: u64) -> bool {
         unflushed >= (WRITE_BUFFERS_MAX - 1) * self.bytes_max
+    }
+
+    /// Counts a write to the memtable.
+    pub(crate) fn add(&self, bytes: u64) {
+        self.written.set(self.written.get() + bytes);
+        // More than `may_seal` assumes, so that errors of the estimate cannot add up.
+        self.allocated_max.fetch_add(2 * bytes, Ordering::Relaxed);
+    }
+
+    /// Records the active memtable's size as RocksDB reports it, if it does.
+    pub(crate) fn set_allocated(&self, bytes: Option<u64>) {
+        let bytes = bytes.unwrap_or(memtable_bytes(self.bytes_max));
+        self.allocated_max.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns whether RocksDB seals no memtable when `added` more bytes are written. If false, a
+    /// new [`WriteBuffer::set_allocated`] may change the answer.
+    pub(crate) fn surely_fits(&self, added: u64) -> bool {
+        !self.may_seal(self.allocated_max.load(Ordering::Relaxed), added)
     }
 
     /// Returns whether RocksDB may seal a memtable of `allocated` bytes after `added` more are
@@ -356,6 +377,7 @@ impl RocksResources {
             total_max,
             written: SharedCounter::new(&self.written),
             deferred: SharedCounter::new(&self.deferred),
+            allocated_max: AtomicU64::new(memtable_bytes(bytes_max)),
             throttle: WriteThrottle::default(),
         }
     }
@@ -388,6 +410,9 @@ fn set_lsm_options(options: &mut Options) {
     options.set_max_compaction_bytes(COMPACTION_BYTES);
     options.set_level_zero_slowdown_writes_trigger(LEVEL_ZERO_FILES_MAX);
     options.set_level_zero_stop_writes_trigger(LEVEL_ZERO_FILES_MAX);
+    // RocksDB must never delay a write: async threads make some of them.
+    options.set_soft_pending_compaction_bytes_limit(UNLIMITED_BYTES);
+    options.set_hard_pending_compaction_bytes_limit(UNLIMITED_BYTES);
     // The compaction filter is correct only with a single pass over a compaction's keys (see
     // `filter`).
     options.set_max_subcompactions(1);

@@ -31,6 +31,7 @@ use crate::mutant::Mutant;
 use crate::state::batch::{Batch, BatchOp};
 use crate::state::key;
 use crate::state::versioned::{Versioned, versioned};
+use crate::state::write_attempt::WriteAttempt;
 
 /// Largest cached value. For larger ones a seek is a small part of the cost.
 const VALUE_BYTES_MAX: usize = 16 << 10;
@@ -118,16 +119,37 @@ impl Rows {
         write: impl FnOnce(Batch) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let mut last_batch = self.last_batch.lock();
+        self.begin_write(&mut last_batch, &batch);
+        let written = write(batch);
+        self.end_write(&mut last_batch, written)
+    }
+
+    /// Like [`Rows::write`], for a `write` that follows [`crate::state::Engine::try_write`].
+    pub(crate) fn try_write(
+        &self,
+        batch: Batch,
+        write: impl FnOnce(Batch, &mut dyn FnMut(&Batch)) -> Result<WriteAttempt, Error>,
+    ) -> Result<WriteAttempt, Error> {
+        let Some(mut last_batch) = self.last_batch.try_lock() else {
+            return Ok(WriteAttempt::WouldBlock(batch));
+        };
+        let written = write(batch, &mut |batch: &Batch| self.begin_write(&mut last_batch, batch));
+        self.end_write(&mut last_batch, written)
+    }
+
+    fn begin_write(&self, last_batch: &mut u64, batch: &Batch) {
         *last_batch += 1;
         if batch.ops.iter().any(|op| matches!(op, BatchOp::DeleteRange(..))) {
             self.valid_from.store(*last_batch, Ordering::Release);
         } else {
             batch.ops.iter().for_each(|op| self.update_row(op, *last_batch));
         }
-        let written = write(batch);
+    }
+
+    fn end_write<T>(&self, last_batch: &mut u64, written: Result<T, Error>) -> Result<T, Error> {
         if written.is_err() {
             // The cache may now hold values that the store lacks.
-            self.invalidate_locked(&mut last_batch);
+            self.invalidate_locked(last_batch);
         }
         self.completed.store(*last_batch, Ordering::Release);
         written
@@ -358,6 +380,20 @@ mod tests {
             Some(7),
             "6 is written later but is older"
         );
+    }
+
+    #[test]
+    fn tried_write_updates_rows_only_if_accepted() {
+        let (rows, prefix) = read_once();
+        let refused = rows.try_write(put(7), |batch, _| Ok(WriteAttempt::WouldBlock(batch)));
+        assert!(matches!(refused, Ok(WriteAttempt::WouldBlock(_))));
+        assert_eq!(version(&rows.for_next_view(), &prefix), Some(5));
+        let written = rows.try_write(put(7), |batch, accepted| {
+            accepted(&batch);
+            Ok(WriteAttempt::Written)
+        });
+        assert!(matches!(written, Ok(WriteAttempt::Written)));
+        assert_eq!(version(&rows.for_next_view(), &prefix), Some(7));
     }
 
     #[test]

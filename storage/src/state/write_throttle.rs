@@ -33,6 +33,11 @@ impl WriteThrottle {
         self.l0_files.store(files, Ordering::Relaxed);
     }
 
+    /// Returns whether writes may have to sleep.
+    pub(crate) fn is_active(&self) -> bool {
+        self.l0_files.load(Ordering::Relaxed) >= SLOWDOWN_FILES
+    }
+
     /// Sleeps as needed for a write of `bytes`.
     #[allow(clippy::disallowed_methods, reason = "writes run on blocking threads")]
     pub(crate) fn wait(&self, bytes: u64) {

@@ -9,6 +9,7 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use coracle_storage::state::{
     Batch, Engine, EngineMemory, Engines, FileRange, Filter, MapEngines, OpenState, RowCache, View,
+    WriteAttempt,
 };
 use coracle_storage::{Error, Fs};
 
@@ -99,6 +100,26 @@ impl Engine for SlowStore {
             self.coverage.record(Situation::WrittenWhileCopied);
         }
         self.engine.write(batch)
+    }
+
+    fn try_write(
+        &self,
+        batch: Batch,
+        accepted: &mut dyn FnMut(&Batch),
+    ) -> Result<WriteAttempt, Error> {
+        // RocksDB refuses too.
+        if self.busy.load(Ordering::Relaxed) > 0 {
+            return Ok(WriteAttempt::WouldBlock(batch));
+        }
+        self.engine.try_write(batch, accepted)
+    }
+
+    fn get_cached(&self, key: &[u8]) -> Result<Option<Option<Bytes>>, Error> {
+        self.engine.get_cached(key)
+    }
+
+    fn view_cached(&self) -> Option<Box<dyn View>> {
+        self.engine.view_cached()
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
