@@ -136,6 +136,12 @@ pub enum Command {
     /// The change feed: a reader that stops, and near caches while nodes fail
     #[command(subcommand)]
     Feed(crate::measure::feed::Test),
+    /// Real processes: the previous release can come back until `upgrade finalize`, and not after
+    #[command(after_help = "Examples:\n  \
+        git worktree add ../old 431e8ab       # release 0.1.0\n  \
+        (cd ../old && cargo build --locked -p coracle-cli --target-dir target)\n  \
+        coracle-jepsen upgrade --old ../old/target/debug/coracle")]
+    Upgrade(crate::measure::upgrade::Options),
 }
 
 /// See [`Command::Check`].
@@ -485,6 +491,7 @@ pub fn run(args: Args) -> ExitCode {
         Command::Rot(cmd) => cmd.run_rot(),
         Command::Clients(options) => crate::measure::clients::run(&options),
         Command::Feed(test) => crate::measure::feed::run(&test),
+        Command::Upgrade(options) => crate::measure::upgrade::run(&options),
     };
     match passed {
         Ok(true) => ExitCode::SUCCESS,

@@ -38,6 +38,7 @@ pub mod security;
 pub mod backup;
 pub mod clients;
 pub mod feed;
+pub mod upgrade;
 
 use std::time::Duration;
 

@@ -251,6 +251,11 @@ impl CheckedLoad {
         Ok(found.into_iter().flatten().collect())
     }
 
+    /// Reads every key while the load goes on, and returns the lost writes.
+    pub async fn read_back(&self) -> Result<Vec<String>, String> {
+        self.state.read_back().await
+    }
+
     /// Stops the load, waits for requests in flight, and reads every key back. Returns the phases
     /// and the lost writes.
     pub async fn stop(self) -> Result<(Vec<Phase>, Vec<String>), String> {
@@ -288,7 +293,7 @@ impl LoadState {
             let read = self.client(number).1.get(key(number)).timeout(FILL_TIMEOUT).await;
             let entry = read.map_err(|error| format!("read {} back: {error}", key(number)))?;
             let shown = entry.as_ref().map(|entry| (&entry.value[..], entry.version));
-            Ok::<_, String>(bounds.check(number, shown))
+            Ok::<_, String>(self.until_now(number, bounds).check(number, shown))
         });
         let found: Vec<_> = stream::iter(reads).buffer_unordered(FILLERS).try_collect().await?;
         Ok(found.into_iter().flatten().collect())

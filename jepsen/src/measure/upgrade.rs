@@ -1,0 +1,194 @@
+//! Checks the promise of `coracle upgrade finalize` with the binary of the previous release: until
+//! it is called, that release can come back on the same data, and afterwards it refuses to start.
+//!
+//! A checked load runs throughout, and every key is read back after each phase. A fourth node has
+//! no replica at first, so that one can move between the releases, by a snapshot in each direction.
+
+mod testbed;
+mod gates;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use coracle_client::admin::NewKeyspace;
+use coracle_client::{Client, Entry, Error, ShardId};
+
+use super::attempts::Attempts;
+use super::checked_load::{CheckedLoad, LoadShape};
+use super::scratch::{binary, create_dir};
+use super::{block_on, moves};
+use testbed::{N1, N2, N3, N4, Release, Testbed, until};
+
+/// A light load, with a deadline that debug servers meet.
+const SHAPE: LoadShape = LoadShape {
+    keys: 1_000,
+    value_bytes: 256,
+    rate: 100,
+    scans: 4,
+    increments: 10,
+    deadline: Duration::from_secs(10),
+    seed: 1,
+};
+/// The keyspace that the new release creates.
+const KEYSPACE: &str = "expiring";
+/// TTL of a key that expires during the test.
+const TTL_SHORT: Duration = Duration::from_secs(5);
+/// TTL of a key that outlasts the test.
+const TTL_LONG: Duration = Duration::from_secs(3_600);
+/// Maximum number of lost writes that are printed.
+const REPORTED_MAX: usize = 10;
+
+/// Options of the test.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Options {
+    /// Server binary of the previous release
+    #[arg(long, value_name = "FILE")]
+    pub old: PathBuf,
+    /// Binary of the new servers and the commands (default: `coracle` next to this binary)
+    #[arg(long, value_name = "FILE")]
+    pub program: Option<PathBuf>,
+    /// Keep logs and data in this new or empty directory, even if the test passes
+    #[arg(long, value_name = "DIR")]
+    pub dir: Option<PathBuf>,
+}
+
+/// Runs the test, prints the results, and returns whether it passed.
+pub fn run(options: &Options) -> Result<bool, String> {
+    let (old, new) = (binary(Some(options.old.clone()))?, binary(options.program.clone())?);
+    let dir = create_dir(options.dir.as_deref(), "coracle-upgrade-")?;
+    let passed = block_on(measure(old, new, &dir));
+    if passed == Ok(true) && options.dir.is_none() {
+        fs::remove_dir_all(&dir).map_err(|error| format!("{}: {error}", dir.display()))?;
+    } else {
+        println!("logs in {}: n1.log, and so on", dir.display());
+    }
+    passed.inspect(|passed| println!("{}", if *passed { "PASS" } else { "FAIL" }))
+}
+
+async fn measure(old: PathBuf, new: PathBuf, dir: &Path) -> Result<bool, String> {
+    let attempts = Attempts::subscribe()?;
+    let mut testbed = Testbed::start(old, new, dir).await?;
+    let load = CheckedLoad::start(testbed.cluster.client(), SHAPE, attempts).await?;
+    let mut wrong = Vec::from_iter(run_phases(&mut testbed, &load).await.err());
+    match load.stop().await {
+        Ok((phases, lost)) => {
+            for phase in &phases {
+                wrong.extend(phase.problems().map(|why| format!("{}: {why}", phase.name)));
+            }
+            wrong.extend(lost.into_iter().take(REPORTED_MAX));
+        }
+        Err(why) => wrong.push(why),
+    }
+    wrong.extend(testbed.cluster.unexpected_exit());
+    wrong.iter().for_each(|line| println!("WRONG: {line}"));
+    Ok(wrong.is_empty())
+}
+
+async fn run_phases(testbed: &mut Testbed, load: &CheckedLoad) -> Result<(), String> {
+    let client = testbed.cluster.client().clone();
+    let shard = phase(load, "old release", split(&client, ShardId(1))).await?;
+    phase(load, "roll forward", roll_forward(testbed, shard)).await?;
+    let (child, kept) = phase(load, "new release", use_new_release(testbed, shard)).await?;
+    phase(load, "roll back", roll_back(testbed, child)).await?;
+    phase(load, "old release again", check_expiring(&client, &kept)).await?;
+    phase(load, "roll forward again", testbed.roll(&[N1, N2, N3, N4], Release::New)).await?;
+    phase(load, "finalize", gates::finalize(testbed)).await?;
+    phase(load, "old release is refused", refuse_old_release(testbed)).await?;
+    check_expiring(&client, &kept).await?;
+    gates::check_watch_works(&client).await
+}
+
+/// Runs the steps of a phase, then reads every key back.
+async fn phase<T>(
+    load: &CheckedLoad,
+    name: &str,
+    steps: impl Future<Output = Result<T, String>>,
+) -> Result<T, String> {
+    load.enter(name);
+    let result = steps.await.map_err(|why| format!("{name}: {why}"))?;
+    let lost = load.read_back().await.map_err(|why| format!("{name}: {why}"))?;
+    println!("{}", load.phase().line());
+    match lost.first() {
+        None => Ok(result),
+        Some(first) => Err(format!("{name}: {} keys are wrong, such as {first}", lost.len())),
+    }
+}
+
+/// Splits a shard and returns its child. The child's log lacks the keys that it has inherited, so
+/// a new replica of it needs a snapshot.
+async fn split(client: &Client, shard: ShardId) -> Result<ShardId, String> {
+    let before = moves::arcs(client).await?;
+    moves::halve(client, shard).await?;
+    let map = moves::settle(client).await?;
+    let child = map.shards.iter().map(|it| it.id).find(|id| id.0 != 0 && !before.contains_key(id));
+    child.ok_or_else(|| format!("the split of shard {shard} has left no new shard"))
+}
+
+/// Upgrades all nodes. Meanwhile an old leader sends a snapshot to a new node.
+async fn roll_forward(testbed: &mut Testbed, shard: ShardId) -> Result<(), String> {
+    testbed.switch(N4, Release::New).await?;
+    testbed.move_replica(shard, N1, N4).await?;
+    testbed.roll(&[N2, N3], Release::New).await?;
+    gates::check_finalize_is_refused(testbed, N2, N1).await?;
+    gates::check_watch_is_refused(testbed, N2).await?;
+    testbed.roll(&[N1], Release::New).await?;
+    gates::check_watch_is_refused(testbed, N1).await
+}
+
+/// Has the new release write a keyspace, TTLs and a split, and recover from a kill. Returns the
+/// split's child and the entry with the long TTL.
+async fn use_new_release(
+    testbed: &mut Testbed,
+    shard: ShardId,
+) -> Result<(ShardId, Entry), String> {
+    let client = testbed.cluster.client().clone();
+    client.admin().create_keyspace(NewKeyspace::new(KEYSPACE)).await.map_err(text)?;
+    let keyspace = client.keyspace(KEYSPACE);
+    keyspace.put("long", "kept").ttl(TTL_LONG).await.map_err(text)?;
+    keyspace.put("short", "gone").ttl(TTL_SHORT).await.map_err(text)?;
+    let kept = keyspace.get("long").await.map_err(text)?;
+    let kept = kept.filter(|entry| entry.expires_at_ms.is_some()).ok_or("a TTL is missing")?;
+    let child = split(&client, shard).await?;
+    testbed.cluster.kill(N3)?;
+    testbed.cluster.restart(N3)?;
+    moves::caught_up(&mut testbed.cluster, N3).await?;
+    Ok((child, kept))
+}
+
+/// Downgrades all nodes. Meanwhile a new leader sends a snapshot to an old node.
+async fn roll_back(testbed: &mut Testbed, shard: ShardId) -> Result<(), String> {
+    testbed.roll(&[N1], Release::Old).await?;
+    testbed.move_replica(shard, N4, N1).await?;
+    testbed.roll(&[N2, N3, N4], Release::Old).await?;
+    // Only a leader's copy is read, so let the node with that snapshot lead.
+    let (admin, to) = (testbed.cluster.client().admin(), testbed.id(N1).await?);
+    until("n1 leads the moved shard", async || {
+        admin.transfer_leader(shard, Some(to)).await.map(drop).map_err(text)
+    })
+    .await
+}
+
+async fn check_expiring(client: &Client, kept: &Entry) -> Result<(), String> {
+    let keyspace = client.keyspace(KEYSPACE);
+    let found = keyspace.get("long").await.map_err(text)?;
+    if found.as_ref() != Some(kept) {
+        return Err(format!("a key with a TTL was {kept:?}, and is {found:?}"));
+    }
+    until("a key expires", async || match keyspace.get("short").await.map_err(text)? {
+        None => Ok(()),
+        Some(entry) => Err(format!("{entry:?}")),
+    })
+    .await
+}
+
+async fn refuse_old_release(testbed: &mut Testbed) -> Result<(), String> {
+    for at in [N1, N2, N3, N4] {
+        gates::check_old_release_is_refused(testbed, at).await?;
+    }
+    Ok(())
+}
+
+fn text(error: Error) -> String {
+    error.to_string()
+}
