@@ -79,6 +79,12 @@ pub struct Report {
     /// How often each failpoint was reached and triggered.
     #[serde(default)]
     pub points: BTreeMap<String, [u64; 2]>,
+    /// The draws that decide most of the run's cost, such as its side workload.
+    #[serde(default)]
+    pub draws: Vec<String>,
+    /// Duration in real time. Only a sweep sets it, because real time is stopped within a run.
+    #[serde(skip)]
+    pub real_ms: u64,
 }
 
 /// Runs a seed.
@@ -240,6 +246,10 @@ impl Run {
         let count_of = |kind: EventKind| {
             history.events.iter().filter(|event| event.kind == kind).count() as u64
         };
+        let mut draws: Vec<String> =
+            self.sides.iter().map(|side| format!("workload {}", side.name)).collect();
+        draws.push(format!("{} nodes", self.cluster.len()));
+        draws.push(format!("values of {} bytes", self.load.value_bytes));
         Report {
             seed: self.seed,
             violations: self.violations,
@@ -255,6 +265,8 @@ impl Run {
             mix: self.mix.names(),
             situations: coverage.counts(),
             points: hit_counts.into_iter().map(|(point, times)| (point.name(), times)).collect(),
+            draws,
+            real_ms: 0,
         }
     }
 }

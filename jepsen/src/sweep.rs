@@ -18,6 +18,12 @@ use crate::situation::Situation;
 /// Real-time limit after which a run counts as hung; a normal run takes seconds.
 const SEED_TIMEOUT: Duration = Duration::from_secs(600);
 
+/// Makes glibc keep the memory that a run frees. Each flush of a simulated store allocates several
+/// copies of the whole store, whose pages the kernel would otherwise map and clear again.
+const MALLOC_TUNABLES: &str = "glibc.malloc.arena_max=1:glibc.malloc.mmap_max=0:\
+    glibc.malloc.top_pad=67108864:glibc.malloc.trim_threshold=1073741824:\
+    glibc.malloc.tcache_count=512";
+
 /// The prefix of the report line in a child's output.
 pub const REPORT_PREFIX: &str = "report: ";
 
@@ -61,7 +67,9 @@ impl Sweep {
                         if at >= self.seeds || stop.load(Ordering::SeqCst) {
                             return;
                         }
-                        let report = self.run_seed(self.from + at, &self.params);
+                        let seed_began = Instant::now();
+                        let mut report = self.run_seed(self.from + at, &self.params);
+                        report.real_ms = seed_began.elapsed().as_millis() as u64;
                         on_report(&report);
                         let failed = !report.violations.is_empty();
                         stop.fetch_or(self.until_failure && failed, Ordering::SeqCst);
@@ -90,7 +98,9 @@ impl Sweep {
     }
 
     fn run_child(&self, seed: u64, params: &RunParams) -> io::Result<String> {
+        let tunables = std::env::var_os("GLIBC_TUNABLES").unwrap_or_else(|| MALLOC_TUNABLES.into());
         let mut child = Command::new(&self.program)
+            .env("GLIBC_TUNABLES", tunables)
             .args(["sim", "--seed", &seed.to_string(), "--report"])
             .args(params.args())
             .stdin(Stdio::null())
@@ -208,6 +218,21 @@ impl Summary {
         format!("failpoints, reached/triggered: {}", rows.join(", "))
     }
 
+    /// Formats the mean real and virtual time of the seeds that share a draw.
+    fn costs(&self) -> String {
+        let mut by_draw: BTreeMap<&str, Vec<&Report>> = BTreeMap::new();
+        for report in self.reports.values() {
+            report.draws.iter().for_each(|draw| by_draw.entry(draw).or_default().push(report));
+        }
+        let cost = |(draw, reports): (&str, Vec<&Report>)| {
+            let mean_s = |of: fn(&Report) -> u64| {
+                reports.iter().copied().map(of).sum::<u64>() as f64 / reports.len() as f64 / 1_000.0
+            };
+            format!("{draw} {:.1}/{:.0}", mean_s(|it| it.real_ms), mean_s(|it| it.virtual_ms))
+        };
+        by_draw.into_iter().map(cost).collect::<Vec<_>>().join(", ")
+    }
+
     /// Formats the summary.
     pub fn text(&self) -> String {
         let sum = |of: fn(&Report) -> u64| self.reports.values().map(of).sum::<u64>();
@@ -216,7 +241,8 @@ impl Summary {
         format!(
             "{} seeds, {} failed; {} virtual seconds in {:.1} s\n\
              operations: {} ok, {} failed, {} unknown; acknowledged writes {} (median seed {median})\n\
-             elections: {}; faults: {}",
+             elections: {}; faults: {}\n\
+             seconds per seed, real/virtual: {}",
             self.reports.len(),
             self.failed().len(),
             sum(|report| report.virtual_ms) / 1_000,
@@ -227,6 +253,7 @@ impl Summary {
             sum(|report| report.acknowledged),
             sum(|report| report.elections),
             faults.collect::<Vec<_>>().join(", "),
+            self.costs(),
         )
     }
 }

@@ -14,13 +14,19 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Sampling interval. Short and odd, because peer traffic continues and each gauge is zero at a
 /// different moment.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(7);
+/// Samples at that interval. Gauges that remain after them wait for a timeout, such as a poll's.
+const FAST_SAMPLES: u32 = 150;
+/// Interval of the later samples, which bounds their cost.
+const SLOW_INTERVAL: Duration = Duration::from_millis(53);
 
 /// Waits until every gauge of every node has been zero; returns those that have not.
 pub(super) async fn check(cluster: &SimCluster) -> Vec<String> {
     let deadline = Instant::now() + IDLE_TIMEOUT;
-    let mut held = in_flight(cluster);
+    let (mut held, mut samples) = (in_flight(cluster), 0);
     while !held.is_empty() && Instant::now() < deadline {
-        tokio::time::sleep(SAMPLE_INTERVAL).await;
+        samples += 1;
+        let interval = if samples <= FAST_SAMPLES { SAMPLE_INTERVAL } else { SLOW_INTERVAL };
+        tokio::time::sleep(interval).await;
         let current = in_flight(cluster);
         held.retain(|gauge, value| {
             *value = current.get(gauge).copied().unwrap_or(0);

@@ -1,6 +1,6 @@
-//! Picks and runs a seed's side workloads, concurrently with the registers: counters, atomic
-//! batches, lists, sets, scans, delete-ranges or expiring keys, and in half of the seeds one of the
-//! change feed. Each has its own keyspace and checker.
+//! Picks and runs a seed's side workload, concurrently with the registers: counters, atomic
+//! batches, lists, sets, scans, delete-ranges or expiring keys, or in a quarter of the seeds one of
+//! the change feed. Each has its own keyspace and checker.
 
 use std::time::Duration;
 
@@ -37,28 +37,29 @@ pub(super) struct SideWorkload {
     check: Box<dyn Fn() -> Vec<String>>,
 }
 
-/// Draws a seed's workloads. `named` overrides the draw of the change feed's, which comes last.
+/// Draws a seed's workload, unless one is `named`.
 pub(super) fn draw(seed: u64, named: Option<FeedWorkload>) -> Vec<SideWorkload> {
-    // Watches have the most defects to find.
-    let drawn = match rng::of(seed, "feed workload").below(16) {
-        0..=3 => Some(FeedWorkload::Feed),
-        4 => Some(FeedWorkload::Snapshot),
-        5 => Some(FeedWorkload::Cached),
-        6 => Some(FeedWorkload::Queue),
-        7 => Some(FeedWorkload::Subscription),
+    // The feed's workloads cost the most, so they are rare. They take turns, so that any 32
+    // consecutive seeds run each. Watches have the most defects to find.
+    let drawn = match seed % 32 {
+        2 | 10 | 18 | 26 => Some(FeedWorkload::Feed),
+        6 => Some(FeedWorkload::Snapshot),
+        14 => Some(FeedWorkload::Cached),
+        22 => Some(FeedWorkload::Queue),
+        30 => Some(FeedWorkload::Subscription),
         _ => None,
     };
     let of_feed = named.or(drawn).map(|workload| match workload {
-        FeedWorkload::Feed => of::<feed::Feed>(),
+        FeedWorkload::Feed => of::<feed::Feed<true>>(),
         FeedWorkload::Snapshot => of::<snapshot::Snapshots>(),
         FeedWorkload::Cached => of::<cached::Cached>(),
         FeedWorkload::Queue => of::<queue::Queues>(),
         FeedWorkload::Subscription => of::<subscription::Subscriptions>(),
     });
-    [draw_basic(seed)].into_iter().chain(of_feed).collect()
+    vec![of_feed.unwrap_or_else(|| draw_basic(seed))]
 }
 
-/// Draws the workload that every seed has. Counters have double weight, because they best expose
+/// Draws a workload that needs no feed. Counters have double weight, because they best expose
 /// writes applied twice.
 fn draw_basic(seed: u64) -> SideWorkload {
     let all = [
