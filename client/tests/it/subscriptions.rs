@@ -161,6 +161,31 @@ async fn of_the_changes_that_die_with_their_members_only_the_cause_becomes_a_dea
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_first_attempt_that_ends_in_a_death_is_not_counted() {
+    let (_fake, client, mailer) = start().await;
+    put(&client, "poison").await;
+    let mut attempts = Vec::new();
+    for _ in 0..13 {
+        let mut member = mailer.clone().stream();
+        let out = timeout(20 * SECOND, delivery(&mut member)).await;
+        drop(member);
+        attempts.extend(out.ok().map(|delivery| delivery.attempt()));
+    }
+    assert_eq!(attempts, [1, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10]);
+    assert_eq!(dead_letters(&client).await.len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_acknowledgement_that_is_not_stored_dies_with_its_member() {
+    let (_fake, client, mailer) = start().await;
+    let version = put(&client, "a").await;
+    let mut first = mailer.clone().stream();
+    delivery(&mut first).await.ack();
+    drop(first);
+    assert_eq!(consume(&mut mailer.stream(), 20).await, [version]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn members_share_the_changes_and_hand_over_without_repeats() {
     let (fake, client, mailer) = start().await;
     let mut first = mailer.clone().stream();

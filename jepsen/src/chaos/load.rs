@@ -16,8 +16,8 @@ use crate::cluster::process::Cluster;
 
 /// Timeout for clients to stop; covers their longest call.
 const STOP_MAX: Duration = Duration::from_secs(40);
-/// Deadline for the final reads of all workloads.
-const FINAL_READ_MAX: Duration = Duration::from_secs(60);
+/// Deadline for the final reads of all workloads. The subscription's comes last, and may take 35 s.
+const FINAL_READ_MAX: Duration = Duration::from_secs(120);
 /// Minimum time for each final read, even past the deadline. A healthy cluster needs much less.
 const FINAL_READ_MIN: Duration = Duration::from_secs(5);
 

@@ -22,6 +22,7 @@ const WRITTEN: &str = "a change equals its write";
 const BEFORE: &str = "a change carries the entry that it replaced";
 const EQUAL: &str = "a snapshot with its changes equals a scan";
 const GONE: &str = "VERSION_GONE names an oldest version above the cursor";
+const LATER: &str = "a write after a watch has opened lies above its first resolved version";
 const PROMPT: &str = "without faults, a change arrives within 2 s";
 
 /// Longest delay of a change without faults. A poll that missed it would wait up to 10 s.
@@ -129,9 +130,17 @@ pub fn check(calls: &[Call<FeedOp>]) -> Vec<Violation> {
     let ledger = Ledger::of(calls);
     let mut streams: BTreeMap<(u32, usize), Stream> = BTreeMap::new();
     let (mut violations, mut has_final_read) = (Vec::new(), false);
+    let mut opened: Vec<Opened> = Vec::new();
     for (at, call) in (0..).zip(calls) {
         let mut found = Found { at, violations: &mut violations };
         match &call.act {
+            FeedOp::Write { effects, version } if call.is_ok() => {
+                for (key, _) in effects {
+                    if let Some(it) = opened.iter().find(|it| it.hides(key, *version, call)) {
+                        found.add(LATER, key, format!("version {version} after {}", it.version));
+                    }
+                }
+            }
             FeedOp::Write { .. } | FeedOp::Clear { .. } => {}
             FeedOp::Open { slot, opening } => {
                 let previous = streams.remove(&(call.client, *slot));
@@ -139,6 +148,10 @@ pub fn check(calls: &[Call<FeedOp>]) -> Vec<Violation> {
             }
             FeedOp::Resolved { slot, changes, version } => {
                 let Some(stream) = streams.get_mut(&(call.client, *slot)) else { continue };
+                if stream.resolved.is_none() {
+                    let prefix = stream.opening.prefix.clone();
+                    opened.push(Opened { at_us: call.ended_us, prefix, version: *version });
+                }
                 stream.resolve(changes, *version, &ledger, &mut found);
             }
             FeedOp::Scan { slot, version, entries } => {
@@ -166,6 +179,20 @@ pub fn check(calls: &[Call<FeedOp>]) -> Vec<Violation> {
         violations.push(Violation { rule: FINAL_READ, key: "all".into(), why, calls: Vec::new() });
     }
     violations
+}
+
+/// The first resolved version of a stream that starts from now or from a snapshot.
+struct Opened {
+    at_us: u64,
+    prefix: String,
+    version: u64,
+}
+
+impl Opened {
+    /// Returns whether a write began after the stream had opened, and yet lies before its start.
+    fn hides(&self, key: &str, version: u64, write: &Call<FeedOp>) -> bool {
+        version <= self.version && self.at_us < write.began_us && key.starts_with(&self.prefix)
+    }
 }
 
 /// Collects the violations of one call.

@@ -3,6 +3,9 @@
 //!
 //! A member that cannot write its cursors has its changes delivered again, so a repeat after an
 //! acknowledgement is a violation only once all faults have ended.
+//!
+//! A shard that is short of space holds no changes for subscriptions, and the history does not show
+//! the disks. So a gap is allowed once the keyspace's own history has passed the cursor.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,6 +20,17 @@ const WRITTEN: &str = "only written changes are delivered";
 const ORDER: &str = "changes of an entity are delivered in order";
 const AGAIN: &str = "an acknowledged change does not come again while its member lives";
 const TEN: &str = "a change has at most ten attempts";
+const GAP: &str = "a gap skips only changes that history has passed";
+
+/// The history of the workload's keyspace, below which alone a shard drops changes.
+pub const HISTORY_MS: u64 = 60_000;
+/// Lead of a shard's clock over the versions that other shards assign: twice the sum of the clock
+/// bound and the lead of a read at a future version.
+const CLOCK_LEAD_MS: u64 = 2_000;
+/// Time by which a gap soon after another may skip ahead of the history.
+const GAP_MARGIN_MS: u64 = 32_000;
+/// A version's upper bits are milliseconds.
+const COUNTER_BITS: u32 = 16;
 
 /// An operation of the subscription workload. Each key is an entity.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, Serialize, Deserialize)]
@@ -83,6 +97,25 @@ pub fn outstanding(calls: &[Call<SubscriptionOp>]) -> Vec<usize> {
     (0..calls.len()).filter(is_outstanding).collect()
 }
 
+/// Returns the indexes of the gaps that begin or end too late for the keyspace's history.
+fn early_gaps(calls: &[Call<SubscriptionOp>]) -> Vec<usize> {
+    // Acknowledged versions give an upper bound of the cluster's time at the start of the run.
+    let starts_ms = calls.iter().filter_map(|call| match call.act {
+        SubscriptionOp::Write { version, .. } if call.is_ok() => {
+            Some((version >> COUNTER_BITS).saturating_sub(call.began_us / 1_000))
+        }
+        _ => None,
+    });
+    let Some(start_ms) = starts_ms.max() else { return Vec::new() };
+    let is_early = |at: &usize| {
+        let SubscriptionOp::Gap { after, oldest } = calls[*at].act else { return false };
+        let now_ms = start_ms + calls[*at].ended_us / 1_000 + CLOCK_LEAD_MS;
+        (after >> COUNTER_BITS) + HISTORY_MS > now_ms
+            || (oldest >> COUNTER_BITS) + HISTORY_MS > now_ms + GAP_MARGIN_MS
+    };
+    (0..calls.len()).filter(is_early).collect()
+}
+
 /// Returns the violations in a history; their `calls` are indexes into it.
 pub fn check(calls: &[Call<SubscriptionOp>]) -> Vec<Violation> {
     if !calls.iter().any(|call| call.act == SubscriptionOp::Final) {
@@ -99,6 +132,7 @@ pub fn check(calls: &[Call<SubscriptionOp>]) -> Vec<Violation> {
     };
     let mut violations: Vec<Violation> =
         outstanding(calls).into_iter().map(|at| violation(DELIVERED, at)).collect();
+    violations.extend(early_gaps(calls).into_iter().map(|at| violation(GAP, at)));
     let (mut written, mut unknown) = (BTreeSet::new(), BTreeSet::new());
     for call in calls {
         let SubscriptionOp::Write { key, version } = call.act else { continue };

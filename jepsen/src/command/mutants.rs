@@ -16,7 +16,8 @@
 //!
 //! A mutant of the change feed runs with its workload in every seed, and only that workload's
 //! violations count. `--feed NAME` does the same for any mutant: `mutants --feed feed --only
-//! fixes-nothing --only ignores-ceilings` shows that watches depend on fixed versions.
+//! fixes-nothing --only ignores-ceilings` shows that watches depend on fixed versions. For the
+//! second, the workload resolves a future version and then transfers a leadership.
 //!
 //! Real processes detect some mutants with `run --only FAULTS --times 2 --mutant NAME`: `crash`
 //! detects `swaps-answers`, `ignores-conditions`, `fixes-nothing` and `applies-out-of-order`;

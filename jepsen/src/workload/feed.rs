@@ -37,10 +37,18 @@ const FINAL_WRITES: u64 = 7;
 /// Timeout for a resolved version in the final read: twice their interval in an idle cluster.
 const RESOLVED_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The feed workload.
-pub struct Feed;
+/// Lead of a read that fixes a future version: longer than a transfer, within the clock bound.
+const AHEAD_MS: u64 = 300;
+/// Timeout for opening a watch before a transfer, and for the transfer.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Slot of that watch. Even slots watch the first keyspace.
+const TRANSFER_SLOT: usize = 2;
 
-impl Workload for Feed {
+/// The feed workload. With `TRANSFERS` it also transfers leaderships, which would disturb the
+/// downtimes that real processes measure.
+pub struct Feed<const TRANSFERS: bool = false>;
+
+impl<const TRANSFERS: bool> Workload for Feed<TRANSFERS> {
     type Op = FeedOp;
     const NAME: &'static str = "feed";
     const CLIENTS: u32 = 2;
@@ -61,7 +69,7 @@ impl Workload for Feed {
             let rng = SeededRng::new(actor.rng.next_u64());
             until_stopped(actor.stop.clone(), watcher.run(rng))
         });
-        tokio::join!(biased; write(actor, calls), short, long);
+        tokio::join!(biased; write(actor, calls, TRANSFERS), short, long);
     }
 
     async fn read_final(client: Client, calls: Calls<FeedOp>) -> Result<(), String> {
@@ -73,7 +81,7 @@ impl Workload for Feed {
     }
 }
 
-async fn write(mut actor: Actor, calls: Calls<FeedOp>) {
+async fn write(mut actor: Actor, calls: Calls<FeedOp>, transfers: bool) {
     let mut sequence = 0;
     while actor.proceed().await {
         let keyspace = actor.client.keyspace(KEYSPACES[actor.rng.below(2) as usize]);
@@ -84,6 +92,13 @@ async fn write(mut actor: Actor, calls: Calls<FeedOp>) {
             let end = deleted.map_or(CallEnd::Unknown, |_| CallEnd::Ok);
             let prefix = qualified(&keyspace, prefix.as_bytes());
             calls.push(actor.number, began, end, FeedOp::Clear { prefix });
+            continue;
+        }
+        if transfers && actor.rng.one_in(40) {
+            sequence += 2;
+            let values = [actor.unique(sequence - 1), actor.unique(sequence)];
+            // Faults can fail any step. What was written and resolved until then is recorded.
+            let _ = write_after_transfer(&actor.client, &calls, actor.number, entity, values).await;
             continue;
         }
         if actor.rng.one_in(12) {
@@ -116,6 +131,34 @@ async fn write(mut actor: Actor, calls: Calls<FeedOp>) {
         };
         calls.push(actor.number, began, end, FeedOp::Write { effects, version });
     }
+}
+
+/// Resolves a version that is ahead of the clocks, transfers a shard's leadership, and writes to
+/// that shard. Only the version ceiling tells the new leader of the resolved version, unless a
+/// write comes between. By chance these steps rarely coincide, because shards are seldom quiet.
+async fn write_after_transfer(
+    client: &Client,
+    calls: &Calls<FeedOp>,
+    number: u32,
+    entity: u64,
+    values: [u64; 2],
+) -> Result<(), String> {
+    let mut watcher = Watcher::new(client, calls, number, TRANSFER_SLOT);
+    let (keyspace, key) = (watcher.keyspace.clone(), format!("{entity:02}/0"));
+    let version = put(&keyspace, calls, number, key.clone(), values[0]).await?;
+    let read = keyspace.get(key.clone()).read().await;
+    let shard = read.map_err(|error| error.to_string())?.served.shard;
+    // A watch from now on fixes the newest version of any shard on all of them.
+    let other = format!("{:02}/0", (entity + 1) % ENTITIES);
+    let ahead = keyspace.get(other).at(Version(version + (AHEAD_MS << 16))).await;
+    ahead.map_err(|error| error.to_string())?;
+    let mut stream = watcher.open(Start::Now, false);
+    watcher.wait(&mut stream, TRANSFER_TIMEOUT, |it| it.resolved.is_some()).await?;
+    drop(stream);
+    // The write must lie above the resolved version under either leader.
+    let admin = client.admin();
+    let _ = timeout(TRANSFER_TIMEOUT, admin.transfer_leader(shard, None)).await;
+    put(&keyspace, calls, number, key, values[1]).await.map(drop)
 }
 
 /// Puts a key and records the call; returns the version.
@@ -153,7 +196,7 @@ struct Watcher {
 impl Watcher {
     fn new(client: &Client, calls: &Calls<FeedOp>, number: u32, slot: usize) -> Watcher {
         Watcher {
-            keyspace: client.keyspace(KEYSPACES[slot]),
+            keyspace: client.keyspace(KEYSPACES[slot % KEYSPACES.len()]),
             calls: calls.clone(),
             client: number,
             slot,

@@ -36,7 +36,9 @@ impl Workload for Subscriptions {
     const PAUSE: Duration = Duration::from_millis(80);
 
     async fn set_up(client: Client) -> Result<(), Error> {
-        client.admin().create_keyspace(Self::keyspace()).await?;
+        let mut keyspace = Self::keyspace();
+        keyspace.history = Some(Duration::from_millis(subscriptions::HISTORY_MS));
+        client.admin().create_keyspace(keyspace).await?;
         client.subscribe(Self::NAME).create(NewSubscription::new(Self::NAME)).await.map(drop)
     }
 

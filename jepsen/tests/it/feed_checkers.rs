@@ -97,6 +97,10 @@ fn lost_doubled_and_reordered_changes_are_found() {
     feed.breaks("order", |calls| calls[6].act = resolved(&reordered, 40));
     feed.breaks("arrives once", |calls| calls[6].act = resolved(&doubled, 40));
     feed.breaks("arrives once", |calls| calls[8].act = resolved(&lost, 50));
+    // The stream's snapshot is at version 15.
+    let write = |version| FeedOp::Write { effects: vec![("k:2/0".to_owned(), None)], version };
+    feed.breaks("above its first resolved", |calls| calls[8].act = write(15));
+    feed.allows(|calls| calls[8].act = write(41));
     feed.breaks("never fall", |calls| calls[8].act = resolved(&[], 39));
     let repeated_after_a_fault = feed.after(|calls| {
         calls[5].act = open(Start::After(15), false);
@@ -194,7 +198,15 @@ fn undelivered_and_repeated_changes_are_found() {
     let group = Correct::new(acts, subscriptions::check);
     group.breaks("until it is acknowledged", |calls| calls[5].act = failed);
     group.allows(|calls| calls[5].act = Dead { key: 1, version: 20 });
-    group.allows(|calls| calls[5].act = Gap { after: 10, oldest: 20 });
+    let gap_at = |second: u64, oldest| {
+        move |calls: &mut Vec<Call<SubscriptionOp>>| {
+            (calls[5].ended_us, calls[5].act) = (second * 1_000_000, Gap { after: 10, oldest });
+        }
+    };
+    group.allows(gap_at(60, 20));
+    group.allows(gap_at(60, 32_000 << 16));
+    group.breaks("history has passed", gap_at(50, 20));
+    group.breaks("history has passed", gap_at(60, 40_000 << 16));
     group.breaks("until it is", |calls| calls[5].act = Gap { after: 10, oldest: 19 });
     group.breaks("in order", |calls| calls.swap(3, 4));
     group.breaks("only written", |calls| calls[0].end = CallEnd::Fail);

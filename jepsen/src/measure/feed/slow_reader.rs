@@ -89,8 +89,8 @@ async fn simulated(pause: Duration) -> Result<Vec<(bool, String)>, String> {
     let cluster = SimCluster::new(settings, 1, Trace::begin(Detail::Silent));
     cluster.bootstrap().await?;
     let writer = cluster.client("writer").connect().await.map_err(text)?;
-    let reader = cluster.client("reader").connect().await.map_err(text)?;
     create_keyspace(&writer).await?;
+    let reader = cluster.client("reader").connect().await.map_err(text)?;
     let readers = Readers::open(&reader).await?;
     let mut written = write(&writer, FILL, FAST).await?;
     written.extend(write(&writer, pause - FILL, SLOW).await?);
