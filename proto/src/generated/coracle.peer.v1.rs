@@ -1107,6 +1107,9 @@ pub struct LeavingReplica {
 /// numbers, so the first two bytes tell the two apart, and an older node answers UNSUPPORTED.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct FeedRequest {
+    /// With a poll: the ranges whose pages a small answer should bring. Their cursors are ignored.
+    #[prost(message, repeated, tag = "102")]
+    pub selections: ::prost::alloc::vec::Vec<ChangesRequest>,
     #[prost(oneof = "feed_request::Kind", tags = "100, 101")]
     pub kind: ::core::option::Option<feed_request::Kind>,
 }
@@ -1125,6 +1128,9 @@ pub mod feed_request {
 /// The response to a FeedRequest.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct FeedResponse {
+    /// With a poll: pages of the request's selections. Any may be left out.
+    #[prost(message, repeated, tag = "102")]
+    pub pages: ::prost::alloc::vec::Vec<PolledPage>,
     #[prost(oneof = "feed_response::Result", tags = "7, 100, 101")]
     pub result: ::core::option::Option<feed_response::Result>,
 }
@@ -1142,6 +1148,22 @@ pub mod feed_response {
         #[prost(message, tag = "101")]
         Poll(super::PollResponse),
     }
+}
+/// The changes of one selection on one arc of a poll.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PolledPage {
+    /// The index in PollRequest.cursors.
+    #[prost(uint32, tag = "1")]
+    pub cursor: u32,
+    /// The index in FeedRequest.selections.
+    #[prost(uint32, tag = "2")]
+    pub selection: u32,
+    /// The version above which the page begins.
+    #[prost(uint64, tag = "3")]
+    pub after: u64,
+    /// The page.
+    #[prost(message, optional, tag = "4")]
+    pub page: ::core::option::Option<ChangesResponse>,
 }
 /// An arc that the sender believes a shard to hold, and how far it has read there.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
