@@ -45,25 +45,35 @@ impl Deferred {
         let mut rest =
             WriteBatch::with_capacity_bytes(batch.bytes() as usize + 16 * batch.ops.len());
         for op in batch.ops {
-            match op {
-                BatchOp::Put(ref key, _)
-                | BatchOp::PutNew(ref key, _)
-                | BatchOp::Delete(ref key)
-                    if is_deferred(key) =>
-                {
-                    self.add(op)
+            match self.defer_op(op) {
+                Some(BatchOp::Put(key, value) | BatchOp::PutNew(key, value)) => {
+                    rest.put(key, value)
                 }
-                BatchOp::Put(key, value) | BatchOp::PutNew(key, value) => rest.put(key, value),
-                BatchOp::Delete(key) => rest.delete(key),
-                BatchOp::DeleteRange(from, to) if from < to => {
-                    self.sort_results();
-                    self.changes_mut().discard_range(&from, &to);
-                    rest.delete_range(from, to);
-                }
-                BatchOp::DeleteRange(..) => {}
+                Some(BatchOp::Delete(key)) => rest.delete(key),
+                Some(BatchOp::DeleteRange(from, to)) => rest.delete_range(from, to),
+                None => {}
             }
         }
         rest
+    }
+
+    /// Buffers an operation, or returns it if the store must apply it now. Drops empty ranges.
+    pub(crate) fn defer_op(&mut self, op: BatchOp) -> Option<BatchOp> {
+        match &op {
+            BatchOp::Put(key, _) | BatchOp::PutNew(key, _) | BatchOp::Delete(key) => {
+                if !is_deferred(key) {
+                    return Some(op);
+                }
+                self.add(op);
+                None
+            }
+            BatchOp::DeleteRange(from, to) if from < to => {
+                self.sort_results();
+                self.changes_mut().discard_range(from, to);
+                Some(op)
+            }
+            BatchOp::DeleteRange(..) => None,
+        }
     }
 
     fn add(&mut self, op: BatchOp) {
@@ -83,7 +93,7 @@ impl Deferred {
     }
 
     /// Removes and returns all deferred records.
-    fn take(&mut self) -> Changes {
+    pub(crate) fn take(&mut self) -> Changes {
         self.sort_results();
         Arc::unwrap_or_clone(mem::take(&mut self.changes))
     }

@@ -1,6 +1,8 @@
 //! Implements the engine contract with an ordered map and no threads, for simulation. Flushed state
 //! is one image file in the `Fs` env; dropping the engine loses the rest, like a crash. It does not
 //! scale: each flush writes everything.
+//!
+//! It defers the same records as RocksDB's engine, so that simulation covers `deferred`.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
@@ -16,6 +18,8 @@ use crate::fs::{self, Fs};
 use crate::mutant::Mutant;
 use crate::options::OnFatal;
 use crate::state::batch::{Batch, BatchOp};
+use crate::state::changes::OverlayView;
+use crate::state::deferred::{Deferred, is_deferred};
 use crate::state::engine::{self, Cursor, Engine, Engines, Entry, OpenState, View};
 use crate::state::filter::{Coverage, Filter, FilterDecision};
 use crate::state::image::{self, Entries};
@@ -75,6 +79,7 @@ impl Engines for MapEngines {
             filter: Arc::default(),
             inner: Mutex::new(Inner {
                 entries: Arc::new(entries),
+                deferred: Deferred::default(),
                 unflushed_bytes: 0,
                 failed: None,
                 closing: false,
@@ -135,6 +140,8 @@ struct MapEngine {
 struct Inner {
     /// Shared with views, copy-on-write.
     entries: Arc<Entries>,
+    /// Records that take precedence over `entries`.
+    deferred: Deferred,
     unflushed_bytes: u64,
     /// Reason why the store stopped. After a failed flush the durable state is unknown.
     failed: Option<String>,
@@ -148,6 +155,52 @@ impl Inner {
             None => Ok(()),
             Some(why) => Err(Error::Stopped { why: why.clone() }),
         }
+    }
+
+    fn get(&self, key: &[u8]) -> Option<Bytes> {
+        let deferred = is_deferred(key).then(|| self.deferred.get(key)).flatten();
+        deferred.unwrap_or_else(|| self.entries.get(key).cloned())
+    }
+
+    fn view(&mut self) -> Box<dyn View> {
+        let base = Box::new(MapView(self.entries.clone()));
+        Box::new(OverlayView { changes: self.deferred.changes(), base })
+    }
+
+    fn write(&mut self, op: BatchOp) {
+        let op = match op {
+            BatchOp::PutNew(key, value) if self.get(&key).is_some() => {
+                // Otherwise a later delete would cancel the put and leave the old value.
+                assert!(Mutant::repeats_requests(), "a record put as new does not exist yet");
+                BatchOp::Put(key, value)
+            }
+            op => op,
+        };
+        if let Some(op) = self.deferred.defer_op(op) {
+            self.store(op);
+        }
+    }
+
+    fn store(&mut self, op: BatchOp) {
+        let entries = Arc::make_mut(&mut self.entries);
+        match op {
+            BatchOp::Put(key, value) | BatchOp::PutNew(key, value) => {
+                entries.insert(key.into(), value);
+            }
+            BatchOp::Delete(key) => {
+                entries.remove(&key[..]);
+            }
+            BatchOp::DeleteRange(from, to) => {
+                let mut tail = entries.split_off(&from);
+                entries.append(&mut tail.split_off(&to));
+            }
+        }
+    }
+
+    /// Stores the deferred records, and returns all entries.
+    fn all_entries(&mut self) -> Arc<Entries> {
+        self.deferred.take().into_ops().for_each(|op| self.store(op));
+        self.entries.clone()
     }
 }
 
@@ -164,12 +217,11 @@ impl MapEngine {
 
 impl Engine for MapEngine {
     fn get_cached(&self, key: &[u8]) -> Result<Option<Option<Bytes>>, Error> {
-        Ok(self.try_lock(key, READS_PER_MISS).map(|inner| inner.entries.get(key).cloned()))
+        Ok(self.try_lock(key, READS_PER_MISS).map(|inner| inner.get(key)))
     }
 
     fn view_cached(&self) -> Option<Box<dyn View>> {
-        let inner = self.try_lock(b"view", READS_PER_MISS)?;
-        Some(Box::new(MapView(inner.entries.clone())))
+        self.try_lock(b"view", READS_PER_MISS).map(|mut inner| inner.view())
     }
 
     fn try_write(
@@ -185,10 +237,11 @@ impl Engine for MapEngine {
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        Ok(self.inner.lock().entries.get(key).cloned())
+        Ok(self.inner.lock().get(key))
     }
 
     fn first(&self, from: &[u8], prefix: &[u8]) -> Result<Option<(Bytes, Bytes)>, Error> {
+        assert!(!is_deferred(prefix), "prefix seeks support only data keys");
         Ok(first(&self.inner.lock().entries, from, prefix))
     }
 
@@ -203,37 +256,14 @@ impl Engine for MapEngine {
     }
 
     fn view(&self) -> Result<Box<dyn View>, Error> {
-        Ok(Box::new(MapView(self.inner.lock().entries.clone())))
+        Ok(self.inner.lock().view())
     }
 
     fn write(&self, batch: Batch) -> Result<(), Error> {
         let mut inner = self.inner.lock();
         inner.check()?;
         inner.unflushed_bytes += batch.bytes();
-        let entries = Arc::make_mut(&mut inner.entries);
-        for op in batch.ops {
-            match op {
-                BatchOp::Put(key, value) => {
-                    entries.insert(key.into(), value);
-                }
-                BatchOp::PutNew(key, value) => {
-                    let before = entries.insert(key.into(), value);
-                    // Otherwise a later delete would cancel the put and leave the old value.
-                    assert!(
-                        before.is_none() || Mutant::repeats_requests(),
-                        "a record put as new does not exist yet"
-                    );
-                }
-                BatchOp::Delete(key) => {
-                    entries.remove(&key[..]);
-                }
-                BatchOp::DeleteRange(from, to) if from < to => {
-                    let mut tail = entries.split_off(&from);
-                    entries.append(&mut tail.split_off(&to));
-                }
-                BatchOp::DeleteRange(..) => {}
-            }
-        }
+        batch.ops.into_iter().for_each(|op| inner.write(op));
         Ok(())
     }
 
@@ -243,7 +273,8 @@ impl Engine for MapEngine {
         if inner.unflushed_bytes == 0 {
             return Ok(());
         }
-        if let Err(error) = image::write(&*self.fs, &self.dir, &inner.entries) {
+        let written = image::write(&*self.fs, &self.dir, &inner.all_entries());
+        if let Err(error) = written {
             if matches!(error, Error::Full { .. }) {
                 // The previous image is intact.
                 return Err(error);
@@ -269,7 +300,7 @@ impl Engine for MapEngine {
             return Err(engine::exists_error(dir));
         }
         self.flush()?;
-        let entries = self.inner.lock().entries.clone();
+        let entries = self.inner.lock().all_entries();
         image::write_dir(&*self.fs, dir, &entries)
     }
 
@@ -307,7 +338,9 @@ impl Engine for MapEngine {
     }
 
     fn approximate_bytes(&self) -> u64 {
-        self.inner.lock().entries.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum()
+        let mut inner = self.inner.lock();
+        let entries = inner.all_entries();
+        entries.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum()
     }
 
     fn unflushed_bytes(&self) -> u64 {
@@ -414,6 +447,32 @@ mod tests {
     use super::*;
     use crate::fs::faulty::FaultyFs;
     use crate::state::key;
+
+    #[test]
+    fn views_checkpoints_and_flushes_carry_queued_results() {
+        let engines = MapEngines::new(Arc::new(FaultyFs::new(0)));
+        let open = |create| engines.open(Path::new("/1"), OpenState { create }).expect("a store");
+        let (engine, value) = (open(true), Bytes::from_static(b"result"));
+        let put = |sequence| {
+            let physical = key::result(1, sequence, 5);
+            let ops = vec![BatchOp::PutNew(physical.clone(), value.clone())];
+            engine.write(Batch { ops }).expect("a write");
+            physical
+        };
+        let viewed = put(1);
+        let view = engine.view().expect("a view");
+        assert_eq!(view.get(&viewed).expect("readable").as_ref(), Some(&value));
+        let copied = put(2);
+        engine.checkpoint(Path::new("/2")).expect("a healthy disk");
+        let view = engines.open_checkpoint(Path::new("/2")).expect("a checkpoint");
+        assert_eq!(view.get(&copied).expect("readable").as_ref(), Some(&value));
+        let flushed = put(3);
+        engine.flush().expect("a healthy disk");
+        let lost = put(4);
+        drop(engine);
+        assert_eq!(open(false).get(&flushed).expect("readable"), Some(value));
+        assert_eq!(open(false).get(&lost).expect("readable"), None);
+    }
 
     #[test]
     fn flush_on_full_disk_can_be_retried() {

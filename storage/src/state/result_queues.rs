@@ -23,6 +23,9 @@ const CLIENT_BYTES: usize = 128;
 const CAPACITY_FACTOR_MAX: usize = 3;
 /// Capacity of a new queue, below which it does not shrink.
 const CAPACITY_MIN: usize = 4;
+/// Requests per queue: twice the writes that our client has in flight to a node. An operation in
+/// the middle moves up to half of them, 80 KB. Further records are sorted at once.
+const REQUESTS_MAX: usize = 2_048;
 
 /// Indexes into [`Request::records`].
 const RESULT: usize = 0;
@@ -75,11 +78,11 @@ impl ResultQueues {
     pub(crate) fn add(&mut self, op: BatchOp) -> Option<BatchOp> {
         match op {
             BatchOp::PutNew(physical, value) => {
-                let Some(place) = Place::of(&physical) else {
-                    return Some(BatchOp::PutNew(physical, value));
+                let rest = match Place::of(&physical) {
+                    Some(place) => self.insert(place, value),
+                    None => Some(value),
                 };
-                self.insert(place, value);
-                None
+                rest.map(|value| BatchOp::PutNew(physical, value))
             }
             BatchOp::Put(physical, value) => {
                 self.remove(&physical);
@@ -93,16 +96,22 @@ impl ResultQueues {
         }
     }
 
-    fn insert(&mut self, Place { client, id, record }: Place, value: Bytes) {
+    /// Queues a record. Returns its value if the client's queue is full.
+    fn insert(&mut self, Place { client, id, record }: Place, value: Bytes) -> Option<Bytes> {
         let queue =
             self.queues.entry(client).or_insert_with(|| VecDeque::with_capacity(CAPACITY_MIN));
-        let at = search(queue, id).unwrap_or_else(|at| {
-            queue.insert(at, Request { id, records: [None, None] });
-            self.bytes += REQUEST_BYTES;
-            at
-        });
+        let at = match search(queue, id) {
+            Ok(at) => at,
+            Err(_) if queue.len() >= REQUESTS_MAX => return Some(value),
+            Err(at) => {
+                queue.insert(at, Request { id, records: [None, None] });
+                self.bytes += REQUEST_BYTES;
+                at
+            }
+        };
         self.bytes += value.len();
         self.bytes -= queue[at].records[record].replace(value).map_or(0, |old| old.len());
+        None
     }
 
     /// Removes a record and returns its value, if it is queued.
@@ -185,5 +194,20 @@ mod tests {
         }
         assert!(queues.is_empty());
         assert_eq!(queues.memory_bytes(), 0);
+    }
+
+    #[test]
+    fn full_queue_returns_further_requests() {
+        let (mut queues, max) = (ResultQueues::default(), REQUESTS_MAX as u64);
+        let put = |physical| BatchOp::PutNew(physical, Bytes::new());
+        for sequence in 0..max {
+            assert_eq!(queues.add(put(key::result(1, 2 * sequence, 5))), None);
+        }
+        let middle = key::result(1, max + 1, 5);
+        for op in [put(middle.clone()), BatchOp::Delete(middle)] {
+            assert_eq!(queues.add(op.clone()), Some(op));
+        }
+        assert_eq!(queues.add(put(key::result_age(5, 1, max))), None, "its request is queued");
+        assert_eq!(queues.add(put(key::result(2, 1, 5))), None, "another client");
     }
 }

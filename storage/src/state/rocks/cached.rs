@@ -41,7 +41,7 @@ impl RocksEngine {
 
     /// See [`crate::state::Engine::view_cached`].
     pub(super) fn view_of_memory(&self) -> Option<Box<dyn View>> {
-        let deferred = self.db.deferred.try_lock()?;
+        let mut deferred = self.db.deferred.try_lock()?;
         let base = Box::new(MemoryView(self.db.clone()));
         Some(Box::new(OverlayView { changes: deferred.changes(), base }))
     }
