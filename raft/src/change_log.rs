@@ -147,6 +147,29 @@ pub fn read_changes(
     query: &ChangeQuery,
     position: PositionOf<'_>,
 ) -> Result<ChangePage, ChangesError> {
+    read_page(view, query, position, LOADED_BYTES_MAX).map(|(page, _)| page)
+}
+
+/// Reads a page that reaches the end of the log, and deducts the values that it loads, sent or not,
+/// from `bytes_left`. Gives up at an error, and at the first change beyond `bytes_left`. Blocks.
+pub fn read_few_changes(
+    view: &ReadView,
+    query: &ChangeQuery,
+    position: PositionOf<'_>,
+    bytes_left: &mut usize,
+) -> Option<ChangePage> {
+    let (page, loaded_bytes) = read_page(view, query, position, *bytes_left).ok()?;
+    *bytes_left = bytes_left.checked_sub(loaded_bytes)?;
+    (!page.more).then_some(page)
+}
+
+/// Returns a page that ends once `loaded_bytes_max` of values are read, and how many bytes were.
+fn read_page(
+    view: &ReadView,
+    query: &ChangeQuery,
+    position: PositionOf<'_>,
+    loaded_bytes_max: usize,
+) -> Result<(ChangePage, usize), ChangesError> {
     let arc = held_arc(view, query.arc)?;
     check_readable(view, query)?;
     let mut pager = Pager {
@@ -157,6 +180,7 @@ pub fn read_changes(
         changes: Vec::new(),
         page_bytes: 0,
         loaded_bytes: 0,
+        loaded_bytes_max,
     };
     let cut = pager.fill(position);
     // These come first, because they explain a value that the pager did not find.
@@ -172,7 +196,8 @@ pub fn read_changes(
         let last_key = if upto == query.after { query.after_key.clone() } else { Bytes::new() };
         Cut { upto, last_key }
     });
-    Ok(ChangePage { end: arc.1, changes: pager.changes, upto, last_key, more })
+    let page = ChangePage { end: arc.1, changes: pager.changes, upto, last_key, more };
+    Ok((page, pager.loaded_bytes))
 }
 
 /// Reads all changed keys, or none if they are too many or too old: it never fails with
@@ -280,6 +305,7 @@ struct Pager<'a> {
     changes: Vec<LoggedChange>,
     page_bytes: usize,
     loaded_bytes: usize,
+    loaded_bytes_max: usize,
 }
 
 impl Pager<'_> {
@@ -333,8 +359,8 @@ impl Pager<'_> {
         while self.pending.first_key_value().is_some_and(|((version, _), _)| *version <= upto)
             && let Some(((version, key), position)) = self.pending.pop_first()
         {
-            let is_full =
-                self.changes.len() >= PAGE_CHANGES_MAX || self.loaded_bytes >= LOADED_BYTES_MAX;
+            let is_full = self.changes.len() >= PAGE_CHANGES_MAX
+                || self.loaded_bytes >= self.loaded_bytes_max;
             if is_full {
                 return Ok(Some(self.cut_before(version)));
             }

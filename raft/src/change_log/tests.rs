@@ -112,6 +112,19 @@ fn reader_resumes_within_a_record_and_within_a_version() {
 }
 
 #[test]
+fn few_changes_are_read_only_while_their_values_fit_even_if_none_is_sent() {
+    let shard = TestShard::new();
+    shard.entry(1, &[(10, "a"), (11, "b")], &[7; 100]);
+    let (view, query) = (shard.view(), ChangeQuery { keys_only: true, ..query() });
+    let mut bytes_left = 300;
+    let page = read_few_changes(&view, &query, &position, &mut bytes_left);
+    assert_eq!((page, bytes_left), (shard.page(&query).ok(), 100));
+    for mut bytes_left in [0, 100, 199] {
+        assert_eq!(read_few_changes(&view, &query, &position, &mut bytes_left), None);
+    }
+}
+
+#[test]
 fn large_batch_is_cut_by_key() {
     let shard = TestShard::new();
     let puts: Vec<_> = (0..=PAGE_CHANGES_MAX).map(|n| (10, format!("a{n:020}"))).collect();

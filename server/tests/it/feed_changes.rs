@@ -159,7 +159,7 @@ async fn a_small_answer_brings_the_pages_that_reads_would_return() {
     let changed = ChangesRequest { with_before: true, ..request(4, start) };
     let unchanged = ChangesRequest { end: key_on(4).into(), ..changed.clone() };
     let pages_after = async |after: u64| {
-        let (peers, selections) = (&nodes.two.feed.peers, vec![unchanged.clone(), changed.clone()]);
+        let (peers, selections) = (&nodes.one.feed.peers, vec![unchanged.clone(), changed.clone()]);
         peers.poll_with_pages(NodeId(2), poll_request(after), selections).await.unwrap().1
     };
     let pages = pages_after(start).await;

@@ -5,7 +5,7 @@
 
 use coracle_proto::peer::{ChangesRequest, ChangesResponse};
 use coracle_proto::shard_map::{KeyspaceId, ShardMap};
-use coracle_raft::change_log::{ChangeQuery, ChangedKeys, KeyQuery, read_changes};
+use coracle_raft::change_log::{ChangeQuery, ChangedKeys, KeyQuery, read_few_changes};
 use coracle_raft::state_machine::ReadView;
 use prost::Message;
 
@@ -19,6 +19,9 @@ pub(super) const SELECTIONS_MAX: usize = 16;
 const KEYS_MAX: usize = 16;
 /// Bytes of an arc's pages. They take about as long to send as the round trip that they save.
 const BYTES_MAX: usize = 64 << 10;
+/// Bytes of values read for an arc's pages, including those that are not sent. The poll's answer
+/// waits for them, so beyond it the remaining pages are left out.
+const LOADED_BYTES_MAX: usize = 64 << 10;
 
 /// The changes of one selection on one arc of a poll.
 #[derive(Clone, Debug, PartialEq)]
@@ -49,6 +52,7 @@ pub(super) fn read(
     }
     let position_of = |keyspace: u32, key: &[u8]| position(map, keyspace, key);
     let mut bytes_left = BYTES_MAX.min(query.bytes_max / 2);
+    let mut loads_left = LOADED_BYTES_MAX;
     for (selection, wanted) in selections.iter().enumerate().take(SELECTIONS_MAX) {
         let keyspace = map.keyspace_by_id(KeyspaceId(wanted.keyspace));
         let is_readable = keyspace.is_some_and(|keyspace| keyspace.readable_from <= query.after);
@@ -66,8 +70,8 @@ pub(super) fn read(
             fixed: query.fixed,
             ..ChangeQuery::default()
         };
-        let Ok(page) = read_changes(view, &page_query, &position_of) else { break };
-        let page = encode_page(page);
+        let page = read_few_changes(view, &page_query, &position_of, &mut loads_left);
+        let Some(page) = page.map(encode_page) else { break };
         let Some(rest) = bytes_left.checked_sub(page.encoded_len()) else { break };
         bytes_left = rest;
         pages.push(AttachedPage { cursor, selection, after: query.after, page });

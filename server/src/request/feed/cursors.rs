@@ -66,6 +66,11 @@ impl<T: Clone + PartialEq> ArcMap<T> {
         self.0.iter().map(|(span, value)| (*span, value))
     }
 
+    pub(super) fn covers_ring(&self) -> bool {
+        let lengths = self.0.iter().map(|(arc, _)| u128::from(arc.last - arc.first) + 1);
+        lengths.sum::<u128>() == 1 << 64
+    }
+
     /// Returns the parts that lie in `span`.
     pub(super) fn within(&self, span: Span) -> impl Iterator<Item = (Span, &T)> {
         let arcs = self.0[self.index(span.first)..].iter();

@@ -42,6 +42,8 @@ pub(super) struct Outlet {
     resolved: u64,
     /// The most arcs to list, so that a request with them and the arcs between them is valid.
     listed_max: usize,
+    /// Whether the watch has all arcs. Only then can it use every page that a poll brings.
+    covers_ring: bool,
     /// Whether to send a response even without news.
     is_due: bool,
     /// Whether a higher resolved version is worth a response of its own. Only a tick sets it, or
@@ -74,6 +76,7 @@ impl Outlet {
             owed: 0,
             resolved: first.resolved_version,
             listed_max,
+            covers_ring: start.covers_ring(),
             is_due: false,
             is_owed: false,
             sent_at: now,
@@ -88,9 +91,10 @@ impl Outlet {
         self.unread_since.is_none()
     }
 
-    /// Returns whether the reader waits for a response, or has just taken one.
-    pub(super) fn is_read(&self, now: Instant) -> bool {
-        self.unread_since.is_none_or(|since| now < since + READER_PAUSE_MAX)
+    /// Returns whether polls should bring pages: the watch has all arcs, and its reader waits for a
+    /// response or has just taken one.
+    pub(super) fn wants_pages(&self, now: Instant) -> bool {
+        self.covers_ring && self.unread_since.is_none_or(|since| now < since + READER_PAUSE_MAX)
     }
 
     /// Returns the response that carries `slices`, without its changes, if there is a reason to

@@ -72,11 +72,14 @@ impl FeedPeers {
     ) -> BoxFuture<'static, Result<Bytes, String>> {
         let peers = self.clone();
         Box::pin(async move {
-            let kind = peer::FeedRequest::decode(body).ok().and_then(|request| request.kind);
+            let peer::FeedRequest { kind, selections } =
+                peer::FeedRequest::decode(body).unwrap_or_default();
             let kind = kind.ok_or_else(|| format!("invalid feed request from node {from}"))?;
-            let served = peers.serve(kind, Vec::new()).await.map(|(answer, _)| answer);
-            let answer = served.unwrap_or_else(|fault| Answer::Error(encode_error(&fault)));
-            Ok(peer::FeedResponse { result: Some(answer) }.encode_to_vec().into())
+            let served = peers.serve(kind, selections).await;
+            let (answer, pages) =
+                served.unwrap_or_else(|fault| (Answer::Error(encode_error(&fault)), Vec::new()));
+            let pages = pages.into_iter().map(page_to_wire).collect();
+            Ok(peer::FeedResponse { result: Some(answer), pages }.encode_to_vec().into())
         })
     }
 
@@ -123,7 +126,6 @@ impl FeedPeers {
     }
 
     /// Like [`FeedPeers::poll`], and asks for the pages of `selections`, whose cursors are ignored.
-    /// Only this node's own shards supply them.
     pub async fn poll_with_pages(
         &self,
         node: NodeId,
@@ -237,7 +239,7 @@ impl FeedPeers {
             return served.unwrap_or_else(|_| Err(error::expired()));
         }
         let until = Instant::now() + time;
-        let body = Bytes::from(peer::FeedRequest { kind: Some(kind) }.encode_to_vec());
+        let body = Bytes::from(peer::FeedRequest { kind: Some(kind), selections }.encode_to_vec());
         let sent = self.router().parts.forwarder.forward(node, body, time);
         let body = match timeout_at(until, sent).await {
             Ok(Ok(body)) => body,
@@ -246,9 +248,11 @@ impl FeedPeers {
             }
             Err(_) => return Err(unreachable(node, "the request timed out")),
         };
-        match peer::FeedResponse::decode(body).ok().and_then(|response| response.result) {
+        let peer::FeedResponse { result, pages } =
+            peer::FeedResponse::decode(body).unwrap_or_default();
+        match result {
             Some(Answer::Error(error)) => Err(decode_error(&error)),
-            Some(answer) => Ok((answer, Vec::new())),
+            Some(answer) => Ok((answer, pages.into_iter().filter_map(page_from_wire).collect())),
             None => Err(mismatched()),
         }
     }
@@ -292,6 +296,19 @@ pub fn decode_error(error: &Bytes) -> Fault {
     decoded.map_or_else(|_| mismatched(), |error| Fault::from_pipeline(&error))
 }
 
+fn page_to_wire(attached: AttachedPage) -> peer::PolledPage {
+    let AttachedPage { cursor, selection, after, page } = attached;
+    peer::PolledPage { cursor: cursor as u32, selection: selection as u32, after, page: Some(page) }
+}
+
+/// Copies the changes. As slices they would keep the whole response in memory, and uncounted.
+fn page_from_wire(polled: peer::PolledPage) -> Option<AttachedPage> {
+    let mut page = polled.page?;
+    page.changes.iter_mut().for_each(|change| *change = Bytes::copy_from_slice(&change[..]));
+    let (cursor, selection) = (polled.cursor as usize, polled.selection as usize);
+    Some(AttachedPage { cursor, selection, after: polled.after, page })
+}
+
 /// Returns whether the same request may succeed later, or on another node.
 fn is_transient(fault: &Fault) -> bool {
     // The deadline was only that of one attempt.
@@ -311,9 +328,20 @@ mod tests {
     use crate::request::response::to_pipeline;
 
     #[test]
+    fn a_polled_page_does_not_keep_its_response_in_memory() {
+        let response = Bytes::from(vec![7; 100]);
+        let page =
+            peer::ChangesResponse { changes: vec![response.slice(..1)], ..Default::default() };
+        let kept = page_from_wire(peer::PolledPage { page: Some(page), ..Default::default() });
+        assert!(response.is_unique());
+        assert_eq!(kept.unwrap().page.changes, [response.slice(..1)]);
+    }
+
+    #[test]
     fn feed_requests_differ_from_pipeline_requests_and_share_their_errors() {
         for kind in [Kind::Changes(Default::default()), Kind::Poll(Default::default())] {
-            let body = peer::FeedRequest { kind: Some(kind) }.encode_to_vec();
+            let selections = vec![Default::default()];
+            let body = peer::FeedRequest { kind: Some(kind), selections }.encode_to_vec();
             assert!(FeedPeers::is_feed_request(&body));
             assert_eq!(v1::PipelineRequest::decode(&body[..]).unwrap().operation, None);
         }

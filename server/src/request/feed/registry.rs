@@ -210,14 +210,14 @@ impl Registry {
         self.keyspaces.keys().copied().collect()
     }
 
-    /// Returns the selections whose pages a poll should bring: of the oldest, those with a reader.
+    /// Returns the selections whose pages a poll should bring: of the oldest, those that want them.
     pub(super) fn read_selections(
         &self,
         now: Instant,
     ) -> (Vec<SelectionId>, Vec<peer::ChangesRequest>) {
         let oldest = self.selections.iter().take(SELECTIONS_MAX);
         oldest
-            .filter(|(_, (_, watches))| watches.iter().any(|id| self.outlets[id].is_read(now)))
+            .filter(|(_, (_, watches))| watches.iter().any(|id| self.outlets[id].wants_pages(now)))
             .map(|(id, (selection, _))| (*id, selection.to_request()))
             .unzip()
     }
@@ -574,6 +574,16 @@ mod tests {
             assert_eq!(is_woken(&registry, id), reads == 0);
             assert_eq!(registry.take(id, &map, now).response.is_some(), reads == 0);
             assert_eq!(versions(&registry, id), [version]);
+        }
+    }
+
+    #[test]
+    fn polls_bring_no_pages_for_a_watch_of_some_arcs() {
+        let (mut registry, now) = (registry(), Instant::now());
+        let (low, high) = ((Span::new(0, MIDDLE), 10), (Span::new(MIDDLE, 0), 11));
+        for (arcs, count) in [(vec![low], 0), (vec![low, high], 1)] {
+            registry.add(Selection::default(), &ArcMap::new(arcs), now).unwrap();
+            assert_eq!(registry.read_selections(now).0.len(), count);
         }
     }
 
