@@ -2,13 +2,14 @@
 //! it, as two clusters that take short turns, so that both meet the same noise.
 //!
 //! A cluster's processor time counts through the other's turns too, so it pays for its own flushes
-//! and compactions. Its rate does not: they slow both clusters.
+//! and compactions. Its rate does not: they slow both clusters. Neither figure includes flushing
+//! what the write buffers still hold at the end.
 
 use std::time::Duration;
 
 use coracle_client::ErrorKind;
 use futures_util::TryStreamExt;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::aims::{self, Aim, GATE_SHARDS};
 use crate::failure::Failure;
@@ -23,6 +24,9 @@ use super::harness::{Harness, Target};
 const TURN: Duration = Duration::from_millis(250);
 /// Length of a round, in the harness's windows. A flush more or less must count for little.
 const ROUND_WINDOWS: u32 = 4;
+/// Pause before each reading of processor time, in which running flushes and compactions end.
+/// Otherwise the second cluster pays for its preload, and the last turn's work is not all counted.
+const SETTLE: Duration = Duration::from_secs(2);
 
 /// A cluster, and the sums of its turns.
 struct Variant {
@@ -55,8 +59,9 @@ pub(super) async fn run(
         "{CALLERS} callers put values of 256 bytes on three nodes, with the change log and with \
          `test.change_log = false`. In each round two new clusters take turns of {TURN:?} for \
          {:?}, and get equally many puts. Processor time includes a cluster's background work \
-         during the other's turns, which slows the rates of both. The figures are medians of \
-         {rounds} rounds, with the quartiles of the change in brackets.\n\n{}",
+         during the other's turns, which slows the rates of both. It excludes flushing what is \
+         still buffered at the end. The figures are medians of {rounds} rounds, with the \
+         quartiles of the change in brackets.\n\n{}",
         harness.window * ROUND_WINDOWS,
         aims_table(&aims)
     );
@@ -73,9 +78,10 @@ async fn measure(
     let cpu_times = |variants: &[Variant]| -> Vec<Duration> {
         variants.iter().map(|variant| variant.target.cluster.cpu_time()).collect()
     };
+    sleep(SETTLE).await;
     let (before, end) = (cpu_times(&variants), Instant::now() + harness.window * ROUND_WINDOWS);
     while Instant::now() < end {
-        // Equal work brings both stores equally close to their next flush and compaction.
+        // With equal work, only the log can cause one store more flushes and compactions.
         let next = variants.iter_mut().min_by_key(|variant| variant.puts).expect("two variants");
         let began = Instant::now();
         let puts = harness.write_for(&next.target.writers, TURN).await?;
@@ -85,6 +91,7 @@ async fn measure(
         next.puts += puts.ok;
         next.took += began.elapsed();
     }
+    sleep(SETTLE).await;
     let after = cpu_times(&variants);
     for (variant, (before, after)) in variants.into_iter().zip(before.into_iter().zip(after)) {
         let Variant { has_log, target, puts, took } = variant;
