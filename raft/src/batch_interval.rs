@@ -192,6 +192,7 @@ impl Drop for Pacer {
 }
 
 #[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "a test's own runtime")]
 mod tests {
     use super::*;
 

@@ -14,8 +14,8 @@ impl Group {
         self.proposer.write(request, deadline).await
     }
 
-    /// Like [`Group::write`] for each of `requests`, which succeed or fail independently. Returns
-    /// their results in order, once all have one.
+    /// Like [`Group::write`] for each of `requests`, which are queued together but not atomic.
+    /// Returns their results in order, once all have one.
     pub async fn write_all(
         &self,
         requests: Vec<Write>,

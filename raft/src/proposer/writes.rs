@@ -19,41 +19,40 @@ impl Proposer {
         request: Write,
         deadline: Instant,
     ) -> Result<Written, GroupError> {
-        let receiver = self.queue_write(request, Instant::now(), deadline)?;
+        let (write, receiver) = pending(request, Instant::now(), deadline);
+        self.push(write.bytes, |queue| queue.add(QueueItem::Write(write)))?;
         self.wait_written(receiver, deadline).await
     }
 
-    /// Like [`Proposer::write`] for each of `requests`. Returns their results in order.
+    /// Like [`Proposer::write`] for each of `requests`. Queues all of them or none, and returns
+    /// their results in order.
     pub(crate) async fn write_all(
         &self,
         requests: Vec<Write>,
         deadline: Instant,
     ) -> Vec<Result<Written, GroupError>> {
         let now = Instant::now();
-        let queued: Vec<_> =
-            requests.into_iter().map(|request| self.queue_write(request, now, deadline)).collect();
-        let mut results = Vec::with_capacity(queued.len());
+        let (writes, receivers): (Vec<PendingWrite>, Vec<WriteReceiver>) =
+            requests.into_iter().map(|request| pending(request, now, deadline)).unzip();
+        let bytes = writes.iter().map(|write| write.bytes).sum();
+        // Under one lock, or the task could propose the first writes alone, and their results
+        // would wait for a second entry.
+        let queued = self.push(bytes, |queue| {
+            let mut wakes = false;
+            for write in writes {
+                wakes |= queue.add(QueueItem::Write(write));
+            }
+            wakes
+        });
+        if let Err(error) = queued {
+            return vec![Err(error); receivers.len()];
+        }
+        let mut results = Vec::with_capacity(receivers.len());
         // The writes of an entry get their replies together, so only its first starts a timer.
-        for receiver in queued {
-            results.push(match receiver {
-                Ok(receiver) => self.wait_written(receiver, deadline).await,
-                Err(error) => Err(error),
-            });
+        for receiver in receivers {
+            results.push(self.wait_written(receiver, deadline).await);
         }
         results
-    }
-
-    fn queue_write(
-        &self,
-        request: Write,
-        queued: Instant,
-        deadline: Instant,
-    ) -> Result<WriteReceiver, GroupError> {
-        let bytes = request.weight();
-        let (sender, receiver) = oneshot::channel();
-        let pending = PendingWrite { request, bytes, deadline, queued, sender };
-        self.push(bytes, |queue| queue.add(QueueItem::Write(pending)))?;
-        Ok(receiver)
     }
 
     async fn wait_written(
@@ -82,4 +81,10 @@ impl Proposer {
             }
         }
     }
+}
+
+/// Prepares a write for the queue, and returns it with the receiver of its result.
+fn pending(request: Write, queued: Instant, deadline: Instant) -> (PendingWrite, WriteReceiver) {
+    let (bytes, (sender, receiver)) = (request.weight(), oneshot::channel());
+    (PendingWrite { request, bytes, deadline, queued, sender }, receiver)
 }

@@ -21,6 +21,7 @@ use prost::Message;
 use tokio::time::Instant;
 
 use super::admission::Permit;
+use super::authorize::charge;
 use super::context::RequestContext;
 use super::response::{self, WriteKind, payload_bytes};
 use super::router::Router;
@@ -33,8 +34,8 @@ use crate::limit::Turn;
 /// Puts per batch; further ones begin another. A batch starts only once its pipeline has room for
 /// all of its puts.
 const PUT_BATCH_MAX: usize = 64;
-/// Largest value in a batch; larger ones are served individually. A batch responds when its last
-/// put is applied, so it should fit one entry.
+/// Largest value of a batched put, with its condition; larger ones are served individually. A batch
+/// responds when its last put is applied, so it should fit one entry.
 const VALUE_BYTES_MAX: usize = 8 << 10;
 
 /// The result of a put, like that of [`Router::serve_client`].
@@ -52,7 +53,8 @@ pub(crate) fn group_puts(
     let (mut open, mut batches) = (BTreeMap::new(), Vec::new());
     for (index, request) in message.iter().enumerate() {
         let Some(operation @ Operation::Put(put)) = &request.operation else { continue };
-        if request.needs != 0 || put.request_id.is_none() || put.value.len() > VALUE_BYTES_MAX {
+        let bytes = put.value.len() + put.condition.as_ref().map_or(0, Message::encoded_len);
+        if request.needs != 0 || put.request_id.is_none() || bytes > VALUE_BYTES_MAX {
             continue;
         }
         let routed = put.route.map(|route| route.shard).filter(|shard| *shard != 0).map(ShardId);
@@ -130,13 +132,18 @@ impl<'a, T> PutBatch<'a, T> {
     }
 
     /// Takes the put out of `request`, and charges it. Returns false, with `request` unchanged and
-    /// not charged, if the put is refused or must wait for its turn.
+    /// not charged, if the put needs the single-operation path. Fails if a limit refuses it, which
+    /// is final: each refusal counts as demand and reserves a time for the retry.
     pub(crate) fn add(
         &mut self,
         request: &mut v1::PipelineRequest,
         tag: impl FnOnce(&Operation) -> T,
-    ) -> bool {
-        let Some((mut write, permit, _turn)) = self.admit(request) else { return false };
+    ) -> Result<bool, Fault> {
+        let bytes = request.encoded_len() as u64;
+        let Some(put) = &request.operation else { return Ok(false) };
+        let Some((mut write, permit, _turn)) = self.admit(put, bytes) else { return Ok(false) };
+        // Last, because the single-operation path would charge the put again.
+        charge(self.rights, put, self.keyspace.0, bytes)?;
         let mut operation = request.operation.take().expect("it was admitted");
         if let Some(Some(id)) = shard_request::request_id(&mut operation) {
             self.rights.separate_id(id, self.ctx.id_secret);
@@ -144,11 +151,11 @@ impl<'a, T> PutBatch<'a, T> {
         }
         self.writes.push(write);
         self.puts.push(AdmittedPut { tag: tag(&operation), operation, permit, _turn });
-        true
+        Ok(true)
     }
 
-    fn admit(&self, request: &v1::PipelineRequest) -> Option<(Write, Permit, Turn)> {
-        let Some(operation @ Operation::Put(put)) = &request.operation else { return None };
+    fn admit(&self, operation: &Operation, bytes: u64) -> Option<(Write, Permit, Turn)> {
+        let Operation::Put(put) = operation else { return None };
         let (keyspace, keys) = (self.keyspace.0, Keys::One(&put.key));
         let has = |role| self.rights.passes(&Need { role, keyspace, keyspace_name: "", keys });
         // A failed condition returns the current value.
@@ -162,16 +169,16 @@ impl<'a, T> PutBatch<'a, T> {
         }
         shard_request::check_epoch(&self.map, &resolved, Some(self.epoch)).ok()?;
         let ShardOp::Write { write, .. } = resolved.op else { return None };
-        let bytes = request.encoded_len() as u64;
         let turn = self.rights.account().try_turn(keyspace)?;
         let permit = self.router.admission().admit(bytes).ok()?;
-        // Last, because the single-operation path would charge the put again.
-        self.rights.charge(keyspace, (1, bytes), true).ok()?;
         Some((write, permit, turn))
     }
 
     /// Serves the puts, and passes their results to `respond` as they become ready.
     pub(crate) async fn serve(mut self, mut respond: impl FnMut(Vec<(T, PutResult)>)) {
+        if self.puts.is_empty() {
+            return;
+        }
         let (router, shard) = (self.router, self.group.shard());
         let writes = std::mem::take(&mut self.writes);
         router.sample_writes(shard, self.keyspace, &writes, self.began);
@@ -275,6 +282,10 @@ mod tests {
             put(1, 50, |put| put.value = vec![0; VALUE_BYTES_MAX + 1].into()),
             v1::PipelineRequest { needs: 1, ..put(1, 50, |_| {}) },
             put(1, 50, |_| {}),
+            put(1, 50, |put| {
+                let kind = Some(v1::condition::Kind::IfValue(vec![0; VALUE_BYTES_MAX].into()));
+                put.condition = Some(v1::Condition { kind });
+            }),
         ];
         let expected = [(1, vec![0, 7]), (1, vec![3]), (1, vec![2]), (2, vec![1])];
         let expected = expected.map(|(shard, indexes)| (ShardId(shard), indexes));

@@ -321,12 +321,15 @@ async fn run_puts(
     let mut singles = Vec::new();
     for mut request in requests {
         let id = request.id;
-        let is_added = batch.as_mut().is_some_and(|batch| {
+        let added = batch.as_mut().map(|batch| {
             batch.add(&mut request, |put| (id, pipeline.metrics.start_timer(put), slot()))
         });
-        if !is_added {
-            singles.push(serve_queued(pipeline, enqueue(pipeline, rights, request), slot(), ctx));
-        }
+        let queued = match added {
+            Some(Ok(true)) => continue,
+            Some(Ok(false)) | None => enqueue(pipeline, rights, request),
+            Some(Err(fault)) => reject(pipeline, &request, fault),
+        };
+        singles.push(serve_queued(pipeline, queued, slot(), ctx));
     }
     let together = async move {
         let Some(batch) = batch else { return };

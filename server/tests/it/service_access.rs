@@ -4,6 +4,7 @@
 use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use coracle_proto::credentials::ID_SECRET;
@@ -31,7 +32,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Streaming};
 
 use crate::service_closed::fenced;
-use crate::service_harness::{Nodes, get, key_on, put, until};
+use crate::service_harness::{Nodes, get, key_on, put, shard_of, until};
 
 const TOKEN: &str = "coracle_1_secret";
 const AUDIT_FILE: &str = "/audit.log";
@@ -93,6 +94,16 @@ impl Setup {
         self.audit.clone().run(stop).await;
         let bytes = read_file(&*self.fs, Path::new(AUDIT_FILE)).unwrap();
         str::from_utf8(&bytes).unwrap().lines().map(str::to_owned).collect()
+    }
+
+    /// Gives each put a request id, without which it joins no batch.
+    fn with_ids(&self, puts: Vec<v1::PutRequest>) -> Vec<Operation> {
+        let birth = self.nodes.one.router.now_ms();
+        let with_id = |(sequence, put): (u64, v1::PutRequest)| {
+            let id = v1::RequestId { client: 7, sequence, birth, lowest_unanswered: 1 };
+            Operation::Put(v1::PutRequest { request_id: Some(id), ..put })
+        };
+        (1..).zip(puts).map(with_id).collect()
     }
 
     /// Sends these messages on a pipeline, and reads nothing yet.
@@ -287,5 +298,93 @@ async fn a_closed_keyspace_refuses_batched_gets_and_is_audited_by_its_name() {
     let lines = setup.audit_lines().await;
     assert!(lines.iter().any(|line| line.contains(&key) && line.contains("default")), "{lines:?}");
     assert!(!lines.iter().any(|line| line.contains("@7")), "{lines:?}");
+    setup.nodes.stop().await;
+}
+
+/// Returns a key of shard 1 with this prefix.
+fn local_key(prefix: &str) -> String {
+    let mut keys = (0..).map(|number| format!("{prefix}{number}"));
+    keys.find(|key| shard_of("", key) == 1).unwrap()
+}
+
+#[tokio::test]
+async fn each_put_of_a_batch_needs_its_own_grants() {
+    let setup = Setup::start().await;
+    setup.change(|policy| {
+        policy.grants[0].prefix = "open/read".into();
+        policy.grants[1].prefix = "open/".into();
+    });
+    let keys = ["open/a", "secret/", "open/blind", "open/read"].map(local_key);
+    let mut puts: Vec<_> = keys.iter().map(|key| put(key, "v")).collect();
+    let condition = Some(v1::Condition { kind: Some(v1::condition::Kind::IfAbsent(true)) });
+    (puts[2].condition, puts[3].condition) = (condition.clone(), condition);
+    puts.push(v1::PutRequest { keyspace: "system".to_owned(), ..put("open/a", "v") });
+    let responses = setup.pipeline(vec![setup.with_ids(puts)]).await;
+    assert_eq!(errors(responses).await, ["NOT_ALLOWED"; 3]);
+    for (key, is_written) in keys.iter().zip([true, false, false, true]) {
+        assert_eq!(setup.nodes.one.value(key).await.is_some(), is_written, "{key}");
+    }
+    setup.nodes.stop().await;
+}
+
+#[tokio::test]
+async fn revocation_reaches_a_queued_batch_of_puts() {
+    const VALUE_BYTES: usize = 5_000;
+    let (setup, key) = (Setup::start().await, key_on(1));
+    // The unread responses of the first message hold all slots.
+    let first = vec![Operation::Get(get(&key)); PIPELINE_IN_FLIGHT_MAX];
+    let puts = setup.with_ids(vec![put(&key, &"v".repeat(VALUE_BYTES)); 40]);
+    let responses = setup.pipeline(vec![first, puts]).await;
+    let (node, served) = (&setup.nodes.one, format!("reason=\"\"}} {PIPELINE_IN_FLIGHT_MAX}"));
+    until(|| node.metrics.render().contains(&served)).await;
+    until(|| node.router.admission().in_flight().1 > 40 * VALUE_BYTES as u64).await;
+    setup.change(|policy| policy.grants.clear());
+    assert_eq!(errors(responses).await, ["NOT_ALLOWED"; 40]);
+    assert_eq!(node.value(&key).await, None);
+    setup.nodes.stop().await;
+}
+
+#[tokio::test]
+async fn a_limit_charges_or_refuses_each_put_of_a_batch_once() {
+    let setup = Setup::start().await;
+    let limit = v1::Limit { operations_per_second: 10, ..Default::default() };
+    setup.change(|policy| policy.limits.push(limit));
+    // The limit's burst admits nine of them.
+    let puts = setup.with_ids(vec![put(&key_on(1), "v"); 13]);
+    let (mut responses, mut delays_ms) = (setup.pipeline(vec![puts]).await, Vec::new());
+    while let Some(message) = responses.message().await.unwrap() {
+        for response in message.responses {
+            if let Some(Answer::Error(error)) = response.result {
+                assert_eq!(error.reason, "RATE_LIMITED");
+                delays_ms.push(error.retry_after_ms);
+            }
+        }
+    }
+    let refused = delays_ms.len() as u64;
+    assert!((1..=4).contains(&refused), "{delays_ms:?}");
+    // Each refusal reserves 100 ms, and a delay is rounded up by as much.
+    assert!(delays_ms.iter().all(|delay_ms| *delay_ms <= 510), "{delays_ms:?}");
+    let usage = setup.access.report(true).callers.remove(0);
+    assert_eq!((usage.operations, usage.refused), (13 - refused, refused));
+    setup.nodes.stop().await;
+}
+
+#[tokio::test]
+async fn a_batch_of_puts_obeys_full_disks_fences_and_audit_rules() {
+    let (setup, key) = (Setup::start().await, key_on(1));
+    let send = async |name: &str| {
+        let write = v1::PutRequest { keyspace: name.to_owned(), ..put(&key, "v") };
+        errors(setup.pipeline(vec![setup.with_ids(vec![write; 2])]).await).await
+    };
+    setup.nodes.one.gate.0.store(true, Ordering::SeqCst);
+    assert_eq!(send("").await, ["DISK_FULL"; 2]);
+    setup.nodes.one.gate.0.store(false, Ordering::SeqCst);
+    setup.nodes.one.map.update_from_proto(&fenced(2, 7)).unwrap();
+    assert_eq!(send("").await, ["KEYSPACE_CLOSED"; 2]);
+    let rule = v1::AuditRule { writes: true, ..Default::default() };
+    setup.change(|policy| policy.audit_rules.push(rule));
+    assert_eq!(send("default@7").await, Vec::<String>::new());
+    let lines = setup.audit_lines().await;
+    assert_eq!(lines.iter().filter(|line| line.contains(&key)).count(), 2, "{lines:?}");
     setup.nodes.stop().await;
 }
