@@ -24,6 +24,11 @@ const SHORT_TIMEOUTS_MS: [u64; 3] = [20, 60, 200];
 /// Long timeout: the write keeps retrying while many later writes of its client complete.
 const LONG_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// One in this many draws is a burst of puts, which share a pipeline message and so form a batch.
+const BURST_ONE_IN: u64 = 12;
+/// Maximum puts of a burst; more would slow down the checker.
+const BURST_PUTS_MAX: usize = 4;
+
 /// Timeout and maximum pause of the read-only client.
 const READER_MS: [u64; 2] = [150, 20];
 
@@ -106,11 +111,14 @@ impl<C: RegisterClient> Worker<C> {
         let in_flight_max = self.load.open_max.clamp(1, self.load.keys as usize);
         let (mut in_flight, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
         while !*stop.borrow() {
-            let key = self.draw_idle_key(&busy);
-            let action = self.draw_action(&key);
-            let timeout = self.draw_timeout();
-            busy.insert(key.clone());
-            in_flight.push(self.caller.clone().perform(key, action, timeout));
+            let (is_burst, timeout) = (self.rng.one_in(BURST_ONE_IN), self.draw_timeout());
+            let count = if is_burst { BURST_PUTS_MAX.min(in_flight_max - busy.len()) } else { 1 };
+            for _ in 0..count {
+                let key = self.draw_idle_key(&busy);
+                let action = if is_burst { self.draw_put() } else { self.draw_action(&key) };
+                busy.insert(key.clone());
+                in_flight.push(self.caller.clone().perform(key, action, timeout));
+            }
             while in_flight.len() >= in_flight_max
                 && let Some(done) = in_flight.next().await
             {
@@ -212,6 +220,11 @@ impl<C: RegisterClient> Worker<C> {
             25 => self.draw_future_read(),
             _ => Action::DeleteRange,
         }
+    }
+
+    fn draw_put(&mut self) -> Action {
+        let value = self.fresh_value();
+        if self.rng.one_in(4) { Action::PutIfAbsent { value } } else { Action::Put { value } }
     }
 
     /// Returns a unique value.
