@@ -41,7 +41,7 @@ use crate::types::{
 };
 use applied_state::{BATCH_BYTES_MAX, BusyGuard, ExtraStep, PreparedBatch, entry_bytes};
 use durability::PendingFlush;
-use inline::{Attempt, Inline};
+use inline::{Attempt, BATCHES_PER_YIELD};
 use live_state::LiveState;
 use local_groups::{ChildSpec, LocalGroupsRef, StartChild};
 
@@ -59,7 +59,8 @@ const SPACE_POLL: Duration = Duration::from_secs(1);
 pub struct StateMachine {
     parts: MachineParts,
     fs: Arc<dyn Fs>,
-    inline: Inline,
+    /// Batches applied on this task.
+    inline_batches: u64,
     /// Counter for naming checkpoints.
     checkpoints: u64,
     /// The latest checkpoint. Weak, so that it does not pin obsolete files; senders keep it alive
@@ -117,8 +118,8 @@ impl Startup {
 
 impl StateMachine {
     pub(crate) fn new(parts: MachineParts) -> Self {
-        let (fs, inline) = (parts.engines.fs(), Inline::default());
-        let machine = Self { fs, parts, inline, checkpoints: 0, last_checkpoint: None };
+        let fs = parts.engines.fs();
+        let machine = Self { fs, parts, inline_batches: 0, checkpoints: 0, last_checkpoint: None };
         machine.parts.startup.durable.get_or_init(|| machine.meta());
         machine
     }
@@ -251,11 +252,17 @@ impl StateMachine {
         from: usize,
     ) -> io::Result<(Vec<Replies>, Option<PreparedBatch>)> {
         let attempt = match coracle_storage::trial::on('2') {
-            true => self.inline.apply(&self.parts.state, &entries[from..])?,
+            true => inline::try_apply(&self.parts.state, &entries[from..])?,
             false => Attempt::Declined,
         };
         match attempt {
-            Attempt::Applied(replies) => Ok((replies, None)),
+            Attempt::Applied(replies) => {
+                self.inline_batches += 1;
+                if self.inline_batches.is_multiple_of(BATCHES_PER_YIELD) {
+                    tokio::task::yield_now().await;
+                }
+                Ok((replies, None))
+            }
             Attempt::Unwritten(prepared) => {
                 let state = self.parts.state.clone();
                 Ok((self.run_blocking(move || state.write_and_publish(*prepared)).await?, None))

@@ -193,6 +193,16 @@ impl Dedup {
         DedupSize { results, result_bytes, watermarks }
     }
 
+    /// Returns whether the cache suffices to admit `id` at `now_ms`: it is no retry, its client's
+    /// records are cached, and a few more writes evict nothing.
+    pub(crate) fn admits_from_cache(&self, id: &RequestId, now_ms: u64) -> bool {
+        let oldest_ms = self.oldest_ms.min(id.created_ms);
+        now_ms.saturating_sub(oldest_ms) < AGE_MS_MAX + AGE_STEP_MS
+            && self.results < self.bounds.results / 2
+            && self.result_bytes < self.bounds.result_bytes / 2
+            && self.cache.is_complete_without(id.client, id.sequence)
+    }
+
     /// Classifies an id at `now_ms` and, if it is new, frees space for its result. Advances the
     /// client watermark whatever the outcome. The entry must end with [`Dedup::write_watermarks`].
     pub(crate) fn admit(

@@ -138,6 +138,11 @@ impl Deferred {
         self.changes.clone()
     }
 
+    /// Returns whether a view holds the changes, so that the next write copies them.
+    pub(crate) fn is_shared(&self) -> bool {
+        Arc::strong_count(&self.changes) > 1
+    }
+
     /// Returns the memory used by deferred records.
     pub(crate) fn memory_bytes(&self) -> u64 {
         (self.changes.memory_bytes() + self.results.memory_bytes()) as u64

@@ -23,11 +23,6 @@ pub trait Engine: Send + Sync + 'static {
     /// Returns the latest value of a key.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error>;
 
-    /// Runs [`Engine::get`] as a cached read. Returns `None` if that would block or is unsupported.
-    fn get_cached(&self, _key: &[u8]) -> Result<Option<Option<Bytes>>, Error> {
-        Ok(None)
-    }
-
     /// Returns the first entry at or after `from` that starts with the data prefix `prefix`
     /// ([`crate::state::key::data_prefix`]). Does one seek; a missing key rarely costs a disk read.
     fn first(&self, from: &[u8], prefix: &[u8]) -> Result<Option<(Bytes, Bytes)>, Error>;
@@ -45,12 +40,6 @@ pub trait Engine: Send + Sync + 'static {
     /// Returns a view that later writes do not change. It delays space reclamation, so keep it for
     /// one page only.
     fn view(&self) -> Result<Box<dyn View>, Error>;
-
-    /// Returns a view for the store's writer, valid until its next write. The view's reads fail if
-    /// they need file I/O. Returns `None` if taking it would block or is unsupported.
-    fn view_cached(&self) -> Option<Box<dyn View>> {
-        None
-    }
 
     /// Returns a view of data keys and change records only, for frequent reads: an open
     /// [`Engine::view`] may force the writer to copy records. Other records support only point
@@ -262,11 +251,6 @@ pub struct EngineMemory {
     pub write_buffer_bytes: u64,
     /// Row cache (see [`Engines::rows`]).
     pub row_bytes: u64,
-}
-
-/// Returns the error for a cached read that would block.
-pub(crate) fn cache_miss() -> Error {
-    Error::invalid("cache miss: read on a blocking thread")
 }
 
 /// Returns the error for a missing store that must not be created.

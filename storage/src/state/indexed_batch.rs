@@ -8,7 +8,7 @@ use bytes::Bytes;
 use crate::error::Error;
 use crate::state::batch::{Batch, BatchOp};
 use crate::state::changes::{Changes, OverlayView};
-use crate::state::engine::{Engine, View, cache_miss};
+use crate::state::engine::{Engine, View};
 use crate::state::key::{self, MetaName};
 use crate::state::physical::PhysicalKey;
 use crate::state::read::Reader;
@@ -28,7 +28,8 @@ pub struct IndexedBatch {
     /// Operations since the last read. Indexed lazily, since most batches are never read.
     unindexed: Vec<BatchOp>,
     bytes: u64,
-    /// Whether reads fail instead of blocking.
+    /// Whether reads fail instead of blocking. Only cached data keys and the batch's own changes
+    /// are then readable.
     is_cached: bool,
 }
 
@@ -102,7 +103,7 @@ impl IndexedBatch {
         self.update_index();
         match self.indexed.get(physical) {
             Some(pending) => Ok(pending.cloned()),
-            None if self.is_cached => self.engine.get_cached(physical)?.ok_or_else(cache_miss),
+            None if self.is_cached => Err(cache_miss()),
             None => self.engine.get(physical),
         }
     }
@@ -175,11 +176,14 @@ impl IndexedBatch {
     }
 
     fn view(&mut self) -> Result<OverlayView<&Changes>, Error> {
+        if self.is_cached {
+            return Err(cache_miss());
+        }
         self.update_index();
-        let base = match self.is_cached {
-            true => self.engine.view_cached().ok_or_else(cache_miss)?,
-            false => self.engine.view()?,
-        };
-        Ok(OverlayView { changes: &self.indexed, base })
+        Ok(OverlayView { changes: &self.indexed, base: self.engine.view()? })
     }
+}
+
+fn cache_miss() -> Error {
+    Error::invalid("cache miss: read on a blocking thread")
 }

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::error::Error;
@@ -30,10 +30,8 @@ use crate::state::write_attempt::WriteAttempt;
 /// Row cache size, small so that simulation causes evictions.
 const ROW_CACHE_BYTES: u64 = 64 << 10;
 
-/// One in this many cached reads of records misses, so that simulation covers both paths.
-const READS_PER_MISS: u32 = 64;
-/// One in this many tried writes is refused, for the same reason.
-const WRITES_PER_REFUSAL: u32 = 4;
+/// One in this many tried writes is refused, so that simulation covers both paths.
+const WRITES_PER_REFUSAL: u64 = 4;
 
 /// The factory of map engines.
 pub struct MapEngines {
@@ -204,32 +202,16 @@ impl Inner {
     }
 }
 
-impl MapEngine {
-    /// Locks the store for a call that must not block, except for one call in `one_in`. The choice
-    /// depends only on `key` and the store's history.
-    fn try_lock(&self, key: &[u8], one_in: u32) -> Option<MutexGuard<'_, Inner>> {
-        let is_refused = |inner: &Inner| {
-            xxh3_64_with_seed(key, inner.unflushed_bytes).is_multiple_of(one_in.into())
-        };
-        self.inner.try_lock().filter(|inner| !is_refused(inner))
-    }
-}
-
 impl Engine for MapEngine {
-    fn get_cached(&self, key: &[u8]) -> Result<Option<Option<Bytes>>, Error> {
-        Ok(self.try_lock(key, READS_PER_MISS).map(|inner| inner.get(key)))
-    }
-
-    fn view_cached(&self) -> Option<Box<dyn View>> {
-        self.try_lock(b"view", READS_PER_MISS).map(|mut inner| inner.view())
-    }
-
     fn try_write(
         &self,
         batch: Batch,
         accepted: &mut dyn FnMut(&Batch),
     ) -> Result<WriteAttempt, Error> {
-        if self.try_lock(b"write", WRITES_PER_REFUSAL).is_none() {
+        // The choice depends only on the store's history.
+        let choice = |bytes: u64| xxh3_64_with_seed(b"write", bytes);
+        let unflushed_bytes = self.inner.try_lock().map(|inner| inner.unflushed_bytes);
+        if unflushed_bytes.is_none_or(|bytes| choice(bytes).is_multiple_of(WRITES_PER_REFUSAL)) {
             return Ok(WriteAttempt::WouldBlock(batch));
         }
         accepted(&batch);

@@ -98,7 +98,7 @@ impl ReplicaState {
         IndexedBatch::new(self.engine.clone())
     }
 
-    /// Starts a batch whose reads fail instead of blocking.
+    /// Starts a batch whose reads fail instead of blocking. Of the store, it reads only data keys.
     pub fn cached_batch(&self) -> IndexedBatch {
         IndexedBatch::cached(self.engine.clone())
     }

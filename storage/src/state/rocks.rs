@@ -37,10 +37,10 @@ use crate::state::rocks_view::{self, DataView, OpenDb, RocksView, map_error};
 use crate::state::row_cache::RowCache;
 use crate::state::write_attempt::WriteAttempt;
 
-mod cached;
 mod change_log;
 mod compact;
 mod sweep;
+mod try_write;
 
 /// Approximate batch size when loading an image.
 const LOAD_BATCH_BYTES: u64 = 1 << 20;
@@ -458,10 +458,6 @@ impl Engine for RocksEngine {
         self.db.get_latest(key)
     }
 
-    fn get_cached(&self, key: &[u8]) -> Result<Option<Option<Bytes>>, Error> {
-        self.get_from_memory(key)
-    }
-
     fn first(&self, from: &[u8], prefix: &[u8]) -> Result<Option<(Bytes, Bytes)>, Error> {
         rocks_view::first(&self.db, from, prefix)
     }
@@ -478,10 +474,6 @@ impl Engine for RocksEngine {
         let mut deferred = self.db.deferred.lock();
         let below = Box::new(RocksView::new(self.db.clone()));
         Ok(Box::new(OverlayView { changes: deferred.changes(), base: below }))
-    }
-
-    fn view_cached(&self) -> Option<Box<dyn View>> {
-        self.view_of_memory()
     }
 
     fn data_view(&self) -> Result<Box<dyn View>, Error> {
@@ -604,7 +596,9 @@ impl Engine for RocksEngine {
         if let Some(space) = &self.space {
             space.update_limit(&self.dir);
         }
-        self.write_buffer.throttle.set_l0_files(self.property(&properties::num_files_at_level(0)));
+        let l0_files = self.property(&properties::num_files_at_level(0));
+        let pending_bytes = self.property(properties::ESTIMATE_PENDING_COMPACTION_BYTES);
+        self.write_buffer.throttle.set_backlog(l0_files, pending_bytes);
         self.db.damage().map_or_else(|| self.check(), Err)
     }
 

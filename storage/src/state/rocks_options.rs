@@ -410,7 +410,8 @@ fn set_lsm_options(options: &mut Options) {
     options.set_max_compaction_bytes(COMPACTION_BYTES);
     options.set_level_zero_slowdown_writes_trigger(LEVEL_ZERO_FILES_MAX);
     options.set_level_zero_stop_writes_trigger(LEVEL_ZERO_FILES_MAX);
-    // RocksDB must never delay a write: async threads make some of them.
+    // RocksDB must never delay a write: async threads make some of them. `WriteThrottle` limits the
+    // backlog instead.
     options.set_soft_pending_compaction_bytes_limit(UNLIMITED_BYTES);
     options.set_hard_pending_compaction_bytes_limit(UNLIMITED_BYTES);
     // The compaction filter is correct only with a single pass over a compaction's keys (see

@@ -1,4 +1,5 @@
-//! Throttles writes to a store with many level 0 files, each of which every read must check.
+//! Throttles writes to a store whose compactions fall behind: it has many level 0 files, each of
+//! which every read must check, or many bytes to compact.
 //!
 //! RocksDB's own throttle cuts the rate by a fifth after each flush that finds the compaction
 //! backlog no smaller, down to 16 KiB/s. If compactions wait for disk space, that lasts until space
@@ -11,6 +12,8 @@ use std::time::Duration;
 /// Level 0 file count at which throttling starts. It allows for the small files that the host
 /// flushes to free the log.
 const SLOWDOWN_FILES: u64 = 24;
+/// Bytes to compact that count like [`SLOWDOWN_FILES`] files: RocksDB's default soft limit.
+const SLOWDOWN_PENDING_BYTES: u64 = 64 << 30;
 /// Write rate at that file count. The rate is inversely proportional to the count.
 const BYTES_PER_SECOND: u64 = 32 << 20;
 /// Maximum slowdown factor. Compactions keep up with that rate unless they are blocked.
@@ -21,16 +24,17 @@ const PAUSE_MIN: Duration = Duration::from_millis(1);
 /// Write throttle of one store. Supports one writer at a time.
 #[derive(Default)]
 pub(crate) struct WriteThrottle {
-    /// Last reported level 0 file count.
+    /// Last reported backlog, in level 0 files.
     l0_files: AtomicU64,
     /// Accumulated delay not yet slept, in microseconds.
     debt_us: AtomicU64,
 }
 
 impl WriteThrottle {
-    /// Updates the level 0 file count.
-    pub(crate) fn set_l0_files(&self, files: u64) {
-        self.l0_files.store(files, Ordering::Relaxed);
+    /// Updates the level 0 file count and the bytes awaiting compaction. The worse one counts.
+    pub(crate) fn set_backlog(&self, l0_files: u64, pending_bytes: u64) {
+        let as_files = pending_bytes.saturating_mul(SLOWDOWN_FILES) / SLOWDOWN_PENDING_BYTES;
+        self.l0_files.store(l0_files.max(as_files), Ordering::Relaxed);
     }
 
     /// Returns whether writes may have to sleep.
@@ -66,11 +70,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn writes_slow_down_with_the_bytes_to_compact() {
+        let (throttle, limit) = (WriteThrottle::default(), SLOWDOWN_PENDING_BYTES);
+        for (bytes, millis) in [(limit - 1, 0), (limit, 1_000), (limit * 100, 8_000)] {
+            throttle.set_backlog(1, bytes);
+            assert_eq!(throttle.is_active(), millis > 0, "{bytes} bytes");
+            assert_eq!(throttle.pause(BYTES_PER_SECOND).as_millis(), millis, "{bytes} bytes");
+        }
+    }
+
+    #[test]
     fn writes_slow_down_with_the_files_of_level_0_and_never_stop() {
         let throttle = WriteThrottle::default();
         // Many small writes pause as long as one large one.
         for (files, millis) in [(0, 0), (23, 0), (24, 1_000), (48, 2_000), (100_000, 8_000)] {
-            throttle.set_l0_files(files);
+            throttle.set_backlog(files, 0);
             assert_eq!(throttle.pause(BYTES_PER_SECOND).as_millis(), millis, "{files} files");
             let small: Duration =
                 (0..1 << 15).map(|_| throttle.pause(BYTES_PER_SECOND >> 15)).sum();

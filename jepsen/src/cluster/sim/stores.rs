@@ -114,14 +114,6 @@ impl Engine for SlowStore {
         self.engine.try_write(batch, accepted)
     }
 
-    fn get_cached(&self, key: &[u8]) -> Result<Option<Option<Bytes>>, Error> {
-        self.engine.get_cached(key)
-    }
-
-    fn view_cached(&self) -> Option<Box<dyn View>> {
-        self.engine.view_cached()
-    }
-
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
         self.engine.get(key)
     }

@@ -108,6 +108,15 @@ impl DedupCache {
         })
     }
 
+    /// Returns whether the cache has all results of a client, and none has this sequence.
+    pub(super) fn is_complete_without(&self, client: u64, sequence: u64) -> bool {
+        self.0.lock().clients.get(&client).is_some_and(|client| {
+            let next = client.results.get(client.index_of(sequence, 0));
+            client.complete_from <= sequence.min(client.watermark.dropped_below)
+                && next.is_none_or(|info| info.sequence != sequence)
+        })
+    }
+
     /// Returns up to `max` stored results in a sequence range, or `None` if the cache does not
     /// cover it.
     pub(super) fn results(

@@ -10,6 +10,7 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
+use crate::apply::dedup::AGE_MS_MAX;
 use crate::command::descriptor::Descriptor;
 use crate::command::{Condition, Operation, RequestId, Write};
 use crate::types::{EncodedCommand, Position, log_id};
@@ -49,12 +50,8 @@ fn rocks() -> RocksEngines {
 }
 
 /// Applies like the state machine. Counts batches that were applied, unwritten and declined.
-fn apply(
-    (inline, state): (&mut Inline, &AppliedState),
-    entries: &[Entry],
-    counts: &mut [u64; 3],
-) -> Vec<Replies> {
-    let (outcome, replies) = match inline.apply(state, entries).expect("a healthy disk") {
+fn apply(state: &AppliedState, entries: &[Entry], counts: &mut [u64; 3]) -> Vec<Replies> {
+    let (outcome, replies) = match try_apply(state, entries).expect("a healthy disk") {
         Attempt::Applied(replies) => (0, Ok(replies)),
         Attempt::Unwritten(prepared) => (1, state.write_and_publish(*prepared)),
         Attempt::Declined => (2, state.apply_batch(entries).map(|(replies, _)| replies)),
@@ -73,8 +70,7 @@ fn dump(state: &AppliedState) -> Vec<(Bytes, Bytes)> {
 fn every_path_gives_the_same_replies_and_bytes() {
     let engines = MapEngines::new(Arc::new(FaultyFs::new(0)));
     let (state, model) = (shard(&engines, "/inline"), shard(&engines, "/blocking"));
-    let (mut inline, mut rng) = (Inline::default(), SmallRng::seed_from_u64(1));
-    let (mut counts, mut misses) = ([0; 3], 0);
+    let (mut rng, mut counts) = (SmallRng::seed_from_u64(1), [0; 3]);
     for index in 2..3_000 {
         let mut random_write = || {
             // Many are retries, and some clients are new.
@@ -87,50 +83,74 @@ fn every_path_gives_the_same_replies_and_bytes() {
             }
         };
         let entries = [entry(index, Command::Writes(vec![random_write(), random_write()]))];
-        let debt = inline.debt;
-        let replies = apply((&mut inline, &state), &entries, &mut counts);
-        misses += u64::from(inline.debt > debt);
+        let replies = apply(&state, &entries, &mut counts);
         let (expected, _) = model.apply_batch(&entries).expect("a healthy disk");
         assert_eq!(replies[0].0, expected[0].0, "entry {index}");
         assert_eq!(state.applied(), model.applied());
     }
     assert_eq!(dump(&state), dump(&model));
     assert!(counts.iter().all(|count| *count > 10), "{counts:?}");
-    assert!((1..=u64::from(MISSES_MAX + 3_000 / BATCHES_PER_MISS)).contains(&misses), "{misses}");
 }
 
 #[test]
-fn puts_of_known_and_new_clients_stay_inline_across_flushes() {
+fn miss_during_evaluation_changes_no_reply_or_byte() {
+    let engines = MapEngines::new(Arc::new(FaultyFs::new(0)));
+    let (state, model) = (shard(&engines, "/inline"), shard(&engines, "/blocking"));
+    let (first, second) = (write(1, 1, None, put(1)), write(1, 100, None, put(2)));
+    // Its sequence is cached only after the probes, and its result is not in the batch.
+    let mut twin = second.clone();
+    twin.id.created_ms += 1;
+    let mut counts = [0; 3];
+    for (index, writes) in (2..).zip([vec![first], vec![second.clone(), twin], vec![second]]) {
+        let entries = [entry(index, Command::Writes(writes))];
+        let (expected, _) = model.apply_batch(&entries).expect("a healthy disk");
+        assert_eq!(apply(&state, &entries, &mut counts)[0].0, expected[0].0, "entry {index}");
+    }
+    assert_eq!(counts, [0, 0, 3]);
+    assert_eq!(dump(&state), dump(&model));
+}
+
+#[test]
+fn puts_stay_inline_across_flushes_evictions_and_other_clients() {
     let engines = rocks();
-    let (state, mut inline, mut counts) = (shard(&engines, "/1"), Inline::default(), [0; 3]);
-    for index in 2..2_002 {
-        // With many shards, a client's sequence numbers in one of them are far apart.
-        let known = write(index % 5, index * 64, None, put(256));
-        let new = write(100 + index, 1, None, put(256));
-        let entries = [entry(index, Command::Writes(vec![known, new]))];
-        apply((&mut inline, &state), &entries, &mut counts);
-        if index % 500 == 0 {
+    let (state, mut counts) = (shard(&engines, "/1"), [0; 3]);
+    let mut apply_put = |index: u64, client: u64| {
+        let mut request = write(client, index, None, put(256));
+        request.id.created_ms += index;
+        apply(&state, &[entry(index, Command::Writes(vec![request]))], &mut counts);
+    };
+    apply_put(2, 1);
+    // Entry times follow the indexes: 50 a second, from just before the first eviction.
+    for step in 0..2_000 {
+        let is_new_client = step % 100 == 50;
+        apply_put(AGE_MS_MAX - 1_000 + step * 20, if is_new_client { step } else { 1 });
+        if step % 500 == 499 {
             state.flush().expect("a healthy disk");
         }
     }
-    assert!(counts[0] > 1_400, "{counts:?}");
+    assert!(counts[0] > 1_600 && (50..70).contains(&counts[2]), "{counts:?}");
 }
 
 #[test]
-fn large_batches_and_a_held_lock_are_declined() {
+fn large_batches_unknown_clients_retries_and_a_held_lock_are_declined() {
     let engines = rocks();
-    let (state, mut inline) = (shard(&engines, "/1"), Inline::default());
-    let mut is_declined = |writes: Vec<Write>| {
-        let attempt = inline.apply(&state, &[entry(2, Command::Writes(writes))]);
+    let state = shard(&engines, "/1");
+    let first = entry(2, Command::Writes(vec![write(1, 1, None, put(1))]));
+    state.apply_batch(&[first]).expect("a healthy disk");
+    let is_declined = |writes: Vec<Write>| {
+        let attempt = try_apply(&state, &[entry(3, Command::Writes(writes))]);
         matches!(attempt.expect("a healthy disk"), Attempt::Declined)
     };
     let puts = |count: usize, bytes: usize| -> Vec<Write> {
-        (0..count as u64).map(|client| write(client, 1, None, put(bytes))).collect()
+        (0..count as u64).map(|at| write(1, 2 + at, None, put(bytes))).collect()
     };
     assert!(is_declined(puts(OPERATIONS_MAX + 1, 1)));
     assert!(is_declined(puts(1, BYTES_MAX)));
+    assert!(is_declined(vec![write(2, 1, None, put(1))]));
+    assert!(is_declined(vec![write(1, 1, None, put(1))]));
     let reader = state.0.current.read();
     assert!(is_declined(puts(1, 1)));
     drop(reader);
+    // So the dedup cache has survived.
     assert!(!is_declined(puts(OPERATIONS_MAX, 1)));
 }

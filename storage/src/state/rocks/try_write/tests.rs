@@ -1,4 +1,6 @@
-//! Tests that cached reads and tried writes refuse whatever would block.
+//! Tests that tried writes refuse whatever would block.
+
+use std::sync::Arc;
 
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
@@ -6,10 +8,9 @@ use rocksdb::properties;
 
 use super::*;
 use crate::state::engine::{Engine, OpenState};
-use crate::state::key::{self, Kind, MetaName};
+use crate::state::key::{self, MetaName};
 use crate::state::{RocksEngines, StateOptions};
 
-/// Opens the store in `dir` with an empty block cache.
 fn open(dir: &tempfile::TempDir) -> RocksEngine {
     let engines = RocksEngines::on_disk(&StateOptions::test_min(), Arc::new(|_| {}));
     let engines = engines.expect("valid options");
@@ -59,7 +60,7 @@ fn tried_writes_mostly_succeed_and_never_seal_or_flush() {
 }
 
 #[test]
-fn write_is_refused_while_locked_flushing_or_throttled() {
+fn write_is_refused_while_locked_viewed_flushing_or_throttled() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let (engine, applied) = (open(&dir), key::meta(MetaName::APPLIED));
     engine.write(batch(1, 10)).expect("a write");
@@ -67,46 +68,19 @@ fn write_is_refused_while_locked_flushing_or_throttled() {
     {
         let _writer = engine.db.deferred.lock();
         assert!(!try_write(&engine, &next));
-        assert_eq!(engine.get_cached(&applied).expect("no error"), None);
-        assert!(engine.view_cached().is_none());
+    }
+    {
+        let _view = engine.view().expect("a view");
+        assert!(!try_write(&engine, &next));
     }
     {
         let _flush = engine.write_through().expect("a write");
         assert!(!try_write(&engine, &next));
     }
-    engine.write_buffer.throttle.set_l0_files(1_000);
+    engine.write_buffer.throttle.set_backlog(1_000, 0);
     assert!(!try_write(&engine, &next));
-    engine.write_buffer.throttle.set_l0_files(0);
+    engine.write_buffer.throttle.set_backlog(0, 0);
     assert_eq!(engine.get(&applied).expect("a read"), Some(1_u64.to_be_bytes().to_vec().into()));
     assert!(try_write(&engine, &next));
     assert_eq!(engine.get(&applied).expect("a read"), Some(2_u64.to_be_bytes().to_vec().into()));
-}
-
-#[test]
-fn record_on_disk_is_a_miss_and_never_absent() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
-    let (engine, mut watermarks) = (open(&dir), Batch::new());
-    // Several blocks: opening the store may read the first.
-    (0..1_000).for_each(|client| watermarks.put(key::watermark(client), vec![1; 100]));
-    engine.write(watermarks).expect("a write");
-    engine.flush().expect("a flush");
-    drop(engine);
-    let (engine, last) = (open(&dir), key::watermark(999));
-    let count = || -> Result<u64, Error> {
-        let view = engine.view_cached().expect("no write is running");
-        let (mut cursor, mut count) = (view.seek(Kind::Watermark.range(), false)?, 0);
-        while cursor.next()?.is_some() {
-            count += 1;
-        }
-        Ok(count)
-    };
-    assert_eq!(engine.get_cached(&last).expect("no error"), None);
-    assert!(count().is_err());
-    engine.health().expect("a miss is no damage");
-    for client in 0..1_000 {
-        engine.get(&key::watermark(client)).expect("a read");
-    }
-    assert_eq!(engine.get_cached(&last).expect("no error"), Some(Some(vec![1; 100].into())));
-    assert_eq!(engine.get_cached(&key::watermark(1_000)).expect("no error"), Some(None));
-    assert_eq!(count().expect("all blocks are cached"), 1_000);
 }
