@@ -1,4 +1,4 @@
-//! Exchanges disk and clock status with the other nodes on every heartbeat, and acts on it.
+//! Exchanges disk and clock status with the other nodes as often as heartbeats, and acts on it.
 //!
 //! A leader accepts only deletes while no majority of voters has its disk reserve free
 //! (`disk_space`). This takes effect before disks are full, because a full disk can neither flush

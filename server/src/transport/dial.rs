@@ -247,11 +247,12 @@ async fn write_requests(
     let is_control = lane.connection() == Connection::Control;
     let mut facts_due = Instant::now();
     loop {
-        let (mut envelope, heartbeats) = lane.next_envelope().await;
+        let (mut envelope, with_facts) = lane.next_envelope().await;
         let now = Instant::now();
-        if heartbeats || (is_control && now >= facts_due) {
+        if with_facts || (is_control && now >= facts_due) {
             envelope.facts = Some(hub.handlers().events.facts());
             facts_due = now + FACTS_INTERVAL;
+            lane.record_facts(now);
         }
         if is_control {
             (envelope.known, gossip_version) =

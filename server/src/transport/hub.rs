@@ -241,6 +241,10 @@ impl Hub {
         peer.record_contact();
         if let Some(facts) = envelope.facts.take() {
             self.handlers().events.on_facts(peer.node, facts, Instant::now());
+        } else if !envelope.messages.is_empty() {
+            // Requests and responses both arrive here, so both nodes send their status. It uses the
+            // control connection, where no entries delay the clock reading.
+            peer.lane(Connection::Control).request_facts();
         }
     }
 

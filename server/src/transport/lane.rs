@@ -21,6 +21,9 @@ use super::message::{
 
 /// How long a heartbeat waits for those of other groups: a twentieth of the heartbeat interval.
 const LINGER: Duration = Duration::from_millis(5);
+/// Interval of this node's status while groups exchange messages with the peer: the default
+/// heartbeat interval. Heartbeats carry the status too, but busy groups omit them.
+const BUSY_FACTS_INTERVAL: Duration = Duration::from_millis(100);
 
 type CallResult = Result<PeerResponse, TransportError>;
 
@@ -63,6 +66,10 @@ struct LaneState {
     linger_until: Option<Instant>,
     /// Whether an envelope must be sent, even an empty one.
     force_send: bool,
+    /// Whether the next envelope must carry this node's status.
+    with_facts: bool,
+    /// When the status was last sent or requested; `None` before the first envelope.
+    facts_at: Option<Instant>,
     /// Whether the lane has been used and should stay connected.
     in_use: bool,
     /// Whether to skip the backoff, because the peer is known to be up.
@@ -97,6 +104,8 @@ impl Lane {
             urgent: 0,
             linger_until: None,
             force_send: false,
+            with_facts: false,
+            facts_at: None,
             // Always keep the control connection: gossip and failure detection depend on it.
             in_use: connection == Connection::Control,
             skip_backoff: false,
@@ -178,6 +187,22 @@ impl Lane {
         self.wake.notify_one();
     }
 
+    /// Forces an envelope with this node's status, unless one left within [`BUSY_FACTS_INTERVAL`].
+    pub(crate) fn request_facts(&self) {
+        let (now, mut state) = (Instant::now(), self.state.lock());
+        if state.facts_at.is_some_and(|at| now >= at + BUSY_FACTS_INTERVAL) {
+            state.facts_at = Some(now);
+            state.with_facts = true;
+            drop(state);
+            self.force_send();
+        }
+    }
+
+    /// Records that an envelope carries this node's status.
+    pub(crate) fn record_facts(&self, now: Instant) {
+        self.state.lock().facts_at = Some(now);
+    }
+
     /// Keeps queued and new requests unsent until the result is dropped. Keepalives continue.
     pub(crate) fn hold(&self) -> Hold<'_> {
         self.state.lock().is_held = true;
@@ -223,8 +248,8 @@ impl Lane {
         }
     }
 
-    /// Waits for the next envelope to send; also returns whether it contains heartbeats. Cancel
-    /// safe.
+    /// Waits for the next envelope to send; also returns whether it must carry this node's status,
+    /// as one with heartbeats does. Cancel safe.
     pub(crate) async fn next_envelope(&self) -> (Envelope, bool) {
         loop {
             let taken = self.state.lock().take(Instant::now());
@@ -372,7 +397,7 @@ impl LaneState {
         }
         self.force_send = false;
         let mut packer = Packer::default();
-        let mut heartbeats = false;
+        let mut with_facts = std::mem::take(&mut self.with_facts);
         while let Some(front) = self.queue.front() {
             if front.item.as_ref().is_some_and(|item| !packer.fits(item)) {
                 break;
@@ -380,12 +405,12 @@ impl LaneState {
             let Some(QueuedCall { lingers, item: Some(item), .. }) = self.queue.pop_front() else {
                 continue;
             };
-            heartbeats |= lingers;
+            with_facts |= lingers;
             self.urgent -= usize::from(!lingers);
             packer.add(item);
         }
         self.drop_cancelled();
-        Ok((packer.envelope, heartbeats))
+        Ok((packer.envelope, with_facts))
     }
 
     fn drop_cancelled(&mut self) {

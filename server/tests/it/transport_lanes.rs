@@ -262,6 +262,22 @@ async fn heartbeats_of_many_groups_leave_in_one_envelope_with_facts() {
     assert_eq!(*nodes[0].recorder.facts.lock(), [(NodeId(2), 2)], "with the responses");
 }
 
+/// Busy groups omit their heartbeats.
+#[tokio::test(start_paused = true)]
+async fn facts_flow_both_ways_beside_appends_without_heartbeats() {
+    let net = MemoryNet::default();
+    let nodes = cluster(&net, 2).await;
+    let until = Instant::now() + Duration::from_secs(2);
+    while Instant::now() < until {
+        nodes[0].ask(2, Lane::Appends, "entry", LONG).await.expect("answered");
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    for node in &nodes {
+        let received = node.recorder.facts.lock().len();
+        assert!((17..=26).contains(&received), "{received} times in 2 s");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn vote_flushes_pending_heartbeats() {
     let net = MemoryNet::default();
