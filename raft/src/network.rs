@@ -330,3 +330,6 @@ impl Network {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -106,8 +106,8 @@ impl Group {
     }
 
     /// Returns whether this replica leads over a link so slow that a round trip to a quorum takes
-    /// most of a lease. A heartbeat interval explains a fifth of a lease at most; after two leases
-    /// the followers hold an election by themselves.
+    /// most of a lease. The gap between heartbeats explains half of a lease at most; after two
+    /// leases the followers hold an election by themselves.
     pub(crate) fn leads_over_slow_link(&self) -> bool {
         let slow = self.timing.lease() * 3 / 5..self.timing.lease() * 2;
         self.leads() && self.raft_status.quorum_ack_age().is_some_and(|age| slow.contains(&age))

@@ -176,7 +176,7 @@ fn is_urgent(entry: &Entry) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use futures_util::future::poll_fn;
     use tokio::sync::mpsc;
     use tokio_stream::wrappers::ReceiverStream;
@@ -185,15 +185,16 @@ mod tests {
     use crate::command::{Command, TimestampedCommand};
     use crate::types::{EncodedCommand, Position, ShardId, Vote, log_id};
 
-    const DELAY: Duration = Duration::from_millis(30);
-    const VOTER: Address = Address { node: NodeId(2), shard: ShardId(1), replica: ReplicaId(12) };
+    pub(crate) const DELAY: Duration = Duration::from_millis(30);
+    pub(crate) const VOTER: Address =
+        Address { node: NodeId(2), shard: ShardId(1), replica: ReplicaId(12) };
     const LEARNER: Address = Address { node: NodeId(4), shard: ShardId(1), replica: ReplicaId(14) };
 
     fn id(index: u64) -> LogId {
         log_id(Position { term: 1, index })
     }
 
-    fn notice(last: u64, committed: u64) -> Append {
+    pub(crate) fn notice(last: u64, committed: u64) -> Append {
         Append {
             vote: Vote::new_committed(1, 11),
             prev_log_id: Some(id(last)),
@@ -209,7 +210,7 @@ mod tests {
         Append { entries, ..notice(index - 1, committed) }
     }
 
-    fn writes(index: u64, committed: u64) -> Append {
+    pub(crate) fn writes(index: u64, committed: u64) -> Append {
         entry(index, committed, Command::Writes(Vec::new()))
     }
 

@@ -1,31 +1,227 @@
-//! Tests that a follower whose session reads wait asks its leader for the commit index. The unit
-//! tests of `network/outgoing.rs` cover what the leader then sends.
+//! Tests the messages of a busy group of three, and that no read on a follower waits for a delayed
+//! commit notice. Runs in virtual time.
 
-use std::sync::atomic::Ordering;
+#![allow(clippy::disallowed_methods, reason = "this implements the env")]
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::Instant;
+use bytes::Bytes;
+use coracle_raft::clock::Clock;
+use coracle_raft::command::descriptor::Descriptor;
+use coracle_raft::command::{Change, Operation, RequestId, Write};
+use coracle_raft::group::Group;
+use coracle_raft::host::{Host, HostOptions, LogBudget};
+use coracle_raft::lease::Timing;
+use coracle_raft::network::transport::{Address, Lane, ResponseFuture, Transport};
+use coracle_raft::raft_status::RaftRole;
+use coracle_raft::types::NodeId;
+use coracle_storage::exec::{Exec, Job, NextStep, Task, Wake, WorkerStep};
+use coracle_storage::fs::Fs;
+use coracle_storage::fs::faulty::FaultyFs;
+use coracle_storage::log::Log;
+use coracle_storage::state::MapEngines;
+use coracle_storage::{LogOptions, ReplicaId};
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
 
-use crate::cluster::TestCluster;
+use crate::cluster::{NoopObserver, SHARD, WallClock};
 use crate::learners::{soon, until};
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_a_session_read_that_waits_asks_the_leader() {
-    let mut cluster = TestCluster::new().await;
-    cluster.put("k0", "v0").await;
-    let (_, follower) = cluster.follower().await;
-    let asked = || cluster.net.read_indexes.load(Ordering::SeqCst);
-    let applied = follower.read_local(0, soon(), |view| view.position.index).await;
-    let applied = applied.expect("the replica runs");
-    follower.read_local(applied, soon(), |_| ()).await.expect("the index is applied");
-    assert_eq!(asked(), 0);
+const ROUND_TRIP: Duration = Duration::from_millis(1);
+/// A few round trips, and a sixth of the time for which a notice waits.
+const PAUSE: Duration = Duration::from_millis(5);
 
-    let began = Instant::now();
-    for _ in 0..20 {
-        let deadline = Instant::now() + Duration::from_millis(5);
-        follower.read_local(applied + 1_000, deadline, |_| ()).await.expect_err("no such entry");
+/// An executor whose work takes no virtual time.
+struct InlineExec;
+
+impl Exec for InlineExec {
+    fn worker(&self, _: &str, mut step: WorkerStep) -> Wake {
+        let (sender, mut woken) = mpsc::channel::<()>(1);
+        tokio::spawn(async move {
+            let mut next = NextStep::AfterWake;
+            while next == NextStep::Immediately
+                || (next == NextStep::AfterWake && woken.recv().await.is_some())
+            {
+                next = step();
+            }
+        });
+        Wake::new(move || {
+            let _ = sender.try_send(());
+        })
     }
-    until("the follower asks", || asked() > 0).await;
-    let allowed = 2 + began.elapsed().as_secs() as usize;
-    assert!(asked() <= allowed, "{} requests in {:?}", asked(), began.elapsed());
+
+    fn blocking(&self, job: Job) {
+        tokio::spawn(async move { job() });
+    }
+
+    fn spawn(&self, _: &'static str, task: Task) {
+        tokio::spawn(task);
+    }
+}
+
+#[derive(Default)]
+struct Net {
+    hosts: Mutex<BTreeMap<NodeId, Arc<Host>>>,
+    /// The lane of every request sent.
+    sent: Mutex<Vec<Lane>>,
+}
+
+impl Net {
+    fn count(&self, lane: Lane) -> usize {
+        self.sent.lock().iter().filter(|sent| **sent == lane).count()
+    }
+}
+
+struct CountingTransport {
+    from: NodeId,
+    net: Arc<Net>,
+}
+
+impl Transport for CountingTransport {
+    fn ask(&self, to: Address, lane: Lane, message: Bytes, _: Duration) -> ResponseFuture {
+        self.net.sent.lock().push(lane);
+        let host = self.net.hosts.lock()[&to.node].clone();
+        let response = host.handle_request(self.from, to.shard, to.replica, message);
+        let arrival = Instant::now() + ROUND_TRIP;
+        Box::pin(async move {
+            let response = response.await;
+            sleep_until(arrival).await;
+            response
+        })
+    }
+}
+
+async fn start_replica(node: NodeId, net: &Arc<Net>) -> Arc<Group> {
+    let exec: Arc<dyn Exec> = Arc::new(InlineExec);
+    let fs: Arc<dyn Fs> = Arc::new(FaultyFs::new(node.0));
+    let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
+    let (log, recovery) =
+        Log::open(fs.clone(), exec.clone(), Path::new("/log"), options).expect("a new log");
+    let host = Host::new(HostOptions {
+        shards: PathBuf::from("/shards"),
+        timing: Timing::default(),
+        log,
+        log_budget: LogBudget { disk_bytes: 8 << 20, index_bytes: 8 << 20 },
+        engines: Arc::new(MapEngines::new(fs)),
+        exec,
+        clock: Arc::new(WallClock),
+        transport: Arc::new(CountingTransport { from: node, net: net.clone() }),
+        observer: Arc::new(NoopObserver),
+        incarnation: 1,
+        stop: CancellationToken::new(),
+        on_hang: Arc::new(|| panic!("the disk hangs")),
+    });
+    host.open_all(&recovery).await.expect("the host opens");
+    net.hosts.lock().insert(node, host.clone());
+    let initial = Descriptor { shard: SHARD.0, arc: Some((0, 0)), epoch: 1 };
+    host.create(ReplicaId(node.0), initial).await.expect("a new replica")
+}
+
+async fn applied(group: &Group) -> u64 {
+    group.read_local(0, soon(), |view| view.position.index).await.expect("the replica runs")
+}
+
+struct Harness {
+    net: Arc<Net>,
+    leader: Arc<Group>,
+    follower: Arc<Group>,
+    sequence: u64,
+}
+
+impl Harness {
+    /// Starts a group whose followers have just acknowledged a write.
+    async fn start() -> Harness {
+        let (net, mut groups) = (Arc::<Net>::default(), Vec::new());
+        for node in 1..=3 {
+            groups.push(start_replica(NodeId(node), &net).await);
+        }
+        let members: BTreeMap<u64, NodeId> = (1..=3).map(|node| (node, NodeId(node))).collect();
+        groups[0].initialize(members).await.expect("a new group");
+        let is_ready =
+            |group: &Arc<Group>| group.descriptor().is_some() && group.status().leader.is_some();
+        until("the group starts", || groups.iter().all(is_ready)).await;
+        let find = |role: RaftRole| {
+            groups.iter().find(|group| group.status().state == role).expect("elected").clone()
+        };
+        let (leader, follower) = (find(RaftRole::Leader), find(RaftRole::Follower));
+        let mut harness = Harness { net, leader, follower, sequence: 0 };
+        harness.put().await;
+        harness.net.sent.lock().clear();
+        harness
+    }
+
+    /// Writes, and pauses so that openraft issues the commit notice. Returns the entry's index.
+    async fn put(&mut self) -> u64 {
+        self.sequence += 1;
+        let (sequence, created_ms) = (self.sequence, WallClock.now_ms());
+        let id = RequestId { client: 7, sequence, created_ms, lowest_unanswered: sequence };
+        let change = Change::Put { value: Bytes::new(), ttl_ms: 0 };
+        let operations = vec![Operation { key: Bytes::from("k"), condition: None, change }];
+        let request = Write { id, keyspace: 1, position: 5, epoch: 0, operations };
+        self.leader.write(request, soon()).await.expect("a healthy group");
+        sleep(PAUSE).await;
+        applied(&self.leader).await
+    }
+
+    /// Like `put`, and checks that the follower has yet to learn of the commit.
+    async fn put_with_waiting_notice(&mut self) -> u64 {
+        let index = self.put().await;
+        assert!(applied(&self.follower).await < index, "the notice waits");
+        index
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn sequential_writes_take_one_message_per_follower() {
+    let (mut harness, mut index) = (Harness::start().await, 0);
+    for _ in 0..100 {
+        index = harness.put().await;
+    }
+    // A notice after each entry would make it 400.
+    let appends = harness.net.count(Lane::Appends);
+    assert!((200..=210).contains(&appends), "{appends} appends");
+    assert_eq!(harness.net.count(Lane::Heartbeat), 0);
+
+    // The last notice leaves before any heartbeat does.
+    sleep(PAUSE * 7).await;
+    assert_eq!(applied(&harness.follower).await, index);
+    until("heartbeats resume", || harness.net.count(Lane::Heartbeat) > 0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn linearizable_read_on_a_follower_waits_for_no_notice() {
+    let mut harness = Harness::start().await;
+    let index = harness.put_with_waiting_notice().await;
+    let read = harness.follower.read(Instant::now() + PAUSE, |view| view.position.index).await;
+    assert_eq!(read, Ok(index));
+    let index = harness.put().await;
+    assert_eq!(applied(&harness.follower).await, index, "later notices leave at once");
+}
+
+#[tokio::test(start_paused = true)]
+async fn session_read_on_a_follower_waits_for_no_notice() {
+    let mut harness = Harness::start().await;
+    let index = harness.put_with_waiting_notice().await;
+    assert_eq!(harness.follower.read_local(index, Instant::now() + PAUSE, |_| ()).await, Ok(()));
+    let index = harness.put().await;
+    assert_eq!(applied(&harness.follower).await, index, "later notices leave at once");
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_session_read_that_waits_asks_the_leader() {
+    let Harness { net, follower, .. } = Harness::start().await;
+    let index = applied(&follower).await;
+    follower.read_local(index, soon(), |_| ()).await.expect("the index is applied");
+    sleep(PAUSE).await;
+    assert_eq!(net.count(Lane::Control), 0);
+    for _ in 0..20 {
+        let read = follower.read_local(index + 1_000, Instant::now() + PAUSE, |_| ());
+        read.await.expect_err("no such entry");
+    }
+    assert_eq!(net.count(Lane::Control), 1);
 }
