@@ -332,4 +332,5 @@ impl Network {
 }
 
 #[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "a test's own runtime")]
 mod tests;

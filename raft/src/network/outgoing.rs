@@ -176,6 +176,7 @@ fn is_urgent(entry: &Entry) -> bool {
 }
 
 #[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "a test's own runtime")]
 pub(super) mod tests {
     use futures_util::future::poll_fn;
     use tokio::sync::mpsc;

@@ -98,7 +98,7 @@ async fn drive(
     };
     let (closing, error_queue) = (EndGuard(queue.clone()), queue.clone());
     let stages = pipeline.router.metrics().stages();
-    let (pipeline, stages) = (&pipeline, &stages);
+    let pipeline = &pipeline;
     let serve = requests
         .take_until(ended)
         // Stop reading after a stream error, but finish the operations already received.
@@ -112,14 +112,13 @@ async fn drive(
         })
         .then(move |(job, arrived)| {
             let slots = slots.clone().acquire_many_owned(job.operations());
-            async move {
-                let slots = slots.await.expect("it is never closed");
-                stages.observe(Stage::Admission, arrived.elapsed());
-                (job, slots)
-            }
+            async move { (job, arrived, slots.await.expect("it is never closed")) }
         })
-        // Boxed, because the combinators move each future three times.
-        .map(|(job, slots)| Box::pin(run_job(pipeline, job, slots, ctx, &queue)))
+        .map(|(job, arrived, slots)| {
+            stages.observe(Stage::Admission, arrived.elapsed());
+            // Boxed, because the combinators move each future three times.
+            Box::pin(run_job(pipeline, job, slots, ctx, &queue))
+        })
         .buffer_unordered(PIPELINE_IN_FLIGHT_MAX)
         .for_each(std::future::ready);
     let served = async {
