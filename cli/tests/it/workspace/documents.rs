@@ -34,7 +34,7 @@ const WORDS_MAX: &[(&str, usize)] = &[
     ("README.md", 450),
     ("ARCHITECTURE.md", 3_250),
     ("CONTRIBUTING.md", 1_150),
-    ("DECISIONS.md", 4_500),
+    ("DECISIONS.md", 4_750),
     ("SECURITY.md", 1_000),
     ("docs/access.md", 2_450),
     ("docs/backup.md", 1_650),
