@@ -312,9 +312,6 @@ fn evaluate_plain_put(
     request: &Write,
     version: u64,
 ) -> Option<Verdict> {
-    if !coracle_storage::trial::on('6') {
-        return None;
-    }
     let [Operation { key, condition: None, change: Change::Put { value, ttl_ms } }] =
         &request.operations[..]
     else {

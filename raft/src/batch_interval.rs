@@ -9,15 +9,16 @@
 //! number of active groups limits it: few callers gain nothing by waiting, whatever else keeps the
 //! CPUs busy.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// The longest interval, and so the most that it adds to a write's latency.
+/// The longest interval, and so the most that it adds to a write's latency. With 30 ms the CPUs
+/// idle, and 256 callers on 64 shards put a sixth less.
 const INTERVAL_MAX: Duration = Duration::from_millis(20);
 /// The shortest interval in use. Shorter ones gather little, and one noisy period can cause them.
 const INTERVAL_MIN: Duration = Duration::from_millis(4);
@@ -39,18 +40,6 @@ const SAMPLE_WAIT: Duration = Duration::from_millis(7);
 /// Samples per period, after which the interval is adjusted: about 100 ms.
 const PERIOD_SAMPLES: u32 = 12;
 
-static TRIAL: LazyLock<[Duration; 3]> = LazyLock::new(|| {
-    let read = |name: &str, default: Duration| {
-        let micros = std::env::var(name).ok().and_then(|it| it.parse().ok());
-        micros.map_or(default, Duration::from_micros)
-    };
-    [
-        read("TRIAL_INTERVAL_MAX_US", INTERVAL_MAX),
-        read("TRIAL_DELAY_TARGET_US", DELAY_TARGET),
-        read("TRIAL_PER_GROUP_US", INTERVAL_PER_GROUP),
-    ]
-});
-
 /// A node's mean load over one period.
 #[derive(Debug, Clone, Copy)]
 struct Load {
@@ -62,21 +51,19 @@ struct Load {
 
 /// Returns the interval for the next period.
 fn adjust(interval: Duration, load: Load) -> Duration {
-    let [interval_max, delay_target, interval_per_group] = *TRIAL;
-    let increase = INTERVAL_STEP.mul_f64(load.delay.div_duration_f64(delay_target));
-    let allowed = interval_per_group * load.active_groups.saturating_sub(GROUPS_UNPACED);
-    (interval + increase).saturating_sub(INTERVAL_STEP).min(allowed).min(interval_max)
+    let increase = INTERVAL_STEP.mul_f64(load.delay.div_duration_f64(DELAY_TARGET));
+    let allowed = INTERVAL_PER_GROUP * load.active_groups.saturating_sub(GROUPS_UNPACED);
+    (interval + increase).saturating_sub(INTERVAL_STEP).min(allowed).min(INTERVAL_MAX)
 }
 
 /// Waits, and returns how long this task then waited for a thread and behind other tasks.
 async fn sample_delay() -> Duration {
-    let [_, delay_target, _] = *TRIAL;
     let due = Instant::now() + SAMPLE_WAIT;
     tokio::time::sleep_until(due).await;
     let woken = Instant::now();
     tokio::task::yield_now().await;
     let late = woken.duration_since(due).saturating_sub(TIMER_SLACK);
-    (late + woken.elapsed()).min(delay_target * SAMPLE_TARGETS_MAX)
+    (late + woken.elapsed()).min(DELAY_TARGET * SAMPLE_TARGETS_MAX)
 }
 
 /// The sequence of a node's intervals.

@@ -563,9 +563,6 @@ impl Host {
 
     /// Lets the batch interval follow the node's load.
     async fn adjust_batch_interval(self: Arc<Self>) {
-        if !coracle_storage::trial::on('4') {
-            return;
-        }
         if self.context.exec.simulates_overload() {
             return self.context.batch_interval.set_longest();
         }

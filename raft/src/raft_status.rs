@@ -19,6 +19,9 @@ use crate::types::{NodeId, Position, Role, TypeConfig, position};
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 /// A cheap view of one replica's metrics.
+///
+/// openraft rebuilds them on every turn of its core, at most 4 % of a put on 64 shards. Publishing
+/// them less often needs a fork of openraft.
 #[derive(Clone)]
 pub(crate) struct RaftStatus(WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>);
 

@@ -251,11 +251,7 @@ impl StateMachine {
         entries: &Arc<Vec<Entry>>,
         from: usize,
     ) -> io::Result<(Vec<Replies>, Option<PreparedBatch>)> {
-        let attempt = match coracle_storage::trial::on('2') {
-            true => inline::try_apply(&self.parts.state, &entries[from..])?,
-            false => Attempt::Declined,
-        };
-        match attempt {
+        match inline::try_apply(&self.parts.state, &entries[from..])? {
             Attempt::Applied(replies) => {
                 self.inline_batches += 1;
                 if self.inline_batches.is_multiple_of(BATCHES_PER_YIELD) {

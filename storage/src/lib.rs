@@ -7,7 +7,6 @@ pub mod fs;
 mod replica;
 pub mod error;
 pub mod mutant;
-pub mod trial;
 pub mod options;
 pub mod log;
 pub mod state;

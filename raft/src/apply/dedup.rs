@@ -268,7 +268,7 @@ impl Dedup {
                     newest_ms,
                 };
                 self.cache.load(id.client, watermark, Vec::new());
-                self.put_watermark(batch, id.client, watermark);
+                self.put_watermark(id.client, watermark);
                 watermark
             }
         };
@@ -276,7 +276,7 @@ impl Dedup {
             batch.delete_raw(key::result_age(watermark.newest_ms, id.client, WATERMARK_SEQUENCE));
             put_watermark_age(batch, newest_ms, id.client);
             watermark.newest_ms = newest_ms;
-            self.put_watermark(batch, id.client, watermark);
+            self.put_watermark(id.client, watermark);
         }
         self.put_result(batch, (id.client, id.sequence, id.created_ms), result);
         Ok(())
@@ -312,7 +312,7 @@ impl Dedup {
         if watermark.lowest_unanswered - watermark.dropped_below >= DROP_STEP {
             self.drop_below_watermark(batch, id.client, &mut watermark)?;
         }
-        self.put_watermark(batch, id.client, watermark);
+        self.put_watermark(id.client, watermark);
         Ok(Some(watermark))
     }
 
@@ -323,7 +323,7 @@ impl Dedup {
         };
         if watermark.dropped_below < watermark.lowest_unanswered {
             self.drop_below_watermark(batch, client, &mut watermark)?;
-            self.put_watermark(batch, client, watermark);
+            self.put_watermark(client, watermark);
         }
         Ok(())
     }
@@ -464,7 +464,7 @@ impl Dedup {
                 }
             };
             put_watermark_age(batch, watermark.newest_ms, client);
-            self.put_watermark(batch, client, watermark);
+            self.put_watermark(client, watermark);
         }
         self.raise_eviction_watermark(other.evicted_ms);
         // Otherwise writes would be refused until their incremental evictions had freed enough
@@ -516,12 +516,9 @@ impl Dedup {
         decode_watermark(bytes).map(Some).map_err(|_| corruption("a client watermark"))
     }
 
-    fn put_watermark(&mut self, batch: &mut IndexedBatch, client: u64, watermark: ClientWatermark) {
+    fn put_watermark(&mut self, client: u64, watermark: ClientWatermark) {
         self.unwritten.insert(client, watermark);
         self.cache.set_watermark(client, watermark);
-        if !coracle_storage::trial::on('6') {
-            self.write_watermarks(batch);
-        }
     }
 
     /// Adds the changed client watermarks to the batch. Runs once per entry, because most writes of

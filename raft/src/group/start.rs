@@ -44,8 +44,7 @@ pub(super) fn networks(
     first_id: u64,
 ) -> NetworkFactory {
     // Nodes act on the records of the meta group as soon as they apply them.
-    let delays = shard != META_SHARD && coracle_storage::trial::on('1');
-    let delay = if delays { context.timing.notice_delay() } else { Duration::ZERO };
+    let delay = if shard != META_SHARD { context.timing.notice_delay() } else { Duration::ZERO };
     NetworkFactory {
         shard,
         transport: context.transport.clone(),
@@ -114,8 +113,7 @@ pub(super) fn config(timing: &Timing, may_elect: bool) -> Config {
     let ms = |duration: Duration| duration.as_millis() as u64;
     Config {
         heartbeat_interval: ms(timing.heartbeat),
-        heartbeat_min_interval: coracle_storage::trial::on('3')
-            .then_some(ms(timing.heartbeat_omission())),
+        heartbeat_min_interval: Some(ms(timing.heartbeat_omission())),
         election_timeout_min: ms(timing.election_min),
         election_timeout_max: ms(timing.election_max),
         enable_elect: may_elect,

@@ -47,9 +47,6 @@ pub(crate) fn group_puts(
     map: Option<&ShardMap>,
     message: &[v1::PipelineRequest],
 ) -> Vec<(ShardId, Vec<usize>)> {
-    if !coracle_storage::trial::on('7') {
-        return Vec::new();
-    }
     let (mut open, mut batches) = (BTreeMap::new(), Vec::new());
     for (index, request) in message.iter().enumerate() {
         let Some(operation @ Operation::Put(put)) = &request.operation else { continue };

@@ -77,8 +77,7 @@ impl Deferred {
     }
 
     fn add(&mut self, op: BatchOp) {
-        let rest = if crate::trial::on('6') { self.results.add(op) } else { Some(op) };
-        if let Some(op) = rest {
+        if let Some(op) = self.results.add(op) {
             self.changes_mut().add(op);
         }
     }

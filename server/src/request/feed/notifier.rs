@@ -257,10 +257,7 @@ impl Notifier {
             }
         }
         let request = Arc::new(request);
-        let selections = match coracle_storage::trial::on('w') {
-            true => self.registry.lock().read_selections(now),
-            false => Default::default(),
-        };
+        let selections = self.registry.lock().read_selections(now);
         let (answer, abort) = abortable(ask(self.peers.clone(), node, request.clone(), selections));
         self.events.push(Box::pin(async move { answer.await.unwrap_or(Event::Replaced) }));
         let running = Some((request, abort));
@@ -323,9 +320,7 @@ impl Notifier {
             self.end_round_poll();
         } else if let Some(last) = self.polls.get_mut(&node) {
             last.running = None;
-            if let Ok(response) = &result
-                && coracle_storage::trial::on('w')
-            {
+            if let Ok(response) = &result {
                 last.interval = pace::interval(response, watches);
             }
         }

@@ -276,7 +276,7 @@ impl Registry {
         marked.dedup();
         for id in &marked {
             let Some(outlet) = self.outlets.get(id) else { continue };
-            if outlet.is_awaited() && coracle_storage::trial::on('w') {
+            if outlet.is_awaited() {
                 reads.extend(self.request_pages(*id, map));
             } else {
                 outlet.signal.wake.notify_one();
