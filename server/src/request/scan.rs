@@ -1,5 +1,5 @@
 //! Coordinates a scan across the shards of a keyspace: one version, one key order, resumable pages.
-//! `router` reads each shard and `merge` orders the keys.
+//! `lanes` fetches each shard's pages and `merge` orders the keys.
 //!
 //! **One version.** The coordinator proposes a version from its own clock. Each shard's leader
 //! fixes it, or the lowest higher version that covers all acknowledged writes. Once the arcs
@@ -26,6 +26,7 @@
 //! that, or on a single shard, a scan fails with `VERSION_GONE` once the GC threshold passes its
 //! version.
 
+mod lanes;
 mod merge;
 mod stream;
 mod pin;
@@ -34,35 +35,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_proto::limits::{self, SCAN_PAGE_BYTES};
-use coracle_proto::reason::{Fault, Outcome, Reason, metadata};
-use coracle_proto::shard_map::{SYSTEM_KEYSPACE, Shard, ShardMap};
+use coracle_proto::reason::{Fault, Reason, metadata};
+use coracle_proto::shard_map::SYSTEM_KEYSPACE;
 use coracle_proto::token::ScanToken;
 use coracle_proto::v1;
-use coracle_proto::v1::pipeline_request::Operation;
-use coracle_proto::v1::pipeline_response::Result as Answer;
-use futures_util::stream::{StreamExt, TryStreamExt};
+use coracle_storage::Exec;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::admission::{Reservation, ScanSlot};
 use super::context::RequestContext;
-use super::error::mismatched;
-use super::fix_version::{self, FAN_OUT_MAX, ShardVersion};
 use super::router::Router;
 use super::scan_page::{PAGE_BYTES_MIN, PageSpec, entry_bytes, page_entries};
 use super::shard_request::open_keyspace;
-use merge::{ENTRY_OVERHEAD_BYTES, OutOfOrder, ScanMerge};
+use lanes::{Lanes, fetch_page, fix, open_lanes, out_of_order, page_memory, token_of};
 
 pub use pin::pins;
 pub use stream::{IDLE_MAX, Pins, PinsFactory, RELEASE_AFTER, ScanStream, open};
 
-/// Key and value bytes that a scan prefetches across all shards; up to 50 % more while pages
-/// overlap. Small entries take twice that in memory, and as much again in transit. With many
-/// shards, pages shrink down to [`PAGE_BYTES_MIN`].
-const PREFETCH_BYTES: usize = 2 << 20;
-/// Key limit up to which the first pages usually complete a scan. Such a scan refills only empty
-/// lanes; a longer one refills all low lanes together.
-const SHORT_SCAN_KEYS: u64 = 128;
 /// Time after which a page ends, provided that every empty lane was read at least once. Far above
 /// the cost of a normal page, and well below a client's failover timeout, so any gap can be
 /// crossed.
@@ -90,6 +80,10 @@ pub struct Scan {
     version: watch::Sender<Option<u64>>,
     /// Reservation for the lanes' buffers and the prefetched page.
     reservation: Reservation,
+    /// Executor for background fetches; `None` unless the scan runs behind a stream.
+    exec: Option<Arc<dyn Exec>>,
+    /// Whether the scan has prefetched since its last release, so that its reader likely continues.
+    continues: bool,
     done: bool,
     _slot: ScanSlot,
 }
@@ -99,25 +93,6 @@ enum ScanScope {
     OneShard,
     /// The range spans all shards; `None` until the lanes are opened.
     AllShards(Option<Lanes>),
-}
-
-struct Lanes {
-    merge: ScanMerge,
-    cursors: Vec<ShardCursor>,
-    page_bytes: u32,
-    /// Whether so few keys remain that only empty lanes are refilled.
-    short: bool,
-    /// Log positions of the shard pages received since the last merged page, for the session mark.
-    positions: Vec<v1::Served>,
-}
-
-/// Scan cursor on one shard.
-struct ShardCursor {
-    shard: u64,
-    epoch: u64,
-    token: ScanToken,
-    /// Entry limit of the next page; 0 selects the default.
-    page_entries: u32,
 }
 
 impl Scan {
@@ -169,6 +144,8 @@ impl Scan {
             ctx,
             page_bytes,
             reservation,
+            exec: None,
+            continues: false,
             _slot: slot,
         })
     }
@@ -208,12 +185,12 @@ impl Scan {
         if self.done || self.prefetched.is_some() {
             return true;
         }
+        self.continues = true;
         let before = self.token.clone();
         let Ok(page) = self.admitted_page(&self.ctx.next_page()).await else {
             return false;
         };
-        let bytes = page.entries.iter().map(|entry| entry_bytes(entry) + ENTRY_OVERHEAD_BYTES);
-        let bytes = bytes.sum::<usize>() + self.buffered_bytes();
+        let bytes = page_memory(&page) + self.buffered_bytes();
         self.prefetched = Some((page, before));
         self.reservation.resize(bytes as u64).is_ok()
     }
@@ -225,8 +202,10 @@ impl Scan {
         }
     }
 
-    /// Drops prefetched data and releases its reservation. The next page rereads it.
+    /// Drops prefetched data, aborts background fetches, and releases their reservations. The next
+    /// page rereads the data.
     pub fn release(&mut self) {
+        self.continues = false;
         if let Some((_, before)) = self.prefetched.take() {
             self.token = before;
         }
@@ -314,6 +293,8 @@ impl Scan {
                 slot.insert(lanes)
             }
         };
+        let exec = self.exec.as_ref().filter(|_| self.continues);
+        lanes.start_fetches(exec, &self.router, &self.request, ctx).await;
         let entries_max =
             self.token.remaining.and_then(|remaining| usize::try_from(remaining).ok());
         let page_entries = page_entries(&self.request);
@@ -333,8 +314,10 @@ impl Scan {
             {
                 break true;
             } else {
+                lanes.start_fetches(exec, &self.router, &self.request, ctx).await;
                 lanes.refill(&self.router, &self.request, ctx).await?;
                 self.reservation.resize(lanes.merge.buffered_bytes() as u64)?;
+                lanes.start_fetches(exec, &self.router, &self.request, ctx).await;
             }
         };
         self.reservation.resize(lanes.merge.buffered_bytes() as u64)?;
@@ -352,162 +335,4 @@ impl Scan {
             steps: std::mem::take(&mut lanes.positions),
         })
     }
-}
-
-impl Lanes {
-    /// Fetches the next page of each lane that is running low.
-    async fn refill(
-        &mut self,
-        router: &Arc<Router>,
-        request: &v1::ScanRequest,
-        ctx: &RequestContext,
-    ) -> Result<(), Fault> {
-        let fetch = |index: usize| {
-            let cursor = &self.cursors[index];
-            let request = v1::ScanRequest {
-                only_shard: Some(v1::Route { shard: cursor.shard, shard_epoch: cursor.epoch }),
-                resume_token: cursor.token.encode(),
-                page_bytes: self.page_bytes,
-                page_entries: cursor.page_entries,
-                ..request.clone()
-            };
-            async move { fetch_page(router, request, ctx).await.map(|page| (index, page)) }
-        };
-        let low = if self.short { 0 } else { self.page_bytes as usize / 2 };
-        let to_refill = self.merge.needs_refill(low);
-        let pages = futures_util::stream::iter(to_refill.into_iter().map(fetch))
-            .buffer_unordered(FAN_OUT_MAX);
-        let pages: Vec<_> = pages.try_collect().await?;
-        for (index, page) in pages {
-            self.push_page(index, page)?;
-        }
-        Ok(())
-    }
-
-    /// Adds a lane's next page to the merge.
-    fn push_page(&mut self, index: usize, page: v1::ScanResponse) -> Result<(), Fault> {
-        let cursor = &mut self.cursors[index];
-        (cursor.token, cursor.page_entries) = (token_of(&page)?, 0);
-        self.positions.extend(page.served);
-        let examined = cursor.token.last_key.clone();
-        self.merge.push_page(index, page.entries, !page.done, examined).map_err(out_of_order)
-    }
-}
-
-/// Fixes the scan's version on every shard. Shards that accept the proposed version also return
-/// their first page.
-async fn fix(
-    router: &Arc<Router>,
-    token: &ScanToken,
-    request: &v1::ScanRequest,
-    ctx: &RequestContext,
-) -> Result<(u64, Vec<ShardVersion>), Fault> {
-    let from = if token.version > 0 { 0 } else { router.newest_version() };
-    let request_for = |map: &ShardMap, shard: &Shard| {
-        let length = shard.arc.map_or(0, |arc| arc.end().wrapping_sub(arc.start().0));
-        let page = Some(Box::new(first_page(token, request, map.shards().len(), length)));
-        v1::FixVersionRequest { route: None, version: token.version, from, page }
-    };
-    let fixed = fix_version::fix_on_ring(router, request_for, ctx).await?;
-    let highest = fixed.iter().map(|(_, fixed)| fixed.version).max().unwrap_or(0);
-    Ok((if token.version > 0 { token.version } else { highest }, fixed))
-}
-
-/// Opens one lane per shard, with its first page. `token` carries the fixed version.
-async fn open_lanes(
-    router: &Arc<Router>,
-    token: &ScanToken,
-    request: &v1::ScanRequest,
-    fixed: Vec<ShardVersion>,
-    ctx: &RequestContext,
-) -> Result<Lanes, Fault> {
-    let (count, remaining, version) = (fixed.len(), token.remaining, token.version);
-    // If one shard chose a higher version, the other shards' leaders read again. A follower would
-    // first have to catch up with its leader.
-    let is_read =
-        |(_, fixed): &ShardVersion| fixed.page.as_ref().is_some_and(|page| page.version == version);
-    let (mut read, others): (Vec<ShardVersion>, Vec<ShardVersion>) =
-        fixed.into_iter().partition(is_read);
-    let rereads = others.into_iter().map(|(shard, fixed)| {
-        let length = fixed.end.wrapping_sub(fixed.start);
-        let page = Some(Box::new(first_page(token, request, count, length)));
-        let route = Some(v1::Route { shard, shard_epoch: fixed.epoch });
-        v1::FixVersionRequest { route, version, from: 0, page }
-    });
-    read.extend(fix_version::fix(router, rereads.collect(), ctx).await?);
-    read.sort_by_key(|(_, fixed)| fixed.start);
-
-    let mut lanes = Lanes {
-        merge: ScanMerge::new(count, request.reverse),
-        cursors: Vec::with_capacity(count),
-        page_bytes: lane_page_bytes(count),
-        short: remaining.is_some_and(|remaining| remaining <= SHORT_SCAN_KEYS),
-        positions: Vec::with_capacity(count),
-    };
-    for (index, (shard, fixed)) in read.into_iter().enumerate() {
-        lanes.cursors.push(ShardCursor {
-            shard,
-            epoch: fixed.epoch,
-            token: token.clone(),
-            page_entries: remaining.map_or(0, |remaining| {
-                expected_keys(remaining, fixed.end.wrapping_sub(fixed.start))
-            }),
-        });
-        if let Some(page) = fixed.page {
-            lanes.push_page(index, *page)?;
-        }
-    }
-    Ok(lanes)
-}
-
-/// Builds the first page request for one of `lanes` lanes, whose arc has the given `length`.
-fn first_page(
-    token: &ScanToken,
-    request: &v1::ScanRequest,
-    lanes: usize,
-    length: u64,
-) -> v1::ScanRequest {
-    v1::ScanRequest {
-        resume_token: token.encode(),
-        page_bytes: lane_page_bytes(lanes),
-        page_entries: token.remaining.map_or(0, |remaining| expected_keys(remaining, length)),
-        ..request.clone()
-    }
-}
-
-/// Returns the page size per lane.
-fn lane_page_bytes(lanes: usize) -> u32 {
-    (PREFETCH_BYTES / lanes).clamp(PAGE_BYTES_MIN, SCAN_PAGE_BYTES) as u32
-}
-
-/// Estimates a likely upper bound of how many of the next `remaining` keys fall in an arc, given
-/// that entities are hashed uniformly. Later pages fetch clustered keys, such as those of one
-/// entity. A `length` of 0 is the whole ring.
-fn expected_keys(remaining: u64, length: u64) -> u32 {
-    let part = if length == 0 { 1.0 } else { length as f64 / 2_f64.powi(64) };
-    let mean = remaining as f64 * part;
-    (mean + 3.0 * mean.sqrt() + 3.0).ceil() as u32
-}
-
-async fn fetch_page(
-    router: &Arc<Router>,
-    request: v1::ScanRequest,
-    ctx: &RequestContext,
-) -> Result<v1::ScanResponse, Fault> {
-    match router.execute(Operation::Scan(request), ctx).await? {
-        Answer::Scan(page) => Ok(page),
-        _ => Err(mismatched()),
-    }
-}
-
-/// Decodes the scan position after a page.
-fn token_of(page: &v1::ScanResponse) -> Result<ScanToken, Fault> {
-    ScanToken::decode(&page.resume_token).map_err(|_| mismatched())
-}
-
-/// Builds the error for a shard that returned out-of-range or unordered keys.
-fn out_of_order(_: OutOfOrder) -> Fault {
-    let message =
-        "two shards returned the same key, or one returned unordered keys or made no progress";
-    Fault::new(Reason::Internal, message).with_outcome(Outcome::NotApplied)
 }

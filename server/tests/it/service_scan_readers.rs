@@ -12,7 +12,7 @@ use coracle_proto::v1::pipeline_request::Operation;
 use coracle_server::request::context::RequestContext;
 use coracle_server::request::router::Router;
 use coracle_server::request::scan::{IDLE_MAX, Pins, PinsFactory, Scan, ScanStream, pins};
-use coracle_storage::exec::RealExec;
+use coracle_storage::exec::{Exec, Job, RealExec, Task, Wake, WorkerStep};
 use futures_util::future::{BoxFuture, ready};
 use parking_lot::Mutex;
 
@@ -22,7 +22,7 @@ use crate::service_scan::{fill, keys, pages, scan};
 /// Opens a scan as a client stream does.
 async fn open(
     node: &Node,
-    exec: &RealExec,
+    exec: &Arc<dyn Exec>,
     request: v1::ScanRequest,
     pins: Option<PinsFactory>,
 ) -> Result<ScanStream, Fault> {
@@ -30,8 +30,60 @@ async fn open(
     Ok(coracle_server::request::scan::open(scan, exec, pins))
 }
 
-fn exec() -> RealExec {
-    RealExec::new(tokio::runtime::Handle::current(), 1)
+fn exec() -> Arc<dyn Exec> {
+    Arc::new(RealExec::new(tokio::runtime::Handle::current(), 1))
+}
+
+/// Executor that counts the background fetches that have ended.
+struct CountedFetches(Arc<dyn Exec>, Arc<AtomicUsize>);
+
+impl Exec for CountedFetches {
+    fn worker(&self, name: &str, step: WorkerStep) -> Wake {
+        self.0.worker(name, step)
+    }
+
+    fn blocking(&self, job: Job) {
+        self.0.blocking(job);
+    }
+
+    fn spawn(&self, name: &'static str, task: Task) {
+        let ended = self.1.clone();
+        let counted = async move {
+            task.await;
+            ended.fetch_add(usize::from(name == "scan fetch"), Ordering::SeqCst);
+        };
+        self.0.spawn(name, Box::pin(counted));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn long_scan_fetches_in_the_background_and_releases_it_when_the_reader_stops() {
+    let (nodes, ended) = (Nodes::start().await, Arc::new(AtomicUsize::new(0)));
+    let exec: Arc<dyn Exec> = Arc::new(CountedFetches(exec(), ended.clone()));
+    // A page holds one entry, and each shard's first page 25 of about 100.
+    let value = "v".repeat(20 << 10);
+    let all: Vec<_> = (0..400).map(|number| format!("k{number:04}")).collect();
+    for key in &all {
+        nodes.one.put(put(key, &value)).await.unwrap();
+    }
+    let admission = nodes.two.router.admission().clone();
+    let mut reader = open(&nodes.two, &exec, scan(), None).await.unwrap();
+    let mut found = vec![reader.next().await.unwrap().unwrap()];
+    assert_eq!(ended.load(Ordering::SeqCst), 0, "the first page fetches on demand");
+    while let Some(page) = reader.next().await.unwrap() {
+        found.push(page);
+        let (_, bytes) = admission.in_flight();
+        assert!(bytes < 5 << 20, "{bytes} bytes are reserved");
+        // No lane is empty yet.
+        if found.len() == 50 {
+            until(|| ended.load(Ordering::SeqCst) > 0).await;
+            until(|| admission.in_flight() == (0, 0)).await;
+        }
+    }
+    assert!(found.len() > 50, "{} pages", found.len());
+    assert_eq!(keys(&found), all);
+    until(|| admission.in_flight() == (0, 0)).await;
+    nodes.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -136,7 +188,7 @@ async fn a_node_that_has_just_started_sends_scans_elsewhere_at_once() {
 }
 
 impl Nodes {
-    async fn assert_drain_ends_scans(self, exec: &RealExec) {
+    async fn assert_drain_ends_scans(self, exec: &Arc<dyn Exec>) {
         fill(&self.one, 400).await;
         let mut reader = open(&self.one, exec, scan(), None).await.unwrap();
         reader.next().await.unwrap().unwrap();

@@ -57,7 +57,8 @@ pub struct ScanStream {
 
 /// Starts a scan's task. Without `pins`, a scan that outlives its keyspace's retention fails with
 /// `VERSION_GONE`. A scan idle for [`IDLE_MAX`] fails with `OVERLOADED` and can be resumed.
-pub fn open(scan: Scan, exec: &dyn Exec, pins: Option<PinsFactory>) -> ScanStream {
+pub fn open(mut scan: Scan, exec: &Arc<dyn Exec>, pins: Option<PinsFactory>) -> ScanStream {
+    scan.exec = Some(exec.clone());
     let (requests, receiver) = mpsc::channel(1);
     let (error_sender, error) = oneshot::channel();
     exec.spawn("scan", Box::pin(run(scan, ReaderChannels { receiver, error_sender }, pins)));
