@@ -380,6 +380,9 @@ pub enum Keyspace {
         /// requests)
         #[arg(long, value_name = "TIME", value_parser = parse_duration)]
         history: Option<Duration>,
+        /// Log changes for watches, subscriptions and cached reads; off makes writes cheaper
+        #[arg(long, value_name = "on|off", default_value = "on")]
+        change_log: Switch,
         /// Validate without changing anything
         #[arg(long)]
         dry_run: bool,
@@ -391,7 +394,11 @@ pub enum Keyspace {
         name: String,
         /// How long old versions stay readable; an increase is not retroactive
         #[arg(long, value_name = "TIME", value_parser = parse_duration)]
-        history: Duration,
+        #[arg(required_unless_present = "change_log")]
+        history: Option<Duration>,
+        /// Log changes for watches, subscriptions and cached reads; off ends open watches
+        #[arg(long, value_name = "on|off")]
+        change_log: Option<Switch>,
         /// Validate without changing anything
         #[arg(long)]
         dry_run: bool,

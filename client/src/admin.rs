@@ -15,6 +15,7 @@ mod backup;
 mod diagnosis;
 mod activity;
 mod upgrade;
+mod change_log;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -136,6 +137,8 @@ pub struct KeyspaceState {
     pub info: KeyspaceInfo,
     /// `None` if it is open. Otherwise only requests that name it as `NAME@FENCE` are served.
     pub fence: Option<u64>,
+    /// Whether its change log is on.
+    pub change_log: bool,
 }
 
 /// Size of a replica's state before and after a compaction.
@@ -167,7 +170,11 @@ impl KeyspaceState {
 
     fn from_wire(keyspace: &v1::Keyspace) -> Result<KeyspaceState, Error> {
         let fence = (keyspace.fence != 0).then_some(keyspace.fence);
-        Ok(KeyspaceState { info: parse_keyspace(keyspace)?, fence })
+        Ok(KeyspaceState {
+            info: parse_keyspace(keyspace)?,
+            fence,
+            change_log: !keyspace.change_log_off,
+        })
     }
 }
 
@@ -243,6 +250,10 @@ impl Admin {
 
     /// Creates a keyspace and waits until this client can use it.
     pub async fn create_keyspace(&self, new: NewKeyspace) -> Result<KeyspaceInfo, Error> {
+        parse_keyspace(&self.create(new, false).await?)
+    }
+
+    async fn create(&self, new: NewKeyspace, change_log_off: bool) -> Result<v1::Keyspace, Error> {
         limits::check_keyspace_name(&new.name)?;
         let history_ms = new.history.map_or(0, |history| history.as_millis() as u64);
         limits::check_history(history_ms)?;
@@ -252,6 +263,7 @@ impl Admin {
             history_ms,
             has_history: new.history.is_some(),
             validate_only: new.validate_only,
+            change_log_off,
         };
         let deadline = Instant::now() + self.timeout();
         let created = self.call_any(self.timeout(), true, |node: Arc<Pipeline>| {
@@ -267,7 +279,7 @@ impl Admin {
                 return Err(Error::from_fault(fault.with_outcome(Outcome::Applied), 1, true));
             }
         }
-        parse_keyspace(&created)
+        Ok(created)
     }
 
     /// Sets how long a keyspace keeps old versions readable. A longer history does not restore
@@ -285,6 +297,7 @@ impl Admin {
             name: keyspace_name.to_owned(),
             history_ms,
             has_history: true,
+            change_log_off: None,
             validate_only,
         };
         let changed = self.call_any(self.timeout(), true, |node: Arc<Pipeline>| {

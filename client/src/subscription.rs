@@ -221,7 +221,7 @@ impl Subscription {
         Member::new(self.client, name)
     }
 
-    /// Returns the id of a keyspace, if its history is long enough.
+    /// Returns the id of a keyspace, if its history is long enough and its change log is on.
     async fn subscribable_id(&self, keyspace: &str) -> Result<u32, Error> {
         let keyspaces = self.client.admin().map().await?.keyspaces;
         let Some(info) = keyspaces.into_iter().find(|info| info.name == keyspace) else {
@@ -233,6 +233,11 @@ impl Subscription {
                  for a subscription",
                 info.history
             )));
+        }
+        // If the caller may not list keyspaces, the members get this error instead.
+        let states = self.client.admin().keyspace_states().await.unwrap_or_default();
+        if states.iter().any(|state| state.info.id == info.id && !state.change_log) {
+            return Err(Error::from_fault(coracle_proto::feed::log_off(keyspace), 0, false));
         }
         Ok(info.id)
     }

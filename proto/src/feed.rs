@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use crate::limits::{self, LimitError};
-use crate::reason::Fault;
+use crate::reason::{Fault, Reason, metadata};
 use crate::ring::Arc;
-use crate::{entity, v1};
+use crate::{entity, feed_keys, formats, v1};
 
 /// Maximum total of keys and values in a response of a watch, as in a page of a scan. The response
 /// ends there; a single larger change gets its own.
@@ -52,6 +52,24 @@ pub fn empty_range() -> Fault {
     Fault::invalid("end", "no key lies in the watched range: check its start, end and prefix")
 }
 
+/// Returns the error for a watch or subscription of a keyspace whose change log is off.
+pub fn log_off(keyspace: &str) -> Fault {
+    let message = format!(
+        "the change log of keyspace {keyspace} is off: run `coracle keyspace set {keyspace} \
+         --change-log on`"
+    );
+    Fault::new(Reason::Unsupported, message).with(metadata::KEYSPACE, keyspace)
+}
+
+/// Checks that a keyspace may have its change log off at an active version.
+pub fn check_log_off(keyspace: &str, active_version: u32) -> Result<(), Fault> {
+    if [feed_keys::QUEUES, feed_keys::SUBSCRIPTIONS].contains(&keyspace) {
+        let message = format!("{keyspace} need the change log of their keyspace: leave it on");
+        return Err(Fault::invalid("change_log_off", message));
+    }
+    formats::require(active_version, formats::CHANGE_LOG, "switching a change log off")
+}
+
 fn check_arcs(arcs: &[v1::ArcVersion]) -> Result<(), Fault> {
     if arcs.len() > ARCS_MAX {
         let (max, got) = (ARCS_MAX as u64, arcs.len() as u64);
@@ -79,7 +97,6 @@ fn check_arcs(arcs: &[v1::ArcVersion]) -> Result<(), Fault> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::reason::Reason;
 
     fn refusal(arcs: impl IntoIterator<Item = (u64, u64)>) -> Option<Reason> {
         let arcs = arcs.into_iter().map(|(start, end)| v1::ArcVersion { start, end, version: 0 });

@@ -208,7 +208,8 @@ fn apply_writes(
     context: &EntryContext,
     requests: &[Write],
 ) -> Result<Vec<Reply>, ApplyError> {
-    let mut changes = state.change_log.begin_entry(state.descriptor.as_ref(), requests.len());
+    let mut changes =
+        state.change_log.begin_entry(state.descriptor.as_ref(), &state.history, requests.len());
     let mut replies = Vec::with_capacity(requests.len());
     for request in requests {
         replies.push(apply_write(batch, &mut changes, state, context, request)?);

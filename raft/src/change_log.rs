@@ -247,7 +247,7 @@ fn contains((start, end): (u64, u64), position: u64) -> bool {
 fn oldest_version(view: &ReadView, keyspace: u32) -> u64 {
     let threshold = view.threshold(keyspace).max(view.compacted_threshold(keyspace));
     let threshold = if Mutant::TellsMissing.enabled() { 0 } else { threshold };
-    threshold.max(view.change_log_from.unwrap_or(view.clock))
+    threshold.max(view.change_log_from.unwrap_or(view.clock)).max(view.unlogged_upto(keyspace))
 }
 
 fn check_readable(view: &ReadView, query: &ChangeQuery) -> Result<(), ChangesError> {

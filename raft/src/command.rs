@@ -32,6 +32,7 @@ const KIND_ABSORB: u8 = 10;
 const KIND_END_MERGE: u8 = 11;
 const KIND_START_LOG: u8 = 13;
 const KIND_HOLDS: u8 = 14;
+const KIND_LOG_SETTINGS: u8 = 15;
 
 const CONDITION_NONE: u8 = 0;
 const CONDITION_IF_ABSENT: u8 = 1;
@@ -200,6 +201,7 @@ impl TimestampedCommand {
             Command::Writes(_) => KIND_WRITES,
             Command::RaiseCeiling => KIND_RAISE_CEILING,
             Command::InitDescriptor(_) => KIND_INIT_DESCRIPTOR,
+            Command::Settings(settings) if Settings::need_flag(settings) => KIND_LOG_SETTINGS,
             Command::Settings(_) => KIND_SETTINGS,
             Command::Pin(_) => KIND_PIN,
             Command::Split(_) => KIND_SPLIT,
@@ -222,7 +224,8 @@ impl TimestampedCommand {
             Command::InitDescriptor(descriptor) => descriptor.put(&mut out),
             Command::Settings(settings) => {
                 put_len(&mut out, settings.len());
-                settings.iter().for_each(|settings| settings.put(&mut out));
+                let with_flag = Settings::need_flag(settings);
+                settings.iter().for_each(|settings| settings.put(&mut out, with_flag));
             }
             Command::Pin(pin) => pin.put(&mut out),
             Command::Split(split) => split.put(&mut out),
@@ -259,11 +262,12 @@ impl TimestampedCommand {
             }
             KIND_RAISE_CEILING => Command::RaiseCeiling,
             KIND_INIT_DESCRIPTOR => Command::InitDescriptor(Descriptor::get(&mut reader)?),
-            KIND_SETTINGS => {
-                let count = reader.count(Settings::BYTES)?;
+            KIND_SETTINGS | KIND_LOG_SETTINGS => {
+                let with_flag = kind == KIND_LOG_SETTINGS;
+                let count = reader.count(Settings::bytes(with_flag))?;
                 let mut settings = Vec::with_capacity(count);
                 for _ in 0..count {
-                    settings.push(Settings::get(&mut reader)?);
+                    settings.push(Settings::get(&mut reader, with_flag)?);
                 }
                 Command::Settings(settings)
             }
@@ -303,7 +307,9 @@ impl Command {
                 Command::Writes(writes) => writes.iter().map(Write::size).sum(),
                 Command::RaiseCeiling | Command::StartLog => 0,
                 Command::InitDescriptor(_) => 64,
-                Command::Settings(settings) => settings.len() * Settings::BYTES,
+                Command::Settings(settings) => {
+                    settings.len() * Settings::bytes(Settings::need_flag(settings))
+                }
                 Command::Pin(_) => Pin::BYTES,
                 Command::Split(split) => split.size(),
                 Command::AnnounceMerge(announced) => announced.size(),

@@ -1,11 +1,13 @@
 //! Implements `coracle keyspace`.
 
+use std::time::Duration;
+
 use coracle_client::admin::{Job, JobKind, KeyspaceState, NewKeyspace, OperationState};
 use coracle_client::topology::KeyspaceInfo;
 use coracle_client::{Admin, EntityRule, Error};
 use serde::Serialize;
 
-use crate::args::{Global, Keyspace};
+use crate::args::{Global, Keyspace, Switch};
 use crate::encoding::escape;
 use crate::failure::{Exit, Failure};
 use crate::output::{Column, Output, exact_duration};
@@ -23,6 +25,9 @@ struct KeyspaceView {
     /// `open` or `closed`, for the commands that read it.
     #[serde(skip_serializing_if = "Option::is_none")]
     state: Option<&'static str>,
+    /// `on` or `off`, for the commands that read or set it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    change_log: Option<&'static str>,
 }
 
 const COLUMNS: &[Column<KeyspaceView>] = &[
@@ -30,6 +35,7 @@ const COLUMNS: &[Column<KeyspaceView>] = &[
     Column::text("ENTITY", |keyspace| keyspace.entity.clone()),
     Column::number("HISTORY", |keyspace| exact_duration(keyspace.history_ms)),
     Column::text("STATE", |keyspace| keyspace.state.unwrap_or("-").to_owned()),
+    Column::text("CHANGE-LOG", |keyspace| keyspace.change_log.unwrap_or("-").to_owned()),
     Column::number("ID", |keyspace: &KeyspaceView| keyspace.id.to_string()).wide(),
 ];
 
@@ -38,15 +44,8 @@ pub async fn run(command: Keyspace, global: &Global, output: &Output) -> Result<
     let (_, client) = client(global).await?;
     let admin = client.admin();
     match command {
-        Keyspace::Set { name, history, dry_run } => {
-            let what = format!("change keyspace {name:?}");
-            let changed = admin.set_history(&name, history, dry_run).await;
-            let view = view(changed.map_err(|error| Failure::change(what, &error))?);
-            output.item("Keyspace", &view, || {
-                let history = exact_duration(view.history_ms);
-                let verb = if dry_run { "would keep" } else { "keeps" };
-                format!("keyspace {} {verb} a history of {history}", view.name)
-            })
+        Keyspace::Set { name, history, change_log, dry_run } => {
+            set(&admin, &name, (history, change_log), dry_run, output).await
         }
         Keyspace::Delete { name, yes, dry_run } => {
             delete(&admin, &name, yes, dry_run, output).await
@@ -65,14 +64,17 @@ pub async fn run(command: Keyspace, global: &Global, output: &Output) -> Result<
             let views: Vec<KeyspaceView> = keyspaces.into_iter().map(state_view).collect();
             output.list("KeyspaceList", COLUMNS, &views)
         }
-        Keyspace::Create { name, entity, history, dry_run } => {
+        Keyspace::Create { name, entity, history, change_log, dry_run } => {
             let new = NewKeyspace { name, entity_rule: entity, history, validate_only: dry_run };
             let what = format!("create keyspace {:?}", new.name);
             // Creating it again with the same settings succeeds and changes nothing.
             let existing = admin.keyspaces().await;
             let existing = existing.is_ok_and(|all| all.iter().any(|it| it.name == new.name));
-            let created = admin.create_keyspace(new).await;
-            let view = view(created.map_err(|error| create_failure(what, &error))?);
+            let created = match change_log {
+                Switch::On => admin.create_keyspace(new).await.map(view),
+                Switch::Off => admin.create_keyspace_without_change_log(new).await.map(state_view),
+            };
+            let view = created.map_err(|error| create_failure(what, &error))?;
             output.item("Keyspace", &view, || match dry_run {
                 _ if existing => {
                     format!("keyspace {} already exists (entity {})", view.name, view.entity)
@@ -88,6 +90,34 @@ pub async fn run(command: Keyspace, global: &Global, output: &Output) -> Result<
             })
         }
     }
+}
+
+async fn set(
+    admin: &Admin,
+    name: &str,
+    (history, change_log): (Option<Duration>, Option<Switch>),
+    dry_run: bool,
+    output: &Output,
+) -> Result<(), Failure> {
+    let failure = |error: Error| Failure::change(format!("change keyspace {name:?}"), &error);
+    let (mut changed, mut kept) = (None, Vec::new());
+    // The change log comes first, because the cluster may refuse it.
+    if let Some(switch) = change_log {
+        let state =
+            admin.set_change_log(name, switch == Switch::On, dry_run).await.map_err(failure)?;
+        kept.push(if state.change_log { "a change log" } else { "no change log" }.to_owned());
+        changed = Some(state_view(state));
+    }
+    if let Some(history) = history {
+        let info = view(admin.set_history(name, history, dry_run).await.map_err(failure)?);
+        kept.push(format!("a history of {}", exact_duration(info.history_ms)));
+        changed = Some(KeyspaceView { history_ms: info.history_ms, ..changed.unwrap_or(info) });
+    }
+    let changed = changed.expect("the arguments require a setting");
+    output.item("Keyspace", &changed, || {
+        let verb = if dry_run { "would keep" } else { "keeps" };
+        format!("keyspace {name} {verb} {}", kept.join(" and "))
+    })
 }
 
 async fn delete(
@@ -174,7 +204,8 @@ fn create_failure(what: String, error: &Error) -> Failure {
 
 fn state_view(keyspace: KeyspaceState) -> KeyspaceView {
     let state = Some(if keyspace.is_closed() { "closed" } else { "open" });
-    KeyspaceView { state, ..view(keyspace.info) }
+    let change_log = Some(if keyspace.change_log { "on" } else { "off" });
+    KeyspaceView { state, change_log, ..view(keyspace.info) }
 }
 
 fn view(keyspace: KeyspaceInfo) -> KeyspaceView {
@@ -183,6 +214,7 @@ fn view(keyspace: KeyspaceInfo) -> KeyspaceView {
         name: keyspace.name,
         entity: entity_text(keyspace.entity_rule),
         state: None,
+        change_log: None,
         history_ms: keyspace.history.as_millis() as u64,
     }
 }

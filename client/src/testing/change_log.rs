@@ -40,6 +40,12 @@ impl ChangeLog {
         self.wake();
     }
 
+    /// Drops the keyspace's changes, whose log is complete only above `version`.
+    pub(super) fn restart(&mut self, keyspace: KeyspaceId, version: u64) {
+        self.keyspaces.insert(keyspace, KeyspaceLog { dropped: version, ..KeyspaceLog::default() });
+        self.wake();
+    }
+
     /// Returns the changes from `first` on, in the order of version and key.
     pub(super) fn read(
         &self,

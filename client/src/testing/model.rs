@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::entity::EntityRule;
+use coracle_proto::feed::check_log_off;
 use coracle_proto::feed_keys::{self, SUBSCRIPTIONS};
 use coracle_proto::limits;
 use coracle_proto::reason::{Fault, Reason, metadata};
@@ -234,13 +235,18 @@ impl Model {
     ) -> Result<v1::Keyspace, Fault> {
         limits::check_keyspace_name(&request.name)?;
         limits::check_history(request.history_ms)?;
+        if request.change_log_off {
+            check_log_off(&request.name, self.map.active_version())?;
+        }
         let rule = EntityRule::from_request(request.entity_rule.as_ref())?;
         let history_ms = match request.has_history || request.history_ms > 0 {
             true => request.history_ms,
             false => limits::HISTORY_DEFAULT.as_millis() as u64,
         };
         if let Some(existing) = self.map.keyspace(&request.name) {
-            let same = existing.rule == rule && existing.history_ms == history_ms;
+            let same = existing.rule == rule
+                && existing.history_ms == history_ms
+                && existing.change_log_off == request.change_log_off;
             let message = "a keyspace of this name exists with other settings";
             let exists = Fault::new(Reason::KeyspaceExists, message);
             return if same { Ok(existing.to_proto()) } else { Err(exists) };
@@ -251,6 +257,7 @@ impl Model {
             entity_rule: Some(rule.into()),
             history_ms,
             revision: 1,
+            change_log_off: request.change_log_off,
             ..Default::default()
         };
         if !request.validate_only {
@@ -270,13 +277,24 @@ impl Model {
         limits::check_history(request.history_ms)?;
         let mut changed = self.keyspace(&request.name)?.to_proto();
         let sets_history = request.has_history || request.history_ms > 0;
-        if !sets_history || changed.history_ms == request.history_ms {
+        let history_ms = if sets_history { request.history_ms } else { changed.history_ms };
+        let was_off = changed.change_log_off;
+        let is_off = request.change_log_off.unwrap_or(was_off);
+        if is_off {
+            check_log_off(&request.name, self.map.active_version())?;
+        }
+        if (history_ms, is_off) == (changed.history_ms, was_off) {
             return Ok(changed);
         }
-        (changed.history_ms, changed.revision) = (request.history_ms, changed.revision + 1);
+        (changed.history_ms, changed.revision) = (history_ms, changed.revision + 1);
+        changed.change_log_off = is_off;
         if !request.validate_only {
             let id = KeyspaceId(changed.id);
             self.gc_thresholds.insert(id, self.gc_threshold(id));
+            if is_off != was_off {
+                let clock = self.groups.values().map(|group| group.clock).max().unwrap_or(0);
+                self.changes.restart(id, clock);
+            }
             self.change_map(|map| {
                 map.epoch += 1;
                 let existing = map.keyspaces.iter_mut().find(|existing| existing.id == changed.id);

@@ -58,6 +58,7 @@ impl Model {
         self.check_initialized()?;
         feed::check_watch(&request)?;
         let keyspace = self.requested_keyspace(&request.keyspace)?;
+        keyspace.check_change_log()?;
         let bounds = entity::bounds(&request.start, &request.end, &request.prefix);
         let by_range = || keyspace.rule.entity_of_range(&request.start, &request.end);
         let entity = keyspace.rule.entity_of_prefix(&request.prefix).or_else(by_range);
@@ -100,13 +101,15 @@ impl Model {
         if self.requested_keyspace(&cursor.request.keyspace)?.id != cursor.keyspace {
             return Err(Fault::new(Reason::UnknownKeyspace, "the watched keyspace was deleted"));
         }
+        self.requested_keyspace(&cursor.request.keyspace)?.check_change_log()?;
         self.locate_lanes(cursor, silent);
         let fixed = self.fix_version(silent);
         let flowing = cursor.lanes.iter().filter(|lane| !lane.is_stuck);
         let first = flowing.map(|lane| lane.next.clone()).min().unwrap_or_else(|| after(fixed));
         if first.0 <= self.changes.dropped(cursor.keyspace) {
             let message = "the watch has fallen behind the keyspace's history";
-            let oldest = self.gc_threshold(cursor.keyspace);
+            let oldest =
+                self.gc_threshold(cursor.keyspace).max(self.changes.dropped(cursor.keyspace));
             return Err(
                 Fault::new(Reason::VersionGone, message).with(metadata::OLDEST_VERSION, oldest)
             );

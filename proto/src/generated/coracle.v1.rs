@@ -2247,6 +2247,10 @@ pub struct Keyspace {
     /// a lower version get VERSION_GONE, because they would miss restored keys.
     #[prost(uint64, tag = "8")]
     pub readable_from: u64,
+    /// Whether shards keep no change log for the keyspace. Writes then cost less, and it has no
+    /// watches, subscriptions or cached reads.
+    #[prost(bool, tag = "9")]
+    pub change_log_off: bool,
 }
 /// One replica of a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2436,6 +2440,9 @@ pub struct CreateKeyspaceRequest {
     /// Only validate the request.
     #[prost(bool, tag = "5")]
     pub validate_only: bool,
+    /// See Keyspace.change_log_off. Needs active version 3.
+    #[prost(bool, tag = "6")]
+    pub change_log_off: bool,
 }
 /// See ClusterService.CreateKeyspace.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2460,6 +2467,9 @@ pub struct UpdateKeyspaceRequest {
     /// Only validate the request.
     #[prost(bool, tag = "4")]
     pub validate_only: bool,
+    /// See Keyspace.change_log_off. True needs active version 3, and ends open watches.
+    #[prost(bool, optional, tag = "5")]
+    pub change_log_off: ::core::option::Option<bool>,
 }
 /// See ClusterService.UpdateKeyspace.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -141,6 +141,8 @@ pub struct Keyspace {
     pub retries_from_ms: u64,
     /// The version at which a restore opened the keyspace; 0 if none has.
     pub readable_from: u64,
+    /// Whether shards keep no change log for the keyspace.
+    pub change_log_off: bool,
 }
 
 /// A node's entry in the map. Unknown addresses are empty.
@@ -369,6 +371,11 @@ impl Keyspace {
         self.fence != 0
     }
 
+    /// Fails with `UNSUPPORTED` if the keyspace's change log is off.
+    pub fn check_change_log(&self) -> Result<(), Fault> {
+        if self.change_log_off { Err(crate::feed::log_off(&self.name)) } else { Ok(()) }
+    }
+
     /// Checks a request's fence, which is 0 if it names none. An open keyspace refuses every fence,
     /// and so the late requests of a restore that has ended.
     pub fn check_fence(&self, fence: u64) -> Result<(), Fault> {
@@ -450,6 +457,7 @@ impl Keyspace {
             fence: keyspace.fence,
             retries_from_ms: keyspace.retries_from_ms,
             readable_from: keyspace.readable_from,
+            change_log_off: keyspace.change_log_off,
         })
     }
 
@@ -464,6 +472,7 @@ impl Keyspace {
             fence: self.fence,
             retries_from_ms: self.retries_from_ms,
             readable_from: self.readable_from,
+            change_log_off: self.change_log_off,
         }
     }
 }

@@ -7,6 +7,7 @@
 use bytes::{BufMut, BytesMut};
 use coracle_storage::state::{ChangeWriter, IndexedBatch, MetaName, key, mark_change_log_format};
 
+use super::history::{History, LoggedKeyspaces};
 use crate::command::descriptor::Descriptor;
 use crate::wire::{Malformed, Reader};
 
@@ -14,8 +15,8 @@ const FORMAT_VERSION: u8 = 1;
 
 /// The start of a group's change log. Part of the replicated state.
 ///
-/// Invariant: the log lists every change in the arc that lies above both `from` and the GC
-/// threshold.
+/// Invariant: the log lists every change in the arc that lies above `from`, the GC threshold
+/// and `History::unlogged_upto`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ChangeLog {
     /// `None` while nothing is logged.
@@ -24,8 +25,9 @@ pub(crate) struct ChangeLog {
     changed: bool,
 }
 
-/// The changed keys of the entry being applied. They are discarded unless the log has started.
-pub(super) struct EntryChanges(Option<ChangeWriter>);
+/// The changed keys of the entry being applied. They are discarded unless the log has started
+/// and is on for their keyspace.
+pub(super) struct EntryChanges(Option<(ChangeWriter, LoggedKeyspaces)>);
 
 impl ChangeLog {
     /// Returns the version above which the log is complete.
@@ -51,10 +53,13 @@ impl ChangeLog {
     pub(super) fn begin_entry(
         &self,
         descriptor: Option<&Descriptor>,
+        history: &History,
         writes: usize,
     ) -> EntryChanges {
         let logged = descriptor.filter(|_| self.from.is_some());
-        EntryChanges(logged.map(|descriptor| ChangeWriter::new(descriptor.shard, writes)))
+        EntryChanges(logged.map(|descriptor| {
+            (ChangeWriter::new(descriptor.shard, writes), history.logged_keyspaces())
+        }))
     }
 
     /// Marks the record as changed, if there is one, for writing it to another store.
@@ -94,14 +99,16 @@ impl EntryChanges {
         key: &[u8],
         version: u64,
     ) {
-        if let Some(writer) = &mut self.0 {
+        if let Some((writer, logged)) = &mut self.0
+            && logged.contains(keyspace)
+        {
             writer.add(batch, keyspace, key, version);
         }
     }
 
     /// Adds the entry's remaining records to the batch.
     pub(super) fn finish(self, batch: &mut IndexedBatch) {
-        if let Some(writer) = self.0 {
+        if let Some((writer, _)) = self.0 {
             writer.finish(batch);
         }
     }

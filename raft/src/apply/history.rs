@@ -12,6 +12,9 @@
 //! let them expire.
 //!
 //! **A hold** keeps a keyspace's GC threshold at its subscriptions' lowest cursor (see `hold`).
+//!
+//! **A keyspace's change log** can be off. Readers of the log treat the version of the last write
+//! that may be missing like a GC threshold (`History::unlogged_upto`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -44,6 +47,8 @@ pub const PIN_MS_MAX: u64 = 600_000;
 pub(crate) const COUNTER_BITS: u32 = 16;
 
 const FORMAT_VERSION: u8 = 1;
+/// The format of the settings once a keyspace's change log has been off.
+const FORMAT_VERSION_WITH_LOG: u8 = 2;
 
 /// The outcome of a pin request.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -71,6 +76,24 @@ struct Retention {
     revision: u64,
     /// The GC threshold when these settings were applied; a lower bound from then on.
     min_threshold: u64,
+    log: KeyspaceLog,
+}
+
+/// The state of a keyspace's change log. The default is a log that has never been off.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+struct KeyspaceLog {
+    is_off: bool,
+    /// The version above which no change is missing, unless the log is off.
+    from: u64,
+}
+
+/// The keyspaces whose changes are logged.
+pub(crate) struct LoggedKeyspaces(Arc<BTreeMap<u32, Retention>>);
+
+impl LoggedKeyspaces {
+    pub(crate) fn contains(&self, keyspace: u32) -> bool {
+        !self.0.get(&keyspace).is_some_and(|retention| retention.log.is_off)
+    }
 }
 
 /// A group's retention settings, pins and holds. Part of the replicated state.
@@ -108,6 +131,18 @@ impl History {
         holds.threshold(keyspace, unheld, |keep_ms| {
             physical_ms(self.clock).saturating_sub(keep_ms) << COUNTER_BITS
         })
+    }
+
+    /// Returns the version up to which a keyspace's changes may be missing because its log was off:
+    /// the group clock while it is off, and 0 if it never was.
+    pub fn unlogged_upto(&self, keyspace: u32) -> u64 {
+        let log = self.keyspaces.get(&keyspace).map(|retention| retention.log).unwrap_or_default();
+        if log.is_off { self.clock } else { log.from }
+    }
+
+    /// Returns the keyspaces whose log is on.
+    pub(crate) fn logged_keyspaces(&self) -> LoggedKeyspaces {
+        LoggedKeyspaces(self.keyspaces.clone())
     }
 
     /// Returns the holds as they were set, ordered by keyspace.
@@ -152,8 +187,9 @@ impl History {
             return;
         }
         let min_threshold = self.threshold(settings.keyspace);
-        let Settings { keyspace, history_ms, revision } = *settings;
-        let retention = Retention { history_ms, revision, min_threshold };
+        let Settings { keyspace, history_ms, revision, change_log_off } = *settings;
+        let log = KeyspaceLog { is_off: change_log_off, from: self.unlogged_upto(keyspace) };
+        let retention = Retention { history_ms, revision, min_threshold, log };
         Arc::make_mut(&mut self.keyspaces).insert(keyspace, retention);
         self.changed = true;
     }
@@ -208,7 +244,8 @@ impl History {
     }
 
     /// Merges another group's state. Each keyspace keeps the newer settings, the higher GC
-    /// threshold, and both groups' pins at or above it. The holds that were read later win.
+    /// threshold, and both groups' pins at or above it. The holds that were read later win. A log
+    /// that was off on either side is complete only above both clocks.
     pub(crate) fn merge(&mut self, other: &History) {
         let newer = other.holds.iter().chain(&self.holds).max_by_key(|holds| holds.read_at());
         let holds = newer.map(|holds| {
@@ -223,7 +260,8 @@ impl History {
         let pinned = pins.keys().map(|(keyspace, _)| *keyspace);
         let configured = self.keyspaces.keys().chain(other.keyspaces.keys()).copied();
         let all: BTreeSet<u32> = configured.chain(pinned).collect();
-        let unset = Retention { history_ms: RETENTION_MS, revision: 0, min_threshold: 0 };
+        let log = KeyspaceLog::default();
+        let unset = Retention { history_ms: RETENTION_MS, revision: 0, min_threshold: 0, log };
         let mut keyspaces = BTreeMap::new();
         for keyspace in all {
             let retention_of =
@@ -231,7 +269,12 @@ impl History {
             let (ours, theirs) = (retention_of(self), retention_of(other));
             let newer = if theirs.revision > ours.revision { theirs } else { ours };
             let min_threshold = self.threshold(keyspace).max(other.threshold(keyspace));
-            keyspaces.insert(keyspace, Retention { min_threshold, ..newer });
+            let from = match ours.log.is_off || theirs.log.is_off {
+                true => self.clock.max(other.clock),
+                false => ours.log.from.max(theirs.log.from),
+            };
+            let log = KeyspaceLog { from, ..newer.log };
+            keyspaces.insert(keyspace, Retention { min_threshold, log, ..newer });
         }
         pins.retain(|(keyspace, version), _| *version >= keyspaces[keyspace].min_threshold);
         (self.keyspaces, self.pins, self.changed) = (Arc::new(keyspaces), pins, true);
@@ -256,20 +299,26 @@ impl History {
         if !std::mem::replace(&mut self.changed, false) {
             return None;
         }
-        let begin = |count: usize| {
+        let begin = |format: u8, count: usize| {
             let mut out = BytesMut::with_capacity(5 + 28 * count);
-            out.put_u8(FORMAT_VERSION);
+            out.put_u8(format);
             out.put_u32(count as u32);
             out
         };
-        let mut keyspaces = begin(self.keyspaces.len());
+        let with_log = self.keyspaces.values().any(|it| it.log != KeyspaceLog::default());
+        let format = if with_log { FORMAT_VERSION_WITH_LOG } else { FORMAT_VERSION };
+        let mut keyspaces = begin(format, self.keyspaces.len());
         for (keyspace, retention) in &*self.keyspaces {
             keyspaces.put_u32(*keyspace);
             keyspaces.put_u64(retention.history_ms);
             keyspaces.put_u64(retention.revision);
             keyspaces.put_u64(retention.min_threshold);
+            if with_log {
+                keyspaces.put_u8(u8::from(retention.log.is_off));
+                keyspaces.put_u64(retention.log.from);
+            }
         }
-        let mut pins = begin(self.pins.len());
+        let mut pins = begin(FORMAT_VERSION, self.pins.len());
         for ((keyspace, version), until_ms) in &self.pins {
             pins.put_u32(*keyspace);
             pins.put_u64(*version);
@@ -290,11 +339,20 @@ pub(crate) struct Pins(BTreeMap<(u32, u64), u64>);
 impl Keyspaces {
     pub(crate) fn get(reader: &mut Reader) -> Result<Keyspaces, Malformed> {
         let mut keyspaces = BTreeMap::new();
-        for _ in 0..read_header(reader, 28)? {
+        let (with_log, item_bytes) = match reader.u8()? {
+            FORMAT_VERSION => (false, 28),
+            FORMAT_VERSION_WITH_LOG => (true, 37),
+            _ => return Err(Malformed("unknown record format version")),
+        };
+        for _ in 0..reader.count(item_bytes)? {
             let keyspace = reader.u32()?;
             let (history_ms, revision) = (reader.u64()?, reader.u64()?);
-            keyspaces
-                .insert(keyspace, Retention { history_ms, revision, min_threshold: reader.u64()? });
+            let min_threshold = reader.u64()?;
+            let log = match with_log {
+                true => KeyspaceLog { is_off: reader.u8()? != 0, from: reader.u64()? },
+                false => KeyspaceLog::default(),
+            };
+            keyspaces.insert(keyspace, Retention { history_ms, revision, min_threshold, log });
         }
         Ok(Keyspaces(keyspaces))
     }

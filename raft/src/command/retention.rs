@@ -14,6 +14,9 @@ pub struct Settings {
     pub history_ms: u64,
     /// The settings revision, starting at 1. Older revisions never replace newer ones.
     pub revision: u64,
+    /// Whether the keyspace's changes stay out of the change log. It must not be set below the
+    /// active version `formats::CHANGE_LOG`.
+    pub change_log_off: bool,
 }
 
 /// A request to keep a version readable.
@@ -39,18 +42,30 @@ pub struct Hold {
 }
 
 impl Settings {
-    /// Encoded size.
-    pub(crate) const BYTES: usize = 20;
+    /// Returns the encoded size.
+    pub(crate) fn bytes(with_flag: bool) -> usize {
+        20 + usize::from(with_flag)
+    }
 
-    pub(crate) fn put(&self, out: &mut BytesMut) {
+    /// Returns whether a list needs the encoding with `change_log_off`, which older programs lack.
+    pub(crate) fn need_flag(all: &[Settings]) -> bool {
+        all.iter().any(|settings| settings.change_log_off)
+    }
+
+    pub(crate) fn put(&self, out: &mut BytesMut, with_flag: bool) {
         out.put_u32(self.keyspace);
         out.put_u64(self.history_ms);
         out.put_u64(self.revision);
+        if with_flag {
+            out.put_u8(u8::from(self.change_log_off));
+        }
     }
 
-    pub(crate) fn get(reader: &mut Reader) -> Result<Settings, Malformed> {
+    pub(crate) fn get(reader: &mut Reader, with_flag: bool) -> Result<Settings, Malformed> {
         let keyspace = reader.u32()?;
-        Ok(Settings { keyspace, history_ms: reader.u64()?, revision: reader.u64()? })
+        let (history_ms, revision) = (reader.u64()?, reader.u64()?);
+        let change_log_off = with_flag && reader.u8()? != 0;
+        Ok(Settings { keyspace, history_ms, revision, change_log_off })
     }
 }
 

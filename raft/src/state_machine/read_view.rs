@@ -41,6 +41,11 @@ impl ReadView {
         self.history.threshold(keyspace)
     }
 
+    /// See [`History::unlogged_upto`].
+    pub(crate) fn unlogged_upto(&self, keyspace: u32) -> u64 {
+        self.history.unlogged_upto(keyspace)
+    }
+
     /// Returns whether the view is still complete. Compaction follows the flushed state and ignores
     /// open views. With short retention it may drop a version that is the newest in this view, and
     /// after a split it drops the child's keys. Call this after reading the newest state; a read at

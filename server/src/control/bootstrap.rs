@@ -482,6 +482,7 @@ fn default_keyspace(closed: bool) -> v1::Keyspace {
         entity_rule: Some(v1::EntityRule { kind: Some(whole) }),
         history_ms: HISTORY_DEFAULT.as_millis() as u64,
         revision: 0,
+        change_log_off: false,
         fence: if closed { FIRST_FENCE } else { 0 },
         retries_from_ms: 0,
         readable_from: 0,

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use coracle_proto::entity::EntityRule;
+use coracle_proto::feed::check_log_off;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{
     DEFAULT_KEYSPACE_NAME, DELETED_KEYSPACE_PREFIX, Keyspace, SYSTEM_KEYSPACE_NAME, ShardMap,
@@ -138,7 +139,10 @@ impl ClusterService for ClusterApi {
         let role = if request.validate_only { Role::Monitor } else { Role::Operate };
         let act = async {
             check_create(&request)?;
-            self.router.current_map()?;
+            let active_version = self.router.current_map()?.active_version();
+            if request.change_log_off {
+                check_log_off(&request.name, active_version)?;
+            }
             let _permit = self.router.admission().admit(0)?;
             self.keyspaces.create(request.clone(), ctx).await
         };
@@ -156,7 +160,10 @@ impl ClusterService for ClusterApi {
         let need = self.need_for(&caller, (&request.name, 0), request.validate_only, &ctx).await?;
         let act = async {
             check_update(&request)?;
-            self.router.current_map()?;
+            let active_version = self.router.current_map()?.active_version();
+            if request.change_log_off == Some(true) {
+                check_log_off(&request.name, active_version)?;
+            }
             let _permit = self.router.admission().admit(0)?;
             self.keyspaces.update(request.clone(), ctx).await
         };
@@ -246,7 +253,7 @@ fn check_update(request: &v1::UpdateKeyspaceRequest) -> Result<(), Fault> {
         let message = "the keyspace system is reserved for the cluster";
         return Err(Fault::new(Reason::NotAllowed, message));
     }
-    if !request.has_history && request.history_ms == 0 {
+    if !request.has_history && request.history_ms == 0 && request.change_log_off.is_none() {
         return Err(Fault::invalid("history_ms", "the request names no setting to change"));
     }
     Ok(())

@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use coracle_proto::limits::HISTORY_DEFAULT;
 use coracle_proto::reason::Reason;
-use coracle_proto::shard_map::{DELETED_KEYSPACE_PREFIX, SYSTEM_KEYSPACE_NAME};
+use coracle_proto::shard_map::{DELETED_KEYSPACE_PREFIX, META_SHARD, SYSTEM_KEYSPACE_NAME};
 use coracle_proto::{peer, v1};
 use peer::cluster_command::Kind;
 use prost::Message;
@@ -59,14 +59,16 @@ impl Controller {
                 entity_rule: request.entity_rule.or(Some(whole)),
                 history_ms: requested.unwrap_or(HISTORY_DEFAULT.as_millis() as u64),
                 revision: 1,
+                change_log_off: request.change_log_off,
                 ..Default::default()
             };
             if let Some(existing) =
                 map.keyspaces.iter().find(|existing| existing.name == request.name)
             {
                 // This may be a retry after a lost reply.
-                let settings = (keyspace.entity_rule, keyspace.history_ms);
-                if (existing.entity_rule, existing.history_ms) == settings {
+                let settings =
+                    |it: &v1::Keyspace| (it.entity_rule, it.history_ms, it.change_log_off);
+                if settings(existing) == settings(&keyspace) {
                     created = Some(existing.clone());
                     return Ok(false);
                 }
@@ -99,6 +101,15 @@ impl Controller {
             Ok(request) => request,
             Err(error) => return refused(format!("not a request: {error}")),
         };
+        if request.change_log_off == Some(true) && self.is_subscribed(&request.name) {
+            let error = format!(
+                "keyspace {} has a subscription, which needs its change log: remove it with \
+                 `coracle subscription rm`, and try again some seconds later",
+                request.name
+            );
+            let reason = Reason::InvalidArgument.as_str().to_owned();
+            return peer::CommandDone { error, reason, ..Default::default() };
+        }
         let mut updated = None;
         let changed = self.records.change(|map, _| {
             let named = |existing: &&mut v1::Keyspace| existing.name == request.name;
@@ -108,9 +119,10 @@ impl Controller {
             };
             let requested = requested_history(request.has_history, request.history_ms);
             let history_ms = requested.unwrap_or(existing.history_ms);
-            let is_change = history_ms != existing.history_ms;
+            let is_off = request.change_log_off.unwrap_or(existing.change_log_off);
+            let is_change = (history_ms, is_off) != (existing.history_ms, existing.change_log_off);
             if is_change {
-                existing.history_ms = history_ms;
+                (existing.history_ms, existing.change_log_off) = (history_ms, is_off);
                 existing.revision += 1;
             }
             updated = Some(existing.clone());
@@ -119,7 +131,23 @@ impl Controller {
         let changed = changed.await;
         let why = format!("there is no keyspace named {}", request.name);
         let map = changed.map(|records| records.map);
-        self.keyspace_reply(map, updated, request.validate_only, why).await
+        let switches_on = request.change_log_off == Some(false) && !request.validate_only;
+        let switched_on = map.as_ref().ok().filter(|_| switches_on).cloned();
+        let reply = self.keyspace_reply(map, updated, request.validate_only, why).await;
+        if let Some(map) = switched_on {
+            // A watch that follows the reply would fail on a shard whose log is still off.
+            self.propagate_settings(&map).await;
+        }
+        reply
+    }
+
+    /// Returns whether the most recent local replica keeps a keyspace's changes for a subscription.
+    /// It can miss one, whose members then get an error.
+    fn is_subscribed(&self, name: &str) -> bool {
+        let id = self.map.current().and_then(|map| map.keyspace(name).map(|it| it.id.0));
+        let groups = self.host.groups().into_iter().filter(|group| group.shard() != META_SHARD);
+        let newest = groups.max_by_key(|group| group.clock());
+        newest.is_some_and(|group| group.holds().iter().any(|hold| Some(hold.keyspace) == id))
     }
 
     /// Builds the reply to a keyspace change. `why` is the message if the change itself was

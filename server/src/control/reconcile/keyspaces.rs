@@ -76,6 +76,7 @@ fn missing_settings(group: &Group, map: &ShardMap) -> Vec<Settings> {
         keyspace: keyspace.id.0,
         history_ms: keyspace.history_ms,
         revision: keyspace.revision,
+        change_log_off: keyspace.change_log_off,
     });
     settings.collect()
 }

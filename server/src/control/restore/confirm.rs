@@ -87,6 +87,24 @@ impl Controller {
         confirmed.await.map(drop)
     }
 
+    /// Has the reachable nodes propose the keyspace settings of `map`, and waits a short time for
+    /// that. Reconciliation makes up for any failure.
+    pub(in crate::control) async fn propagate_settings(&self, map: &v1::ShardMap) {
+        let command = peer::AwaitMap { map: Bytes::from(map.encode_to_vec()) };
+        let mut waits = Vec::new();
+        for node in &map.nodes {
+            let age = self.commands.since_contact(NodeId(node.id));
+            if !self.is_local_node(node.id) && age.is_some_and(|age| age < UNREACHABLE_AFTER) {
+                waits.push(self.run_on_peer(
+                    node.id,
+                    Kind::AwaitMap(command.clone()),
+                    PROBE_TIMEOUT,
+                ));
+            }
+        }
+        futures_util::future::join(join_all(waits), self.adopt_settings()).await;
+    }
+
     async fn drain_older_requests(
         &self,
         map: &v1::ShardMap,

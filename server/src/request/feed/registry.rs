@@ -336,6 +336,10 @@ impl Registry {
                 // Even if nobody reads the watch: leaders skip polls of an unknown keyspace.
                 let fault = Fault::new(Reason::UnknownKeyspace, "the watched keyspace was deleted");
                 ended.push((*id, fault));
+            } else if let Some(Err(fault)) = watched.record.as_ref().map(Keyspace::check_change_log)
+            {
+                // Likewise: its skipped polls would make the watches of other keyspaces read pages.
+                ended.push((*id, fault));
             } else if watched.is_changed {
                 outlet.signal.wake.notify_one();
             }

@@ -205,7 +205,7 @@ impl Watch {
         Ok(Some(response))
     }
 
-    /// Fails if the keyspace was closed, deleted or restored.
+    /// Fails if the keyspace was closed, deleted or restored, or its change log is off.
     fn check_keyspace(&self, map: &ShardMap) -> Result<(), Fault> {
         let keyspace = open_keyspace(map, &self.keyspace_name, self.origin)?;
         if keyspace.id != self.keyspace {
@@ -214,6 +214,7 @@ impl Watch {
             let fault = Fault::new(Reason::UnknownKeyspace, message);
             return Err(fault.with(metadata::KEYSPACE, &keyspace.name));
         }
+        keyspace.check_change_log()?;
         keyspace.check_version(self.resolved)
     }
 }
@@ -232,6 +233,7 @@ fn watched_keyspace(map: &ShardMap, name: &str, ctx: &RequestContext) -> Result<
     if ![0, keyspace.id.0].contains(&ctx.keyspace_id) {
         return Err(Fault::new(Reason::StaleRoute, "the keyspace was deleted and created again"));
     }
+    keyspace.check_change_log()?;
     Ok(keyspace.clone())
 }
 

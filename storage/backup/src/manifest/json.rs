@@ -105,7 +105,8 @@ impl Message for v1::Keyspace {
     type Shape = Keyspace;
 
     fn into_shape(self) -> Keyspace {
-        // The format omits `readable_from`: a base holds no older versions.
+        // The format omits `readable_from`: a base holds no older versions. It also omits
+        // `change_log_off`, which the restoring cluster may not allow.
         let v1::Keyspace {
             id,
             name,
@@ -115,6 +116,7 @@ impl Message for v1::Keyspace {
             fence,
             retries_from_ms,
             readable_from: _,
+            change_log_off: _,
         } = self;
         let entity_rule = entity_rule.and_then(|rule| rule.kind).map(|kind| match kind {
             Kind::Whole(_) => EntityRule::Whole,
@@ -142,6 +144,7 @@ impl Message for v1::Keyspace {
             fence,
             retries_from_ms,
             readable_from: 0,
+            change_log_off: false,
         }
     }
 }

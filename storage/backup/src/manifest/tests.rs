@@ -82,6 +82,7 @@ fn manifest() -> Manifest {
         fence: 8,
         retries_from_ms: 9,
         readable_from: 0,
+        change_log_off: false,
     };
     let scope = Some(v1::KeyspaceRef { name: "a".to_owned(), id: 1 });
     Manifest {

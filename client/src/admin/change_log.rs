@@ -1,0 +1,51 @@
+//! Switches a keyspace's change log off and on.
+
+use std::sync::Arc;
+
+use coracle_proto::reason::{Fault, Outcome, Reason};
+use coracle_proto::{limits, v1};
+
+use super::{Admin, KeyspaceState, NewKeyspace};
+use crate::error::Error;
+use crate::pipeline::Pipeline;
+
+impl Admin {
+    /// Like [`Admin::create_keyspace`], with the change log off. See [`Admin::set_change_log`].
+    pub async fn create_keyspace_without_change_log(
+        &self,
+        new: NewKeyspace,
+    ) -> Result<KeyspaceState, Error> {
+        let outcome = if new.validate_only { Outcome::NotApplied } else { Outcome::Applied };
+        let created = self.create(new, true).await?;
+        if !created.change_log_off {
+            let message = "the node is too old to switch a change log off: upgrade every node, \
+                           then run `coracle upgrade finalize` and `coracle keyspace set`";
+            let fault = Fault::new(Reason::Unsupported, message).with_outcome(outcome);
+            return Err(Error::from_fault(fault, 1, true));
+        }
+        KeyspaceState::from_wire(&created)
+    }
+
+    /// Switches a keyspace's change log on or off. Without it writes cost less, open watches end,
+    /// subscriptions fail, and cached reads go to the cluster. No watch can resume from a version
+    /// before it was last switched on. Switching off needs active version 3.
+    pub async fn set_change_log(
+        &self,
+        keyspace_name: &str,
+        on: bool,
+        validate_only: bool,
+    ) -> Result<KeyspaceState, Error> {
+        limits::check_keyspace_name(keyspace_name)?;
+        let request = v1::UpdateKeyspaceRequest {
+            name: keyspace_name.to_owned(),
+            change_log_off: Some(!on),
+            validate_only,
+            ..Default::default()
+        };
+        let changed = self.call_any(self.timeout(), true, |node: Arc<Pipeline>| {
+            let request = request.clone();
+            async move { node.connection().cluster().update_keyspace(request).await }
+        });
+        KeyspaceState::from_wire(&changed.await?.keyspace.unwrap_or_default())
+    }
+}
