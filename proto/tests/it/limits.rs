@@ -325,6 +325,7 @@ fn the_largest_map_fits_into_a_message() {
         fence: MOST,
         retries_from_ms: MOST,
         readable_from: MOST,
+        change_log_off: true,
     };
     let rule = v1::ReadReplicas { zone: "z".repeat(100), learners: u32::MAX };
     let map = v1::ShardMap {

@@ -34,6 +34,7 @@ fn keyspace(id: u32, name: &str, rule: EntityRule) -> v1::Keyspace {
         fence: if id == 2 { 123 } else { 0 },
         retries_from_ms: 77,
         readable_from: 88,
+        change_log_off: id == 2,
     }
 }
 

@@ -402,6 +402,56 @@ mod tests {
         (seconds * 1_000) << COUNTER_BITS
     }
 
+    /// Returns a history at `now_s`, with one revision for each time and `change_log_off`.
+    fn switched(switches: &[(u64, bool)], now_s: u64) -> History {
+        let mut history = History::default();
+        for (revision, &(seconds, change_log_off)) in (1..).zip(switches) {
+            history.end_entry(at(seconds));
+            history.update_settings(&Settings {
+                keyspace: 1,
+                history_ms: 0,
+                revision,
+                change_log_off,
+            });
+        }
+        history.end_entry(at(now_s));
+        history
+    }
+
+    #[test]
+    fn merge_keeps_every_gap_of_a_keyspaces_log() {
+        let on_again = switched(&[(1, true), (3, false)], 10);
+        for (other, upto) in [
+            (switched(&[], 20), at(3)),
+            (switched(&[(1, true), (5, false)], 20), at(5)),
+            (switched(&[(1, true)], 20), at(20)),
+            (switched(&[(1, true)], 8), at(10)),
+            (switched(&[(1, true), (2, false), (4, true)], 20), at(30)),
+        ] {
+            for (mut merged, other) in [(on_again.clone(), &other), (other.clone(), &on_again)] {
+                merged.merge(other);
+                merged.end_entry(at(30));
+                assert_eq!((merged.unlogged_upto(1), merged.unlogged_upto(2)), (upto, 0));
+            }
+        }
+    }
+
+    #[test]
+    fn settings_keep_their_first_format_until_a_log_is_off() {
+        for (switches, format, bytes) in [
+            (&[(1, false), (2, false)][..], 1, 33),
+            (&[(1, true)][..], 2, 42),
+            (&[(1, true), (2, false)][..], 2, 42),
+        ] {
+            let mut history = switched(switches, 9);
+            let (record, _) = history.take_changed().expect("the settings changed");
+            assert_eq!((record[0], record.len()), (format, bytes));
+            let keyspaces =
+                Keyspaces::get(&mut Reader::new(record.freeze())).expect("a valid record");
+            assert_eq!(History::load(at(9), keyspaces, Pins::default(), None), history);
+        }
+    }
+
     #[test]
     fn merge_keeps_the_newer_holds_and_the_higher_threshold() {
         let (newer, older) = (held(9, 100), held(8, 200));

@@ -116,7 +116,7 @@ fn golden_bytes_of_every_command() {
             + "0100000000000000030000000000000001"
             + "0100000000000000040000000000000000"
     );
-    let settings = Settings { keyspace: 7, history_ms: 0x0102, revision: 3 };
+    let settings = Settings { keyspace: 7, history_ms: 0x0102, revision: 3, change_log_off: false };
     assert_eq!(
         hex(&timestamped(Command::Settings(vec![settings])).encode()),
         "010400000000000000010000000000000002".to_string()
@@ -371,9 +371,11 @@ fn entries() -> impl Strategy<Value = TimestampedCommand> {
             let arc = (!meta).then_some((epoch / 2, epoch));
             Command::InitDescriptor(Descriptor { shard, arc, epoch })
         }),
-        1 => vec(any::<(u32, u64, u64)>(), 0..4).prop_map(|all| Command::Settings(
+        1 => vec(any::<(u32, u64, u64, bool)>(), 0..4).prop_map(|all| Command::Settings(
             all.into_iter()
-                .map(|(keyspace, history_ms, revision)| Settings { keyspace, history_ms, revision })
+                .map(|(keyspace, history_ms, revision, change_log_off)| {
+                    Settings { keyspace, history_ms, revision, change_log_off }
+                })
                 .collect(),
         )),
         1 => any::<(u32, u64, u64)>().prop_map(|(keyspace, version, until_ms)| {

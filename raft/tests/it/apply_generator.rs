@@ -77,6 +77,7 @@ fn settings() -> impl Strategy<Value = Settings> {
         keyspace,
         history_ms,
         revision,
+        change_log_off: false,
     })
 }
 

@@ -97,7 +97,7 @@ impl Model {
             Command::InitDescriptor(_) => assert!(replies.is_empty()),
             Command::Settings(settings) => {
                 assert!(replies.is_empty());
-                for Settings { keyspace, history_ms, revision } in settings {
+                for Settings { keyspace, history_ms, revision, .. } in settings {
                     let known = self.settings.entry(keyspace).or_insert((0, 60_000));
                     if revision > known.0 {
                         *known = (revision, history_ms);

@@ -263,7 +263,8 @@ fn merge_combines_both_states() {
     let theirs = right.write(upper(id));
     right.write(upper(right.id(2, 1)));
     for group in [&mut left, &mut right] {
-        let short = Settings { keyspace: KEYSPACE, history_ms: 0, revision: 1 };
+        let short =
+            Settings { keyspace: KEYSPACE, history_ms: 0, revision: 1, change_log_off: false };
         group.entry(Command::Settings(vec![short]));
     }
     // The retention is five seconds, so `low` is below the right group's GC threshold.
@@ -397,7 +398,12 @@ fn all_commands(group: &TestGroup) -> Vec<Command> {
         }]),
         Command::RaiseCeiling,
         Command::InitDescriptor(Descriptor { shard: 9, arc: Some((0, 0)), epoch: 9 }),
-        Command::Settings(vec![Settings { keyspace: KEYSPACE, history_ms: 1, revision: 99 }]),
+        Command::Settings(vec![Settings {
+            keyspace: KEYSPACE,
+            history_ms: 1,
+            revision: 99,
+            change_log_off: false,
+        }]),
         Command::Pin(Pin { keyspace: KEYSPACE, version: now_ms << 16, until_ms: now_ms + 100_000 }),
         Command::Split(SplitShard { planned: PLANNED, at: AT + 1, ..plan() }),
         Command::Absorb(plan_to_absorb(group)),

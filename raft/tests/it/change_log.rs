@@ -10,7 +10,7 @@ use coracle_raft::apply::dedup::Bounds;
 use coracle_raft::change_log::{ChangePage, ChangeQuery, ChangesError, read_changes};
 use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::{
-    Change, Command, Condition, DeleteRange, NO_FENCE, TimestampedCommand, Write,
+    Change, Command, Condition, DeleteRange, NO_FENCE, Settings, TimestampedCommand, Write,
 };
 use coracle_raft::state_machine::ReadView;
 use coracle_raft::types::{NodeId, ShardId};
@@ -63,6 +63,35 @@ fn golden_start_changes_the_format_once() {
     assert_eq!(hex(&raw[FORMAT_KEY]), "00000002");
     assert_eq!(hex(&raw[START_KEY]), format!("01{before:016x}"));
     assert_eq!(logged(&group.store, KEYSPACE), ["b@0", "b@0"]);
+}
+
+#[test]
+fn a_keyspace_whose_log_is_off_gets_no_records() {
+    let switch = |revision, change_log_off| {
+        Command::Settings(vec![Settings {
+            keyspace: KEYSPACE,
+            history_ms: 60_000,
+            revision,
+            change_log_off,
+        }])
+    };
+    let kind = |command| TimestampedCommand { timestamp: 1, ceiling: 2, command }.encode()[1];
+    assert_eq!((kind(switch(1, false)), kind(switch(1, true))), (4, 15));
+
+    let mut group = TestGroup::new(Bounds::DEFAULT);
+    group.entry(Command::StartLog);
+    group.entry(switch(1, true));
+    group.write(Write { keyspace: 2, ..request(group.id(1, 1), vec![put("other", "v")]) });
+    let unlogged = applied_version(&group.write(request(group.id(1, 2), vec![put("a", "v")])));
+    assert_eq!((logged(&group.store, KEYSPACE).len(), logged(&group.store, 2).len()), (0, 1));
+    assert_eq!(group.store.state().history.unlogged_upto(KEYSPACE), unlogged);
+
+    group.entry(switch(2, false));
+    group.now_ms += 1;
+    group.write(request(group.id(1, 3), vec![put("b", "v")]));
+    assert_eq!(logged(&group.store, KEYSPACE), ["b@0"]);
+    let history = group.store.state().history;
+    assert_eq!((history.unlogged_upto(KEYSPACE), history.unlogged_upto(2)), (unlogged, 0));
 }
 
 #[test]

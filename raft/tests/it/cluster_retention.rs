@@ -21,7 +21,7 @@ const KEYSPACE: u32 = 1;
 impl TestCluster {
     /// Proposes the settings at the current leader until it succeeds.
     async fn adopt(&self, history_ms: u64, revision: u64) {
-        let settings = Settings { keyspace: KEYSPACE, history_ms, revision };
+        let settings = Settings { keyspace: KEYSPACE, history_ms, revision, change_log_off: false };
         let until = Instant::now() + Duration::from_secs(20);
         loop {
             assert!(Instant::now() < until, "the settings were not adopted");
@@ -128,7 +128,12 @@ async fn a_write_for_a_deleted_keyspace_is_not_proposed() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k", "v").await;
     let (leader, write) = (cluster.leading().await, cluster.request("k", "late"));
-    let deleted = Settings { keyspace: write.keyspace, history_ms: 0, revision: REVISION_DELETED };
+    let deleted = Settings {
+        keyspace: write.keyspace,
+        history_ms: 0,
+        revision: REVISION_DELETED,
+        change_log_off: false,
+    };
     leader.update_settings(vec![deleted]).await.expect("the replica leads");
     let written = leader.write(write, Instant::now() + Duration::from_secs(20)).await;
     assert_eq!(written.expect_err("the keyspace is deleted"), GroupError::TooStale);
@@ -139,7 +144,12 @@ async fn only_a_stepwise_delete_range_is_proposed_for_a_deleted_keyspace() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k", "v").await;
     let leader = cluster.leading().await;
-    let deleted = Settings { keyspace: KEYSPACE, history_ms: 0, revision: REVISION_DELETED };
+    let deleted = Settings {
+        keyspace: KEYSPACE,
+        history_ms: 0,
+        revision: REVISION_DELETED,
+        change_log_off: false,
+    };
     leader.update_settings(vec![deleted]).await.expect("the replica leads");
     for (atomic, refusal) in [(true, Some(GroupError::TooStale)), (false, None)] {
         let range =

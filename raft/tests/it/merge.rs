@@ -44,7 +44,8 @@ impl Ring {
     /// tombstones and the versions below them.
     async fn compact_history(&self, shard: ShardId) {
         let group = self.leading(shard).await;
-        let short = Settings { keyspace: KEYSPACE, history_ms: 0, revision: 1 };
+        let short =
+            Settings { keyspace: KEYSPACE, history_ms: 0, revision: 1, change_log_off: false };
         group.update_settings(vec![short]).await.expect("the replica leads");
         let now = group.fix_version(None).await.expect("the replica leads").version;
         let until = Instant::now() + Duration::from_secs(30);

@@ -160,7 +160,8 @@ impl Harness {
 async fn reclaim_drops_unreadable_versions() {
     let dir = tempfile::tempdir().expect("a scratch directory");
     let mut harness = start(dir.path()).await;
-    let settings = Settings { keyspace: 2, history_ms: 3_600_000, revision: 1 };
+    let settings =
+        Settings { keyspace: 2, history_ms: 3_600_000, revision: 1, change_log_off: false };
     harness.group.update_settings(vec![settings]).await.expect("a healthy group");
     harness.fill(1).await;
     harness.fill(2).await;

@@ -10,6 +10,7 @@ use coracle_proto::reason::{Fault, Reason, metadata};
 use coracle_proto::shard_map::{ShardId, ShardMap};
 use coracle_proto::v1;
 use coracle_raft::clock::HybridTime;
+use coracle_raft::command::Settings;
 use coracle_raft::command::entity_rules::EntityRules;
 use coracle_raft::group::{MergePlan, PrepareMerge, SplitPlan};
 use coracle_server::request::context::RequestContext;
@@ -308,6 +309,46 @@ async fn a_version_beyond_the_history_is_an_error_and_no_gap() {
     assert!(fault.number(metadata::OLDEST_VERSION) > Some(lost), "{fault:?}");
     assert_eq!((reader.resolved, reader.changes.len()), (start, 0));
     assert_eq!(nodes.one.feed.watches.count(), 0);
+    nodes.stop().await;
+}
+
+/// Sets the change log of the keyspace `default` in the nodes' maps and on shard 1.
+async fn switch_log(nodes: &Nodes, revision: u64, off_in_map: bool, change_log_off: bool) {
+    let mut map = shard_map(1 + revision);
+    (map.keyspaces[1].revision, map.keyspaces[1].change_log_off) = (revision, off_in_map);
+    for node in [&nodes.one, &nodes.two] {
+        node.map.update_from_proto(&map).expect("a valid map");
+    }
+    let settings = Settings { keyspace: 1, history_ms: 60_000, revision, change_log_off };
+    let group = nodes.one.host.group(ShardId(1)).expect("node 1 has shard 1");
+    group.update_settings(vec![settings]).await.expect("the replica leads");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_log_that_is_switched_off_ends_watches_and_leaves_no_gap() {
+    let (nodes, key) = (Nodes::start().await, key_on(1));
+    let mut reader = Reader::open(&nodes.two, after(0)).await;
+    let rows = v1::WatchRequest { keyspace: "rows".into(), ..after(0) };
+    let mut other = Reader::open(&nodes.two, rows).await;
+    // The shard alone must prevent the gap, because a node's map can lag.
+    switch_log(&nodes, 1, false, true).await;
+    let (_, unlogged) = write(&nodes.one, &key, "unlogged").await;
+    assert_eq!(reader.fault().await.reason, Reason::VersionGone);
+    assert!(reader.resolved < unlogged && reader.changes.is_empty());
+
+    switch_log(&nodes, 2, true, true).await;
+    let refused = open(&nodes.two, after(0)).await.err().expect("the log is off");
+    assert_eq!(refused.reason, Reason::Unsupported);
+    assert!(refused.message.contains("keyspace set default --change-log on"), "{refused}");
+
+    switch_log(&nodes, 3, false, false).await;
+    let mut resumed = Reader::open(&nodes.two, after(reader.resolved)).await;
+    assert_eq!(resumed.fault().await.reason, Reason::VersionGone);
+    assert!(resumed.resolved < unlogged);
+    let mut fresh = Reader::open(&nodes.two, after(0)).await;
+    fresh.expect(&[write(&nodes.one, &key, "logged").await]).await;
+    let row = v1::PutRequest { keyspace: "rows".into(), ..put("a/b", "v") };
+    other.expect(&[("a/b".to_owned(), nodes.one.put(row).await.unwrap().version)]).await;
     nodes.stop().await;
 }
 

@@ -580,7 +580,8 @@ async fn overload_is_refused_and_draining_node_serves() {
 /// Makes shard 1 apply the deletion of a keyspace that stays in the nodes' maps.
 async fn apply_deletion(nodes: &Nodes, name: &str) {
     let keyspace = nodes.one.map.current().unwrap().keyspace(name).unwrap().id.0;
-    let deleted = Settings { keyspace, history_ms: 0, revision: REVISION_DELETED };
+    let deleted =
+        Settings { keyspace, history_ms: 0, revision: REVISION_DELETED, change_log_off: false };
     nodes.one.host.group(ShardId(1)).unwrap().update_settings(vec![deleted]).await.unwrap();
 }
 

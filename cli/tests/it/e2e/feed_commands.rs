@@ -38,6 +38,25 @@ async fn watches_subscriptions_and_queues() {
     bench.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_change_log_is_a_setting_of_the_keyspace() {
+    let bench = Testbed::start(1).await;
+    let created = json(&bench, "keyspace create orders --change-log off").await;
+    assert_eq!(created["changeLog"], "off");
+    assert!(run(&bench, "keyspace ls", 0).await.0.contains(" off"));
+    let (_, err) = run(&bench, "watch -k orders", 1).await;
+    assert!(err.contains("coracle keyspace set orders --change-log on"), "{err}");
+    let (_, err) = run(&bench, "keyspace create queues --change-log off", 2).await;
+    assert!(err.contains("leave it on"), "{err}");
+    run(&bench, "keyspace set orders", 2).await;
+
+    assert_eq!(json(&bench, "keyspace set orders --change-log on").await["changeLog"], "on");
+    let version = write(&bench, "put a 1").await;
+    write(&bench, "put b 2").await;
+    run(&bench, &format!("watch -k orders --after {version} --limit 1"), 0).await;
+    bench.stop().await;
+}
+
 async fn live_watch(bench: &Testbed) {
     write(bench, "put 5/a old").await;
     let line = "watch -k orders --prefix 5/ --with-snapshot --limit 2 -o jsonl --endpoints";

@@ -401,8 +401,13 @@ fn keyspace_cases() -> Vec<Case> {
         let create =
             v1::CreateKeyspaceRequest { name: "new".into(), validate_only, ..Default::default() };
         let delete = v1::DeleteKeyspaceRequest { name: name.clone(), id: 0, validate_only };
-        let update =
-            v1::UpdateKeyspaceRequest { name, history_ms, has_history: true, validate_only };
+        let update = v1::UpdateKeyspaceRequest {
+            name,
+            history_ms,
+            has_history: true,
+            validate_only,
+            change_log_off: None,
+        };
         cases.push(case("CreateKeyspace", &create, on_cluster));
         cases.push(case("UpdateKeyspace", &update, on_shop));
         cases.push(case("DeleteKeyspace", &delete, on_shop));
