@@ -83,6 +83,18 @@ async fn long_scan_fetches_in_the_background_and_releases_it_when_the_reader_sto
     assert!(found.len() > 50, "{} pages", found.len());
     assert_eq!(keys(&found), all);
     until(|| admission.in_flight() == (0, 0)).await;
+    // With half of the byte budget in use, a scan fetches on demand.
+    let fetches = Arc::new(AtomicUsize::new(0));
+    let exec: Arc<dyn Exec> = Arc::new(CountedFetches(exec, fetches.clone()));
+    let half = admission.force_reserve(32 << 20);
+    let mut reader = open(&nodes.two, &exec, scan(), None).await.unwrap();
+    found.clear();
+    while let Some(page) = reader.next().await.unwrap() {
+        found.push(page);
+    }
+    assert_eq!(keys(&found), all);
+    assert_eq!(fetches.load(Ordering::SeqCst), 0);
+    drop(half);
     nodes.stop().await;
 }
 

@@ -33,6 +33,9 @@ const PREFETCH_BYTES: usize = 2 << 20;
 /// Key limit up to which the first pages usually complete a scan. Such a scan refills only empty
 /// lanes; a longer one refills all low lanes together.
 const SHORT_SCAN_KEYS: u64 = 128;
+/// Bytes in flight on a node, per scan slot, up to which background fetches start: at most half of
+/// the byte budget. They are optional, so the rest is left to requests that would fail without it.
+const BACKGROUND_BYTES_PER_SLOT: usize = 2 * SCAN_PAGE_BYTES;
 
 /// The buffers and cursors of a scan's shards.
 ///
@@ -79,8 +82,8 @@ impl ShardCursor {
 }
 
 impl BackgroundFetch {
-    /// Reserves memory for a page and fetches it in a task. Returns `None` if the byte budget is
-    /// exhausted.
+    /// Reserves memory for a page and fetches it in a task. Returns `None` if too many bytes are
+    /// in flight.
     fn start(
         exec: &dyn Exec,
         router: &Arc<Router>,
@@ -92,7 +95,13 @@ impl BackgroundFetch {
         let entries = page_entries(&request).min(page_bytes / ENTRY_OVERHEAD_BYTES);
         request.page_entries = entries as u32;
         let reserved = page_bytes + entries * ENTRY_OVERHEAD_BYTES;
-        let mut reservation = router.admission().force_reserve(0);
+        let admission = router.admission();
+        let (_, in_flight) = admission.in_flight();
+        let in_flight_max = admission.scans_max() * BACKGROUND_BYTES_PER_SLOT;
+        if in_flight + reserved as u64 > in_flight_max as u64 {
+            return None;
+        }
+        let mut reservation = admission.force_reserve(0);
         reservation.resize(reserved as u64).ok()?;
         let (mut sender, page) = oneshot::channel();
         let router = router.clone();
