@@ -6,7 +6,7 @@ use bytes::Bytes;
 use coracle_proto::limits::HISTORY_DEFAULT;
 use coracle_proto::reason::Reason;
 use coracle_proto::shard_map::{DELETED_KEYSPACE_PREFIX, META_SHARD, SYSTEM_KEYSPACE_NAME};
-use coracle_proto::{peer, v1};
+use coracle_proto::{formats, peer, v1};
 use peer::cluster_command::Kind;
 use prost::Message;
 use tokio::time::Instant;
@@ -132,7 +132,9 @@ impl Controller {
         let why = format!("there is no keyspace named {}", request.name);
         let map = changed.map(|records| records.map);
         let switches_on = request.change_log_off == Some(false) && !request.validate_only;
-        let switched_on = map.as_ref().ok().filter(|_| switches_on).cloned();
+        // Below that version no log is off, and a node may not know the command that propagates.
+        let may_be_off = |map: &&v1::ShardMap| map.active_version >= formats::CHANGE_LOG;
+        let switched_on = map.as_ref().ok().filter(|_| switches_on).filter(may_be_off).cloned();
         let reply = self.keyspace_reply(map, updated, request.validate_only, why).await;
         if let Some(map) = switched_on {
             // A watch that follows the reply would fail on a shard whose log is still off.
