@@ -208,6 +208,12 @@ fn finalizing_needs_confirmation_and_marks_the_directory() {
     let watch = ["watch", "--prefix", "before", "--with-snapshot", "--limit", "2"];
     let refused = node.attempt(&watch);
     assert!(text(&refused.stderr).contains("coracle upgrade finalize"), "{refused:?}");
+    let switch_off = ["keyspace", "set", "default", "--change-log", "off"];
+    for args in [switch_off, ["keyspace", "create", "unlogged", "--change-log", "off"]] {
+        let refused = node.attempt(&args);
+        assert!(text(&refused.stderr).contains("coracle upgrade finalize"), "{refused:?}");
+    }
+    node.run(&["keyspace", "set", "default", "--change-log", "on"]);
 
     let unconfirmed = node.attempt(&["upgrade", "finalize"]);
     assert_eq!(unconfirmed.status.code(), Some(2));
@@ -221,6 +227,7 @@ fn finalizing_needs_confirmation_and_marks_the_directory() {
     assert!(!has_hint());
     node.run(&["put", "before-too", "2"]);
     assert!(node.run(&watch).contains("before-too"));
+    assert_eq!(json(&switch_off)["changeLog"], "off");
     node.stop();
     assert_eq!(formats(&dir)["marked"], format!("format = {newest}"));
 

@@ -227,6 +227,29 @@ async fn split_and_merge_keep_each_change_once() {
     assert_eq!(read(&ring, SHARD, (0, 0), from).await.map(listed), Ok(written));
 }
 
+async fn switch_log(ring: &Ring, shard: ShardId, revision: u64, change_log_off: bool) {
+    let settings = Settings { keyspace: KEYSPACE, history_ms: 600_000, revision, change_log_off };
+    ring.leading(shard).await.update_settings(vec![settings]).await.expect("the replica leads");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn both_halves_of_a_split_keep_a_log_off_and_remember_its_gap() {
+    let (ring, mut unlogged) = (described_ring().await, Vec::new());
+    let from = start(&ring, SHARD).await;
+    switch_log(&ring, SHARD, 1, true).await;
+    ring.split().await;
+    change_keys(&ring, &mut unlogged).await;
+    for (shard, arc) in [(SHARD, (0, AT)), (CHILD, (AT, 0))] {
+        let is_owned = |key: &[u8]| (position(&String::from_utf8_lossy(key)) < AT) == (arc.0 == 0);
+        let last = unlogged.iter().rfind(|(_, key, _)| is_owned(key)).expect("a key on each").0;
+        switch_log(&ring, shard, 2, false).await;
+        let gone = read(&ring, shard, arc, from).await;
+        let Err(ChangesError::Gone { oldest }) = gone else { panic!("{shard}: {gone:?}") };
+        assert!(oldest >= last, "{shard}");
+        assert_eq!(read(&ring, shard, arc, oldest).await.map(listed), Ok(Vec::new()));
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn merge_with_a_shard_without_a_log_needs_a_new_start() {
     let ring = described_ring().await;

@@ -46,11 +46,22 @@ async fn the_change_log_is_a_setting_of_the_keyspace() {
     assert!(run(&bench, "keyspace ls", 0).await.0.contains(" off"));
     let (_, err) = run(&bench, "watch -k orders", 1).await;
     assert!(err.contains("coracle keyspace set orders --change-log on"), "{err}");
-    let (_, err) = run(&bench, "keyspace create queues --change-log off", 2).await;
-    assert!(err.contains("leave it on"), "{err}");
+    for line in ["create queues", "create subscriptions", "set queues", "set subscriptions"] {
+        let (_, err) = run(&bench, &format!("keyspace {line} --change-log off"), 2).await;
+        assert!(err.contains("leave it on"), "{err}");
+    }
+    let admin = bench.cluster.client().admin();
+    let refused = admin.set_change_log("system", false, false).await.unwrap_err();
+    assert!(refused.to_string().contains("reserved"), "{refused}");
     run(&bench, "keyspace set orders", 2).await;
 
-    assert_eq!(json(&bench, "keyspace set orders --change-log on").await["changeLog"], "on");
+    run(&bench, "keyspace create orders --change-log off", 0).await;
+    run(&bench, "keyspace set orders --history 1h", 0).await;
+    let (_, err) = run(&bench, "subscription create mailer -k orders", 1).await;
+    assert!(err.contains("--change-log on"), "{err}");
+
+    let on = json(&bench, "keyspace set orders --change-log on").await;
+    assert!(on["changeLog"] == "on" && on["historyMs"] == 3_600_000, "{on}");
     let version = write(&bench, "put a 1").await;
     write(&bench, "put b 2").await;
     run(&bench, &format!("watch -k orders --after {version} --limit 1"), 0).await;
@@ -131,6 +142,14 @@ async fn subscriptions(bench: &Testbed, version: &str) {
         run(bench, "support", 0).await.0.contains("coracle_subscription_lag_seconds{")
     })
     .await;
+
+    let admin = bench.cluster.client().admin();
+    until("the subscription keeps the change log on", DEADLINE, async || {
+        let result = admin.set_change_log("orders", false, true).await;
+        result.is_err_and(|error| error.to_string().contains("has a subscription"))
+    })
+    .await;
+    run(bench, "keyspace set orders --change-log off", 2).await;
 
     assert!(run(bench, "subscription rm mailer", 2).await.1.contains("--yes"));
     assert_eq!(json(bench, "subscription rm mailer --yes").await["removed"], true);
