@@ -164,6 +164,10 @@ async fn roll_back(testbed: &mut Testbed, shard: ShardId) -> Result<(), String> 
     // Only a leader's copy is read, so let the node with that snapshot lead.
     let (admin, to) = (testbed.cluster.client().admin(), testbed.id(N1).await?);
     until("n1 leads the moved shard", async || {
+        // The old release refuses a transfer to the leader itself.
+        if testbed.cluster.leaders().await.get(&shard).is_some_and(|leader| leader.at == N1) {
+            return Ok(());
+        }
         admin.transfer_leader(shard, Some(to)).await.map(drop).map_err(text)
     })
     .await
