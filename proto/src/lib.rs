@@ -39,11 +39,11 @@ pub mod entity;
 
 pub mod ring;
 
-pub mod shard_map;
+pub mod feed_keys;
 
 pub mod feed;
 
-pub mod feed_keys;
+pub mod shard_map;
 
 pub mod token;
 

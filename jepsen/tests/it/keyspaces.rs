@@ -53,6 +53,8 @@ fn a_deleted_keyspace_leaves_nothing_behind_and_its_name_is_free() {
         for n in 0..KEYS {
             client.keyspace("orders").put(format!("k{n}"), "v").await.expect("a put");
         }
+        // Followers apply the last puts once their commit notices arrive.
+        sleep(Duration::from_millis(100)).await;
         assert_eq!(held(cluster, 0, old.id).await, KEYS);
 
         admin.delete_keyspace(&old, true).await.expect("the dry run succeeds");
