@@ -97,7 +97,9 @@ async fn entries_that_two_of_five_have_are_not_committed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unreadable_leader_log_does_not_corrupt_followers() {
     let mut cluster = TestCluster::new().await;
-    let body = "x".repeat(10 << 10);
+    // More than one append in all: openraft reads the next append before it backs off, so that one
+    // may escape the read error.
+    let body = "x".repeat(24 << 10);
     cluster.put("k0", "v0").await;
     let (away, _) = cluster.follower().await;
     cluster.stop(away).await;
