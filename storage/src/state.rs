@@ -15,6 +15,7 @@
 
 mod physical;
 mod batch;
+mod write_attempt;
 pub mod key;
 pub mod value;
 mod versioned;
@@ -23,11 +24,12 @@ mod row_cache;
 pub mod checkpoint;
 mod engine;
 mod changes;
+mod result_queues;
+mod deferred;
 mod image;
 mod map_engine;
 mod write_throttle;
 mod rocks_options;
-mod deferred;
 mod garbage;
 mod rocks_view;
 mod rocks_checkpoint;
@@ -66,3 +68,4 @@ pub use rocks_version::ROCKSDB_VERSION;
 pub use row_cache::RowCache;
 pub use sample::Sample;
 pub use versioned::Versioned;
+pub use write_attempt::WriteAttempt;

@@ -22,12 +22,14 @@
 
 mod recent;
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use coracle_storage::state::{IndexedBatch, Key, Kind, View, key};
 use coracle_storage::{Error, Mutant};
 
+use super::result::PLAIN_RESULT_BYTES;
 use crate::command::RequestId;
 use crate::wire::{Malformed, Reader};
 use recent::{ClientWatermark, DROP_STEP, DedupCache, ResultInfo};
@@ -76,6 +78,9 @@ const RESULT_OVERHEAD_BYTES: u64 = 100;
 
 const FORMAT_VERSION: u8 = 1;
 
+/// The age index value of a plain result, shared to save an allocation per write.
+static PLAIN_AGE: [u8; 9] = encode_age(RESULT_OVERHEAD_BYTES + PLAIN_RESULT_BYTES as u64);
+
 /// The limits as values, so that tests can lower them. Every group uses [`Bounds::DEFAULT`].
 #[doc(hidden)]
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -107,6 +112,8 @@ pub struct Dedup {
     oldest_ms: u64,
     bounds: Bounds,
     cache: DedupCache,
+    /// Changed client watermarks that are not in the batch yet. Empty between entries.
+    unwritten: BTreeMap<u64, ClientWatermark>,
 }
 
 /// The size of a group's dedup table.
@@ -168,6 +175,7 @@ impl Default for Dedup {
             oldest_ms: 0,
             bounds: Bounds::DEFAULT,
             cache: DedupCache::default(),
+            unwritten: BTreeMap::new(),
         }
     }
 }
@@ -185,8 +193,18 @@ impl Dedup {
         DedupSize { results, result_bytes, watermarks }
     }
 
+    /// Returns whether the cache suffices to admit `id` at `now_ms`: it is no retry, its client's
+    /// records are cached, and a few more writes evict nothing.
+    pub(crate) fn admits_from_cache(&self, id: &RequestId, now_ms: u64) -> bool {
+        let oldest_ms = self.oldest_ms.min(id.created_ms);
+        now_ms.saturating_sub(oldest_ms) < AGE_MS_MAX + AGE_STEP_MS
+            && self.results < self.bounds.results / 2
+            && self.result_bytes < self.bounds.result_bytes / 2
+            && self.cache.is_complete_without(id.client, id.sequence)
+    }
+
     /// Classifies an id at `now_ms` and, if it is new, frees space for its result. Advances the
-    /// client watermark whatever the outcome.
+    /// client watermark whatever the outcome. The entry must end with [`Dedup::write_watermarks`].
     pub(crate) fn admit(
         &mut self,
         batch: &mut IndexedBatch,
@@ -250,7 +268,7 @@ impl Dedup {
                     newest_ms,
                 };
                 self.cache.load(id.client, watermark, Vec::new());
-                self.put_watermark(batch, id.client, watermark);
+                self.put_watermark(id.client, watermark);
                 watermark
             }
         };
@@ -258,7 +276,7 @@ impl Dedup {
             batch.delete_raw(key::result_age(watermark.newest_ms, id.client, WATERMARK_SEQUENCE));
             put_watermark_age(batch, newest_ms, id.client);
             watermark.newest_ms = newest_ms;
-            self.put_watermark(batch, id.client, watermark);
+            self.put_watermark(id.client, watermark);
         }
         self.put_result(batch, (id.client, id.sequence, id.created_ms), result);
         Ok(())
@@ -294,7 +312,7 @@ impl Dedup {
         if watermark.lowest_unanswered - watermark.dropped_below >= DROP_STEP {
             self.drop_below_watermark(batch, id.client, &mut watermark)?;
         }
-        self.put_watermark(batch, id.client, watermark);
+        self.put_watermark(id.client, watermark);
         Ok(Some(watermark))
     }
 
@@ -305,7 +323,7 @@ impl Dedup {
         };
         if watermark.dropped_below < watermark.lowest_unanswered {
             self.drop_below_watermark(batch, client, &mut watermark)?;
-            self.put_watermark(batch, client, watermark);
+            self.put_watermark(client, watermark);
         }
         Ok(())
     }
@@ -379,6 +397,7 @@ impl Dedup {
             batch.delete_raw(raw_key);
             if sequence == WATERMARK_SEQUENCE {
                 batch.delete_raw(key::watermark(client));
+                self.unwritten.remove(&client);
                 self.cache.remove_client(client);
                 self.watermarks = self
                     .watermarks
@@ -445,7 +464,7 @@ impl Dedup {
                 }
             };
             put_watermark_age(batch, watermark.newest_ms, client);
-            self.put_watermark(batch, client, watermark);
+            self.put_watermark(client, watermark);
         }
         self.raise_eviction_watermark(other.evicted_ms);
         // Otherwise writes would be refused until their incremental evictions had freed enough
@@ -454,6 +473,7 @@ impl Dedup {
         while self.is_full(true) && self.oldest_ms < end_ms {
             self.evict_before(batch, end_ms)?;
         }
+        self.write_watermarks(batch);
         Ok(())
     }
 
@@ -469,10 +489,11 @@ impl Dedup {
         self.cache.store(client, ResultInfo { sequence, created_ms, bytes });
         self.results += 1;
         self.result_bytes += bytes;
-        let mut age = BytesMut::with_capacity(9);
-        age.put_u8(FORMAT_VERSION);
-        age.put_u64(bytes);
-        batch.put_new(key::result_age(created_ms, client, sequence), age.freeze());
+        let age = match result.len() {
+            PLAIN_RESULT_BYTES => Bytes::from_static(&PLAIN_AGE),
+            _ => Bytes::copy_from_slice(&encode_age(bytes)),
+        };
+        batch.put_new(key::result_age(created_ms, client, sequence), age);
         batch.put_new(key::result(client, sequence, created_ms), result);
     }
 
@@ -481,11 +502,12 @@ impl Dedup {
     }
 
     fn watermark(
-        &self,
+        &mut self,
         batch: &mut IndexedBatch,
         client: u64,
     ) -> Result<Option<ClientWatermark>, Error> {
-        if let Some(watermark) = self.cache.watermark(client) {
+        let cached = self.cache.watermark(client);
+        if let Some(watermark) = cached.or_else(|| self.unwritten.get(&client).copied()) {
             return Ok(Some(watermark));
         }
         let Some(bytes) = batch.get(&key::watermark(client))? else {
@@ -494,14 +516,22 @@ impl Dedup {
         decode_watermark(bytes).map(Some).map_err(|_| corruption("a client watermark"))
     }
 
-    fn put_watermark(&mut self, batch: &mut IndexedBatch, client: u64, watermark: ClientWatermark) {
-        let mut out = BytesMut::with_capacity(25);
-        out.put_u8(FORMAT_VERSION);
-        out.put_u64(watermark.lowest_unanswered);
-        out.put_u64(watermark.dropped_below);
-        out.put_u64(watermark.newest_ms);
-        batch.put_raw(key::watermark(client), out.freeze());
+    fn put_watermark(&mut self, client: u64, watermark: ClientWatermark) {
+        self.unwritten.insert(client, watermark);
         self.cache.set_watermark(client, watermark);
+    }
+
+    /// Adds the changed client watermarks to the batch. Runs once per entry, because most writes of
+    /// a busy client raise its watermark.
+    pub(crate) fn write_watermarks(&mut self, batch: &mut IndexedBatch) {
+        while let Some((client, watermark)) = self.unwritten.pop_first() {
+            let mut out = BytesMut::with_capacity(25);
+            out.put_u8(FORMAT_VERSION);
+            out.put_u64(watermark.lowest_unanswered);
+            out.put_u64(watermark.dropped_below);
+            out.put_u64(watermark.newest_ms);
+            batch.put_raw(key::watermark(client), out.freeze());
+        }
     }
 
     /// Returns a working copy for the next batch, moving the cache into it.
@@ -510,6 +540,7 @@ impl Dedup {
     }
 
     pub(crate) fn put(&self, out: &mut BytesMut) {
+        assert!(self.unwritten.is_empty(), "no client watermark is unwritten between entries");
         out.put_u8(FORMAT_VERSION);
         out.put_u64(self.evicted_ms);
         out.put_u64(self.results);
@@ -528,6 +559,7 @@ impl Dedup {
             oldest_ms: reader.u64()?,
             bounds: Bounds::DEFAULT,
             cache: DedupCache::default(),
+            unwritten: BTreeMap::new(),
         })
     }
 }
@@ -569,6 +601,11 @@ fn decode_watermark(bytes: Bytes) -> Result<ClientWatermark, Malformed> {
 fn put_watermark_age(batch: &mut IndexedBatch, newest_ms: u64, client: u64) {
     let age = key::result_age(newest_ms, client, WATERMARK_SEQUENCE);
     batch.put_raw(age, Bytes::from_static(&[FORMAT_VERSION]));
+}
+
+const fn encode_age(result_bytes: u64) -> [u8; 9] {
+    let [a, b, c, d, e, f, g, h] = result_bytes.to_be_bytes();
+    [FORMAT_VERSION, a, b, c, d, e, f, g, h]
 }
 
 fn decode_age(bytes: Bytes) -> Result<u64, Malformed> {

@@ -11,6 +11,7 @@ use crate::fs::Fs;
 use crate::state::batch::Batch;
 use crate::state::filter::Filter;
 use crate::state::row_cache::RowCache;
+use crate::state::write_attempt::WriteAttempt;
 
 /// One replica's ordered key-value store, with one writer at a time and any number of readers.
 ///
@@ -49,6 +50,16 @@ pub trait Engine: Send + Sync + 'static {
 
     /// Writes atomically; readable when it returns, durable after the next [`Engine::flush`].
     fn write(&self, batch: Batch) -> Result<(), Error>;
+
+    /// Runs [`Engine::write`] unless it would block. Calls `accepted` once the batch can no longer
+    /// be refused, before any of it is readable.
+    fn try_write(
+        &self,
+        batch: Batch,
+        _accepted: &mut dyn FnMut(&Batch),
+    ) -> Result<WriteAttempt, Error> {
+        Ok(WriteAttempt::WouldBlock(batch))
+    }
 
     /// Makes all earlier writes durable. [`Error::Full`] changes nothing; after any other error the
     /// store is unusable.

@@ -9,6 +9,7 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use coracle_storage::state::{
     Batch, Engine, EngineMemory, Engines, FileRange, Filter, MapEngines, OpenState, RowCache, View,
+    WriteAttempt,
 };
 use coracle_storage::{Error, Fs};
 
@@ -99,6 +100,18 @@ impl Engine for SlowStore {
             self.coverage.record(Situation::WrittenWhileCopied);
         }
         self.engine.write(batch)
+    }
+
+    fn try_write(
+        &self,
+        batch: Batch,
+        accepted: &mut dyn FnMut(&Batch),
+    ) -> Result<WriteAttempt, Error> {
+        // RocksDB refuses too.
+        if self.busy.load(Ordering::Relaxed) > 0 {
+            return Ok(WriteAttempt::WouldBlock(batch));
+        }
+        self.engine.try_write(batch, accepted)
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {

@@ -16,6 +16,7 @@ use futures_util::future::BoxFuture;
 use prost::Message;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use super::attached::AttachedPage;
 use super::leader::{Leader, cursor_of, encode_error};
 use super::poll;
 use crate::request::error::{self, mismatched};
@@ -71,11 +72,14 @@ impl FeedPeers {
     ) -> BoxFuture<'static, Result<Bytes, String>> {
         let peers = self.clone();
         Box::pin(async move {
-            let kind = peer::FeedRequest::decode(body).ok().and_then(|request| request.kind);
+            let peer::FeedRequest { kind, selections } =
+                peer::FeedRequest::decode(body).unwrap_or_default();
             let kind = kind.ok_or_else(|| format!("invalid feed request from node {from}"))?;
-            let served = peers.serve(kind).await;
-            let answer = served.unwrap_or_else(|fault| Answer::Error(encode_error(&fault)));
-            Ok(peer::FeedResponse { result: Some(answer) }.encode_to_vec().into())
+            let served = peers.serve(kind, selections).await;
+            let (answer, pages) =
+                served.unwrap_or_else(|fault| (Answer::Error(encode_error(&fault)), Vec::new()));
+            let pages = pages.into_iter().map(page_to_wire).collect();
+            Ok(peer::FeedResponse { result: Some(answer), pages }.encode_to_vec().into())
         })
     }
 
@@ -118,15 +122,25 @@ impl FeedPeers {
         node: NodeId,
         request: peer::PollRequest,
     ) -> Result<peer::PollResponse, Fault> {
+        self.poll_with_pages(node, request, Vec::new()).await.map(|(response, _)| response)
+    }
+
+    /// Like [`FeedPeers::poll`], and asks for the pages of `selections`, whose cursors are ignored.
+    pub async fn poll_with_pages(
+        &self,
+        node: NodeId,
+        request: peer::PollRequest,
+        selections: Vec<peer::ChangesRequest>,
+    ) -> Result<(peer::PollResponse, Vec<AttachedPage>), Fault> {
         self.check_enabled()?;
         let wait = Duration::from_millis(request.wait_ms).min(DEADLINE_MAX);
         let cursors = request.cursors.len();
-        match self.ask(node, Kind::Poll(request), wait + RESPONSE_TIMEOUT).await? {
-            Answer::Poll(response) if response.shards.len() == cursors => {
+        match self.ask(node, Kind::Poll(request), selections, wait + RESPONSE_TIMEOUT).await? {
+            (Answer::Poll(response), pages) if response.shards.len() == cursors => {
                 for shard in response.shards.iter().filter(|shard| !shard.error.is_empty()) {
                     self.learn_leader(&decode_error(&shard.error));
                 }
-                Ok(response)
+                Ok((response, pages))
             }
             _ => Err(mismatched()),
         }
@@ -199,7 +213,7 @@ impl FeedPeers {
         };
         let answer = tokio::select! {
             biased;
-            answer = self.ask(node, kind, time) => answer?,
+            answer = self.ask(node, kind, Vec::new(), time) => answer?.0,
             () = self.router().leader_changed(shard, node) => {
                 return Err(unreachable(node, "the shard has a new leader"));
             }
@@ -213,13 +227,19 @@ impl FeedPeers {
     }
 
     /// Sends a request to one node. Never returns `Answer::Error`.
-    async fn ask(&self, node: NodeId, kind: Kind, time: Duration) -> Result<Answer, Fault> {
+    async fn ask(
+        &self,
+        node: NodeId,
+        kind: Kind,
+        selections: Vec<peer::ChangesRequest>,
+        time: Duration,
+    ) -> Result<(Answer, Vec<AttachedPage>), Fault> {
         if node == self.router().node() {
-            let served = timeout(time, self.serve(kind)).await;
+            let served = timeout(time, self.serve(kind, selections)).await;
             return served.unwrap_or_else(|_| Err(error::expired()));
         }
         let until = Instant::now() + time;
-        let body = Bytes::from(peer::FeedRequest { kind: Some(kind) }.encode_to_vec());
+        let body = Bytes::from(peer::FeedRequest { kind: Some(kind), selections }.encode_to_vec());
         let sent = self.router().parts.forwarder.forward(node, body, time);
         let body = match timeout_at(until, sent).await {
             Ok(Ok(body)) => body,
@@ -228,17 +248,28 @@ impl FeedPeers {
             }
             Err(_) => return Err(unreachable(node, "the request timed out")),
         };
-        match peer::FeedResponse::decode(body).ok().and_then(|response| response.result) {
+        let peer::FeedResponse { result, pages } =
+            peer::FeedResponse::decode(body).unwrap_or_default();
+        match result {
             Some(Answer::Error(error)) => Err(decode_error(&error)),
-            Some(answer) => Ok(answer),
+            Some(answer) => Ok((answer, pages.into_iter().filter_map(page_from_wire).collect())),
             None => Err(mismatched()),
         }
     }
 
-    async fn serve(&self, kind: Kind) -> Result<Answer, Fault> {
+    async fn serve(
+        &self,
+        kind: Kind,
+        selections: Vec<peer::ChangesRequest>,
+    ) -> Result<(Answer, Vec<AttachedPage>), Fault> {
         match kind {
-            Kind::Changes(request) => self.leader.changes(request).await.map(Answer::Changes),
-            Kind::Poll(request) => poll::serve(&self.leader, &request).await.map(Answer::Poll),
+            Kind::Changes(request) => {
+                Ok((Answer::Changes(self.leader.changes(request).await?), Vec::new()))
+            }
+            Kind::Poll(request) => {
+                let (response, pages) = poll::serve(&self.leader, &request, selections).await?;
+                Ok((Answer::Poll(response), pages))
+            }
         }
     }
 
@@ -265,6 +296,19 @@ pub fn decode_error(error: &Bytes) -> Fault {
     decoded.map_or_else(|_| mismatched(), |error| Fault::from_pipeline(&error))
 }
 
+fn page_to_wire(attached: AttachedPage) -> peer::PolledPage {
+    let AttachedPage { cursor, selection, after, page } = attached;
+    peer::PolledPage { cursor: cursor as u32, selection: selection as u32, after, page: Some(page) }
+}
+
+/// Copies the changes. As slices they would keep the whole response in memory, and uncounted.
+fn page_from_wire(polled: peer::PolledPage) -> Option<AttachedPage> {
+    let mut page = polled.page?;
+    page.changes.iter_mut().for_each(|change| *change = Bytes::copy_from_slice(&change[..]));
+    let (cursor, selection) = (polled.cursor as usize, polled.selection as usize);
+    Some(AttachedPage { cursor, selection, after: polled.after, page })
+}
+
 /// Returns whether the same request may succeed later, or on another node.
 fn is_transient(fault: &Fault) -> bool {
     // The deadline was only that of one attempt.
@@ -284,9 +328,20 @@ mod tests {
     use crate::request::response::to_pipeline;
 
     #[test]
+    fn a_polled_page_does_not_keep_its_response_in_memory() {
+        let response = Bytes::from(vec![7; 100]);
+        let page =
+            peer::ChangesResponse { changes: vec![response.slice(..1)], ..Default::default() };
+        let kept = page_from_wire(peer::PolledPage { page: Some(page), ..Default::default() });
+        assert!(response.is_unique());
+        assert_eq!(kept.unwrap().page.changes, [response.slice(..1)]);
+    }
+
+    #[test]
     fn feed_requests_differ_from_pipeline_requests_and_share_their_errors() {
         for kind in [Kind::Changes(Default::default()), Kind::Poll(Default::default())] {
-            let body = peer::FeedRequest { kind: Some(kind) }.encode_to_vec();
+            let selections = vec![Default::default()];
+            let body = peer::FeedRequest { kind: Some(kind), selections }.encode_to_vec();
             assert!(FeedPeers::is_feed_request(&body));
             assert_eq!(v1::PipelineRequest::decode(&body[..]).unwrap().operation, None);
         }

@@ -1,0 +1,110 @@
+//! Applies small batches on the state machine's own task, which saves two thread switches.
+//!
+//! An attempt never blocks: it only tries locks, reads only from memory, and writes only if the
+//! store needs no I/O for it. Otherwise a blocking thread takes over, with the same result:
+//!
+//! - Before evaluation, nothing has changed. Whatever evaluation will read is probed then.
+//! - A read that misses anyway discards the batch and the dedup cache, which is not replicated.
+//!   Refilling the cache is costly, so this must stay rare.
+//! - A batch that the store refuses is handed over whole.
+
+use std::io;
+
+use coracle_storage::state::{ReplicaState, WriteAttempt};
+use openraft::EntryPayload;
+
+use super::applied_state::{AppliedState, PreparedBatch, entry_bytes};
+use crate::apply::GroupState;
+use crate::apply::history::physical_ms;
+use crate::command::{Change, Command, TimestampedCommand};
+use crate::types::{Entry, Replies};
+
+/// Operations and reads of data keys in an inline batch: about 200 µs, for which the thread's other
+/// tasks wait. In larger batches, the thread switches are a small part of the cost.
+const OPERATIONS_MAX: usize = 16;
+/// Entry bytes in an inline batch, for the same reason.
+const BYTES_MAX: usize = 16 << 10;
+/// Inline batches after which the task yields, so that a backlog of them holds the thread for at
+/// most about 2 ms.
+pub(super) const BATCHES_PER_YIELD: u64 = 8;
+
+/// The outcome of an attempt to apply entries inline.
+pub(super) enum Attempt {
+    /// All entries are applied.
+    Applied(Vec<Replies>),
+    /// All entries are evaluated; a blocking thread must write the batch.
+    Unwritten(Box<PreparedBatch>),
+    /// Nothing is applied.
+    Declined,
+}
+
+/// Applies `entries`, which must not be empty, as far as that is possible without blocking.
+pub(super) fn try_apply(state: &AppliedState, entries: &[Entry]) -> io::Result<Attempt> {
+    if !is_short(entries) {
+        return Ok(Attempt::Declined);
+    }
+    // Held to the end, so that this thread never drops the store's last handle.
+    let Some(current) = state.0.current.try_write() else { return Ok(Attempt::Declined) };
+    let store = current.store.as_ref().filter(|_| current.backlog.is_none());
+    let Some(store) = store.filter(|store| is_cheap(store, &current.group, entries)) else {
+        return Ok(Attempt::Declined);
+    };
+    let indexed = store.cached_batch();
+    // A blocking thread meets any error other than a miss again, and reports it.
+    let Ok(mut prepared) = current.draft()?.evaluate(indexed, entries, None) else {
+        return Ok(Attempt::Declined);
+    };
+    assert!(prepared.extra_step.is_none(), "writes need no extra step");
+    let batch = std::mem::take(&mut prepared.batch);
+    let attempt = prepared.store.try_write(batch).map_err(io::Error::other)?;
+    if let WriteAttempt::WouldBlock(batch) = attempt {
+        prepared.batch = batch;
+        return Ok(Attempt::Unwritten(Box::new(prepared)));
+    }
+    Ok(Attempt::Applied(state.publish(current, prepared)))
+}
+
+fn is_short(entries: &[Entry]) -> bool {
+    entries.len() <= OPERATIONS_MAX && entries.iter().map(entry_bytes).sum::<usize>() <= BYTES_MAX
+}
+
+/// Returns whether the entries hold only a few operations on single keys, and the keys and dedup
+/// records that they read are in memory.
+fn is_cheap(store: &ReplicaState, group: &GroupState, entries: &[Entry]) -> bool {
+    let mut cost = 0;
+    for entry in entries {
+        let EntryPayload::Normal(command) = &entry.payload else { return false };
+        let Ok(decoded) = TimestampedCommand::decode(&command.0) else { return false };
+        let now_ms = physical_ms(decoded.timestamp.max(group.clock));
+        let writes = match decoded.command {
+            Command::Writes(writes) => writes,
+            Command::RaiseCeiling => continue,
+            _ => return false,
+        };
+        cost += writes.iter().map(|write| write.operations.len()).sum::<usize>();
+        for write in &writes {
+            if !group.dedup.admits_from_cache(&write.id, now_ms) {
+                return false;
+            }
+            for operation in &write.operations {
+                let reads = match operation.change {
+                    Change::Put { .. } | Change::Delete | Change::Check => {
+                        operation.condition.is_some()
+                    }
+                    Change::Increment { .. } | Change::IncrementKeepTtl { .. } => true,
+                    Change::DeleteRange(_) => return false,
+                };
+                cost += usize::from(reads);
+                if cost > OPERATIONS_MAX
+                    || (reads && !store.is_small_and_cached(write.keyspace, &operation.key))
+                {
+                    return false;
+                }
+            }
+        }
+    }
+    true
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,156 @@
+//! Tests that inline applies match those of a blocking thread, and when they are declined.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use coracle_storage::fs::faulty::FaultyFs;
+use coracle_storage::state::{Engines, MapEngines, OpenState, RocksEngines, StateOptions};
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
+
+use super::*;
+use crate::apply::dedup::AGE_MS_MAX;
+use crate::command::descriptor::Descriptor;
+use crate::command::{Condition, Operation, RequestId, Write};
+use crate::types::{EncodedCommand, Position, log_id};
+
+const NOW_MS: u64 = 1_000_000;
+
+fn entry(index: u64, command: Command) -> Entry {
+    let timestamp = (NOW_MS + index) << 16;
+    let bytes = TimestampedCommand { timestamp, ceiling: timestamp, command }.encode();
+    let payload = EntryPayload::Normal(EncodedCommand(bytes));
+    Entry { log_id: log_id(Position { term: 1, index }), payload }
+}
+
+fn write(client: u64, sequence: u64, condition: Option<Condition>, change: Change) -> Write {
+    let lowest_unanswered = sequence.saturating_sub(8);
+    let id = RequestId { client, sequence, created_ms: NOW_MS, lowest_unanswered };
+    let operations = vec![Operation { key: (sequence % 7).to_string().into(), condition, change }];
+    Write { id, keyspace: 1, position: 5, epoch: 0, operations }
+}
+
+fn put(bytes: usize) -> Change {
+    Change::Put { value: vec![b'1'; bytes].into(), ttl_ms: 0 }
+}
+
+/// Opens a shard that has applied entry 1.
+fn shard(engines: &dyn Engines, dir: &str) -> AppliedState {
+    let store = ReplicaState::open(engines, Path::new(dir), OpenState { create: true });
+    let state = AppliedState::open(store.expect("a healthy disk")).expect("a new store");
+    let descriptor = Descriptor { shard: 1, arc: Some((0, 0)), epoch: 1 };
+    state.apply_batch(&[entry(1, Command::InitDescriptor(descriptor))]).expect("a healthy disk");
+    state
+}
+
+fn rocks() -> RocksEngines {
+    let fs = Arc::new(FaultyFs::new(0));
+    RocksEngines::in_memory(&StateOptions::test_min(), fs, Arc::new(|_| {})).expect("valid options")
+}
+
+/// Applies like the state machine. Counts batches that were applied, unwritten and declined.
+fn apply(state: &AppliedState, entries: &[Entry], counts: &mut [u64; 3]) -> Vec<Replies> {
+    let (outcome, replies) = match try_apply(state, entries).expect("a healthy disk") {
+        Attempt::Applied(replies) => (0, Ok(replies)),
+        Attempt::Unwritten(prepared) => (1, state.write_and_publish(*prepared)),
+        Attempt::Declined => (2, state.apply_batch(entries).map(|(replies, _)| replies)),
+    };
+    counts[outcome] += 1;
+    replies.expect("a healthy disk")
+}
+
+fn dump(state: &AppliedState) -> Vec<(Bytes, Bytes)> {
+    let view = state.store().expect("open").engine().view().expect("a view");
+    let mut cursor = view.seek(vec![0]..vec![0xff], false).expect("a cursor");
+    std::iter::from_fn(|| cursor.next().expect("readable")).collect()
+}
+
+#[test]
+fn every_path_gives_the_same_replies_and_bytes() {
+    let engines = MapEngines::new(Arc::new(FaultyFs::new(0)));
+    let (state, model) = (shard(&engines, "/inline"), shard(&engines, "/blocking"));
+    let (mut rng, mut counts) = (SmallRng::seed_from_u64(1), [0; 3]);
+    for index in 2..3_000 {
+        let mut random_write = || {
+            // Many are retries, and some clients are new.
+            let (client, sequence) = (rng.random_range(0..2 + index / 100), index / 4);
+            match rng.random_range(0..8) {
+                0 => write(client, sequence, Some(Condition::IfAbsent), put(2)),
+                1 => write(client, sequence, None, Change::Increment { by: 1 }),
+                2 => write(client, sequence, None, Change::Delete),
+                _ => write(client, sequence, None, put(3)),
+            }
+        };
+        let entries = [entry(index, Command::Writes(vec![random_write(), random_write()]))];
+        let replies = apply(&state, &entries, &mut counts);
+        let (expected, _) = model.apply_batch(&entries).expect("a healthy disk");
+        assert_eq!(replies[0].0, expected[0].0, "entry {index}");
+        assert_eq!(state.applied(), model.applied());
+    }
+    assert_eq!(dump(&state), dump(&model));
+    assert!(counts.iter().all(|count| *count > 10), "{counts:?}");
+}
+
+#[test]
+fn miss_during_evaluation_changes_no_reply_or_byte() {
+    let engines = MapEngines::new(Arc::new(FaultyFs::new(0)));
+    let (state, model) = (shard(&engines, "/inline"), shard(&engines, "/blocking"));
+    let (first, second) = (write(1, 1, None, put(1)), write(1, 100, None, put(2)));
+    // Its sequence is cached only after the probes, and its result is not in the batch.
+    let mut twin = second.clone();
+    twin.id.created_ms += 1;
+    let mut counts = [0; 3];
+    for (index, writes) in (2..).zip([vec![first], vec![second.clone(), twin], vec![second]]) {
+        let entries = [entry(index, Command::Writes(writes))];
+        let (expected, _) = model.apply_batch(&entries).expect("a healthy disk");
+        assert_eq!(apply(&state, &entries, &mut counts)[0].0, expected[0].0, "entry {index}");
+    }
+    assert_eq!(counts, [0, 0, 3]);
+    assert_eq!(dump(&state), dump(&model));
+}
+
+#[test]
+fn puts_stay_inline_across_flushes_evictions_and_other_clients() {
+    let engines = rocks();
+    let (state, mut counts) = (shard(&engines, "/1"), [0; 3]);
+    let mut apply_put = |index: u64, client: u64| {
+        let mut request = write(client, index, None, put(256));
+        request.id.created_ms += index;
+        apply(&state, &[entry(index, Command::Writes(vec![request]))], &mut counts);
+    };
+    apply_put(2, 1);
+    // Entry times follow the indexes: 50 a second, from just before the first eviction.
+    for step in 0..2_000 {
+        let is_new_client = step % 100 == 50;
+        apply_put(AGE_MS_MAX - 1_000 + step * 20, if is_new_client { step } else { 1 });
+        if step % 500 == 499 {
+            state.flush().expect("a healthy disk");
+        }
+    }
+    assert!(counts[0] > 1_600 && (50..70).contains(&counts[2]), "{counts:?}");
+}
+
+#[test]
+fn large_batches_unknown_clients_retries_and_a_held_lock_are_declined() {
+    let engines = rocks();
+    let state = shard(&engines, "/1");
+    let first = entry(2, Command::Writes(vec![write(1, 1, None, put(1))]));
+    state.apply_batch(&[first]).expect("a healthy disk");
+    let is_declined = |writes: Vec<Write>| {
+        let attempt = try_apply(&state, &[entry(3, Command::Writes(writes))]);
+        matches!(attempt.expect("a healthy disk"), Attempt::Declined)
+    };
+    let puts = |count: usize, bytes: usize| -> Vec<Write> {
+        (0..count as u64).map(|at| write(1, 2 + at, None, put(bytes))).collect()
+    };
+    assert!(is_declined(puts(OPERATIONS_MAX + 1, 1)));
+    assert!(is_declined(puts(1, BYTES_MAX)));
+    assert!(is_declined(vec![write(2, 1, None, put(1))]));
+    assert!(is_declined(vec![write(1, 1, None, put(1))]));
+    let reader = state.0.current.read();
+    assert!(is_declined(puts(1, 1)));
+    drop(reader);
+    // So the dedup cache has survived.
+    assert!(!is_declined(puts(OPERATIONS_MAX, 1)));
+}
