@@ -48,6 +48,7 @@ impl Aim {
 pub fn all(results: &Results) -> Vec<Aim> {
     let mut aims = vec![
         at_least(results, "linearizable get, 256 clients, pipeline", 67.0, "get"),
+        gets_against_baseline(results),
         at_least(results, "put, 256 clients, pipeline, durable on a majority", 5.0, "put"),
         at_least(results, "unary get from a plain gRPC client, 64 connections", 2.0, "unary get"),
         at_least(results, "unary put from a plain gRPC client, 64 connections", 2.0, "unary put"),
@@ -89,29 +90,42 @@ fn of_put_cost(results: &Results) -> [Aim; 5] {
     let [ours, theirs] =
         [OURS, BASELINE].map(|program| format!("{}/{program}/{}", put_cost::MANY_SHARDS, COSTS[0]));
     let cpu_time = results.ratio_spread(&ours, &theirs);
+    let micros = format!("{} / {} µs", rate(results, &ours), rate(results, &theirs));
     let latency = |name: &str, load: &str, quantile: Quantile| {
         let [ours, theirs] = [OURS, BASELINE].map(|program| format!("{load}/{program}"));
         let ratio = results.latency_ratio_spread(&ours, &theirs, quantile);
-        against_baseline(&format!("{name} of put, {load}"), LATENCY_RATIO_MAX, ratio)
+        let medians = latencies(results, &ours, &theirs, quantile);
+        against_baseline(&format!("{name} of put, {load}"), LATENCY_RATIO_MAX, ratio, &medians)
     };
     [
         shards,
-        against_baseline("CPU time of a put, 64 shards", 0.65, cpu_time),
+        against_baseline("CPU time of a put, 64 shards", 0.65, cpu_time, &micros),
         latency("p50", put_cost::LONE, Quantile::P50),
         latency("p99", put_cost::FEW_SHARDS_HALF, Quantile::P99),
         latency("p99", put_cost::MANY_SHARDS_HALF, Quantile::P99),
     ]
 }
 
-fn against_baseline(work: &str, aim: f64, ratio: Option<Spread>) -> Aim {
-    let quartiles = |ratio: Spread| format!("quartiles {:.2}, {:.2}", ratio.low, ratio.high);
+/// Compares the rate of gets with the baseline's. Their ratio to etcd's depends on the machine, so
+/// it cannot show a regression.
+fn gets_against_baseline(results: &Results) -> Aim {
+    let [ours, theirs] = [OURS, BASELINE].map(|program| format!("{}/{program}", put_cost::GETS));
+    let ratio = results.ratio_spread(&ours, &theirs);
+    let medians = format!("{} / {} per s", rate(results, &ours), rate(results, &theirs));
+    let work = "get, 256 callers, in turn with the baseline";
+    Aim { at_least: true, ..against_baseline(work, 1.0, ratio, &medians) }
+}
+
+/// Evaluates an upper bound on a ratio to the baseline.
+fn against_baseline(work: &str, aim: f64, ratio: Option<Spread>, medians: &str) -> Aim {
+    let figures = |it: Spread| format!("{medians}, quartiles {:.2}, {:.2}", it.low, it.high);
     Aim {
         work: work.to_owned(),
         measure: "× baseline",
         aim,
         at_least: false,
         reached: ratio.map(|ratio| ratio.median),
-        figures: ratio.map_or("needs `--baseline`".to_owned(), quartiles),
+        figures: ratio.map_or("needs `--baseline`".to_owned(), figures),
     }
 }
 
@@ -161,6 +175,14 @@ fn rate(results: &Results, cell: &str) -> String {
     results.rate(cell).map_or("not measured".to_owned(), of)
 }
 
+fn latencies(results: &Results, ours: &str, theirs: &str, quantile: Quantile) -> String {
+    let latency = |cell: &str| match results.latency(cell, quantile) {
+        Some(latency) => crate::report::duration(latency),
+        None => "not measured".to_owned(),
+    };
+    format!("{} / {}", latency(ours), latency(theirs))
+}
+
 fn at_least(results: &Results, work: &str, aim: f64, cell: &str) -> Aim {
     let (ours, theirs) = (format!("{cell}/coracle"), format!("{cell}/etcd"));
     Aim {
@@ -175,17 +197,13 @@ fn at_least(results: &Results, work: &str, aim: f64, cell: &str) -> Aim {
 
 fn at_most(results: &Results, work: &str, aim: f64, cell: &str, quantile: Quantile) -> Aim {
     let (ours, theirs) = (format!("{cell}/coracle"), format!("{cell}/etcd"));
-    let latency = |cell: &str| match results.latency(cell, quantile) {
-        Some(latency) => crate::report::duration(latency),
-        None => "not measured".to_owned(),
-    };
     Aim {
         work: work.to_owned(),
         measure: "× etcd",
         aim,
         at_least: false,
         reached: results.latency_ratio(&ours, &theirs, quantile),
-        figures: format!("{} / {}", latency(&ours), latency(&theirs)),
+        figures: latencies(results, &ours, &theirs, quantile),
     }
 }
 
@@ -287,6 +305,19 @@ mod tests {
         assert!(cpu_time.figures.contains("--baseline"));
         results.record_figure("256 callers, 64 shards/baseline/µs/put", 300.0);
         assert_eq!(of_put_cost(&results)[1].is_met(), Some(true));
+    }
+
+    #[test]
+    fn gets_must_not_fall_below_the_baseline() {
+        let aim = |ours: f64| {
+            let mut results = Results::default();
+            results.record_figure(&format!("{}/{OURS}", put_cost::GETS), ours);
+            results.record_figure(&format!("{}/{BASELINE}", put_cost::GETS), 1_000.0);
+            all(&results).swap_remove(1)
+        };
+        let verdicts = [990.0, 1_000.0, 1_010.0].map(|ours| aim(ours).is_met());
+        assert_eq!(verdicts, [false, true, true].map(Some));
+        assert_eq!(aim(990.0).figures, "990 / 1000 per s, quartiles 0.99, 0.99");
     }
 
     #[test]

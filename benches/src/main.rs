@@ -86,7 +86,7 @@ enum Command {
     Stages(StagesArgs),
     /// Compares with etcd, Redis, RocksDB and a gRPC echo, and writes docs/performance.md
     Report(ReportOptions),
-    /// Compares server programs in turn: rate, CPU time and latency of puts
+    /// Compares server programs in turn: rate, CPU time and latency of puts or gets
     Versus(VersusOptions),
     /// Starts a local cluster, offers three times its peak load, and shows the goodput
     Overload(OverloadArgs),
@@ -540,6 +540,7 @@ mod tests {
         <Cli as clap::CommandFactory>::command().debug_assert();
         let parses = |line: &str| Cli::try_parse_from(line.split(' ')).is_ok();
         assert!(parses("bench versus a b --shards 64 --callers 1 --rate 9 --unary --set k=v"));
+        assert!(parses("bench versus a b --gets"));
         assert!(!parses("bench versus") && !parses("bench versus a --seconds 0"));
     }
 }

@@ -14,12 +14,13 @@ use crate::peer::redis::Redis;
 use crate::put_cost::{self, BASELINE, OURS};
 use crate::report;
 use crate::results::{Quantile, Results};
+use crate::rounds::KEYS;
 use crate::section;
 use crate::stages::{ClusterStats, STAGES};
 use crate::suite::{CALLERS, Timing};
 use crate::testbed::SHARDS;
 use crate::versus;
-use crate::workload::Workload;
+use crate::workload::{OpKind, Workload};
 
 /// Summary of the method.
 const METHOD: &str = "\
@@ -58,7 +59,7 @@ pub struct ReportPage<'a> {
 }
 
 impl ReportPage<'_> {
-    /// Writes the page and its charts into `docs`. Keeps the sections of other benchmarks.
+    /// Writes the page and its charts into `docs`. Links to the pages of other benchmarks.
     pub fn write(&self, docs: &Path) -> Result<(), Failure> {
         let charts = docs.join("performance");
         let failed = || Failure::of(format!("write into {}", docs.display()));
@@ -66,8 +67,12 @@ impl ReportPage<'_> {
         for (name, svg) in self.charts() {
             fs::write(charts.join(format!("{name}.svg")), svg).map_err(failed())?;
         }
-        let text = self.text() + &section::all(&section::read_page(docs)?);
-        // A failed write must not truncate the page, which holds the only copy of those sections.
+        let mut text = self.text();
+        let links = section::links(docs).map_err(failed())?;
+        if !links.is_empty() {
+            let _ = write!(text, "\n## Other measurements\n\n{links}");
+        }
+        // A failed write must not truncate the page, which holds the results of earlier parts.
         let new = docs.join("performance.md.new");
         fs::write(&new, text).map_err(failed())?;
         fs::rename(new, docs.join("performance.md")).map_err(failed())
@@ -83,9 +88,9 @@ impl ReportPage<'_> {
         self.machine(&mut text);
         let _ = writeln!(text, "## Method\n\n{METHOD}\n\n## Aims\n");
         text.push_str(&aims_table(&aims::all(self.results)));
+        self.costs(&mut text);
         text.push_str("\n![get and put, by system](performance/systems.svg)\n");
         text.push_str("\n![YCSB, by system](performance/ycsb.svg)\n");
-        self.costs(&mut text);
         text.push_str("\n## Latency breakdown\n\n");
         self.stages(&mut text);
         text.push_str("\n## Throughput and latency\n\nMedians of the rounds.\n\n");
@@ -99,17 +104,29 @@ impl ReportPage<'_> {
     fn costs(&self, text: &mut String) {
         let _ = writeln!(
             text,
-            "\n## CPU time of puts\n\nTime of all three servers per put and per Raft entry. Medians \
-             of {} rounds; each turn of {:?} has a new, empty cluster. *Half load* is half of the \
-             baseline's peak.\n\n| load | program | {} |\n|{}",
+            "\n## CPU time\n\nTime of all three servers per put and per Raft entry. Medians of {} \
+             rounds; each turn of {:?} has a new, empty cluster. *Half load* is half of the \
+             baseline's peak.\n",
             self.timing.cost_rounds,
             put_cost::TURN,
-            versus::HEADING.join(" | "),
-            "---|".repeat(2 + versus::HEADING.len())
         );
-        for load in put_cost::LOADS {
+        self.turns(text, OpKind::Put, &put_cost::LOADS);
+        if self.results.rate(&format!("{}/{OURS}", put_cost::GETS)).is_some() {
+            let rounds = put_cost::get_rounds(self.timing);
+            let _ = writeln!(text, "\nGets read {KEYS} keys from memory, in {rounds} rounds.\n");
+            self.turns(text, OpKind::Get, &[put_cost::GETS]);
+        }
+    }
+
+    /// Renders the table of loads on which the programs took turns.
+    fn turns(&self, text: &mut String, kind: OpKind, loads: &[&str]) {
+        let heading = versus::heading(kind);
+        let rule = "---|".repeat(2 + heading.len());
+        let _ = writeln!(text, "| load | program | {} |\n|{rule}", heading.join(" | "));
+        for load in loads {
             for program in [OURS, BASELINE] {
-                if let Some(cells) = versus::medians(self.results, &format!("{load}/{program}")) {
+                let cell = format!("{load}/{program}");
+                if let Some(cells) = versus::medians(self.results, &cell, kind) {
                     let _ = writeln!(text, "| {load} | {program} | {} |", cells.join(" | "));
                 }
             }
@@ -166,7 +183,7 @@ impl ReportPage<'_> {
             ),
             ("rounds", rounds),
             ("background load", format!("{} of a core, idle", idle.join(", "))),
-            ("command", format!("`{}`", report::command())),
+            ("command", format!("`{}`", report::page_command())),
             ("took", format!("{:.0} min", self.took.as_secs_f64() / 60.0)),
         ];
         text.push_str("| | |\n|---|---|\n");
@@ -333,7 +350,6 @@ pub fn aims_table(aims: &[Aim]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::stages::PutCost;
     use crate::workload::{Distribution, Mix};
 
     #[test]
@@ -348,9 +364,10 @@ mod tests {
         ] {
             results.record_figure(cell, rate);
         }
-        let cost = PutCost { micros_per_put: 300.0, micros_per_entry: 600.0, puts_per_entry: 2.0 };
-        let cell = format!("{}/{OURS}", put_cost::MANY_SHARDS);
-        versus::record(&mut results, &cell, report::Row::figure("put", 4_000.0), cost);
+        let row = || report::Row::figure("turn", 4_000.0);
+        let [puts, gets] = [put_cost::MANY_SHARDS, put_cost::GETS].map(|it| format!("{it}/{OURS}"));
+        versus::record(&mut results, &puts, OpKind::Put, row(), &[300.0, 600.0, 2.0]);
+        versus::record(&mut results, &gets, OpKind::Get, row(), &[6.5]);
         let workload = Workload::new(Mix::reads(0), Distribution::Uniform, 10, 256, 1).unwrap();
         let page = ReportPage {
             results: &results,
@@ -364,7 +381,11 @@ mod tests {
         section::Section::Backups.save(dir.path(), "Speed", "saved figures").unwrap();
         page.write(dir.path()).unwrap();
         let text = fs::read_to_string(dir.path().join("performance.md")).unwrap();
-        assert_eq!(section::all(&text).matches("saved figures").count(), 2, "{text}");
+        for link in ["performance/security.md", "performance/backups.md"] {
+            let saved = fs::read_to_string(dir.path().join(link)).unwrap();
+            assert!(saved.contains("saved figures") && text.contains(link), "{saved}\n{text}");
+        }
+        assert!(text.contains("| coracle | 4000 | 6.50 |"), "{text}");
         assert!(text.contains("≥ 67.00 × etcd | 75.00 × etcd | ✓"), "{text}");
         assert!(
             text.contains("10 keys of 16 bytes") && text.contains("| 4000 | 300 | 600 | 2.00 |"),

@@ -1,5 +1,5 @@
 //! Measures the part of a report that uses `versus`: the CPU time of puts by number of shards, and
-//! CPU time and latency against a baseline program.
+//! puts and gets against a baseline program.
 
 use std::path::Path;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use crate::failure::Failure;
 use crate::results::Results;
 use crate::suite::{CALLERS, Timing};
 use crate::testbed::{SHARDS, TestbedOptions};
-use crate::versus::{Program, PutLoad, Versus};
+use crate::versus::{Program, TurnLoad, Versus};
 
 /// Name of the measured program in cells.
 pub const OURS: &str = "coracle";
@@ -26,13 +26,24 @@ pub const FEW_SHARDS_HALF: &str = "half load, 3 shards";
 /// The open loop at half of the baseline's rate in [`MANY_SHARDS`].
 pub const MANY_SHARDS_HALF: &str = "half load, 64 shards";
 
-/// All loads, in the order of the page.
+/// All loads of puts, in the order of the page.
 pub const LOADS: [&str; 5] = [LONE, FEW_SHARDS, MANY_SHARDS, FEW_SHARDS_HALF, MANY_SHARDS_HALF];
+
+/// The closed loop of gets.
+pub const GETS: &str = "get, 256 callers, 3 shards";
+
+/// Most rounds of [`GETS`]. A turn takes about 6 s with its preload, so they add a minute.
+const GET_ROUNDS_MAX: usize = 5;
 
 /// Measurement time per turn. Short, so that the turns of a round meet the same background load.
 pub const TURN: Duration = Duration::from_secs(2);
 
-/// Measures all loads. Without a baseline, skips those at half load.
+/// Returns the number of rounds of [`GETS`].
+pub fn get_rounds(timing: Timing) -> usize {
+    timing.cost_rounds.min(GET_ROUNDS_MAX)
+}
+
+/// Measures all loads. Without a baseline, skips the gets and the puts at half load.
 pub async fn run(
     opts: &TestbedOptions,
     baseline: Option<&Path>,
@@ -50,7 +61,13 @@ pub async fn run(
         window: TURN,
         progress,
     };
-    let closed = |shards: u32, callers: usize| PutLoad { shards, callers, rate: 0, unary: false };
+    let closed = |shards: u32, callers: usize| TurnLoad {
+        shards,
+        callers,
+        rate: 0,
+        unary: false,
+        gets: false,
+    };
     let (few, many) = (closed(SHARDS, CALLERS), closed(64, CALLERS));
     for round in 0..timing.cost_rounds {
         for (name, load) in [(LONE, closed(1, 1)), (FEW_SHARDS, few), (MANY_SHARDS, many)] {
@@ -61,9 +78,14 @@ pub async fn run(
         [(FEW_SHARDS_HALF, FEW_SHARDS, few), (MANY_SHARDS_HALF, MANY_SHARDS, many)]
     {
         let Some(peak) = results.rate(&format!("{peak}/{BASELINE}")) else { continue };
-        let load = PutLoad { rate: (peak / 2.0).max(1.0) as u64, ..load };
+        let load = TurnLoad { rate: (peak / 2.0).max(1.0) as u64, ..load };
         for round in 0..timing.cost_rounds {
             versus.round(round, name, load, results).await?;
+        }
+    }
+    if baseline.is_some() {
+        for round in 0..get_rounds(timing) {
+            versus.round(round, GETS, TurnLoad { gets: true, ..few }, results).await?;
         }
     }
     Ok(())

@@ -129,6 +129,33 @@ pub fn command() -> String {
     std::iter::once("./x bench".to_owned()).chain(args).collect::<Vec<_>>().join(" ")
 }
 
+/// Returns the command line for a page of the documentation: without this machine's paths.
+pub fn page_command() -> String {
+    without_paths(std::env::args().skip(1))
+}
+
+/// Omits the options that only place files, and shortens programs to their file names.
+fn without_paths(mut args: impl Iterator<Item = String>) -> String {
+    let mut words = vec!["./x bench".to_owned()];
+    while let Some(arg) = args.next() {
+        let option = arg.split('=').next().unwrap_or_default();
+        let is_program = matches!(option, "--baseline" | "--program");
+        if !is_program && !matches!(option, "--dir" | "--docs" | "--rows") {
+            words.push(arg);
+            continue;
+        }
+        let path = match arg.split_once('=') {
+            Some((_, path)) => path.to_owned(),
+            None => args.next().unwrap_or_default(),
+        };
+        if is_program {
+            let name = Path::new(&path).file_name().unwrap_or_default();
+            words.push(format!("{option} {}", name.to_string_lossy()));
+        }
+    }
+    words.join(" ")
+}
+
 /// Formats a table with the first column left-aligned and the others right-aligned.
 pub fn table(heading: &[&str], rows: &[Vec<String>]) -> String {
     let cells =
@@ -196,6 +223,14 @@ mod tests {
         let p50 = json["rows"][0]["latency_us"]["p50"].as_u64().unwrap();
         assert!(p50.abs_diff(51_000) <= 51, "{p50}");
         assert!(text("t", &[row]).ends_with("put: TimedOut: 1\n"));
+    }
+
+    #[test]
+    fn the_command_on_a_page_has_no_paths() {
+        let line = "report --dir /d --baseline /a/old --docs=/e --keys=9 --program=/b=c/new \
+                    --rows /r --quick";
+        let shown = without_paths(line.split(' ').map(str::to_owned));
+        assert_eq!(shown, "./x bench report --baseline old --keys=9 --program new --quick");
     }
 
     #[test]

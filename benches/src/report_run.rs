@@ -28,7 +28,7 @@ pub struct ReportOptions {
     /// Longer measurements, and growth up to 10 million keys; takes about 50 minutes
     #[arg(long, conflicts_with = "quick")]
     long: bool,
-    /// Also compare CPU time and latency with this earlier `coracle` binary
+    /// Also compare puts and gets with this earlier `coracle` binary
     #[arg(long, value_name = "FILE")]
     baseline: Option<PathBuf>,
     /// Keys to preload [default: 1,000,000, quick: 100,000]
@@ -107,7 +107,7 @@ impl ReportRun<'_> {
     async fn measure_aims(&mut self, baseline: Option<&Path>) {
         let (opts, timing, progress) = (self.opts, self.timing, self.progress);
         let outcome = put_cost::run(opts, baseline, timing, &mut self.results, progress).await;
-        self.finish("CPU time of puts", outcome);
+        self.finish("CPU time", outcome);
         match Testbed::start(opts, progress).await {
             Ok(testbed) => self.measure_testbed(&testbed).await,
             Err(failure) => self.finish("preload", Err(failure)),

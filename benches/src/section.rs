@@ -1,14 +1,14 @@
-//! Maintains the sections of `docs/performance.md` that `report` does not measure. Each benchmark
-//! replaces its own part of one, and `report` carries them over to the page that it generates.
+//! Maintains the pages in `docs/performance/` that several runs share: each run replaces only its
+//! own part. Also lists all pages there, for the page of `report`.
 
 use std::fs;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::Path;
 
 use crate::failure::Failure;
 use crate::report;
 
-/// A section that consists of parts.
+/// A section of the measurements: one page that consists of parts.
 #[derive(Clone, Copy, Debug)]
 pub enum Section {
     /// The results of `security` and `tenants`.
@@ -17,55 +17,56 @@ pub enum Section {
     Backups,
 }
 
-/// Returns the text of the page in `docs`; empty if there is none.
-pub fn read_page(docs: &Path) -> Result<String, Failure> {
-    let path = docs.join("performance.md");
-    match fs::read_to_string(&path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(String::new()),
-        read => read.map_err(Failure::of(format!("read {}", path.display()))),
-    }
-}
-
-/// Returns the sections that a page has, each with the blank line before it.
-pub fn all(page: &str) -> String {
-    Section::ALL.map(|section| split(page, section.heading(), "\n## ").1).concat()
-}
-
 impl Section {
-    const ALL: [Section; 2] = [Section::Security, Section::Backups];
-
-    fn heading(self) -> &'static str {
+    /// Returns the page's file name and its first line.
+    fn page(self) -> (&'static str, &'static str) {
         match self {
-            Section::Security => "\n## Security\n",
-            Section::Backups => "\n## Backups\n",
+            Section::Security => ("security.md", "# Performance of access control and TLS\n"),
+            Section::Backups => ("backups.md", "# Performance of backups and restores\n"),
         }
     }
 
     /// Stores `text` as the part `title` of the page in `docs`, with the command and the machine.
     pub fn save(self, docs: &Path, title: &str, text: &str) -> Result<(), Failure> {
-        let (command, cpu, machine) = (report::command(), report::cpu_model(), report::machine());
-        let text = format!("`{command}` on {cpu}, {machine}.\n\n{text}");
-        let page = self.with_part(&read_page(docs)?, title, &text);
-        let path = docs.join("performance.md");
-        fs::write(&path, page).map_err(Failure::of(format!("write {}", path.display())))
-    }
-
-    /// Replaces a part of the section. Appends the part, and the section, if they are missing.
-    fn with_part(self, page: &str, title: &str, text: &str) -> String {
-        let (before, section, after) = split(page, self.heading(), "\n## ");
-        let section = if section.is_empty() { self.heading() } else { section };
-        let heading = format!("\n### {title}\n");
-        let (earlier, _, later) = split(section, &heading, "\n### ");
-        format!("{before}{earlier}{heading}\n{}\n{later}{after}", text.trim_end())
+        let (cpu, machine) = (report::cpu_model(), report::machine());
+        let text = format!("`{}` on {cpu}, {machine}.\n\n{text}", report::page_command());
+        let (name, heading) = self.page();
+        let dir = docs.join("performance");
+        let path = dir.join(name);
+        let page = match fs::read_to_string(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => heading.to_owned(),
+            read => read.map_err(Failure::of(format!("read {}", path.display())))?,
+        };
+        let page = with_part(&page, title, &text);
+        let written = fs::create_dir_all(&dir).and_then(|()| fs::write(&path, page));
+        written.map_err(Failure::of(format!("write {}", path.display())))
     }
 }
 
-/// Splits `text` before `heading`, and before the first `next` that follows it.
-fn split<'a>(text: &'a str, heading: &str, next: &str) -> (&'a str, &'a str, &'a str) {
-    let Some(start) = text.find(heading) else { return (text, "", "") };
-    let body = start + heading.len();
-    let end = text[body..].find(next).map_or(text.len(), |at| body + at);
-    (&text[..start], &text[start..end], &text[end..])
+/// Renders a list of links from `docs` to the pages in its `performance/`, under their titles.
+pub fn links(docs: &Path) -> io::Result<String> {
+    let mut lines = Vec::new();
+    for entry in fs::read_dir(docs.join("performance"))? {
+        let path = entry?.path();
+        if path.extension().is_some_and(|extension| extension == "md") {
+            let page = fs::read_to_string(&path)?;
+            let title = page.lines().next().unwrap_or_default().trim_start_matches("# ");
+            let name = path.file_name().unwrap_or_default().to_string_lossy();
+            lines.push(format!("- [{title}](performance/{name})\n"));
+        }
+    }
+    lines.sort();
+    Ok(lines.concat())
+}
+
+/// Replaces a part of a page, or appends it if it is missing.
+fn with_part(page: &str, title: &str, text: &str) -> String {
+    let heading = format!("\n## {title}\n");
+    let (before, after) = match page.split_once(&heading) {
+        Some((before, rest)) => (before, rest.find("\n## ").map_or("", |next| &rest[next..])),
+        None => (page, ""),
+    };
+    format!("{before}{heading}\n{}\n{after}", text.trim_end())
 }
 
 #[cfg(test)]
@@ -74,15 +75,9 @@ mod tests {
 
     #[test]
     fn a_part_replaces_only_itself() {
-        let with_part = |page: &str, title, text| Section::Security.with_part(page, title, text);
         let page = with_part(&with_part("# P\n", "A", "one\n"), "B", "two");
-        assert_eq!(page, "# P\n\n## Security\n\n### A\n\none\n\n### B\n\ntwo\n");
-        let page = page + "\n## Later\n\n### A\n";
+        assert_eq!(page, "# P\n\n## A\n\none\n\n## B\n\ntwo\n");
         assert_eq!(with_part(&page, "A", "1"), page.replace("one", "1"));
         assert_eq!(with_part(&page, "B", "2"), page.replace("two", "2"));
-        assert_eq!(all(&page), "\n## Security\n\n### A\n\none\n\n### B\n\ntwo\n");
-        assert_eq!(all("# P\n"), "");
-        let both = Section::Backups.with_part(&page, "A", "three");
-        assert_eq!(all(&both), all(&page) + "\n## Backups\n\n### A\n\nthree\n");
     }
 }

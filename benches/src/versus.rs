@@ -1,5 +1,6 @@
-//! Compares server programs in turn under a load of puts. Each turn has a new cluster, so that no
-//! turn pays for the heartbeats or compactions of another. Ratios are formed within a round.
+//! Compares server programs in turn under a load of puts or gets. Each turn has a new cluster, so
+//! that no turn pays for the heartbeats or compactions of another. Ratios are formed within a
+//! round.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,17 +17,20 @@ use crate::load::{self, LoadOptions};
 use crate::report::{self, Row};
 use crate::results::{Quantile, Results, Spread};
 use crate::rounds::{self, KEYS, change, turns};
-use crate::stages::{self, PutCost};
+use crate::stages::{self, ClusterStats};
 use crate::suite::CALLERS;
 use crate::testbed::{CONNECTIONS, SHARDS};
-use crate::workload::{Distribution, Mix, Workload};
+use crate::workload::{Distribution, Mix, OpKind, Workload};
 
-/// Keys per shard that are written before a turn. They reach every shard with near certainty, so
-/// the warm-up begins after the elections.
+/// Keys per shard that are written before a turn of puts. They reach every shard with near
+/// certainty, so the warm-up begins after the elections.
 const PROBE_KEYS_PER_SHARD: u64 = 16;
 
-/// Names of the figures of a [`PutCost`], as the last part of a cell.
+/// Names of the figures of a [`stages::PutCost`], as the last part of a cell.
 pub const COSTS: [&str; 3] = ["µs/put", "µs/entry", "puts/entry"];
+
+/// Name of the servers' CPU time per get, as the last part of a cell.
+const GET_COST: &str = "µs/get";
 
 /// Options of `versus`.
 #[derive(Debug, Args)]
@@ -35,7 +39,7 @@ pub struct VersusOptions {
     #[arg(required = true, value_name = "PROGRAM")]
     programs: Vec<PathBuf>,
     #[command(flatten)]
-    load: PutLoad,
+    load: TurnLoad,
     /// Number of rounds; each program has one turn per round
     #[arg(long, default_value_t = 7, value_name = "N")]
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
@@ -55,22 +59,31 @@ pub struct VersusOptions {
     dir: PathBuf,
 }
 
-/// A load of puts on three nodes.
+/// A load of puts or gets on three nodes.
 #[derive(Clone, Copy, Debug, Args)]
-pub struct PutLoad {
+pub struct TurnLoad {
     /// Number of shards
     #[arg(long, default_value_t = SHARDS, value_name = "N")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     pub shards: u32,
-    /// Number of callers, each with one put in flight
+    /// Number of callers, each with one operation in flight
     #[arg(long, alias = "clients", default_value_t = CALLERS, value_name = "N")]
     pub callers: usize,
-    /// Total puts per second; 0 for a closed loop
+    /// Total operations per second; 0 for a closed loop
     #[arg(long, default_value_t = 0, value_name = "R")]
     pub rate: u64,
     /// Use plain unary calls on 64 connections instead of pipelines
     #[arg(long)]
     pub unary: bool,
+    /// Preload 50,000 keys and read them linearizably, instead of writing
+    #[arg(long)]
+    pub gets: bool,
+}
+
+impl TurnLoad {
+    fn kind(self) -> OpKind {
+        if self.gets { OpKind::Get } else { OpKind::Put }
+    }
 }
 
 /// A server program with its name in cells and tables.
@@ -110,25 +123,25 @@ pub struct Versus<'a> {
 }
 
 impl Versus<'_> {
-    /// Gives each program one turn. Records the cell `{name}/{program}`, and [`COSTS`] below it.
+    /// Gives each program one turn. Records the cell `{name}/{program}`, and its costs below it.
     pub async fn round(
         &self,
         round: usize,
         name: &str,
-        load: PutLoad,
+        load: TurnLoad,
         results: &mut Results,
     ) -> Result<(), Failure> {
         for program in turns(self.programs, round) {
             let cell = format!("{name}/{}", program.name);
-            let (row, cost) = self.turn(program, load).await.map_err(Failure::of(&cell))?;
-            let (rate, micros) = (row.per_second, cost.micros_per_put);
+            let (row, costs) = self.turn(program, load).await.map_err(Failure::of(&cell))?;
+            let (rate, micros) = (row.per_second, costs[0]);
             (self.progress)(&format!("round {}, {cell}: {rate:.0}/s, {micros:.1} µs", round + 1));
-            record(results, &cell, row, cost);
+            record(results, &cell, load.kind(), row, &costs);
         }
         Ok(())
     }
 
-    async fn turn(&self, program: &Program, load: PutLoad) -> Result<(Row, PutCost), Failure> {
+    async fn turn(&self, program: &Program, load: TurnLoad) -> Result<(Row, Vec<f64>), Failure> {
         let opts = ClusterOptions {
             program: program.path.clone(),
             nodes: 3,
@@ -151,49 +164,67 @@ impl Versus<'_> {
         &self,
         cluster: &Cluster,
         clients: &[Client],
-        puts: PutLoad,
-    ) -> Result<(Row, PutCost), Failure> {
+        turn: TurnLoad,
+    ) -> Result<(Row, Vec<f64>), Failure> {
         let checker = Arc::new(AnswerChecker::new(KEYS));
         let mut system = System::from_clients(clients, "default", checker.clone());
-        let keys = u64::from(puts.shards) * PROBE_KEYS_PER_SHARD;
-        let probes = Workload::new(Mix::reads(0), Distribution::Uniform, keys, 256, 1)?;
-        load::fill(&system, &probes).await?;
-        if puts.unary {
+        let keys = if turn.gets { KEYS } else { u64::from(turn.shards) * PROBE_KEYS_PER_SHARD };
+        let preloaded = Workload::new(Mix::reads(0), Distribution::Uniform, keys, 256, 1)?;
+        load::fill(&system, &preloaded).await?;
+        if turn.unary {
             system = System::from_unary(&cluster.addresses(), CONNECTIONS, checker)?;
         }
-        let workload = rounds::workload(Mix::reads(0))?;
-        let (callers, rate, window) = (puts.callers, puts.rate, self.window);
+        let workload = rounds::workload(Mix::reads(if turn.gets { 100 } else { 0 }))?;
+        let (callers, rate, window) = (turn.callers, turn.rate, self.window);
         let opts = LoadOptions { callers, rate, warmup: Duration::ZERO, window, batch: 1 };
-        // Warm up in a separate run, so that the CPU time covers only the counted puts.
+        // Warm up in a separate run, so that the CPU time covers only the counted operations.
         if !self.warmup.is_zero() {
             load::run(&system, &workload, LoadOptions { window: self.warmup, ..opts }).await?;
         }
         let counted = load::run(&system, &workload, opts);
         let (tallies, stats) = stages::with_stats(cluster, clients, counted).await?;
-        let tally = tallies.all();
-        let cost = stats.put_cost(tally.ok).ok_or_else(|| {
+        let (tally, name) = (tallies.all(), turn.kind().name());
+        let costs = costs(turn.kind(), &stats, tally.ok).ok_or_else(|| {
             let (ok, entries, errors) = (tally.ok, stats.entries, &tally.errors);
-            Failure::new(format!("{ok} puts succeeded in {entries} entries; errors: {errors:?}"))
+            Failure::new(format!("{ok} {name}s succeeded, {entries} entries; errors: {errors:?}"))
         })?;
-        Ok((Row::new("put", &tally, window), cost))
+        Ok((Row::new(name, &tally, window), costs))
     }
 }
 
-/// Records one turn of a cell.
-pub fn record(results: &mut Results, cell: &str, row: Row, cost: PutCost) {
+/// Returns the names of the costs of gets or puts. The first is the CPU time per operation.
+fn cost_names(kind: OpKind) -> &'static [&'static str] {
+    if kind == OpKind::Get { &[GET_COST] } else { &COSTS }
+}
+
+/// Returns the costs of `ok` operations, in the order of [`cost_names`]; `None` if none succeeded.
+fn costs(kind: OpKind, stats: &ClusterStats, ok: u64) -> Option<Vec<f64>> {
+    match kind {
+        OpKind::Get => (ok > 0).then(|| vec![stats.cpu_time.as_secs_f64() * 1e6 / ok as f64]),
+        _ => stats.put_cost(ok).map(|cost| cost.figures().to_vec()),
+    }
+}
+
+/// Records one turn of a cell. `costs` has the order of [`heading`].
+pub fn record(results: &mut Results, cell: &str, kind: OpKind, row: Row, costs: &[f64]) {
     results.record(cell, row);
-    for (name, figure) in COSTS.into_iter().zip(cost.figures()) {
-        results.record_figure(&format!("{cell}/{name}"), figure);
+    for (name, figure) in cost_names(kind).iter().zip(costs) {
+        results.record_figure(&format!("{cell}/{name}"), *figure);
     }
 }
 
-/// Headings of [`medians`].
-pub const HEADING: [&str; 7] = ["puts/s", COSTS[0], COSTS[1], COSTS[2], "p50", "p99", "failed"];
+/// Returns the headings of [`medians`].
+pub fn heading(kind: OpKind) -> Vec<&'static str> {
+    let mut heading = vec![if kind == OpKind::Get { "gets/s" } else { "puts/s" }];
+    heading.extend_from_slice(cost_names(kind));
+    heading.extend(["p50", "p99", "failed"]);
+    heading
+}
 
 /// Formats the medians of a cell, and the total of its failures; `None` if it was not measured.
-pub fn medians(results: &Results, cell: &str) -> Option<Vec<String>> {
+pub fn medians(results: &Results, cell: &str, kind: OpKind) -> Option<Vec<String>> {
     let mut cells = vec![report::rate(results.rate(cell)?)];
-    for name in COSTS {
+    for name in cost_names(kind) {
         cells.push(report::rate(results.rate(&format!("{cell}/{name}"))?));
     }
     for quantile in [Quantile::P50, Quantile::P99] {
@@ -203,22 +234,20 @@ pub fn medians(results: &Results, cell: &str) -> Option<Vec<String>> {
     Some(cells)
 }
 
-/// Formats the changes of a cell against another, in the order of [`HEADING`].
-fn changes(results: &Results, cell: &str, first: &str) -> Vec<String> {
+/// Formats the changes of a cell against another, in the order of [`heading`].
+fn changes(results: &Results, cell: &str, first: &str, kind: OpKind) -> Vec<String> {
     let cost =
         |name: &str| results.ratio_spread(&format!("{cell}/{name}"), &format!("{first}/{name}"));
     let latency = |quantile| results.latency_ratio_spread(cell, first, quantile);
     let mut spreads = vec![results.ratio_spread(cell, first)];
-    spreads.extend(COSTS.map(cost));
+    spreads.extend(cost_names(kind).iter().copied().map(cost));
     spreads.extend([Quantile::P50, Quantile::P99].map(latency));
     let show = |spread: Option<Spread>| spread.map_or("?".to_owned(), |it| it.format(change));
     spreads.into_iter().map(show).collect()
 }
 
-/// Name of the only load of the command.
-const LOAD: &str = "put";
-
-/// Runs the command. Prints the finished turns even if a later one fails.
+/// Runs the command. Fails, after printing the finished turns, if a turn failed or a response was
+/// wrong.
 pub async fn run(opts: VersusOptions, progress: &dyn Fn(&str)) -> Result<(), Failure> {
     let names = names(&opts.programs);
     let programs = names.iter().zip(&opts.programs).map(|(name, path)| Program::new(name, path));
@@ -231,15 +260,16 @@ pub async fn run(opts: VersusOptions, progress: &dyn Fn(&str)) -> Result<(), Fai
         window: Duration::from_secs(opts.seconds),
         progress,
     };
+    let kind = opts.load.kind();
     let (mut results, mut outcome) = (Results::default(), Ok(()));
     for round in 0..usize::from(opts.rounds) {
-        outcome = versus.round(round, LOAD, opts.load, &mut results).await;
+        outcome = versus.round(round, kind.name(), opts.load, &mut results).await;
         if outcome.is_err() {
             break;
         }
     }
-    print!("{}\n{}\n{}", report::command(), report::machine(), text(&results, &names));
-    outcome
+    print!("{}\n{}\n{}", report::command(), report::machine(), text(&results, &names, kind));
+    outcome.and(results.check_responses())
 }
 
 /// Names programs by their files. A repeated name gets its position.
@@ -253,19 +283,20 @@ fn names(paths: &[PathBuf]) -> Vec<String> {
     names
 }
 
-fn text(results: &Results, names: &[String]) -> String {
-    let cell = |name: &str| format!("{LOAD}/{name}");
+fn text(results: &Results, names: &[String], kind: OpKind) -> String {
+    let cell = |name: &str| format!("{}/{name}", kind.name());
     let row = |name: &str, cells: Vec<String>| [vec![name.to_owned()], cells].concat();
-    let measured = |name: &String| Some(row(name, medians(results, &cell(name))?));
+    let measured = |name: &String| Some(row(name, medians(results, &cell(name), kind)?));
     let rows: Vec<Vec<String>> = names.iter().filter_map(measured).collect();
-    let mut text = report::table(&[&["median"], &HEADING[..]].concat(), &rows);
+    let columns = heading(kind);
+    let mut text = report::table(&[&["median"], &columns[..]].concat(), &rows);
     if let Some((first, others)) = names.split_first()
         && !others.is_empty()
     {
-        let changed = |name: &String| row(name, changes(results, &cell(name), &cell(first)));
+        let changed = |name: &String| row(name, changes(results, &cell(name), &cell(first), kind));
         let rows: Vec<Vec<String>> = others.iter().map(changed).collect();
         text.push_str(&format!("\nchange against {first} in %: median [quartiles]\n"));
-        text.push_str(&report::table(&[&[""], &HEADING[..HEADING.len() - 1]].concat(), &rows));
+        text.push_str(&report::table(&[&[""], &columns[..columns.len() - 1]].concat(), &rows));
     }
     text
 }
@@ -288,13 +319,39 @@ mod tests {
         // The ratios are 0.5, 0.6 and 0.9; the ratio of the medians would be 0.9.
         for round in [[100.0, 50.0], [400.0, 240.0], [200.0, 180.0]] {
             for (cell, micros) in ["put/a", "put/b"].into_iter().zip(round) {
-                let cost =
-                    PutCost { micros_per_put: micros, micros_per_entry: 1.0, puts_per_entry: 2.0 };
-                record(&mut results, cell, Row::figure(cell, 1_000.0), cost);
+                let row = Row::figure(cell, 1_000.0);
+                record(&mut results, cell, OpKind::Put, row, &[micros, 1.0, 2.0]);
             }
         }
-        assert_eq!(medians(&results, "put/b").unwrap()[..4], ["1000", "180", "1.00", "2.00"]);
-        let text = text(&results, &["a", "b", "failed early"].map(str::to_owned));
+        let cells = medians(&results, "put/b", OpKind::Put).unwrap();
+        assert_eq!(cells[..4], ["1000", "180", "1.00", "2.00"]);
+        let text = text(&results, &["a", "b", "failed early"].map(str::to_owned), OpKind::Put);
         assert!(text.contains("-40.0 [-45.0, -25.0]") && text.contains('?'), "{text}");
+    }
+
+    #[test]
+    fn gets_have_a_cost_without_entries() {
+        let stats = ClusterStats {
+            syncs_per_second: None,
+            sync_mean: Duration::ZERO,
+            cores: [1.0, 1.0],
+            cpu_time: Duration::from_secs(2),
+            entries: 0.0,
+            request: Duration::ZERO,
+            client_queue: Duration::ZERO,
+            stages: Vec::new(),
+        };
+        assert_eq!((costs(OpKind::Get, &stats, 0), costs(OpKind::Put, &stats, 9)), (None, None));
+        let mut results = Results::default();
+        for (cell, gets) in [("get/a", 200_000), ("get/b", 250_000)] {
+            let costs = costs(OpKind::Get, &stats, gets).unwrap();
+            record(&mut results, cell, OpKind::Get, Row::figure(cell, gets as f64), &costs);
+        }
+        let cells = medians(&results, "get/b", OpKind::Get).unwrap();
+        assert_eq!(cells[..2], ["250000", "8.00"]);
+        assert_eq!(cells.len(), heading(OpKind::Get).len());
+        let text = text(&results, &["a", "b"].map(str::to_owned), OpKind::Get);
+        assert!(text.contains("+25.0 [") && text.contains("-20.0 ["), "{text}");
+        assert!(text.contains("µs/get") && !text.contains("put"), "{text}");
     }
 }

@@ -75,7 +75,8 @@ pub async fn run(opts: WatchOptions, progress: &dyn Fn(&str)) -> Result<(), Fail
             }
         };
         let (name, title) = part.page();
-        let (command, cpu, machine) = (report::command(), report::cpu_model(), report::machine());
+        let (command, cpu, machine) =
+            (report::page_command(), report::cpu_model(), report::machine());
         let page = format!("# {title}\n\n`{command}` on {cpu}, {machine}.\n\n{text}");
         opts.run.publish_page(name, &page)?;
         missed
