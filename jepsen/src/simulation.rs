@@ -28,7 +28,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::checker::{Violation, search, witness};
-use crate::history::{Action, EventKind, History, Response, SeenValue};
+use crate::history::{Action, EventKind, History, Outcome, Response, SeenValue};
 use crate::nemesis::{self, Nemesis};
 use crate::rng;
 use crate::situation::Situation;
@@ -44,6 +44,9 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum pause between forced compactions of a replica, so that versions below the GC threshold
 /// disappear soon.
 const RECLAIM_PAUSE_MS_MAX: u64 = 1_000;
+
+/// Largest value that counts as small: well below the limit of a node's put batches.
+const SMALL_VALUE_BYTES_MAX: usize = 1 << 10;
 
 /// The result of a run.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -240,6 +243,7 @@ impl Run {
         }
         let coverage = &self.cluster.failpoints.coverage;
         coverage.record_times(Situation::UnknownWasApplied, unknown_applied(&history) as u64);
+        coverage.record_times(Situation::PutsSentTogether, puts_sent_together(&history) as u64);
         let half_open = self.cluster.net.stats().half_open;
         coverage.record_times(Situation::HalfOpenConnection, half_open);
         let hit_counts = self.cluster.failpoints.hit_counts();
@@ -286,6 +290,19 @@ fn unknown_applied(history: &History) -> usize {
         _ => None,
     });
     written.filter(|value| seen.contains(value)).count()
+}
+
+/// Counts the groups of small puts that one client started at one instant and one entry applied.
+fn puts_sent_together(history: &History) -> usize {
+    let mut groups: BTreeMap<(u32, u64, u64, u64), usize> = BTreeMap::new();
+    for put in history.operations() {
+        if let Outcome::Ok(Response::Written { at, .. }) = &put.outcome
+            && put.action.value().is_some_and(|value| value.len() <= SMALL_VALUE_BYTES_MAX)
+        {
+            *groups.entry((put.client, put.begin_us, at.shard, at.index)).or_default() += 1;
+        }
+    }
+    groups.values().filter(|puts| **puts > 1).count()
 }
 
 fn write_history(history: &History, path: &std::path::Path) -> std::io::Result<()> {

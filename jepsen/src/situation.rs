@@ -100,6 +100,16 @@ situations! {
     ConnectionsRunOut = "connections-run-out",
     /// A store takes a write during a checkpoint or compaction.
     WrittenWhileCopied = "written-while-copied",
+    /// A client's write is applied inline.
+    AppliedInline = "applied-inline",
+    /// A store refuses an inline batch with a client's write, and a blocking thread takes over.
+    InlineWriteRefused = "inline-write-refused",
+    /// A flush starts while results are queued.
+    QueuedResultsFlushed = "queued-results-flushed",
+    /// A checkpoint starts while results are queued.
+    QueuedResultsCopied = "queued-results-copied",
+    /// Small puts that a client sent together are acknowledged from one entry.
+    PutsSentTogether = "puts-sent-together",
 }
 
 #[cfg(test)]

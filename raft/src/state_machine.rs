@@ -263,7 +263,10 @@ impl StateMachine {
                 let state = self.parts.state.clone();
                 Ok((self.run_blocking(move || state.write_and_publish(*prepared)).await?, None))
             }
-            Attempt::Declined => {
+            attempt @ (Attempt::Declined | Attempt::Discarded) => {
+                if matches!(attempt, Attempt::Discarded) {
+                    self.failpoint(Failpoint::InlineDiscarded).await;
+                }
                 let (state, entries) = (self.parts.state.clone(), entries.clone());
                 self.run_blocking(move || state.apply_batch(&entries[from..])).await
             }

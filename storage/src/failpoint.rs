@@ -69,6 +69,8 @@ points! {
     // One replica's state machine.
     /// Committed entries are about to be applied.
     Apply,
+    /// An inline batch is discarded after a cache miss; a blocking thread is about to repeat it.
+    InlineDiscarded,
     /// The entries are applied; no response was sent.
     Applied,
     /// A retry was already applied under an earlier leader and gets the stored result.

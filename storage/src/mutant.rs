@@ -115,6 +115,14 @@ mutants! {
     TrustsOldDisks = "trusts-old-disks",
     /// A node assigns timestamps from its own clock regardless of clock skew.
     TrustsItsClock = "trusts-its-clock",
+    /// An inline batch that the store refuses counts as written.
+    DropsRefusedBatch = "drops-refused-batch",
+    /// Flushes and checkpoints leave out the queued results.
+    OmitsQueuedResults = "omits-queued-results",
+    /// The puts of a batch share the request id of the first.
+    BatchSharesId = "batch-shares-id",
+    /// The puts of a batch get each other's answers.
+    BatchSwapsAnswers = "batch-swaps-answers",
     /// A poll misses a write that comes between its read and its wait.
     RegistersLate = "registers-late",
     /// A poll's answer advances watches of keyspaces that it did not ask for.

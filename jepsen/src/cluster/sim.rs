@@ -277,7 +277,8 @@ impl SimCluster {
         let store_fatal = on_fatal.clone();
         let engines = MapEngines::new(fs.clone())
             .with_on_fatal(Arc::new(move |error| store_fatal(error.to_string())));
-        let engines = SlowStores { engines, coverage: self.failpoints.coverage.clone() };
+        let coverage = self.failpoints.coverage.clone();
+        let engines = SlowStores { engines: Arc::new(engines), coverage };
         let parts = NodeParts {
             config: config(at, &self.settings),
             net: self.net.host(&machine.name),

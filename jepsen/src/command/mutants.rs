@@ -14,6 +14,10 @@
 //! `ignores-ceilings` needs reads at future versions just before a transfer to a node whose clock
 //! is behind. `unknown-is-not-applied` needs deadlines that expire while the entry is in flight.
 //!
+//! `drops-refused-batch`, `batch-shares-id` and `batch-swaps-answers` need small values, and the
+//! last two also a burst of puts to one shard. `omits-queued-results` needs a restart, snapshot or
+//! split, and shows mostly in the final comparison of the replicas.
+//!
 //! A mutant of the change feed runs with its workload in every seed, and only that workload's
 //! violations count. `--feed NAME` does the same for any mutant: `mutants --feed feed --only
 //! fixes-nothing --only ignores-ceilings` shows that watches depend on fixed versions. For the

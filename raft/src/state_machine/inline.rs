@@ -10,6 +10,7 @@
 
 use std::io;
 
+use coracle_storage::Mutant;
 use coracle_storage::state::{ReplicaState, WriteAttempt};
 use openraft::EntryPayload;
 
@@ -36,6 +37,8 @@ pub(super) enum Attempt {
     Unwritten(Box<PreparedBatch>),
     /// Nothing is applied.
     Declined,
+    /// Nothing is applied, and the dedup cache is lost: evaluation failed.
+    Discarded,
 }
 
 /// Applies `entries`, which must not be empty, as far as that is possible without blocking.
@@ -52,12 +55,14 @@ pub(super) fn try_apply(state: &AppliedState, entries: &[Entry]) -> io::Result<A
     let indexed = store.cached_batch();
     // A blocking thread meets any error other than a miss again, and reports it.
     let Ok(mut prepared) = current.draft()?.evaluate(indexed, entries, None) else {
-        return Ok(Attempt::Declined);
+        return Ok(Attempt::Discarded);
     };
     assert!(prepared.extra_step.is_none(), "writes need no extra step");
     let batch = std::mem::take(&mut prepared.batch);
     let attempt = prepared.store.try_write(batch).map_err(io::Error::other)?;
-    if let WriteAttempt::WouldBlock(batch) = attempt {
+    if let WriteAttempt::WouldBlock(batch) = attempt
+        && !Mutant::DropsRefusedBatch.enabled()
+    {
         prepared.batch = batch;
         return Ok(Attempt::Unwritten(Box::new(prepared)));
     }

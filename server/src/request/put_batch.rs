@@ -16,6 +16,7 @@ use coracle_proto::v1::{self, Role};
 use coracle_raft::command::Write;
 use coracle_raft::group::Group;
 use coracle_raft::types::Position;
+use coracle_storage::Mutant;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use prost::Message;
 use tokio::time::Instant;
@@ -146,6 +147,11 @@ impl<'a, T> PutBatch<'a, T> {
             self.rights.separate_id(id, self.ctx.id_secret);
             write.id.client = id.client;
         }
+        if Mutant::BatchSharesId.enabled()
+            && let Some(first) = self.writes.first()
+        {
+            write.id = first.id;
+        }
         self.writes.push(write);
         self.puts.push(AdmittedPut { tag: tag(&operation), operation, permit, _turn });
         Ok(true)
@@ -180,7 +186,10 @@ impl<'a, T> PutBatch<'a, T> {
         let writes = std::mem::take(&mut self.writes);
         router.sample_writes(shard, self.keyspace, &writes, self.began);
         router.parts.loads.count(shard, 0, writes.len() as u64);
-        let results = self.group.write_all(writes, self.ctx.deadline).await;
+        let mut results = self.group.write_all(writes, self.ctx.deadline).await;
+        if Mutant::BatchSwapsAnswers.enabled() {
+            results.reverse();
+        }
         drop(self.tracked.take());
         let served = router.served(&self.group, Position::default(), true);
         let is_slow = self.began.elapsed() >= router.parts.slow_threshold;

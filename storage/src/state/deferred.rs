@@ -18,6 +18,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use rocksdb::WriteBatch;
 
+use crate::mutant::Mutant;
 use crate::state::batch::{Batch, BatchOp};
 use crate::state::changes::Changes;
 use crate::state::key::{self, Kind, MetaName};
@@ -93,7 +94,9 @@ impl Deferred {
 
     /// Removes and returns all deferred records.
     pub(crate) fn take(&mut self) -> Changes {
-        self.sort_results();
+        if !Mutant::OmitsQueuedResults.enabled() {
+            self.sort_results();
+        }
         Arc::unwrap_or_clone(mem::take(&mut self.changes))
     }
 
@@ -140,6 +143,11 @@ impl Deferred {
     /// Returns whether a view holds the changes, so that the next write copies them.
     pub(crate) fn is_shared(&self) -> bool {
         Arc::strong_count(&self.changes) > 1
+    }
+
+    /// Returns whether any result is still in its client's queue.
+    pub(crate) fn has_queued_results(&self) -> bool {
+        !self.results.is_empty()
     }
 
     /// Returns the memory used by deferred records.

@@ -4,6 +4,7 @@
 //!
 //! It defers the same records as RocksDB's engine, so that simulation covers `deferred`.
 
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
 use std::path::{Path, PathBuf};
@@ -53,6 +54,12 @@ impl MapEngines {
     pub fn with_on_fatal(self, on_fatal: OnFatal) -> MapEngines {
         MapEngines { on_fatal, ..self }
     }
+
+    /// Returns whether the open store in `dir` has results that are only in its queues.
+    pub fn has_queued_results(&self, dir: &Path) -> bool {
+        let engine = self.open.lock().get(dir).and_then(Weak::upgrade);
+        engine.is_some_and(|engine| engine.inner.lock().deferred.has_queued_results())
+    }
 }
 
 impl Engines for MapEngines {
@@ -75,13 +82,13 @@ impl Engines for MapEngines {
             on_fatal: self.on_fatal.clone(),
             dir: dir.to_path_buf(),
             filter: Arc::default(),
-            inner: Mutex::new(Inner {
+            inner: Arc::new(Mutex::new(Inner {
                 entries: Arc::new(entries),
                 deferred: Deferred::default(),
                 unflushed_bytes: 0,
                 failed: None,
                 closing: false,
-            }),
+            })),
             open_marker: Arc::default(),
         });
         open.insert(dir.to_path_buf(), Arc::downgrade(&engine));
@@ -130,8 +137,8 @@ struct MapEngine {
     on_fatal: OnFatal,
     dir: PathBuf,
     filter: Arc<Filter>,
-    inner: Mutex<Inner>,
-    /// Views are copies and touch no file, so the engine alone keeps the store open.
+    inner: Arc<Mutex<Inner>>,
+    /// Views touch no file, so the engine alone keeps the store open.
     open_marker: Arc<()>,
 }
 
@@ -239,6 +246,11 @@ impl Engine for MapEngine {
 
     fn view(&self) -> Result<Box<dyn View>, Error> {
         Ok(self.inner.lock().view())
+    }
+
+    fn data_view(&self) -> Result<Box<dyn View>, Error> {
+        let data = MapView(self.inner.lock().entries.clone());
+        Ok(Box::new(MapDataView { data, latest: self.inner.clone(), records: OnceCell::new() }))
     }
 
     fn write(&self, batch: Batch) -> Result<(), Error> {
@@ -364,6 +376,31 @@ impl View for MapView {
     }
 }
 
+/// A view of data keys and change records. Like RocksDB's, it leaves the results in their queues.
+struct MapDataView {
+    data: MapView,
+    latest: Arc<Mutex<Inner>>,
+    /// The state at the first scan of deferred records, with which tests compare idle replicas.
+    records: OnceCell<Box<dyn View>>,
+}
+
+impl View for MapDataView {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
+        if is_deferred(key) { Ok(self.latest.lock().get(key)) } else { self.data.get(key) }
+    }
+
+    fn first(&self, from: &[u8], prefix: &[u8]) -> Result<Option<(Bytes, Bytes)>, Error> {
+        self.data.first(from, prefix)
+    }
+
+    fn seek(&self, range: Range<Vec<u8>>, reverse: bool) -> Result<Box<dyn Cursor + '_>, Error> {
+        if is_deferred(&range.start) {
+            return self.records.get_or_init(|| self.latest.lock().view()).seek(range, reverse);
+        }
+        self.data.seek(range, reverse)
+    }
+}
+
 fn first(entries: &Entries, from: &[u8], prefix: &[u8]) -> Option<(Bytes, Bytes)> {
     let (key, value) =
         entries.range::<[u8], _>((Bound::Included(from), Bound::Unbounded)).next()?;
@@ -442,7 +479,11 @@ mod tests {
             physical
         };
         let viewed = put(1);
+        let view = engine.data_view().expect("a view");
+        assert_eq!(view.get(&viewed).expect("readable").as_ref(), Some(&value));
+        assert!(engines.has_queued_results(Path::new("/1")), "a data view sorts nothing");
         let view = engine.view().expect("a view");
+        assert!(!engines.has_queued_results(Path::new("/1")));
         assert_eq!(view.get(&viewed).expect("readable").as_ref(), Some(&value));
         let copied = put(2);
         engine.checkpoint(Path::new("/2")).expect("a healthy disk");

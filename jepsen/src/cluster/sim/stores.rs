@@ -1,32 +1,42 @@
 //! Wraps the map engine so that checkpoints and compactions take time: they suspend before and
-//! after the work.
+//! after the work. Also makes some cached lookups miss, and records the stores' situations.
 
 use std::ops::Range;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use coracle_storage::state::{
-    Batch, Engine, EngineMemory, Engines, FileRange, Filter, MapEngines, OpenState, RowCache, View,
-    WriteAttempt,
+    Batch, BatchOp, Engine, EngineMemory, Engines, FileRange, Filter, MapEngines, OpenState,
+    RowCache, View, WriteAttempt,
 };
 use coracle_storage::{Error, Fs};
 
 use super::long_jobs::suspend;
 use crate::situation::{Coverage, Situation};
 
+/// One in this many cached lookups misses, as if its block had just been evicted. Rare, because a
+/// miss in an inline batch discards the dedup cache, and the next writes then cannot be inline.
+const LOOKUPS_PER_MISS: u64 = 64;
+
 /// The stores of a node.
 pub(super) struct SlowStores {
-    pub(super) engines: MapEngines,
-    /// Situation coverage, notified of writes during a checkpoint or compaction.
+    pub(super) engines: Arc<MapEngines>,
+    /// Situation coverage, notified of writes, flushes and checkpoints.
     pub(super) coverage: Coverage,
 }
 
 impl Engines for SlowStores {
     fn open(&self, dir: &Path, options: OpenState) -> Result<Arc<dyn Engine>, Error> {
-        let (engine, coverage) = (self.engines.open(dir, options)?, self.coverage.clone());
-        Ok(Arc::new(SlowStore { engine, coverage, busy: AtomicU64::new(0) }))
+        Ok(Arc::new(SlowStore {
+            engine: self.engines.open(dir, options)?,
+            engines: self.engines.clone(),
+            dir: dir.to_path_buf(),
+            coverage: self.coverage.clone(),
+            busy: AtomicU64::new(0),
+            lookups: AtomicU64::new(0),
+        }))
     }
 
     fn open_checkpoint(&self, dir: &Path) -> Result<Box<dyn View>, Error> {
@@ -52,12 +62,22 @@ impl Engines for SlowStores {
 
 struct SlowStore {
     engine: Arc<dyn Engine>,
+    engines: Arc<MapEngines>,
+    dir: PathBuf,
     coverage: Coverage,
     /// Number of checkpoints and compactions in progress.
     busy: AtomicU64,
+    /// Number of cached lookups so far.
+    lookups: AtomicU64,
 }
 
 impl SlowStore {
+    fn record_if_results_are_queued(&self, situation: Situation) {
+        if self.engines.has_queued_results(&self.dir) {
+            self.coverage.record(situation);
+        }
+    }
+
     /// Suspends before and after `act`. Callers hold no lock, because on real disks the work takes
     /// minutes.
     fn run_slowly<T>(&self, act: impl FnOnce() -> T) -> T {
@@ -88,7 +108,10 @@ impl Drop for Busy<'_> {
 
 impl Engine for SlowStore {
     fn checkpoint(&self, dir: &Path) -> Result<(), Error> {
-        self.run_slowly(|| self.engine.checkpoint(dir))
+        self.run_slowly(|| {
+            self.record_if_results_are_queued(Situation::QueuedResultsCopied);
+            self.engine.checkpoint(dir)
+        })
     }
 
     fn compact(&self, range: Option<Range<Vec<u8>>>) -> Result<(), Error> {
@@ -107,11 +130,20 @@ impl Engine for SlowStore {
         batch: Batch,
         accepted: &mut dyn FnMut(&Batch),
     ) -> Result<WriteAttempt, Error> {
-        // RocksDB refuses too.
-        if self.busy.load(Ordering::Relaxed) > 0 {
-            return Ok(WriteAttempt::WouldBlock(batch));
+        // A client's write stores a new result; a raised ceiling does not.
+        let has_write = batch.ops.iter().any(|op| matches!(op, BatchOp::PutNew(..)));
+        let attempt = match self.busy.load(Ordering::Relaxed) {
+            0 => self.engine.try_write(batch, accepted)?,
+            // RocksDB refuses too.
+            _ => WriteAttempt::WouldBlock(batch),
+        };
+        if has_write {
+            self.coverage.record(match attempt {
+                WriteAttempt::Written => Situation::AppliedInline,
+                WriteAttempt::WouldBlock(_) => Situation::InlineWriteRefused,
+            });
         }
-        self.engine.try_write(batch, accepted)
+        Ok(attempt)
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
@@ -127,6 +159,10 @@ impl Engine for SlowStore {
         from: &[u8],
         prefix: &[u8],
     ) -> Result<Option<Option<(Bytes, Bytes)>>, Error> {
+        let lookups = self.lookups.fetch_add(1, Ordering::Relaxed) + 1;
+        if lookups.is_multiple_of(LOOKUPS_PER_MISS) {
+            return Ok(None);
+        }
         self.engine.first_cached(from, prefix)
     }
 
@@ -139,6 +175,7 @@ impl Engine for SlowStore {
     }
 
     fn flush(&self) -> Result<(), Error> {
+        self.record_if_results_are_queued(Situation::QueuedResultsFlushed);
         self.engine.flush()
     }
 

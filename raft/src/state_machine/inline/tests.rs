@@ -54,7 +54,9 @@ fn apply(state: &AppliedState, entries: &[Entry], counts: &mut [u64; 3]) -> Vec<
     let (outcome, replies) = match try_apply(state, entries).expect("a healthy disk") {
         Attempt::Applied(replies) => (0, Ok(replies)),
         Attempt::Unwritten(prepared) => (1, state.write_and_publish(*prepared)),
-        Attempt::Declined => (2, state.apply_batch(entries).map(|(replies, _)| replies)),
+        Attempt::Declined | Attempt::Discarded => {
+            (2, state.apply_batch(entries).map(|(replies, _)| replies))
+        }
     };
     counts[outcome] += 1;
     replies.expect("a healthy disk")
