@@ -1,75 +1,27 @@
 //! Tests what waits for a node's batch interval, on one replica in virtual time. Unit tests cover
 //! how the interval follows the load.
 
-#![allow(clippy::disallowed_methods, reason = "this implements the env")]
+#![allow(clippy::disallowed_methods, reason = "a test's own runtime")]
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_raft::clock::Clock;
-use coracle_raft::command::descriptor::Descriptor;
-use coracle_raft::command::{Change, Operation, RequestId, Write};
 use coracle_raft::group::Group;
-use coracle_raft::host::{Host, HostOptions, LogBudget};
-use coracle_raft::lease::Timing;
 use coracle_raft::network::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
 use coracle_raft::raft_status::RaftRole;
 use coracle_raft::types::NodeId;
-use coracle_storage::exec::{Exec, Job, NextStep, Task, Wake, WorkerStep};
-use coracle_storage::fs::Fs;
-use coracle_storage::fs::faulty::FaultyFs;
-use coracle_storage::log::Log;
-use coracle_storage::state::MapEngines;
-use coracle_storage::{LogOptions, ReplicaId};
 use futures_util::future::join_all;
-use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
-use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{NoopObserver, SHARD, WallClock};
+use crate::virtual_host::{InlineExec, put_request, start_replica};
 
 /// Upper bound of a request that waits for no interval.
 const AT_ONCE: Duration = Duration::from_millis(5);
 /// A timeout that is far from any interval.
 const LONG: Duration = Duration::from_secs(10);
-
-/// An executor whose work takes no virtual time.
-struct InlineExec {
-    is_overloaded: bool,
-}
-
-impl Exec for InlineExec {
-    fn worker(&self, _: &str, mut step: WorkerStep) -> Wake {
-        let (sender, mut woken) = mpsc::channel::<()>(1);
-        tokio::spawn(async move {
-            let mut next = NextStep::AfterWake;
-            while next == NextStep::Immediately
-                || (next == NextStep::AfterWake && woken.recv().await.is_some())
-            {
-                next = step();
-            }
-        });
-        Wake::new(move || {
-            let _ = sender.try_send(());
-        })
-    }
-
-    fn blocking(&self, job: Job) {
-        tokio::spawn(async move { job() });
-    }
-
-    fn spawn(&self, _: &'static str, task: Task) {
-        tokio::spawn(task);
-    }
-
-    fn simulates_overload(&self) -> bool {
-        self.is_overloaded
-    }
-}
 
 struct NoPeers;
 
@@ -88,28 +40,8 @@ struct Harness {
 impl Harness {
     /// Starts a leader. On an overloaded node, an interval has just begun when this returns.
     async fn start(is_overloaded: bool) -> Harness {
-        let exec: Arc<dyn Exec> = Arc::new(InlineExec { is_overloaded });
-        let fs: Arc<dyn Fs> = Arc::new(FaultyFs::new(1));
-        let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
-        let (log, recovery) =
-            Log::open(fs.clone(), exec.clone(), Path::new("/log"), options).expect("a new log");
-        let host = Host::new(HostOptions {
-            shards: PathBuf::from("/shards"),
-            timing: Timing::default(),
-            log,
-            log_budget: LogBudget { disk_bytes: 8 << 20, index_bytes: 8 << 20 },
-            engines: Arc::new(MapEngines::new(fs)),
-            exec,
-            clock: Arc::new(WallClock),
-            transport: Arc::new(NoPeers),
-            observer: Arc::new(NoopObserver),
-            incarnation: 1,
-            stop: CancellationToken::new(),
-            on_hang: Arc::new(|| panic!("the disk hangs")),
-        });
-        host.open_all(&recovery).await.expect("the host opens");
-        let initial = Descriptor { shard: SHARD.0, arc: Some((0, 0)), epoch: 1 };
-        let group = host.create(ReplicaId(1), initial).await.expect("a new replica");
+        let exec = InlineExec { is_overloaded };
+        let (_host, group) = start_replica(NodeId(1), exec, Arc::new(NoPeers)).await;
         group.initialize(BTreeMap::from([(1, NodeId(1))])).await.expect("the only replica");
         let until = Instant::now() + LONG;
         while group.status().state != RaftRole::Leader || group.descriptor().is_none() {
@@ -122,12 +54,7 @@ impl Harness {
     }
 
     async fn put(&self, timeout: Duration) {
-        let sequence = self.sequence.fetch_add(1, Ordering::Relaxed);
-        let created_ms = WallClock.now_ms();
-        let id = RequestId { client: 7, sequence, created_ms, lowest_unanswered: 1 };
-        let change = Change::Put { value: Bytes::new(), ttl_ms: 0 };
-        let operations = vec![Operation { key: Bytes::from("k"), condition: None, change }];
-        let request = Write { id, keyspace: 1, position: 5, epoch: 0, operations };
+        let request = put_request(self.sequence.fetch_add(1, Ordering::Relaxed));
         self.group.write(request, Instant::now() + timeout).await.expect("a healthy group");
     }
 

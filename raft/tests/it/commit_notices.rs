@@ -1,68 +1,27 @@
 //! Tests the messages of a busy group of three, and that no read on a follower waits for a delayed
 //! commit notice. Runs in virtual time.
 
-#![allow(clippy::disallowed_methods, reason = "this implements the env")]
+#![allow(clippy::disallowed_methods, reason = "a test's own runtime")]
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_raft::clock::Clock;
-use coracle_raft::command::descriptor::Descriptor;
-use coracle_raft::command::{Change, Operation, RequestId, Write};
 use coracle_raft::group::Group;
-use coracle_raft::host::{Host, HostOptions, LogBudget};
-use coracle_raft::lease::Timing;
+use coracle_raft::host::Host;
 use coracle_raft::network::transport::{Address, Lane, ResponseFuture, Transport};
 use coracle_raft::raft_status::RaftRole;
 use coracle_raft::types::NodeId;
-use coracle_storage::exec::{Exec, Job, NextStep, Task, Wake, WorkerStep};
-use coracle_storage::fs::Fs;
-use coracle_storage::fs::faulty::FaultyFs;
-use coracle_storage::log::Log;
-use coracle_storage::state::MapEngines;
-use coracle_storage::{LogOptions, ReplicaId};
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
-use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{NoopObserver, SHARD, WallClock};
 use crate::learners::{soon, until};
+use crate::virtual_host::{InlineExec, put_request, start_replica};
 
 const ROUND_TRIP: Duration = Duration::from_millis(1);
 /// A few round trips, and a sixth of the time for which a notice waits.
 const PAUSE: Duration = Duration::from_millis(5);
-
-/// An executor whose work takes no virtual time.
-struct InlineExec;
-
-impl Exec for InlineExec {
-    fn worker(&self, _: &str, mut step: WorkerStep) -> Wake {
-        let (sender, mut woken) = mpsc::channel::<()>(1);
-        tokio::spawn(async move {
-            let mut next = NextStep::AfterWake;
-            while next == NextStep::Immediately
-                || (next == NextStep::AfterWake && woken.recv().await.is_some())
-            {
-                next = step();
-            }
-        });
-        Wake::new(move || {
-            let _ = sender.try_send(());
-        })
-    }
-
-    fn blocking(&self, job: Job) {
-        tokio::spawn(async move { job() });
-    }
-
-    fn spawn(&self, _: &'static str, task: Task) {
-        tokio::spawn(task);
-    }
-}
 
 #[derive(Default)]
 struct Net {
@@ -96,32 +55,6 @@ impl Transport for CountingTransport {
     }
 }
 
-async fn start_replica(node: NodeId, net: &Arc<Net>) -> Arc<Group> {
-    let exec: Arc<dyn Exec> = Arc::new(InlineExec);
-    let fs: Arc<dyn Fs> = Arc::new(FaultyFs::new(node.0));
-    let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
-    let (log, recovery) =
-        Log::open(fs.clone(), exec.clone(), Path::new("/log"), options).expect("a new log");
-    let host = Host::new(HostOptions {
-        shards: PathBuf::from("/shards"),
-        timing: Timing::default(),
-        log,
-        log_budget: LogBudget { disk_bytes: 8 << 20, index_bytes: 8 << 20 },
-        engines: Arc::new(MapEngines::new(fs)),
-        exec,
-        clock: Arc::new(WallClock),
-        transport: Arc::new(CountingTransport { from: node, net: net.clone() }),
-        observer: Arc::new(NoopObserver),
-        incarnation: 1,
-        stop: CancellationToken::new(),
-        on_hang: Arc::new(|| panic!("the disk hangs")),
-    });
-    host.open_all(&recovery).await.expect("the host opens");
-    net.hosts.lock().insert(node, host.clone());
-    let initial = Descriptor { shard: SHARD.0, arc: Some((0, 0)), epoch: 1 };
-    host.create(ReplicaId(node.0), initial).await.expect("a new replica")
-}
-
 async fn applied(group: &Group) -> u64 {
     group.read_local(0, soon(), |view| view.position.index).await.expect("the replica runs")
 }
@@ -137,8 +70,11 @@ impl Harness {
     /// Starts a group whose followers have just acknowledged a write.
     async fn start() -> Harness {
         let (net, mut groups) = (Arc::<Net>::default(), Vec::new());
-        for node in 1..=3 {
-            groups.push(start_replica(NodeId(node), &net).await);
+        for node in (1..=3).map(NodeId) {
+            let transport = Arc::new(CountingTransport { from: node, net: net.clone() });
+            let (host, group) = start_replica(node, InlineExec::default(), transport).await;
+            net.hosts.lock().insert(node, host);
+            groups.push(group);
         }
         let members: BTreeMap<u64, NodeId> = (1..=3).map(|node| (node, NodeId(node))).collect();
         groups[0].initialize(members).await.expect("a new group");
@@ -158,12 +94,7 @@ impl Harness {
     /// Writes, and pauses so that openraft issues the commit notice. Returns the entry's index.
     async fn put(&mut self) -> u64 {
         self.sequence += 1;
-        let (sequence, created_ms) = (self.sequence, WallClock.now_ms());
-        let id = RequestId { client: 7, sequence, created_ms, lowest_unanswered: sequence };
-        let change = Change::Put { value: Bytes::new(), ttl_ms: 0 };
-        let operations = vec![Operation { key: Bytes::from("k"), condition: None, change }];
-        let request = Write { id, keyspace: 1, position: 5, epoch: 0, operations };
-        self.leader.write(request, soon()).await.expect("a healthy group");
+        self.leader.write(put_request(self.sequence), soon()).await.expect("a healthy group");
         sleep(PAUSE).await;
         applied(&self.leader).await
     }

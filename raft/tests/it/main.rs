@@ -27,6 +27,7 @@ mod lost_replicas;
 mod learners;
 mod openraft_bugs;
 mod transfers;
+mod virtual_host;
 mod reads;
 mod reclaim;
 mod voters;

@@ -1,0 +1,102 @@
+//! Starts replicas on hosts whose work takes no virtual time, for tests on a paused clock.
+
+#![allow(clippy::disallowed_methods, reason = "this implements the env")]
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use coracle_raft::clock::Clock;
+use coracle_raft::command::descriptor::Descriptor;
+use coracle_raft::command::{Change, Operation, RequestId, Write};
+use coracle_raft::group::Group;
+use coracle_raft::host::{Host, HostOptions, LogBudget};
+use coracle_raft::lease::Timing;
+use coracle_raft::network::transport::Transport;
+use coracle_raft::types::NodeId;
+use coracle_storage::exec::{Exec, Job, NextStep, Task, Wake, WorkerStep};
+use coracle_storage::fs::Fs;
+use coracle_storage::fs::faulty::FaultyFs;
+use coracle_storage::log::Log;
+use coracle_storage::state::MapEngines;
+use coracle_storage::{LogOptions, ReplicaId};
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+
+use crate::cluster::{NoopObserver, SHARD, WallClock};
+
+/// An executor whose work takes no virtual time.
+#[derive(Default)]
+pub(crate) struct InlineExec {
+    /// Whether the host acts as if its CPUs were saturated.
+    pub(crate) is_overloaded: bool,
+}
+
+impl Exec for InlineExec {
+    fn worker(&self, _: &str, mut step: WorkerStep) -> Wake {
+        let (sender, mut woken) = mpsc::channel::<()>(1);
+        tokio::spawn(async move {
+            let mut next = NextStep::AfterWake;
+            while next == NextStep::Immediately
+                || (next == NextStep::AfterWake && woken.recv().await.is_some())
+            {
+                next = step();
+            }
+        });
+        Wake::new(move || {
+            let _ = sender.try_send(());
+        })
+    }
+
+    fn blocking(&self, job: Job) {
+        tokio::spawn(async move { job() });
+    }
+
+    fn spawn(&self, _: &'static str, task: Task) {
+        tokio::spawn(task);
+    }
+
+    fn simulates_overload(&self) -> bool {
+        self.is_overloaded
+    }
+}
+
+/// Starts a host with an uninitialized replica of [`SHARD`], which has the same id as its node.
+pub(crate) async fn start_replica(
+    node: NodeId,
+    exec: InlineExec,
+    transport: Arc<dyn Transport>,
+) -> (Arc<Host>, Arc<Group>) {
+    let exec: Arc<dyn Exec> = Arc::new(exec);
+    let fs: Arc<dyn Fs> = Arc::new(FaultyFs::new(node.0));
+    let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
+    let (log, recovery) =
+        Log::open(fs.clone(), exec.clone(), Path::new("/log"), options).expect("a new log");
+    let host = Host::new(HostOptions {
+        shards: PathBuf::from("/shards"),
+        timing: Timing::default(),
+        log,
+        log_budget: LogBudget { disk_bytes: 8 << 20, index_bytes: 8 << 20 },
+        engines: Arc::new(MapEngines::new(fs)),
+        exec,
+        clock: Arc::new(WallClock),
+        transport,
+        observer: Arc::new(NoopObserver),
+        incarnation: 1,
+        stop: CancellationToken::new(),
+        on_hang: Arc::new(|| panic!("the disk hangs")),
+    });
+    host.open_all(&recovery).await.expect("the host opens");
+    let initial = Descriptor { shard: SHARD.0, arc: Some((0, 0)), epoch: 1 };
+    let group = host.create(ReplicaId(node.0), initial).await.expect("a new replica");
+    (host, group)
+}
+
+/// Returns a put of an empty value. Puts with different sequence numbers may overlap.
+pub(crate) fn put_request(sequence: u64) -> Write {
+    let created_ms = WallClock.now_ms();
+    let id = RequestId { client: 7, sequence, created_ms, lowest_unanswered: 1 };
+    let change = Change::Put { value: Bytes::new(), ttl_ms: 0 };
+    let operations = vec![Operation { key: Bytes::from("k"), condition: None, change }];
+    Write { id, keyspace: 1, position: 5, epoch: 0, operations }
+}
