@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use coracle_storage::Mutant;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -76,6 +77,9 @@ struct Schedule {
 impl Schedule {
     /// Returns the end of the interval that contains `now`; `None` if writes do not wait.
     fn end_after(&mut self, now: Instant) -> Option<Instant> {
+        if Mutant::PacesQuietNodes.enabled() {
+            self.interval = self.interval.max(INTERVAL_MIN);
+        }
         if self.interval < INTERVAL_MIN {
             return None;
         }
@@ -162,6 +166,9 @@ impl Pacer {
     /// stays the same until [`Pacer::reset`], so a group that runs late waits for no second
     /// interval.
     pub(crate) fn propose_at(&mut self, now: Instant) -> Option<Instant> {
+        if Mutant::IntervalNeverEnds.enabled() {
+            self.reset();
+        }
         self.end = self.end.or_else(|| self.node.schedule.lock().end_after(now));
         self.end
     }

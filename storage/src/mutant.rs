@@ -123,6 +123,14 @@ mutants! {
     BatchSharesId = "batch-shares-id",
     /// The puts of a batch get each other's answers.
     BatchSwapsAnswers = "batch-swaps-answers",
+    /// A commit notice waits until the next entry, however long that takes.
+    KeepsNotices = "keeps-notices",
+    /// Commit notices wait even if their follower has asked for a read index.
+    DelaysReaders = "delays-readers",
+    /// Writes that have waited for a batch interval wait for the next one too.
+    IntervalNeverEnds = "interval-never-ends",
+    /// Writes wait for a batch interval on a node without load.
+    PacesQuietNodes = "paces-quiet-nodes",
     /// A poll misses a write that comes between its read and its wait.
     RegistersLate = "registers-late",
     /// A poll's answer advances watches of keyspaces that it did not ask for.

@@ -18,6 +18,10 @@
 //! last two also a burst of puts to one shard. `omits-queued-results` needs a restart, snapshot or
 //! split, and shows mostly in the final comparison of the replicas.
 //!
+//! `keeps-notices`, `delays-readers` and `paces-quiet-nodes` only add latency, so they need the
+//! probes of `simulation::write_delays`. `interval-never-ends` needs a leader on a node that
+//! simulates overload, whose shard then takes no write.
+//!
 //! A mutant of the change feed runs with its workload in every seed, and only that workload's
 //! violations count. `--feed NAME` does the same for any mutant: `mutants --feed feed --only
 //! fixes-nothing --only ignores-ceilings` shows that watches depend on fixed versions. For the

@@ -17,7 +17,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use coracle_storage::ReplicaId;
+use coracle_storage::{Mutant, ReplicaId};
 use futures_util::stream::Fuse;
 use futures_util::{FutureExt, Stream, StreamExt};
 use openraft::EntryPayload;
@@ -68,6 +68,9 @@ impl CommitNotices {
 
     /// Sends the notice that waits for a node's replica, and delays none for [`READER_PERIOD`].
     pub(crate) fn release(&self, node: NodeId) {
+        if Mutant::DelaysReaders.enabled() {
+            return;
+        }
         let reader = Follower { read_at: Some(Instant::now()), stream: None };
         let before = self.followers.lock().insert(node, reader);
         if let Some(stream) = before.and_then(|follower| follower.stream) {
@@ -141,7 +144,7 @@ impl<S: Stream<Item = Append> + Unpin> Outgoing<S> {
         }
         let is_due = self.waiting.is_some()
             && (self.notices.poll_release(self.to.node, cx)
-                || self.timer.poll_unpin(cx).is_ready());
+                || (self.timer.poll_unpin(cx).is_ready() && !Mutant::KeepsNotices.enabled()));
         if is_due { Poll::Ready(self.send_waiting()) } else { Poll::Pending }
     }
 
