@@ -15,6 +15,7 @@ mod draw;
 mod side_workload;
 mod state;
 mod leaks;
+mod write_delays;
 mod final_checks;
 
 use std::collections::{BTreeMap, BTreeSet};

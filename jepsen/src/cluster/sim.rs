@@ -36,6 +36,7 @@ use coracle_server::config::{Config, Sources};
 use coracle_server::identity::Locking;
 use coracle_server::node::{Node, NodeParts};
 use coracle_storage::Mutant;
+use coracle_storage::exec::Exec;
 use coracle_storage::fs::faulty::{FaultyFs, Loss, SeededRng};
 use coracle_storage::state::MapEngines;
 use parking_lot::Mutex;
@@ -164,6 +165,12 @@ impl SimCluster {
     /// Returns the node on a machine, if it is running.
     pub fn node(&self, at: usize) -> Option<Arc<Node>> {
         self.machines[at].borrow().running.as_ref().map(|running| running.node.clone())
+    }
+
+    /// Returns whether the node on a machine acts as if its CPUs were saturated.
+    pub fn is_overloaded(&self, at: usize) -> bool {
+        let machine = self.machines[at].borrow();
+        machine.running.as_ref().is_some_and(|running| running.exec.simulates_overload())
     }
 
     /// Returns a machine's boot count.

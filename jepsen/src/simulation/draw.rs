@@ -49,6 +49,12 @@ pub(super) fn retention_ms(seed: u64) -> Option<u64> {
     [None, Some(0), Some(2_000), Some(10_000)][rng::of(seed, "history").below(4) as usize]
 }
 
+/// Draws whether the register clients read on followers. No commit notice waits for a follower that
+/// serves reads, so only the other runs have waiting notices during faults.
+pub(super) fn reads_on_followers(seed: u64) -> bool {
+    !rng::of(seed, "follower reads").one_in(4)
+}
+
 pub(super) fn clients(seed: u64, params: &RunParams) -> u32 {
     params.clients.unwrap_or(one_of(seed, "clients", [2, 3, 4, 5]) as u32)
 }

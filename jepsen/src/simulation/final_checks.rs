@@ -12,8 +12,8 @@ use coracle_raft::types::Role;
 use coracle_storage::fs::faulty::Loss;
 use tokio::time::Instant;
 
-use super::leaks;
 use super::state::{Run, SAMPLE_INTERVAL};
+use super::{leaks, write_delays};
 use crate::cluster::sim::SimCluster;
 use crate::cluster::sim::net::Down;
 use crate::history::{Action, EventKind, History, Response};
@@ -77,6 +77,8 @@ pub(super) async fn check(run: &mut Run) {
     }
     run.violations.extend(replicas_agree::check(&run.cluster, AGREEMENT_TIMEOUT).await);
     run.violations.extend(leaks::check(&run.cluster).await);
+    let delays = write_delays::check(run).await;
+    run.violations.extend(delays);
     for at in 0..run.cluster.len() {
         if let Some(why) = run.cluster.stop_reason(at) {
             run.violations.push(format!("n{} stopped after all faults ended: {why}", at + 1));

@@ -85,7 +85,8 @@ impl Run {
         let (recorder, trace) = (self.recorder.clone(), self.trace.clone());
         let coverage = self.cluster.failpoints.coverage.clone();
         let caller = Caller { number, client, recorder, trace, coverage };
-        Ok(Worker::new(caller, rng::of(self.seed, &client_name(number)), self.load))
+        let worker = Worker::new(caller, rng::of(self.seed, &client_name(number)), self.load);
+        Ok(worker.reading_on_followers(draw::reads_on_followers(self.seed)))
     }
 }
 

@@ -89,6 +89,8 @@ pub struct Worker<C = Client> {
     versions: BTreeMap<String, u64>,
     /// Up to [`SEEN_MAX`] versions seen, of any key.
     seen_versions: Vec<u64>,
+    /// Whether it issues replica, session and bounded reads.
+    reads_on_followers: bool,
 }
 
 /// Number of versions kept for historical reads; enough to reach well beyond every retention.
@@ -98,7 +100,12 @@ impl<C: RegisterClient> Worker<C> {
     /// Creates an idle worker.
     pub fn new(caller: Caller<C>, rng: SeededRng, load: Load) -> Worker<C> {
         let (written, versions, seen_versions) = (0, BTreeMap::new(), Vec::new());
-        Worker { caller, rng, load, written, versions, seen_versions }
+        Worker { caller, rng, load, written, versions, seen_versions, reads_on_followers: true }
+    }
+
+    /// Sets whether the worker issues replica, session and bounded reads; by default it does.
+    pub fn reading_on_followers(self, reads_on_followers: bool) -> Worker<C> {
+        Worker { reads_on_followers, ..self }
     }
 
     /// Returns the cluster client.
@@ -198,6 +205,7 @@ impl<C: RegisterClient> Worker<C> {
     fn draw_action(&mut self, key: &str) -> Action {
         match self.rng.below(27) {
             0..=3 => Action::Get,
+            4..=10 if !self.reads_on_followers => Action::Get,
             4..=6 => Action::ReplicaGet,
             7..=8 => Action::SessionGet,
             9..=10 => Action::BoundedGet {
