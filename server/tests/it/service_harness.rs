@@ -34,7 +34,8 @@ use coracle_server::request::feed::watch::Watches;
 use coracle_server::request::request_ids::RequestIds;
 use coracle_server::request::router::{ForwardError, Forwarder, Router, RouterParts, WriteGate};
 use coracle_server::shard_map::{MapCache, MapSource};
-use coracle_storage::exec::{Exec, RealExec};
+use coracle_storage::exec::{Exec, Job, RealExec, Task, Wake, WorkerStep};
+use coracle_storage::failpoint::{FailAction, Failpoint};
 use coracle_storage::fs::{Fs, RealFs};
 use coracle_storage::log::Log;
 use coracle_storage::state::MapEngines;
@@ -218,6 +219,37 @@ impl WriteGate for Gate {
     }
 }
 
+/// The production executor, with a delay before each apply on demand.
+struct TestExec {
+    real: RealExec,
+    apply_delay_ms: Arc<AtomicU64>,
+}
+
+impl Exec for TestExec {
+    fn worker(&self, name: &str, step: WorkerStep) -> Wake {
+        self.real.worker(name, step)
+    }
+
+    fn blocking(&self, job: Job) {
+        self.real.blocking(job);
+    }
+
+    fn background(&self, job: Job) {
+        self.real.background(job);
+    }
+
+    fn spawn(&self, name: &'static str, task: Task) {
+        self.real.spawn(name, task);
+    }
+
+    fn failpoint_action(&self, point: Failpoint, _: u64) -> FailAction {
+        match (point, self.apply_delay_ms.load(Ordering::SeqCst)) {
+            (Failpoint::Apply, delay_ms @ 1..) => FailAction::Wait(Duration::from_millis(delay_ms)),
+            _ => FailAction::GoOn,
+        }
+    }
+}
+
 /// A node's change feed.
 pub(crate) struct TestFeed {
     pub(crate) peers: Arc<FeedPeers>,
@@ -244,6 +276,8 @@ pub(crate) struct Node {
     pub(crate) draining: CancellationToken,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) host: Arc<Host>,
+    /// Delay before a replica applies committed entries.
+    pub(crate) apply_delay_ms: Arc<AtomicU64>,
     log: Log,
     stop: CancellationToken,
 }
@@ -334,7 +368,9 @@ async fn start(
     clock: &Arc<TestClock>,
 ) -> Node {
     let dir = dir.join(id.to_string());
-    let exec: Arc<dyn Exec> = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 8));
+    let real = RealExec::new(tokio::runtime::Handle::current(), 8);
+    let apply_delay_ms = Arc::<AtomicU64>::default();
+    let exec: Arc<dyn Exec> = Arc::new(TestExec { real, apply_delay_ms: apply_delay_ms.clone() });
     let fs: Arc<dyn Fs> = Arc::new(RealFs);
     let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
     let (log, recovery) =
@@ -382,7 +418,8 @@ async fn start(
     net.routers.lock().insert(node, router.clone());
     let feed = TestFeed::start(&router, exec, &stop);
     net.feeds.lock().insert(node, feed.peers.clone());
-    Node { feed, router, map: cache, source, gate, draining, metrics, host, log, stop }
+    let map = cache;
+    Node { feed, router, map, source, gate, draining, metrics, host, apply_delay_ms, log, stop }
 }
 
 async fn create_groups(host: &Arc<Host>, map: &ShardMap, node: NodeId) {

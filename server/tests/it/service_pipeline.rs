@@ -1,6 +1,8 @@
 //! Tests pipelines whose callers do not read responses or send too much: their memory is counted,
 //! bounded and released.
 
+use std::sync::atomic::Ordering;
+
 use coracle_proto::limits::{DEADLINE_MAX, MESSAGE_BYTES_MAX, PIPELINE_IN_FLIGHT_MAX};
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1;
@@ -272,5 +274,47 @@ async fn batched_puts_keep_their_own_id_and_response() {
     }
     let admission = nodes.one.router.admission().clone();
     until(|| admission.in_flight() == (0, 0)).await;
+    nodes.stop().await;
+}
+
+#[tokio::test]
+async fn batched_puts_keep_their_own_deadline() {
+    const SHORT_MS: u64 = 50;
+    const TIMEOUTS_MS: [u64; 4] = [SHORT_MS, 20_000, SHORT_MS, 20_000];
+    let nodes = Nodes::start().await;
+    let mut kv = client(&nodes).await;
+    let keys = (0..).map(|number| format!("key-{number}")).filter(|key| shard_of("", key) == 1);
+    let keys: Vec<String> = keys.take(TIMEOUTS_MS.len()).collect();
+    let birth = nodes.one.router.now_ms();
+    let numbered = |(sequence, key): (u64, &String)| {
+        let id = v1::RequestId { client: 7, sequence, birth, lowest_unanswered: 1 };
+        Operation::Put(v1::PutRequest { request_id: Some(id), ..put(key, "v") })
+    };
+    let mut message = batch(0, (1..).zip(&keys).map(numbered));
+    for (request, timeout_ms) in message.requests.iter_mut().zip(TIMEOUTS_MS) {
+        request.timeout_ms = timeout_ms;
+    }
+    nodes.one.apply_delay_ms.store(10 * SHORT_MS, Ordering::SeqCst);
+    let mut answers = kv.pipeline(request_stream(vec![message], true)).await.unwrap().into_inner();
+    let mut got = Vec::new();
+    while let Some(batch) = answers.message().await.unwrap() {
+        got.extend(batch.responses);
+    }
+    nodes.one.apply_delay_ms.store(0, Ordering::SeqCst);
+    let page = nodes.one.metrics.render();
+    assert!(page.contains("_count{stage=\"admission\"} 2\n"), "one batch per timeout: {page}");
+    let order: Vec<u64> = got.iter().map(|answer| TIMEOUTS_MS[answer.id as usize]).collect();
+    assert!(order.len() == keys.len() && order.is_sorted(), "{got:?}");
+    for (answer, timeout_ms) in got.into_iter().zip(order) {
+        let is_written = nodes.one.value(&keys[answer.id as usize]).await.is_some();
+        match answer.result.expect("a response") {
+            Answer::Put(_) if timeout_ms > SHORT_MS => assert!(is_written),
+            Answer::Error(error) if timeout_ms == SHORT_MS => {
+                let is_unproposed = error.reason == "DEADLINE_NOT_APPLIED" && !is_written;
+                assert!(error.reason == "OUTCOME_UNKNOWN" || is_unproposed, "{error:?}");
+            }
+            other => panic!("a put with a timeout of {timeout_ms} ms got {other:?}"),
+        }
+    }
     nodes.stop().await;
 }
