@@ -7,6 +7,8 @@
 //! - A read that misses anyway discards the batch and the dedup cache, which is not replicated.
 //!   Refilling the cache is costly, so this must stay rare.
 //! - A batch that the store refuses is handed over whole.
+//!
+//! Like any cached read, a condition's lookup takes RocksDB's mutex once per thread after a flush.
 
 use std::io;
 
