@@ -18,6 +18,9 @@ const SKIPPED: &[&str] = &[
     "target",
 ];
 
+/// Prefixes of the directories that the fault harness and the benchmarks leave in a checkout.
+const SKIPPED_PREFIXES: &[&str] = &["coracle-bench-", "coracle-run-"];
+
 /// One file. Fixtures use [`File::new`].
 pub(super) struct File {
     /// Path relative to the checkout root, separated by `/`.
@@ -65,7 +68,9 @@ pub(super) fn files() -> Vec<File> {
             let name = entry.file_name().to_string_lossy().into_owned();
             let kind =
                 entry.file_type().unwrap_or_else(|error| panic!("{}: {error}", path.display()));
-            if kind.is_dir() && !SKIPPED.contains(&name.as_str()) {
+            let is_skipped = SKIPPED.contains(&name.as_str())
+                || SKIPPED_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
+            if kind.is_dir() && !is_skipped {
                 folders.push(path);
             } else if kind.is_file() {
                 found.extend(read(&root, &path));
