@@ -36,6 +36,7 @@ use coracle_server::config::{Config, Sources};
 use coracle_server::identity::Locking;
 use coracle_server::node::{Node, NodeParts};
 use coracle_storage::Mutant;
+use coracle_storage::exec::Exec;
 use coracle_storage::fs::faulty::{FaultyFs, Loss, SeededRng};
 use coracle_storage::state::MapEngines;
 use parking_lot::Mutex;
@@ -166,6 +167,12 @@ impl SimCluster {
         self.machines[at].borrow().running.as_ref().map(|running| running.node.clone())
     }
 
+    /// Returns whether the node on a machine acts as if its CPUs were saturated.
+    pub fn is_overloaded(&self, at: usize) -> bool {
+        let machine = self.machines[at].borrow();
+        machine.running.as_ref().is_some_and(|running| running.exec.simulates_overload())
+    }
+
     /// Returns a machine's boot count.
     pub fn boots(&self, at: usize) -> u64 {
         self.machines[at].borrow().boots
@@ -277,7 +284,8 @@ impl SimCluster {
         let store_fatal = on_fatal.clone();
         let engines = MapEngines::new(fs.clone())
             .with_on_fatal(Arc::new(move |error| store_fatal(error.to_string())));
-        let engines = SlowStores { engines, coverage: self.failpoints.coverage.clone() };
+        let coverage = self.failpoints.coverage.clone();
+        let engines = SlowStores { engines: Arc::new(engines), coverage };
         let parts = NodeParts {
             config: config(at, &self.settings),
             net: self.net.host(&machine.name),
