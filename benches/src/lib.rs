@@ -1,5 +1,5 @@
 //! Lists the benchmark modules in dependency order.
-#![doc = include_str!("../README.md")]
+#![cfg_attr(any(doc, doctest), doc = include_str!("../README.md"))]
 
 pub mod failure;
 pub mod metrics;

@@ -12,7 +12,8 @@ use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response;
 use coracle_storage::state::{KeyRange, OpenState, ReplicaState, RocksEngines, StateOptions};
-use coracle_storage::{Log, LogEntry, LogOptions, RealExec, RealFs, ReplicaId};
+use coracle_storage::{Log, LogEntry, LogOptions, ReplicaId};
+use coracle_storage_env::{RealExec, RealFs};
 use prost::Message;
 
 use crate::failure::Failure;

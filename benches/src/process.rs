@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use coracle_server::net::{QUIET_PORTS, free_addresses};
+use coracle_server_base::net::{QUIET_PORTS, free_addresses};
 use tokio::process::{Child, Command};
 
 use crate::failure::Failure;

@@ -102,7 +102,7 @@ pub fn write_json(path: &Path, value: &Value) -> Result<(), Failure> {
 /// latency on a busy machine.
 pub fn machine() -> String {
     let cores = std::thread::available_parallelism().map_or(0, std::num::NonZero::get);
-    let memory = coracle_server::machine_memory_bytes().unwrap_or(0) >> 30;
+    let memory = coracle_server_base::config::machine_memory_bytes().unwrap_or(0) >> 30;
     // Only the release profile disables debug assertions.
     let profile = if cfg!(debug_assertions) { "not a release build" } else { "release build" };
     let loads = fs::read_to_string("/proc/loadavg").unwrap_or_default();

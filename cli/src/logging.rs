@@ -8,8 +8,10 @@ use std::io::IsTerminal;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use coracle_server::activity::{LOG_LEVEL_LASTS_MAX, LogControl, install_log_control};
-use coracle_server::config::{Config, LogFormat};
+use coracle_cli_commands::failure::Failure;
+use coracle_cli_commands::output::exact_duration;
+use coracle_server_base::activity::{LOG_LEVEL_LASTS_MAX, LogControl, install_log_control};
+use coracle_server_base::config::{Config, LogFormat};
 use tokio::runtime::Handle;
 use tracing::Level;
 use tracing_subscriber::fmt::writer::MakeWriterExt;
@@ -17,9 +19,7 @@ use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, fmt};
 
-use crate::failure::Failure;
 use crate::log_throttle::LogThrottle;
-use crate::output::exact_duration;
 use level::{AdjustableFilter, TemporaryLevel};
 use recent::RecentLines;
 

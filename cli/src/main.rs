@@ -5,12 +5,13 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::FromArgMatches;
-use coracle_cli::args::{Cert, Cli, Command, Global, Node, Operation, command, tips};
-use coracle_cli::failure::{Exit, Failure};
-use coracle_cli::output::Output;
-use coracle_cli::{
+use coracle_cli::server;
+use coracle_cli_commands::args::{Cert, Cli, Command, Global, Node, Operation, command, tips};
+use coracle_cli_commands::failure::{Exit, Failure};
+use coracle_cli_commands::output::Output;
+use coracle_cli_commands::{
     access, admin, backup, cert, data, delete_range, demo, doctor, export, feed, import, restore,
-    server, top, watch,
+    top, watch,
 };
 
 /// Maximum wait for remaining tasks at exit. Terminal reads never finish, and the command has

@@ -1,5 +1,5 @@
 //! Lists the client's modules in dependency order.
-#![doc = include_str!("../README.md")]
+#![cfg_attr(any(doc, doctest), doc = include_str!("../README.md"))]
 
 pub mod topology;
 mod mark;

@@ -15,16 +15,16 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Parser, Subcommand, ValueEnum};
-use coracle_storage::Mutant;
-use coracle_storage::log::testing::run_history;
-
-use crate::chaos::Suite;
-use crate::measure::scan_reader::ReaderOptions;
-use crate::measure::{
-    elastic, exactly_once, failover, hot, lost, plan, reads, reclaim, reclaim_store, saturation,
-    scan, steps,
+use coracle_jepsen_check::replay;
+use coracle_jepsen_live::chaos::Suite;
+use coracle_jepsen_live::measure::scan_reader::ReaderOptions;
+use coracle_jepsen_live::measure::{
+    elastic, exactly_once, failover, hot, lost, plan, reads, reclaim, saturation, scan, steps,
 };
-use crate::replay;
+use coracle_storage::log::testing::run_history;
+use coracle_storage_env::Mutant;
+
+use crate::reclaim_store;
 
 pub use backup::{BackupArgs, BucketKind, Restore};
 pub use cases::Cases;
@@ -118,7 +118,7 @@ pub enum Command {
     /// Real processes: checks that the replicas of a lost node are rebuilt automatically
     Lost(Lost),
     /// Real processes: rolling restarts at new addresses, behind a late load balancer
-    Restart(crate::measure::restart::Options),
+    Restart(coracle_jepsen_live::measure::restart::Options),
     /// Real processes: migration to TLS, rotation of credentials, rate limits and forgetting
     #[command(after_help = "Examples:\n  \
         coracle-jepsen security --from old/coracle\n  \
@@ -132,16 +132,16 @@ pub enum Command {
     /// Real processes: damages each object of a backup; commands must name it or be right
     Rot(BackupArgs),
     /// Real processes: the Python and Node.js clients conform, and stay exact while leaders die
-    Clients(crate::measure::clients::Options),
+    Clients(coracle_jepsen_live::measure::clients::Options),
     /// The change feed: a reader that stops, and near caches while nodes fail
     #[command(subcommand)]
-    Feed(crate::measure::feed::Test),
+    Feed(crate::feed::Test),
     /// Real processes: the previous release can come back until `upgrade finalize`, and not after
     #[command(after_help = "Examples:\n  \
         git worktree add ../old 431e8ab       # release 0.1.0\n  \
         (cd ../old && cargo build --locked -p coracle-cli --target-dir target)\n  \
         coracle-jepsen upgrade --old ../old/target/debug/coracle")]
-    Upgrade(crate::measure::upgrade::Options),
+    Upgrade(coracle_jepsen_live::measure::upgrade::Options),
 }
 
 /// See [`Command::Check`].
@@ -443,14 +443,16 @@ pub fn run(args: Args) -> ExitCode {
     let passed = match args.command {
         Command::Sim(cmd) => sim::run(&cmd),
         Command::Mutants(cmd) => mutants::run(&cmd),
-        Command::Check(cmd) if cmd.history.is_dir() => crate::chaos::replay(&cmd.history),
+        Command::Check(cmd) if cmd.history.is_dir() => {
+            coracle_jepsen_live::chaos::replay(&cmd.history)
+        }
         Command::Check(cmd) => replay::check(&cmd.history, cmd.html.as_deref()),
         Command::Run(cmd) => cmd.run(),
         Command::Disk(cmd) => cmd.run(Suite::Disk),
         Command::Clocks(cmd) => cmd.run(Suite::Clocks),
         Command::Copies(cmd) => cmd.run(Suite::Copies),
         Command::Doctor(cmd) => cmd.run(),
-        Command::Table(cmd) => crate::chaos::table(&cmd.dir, &cmd.out),
+        Command::Table(cmd) => coracle_jepsen_live::chaos::table(&cmd.dir, &cmd.out),
         Command::LogHistories(histories) => Ok(log_histories(&histories)),
         Command::Failover(cmd) => failover::run(&cmd.options()),
         Command::Saturation(cmd) => saturation::run(&saturation::Options {
@@ -485,13 +487,13 @@ pub fn run(args: Args) -> ExitCode {
         Command::Plan(cmd) => plan::run(&cmd.options()),
         Command::Hot(cmd) => hot::run(&cmd.options()),
         Command::Lost(cmd) => lost::run(&cmd.options()),
-        Command::Restart(options) => crate::measure::restart::run(&options),
+        Command::Restart(options) => coracle_jepsen_live::measure::restart::run(&options),
         Command::Security(cmd) => cmd.run(),
         Command::Restore(cmd) => cmd.run(),
         Command::Rot(cmd) => cmd.run_rot(),
-        Command::Clients(options) => crate::measure::clients::run(&options),
-        Command::Feed(test) => crate::measure::feed::run(&test),
-        Command::Upgrade(options) => crate::measure::upgrade::run(&options),
+        Command::Clients(options) => coracle_jepsen_live::measure::clients::run(&options),
+        Command::Feed(test) => crate::feed::run(&test),
+        Command::Upgrade(options) => coracle_jepsen_live::measure::upgrade::run(&options),
     };
     match passed {
         Ok(true) => ExitCode::SUCCESS,

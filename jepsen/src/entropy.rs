@@ -10,7 +10,7 @@ use std::fs::File;
 use std::io::Read;
 use std::sync::{Mutex, PoisonError};
 
-use coracle_storage::fs::faulty::SeededRng;
+use coracle_storage_env::fs::faulty::SeededRng;
 
 static SEEDED: Mutex<Option<SeededRng>> = Mutex::new(None);
 

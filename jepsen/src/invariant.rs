@@ -28,7 +28,7 @@ use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::raft_status::{GroupStatus, RaftRole};
 use tokio::time::Instant;
 
-use crate::cluster::sim::SimCluster;
+use crate::cluster::SimCluster;
 use committed_is_final::CommittedIsFinal;
 use distinct_voters::DistinctVoters;
 use leader_agreement::LeaderAgreement;

@@ -23,13 +23,13 @@ use std::ops::Deref;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use coracle_storage::fs::faulty::SeededRng;
+use coracle_jepsen_check::rng;
+use coracle_jepsen_check::trace::Trace;
+use coracle_storage_env::fs::faulty::SeededRng;
 use tokio::time::Instant;
 
-use crate::cluster::sim::SimCluster;
+use crate::cluster::SimCluster;
 use crate::invariant::Monitor;
-use crate::rng;
-use crate::trace::Trace;
 pub use timing::skew_initial_clock;
 
 /// Number of shards whose leaders are targeted; most runs have no more.

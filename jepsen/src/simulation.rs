@@ -23,16 +23,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_client::Error;
+use coracle_jepsen_check::checker::{Violation, search, witness};
+use coracle_jepsen_check::history::{Action, EventKind, History, Outcome, Response, SeenValue};
+use coracle_jepsen_check::rng;
+use coracle_jepsen_check::situation::Situation;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::checker::{Violation, search, witness};
-use crate::history::{Action, EventKind, History, Outcome, Response, SeenValue};
 use crate::nemesis::{self, Nemesis};
-use crate::rng;
-use crate::situation::Situation;
 pub use params::{FeedWorkload, Options, RunParams, parse_mutant};
 use state::{OPERATION_TIMEOUT, Run, SAMPLE_INTERVAL, client_name};
 

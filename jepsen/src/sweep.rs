@@ -10,10 +10,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use coracle_storage::Failpoint;
+use coracle_jepsen_check::situation::Situation;
+use coracle_storage_env::Failpoint;
 
 use crate::simulation::{Report, RunParams};
-use crate::situation::Situation;
 
 /// Real-time limit after which a run counts as hung; a normal run takes seconds.
 const SEED_TIMEOUT: Duration = Duration::from_secs(600);

@@ -1,5 +1,5 @@
 //! Lists the modules shared by client and server, in dependency order.
-#![doc = include_str!("../README.md")]
+#![cfg_attr(any(doc, doctest), doc = include_str!("../README.md"))]
 
 #[allow(
     missing_docs,

@@ -227,6 +227,10 @@ pub const FAULT_MESSAGE_BYTES_MAX: usize = 512;
 /// remaining entries in name order are dropped, except the outcome.
 pub const FAULT_METADATA_BYTES_MAX: usize = 2 * KIB;
 
+/// Maximum size of the shard that a merge absorbs; a larger one is refused. Neither shard serves
+/// during the copy, which takes a few seconds on a disk of 100 MB/s.
+pub const MERGE_BYTES_MAX: u64 = 256 << 20;
+
 const fn max_of(sizes: &[usize]) -> usize {
     let mut largest = 0;
     let mut i = 0;

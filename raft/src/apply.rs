@@ -41,8 +41,8 @@ mod merge;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use coracle_storage::Mutant;
 use coracle_storage::state::{self, ArcFilter, IndexedBatch, MetaName, Versioned, View, key};
+use coracle_storage_env::Mutant;
 
 use crate::command::descriptor::Descriptor;
 use crate::command::{

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use coracle_storage::Mutant;
+use coracle_storage_env::Mutant;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;

@@ -15,8 +15,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use coracle_proto::feed::{PAGE_BYTES_MAX, PAGE_CHANGES_MAX};
-use coracle_storage::Mutant;
 use coracle_storage::state::{Versioned, change_records};
+use coracle_storage_env::Mutant;
 
 use crate::state_machine::ReadView;
 

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use coracle_storage::exec::Exec;
+use coracle_storage_env::exec::Exec;
 
 use crate::batch_interval::BatchInterval;
 use crate::error::GroupError;

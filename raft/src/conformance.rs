@@ -5,11 +5,11 @@
 use std::io;
 use std::sync::Arc;
 
-use coracle_storage::exec::{Exec, RealExec};
-use coracle_storage::fs::{Fs, OpenMode, RealFs, read_file};
 use coracle_storage::log::Log;
 use coracle_storage::state::{Engines, MapEngines, OpenState, ReplicaState};
 use coracle_storage::{LogOptions, ReplicaId};
+use coracle_storage_env::exec::{Exec, RealExec};
+use coracle_storage_env::fs::{Fs, OpenMode, RealFs, read_file};
 use futures_util::Stream;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};

@@ -23,7 +23,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_storage::{Error, Mutant, ReplicaId};
+use coracle_storage::{Error, ReplicaId};
+use coracle_storage_env::Mutant;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -56,7 +57,7 @@ pub use crate::reader::read_index::FixedVersion;
 pub(crate) use bootstrap::bootstrap_entry;
 pub use history::Reclaimed;
 pub use membership::Members;
-pub use merge::{Absorbed, Frozen, MERGE_BYTES_MAX, MergePlan, MergeStatus, PrepareMerge};
+pub use merge::{Absorbed, Frozen, MergePlan, MergeStatus, PrepareMerge};
 pub(crate) use purge::{Keep, Purge, WaitsFor};
 pub use split::{Split, SplitPlan, SplitPoints};
 pub(crate) use start::GroupSpec;

@@ -27,10 +27,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::shard_map::META_SHARD;
-use coracle_storage::exec::Exec;
 use coracle_storage::log::{Done, Log, LogStats};
 use coracle_storage::state::{Engines, OpenState, ReplicaState};
 use coracle_storage::{Error, ReplicaId};
+use coracle_storage_env::exec::Exec;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::oneshot;
 use tokio::time::Instant;

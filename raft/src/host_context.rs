@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use coracle_storage::exec::Exec;
 use coracle_storage::log::Log;
 use coracle_storage::state::Engines;
+use coracle_storage_env::exec::Exec;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;

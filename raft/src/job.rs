@@ -1,6 +1,6 @@
 //! Runs a job off the async threads and awaits its result.
 
-use coracle_storage::exec::{Exec, Job};
+use coracle_storage_env::exec::{Exec, Job};
 use tokio::sync::oneshot;
 
 /// Runs `job` on a blocking thread and returns its result.

@@ -12,7 +12,7 @@
 
 use std::time::Duration;
 
-use coracle_storage::Mutant;
+use coracle_storage_env::Mutant;
 use tokio::time::Instant;
 
 /// Longest wait of a commit notice for the next entry. It spans the gaps between the entries of a

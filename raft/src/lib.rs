@@ -1,5 +1,5 @@
 //! Runs the Raft groups of a node. Each module uses only those listed before it.
-#![doc = include_str!("../README.md")]
+#![cfg_attr(any(doc, doctest), doc = include_str!("../README.md"))]
 
 mod wire;
 mod position;

@@ -10,9 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use coracle_storage::exec::Exec;
 use coracle_storage::log::{Done, Log, LogEntry};
-use coracle_storage::{Error, Failpoint, ReplicaId};
+use coracle_storage::{Error, ReplicaId};
+use coracle_storage_env::Failpoint;
+use coracle_storage_env::exec::Exec;
 use futures_util::{Stream, StreamExt, stream};
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};

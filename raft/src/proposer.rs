@@ -18,7 +18,7 @@ mod writes;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_storage::Mutant;
+use coracle_storage_env::Mutant;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;

@@ -10,7 +10,7 @@ mod read_pool;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_storage::exec::Exec;
+use coracle_storage_env::exec::Exec;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;

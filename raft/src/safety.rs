@@ -9,14 +9,14 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_storage::exec::{Exec, RealExec};
-use coracle_storage::fs::faulty::{FaultyFs, FsOp, Loss};
-use coracle_storage::fs::{Fs, OpenMode, RealFs};
 use coracle_storage::log::Log;
 use coracle_storage::state::{
     Engines, Manifest, MapEngines, OpenState, ReplicaState, RocksEngines, StateOptions,
 };
 use coracle_storage::{LogOptions, ReplicaId};
+use coracle_storage_env::exec::{Exec, RealExec};
+use coracle_storage_env::fs::faulty::{FaultyFs, FsOp, Loss};
+use coracle_storage_env::fs::{Fs, OpenMode, RealFs};
 use futures_util::stream;
 use openraft::EntryPayload;
 use openraft::storage::{IOFlushed, RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine};

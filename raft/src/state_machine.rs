@@ -20,10 +20,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use coracle_storage::exec::Exec;
-use coracle_storage::fs::Fs;
+use coracle_storage::ReplicaId;
 use coracle_storage::state::{Engines, OpenState, ReplicaState, checkpoint};
-use coracle_storage::{Failpoint, Mutant, ReplicaId};
+use coracle_storage_env::exec::Exec;
+use coracle_storage_env::fs::Fs;
+use coracle_storage_env::{Failpoint, Mutant};
 use futures_util::{FutureExt, Stream, StreamExt};
 use openraft::OptionalSend;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine};

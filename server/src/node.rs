@@ -6,7 +6,7 @@
 //!
 //! `context` holds the state of both phases. `assembly` builds the components of the second and
 //! joins them through `adapters`. `run` supplies the real env. `shutdown` drains on SIGTERM.
-//! `diagnosis` collects what `crate::diagnosis` judges.
+//! `diagnosis` collects what `coracle_server_diagnosis` judges.
 
 mod adapters;
 mod catch_up;
@@ -53,16 +53,17 @@ use coracle_proto::v1::diagnosis_service_server::DiagnosisServiceServer;
 use coracle_proto::v1::feed_service_server::FeedServiceServer;
 use coracle_proto::v1::kv_service_server::KvServiceServer;
 use coracle_raft::host::Host;
-use coracle_storage::fs::{Fs, RealFs};
+use coracle_server_base::config::AuditTarget;
+use coracle_server_base::identity;
+use coracle_server_base::net::{Listener, Net};
+use coracle_server_control as control;
+use coracle_server_control::node_backup::load_keys;
+use coracle_server_security::audit::{Audit, Destination};
+use coracle_server_security::tls::Tls;
 use coracle_storage::log::Log;
+use coracle_storage_env::fs::{Fs, RealFs};
 use tonic::service::Routes;
 
-use crate::audit::{Audit, Destination};
-use crate::backup::load_keys;
-use crate::config::AuditTarget;
-use crate::control;
-use crate::identity;
-use crate::net::{Listener, Net};
 use crate::rpc::access::AccessApi;
 use crate::rpc::admin::{Admin, Operator};
 use crate::rpc::authenticate::authenticated;
@@ -75,7 +76,6 @@ use crate::rpc::http::Probe;
 use crate::rpc::kv::Kv;
 use crate::rpc::listener::{self, ClientListener, ConnectionLimiter};
 use crate::rpc::{cluster_check, response_bytes};
-use crate::tls::Tls;
 use adapters::ControllerKeyspaces;
 use context::NodeContext;
 use data_dir::DataDir;
@@ -276,7 +276,7 @@ async fn listen(
     })
 }
 
-fn advertised(bound: &str, advertise: &Option<crate::config::Address>) -> String {
+fn advertised(bound: &str, advertise: &Option<coracle_server_base::config::Address>) -> String {
     advertise.as_ref().map_or_else(|| bound.to_owned(), ToString::to_string)
 }
 

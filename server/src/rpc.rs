@@ -2,14 +2,14 @@
 //!
 //! `listener` accepts client connections, and [`authenticate`] identifies each call's sender. Reads
 //! and writes arrive at [`kv`], which passes a unary call directly to [`Router::serve_client`]. For
-//! a pipeline stream, `pipeline` queues the operations and passes them on. [`crate::request`]
+//! a pipeline stream, `pipeline` queues the operations and passes them on. [`coracle_server_request`]
 //! describes the rest of the path.
 //!
 //! [`feed`] serves watches and snapshots, and [`cluster`] the shard map and keyspaces. `admin`,
 //! `access`, `backup` and `diagnosis` serve operators, and [`health`] and [`http`] serve probes and
 //! metrics.
 //!
-//! [`Router::serve_client`]: crate::request::router::Router::serve_client
+//! [`Router::serve_client`]: coracle_server_request::router::Router::serve_client
 
 pub mod http;
 mod close_signal;

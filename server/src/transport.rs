@@ -71,7 +71,7 @@ use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::peer::{KnownNode, Start};
 use coracle_raft::network::transport::{Address, ResponseFuture, Transport, TransportError};
 use coracle_raft::types::NodeId;
-use coracle_storage::exec::Exec;
+use coracle_storage_env::exec::Exec;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -81,8 +81,9 @@ pub use inquiry::Introduction;
 pub use message::Connection;
 pub use peer::PeerStatus;
 
-use crate::net::{Listener, Net};
-use crate::tls::Tls;
+use coracle_server_base::net::{Listener, Net};
+use coracle_server_security::tls::Tls;
+
 use directory::{Directory, DirectoryChanges};
 use hub::{Handlers, Hub};
 use lane::ResponseHandle;

@@ -4,8 +4,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::fs::is_full;
-use crate::replica::ReplicaId;
+use coracle_storage_env::ReplicaId;
+use coracle_storage_env::fs::is_full;
 
 /// A storage error. Broken invariants panic instead.
 #[derive(Debug, thiserror::Error)]

@@ -40,17 +40,17 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_storage_env::exec::{Exec, Wake};
+use coracle_storage_env::fs::Fs;
 
 use crate::error::Error;
-use crate::exec::{Exec, Wake};
-use crate::fs::Fs;
 use crate::options::LogOptions;
 use index::{Location, OpSeq, ReplicaLog, SLOT_BYTES};
 use queue::{Change, LogOp, LogShared, LogState};
 use segment::Segment;
 use spare::Spare;
 
-pub use crate::replica::ReplicaId;
+pub use coracle_storage_env::ReplicaId;
 pub use index::Damage;
 pub use queue::Done;
 pub use record::LogEntry;

@@ -3,8 +3,9 @@
 use std::fmt;
 use std::sync::Arc;
 
+use coracle_storage_env::mutant::Mutant;
+
 use crate::error::Error;
-use crate::mutant::Mutant;
 
 /// Callback invoked once after a failed write or sync; the node then exits.
 pub type OnFatal = Arc<dyn Fn(&Error) + Send + Sync>;

@@ -7,7 +7,7 @@
 //! reads it at open ([`ReplicaState::applied_bytes`]) and replays from there.
 //!
 //! **Two engines, one contract.** Real nodes use [`RocksEngines`], on disk or in memory. Simulation
-//! uses [`MapEngines`], a deterministic ordered map that does all I/O through [`crate::Fs`]. One
+//! uses [`MapEngines`], a deterministic ordered map that does all I/O through [`coracle_storage_env::Fs`]. One
 //! conformance suite covers both.
 //!
 //! Higher layers validate reads and writes (apply), schedule flushes (the host) and transfer

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coracle_storage::fs::{File, Fs, OpenMode, RealFs};
+use coracle_storage_env::fs::{File, Fs, OpenMode, RealFs};
 
 use crate::failure::Failure;
 use crate::tally::Tally;

@@ -9,9 +9,9 @@ use coracle_client::admin::access::{ALL_KEYSPACES, Grant, Role};
 use coracle_proto::reason::Fault;
 use coracle_proto::shard_map::DEFAULT_KEYSPACE;
 use coracle_proto::v1;
-use coracle_server::access::{Access, AccessParts, Caller, Keys, Need};
-use coracle_server::tls::Channel;
-use coracle_storage::{RealExec, RealFs};
+use coracle_server_security::access::{Access, AccessParts, Caller, Keys, Need};
+use coracle_server_security::tls::Channel;
+use coracle_storage_env::{RealExec, RealFs};
 
 use crate::failure::Failure;
 use crate::secured::{KEYSPACE, NEVER_REACHED, grants};

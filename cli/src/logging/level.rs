@@ -10,7 +10,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use coracle_server::audit::LOG_TARGET as AUDIT_TARGET;
+use coracle_server_security::audit::LOG_TARGET as AUDIT_TARGET;
 use tracing::level_filters::LevelFilter;
 use tracing::span::{Attributes, Id, Record};
 use tracing::subscriber::Interest;

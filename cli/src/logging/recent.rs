@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use coracle_server::audit::LOG_TARGET as AUDIT_TARGET;
+use coracle_server_security::audit::LOG_TARGET as AUDIT_TARGET;
 use tracing::{Level, Metadata};
 use tracing_subscriber::fmt::MakeWriter;
 

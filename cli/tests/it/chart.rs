@@ -8,8 +8,8 @@ use std::process::{Command, Output};
 use std::sync::LazyLock;
 
 use clap::Parser;
-use coracle_cli::args::Cli;
 use coracle_cli::server::DRAIN_TIMEOUT;
+use coracle_cli_commands::args::Cli;
 use serde_json::{Value, json};
 
 use crate::deploy::tool;

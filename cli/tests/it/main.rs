@@ -7,8 +7,9 @@ mod cert;
 mod chart;
 mod deploy;
 mod e2e;
-mod help;
+#[allow(dead_code, reason = "the tests of `commands` use the rest")]
+#[path = "../../commands/tests/it/golden.rs"]
+mod golden;
 mod offline;
-mod rendering;
 mod upgrade;
 mod workspace;

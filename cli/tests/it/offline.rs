@@ -8,7 +8,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-use coracle_cli::demo::ports::Ports;
+use coracle_cli_commands::demo::ports::Ports;
 use serde_json::Value;
 use tempfile::TempDir;
 

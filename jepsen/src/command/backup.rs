@@ -3,8 +3,7 @@
 use std::path::PathBuf;
 
 use clap::ValueEnum;
-
-use crate::measure::backup::{self, Options};
+use coracle_jepsen_live::measure::backup::{self, Options};
 
 /// See [`Command::Rot`](super::Command::Rot). `restore` has the same arguments.
 #[derive(Debug, clap::Args)]

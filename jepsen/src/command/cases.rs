@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::chaos::{CaseOptions, Suite, run_cases};
+use coracle_jepsen_live::chaos::{CaseOptions, Suite, run_cases};
 
 /// Flag added when the command re-executes itself in private namespaces.
 const INSIDE: &str = "--inside";

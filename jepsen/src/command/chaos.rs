@@ -3,9 +3,10 @@
 use std::path::PathBuf;
 
 use clap::builder::PossibleValuesParser;
-use coracle_storage::Mutant;
+use coracle_jepsen_live::chaos;
+use coracle_storage_env::Mutant;
 
-use crate::{chaos, simulation};
+use crate::simulation;
 
 /// Flag added when the command re-executes itself in private namespaces.
 const INSIDE: &str = "--inside";

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::chaos::doctor::{self, Options};
+use coracle_jepsen_live::chaos::doctor::{self, Options};
 
 /// Cases at a time per core. A case mostly waits.
 const JOBS_PER_CORE: usize = 2;

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::measure::checked_load::LoadShape;
-use crate::measure::{elastic, hot, lost, plan, steps};
+use coracle_jepsen_live::measure::checked_load::LoadShape;
+use coracle_jepsen_live::measure::{elastic, hot, lost, plan, steps};
 
 /// Default percentage of requests that are scans.
 const SCANS: u32 = 4;

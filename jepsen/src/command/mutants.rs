@@ -1,5 +1,5 @@
 //! Enables each mutant (a deliberate bug) in turn and prints how many seeds it takes to detect it.
-//! The mutants are defined in `coracle_storage::mutant`.
+//! The mutants are defined in `coracle_storage_env::mutant`.
 //!
 //! To add a mutant, list it in `storage/src/mutant.rs` and test `Mutant::ItsName.enabled()` in the
 //! code that it breaks. `mutants --only NAME` searches for it, and `sim --mutant NAME --seed N
@@ -41,7 +41,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coracle_storage::Mutant;
+use coracle_storage_env::Mutant;
 
 use super::sim::cores;
 use crate::simulation::{FeedWorkload, RunParams, parse_mutant};

@@ -4,9 +4,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::ValueEnum;
-
-use crate::measure::checked_load::LoadShape;
-use crate::measure::security::{self, Part};
+use coracle_jepsen_live::measure::checked_load::LoadShape;
+use coracle_jepsen_live::measure::security::{self, Part};
 
 /// See [`Command::Security`](super::Command::Security).
 #[derive(Debug, clap::Args)]

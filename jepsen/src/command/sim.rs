@@ -4,10 +4,11 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use coracle_jepsen_check::trace::Detail;
+
 use crate::minimize;
 use crate::simulation::{self, Options, Report, RunParams};
 use crate::sweep::{self, REPORT_PREFIX, Summary, Sweep};
-use crate::trace::Detail;
 
 /// Sweep size from which every situation and failpoint must be reached.
 const COVERAGE_SEEDS: u64 = 1_000;

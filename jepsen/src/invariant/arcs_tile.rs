@@ -3,7 +3,7 @@
 
 use coracle_raft::raft_status::RaftRole;
 
-use crate::cluster::sim::SimCluster;
+use crate::cluster::SimCluster;
 
 /// Returns a violation if the arcs do not tile the ring.
 pub fn check(cluster: &SimCluster) -> Option<String> {

@@ -10,7 +10,7 @@ use coracle_raft::types::Position;
 use coracle_storage::state::ArcFilter;
 use tokio::time::Instant;
 
-use crate::cluster::sim::SimCluster;
+use crate::cluster::SimCluster;
 
 /// Timeout for one digest, which reads the whole store.
 const DIGEST_TIMEOUT: Duration = Duration::from_secs(5);

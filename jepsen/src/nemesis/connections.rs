@@ -4,12 +4,12 @@
 use std::time::Duration;
 
 use coracle_client::net::Net;
+use coracle_jepsen_check::situation::Situation;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::{Fault, Injector};
-use crate::cluster::sim::CONNECTIONS_MAX;
-use crate::situation::Situation;
+use crate::cluster::CONNECTIONS_MAX;
 
 /// Connect timeout; beyond it the node is unreachable.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);

@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use coracle_storage::fs::faulty::Loss;
+use coracle_jepsen_check::situation::Situation;
+use coracle_storage_env::fs::faulty::Loss;
 use tokio::time::Instant;
 
 use super::{Fault, Injector};
-use crate::cluster::sim::net::Down;
-use crate::situation::Situation;
+use crate::cluster::net::Down;
 
 /// Timeout for leadership transfers in a graceful stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,15 +1,15 @@
-//! Triggers random failpoints (`coracle_storage::Failpoint`), which kill a node, delay it, or fail
+//! Triggers random failpoints (`coracle_storage_env::Failpoint`), which kill a node, delay it, or fail
 //! its next step.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use coracle_storage::Failpoint;
-use coracle_storage::failpoint::FailAction;
+use coracle_storage_env::Failpoint;
+use coracle_storage_env::failpoint::FailAction;
 use tokio::time::Instant;
 
 use super::{Fault, Injector};
-use crate::cluster::sim::failpoints::Trigger;
+use crate::cluster::failpoints::Trigger;
 
 /// Time after which a trigger that has not fired is disarmed.
 const TRIGGER_TIMEOUT: Duration = Duration::from_secs(2);

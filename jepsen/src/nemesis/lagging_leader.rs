@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
+use coracle_jepsen_check::situation::Situation;
 use coracle_raft::types::{NodeId, ShardId};
 use tokio::time::Instant;
 
 use super::{Fault, Injector};
-use crate::situation::Situation;
 
 /// Maximum clock lag; below the offset that nodes detect.
 const CLOCK_LAG_MS_MAX: u64 = 450;

@@ -1,9 +1,9 @@
 //! Injects network faults: two-way and one-way partitions, slow links and connection resets.
 
+use coracle_jepsen_check::situation::Situation;
 use tokio::time::Instant;
 
 use super::{Fault, Injector};
-use crate::situation::Situation;
 
 impl Injector<'_> {
     /// Cuts and heals links until `end`.

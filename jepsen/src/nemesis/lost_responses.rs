@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use coracle_storage::Failpoint;
+use coracle_jepsen_check::situation::Situation;
+use coracle_storage_env::Failpoint;
 use tokio::time::Instant;
 
 use super::Injector;
-use crate::situation::Situation;
 
 /// Maximum wait for a split or merge to start.
 const RESHAPE_WAIT: Duration = Duration::from_secs(4);

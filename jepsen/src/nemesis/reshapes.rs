@@ -5,12 +5,12 @@ use std::time::Duration;
 use coracle_client::Client;
 use coracle_client::admin::{BalancingChange, Control, SplitAt};
 use coracle_client::topology::{ClusterMap, Shard};
-use coracle_storage::Failpoint;
-use coracle_storage::failpoint::FailAction;
+use coracle_storage_env::Failpoint;
+use coracle_storage_env::failpoint::FailAction;
 use tokio::time::Instant;
 
 use super::{Fault, Injector};
-use crate::cluster::sim::failpoints::Trigger;
+use crate::cluster::failpoints::Trigger;
 
 /// Timeout of an admin request. It is not repeated, so its outcome may stay unknown.
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(2);

@@ -5,12 +5,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use coracle_storage::fs::faulty::Loss;
+use coracle_jepsen_check::situation::Situation;
+use coracle_storage_env::fs::faulty::Loss;
 use tokio::time::{Instant, sleep};
 
 use super::{CAPACITY_BYTES, Fault, Injector};
-use crate::cluster::sim::net::Down;
-use crate::situation::Situation;
+use crate::cluster::net::Down;
 
 /// Time for peers to learn a node's log position, which it sends at least once a second.
 const GOSSIP_WAIT: Duration = Duration::from_millis(1_500);

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_raft::types::{Role, ShardId};
-use coracle_storage::fs::faulty::Loss;
+use coracle_storage_env::fs::faulty::Loss;
 use tokio::time::Instant;
 
 use super::{Fault, Injector, TARGET_SHARDS};
-use crate::cluster::sim::net::Down;
+use crate::cluster::net::Down;
 
 /// Maximum wait for an acknowledged write to trigger the power loss.
 const ACK_WAIT: Duration = Duration::from_millis(500);

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use coracle_jepsen_check::rng;
+use coracle_jepsen_check::situation::Situation;
 use coracle_proto::limits::CLOCK_BOUND;
 use tokio::time::Instant;
 
 use super::{Fault, Injector, Mix};
-use crate::cluster::sim::SimCluster;
-use crate::rng;
-use crate::situation::Situation;
+use crate::cluster::SimCluster;
 
 /// Possible initial clock errors, from barely detectable to a day.
 const INITIAL_SKEWS_MS: [i64; 3] = [2_000, 3_600_000, 86_400_000];

@@ -1,12 +1,13 @@
 //! Draws a seed's sizes, latencies, timeouts and load. Each aspect has its own RNG, so overriding
 //! one leaves the others unchanged.
 
+use coracle_jepsen_check::rng;
+use coracle_jepsen_check::workload::register::Load;
+
 use super::params::RunParams;
-use crate::cluster::sim::Settings;
-use crate::cluster::sim::exec::DiskSpeed;
-use crate::cluster::sim::net::LinkSpeed;
-use crate::rng;
-use crate::workload::register::Load;
+use crate::cluster::Settings;
+use crate::cluster::exec::DiskSpeed;
+use crate::cluster::net::LinkSpeed;
 
 /// Heartbeat and election timeouts: the defaults, and a slower set. The slower set is cheaper to
 /// simulate, because idle groups mostly send heartbeats.

@@ -7,19 +7,19 @@ use std::time::Duration;
 use coracle_client::admin::{BalancingChange, ClusterOperation, Control, OperationState};
 use coracle_client::topology::NodeState;
 use coracle_client::{Client, Error};
+use coracle_jepsen_check::history::{Action, EventKind, History, Response};
+use coracle_jepsen_check::rng;
+use coracle_jepsen_check::workload::register::Worker;
 use coracle_raft::raft_status::{Member, RaftRole};
 use coracle_raft::types::Role;
-use coracle_storage::fs::faulty::Loss;
+use coracle_storage_env::fs::faulty::Loss;
 use tokio::time::Instant;
 
 use super::state::{Run, SAMPLE_INTERVAL};
 use super::{leaks, write_delays};
-use crate::cluster::sim::SimCluster;
-use crate::cluster::sim::net::Down;
-use crate::history::{Action, EventKind, History, Response};
+use crate::cluster::SimCluster;
+use crate::cluster::net::Down;
 use crate::invariant::{arcs_tile, replicas_agree};
-use crate::rng;
-use crate::workload::register::Worker;
 
 /// Timeout for replicas to match the last setting: a few sequential snapshots, plus undoing late
 /// commands.

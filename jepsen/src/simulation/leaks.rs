@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::cluster::sim::SimCluster;
+use crate::cluster::SimCluster;
 
 /// Time for all gauges to reach zero. Nodes release a vanished client's state and abandoned
 /// transfers within 30 s, and a connection within 40 s.
@@ -52,9 +52,10 @@ fn in_flight(cluster: &SimCluster) -> BTreeMap<(usize, &'static str), u64> {
 
 #[cfg(test)]
 mod tests {
+    use coracle_jepsen_check::trace::{Detail, Trace};
+
     use super::*;
     use crate::simulation::{RunParams, draw};
-    use crate::trace::{Detail, Trace};
 
     #[test]
     fn leak_is_found() {

@@ -4,10 +4,10 @@
 use std::path::PathBuf;
 
 use clap::ValueEnum;
-use coracle_storage::Mutant;
+use coracle_jepsen_check::trace::Detail;
+use coracle_storage_env::Mutant;
 
 use crate::nemesis::Fault;
-use crate::trace::Detail;
 
 /// The parameters of a run, and the output that it produces.
 #[derive(Clone, Debug)]

@@ -5,19 +5,19 @@
 use std::time::Duration;
 
 use coracle_client::{Builder, Client, Error};
+use coracle_jepsen_check::history::calls::Calls;
+use coracle_jepsen_check::rng;
+use coracle_jepsen_check::workload::{
+    Actor, Workload, bank, cached, counter, expiry, feed, list, queue, range, scan, set, snapshot,
+    subscription,
+};
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::params::FeedWorkload;
-use crate::cluster::sim::SimCluster;
-use crate::history::calls::Calls;
-use crate::rng;
-use crate::workload::{
-    Actor, Workload, bank, cached, counter, expiry, feed, list, queue, range, scan, set, snapshot,
-    subscription,
-};
+use crate::cluster::SimCluster;
 
 /// Number of clients; fewer than with real processes, to bound the cost of a run.
 const CLIENTS: u32 = 2;

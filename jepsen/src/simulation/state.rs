@@ -5,16 +5,17 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use coracle_jepsen_check::history::Recorder;
+use coracle_jepsen_check::rng;
+use coracle_jepsen_check::trace::Trace;
+use coracle_jepsen_check::workload::register::{Caller, Load, Worker};
+
 use super::draw;
 use super::params::Options;
 use super::side_workload::{self, SideWorkload};
-use crate::cluster::sim::SimCluster;
-use crate::history::Recorder;
+use crate::cluster::SimCluster;
 use crate::invariant::Monitor;
 use crate::nemesis::Mix;
-use crate::rng;
-use crate::trace::Trace;
-use crate::workload::register::{Caller, Load, Worker};
 
 /// Interval between samples of the nodes.
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);

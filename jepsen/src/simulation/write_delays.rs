@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_jepsen_check::rng;
 use coracle_proto::shard_map::META_SHARD;
 use coracle_raft::command::{RequestId, Write};
 use coracle_raft::group::Group;
@@ -16,8 +17,7 @@ use tokio::time::{Instant, sleep};
 
 use super::draw;
 use super::state::{OPERATION_TIMEOUT, Run, SAMPLE_INTERVAL};
-use crate::cluster::sim::{Settings, SimCluster};
-use crate::rng;
+use crate::cluster::{Settings, SimCluster};
 
 /// One in this many runs has the check, which adds three virtual seconds.
 const CHECKED_ONE_IN: u64 = 2;

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_client::{Client, Error};
-use coracle_jepsen::cluster::sim::exec::DiskSpeed;
-use coracle_jepsen::cluster::sim::net::{Down, LinkSpeed};
-use coracle_jepsen::cluster::sim::{Settings, SimCluster};
-use coracle_jepsen::trace::{Detail, Trace, init_logging};
+use coracle_jepsen::cluster::exec::DiskSpeed;
+use coracle_jepsen::cluster::net::{Down, LinkSpeed};
+use coracle_jepsen::cluster::{Settings, SimCluster};
+use coracle_jepsen_check::trace::{Detail, Trace, init_logging};
 use coracle_raft::clock::HybridTime;
 use coracle_raft::host::Host;
-use coracle_server::clock::Clock;
-use coracle_storage::fs::faulty::Loss;
+use coracle_server_base::clock::Clock;
+use coracle_storage_env::fs::faulty::Loss;
 use futures_util::TryStreamExt;
 use tokio::time::{Instant, sleep};
 

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use coracle_client::admin::{ClusterOperation, NewKeyspace, OperationState, SplitAt};
 use coracle_client::{Client, ErrorKind, ShardId};
-use coracle_jepsen::cluster::sim::SimCluster;
-use coracle_jepsen::cluster::sim::net::Down;
+use coracle_jepsen::cluster::SimCluster;
+use coracle_jepsen::cluster::net::Down;
 use coracle_raft::group::Group;
 use coracle_raft::state_machine::ReadView;
-use coracle_storage::fs::faulty::Loss;
+use coracle_storage_env::fs::faulty::Loss;
 use tokio::time::{Instant, sleep};
 
 use crate::clocks::{assert_writable, host, led_by, new_client, run};

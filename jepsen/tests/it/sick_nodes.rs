@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use coracle_client::admin::{Init, OperationKind, SplitAt};
 use coracle_client::{Outcome, ShardId};
-use coracle_jepsen::cluster::sim::SimCluster;
-use coracle_jepsen::cluster::sim::failpoints::Trigger;
-use coracle_jepsen::cluster::sim::net::Down;
+use coracle_jepsen::cluster::SimCluster;
+use coracle_jepsen::cluster::failpoints::Trigger;
+use coracle_jepsen::cluster::net::Down;
 use coracle_raft::group::Group;
 use coracle_raft::raft_status::RaftRole;
-use coracle_storage::Failpoint;
-use coracle_storage::failpoint::FailAction;
-use coracle_storage::fs::faulty::Loss;
+use coracle_storage_env::Failpoint;
+use coracle_storage_env::failpoint::FailAction;
+use coracle_storage_env::fs::faulty::Loss;
 use tokio::time::{Instant, sleep};
 
 use crate::clocks::{assert_writable, host, led_by, new_client, run};

@@ -26,8 +26,9 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use coracle_storage::Error;
 use coracle_storage::state::{IndexedBatch, Key, Kind, View, key};
-use coracle_storage::{Error, Mutant};
+use coracle_storage_env::Mutant;
 
 use super::result::PLAIN_RESULT_BYTES;
 use crate::command::RequestId;

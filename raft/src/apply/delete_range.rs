@@ -25,8 +25,8 @@
 //! id, deletes nothing written since.
 
 use bytes::Bytes;
-use coracle_storage::Mutant;
 use coracle_storage::state::{IndexedBatch, KeyRange};
+use coracle_storage_env::Mutant;
 
 use super::change_log::EntryChanges;
 use super::reply::ApplyError;

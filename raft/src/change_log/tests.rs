@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use coracle_storage::fs::faulty::FaultyFs;
 use coracle_storage::state::{ChangeWriter, FilterState, MapEngines, OpenState, ReplicaState, key};
+use coracle_storage_env::fs::faulty::FaultyFs;
 
 use super::*;
 use crate::apply::GroupState;

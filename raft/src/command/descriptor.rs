@@ -2,7 +2,7 @@
 //! membership is in Raft's own records.
 
 use bytes::{BufMut, BytesMut};
-use coracle_storage::Mutant;
+use coracle_storage_env::Mutant;
 
 use crate::wire::{Malformed, Reader};
 

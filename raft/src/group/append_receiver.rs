@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use coracle_storage::ReplicaId;
-use coracle_storage::exec::Exec;
 use coracle_storage::log::Log;
+use coracle_storage_env::exec::Exec;
 use futures_util::StreamExt;
 use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
 use parking_lot::Mutex;

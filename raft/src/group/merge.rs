@@ -20,6 +20,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use coracle_proto::limits::MERGE_BYTES_MAX;
 use coracle_storage::ReplicaId;
 use tokio::time::Instant;
 
@@ -33,10 +34,6 @@ use crate::error::ChangeError;
 pub use crate::merge_status::{Absorbed, Frozen, MergeStatus};
 use crate::state_machine::local_groups::FrozenReplica;
 use crate::types::ShardId;
-
-/// Maximum size of an absorbed group. Neither group serves during the copy: a few seconds on a 100
-/// MB/s disk.
-pub const MERGE_BYTES_MAX: u64 = 256 << 20;
 
 /// The announcement of a merge to one of its groups.
 #[derive(Clone, Debug, PartialEq, Eq)]

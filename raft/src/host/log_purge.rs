@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use coracle_storage::{ReplicaId, Space};
+use coracle_storage::ReplicaId;
+use coracle_storage_env::Space;
 use tokio::time::Instant;
 
 use super::log_budget::LogPressure;

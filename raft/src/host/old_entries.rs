@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_storage::fs::{read_file, write_file_atomic};
 use coracle_storage::{Error, ReplicaId};
+use coracle_storage_env::fs::{read_file, write_file_atomic};
 use tokio::sync::oneshot;
 
 use super::{Host, log_callback, log_result};

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_storage::state::ReplicaState;
-use coracle_storage::{Error, Failpoint, ReplicaId};
+use coracle_storage::{Error, ReplicaId};
+use coracle_storage_env::Failpoint;
 use tokio::sync::oneshot;
 
 use super::replica_dir::{clear_dir, copy_store};

@@ -15,7 +15,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_storage::state::{MetaName, ReplicaState, checkpoint, key};
-use coracle_storage::{Error, Failpoint, Mutant, ReplicaId};
+use coracle_storage::{Error, ReplicaId};
+use coracle_storage_env::{Failpoint, Mutant};
 use futures_util::future::BoxFuture;
 use tokio::sync::oneshot;
 

@@ -17,7 +17,8 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use coracle_storage::{Mutant, ReplicaId};
+use coracle_storage::ReplicaId;
+use coracle_storage_env::Mutant;
 use futures_util::stream::Fuse;
 use futures_util::{FutureExt, Stream, StreamExt};
 use openraft::EntryPayload;

@@ -10,10 +10,11 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_storage::exec::Exec;
-use coracle_storage::fs::{Fs, OpenMode, read_exact_at};
+use coracle_storage::ReplicaId;
 use coracle_storage::state::{Engine, IncomingCheckpoint, Manifest};
-use coracle_storage::{Failpoint, ReplicaId};
+use coracle_storage_env::Failpoint;
+use coracle_storage_env::exec::Exec;
+use coracle_storage_env::fs::{Fs, OpenMode, read_exact_at};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use coracle_storage::exec::RealExec;
-use coracle_storage::fs::faulty::FaultyFs;
+use coracle_storage_env::exec::RealExec;
+use coracle_storage_env::fs::faulty::FaultyFs;
 
 use super::outgoing::tests::{DELAY, VOTER, notice, writes};
 use super::transport::ResponseFuture;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle_storage::Mutant;
+use coracle_storage_env::Mutant;
 
 use super::queue::{QueueItem, WriteSender, Written};
 use crate::error::{GroupError, Outcome};

@@ -1,6 +1,6 @@
 //! Queues callers' writes, and waits for their results until their deadline.
 
-use coracle_storage::Mutant;
+use coracle_storage_env::Mutant;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 

@@ -18,7 +18,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_storage::{Failpoint, Mutant, ReplicaId};
+use coracle_storage::ReplicaId;
+use coracle_storage_env::{Failpoint, Mutant};
 use openraft::LinearizerOption;
 use openraft::errors::{LinearizableReadError, RaftError};
 use parking_lot::Mutex;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use coracle_storage::exec::Exec;
+use coracle_storage_env::exec::Exec;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;

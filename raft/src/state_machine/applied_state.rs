@@ -10,8 +10,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use coracle_storage::ReplicaId;
 use coracle_storage::state::{Batch, Engine, IndexedBatch, MetaName, ReplicaState};
-use coracle_storage::{Mutant, ReplicaId};
+use coracle_storage_env::Mutant;
 use openraft::EntryPayload;
 use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 use tokio::sync::watch;

@@ -39,8 +39,8 @@ mod tests {
     use std::path::Path;
     use std::sync::Arc;
 
-    use coracle_storage::fs::faulty::FaultyFs;
     use coracle_storage::state::{MapEngines, OpenState, ReplicaState};
+    use coracle_storage_env::fs::faulty::FaultyFs;
     use openraft::EntryPayload;
 
     use super::*;

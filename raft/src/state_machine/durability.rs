@@ -3,8 +3,8 @@
 use std::io;
 use std::sync::atomic::Ordering;
 
-use coracle_storage::Mutant;
 use coracle_storage::state::{FilterState, ReplicaState};
+use coracle_storage_env::Mutant;
 
 use super::applied_state::{AppliedState, no_store};
 use super::live_state::DurableProgress;

@@ -12,8 +12,8 @@
 
 use std::io;
 
-use coracle_storage::Mutant;
 use coracle_storage::state::{ReplicaState, WriteAttempt};
+use coracle_storage_env::Mutant;
 use openraft::EntryPayload;
 
 use super::applied_state::{AppliedState, PreparedBatch, entry_bytes};

@@ -5,8 +5,8 @@
 
 use std::io;
 
-use coracle_storage::Mutant;
 use coracle_storage::state::{Batch, Kind, MetaName, ReplicaState, View, key};
+use coracle_storage_env::Mutant;
 
 use super::applied_state::{AppliedState, no_store};
 use super::live_state::encode_clean_epoch;
@@ -234,8 +234,8 @@ mod tests {
     use std::sync::Arc;
 
     use coracle_proto::entity::EntityRule;
-    use coracle_storage::fs::faulty::{FaultyFs, Loss};
     use coracle_storage::state::{MapEngines, OpenState, ReplicaState};
+    use coracle_storage_env::fs::faulty::{FaultyFs, Loss};
     use openraft::EntryPayload;
 
     use super::*;

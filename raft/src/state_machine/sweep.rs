@@ -168,8 +168,8 @@ mod tests {
     use std::path::Path;
     use std::sync::Arc;
 
-    use coracle_storage::fs::faulty::{FaultyFs, Loss};
     use coracle_storage::state::{MapEngines, OpenState};
+    use coracle_storage_env::fs::faulty::{FaultyFs, Loss};
 
     use super::*;
     use crate::apply::history::COUNTER_BITS;

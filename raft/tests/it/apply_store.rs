@@ -9,10 +9,10 @@ use bytes::Bytes;
 use coracle_raft::apply::dedup::Bounds;
 use coracle_raft::apply::{ApplyError, GroupState, Reply, apply, state_hash};
 use coracle_raft::types::Position;
-use coracle_storage::fs::faulty::FaultyFs;
 use coracle_storage::state::{
     Batch, Engine, Engines, FilterState, IndexedBatch, Kind, MapEngines, OpenState,
 };
+use coracle_storage_env::fs::faulty::FaultyFs;
 
 const DIR: &str = "/state";
 

@@ -14,8 +14,8 @@ use coracle_raft::command::{
 };
 use coracle_raft::state_machine::ReadView;
 use coracle_raft::types::{NodeId, ShardId};
-use coracle_storage::Failpoint;
 use coracle_storage::state::{Kind, change_records};
+use coracle_storage_env::Failpoint;
 
 use crate::apply_harness::{
     KEYSPACE, START_MS, TestGroup, applied_version, increment, operation, put, request, when,

@@ -23,13 +23,13 @@ use coracle_raft::network::transport::{Address, Lane, ResponseFuture, Transport,
 use coracle_raft::observer::{Observer, Stage};
 use coracle_raft::raft_status::RaftRole;
 use coracle_raft::types::{NodeId, ShardId};
-use coracle_storage::exec::{Exec, Job, RealExec, Task, Wake, WorkerStep};
-use coracle_storage::failpoint::{FailAction, Failpoint};
-use coracle_storage::fs::Fs;
-use coracle_storage::fs::faulty::{FaultyFs, FsOp, Loss};
 use coracle_storage::log::Log;
 use coracle_storage::state::MapEngines;
 use coracle_storage::{LogOptions, ReplicaId};
+use coracle_storage_env::exec::{Exec, Job, RealExec, Task, Wake, WorkerStep};
+use coracle_storage_env::failpoint::{FailAction, Failpoint};
+use coracle_storage_env::fs::Fs;
+use coracle_storage_env::fs::faulty::{FaultyFs, FsOp, Loss};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;

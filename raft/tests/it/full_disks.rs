@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use coracle_raft::error::GroupError;
 use coracle_raft::types::NodeId;
-use coracle_storage::{Fs, OpenMode};
+use coracle_storage_env::{Fs, OpenMode};
 use tokio::time::Instant;
 
 use crate::cluster::{SHARD, TestCluster};

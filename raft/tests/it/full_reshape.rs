@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_raft::types::NodeId;
-use coracle_storage::fs::faulty::FaultyFs;
-use coracle_storage::{Failpoint, Fs};
+use coracle_storage_env::fs::faulty::FaultyFs;
+use coracle_storage_env::{Failpoint, Fs};
 
 use crate::cluster::{FailpointHook, SHARD};
 use crate::learners::until;

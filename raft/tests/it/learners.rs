@@ -14,7 +14,7 @@ use coracle_raft::lag::Lag;
 use coracle_raft::raft_status::RaftRole;
 use coracle_raft::types::{NodeId, Role};
 use coracle_storage::ReplicaId;
-use coracle_storage::fs::Fs;
+use coracle_storage_env::fs::Fs;
 use tokio::time::Instant;
 
 use crate::cluster::{SHARD, TestCluster};

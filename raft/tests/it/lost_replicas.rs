@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use coracle_raft::host::ReplicaCondition;
 use coracle_raft::types::NodeId;
-use coracle_storage::{Failpoint, ReplicaId};
+use coracle_storage::ReplicaId;
+use coracle_storage_env::Failpoint;
 
 use crate::cluster::SHARD;
 use crate::learners::until;

@@ -18,9 +18,10 @@ use coracle_raft::host::ReplicaCondition;
 use coracle_raft::raft_status::RaftRole;
 use coracle_raft::state_machine::ReadView;
 use coracle_raft::types::{NodeId, ShardId};
-use coracle_storage::fs::Fs;
+use coracle_storage::ReplicaId;
 use coracle_storage::state::{IndexedBatch, MapEngines, OpenState, ReplicaState};
-use coracle_storage::{Failpoint, ReplicaId};
+use coracle_storage_env::Failpoint;
+use coracle_storage_env::fs::Fs;
 use tokio::time::{Instant, timeout};
 
 use crate::cluster::{SHARD, WallClock};

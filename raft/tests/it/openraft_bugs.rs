@@ -29,8 +29,8 @@ use coracle_raft::command::{Change, Operation, RequestId, Write};
 use coracle_raft::group::Group;
 use coracle_raft::raft_status::RaftRole;
 use coracle_raft::types::NodeId;
-use coracle_storage::fs::Fs;
-use coracle_storage::fs::faulty::{Loss, SeededRng};
+use coracle_storage_env::fs::Fs;
+use coracle_storage_env::fs::faulty::{Loss, SeededRng};
 use tokio::time::Instant;
 
 use crate::cluster::{SHARD, TestCluster, WallClock};

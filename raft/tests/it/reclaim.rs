@@ -21,11 +21,11 @@ use coracle_raft::lease::Timing;
 use coracle_raft::network::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
 use coracle_raft::raft_status::RaftRole;
 use coracle_raft::types::NodeId;
-use coracle_storage::exec::{Exec, RealExec};
-use coracle_storage::fs::RealFs;
 use coracle_storage::log::Log;
 use coracle_storage::state::{RocksEngines, StateOptions, key};
 use coracle_storage::{LogOptions, ReplicaId};
+use coracle_storage_env::exec::{Exec, RealExec};
+use coracle_storage_env::fs::RealFs;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 

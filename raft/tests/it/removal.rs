@@ -16,14 +16,14 @@ use coracle_raft::host::{Host, HostOptions, LogBudget, ReplicaCondition};
 use coracle_raft::lease::Timing;
 use coracle_raft::network::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
 use coracle_raft::types::{NodeId, ShardId};
-use coracle_storage::exec::{Exec, RealExec};
-use coracle_storage::fs::Fs;
-use coracle_storage::fs::faulty::{FaultyFs, FsOp};
 use coracle_storage::log::{Log, Recovery};
 use coracle_storage::state::{
     Batch, Engine, Engines, Filter, MapEngines, OpenState, RowCache, View,
 };
 use coracle_storage::{Error, LogOptions, ReplicaId};
+use coracle_storage_env::exec::{Exec, RealExec};
+use coracle_storage_env::fs::Fs;
+use coracle_storage_env::fs::faulty::{FaultyFs, FsOp};
 use parking_lot::{Condvar, Mutex};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use coracle_raft::types::NodeId;
-use coracle_storage::fs::faulty::FsOp;
+use coracle_storage_env::fs::faulty::FsOp;
 use tokio::time::Instant;
 
 use crate::cluster::{SHARD, TestCluster};

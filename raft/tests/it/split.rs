@@ -17,7 +17,8 @@ use coracle_raft::error::ChangeError;
 use coracle_raft::group::{Group, SplitPlan};
 use coracle_raft::host::ReplicaCondition;
 use coracle_raft::types::{NodeId, Position, Role, ShardId};
-use coracle_storage::{Failpoint, ReplicaId};
+use coracle_storage::ReplicaId;
+use coracle_storage_env::Failpoint;
 use tokio::time::Instant;
 
 use crate::cluster::{FailpointHook, SHARD};
@@ -412,9 +413,9 @@ trait ShardDirs {
     fn exists_under_shards(&self, replica: u64) -> bool;
 }
 
-impl ShardDirs for coracle_storage::fs::faulty::FaultyFs {
+impl ShardDirs for coracle_storage_env::fs::faulty::FaultyFs {
     fn exists_under_shards(&self, replica: u64) -> bool {
-        use coracle_storage::fs::Fs as _;
+        use coracle_storage_env::fs::Fs as _;
         self.exists(std::path::Path::new(&format!("/shards/{replica:016x}")))
     }
 }

@@ -19,11 +19,11 @@ use coracle_raft::lease::Timing;
 use coracle_raft::network::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
 use coracle_raft::state_machine::ReadView;
 use coracle_raft::types::{NodeId, ShardId};
-use coracle_storage::exec::{Exec, RealExec};
-use coracle_storage::fs::{Fs, RealFs};
 use coracle_storage::log::Log;
 use coracle_storage::state::{Engines, Kind, OpenState, RocksEngines, StateOptions};
 use coracle_storage::{LogOptions, ReplicaId};
+use coracle_storage_env::exec::{Exec, RealExec};
+use coracle_storage_env::fs::{Fs, RealFs};
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::{NoopObserver, WallClock};

@@ -14,12 +14,12 @@ use coracle_raft::host::{Host, HostOptions, LogBudget};
 use coracle_raft::lease::Timing;
 use coracle_raft::network::transport::Transport;
 use coracle_raft::types::NodeId;
-use coracle_storage::exec::{Exec, Job, NextStep, Task, Wake, WorkerStep};
-use coracle_storage::fs::Fs;
-use coracle_storage::fs::faulty::FaultyFs;
 use coracle_storage::log::Log;
 use coracle_storage::state::MapEngines;
 use coracle_storage::{LogOptions, ReplicaId};
+use coracle_storage_env::exec::{Exec, Job, NextStep, Task, Wake, WorkerStep};
+use coracle_storage_env::fs::Fs;
+use coracle_storage_env::fs::faulty::FaultyFs;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 

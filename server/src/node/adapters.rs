@@ -12,14 +12,14 @@ use coracle_proto::v1;
 use coracle_raft::network::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
 use coracle_raft::observer::{self, Observer};
 use coracle_raft::types::NodeId;
+use coracle_server_base::metrics::{Metrics, ReadCounters, ReadServed, Stage, Stages};
+use coracle_server_control::{CommandError, CommandTarget, Controller, PeerCommands};
+use coracle_server_request::context::RequestContext;
+use coracle_server_request::router::{ForwardError, Forwarder};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
-use crate::control::{CommandError, CommandTarget, Controller, PeerCommands};
-use crate::metrics::{Metrics, ReadCounters, ReadServed, Stage, Stages};
-use crate::request::context::RequestContext;
-use crate::request::router::{ForwardError, Forwarder};
 use crate::rpc::cluster::Keyspaces;
 use crate::transport::PeerTransport;
 
@@ -108,7 +108,7 @@ impl Forwarder for ForwardOverTransport {
 /// maps to all nodes anyway.
 pub(super) struct LocalMapSource(pub(super) Arc<Controller>);
 
-impl crate::shard_map::MapSource for LocalMapSource {
+impl coracle_server_base::shard_map::MapSource for LocalMapSource {
     fn refresh(&self) -> BoxFuture<'static, ()> {
         let controller = self.0.clone();
         async move {

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::diagnosis::Problem;
-use crate::metrics::{Family, GaugeF64};
+use coracle_server_base::metrics::{Family, GaugeF64};
+use coracle_server_diagnosis::Problem;
 
 /// The exporter of one node.
 ///
@@ -40,8 +40,9 @@ impl Alerts {
 
 #[cfg(test)]
 mod tests {
+    use coracle_server_base::metrics::{Build, Metrics};
+
     use super::*;
-    use crate::metrics::{Build, Metrics};
 
     #[test]
     fn a_series_needs_two_rounds_and_ends_with_its_problem() {

@@ -11,9 +11,22 @@ use coracle_proto::shard_map::ShardId;
 use coracle_raft::host::{Host, HostOptions, LogBudget};
 use coracle_raft::lease::Timing;
 use coracle_raft::types::NodeId;
-use coracle_storage::fs::Fs;
+use coracle_server_base::load::Loads;
+use coracle_server_base::metrics::Stage;
+use coracle_server_control::node_backup::{Uploader, UploaderParts};
+use coracle_server_control::records::Records;
+use coracle_server_control::{AccessControl, BackupControl, Controller, Failpoints};
+use coracle_server_request::admission::Admission;
+use coracle_server_request::feed::peers::FeedPeers;
+use coracle_server_request::feed::retention::Retention;
+use coracle_server_request::feed::snapshot::Snapshots;
+use coracle_server_request::feed::upkeep;
+use coracle_server_request::feed::watch::Watches;
+use coracle_server_request::request_ids::RequestIds;
+use coracle_server_request::router::{self, Router};
 use coracle_storage::log::{Log, Recovery};
 use coracle_storage::{Error, LogOptions};
+use coracle_storage_env::fs::Fs;
 use parking_lot::Mutex;
 
 use super::adapters::{ForwardOverTransport, GatedTransport, GroupMetrics, LocalMapSource};
@@ -26,19 +39,6 @@ use super::gossip::rollback::LOST_REASON;
 use super::keyspace_cleanup;
 use super::member::{Member, OpenLog};
 use super::memory::MemoryShares;
-use crate::backup::{Uploader, UploaderParts};
-use crate::control::records::Records;
-use crate::control::{AccessControl, BackupControl, Controller, Failpoints};
-use crate::load::Loads;
-use crate::metrics::Stage;
-use crate::request::admission::Admission;
-use crate::request::feed::peers::FeedPeers;
-use crate::request::feed::retention::Retention;
-use crate::request::feed::snapshot::Snapshots;
-use crate::request::feed::upkeep;
-use crate::request::feed::watch::Watches;
-use crate::request::request_ids::RequestIds;
-use crate::request::router::{self, Router};
 
 impl Member {
     /// Starts a node that just joined, or one on a copied directory once the copy is verified.
@@ -353,7 +353,8 @@ fn count_files(fs: &dyn Fs, dir: &Path) -> Result<usize, String> {
 
 #[cfg(test)]
 mod tests {
-    use coracle_storage::RealFs;
+    use coracle_server_base::config::{Config, Sources};
+    use coracle_storage_env::RealFs;
 
     use super::*;
 
@@ -369,5 +370,13 @@ mod tests {
         assert_eq!(check(dir.path(), 2), Ok(()));
         // The name is too long, which causes an I/O error.
         assert!(check(&dir.path().join("d".repeat(300)), 2).is_err());
+    }
+
+    /// Defaults that another crate also defines must match.
+    #[test]
+    fn log_defaults_match_the_storage_crate() {
+        let (config, log) = (Config::load(&Sources::default()).unwrap(), LogOptions::default());
+        assert_eq!(config.storage.log_segment_bytes, log.segment_bytes);
+        assert_eq!(config.storage.log_bytes_target, log.log_bytes_target);
     }
 }

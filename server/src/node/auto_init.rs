@@ -11,13 +11,14 @@ use std::time::Duration;
 
 use coracle_proto::peer::KnownNode;
 use coracle_proto::v1;
+use coracle_server_base::identity::ClusterId;
+use coracle_server_control as control;
+use coracle_server_control::{IdentityStore, InitError, InitOptions};
 use futures_util::future::join_all;
 use prost::Message;
 use tokio::time::{Instant, sleep};
 
 use super::context::NodeContext;
-use crate::control::{self, IdentityStore, InitError, InitOptions};
-use crate::identity::ClusterId;
 use crate::rpc::admin::Operator;
 use survey::{Survey, Verdict};
 

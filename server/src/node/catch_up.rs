@@ -10,11 +10,10 @@ use std::time::Duration;
 use coracle_raft::group::Group;
 use coracle_raft::host::Host;
 use coracle_raft::raft_status::RaftRole;
+use coracle_server_request::admission::Admission;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-
-use crate::request::admission::Admission;
 
 /// Interval between probes of a replica.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

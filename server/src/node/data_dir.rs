@@ -19,18 +19,17 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use bytes::Bytes;
 use coracle_proto::{formats, peer, v1};
 use coracle_raft::types::NodeId;
-use coracle_storage::ReplicaId;
-use coracle_storage::fs::{Fs, read_file, write_file_atomic};
-use parking_lot::Mutex;
-use prost::Message;
-use tokio::sync::watch;
-
-use crate::control::IdentityStore;
-use crate::identity::{
+use coracle_server_base::identity::{
     ClusterId, Error, FreshDir, Identity, Locking, OpenedDir, Peer, PeerStarts, Peers, RolledBack,
     Start, StartHistory,
 };
-use crate::release::Release;
+use coracle_server_base::release::Release;
+use coracle_server_control::IdentityStore;
+use coracle_storage::ReplicaId;
+use coracle_storage_env::fs::{Fs, read_file, write_file_atomic};
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::sync::watch;
 
 /// Identity of this node within its cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]

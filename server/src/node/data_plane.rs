@@ -9,7 +9,13 @@ use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_raft::apply::history::{PINS_MAX, RETENTION_MS};
 use coracle_raft::clock::HybridTime;
-use coracle_storage::exec::Exec;
+use coracle_server_base::shard_map::MapCache;
+use coracle_server_control::{DataPlane, FixedArc, FixedRing};
+use coracle_server_request::context::RequestContext;
+use coracle_server_request::error::mismatched;
+use coracle_server_request::fix_version::{self, FAN_OUT_MAX};
+use coracle_server_request::router::Router;
+use coracle_storage_env::exec::Exec;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt};
@@ -18,12 +24,6 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::data_dir::DataDir;
-use crate::control::{DataPlane, FixedArc, FixedRing};
-use crate::request::context::RequestContext;
-use crate::request::error::mismatched;
-use crate::request::fix_version::{self, FAN_OUT_MAX};
-use crate::request::router::Router;
-use crate::shard_map::MapCache;
 
 /// Time to fix and pin a version on all shards. It outlasts an election.
 const FIX_TIMEOUT: Duration = Duration::from_secs(10);

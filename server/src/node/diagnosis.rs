@@ -1,4 +1,4 @@
-//! Collects the snapshots that [`crate::diagnosis`] judges: periodically for `coracle_problem`, and
+//! Collects the snapshots that [`coracle_server_diagnosis`] judges: periodically for `coracle_problem`, and
 //! on request for `coracle doctor`.
 //!
 //! A periodic snapshot holds only the node's own status, so it costs no message. The controller's
@@ -12,6 +12,8 @@ use bytes::Bytes;
 use coracle_proto::peer::elastic;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1::{self, NodeState};
+use coracle_server_base::activity::Activity;
+use coracle_server_diagnosis::{Snapshot, diagnose};
 use futures_util::FutureExt;
 use futures_util::future::{Shared, join, join_all};
 use parking_lot::Mutex;
@@ -25,8 +27,6 @@ use super::health::NodeHealth;
 use super::operator::still_starting;
 use super::peer_statuses::{self, ANSWER_TIMEOUT, Answer};
 use super::planned_stops;
-use crate::activity::Activity;
-use crate::diagnosis::{Snapshot, diagnose};
 use crate::rpc::admin::Operator;
 use crate::rpc::diagnosis::Diagnosed;
 use crate::rpc::http::Probe;

@@ -3,12 +3,12 @@
 use std::sync::atomic::Ordering;
 
 use coracle_raft::raft_status::RaftRole;
-use coracle_storage::fs::{Fs, Space};
+use coracle_server_base::clock::PeerClocks;
+use coracle_server_base::config;
+use coracle_server_base::metrics::Metrics;
+use coracle_storage_env::fs::{Fs, Space};
 
 use super::member::Member;
-use crate::clock::PeerClocks;
-use crate::config;
-use crate::metrics::Metrics;
 
 /// Updates the process gauges. For `fs` see [`config::read_fd_usage`].
 pub(crate) fn collect_process(metrics: &Metrics, fs: &dyn Fs) {

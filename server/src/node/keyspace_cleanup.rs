@@ -13,13 +13,12 @@ use coracle_proto::limits::DEADLINE_MAX;
 use coracle_proto::reason::Fault;
 use coracle_proto::shard_map::{Keyspace, KeyspaceId};
 use coracle_proto::v1;
+use coracle_server_control::Controller;
+use coracle_server_request::context::RequestContext;
+use coracle_server_request::delete_range::DeleteRange;
+use coracle_server_request::router::Router;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-
-use crate::control::Controller;
-use crate::request::context::RequestContext;
-use crate::request::delete_range::DeleteRange;
-use crate::request::router::Router;
 
 /// Interval for polling the shard map and for retries.
 const INTERVAL: Duration = Duration::from_secs(1);

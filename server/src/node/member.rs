@@ -3,16 +3,16 @@
 use std::sync::Arc;
 
 use coracle_raft::host::Host;
+use coracle_server_control::Controller;
+use coracle_server_request::feed::peers::FeedPeers;
+use coracle_server_request::feed::retention::Retention;
+use coracle_server_request::feed::snapshot::Snapshots;
+use coracle_server_request::feed::watch::Watches;
+use coracle_server_request::router::Router;
 use coracle_storage::log::{Damage, Log, Recovery};
 
 use super::catch_up::CatchUp;
 use super::data_dir::NodeIdentity;
-use crate::control::Controller;
-use crate::request::feed::peers::FeedPeers;
-use crate::request::feed::retention::Retention;
-use crate::request::feed::snapshot::Snapshots;
-use crate::request::feed::watch::Watches;
-use crate::request::router::Router;
 
 /// A node in a cluster.
 pub(crate) struct Member {

@@ -1,10 +1,9 @@
 //! Divides the memory budget and reports each part's usage. `storage` enforces the shares; requests
 //! in flight have a separate limit (see `admission`).
 
+use coracle_server_base::metrics::Metrics;
 use coracle_storage::Log;
 use coracle_storage::state::Engines;
-
-use crate::metrics::Metrics;
 
 /// Cap on the log cache, which gets an eighth of the budget. It serves followers near the log's
 /// tail; those further behind are served from disk, so more would not help.

@@ -10,14 +10,15 @@ use coracle_proto::shard_map::ShardId;
 use coracle_proto::{peer, v1};
 use coracle_raft::host::Host;
 use coracle_raft::types::NodeId;
+use coracle_server_base::identity::ClusterId;
+use coracle_server_control as control;
+use coracle_server_control::{Controller, InitError, InitOptions};
 use rand::RngExt;
 use tokio::time::Instant;
 
 use super::context::NodeContext;
 use super::member::Member;
 use super::planned_stops::PlannedStops;
-use crate::control::{self, Controller, InitError, InitOptions};
-use crate::identity::ClusterId;
 use crate::rpc::admin::{Operator, not_initialized};
 
 #[tonic::async_trait]

@@ -8,15 +8,15 @@ use coracle_proto::peer::{self, GroupMessage, KnownNode};
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::ShardId;
 use coracle_raft::types::NodeId;
+use coracle_server_control::IdentityStore;
+use coracle_server_request::feed::peers::FeedPeers;
+use coracle_server_request::response::to_pipeline;
 use coracle_storage::ReplicaId;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use prost::Message;
 
 use super::context::NodeContext;
-use crate::control::IdentityStore;
-use crate::request::feed::peers::FeedPeers;
-use crate::request::response::to_pipeline;
 use crate::rpc::admin::Operator;
 use crate::transport::Inbound;
 

@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use coracle_proto::peer::KnownNode;
 use coracle_proto::v1;
+use coracle_server_base::identity::{Identity, Peers};
+use coracle_server_base::release::Release;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -15,8 +17,6 @@ use tokio_util::sync::CancellationToken;
 use super::context::NodeParts;
 use super::data_dir::peek_map;
 use super::{Node, load_tls};
-use crate::identity::{Identity, Peers};
-use crate::release::Release;
 use crate::transport::{Introduction, PeerTransport, Settings};
 
 /// Wait for the answers of one round. Short, because a hung node delays every start by this much.

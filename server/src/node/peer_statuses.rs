@@ -6,9 +6,8 @@ use bytes::Bytes;
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::shard_map::NodeId;
 use coracle_proto::{peer, v1};
+use coracle_server_control::{CommandTarget, PeerCommands, is_unknown_command};
 use prost::Message;
-
-use crate::control::{CommandTarget, PeerCommands, is_unknown_command};
 
 /// Time for a node to answer. One that hangs delays every diagnosis by this much.
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -79,11 +78,11 @@ fn status_of_first_release(
 #[allow(clippy::disallowed_methods, reason = "tokio::test expands to Runtime::block_on")]
 mod tests {
     use coracle_proto::peer::{CommandDone, KnownNode};
+    use coracle_server_control::CommandError;
     use futures_util::FutureExt;
     use futures_util::future::BoxFuture;
 
     use super::*;
-    use crate::control::CommandError;
 
     /// A peer whose answers a function gives; `None` is no answer.
     struct Peer(fn(Kind) -> Option<CommandDone>);

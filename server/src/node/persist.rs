@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use coracle_proto::peer;
 use coracle_raft::types::NodeId;
-use coracle_storage::exec::Exec;
+use coracle_server_base::identity::{PeerStarts, Start};
+use coracle_server_base::shard_map::MapCache;
+use coracle_storage_env::exec::Exec;
 use tokio_util::sync::CancellationToken;
 
 use super::context::NodeContext;
 use super::data_dir::DataDir;
-use crate::identity::{PeerStarts, Start};
-use crate::shard_map::MapCache;
 
 /// Interval for persisting the start histories. A crash loses the peers' progress since the last
 /// write.
@@ -110,12 +110,12 @@ mod tests {
     use std::path::Path;
 
     use coracle_proto::v1;
-    use coracle_storage::exec::RealExec;
-    use coracle_storage::fs::faulty::FaultyFs;
+    use coracle_server_base::identity::Locking;
+    use coracle_storage_env::exec::RealExec;
+    use coracle_storage_env::fs::faulty::FaultyFs;
     use tokio::time::Instant;
 
     use super::*;
-    use crate::identity::Locking;
 
     #[tokio::test]
     async fn failed_map_write_is_retried_without_a_new_epoch() {

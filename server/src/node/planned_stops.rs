@@ -7,10 +7,9 @@ use std::time::Duration;
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::peer::{KnownNode, Stopping};
 use coracle_raft::types::NodeId;
+use coracle_server_control::{CommandTarget, PeerCommands};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-
-use crate::control::{CommandTarget, PeerCommands};
 
 /// Time for the peers to acknowledge the announcement. It allows for a distant peer, and is all
 /// that a hung one adds to the stop.

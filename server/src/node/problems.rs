@@ -9,13 +9,13 @@ use coracle_proto::limits::CLOCK_BOUND;
 use coracle_proto::shard_map::{Node, NodeState, ShardId, ShardMap};
 use coracle_proto::v1::NodeProblem;
 use coracle_raft::types::NodeId;
-use coracle_storage::fs::Space;
+use coracle_server_base::config::{self, FdUsage};
+use coracle_server_diagnosis::{Problem, span};
+use coracle_server_request::feed::retention::SubscriptionLag;
+use coracle_server_request::router::WriteGate;
+use coracle_storage_env::fs::Space;
 
 use super::context::NodeContext;
-use crate::config::{self, FdUsage};
-use crate::diagnosis::{Problem, span};
-use crate::request::feed::retention::SubscriptionLag;
-use crate::request::router::WriteGate;
 use crate::rpc::listener;
 
 /// Clock offset that is reported as a problem. Writes stop at [`CLOCK_BOUND`].

@@ -8,11 +8,15 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use coracle_backup::RealBuckets;
-use coracle_storage::Mutant;
-use coracle_storage::exec::{Exec, RealExec};
-use coracle_storage::fs::faulty::FaultyFs;
-use coracle_storage::fs::{Fs, RealFs};
+use coracle_server_base::clock::RealClock;
+use coracle_server_base::config::{self, Config};
+use coracle_server_base::identity::Locking;
+use coracle_server_base::net::RealNet;
 use coracle_storage::state::{Engines, RocksEngines, StateOptions};
+use coracle_storage_env::Mutant;
+use coracle_storage_env::exec::{Exec, RealExec};
+use coracle_storage_env::fs::faulty::FaultyFs;
+use coracle_storage_env::fs::{Fs, RealFs};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -20,10 +24,6 @@ use tokio::time::Instant;
 use super::Node;
 use super::context::{Addresses, NodeParts};
 use super::memory::MemoryShares;
-use crate::clock::RealClock;
-use crate::config::{self, Config};
-use crate::identity::Locking;
-use crate::net::RealNet;
 
 /// Maximum concurrent blocking jobs (reads, applies, flushes). More would only queue at the disk.
 const BLOCKING_MAX: usize = 32;
@@ -54,11 +54,6 @@ pub struct RunningNode {
     fatal: watch::Receiver<Option<String>>,
     stop_delay: Duration,
     skip_drain: bool,
-}
-
-/// Returns the memory of the machine or container, or `None` if it is unavailable.
-pub fn machine_memory_bytes() -> Option<u64> {
-    crate::config::memory_bytes(&RealFs)
 }
 
 /// Raises the soft file descriptor limit to the hard limit. Shells and some containers default to

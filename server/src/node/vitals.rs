@@ -9,13 +9,12 @@ use std::time::Duration;
 
 use coracle_proto::reason::Reason;
 use coracle_proto::v1;
-use coracle_storage::fs::Fs;
+use coracle_server_base::config;
+use coracle_server_base::metrics::Metrics;
+use coracle_server_security::audit::Audit;
+use coracle_storage_env::fs::Fs;
 use parking_lot::Mutex;
 use tokio::time::Instant;
-
-use crate::audit::Audit;
-use crate::config;
-use crate::metrics::Metrics;
 
 /// Window of syncs, requests and processor time.
 const RECENT: Duration = Duration::from_secs(30);
@@ -184,15 +183,15 @@ impl Vitals {
 #[cfg(test)]
 #[allow(clippy::disallowed_methods, reason = "tokio::test expands to Runtime::block_on")]
 mod tests {
-    use coracle_storage::RealExec;
-    use coracle_storage::fs::faulty::FaultyFs;
+    use coracle_server_base::clock::RealClock;
+    use coracle_server_base::metrics::{Build, Consistency};
+    use coracle_server_security::audit::{Destination, Event, Kind};
+    use coracle_storage_env::RealExec;
+    use coracle_storage_env::fs::faulty::FaultyFs;
     use tokio::runtime::Handle;
     use tokio_util::sync::CancellationToken;
 
     use super::*;
-    use crate::audit::{Destination, Event, Kind};
-    use crate::clock::RealClock;
-    use crate::metrics::{Build, Consistency};
 
     fn p99_us(syncs: &[(usize, u64)]) -> u64 {
         let none = SyncCounts([0; BUCKETS]);

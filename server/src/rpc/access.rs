@@ -12,14 +12,15 @@ use coracle_proto::shard_map::DEFAULT_KEYSPACE_NAME;
 use coracle_proto::v1::access_service_server::AccessService;
 use coracle_proto::v1::{self, Role};
 use coracle_proto::{limits, peer};
+use coracle_server_control::Controller;
+use coracle_server_request::context::RequestContext;
+use coracle_server_request::router::Router;
+use coracle_server_security::access::{
+    self, ALL_KEYSPACES, ALL_KEYSPACES_NAME, Access, Caller, Keys, Need, change,
+};
 use prost::Message;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
-
-use crate::access::{self, ALL_KEYSPACES, ALL_KEYSPACES_NAME, Access, Caller, Keys, Need, change};
-use crate::control::Controller;
-use crate::request::context::RequestContext;
-use crate::request::router::Router;
 
 /// Timeout of a controller request. Allows for a meta group election, yet is shorter than callers
 /// wait, so that they get the cause of a failure.

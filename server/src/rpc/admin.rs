@@ -15,13 +15,12 @@ use coracle_proto::v1::{self, Role};
 use coracle_raft::error::GroupError;
 use coracle_raft::host::Host;
 use coracle_raft::raft_status::RaftRole;
+use coracle_server_base::identity::ClusterId;
+use coracle_server_control::{Controller, InitError, InitOptions};
+use coracle_server_security::access::{Caller, Need};
 use prost::Message;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
-
-use crate::access::{Caller, Need};
-use crate::control::{Controller, InitError, InitOptions};
-use crate::identity::ClusterId;
 
 /// Timeout of a bootstrap, which waits for nodes that are still starting.
 const INIT_TIMEOUT: Duration = Duration::from_secs(60);

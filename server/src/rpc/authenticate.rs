@@ -10,11 +10,10 @@ use axum::http::header::AUTHORIZATION;
 use axum::middleware::{Next, from_fn};
 use coracle_proto::FILE_DESCRIPTOR_SET;
 use coracle_proto::reason::Fault;
+use coracle_server_security::access::{Access, Caller};
+use coracle_server_security::tls::Channel;
 use prost::Message;
 use tonic::service::Routes;
-
-use crate::access::{Access, Caller};
-use crate::tls::Channel;
 
 /// Probes speak no TLS and have no credential.
 const HEALTH: &str = "/grpc.health.v1.Health/";

@@ -15,13 +15,12 @@ use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::Keyspace;
 use coracle_proto::v1::backup_service_server::BackupService;
 use coracle_proto::v1::{self, RestoreStep, Role};
+use coracle_server_control::Controller;
+use coracle_server_request::router::Router;
+use coracle_server_security::access::{ALL_KEYSPACES_NAME, Caller, Keys, Need, Rights};
 use prost::Message;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
-
-use crate::access::{ALL_KEYSPACES_NAME, Caller, Keys, Need, Rights};
-use crate::control::Controller;
-use crate::request::router::Router;
 
 /// Timeout of a controller request. Allows for a meta group election, yet is shorter than callers
 /// wait, so that they get the cause of a failure.

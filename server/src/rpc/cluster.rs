@@ -12,15 +12,15 @@ use coracle_proto::shard_map::{
 use coracle_proto::v1::Role;
 use coracle_proto::v1::cluster_service_server::ClusterService;
 use coracle_proto::{limits, v1};
+use coracle_server_request::context::RequestContext;
+use coracle_server_request::router::Router;
+use coracle_server_security::access::{ALL_KEYSPACES, Caller, Keys, Need};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
 use super::close_signal::CloseSignal;
-use crate::access::{ALL_KEYSPACES, Caller, Keys, Need};
-use crate::request::context::RequestContext;
-use crate::request::router::Router;
 
 /// Changes the cluster's keyspaces.
 pub trait Keyspaces: Send + Sync + 'static {

@@ -8,11 +8,11 @@ use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::KeyspaceId;
 use coracle_proto::v1::diagnosis_service_server::DiagnosisService;
 use coracle_proto::v1::{self, Role};
+use coracle_server_base::activity::{Activity, log_control};
+use coracle_server_security::access::Caller;
 use tonic::{Request, Response, Status};
 
 use super::admin::administer;
-use crate::access::Caller;
-use crate::activity::{Activity, log_control};
 
 /// The node functions behind the diagnosis service.
 #[tonic::async_trait]

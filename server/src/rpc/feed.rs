@@ -1,5 +1,5 @@
 //! Implements the gRPC feed service: authorizes, limits and audits watches and snapshots.
-//! [`crate::request::feed`] serves them.
+//! [`coracle_server_request::feed`] serves them.
 //!
 //! A watch counts as one request until it is open. Afterwards it holds no permit and no turn, so
 //! idle watches neither delay a shutdown nor look like load.
@@ -12,6 +12,12 @@ use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1;
 use coracle_proto::v1::feed_service_server::FeedService;
 use coracle_proto::v1::pipeline_request::Operation;
+use coracle_server_base::metrics::{Consistency, Method};
+use coracle_server_request::context::RequestContext;
+use coracle_server_request::feed::snapshot::Snapshots;
+use coracle_server_request::feed::watch::{Watch, Watches};
+use coracle_server_request::router::Router;
+use coracle_server_security::access::{ALL_KEYSPACES, ALL_KEYSPACES_NAME, Caller};
 use futures_util::stream::{self, BoxStream, StreamExt};
 use prost::Message;
 use tokio::time::Instant;
@@ -21,12 +27,6 @@ use tonic::{Request, Response, Status, Streaming};
 use super::close_signal::CloseSignal;
 use super::kv_metrics::RequestTimer;
 use super::stream_guard::StreamGuard;
-use crate::access::{ALL_KEYSPACES, ALL_KEYSPACES_NAME, Caller};
-use crate::metrics::{Consistency, Method};
-use crate::request::context::RequestContext;
-use crate::request::feed::snapshot::Snapshots;
-use crate::request::feed::watch::{Watch, Watches};
-use crate::request::router::Router;
 
 /// Longest silence of a watch that is over its rate limit. It then repeats its resolved version, or
 /// the client would take the node for dead.

@@ -15,16 +15,15 @@ use axum::http::StatusCode;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use coracle_storage::Exec;
+use coracle_server_base::net::strangers::Strangers;
+use coracle_server_base::net::{Listener, Stream};
+use coracle_server_security::tls::Tls;
+use coracle_storage_env::Exec;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
-
-use crate::net::strangers::Strangers;
-use crate::net::{Listener, Stream};
-use crate::tls::Tls;
 
 /// Maximum HTTP connections; a further one evicts the oldest. Far above what scrapers and
 /// probes need, yet low enough to expose a connection leak before it costs memory.

@@ -1,5 +1,5 @@
 //! Implements the gRPC key-value service: parses metadata, records metrics and converts errors to
-//! statuses. [`crate::request::router`] serves the requests.
+//! statuses. [`coracle_server_request::router`] serves the requests.
 
 use std::sync::Arc;
 
@@ -8,7 +8,14 @@ use coracle_proto::v1;
 use coracle_proto::v1::kv_service_server::KvService;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
-use coracle_storage::Exec;
+use coracle_server_base::metrics::{Consistency, Method};
+use coracle_server_request::context::RequestContext;
+use coracle_server_request::delete_range::{self, DeleteRange, DeleteStream};
+use coracle_server_request::error::mismatched;
+use coracle_server_request::router::Router;
+use coracle_server_request::scan::{self, Scan, ScanStream};
+use coracle_server_security::access::Caller;
+use coracle_storage_env::Exec;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use prost::Message;
 use tonic::{Request, Response, Status, Streaming};
@@ -17,13 +24,6 @@ use super::close_signal::CloseSignal;
 use super::kv_metrics::{KvMetrics, RequestTimer, consistency_of, read_consistency};
 use super::pipeline::{self, Pipeline};
 use super::stream_guard::StreamGuard;
-use crate::access::Caller;
-use crate::metrics::{Consistency, Method};
-use crate::request::context::RequestContext;
-use crate::request::delete_range::{self, DeleteRange, DeleteStream};
-use crate::request::error::mismatched;
-use crate::request::router::Router;
-use crate::request::scan::{self, Scan, ScanStream};
 
 type PartStream<T> = BoxStream<'static, Result<T, Status>>;
 

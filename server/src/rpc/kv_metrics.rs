@@ -5,9 +5,8 @@ use std::sync::Arc;
 use coracle_proto::reason::Fault;
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
+use coracle_server_base::metrics::{Consistency, InFlight, Method, Metrics};
 use tokio::time::Instant;
-
-use crate::metrics::{Consistency, InFlight, Method, Metrics};
 
 /// Metric handles per method.
 pub(super) struct KvMetrics {

@@ -18,25 +18,24 @@ use arc_swap::ArcSwap;
 use axum::body::Body;
 use axum::http::Request;
 use axum::response::Response;
+pub(crate) use connection::GOAWAY_WAIT;
+use connection::{CallCounter, Connection};
 use coracle_proto::limits::PIPELINE_IN_FLIGHT_MAX;
-use coracle_storage::exec::Exec;
+use coracle_server_base::net::strangers::{Stranger, Strangers};
+use coracle_server_base::net::{Listener, Stream};
+use coracle_server_security::tls::{Channel, Tls};
+use coracle_storage_env::exec::Exec;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt};
 use http_body_util::BodyExt;
+use limiter::ConnectionSlot;
+pub(crate) use limiter::{ConnectionLimiter, spare_fds};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio_util::sync::CancellationToken;
 use tonic::codegen::Service;
 use tonic::service::Routes;
 use tonic::transport::Server;
-
-use crate::net::strangers::{Stranger, Strangers};
-use crate::net::{Listener, Stream};
-use crate::tls::{Channel, Tls};
-pub(crate) use connection::GOAWAY_WAIT;
-use connection::{CallCounter, Connection};
-use limiter::ConnectionSlot;
-pub(crate) use limiter::{ConnectionLimiter, spare_fds};
 
 /// Backoff after an accept error, such as running out of file descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);

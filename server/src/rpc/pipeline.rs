@@ -1,5 +1,5 @@
 //! Implements the pipeline stream: runs a bounded number of operations concurrently through
-//! [`crate::request::router`], each with its own timeout, and responds in completion order.
+//! [`coracle_server_request::router`], each with its own timeout, and responds in completion order.
 //!
 //! Operations run even if the caller reads no responses; otherwise an unpolled request would hold
 //! its permit forever. Three limits bound what a caller can hold. Reading stops at
@@ -25,7 +25,15 @@ use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::ShardId;
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_response::Result as Answer;
-use coracle_storage::Exec;
+use coracle_server_base::metrics::Stage;
+use coracle_server_request::admission::{Permit, Reservation};
+use coracle_server_request::context::RequestContext;
+use coracle_server_request::get_batch::GetBatch;
+use coracle_server_request::put_batch::{PutBatch, PutResult, group_puts};
+use coracle_server_request::response::{payload_bytes, to_pipeline, value_bytes};
+use coracle_server_request::router::Router;
+use coracle_server_security::access::{Caller, Rights};
+use coracle_storage_env::Exec;
 use futures_util::stream::{self, BoxStream, FuturesUnordered, Stream, StreamExt};
 use parking_lot::Mutex;
 use prost::Message;
@@ -35,14 +43,6 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::Status;
 
 use super::kv_metrics::{KvMetrics, RequestTimer};
-use crate::access::{Caller, Rights};
-use crate::metrics::Stage;
-use crate::request::admission::{Permit, Reservation};
-use crate::request::context::RequestContext;
-use crate::request::get_batch::GetBatch;
-use crate::request::put_batch::{PutBatch, PutResult, group_puts};
-use crate::request::response::{payload_bytes, to_pipeline, value_bytes};
-use crate::request::router::Router;
 
 /// How long responses may stay unread; all their deadlines have passed by then. The stream then
 /// fails and releases its resources.

@@ -8,10 +8,9 @@ use axum::body::Body;
 use axum::http::Response;
 use axum::middleware::map_response;
 use bytes::Bytes;
+use coracle_server_request::admission::{Admission, Reservation};
 use http_body_util::BodyExt;
 use tonic::service::Routes;
-
-use crate::request::admission::{Admission, Reservation};
 
 /// Wraps `routes` so that responses count against the byte budget until they are written to the
 /// socket or their stream ends.

@@ -5,13 +5,12 @@ use std::time::Duration;
 
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1::pipeline_request::Operation;
-
-use crate::access::{Caller, Rights};
-use crate::limit::Turn;
-use crate::request::authorize::{audit, charge, check_grants, keyspace_name};
-use crate::request::context::RequestContext;
-use crate::request::router::Router;
-use crate::request::shard_request::is_write;
+use coracle_server_request::authorize::{audit, charge, check_grants, keyspace_name};
+use coracle_server_request::context::RequestContext;
+use coracle_server_request::router::Router;
+use coracle_server_request::shard_request::is_write;
+use coracle_server_security::access::{Caller, Rights};
+use coracle_server_security::limit::Turn;
 
 /// Longest pause of a stream that is over its rate limit. After a longer silence a client would
 /// take the node for dead, so the stream ends with `RATE_LIMITED`, and its token resumes it.

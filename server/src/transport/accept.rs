@@ -12,6 +12,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::peer::{ClusterCommand, CommandDone, Envelope, Forward, GroupMessage};
+use coracle_server_base::net::strangers::{Stranger, Strangers};
+use coracle_server_base::net::{Listener, Stream};
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
@@ -25,8 +27,6 @@ use super::message::{IN_FLIGHT_MAX, Item, MESSAGE_BYTES_MAX};
 use super::outbox::Outbox;
 use super::peer::Peer;
 use super::socket;
-use crate::net::strangers::{Stranger, Strangers};
-use crate::net::{Listener, Stream};
 
 /// Maximum unidentified and guest connections. A further one evicts the oldest; members'
 /// connections are unaffected.

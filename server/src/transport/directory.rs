@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use coracle_proto::peer::{Hello, KnownNode};
 use coracle_raft::types::NodeId;
+use coracle_server_base::release::Release;
 use tokio::time::Instant;
 
 use super::frame::LinkError;
-use crate::release::Release;
 
 /// Wire protocol version. Raise it with every change that an older node could misread.
 pub(crate) const PROTOCOL: u32 = 1;

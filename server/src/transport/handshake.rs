@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_proto::peer::{Hello, KnownNode};
+use coracle_server_base::net::Stream;
+use coracle_server_security::tls::PeerSession;
 use tokio::io::{ReadHalf, WriteHalf};
 use tokio::time::{Instant, timeout};
 
@@ -17,8 +19,6 @@ use super::frame::{
 use super::hub::Hub;
 use super::message::Connection;
 use super::socket::{self, HELLO_TIMEOUT, Socket};
-use crate::net::Stream;
-use crate::tls::PeerSession;
 
 /// DNS timeout. A name server in the same region answers within it unless the query is lost.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -12,7 +12,9 @@ use coracle_proto::formats;
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::peer::{Envelope, GroupMessage, Hello, KnownNode, Memory, NodeFacts, Start};
 use coracle_raft::types::NodeId;
-use coracle_storage::exec::Exec;
+use coracle_server_base::net::Net;
+use coracle_server_security::tls::Tls;
+use coracle_storage_env::exec::Exec;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -25,8 +27,6 @@ use super::frame::LinkError;
 use super::gate::Gates;
 use super::message::Connection;
 use super::peer::Peer;
-use crate::net::Net;
-use crate::tls::Tls;
 
 /// Refusals remembered so that each is logged once.
 const REFUSALS_MAX: usize = 1024;

@@ -9,13 +9,13 @@ use std::time::Duration;
 use coracle_proto::credentials::Sha256;
 use coracle_proto::peer::{KnownNode, Start};
 use coracle_raft::types::NodeId;
+use coracle_server_security::tls::PeerSession;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::lane::Lane;
 use super::message::Connection;
-use crate::tls::PeerSession;
 
 /// Starts recorded per peer. More than one, because a start may exit before it has been checked
 /// against the previous one.

@@ -12,6 +12,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_server_security::tls::{PeerSession, Tls};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep};
@@ -20,7 +21,6 @@ use super::hub::Hub;
 use super::lane::{Hold, Lane};
 use super::peer::Peer;
 use super::socket::{self, Socket};
-use crate::tls::{PeerSession, Tls};
 
 /// Mean interval between checks of an encrypted connection. Jitter staggers lanes and nodes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -10,13 +10,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_proto::peer::{Hello, KnownNode};
+use coracle_server_base::net::{Stream, close_after_reply};
+use coracle_server_security::tls::{Opening, PeerError, PeerSession, Tls, explain_alert, sniff};
 use tokio::time::timeout;
 
 use super::directory::PROTOCOL;
 use super::frame::{Activity, FrameWriter, LinkError};
 use super::hub::Hub;
-use crate::net::{Stream, close_after_reply};
-use crate::tls::{Opening, PeerError, PeerSession, Tls, explain_alert, sniff};
 
 /// Connect timeout. A live machine in the same region answers within it.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);

@@ -7,8 +7,8 @@ use coracle_backup::Keys;
 use coracle_backup::data::{FULL_STORED_BYTES, Record};
 use coracle_proto::peer::{self, UploadState, UploadStatus};
 use coracle_server::node::Node;
-use coracle_storage::fs::faulty::FaultyFs;
-use coracle_storage::{Fs, Space};
+use coracle_storage_env::fs::faulty::FaultyFs;
+use coracle_storage_env::{Fs, Space};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 

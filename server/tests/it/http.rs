@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use coracle_server::net::{Net, RealNet};
 use coracle_server::rpc::http::{Check, Probe, serve};
-use coracle_storage::RealExec;
+use coracle_server_base::net::{Net, RealNet};
+use coracle_storage_env::RealExec;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;

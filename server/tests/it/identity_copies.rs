@@ -7,10 +7,11 @@ use std::sync::Arc;
 
 use coracle_proto::peer::{Adopt, KnownNode};
 use coracle_raft::types::NodeId;
-use coracle_server::control::IdentityStore;
-use coracle_server::identity::{ClusterId, Error, Identity, Locking, OpenedDir};
 use coracle_server::node::data_dir::DataDir;
-use coracle_storage::{RealFs, ReplicaId};
+use coracle_server_base::identity::{ClusterId, Error, Identity, Locking, OpenedDir};
+use coracle_server_control::IdentityStore;
+use coracle_storage::ReplicaId;
+use coracle_storage_env::RealFs;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 

@@ -11,13 +11,13 @@ use coracle_backup::MemoryBuckets;
 use coracle_proto::v1;
 use coracle_proto::v1::admin_service_client::AdminServiceClient;
 use coracle_proto::v1::kv_service_client::KvServiceClient;
-use coracle_server::clock::RealClock;
-use coracle_server::config::{Config, Sources};
-use coracle_server::identity::Locking;
-use coracle_server::net::{QUIET_PORTS, RealNet, free_addresses};
 use coracle_server::node::{Node, NodeParts};
+use coracle_server_base::clock::RealClock;
+use coracle_server_base::config::{Config, Sources};
+use coracle_server_base::identity::Locking;
+use coracle_server_base::net::{QUIET_PORTS, RealNet, free_addresses};
 use coracle_storage::state::MapEngines;
-use coracle_storage::{RealExec, RealFs};
+use coracle_storage_env::{RealExec, RealFs};
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 

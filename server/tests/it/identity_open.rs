@@ -8,12 +8,14 @@ use std::sync::Arc;
 use coracle_proto::formats::NEWEST;
 use coracle_proto::v1;
 use coracle_raft::types::NodeId;
-use coracle_server::control::IdentityStore;
-use coracle_server::identity::{ClusterId, Error, FreshDir, Identity, Locking, OpenedDir, Start};
 use coracle_server::node::data_dir::DataDir;
-use coracle_storage::fs::faulty::{FaultyFs, Loss};
-use coracle_storage::fs::{read_file, write_file_atomic};
-use coracle_storage::{File, Fs, OpenMode, RealFs, Space};
+use coracle_server_base::identity::{
+    ClusterId, Error, FreshDir, Identity, Locking, OpenedDir, Start,
+};
+use coracle_server_control::IdentityStore;
+use coracle_storage_env::fs::faulty::{FaultyFs, Loss};
+use coracle_storage_env::fs::{read_file, write_file_atomic};
+use coracle_storage_env::{File, Fs, OpenMode, RealFs, Space};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 

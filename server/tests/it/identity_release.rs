@@ -6,12 +6,12 @@ use std::sync::Arc;
 use coracle_proto::formats::NEWEST;
 use coracle_proto::v1;
 use coracle_raft::types::NodeId;
-use coracle_server::identity::{ClusterId, Error, Identity, Locking, OpenedDir};
 use coracle_server::node::data_dir::DataDir;
-use coracle_server::release::Release;
-use coracle_storage::Fs;
-use coracle_storage::fs::faulty::{FaultyFs, Loss};
-use coracle_storage::fs::{read_file, write_file_atomic};
+use coracle_server_base::identity::{ClusterId, Error, Identity, Locking, OpenedDir};
+use coracle_server_base::release::Release;
+use coracle_storage_env::Fs;
+use coracle_storage_env::fs::faulty::{FaultyFs, Loss};
+use coracle_storage_env::fs::{read_file, write_file_atomic};
 
 const RECORD: &str = "/data/VERSION";
 

@@ -8,12 +8,12 @@ use std::time::Duration;
 use coracle_proto::peer::KnownNode;
 use coracle_proto::v1;
 use coracle_proto::v1::admin_service_client::AdminServiceClient;
-use coracle_server::control::store_new_plan;
-use coracle_server::identity::Locking;
 use coracle_server::node::Node;
 use coracle_server::node::data_dir::DataDir;
-use coracle_storage::Fs;
-use coracle_storage::fs::faulty::FaultyFs;
+use coracle_server_base::identity::Locking;
+use coracle_server_control::store_new_plan;
+use coracle_storage_env::Fs;
+use coracle_storage_env::fs::faulty::FaultyFs;
 
 use crate::backup_harness::until;
 use crate::node_pods::Pods;

@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use coracle_proto::v1::kv_service_client::KvServiceClient;
-use coracle_server::net::{Listener, Net, RealNet, Stream};
 use coracle_server::node::{Node, NodeParts};
-use coracle_storage::fs::faulty::FaultyFs;
+use coracle_server_base::net::{Listener, Net, RealNet, Stream};
+use coracle_storage_env::fs::faulty::FaultyFs;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::Instant;

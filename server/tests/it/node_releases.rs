@@ -5,7 +5,7 @@ use std::path::Path;
 use coracle_proto::v1;
 use coracle_proto::v1::admin_service_client::AdminServiceClient;
 use coracle_server::node::Node;
-use coracle_storage::Fs;
+use coracle_storage_env::Fs;
 
 use crate::backup_harness::until;
 use crate::node_pods::Pods;
@@ -43,7 +43,7 @@ async fn upgrade_goes_one_minor_version_at_a_time() {
     assert!(refused.starts_with("n1 at pod-0.test:7500 runs version 0.4.0"), "{refused}");
     assert!(refused.contains("Install 0.5 first"), "{refused}");
     for name in ["/data/IDENTITY", "/data/VERSION"] {
-        let read = |fs: &dyn Fs| coracle_storage::fs::read_file(fs, Path::new(name)).unwrap();
+        let read = |fs: &dyn Fs| coracle_storage_env::fs::read_file(fs, Path::new(name)).unwrap();
         assert_eq!(read(&pods.volumes[1]), read(&before), "{name}");
     }
     let second = start(&pods, 1, "0.5.1").await.unwrap();

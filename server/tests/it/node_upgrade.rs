@@ -10,8 +10,8 @@ use coracle_proto::v1;
 use coracle_proto::v1::admin_service_client::AdminServiceClient;
 use coracle_proto::v1::feed_service_client::FeedServiceClient;
 use coracle_server::node::Node;
-use coracle_storage::Fs;
-use coracle_storage::fs::read_file;
+use coracle_storage_env::Fs;
+use coracle_storage_env::fs::read_file;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 

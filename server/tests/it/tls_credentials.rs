@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_proto::credentials::NODE_NAME;
-use coracle_storage::RealExec;
+use coracle_storage_env::RealExec;
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use tokio_util::sync::CancellationToken;
 

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use coracle_proto::credentials::{Bundle, CertificateInfo, NODE_NAME, Sha256, provider};
-use coracle_server::clock::Clock;
-use coracle_server::config::{Config, Sources};
-use coracle_server::tls::Tls;
-use coracle_storage::RealFs;
+use coracle_server_base::clock::Clock;
+use coracle_server_base::config::{Config, Sources};
+use coracle_server_security::tls::Tls;
+use coracle_storage_env::RealFs;
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, date_time_ymd};
 use rustls::pki_types::CertificateDer;

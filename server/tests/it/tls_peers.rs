@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use coracle_raft::network::transport::Lane;
-use coracle_server::tls::Tls;
+use coracle_server_security::tls::Tls;
 use tokio::time::{Instant, sleep};
 
 use crate::tls_harness::{Ca, NodeFiles, YEAR_MS, key_hash, node_params, params};

@@ -8,7 +8,7 @@ use coracle_proto::peer::{
 };
 use coracle_raft::network::transport::Lane;
 use coracle_raft::types::NodeId;
-use coracle_server::net::Stream;
+use coracle_server_base::net::Stream;
 use prost::Message;
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};

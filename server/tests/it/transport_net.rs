@@ -8,7 +8,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_server::net::{Accepted, Listener, Net, Stream};
+use coracle_server_base::net::{Accepted, Listener, Net, Stream};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_proto::peer::KnownNode;
 use coracle_raft::network::transport::Lane;
-use coracle_server::net::{Net, RealNet};
+use coracle_server_base::net::{Net, RealNet};
 use futures_util::future::join_all;
 
 use crate::transport_harness::{LONG, Node, known, settings};

@@ -1,5 +1,5 @@
 //! Lists the backup crate's modules in dependency order.
-#![doc = include_str!("../README.md")]
+#![cfg_attr(any(doc, doctest), doc = include_str!("../README.md"))]
 
 mod error;
 mod url;

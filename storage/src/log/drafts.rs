@@ -1,9 +1,10 @@
 //! Turns queued operations into the records of a batch, which the `writer` encodes.
 
+use coracle_storage_env::mutant::Mutant;
+
 use super::index::OpSeq;
 use super::queue::{Change, PendingBatch, Rewrite};
 use super::record::{Draft, Kind};
-use crate::mutant::Mutant;
 
 /// A record to encode into a batch.
 pub(crate) struct NewRecord<'a> {

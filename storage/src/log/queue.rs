@@ -7,6 +7,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_storage_env::fs::Fs;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -14,7 +15,6 @@ use super::index::{Index, Location, OpSeq};
 use super::record::{Kind, LogEntry, ReplicaId};
 use super::segment::Segment;
 use crate::error::Error;
-use crate::fs::Fs;
 use crate::options::LogOptions;
 
 /// Duration after which a retry on a full disk counts as a hung disk.

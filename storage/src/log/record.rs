@@ -1,8 +1,8 @@
 //! Encodes and decodes log records: framing, checksums, checksum chain and bodies. `FORMAT.md`
 //! documents the layout, and golden tests pin it.
 
-pub(crate) use crate::replica::ReplicaId;
 use bytes::Bytes;
+pub(crate) use coracle_storage_env::ReplicaId;
 use crc32fast::Hasher;
 
 /// One entry of a replica's log. Id and payload are opaque to the log.

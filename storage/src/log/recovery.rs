@@ -13,6 +13,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use coracle_storage_env::exec::Exec;
+use coracle_storage_env::failpoint::Failpoint;
+use coracle_storage_env::fs::{Fs, OpenMode, check_space, create_dir_durable};
+
 use super::index::{Damage, Index};
 use super::queue::{Change, LogShared, LogState, UsedSegment};
 use super::record::{BLOCK, ReplicaId, align};
@@ -22,9 +26,6 @@ use super::segment::{HeaderRead, Segment, SegmentHeader, segment_number, segment
 use super::spare::Spare;
 use super::writer::{Writer, set_damaged};
 use crate::error::Error;
-use crate::exec::Exec;
-use crate::failpoint::Failpoint;
-use crate::fs::{Fs, OpenMode, check_space, create_dir_durable};
 use crate::options::LogOptions;
 
 /// Result of log recovery.

@@ -14,6 +14,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use coracle_storage_env::fs::{File, read_full_at};
+
 use super::index::Location;
 use super::record::{
     BLOCK, BatchHeader, HEADER_LEN, Kind, Origin, RECORD_VERSION, RecordHeader, align,
@@ -22,7 +24,6 @@ use super::record::{
 use super::replay::{LostRange, Replay, ScannedRecord};
 use super::segment::{HeaderRead, Segment, SegmentHeader, segment_path};
 use crate::error::Error;
-use crate::fs::{File, read_full_at};
 
 /// A segment with its content.
 pub(crate) struct SegmentData {

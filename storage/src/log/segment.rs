@@ -4,9 +4,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use coracle_storage_env::fs::{File, Fs, OpenMode, read_exact_at};
+
 use super::record::{BLOCK, u32_at, u64_at};
 use crate::error::Error;
-use crate::fs::{File, Fs, OpenMode, read_exact_at};
 
 const MAGIC: [u8; 8] = *b"coraclog";
 /// The one version of the log that this program reads and writes.

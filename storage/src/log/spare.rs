@@ -7,9 +7,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use coracle_storage_env::fs::{File, Fs, OpenMode, check_space};
+
 use super::record::BLOCK;
 use super::segment::{Segment, SegmentHeader, segment_path};
-use crate::fs::{File, Fs, OpenMode, check_space};
 
 const NAME: &str = "spare";
 /// A node needs about this fraction (1/n) of a segment free to start.

@@ -13,14 +13,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use bytes::Bytes;
+use coracle_storage_env::exec::{Exec, Job, NextStep, Task, Wake, WorkerStep};
+use coracle_storage_env::fs::Fs;
+use coracle_storage_env::fs::faulty::{FaultyFs, Loss, SeededRng};
+use coracle_storage_env::mutant::Mutant;
 use parking_lot::Mutex;
 
 use super::{Done, Log, LogEntry, ReplicaId};
 use crate::error::Error;
-use crate::exec::{Exec, Job, NextStep, Task, Wake, WorkerStep};
-use crate::fs::Fs;
-use crate::fs::faulty::{FaultyFs, Loss, SeededRng};
-use crate::mutant::Mutant;
 use crate::options::LogOptions;
 use model::{Change, Model};
 

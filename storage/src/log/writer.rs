@@ -29,6 +29,10 @@ use std::io;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
+use coracle_storage_env::exec::{Exec, NextStep};
+use coracle_storage_env::failpoint::Failpoint;
+use coracle_storage_env::fs::{check_space, is_full};
+use coracle_storage_env::mutant::Mutant;
 use tokio::time::Instant;
 
 use super::cleaner;
@@ -39,10 +43,6 @@ use super::record::{self, BLOCK, BatchHeader, Draft, HEADER_LEN, Kind, Origin, R
 use super::segment::{Segment, SegmentHeader, segment_path};
 use super::spare::Spare;
 use crate::error::Error;
-use crate::exec::{Exec, NextStep};
-use crate::failpoint::Failpoint;
-use crate::fs::{check_space, is_full};
-use crate::mutant::Mutant;
 
 /// State private to the writer.
 pub(crate) struct Writer {

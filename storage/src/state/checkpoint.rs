@@ -18,8 +18,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use coracle_storage_env::fs::{self, File, Fs, OpenMode};
+
 use crate::error::Error;
-use crate::fs::{self, File, Fs, OpenMode};
 
 /// Unit of checksums and transfer. Large enough to keep a shard's manifest small, small enough that
 /// resending a damaged chunk is cheap. A file's last chunk is shorter.

@@ -16,9 +16,9 @@ use std::mem;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use coracle_storage_env::mutant::Mutant;
 use rocksdb::WriteBatch;
 
-use crate::mutant::Mutant;
 use crate::state::batch::{Batch, BatchOp};
 use crate::state::changes::Changes;
 use crate::state::key::{self, Kind, MetaName};

@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use coracle_storage_env::fs::{Fs, Space};
 use parking_lot::Mutex;
 use rocksdb::SstFileManager;
 use rocksdb::event_listener::{
@@ -20,7 +21,6 @@ use rocksdb::event_listener::{
 };
 
 use crate::error::Error;
-use crate::fs::{Fs, Space};
 use crate::state::rocks_view::is_disk_full;
 
 /// Space that compactions leave free on top of running flushes, at most 1/16 of the disk. Each
@@ -208,11 +208,11 @@ mod tests {
     use std::sync::mpsc;
     use std::time::{Duration, Instant};
 
+    use coracle_storage_env::fs::faulty::FaultyFs;
     use rand::rngs::SmallRng;
     use rand::{Rng, SeedableRng};
 
     use super::*;
-    use crate::fs::faulty::FaultyFs;
     use crate::state::engine::Engine;
     use crate::state::{Batch, Engines, OpenState, RocksEngines, StateOptions, key};
 

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
+use coracle_storage_env::fs::Fs;
 
 use crate::error::Error;
-use crate::fs::Fs;
 use crate::state::batch::Batch;
 use crate::state::filter::Filter;
 use crate::state::row_cache::RowCache;

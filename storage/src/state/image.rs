@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use coracle_storage_env::fs::{self, Fs};
 
 use crate::error::Error;
-use crate::fs::{self, Fs};
 use crate::state::engine::{self, View};
 
 /// The image's name in its directory.

@@ -11,12 +11,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
+use coracle_storage_env::fs::{self, Fs};
+use coracle_storage_env::mutant::Mutant;
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::error::Error;
-use crate::fs::{self, Fs};
-use crate::mutant::Mutant;
 use crate::options::OnFatal;
 use crate::state::batch::{Batch, BatchOp};
 use crate::state::changes::OverlayView;
@@ -463,8 +463,9 @@ fn is_empty(from: &Bound<Bytes>, to: &Bound<Bytes>) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use coracle_storage_env::fs::faulty::FaultyFs;
+
     use super::*;
-    use crate::fs::faulty::FaultyFs;
     use crate::state::key;
 
     #[test]

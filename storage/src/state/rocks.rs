@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
+use coracle_storage_env::fs::{Fs, RealFs};
 use parking_lot::Mutex;
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{
@@ -16,7 +17,6 @@ use rocksdb::{
 };
 
 use crate::error::Error;
-use crate::fs::{Fs, RealFs};
 use crate::options::OnFatal;
 use crate::state::batch::Batch;
 use crate::state::changes::OverlayView;

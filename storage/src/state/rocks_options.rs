@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use coracle_storage_env::exec::start_in_background;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use rocksdb::{
@@ -14,7 +15,6 @@ use rocksdb::{
 };
 
 use crate::error::Error;
-use crate::exec::start_in_background;
 use crate::state::key::{self, Kind};
 use crate::state::row_cache::RowCache;
 use crate::state::write_throttle::WriteThrottle;

@@ -21,13 +21,13 @@ use std::hash::{BuildHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use coracle_storage_env::mutant::Mutant;
 use parking_lot::Mutex;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{Equivalent, OptionsBuilder, Weighter};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::error::Error;
-use crate::mutant::Mutant;
 use crate::state::batch::{Batch, BatchOp};
 use crate::state::key;
 use crate::state::versioned::{Versioned, versioned};

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coracle_storage::fs::faulty::{FaultyFs, Loss};
 use coracle_storage::log::testing::StepExec;
-use coracle_storage::{Error, Log, LogOptions, RealExec, RealFs, ReplicaId};
+use coracle_storage::{Error, Log, LogOptions, ReplicaId};
+use coracle_storage_env::fs::faulty::{FaultyFs, Loss};
+use coracle_storage_env::{RealExec, RealFs};
 
 use crate::log_harness::{
     A, B, C, DIR, LogHarness, Outcomes, entries, entry, expect_ok, ignore, segment,

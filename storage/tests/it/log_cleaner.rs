@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coracle_storage::fs::faulty::{FsOp, Loss};
-use coracle_storage::{Fs, LogOptions};
+use coracle_storage::LogOptions;
+use coracle_storage_env::Fs;
+use coracle_storage_env::fs::faulty::{FsOp, Loss};
 
 use crate::log_harness::{A, B, C, LogHarness, entries, entry, expect_ok, segment};
 

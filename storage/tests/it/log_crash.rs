@@ -1,8 +1,8 @@
 //! Tests crash consistency with random histories, and that the check can fail. Corruption tests are
 //! in `log_damage`.
 
-use coracle_storage::Mutant;
 use coracle_storage::log::testing::{HistoryReport, run_history};
+use coracle_storage_env::Mutant;
 
 const HISTORIES_DEFAULT: u64 = 500;
 

@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use bytes::Bytes;
-use coracle_storage::fs::faulty::Loss;
-use coracle_storage::fs::read_file;
-use coracle_storage::{Error, Fs, LogEntry, LogOptions, OpenMode, ReplicaId};
+use coracle_storage::{Error, LogEntry, LogOptions, ReplicaId};
+use coracle_storage_env::fs::faulty::Loss;
+use coracle_storage_env::fs::read_file;
+use coracle_storage_env::{Fs, OpenMode};
 
 use crate::log_harness::{A, B, C, LogHarness, Outcomes, entries, expect_ok, segment};
 

@@ -6,8 +6,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_storage::fs::faulty::{FsOp, Loss};
-use coracle_storage::{Error, Fs, LogOptions};
+use coracle_storage::{Error, LogOptions};
+use coracle_storage_env::Fs;
+use coracle_storage_env::fs::faulty::{FsOp, Loss};
 use parking_lot::Mutex;
 
 use crate::log_harness::{A, B, DIR, LogHarness, Outcomes, entries, expect_ok, segment};

@@ -2,9 +2,10 @@
 //! holds every record kind.
 
 use bytes::Bytes;
-use coracle_storage::fs::faulty::FaultyFs;
-use coracle_storage::fs::{read_exact_at, read_file};
-use coracle_storage::{Fs, LogEntry, LogOptions, OpenMode, ReplicaId};
+use coracle_storage::{LogEntry, LogOptions, ReplicaId};
+use coracle_storage_env::fs::faulty::FaultyFs;
+use coracle_storage_env::fs::{read_exact_at, read_file};
+use coracle_storage_env::{Fs, OpenMode};
 
 use crate::log_harness::{A, B, C, DIR, LogHarness, entry, expect_ok, segment};
 

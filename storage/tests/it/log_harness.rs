@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use coracle_storage::fs::faulty::{FaultyFs, Loss};
 use coracle_storage::log::testing::StepExec;
-use coracle_storage::{Done, Error, Fs, Log, LogEntry, LogOptions, Recovery, ReplicaId};
+use coracle_storage::{Done, Error, Log, LogEntry, LogOptions, Recovery, ReplicaId};
+use coracle_storage_env::Fs;
+use coracle_storage_env::fs::faulty::{FaultyFs, Loss};
 use parking_lot::Mutex;
 
 pub(crate) const DIR: &str = "log";

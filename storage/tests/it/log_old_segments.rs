@@ -3,9 +3,10 @@
 
 use std::path::Path;
 
-use coracle_storage::fs::faulty::Loss;
-use coracle_storage::fs::read_file;
-use coracle_storage::{Fs, LogOptions};
+use coracle_storage::LogOptions;
+use coracle_storage_env::Fs;
+use coracle_storage_env::fs::faulty::Loss;
+use coracle_storage_env::fs::read_file;
 
 use crate::log_harness::{A, B, DIR, LogHarness, entries, entry, expect_ok};
 

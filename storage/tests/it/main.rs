@@ -1,7 +1,5 @@
 //! Lists the integration test modules.
 
-mod fs_faulty;
-mod fs_real;
 mod log_calls;
 mod log_crash;
 mod log_damage;

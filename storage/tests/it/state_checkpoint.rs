@@ -3,13 +3,13 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use coracle_storage::fs::faulty::{FaultyFs, Loss};
-use coracle_storage::fs::{read_file, write_file_atomic};
-use coracle_storage::state::{Batch, Engines};
+use coracle_storage::Error;
 use coracle_storage::state::{
-    CHUNK_BYTES, Engine, FileEntry, IncomingCheckpoint, Manifest, checkpoint,
+    Batch, CHUNK_BYTES, Engine, Engines, FileEntry, IncomingCheckpoint, Manifest, checkpoint,
 };
-use coracle_storage::{Error, Fs, RealFs};
+use coracle_storage_env::fs::faulty::{FaultyFs, Loss};
+use coracle_storage_env::fs::{read_file, write_file_atomic};
+use coracle_storage_env::{Fs, RealFs};
 
 use crate::state_harness::{ALL, StoreHarness, dump};
 
@@ -21,7 +21,7 @@ fn put(engine: &dyn Engine, key: &str, value: &[u8]) {
 
 /// Returns incompressible bytes, so that a file spans several chunks.
 fn noise(bytes: usize) -> Vec<u8> {
-    let mut rng = coracle_storage::fs::faulty::SeededRng::new(7);
+    let mut rng = coracle_storage_env::fs::faulty::SeededRng::new(7);
     (0..bytes).map(|_| rng.next_u64() as u8).collect()
 }
 

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use coracle_storage::Error;
-use coracle_storage::fs::read_file;
 use coracle_storage::state::{Batch, Engines, OpenState, RocksEngines, StateOptions, key};
+use coracle_storage_env::fs::read_file;
 
 use crate::state_engine::put;
 use crate::state_harness::{ALL, EngineKind, StoreHarness, dump};

@@ -5,11 +5,12 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use coracle_storage::fs::faulty::{FaultyFs, Loss};
+use coracle_storage::Error;
 use coracle_storage::state::{
     Batch, BatchOp, Engine, Engines, MapEngines, OpenState, RocksEngines, StateOptions, View, key,
 };
-use coracle_storage::{Error, Fs, RealFs};
+use coracle_storage_env::fs::faulty::{FaultyFs, Loss};
+use coracle_storage_env::{Fs, RealFs};
 use proptest::prelude::*;
 
 use crate::state_harness::{ALL, EngineKind, StoreHarness, dump, flip_byte, flip_byte_in_place};

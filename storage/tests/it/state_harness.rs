@@ -3,12 +3,13 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use coracle_storage::fs::faulty::FaultyFs;
-use coracle_storage::fs::{OpenMode, read_file, write_file_atomic};
+use coracle_storage::Error;
 use coracle_storage::state::{
     Engine, Engines, MapEngines, OpenState, ReplicaState, RocksEngines, StateOptions,
 };
-use coracle_storage::{Error, Fs};
+use coracle_storage_env::Fs;
+use coracle_storage_env::fs::faulty::FaultyFs;
+use coracle_storage_env::fs::{OpenMode, read_file, write_file_atomic};
 
 /// An engine under test.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]

@@ -6,8 +6,8 @@ use std::ffi::c_void;
 use std::path::Path;
 use std::sync::Arc;
 
-use coracle_storage::fs::faulty::SeededRng;
 use coracle_storage::state::{Batch, Engine, Engines, OpenState, RocksEngines, StateOptions};
+use coracle_storage_env::fs::faulty::SeededRng;
 
 use crate::state_harness::dump;
 

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use coracle_proto::reason::{Reason, Retry};
 use coracle_proto::v1::Severity;
-use coracle_server::diagnosis::Problem;
+use coracle_server_diagnosis::Problem;
 use serde_json::{Value, json};
 
 use super::{deploy, tool};
 use crate::e2e::tools::{run, succeeded};
-use crate::help::assert_golden;
+use crate::golden::assert_golden;
 
 /// The line after which a file is generated.
 const MARK: &str = "# ./x fix generates the rest of this file.\n";

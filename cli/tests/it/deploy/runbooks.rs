@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::fs;
 
 use clap::Parser;
-use coracle_cli::args::Cli;
-use coracle_server::diagnosis::Problem;
+use coracle_cli_commands::args::Cli;
+use coracle_server_diagnosis::Problem;
 
 use super::deploy;
 use super::rules::RUNBOOKS;

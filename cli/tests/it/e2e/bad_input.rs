@@ -4,7 +4,7 @@
 use std::net::TcpListener;
 use std::time::Duration;
 
-use coracle_cli::demo::process::{NodeProcess, NodeSpec};
+use coracle_cli_commands::demo::process::{NodeProcess, NodeSpec};
 
 use super::{Testbed, free_ports, plan, until};
 
@@ -123,7 +123,7 @@ async fn node_of_another_cluster_is_rejected() {
     let mut bench = Testbed::start(1).await;
     let other_dir = bench.home.path().join("other");
     let other = plan(1, Some(&other_dir), &[]);
-    let mut other = coracle_cli::demo::cluster::LocalCluster::prepare(&other).unwrap();
+    let mut other = coracle_cli_commands::demo::cluster::LocalCluster::prepare(&other).unwrap();
     other.start(|_, _| {}).await.unwrap_or_else(|failure| panic!("{failure:?}"));
     other.stop().await;
 

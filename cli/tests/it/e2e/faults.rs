@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coracle_cli::demo::ledger::{Failover, Ledger};
-use coracle_cli::demo::load::{Load, verify};
-use coracle_cli::demo::tour::busiest;
+use coracle_cli_commands::demo::ledger::{Failover, Ledger};
+use coracle_cli_commands::demo::load::{Load, verify};
+use coracle_cli_commands::demo::tour::busiest;
 
 use super::{Testbed, until};
 

@@ -40,7 +40,7 @@ async fn node_survives_more_clients_than_descriptors() {
     std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
     let mut plan = plan(1, None, &[]);
     plan.program = program;
-    let cluster = coracle_cli::demo::cluster::LocalCluster::prepare(&plan).unwrap();
+    let cluster = coracle_cli_commands::demo::cluster::LocalCluster::prepare(&plan).unwrap();
     let home = tempfile::tempdir().unwrap();
     let mut bench = Testbed { cluster, home, _alone: alone };
     bench.cluster.start(|_, _| {}).await.unwrap_or_else(|failure| panic!("{failure:?}"));

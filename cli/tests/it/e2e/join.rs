@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use coracle_cli::demo::process::{NodeProcess, NodeSpec};
+use coracle_cli_commands::demo::process::{NodeProcess, NodeSpec};
 
 use super::{Testbed, free_ports, run, until};
 use crate::offline::text;

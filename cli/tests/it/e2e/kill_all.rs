@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coracle_cli::demo::ledger::Ledger;
-use coracle_cli::demo::load::{Load, verify};
+use coracle_cli_commands::demo::ledger::Ledger;
+use coracle_cli_commands::demo::load::{Load, verify};
 use coracle_client::Client;
 use rand::RngExt;
 

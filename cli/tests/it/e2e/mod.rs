@@ -36,10 +36,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
-use coracle_cli::demo::cluster::{ClusterSpec, LocalCluster, Node};
-use coracle_cli::demo::ledger::Ledger;
-use coracle_cli::demo::load::{Load, verify};
-use coracle_cli::demo::ports::{self, Ports};
+use coracle_cli_commands::demo::cluster::{ClusterSpec, LocalCluster, Node};
+use coracle_cli_commands::demo::ledger::Ledger;
+use coracle_cli_commands::demo::load::{Load, verify};
+use coracle_cli_commands::demo::ports::{self, Ports};
 use coracle_client::Client;
 use tokio::sync::{Mutex, MutexGuard};
 

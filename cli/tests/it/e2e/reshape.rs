@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_cli::demo::ledger::Ledger;
-use coracle_cli::demo::load::Load;
+use coracle_cli_commands::demo::ledger::Ledger;
+use coracle_cli_commands::demo::load::Load;
 use coracle_client::admin::{OperationKind, OperationState};
 use coracle_client::{Client, ShardId};
 use futures_util::StreamExt;

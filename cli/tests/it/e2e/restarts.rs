@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use coracle_cli::demo::ledger::Ledger;
-use coracle_cli::demo::load::Load;
+use coracle_cli_commands::demo::ledger::Ledger;
+use coracle_cli_commands::demo::load::Load;
 use coracle_client::Client;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};

@@ -34,7 +34,8 @@ async fn a_whole_cluster_comes_back_at_new_addresses() {
     {
         // Each round uses new ports.
         let plan = super::plan(3, Some(dir.path()), &[]);
-        let mut cluster = coracle_cli::demo::cluster::LocalCluster::prepare(&plan).unwrap();
+        let mut cluster =
+            coracle_cli_commands::demo::cluster::LocalCluster::prepare(&plan).unwrap();
         let started = cluster.start(|_, _| {}).await;
         started.unwrap_or_else(|failure| panic!("round {round}: {failure:?}"));
         let endpoint = cluster.nodes()[0].address();

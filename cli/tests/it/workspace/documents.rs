@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use clap::Parser;
-use coracle_cli::args::Cli;
+use coracle_cli_commands::args::Cli;
 
 use super::tree::{self, File};
 use super::{expect_none, expect_one};

@@ -4,8 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coracle_storage::fs::faulty::FaultyFs;
 use coracle_storage::state::{Engines, MapEngines, OpenState, RocksEngines, StateOptions};
+use coracle_storage_env::fs::faulty::FaultyFs;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use coracle_proto::peer::KnownNode;
+use coracle_server_base::config::Address;
 
-use crate::config::Address;
 use crate::transport::Introduction;
 
 /// The answers of one round of inquiries.

@@ -14,16 +14,16 @@ use coracle_proto::peer::{KnownNode, Memory};
 use coracle_proto::shard_map::{META_SHARD, Shard, ShardMap};
 use coracle_raft::host::{Host, ReplicaCondition};
 use coracle_raft::types::NodeId;
+use coracle_server_base::identity::{Error, RolledBack, Start, StartHistory};
+use coracle_server_base::shard_map::MapCache;
 use coracle_storage::ReplicaId;
-use coracle_storage::exec::Exec;
+use coracle_storage_env::exec::Exec;
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::identity::{Error, RolledBack, Start, StartHistory};
 use crate::node::data_dir::DataDir;
-use crate::shard_map::MapCache;
 use crate::transport::PeerTransport;
 
 /// How long a peer must report a connection to another start of this node to prove that it is

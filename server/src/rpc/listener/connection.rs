@@ -7,6 +7,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use coracle_server_base::net::Stream;
+use coracle_server_base::net::strangers::Stranger;
+use coracle_server_security::tls::Channel;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -15,10 +18,7 @@ use tonic::transport::server::Connected;
 
 use super::limiter::ConnectionSlot;
 use super::ping_delay::PingDelay;
-use crate::net::Stream;
-use crate::net::strangers::Stranger;
 use crate::rpc::close_signal::CloseSignal;
-use crate::tls::Channel;
 
 /// How long a closing connection waits for a moment without calls. Short, because shutdown waits
 /// for it.

@@ -6,11 +6,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_storage::Fs;
+use coracle_server_base::config::{self, FdUsage};
+use coracle_storage_env::Fs;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
-
-use crate::config::{self, FdUsage};
 
 /// Divisor for the share of file descriptors reserved for stores, the log and peers. A store that
 /// cannot open a file stops the node.
@@ -118,7 +117,7 @@ mod tests {
 
     #[test]
     fn failed_descriptor_count_admits_no_connection() {
-        let mut limiter = ConnectionLimiter::new(8, Arc::new(coracle_storage::RealFs));
+        let mut limiter = ConnectionLimiter::new(8, Arc::new(coracle_storage_env::RealFs));
         assert_eq!(limiter.available(None), u64::MAX, "a system without /proc");
         assert_eq!(limiter.available(Some(FdUsage { open: 700, max: 1_024 })), 68);
         assert_eq!(limiter.available(None), 0);
@@ -126,9 +125,9 @@ mod tests {
 
     #[test]
     fn capacity_is_the_lower_limit() {
-        let fs = coracle_storage::RealFs;
+        let fs = coracle_storage_env::RealFs;
         let capacity =
-            |max| ConnectionLimiter::new(max, Arc::new(coracle_storage::RealFs)).capacity();
+            |max| ConnectionLimiter::new(max, Arc::new(coracle_storage_env::RealFs)).capacity();
         assert_eq!(capacity(8), 8);
         let by_fds = capacity(Semaphore::MAX_PERMITS) as u64;
         assert!(by_fds < config::read_fd_usage(&fs).expect("available on Linux").max);

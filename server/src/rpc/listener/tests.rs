@@ -5,8 +5,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use axum::extract::Request as HttpRequest;
 use axum::middleware::{Next, from_fn};
-use coracle_storage::RealFs;
-use coracle_storage::exec::RealExec;
+use coracle_server_base::net::{Net, RealNet};
+use coracle_storage_env::RealFs;
+use coracle_storage_env::exec::RealExec;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
 use tonic::transport::Endpoint;
@@ -14,7 +15,6 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
 use super::*;
-use crate::net::{Net, RealNet};
 use crate::rpc::health::Health;
 
 const LONG: Duration = Duration::from_secs(20);

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use coracle_storage_env::fs::faulty::SeededRng;
 
 use super::super::{Done, Log, LogEntry, Recovery, ReplicaId};
-use crate::fs::faulty::SeededRng;
 
 /// An operation with a completion callback.
 #[derive(Clone, Debug)]

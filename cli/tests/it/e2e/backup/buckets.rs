@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::path::Path;
 
-use coracle_cli::demo::process::NodeSpec;
+use coracle_cli_commands::demo::process::NodeSpec;
 use serde_json::Value;
 use tokio::process::{Child, Command};
 

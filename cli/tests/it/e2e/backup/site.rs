@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Output;
 use std::time::Duration;
 
-use coracle_cli::demo::process::NodeSpec;
+use coracle_cli_commands::demo::process::NodeSpec;
 use serde_json::Value;
 use tempfile::TempDir;
 

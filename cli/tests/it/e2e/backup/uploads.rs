@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use coracle_cli::demo::process::NodeSpec;
+use coracle_cli_commands::demo::process::NodeSpec;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 

@@ -8,8 +8,8 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Instant;
 
-use coracle_cli::demo::ports::{self, Ports};
-use coracle_cli::demo::process::NodeSpec;
+use coracle_cli_commands::demo::ports::{self, Ports};
+use coracle_cli_commands::demo::process::NodeSpec;
 use coracle_proto::credentials::{Bundle, provider};
 use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, RootCertStore};

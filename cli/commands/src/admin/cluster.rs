@@ -1,0 +1,479 @@
+//! Implements `coracle init` and `coracle status`.
+
+use std::time::{Duration, Instant};
+
+use coracle_client::admin::{ClusterOperation, ForRestore, Init, Initialized, Job};
+use coracle_client::{Client, Error, Outcome};
+use coracle_server_diagnosis::{replacement_notices, running_gone_nodes};
+use serde::Serialize;
+
+use super::client;
+use super::cluster_state::{ClusterState, STATUS_TIMEOUT};
+use super::health::Health;
+use super::job;
+use super::operation::{OperationView, job_view, view as operation_view};
+use super::progress::{now_ms, progress};
+use super::warnings::{self, Warning};
+use crate::args::{self, Global};
+use crate::context::{EnvVars, TIMEOUT_DEFAULT, Target, resolve};
+use crate::failure::{Exit, Failure, init_command};
+use crate::output::{Output, bytes, count_of, plural};
+use crate::quote::printable;
+
+/// Delay between attempts to reach a server that is starting.
+const CONNECT_BACKOFF: Duration = Duration::from_millis(200);
+
+/// Delay before `init` reports what it is waiting for. If all nodes are up, it finishes sooner.
+const NOTICE_DELAY: Duration = Duration::from_secs(1);
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct InitView {
+    cluster_id: String,
+    shards: u32,
+    replicas: u32,
+    warnings: Vec<String>,
+}
+
+/// Bootstraps a cluster.
+pub async fn init(init: args::Init, global: &Global, output: &Output) -> Result<(), Failure> {
+    let target = resolve(global, &EnvVars::read())?;
+    let client = target.client_lazy(global)?;
+    let args::Init { nodes, shards, replicas, closed, continues } = init;
+    let (init, options) = (Init { shards, replicas, nodes }, ForRestore { closed, continues });
+    let started = Instant::now();
+    let deadline = started + global.timeout.unwrap_or(TIMEOUT_DEFAULT);
+    let attempt = async {
+        loop {
+            let result = client.admin().init_for_restore(init, options.clone()).await;
+            match &result {
+                Err(error) if is_starting(error) && Instant::now() < deadline => {
+                    tokio::time::sleep(CONNECT_BACKOFF).await;
+                }
+                _ => break result,
+            }
+        }
+    };
+    let notice = async {
+        tokio::time::sleep(NOTICE_DELAY).await;
+        output.note(&InitBlocker::find(&client, &target, nodes).await.message());
+        std::future::pending().await
+    };
+    // Without --timeout the call uses its own longer timeout, because nodes may still be starting.
+    let timeout = global.timeout.unwrap_or(Duration::MAX);
+    let result = tokio::select! {
+        result = attempt => result,
+        result = notice => result,
+        () = tokio::time::sleep(timeout) => {
+            return Err(InitBlocker::find(&client, &target, nodes).await.failure(None, started.elapsed()));
+        }
+    };
+    let result = match result {
+        Ok(result) => result,
+        Err(error) if error.reason() == Some("ALREADY_INITIALIZED") => {
+            let failure = Failure::change("initialize the cluster", &error);
+            return Err(failure.next("nothing to do: coracle status"));
+        }
+        Err(error) if error.outcome() == Outcome::Unknown => {
+            let blocker = InitBlocker::find(&client, &target, nodes).await;
+            return Err(blocker.failure(Some(&error), started.elapsed()));
+        }
+        Err(error) if is_starting(&error) => {
+            let failure = Failure::change("initialize the cluster", &error);
+            return Err(failure
+                .next("start the nodes first with coracle server, and pass one in --endpoints"));
+        }
+        Err(error) => return Err(Failure::change("initialize the cluster", &error)),
+    };
+    print_initialized(result, closed, output)?;
+    if closed { check_closed(&client).await } else { Ok(()) }
+}
+
+/// Fails if the nodes ignored `--closed`, as those of a release without backups do.
+async fn check_closed(client: &Client) -> Result<(), Failure> {
+    // The cluster exists, so a failed read is no reason to fail the command.
+    let keyspaces = client.admin().keyspace_states().await.unwrap_or_default();
+    match keyspaces.iter().all(|keyspace| keyspace.is_closed()) {
+        true => Ok(()),
+        false => Err(Failure::failed("the cluster is initialized, but not closed")
+            .next("upgrade the nodes, then: coracle keyspace close default")),
+    }
+}
+
+fn print_initialized(result: Initialized, closed: bool, output: &Output) -> Result<(), Failure> {
+    for warning in &result.warnings {
+        output.note(&format!("warning: {}", printable(warning)));
+    }
+    let view = InitView {
+        cluster_id: result.cluster_id,
+        shards: result.shards,
+        replicas: result.replicas,
+        warnings: result.warnings,
+    };
+    output.item("Cluster", &view, || {
+        let InitView { cluster_id, shards, replicas, .. } = &view;
+        let shards = count_of(u64::from(*shards), "shard");
+        let replicas = count_of(u64::from(*replicas), "replica");
+        let next = match closed {
+            true => ", closed. Next: coracle restore URL --all",
+            false => ". Next: coracle status",
+        };
+        format!("cluster {cluster_id}: {shards} × {replicas}{next}")
+    })
+}
+
+/// Returns whether the server may not be listening yet: `init` often runs right after the servers
+/// are launched.
+fn is_starting(error: &Error) -> bool {
+    error.reason() == Some("UNREACHABLE") && error.outcome() == Outcome::NotApplied
+}
+
+/// The reason why bootstrap has not finished.
+#[derive(Debug, Eq, PartialEq)]
+enum InitBlocker {
+    /// No node responds.
+    Unreachable { endpoints: String },
+    /// The contacted node has discovered too few peers.
+    TooFewNodes {
+        wanted: u32,
+        endpoint: String,
+        peer_address: String,
+        /// The discovered peers. Empty if the contacted node runs the first release.
+        others: Vec<String>,
+    },
+    /// All nodes are discovered, but some shards have no leader yet.
+    NoLeaders { endpoint: String },
+}
+
+impl InitBlocker {
+    async fn find(client: &Client, target: &Target, wanted: u32) -> InitBlocker {
+        let admin = client.admin();
+        for endpoint in &target.endpoints {
+            let status = admin.node_status(endpoint);
+            let Ok(Ok(status)) = tokio::time::timeout(STATUS_TIMEOUT, status).await else {
+                continue;
+            };
+            let endpoint = endpoint.clone();
+            return match status.cluster_id.is_empty() && wanted > 1 {
+                true => InitBlocker::TooFewNodes {
+                    wanted,
+                    endpoint,
+                    peer_address: status.node.peer_address,
+                    others: status.peers.into_iter().map(|peer| peer.address).collect(),
+                },
+                false => InitBlocker::NoLeaders { endpoint },
+            };
+        }
+        InitBlocker::Unreachable { endpoints: target.describe() }
+    }
+
+    fn message(&self) -> String {
+        match self {
+            InitBlocker::Unreachable { endpoints } => {
+                format!("waiting for a node to respond at {endpoints}")
+            }
+            InitBlocker::TooFewNodes { wanted, endpoint, peer_address, others } => {
+                let discovered = match others.len() {
+                    0 => format!(
+                        "waiting for {endpoint} to discover {wanted} nodes, including itself"
+                    ),
+                    count => format!(
+                        "{} of {wanted} nodes known: {peer_address}, {}",
+                        count + 1,
+                        others.join(", ")
+                    ),
+                };
+                format!("{discovered}. Start the others with: coracle server --join {peer_address}")
+            }
+            InitBlocker::NoLeaders { endpoint } => {
+                format!(
+                    "{endpoint} is initializing the cluster: waiting for all shards to elect \
+                     a leader"
+                )
+            }
+        }
+    }
+
+    /// Builds the error for a failed call or an expired `--timeout`.
+    fn failure(&self, error: Option<&Error>, waited: Duration) -> Failure {
+        let call = || match error {
+            Some(error) => Failure::change("initialize the cluster", error),
+            None => Failure::new(
+                Exit::Unreachable,
+                format!("the cluster is not initialized after {} s", waited.as_secs()),
+            ),
+        };
+        match self {
+            InitBlocker::TooFewNodes { wanted, endpoint, peer_address, others } => {
+                let discovered = match others.len() {
+                    0 => format!("fewer than {wanted} nodes"),
+                    count => format!("{} of {wanted} nodes", count + 1),
+                };
+                let seconds = waited.as_secs();
+                let what = format!(
+                    "there is no cluster yet: after {seconds} s {endpoint} found {discovered}"
+                );
+                Failure::new(Exit::Unreachable, what).next(format!(
+                    "start the other nodes with --join {peer_address} and rerun the command; \
+                     to use only the running nodes: {}",
+                    init_command(&(others.len() + 1).to_string(), endpoint)
+                ))
+            }
+            InitBlocker::NoLeaders { endpoint } => call().next(format!(
+                "rerun the command against the same node to resume: --endpoints {endpoint}"
+            )),
+            InitBlocker::Unreachable { .. } => {
+                call().next("check that the node is running, then rerun the command to resume")
+            }
+        }
+    }
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct StatusView {
+    cluster_id: String,
+    map_epoch: u64,
+    nodes: usize,
+    nodes_answering: usize,
+    shards: usize,
+    /// Total over all shards.
+    read_replicas: usize,
+    keyspaces: usize,
+    closed_keyspaces: Vec<String>,
+    /// Whether `coracle upgrade finalize` is due.
+    can_finalize: bool,
+    state_bytes: u64,
+    log_bytes: u64,
+    /// Operations in progress. `None` if the controller could not be queried.
+    operations: Option<Vec<OperationView>>,
+    #[serde(skip)]
+    moving: Vec<String>,
+    /// Progress of backups and restores.
+    #[serde(skip)]
+    copying: Vec<String>,
+    /// Replacement notices for unreachable nodes.
+    #[serde(skip)]
+    outlook: Vec<String>,
+    /// Whether automatic balancing is turned off.
+    #[serde(skip)]
+    is_manual: bool,
+    /// These do not affect the exit code.
+    warnings: Vec<Warning>,
+    #[serde(flatten)]
+    health: Health,
+}
+
+/// Prints the cluster's health. Exits with code 4 if there is any problem.
+pub async fn status(global: &Global, output: &Output) -> Result<(), Failure> {
+    let (_, client) = client(global).await?;
+    let (cluster, reported) = ClusterState::fetch_with_warnings(&client).await?;
+    let health = Health::of(&cluster);
+    // This fails without the meta group. The rest of the status is still worth printing.
+    let admin = client.admin();
+    let list = tokio::time::timeout(STATUS_TIMEOUT, admin.operations_and_jobs());
+    let (list, closed_keyspaces, can_finalize) =
+        tokio::join!(list, closed_keyspaces(&client), can_finalize(&client));
+    let (list, jobs) = list.ok().and_then(Result::ok).unzip();
+    let jobs: Vec<Job> = jobs.into_iter().flatten().filter(|job| !job.has_ended()).collect();
+    let balancing = list.as_ref().map(|list| list.balancing.clone());
+    let notices = balancing.as_ref().filter(|_| health.is_available());
+    let notices =
+        notices.map(|balancing| replacement_notices(&cluster.snapshot, balancing.down_after));
+    let mut notices = notices.unwrap_or_default();
+    let returned = running_gone_nodes(&cluster.snapshot);
+    notices.extend(returned.iter().cloned());
+    let ClusterState { map, nodes, .. } = cluster;
+    let active: Option<Vec<ClusterOperation>> = list.map(|list| {
+        list.operations.into_iter().filter(|operation| !operation.has_ended()).collect()
+    });
+    let now = now_ms();
+    let groups = nodes.values().flat_map(|status| &status.groups);
+    let replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
+    let learners = replicas.filter(|replica| !replica.voter).count();
+    // Removed nodes do not count as missing.
+    let members = map.nodes.iter().filter(|node| !node.state.has_left());
+    let view = StatusView {
+        nodes: members.clone().count(),
+        nodes_answering: members.filter(|node| nodes.contains_key(&node.id)).count(),
+        // The meta group holds no user keys.
+        shards: map.shards.len().saturating_sub(1),
+        read_replicas: learners,
+        keyspaces: map.keyspaces.len(),
+        state_bytes: groups.map(|group| group.state_bytes).sum(),
+        log_bytes: nodes.values().map(|status| status.log_bytes).sum(),
+        moving: active.iter().flatten().map(|active| operation_line(active, now)).collect(),
+        copying: jobs.iter().map(|job| job_line(job, now)).collect(),
+        closed_keyspaces,
+        can_finalize,
+        operations: active.map(|active| {
+            let operations = active.iter().map(|active| operation_view(active, now));
+            operations.chain(jobs.iter().map(|job| job_view(job, now))).collect()
+        }),
+        outlook: notices,
+        is_manual: balancing.is_some_and(|balancing| !balancing.automatic),
+        warnings: warnings::merge(reported),
+        cluster_id: map.cluster_id,
+        map_epoch: map.epoch,
+        health,
+    };
+    output.item("ClusterStatus", &view, || status_text(&view))?;
+    match view.health.verdict() {
+        None if !returned.is_empty() => {
+            let what = "all keys are available, but a node marked as gone is running";
+            Err(Failure::new(Exit::Unhealthy, what)
+                .next("coracle node ls --all shows what it holds"))
+        }
+        None => Ok(()),
+        Some((what, next)) => Err(Failure::new(Exit::Unhealthy, what).next(next)),
+    }
+}
+
+/// Returns the names of the closed keyspaces, or none if no node lists them in time.
+async fn closed_keyspaces(client: &Client) -> Vec<String> {
+    let listed = tokio::time::timeout(STATUS_TIMEOUT, client.admin().keyspace_states()).await;
+    let keyspaces = listed.ok().and_then(Result::ok).unwrap_or_default().into_iter();
+    keyspaces.filter(|keyspace| keyspace.is_closed()).map(|keyspace| keyspace.info.name).collect()
+}
+
+/// Returns whether an upgrade only awaits finalizing; false if no node says so in time.
+async fn can_finalize(client: &Client) -> bool {
+    let upgrade = tokio::time::timeout(STATUS_TIMEOUT, client.admin().upgrade()).await;
+    upgrade.is_ok_and(|upgrade| upgrade.is_ok_and(|upgrade| upgrade.can_finalize()))
+}
+
+fn job_line(job: &Job, now: u64) -> String {
+    format!("operation {} ({}): {}", job.id, job.kind, job::progress(job, now))
+}
+
+fn operation_line(active: &ClusterOperation, now: u64) -> String {
+    let node = active.node.map_or_else(String::new, |node| format!(" of n{node}"));
+    format!("operation {} ({}{node}): {}", active.id, active.kind, progress(active, now))
+}
+
+fn status_text(view: &StatusView) -> String {
+    let mut lines = vec![
+        view.health.summary(),
+        String::new(),
+        format!("cluster    {}  (map epoch {})", view.cluster_id, view.map_epoch),
+        format!("nodes      {} of {} reachable", view.nodes_answering, view.nodes),
+        match view.read_replicas {
+            0 => format!("shards     {}", view.shards),
+            learners => format!(
+                "shards     {}, {}",
+                view.shards,
+                plural(learners, "read replica", "read replicas")
+            ),
+        },
+        format!("keyspaces  {}", view.keyspaces),
+        format!("data       {}, log {}", bytes(view.state_bytes), bytes(view.log_bytes)),
+    ];
+    let names = |ids: &[u64]| ids.iter().map(|id| format!("n{id}")).collect::<Vec<_>>().join(", ");
+    if !view.health.draining_nodes.is_empty() {
+        lines.push(format!("draining   {}", names(&view.health.draining_nodes)));
+    }
+    if !view.health.decommissioning_nodes.is_empty() {
+        let leaving = names(&view.health.decommissioning_nodes);
+        lines.push(format!("leaving    {leaving}: keep running until decommissioned"));
+    }
+    match view.health.joining_replicas {
+        0 => {}
+        count => lines
+            .push(format!("moving     {}", plural(count, "replica joining", "replicas joining"))),
+    }
+    lines.extend(view.moving.iter().map(|text| format!("moving     {text}")));
+    lines.extend(view.copying.iter().map(|text| format!("copying    {text}")));
+    if !view.closed_keyspaces.is_empty() {
+        let closed = view.closed_keyspaces.join(", ");
+        lines.push(format!("closed     {closed}: until a restore ends, or coracle keyspace open"));
+    }
+    if view.can_finalize {
+        let hint = "upgrade    all nodes are upgraded; to end it: coracle upgrade finalize";
+        lines.push(hint.to_owned());
+    }
+    if view.is_manual {
+        lines.push("balancing  off; to enable: coracle rebalance auto on".to_owned());
+    }
+    let mut problems = view.health.problems();
+    problems.extend_from_slice(&view.outlook);
+    if !problems.is_empty() {
+        lines.push(String::new());
+        lines.extend(problems.iter().map(|problem| format!("! {}", printable(problem))));
+    }
+    if !view.warnings.is_empty() {
+        lines.push(String::new());
+        lines.extend(view.warnings.iter().map(Warning::line));
+    }
+    lines.join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn init_reports_its_blocker_and_a_remedy() {
+        let (endpoint, peer_address) = ("n1:7400".to_owned(), "n1:7500".to_owned());
+        let others = vec!["n2:7500".to_owned()];
+        let two = InitBlocker::TooFewNodes {
+            wanted: 3,
+            endpoint: endpoint.clone(),
+            peer_address: peer_address.clone(),
+            others,
+        };
+        let message = two.message();
+        assert!(
+            message.starts_with("2 of 3 nodes known: n1:7500, n2:7500. Start the others"),
+            "{message}"
+        );
+        let next = two.failure(None, Duration::from_secs(3)).next.unwrap_or_default();
+        assert!(next.contains("coracle init --nodes 2"), "{next}");
+        let blocker =
+            InitBlocker::TooFewNodes { wanted: 3, endpoint, peer_address, others: Vec::new() };
+        let message = blocker.message();
+        assert!(message.contains("3 nodes") && message.contains("--join n1:7500"), "{message}");
+        let error = Client::builder().connect_lazy().err().expect("there are no seeds");
+        let failure = blocker.failure(Some(&error), Duration::from_secs(30));
+        assert_eq!(failure.exit, Exit::Unreachable, "nothing was written: the outcome is known");
+        assert!(failure.what.contains("no cluster yet") && failure.what.contains("30 s"));
+        let next = failure.next.unwrap_or_default();
+        assert!(
+            next.contains("--join n1:7500") && next.contains("coracle init --nodes 1"),
+            "{next}"
+        );
+        let leaders = InitBlocker::NoLeaders { endpoint: "n1:7400".to_owned() };
+        assert!(leaders.message().contains("leader"), "{}", leaders.message());
+    }
+
+    #[test]
+    fn status_says_how_to_turn_balancing_on_again() {
+        let mut view = StatusView {
+            cluster_id: "c".to_owned(),
+            can_finalize: false,
+            map_epoch: 1,
+            nodes: 3,
+            nodes_answering: 3,
+            shards: 16,
+            read_replicas: 0,
+            keyspaces: 1,
+            closed_keyspaces: Vec::new(),
+            copying: Vec::new(),
+            state_bytes: 0,
+            log_bytes: 0,
+            operations: None,
+            moving: Vec::new(),
+            outlook: vec!["n2 is silent".to_owned()],
+            is_manual: false,
+            warnings: Vec::new(),
+            health: Health::default(),
+        };
+        let on = status_text(&view);
+        assert!(!on.contains("balancing") && on.ends_with("! n2 is silent"), "{on}");
+        view.is_manual = true;
+        assert!(status_text(&view).contains("coracle rebalance auto on"));
+        view.read_replicas = 1;
+        assert!(status_text(&view).contains("16, 1 read replica\n"));
+        view.closed_keyspaces.push("users".to_owned());
+        assert!(!on.contains("closed") && status_text(&view).contains("closed     users"));
+    }
+}

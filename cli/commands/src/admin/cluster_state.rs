@@ -1,0 +1,122 @@
+//! Collects the shard map and every node's status, and derives each shard's leader from them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use coracle_client::admin::{NodeProblem, NodeReport, NodeStatus};
+use coracle_client::topology::{Node, NodeState, Shard};
+use coracle_client::{Client, ClusterMap, Error, ErrorKind, NodeId, ShardId};
+use coracle_server_diagnosis::Snapshot;
+use futures_util::future::join_all;
+
+use super::client;
+use crate::args::Global;
+use crate::failure::Failure;
+
+/// Timeout of a node status request. A slower node is treated as down.
+pub const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The shard map together with each node's own status report.
+pub struct ClusterState {
+    /// The shard map.
+    pub map: ClusterMap,
+    /// The status of each node that responded.
+    pub nodes: BTreeMap<NodeId, NodeStatus>,
+    /// The same as input of the diagnosis, with the problems that the nodes report.
+    pub snapshot: Snapshot,
+}
+
+impl ClusterState {
+    /// Queries all nodes concurrently.
+    pub async fn fetch(client: &Client) -> Result<ClusterState, Failure> {
+        Ok(ClusterState::fetch_with_warnings(client).await?.0)
+    }
+
+    /// Like `fetch`, and also returns the nodes' warnings. Fails if the caller may query no node,
+    /// which says nothing about the cluster's health.
+    pub async fn fetch_with_warnings(
+        client: &Client,
+    ) -> Result<(ClusterState, Vec<(NodeId, NodeProblem)>), Failure> {
+        let admin = client.admin().diagnosis();
+        let maps = admin.map_with_wire().await;
+        let (map, wire) = maps.map_err(|error| Failure::call("read the shard map", &error))?;
+        let requests = map.nodes.iter().map(|node| {
+            let admin = admin.clone();
+            async move {
+                let status = admin.wire_status(&node.address);
+                Some((node.id, tokio::time::timeout(STATUS_TIMEOUT, status).await.ok()?))
+            }
+        });
+        let statuses = join_all(requests).await.into_iter().flatten();
+        let (mut nodes, mut warnings, mut refusal) = (BTreeMap::new(), Vec::new(), None);
+        let mut wire_nodes = BTreeMap::new();
+        for (node, status) in statuses {
+            match status {
+                // Another node may have reused the address of a removed one.
+                Ok(status) if status.node.as_ref().is_some_and(|it| it.id == node.0) => {
+                    let report = NodeReport::from_wire(status.clone());
+                    wire_nodes.insert(node.0, status);
+                    nodes.insert(node, report.status);
+                    warnings.extend(report.warnings.into_iter().map(|warning| (node, warning)));
+                }
+                Err(error) if is_refusal(&error) => {
+                    let detail = format!("counted as unreachable, but refused the caller: {error}");
+                    warnings.push((node, NodeProblem::new("refused", detail, "")));
+                    refusal = Some(error);
+                }
+                Ok(_) | Err(_) => {}
+            }
+        }
+        let snapshot = Snapshot::from_client(Some(wire), wire_nodes);
+        match refusal.filter(|_| nodes.is_empty()) {
+            Some(error) => Err(Failure::call("read the status of the nodes", &error)),
+            None => Ok((ClusterState { map, nodes, snapshot }, warnings)),
+        }
+    }
+
+    /// Returns a node's state according to the map and its own report, ignoring reachability.
+    pub fn state(&self, node: &Node) -> NodeState {
+        match self.nodes.get(&node.id) {
+            Some(status) if status.draining && node.state == NodeState::Active => {
+                NodeState::Draining
+            }
+            _ => node.state,
+        }
+    }
+
+    /// Returns the leader of each shard that has one.
+    pub fn leaders(&self) -> BTreeMap<ShardId, NodeId> {
+        let shards = self.map.shards.iter();
+        let led = shards.map(|shard| (shard.id, leader(shard, &self.nodes)));
+        led.filter_map(|(shard, leader)| leader.map(|leader| (shard, leader))).collect()
+    }
+
+    /// Queries the cluster that the global options select.
+    pub async fn of(global: &Global) -> Result<ClusterState, Failure> {
+        let (_, client) = client(global).await?;
+        ClusterState::fetch(&client).await
+    }
+}
+
+/// Returns whether a node refused the caller, and so is reachable.
+pub fn is_refusal(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::NotAllowed | ErrorKind::Unauthenticated)
+}
+
+/// Returns the nodes that host a shard's voters.
+pub fn voters(shard: &Shard) -> impl Iterator<Item = NodeId> + '_ {
+    shard.replicas.iter().filter(|replica| replica.voter).map(|replica| replica.node)
+}
+
+/// Returns a shard's leader: among the voters that claim leadership, the one with the highest term.
+/// The leader hint in the shard map is not used.
+pub fn leader(shard: &Shard, nodes: &BTreeMap<NodeId, NodeStatus>) -> Option<NodeId> {
+    let group = |node: NodeId, id: ShardId| {
+        nodes.get(&node)?.groups.iter().find(move |group| group.shard == id)
+    };
+    let claims = voters(shard).filter_map(|node| {
+        let group = group(node, shard.id)?;
+        (group.role == "leader").then_some((group.term, node))
+    });
+    claims.max().map(|(_, node)| node)
+}

@@ -1,0 +1,27 @@
+//! Implements every command of `coracle` but `server`. It must not know Raft, storage or how a node
+//! works; `cli/README.md` lists the modules.
+
+pub mod quote;
+pub mod options;
+pub mod failure;
+pub mod output;
+pub mod cert;
+pub mod args;
+pub mod encoding;
+pub mod watch;
+mod prompt;
+pub mod settings;
+pub mod context;
+pub mod state;
+pub mod data;
+pub mod import;
+pub mod export;
+pub mod delete_range;
+pub mod admin;
+pub mod feed;
+pub mod top;
+pub mod doctor;
+pub mod access;
+pub mod backup;
+pub mod restore;
+pub mod demo;

@@ -1,0 +1,7 @@
+//! Compares the help and the output of commands with golden files.
+
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+
+mod golden;
+mod help;
+mod rendering;

@@ -1,0 +1,11 @@
+//! Runs workloads through the client, records their histories, and checks them. It must not know
+//! whether the cluster is simulated.
+
+pub mod rng;
+pub mod history;
+pub mod trace;
+pub mod checker;
+pub mod timeline;
+pub mod replay;
+pub mod situation;
+pub mod workload;

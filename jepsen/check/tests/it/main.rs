@@ -1,0 +1,5 @@
+//! Tests the checkers against good and bad histories.
+
+mod feed_checkers;
+mod witness;
+mod search;

@@ -1,0 +1,82 @@
+//! Tests a partition, a cut link, and a link that is too slow for the writes.
+
+use coracle_server_diagnosis::Problem;
+
+use crate::chaos::doctor::case::{Case, Needs};
+use crate::chaos::doctor::drill::{Drill, Expected};
+use crate::chaos::doctor::testbed::{Equipment, Layout, N3};
+use crate::chaos::doctor::writes::{Burst, Flood};
+use crate::chaos::net::Direction;
+
+/// Writes of 320 KiB a second, and a fifth of that as bandwidth: the lag reaches 10 s after 13 s.
+const WRITES: Burst = Burst { puts: 1, keys: 16, value_bytes: 32 << 10 };
+const KILOBITS: u32 = 500;
+
+const LAYOUT: Layout = Layout::of(3, Equipment::Network);
+
+pub(super) const CASES: &[Case] = &[
+    Case {
+        name: "partitioned",
+        about: "a node is cut off from its peers, but not from clients",
+        layout: LAYOUT,
+        // The majority cannot tell this from a crash, but the node itself can.
+        expected: Expected {
+            consequences: &[Problem::UnderReplicated],
+            alert: (Problem::Isolated, "n3"),
+            related: &["isolated"],
+            ..Expected::of(Problem::NodeDown, "n3")
+        },
+        needs: Needs::Nothing,
+        steps: |drill| Box::pin(partitioned(drill)),
+    },
+    Case {
+        name: "cut-link",
+        about: "two nodes cannot reach each other, but both reach the third",
+        layout: LAYOUT,
+        expected: Expected::of(Problem::NetworkSlow, "n3"),
+        needs: Needs::Nothing,
+        steps: |drill| Box::pin(cut_link(drill)),
+    },
+    Case {
+        name: "thin-link",
+        about: "a follower's link carries a fifth of the writes",
+        layout: LAYOUT,
+        expected: Expected::of(Problem::ReplicaLagging, "n3"),
+        needs: Needs::Nothing,
+        steps: |drill| Box::pin(thin_link(drill)),
+    },
+];
+
+async fn partitioned(drill: &mut Drill) -> Result<(), String> {
+    let net = drill.testbed.machines.net()?;
+    drill.begin().await?;
+    net.cut(N3, &drill.testbed.others(N3), Direction::Both)?;
+    drill.observe().await?;
+    drill.follow_advice("repair its network");
+    net.heal(N3)
+}
+
+async fn cut_link(drill: &mut Drill) -> Result<(), String> {
+    let net = drill.testbed.machines.net()?;
+    // The harder situation: the controller is at one end of the link.
+    drill.testbed.cluster.lead_all(0).await?;
+    drill.begin().await?;
+    net.cut(N3, &[0], Direction::Both)?;
+    drill.observe().await?;
+    drill.follow_advice("repair the network");
+    drill.run_fixes().await?;
+    net.heal(N3)?;
+    drill.run_confirmed("coracle node undrain n3").await
+}
+
+async fn thin_link(drill: &mut Drill) -> Result<(), String> {
+    let net = drill.testbed.machines.net()?;
+    drill.testbed.cluster.lead_all(0).await?;
+    let _flood = Flood::start(drill.testbed.cluster.client(), WRITES);
+    drill.begin().await?;
+    net.slow_inbound(N3, Some(KILOBITS))?;
+    drill.observe().await?;
+    drill.follow_advice("check its load, disk and network");
+    net.slow_inbound(N3, None)?;
+    drill.check_mended().await
+}

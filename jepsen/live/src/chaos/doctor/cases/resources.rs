@@ -1,0 +1,102 @@
+//! Tests a lack of memory or file handles, too many requests, and a hot key.
+
+use std::fs;
+
+use coracle_server_diagnosis::Problem;
+use rustix::process::{Pid, Resource, Rlimit, prlimit};
+use tonic::transport::Endpoint;
+
+use crate::chaos::doctor::case::{Case, Needs};
+use crate::chaos::doctor::drill::{Drill, Expected};
+use crate::chaos::doctor::memory_limit::MemoryLimit;
+use crate::chaos::doctor::testbed::{Equipment, Layout, N3};
+use crate::chaos::doctor::writes::{Burst, Flood};
+
+/// Number of idle connections. A fifth of the resulting limit suffices for the node's own files.
+const CONNECTIONS: usize = 300;
+/// Several times the requests that a node admits at once.
+const OVERLOAD: Burst = Burst { puts: 80, keys: 80, value_bytes: 16 };
+/// Twice the 2,000 writes a second from which a key is too hot for a split.
+const HOT_KEY: Burst = Burst { puts: 400, keys: 1, value_bytes: 16 };
+
+const LAYOUT: Layout = Layout::of(3, Equipment::Plain);
+
+pub(super) const CASES: &[Case] = &[
+    Case {
+        name: "memory",
+        about: "a node's container is no larger than its process",
+        layout: LAYOUT,
+        expected: Expected::of(Problem::MemoryLow, "n3"),
+        needs: Needs::Nothing,
+        steps: |drill| Box::pin(memory(drill)),
+    },
+    Case {
+        name: "file-handles",
+        about: "idle connections take most of a node's file handles",
+        layout: LAYOUT,
+        // The node refuses the harness's connections too, so it could not transfer a leadership.
+        expected: Expected { moves_leaders: false, ..Expected::of(Problem::FileHandlesLow, "n3") },
+        needs: Needs::Nothing,
+        steps: |drill| Box::pin(file_handles(drill)),
+    },
+    Case {
+        name: "overload",
+        about: "bursts exceed the requests that a leader admits",
+        layout: Layout { settings: &["limits.requests_in_flight=16"], ..LAYOUT },
+        expected: Expected::of(Problem::Overloaded, "n3"),
+        needs: Needs::Nothing,
+        steps: |drill| Box::pin(flooded(drill, OVERLOAD, "fewer requests")),
+    },
+    Case {
+        name: "hot-key",
+        about: "one key gets 4,000 writes a second",
+        layout: LAYOUT,
+        expected: Expected::of(Problem::HotKey, "n3"),
+        needs: Needs::WholeMachine,
+        steps: |drill| Box::pin(flooded(drill, HOT_KEY, "spread its load")),
+    },
+];
+
+async fn memory(drill: &mut Drill) -> Result<(), String> {
+    let pid = drill.testbed.cluster.pid(N3).ok_or("n3 is not running")?;
+    drill.begin().await?;
+    let limit = MemoryLimit::at_resident(pid)?;
+    drill.observe().await?;
+    drill.follow_advice("more memory");
+    drop(limit);
+    Ok(())
+}
+
+async fn file_handles(drill: &mut Drill) -> Result<(), String> {
+    let url = format!("http://{}", drill.testbed.cluster.address(N3));
+    let endpoint = Endpoint::from_shared(url).map_err(|error| error.to_string())?;
+    let mut connections = Vec::new();
+    for _ in 0..CONNECTIONS {
+        connections.push(endpoint.connect().await.map_err(|error| format!("connect: {error}"))?);
+    }
+    drill.begin().await?;
+    limit_file_handles(drill.testbed.cluster.pid(N3).ok_or("n3 is not running")?)?;
+    drill.observe().await?;
+    drill.follow_advice("raise the limit");
+    // The new process has the harness's limit.
+    drill.testbed.restart(N3).await
+}
+
+/// Lowers a process's limit, so that four fifths of it are in use.
+fn limit_file_handles(pid: u32) -> Result<(), String> {
+    let open = fs::read_dir(format!("/proc/{pid}/fd")).map_err(|error| error.to_string())?.count();
+    let limit = Some(open as u64 * 5 / 4);
+    let pid = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or("invalid process id")?;
+    let set = prlimit(Some(pid), Resource::Nofile, Rlimit { current: limit, maximum: limit });
+    set.map(drop).map_err(|error| format!("limit the file handles: {error}"))
+}
+
+async fn flooded(drill: &mut Drill, burst: Burst, advice: &str) -> Result<(), String> {
+    drill.testbed.cluster.lead_all(N3).await?;
+    drill.begin().await?;
+    let flood = Flood::start(drill.testbed.cluster.client(), burst);
+    drill.observe().await?;
+    drill.follow_advice(advice);
+    drop(flood);
+    Ok(())
+}

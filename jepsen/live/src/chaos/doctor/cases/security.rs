@@ -1,0 +1,107 @@
+//! Tests credentials that expire or are unusable, plain text beside access control, and an audit
+//! log that cannot be written.
+
+use std::fs;
+
+use coracle_client::ShardId;
+use coracle_server_diagnosis::Problem;
+
+use crate::chaos::doctor::case::{Case, Needs};
+use crate::chaos::doctor::drill::{Drill, Expected};
+use crate::chaos::doctor::testbed::{Equipment, Layout, N3, Testbed};
+
+/// Time after which less than a quarter of a day is left.
+const MOST_OF_A_DAY_S: i64 = 20 * 3_600;
+
+pub(super) const CASES: &[Case] = &[
+    Case {
+        name: "expiring",
+        about: "the nodes' certificate is valid for a day, and 20 hours pass",
+        layout: Layout::of(3, Equipment::CredentialsAndClocks),
+        expected: Expected::of(Problem::CredentialExpiring, ""),
+        needs: Needs::Nothing,
+        steps: |drill| Box::pin(expiring(drill)),
+    },
+    Case {
+        name: "foreign-ca",
+        about: "a node gets the node.pem of another cluster",
+        layout: Layout::of(3, Equipment::Credentials),
+        expected: Expected {
+            related: &["issuer_unreachable"],
+            ..Expected::of(Problem::CredentialsRejected, "n3")
+        },
+        needs: Needs::Nothing,
+        steps: |drill| Box::pin(foreign_ca(drill)),
+    },
+    Case {
+        name: "insecure",
+        about: "a node of a secured cluster is restarted with --insecure",
+        layout: Layout::of(3, Equipment::Credentials),
+        expected: Expected::of(Problem::Insecure, "n3"),
+        needs: Needs::Nothing,
+        steps: |drill| Box::pin(insecure(drill)),
+    },
+    Case {
+        name: "audit",
+        about: "the folder of a node's audit log disappears",
+        layout: Layout::of(3, Equipment::Plain),
+        expected: Expected::of(Problem::AuditLost, "n3"),
+        needs: Needs::Nothing,
+        steps: |drill| Box::pin(audit(drill)),
+    },
+];
+
+/// Runs a command that replaces `node.pem`, and copies that file to every node.
+async fn renew(testbed: &Testbed, line: &str) -> Result<(), String> {
+    testbed.operator.run(line).await?;
+    let file = testbed.operator.file("node.pem");
+    (0..testbed.cluster.len()).try_for_each(|at| testbed.machines.install(at, &file))
+}
+
+async fn expiring(drill: &mut Drill) -> Result<(), String> {
+    renew(&drill.testbed, "coracle cert node --days 1").await?;
+    drill.begin().await?;
+    drill.testbed.machines.set_clocks(MOST_OF_A_DAY_S)?;
+    drill.observe().await?;
+    drill.follow_advice("coracle cert node");
+    renew(&drill.testbed, "coracle cert node").await
+}
+
+async fn foreign_ca(drill: &mut Drill) -> Result<(), String> {
+    drill.testbed.operator.run("mkdir other && coracle cert new --dir other").await?;
+    drill.begin().await?;
+    drill.testbed.machines.install(N3, &drill.testbed.operator.file("other/node.pem"))?;
+    drill.observe().await?;
+    drill.follow_advice("copy the right node.pem");
+    drill.testbed.machines.install(N3, &drill.testbed.operator.file("node.pem"))
+}
+
+async fn insecure(drill: &mut Drill) -> Result<(), String> {
+    let (program, secure) =
+        (drill.inputs.program.clone(), drill.testbed.machines.credentials_flag(N3));
+    drill.testbed.operator.run("coracle access mode enforced").await?;
+    drill.begin().await?;
+    drill.testbed.restart_as(N3, &program, vec![secure.clone(), "--insecure".to_owned()]).await?;
+    drill.observe().await?;
+    drill.follow_advice("without --insecure");
+    drill.testbed.restart_as(N3, &program, vec![secure]).await
+}
+
+async fn audit(drill: &mut Drill) -> Result<(), String> {
+    let folder = drill.testbed.machines.dir.join("audit");
+    let failed = |error: std::io::Error| format!("{}: {error}", folder.display());
+    fs::create_dir(&folder).map_err(failed)?;
+    let flag = format!("--set=observability.audit={}", folder.join("n3.audit").display());
+    drill.testbed.restart_as(N3, &drill.inputs.program, vec![flag]).await?;
+    drill.begin().await?;
+    fs::remove_dir_all(&folder).map_err(failed)?;
+    // An administrative act, which the node audits.
+    let (admin, address) =
+        (drill.testbed.cluster.client().admin(), drill.testbed.cluster.address(N3));
+    admin.compact_shard(address, ShardId(1)).await.map_err(|error| error.to_string())?;
+    drill.observe().await?;
+    drill.follow_advice("audit log");
+    fs::create_dir(&folder).map_err(failed)?;
+    // Without a restart, the node reports the loss for ten minutes.
+    drill.testbed.restart(N3).await
+}

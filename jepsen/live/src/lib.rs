@@ -1,0 +1,6 @@
+//! Runs scenarios on clusters of real processes. It must not know a node's internals: it acts
+//! through the client, the `coracle` program and the operating system.
+
+pub mod cluster;
+pub mod measure;
+pub mod chaos;

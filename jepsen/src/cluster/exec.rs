@@ -1,0 +1,229 @@
+//! Runs a simulated node's work, one thread at a time, after the virtual time that the real work
+//! would take. All work ends with the node's process. Models disk latency only; the faulty file
+//! system models durability.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use coracle_storage_env::Failpoint;
+use coracle_storage_env::exec::{Exec, Job, NextStep, Task, Wake, WorkerStep};
+use coracle_storage_env::failpoint::FailAction;
+use coracle_storage_env::fs::faulty::SeededRng;
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tracing::Instrument;
+
+use super::failpoints::Failpoints;
+use super::long_jobs::LongJob;
+
+/// Maximum duration of a checkpoint or compaction, in syncs; longer than any other store operation.
+const LONG_SYNCS_MAX: u64 = 40;
+
+/// Latency of a node's disk.
+#[derive(Clone, Copy, Debug)]
+pub struct DiskSpeed {
+    /// Maximum duration of a write and its sync.
+    pub sync_ms_max: u64,
+    /// One in this many syncs takes ten times as long.
+    pub slow_one_in: u64,
+}
+
+/// A disk's latency model. Clones share it, and it survives node restarts.
+#[derive(Clone)]
+pub struct SimDisk {
+    speed: DiskSpeed,
+    rng: Arc<Mutex<SeededRng>>,
+    stalled: watch::Sender<bool>,
+    /// Latency multiplier.
+    slowdown: Arc<AtomicU64>,
+}
+
+impl SimDisk {
+    /// Creates a healthy disk.
+    pub fn new(speed: DiskSpeed, seed: u64) -> SimDisk {
+        SimDisk {
+            speed,
+            rng: Arc::new(Mutex::new(SeededRng::new(seed))),
+            stalled: watch::Sender::new(false),
+            slowdown: Arc::new(AtomicU64::new(1)),
+        }
+    }
+
+    /// Stalls or resumes all operations.
+    pub fn stall(&self, stalled: bool) {
+        self.stalled.send_replace(stalled);
+    }
+
+    /// Returns whether the disk is stalled.
+    pub fn is_stalled(&self) -> bool {
+        *self.stalled.borrow()
+    }
+
+    /// Sets the latency multiplier; 1 is normal.
+    pub fn slow(&self, slowdown: u64) {
+        self.slowdown.store(slowdown, Ordering::Relaxed);
+    }
+
+    async fn wait(&self, draw: impl FnOnce(&mut SeededRng, &DiskSpeed) -> u64) {
+        let slowdown = self.slowdown.load(Ordering::Relaxed);
+        let ms = slowdown * draw(&mut self.rng.lock(), &self.speed);
+        if ms > 0 {
+            tokio::time::sleep(Duration::from_millis(ms)).await;
+        }
+        // Cannot fail: `self` holds the sender.
+        let _ = self.stalled.subscribe().wait_for(|stalled| !stalled).await;
+    }
+
+    async fn wait_for_sync(&self) {
+        self.wait(|rng, speed| {
+            let ms = rng.below(speed.sync_ms_max + 1);
+            if rng.one_in(speed.slow_one_in) { 10 * (ms + 1) } else { ms }
+        })
+        .await;
+    }
+
+    /// Waits only occasionally: most blocking jobs are served from memory.
+    async fn wait_for_job(&self) {
+        self.wait(|rng, speed| if rng.one_in(8) { rng.below(speed.sync_ms_max + 1) } else { 0 })
+            .await;
+    }
+
+    async fn wait_for_long(&self) {
+        self.wait(|rng, speed| rng.below(LONG_SYNCS_MAX * speed.sync_ms_max + 1)).await;
+    }
+}
+
+/// The executor of one node process. Dropping it kills the process.
+pub struct SimExec {
+    runtime: Handle,
+    machine: Machine,
+    dead: Arc<AtomicBool>,
+    killed: watch::Sender<bool>,
+    tasks: Mutex<JoinSet<()>>,
+}
+
+/// The machine that a process runs on.
+pub struct Machine {
+    /// The machine's index.
+    pub index: usize,
+    /// The host name.
+    pub name: String,
+    /// The disk's latency model.
+    pub disk: SimDisk,
+    /// Whether the process acts as if its CPUs were saturated.
+    pub is_overloaded: bool,
+    /// The cluster's failpoints.
+    pub failpoints: Failpoints,
+    /// Disconnects disk and network from a node killed at a failpoint. The harness cleans the node
+    /// up later.
+    pub unplug: Box<dyn Fn(Failpoint) + Send + Sync>,
+}
+
+impl SimExec {
+    /// Creates the executor. Must be called inside the run's runtime.
+    pub fn new(machine: Machine) -> SimExec {
+        SimExec {
+            runtime: Handle::current(),
+            machine,
+            dead: Arc::new(AtomicBool::new(false)),
+            killed: watch::Sender::new(false),
+            tasks: Mutex::new(JoinSet::new()),
+        }
+    }
+
+    /// Waits until the process is killed.
+    pub async fn killed(&self) {
+        // Cannot fail: `self` holds the sender.
+        let _ = self.killed.subscribe().wait_for(|killed| *killed).await;
+    }
+
+    /// Kills the process: aborts all tasks, halts all workers and jobs, and ignores work submitted
+    /// later.
+    pub fn kill(&self) {
+        self.dead.store(true, Ordering::SeqCst);
+        self.tasks.lock().abort_all();
+        self.killed.send_replace(true);
+    }
+
+    fn spawn_tracked(&self, task: impl Future<Output = ()> + Send + 'static) {
+        if self.dead.load(Ordering::SeqCst) {
+            return;
+        }
+        let span = tracing::info_span!("node", name = %self.machine.name);
+        let mut tasks = self.tasks.lock();
+        tasks.spawn_on(task.instrument(span), &self.runtime);
+        // Reap finished tasks. The panic hook has already reported panics.
+        while tasks.try_join_next().is_some() {}
+    }
+}
+
+impl Exec for SimExec {
+    fn worker(&self, _name: &str, mut step: WorkerStep) -> Wake {
+        // Capacity one: if the channel is full, the next step covers this wake too.
+        let (sender, mut woken) = mpsc::channel::<()>(1);
+        let (disk, dead) = (self.machine.disk.clone(), self.dead.clone());
+        self.spawn_tracked(async move {
+            while woken.recv().await.is_some() {
+                loop {
+                    if dead.load(Ordering::SeqCst) {
+                        return;
+                    }
+                    match step() {
+                        // Simulate the latency of syncing what the step wrote.
+                        NextStep::Immediately => disk.wait_for_sync().await,
+                        NextStep::AfterWake => break,
+                        NextStep::Never => return,
+                    }
+                }
+            }
+        });
+        Wake::new(move || {
+            let _ = sender.try_send(());
+        })
+    }
+
+    fn blocking(&self, job: Job) {
+        let (disk, dead) = (self.machine.disk.clone(), self.dead.clone());
+        self.spawn_tracked(async move {
+            disk.wait_for_job().await;
+            if !dead.load(Ordering::SeqCst) {
+                job();
+            }
+        });
+    }
+
+    /// Runs a job that other work can interleave with.
+    fn background(&self, job: Job) {
+        let (disk, dead) = (self.machine.disk.clone(), self.dead.clone());
+        self.spawn_tracked(async move {
+            disk.wait_for_job().await;
+            let mut job = LongJob::new(job);
+            while !dead.load(Ordering::SeqCst) && job.resume() {
+                disk.wait_for_long().await;
+            }
+        });
+    }
+
+    fn spawn(&self, _name: &'static str, task: Task) {
+        self.spawn_tracked(task);
+    }
+
+    fn simulates_overload(&self) -> bool {
+        self.machine.is_overloaded
+    }
+
+    fn failpoint_action(&self, failpoint: Failpoint, subject: u64) -> FailAction {
+        if self.dead.load(Ordering::SeqCst) {
+            return FailAction::End;
+        }
+        let action = self.machine.failpoints.evaluate(self.machine.index, failpoint, subject);
+        if action == FailAction::End {
+            (self.machine.unplug)(failpoint);
+            self.kill();
+        }
+        action
+    }
+}

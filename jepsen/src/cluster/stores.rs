@@ -1,0 +1,230 @@
+//! Wraps the map engine so that checkpoints and compactions take time: they suspend before and
+//! after the work. Also makes some cached lookups miss, and records the stores' situations.
+
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use coracle_jepsen_check::situation::{Coverage, Situation};
+use coracle_storage::Error;
+use coracle_storage::state::{
+    Batch, BatchOp, Engine, EngineMemory, Engines, FileRange, Filter, MapEngines, OpenState,
+    RowCache, View, WriteAttempt,
+};
+use coracle_storage_env::Fs;
+
+use super::long_jobs::suspend;
+
+/// One in this many cached lookups misses, as if its block had just been evicted. Rare, because a
+/// miss in an inline batch discards the dedup cache, and the next writes then cannot be inline.
+const LOOKUPS_PER_MISS: u64 = 64;
+
+/// The stores of a node.
+pub(super) struct SlowStores {
+    pub(super) engines: Arc<MapEngines>,
+    /// Situation coverage, notified of writes, flushes and checkpoints.
+    pub(super) coverage: Coverage,
+}
+
+impl Engines for SlowStores {
+    fn open(&self, dir: &Path, options: OpenState) -> Result<Arc<dyn Engine>, Error> {
+        Ok(Arc::new(SlowStore {
+            engine: self.engines.open(dir, options)?,
+            engines: self.engines.clone(),
+            dir: dir.to_path_buf(),
+            coverage: self.coverage.clone(),
+            busy: AtomicU64::new(0),
+            lookups: AtomicU64::new(0),
+        }))
+    }
+
+    fn open_checkpoint(&self, dir: &Path) -> Result<Box<dyn View>, Error> {
+        self.engines.open_checkpoint(dir)
+    }
+
+    fn destroy(&self, dir: &Path) -> Result<(), Error> {
+        self.engines.destroy(dir)
+    }
+
+    fn rows(&self) -> &Arc<RowCache> {
+        self.engines.rows()
+    }
+
+    fn memory(&self) -> EngineMemory {
+        self.engines.memory()
+    }
+
+    fn fs(&self) -> Arc<dyn Fs> {
+        self.engines.fs()
+    }
+}
+
+struct SlowStore {
+    engine: Arc<dyn Engine>,
+    engines: Arc<MapEngines>,
+    dir: PathBuf,
+    coverage: Coverage,
+    /// Number of checkpoints and compactions in progress.
+    busy: AtomicU64,
+    /// Number of cached lookups so far.
+    lookups: AtomicU64,
+}
+
+impl SlowStore {
+    fn record_if_results_are_queued(&self, situation: Situation) {
+        if self.engines.has_queued_results(&self.dir) {
+            self.coverage.record(situation);
+        }
+    }
+
+    /// Suspends before and after `act`. Callers hold no lock, because on real disks the work takes
+    /// minutes.
+    fn run_slowly<T>(&self, act: impl FnOnce() -> T) -> T {
+        let busy = Busy::new(&self.busy);
+        suspend();
+        let done = act();
+        suspend();
+        drop(busy);
+        done
+    }
+}
+
+/// Guard that decrements the count even if the job is aborted.
+struct Busy<'a>(&'a AtomicU64);
+
+impl Busy<'_> {
+    fn new(count: &AtomicU64) -> Busy<'_> {
+        count.fetch_add(1, Ordering::Relaxed);
+        Busy(count)
+    }
+}
+
+impl Drop for Busy<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl Engine for SlowStore {
+    fn checkpoint(&self, dir: &Path) -> Result<(), Error> {
+        self.run_slowly(|| {
+            self.record_if_results_are_queued(Situation::QueuedResultsCopied);
+            self.engine.checkpoint(dir)
+        })
+    }
+
+    fn compact(&self, range: Option<Range<Vec<u8>>>) -> Result<(), Error> {
+        self.run_slowly(|| self.engine.compact(range))
+    }
+
+    fn write(&self, batch: Batch) -> Result<(), Error> {
+        if self.busy.load(Ordering::Relaxed) > 0 {
+            self.coverage.record(Situation::WrittenWhileCopied);
+        }
+        self.engine.write(batch)
+    }
+
+    fn try_write(
+        &self,
+        batch: Batch,
+        accepted: &mut dyn FnMut(&Batch),
+    ) -> Result<WriteAttempt, Error> {
+        // A client's write stores a new result; a raised ceiling does not.
+        let has_write = batch.ops.iter().any(|op| matches!(op, BatchOp::PutNew(..)));
+        let attempt = match self.busy.load(Ordering::Relaxed) {
+            0 => self.engine.try_write(batch, accepted)?,
+            // RocksDB refuses too.
+            _ => WriteAttempt::WouldBlock(batch),
+        };
+        if has_write {
+            self.coverage.record(match attempt {
+                WriteAttempt::Written => Situation::AppliedInline,
+                WriteAttempt::WouldBlock(_) => Situation::InlineWriteRefused,
+            });
+        }
+        Ok(attempt)
+    }
+
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
+        self.engine.get(key)
+    }
+
+    fn first(&self, from: &[u8], prefix: &[u8]) -> Result<Option<(Bytes, Bytes)>, Error> {
+        self.engine.first(from, prefix)
+    }
+
+    fn first_cached(
+        &self,
+        from: &[u8],
+        prefix: &[u8],
+    ) -> Result<Option<Option<(Bytes, Bytes)>>, Error> {
+        let lookups = self.lookups.fetch_add(1, Ordering::Relaxed) + 1;
+        if lookups.is_multiple_of(LOOKUPS_PER_MISS) {
+            return Ok(None);
+        }
+        self.engine.first_cached(from, prefix)
+    }
+
+    fn view(&self) -> Result<Box<dyn View>, Error> {
+        self.engine.view()
+    }
+
+    fn data_view(&self) -> Result<Box<dyn View>, Error> {
+        self.engine.data_view()
+    }
+
+    fn flush(&self) -> Result<(), Error> {
+        self.record_if_results_are_queued(Situation::QueuedResultsFlushed);
+        self.engine.flush()
+    }
+
+    fn check_space_for(&self, bytes: u64) -> Result<(), Error> {
+        self.engine.check_space_for(bytes)
+    }
+
+    fn garbage(&self) -> Result<Vec<Range<Vec<u8>>>, Error> {
+        self.engine.garbage()
+    }
+
+    fn delete_old_change_files(&self) -> Result<(), Error> {
+        self.engine.delete_old_change_files()
+    }
+
+    fn cancel_compactions(&self) {
+        self.engine.cancel_compactions();
+    }
+
+    fn file_ranges(&self) -> Result<Vec<FileRange>, Error> {
+        self.engine.file_ranges()
+    }
+
+    fn approximate_bytes(&self) -> u64 {
+        self.engine.approximate_bytes()
+    }
+
+    fn unflushed_bytes(&self) -> u64 {
+        self.engine.unflushed_bytes()
+    }
+
+    fn health(&self) -> Result<(), Error> {
+        self.engine.health()
+    }
+
+    fn verify(&self) -> Result<(), Error> {
+        self.engine.verify()
+    }
+
+    fn verify_checkpoint(&self, dir: &Path) -> Result<(), Error> {
+        self.engine.verify_checkpoint(dir)
+    }
+
+    fn filter(&self) -> &Arc<Filter> {
+        self.engine.filter()
+    }
+
+    fn open_marker(&self) -> Weak<()> {
+        self.engine.open_marker()
+    }
+}

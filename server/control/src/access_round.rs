@@ -1,0 +1,113 @@
+//! Sends every node the policy and its share of the limits, and collects the nodes' reports.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_proto::peer::cluster_command::Kind;
+use coracle_proto::shard_map::{NodeId, ShardMap};
+use coracle_proto::{peer, v1};
+use coracle_server_planner::observed::UNREACHABLE_AFTER;
+use futures_util::future::join_all;
+use prost::Message;
+
+use super::commands::access::members;
+use super::controller::Controller;
+use super::interfaces::CommandTarget;
+
+/// Timeout of one node's report. A change of the policy waits for two rounds, which must fit the
+/// timeout of a command.
+const REPORT_TIMEOUT: Duration = Duration::from_millis(1_500);
+
+/// Returns whether this is the error of a node that predates a command. Release 431e8ab uses the
+/// first wording.
+pub fn is_unknown_command(error: &str) -> bool {
+    matches!(error, "this command is not known here" | "unknown cluster command")
+}
+
+/// What a round asks the nodes for.
+pub(super) enum Ask {
+    /// Their demands, and the sizes of these keyspaces.
+    Demands(Vec<u32>),
+    /// Their callers.
+    Callers,
+}
+
+/// A node's settings and the rest of its report. Without a report, `usage.error` says why.
+pub(super) struct NodeAccess {
+    pub(super) usage: v1::NodeUsage,
+    pub(super) report: peer::AccessReport,
+}
+
+impl Controller {
+    /// Lists the nodes that may serve clients. One that has left the cluster forwards their
+    /// requests for as long as it runs.
+    pub(super) fn serving_nodes(&self, map: &ShardMap) -> Vec<NodeId> {
+        let members = members(map);
+        let runs =
+            |node| self.commands.since_contact(node).is_some_and(|age| age < UNREACHABLE_AFTER);
+        map.nodes().map(|node| node.id).filter(|id| members.contains(id) || runs(*id)).collect()
+    }
+
+    /// Updates all nodes concurrently, and returns one entry for each.
+    pub(super) async fn access_round(&self, policy: &v1::Policy, ask: &Ask) -> Vec<NodeAccess> {
+        let nodes = self.map.current().map(|map| self.serving_nodes(&map)).unwrap_or_default();
+        let updates = self.access_updates(&nodes, policy, ask);
+        let exchange = |(node, update): (NodeId, peer::AccessUpdate)| async move {
+            let decoded = self.send_access_update(node, update).await.and_then(|report| {
+                let usage = v1::NodeUsage::decode(report.usage.clone());
+                Ok((usage.map_err(|error| error.to_string())?, report))
+            });
+            let (usage, report) = decoded.unwrap_or_else(|error| {
+                (v1::NodeUsage { error, ..Default::default() }, peer::AccessReport::default())
+            });
+            NodeAccess { usage: v1::NodeUsage { node: node.0, ..usage }, report }
+        };
+        let reports = join_all(nodes.iter().copied().zip(updates).map(exchange)).await;
+        let revision = |it: &NodeAccess| Some((it.usage.node, it.usage.revision?));
+        self.access.observed.lock().revisions = reports.iter().filter_map(revision).collect();
+        reports
+    }
+
+    fn access_updates(
+        &self,
+        nodes: &[NodeId],
+        policy: &v1::Policy,
+        ask: &Ask,
+    ) -> Vec<peer::AccessUpdate> {
+        let observed = self.access.observed.lock();
+        let over_quota = observed.over_quota(&policy.limits);
+        let mut encoded: Option<Bytes> = None;
+        let update = |node: &NodeId| peer::AccessUpdate {
+            policy: (observed.revisions.get(&node.0) != Some(&policy.revision))
+                .then(|| encoded.get_or_insert_with(|| policy.encode_to_vec().into()).clone()),
+            shares: observed.shares.get(&node.0).cloned().unwrap_or_default(),
+            has_quotas: over_quota.is_some(),
+            over_quota: over_quota.clone().unwrap_or_default(),
+            measure: match ask {
+                Ask::Demands(keyspaces) => keyspaces.clone(),
+                Ask::Callers => Vec::new(),
+            },
+            with_callers: matches!(ask, Ask::Callers),
+        };
+        nodes.iter().map(update).collect()
+    }
+
+    async fn send_access_update(
+        &self,
+        node: NodeId,
+        update: peer::AccessUpdate,
+    ) -> Result<peer::AccessReport, String> {
+        if self.identity_store.identity().is_some_and(|(_, local)| local == node) {
+            return self.handle_access_update(update).await;
+        }
+        let (target, command) = (CommandTarget::Node(node), Kind::AccessUpdate(update));
+        let done = self.commands.command(target, command, REPORT_TIMEOUT).await?;
+        match done.error.as_str() {
+            "" => peer::AccessReport::decode(done.body).map_err(|error| error.to_string()),
+            error if is_unknown_command(error) => {
+                Err("it runs a release without access control".to_owned())
+            }
+            _ => Err(done.error),
+        }
+    }
+}

@@ -1,0 +1,216 @@
+//! Reads and changes the policy, collects usage, and records erasures. The node that a request
+//! entered has authorized it.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_proto::peer::access_call::Kind as Call;
+use coracle_proto::peer::cluster_command::Kind;
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::shard_map::DELETED_KEYSPACE_PREFIX;
+use coracle_proto::v1::AccessMode;
+use coracle_proto::v1::change_policy_request::Change;
+use coracle_proto::{peer, v1};
+use coracle_server_planner::record_set::RecordsError;
+use coracle_server_security::access::change::{self, Circumstances};
+use coracle_server_security::jwt;
+use prost::Message;
+use tokio::time::{Instant, timeout};
+
+use crate::access_round::{Ask, is_unknown_command};
+use crate::controller::Controller;
+use crate::reply::{encode, refused, refused_for};
+
+/// How long setting an issuer waits for its keys. After it, they are fetched in the background.
+const FIRST_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
+
+type Reply<T> = Result<T, peer::CommandDone>;
+
+fn refusal(fault: Fault) -> peer::CommandDone {
+    refused_for(fault.reason, &fault.message)
+}
+
+fn decode<T: Message + Default>(body: Bytes) -> Reply<T> {
+    T::decode(body).map_err(|error| refused_for(Reason::InvalidArgument, &error.to_string()))
+}
+
+impl Controller {
+    /// Sends a request to the controller, and returns the encoded response. Callable on any node.
+    pub async fn access_call(
+        &self,
+        call: peer::AccessCall,
+        deadline: Instant,
+    ) -> Result<Bytes, Fault> {
+        self.call_controller(Kind::AccessCall(call), deadline).await.map_err(|done| {
+            if is_unknown_command(&done.error) {
+                let message = "the controller runs a release without access control: finish the \
+                               upgrade of the cluster first";
+                return Fault::new(Reason::Unsupported, message);
+            }
+            Fault::new(Reason::parse(&done.reason).unwrap_or(Reason::NoQuorum), done.error)
+        })
+    }
+
+    pub(crate) async fn handle_access_call(&self, call: peer::AccessCall) -> Reply<Bytes> {
+        let failed = |error: RecordsError| self.reply(Err(error));
+        let (mut policy, _) = self.records.load_policy().await.map_err(failed)?;
+        match call.kind {
+            Some(Call::GetPolicy(_)) => {
+                policy.tokens.iter_mut().for_each(|token| token.hash.clear());
+                encode(&v1::GetPolicyResponse { policy: Some(policy) })
+            }
+            Some(Call::ChangePolicy(body)) => {
+                let change = decode::<v1::ChangePolicyRequest>(body)?.change;
+                let change = change.ok_or_else(unknown_request)?;
+                encode(&self.change_policy(&policy, change, call.within_keyspace).await?)
+            }
+            Some(Call::GetUsage(_)) => {
+                let nodes = self.usage_of_nodes(&policy).await;
+                let stored = self.access.observed.lock().stored().into_iter();
+                let stored = stored.map(|(keyspace, bytes)| v1::StoredBytes { keyspace, bytes });
+                encode(&v1::GetUsageResponse { nodes, stored: stored.collect() })
+            }
+            Some(Call::RecordErasure(body)) => {
+                let erasure = v1::Erasure { erased_at_ms: self.records.now_ms(), ..decode(body)? };
+                self.records.put_erasure(&erasure).await.map_err(failed)?;
+                let nodes = self.usage_of_nodes(&policy).await;
+                let silent = nodes.iter().filter(|node| !node.error.is_empty());
+                encode(&v1::RecordErasureResponse {
+                    forget_after_ms: nodes.iter().map(|it| it.forget_after_ms).max().unwrap_or(0),
+                    unreached_nodes: silent.map(|node| node.node).collect(),
+                })
+            }
+            Some(Call::ListErasures(body)) => {
+                let token = decode::<v1::ListErasuresRequest>(body)?.resume_token;
+                encode(&self.records.list_erasures(token).await.map_err(failed)?)
+            }
+            None => Err(unknown_request()),
+        }
+    }
+
+    async fn usage_of_nodes(&self, policy: &v1::Policy) -> Vec<v1::NodeUsage> {
+        let nodes = self.access_round(policy, &Ask::Callers).await;
+        nodes.into_iter().map(|node| node.usage).collect()
+    }
+
+    async fn change_policy(
+        &self,
+        before: &v1::Policy,
+        mut change: Change,
+        within_keyspace: u32,
+    ) -> Reply<v1::ChangePolicyResponse> {
+        let failed = |error: RecordsError| self.reply(Err(error));
+        let mut warnings = self.prepare_change(before, &mut change).await?;
+        let records = self.records.load().await.map_err(failed)?;
+        // A keyspace that was created after this read is live too.
+        let is_live = |id: u32| {
+            let is_deleted = |name: &str| name.starts_with(DELETED_KEYSPACE_PREFIX);
+            let mut keyspaces = records.map.keyspaces.iter();
+            id >= records.ids.next_keyspace
+                || keyspaces.any(|it| it.id == id && !is_deleted(&it.name))
+        };
+        let now_ms = self.records.now_ms();
+        let circumstances = Circumstances { now_ms, is_live: &is_live, within_keyspace };
+        let apply = |policy: &mut v1::Policy| change::apply(policy, &change, &circumstances);
+        let result = self.records.change_policy(apply).await.map_err(failed)?.map_err(refusal)?;
+        warnings.extend(result.output);
+        let revision = result.policy.revision;
+        let nodes = self.usage_of_nodes(&result.policy).await;
+        let unreached = nodes.iter().filter(|node| node.revision < Some(revision));
+        let unreached_nodes = unreached.map(|node| node.node).collect();
+        Ok(v1::ChangePolicyResponse {
+            revision,
+            changed: result.changed,
+            unreached_nodes,
+            warnings,
+        })
+    }
+
+    /// Checks a change against the nodes, and completes it. Returns warnings.
+    async fn prepare_change(&self, before: &v1::Policy, change: &mut Change) -> Reply<Vec<String>> {
+        let enforced = i32::from(AccessMode::Enforced);
+        match change {
+            Change::Mode(mode) if *mode == enforced && before.mode != enforced => {
+                check_enforceable(&self.usage_of_nodes(before).await).map_err(refusal)?;
+            }
+            Change::RevokeKey(key) => {
+                let nodes = self.usage_of_nodes(before).await;
+                check_unused(&nodes, key).map_err(refusal)?;
+                // Without a reason, the calling node retries this.
+                if let Some(node) = nodes.iter().find(|it| it.previous_key_hash == key.key_hash) {
+                    let id = node.node;
+                    return Err(refused(format!("n{id} is replacing its connections: try again")));
+                }
+            }
+            Change::SetIssuer(issuer) if !issuer.fixed_keys => {
+                let (net, exec) = (&*self.access.net, &*self.access.exec);
+                let fetch = jwt::fetch_keys(net, exec, self.records.now_ms(), issuer);
+                let fetched = timeout(FIRST_FETCH_TIMEOUT, fetch).await;
+                let fetched = fetched.unwrap_or(Err("the issuer answers slowly".to_owned()));
+                issuer.jwks = fetched.clone().unwrap_or_default();
+                if let Err(why) = fetched {
+                    return Ok(vec![format!("no keys were fetched yet, and it is retried: {why}")]);
+                }
+            }
+            _ => {}
+        }
+        Ok(Vec::new())
+    }
+}
+
+fn unknown_request() -> peer::CommandDone {
+    refused_for(Reason::Unsupported, "the controller's release does not know this request")
+}
+
+/// Refuses enforcement while a node would let callers bypass it, or may do so.
+fn check_enforceable(nodes: &[v1::NodeUsage]) -> Result<(), Fault> {
+    let obstacle = |node: &v1::NodeUsage| match (node.node, node.error.as_str()) {
+        (id, "") if node.insecure => {
+            Some(format!("n{id} accepts plain text: restart it without --insecure"))
+        }
+        (_, "") => None,
+        (id, why) => Some(format!(
+            "n{id} did not confirm its settings ({why}): start or upgrade it, or stop it and: \
+             coracle node gone n{id}"
+        )),
+    };
+    match nodes.iter().find_map(obstacle) {
+        Some(why) => Err(Fault::new(Reason::Conflict, format!("cannot enforce access yet: {why}"))),
+        None => Ok(()),
+    }
+}
+
+/// Refuses to revoke a key that would cut a node off.
+fn check_unused(nodes: &[v1::NodeUsage], key: &v1::RevokedKey) -> Result<(), Fault> {
+    let Some(user) = nodes.iter().find(|node| node.key_hash == key.key_hash) else { return Ok(()) };
+    let message = format!(
+        "n{} still uses this certificate: coracle cert node, copy the new node.pem to every node, \
+         and try again after 10 s",
+        user.node
+    );
+    Err(Fault::new(Reason::Conflict, message))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn enforcement_needs_every_node_to_be_known_as_secure() {
+        let secure = v1::NodeUsage { node: 1, key_hash: "a".into(), ..Default::default() };
+        let why = |other: v1::NodeUsage| {
+            check_enforceable(&[secure.clone(), v1::NodeUsage { node: 2, ..other }])
+                .map_err(|fault| fault.message)
+        };
+        assert_eq!(why(secure.clone()), Ok(()));
+        let insecure = v1::NodeUsage { insecure: true, ..secure.clone() };
+        assert!(why(insecure).unwrap_err().contains("n2 accepts plain text"));
+        let old = v1::NodeUsage { error: "old".to_owned(), ..Default::default() };
+        assert!(why(old).unwrap_err().contains("node gone n2"));
+        let key = |hash: &'static str| v1::RevokedKey { key_hash: hash.into(), names: "".into() };
+        let nodes = [secure];
+        assert!(
+            check_unused(&nodes, &key("a")).is_err() && check_unused(&nodes, &key("b")).is_ok()
+        );
+    }
+}

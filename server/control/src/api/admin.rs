@@ -1,0 +1,475 @@
+//! Validates and answers operators' requests about replicas and nodes, on the controller.
+//!
+//! The resulting work is recorded as an operation. Automatic operations start in the balancer.
+
+use bytes::Bytes;
+use coracle_proto::reason::Reason;
+use coracle_proto::shard_map::NodeId;
+use coracle_proto::{peer, v1};
+use coracle_server_planner::decide::balancer::{balancer_status, schedule};
+use coracle_server_planner::decide::operations::{self, OperationSpec};
+use coracle_server_planner::decide::planning::{
+    self, make_plan, plan_within, settings, to_proto, view,
+};
+use coracle_server_planner::decide::{merge_step, reshape, reshape_records};
+use coracle_server_planner::observed::UNREACHABLE_AFTER;
+use coracle_server_planner::operations_record::is_active;
+use coracle_server_planner::placement::model::{Goal, Stall};
+use coracle_server_planner::placement::truncate_plan;
+use coracle_server_planner::record_set::{RecordSet, RecordsError};
+use peer::cluster_command::Kind;
+use peer::elastic::Kind as Asked;
+use prost::Message;
+use tokio::time::Instant;
+use v1::{NodeState, OperationControl, OperationKind, OperationState};
+
+use crate::controller::Controller;
+use crate::failpoints::Failpoint;
+use crate::reply::{Refusal, conflict, encode, refused, refused_for};
+
+impl Controller {
+    /// Sends an operator's request to the controller. Callable on any node.
+    pub async fn admin_request(
+        &self,
+        command: Asked,
+        deadline: Instant,
+    ) -> Result<Bytes, peer::CommandDone> {
+        let request = self.records.new_request_id();
+        let command = peer::Elastic { kind: Some(command), request };
+        self.call_controller(Kind::Elastic(command), deadline).await
+    }
+
+    pub(crate) async fn handle_admin(&self, command: peer::Elastic) -> peer::CommandDone {
+        let Some(kind) = command.kind else {
+            return refused("request has no kind".to_owned());
+        };
+        let request = command.request;
+        let result = match kind {
+            Asked::Plan(bytes) => self.handle_plan(bytes).await,
+            Asked::Operations(bytes) => self.handle_operations(bytes).await,
+            Asked::Start(bytes) => self.handle_start(bytes, request).await,
+            Asked::Move(bytes) => self.handle_move(bytes, request).await,
+            Asked::NodeState(bytes) => self.handle_node_state(bytes).await,
+            Asked::Control(bytes) => self.handle_control(bytes, request).await,
+            Asked::Balancing(bytes) => self.handle_balancing(bytes).await,
+            Asked::AddNode(bytes) => self.handle_add_node(decode(bytes)).await,
+            Asked::NodeWeight(bytes) => self.handle_node_weight(bytes).await,
+            Asked::Split(bytes) => self.handle_split(decode(bytes), request).await,
+            Asked::Merge(bytes) => self.handle_merge(decode(bytes), request).await,
+            Asked::FinalizeUpgrade(bytes) => self.handle_finalize(decode(bytes)).await,
+        };
+        match result {
+            Ok(body) => peer::CommandDone { body, ..Default::default() },
+            Err(refusal) => refusal,
+        }
+    }
+
+    async fn handle_plan(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
+        let request: v1::PlanRebalanceRequest = decode(bytes)?;
+        let records = self.records.load().await.map_err(|error| self.reply(Err(error)))?;
+        let (observed, now) = (self.observed.lock().clone(), Instant::now());
+        let mut view = view(&records, &observed, now, false);
+        for weight in &request.weights {
+            check_weight(weight)?;
+            let node = view.nodes.iter_mut().find(|node| node.id.0 == weight.node);
+            let node = node.ok_or_else(|| unknown_node(weight.node))?;
+            node.weight = planning::weight(weight.weight);
+        }
+        let threshold = request.threshold.unwrap_or(records.operations.threshold);
+        let settings = settings(&records, &observed, Goal::Balance);
+        let mut plan = plan_within(&view, &settings, u64::from(threshold));
+        if request.moves_max > 0 {
+            plan = truncate_plan(&view, &plan, &settings, request.moves_max as usize);
+        }
+        let plan = Some(to_proto(&records, &view, &plan));
+        encode(&v1::PlanRebalanceResponse { plan })
+    }
+
+    async fn handle_operations(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
+        let request: v1::ListOperationsRequest = decode(bytes)?;
+        let records = self.records.load().await.map_err(|error| self.reply(Err(error)))?;
+        let wanted =
+            |operation: &&v1::ClusterOperation| request.id == 0 || operation.id == request.id;
+        let operations = records.operations.list.iter().rev().filter(wanted).cloned().collect();
+        let jobs = self.jobs(request.id).await.map_err(|fault| self.fault_reply(fault))?;
+        let observed = self.observed.lock().clone();
+        let balancing = balancer_status(&records, &observed, Instant::now());
+        encode(&v1::ListOperationsResponse { operations, balancing: Some(balancing), jobs })
+    }
+
+    async fn handle_start(
+        &self,
+        bytes: Bytes,
+        request_id: u64,
+    ) -> Result<Bytes, peer::CommandDone> {
+        let request: v1::StartRebalanceRequest = decode(bytes)?;
+        let plan = request.plan.ok_or_else(|| refused_for(Reason::InvalidArgument, "no plan"))?;
+        let now_ms = self.records.now_ms();
+        let started = self.change_once(request_id, |records| {
+            let map = &records.map;
+            if plan.cluster_id != map.cluster_id {
+                return Err(conflict("plan is for another cluster"));
+            }
+            if plan.epoch != map.epoch {
+                return Err(conflict(format!(
+                    "plan is for shard map epoch {}, current epoch is {}: plan again",
+                    plan.epoch, map.epoch
+                )));
+            }
+            let spec = OperationSpec {
+                kind: OperationKind::Rebalance,
+                moves: plan.moves.clone(),
+                transfers: plan.transfers.clone(),
+                ..OperationSpec::default()
+            };
+            operations::begin(records, spec, now_ms).map_err(conflict)
+        });
+        let operation = Some(started.await?);
+        encode(&v1::StartRebalanceResponse { operation })
+    }
+
+    async fn handle_move(&self, bytes: Bytes, request_id: u64) -> Result<Bytes, peer::CommandDone> {
+        let request: v1::MoveReplicaRequest = decode(bytes)?;
+        let now_ms = self.records.now_ms();
+        let shard_bytes = self.observed.lock().bytes.get(&request.shard).copied().unwrap_or(0);
+        let is_full = self.observed.lock().full.contains(&request.to_node);
+        let started = self.change_once(request_id, |records| {
+            let shard = records.map.shards.iter().find(|shard| shard.id == request.shard);
+            let Some(shard) = shard else {
+                return Err((
+                    Reason::UnknownShard,
+                    format!("there is no shard s{}", request.shard),
+                ));
+            };
+            let node = records.map.nodes.iter().find(|node| node.id == request.to_node);
+            match node.map(v1::Node::state) {
+                None => {
+                    return Err((Reason::UnknownNode, format!("there is no n{}", request.to_node)));
+                }
+                Some(NodeState::Active) => {}
+                Some(_) => return Err(conflict(format!("n{} takes no replicas", request.to_node))),
+            }
+            if is_full {
+                let why = "its disk is under its reserve";
+                return Err(conflict(format!("n{} takes no replicas: {why}", request.to_node)));
+            }
+            if shard.replicas.iter().any(|replica| replica.node == request.to_node) {
+                return Err(conflict(format!(
+                    "n{} already holds a replica of s{}",
+                    request.to_node, request.shard
+                )));
+            }
+            let moves = vec![v1::PlannedMove {
+                shard: request.shard,
+                from_node: request.from_node,
+                to_node: request.to_node,
+                bytes: shard_bytes,
+            }];
+            let spec =
+                OperationSpec { kind: OperationKind::Move, moves, ..OperationSpec::default() };
+            operations::begin(records, spec, now_ms).map_err(conflict)
+        });
+        let operation = Some(started.await?);
+        encode(&v1::MoveReplicaResponse { operation })
+    }
+
+    async fn handle_node_state(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
+        let request: v1::SetNodeStateRequest = decode(bytes)?;
+        let (now, now_ms) = (Instant::now(), self.records.now_ms());
+        let observed = self.observed.lock().clone();
+        let age = self.commands.since_contact(NodeId(request.node));
+        let is_reachable = age.is_some_and(|age| age < UNREACHABLE_AFTER);
+        let mut node = v1::Node::default();
+        let mut started = None;
+        let changed = self.records.change_all(|records| {
+            let refusal = set_node_state(records, &request, is_reachable).err();
+            if let Some(refusal) = refusal {
+                return Err(pack_refusal(refusal));
+            }
+            if request.state() == NodeState::Decommissioning {
+                let plan = make_plan(records, &observed, Goal::Repair, now);
+                let is_blocked = |stall: &&Stall| {
+                    matches!(stall, Stall::NotEmptied { node, .. } if node.0 == request.node)
+                };
+                if plan.stalls.iter().any(|stall| is_blocked(&stall)) {
+                    let why: Vec<String> = plan.stalls.iter().map(ToString::to_string).collect();
+                    return Err(pack_refusal(conflict(format!(
+                        "n{} can't be emptied: {}",
+                        request.node,
+                        why.join("; ")
+                    ))));
+                }
+            }
+            schedule(records, &observed, now, now_ms);
+            node = find_node(records, request.node).cloned().unwrap_or_default();
+            started = records.operations.active().find(|it| it.node == request.node).cloned();
+            Ok(true)
+        });
+        let records = changed.await.map_err(|error| self.error_reply(error))?;
+        self.publish(&records.map).await;
+        encode(&v1::SetNodeStateResponse { node: Some(node), operation: started })
+    }
+
+    async fn handle_control(
+        &self,
+        bytes: Bytes,
+        request_id: u64,
+    ) -> Result<Bytes, peer::CommandDone> {
+        let request: v1::ControlOperationRequest = decode(bytes)?;
+        let job = self.control_job(&request).await.map_err(|fault| self.fault_reply(fault))?;
+        if job.is_some() {
+            return encode(&v1::ControlOperationResponse { operation: None, job });
+        }
+        let now_ms = self.records.now_ms();
+        let changed = self.change_once(request_id, |records| control(records, &request, now_ms));
+        let operation = Some(changed.await?);
+        encode(&v1::ControlOperationResponse { operation, job: None })
+    }
+
+    async fn handle_balancing(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
+        let request: v1::SetBalancingRequest = decode(bytes)?;
+        if request.moves_at_a_time == Some(0) || request.down_after_ms.is_some_and(|ms| ms < 10_000)
+        {
+            let why = "allow at least one move at a time, and 10 s before a node counts as lost";
+            return Err(refused_for(Reason::InvalidArgument, why));
+        }
+        if request.split_bytes == Some(0) || request.split_load == Some(0) {
+            let why = "size and load thresholds of automatic splits must be above 0";
+            return Err(refused_for(Reason::InvalidArgument, why));
+        }
+        if request.split_pause_ms.is_some_and(|ms| ms > reshape::PAUSE_MAX_MS) {
+            let why = "the pause between splits or merges on a node must be at most 10 s";
+            return Err(refused_for(Reason::InvalidArgument, why));
+        }
+        if request.disk_fill_max.is_some_and(|fill| !(1..=1_000).contains(&fill)) {
+            let why = "the disk fill limit must be above 0 and at most 100 %";
+            return Err(refused_for(Reason::InvalidArgument, why));
+        }
+        let changed = self.records.change_all(|records| {
+            let operations = &mut records.operations;
+            operations.balancing_off = request.automatic.map_or(operations.balancing_off, |on| !on);
+            operations.moves_at_a_time =
+                request.moves_at_a_time.unwrap_or(operations.moves_at_a_time);
+            operations.down_after_ms = request.down_after_ms.unwrap_or(operations.down_after_ms);
+            operations.disk_fill_max = request.disk_fill_max.unwrap_or(operations.disk_fill_max);
+            operations.threshold = request.threshold.unwrap_or(operations.threshold);
+            operations.split_bytes = request.split_bytes.unwrap_or(operations.split_bytes);
+            operations.split_load = request.split_load.unwrap_or(operations.split_load);
+            operations.split_pause_ms = request.split_pause_ms.or(operations.split_pause_ms);
+            Ok(true)
+        });
+        let records = changed.await.map_err(|error| self.error_reply(error))?;
+        let observed = self.observed.lock().clone();
+        let balancing = Some(balancer_status(&records, &observed, Instant::now()));
+        encode(&v1::SetBalancingResponse { balancing })
+    }
+
+    async fn handle_node_weight(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
+        let request: v1::SetNodeWeightRequest = decode(bytes)?;
+        let weight = request.weight.unwrap_or_default();
+        check_weight(&weight)?;
+        let changed = self.records.change_all(|records| {
+            let node = records.map.nodes.iter_mut().find(|node| node.id == weight.node);
+            let node = node.ok_or_else(|| {
+                pack_refusal((Reason::UnknownNode, format!("there is no n{}", weight.node)))
+            })?;
+            Ok(std::mem::replace(&mut node.weight, weight.weight) != weight.weight)
+        });
+        let records = changed.await.map_err(|error| self.error_reply(error))?;
+        self.publish(&records.map).await;
+        let node = find_node(&records, weight.node).cloned();
+        encode(&v1::SetNodeWeightResponse { node })
+    }
+
+    /// Applies `change` to the records and returns the operation that it names. Deduplicates by
+    /// `request`, since the caller may retry after a lost reply.
+    pub(crate) async fn change_once(
+        &self,
+        request: u64,
+        mut change: impl FnMut(&mut RecordSet) -> Result<u64, Refusal> + Send,
+    ) -> Result<v1::ClusterOperation, peer::CommandDone> {
+        let mut id = 0;
+        let changed = self.records.change_all(|records| {
+            if let Some(existing) = records.operations.find_request(request) {
+                id = existing;
+                return Ok(false);
+            }
+            id = change(records).map_err(pack_refusal)?;
+            records.operations.record_request(request, id);
+            Ok(true)
+        });
+        let records = changed.await.map_err(|error| self.error_reply(error))?;
+        self.failpoints.at(Failpoint::OperationRecorded, 0, 0).await;
+        self.publish(&records.map).await;
+        let operation = records.operations.find(id).cloned();
+        operation.ok_or_else(|| refused_for(Reason::Internal, "the operation is not recorded"))
+    }
+
+    fn error_reply(&self, error: RecordsError) -> peer::CommandDone {
+        if let RecordsError::Refused(packed) = &error
+            && let Some((reason, why)) = packed.split_once('\n')
+        {
+            let (reason, error) = (reason.to_owned(), why.to_owned());
+            return peer::CommandDone { error, reason, ..Default::default() };
+        }
+        if let RecordsError::Invalid(why) = &error {
+            return refused_for(Reason::InvalidArgument, why);
+        }
+        self.reply(Err(error))
+    }
+}
+
+/// Encodes a refusal as a string, the only error type of a records change.
+fn pack_refusal((reason, why): Refusal) -> String {
+    format!("{}\n{why}", reason.as_str())
+}
+
+fn unknown_node(id: u64) -> peer::CommandDone {
+    refused_for(Reason::UnknownNode, &format!("there is no n{id}"))
+}
+
+/// Checks that a weight fits 16 bits, which lets shares be compared exactly.
+fn check_weight(weight: &v1::NodeWeight) -> Result<(), peer::CommandDone> {
+    match weight.weight {
+        1..=0xffff => Ok(()),
+        _ => Err(refused_for(Reason::InvalidArgument, "weight must be between 0.001 and 65.535")),
+    }
+}
+
+fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, peer::CommandDone> {
+    M::decode(bytes)
+        .map_err(|error| refused_for(Reason::InvalidArgument, &format!("not a request: {error}")))
+}
+
+fn find_node(records: &RecordSet, id: u64) -> Option<&v1::Node> {
+    records.map.nodes.iter().find(|node| node.id == id)
+}
+
+/// Records a node's new state if the transition is allowed.
+fn set_node_state(
+    records: &mut RecordSet,
+    request: &v1::SetNodeStateRequest,
+    is_reachable: bool,
+) -> Result<(), Refusal> {
+    use NodeState::{Active, Decommissioned, Decommissioning, Draining, Gone};
+    let id = request.node;
+    let Some(node) = records.map.nodes.iter_mut().find(|node| node.id == id) else {
+        return Err((Reason::UnknownNode, format!("there is no n{id}")));
+    };
+    match (node.state(), request.state()) {
+        (Gone, wanted) if wanted != Gone => {
+            return Err(conflict(format!(
+                "n{id} is gone for good: restart it with an empty data directory"
+            )));
+        }
+        (_, Active | Draining | Decommissioning) => {}
+        (Decommissioned, Gone) => {}
+        (_, Gone) if is_reachable => {
+            return Err(conflict(format!("n{id} is reachable: decommission it instead")));
+        }
+        (_, Gone) => {}
+        (_, other) => {
+            let why = format!("node state cannot be set to {}", other.as_str_name());
+            return Err((Reason::InvalidArgument, why));
+        }
+    }
+    let is_emptied = node.state() == Decommissioned && request.state() == Decommissioning;
+    if !is_emptied {
+        node.state = request.state;
+    }
+    if matches!(request.state(), Active | Draining) {
+        let decommissions = records.operations.list.iter_mut().filter(|operation| {
+            is_active(operation)
+                && operation.node == id
+                && operation.kind() == OperationKind::Decommission
+        });
+        decommissions.for_each(|operation| operation.cancelling = true);
+    }
+    Ok(())
+}
+
+/// Starts the operation that undoes a finished one.
+fn begin_undo(
+    records: &mut RecordSet,
+    found: &v1::ClusterOperation,
+    now_ms: u64,
+) -> Result<u64, Refusal> {
+    if is_active(found) {
+        let why = format!("operation {} is in progress: cancel it first", found.id);
+        return Err(conflict(why));
+    }
+    if found.split.is_some() || found.merge.is_some() {
+        records.operations.balancing_off = true;
+        return reshape_records::begin_undo(records, found, now_ms).map_err(conflict);
+    }
+    let spec = operations::reversed(found);
+    if spec.moves.is_empty() {
+        let why = match found.moves_done > 0 {
+            true => "cannot be undone: a later operation has moved replicas",
+            false => "moved nothing",
+        };
+        return Err(conflict(format!("operation {} {why}", found.id)));
+    }
+    // Otherwise the balancer would redo the moves.
+    records.operations.balancing_off = true;
+    operations::begin(records, spec, now_ms).map_err(conflict)
+}
+
+pub(crate) fn control(
+    records: &mut RecordSet,
+    request: &v1::ControlOperationRequest,
+    now_ms: u64,
+) -> Result<u64, Refusal> {
+    let undo = request.control() == OperationControl::Undo;
+    let list = &records.operations.list;
+    let is_match = |operation: &&v1::ClusterOperation| match request.id {
+        0 => is_active(operation) != undo,
+        id => operation.id == id,
+    };
+    let found = match undo {
+        true => list.iter().rev().find(is_match),
+        false => list.iter().find(is_match),
+    };
+    let Some(found) = found.cloned() else {
+        return Err(conflict(match request.id {
+            0 => "no operation that this applies to".to_owned(),
+            id => format!("there is no operation {id}, or it has left the history"),
+        }));
+    };
+    let ended = || conflict(format!("operation {} has ended", found.id));
+    let state = match request.control() {
+        OperationControl::Undo => return begin_undo(records, &found, now_ms),
+        _ if !is_active(&found) => return Err(ended()),
+        OperationControl::Pause => OperationState::Paused,
+        OperationControl::Resume | OperationControl::Cancel => OperationState::Running,
+        OperationControl::Unspecified => {
+            return Err((Reason::InvalidArgument, "no control action given".to_owned()));
+        }
+    };
+    if found.kind() == OperationKind::Decommission && request.control() == OperationControl::Cancel
+    {
+        // Otherwise the operation would restart. The same holds for balancing below.
+        let nodes = records
+            .map
+            .nodes
+            .iter_mut()
+            .filter(|node| node.id == found.node && node.state() == NodeState::Decommissioning);
+        nodes.for_each(|node| node.state = NodeState::Active.into());
+    }
+    if found.kind() == OperationKind::Balance && request.control() == OperationControl::Cancel {
+        records.operations.balancing_off = true;
+    }
+    if request.control() == OperationControl::Cancel && merge_step::is_committed(&found) {
+        let why = format!("operation {} can no longer be cancelled", found.id);
+        return Err(conflict(why));
+    }
+    let list = &mut records.operations.list;
+    let operation = list.iter_mut().find(|operation| operation.id == found.id);
+    let operation = operation.ok_or_else(ended)?;
+    operation.state = state.into();
+    operation.cancelling |= request.control() == OperationControl::Cancel;
+    Ok(found.id)
+}
+
+#[cfg(test)]
+mod tests;

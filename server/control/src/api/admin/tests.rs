@@ -1,0 +1,117 @@
+//! Tests node state transitions, and pausing, resuming, cancelling and undoing operations.
+
+use coracle_server_planner::testing;
+
+use super::*;
+
+const NOW_MS: u64 = 1_000;
+
+fn fixture() -> RecordSet {
+    testing::records([1].into_iter().map(testing::shard), 4)
+}
+
+fn set(records: &mut RecordSet, state: NodeState, is_reachable: bool) -> Result<(), Reason> {
+    let request = v1::SetNodeStateRequest { node: 3, state: state.into() };
+    set_node_state(records, &request, is_reachable).map_err(|(reason, _)| reason)
+}
+
+fn start(records: &mut RecordSet, kind: OperationKind, node: u64) -> u64 {
+    let moves = vec![v1::PlannedMove { shard: 1, from_node: 3, to_node: 4, bytes: 1 }];
+    let spec = OperationSpec { kind, node, moves, ..OperationSpec::default() };
+    operations::begin(records, spec, NOW_MS).expect("no conflict")
+}
+
+fn run_control(records: &mut RecordSet, id: u64, control: OperationControl) -> Result<u64, Reason> {
+    let request = v1::ControlOperationRequest { id, control: control.into() };
+    super::control(records, &request, NOW_MS).map_err(|(reason, _)| reason)
+}
+
+#[test]
+fn node_state_transitions_are_checked_and_gone_is_final() {
+    use NodeState::{Active, Decommissioned, Decommissioning, Draining, Gone, Joining};
+    let mut records = fixture();
+    let state = |records: &RecordSet| records.map.nodes[2].state();
+    for wanted in [Draining, Active, Decommissioning, Draining, Decommissioning, Active] {
+        assert_eq!(set(&mut records, wanted, true), Ok(()));
+        assert_eq!(state(&records), wanted);
+    }
+    assert_eq!(set(&mut records, Gone, true), Err(Reason::Conflict), "reachable");
+    assert_eq!(set(&mut records, Joining, true), Err(Reason::InvalidArgument));
+    records.map.nodes[2].state = Decommissioned.into();
+    assert_eq!(set(&mut records, Decommissioning, true), Ok(()));
+    assert_eq!(state(&records), Decommissioned, "already empty");
+    assert_eq!(set(&mut records, Gone, true), Ok(()), "an empty node may be reachable");
+    for wanted in [Active, Draining, Decommissioning] {
+        assert_eq!(set(&mut records, wanted, true), Err(Reason::Conflict));
+    }
+    assert_eq!(set(&mut records, Gone, false), Ok(()));
+    let unknown = v1::SetNodeStateRequest { node: 9, state: Active.into() };
+    let refused = set_node_state(&mut records, &unknown, true).map_err(|(reason, _)| reason);
+    assert_eq!(refused, Err(Reason::UnknownNode));
+}
+
+#[test]
+fn reactivating_a_node_cancels_its_decommission() {
+    for state in [NodeState::Active, NodeState::Draining] {
+        let mut records = fixture();
+        set(&mut records, NodeState::Decommissioning, true).expect("allowed");
+        let id = start(&mut records, OperationKind::Decommission, 3);
+        set(&mut records, state, true).expect("allowed");
+        assert!(records.operations.find(id).expect("known").cancelling);
+    }
+    let mut records = fixture();
+    let id = start(&mut records, OperationKind::Move, 0);
+    set(&mut records, NodeState::Draining, true).expect("allowed");
+    assert!(!records.operations.find(id).expect("known").cancelling, "another's affair");
+}
+
+#[test]
+fn operations_can_be_paused_resumed_cancelled_and_undone() {
+    use OperationControl::{Cancel, Pause, Resume, Undo};
+    let mut records = fixture();
+    assert_eq!(run_control(&mut records, 0, Pause), Err(Reason::Conflict), "no operation");
+    let id = start(&mut records, OperationKind::Move, 0);
+    let state = |records: &RecordSet| records.operations.find(id).expect("known").state();
+    assert_eq!(run_control(&mut records, 0, Pause), Ok(id), "0 selects the only operation");
+    assert_eq!(state(&records), OperationState::Paused);
+    assert_eq!(run_control(&mut records, id, Resume), Ok(id));
+    assert_eq!(state(&records), OperationState::Running);
+    assert_eq!(run_control(&mut records, id, Undo), Err(Reason::Conflict), "still running");
+    assert_eq!(run_control(&mut records, id + 1, Cancel), Err(Reason::Conflict), "bad id");
+    let unspecified = OperationControl::Unspecified;
+    assert_eq!(run_control(&mut records, id, unspecified), Err(Reason::InvalidArgument));
+    run_control(&mut records, id, Pause).expect("again");
+    assert_eq!(run_control(&mut records, id, Cancel), Ok(id));
+    let op = records.operations.find(id).expect("known");
+    assert!(op.cancelling && op.state() == OperationState::Running, "it runs to its end");
+    let op = records.operations.list.iter_mut().find(|op| op.id == id).expect("known");
+    op.state = OperationState::Done.into();
+    for refused in [Pause, Resume, Cancel] {
+        assert_eq!(run_control(&mut records, id, refused), Err(Reason::Conflict), "{refused:?}");
+    }
+    assert_eq!(run_control(&mut records, id, Undo), Err(Reason::Conflict), "it moved nothing");
+    assert!(!records.operations.balancing_off);
+    let op = records.operations.list.iter_mut().find(|op| op.id == id).expect("known");
+    op.moves[0].state = OperationState::Done.into();
+    let back = v1::Replica { id: 20, node: 4, ..records.map.shards[0].replicas[2] };
+    records.map.shards[0].replicas[2] = back;
+    let undo = run_control(&mut records, 0, Undo).expect("the last finished operation");
+    let undo = records.operations.find(undo).expect("known");
+    assert_eq!((undo.kind(), undo.undoes), (OperationKind::Undo, id));
+    assert_eq!((undo.moves[0].from_node, undo.moves[0].to_node), (4, 3));
+    assert!(records.operations.balancing_off, "otherwise the balancer would redo the moves");
+}
+
+#[test]
+fn cancelled_operation_does_not_restart() {
+    let mut records = fixture();
+    let id = start(&mut records, OperationKind::Balance, 0);
+    run_control(&mut records, id, OperationControl::Cancel).expect("allowed");
+    assert!(records.operations.balancing_off);
+    let mut records = fixture();
+    set(&mut records, NodeState::Decommissioning, true).expect("allowed");
+    let id = start(&mut records, OperationKind::Decommission, 3);
+    run_control(&mut records, id, OperationControl::Cancel).expect("allowed");
+    assert_eq!(records.map.nodes[2].state(), NodeState::Active);
+    assert!(!records.operations.balancing_off);
+}

@@ -1,0 +1,146 @@
+//! Passes requests about backups and restores to the controller and dispatches them there. Also
+//! lists and cancels their jobs.
+
+use bytes::Bytes;
+use coracle_proto::peer::backup_call::Kind as Call;
+use coracle_proto::peer::cluster_command::Kind;
+use coracle_proto::reason::{Fault, Reason, Retry};
+use coracle_proto::{peer, v1};
+use coracle_server_planner::record_set::RecordsError;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use prost::Message;
+use tokio::time::Instant;
+use v1::{OperationControl, OperationState};
+
+use crate::access_round::is_unknown_command;
+use crate::controller::Controller;
+use crate::reply::refused_for;
+
+impl Controller {
+    /// Sends a request to the controller, and returns the encoded response. Callable on any node.
+    pub async fn backup_call(
+        &self,
+        call: peer::BackupCall,
+        deadline: Instant,
+    ) -> Result<Bytes, Fault> {
+        let call = peer::BackupCall { received_ms: self.records.checked_now_ms(), ..call };
+        self.call_controller(Kind::BackupCall(call), deadline).await.map_err(|done| {
+            if is_unknown_command(&done.error) {
+                let message = "the controller runs a release without backups: finish the upgrade \
+                               of the cluster first";
+                return Fault::new(Reason::Unsupported, message);
+            }
+            Fault::new(Reason::parse(&done.reason).unwrap_or(Reason::NoQuorum), done.error)
+        })
+    }
+
+    /// Answers a request on the controller. Boxed, because its future is large.
+    pub(crate) fn handle_backup_call(
+        &self,
+        call: peer::BackupCall,
+    ) -> BoxFuture<'_, peer::CommandDone> {
+        let handle = async move {
+            match self.dispatch_backup_call(call).await {
+                Ok(body) => peer::CommandDone { body: body.into(), ..Default::default() },
+                Err(fault) => self.fault_reply(fault),
+            }
+        };
+        handle.boxed()
+    }
+
+    async fn dispatch_backup_call(&self, mut call: peer::BackupCall) -> Result<Vec<u8>, Fault> {
+        if !self.leads_meta() {
+            return Err(RecordsError::NotLeader.into());
+        }
+        let Some(kind) = call.kind.take() else {
+            let message = "the controller's release does not know this request";
+            return Err(Fault::new(Reason::Unsupported, message));
+        };
+        Ok(match kind {
+            Call::Create(body) => self.create_backup(decode(body)?).await?.encode_to_vec(),
+            Call::List(_) => self.list_backups().await?.encode_to_vec(),
+            Call::End(body) => self.end_backup(decode(body)?).await?.encode_to_vec(),
+            Call::BeginRestore(body) => {
+                self.begin_restore(decode(body)?, &call).await?.encode_to_vec()
+            }
+            Call::UpdateRestore(body) => {
+                self.update_restore(decode(body)?, &call).await?.encode_to_vec()
+            }
+            Call::SetClosed(body) => {
+                self.set_keyspace_closed(decode(body)?, &call).await?.encode_to_vec()
+            }
+        })
+    }
+
+    /// Converts an error to a reply. A transient one gets no reason, so the calling node retries.
+    pub(crate) fn fault_reply(&self, fault: Fault) -> peer::CommandDone {
+        if fault.reason.retry() == Retry::Never {
+            return refused_for(fault.reason, &fault.message);
+        }
+        peer::CommandDone {
+            error: fault.message,
+            ask_node: self.meta_leader().map_or(0, |node| node.0),
+            unknown: fault.reason == Reason::OutcomeUnknown,
+            ..Default::default()
+        }
+    }
+
+    /// Lists the job with this id, or for 0 all jobs, newest first.
+    pub(super) async fn jobs(&self, id: u64) -> Result<Vec<v1::Job>, Fault> {
+        let mut jobs = self.restore_jobs().await?;
+        jobs.extend(self.backup_jobs().await?);
+        jobs.retain(|job| id == 0 || job.id == id);
+        jobs.sort_by_key(|job| std::cmp::Reverse(job.id));
+        Ok(jobs)
+    }
+
+    /// Applies a control action to a job. Returns `None` if the id names none; 0 never does.
+    pub(super) async fn control_job(
+        &self,
+        request: &v1::ControlOperationRequest,
+    ) -> Result<Option<v1::Job>, Fault> {
+        if request.id == 0 {
+            return Ok(None);
+        }
+        let Some(job) = self.jobs(request.id).await?.pop() else { return Ok(None) };
+        check_control(&job, request.control())?;
+        let cancelled = match job.kind() {
+            v1::JobKind::Backup => self.cancel_backup_job(job.id).await?,
+            _ => self.cancel_restore_job(job.id).await?,
+        };
+        // A job that is cancelled already counts as success: this may be a retry.
+        let cancelled = cancelled.unwrap_or(job);
+        if cancelled.state() != OperationState::Cancelled {
+            return Err(Fault::new(
+                Reason::Conflict,
+                format!("operation {} has ended", request.id),
+            ));
+        }
+        Ok(Some(cancelled))
+    }
+}
+
+/// Refuses every action on a job but its cancellation.
+fn check_control(job: &v1::Job, control: OperationControl) -> Result<(), Fault> {
+    let id = job.id;
+    let message = match (control, job.kind()) {
+        (OperationControl::Cancel, _) => return Ok(()),
+        (OperationControl::Unspecified, _) => {
+            return Err(Fault::new(Reason::InvalidArgument, "no control action given"));
+        }
+        (_, v1::JobKind::Backup) => format!(
+            "operation {id} is a backup, which can only be cancelled: coracle operation cancel {id}"
+        ),
+        _ => format!(
+            "operation {id} is a restore, which can only be cancelled: coracle operation cancel \
+             {id}. To pause or resume it, stop coracle restore or run it again"
+        ),
+    };
+    Err(Fault::new(Reason::Conflict, message))
+}
+
+fn decode<M: Message + Default>(body: Bytes) -> Result<M, Fault> {
+    M::decode(body)
+        .map_err(|error| Fault::new(Reason::InvalidArgument, format!("not a request: {error}")))
+}

@@ -1,0 +1,168 @@
+//! Records the deletion of keyspaces in the shard map.
+//!
+//! Deletion takes two changes. The first renames the keyspace, which frees its name and hides it
+//! from clients. The second removes it once its keys are gone (see `node::keyspace_cleanup`). Ids
+//! are never reused, so a removed keyspace stays unreachable.
+
+use bytes::Bytes;
+use coracle_proto::reason::Reason;
+use coracle_proto::shard_map::{Keyspace, KeyspaceId, NodeId};
+use coracle_proto::{peer, v1};
+use coracle_raft::apply::history::REVISION_DELETED;
+use coracle_server_planner::observed::UNREACHABLE_AFTER;
+use coracle_server_planner::record_set::RecordsError;
+use peer::cluster_command::Kind;
+use prost::Message;
+use tokio::time::Instant;
+
+use super::keyspaces::decode_keyspace;
+use crate::controller::{Controller, PUBLISH_TIMEOUT};
+use crate::records::mark_deleted;
+use crate::reply::refused;
+
+impl Controller {
+    /// Deletes a keyspace through the controller. Callable on any node.
+    pub async fn delete_keyspace(
+        &self,
+        mut request: v1::DeleteKeyspaceRequest,
+        deadline: Instant,
+    ) -> Result<v1::Keyspace, peer::CommandDone> {
+        if request.id == 0 && !request.validate_only {
+            // Without the id, a retried or delayed attempt could delete a new keyspace of the same
+            // name.
+            let lookup = v1::DeleteKeyspaceRequest { validate_only: true, ..request.clone() };
+            let kind = Kind::DeleteKeyspace(Bytes::from(lookup.encode_to_vec()));
+            request.id = decode_keyspace(self.call_controller(kind, deadline).await?)?.id;
+        }
+        let kind = Kind::DeleteKeyspace(Bytes::from(request.encode_to_vec()));
+        decode_keyspace(self.call_controller(kind, deadline).await?)
+    }
+
+    pub(crate) async fn handle_delete_keyspace(&self, body: Bytes) -> peer::CommandDone {
+        let request = match v1::DeleteKeyspaceRequest::decode(body) {
+            Ok(request) => request,
+            Err(error) => return refused(format!("not a request: {error}")),
+        };
+        let mut deleted = None;
+        let changed = self.records.change(|map, ids| {
+            let previous = delete(map, ids.next_keyspace, &request)?;
+            let is_change = previous.is_some() && !request.validate_only;
+            let gone = || v1::Keyspace { id: request.id, ..Default::default() };
+            deleted = Some(previous.unwrap_or_else(gone));
+            Ok(is_change)
+        });
+        let changed = changed.await;
+        if changed.is_ok() && !request.validate_only {
+            self.end_orphaned_restores().await;
+        }
+        let why = format!("there is no keyspace named {}", request.name);
+        let map = changed.map(|records| records.map);
+        self.keyspace_reply(map, deleted, request.validate_only, why).await
+    }
+
+    /// Sends the map to the nodes that lack it, if a deletion is pending. The error is retryable.
+    pub(crate) async fn publish_deletions(&self) -> Result<(), peer::CommandDone> {
+        let map = self.records.load().await.map_err(|error| self.reply(Err(error)))?.map;
+        if map.keyspaces.iter().any(|keyspace| keyspace.revision == REVISION_DELETED) {
+            self.broadcast_map(&map, PUBLISH_TIMEOUT).await;
+        }
+        Ok(())
+    }
+
+    /// Returns a reachable node that may know a deleted keyspace by this name. It would send writes
+    /// for a new keyspace of that name to the deleted one, where they would be lost.
+    pub(crate) fn unaware_node(&self, map: &v1::ShardMap, name: &str) -> Option<u64> {
+        let may_know_name = |node: u64, start: u64| {
+            let acked = self.acked_maps.lock().get(&node).cloned();
+            let acked = acked.filter(|acked| acked.start == start).unwrap_or_default();
+            let mut deleted = map.keyspaces.iter().filter(|it| it.revision == REVISION_DELETED);
+            // A map that the node has not acknowledged may have given the id any name.
+            deleted.any(|it| acked.keyspaces.get(&it.id).is_none_or(|known| known == name))
+        };
+        let is_reachable = |node: u64| {
+            let age = self.commands.since_contact(NodeId(node));
+            // A node that only others reach can still lead shards, and gets new maps late.
+            age.is_some_and(|age| age < UNREACHABLE_AFTER)
+                || self.observed.lock().may_have_contact(node, Instant::now())
+        };
+        let mut stale = self.stale_nodes(map).into_iter();
+        let unaware =
+            stale.find(|(node, start)| may_know_name(*node, *start) && is_reachable(*node));
+        unaware.map(|(node, _)| node)
+    }
+
+    /// Removes a deleted, emptied keyspace from the map. Runs on the controller.
+    pub async fn forget_keyspace(&self, id: KeyspaceId) -> Result<(), RecordsError> {
+        let name = Keyspace::deleted_name(id);
+        let changed = self.records.change(|map, _| {
+            let before = map.keyspaces.len();
+            map.keyspaces.retain(|keyspace| (keyspace.id, &keyspace.name) != (id.0, &name));
+            Ok(map.keyspaces.len() < before)
+        });
+        let records = changed.await?;
+        self.publish(&records.map).await;
+        Ok(())
+    }
+}
+
+/// Renames the requested keyspace to mark it deleted. Returns its previous state, or `None` if it
+/// was already deleted.
+fn delete(
+    map: &mut v1::ShardMap,
+    next_id: u32,
+    request: &v1::DeleteKeyspaceRequest,
+) -> Result<Option<v1::Keyspace>, String> {
+    let is_match = |keyspace: &&mut v1::Keyspace| {
+        keyspace.name == request.name && [0, keyspace.id].contains(&request.id)
+    };
+    let Some(keyspace) = map.keyspaces.iter_mut().find(is_match) else {
+        let id = KeyspaceId(request.id);
+        let is_live = |keyspace: &v1::Keyspace| {
+            keyspace.id == id.0 && keyspace.name != Keyspace::deleted_name(id)
+        };
+        return match request.id {
+            // Already deleted: this may be a retry after a lost reply.
+            1.. if request.id < next_id && !map.keyspaces.iter().any(is_live) => Ok(None),
+            _ => Err(Reason::UnknownKeyspace.as_str().to_owned()),
+        };
+    };
+    let previous = keyspace.clone();
+    mark_deleted(keyspace);
+    Ok(Some(previous))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn keyspace(id: u32, name: &str) -> v1::Keyspace {
+        v1::Keyspace { id, name: name.to_owned(), revision: 1, ..Default::default() }
+    }
+
+    #[test]
+    fn a_keyspace_is_deleted_once_and_its_successor_stays() {
+        let mut map = v1::ShardMap {
+            keyspaces: vec![keyspace(7, "orders"), keyspace(8, "users")],
+            ..Default::default()
+        };
+        let request = |id, name: &str| v1::DeleteKeyspaceRequest {
+            id,
+            name: name.to_owned(),
+            validate_only: false,
+        };
+        let unknown = Err(Reason::UnknownKeyspace.as_str().to_owned());
+        assert_eq!(delete(&mut map, 9, &request(0, "nothing")), unknown);
+        assert_eq!(delete(&mut map, 9, &request(8, "orders")), unknown, "another keyspace's id");
+        assert_eq!(delete(&mut map, 9, &request(9, "orders")), unknown, "unassigned id");
+        assert_eq!(delete(&mut map, 9, &request(7, "orders")), Ok(Some(keyspace(7, "orders"))));
+        assert_eq!(map.keyspaces[0].name, "_deleted-7");
+        assert_eq!(map.keyspaces[1], keyspace(8, "users"));
+
+        map.keyspaces.push(keyspace(9, "orders"));
+        let before = map.clone();
+        assert_eq!(delete(&mut map, 10, &request(7, "orders")), Ok(None), "a retry");
+        map.keyspaces.remove(0);
+        assert_eq!(delete(&mut map, 10, &request(7, "orders")), Ok(None), "its keys are gone");
+        assert_eq!(map.keyspaces, before.keyspaces[1..]);
+    }
+}

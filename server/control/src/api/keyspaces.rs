@@ -1,0 +1,192 @@
+//! Creates and updates keyspaces in the records.
+//!
+//! `reconcile::keyspaces` propagates their settings to the groups.
+
+use bytes::Bytes;
+use coracle_proto::limits::HISTORY_DEFAULT;
+use coracle_proto::reason::Reason;
+use coracle_proto::shard_map::{DELETED_KEYSPACE_PREFIX, META_SHARD, SYSTEM_KEYSPACE_NAME};
+use coracle_proto::{formats, peer, v1};
+use coracle_server_planner::record_set::RecordsError;
+use peer::cluster_command::Kind;
+use prost::Message;
+use tokio::time::Instant;
+
+use crate::controller::Controller;
+use crate::reply::refused;
+
+impl Controller {
+    /// Creates a keyspace through the controller. Callable on any node.
+    pub async fn create_keyspace(
+        &self,
+        request: v1::CreateKeyspaceRequest,
+        deadline: Instant,
+    ) -> Result<v1::Keyspace, peer::CommandDone> {
+        let kind = Kind::CreateKeyspace(Bytes::from(request.encode_to_vec()));
+        decode_keyspace(self.call_controller(kind, deadline).await?)
+    }
+
+    /// Updates a keyspace's settings through the controller. Callable on any node.
+    pub async fn update_keyspace(
+        &self,
+        request: v1::UpdateKeyspaceRequest,
+        deadline: Instant,
+    ) -> Result<v1::Keyspace, peer::CommandDone> {
+        let kind = Kind::UpdateKeyspace(Bytes::from(request.encode_to_vec()));
+        decode_keyspace(self.call_controller(kind, deadline).await?)
+    }
+
+    pub(crate) async fn handle_create_keyspace(&self, body: Bytes) -> peer::CommandDone {
+        let request = match v1::CreateKeyspaceRequest::decode(body) {
+            Ok(request) => request,
+            Err(error) => return refused(format!("not a request: {error}")),
+        };
+        let validate_only = request.validate_only;
+        if !validate_only && let Err(refused) = self.publish_deletions().await {
+            return refused;
+        }
+        let (mut created, mut unaware) = (None, None);
+        let changed = self.records.change(|map, ids| {
+            let requested = requested_history(request.has_history, request.history_ms);
+            let whole =
+                v1::EntityRule { kind: Some(v1::entity_rule::Kind::Whole(v1::WholeKey {})) };
+            let keyspace = v1::Keyspace {
+                id: ids.next_keyspace,
+                name: request.name.clone(),
+                entity_rule: request.entity_rule.or(Some(whole)),
+                history_ms: requested.unwrap_or(HISTORY_DEFAULT.as_millis() as u64),
+                revision: 1,
+                change_log_off: request.change_log_off,
+                ..Default::default()
+            };
+            if let Some(existing) =
+                map.keyspaces.iter().find(|existing| existing.name == request.name)
+            {
+                // This may be a retry after a lost reply.
+                let settings =
+                    |it: &v1::Keyspace| (it.entity_rule, it.history_ms, it.change_log_off);
+                if settings(existing) == settings(&keyspace) {
+                    created = Some(existing.clone());
+                    return Ok(false);
+                }
+                return Err(Reason::KeyspaceExists.as_str().to_owned());
+            }
+            // Check the map that this change replaces: a deletion may have been recorded just now.
+            unaware = self.unaware_node(map, &request.name).filter(|_| !validate_only);
+            if unaware.is_some() {
+                return Ok(false);
+            }
+            ids.next_keyspace += 1;
+            map.keyspaces.push(keyspace.clone());
+            created = Some(keyspace);
+            Ok(!validate_only)
+        });
+        let changed = changed.await;
+        if let Some(node) = unaware {
+            return refused(format!("n{node} has not yet acknowledged a keyspace deletion"));
+        }
+        let why = format!("a keyspace named {} exists, with other settings", request.name);
+        let map = changed.map(|records| records.map);
+        self.keyspace_reply(map, created, validate_only, why).await
+    }
+
+    pub(crate) async fn handle_update_keyspace(&self, body: Bytes) -> peer::CommandDone {
+        let request = match v1::UpdateKeyspaceRequest::decode(body) {
+            Ok(request) => request,
+            Err(error) => return refused(format!("not a request: {error}")),
+        };
+        if request.change_log_off == Some(true) && self.is_subscribed(&request.name) {
+            let error = format!(
+                "keyspace {} has a subscription, which needs its change log: remove it with \
+                 `coracle subscription rm`, and try again some seconds later",
+                request.name
+            );
+            let reason = Reason::InvalidArgument.as_str().to_owned();
+            return peer::CommandDone { error, reason, ..Default::default() };
+        }
+        let mut updated = None;
+        let changed = self.records.change(|map, _| {
+            let named = |existing: &&mut v1::Keyspace| existing.name == request.name;
+            let named = map.keyspaces.iter_mut().find(named);
+            let Some(existing) = named.filter(|existing| may_change(existing)) else {
+                return Err(Reason::UnknownKeyspace.as_str().to_owned());
+            };
+            let requested = requested_history(request.has_history, request.history_ms);
+            let history_ms = requested.unwrap_or(existing.history_ms);
+            let is_off = request.change_log_off.unwrap_or(existing.change_log_off);
+            let is_change = (history_ms, is_off) != (existing.history_ms, existing.change_log_off);
+            if is_change {
+                (existing.history_ms, existing.change_log_off) = (history_ms, is_off);
+                existing.revision += 1;
+            }
+            updated = Some(existing.clone());
+            Ok(is_change && !request.validate_only)
+        });
+        let changed = changed.await;
+        let why = format!("there is no keyspace named {}", request.name);
+        let map = changed.map(|records| records.map);
+        let switches_on = request.change_log_off == Some(false) && !request.validate_only;
+        // Below that version no log is off, and a node may not know the command that propagates.
+        let may_be_off = |map: &&v1::ShardMap| map.active_version >= formats::CHANGE_LOG;
+        let switched_on = map.as_ref().ok().filter(|_| switches_on).filter(may_be_off).cloned();
+        let reply = self.keyspace_reply(map, updated, request.validate_only, why).await;
+        if let Some(map) = switched_on {
+            // A watch that follows the reply would fail on a shard whose log is still off.
+            self.propagate_settings(&map).await;
+        }
+        reply
+    }
+
+    /// Returns whether the most recent local replica keeps a keyspace's changes for a subscription.
+    /// It can miss one, whose members then get an error.
+    fn is_subscribed(&self, name: &str) -> bool {
+        let id = self.map.current().and_then(|map| map.keyspace(name).map(|it| it.id.0));
+        let groups = self.host.groups().into_iter().filter(|group| group.shard() != META_SHARD);
+        let newest = groups.max_by_key(|group| group.clock());
+        newest.is_some_and(|group| group.holds().iter().any(|hold| Some(hold.keyspace) == id))
+    }
+
+    /// Builds the reply to a keyspace change. `why` is the message if the change itself was
+    /// refused.
+    pub(crate) async fn keyspace_reply(
+        &self,
+        changed: Result<v1::ShardMap, RecordsError>,
+        keyspace: Option<v1::Keyspace>,
+        validate_only: bool,
+        why: String,
+    ) -> peer::CommandDone {
+        match changed {
+            Ok(map) => {
+                // A validate-only change is not recorded and must not reach any cached map.
+                if !validate_only {
+                    self.publish(&map).await;
+                }
+                let body = keyspace.expect("set by the accepted change").encode_to_vec();
+                peer::CommandDone { body: body.into(), ..Default::default() }
+            }
+            Err(RecordsError::Refused(reason)) => {
+                peer::CommandDone { error: why, reason, ..Default::default() }
+            }
+            Err(error @ RecordsError::Invalid(_)) => peer::CommandDone {
+                error: error.to_string(),
+                reason: Reason::InvalidArgument.as_str().to_owned(),
+                ..Default::default()
+            },
+            Err(error) => self.reply(Err(error)),
+        }
+    }
+}
+
+/// Returns false for the system keyspace and for deleted ones.
+fn may_change(keyspace: &v1::Keyspace) -> bool {
+    keyspace.name != SYSTEM_KEYSPACE_NAME && !keyspace.name.starts_with(DELETED_KEYSPACE_PREFIX)
+}
+
+pub(crate) fn decode_keyspace(body: Bytes) -> Result<v1::Keyspace, peer::CommandDone> {
+    v1::Keyspace::decode(body).map_err(|error| refused(error.to_string()))
+}
+
+/// Returns the requested history retention, if any.
+fn requested_history(has_history: bool, history_ms: u64) -> Option<u64> {
+    (has_history || history_ms > 0).then_some(history_ms)
+}

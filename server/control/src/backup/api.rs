@@ -1,0 +1,86 @@
+//! Answers operators' requests about backups. The node that a request entered has authorized it.
+
+use coracle_proto::reason::Fault;
+use coracle_proto::v1;
+
+use super::jobs::{self, Creation};
+use super::{health, settings};
+use crate::backup_state::record::{Backups, Entry};
+use crate::controller::Controller;
+
+impl Controller {
+    /// Checks the bucket on all reachable nodes, records the backup, and starts a base.
+    pub(crate) async fn create_backup(
+        &self,
+        request: v1::CreateBackupRequest,
+    ) -> Result<v1::CreateBackupResponse, Fault> {
+        let valid = settings::validate(request.settings.unwrap_or_default())?;
+        let request = request.request;
+        let backups = self.load_backups().await?;
+        let backups = self.with_progress(&backups);
+        if let Some(retried) = jobs::admit(&backups, &valid.settings, request)? {
+            return Ok(v1::CreateBackupResponse { backup: Some(retried) });
+        }
+        let keyspaces = self.records.load().await?.map.keyspaces;
+        settings::check_without(&valid.settings.without, &keyspaces)?;
+        let existing = backups.entries.get(&valid.settings.name);
+        let created_ms = existing.map_or_else(|| self.records.now_ms(), |entry| entry.created_ms);
+        let created_ms = self.check_bucket_on_nodes(&valid.url, request, created_ms).await?;
+        let id = self.records.next_operation_id().await?;
+        let (creation, now_ms) =
+            (Creation { valid: &valid, request, created_ms }, self.records.now_ms());
+        let created = self.change_backups(|backups| jobs::create(backups, &creation, id, now_ms));
+        Ok(v1::CreateBackupResponse { backup: Some(created.await??) })
+    }
+
+    /// Lists the backups. It also makes the controller look for new verifications, which a later
+    /// listing shows.
+    pub(crate) async fn list_backups(&self) -> Result<v1::ListBackupsResponse, Fault> {
+        let backups = self.load_backups().await?;
+        self.backup.listed.send_replace(());
+        let backups = self.with_progress(&backups).entries.values().map(Entry::to_backup).collect();
+        Ok(v1::ListBackupsResponse { backups })
+    }
+
+    /// Removes a backup, if it exists, and cancels its running base.
+    pub(crate) async fn end_backup(
+        &self,
+        request: v1::EndBackupRequest,
+    ) -> Result<v1::EndBackupResponse, Fault> {
+        let now_ms = self.records.now_ms();
+        let ended = self.change_backups(|backups| jobs::end(backups, &request.name, now_ms));
+        Ok(v1::EndBackupResponse { backup: ended.await? })
+    }
+
+    /// Lists running and recently ended bases, newest first.
+    pub(crate) async fn backup_jobs(&self) -> Result<Vec<v1::Job>, Fault> {
+        let backups = self.load_backups().await?;
+        Ok(self.with_progress(&backups).jobs())
+    }
+
+    /// Cancels a base unless it has ended. Returns `None` if the id names no base.
+    pub(crate) async fn cancel_backup_job(&self, id: u64) -> Result<Option<v1::Job>, Fault> {
+        let now_ms = self.records.now_ms();
+        self.change_backups(|backups| jobs::cancel(backups, id, now_ms)).await
+    }
+
+    /// Returns the warnings about scheduled backups, if this node is the controller.
+    pub fn backup_warnings(&self) -> Vec<v1::NodeProblem> {
+        if self.confirmed_term().is_none() {
+            return Vec::new();
+        }
+        let backups = self.with_progress(&self.backup.cached());
+        health::warnings(&backups, &self.backup.unreadable.lock(), self.records.now_ms())
+    }
+
+    /// Returns a copy of the record whose running jobs include the nodes' latest reports.
+    pub(super) fn with_progress(&self, backups: &Backups) -> Backups {
+        let (mut backups, progress) = (backups.clone(), self.backup.progress.lock());
+        for Entry { job, .. } in backups.entries.values_mut() {
+            if let Some(progress) = progress.get(&job.id) {
+                jobs::add_progress(job, progress);
+            }
+        }
+        backups
+    }
+}

@@ -1,0 +1,127 @@
+//! Starts scheduled bases, and begins each attempt: fixes its version and records its plan.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use coracle_backup::BucketUrl;
+use coracle_proto::peer;
+use coracle_proto::peer::cluster_command::Kind;
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::shard_map::NodeId;
+use coracle_server_planner::record_set::RecordsError;
+use futures_util::future::join_all;
+use prost::Message;
+use tokio::time::{sleep, timeout};
+
+use super::jobs::{self, BACKOFF_MS_MAX, Failure};
+use super::plan::{self, Selection};
+use super::store::put_plan;
+use crate::backup_state::record::Entry;
+use crate::controller::{Controller, PUBLISH_TIMEOUT};
+use crate::interfaces::CommandTarget;
+
+/// Timeout for fixing a version: half of the minute for which it stays readable.
+const FIX_TIMEOUT: Duration = Duration::from_secs(30);
+/// Longest sleep between readings of the wall clock, which may jump.
+const SLEEP_MS_MAX: u64 = 10_000;
+
+impl Controller {
+    /// Waits until a scheduled backup's next base is due, and starts it.
+    pub(super) async fn start_scheduled_base(&self, entry: &Entry) -> Result<(), Fault> {
+        self.sleep_until_ms(entry.next_ms, entry.settings.every_ms + BACKOFF_MS_MAX).await;
+        let id = self.records.next_operation_id().await?;
+        let (after, now_ms) = (entry.job.id, self.records.now_ms());
+        self.change_backups(|backups| jobs::start_next(backups, after, id, now_ms)).await
+    }
+
+    /// Waits out the pause after a failed attempt, then fixes a version and records the plan.
+    pub(super) async fn begin_attempt(&self, entry: &Entry) -> Result<(), Fault> {
+        self.sleep_until_ms(entry.not_before_ms, 2 * BACKOFF_MS_MAX).await;
+        let id = entry.attempt();
+        match self.plan_attempt(entry).await? {
+            Ok((version, plan)) => {
+                let writes = vec![put_plan(id, &plan)];
+                let fixed =
+                    self.change_backups_with(writes, |it| jobs::fix(it, id, version, &plan));
+                fixed.await.map(drop)
+            }
+            Err(failure) => self.fail_attempt(id, &failure).await,
+        }
+    }
+
+    /// Returns a fixed version and its plan. Only the inner error costs the job an attempt.
+    async fn plan_attempt(
+        &self,
+        entry: &Entry,
+    ) -> Result<Result<(u64, peer::BasePlan), Failure>, Fault> {
+        let starting = || Fault::new(Reason::NotInitialized, "the node is still starting");
+        let data_plane = self.backup.data_plane().ok_or_else(starting)?;
+        if let Err(failure) = self.recheck_if_in_doubt(entry).await {
+            return Ok(Err(failure));
+        }
+        let before = self.select_keyspaces(entry).await?;
+        let fixing = data_plane.fix_version(before.keyspaces.clone(), entry.last_version + 1);
+        let unfixed = |why: &str| Failure::new(format!("not all shards fixed a version: {why}"));
+        let ring = match timeout(FIX_TIMEOUT, fixing).await {
+            Ok(Ok(ring)) => ring,
+            Ok(Err(fault)) => return Ok(Err(unfixed(&fault.message))),
+            Err(_) => return Ok(Err(unfixed("some did not answer in time"))),
+        };
+        let fixed_ms = self.records.now_ms();
+        let after = self.select_keyspaces(entry).await?;
+        if let Err(failure) = plan::check_selection(&before, &after) {
+            return Ok(Err(failure));
+        }
+        let reports = self.fresh_node_reports().await?;
+        let keyspaces = after.keyspaces.iter().map(|it| it.encode_to_vec().into()).collect();
+        let key_id = self.backup.uploader().keys().first_id().unwrap_or_default();
+        let without = after.without;
+        let arcs = plan::assign(&ring.arcs, &reports, &entry.avoided);
+        let plan = arcs.map(|arcs| peer::BasePlan { keyspaces, without, arcs, fixed_ms, key_id });
+        Ok(plan.map(|plan| (ring.version, plan)))
+    }
+
+    /// Checks the nodes again if an attempt could do harm. One that lacks the folder's mount would
+    /// fill its own disk with each retry. A controller that lacks the others' key would blame them,
+    /// and write the base itself, unencrypted.
+    async fn recheck_if_in_doubt(&self, entry: &Entry) -> Result<(), Failure> {
+        let url = BucketUrl::parse(&entry.job.url).map_err(|it| Failure::new(it.to_string()))?;
+        let lacks_key = entry.encrypted && self.backup.uploader().keys().is_empty();
+        let is_in_doubt = lacks_key || (url.is_folder() && entry.failures > 0);
+        if !is_in_doubt {
+            return Ok(());
+        }
+        let checked = self.recheck_bucket(&url, entry.created_ms).await;
+        checked.map_err(|fault| Failure::new(fault.message))
+    }
+
+    async fn select_keyspaces(&self, entry: &Entry) -> Result<Selection, RecordsError> {
+        let (keyspaces, restore_fences) = self.records.load_keyspaces().await?;
+        Ok(plan::select(&keyspaces, &entry.settings.without, &restore_fences))
+    }
+
+    /// Asks the nodes for their replicas. The observed state lacks how far each has applied.
+    async fn fresh_node_reports(&self) -> Result<BTreeMap<u64, peer::NodeReport>, RecordsError> {
+        let map = self.map.current().ok_or(RecordsError::NoMap)?;
+        let local = self.identity_store.identity().map(|(_, node)| node.0);
+        let probes = self.reachable_members(&map).into_iter().map(|node| async move {
+            if local == Some(node) {
+                return Some((node, self.node_report()));
+            }
+            let probe = Kind::Probe(peer::Probe { node: true, ..Default::default() });
+            let target = CommandTarget::Node(NodeId(node));
+            let done = self.commands.command(target, probe, PUBLISH_TIMEOUT).await.ok()?;
+            Some((node, peer::NodeReport::decode(done.body).ok()?))
+        });
+        Ok(join_all(probes).await.into_iter().flatten().collect())
+    }
+
+    async fn sleep_until_ms(&self, at_ms: u64, ahead_ms_max: u64) {
+        loop {
+            match jobs::remaining_ms(at_ms, ahead_ms_max, self.records.now_ms()) {
+                0 => return,
+                ms => sleep(Duration::from_millis(ms.min(SLEEP_MS_MAX))).await,
+            }
+        }
+    }
+}

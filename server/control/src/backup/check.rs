@@ -1,0 +1,240 @@
+//! Checks, before a backup is recorded, that every reachable node can write to its bucket. Some
+//! attempts check again that the nodes share the folder and the key.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_backup::{BucketUrl, layout};
+use coracle_proto::peer;
+use coracle_proto::peer::cluster_command::Kind;
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::shard_map::NodeId;
+use coracle_server_planner::record_set::RecordsError;
+use futures_util::FutureExt;
+use futures_util::future::join_all;
+use prost::Message;
+use tokio::time::{Instant, timeout};
+
+use super::attempt::key_name;
+use crate::access_round::is_unknown_command;
+use crate::backup_state::BucketCheck;
+use crate::controller::Controller;
+use crate::interfaces::{CommandTarget, PeerCommands};
+use crate::node_backup::Uploader;
+
+/// Time for which one request waits for a check. With the writes that follow, it fits the timeout
+/// of a command. After it, the calling node retries and joins the same check.
+const WAIT_MAX: Duration = Duration::from_secs(3);
+/// Timeout of one node's part. It outlasts a bucket's own retries, whose error names the cause.
+const NODE_TIMEOUT: Duration = Duration::from_secs(7);
+/// Timeout for deleting the probes. A node need not have that right, and leftovers are harmless.
+const CLEANUP_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time after which a check is dropped, because its request is no longer retried.
+const CHECK_AGE_MAX: Duration = Duration::from_secs(20);
+/// Maximum concurrent checks. Beyond: `OVERLOADED`.
+const CHECKS_MAX: usize = 32;
+
+impl Controller {
+    /// Checks a backup's URL in the series that was created at `created_ms`. Returns that time, or
+    /// the one of an earlier try of the same request.
+    pub(super) async fn check_bucket_on_nodes(
+        &self,
+        url: &BucketUrl,
+        request: u64,
+        created_ms: u64,
+    ) -> Result<u64, Fault> {
+        let key = (url.to_string(), request);
+        let check = {
+            let mut checks = self.backup.checks.lock();
+            checks.retain(|_, check| check.began.elapsed() < CHECK_AGE_MAX);
+            match checks.get(&key) {
+                Some(check) => check.clone(),
+                None if checks.len() >= CHECKS_MAX => {
+                    let message = format!("{CHECKS_MAX} buckets are being checked: try again");
+                    return Err(Fault::new(Reason::Overloaded, message));
+                }
+                None => {
+                    let result = self.new_check(url, created_ms)?.run().boxed().shared();
+                    let check = BucketCheck { began: Instant::now(), created_ms, result };
+                    checks.insert(key.clone(), check.clone());
+                    check
+                }
+            }
+        };
+        let Ok(result) = timeout(WAIT_MAX, check.result).await else {
+            let message = format!(
+                "some node has no answer from {url} yet: check that every node reaches it, and try \
+                 again"
+            );
+            return Err(Fault::new(Reason::NoQuorum, message));
+        };
+        self.backup.checks.lock().remove(&key);
+        result.map(|()| check.created_ms)
+    }
+
+    /// Checks that the nodes that can write to a recorded backup's URL still agree.
+    pub(super) async fn recheck_bucket(
+        &self,
+        url: &BucketUrl,
+        created_ms: u64,
+    ) -> Result<(), Fault> {
+        let check = Check { is_recheck: true, ..self.new_check(url, created_ms)? };
+        check.run().boxed().await
+    }
+
+    fn new_check(&self, url: &BucketUrl, created_ms: u64) -> Result<Check, RecordsError> {
+        let map = self.map.current().ok_or(RecordsError::NoMap)?;
+        let (_, local) = self.identity_store.identity().ok_or(RecordsError::NoMap)?;
+        let others = self.reachable_members(&map).into_iter().filter(|node| *node != local.0);
+        Ok(Check {
+            commands: self.commands.clone(),
+            uploader: self.backup.uploader().clone(),
+            nodes: [local.0].into_iter().chain(others).collect(),
+            url: url.clone(),
+            series: layout::series(created_ms, map.cluster_id()),
+            tag: self.records.new_request_id(),
+            is_recheck: false,
+        })
+    }
+}
+
+/// One check. It borrows nothing, so that it can outlast a request.
+struct Check {
+    commands: Arc<dyn PeerCommands>,
+    uploader: Arc<Uploader>,
+    /// This node, then the others.
+    nodes: Vec<u64>,
+    url: BucketUrl,
+    series: String,
+    tag: u64,
+    /// Whether to ignore nodes that an attempt can do without, because their uploads would fail.
+    is_recheck: bool,
+}
+
+impl Check {
+    async fn run(self) -> Result<(), Fault> {
+        let result = self.write_and_read().await;
+        if let Ok(bucket) = self.uploader.open(&self.url.to_string()) {
+            let probes: Vec<String> = self.nodes.iter().map(|node| self.probe(*node)).collect();
+            let deletes = join_all(probes.iter().map(|probe| bucket.delete(probe)));
+            let _ = timeout(CLEANUP_TIMEOUT, deletes).await;
+        }
+        result
+    }
+
+    fn probe(&self, node: u64) -> String {
+        layout::probe(&self.series, self.tag, node)
+    }
+
+    async fn write_and_read(&self) -> Result<(), Fault> {
+        let writes = join_all(self.nodes.iter().map(|&node| self.ask(node, None))).await;
+        let mut keys = Vec::new();
+        for (&node, written) in self.nodes.iter().zip(writes) {
+            if written.is_ok() || !self.is_recheck {
+                keys.extend(written?.map(|checked| (node, checked.key_id)));
+            }
+        }
+        if !self.is_recheck || self.uploader.keys().is_empty() {
+            check_same_key(&keys)?;
+        }
+        // A cloud bucket is the same for all nodes, which need not be allowed to read it.
+        if !self.url.is_folder() || keys.len() < 2 {
+            return Ok(());
+        }
+        let mut reads = Vec::new();
+        for (at, (reader, _)) in keys.iter().enumerate() {
+            reads.push(self.ask(*reader, Some(keys[(at + 1) % keys.len()].0)));
+        }
+        join_all(reads).await.into_iter().try_for_each(|read| read.map(drop))
+    }
+
+    /// Asks a node to read the probe of `writer`, or else to write its own. Returns `None` if the
+    /// node is down.
+    async fn ask(
+        &self,
+        node: u64,
+        writer: Option<u64>,
+    ) -> Result<Option<peer::BucketChecked>, Fault> {
+        let mut request = peer::CheckBucket { url: self.url.to_string(), ..Default::default() };
+        match writer {
+            Some(writer) => request.read = self.probe(writer),
+            None => request.write = self.probe(node),
+        }
+        let answer = if node == self.nodes[0] {
+            let checked = timeout(NODE_TIMEOUT, self.uploader.check(request)).await;
+            checked.unwrap_or_else(|_| Err("it does not answer".to_owned()))
+        } else {
+            let (target, command) = (CommandTarget::Node(NodeId(node)), Kind::CheckBucket(request));
+            match self.commands.command(target, command, NODE_TIMEOUT).await {
+                Ok(done) if done.error.is_empty() => {
+                    peer::BucketChecked::decode(done.body).map_err(|error| error.to_string())
+                }
+                Ok(done) => Err(done.error),
+                Err(error) if error.was_sent => {
+                    let message = format!("n{node} did not finish checking {}: {error}", self.url);
+                    return Err(Fault::new(Reason::NoQuorum, message));
+                }
+                Err(_) => return Ok(None),
+            }
+        };
+        answer.map(Some).map_err(|why| refusal(&self.url, node, writer, &why))
+    }
+}
+
+/// Explains a node's failure to write, or to read the probe of `writer`.
+fn refusal(url: &BucketUrl, node: u64, writer: Option<u64>, why: &str) -> Fault {
+    if is_unknown_command(why) {
+        let message = format!("n{node} runs a release without backups: finish the upgrade first");
+        return Fault::new(Reason::Unsupported, message);
+    }
+    let message = match writer {
+        None => format!("n{node} cannot write to {url}: {why}"),
+        Some(writer) => format!(
+            "n{node} does not see what n{writer} wrote to {url}: mount one shared file system \
+             there on all nodes, or use a cloud bucket ({why})"
+        ),
+    };
+    Fault::new(Reason::BucketUnusable, message)
+}
+
+/// Refuses nodes that encrypt differently, given each one's key id.
+fn check_same_key(keys: &[(u64, String)]) -> Result<(), Fault> {
+    let Some([(one, key), (other, other_key)]) = keys.windows(2).find(|it| it[0].1 != it[1].1)
+    else {
+        return Ok(());
+    };
+    let message = format!(
+        "n{one} encrypts with {}, n{other} with {}: give backup.keys the same first key on every \
+         node",
+        key_name(key),
+        key_name(other_key)
+    );
+    Err(Fault::new(Reason::BucketUnusable, message))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_nodes_need_the_same_key() {
+        let check = |ids: [&str; 3]| {
+            let keys: Vec<_> = (1..).zip(ids.map(str::to_owned)).collect();
+            check_same_key(&keys).map_err(|fault| fault.message)
+        };
+        assert_eq!((check(["", "", ""]), check(["a", "a", "a"])), (Ok(()), Ok(())));
+        let message = check(["a", "a", ""]).unwrap_err();
+        assert!(message.starts_with("n2 encrypts with key a, n3 with no key"), "{message}");
+    }
+
+    #[test]
+    fn refusals_name_the_node_and_the_remedy() {
+        let url = BucketUrl::parse("/mnt/b/main").unwrap();
+        let unshared = refusal(&url, 2, Some(3), "it is missing");
+        assert_eq!(unshared.reason, Reason::BucketUnusable);
+        assert!(
+            unshared.message.starts_with("n2 does not see what n3 wrote to /mnt/b/main: mount")
+        );
+        assert_eq!(refusal(&url, 2, None, "unknown cluster command").reason, Reason::Unsupported);
+    }
+}

@@ -1,0 +1,187 @@
+//! Derives the warnings and gauges of backups. The diagnosis reports the warnings as problems.
+
+use std::collections::BTreeMap;
+
+use coracle_proto::v1;
+use coracle_server_base::metrics::{Family, Gauge, Metrics};
+use coracle_server_planner::operations_record::has_ended;
+
+use crate::backup_state::record::{Backups, Entry};
+
+const MINUTE_MS: u64 = 60_000;
+const HOUR_MS: u64 = 60 * MINUTE_MS;
+const DAY_MS: u64 = 24 * HOUR_MS;
+/// Time without a passed verification after which a scheduled backup gets a warning. A weekly
+/// verification may fail once.
+const UNVERIFIED_AFTER_MS: u64 = 14 * DAY_MS;
+
+/// Returns the warnings about scheduled backups. `unreadable` says, by name, why the controller
+/// cannot read the results of verifications.
+pub(super) fn warnings(
+    backups: &Backups,
+    unreadable: &BTreeMap<String, String>,
+    now_ms: u64,
+) -> Vec<v1::NodeProblem> {
+    let mut warnings = Vec::new();
+    for (name, entry) in backups.entries.iter().filter(|(_, it)| it.settings.every_ms > 0) {
+        warnings.extend(late(entry, now_ms));
+        warnings.extend(unverified(entry, unreadable.get(name), now_ms));
+    }
+    warnings
+}
+
+fn late(entry: &Entry, now_ms: u64) -> Option<v1::NodeProblem> {
+    if now_ms <= entry.late_after_ms()? {
+        return None;
+    }
+    let age_ms = now_ms.saturating_sub(entry.base_ms().unwrap_or(entry.created_ms));
+    let (name, age) = (&entry.settings.name, roughly(age_ms));
+    let mut detail = match entry.complete {
+        Some(_) => format!("the latest complete base of backup {name} is {age} old"),
+        None => format!("backup {name} has no complete base after {age}"),
+    };
+    if !entry.job.message.is_empty() {
+        detail = format!("{detail}: {}", entry.job.message);
+    }
+    Some(problem("backup_late", detail, "coracle backup status".to_owned()))
+}
+
+fn unverified(entry: &Entry, unreadable: Option<&String>, now_ms: u64) -> Option<v1::NodeProblem> {
+    let since_ms = if entry.verified_ms > 0 { entry.verified_ms } else { entry.created_ms };
+    let age_ms = now_ms.saturating_sub(since_ms);
+    if age_ms <= UNVERIFIED_AFTER_MS {
+        return None;
+    }
+    let (name, age) = (&entry.settings.name, roughly(age_ms));
+    let detail = match unreadable {
+        None => format!("backup {name} has passed no verification for {age}"),
+        Some(why) => format!(
+            "no verification of backup {name} is known for {age}, and the controller cannot read \
+             their results: {why}"
+        ),
+    };
+    Some(problem("backup_unverified", detail, format!("coracle backup verify {}", entry.job.url)))
+}
+
+fn problem(name: &str, detail: String, next: String) -> v1::NodeProblem {
+    v1::NodeProblem { name: name.to_owned(), detail, next, shards: Vec::new() }
+}
+
+/// Formats a duration of several minutes or more.
+fn roughly(ms: u64) -> String {
+    match ms {
+        _ if ms >= 3 * DAY_MS => format!("{} days", ms / DAY_MS),
+        _ if ms >= 3 * HOUR_MS => format!("{} hours", ms / HOUR_MS),
+        _ => format!("{} minutes", ms / MINUTE_MS),
+    }
+}
+
+/// Sets the gauges of these backups and restores, and removes all other series.
+pub(super) fn export(metrics: &Metrics, backups: &Backups, restores: &[v1::Job]) {
+    let per_backup = |family: &Family<Gauge, 1>, value: fn(&Entry) -> Option<u64>| {
+        let entries = backups.entries.iter();
+        replace(family, entries.filter_map(|(name, it)| Some((name.clone(), value(it)?))));
+    };
+    per_backup(&metrics.backup_created, |it| Some(it.created_ms / 1_000));
+    per_backup(&metrics.backup_interval, |it| Some(it.settings.every_ms / 1_000));
+    per_backup(&metrics.backup_base, |it| Some(it.base_ms().unwrap_or(0) / 1_000));
+    per_backup(&metrics.backup_verified, |it| Some(it.verified_ms / 1_000));
+    per_backup(&metrics.backup_done_bytes, |it| it.is_running().then_some(it.job.bytes_done));
+    per_backup(&metrics.backup_all_bytes, |it| it.is_running().then_some(it.job.bytes_all));
+    let open = || restores.iter().filter(|job| !has_ended(job.state()));
+    replace(&metrics.restore_done_bytes, open().map(|job| (job.id.to_string(), job.bytes_done)));
+    replace(&metrics.restore_all_bytes, open().map(|job| (job.id.to_string(), job.bytes_all)));
+}
+
+/// Replaces a family's series. A concurrent scrape misses none that stays.
+fn replace(family: &Family<Gauge, 1>, series: impl Iterator<Item = (String, u64)>) {
+    let series: BTreeMap<String, u64> = series.collect();
+    family.retain(|[label]| series.contains_key(label));
+    for (label, value) in &series {
+        family.with([label]).set(i64::try_from(*value).unwrap_or(i64::MAX));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_raft::clock::HybridTime;
+    use coracle_server_base::metrics::Build;
+
+    use super::*;
+    use crate::backup::jobs;
+    use crate::backup::testing::{FIRST, NOW, created, plan};
+
+    /// Returns a backup whose first base holds the data of [`NOW`].
+    fn completed(every_ms: u64) -> Backups {
+        let mut backups = created(every_ms);
+        jobs::fix(&mut backups, FIRST, HybridTime::at_ms(NOW).0, &plan());
+        jobs::complete(&mut backups, FIRST, &plan(), NOW + HOUR_MS);
+        backups
+    }
+
+    fn names(backups: &Backups, after_ms: u64) -> Vec<String> {
+        let warnings = warnings(backups, &BTreeMap::new(), NOW + after_ms);
+        warnings.into_iter().map(|warning| warning.name).collect()
+    }
+
+    #[test]
+    fn a_base_is_late_by_the_age_of_its_data() {
+        let limit_ms = 36 * HOUR_MS + 10 * MINUTE_MS;
+        for backups in [created(DAY_MS), completed(DAY_MS)] {
+            assert!(names(&backups, limit_ms).is_empty());
+            assert_eq!(names(&backups, limit_ms + 1), ["backup_late"]);
+            assert_eq!(backups.entries["main"].to_backup().late_after_ms, NOW + limit_ms);
+        }
+        assert!(names(&completed(0), 100 * DAY_MS).is_empty(), "a single base has no schedule");
+        assert_eq!(completed(0).entries["main"].to_backup().late_after_ms, 0);
+    }
+
+    #[test]
+    fn a_late_warning_names_the_cause() {
+        let mut backups = created(HOUR_MS);
+        jobs::fail(&mut backups, FIRST, &jobs::Failure::new("n2 is down"), NOW);
+        let warning = warnings(&backups, &BTreeMap::new(), NOW + 5 * HOUR_MS).remove(0);
+        let expected =
+            "backup main has no complete base after 5 hours: attempt 1 failed: n2 is down";
+        assert_eq!(warning.detail, expected);
+    }
+
+    #[test]
+    fn a_verification_lasts_two_weeks() {
+        let mut backups = completed(30 * DAY_MS);
+        assert!(names(&backups, 14 * DAY_MS).is_empty());
+        let unreadable = BTreeMap::from([("main".to_owned(), "no access".to_owned())]);
+        let warning = warnings(&backups, &unreadable, NOW + 15 * DAY_MS).remove(0);
+        assert_eq!(warning.name, "backup_unverified");
+        assert_eq!(warning.next, "coracle backup verify s3://bucket/prod/main");
+        assert!(warning.detail.ends_with("no access"), "{}", warning.detail);
+        backups.entries.get_mut("main").unwrap().verified_ms = NOW + 2 * DAY_MS;
+        assert!(names(&backups, 16 * DAY_MS).is_empty());
+        assert_eq!(names(&backups, 17 * DAY_MS), ["backup_unverified"]);
+    }
+
+    #[test]
+    fn gauges_follow_the_record_and_leave_with_it() {
+        let metrics = Metrics::new(&Build::default());
+        let restore = |id, state: v1::OperationState| v1::Job {
+            id,
+            state: state.into(),
+            bytes_done: 7,
+            ..Default::default()
+        };
+        let restores =
+            [restore(8, v1::OperationState::Done), restore(9, v1::OperationState::Paused)];
+        export(&metrics, &created(DAY_MS), &restores);
+        let text = metrics.render();
+        assert!(text.contains("coracle_backup_done_bytes{backup=\"main\"} 0\n"), "{text}");
+        assert!(text.contains("coracle_restore_done_bytes{operation=\"9\"} 7\n"), "{text}");
+        assert!(!text.contains("operation=\"8\""), "{text}");
+        export(&metrics, &completed(DAY_MS), &[]);
+        let text = metrics.render();
+        let base =
+            format!("coracle_backup_base_timestamp_seconds{{backup=\"main\"}} {}", NOW / 1_000);
+        assert!(text.contains(&base) && !text.contains("done_bytes{"), "{text}");
+        export(&metrics, &Backups::default(), &[]);
+        assert!(!metrics.render().contains("backup=\""));
+    }
+}

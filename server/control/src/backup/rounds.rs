@@ -1,0 +1,225 @@
+//! Sends each node the list of its uploads, and records what the reports show.
+//!
+//! A node ends every upload that an update omits. So a node without uploads gets one empty update
+//! from each controller and after each of its starts, unless the cluster never had a backup.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use coracle_proto::peer;
+use coracle_proto::peer::cluster_command::Kind;
+use coracle_proto::reason::Fault;
+use coracle_proto::shard_map::{NodeId, ShardMap};
+use coracle_server_planner::observed::UNREACHABLE_AFTER;
+use coracle_server_planner::record_set::RecordsError;
+use futures_util::future::join_all;
+use prost::Message;
+use tokio::time::{Instant, timeout};
+
+use super::attempt::{Attempt, PAUSE_MAX, Reports, Step};
+use super::jobs;
+use super::plan::check_not_deleted;
+use super::store::{planned_keyspaces, put_arc};
+use crate::access_round::is_unknown_command;
+use crate::backup_state::record::{AttemptId, Backups, Entry};
+use crate::commands::access::members;
+use crate::controller::Controller;
+use crate::interfaces::CommandTarget;
+
+/// Timeout of one node's report, which it builds from memory.
+const REPORT_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Bits of a sequence number that count rounds. The node's start count lies above them, because a
+/// leader that restarts may keep its term.
+const ROUND_BITS: u32 = 40;
+
+/// What this controller remembers between rounds.
+#[derive(Default)]
+struct Rounds {
+    /// The running attempts whose version is fixed.
+    attempts: BTreeMap<AttemptId, Attempt>,
+    /// The nodes that have confirmed an empty update, with their start counts then.
+    idle: BTreeMap<u64, u64>,
+}
+
+impl Controller {
+    /// Runs a round after each change of the record, and after each pause.
+    pub(super) async fn run_upload_rounds(&self, term: u64) {
+        let (mut rounds, mut changes) = (Rounds::default(), self.backup.record.subscribe());
+        loop {
+            let backups = changes.borrow_and_update().clone();
+            let pause = self.upload_round(term, &backups, &mut rounds).await;
+            let pause = pause.unwrap_or_else(|fault| {
+                tracing::info!(%fault, "failed to read the plan of a base");
+                PAUSE_MAX
+            });
+            let _ = timeout(pause, changes.changed()).await;
+        }
+    }
+
+    /// Runs one round, and returns the pause before the next.
+    async fn upload_round(
+        &self,
+        term: u64,
+        backups: &Backups,
+        rounds: &mut Rounds,
+    ) -> Result<Duration, Fault> {
+        if backups.version == 0 {
+            return Ok(PAUSE_MAX);
+        }
+        let map = self.map.current().ok_or(RecordsError::NoMap)?;
+        // An update that lacks a running attempt would end its uploads, so all must be loaded.
+        self.load_attempts(backups, map.cluster_id(), &mut rounds.attempts).await?;
+        if self.confirmed_term() != Some(term) {
+            return Ok(PAUSE_MAX);
+        }
+        let reports = self.send_upload_updates(term, &map, backups, rounds).await;
+        let (now, mut pause) = (Instant::now(), PAUSE_MAX);
+        for (id, attempt) in &mut rounds.attempts {
+            let Some(entry) = backups.of_attempt(*id) else { continue };
+            attempt.observe(&reports, now);
+            let step = attempt.step(entry.has_checkpoints, now);
+            if let Err(fault) = self.take_upload_step(*id, attempt, step).await {
+                tracing::info!(id = id.job, %fault, "failed to record a step of a base");
+            }
+            if let Some(progress) = attempt.progress(id.attempt) {
+                self.backup.progress.lock().insert(id.job, progress);
+                pause = pause.min(attempt.pause(entry.has_checkpoints, now));
+            }
+        }
+        Ok(pause)
+    }
+
+    /// Brings `attempts` in line with the record.
+    async fn load_attempts(
+        &self,
+        backups: &Backups,
+        cluster_id: &str,
+        attempts: &mut BTreeMap<AttemptId, Attempt>,
+    ) -> Result<(), RecordsError> {
+        let fixed: Vec<&Entry> = backups.running().filter(|it| it.job.version != 0).collect();
+        self.backup.progress.lock().retain(|id, _| fixed.iter().any(|it| it.job.id == *id));
+        // The record counts more arcs after a write whose outcome was unknown.
+        attempts.retain(|id, attempt| {
+            backups.of_attempt(*id).is_some_and(|it| it.job.parts_done <= attempt.arcs_done())
+        });
+        for entry in fixed {
+            let id = entry.attempt();
+            if attempts.contains_key(&id) {
+                continue;
+            }
+            let stored = self.records.load_attempt(id).await?;
+            let done = stored.arcs.iter().map(|arc| arc.shard).collect();
+            attempts
+                .insert(id, Attempt::new(entry, cluster_id, stored.plan, &done, Instant::now()));
+        }
+        Ok(())
+    }
+
+    /// Updates the nodes that have uploads, or may still have ended ones.
+    async fn send_upload_updates(
+        &self,
+        term: u64,
+        map: &ShardMap,
+        backups: &Backups,
+        rounds: &mut Rounds,
+    ) -> Reports {
+        let known = self.commands.known_nodes().into_iter();
+        let starts: BTreeMap<u64, u64> = known.map(|it| (it.node, it.start_count)).collect();
+        let start = |node: u64| starts.get(&node).copied().unwrap_or(0);
+        rounds.idle.retain(|node, then| map.node(NodeId(*node)).is_some() && *then == start(*node));
+        let mut uploads = BTreeMap::<u64, Vec<peer::Upload>>::new();
+        for NodeId(node) in self.serving_nodes(map) {
+            if !rounds.idle.contains_key(&node) && self.has_contact_with(node) {
+                uploads.insert(node, Vec::new());
+            }
+        }
+        for (id, attempt) in &rounds.attempts {
+            let may_upload = backups.of_attempt(*id).is_some_and(|entry| entry.has_checkpoints);
+            for (node, of_node) in attempt.uploads(map.hash_seed(), may_upload) {
+                rounds.idle.remove(&node);
+                uploads.entry(node).or_default().extend(of_node);
+            }
+        }
+        let round = self.backup.rounds.fetch_add(1, Ordering::Relaxed);
+        let sequence = (self.commands.local_node().start_count << ROUND_BITS) + round;
+        let exchanges = uploads.into_iter().map(|(node, uploads)| async move {
+            let is_empty = uploads.is_empty();
+            let update = peer::UploadUpdate { term, sequence, uploads };
+            (node, is_empty, self.send_upload_update(node, update).await)
+        });
+        let mut reports = Reports::new();
+        for (node, is_empty, report) in join_all(exchanges).await {
+            // A release without backups has no uploads either.
+            if is_empty && report.as_ref().err().is_none_or(|why| is_unknown_command(why)) {
+                rounds.idle.insert(node, start(node));
+            }
+            reports.insert(node, report);
+        }
+        reports
+    }
+
+    async fn send_upload_update(
+        &self,
+        node: u64,
+        update: peer::UploadUpdate,
+    ) -> Result<peer::UploadReport, String> {
+        if self.identity_store.identity().is_some_and(|(_, local)| local.0 == node) {
+            return Ok(self.backup.uploader().update(update));
+        }
+        let (target, command) = (CommandTarget::Node(NodeId(node)), Kind::UploadUpdate(update));
+        let done = self.commands.command(target, command, REPORT_TIMEOUT).await?;
+        match done.error.is_empty() {
+            true => peer::UploadReport::decode(done.body).map_err(|error| error.to_string()),
+            false => Err(done.error),
+        }
+    }
+
+    async fn take_upload_step(
+        &self,
+        id: AttemptId,
+        attempt: &mut Attempt,
+        step: Step,
+    ) -> Result<(), Fault> {
+        match step {
+            Step::Wait => Ok(()),
+            Step::Fail(failure) => self.fail_attempt(id, &failure).await,
+            Step::AllowUploads => {
+                let current = self.records.load().await?.map.keyspaces;
+                match check_not_deleted(&planned_keyspaces(&attempt.plan)?, &current) {
+                    Ok(()) => self.change_backups(|backups| jobs::allow_uploads(backups, id)).await,
+                    Err(failure) => self.fail_attempt(id, &failure).await,
+                }
+            }
+            Step::Record(arcs, totals) => {
+                let writes = arcs.iter().map(|(shard, json)| put_arc(id, *shard, json.clone()));
+                let (writes, before) = (writes.collect(), attempt.arcs_done());
+                let add = |backups: &mut Backups| jobs::add_arcs(backups, id, before, totals);
+                if self.change_backups_with(writes, add).await? {
+                    arcs.iter().for_each(|(shard, _)| attempt.close(*shard));
+                }
+                Ok(())
+            }
+        }
+    }
+
+    /// Records that an attempt has failed.
+    pub(super) async fn fail_attempt(
+        &self,
+        id: AttemptId,
+        failure: &jobs::Failure,
+    ) -> Result<(), Fault> {
+        let now_ms = self.records.now_ms();
+        self.change_backups(|backups| jobs::fail(backups, id, failure, now_ms)).await
+    }
+
+    /// Lists the nodes that have not left the cluster and are in contact with this one.
+    pub(super) fn reachable_members(&self, map: &ShardMap) -> Vec<u64> {
+        let nodes = members(map).into_iter().map(|node| node.0);
+        nodes.filter(|node| self.has_contact_with(*node)).collect()
+    }
+
+    fn has_contact_with(&self, node: u64) -> bool {
+        self.commands.since_contact(NodeId(node)).is_some_and(|age| age < UNREACHABLE_AFTER)
+    }
+}

@@ -1,0 +1,181 @@
+//! Derives the controller's slow work from the record, and runs each piece concurrently for as
+//! long as the record calls for it. A slow bucket or shard therefore delays only its own backup.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::task::Poll;
+use std::time::Duration;
+
+use coracle_proto::reason::Fault;
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, pending, poll_fn};
+use tokio::time::sleep;
+
+use crate::backup_state::record::{AttemptId, Backups};
+use crate::controller::Controller;
+
+/// Pause before a task runs again, if the record still calls for it.
+const REPEAT_PAUSE: Duration = Duration::from_secs(1);
+
+/// Work for one backup. A change of any field restarts it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Work {
+    /// Starts the base that follows the job `after`.
+    Schedule {
+        after: u64,
+    },
+    Begin(AttemptId),
+    Finish(AttemptId),
+    Prune {
+        keep_ms: u64,
+        keep_monthly: u32,
+    },
+    FollowVerifications,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Task {
+    Backup {
+        name: String,
+        /// Distinguishes the backup from an ended one of the same name.
+        created_ms: u64,
+        work: Work,
+    },
+    /// Deletes the records of ended attempts. Its fields change whenever an attempt ends.
+    Sweep { running: Vec<AttemptId>, last_ended: u64 },
+}
+
+/// Returns the tasks that the record calls for.
+fn due_tasks(backups: &Backups) -> BTreeSet<Task> {
+    let mut tasks = BTreeSet::new();
+    for (name, entry) in &backups.entries {
+        let (job, settings) = (&entry.job, &entry.settings);
+        let next = match entry.is_running() {
+            true if job.version == 0 => Some(Work::Begin(entry.attempt())),
+            true => (job.parts_done == job.parts_all).then_some(Work::Finish(entry.attempt())),
+            false => (settings.every_ms > 0).then_some(Work::Schedule { after: job.id }),
+        };
+        let prune = Work::Prune { keep_ms: settings.keep_ms, keep_monthly: settings.keep_monthly };
+        let prune = (entry.prune_due && settings.keep_ms > 0).then_some(prune);
+        let follow = entry.complete.is_some().then_some(Work::FollowVerifications);
+        let task = |work| Task::Backup { name: name.clone(), created_ms: entry.created_ms, work };
+        tasks.extend([next, prune, follow].into_iter().flatten().map(task));
+    }
+    if backups.version != 0 {
+        let running = backups.running().map(|entry| entry.attempt()).collect();
+        tasks.insert(Task::Sweep {
+            running,
+            last_ended: backups.ended.last().map_or(0, |it| it.id),
+        });
+    }
+    tasks
+}
+
+impl Controller {
+    /// Starts and drops tasks as the record changes. Each may be dropped at any point, like a
+    /// controller that crashes.
+    pub(super) async fn run_backup_tasks(&self) {
+        let mut changes = self.backup.record.subscribe();
+        let mut running: BTreeMap<Task, BoxFuture<'_, ()>> = BTreeMap::new();
+        loop {
+            let backups = changes.borrow_and_update().clone();
+            self.backup.unreadable.lock().retain(|name, _| backups.entries.contains_key(name));
+            let due = due_tasks(&backups);
+            running.retain(|task, _| due.contains(task));
+            for task in due {
+                running.entry(task.clone()).or_insert_with(|| self.repeat_task(task).boxed());
+            }
+            let drive = poll_fn(|context| {
+                running.retain(|_, task| task.poll_unpin(context).is_pending());
+                Poll::<()>::Pending
+            });
+            tokio::select! {
+                biased;
+                _ = changes.changed() => {}
+                () = drive => {}
+            }
+        }
+    }
+
+    async fn repeat_task(&self, task: Task) {
+        loop {
+            if let Err(fault) = self.run_task(&task).await {
+                tracing::info!(?task, %fault, "a step of a backup failed, and is repeated");
+            }
+            sleep(REPEAT_PAUSE).await;
+        }
+    }
+
+    async fn run_task(&self, task: &Task) -> Result<(), Fault> {
+        let Task::Backup { name, work, .. } = task else {
+            self.records.sweep_attempts().await?;
+            return pending().await;
+        };
+        // The task's last run may have succeeded without an answer.
+        let backups = self.load_backups().await?;
+        let entry = backups.entries.get(name).filter(|_| due_tasks(&backups).contains(task));
+        let Some(entry) = entry else { return Ok(()) };
+        match work {
+            Work::Schedule { .. } => self.start_scheduled_base(entry).await,
+            Work::Begin(_) => self.begin_attempt(entry).await,
+            Work::Finish(_) => self.finish_base(entry).await,
+            Work::Prune { .. } => self.prune_bases(entry).await,
+            Work::FollowVerifications => self.follow_verifications(entry).await,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::jobs::{self, Totals};
+    use crate::backup::testing::{FIRST, NOW, VERSION, created, plan};
+
+    fn works(backups: &Backups) -> Vec<Work> {
+        let work = |task| match task {
+            Task::Backup { work, .. } => Some(work),
+            Task::Sweep { .. } => None,
+        };
+        due_tasks(backups).into_iter().filter_map(work).collect()
+    }
+
+    #[test]
+    fn a_cluster_that_never_had_a_backup_has_no_task() {
+        assert!(due_tasks(&Backups::default()).is_empty());
+    }
+
+    #[test]
+    fn the_record_alone_determines_the_next_work() {
+        let mut backups = created(1_000);
+        backups.entries.get_mut("main").unwrap().settings.keep_ms = 5;
+        assert_eq!(works(&backups), [Work::Begin(FIRST)]);
+        jobs::fix(&mut backups, FIRST, VERSION, &plan());
+        jobs::add_arcs(&mut backups, FIRST, 0, Totals { arcs: 2, ..Totals::default() });
+        assert!(works(&backups).is_empty(), "an arc is missing");
+        jobs::add_arcs(&mut backups, FIRST, 2, Totals { arcs: 1, ..Totals::default() });
+        assert_eq!(works(&backups), [Work::Finish(FIRST)]);
+        jobs::complete(&mut backups, FIRST, &plan(), NOW);
+        let (next, prune) =
+            (Work::Schedule { after: FIRST.job }, Work::Prune { keep_ms: 5, keep_monthly: 0 });
+        assert_eq!(works(&backups), [next, prune, Work::FollowVerifications]);
+    }
+
+    #[test]
+    fn a_single_base_without_keep_is_neither_repeated_nor_pruned() {
+        let mut backups = created(0);
+        jobs::complete(&mut backups, FIRST, &plan(), NOW);
+        assert_eq!(works(&backups), [Work::FollowVerifications]);
+    }
+
+    #[test]
+    fn each_end_of_an_attempt_starts_a_sweep() {
+        let sweep = |backups: &Backups| due_tasks(backups).pop_last();
+        let mut backups = Backups { version: 1, ..created(0) };
+        let mut seen = vec![sweep(&Backups { version: 1, ..Backups::default() }), sweep(&backups)];
+        jobs::fail(&mut backups, FIRST, &jobs::Failure::new("no"), NOW);
+        seen.push(sweep(&backups));
+        jobs::end(&mut backups, "main", NOW);
+        seen.push(sweep(&backups));
+        assert!(seen.iter().all(|task| matches!(task, Some(Task::Sweep { .. }))));
+        assert_eq!(seen.iter().collect::<BTreeSet<_>>().len(), 4, "{seen:?}");
+    }
+}

@@ -1,0 +1,198 @@
+//! Runs the loops of backups against scripted nodes and a bucket in memory.
+
+#![allow(clippy::disallowed_methods, reason = "the host runs on the real env")]
+
+mod cluster;
+
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
+
+use coracle_backup::base::Base;
+use coracle_backup::{BucketUrl, Buckets, Keys, catalog};
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::v1::{self, OperationState};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::backup_state::record::{AttemptId, Backups};
+use crate::controller::Controller;
+use cluster::{ALLOWED, FOLDER, Nodes, TIMEOUT, backup_control, start};
+
+fn single() -> v1::BackupSettings {
+    v1::BackupSettings { name: "main".to_owned(), url: ALLOWED.to_owned(), ..Default::default() }
+}
+
+async fn create(controller: &Controller, settings: v1::BackupSettings) -> Result<v1::Job, Fault> {
+    let request = v1::CreateBackupRequest { settings: Some(settings), request: 0 };
+    Ok(controller.create_backup(request).await?.backup.unwrap().latest.unwrap())
+}
+
+/// Runs the loops until `reached` holds, then drops them like a crash.
+async fn run_until(controller: &Controller, reached: impl AsyncFn() -> bool) {
+    let wait = async {
+        while !reached().await {
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let stop = CancellationToken::new();
+    tokio::select! {
+        () = controller.reconcile_backups(&stop) => panic!("the loop never ends"),
+        waited = timeout(TIMEOUT, wait) => waited.expect("the condition holds in time"),
+    }
+}
+
+async fn backup(controller: &Controller) -> v1::Backup {
+    controller.list_backups().await.unwrap().backups.remove(0)
+}
+
+async fn latest(controller: &Controller) -> v1::Job {
+    backup(controller).await.latest.unwrap()
+}
+
+async fn complete(controller: &Controller) -> v1::Job {
+    run_until(controller, async || backup(controller).await.complete.is_some()).await;
+    backup(controller).await.complete.unwrap()
+}
+
+/// Opens the complete bases in the bucket, oldest first.
+async fn bases(nodes: &Nodes) -> Vec<Base> {
+    let bucket = nodes.buckets.open(&BucketUrl::parse(ALLOWED).unwrap().join("main")).unwrap();
+    let mut bases = Vec::new();
+    for name in catalog::list(&*bucket).await.unwrap().into_iter().filter(|it| it.complete) {
+        bases.push(Base::open(bucket.clone(), &name.folder, Keys::default()).await.unwrap());
+    }
+    bases
+}
+
+fn are_idle(nodes: &Nodes) -> bool {
+    let uploads = nodes.uploads.lock();
+    uploads.len() == 2 && uploads.values().all(Vec::is_empty)
+}
+
+#[tokio::test]
+async fn the_next_controller_completes_a_base_and_cleans_up() {
+    let (mut controller, nodes) = start().await;
+    nodes.stuck_shard.store(2, SeqCst);
+    let id = create(&controller, single()).await.unwrap().id;
+    run_until(&controller, async || latest(&controller).await.parts_done == 1).await;
+    assert!(bases(&nodes).await.is_empty());
+    // n2 has lost its result, which the record makes unnecessary.
+    nodes.n2_fails.store(true, SeqCst);
+    nodes.stuck_shard.store(0, SeqCst);
+    controller.backup = backup_control(&nodes, &controller.host, &controller.access.exec);
+    let job = complete(&controller).await;
+    assert_eq!((job.id, job.attempts, job.parts_done, nodes.fixes.load(SeqCst)), (id, 1, 2, 1));
+    let base = bases(&nodes).await.remove(0);
+    assert_eq!((base.manifest().version, base.manifest().arcs.len()), (job.version, 2));
+    let attempt = AttemptId { job: id, attempt: 1 };
+    let is_swept = async || controller.records.load_attempt(attempt).await.is_err();
+    run_until(&controller, async || are_idle(&nodes) && is_swept().await).await;
+}
+
+#[tokio::test]
+async fn a_failed_upload_is_repeated_at_a_new_version_on_another_node() {
+    let (controller, nodes) = start().await;
+    nodes.n2_fails.store(true, SeqCst);
+    create(&controller, single()).await.unwrap();
+    let job = complete(&controller).await;
+    assert_eq!((job.attempts, nodes.fixes.load(SeqCst), job.message.as_str()), (2, 2, ""));
+}
+
+#[tokio::test]
+async fn a_bucket_that_is_away_only_blocks_the_manifest() {
+    let (controller, nodes) = start().await;
+    create(&controller, single()).await.unwrap();
+    nodes.buckets.set_unavailable(true);
+    let is_blocked = async || latest(&controller).await.message.contains("write the manifest");
+    run_until(&controller, is_blocked).await;
+    nodes.buckets.set_unavailable(false);
+    nodes.buckets.lose_put_answers(1);
+    assert_eq!(complete(&controller).await.attempts, 1);
+    assert_eq!(bases(&nodes).await.len(), 1);
+}
+
+#[tokio::test]
+async fn a_cancelled_base_leaves_the_nodes() {
+    let (controller, nodes) = start().await;
+    nodes.stuck_shard.store(2, SeqCst);
+    let id = create(&controller, single()).await.unwrap().id;
+    run_until(&controller, async || latest(&controller).await.parts_done == 1).await;
+    assert_eq!(create(&controller, single()).await.unwrap_err().reason, Reason::Conflict);
+    let job = controller.cancel_backup_job(id).await.unwrap().unwrap();
+    assert_eq!(job.state(), OperationState::Cancelled);
+    run_until(&controller, async || are_idle(&nodes)).await;
+    assert!(bases(&nodes).await.is_empty());
+}
+
+#[tokio::test]
+async fn a_schedule_continues_when_pruning_fails() {
+    let (controller, nodes) = start().await;
+    let settings = v1::BackupSettings { every_ms: 1_000, keep_ms: 1, ..single() };
+    let first = create(&controller, settings).await.unwrap().id;
+    nodes.buckets.deny_reads(true);
+    let has_continued = async || {
+        let backup = backup(&controller).await;
+        !backup.prune_error.is_empty() && backup.complete.is_some_and(|job| job.id > first)
+    };
+    run_until(&controller, has_continued).await;
+}
+
+#[tokio::test]
+async fn an_unusable_bucket_records_nothing_and_an_idle_cluster_sends_nothing() {
+    let (controller, nodes) = start().await;
+    let elsewhere = v1::BackupSettings { url: "s3://bucket/other".to_owned(), ..single() };
+    let fault = create(&controller, elsewhere).await.unwrap_err();
+    assert_eq!(fault.reason, Reason::BucketUnusable);
+    assert!(fault.message.starts_with("n1 ") && fault.message.contains("backup.allow"), "{fault}");
+    nodes.buckets.deny_writes(true);
+    assert_eq!(create(&controller, single()).await.unwrap_err().reason, Reason::BucketUnusable);
+    let end = v1::EndBackupRequest { name: "main".to_owned() };
+    assert_eq!(controller.end_backup(end).await.unwrap().backup, None);
+    let stop = CancellationToken::new();
+    let run = timeout(Duration::from_millis(700), controller.reconcile_backups(&stop));
+    run.await.expect_err("the loop never ends");
+    assert!(nodes.uploads.lock().is_empty() && controller.backup.cached().version == 0);
+}
+
+#[tokio::test]
+async fn a_node_without_the_mount_gives_no_base_and_uploads_only_once() {
+    let (controller, nodes) = start().await;
+    create(&controller, v1::BackupSettings { url: FOLDER.to_owned(), ..single() }).await.unwrap();
+    nodes.n2_lacks_mount.store(true, SeqCst);
+    run_until(&controller, async || latest(&controller).await.attempts >= 3).await;
+    let message = latest(&controller).await.message;
+    assert!(message.contains("does not see what n2 wrote"), "{message}");
+    assert_eq!(nodes.fixes.load(SeqCst), 1);
+    assert!(!nodes.buckets.objects().keys().any(|name| name.ends_with("manifest.crb")));
+    nodes.n2_lacks_mount.store(false, SeqCst);
+    complete(&controller).await;
+}
+
+#[tokio::test]
+async fn a_controller_without_the_others_key_begins_no_base_of_an_encrypted_backup() {
+    let (controller, nodes) = start().await;
+    create(&controller, single()).await.unwrap();
+    let encrypt = |backups: &mut Backups| backups.entries.get_mut("main").unwrap().encrypted = true;
+    controller.change_backups(encrypt).await.unwrap();
+    *nodes.key_id.lock() = "a".to_owned();
+    run_until(&controller, async || latest(&controller).await.attempts >= 2).await;
+    let message = latest(&controller).await.message;
+    assert!(message.contains("n1 encrypts with no key"), "{message}");
+    assert_eq!(nodes.fixes.load(SeqCst), 0);
+}
+
+#[tokio::test]
+async fn the_files_of_a_failed_attempt_go_before_a_base_is_complete() {
+    let (controller, nodes) = start().await;
+    nodes.stuck_shard.store(1, SeqCst);
+    create(&controller, v1::BackupSettings { keep_ms: 1, ..single() }).await.unwrap();
+    run_until(&controller, async || latest(&controller).await.parts_done == 1).await;
+    let version = latest(&controller).await.version.to_string();
+    let has_files = || nodes.buckets.objects().keys().any(|name| name.contains(&version));
+    assert!(has_files());
+    nodes.n2_fails.store(true, SeqCst);
+    run_until(&controller, async || !has_files()).await;
+    nodes.stuck_shard.store(0, SeqCst);
+    complete(&controller).await;
+    assert_eq!(bases(&nodes).await.len(), 1);
+}

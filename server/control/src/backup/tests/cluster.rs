@@ -1,0 +1,337 @@
+//! Runs a real controller and meta group on n1, with scripted nodes n2 and n3 that hold s1 and s2.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_backup::manifest::{ArcEntry, FileList};
+use coracle_backup::{BucketUrl, Keys, MemoryBuckets, layout};
+use coracle_proto::peer::cluster_command::Kind;
+use coracle_proto::peer::{self, UploadState};
+use coracle_proto::reason::Fault;
+use coracle_proto::shard_map::NodeId;
+use coracle_proto::v1;
+use coracle_raft::clock::{Clock, HybridTime};
+use coracle_raft::error::GroupError;
+use coracle_raft::host::{Host, HostOptions, LogBudget};
+use coracle_raft::lease::Timing;
+use coracle_raft::network::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
+use coracle_raft::observer::{Observer, Stage};
+use coracle_server_base::load::Loads;
+use coracle_server_base::metrics::{Build, Metrics};
+use coracle_server_base::net::RealNet;
+use coracle_server_base::shard_map::MapCache;
+use coracle_server_planner::testing;
+use coracle_server_security::access::{Access, AccessParts};
+use coracle_storage::LogOptions;
+use coracle_storage::log::Log;
+use coracle_storage::state::MapEngines;
+use coracle_storage_env::exec::{Exec, RealExec};
+use coracle_storage_env::fs::Fs;
+use coracle_storage_env::fs::faulty::FaultyFs;
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, ready};
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::controller::{Controller, create_command};
+use crate::node_backup::{Uploader, UploaderParts};
+use crate::{
+    AccessControl, BackupControl, CommandError, CommandTarget, DataPlane, Failpoints, FixedArc,
+    FixedRing, IdentityStore, PeerCommands,
+};
+
+/// The URL that the nodes allow.
+pub(super) const ALLOWED: &str = "s3://bucket/prod";
+/// A folder that they allow too. Like the bucket, it is in memory.
+pub(super) const FOLDER: &str = "/mnt/backups";
+/// Timeout of every wait, sized for a slow machine.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
+/// Start of the arc of s2.
+const HALF: u64 = 1 << 63;
+
+/// The scripted nodes and data plane, and stubs for the rest of n1.
+#[derive(Default)]
+pub(super) struct Nodes {
+    pub(super) buckets: MemoryBuckets,
+    /// The uploads in each node's latest update.
+    pub(super) uploads: Mutex<BTreeMap<u64, Vec<peer::Upload>>>,
+    /// A shard whose upload does not end; 0 for none.
+    pub(super) stuck_shard: AtomicU64,
+    /// Whether the uploads of n2 fail.
+    pub(super) n2_fails: AtomicBool,
+    /// Whether the writes of n2 succeed without reaching the bucket.
+    pub(super) n2_lacks_mount: AtomicBool,
+    /// The key id with which n2 and n3 answer a check.
+    pub(super) key_id: Mutex<String>,
+    /// Number of versions fixed.
+    pub(super) fixes: AtomicU64,
+}
+
+impl Nodes {
+    fn write(&self, node: u64, url: &str, name: &str, bytes: Bytes) {
+        if node != 2 || !self.n2_lacks_mount.load(Ordering::SeqCst) {
+            self.buckets.insert(&format!("{url}/{name}"), bytes);
+        }
+    }
+
+    fn status(&self, node: u64, upload: &peer::Upload) -> peer::UploadStatus {
+        let peer::Upload { url, folder, version, shard, start, end, .. } = upload.clone();
+        let mut status = peer::UploadStatus { url, version, shard, ..Default::default() };
+        if node == 2 && self.n2_fails.load(Ordering::SeqCst) {
+            status.set_state(UploadState::Failed);
+        } else if !upload.may_upload || self.stuck_shard.load(Ordering::SeqCst) == shard {
+            status.set_state(UploadState::Uploading);
+        } else {
+            let (name, files) = (layout::file_list(&folder, shard, node), FileList::default());
+            let (sealed, list) = files.seal(&name, &Keys::default(), [0; 32]);
+            self.write(node, &upload.url, &name, sealed);
+            status.set_state(UploadState::Done);
+            status.arc = ArcEntry::new(shard, start, end, list, &files).to_json();
+        }
+        status
+    }
+
+    fn answer(&self, node: u64, command: Kind) -> Vec<u8> {
+        match command {
+            Kind::UploadUpdate(update) => {
+                let uploads = update.uploads.iter().map(|it| self.status(node, it)).collect();
+                self.uploads.lock().insert(node, update.uploads);
+                peer::UploadReport { uploads }.encode_to_vec()
+            }
+            Kind::Probe(_) => {
+                let follower = |shard| {
+                    let role = "follower".to_owned();
+                    let status = v1::GroupStatus { shard, role, ..Default::default() };
+                    Bytes::from(status.encode_to_vec())
+                };
+                let replicas = vec![follower(1), follower(2)];
+                peer::NodeReport { replicas, ..Default::default() }.encode_to_vec()
+            }
+            Kind::CheckBucket(check) => {
+                if check.url.starts_with(FOLDER) && !check.write.is_empty() {
+                    self.write(node, &check.url, &check.write, Bytes::new());
+                }
+                peer::BucketChecked { key_id: self.key_id.lock().clone() }.encode_to_vec()
+            }
+            _ => Vec::new(),
+        }
+    }
+}
+
+impl PeerCommands for Nodes {
+    fn command(
+        &self,
+        to: CommandTarget,
+        command: Kind,
+        _: Duration,
+    ) -> BoxFuture<'static, Result<peer::CommandDone, CommandError>> {
+        let CommandTarget::Node(NodeId(node)) = to else { panic!("{to:?} is not a member") };
+        let body = self.answer(node, command).into();
+        ready(Ok(peer::CommandDone { body, ..Default::default() })).boxed()
+    }
+
+    fn local_node(&self) -> peer::KnownNode {
+        peer::KnownNode { node: 1, start_count: 1, ..Default::default() }
+    }
+
+    fn known_nodes(&self) -> Vec<peer::KnownNode> {
+        (1..=3).map(|node| peer::KnownNode { node, ..self.local_node() }).collect()
+    }
+
+    fn since_contact(&self, _: NodeId) -> Option<Duration> {
+        Some(Duration::ZERO)
+    }
+
+    fn forget(&self, _: NodeId) {}
+
+    fn unjoined_nodes(&self) -> Vec<peer::KnownNode> {
+        Vec::new()
+    }
+
+    fn seed_members(&self) -> Vec<peer::KnownNode> {
+        Vec::new()
+    }
+}
+
+impl DataPlane for Nodes {
+    fn fix_version(
+        &self,
+        _: Vec<v1::Keyspace>,
+        from: u64,
+    ) -> BoxFuture<'static, Result<FixedRing, Fault>> {
+        self.fixes.fetch_add(1, Ordering::SeqCst);
+        let version = HybridTime::at_ms(self.now_ms()).0.max(from);
+        let arc = |shard, start, end| FixedArc { shard, start, end, index: 0 };
+        ready(Ok(FixedRing { version, arcs: vec![arc(1, 0, HALF), arc(2, HALF, 0)] })).boxed()
+    }
+
+    fn await_older_requests(&self) -> BoxFuture<'static, ()> {
+        ready(()).boxed()
+    }
+
+    fn store_map(&self) -> BoxFuture<'static, Result<(), String>> {
+        ready(Ok(())).boxed()
+    }
+}
+
+impl coracle_server_base::clock::Clock for Nodes {
+    fn now_ms(&self) -> u64 {
+        Clock::now_ms(self)
+    }
+}
+
+impl Clock for Nodes {
+    fn now_ms(&self) -> u64 {
+        let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+        now.expect("after 1970").as_millis() as u64
+    }
+
+    fn check(&self) -> Result<(), GroupError> {
+        Ok(())
+    }
+}
+
+impl Transport for Nodes {
+    fn ask(&self, _: Address, _: Lane, _: Bytes, _: Duration) -> ResponseFuture {
+        Box::pin(ready(Err(TransportError::Unreachable("no peers".to_owned()))))
+    }
+}
+
+impl Observer for Nodes {
+    fn stage(&self, _: Stage, _: Duration) {}
+
+    fn elected(&self) {}
+}
+
+impl IdentityStore for Nodes {
+    fn identity(&self) -> Option<(String, NodeId)> {
+        Some(("c".to_owned(), NodeId(1)))
+    }
+
+    fn adopt(&self, _: &peer::Adopt) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn marked_version(&self) -> u32 {
+        coracle_proto::formats::FIRST
+    }
+
+    fn mark_version(&self, _: u32) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn plan(&self) -> Option<Bytes> {
+        None
+    }
+
+    fn store_plan(&self, _: &[u8]) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn drop_plan(&self) {}
+}
+
+fn first_map() -> v1::ShardMap {
+    let shard = |id: u64, start, end, nodes: &[u64]| {
+        let replicas = nodes.iter().map(|node| testing::voter(id * 10 + node, *node)).collect();
+        v1::Shard { id, start, end, epoch: 1, replicas, ..Default::default() }
+    };
+    let shards = [shard(0, 0, 0, &[1]), shard(1, 0, HALF, &[2, 3]), shard(2, HALF, 0, &[2, 3])];
+    testing::records(shards.into_iter(), 3).map
+}
+
+async fn start_host(nodes: &Arc<Nodes>, fs: &Arc<dyn Fs>, exec: &Arc<dyn Exec>) -> Arc<Host> {
+    let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
+    let opened = Log::open(fs.clone(), exec.clone(), Path::new("/log"), options);
+    let (log, recovery) = opened.expect("a new log");
+    let host = Host::new(HostOptions {
+        shards: PathBuf::from("/shards"),
+        timing: Timing::default(),
+        log,
+        log_budget: LogBudget { disk_bytes: 8 << 20, index_bytes: 8 << 20 },
+        engines: Arc::new(MapEngines::new(fs.clone())),
+        exec: exec.clone(),
+        clock: nodes.clone(),
+        transport: nodes.clone(),
+        observer: nodes.clone(),
+        incarnation: 1,
+        stop: CancellationToken::new(),
+        on_hang: Arc::new(|| panic!("the disk hangs")),
+    });
+    host.open_all(&recovery).await.expect("nothing to open");
+    host
+}
+
+/// Builds the backup state of a controller that knows nothing yet.
+pub(super) fn backup_control(
+    nodes: &Arc<Nodes>,
+    host: &Arc<Host>,
+    exec: &Arc<dyn Exec>,
+) -> BackupControl {
+    let metrics = Metrics::new(&Build::default());
+    let uploader = Uploader::start(UploaderParts {
+        host: host.clone(),
+        engines: Arc::new(MapEngines::new(Arc::new(FaultyFs::new(2)))),
+        exec: exec.clone(),
+        clock: nodes.clone(),
+        buckets: Arc::new(nodes.buckets.clone()),
+        metrics: metrics.clone(),
+        dir: PathBuf::from("/backups"),
+        allow: [ALLOWED, FOLDER].map(|url| BucketUrl::parse(url).expect("a URL")).to_vec(),
+        keys: Keys::default(),
+        rate: 1 << 20,
+        forget_after: Duration::from_secs(3_600),
+        disk_space: Arc::new(|| None),
+        reserve_bytes: 0,
+        seed: 1,
+        node: 1,
+        start_count: 1,
+        stop: CancellationToken::new(),
+    });
+    let control = BackupControl::new(uploader.expect("no earlier uploads"), metrics);
+    control.set_data_plane(nodes.clone());
+    control
+}
+
+/// Starts the controller, without its loops.
+pub(super) async fn start() -> (Controller, Arc<Nodes>) {
+    let exec: Arc<dyn Exec> = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 8));
+    let (fs, nodes): (Arc<dyn Fs>, Arc<Nodes>) = (Arc::new(FaultyFs::new(1)), Arc::default());
+    let host = start_host(&nodes, &fs, &exec).await;
+    let access = Access::open(AccessParts::plain(fs, exec.clone(), "/".into()));
+    let controller = Controller {
+        backup: backup_control(&nodes, &host, &exec),
+        records: Arc::new(crate::records::Records::new(host.clone(), nodes.clone(), 7)),
+        host,
+        map: MapCache::new(),
+        commands: nodes.clone(),
+        identity_store: nodes.clone(),
+        created: Mutex::default(),
+        acked_maps: Mutex::default(),
+        observed: Mutex::default(),
+        failpoints: Failpoints::new(Duration::ZERO, exec.clone()),
+        started: Instant::now(),
+        loads: Loads::new(),
+        disk_space: Arc::new(|| None),
+        disk_reserve: 0,
+        access: AccessControl::new(access, Arc::new(RealNet), exec),
+    };
+    let map = first_map();
+    let create = create_command(&map.shards[0], &map.shards[0].replicas[0], true);
+    controller.create_replica(create).await.expect("a new replica");
+    let elected = async {
+        while !controller.leads_meta() {
+            sleep(Duration::from_millis(20)).await;
+        }
+    };
+    timeout(TIMEOUT, elected).await.expect("a sole voter elects itself");
+    controller.handle_first_map(map.encode_to_vec().into()).await.expect("the first map");
+    controller.map.update_from_proto(&map).expect("a valid map");
+    (controller, nodes)
+}

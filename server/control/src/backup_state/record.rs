@@ -1,0 +1,169 @@
+//! Defines the record of backups and their jobs.
+//!
+//! This file only encodes and queries the record. `backup::jobs` changes it.
+
+use std::collections::BTreeMap;
+
+use coracle_proto::{peer, v1};
+use coracle_raft::clock::HybridTime;
+use prost::Message;
+
+/// Time beyond one and a half intervals after which a base is late. The half is for its upload.
+const LATE_GRACE_MS: u64 = 10 * 60_000;
+
+/// The record of backups.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct Backups {
+    /// The backups, by name.
+    pub entries: BTreeMap<String, Entry>,
+    /// Recently ended bases, oldest first.
+    pub ended: Vec<v1::Job>,
+    /// The version at which the record was read; 0 if the cluster never had a backup.
+    pub version: u64,
+}
+
+/// One backup. `coracle.v1.Backup` and `coracle.peer.v1.BackupRecord` describe the fields.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct Entry {
+    pub settings: v1::BackupSettings,
+    pub created_ms: u64,
+    /// The running base, or else the latest one. Its progress counts only complete arcs.
+    pub job: v1::Job,
+    pub complete: Option<v1::Job>,
+    pub next_ms: u64,
+    pub verified_ms: u64,
+    pub pruned_ms: u64,
+    pub prune_error: String,
+    pub encrypted: bool,
+    pub requests: Vec<peer::AskedOperation>,
+    pub has_checkpoints: bool,
+    pub failures: u32,
+    pub not_before_ms: u64,
+    pub avoided: Vec<u64>,
+    pub last_version: u64,
+    pub prune_due: bool,
+}
+
+/// One attempt at a base. It has at most one version, and never runs again once it has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct AttemptId {
+    pub job: u64,
+    pub attempt: u32,
+}
+
+impl Backups {
+    /// Encodes the record.
+    pub(crate) fn to_proto(&self) -> peer::BackupRecords {
+        peer::BackupRecords {
+            backups: self.entries.values().map(Entry::to_proto).collect(),
+            ended: self.ended.iter().map(|job| job.encode_to_vec().into()).collect(),
+        }
+    }
+
+    /// Decodes the record that was read at `version`.
+    pub(crate) fn from_proto(
+        record: peer::BackupRecords,
+        version: u64,
+    ) -> Result<Self, prost::DecodeError> {
+        let mut entries = BTreeMap::new();
+        for backup in record.backups {
+            let entry = Entry::from_proto(backup)?;
+            entries.insert(entry.settings.name.clone(), entry);
+        }
+        let ended = record.ended.into_iter().map(v1::Job::decode).collect::<Result<_, _>>()?;
+        Ok(Self { entries, ended, version })
+    }
+
+    /// Returns the backups whose base runs.
+    pub(crate) fn running(&self) -> impl Iterator<Item = &Entry> {
+        self.entries.values().filter(|entry| entry.is_running())
+    }
+
+    /// Returns the backup of an attempt, unless the attempt has ended.
+    pub(crate) fn of_attempt(&self, id: AttemptId) -> Option<&Entry> {
+        self.running().find(|entry| entry.attempt() == id)
+    }
+
+    /// Returns each backup's latest and complete base, and the recently ended ones, newest first.
+    pub(crate) fn jobs(&self) -> Vec<v1::Job> {
+        let own = self.entries.values().flat_map(|it| it.complete.iter().chain([&it.job]));
+        let by_id: BTreeMap<u64, &v1::Job> =
+            self.ended.iter().chain(own).map(|job| (job.id, job)).collect();
+        by_id.into_values().rev().cloned().collect()
+    }
+}
+
+impl Entry {
+    /// Returns whether a base runs, or waits for its next attempt.
+    pub(crate) fn is_running(&self) -> bool {
+        self.job.state() == v1::OperationState::Running
+    }
+
+    /// Returns the running or latest attempt.
+    pub(crate) fn attempt(&self) -> AttemptId {
+        AttemptId { job: self.job.id, attempt: self.job.attempts }
+    }
+
+    /// Returns the time whose data the latest complete base holds.
+    pub(crate) fn base_ms(&self) -> Option<u64> {
+        self.complete.as_ref().map(|job| HybridTime(job.version).ms())
+    }
+
+    /// Returns the time after which the backup is late; `None` without a schedule.
+    pub(crate) fn late_after_ms(&self) -> Option<u64> {
+        let (since_ms, every_ms) =
+            (self.base_ms().unwrap_or(self.created_ms), self.settings.every_ms);
+        (every_ms > 0).then(|| since_ms + every_ms + every_ms / 2 + LATE_GRACE_MS)
+    }
+
+    /// Returns the backup as operators see it.
+    pub(crate) fn to_backup(&self) -> v1::Backup {
+        v1::Backup {
+            settings: Some(self.settings.clone()),
+            created_ms: self.created_ms,
+            latest: Some(self.job.clone()),
+            complete: self.complete.clone(),
+            next_ms: self.next_ms,
+            verified_ms: self.verified_ms,
+            pruned_ms: self.pruned_ms,
+            prune_error: self.prune_error.clone(),
+            encrypted: self.encrypted,
+            late_after_ms: self.late_after_ms().unwrap_or(0),
+        }
+    }
+
+    fn to_proto(&self) -> peer::BackupRecord {
+        peer::BackupRecord {
+            backup: self.to_backup().encode_to_vec().into(),
+            asked: self.requests.clone(),
+            has_checkpoints: self.has_checkpoints,
+            failures: self.failures,
+            not_before_ms: self.not_before_ms,
+            avoided: self.avoided.clone(),
+            last_version: self.last_version,
+            prune_due: self.prune_due,
+        }
+    }
+
+    fn from_proto(record: peer::BackupRecord) -> Result<Self, prost::DecodeError> {
+        let backup = v1::Backup::decode(record.backup)?;
+        Ok(Self {
+            settings: backup.settings.unwrap_or_default(),
+            created_ms: backup.created_ms,
+            job: backup.latest.unwrap_or_default(),
+            complete: backup.complete,
+            next_ms: backup.next_ms,
+            verified_ms: backup.verified_ms,
+            pruned_ms: backup.pruned_ms,
+            prune_error: backup.prune_error,
+            encrypted: backup.encrypted,
+            requests: record.asked,
+            has_checkpoints: record.has_checkpoints,
+            failures: record.failures,
+            not_before_ms: record.not_before_ms,
+            avoided: record.avoided,
+            last_version: record.last_version,
+            prune_due: record.prune_due,
+        })
+    }
+}

@@ -1,0 +1,69 @@
+//! Applies the controller's access update on this node, and reports back.
+
+use std::time::Duration;
+
+use coracle_proto::shard_map::{META_SHARD, NodeId, NodeState, ShardMap};
+use coracle_proto::{peer, v1};
+use prost::Message;
+
+use crate::controller::Controller;
+
+/// How long a report waits for the policy to be stored, and again for size estimates. After it, the
+/// report shows the previous revision, or lacks the sizes.
+const DISK_WAIT: Duration = Duration::from_millis(700);
+
+/// Lists the nodes that have not left the cluster.
+pub(crate) fn members(map: &ShardMap) -> Vec<NodeId> {
+    let has_left = |state| matches!(state, NodeState::Gone | NodeState::Decommissioned);
+    map.nodes().filter(|node| !has_left(node.state)).map(|node| node.id).collect()
+}
+
+impl Controller {
+    pub(crate) async fn handle_access_update(
+        &self,
+        update: peer::AccessUpdate,
+    ) -> Result<peer::AccessReport, String> {
+        let access = &self.access.access;
+        let policy = update.policy.map(v1::Policy::decode).transpose();
+        let policy = policy.map_err(|error| format!("not a policy: {error}"))?;
+        let nodes = self.map.current().map_or(1, |map| members(&map).len().max(1));
+        // The policy applies immediately, even if the disk is full or hangs.
+        access.install(policy, nodes);
+        let _ = tokio::time::timeout(DISK_WAIT, access.store()).await;
+        let usage = access.report(update.with_callers).encode_to_vec().into();
+        if update.has_quotas {
+            access.limits().set_over_quota(&update.over_quota);
+        }
+        if update.with_callers {
+            return Ok(peer::AccessReport { usage, ..Default::default() });
+        }
+        access.limits().set_shares(&update.shares);
+        if !update.measure.is_empty() {
+            update.over_quota.iter().for_each(|keyspace| self.host.reclaim_keyspace(*keyspace));
+        }
+        let stored = tokio::time::timeout(DISK_WAIT, self.estimate_sizes(&update.measure)).await;
+        Ok(peer::AccessReport {
+            usage,
+            demands: access.limits().take_demands(),
+            stored: stored.unwrap_or_default(),
+            unknown_keys: access.take_unknown_keys(),
+        })
+    }
+
+    /// Estimates the sizes of keyspaces in the shards that this node leads.
+    async fn estimate_sizes(&self, keyspaces: &[u32]) -> Vec<peer::ShardBytes> {
+        let mut sizes = Vec::new();
+        if keyspaces.is_empty() {
+            return sizes;
+        }
+        for group in self.host.groups() {
+            if group.leads() && group.shard() != META_SHARD {
+                for &keyspace in keyspaces {
+                    let bytes = group.keyspace_bytes(keyspace).await;
+                    sizes.push(peer::ShardBytes { shard: group.shard().0, keyspace, bytes });
+                }
+            }
+        }
+        sizes
+    }
+}

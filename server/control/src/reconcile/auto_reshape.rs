@@ -1,0 +1,77 @@
+//! Starts automatic splits and merges.
+//!
+//! [`AutoSplit`] and [`AutoMerge`] choose the shards. The work then runs as an ordinary operation.
+
+use coracle_server_planner::decide::auto_merge::{self, AutoMerge};
+use coracle_server_planner::decide::auto_split::{self, AutoSplit};
+use coracle_server_planner::decide::reshape_records::{self, SplitSpec};
+use coracle_server_planner::record_set::RecordSet;
+use tokio::time::Instant;
+
+use crate::controller::Controller;
+use crate::failpoints::Failpoint;
+
+/// The controller's in-memory state for automatic splits and merges.
+#[derive(Default)]
+pub(super) struct AutoReshape {
+    splits: AutoSplit,
+    merges: AutoMerge,
+}
+
+impl Controller {
+    pub(super) async fn auto_reshape(&self, records: &RecordSet, state: &mut AutoReshape) {
+        self.auto_split(records, &mut state.splits).await;
+        self.auto_merge(records, &mut state.merges).await;
+    }
+
+    /// Starts a split of a large or hot shard, if one is due.
+    async fn auto_split(&self, records: &RecordSet, splits: &mut AutoSplit) {
+        let (observed, now) = (self.observed.lock().clone(), Instant::now());
+        let Some((shard, by)) = splits.next(records, &observed, now) else { return };
+        let points = self.split_points(records, shard.id).await;
+        let at = points.and_then(|points| auto_split::split_point(&shard, &points, by));
+        let started = match at {
+            Err(why) => Err(why),
+            Ok(at) => {
+                let spec = SplitSpec { shard: shard.id, at, by, automatic: true, undoes: 0 };
+                let now_ms = self.records.now_ms();
+                let started = self.records.change_all(|records| {
+                    reshape_records::begin_split(records, spec, now_ms).map(|_| true)
+                });
+                started.await.map(drop).map_err(|error| error.to_string())
+            }
+        };
+        if started.is_ok() {
+            self.failpoints.at(Failpoint::OperationRecorded, shard.id, 0).await;
+        }
+        match started {
+            Ok(()) => tracing::info!(shard = shard.id, ?by, "automatic split started"),
+            Err(why) => {
+                tracing::info!(shard = shard.id, ?by, why, "automatic split not started");
+                splits.refused(shard.id, why, now);
+            }
+        }
+        self.observed.lock().split_refusals = splits.reasons();
+    }
+
+    /// Starts a merge of small, idle shards in excess of the requested count, if one is due.
+    async fn auto_merge(&self, records: &RecordSet, merges: &mut AutoMerge) {
+        let (observed, now) = (self.observed.lock().clone(), Instant::now());
+        let now_ms = self.records.now_ms();
+        let Some(pair) = merges.next(records, &observed, (now, now_ms)) else { return };
+        let started = self
+            .records
+            .change_all(|records| auto_merge::begin(records, pair, now_ms).map(|_| true));
+        let (left, right) = pair;
+        match started.await {
+            Ok(_) => {
+                self.failpoints.at(Failpoint::OperationRecorded, left, 0).await;
+                tracing::info!(left, right, "automatic merge started");
+            }
+            Err(why) => {
+                tracing::info!(left, right, %why, "automatic merge not started");
+                merges.refused(pair, now);
+            }
+        }
+    }
+}

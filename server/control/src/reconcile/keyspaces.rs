@@ -1,0 +1,82 @@
+//! Propagates keyspace settings from the shard map to the groups.
+//!
+//! Each node proposes the settings to the groups that it leads, because apply reads only the
+//! group's own log, never the map.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use coracle_proto::shard_map::{META_SHARD, ShardId, ShardMap};
+use coracle_raft::command::Settings;
+use coracle_raft::group::Group;
+use coracle_raft::raft_status::RaftRole;
+use tokio_util::sync::CancellationToken;
+
+use crate::controller::{Controller, RECONCILE_INTERVAL};
+
+/// Timeout for a group to adopt settings, so that one without a quorum does not block the others.
+const ADOPT_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Controller {
+    /// Proposes missing keyspace settings to every group that this node leads.
+    pub async fn reconcile_keyspaces(&self, stop: CancellationToken) {
+        // Term and map epoch at which each group was last found up to date.
+        let mut up_to_date: BTreeMap<ShardId, (u64, u64)> = BTreeMap::new();
+        loop {
+            tokio::select! {
+                () = stop.cancelled() => return,
+                () = tokio::time::sleep(RECONCILE_INTERVAL) => {}
+            }
+            let Some(map) = self.map.current() else { continue };
+            let groups = self.host.groups();
+            let mut adopting = Vec::new();
+            for group in groups.iter().filter(|group| group.shard() != META_SHARD) {
+                let status = group.status();
+                let checked = (status.term, map.epoch().0);
+                if status.state != RaftRole::Leader
+                    || up_to_date.get(&group.shard()) == Some(&checked)
+                {
+                    continue;
+                }
+                let missing_settings = missing_settings(group, &map);
+                if missing_settings.is_empty() {
+                    up_to_date.insert(group.shard(), checked);
+                } else {
+                    // The next round checks again, whatever the outcome.
+                    adopting.push(tokio::time::timeout(
+                        ADOPT_TIMEOUT,
+                        group.update_settings(missing_settings),
+                    ));
+                }
+            }
+            futures_util::future::join_all(adopting).await;
+        }
+    }
+
+    /// Proposes the missing settings without waiting for the next round, which repeats a failure.
+    pub(crate) async fn adopt_settings(&self) {
+        let Some(map) = self.map.current() else { return };
+        let (groups, mut adopting) = (self.host.groups(), Vec::new());
+        for group in &groups {
+            let missing = missing_settings(group, &map);
+            if group.shard() != META_SHARD && group.leads() && !missing.is_empty() {
+                adopting.push(tokio::time::timeout(ADOPT_TIMEOUT, group.update_settings(missing)));
+            }
+        }
+        futures_util::future::join_all(adopting).await;
+    }
+}
+
+/// Returns the settings that are newer in the map than in the group.
+fn missing_settings(group: &Group, map: &ShardMap) -> Vec<Settings> {
+    let newer = map
+        .keyspaces()
+        .filter(|keyspace| keyspace.revision > group.settings_revision(keyspace.id.0));
+    let settings = newer.map(|keyspace| Settings {
+        keyspace: keyspace.id.0,
+        history_ms: keyspace.history_ms,
+        revision: keyspace.revision,
+        change_log_off: keyspace.change_log_off,
+    });
+    settings.collect()
+}

@@ -1,0 +1,306 @@
+//! Transfers leadership off draining or full nodes, and as operations request.
+//!
+//! Only a few groups transfer at a time. Without a target, a leader chooses its own successor.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use coracle_proto::shard_map::{META_SHARD, NodeId};
+use coracle_proto::{peer, v1};
+use coracle_server_planner::decide::operations;
+use coracle_server_planner::observed::ObservedState;
+use coracle_server_planner::record_set::RecordSet;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use v1::NodeState;
+
+use crate::controller::Controller;
+
+/// Interval between checks for due transfers.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// Concurrent transfers. Each makes its group unavailable for one election.
+const CONCURRENCY: usize = 4;
+/// Concurrent transfers off full nodes, which would soon stop serving writes anyway.
+const FULL_CONCURRENCY: usize = 32;
+/// Minimum interval between transfer requests for one shard.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// Attempts per planned transfer.
+const ATTEMPTS_MAX: u32 = 5;
+
+/// Recent transfer requests.
+#[derive(Debug, Default)]
+pub(crate) struct TransferAttempts {
+    /// Time of the last request, by shard.
+    recent: BTreeMap<u64, Instant>,
+    /// Attempts, by shard and target node.
+    tries: BTreeMap<(u64, u64), u32>,
+    /// Cleared once no leader has to leave its node.
+    failures: Failures,
+}
+
+/// Number of failed transfers, by shard and target node.
+type Failures = BTreeMap<(u64, u64), u32>;
+
+impl TransferAttempts {
+    /// Reduces `wanted` to the next batch: leaders on full disks first, then the least recently
+    /// tried, so that transfers that keep timing out do not starve the others.
+    fn select_batch(
+        &mut self,
+        wanted: &mut Vec<(u64, u64, u64)>,
+        observed: &ObservedState,
+        now: Instant,
+    ) {
+        let is_recent = |at: &Instant| now.duration_since(*at) < RETRY_AFTER;
+        let mut shards = BTreeSet::new();
+        wanted.retain(|(shard, _, _)| {
+            shards.insert(*shard) && !self.recent.get(shard).is_some_and(is_recent)
+        });
+        self.recent.retain(|shard, at| shards.contains(shard) || is_recent(at));
+        wanted.sort_by_key(|(shard, from, _)| {
+            (!observed.full.contains(from), self.recent.get(shard).copied())
+        });
+        let count = concurrency(wanted, observed);
+        wanted.truncate(count);
+    }
+}
+
+impl Controller {
+    /// Runs the leadership transfer loop while this node is the controller.
+    pub(crate) async fn reconcile_leaders(&self, stop: &CancellationToken) {
+        let mut attempts = TransferAttempts::default();
+        loop {
+            tokio::select! {
+                () = stop.cancelled() => return,
+                () = tokio::time::sleep(CHECK_INTERVAL) => {}
+            }
+            if !self.leads_meta() {
+                attempts = TransferAttempts::default();
+                continue;
+            }
+            let Ok(records) = self.records.load().await else { continue };
+            tokio::select! {
+                () = stop.cancelled() => return,
+                () = self.transfer_round(&records, &mut attempts) => {}
+            }
+        }
+    }
+
+    /// Requests one round of transfers: off unfit nodes, and those of operations.
+    async fn transfer_round(&self, records: &RecordSet, attempts: &mut TransferAttempts) {
+        let observed = self.observed.lock().clone();
+        let mut wanted = evictions(records, &observed, &attempts.failures);
+        if wanted.is_empty() {
+            attempts.failures.clear();
+        }
+        let transfers = operations::due_transfers(records);
+        let leader = |due: &v1::PlannedTransfer| observed.leaders.get(&due.shard).copied();
+        let (done, open): (Vec<_>, Vec<_>) =
+            transfers.into_iter().partition(|due| leader(due) == Some(due.to_node));
+        // The leader may have changed since the plan.
+        let from = |due: &v1::PlannedTransfer| leader(due).unwrap_or(due.from_node);
+        wanted.extend(open.iter().map(|due| (due.shard, from(due), due.to_node)));
+        let now = Instant::now();
+        attempts.select_batch(&mut wanted, &observed, now);
+        let requests = wanted.iter().map(|(shard, from, to_node)| {
+            let transfer = peer::HandOver { shard: *shard, to_node: *to_node };
+            let sent = self.send_transfer(NodeId(*from), transfer);
+            async move {
+                let why = sent.await.err()?;
+                tracing::info!(shard, from, why, "leadership transfer failed");
+                Some((*shard, *to_node))
+            }
+        });
+        for failed in futures_util::future::join_all(requests).await.into_iter().flatten() {
+            *attempts.failures.entry(failed).or_default() += 1;
+        }
+        attempts.recent.extend(wanted.iter().map(|(shard, _, _)| (*shard, now)));
+        let mut finished = done;
+        for due in open {
+            let tries = attempts.tries.entry((due.shard, due.to_node)).or_default();
+            *tries += u32::from(wanted.iter().any(|(shard, _, _)| *shard == due.shard));
+            // Give up; the next plan will propose the transfer again.
+            if *tries > ATTEMPTS_MAX {
+                finished.push(due);
+            }
+        }
+        attempts.tries.retain(|(shard, to), _| {
+            finished.iter().all(|due| (due.shard, due.to_node) != (*shard, *to))
+        });
+        let shards = wanted.iter().map(|(shard, _, _)| *shard);
+        self.observed.lock().to_recheck.extend(shards);
+        if finished.is_empty() {
+            return;
+        }
+        let recorded =
+            self.records.change_all(|records| Ok(operations::forget_transfers(records, &finished)));
+        if let Err(error) = recorded.await {
+            tracing::info!(%error, "transfers could not be recorded");
+        }
+    }
+}
+
+/// Returns how many of these transfers to request now.
+fn concurrency(wanted: &[(u64, u64, u64)], observed: &ObservedState) -> usize {
+    let full = wanted.iter().take_while(|(_, from, _)| observed.full.contains(from)).count();
+    full.clamp(CONCURRENCY, FULL_CONCURRENCY)
+}
+
+/// Ranks how unfit a node is to lead; 0 is fit. A full disk is worse than draining, because a
+/// leader must store every write.
+fn unfitness(node: &v1::Node, observed: &ObservedState) -> u8 {
+    let is_draining = matches!(node.state(), NodeState::Draining | NodeState::Decommissioning);
+    2 * u8::from(observed.full.contains(&node.id)) + u8::from(is_draining)
+}
+
+/// Returns (shard, from, to) for leaders that have a reachable, fitter voter. Transfers between
+/// equally unfit nodes would only cost elections.
+fn evictions(
+    records: &RecordSet,
+    observed: &ObservedState,
+    failures: &Failures,
+) -> Vec<(u64, u64, u64)> {
+    let nodes = records.map.nodes.iter();
+    let unfitness_of: BTreeMap<u64, u8> =
+        nodes.map(|node| (node.id, unfitness(node, observed))).collect();
+    let unfitness_of = |node: u64| unfitness_of.get(&node).copied().unwrap_or(0);
+    let mut led: BTreeMap<u64, usize> = BTreeMap::new();
+    observed.leaders.values().for_each(|leader| *led.entry(*leader).or_default() += 1);
+    let mut wanted: Vec<(u64, u64, u64)> = Vec::new();
+    for shard in &records.map.shards {
+        let leader = observed.leaders.get(&shard.id).copied();
+        let Some(leader) = leader.filter(|leader| {
+            unfitness_of(*leader) > 0 && !observed.unreachable.contains_key(leader)
+        }) else {
+            continue;
+        };
+        let voters =
+            shard.replicas.iter().filter(|r| r.role() == v1::ReplicaRole::Voter && !r.goes);
+        let others = voters.map(|voter| voter.node).filter(|node| {
+            unfitness_of(*node) < unfitness_of(leader) && !observed.unreachable.contains_key(node)
+        });
+        let led_by = |node: u64| led.get(&node).copied().unwrap_or(0);
+        // A node that refuses to lead (wrong clock, lagging) leads the fewest shards, and would
+        // otherwise be chosen every time. Failures rank first: every candidate is fitter than the
+        // leader.
+        let failed = |node: u64| failures.get(&(shard.id, node)).copied().unwrap_or(0);
+        let rank = |node: &u64| (failed(*node), unfitness_of(*node), led_by(*node), *node);
+        if let Some(to) = others.min_by_key(rank) {
+            *led.entry(to).or_default() += 1;
+            wanted.push((shard.id, leader, to));
+        }
+    }
+    // The meta group goes last, because its leader runs this loop.
+    wanted.sort_by_key(|(shard, from, _)| (*shard == META_SHARD.0, !observed.full.contains(from)));
+    if wanted.len() > 1 {
+        wanted.retain(|(shard, _, _)| *shard != META_SHARD.0);
+    }
+    wanted
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_server_planner::testing;
+
+    use super::*;
+
+    /// The meta group and two shards on n1 to n3; n1 leads all.
+    fn world() -> (RecordSet, ObservedState) {
+        let records = testing::records((0..3).map(testing::shard), 3);
+        let leaders = (0..3).map(|shard| (shard, 1)).collect();
+        (records, ObservedState { leaders, ..ObservedState::default() })
+    }
+
+    fn first_attempts(records: &RecordSet, observed: &ObservedState) -> Vec<(u64, u64, u64)> {
+        evictions(records, observed, &Failures::new())
+    }
+
+    #[test]
+    fn drain_tries_another_voter_after_a_failed_transfer() {
+        let (mut records, mut observed) = world();
+        records.map.nodes[0].state = NodeState::Draining.into();
+        observed.leaders.extend([(0, 3), (2, 3)]);
+        assert_eq!(first_attempts(&records, &observed), [(1, 1, 2)]);
+        assert_eq!(evictions(&records, &observed, &Failures::from([((1, 2), 1)])), [(1, 1, 3)]);
+    }
+
+    #[test]
+    fn full_leader_tries_a_draining_voter_after_a_failed_transfer() {
+        let (mut records, mut observed) = world();
+        observed.full.insert(1);
+        records.map.nodes[2].state = NodeState::Draining.into();
+        observed.leaders.extend([(0, 2), (2, 2)]);
+        assert_eq!(first_attempts(&records, &observed), [(1, 1, 2)]);
+        assert_eq!(evictions(&records, &observed, &Failures::from([((1, 2), 1)])), [(1, 1, 3)]);
+    }
+
+    #[test]
+    fn drained_node_transfers_the_meta_group_last() {
+        let (mut records, mut observed) = world();
+        assert_eq!(first_attempts(&records, &observed), []);
+        records.map.nodes[0].state = NodeState::Draining.into();
+        assert_eq!(
+            first_attempts(&records, &observed),
+            [(1, 1, 3), (2, 1, 2)],
+            "n2 is reserved for the meta group"
+        );
+        observed.leaders.extend([(1, 2), (2, 3)]);
+        assert_eq!(first_attempts(&records, &observed), [(0, 1, 2)]);
+    }
+
+    #[test]
+    fn full_node_transfers_to_a_node_with_space() {
+        let (records, mut observed) = world();
+        observed.full.extend([1, 2]);
+        assert_eq!(first_attempts(&records, &observed), [(1, 1, 3), (2, 1, 3)]);
+        observed.full.insert(3);
+        assert_eq!(first_attempts(&records, &observed), [], "all nodes are full");
+    }
+
+    #[test]
+    fn leaders_on_full_disks_go_first_and_many_at_a_time() {
+        let mut records = testing::records((0..80).map(testing::shard), 3);
+        records.map.nodes[1].state = NodeState::Draining.into();
+        let leaders = (0..80).map(|shard| (shard, if shard < 40 { 2 } else { 1 })).collect();
+        let observed = ObservedState { leaders, full: [1].into(), ..ObservedState::default() };
+        let wanted = first_attempts(&records, &observed);
+        assert!(wanted[..40].iter().all(|(_, from, _)| *from == 1) && wanted.len() == 79);
+        assert_eq!(
+            (concurrency(&wanted, &observed), concurrency(&wanted[40..], &observed)),
+            (32, 4)
+        );
+    }
+
+    #[test]
+    fn transfers_that_time_out_do_not_starve_the_others() {
+        let (mut attempts, mut now) = (TransferAttempts::default(), Instant::now());
+        for expected in [[1, 2, 3, 4], [5, 6, 7, 8], [9, 10, 1, 2]] {
+            let mut wanted: Vec<(u64, u64, u64)> = (1..=10).map(|shard| (shard, 1, 2)).collect();
+            attempts.select_batch(&mut wanted, &ObservedState::default(), now);
+            let batch: Vec<u64> = wanted.iter().map(|(shard, _, _)| *shard).collect();
+            assert_eq!(batch, expected);
+            attempts.recent.extend(batch.into_iter().map(|shard| (shard, now)));
+            now += 5 * RETRY_AFTER;
+        }
+    }
+
+    #[test]
+    fn draining_leader_is_preferred_to_a_full_one() {
+        let (mut records, mut observed) = world();
+        observed.full.insert(1);
+        records.map.nodes[1].state = NodeState::Draining.into();
+        observed.unreachable.insert(3, Instant::now());
+        assert_eq!(first_attempts(&records, &observed), [(1, 1, 2), (2, 1, 2)]);
+        observed.leaders.extend((0..3).map(|shard| (shard, 2)));
+        assert_eq!(first_attempts(&records, &observed), []);
+    }
+
+    #[test]
+    fn no_transfer_to_unfit_or_unreachable_nodes() {
+        let (mut records, mut observed) = world();
+        records.map.nodes[0].state = NodeState::Draining.into();
+        observed.unreachable.insert(2, Instant::now());
+        assert_eq!(first_attempts(&records, &observed), [(1, 1, 3), (2, 1, 3)]);
+        records.map.nodes[2].state = NodeState::Decommissioning.into();
+        assert_eq!(first_attempts(&records, &observed), [], "no fitter voter");
+    }
+}

@@ -1,0 +1,44 @@
+//! Refreshes node liveness, leaders and backoffs in the observed state before each round.
+
+use coracle_proto::shard_map::NodeId;
+use coracle_proto::v1;
+use tokio::time::Instant;
+
+use super::state::Reconciler;
+use crate::controller::Controller;
+
+impl Controller {
+    pub(super) fn refresh_observed(&self, map: &v1::ShardMap, state: &mut Reconciler) {
+        let mut observed = self.observed.lock();
+        for node in &map.nodes {
+            let age = self.commands.since_contact(NodeId(node.id));
+            match observed.is_reachable(node.id, age, Instant::now()) {
+                true => drop(state.no_contact.remove(&node.id)),
+                false => drop(state.no_contact.entry(node.id).or_insert_with(Instant::now)),
+            }
+        }
+        state.no_contact.retain(|node, _| map.nodes.iter().any(|it| it.id == *node));
+        state.unreachable = observed.unreachable_since(map, &state.no_contact);
+        observed.unreachable.clone_from(&state.unreachable);
+        let nodes: Vec<u64> = map.nodes.iter().map(|node| node.id).collect();
+        if observed.nodes.as_ref().is_none_or(|(before, _)| *before != nodes) {
+            observed.nodes = Some((nodes, Instant::now()));
+        }
+        observed.prune(map);
+        // Rediscover the leaders of these shards.
+        for shard in std::mem::take(&mut observed.to_recheck) {
+            state.last_turn.remove(&shard);
+            state.leaders.remove(&shard);
+        }
+        let leaders = self.map.current();
+        let leaders = leaders.iter().flat_map(|map| map.all_shards());
+        let leaders = leaders.filter_map(|shard| Some((shard.id.0, shard.leader?.0)));
+        observed.leaders = leaders.collect();
+        // Prefer nodes that replied as leaders: hints cover only shards that this node hosts or
+        // forwards to.
+        observed.leaders.extend(state.leaders.iter().map(|(shard, node)| (*shard, node.0)));
+        let avoided = state.backoff.avoided(Instant::now());
+        (observed.avoided_nodes, observed.avoided_targets) = (avoided.nodes, avoided.targets);
+        observed.removed.clone_from(&state.removed);
+    }
+}

@@ -1,0 +1,168 @@
+//! Makes pending fences effective, so that no request without them is applied any more.
+//!
+//! 1. Each node stores the map and waits for the writes that it admitted under an older one.
+//! 2. A version is fixed on all shards. A write that was proposed and then timed out is now either
+//!    applied or lost for good.
+//! 3. The fences are recorded as confirmed.
+//!
+//! Every step can be repeated, and the last one spares a retry the others.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_proto::peer::cluster_command::Kind;
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::shard_map::NodeId;
+use coracle_proto::{peer, v1};
+use coracle_server_planner::observed::UNREACHABLE_AFTER;
+use futures_util::future::join_all;
+use prost::Message;
+use tokio::time::timeout;
+
+use super::checks::silent_members;
+use crate::access_round::is_unknown_command;
+use crate::backup_state::DataPlane;
+use crate::controller::Controller;
+use crate::interfaces::CommandTarget;
+
+/// Timeout of a probe, which needs no I/O. A node that misses it counts as silent.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Wait for a node to store the map and finish its older writes. Nearly all take milliseconds;
+/// for the others, the caller retries.
+const AWAIT_TIMEOUT: Duration = Duration::from_secs(3);
+
+impl Controller {
+    /// Refuses while a reachable node predates backups: it would upload nothing, and serve closed
+    /// keyspaces. Returns the nodes that responded. Runs on the controller.
+    pub(crate) async fn require_backup_support(&self) -> Result<BTreeSet<u64>, Fault> {
+        let map = self.records.load().await?.map;
+        let is_reachable = |node: &u64| {
+            self.commands.since_contact(NodeId(*node)).is_some_and(|age| age < UNREACHABLE_AFTER)
+        };
+        let nodes: Vec<u64> = map.nodes.iter().map(|node| node.id).filter(is_reachable).collect();
+        let probes = nodes.into_iter().map(|node| async move {
+            let probe = Kind::CheckBucket(peer::CheckBucket::default());
+            match self.is_local_node(node) {
+                true => (node, Ok(())),
+                false => (node, self.run_on_peer(node, probe, PROBE_TIMEOUT).await),
+            }
+        });
+        let mut responsive = BTreeSet::new();
+        for (node, result) in join_all(probes).await {
+            if result.as_ref().is_err_and(|why| is_unknown_command(why)) {
+                let message = format!(
+                    "n{node} runs a release without backups: finish the upgrade of the cluster \
+                     first"
+                );
+                return Err(Fault::new(Reason::Unsupported, message));
+            }
+            responsive.extend(result.ok().map(|()| node));
+        }
+        Ok(responsive)
+    }
+
+    /// Confirms `fences`, which `map` contains. `responsive` must have every member if a keyspace
+    /// was open. Later writes get versions above `version`.
+    pub(super) async fn confirm_fences(
+        &self,
+        map: &v1::ShardMap,
+        fences: &[peer::PendingFence],
+        responsive: &BTreeSet<u64>,
+        version: u64,
+    ) -> Result<(), Fault> {
+        if fences.is_empty() {
+            return Ok(());
+        }
+        self.drain_older_requests(map, responsive, version).await.map_err(|why| {
+            let message = format!("closing is recorded but not confirmed, so try again: {why}");
+            Fault::new(Reason::OutcomeUnknown, message)
+        })?;
+        // A fence that has changed since has another epoch, and stays pending.
+        let confirmed = self.records.change_restores(|_, restores| {
+            restores.pending.retain(|pending| !fences.contains(pending));
+            Ok(())
+        });
+        confirmed.await.map(drop)
+    }
+
+    /// Has the reachable nodes propose the keyspace settings of `map`, and waits a short time for
+    /// that. Reconciliation makes up for any failure.
+    pub(crate) async fn propagate_settings(&self, map: &v1::ShardMap) {
+        let command = peer::AwaitMap { map: Bytes::from(map.encode_to_vec()) };
+        let mut waits = Vec::new();
+        for node in &map.nodes {
+            let age = self.commands.since_contact(NodeId(node.id));
+            if !self.is_local_node(node.id) && age.is_some_and(|age| age < UNREACHABLE_AFTER) {
+                waits.push(self.run_on_peer(
+                    node.id,
+                    Kind::AwaitMap(command.clone()),
+                    PROBE_TIMEOUT,
+                ));
+            }
+        }
+        futures_util::future::join(join_all(waits), self.adopt_settings()).await;
+    }
+
+    async fn drain_older_requests(
+        &self,
+        map: &v1::ShardMap,
+        responsive: &BTreeSet<u64>,
+        version: u64,
+    ) -> Result<(), String> {
+        let command = peer::AwaitMap { map: Bytes::from(map.encode_to_vec()) };
+        let mut waits = Vec::new();
+        for &node in responsive {
+            let command = command.clone();
+            waits.push(async move {
+                let done = match self.is_local_node(node) {
+                    true => self.handle_await_map(command).await,
+                    false => self.run_on_peer(node, Kind::AwaitMap(command), AWAIT_TIMEOUT).await,
+                };
+                done.map_err(|why| format!("n{node}: {why}"))
+            });
+        }
+        join_all(waits).await.into_iter().collect::<Result<(), String>>()?;
+        let fixing = self.started_data_plane()?.fix_version(Vec::new(), version);
+        fixing.await.map_err(|fault| fault.message)?;
+        // Every leader has just answered. One that has returned meanwhile may have an old map.
+        if silent_members(map, responsive).next().is_some() {
+            let now_responsive =
+                self.require_backup_support().await.map_err(|fault| fault.message)?;
+            if let Some(node) = now_responsive.difference(responsive).next() {
+                return Err(format!("n{node} has just returned"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies and stores a map on this node, and waits for the writes that it admitted earlier.
+    pub(crate) async fn handle_await_map(&self, command: peer::AwaitMap) -> Result<(), String> {
+        let map = v1::ShardMap::decode(command.map).map_err(|error| error.to_string())?;
+        self.map.update_from_proto(&map).map_err(|error| error.to_string())?;
+        let data_plane = self.started_data_plane()?;
+        let (stored, finished, ()) = futures_util::future::join3(
+            timeout(AWAIT_TIMEOUT, data_plane.store_map()),
+            timeout(AWAIT_TIMEOUT, data_plane.await_older_requests()),
+            self.adopt_settings(),
+        )
+        .await;
+        stored.map_err(|_| "it is still storing the shard map".to_owned())??;
+        finished.map_err(|_| "it is still serving older writes".to_owned())
+    }
+
+    pub(super) fn started_data_plane(&self) -> Result<Arc<dyn DataPlane>, String> {
+        self.backup.data_plane().ok_or_else(|| "the node is still starting".to_owned())
+    }
+
+    fn is_local_node(&self, node: u64) -> bool {
+        self.identity_store.identity().is_some_and(|(_, local)| local.0 == node)
+    }
+
+    async fn run_on_peer(&self, node: u64, command: Kind, within: Duration) -> Result<(), String> {
+        let done =
+            self.commands.command(CommandTarget::Node(NodeId(node)), command, within).await?;
+        if done.error.is_empty() { Ok(()) } else { Err(done.error) }
+    }
+}

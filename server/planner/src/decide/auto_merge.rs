@@ -1,0 +1,146 @@
+//! Chooses adjacent shards for automatic merges once they have long been small and idle.
+//!
+//! This reverts automatic splits that are no longer needed. The shard count never falls below the
+//! initial count plus operators' splits.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use coracle_proto::limits::MERGE_BYTES_MAX;
+use coracle_proto::v1;
+use tokio::time::Instant;
+
+use super::merge_step::are_neighbours;
+use super::reshape_records::{begin_merge, set_automatic};
+use crate::observed::ObservedState;
+use crate::operations_record::{Operations, has_ended};
+use crate::record_set::RecordSet;
+
+/// Interval between checks.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Time for which two shards must be small and idle. Load varies over the day, and splitting again
+/// costs more than a spare shard.
+const IDLE_FOR: Duration = Duration::from_secs(3_600);
+/// Initial backoff after a pair could not be merged.
+const BACKOFF_MIN: Duration = Duration::from_secs(3_600);
+/// Maximum backoff. It doubles with each failed or cancelled merge of the pair.
+const BACKOFF_MAX: Duration = Duration::from_secs(24 * 3_600);
+/// Divisor of the split thresholds that limits a pair's combined size and load, so that the result
+/// is not split again immediately.
+const THRESHOLD_DIVISOR: u64 = 4;
+
+/// Two adjacent shards.
+type Pair = (u64, u64);
+
+/// The controller's in-memory state for automatic merges.
+#[derive(Debug, Default)]
+pub struct AutoMerge {
+    checked_at: Option<Instant>,
+    /// Time at which each pair became small and idle.
+    idle_since: BTreeMap<Pair, Instant>,
+    /// Time of each pair's last refused merge.
+    refused: BTreeMap<Pair, Instant>,
+}
+
+impl AutoMerge {
+    /// Returns the next pair to merge.
+    pub fn next(
+        &mut self,
+        records: &RecordSet,
+        observed: &ObservedState,
+        (now, now_ms): (Instant, u64),
+    ) -> Option<Pair> {
+        if self.checked_at.is_some_and(|at| now.duration_since(at) < CHECK_INTERVAL) {
+            return None;
+        }
+        self.checked_at = Some(now);
+        let small = small_pairs(records, observed);
+        self.idle_since.retain(|pair, _| small.contains_key(pair));
+        for pair in small.keys() {
+            self.idle_since.entry(*pair).or_insert(now);
+        }
+        self.refused
+            .retain(|pair, at| small.contains_key(pair) && now.duration_since(*at) < BACKOFF_MIN);
+        // One at a time, like splits.
+        let idle = records.operations.active().next().is_none();
+        if records.operations.balancing_off || !idle || !observed.is_stable(records, now) {
+            return None;
+        }
+        let is_due = |pair: &Pair| {
+            let since = self.idle_since.get(pair);
+            since.is_some_and(|since| now.duration_since(*since) >= IDLE_FOR)
+                && !self.refused.contains_key(pair)
+                && check_backoff(&records.operations, *pair, now_ms).is_some()
+        };
+        let smallest = small.into_iter().filter(|(pair, _)| is_due(pair));
+        smallest.min_by_key(|(_, bytes)| *bytes).map(|(pair, _)| pair)
+    }
+
+    /// Notes that a pair could not be merged.
+    pub fn refused(&mut self, pair: Pair, now: Instant) {
+        self.refused.insert(pair, now);
+    }
+}
+
+/// Returns the number of consecutive failed or cancelled automatic merges of a pair, or `None`
+/// during the backoff. Uses the records, so the backoff survives a change of controller and
+/// respects an operator's cancel.
+pub fn check_backoff(operations: &Operations, pair: Pair, now_ms: u64) -> Option<u32> {
+    let same = |op: &&v1::ClusterOperation| {
+        let merge = op.merge.as_ref();
+        merge.is_some_and(|merge| merge.automatic && (merge.left, merge.right) == pair)
+    };
+    let Some(last) = operations.list.iter().rev().find(same) else { return Some(0) };
+    if !has_ended(last.state()) {
+        return None;
+    }
+    if last.state() == v1::OperationState::Done {
+        return Some(0);
+    }
+    let wait = BACKOFF_MIN.saturating_mul(1 << last.failures.min(16)).min(BACKOFF_MAX);
+    let wait = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
+    let is_over = now_ms >= last.ended_ms.saturating_add(wait);
+    is_over.then(|| last.failures.saturating_add(1))
+}
+
+/// Records an automatic merge, or returns why it cannot start.
+pub fn begin(records: &mut RecordSet, pair: Pair, now_ms: u64) -> Result<u64, String> {
+    let failures = check_backoff(&records.operations, pair, now_ms);
+    let failures = failures.ok_or("a merge of this pair recently failed or was cancelled")?;
+    let id = begin_merge(records, pair, 0, now_ms)?;
+    set_automatic(records, id, true);
+    let started = records.operations.list.iter_mut().find(|op| op.id == id);
+    started.into_iter().for_each(|started| started.failures = failures);
+    Ok(id)
+}
+
+/// Returns the small, idle pairs with their sizes. Empty unless there are more shards than
+/// requested.
+fn small_pairs(records: &RecordSet, observed: &ObservedState) -> BTreeMap<Pair, u64> {
+    let ring: Vec<&v1::Shard> = records.map.shards.iter().filter(|shard| shard.id != 0).collect();
+    let requested = records.operations.shards_requested;
+    // The requested count is unknown in clusters that predate the field.
+    if requested == 0 || ring.len() as u64 <= requested {
+        return BTreeMap::new();
+    }
+    let bytes_max = (records.operations.split_bytes() / THRESHOLD_DIVISOR).min(MERGE_BYTES_MAX);
+    let load_max = records.operations.split_load() / THRESHOLD_DIVISOR;
+    // A merge copies one shard on every node.
+    let has_space = |shard: &v1::Shard| {
+        shard.replicas.iter().all(|replica| !observed.full.contains(&replica.node))
+    };
+    let pairs = ring.windows(2).filter(|pair| {
+        are_neighbours(pair[0], pair[1]) && has_space(pair[0]) && has_space(pair[1])
+    });
+    let combined = pairs.filter_map(|pair| {
+        let (left, right) = (pair[0].id, pair[1].id);
+        // An unknown size does not count as small.
+        let bytes = observed.bytes.get(&left)?.saturating_add(*observed.bytes.get(&right)?);
+        let load = observed.load(left).saturating_add(observed.load(right));
+        (bytes <= bytes_max && load <= load_max).then_some(((left, right), bytes))
+    });
+    combined.collect()
+}
+
+#[cfg(test)]
+mod tests;

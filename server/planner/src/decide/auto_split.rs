@@ -1,0 +1,176 @@
+//! Chooses large or persistently hot shards for automatic splits, and their split points.
+//!
+//! A shard that is hot because of a single key or entity is left alone: no split would help.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use coracle_proto::{peer, v1};
+use tokio::time::Instant;
+use v1::SplitBy;
+
+use crate::observed::ObservedState;
+use crate::record_set::RecordSet;
+
+/// Interval between checks.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Time for which a shard must be hot before it is split.
+const HOT_FOR: Duration = Duration::from_secs(60);
+/// Backoff after a shard could not be split.
+const BACKOFF: Duration = Duration::from_secs(300);
+/// Minimum load of a hot shard, in multiples of the mean shard load.
+const HOT_FACTOR: u64 = 2;
+/// Load that a hot shard's leader node must exceed, in percent of the mean node load.
+const OVERLOAD_PERCENT: u64 = 120;
+/// Maximum percentage of the load on either side of a load-based split.
+const PART_MAX_PERCENT: u128 = 80;
+
+/// The controller's in-memory state for automatic splits.
+#[derive(Debug, Default)]
+pub struct AutoSplit {
+    checked_at: Option<Instant>,
+    /// Time at which each hot shard became hot.
+    hot_since: BTreeMap<u64, Instant>,
+    /// Reason and time of each shard's last refused split.
+    refused: BTreeMap<u64, (String, Instant)>,
+}
+
+impl AutoSplit {
+    /// Returns the next shard to split, and the criterion.
+    pub fn next(
+        &mut self,
+        records: &RecordSet,
+        observed: &ObservedState,
+        now: Instant,
+    ) -> Option<(v1::Shard, SplitBy)> {
+        if self.checked_at.is_some_and(|at| now.duration_since(at) < CHECK_INTERVAL) {
+            return None;
+        }
+        self.checked_at = Some(now);
+        let hot = hot_shards(records, observed);
+        self.hot_since.retain(|shard, _| hot.contains(shard));
+        for shard in hot {
+            self.hot_since.entry(shard).or_insert(now);
+        }
+        let is_shard = |id: &u64| records.map.shards.iter().any(|shard| shard.id == *id);
+        self.refused.retain(|shard, (_, at)| is_shard(shard) && now.duration_since(*at) < BACKOFF);
+        // One at a time, so that the next decision sees the new loads and sizes.
+        let idle = records.operations.active().next().is_none();
+        if records.operations.balancing_off || !idle || !observed.is_stable(records, now) {
+            return None;
+        }
+        let eligible = |shard: &&v1::Shard| shard.id != 0 && !self.refused.contains_key(&shard.id);
+        let mut shards: Vec<&v1::Shard> = records.map.shards.iter().filter(eligible).collect();
+        shards.sort_by_key(|shard| std::cmp::Reverse(observed.load(shard.id)));
+        let is_hot = |shard: &v1::Shard| {
+            let since = self.hot_since.get(&shard.id);
+            since.is_some_and(|since| now.duration_since(*since) >= HOT_FOR)
+        };
+        if let Some(shard) = shards.iter().find(|shard| is_hot(shard)) {
+            self.hot_since.remove(&shard.id);
+            return Some(((*shard).clone(), SplitBy::Load));
+        }
+        let bytes = |shard: &v1::Shard| observed.bytes.get(&shard.id).copied().unwrap_or(0);
+        let largest = shards.into_iter().max_by_key(|shard| bytes(shard))?;
+        let is_large = bytes(largest) >= records.operations.split_bytes();
+        is_large.then(|| (largest.clone(), SplitBy::Size))
+    }
+
+    /// Notes that a shard could not be split.
+    pub fn refused(&mut self, shard: u64, why: String, now: Instant) {
+        self.refused.insert(shard, (why, now));
+    }
+
+    /// Returns why each split candidate was not split.
+    pub fn reasons(&self) -> BTreeMap<u64, String> {
+        self.refused.iter().map(|(shard, (why, _))| (*shard, why.clone())).collect()
+    }
+}
+
+/// Returns the shards with high absolute and relative load whose leader nodes are overloaded.
+fn hot_shards(records: &RecordSet, observed: &ObservedState) -> Vec<u64> {
+    let shards: Vec<(u64, u64)> = records
+        .map
+        .shards
+        .iter()
+        .filter(|shard| shard.id != 0)
+        .map(|shard| (shard.id, observed.load(shard.id)))
+        .collect();
+    let total: u64 = shards.iter().fold(0, |sum: u64, (_, load)| sum.saturating_add(*load));
+    let mut nodes: BTreeMap<u64, u64> = BTreeMap::new();
+    // Unreachable nodes must not lower the mean, even if they are not marked gone.
+    let serving = records.map.nodes.iter().filter(|node| {
+        node.state() == v1::NodeState::Active && !observed.unreachable.contains_key(&node.id)
+    });
+    nodes.extend(serving.map(|node| (node.id, 0)));
+    for (shard, load) in &shards {
+        if let Some(node_load) = observed.leaders.get(shard).and_then(|node| nodes.get_mut(node)) {
+            *node_load = node_load.saturating_add(*load);
+        }
+    }
+    let count = nodes.len() as u64;
+    let overloaded = |shard: u64| {
+        let node_load = observed.leaders.get(&shard).and_then(|node| nodes.get(node));
+        node_load.is_some_and(|node_load| {
+            node_load.saturating_mul(100) > (total / count) * OVERLOAD_PERCENT
+        })
+    };
+    let load_min = records.operations.split_load();
+    let mean = total / (shards.len() as u64).max(1);
+    let hot = shards.iter().filter(|(shard, load)| {
+        *load >= load_min
+            && *load >= mean.saturating_mul(HOT_FACTOR)
+            && count > 1
+            && overloaded(*shard)
+    });
+    hot.map(|(shard, _)| *shard).collect()
+}
+
+/// Returns the split point, or why there is none.
+pub fn split_point(
+    shard: &v1::Shard,
+    points: &peer::SplitPoints,
+    by: SplitBy,
+) -> Result<u64, String> {
+    let at = match by {
+        SplitBy::Load => by_load(shard, &points.load)?,
+        SplitBy::Size | SplitBy::Unspecified => points.by_size.ok_or_else(|| {
+            format!("s{} holds too few keys to find its middle, or only one entity", shard.id)
+        })?,
+    };
+    match super::reshape::is_inside(shard, at) {
+        true => Ok(at),
+        false => Err(format!("the arc of s{} has changed: try again", shard.id)),
+    }
+}
+
+/// Returns the bucket boundary that best halves the load.
+fn by_load(shard: &v1::Shard, buckets: &[peer::LoadBucket]) -> Result<u64, String> {
+    let load = |bucket: &peer::LoadBucket| u128::from(bucket.reads) + u128::from(bucket.writes);
+    let total: u128 = buckets.iter().map(load).sum();
+    if total == 0 {
+        return Err(format!("s{} has had no recent load", shard.id));
+    }
+    let mut before = 0;
+    let mut best: Option<(u128, u64)> = None;
+    for bucket in buckets {
+        let larger = before.max(total - before);
+        let better = best.is_none_or(|(smallest, _)| larger < smallest);
+        if bucket.start > shard.start && better {
+            best = Some((larger, bucket.start));
+        }
+        before += load(bucket);
+    }
+    let peak_percent = buckets.iter().map(load).max().unwrap_or(0) * 100 / total;
+    match best {
+        Some((larger, at)) if larger * 100 <= total * PART_MAX_PERCENT => Ok(at),
+        _ => Err(format!(
+            "{peak_percent} % of the load of s{} is on one narrow part of its arc: a split cannot \
+             divide one key or entity",
+            shard.id
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests;

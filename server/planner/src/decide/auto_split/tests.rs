@@ -1,0 +1,175 @@
+//! Tests the choice of shards and split points for automatic splits.
+
+use coracle_proto::shard_map::ShardMap;
+
+use super::*;
+use crate::testing;
+
+const SHARDS: u64 = 8;
+
+/// Eight shards of equal arcs on three nodes; n1 leads the first three.
+fn world() -> (RecordSet, ObservedState, Instant) {
+    let part = 1_u64 << 61;
+    let shard = |id: u64| v1::Shard {
+        start: id.saturating_sub(1) * part,
+        end: if id == 0 { 0 } else { id.wrapping_mul(part) },
+        ..testing::shard(id)
+    };
+    let records = testing::records((0..=SHARDS).map(shard), 3);
+    ShardMap::from_proto(&records.map).expect("a map");
+    let start = Instant::now();
+    let observed = ObservedState {
+        bytes: (0..=SHARDS).map(|shard| (shard, 1 << 20)).collect(),
+        leaders: (0..=SHARDS).map(|shard| (shard, 1 + shard.saturating_sub(1) / 3)).collect(),
+        loads: (0..=SHARDS).map(|shard| ((shard, 1), 10)).collect(),
+        reported_at: (1..=3).map(|node| (node, start)).collect(),
+        nodes: Some((vec![1, 2, 3], start)),
+        ..ObservedState::default()
+    };
+    (records, observed, start + Duration::from_secs(60))
+}
+
+/// Polls once a second for `seconds`. Returns the first choice and its second.
+fn first_choice(
+    splits: &mut AutoSplit,
+    (records, observed): (&RecordSet, &ObservedState),
+    from: Instant,
+    seconds: u64,
+) -> Option<(u64, (u64, SplitBy))> {
+    (0..seconds).find_map(|second| {
+        let next = splits.next(records, observed, from + Duration::from_secs(second));
+        next.map(|(shard, by)| (second, (shard.id, by)))
+    })
+}
+
+#[test]
+fn shard_hot_for_a_minute_is_split_by_load() {
+    let (records, mut observed, now) = world();
+    let mut splits = AutoSplit::default();
+    assert_eq!(first_choice(&mut splits, (&records, &observed), now, 300), None);
+    observed.loads.insert((2, 1), 5_000);
+    let hot = now + Duration::from_secs(300);
+    let next = first_choice(&mut splits, (&records, &observed), hot, 300);
+    assert_eq!(next, Some((60, (2, SplitBy::Load))));
+    // The load must be sustained.
+    let again = hot + Duration::from_secs(100);
+    assert_eq!(first_choice(&mut splits, (&records, &observed), again, 40), None);
+    observed.loads.insert((2, 1), 10);
+    assert_eq!(
+        first_choice(&mut splits, (&records, &observed), again + Duration::from_secs(42), 10),
+        None
+    );
+    observed.loads.insert((2, 1), 5_000);
+    let once_more = again + Duration::from_secs(60);
+    assert_eq!(first_choice(&mut splits, (&records, &observed), once_more, 59), None);
+}
+
+#[test]
+fn no_split_if_load_is_low_or_even_or_balancing_is_off() {
+    let choice = |change: &dyn Fn(&mut RecordSet, &mut ObservedState)| {
+        let (mut records, mut observed, now) = world();
+        observed.loads.insert((2, 1), 5_000);
+        change(&mut records, &mut observed);
+        first_choice(&mut AutoSplit::default(), (&records, &observed), now, 200)
+            .map(|(_, what)| what)
+    };
+    assert_eq!(choice(&|_, _| ()), Some((2, SplitBy::Load)));
+    assert_eq!(
+        choice(&|_, observed| observed.loads.extend([((2, 1), 1_999)])),
+        None,
+        "load too low"
+    );
+    assert_eq!(
+        choice(&|records, observed| {
+            observed.loads.extend([((2, 1), 1_999)]);
+            records.operations.split_load = 100;
+        }),
+        Some((2, SplitBy::Load)),
+        "the threshold is configurable"
+    );
+    let same = |_: &mut RecordSet, observed: &mut ObservedState| {
+        observed.loads.extend((1..=SHARDS).map(|shard| ((shard, 1), 5_000)));
+    };
+    assert_eq!(choice(&same), None, "all shards have equal load");
+    assert_eq!(choice(&|records, _| records.operations.balancing_off = true), None);
+    let one = |records: &mut RecordSet, _: &mut ObservedState| records.map.nodes.truncate(1);
+    assert_eq!(choice(&one), None, "no other node could take load");
+    let dead = |records: &mut RecordSet, observed: &mut ObservedState| {
+        // All three nodes lead the same load.
+        observed.loads.extend((1..=SHARDS).map(|shard| ((shard, 1), 500)));
+        observed.loads.extend([((2, 1), 5_000), ((4, 1), 5_000), ((7, 1), 5_500)]);
+        let lost = Instant::now() - Duration::from_secs(400);
+        for id in 4..=6 {
+            let state = v1::NodeState::Active.into();
+            records.map.nodes.push(v1::Node { id, state, ..Default::default() });
+            observed.unreachable.insert(id, lost);
+        }
+    };
+    assert_eq!(choice(&dead), None, "dead nodes do not lower the mean");
+    let busy = |records: &mut RecordSet, _: &mut ObservedState| {
+        let state = v1::OperationState::Running.into();
+        records.operations.list.push(v1::ClusterOperation { state, ..Default::default() });
+    };
+    assert_eq!(choice(&busy), None, "one operation at a time");
+    let large = |_: &mut RecordSet, observed: &mut ObservedState| {
+        observed.loads.clear();
+        observed.bytes.insert(5, 64 << 30);
+    };
+    assert_eq!(choice(&large), Some((5, SplitBy::Size)));
+    let meta = |_: &mut RecordSet, observed: &mut ObservedState| {
+        observed.loads = [((0, 1), 9_000)].into();
+        observed.bytes.insert(0, 64 << 30);
+    };
+    assert_eq!(choice(&meta), None, "the meta group has no arc");
+}
+
+#[test]
+fn refused_split_is_reported_and_backs_off() {
+    let (records, mut observed, now) = world();
+    observed.bytes.insert(5, 64 << 30);
+    let mut splits = AutoSplit::default();
+    assert_eq!(
+        first_choice(&mut splits, (&records, &observed), now, 1),
+        Some((0, (5, SplitBy::Size)))
+    );
+    splits.refused(5, "one entity".to_owned(), now);
+    assert_eq!(splits.reasons(), [(5, "one entity".to_owned())].into());
+    assert_eq!(first_choice(&mut splits, (&records, &observed), now, 299), None);
+    let later = now + Duration::from_secs(300);
+    assert_eq!(
+        first_choice(&mut splits, (&records, &observed), later, 9),
+        Some((0, (5, SplitBy::Size)))
+    );
+    assert!(splits.reasons().is_empty());
+}
+
+fn buckets(loads: &[u64]) -> Vec<peer::LoadBucket> {
+    let bucket = |(start, load): (u64, &u64)| peer::LoadBucket {
+        start: 100 + start * 10,
+        reads: load / 2,
+        writes: load - load / 2,
+    };
+    (0..).zip(loads).map(bucket).collect()
+}
+
+#[test]
+fn load_split_halves_the_load_and_skips_a_hot_entity() {
+    let shard = v1::Shard { id: 4, start: 100, end: 140, ..Default::default() };
+    let at = |loads: &[u64]| {
+        let points = peer::SplitPoints { load: buckets(loads), ..Default::default() };
+        split_point(&shard, &points, SplitBy::Load)
+    };
+    assert_eq!(at(&[10, 10, 10, 10]), Ok(120));
+    assert_eq!(at(&[40, 5, 5, 10]), Ok(110));
+    assert_eq!(at(&[5, 5, 10, 40]), Ok(130));
+    assert!(at(&[0, 0, 0, 0]).is_err_and(|why| why.contains("no recent load")));
+    let hot = at(&[1, 97, 1, 1]);
+    assert!(hot.is_err_and(|why| why.contains("97 %") && why.contains("entity")));
+    assert_eq!(at(&[20, 75, 3, 2]), Ok(110), "other keys are split from the hot spot");
+    let by_size = |by_size| {
+        let points = peer::SplitPoints { by_size, ..Default::default() };
+        split_point(&shard, &points, SplitBy::Size)
+    };
+    assert_eq!(by_size(Some(117)), Ok(117));
+    assert!(by_size(None).is_err() && by_size(Some(100)).is_err() && by_size(Some(140)).is_err());
+}

@@ -1,0 +1,149 @@
+//! Starts automatic operations: empties decommissioned or lost nodes, replaces missing voters and,
+//! if enabled, rebalances replicas.
+//!
+//! `planning` supplies the moves; `operations` advances them.
+
+mod start;
+mod repair;
+mod full_disks;
+mod prune_nodes;
+
+use std::time::Duration;
+
+use coracle_proto::v1;
+use tokio::time::Instant;
+use v1::{NodeState, OperationKind, OperationState};
+
+use super::operations::OperationSpec;
+use super::planning::{make_plan, moves_of, settings, transfers_of};
+use crate::observed::ObservedState;
+use crate::operations_record::is_active;
+use crate::placement::model::Goal;
+use crate::record_set::RecordSet;
+use repair::{RepairContext, cancel_needless, evacuate_node, replace_voters};
+use start::{begin, check_backoff};
+
+/// Minimum interval between leader-only rebalances: reported load covers the last 30 s.
+const LEADER_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Records automatic operations for departing nodes, missing voters and balance. Returns whether
+/// anything changed.
+pub fn schedule(
+    records: &mut RecordSet,
+    observed: &ObservedState,
+    now: Instant,
+    now_ms: u64,
+) -> bool {
+    let mut changed = cancel_needless(records, observed);
+    let leaving: Vec<(u64, OperationKind)> = records
+        .map
+        .nodes
+        .iter()
+        .filter_map(|node| match node.state() {
+            NodeState::Decommissioning => Some((node.id, OperationKind::Decommission)),
+            _ if observed.is_node_lost(node, &records.operations, now) => {
+                Some((node.id, OperationKind::Repair))
+            }
+            _ => None,
+        })
+        .collect();
+    let context = RepairContext::new(records, observed, now);
+    for departure in leaving {
+        changed |= evacuate_node(records, &context, departure, now_ms);
+    }
+    changed |= replace_voters(records, &context, now_ms);
+    changed |= full_disks::relieve(records, &context, now_ms);
+    changed |= prune_nodes::prune(records, observed, now);
+    let is_idle = records.operations.active().next().is_none();
+    if is_idle && !records.operations.balancing_off && observed.is_stable(records, now) {
+        changed |= balance(records, observed, now, now_ms);
+    }
+    changed
+}
+
+/// Starts an automatic rebalance. Leader-only rebalances need load and are rate-limited.
+fn balance(records: &mut RecordSet, observed: &ObservedState, now: Instant, now_ms: u64) -> bool {
+    let kind = OperationKind::Balance;
+    let Some(failures) = check_backoff(&records.operations, kind, 0, now_ms) else {
+        return false;
+    };
+    let plan = make_plan(records, observed, Goal::Balance, now);
+    let (moves, transfers) = (moves_of(&plan), transfers_of(&plan));
+    if moves.is_empty() {
+        let load: u64 = records.map.shards.iter().map(|shard| observed.load(shard.id)).sum();
+        let has_load = load > settings(records, observed, Goal::Balance).load_slack_min;
+        let last = records.operations.list.iter().rev().find(|it| it.kind() == kind);
+        let interval_ms = u64::try_from(LEADER_INTERVAL.as_millis()).unwrap_or(u64::MAX);
+        let is_early = last.is_some_and(|last| now_ms < last.ended_ms.saturating_add(interval_ms));
+        if transfers.is_empty() || !has_load || is_early {
+            return false;
+        }
+        // Earlier leader-only rebalances have nothing to undo and would crowd the history.
+        records.operations.list.retain(|op| op.kind() != kind || op.moves_all > 0 || is_active(op));
+    }
+    begin(
+        records,
+        OperationSpec { kind, moves, transfers, failures, ..OperationSpec::default() },
+        now_ms,
+    )
+}
+
+/// Returns the balancer's status for the API.
+pub fn balancer_status(
+    records: &RecordSet,
+    observed: &ObservedState,
+    now: Instant,
+) -> v1::Balancing {
+    let operations = &records.operations;
+    let mut reasons = Vec::new();
+    let active: Vec<_> = operations.active().collect();
+    let state = if !active.is_empty() {
+        let messages = active.iter().map(|operation| &operation.message);
+        reasons.extend(messages.filter(|message| !message.is_empty()).cloned());
+        let paused = active.iter().any(|it| it.state() == OperationState::Paused);
+        if paused {
+            reasons.push("an operation is paused".to_owned());
+        }
+        let moving = active.iter().flat_map(|operation| &operation.moves);
+        let moving = moving.into_iter().any(|step| step.state() == OperationState::Running);
+        match moving || reasons.is_empty() {
+            true => v1::BalancerState::InProgress,
+            false => v1::BalancerState::Stalled,
+        }
+    } else if operations.balancing_off {
+        v1::BalancerState::Off
+    } else if !observed.is_stable(records, now) {
+        reasons.extend(
+            observed.missing_nodes(records, now).map(|node| format!("n{node} is unreachable")),
+        );
+        let lost = observed.damaged.len();
+        if lost > 0 {
+            reasons.push(format!("{lost} replicas are damaged: they are replaced first"));
+        }
+        v1::BalancerState::Starting
+    } else {
+        let plan = make_plan(records, observed, Goal::Balance, now);
+        reasons.extend(full_disks::reasons(records, observed));
+        reasons.extend(observed.split_refusals.values().cloned());
+        reasons.extend(plan.stalls.iter().map(ToString::to_string));
+        match reasons.is_empty() {
+            true => v1::BalancerState::Ready,
+            false => v1::BalancerState::Stalled,
+        }
+    };
+    v1::Balancing {
+        state: state.into(),
+        reasons,
+        automatic: !operations.balancing_off,
+        moves_at_a_time: operations.moves_at_a_time(),
+        down_after_ms: operations.down_after_ms(),
+        disk_fill_max: operations.disk_fill_max(),
+        threshold: operations.threshold,
+        split_bytes: operations.split_bytes(),
+        split_load: operations.split_load(),
+        split_pause_ms: operations.split_pause_ms(),
+    }
+}
+
+#[cfg(test)]
+mod tests;

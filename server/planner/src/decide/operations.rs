@@ -1,0 +1,622 @@
+//! Advances operations: recorded work on replicas that survives a change of controller.
+//!
+//! Pure functions of the records decide when moves start, finish or fail, and when an operation
+//! ends. Operations are written in one batch with the map, so the next controller sees all
+//! progress. The balancer plans the moves; replica reconciliation changes the groups.
+//!
+//! A move *starts* by recording a joining replica and the voter that it replaces. It is *done* when
+//! the map, which follows the group, has the new voter and not the old one. If the replica is
+//! abandoned before it votes, the move is retried a few times.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use coracle_proto::limits::REPLICAS_MAX;
+use coracle_proto::{peer, v1};
+use v1::{NodeState, OperationKind, OperationState};
+
+use crate::observed::has_majority;
+use crate::operations_record::{Operations, has_ended, is_active};
+use crate::record_set::RecordSet;
+
+/// Maximum active operations; more get `CONFLICT`. Cluster-wide plans run alone, and other
+/// operations are few.
+const ACTIVE_MAX: usize = 4;
+/// Additional slots for repairs and decommissions, one per lost or departing node.
+const REPAIRS_MAX: usize = 16;
+/// Maximum moves, and transfers, per operation, since all operations share one value. The next plan
+/// picks up the rest.
+pub const MOVES_MAX: usize = 2_048;
+/// Attempts before a move fails.
+const ATTEMPTS_MAX: u32 = 3;
+/// Concurrent moves to one node. Each sends it a snapshot.
+const MOVES_PER_NODE: usize = 2;
+/// Maximum replicas of a shard at rest. A move needs one more, and a map with more than
+/// [`REPLICAS_MAX`] is rejected entirely.
+pub const REPLICAS_AT_REST_MAX: usize = REPLICAS_MAX - 1;
+/// Message of work that a repair preempted.
+const PREEMPTED: &str = "preempted by a repair of its shard";
+
+/// Observed node state that decides whether a move can proceed.
+#[derive(Debug, Clone, Default)]
+pub struct Reachability {
+    /// Unreachable nodes.
+    pub unreachable: BTreeSet<u64>,
+    /// Nodes to which no move may start, with the reason.
+    pub ineligible: BTreeMap<u64, &'static str>,
+    /// Permanently lost nodes.
+    pub lost: BTreeSet<u64>,
+    /// Shards whose leader only other nodes reach. It keeps leading, but gets no membership
+    /// commands.
+    pub cut_off: BTreeSet<u64>,
+}
+
+impl Reachability {
+    /// Returns whether a running move's nodes let it finish. A blocked move uses no resources and
+    /// does not count against concurrency limits.
+    fn can_proceed(&self, map: &v1::ShardMap, step: &v1::OperationMove) -> bool {
+        let shard = map.shards.iter().find(|shard| shard.id == step.shard);
+        !self.unreachable.contains(&step.to_node)
+            && !self.cut_off.contains(&step.shard)
+            && shard.is_some_and(|shard| has_majority(shard, &self.unreachable))
+    }
+
+    /// Returns whether a node became unreachable only recently. No move to it starts, or it would
+    /// get all their snapshots at once on its return.
+    fn is_briefly_down(&self, node: u64) -> bool {
+        self.unreachable.contains(&node)
+            && !self.ineligible.contains_key(&node)
+            && !self.lost.contains(&node)
+    }
+}
+
+/// Parameters of a new operation.
+#[derive(Debug, Clone, Default)]
+pub struct OperationSpec {
+    pub kind: OperationKind,
+    pub node: u64,
+    pub undoes: u64,
+    /// Consecutive earlier failures of the same work.
+    pub failures: u32,
+    pub moves: Vec<v1::PlannedMove>,
+    pub transfers: Vec<v1::PlannedTransfer>,
+}
+
+/// Returns whether this kind follows a cluster-wide plan. Two such plans would undo each other.
+fn is_cluster_wide(kind: OperationKind) -> bool {
+    matches!(kind, OperationKind::Rebalance | OperationKind::Balance | OperationKind::Undo)
+}
+
+/// Returns the priority, lowest first: repairs, decommissions, then optimizations.
+fn priority(kind: OperationKind) -> u8 {
+    match kind {
+        OperationKind::Repair => 0,
+        OperationKind::Decommission => 1,
+        _ => 2,
+    }
+}
+
+/// Returns whether this kind is a repair or a decommission.
+fn is_urgent(kind: OperationKind) -> bool {
+    priority(kind) < 2
+}
+
+/// Checks the limit on active operations. Decommissions never use up the slots of repairs.
+pub fn check_capacity(operations: &Operations, kind: OperationKind) -> Result<(), String> {
+    let limit = ACTIVE_MAX + usize::from(is_urgent(kind)) * REPAIRS_MAX;
+    let counts = |other: &&v1::ClusterOperation| {
+        let reshapes = other.split.is_some() || other.merge.is_some();
+        !reshapes && (kind != OperationKind::Repair || other.kind() == kind)
+    };
+    match operations.active().filter(counts).count() < limit {
+        true => Ok(()),
+        false => Err(format!("{limit} operations are already in progress")),
+    }
+}
+
+/// Records a new operation; the error is for the requester. Repairs and decommissions preempt
+/// pending moves and skip shards with running ones. Other kinds are refused if their shards are
+/// busy.
+pub fn begin(records: &mut RecordSet, spec: OperationSpec, now_ms: u64) -> Result<u64, String> {
+    let operations = &records.operations;
+    let active: Vec<&v1::ClusterOperation> = operations.active().collect();
+    let reshapes = |other: &v1::ClusterOperation| other.split.is_some() || other.merge.is_some();
+    let active: Vec<_> = active.into_iter().filter(|other| !reshapes(other)).collect();
+    let other =
+        active.iter().find(|other| is_cluster_wide(spec.kind) || is_cluster_wide(other.kind()));
+    let is_urgent = is_urgent(spec.kind);
+    if let Some(other) = other.filter(|_| !is_urgent) {
+        return Err(format!("operation {} is in progress: wait for it, or cancel it", other.id));
+    }
+    check_capacity(operations, spec.kind)?;
+    if is_urgent {
+        preempt(&mut records.operations, spec.kind, &spec.moves);
+    }
+    let operations = &records.operations;
+    let mut moves = Vec::new();
+    for planned in &spec.moves {
+        if is_urgent && operations.blocks_repair(planned.shard) {
+            continue;
+        }
+        if !is_urgent && operations.is_busy(planned.shard) {
+            return Err(format!("another operation is already moving s{}", planned.shard));
+        }
+        moves.push(to_recorded(&records.map, planned)?);
+        if moves.len() == MOVES_MAX {
+            break;
+        }
+    }
+    if spec.kind == OperationKind::Repair && moves.is_empty() {
+        // An empty repair would end and restart endlessly, publishing a new map each time.
+        return Err("none of its replicas can be moved yet".to_owned());
+    }
+    let id = operations.last_id + 1;
+    let operations = &mut records.operations;
+    operations.last_id = id;
+    operations.list.push(v1::ClusterOperation {
+        id,
+        kind: spec.kind.into(),
+        state: OperationState::Running.into(),
+        moves_all: moves.len() as u32,
+        moves,
+        transfers: spec.transfers.into_iter().take(MOVES_MAX).collect(),
+        began_ms: now_ms,
+        node: spec.node,
+        undoes: spec.undoes,
+        failures: spec.failures,
+        ..Default::default()
+    });
+    Ok(id)
+}
+
+/// Cancels pending lower-priority moves of these shards, and merges that are still colocating
+/// replicas. A pending split waits on its own. Returns whether anything changed.
+pub fn preempt(
+    operations: &mut Operations,
+    kind: OperationKind,
+    moves: &[v1::PlannedMove],
+) -> bool {
+    let is_claimed = |shard: u64| moves.iter().any(|planned| planned.shard == shard);
+    let mut changed = false;
+    for operation in &mut operations.list {
+        if !is_active(operation) || priority(operation.kind()) <= priority(kind) {
+            continue;
+        }
+        let gathers = operation.merge.as_ref().is_some_and(|merge| {
+            merge.step() <= v1::MergeStep::Gather
+                && (is_claimed(merge.left) || is_claimed(merge.right))
+        });
+        if gathers && !operation.cancelling {
+            operation.cancelling = true;
+            operation.message = PREEMPTED.to_owned();
+            changed = true;
+        }
+        for step in &mut operation.moves {
+            if is_claimed(step.shard) && step.state() == OperationState::Pending {
+                step.state = OperationState::Cancelled.into();
+                step.message = PREEMPTED.to_owned();
+                changed = true;
+            }
+        }
+    }
+    changed
+}
+
+/// Adds moves to a running repair or decommission. Returns whether anything changed.
+pub fn extend(records: &mut RecordSet, id: u64, moves: &[v1::PlannedMove]) -> bool {
+    let kind = records.operations.find(id).map(v1::ClusterOperation::kind).unwrap_or_default();
+    let preempted = preempt(&mut records.operations, kind, moves);
+    let open = |operation: &v1::ClusterOperation| {
+        operation.moves.iter().filter(|step| !has_ended(step.state())).count()
+    };
+    let open = records.operations.find(id).map_or(0, open);
+    let new: Vec<v1::OperationMove> = moves
+        .iter()
+        .filter(|planned| !records.operations.blocks_repair(planned.shard))
+        .filter_map(|planned| to_recorded(&records.map, planned).ok())
+        .take(MOVES_MAX.saturating_sub(open))
+        .collect();
+    let operation = records.operations.list.iter_mut().find(|operation| operation.id == id);
+    let Some(operation) = operation.filter(|_| !new.is_empty()) else {
+        return preempted;
+    };
+    // Finished moves are only counted, to bound the record. Failed ones are kept for the final
+    // message.
+    operation.moves.retain(|step| match step.state() {
+        OperationState::Failed => open > 0 && new.iter().all(|retry| retry.shard != step.shard),
+        state => !has_ended(state),
+    });
+    operation.moves_all = operation.moves_done + (operation.moves.len() + new.len()) as u32;
+    operation.moves.extend(new);
+    operation.message.clear();
+    true
+}
+
+/// Converts a planned move to its recorded form, resolving the source replica.
+pub fn to_recorded(
+    map: &v1::ShardMap,
+    planned: &v1::PlannedMove,
+) -> Result<v1::OperationMove, String> {
+    let shard = map.shards.iter().find(|shard| shard.id == planned.shard);
+    let shard = shard.ok_or_else(|| format!("there is no shard s{}", planned.shard))?;
+    let from = match planned.from_node {
+        0 => 0,
+        node => {
+            let voter = shard
+                .replicas
+                .iter()
+                .find(|replica| replica.node == node && replica.role() == v1::ReplicaRole::Voter);
+            let voter = voter.ok_or_else(|| format!("no voter of s{} is on n{node}", shard.id))?;
+            voter.id
+        }
+    };
+    if planned.from_node == 0 && planned.to_node == 0 {
+        return Err(format!("a move of s{} has neither source nor target", shard.id));
+    }
+    Ok(v1::OperationMove {
+        shard: shard.id,
+        from_replica: from,
+        from_node: planned.from_node,
+        to_node: planned.to_node,
+        bytes: planned.bytes,
+        state: OperationState::Pending.into(),
+        ..Default::default()
+    })
+}
+
+/// Updates operations from the map and starts moves as limits and reachability allow. Returns
+/// whether anything changed.
+pub fn advance(records: &mut RecordSet, reach: &Reachability, now_ms: u64) -> bool {
+    // Fast path: this runs several times a second.
+    if records.operations.active().next().is_none() {
+        return false;
+    }
+    let before = (records.operations.clone(), records.ids);
+    let mut list = std::mem::take(&mut records.operations.list);
+    let mut map_changed = false;
+    for operation in list.iter_mut().filter(|operation| is_active(operation)) {
+        map_changed |= update_moves(records, operation);
+    }
+    records.operations.list = list;
+    start_moves(records, reach);
+    let mut list = std::mem::take(&mut records.operations.list);
+    for operation in list.iter_mut().filter(|operation| is_active(operation)) {
+        end_if_done(records, operation, reach, now_ms);
+    }
+    records.operations.list = list;
+    records.operations.prune_history();
+    map_changed || before != (records.operations.clone(), records.ids)
+}
+
+/// Updates an operation's moves from the map. Returns whether the map changed.
+fn update_moves(records: &mut RecordSet, operation: &mut v1::ClusterOperation) -> bool {
+    let (cancelling, mut map_changed) = (operation.cancelling, false);
+    for step in &mut operation.moves {
+        match step.state() {
+            OperationState::Pending if cancelling => {
+                step.state = OperationState::Cancelled.into();
+            }
+            OperationState::Running => {
+                if cancelling {
+                    map_changed |= roll_back(records, step);
+                }
+                map_changed |= update_move(records, step, cancelling);
+            }
+            _ => continue,
+        }
+        if step.state() == OperationState::Done {
+            operation.moves_done += 1;
+        }
+    }
+    map_changed
+}
+
+/// Rolls a move back: the joining replica leaves and the source stays. If the group has promoted
+/// the new replica meanwhile, the map learns that later and keeps it. Returns whether anything
+/// changed.
+fn roll_back(records: &mut RecordSet, step: &v1::OperationMove) -> bool {
+    let RecordSet { map, leaving, .. } = records;
+    let Some(shard) = map.shards.iter_mut().find(|shard| shard.id == step.shard) else {
+        return false;
+    };
+    let incoming = |replica: &v1::Replica| replica.id == step.to_replica && replica.joining;
+    let withdrawn = shard.replicas.iter().filter(|replica| incoming(replica)).map(|replica| {
+        let (shard, replica, node) = (step.shard, replica.id, replica.node);
+        peer::LeavingReplica { shard, replica, node, ..Default::default() }
+    });
+    let before = leaving.len();
+    leaving.extend(withdrawn);
+    shard.replicas.retain(|replica| !incoming(replica));
+    let outgoing = shard.replicas.iter_mut().find(|replica| replica.id == step.from_replica);
+    let restored = outgoing.filter(|replica| replica.goes).map(|replica| replica.goes = false);
+    leaving.len() > before || restored.is_some()
+}
+
+/// Updates one running move. Returns whether the map changed.
+fn update_move(records: &mut RecordSet, step: &mut v1::OperationMove, cancelling: bool) -> bool {
+    let shard = records.map.shards.iter().find(|shard| shard.id == step.shard);
+    let find = |id: u64| shard.and_then(|shard| shard.replicas.iter().find(|r| r.id == id));
+    let incoming = find(step.to_replica).filter(|_| step.to_node != 0);
+    let outgoing = find(step.from_replica).filter(|_| step.from_replica != 0);
+    let is_promoted = step.to_node == 0
+        || incoming
+            .is_some_and(|incoming| incoming.role() == v1::ReplicaRole::Voter && !incoming.joining);
+    let lost = step.to_node != 0 && incoming.is_none();
+    let (state, message) = match (is_promoted, outgoing) {
+        (true, None) => (OperationState::Done, String::new()),
+        _ if cancelling && (lost || step.to_node == 0) => {
+            (OperationState::Cancelled, String::new())
+        }
+        // A sole voter can be removed only after its replacement votes.
+        (true, Some(outgoing)) if !outgoing.goes && step.to_node != 0 => {
+            let outgoing = outgoing.id;
+            let shards = records.map.shards.iter_mut().filter(|shard| shard.id == step.shard);
+            let mut replicas = shards.flat_map(|shard| &mut shard.replicas);
+            replicas.find(|r| r.id == outgoing).into_iter().for_each(|replica| replica.goes = true);
+            return true;
+        }
+        _ if lost && step.attempts >= ATTEMPTS_MAX => {
+            let why =
+                format!("n{} did not accept the replica in {ATTEMPTS_MAX} attempts", step.to_node);
+            (OperationState::Failed, why)
+        }
+        _ if lost => {
+            step.to_replica = 0;
+            let why = format!("n{} did not accept the replica: retrying", step.to_node);
+            (OperationState::Pending, why)
+        }
+        (false, None) if step.from_replica != 0 => {
+            roll_back(records, step);
+            let why = format!("the voter on n{} was removed outside this move", step.from_node);
+            (OperationState::Failed, why)
+        }
+        _ => return false,
+    };
+    step.state = state.into();
+    step.message = message;
+    false
+}
+
+/// Starts moves up to the concurrency limit: repairs first, then older operations.
+fn start_moves(records: &mut RecordSet, reach: &Reachability) {
+    let mut slots = records.operations.moves_at_a_time() as usize;
+    let mut inbound: BTreeMap<u64, usize> = BTreeMap::new();
+    // A shard's voters change one at a time, and never during a split or merge.
+    let shards = records.map.shards.iter().map(|shard| shard.id);
+    let mut moving: BTreeSet<u64> =
+        shards.filter(|shard| records.operations.is_reshape_locked(*shard)).collect();
+    for step in records.operations.running_moves() {
+        moving.insert(step.shard);
+        if reach.can_proceed(&records.map, step) {
+            *inbound.entry(step.to_node).or_default() += 1;
+            slots = slots.saturating_sub(1);
+        }
+    }
+    if slots == 0 {
+        return;
+    }
+    let mut list = std::mem::take(&mut records.operations.list);
+    let running = list.iter_mut().filter(|op| op.state() == OperationState::Running);
+    let steps = running.flat_map(|operation| {
+        let kind = operation.kind();
+        operation.moves.iter_mut().map(move |step| (kind, step))
+    });
+    let mut steps: Vec<_> =
+        steps.filter(|(_, step)| step.state() == OperationState::Pending).collect();
+    let even = with_even_voters(&records.map);
+    steps.sort_by_key(|(kind, step)| {
+        (priority(*kind), step.from_replica != 0 || !even.contains(&step.shard))
+    });
+    for (kind, step) in steps {
+        if slots == 0 {
+            break;
+        }
+        let count = inbound.entry(step.to_node).or_default();
+        let full = step.to_node != 0 && *count >= MOVES_PER_NODE;
+        if full || reach.is_briefly_down(step.to_node) || moving.contains(&step.shard) {
+            continue;
+        }
+        let shard = records.map.shards.iter().find(|shard| shard.id == step.shard);
+        if shard.is_some_and(|shard| !has_majority(shard, &reach.unreachable)) {
+            moving.insert(step.shard);
+            if is_urgent(kind) {
+                // Replanned once the shard has a quorum, so that other repairs need not wait.
+                step.state = OperationState::Cancelled.into();
+                step.message = format!("no majority of s{} answers", step.shard);
+            }
+            continue;
+        }
+        if reach.cut_off.contains(&step.shard) {
+            // These moves use no slots, and would all run at once when the link returns.
+            continue;
+        }
+        match start_move(records, step, reach) {
+            Ok(true) => {
+                (slots, *count) = (slots - 1, *count + 1);
+                moving.insert(step.shard);
+                step.state = OperationState::Running.into();
+            }
+            Ok(false) => drop(moving.insert(step.shard)),
+            Err(why) => {
+                step.message = why;
+                step.state = OperationState::Failed.into();
+            }
+        }
+    }
+    records.operations.list = list;
+}
+
+/// Returns the shards with an even number of voters, which get their next voter first. Two voters
+/// must both be up, so a growing one-node cluster should leave that state quickly.
+fn with_even_voters(map: &v1::ShardMap) -> BTreeSet<u64> {
+    let voters = |shard: &v1::Shard| {
+        shard.replicas.iter().filter(|it| it.role() == v1::ReplicaRole::Voter).count()
+    };
+    let even = map.shards.iter().filter(|shard| voters(shard).is_multiple_of(2));
+    even.map(|shard| shard.id).collect()
+}
+
+/// Records the start of a move. Returns false if it must wait, and an error if it can never start.
+fn start_move(
+    records: &mut RecordSet,
+    step: &mut v1::OperationMove,
+    reach: &Reachability,
+) -> Result<bool, String> {
+    if let Some(why) = reach.ineligible.get(&step.to_node) {
+        return Err(format!("n{} {why}", step.to_node));
+    }
+    let on_target = |leaving: &peer::LeavingReplica| {
+        leaving.shard == step.shard && leaving.node == step.to_node
+    };
+    let target_is_active = records.map.nodes.iter().any(|node| {
+        node.id == step.to_node
+            && matches!(node.state(), NodeState::Active | NodeState::Unspecified)
+    });
+    let target_has_leaving = records.leaving.iter().any(on_target);
+    let shard = records.map.shards.iter_mut().find(|shard| shard.id == step.shard);
+    let shard = shard.ok_or_else(|| format!("there is no shard s{} any more", step.shard))?;
+    if step.from_replica != 0 && shard.replicas.iter().all(|r| r.id != step.from_replica) {
+        return Err(format!("the replica on n{} is already gone", step.from_node));
+    }
+    let is_changing = |replica: &v1::Replica| replica.becomes_voter || replica.goes;
+    if shard.forming || shard.replicas.iter().any(is_changing) || target_has_leaving {
+        return Ok(false);
+    }
+    if step.to_node == 0 {
+        let outgoing = shard.replicas.iter_mut().find(|replica| replica.id == step.from_replica);
+        outgoing.ok_or("the replica is already gone")?.goes = true;
+    } else {
+        if !target_is_active {
+            return Err(format!("n{} takes no replicas", step.to_node));
+        }
+        let is_full = shard.replicas.len() > REPLICAS_AT_REST_MAX;
+        let existing = shard.replicas.iter_mut().find(|replica| replica.node == step.to_node);
+        let id = existing.as_ref().map_or(records.ids.next_replica, |replica| replica.id);
+        let incoming = v1::Replica {
+            id,
+            node: step.to_node,
+            role: v1::ReplicaRole::Learner.into(),
+            joining: true,
+            becomes_voter: true,
+            replaces: step.from_replica,
+            goes: false,
+        };
+        match existing {
+            // A read replica already has the data: promote it. A new read replica may be added
+            // later.
+            Some(replica) if replica.role() == v1::ReplicaRole::Learner && !replica.joining => {
+                *replica = incoming;
+            }
+            Some(_) => {
+                let (node, shard) = (step.to_node, step.shard);
+                return Err(format!("n{node} already holds a replica of s{shard}"));
+            }
+            None if is_full => {
+                return Err(format!(
+                    "s{} already has the maximum of {REPLICAS_MAX} replicas",
+                    shard.id
+                ));
+            }
+            None => {
+                shard.replicas.push(incoming);
+                records.ids.next_replica += 1;
+            }
+        }
+        step.to_replica = id;
+    }
+    step.attempts += 1;
+    step.message.clear();
+    Ok(true)
+}
+
+/// Ends an operation that has no work left.
+fn end_if_done(
+    records: &mut RecordSet,
+    operation: &mut v1::ClusterOperation,
+    reach: &Reachability,
+    now_ms: u64,
+) {
+    // Splits and merges end through their own steps.
+    let reshapes = operation.split.is_some() || operation.merge.is_some();
+    if reshapes || operation.moves.iter().any(|step| !has_ended(step.state())) {
+        return;
+    }
+    let failed = operation.moves.iter().filter(|step| step.state() == OperationState::Failed);
+    let failed: Vec<&str> = failed.map(|step| step.message.as_str()).collect();
+    let state = if operation.cancelling {
+        OperationState::Cancelled
+    } else if operation.kind() == OperationKind::Decommission {
+        // Do not wait for a lost node to delete its files: it was just switched off early.
+        let is_emptied = match reach.lost.contains(&operation.node) {
+            true => !hosts_replicas(&records.map, operation.node),
+            false => is_empty(records, operation.node),
+        };
+        if !is_emptied {
+            return;
+        }
+        let node = records.map.nodes.iter_mut().find(|node| node.id == operation.node);
+        if let Some(node) = node.filter(|node| node.state() == NodeState::Decommissioning) {
+            node.state = NodeState::Decommissioned.into();
+        }
+        OperationState::Done
+    } else if !failed.is_empty() {
+        operation.message = format!("{} moves failed: {}", failed.len(), failed[0]);
+        OperationState::Failed
+    } else if !operation.transfers.is_empty() {
+        return;
+    } else {
+        OperationState::Done
+    };
+    operation.transfers.clear();
+    operation.state = state.into();
+    operation.ended_ms = now_ms;
+}
+
+/// Returns whether the map has a replica on a node.
+pub fn hosts_replicas(map: &v1::ShardMap, node: u64) -> bool {
+    let mut replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
+    replicas.any(|replica| replica.node == node)
+}
+
+/// Returns whether a node has no replicas, not even leaving ones.
+fn is_empty(records: &RecordSet, node: u64) -> bool {
+    !hosts_replicas(&records.map, node)
+        && records.leaving.iter().all(|leaving| leaving.node != node)
+}
+
+/// Returns the transfers of operations whose moves have all ended.
+pub fn due_transfers(records: &RecordSet) -> Vec<v1::PlannedTransfer> {
+    let operations = records.operations.active().filter(|operation| {
+        operation.state() == OperationState::Running
+            && operation.moves.iter().all(|step| has_ended(step.state()))
+    });
+    operations.flat_map(|operation| operation.transfers.iter().copied()).collect()
+}
+
+/// Removes completed or abandoned transfers. Returns whether any operation had them.
+pub fn forget_transfers(records: &mut RecordSet, finished: &[v1::PlannedTransfer]) -> bool {
+    let before = records.operations.clone();
+    for operation in &mut records.operations.list {
+        operation.transfers.retain(|transfer| !finished.contains(transfer));
+    }
+    before != records.operations
+}
+
+/// Returns the moves that undo an operation, in reverse order.
+pub fn reversed(operation: &v1::ClusterOperation) -> OperationSpec {
+    let done = operation.moves.iter().filter(|step| step.state() == OperationState::Done);
+    let moves = done.rev().map(|step| v1::PlannedMove {
+        shard: step.shard,
+        from_node: step.to_node,
+        to_node: step.from_node,
+        bytes: step.bytes,
+    });
+    OperationSpec {
+        kind: OperationKind::Undo,
+        undoes: operation.id,
+        moves: moves.collect(),
+        ..OperationSpec::default()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,552 @@
+//! Holds the controller's observed state: node liveness, disk usage, shard sizes and loads, lost
+//! replicas.
+//!
+//! Node reports update it; the balancer reads it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use coracle_proto::{peer, v1};
+use prost::Message;
+use tokio::time::Instant;
+use v1::NodeState;
+
+use super::operations_record::Operations;
+use super::replica_status::{is_damaged_voter, is_lost_role};
+use crate::placement::model::{Disk, NodeRole};
+use crate::record_set::RecordSet;
+
+/// Time for which the node set must be unchanged before rebalancing, since nodes join and restart
+/// one by one. All nodes must also be reachable.
+const STABLE_AFTER: Duration = Duration::from_secs(10);
+/// Time without contact after which a node is unreachable and gets no replicas or leaderships.
+pub const UNREACHABLE_AFTER: Duration = Duration::from_secs(5);
+/// Time for which a voter must be reported damaged or absent before it is replaced. Its node's map
+/// may briefly differ from the controller's.
+const REPLICA_LOST_AFTER: Duration = Duration::from_secs(10);
+/// Hysteresis against flapping: a full node takes replicas again once its free space exceeds the
+/// reserve by the reserve divided by this.
+const HYSTERESIS_DIVISOR: u64 = 4;
+
+/// Balancer settings for metrics. All zero on nodes other than the controller.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct BalancerSettings {
+    /// Number of active operations.
+    pub active: usize,
+    /// Whether automatic balancing is on.
+    pub automatic: bool,
+    /// Size threshold of automatic splits.
+    pub split_bytes: u64,
+    /// Load threshold of automatic splits, in keys per second.
+    pub split_load: u64,
+}
+
+/// Observed state of the cluster. Reset when this node loses meta leadership.
+#[derive(Debug, Clone, Default)]
+pub struct ObservedState {
+    /// Balancer settings.
+    pub settings: BalancerSettings,
+    /// Unreachable nodes, and since when.
+    pub unreachable: BTreeMap<u64, Instant>,
+    /// Last reported disk usage of each node.
+    pub disks: BTreeMap<u64, Disk>,
+    /// Nodes whose free disk space is below the reserve.
+    pub full: BTreeSet<u64>,
+    /// Leaving replicas that their groups have removed. Only their files remain to be deleted.
+    pub removed: BTreeSet<u64>,
+    /// Size of each shard in bytes, as reported by its leader.
+    pub bytes: BTreeMap<u64, u64>,
+    /// Shards whose leaders report no out-of-range keys.
+    pub cleaned: BTreeSet<u64>,
+    /// Keys read and written per second, by shard and node.
+    pub loads: BTreeMap<(u64, u64), u64>,
+    /// Leader node of each shard.
+    pub leaders: BTreeMap<u64, u64>,
+    /// Shards to check again because their leader or membership may have changed.
+    pub to_recheck: BTreeSet<u64>,
+    /// Reason why each large or hot shard is not split automatically.
+    pub split_refusals: BTreeMap<u64, String>,
+    /// Replicas reported as damaged, absent or stopped, and since when.
+    pub damaged: BTreeMap<u64, Instant>,
+    /// Damaged replicas that still vote.
+    pub damaged_voting: BTreeSet<u64>,
+    /// Lost replicas in each node's last report.
+    pub reported_lost: BTreeMap<u64, BTreeSet<u64>>,
+    /// Nodes and (shard, node) pairs that get no new replicas for now.
+    pub avoided_nodes: BTreeSet<u64>,
+    pub avoided_targets: BTreeSet<(u64, u64)>,
+    /// The node ids, and when they last changed.
+    pub nodes: Option<(Vec<u64>, Instant)>,
+    /// Time of each node's last report.
+    pub reported_at: BTreeMap<u64, Instant>,
+    /// Nodes that respond but have not opened their replicas yet, and since when.
+    pub starting: BTreeMap<u64, Instant>,
+    /// Latest time at which any reporting node had, or before a restart may have had, contact with
+    /// each node.
+    pub last_contact: BTreeMap<u64, Instant>,
+}
+
+/// Returns a lower bound on the time since the last contact. Without contact since this node
+/// started, there may have been some just before.
+pub fn contact_age(age: Option<Duration>, uptime: Duration) -> Duration {
+    age.unwrap_or(uptime)
+}
+
+impl ObservedState {
+    /// Applies a node's report. Returns the term of each shard that the node leads.
+    pub fn apply_report(
+        &mut self,
+        node: u64,
+        report: &peer::NodeReport,
+        now: Instant,
+    ) -> BTreeMap<u64, u64> {
+        self.reported_at.insert(node, now);
+        self.starting.remove(&node);
+        for contact in &report.heard {
+            let at = now.checked_sub(Duration::from_millis(contact.silent_ms)).unwrap_or(now);
+            let last = self.last_contact.entry(contact.node).or_insert(at);
+            *last = at.max(*last);
+        }
+        if report.disk_total_bytes > 0 {
+            let (capacity, reserve) = (report.disk_total_bytes, report.disk_reserve_bytes);
+            let used = capacity.saturating_sub(report.disk_free_bytes);
+            self.disks.insert(node, Disk { capacity, used, reserve });
+            let hysteresis =
+                if self.full.contains(&node) { reserve / HYSTERESIS_DIVISOR } else { 0 };
+            match report.disk_free_bytes < reserve.saturating_add(hysteresis) {
+                true => self.full.insert(node),
+                false => self.full.remove(&node),
+            };
+        }
+        let (mut led_terms, mut lost) = (BTreeMap::new(), BTreeSet::new());
+        self.loads.retain(|(_, at), _| *at != node);
+        for replica in &report.replicas {
+            let Ok(replica) = v1::GroupStatus::decode(replica.clone()) else { continue };
+            match is_damaged_voter(&replica) {
+                true => self.damaged_voting.insert(replica.replica),
+                false => self.damaged_voting.remove(&replica.replica),
+            };
+            if is_lost_role(&replica.role) {
+                self.damaged.entry(replica.replica).or_insert(now);
+                lost.insert(replica.replica);
+                continue;
+            }
+            self.damaged.remove(&replica.replica);
+            let load = replica.reads_per_second.saturating_add(replica.writes_per_second);
+            self.loads.insert((replica.shard, node), load);
+            if replica.role == "leader" {
+                led_terms.insert(replica.shard, replica.term);
+                self.bytes.insert(replica.shard, replica.state_bytes);
+                match replica.foreign_free > 0 {
+                    true => self.cleaned.insert(replica.shard),
+                    false => self.cleaned.remove(&replica.shard),
+                };
+            }
+        }
+        // A freshly started node may briefly report the child of a pending split as absent.
+        let before = self.reported_lost.insert(node, lost.clone()).unwrap_or_default();
+        for replica in before.difference(&lost) {
+            self.damaged.remove(replica);
+        }
+        led_terms
+    }
+
+    /// Copies the balancer settings and the number of active operations.
+    pub fn note_settings(&mut self, operations: &Operations) {
+        self.settings = BalancerSettings {
+            active: operations.active().count(),
+            automatic: !operations.balancing_off,
+            split_bytes: operations.split_bytes(),
+            split_load: operations.split_load(),
+        };
+    }
+
+    /// Drops the state of nodes and shards that have left the map.
+    pub fn prune(&mut self, map: &v1::ShardMap) {
+        // Use sets: there may be thousands of entries, several times a second.
+        let nodes: BTreeSet<u64> = map.nodes.iter().map(|node| node.id).collect();
+        let shards: BTreeSet<u64> = map.shards.iter().map(|shard| shard.id).collect();
+        let is_node = |id: &u64| nodes.contains(id);
+        let is_shard = |id: &u64| shards.contains(id);
+        // An unreachable node's last report either reflected its shutdown or will be repeated.
+        let replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
+        let replicas = replicas.filter(|replica| !self.unreachable.contains_key(&replica.node));
+        let replicas: BTreeSet<u64> = replicas.map(|replica| replica.id).collect();
+        self.disks.retain(|node, _| is_node(node));
+        // An unreachable node takes no replicas anyway, and reports its disk when it returns.
+        self.full.retain(|node| is_node(node) && !self.unreachable.contains_key(node));
+        self.reported_at.retain(|node, _| is_node(node));
+        self.last_contact.retain(|node, _| is_node(node));
+        self.reported_lost.retain(|node, _| is_node(node));
+        self.starting.retain(|node, _| is_node(node));
+        self.bytes.retain(|shard, _| is_shard(shard));
+        self.cleaned.retain(is_shard);
+        self.loads.retain(|(shard, node), _| is_shard(shard) && is_node(node));
+        self.damaged.retain(|replica, _| replicas.contains(replica));
+        self.damaged_voting.retain(|replica| replicas.contains(replica));
+    }
+
+    /// Returns whether a node counts as reachable. One that is slow to open its replicas, or
+    /// crash-loops before that, serves nothing and counts as unreachable until it reports.
+    pub fn is_reachable(&self, node: u64, age: Option<Duration>, now: Instant) -> bool {
+        let since = self.starting.get(&node);
+        age.is_some_and(|age| age < UNREACHABLE_AFTER)
+            && since.is_none_or(|since| now.duration_since(*since) < UNREACHABLE_AFTER)
+    }
+
+    /// Returns whether any node may be in contact with this one. True until the first reports.
+    pub fn may_have_contact(&self, node: u64, now: Instant) -> bool {
+        let last = self.last_contact.get(&node);
+        self.reported_at.is_empty()
+            || last.is_some_and(|last| now.duration_since(*last) < UNREACHABLE_AFTER)
+    }
+
+    /// Returns the shards whose leader is unreachable, but in contact with other nodes.
+    pub fn cut_off_shards(&self, now: Instant) -> BTreeSet<u64> {
+        let is_cut_off =
+            |node: u64| self.unreachable.contains_key(&node) && self.may_have_contact(node, now);
+        let cut_off = self.leaders.iter().filter(|(_, node)| is_cut_off(**node));
+        cut_off.map(|(shard, _)| *shard).collect()
+    }
+
+    /// Returns a shard's load summed over its replicas, so that leader changes do not affect it.
+    pub fn load(&self, shard: u64) -> u64 {
+        let loads = self.loads.range((shard, 0)..=(shard, u64::MAX));
+        loads.fold(0, |sum, (_, load)| sum.saturating_add(*load))
+    }
+
+    /// Returns whether a replica has been reported lost for long enough to replace it.
+    pub fn is_replica_lost(&self, replica: u64, now: Instant) -> bool {
+        let since = self.damaged.get(&replica);
+        since.is_some_and(|since| now.duration_since(*since) >= REPLICA_LOST_AFTER)
+    }
+
+    /// Returns whether a node counts as permanently lost.
+    pub fn is_node_lost(&self, node: &v1::Node, operations: &Operations, now: Instant) -> bool {
+        let down_after = Duration::from_millis(operations.down_after_ms());
+        let unreachable = self.unreachable.get(&node.id);
+        node.state() == NodeState::Gone
+            || unreachable.is_some_and(|since| now.duration_since(*since) >= down_after)
+    }
+
+    pub fn role(&self, node: &v1::Node, operations: &Operations, now: Instant) -> NodeRole {
+        match node.state() {
+            _ if self.is_node_lost(node, operations, now) => NodeRole::Lost,
+            NodeState::Decommissioning | NodeState::Decommissioned => NodeRole::Departing,
+            _ if self.unreachable.contains_key(&node.id) => NodeRole::Unreachable,
+            NodeState::Active if !self.accepts_replicas(node.id) => NodeRole::Cordoned,
+            state => NodeRole::of(state),
+        }
+    }
+
+    /// Returns whether a node's disk space and recent failures allow new replicas.
+    pub fn accepts_replicas(&self, node: u64) -> bool {
+        !self.full.contains(&node) && !self.avoided_nodes.contains(&node)
+    }
+
+    /// Returns the (shard, node) pairs without space for the read replicas that the `shedding` nodes
+    /// shed. Without this check, two nearly full disks would fill each other in turn.
+    pub fn without_space(
+        &self,
+        map: &v1::ShardMap,
+        shedding: &BTreeSet<u64>,
+    ) -> BTreeSet<(u64, u64)> {
+        let is_shed = |replica: &v1::Replica| {
+            replica.role() == v1::ReplicaRole::Learner && shedding.contains(&replica.node)
+        };
+        let shards = map.shards.iter().filter(|shard| shard.replicas.iter().any(is_shed));
+        let is_tight = |shard: u64, disk: &Disk| {
+            // A shard of unknown size fits nowhere. Nothing fits on a node with an unknown reserve;
+            // the first release does not report it.
+            let bytes = self.bytes.get(&shard).copied().unwrap_or(u64::MAX);
+            let used = disk.used.saturating_add(bytes);
+            disk.reserve == 0 || Disk { used, ..*disk }.shortfall() > 0
+        };
+        let tight = shards.flat_map(|shard| {
+            let disks = self.disks.iter().filter(move |(_, disk)| is_tight(shard.id, disk));
+            disks.map(move |(node, _)| (shard.id, *node))
+        });
+        tight.collect()
+    }
+
+    /// Returns whether a node is reachable and has reported. Such a node sheds only replicas that
+    /// do not fit.
+    pub fn is_available(&self, node: u64) -> bool {
+        self.reported_at.contains_key(&node) && !self.unreachable.contains_key(&node)
+    }
+
+    /// Returns whether a majority of a shard's voters is reachable, as membership changes require.
+    pub fn has_majority(&self, shard: &v1::Shard) -> bool {
+        has_majority(shard, &self.unreachable.keys().copied().collect())
+    }
+
+    /// Returns the leaving replicas that only await deletion on unreachable nodes.
+    pub fn stranded(&self, leaving: &[peer::LeavingReplica]) -> BTreeSet<u64> {
+        let is_stranded = |leaving: &&peer::LeavingReplica| {
+            self.removed.contains(&leaving.replica) && self.unreachable.contains_key(&leaving.node)
+        };
+        leaving.iter().filter(is_stranded).map(|leaving| leaving.replica).collect()
+    }
+
+    /// Backdates each node's outage from this controller's first observation (`noticed`) to the last
+    /// possible contact with any node, so that the grace period survives a change of controller.
+    /// Applies only once all reachable nodes have reported. Another unreachable node may have had
+    /// contact until it dropped out itself, so a report of it can move the start forward.
+    pub fn unreachable_since(
+        &self,
+        map: &v1::ShardMap,
+        noticed: &BTreeMap<u64, Instant>,
+    ) -> BTreeMap<u64, Instant> {
+        let is_removed =
+            |node: &v1::Node| matches!(node.state(), NodeState::Gone | NodeState::Decommissioned);
+        let has_reported = |node: &v1::Node| {
+            is_removed(node)
+                || noticed.contains_key(&node.id)
+                || self.reported_at.contains_key(&node.id)
+        };
+        if !map.nodes.iter().all(has_reported) {
+            return noticed.clone();
+        }
+        let observers: Vec<u64> = map
+            .nodes
+            .iter()
+            .filter(|node| !is_removed(node) && noticed.contains_key(&node.id))
+            .map(|node| node.id)
+            .collect();
+        let since = |(node, noticed): (&u64, &Instant)| {
+            // The node's own last contact, and that of other unreachable nodes that may have
+            // reached it until then.
+            let contacts = std::iter::once(node)
+                .chain(&observers)
+                .map(|observer| self.last_contact.get(observer));
+            let last = contacts.map(|last_contact| last_contact.copied().unwrap_or(*noticed)).max();
+            (*node, last.map_or(*noticed, |last| last.min(*noticed)))
+        };
+        noticed.iter().map(since).collect()
+    }
+
+    /// Returns the nodes that balancing waits for: all but removed nodes and lost nodes without
+    /// voters.
+    fn expected_nodes<'a>(
+        &'a self,
+        records: &'a RecordSet,
+        now: Instant,
+    ) -> impl Iterator<Item = &'a v1::Node> {
+        let map = &records.map;
+        map.nodes.iter().filter(move |node| {
+            !matches!(node.state(), NodeState::Gone | NodeState::Decommissioned)
+                && (!self.is_node_lost(node, &records.operations, now) || hosts_voter(map, node.id))
+        })
+    }
+
+    /// Returns the expected nodes that are unreachable.
+    pub fn missing_nodes<'a>(
+        &'a self,
+        records: &'a RecordSet,
+        now: Instant,
+    ) -> impl Iterator<Item = u64> + 'a {
+        let expected = self.expected_nodes(records, now).map(|node| node.id);
+        expected.filter(move |node| self.unreachable.contains_key(node))
+    }
+
+    /// Returns whether the cluster is stable enough to balance: the node set is unchanged for a
+    /// while, all nodes are reachable and have reported, no replica is lost, and all shard sizes
+    /// are known. Partial sizes would look like imbalance.
+    pub fn is_stable(&self, records: &RecordSet, now: Instant) -> bool {
+        let since = self.nodes.as_ref().map(|(_, since)| *since);
+        let sized = |shard: &v1::Shard| shard.forming || self.bytes.contains_key(&shard.id);
+        since.is_some_and(|at| now.duration_since(at) >= STABLE_AFTER)
+            && self.missing_nodes(records, now).next().is_none()
+            && self.damaged.is_empty()
+            && records.map.shards.iter().all(sized)
+            && self.expected_nodes(records, now).all(|node| self.reported_at.contains_key(&node.id))
+    }
+}
+
+/// Returns whether the map has a voter on a node. Read replicas do not count: they stay forever if
+/// no other node can take them.
+fn hosts_voter(map: &v1::ShardMap, node: u64) -> bool {
+    let mut replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
+    replicas.any(|replica| replica.node == node && replica.role() == v1::ReplicaRole::Voter)
+}
+
+/// Returns whether a majority of a shard's voters is outside `silent`.
+pub fn has_majority(shard: &v1::Shard, unreachable: &BTreeSet<u64>) -> bool {
+    let voters = shard.replicas.iter().filter(|replica| replica.role() == v1::ReplicaRole::Voter);
+    let (reachable, total) = voters.fold((0, 0), |(reachable, total), voter| {
+        (reachable + usize::from(!unreachable.contains(&voter.node)), total + 1)
+    });
+    2 * reachable > total
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn map(nodes: u64) -> v1::ShardMap {
+        let node = |id| v1::Node { id, state: NodeState::Active.into(), ..Default::default() };
+        v1::ShardMap { nodes: (1..=nodes).map(node).collect(), ..Default::default() }
+    }
+
+    fn contacts(others: &[(u64, Duration)]) -> peer::NodeReport {
+        let to_proto = |(node, age): &(u64, Duration)| peer::NodeHeard {
+            node: *node,
+            silent_ms: age.as_millis() as u64,
+        };
+        peer::NodeReport { heard: others.iter().map(to_proto).collect(), ..Default::default() }
+    }
+
+    #[test]
+    fn grace_period_survives_a_controller_change() {
+        // n4 is down. n1 to n3 are up; n3 started a minute ago.
+        let (map, now) = (map(4), Instant::now() + 1_000 * SECOND);
+        let (mut observed, noticed) = (ObservedState::default(), BTreeMap::from([(4, now)]));
+        observed.apply_report(1, &contacts(&[(2, SECOND), (4, 70 * SECOND)]), now);
+        observed.apply_report(3, &contacts(&[(1, SECOND), (4, 60 * SECOND)]), now);
+        assert_eq!(observed.unreachable_since(&map, &noticed)[&4], now, "n2 has not reported");
+        observed.apply_report(2, &contacts(&[(4, 50 * SECOND)]), now);
+        observed.unreachable = observed.unreachable_since(&map, &noticed);
+        assert_eq!(observed.unreachable[&4], now - 50 * SECOND, "the last contact of any node");
+        let (operations, later) = (Operations::default(), now + 250 * SECOND);
+        assert!(
+            observed.is_node_lost(&map.nodes[3], &operations, later),
+            "the five minutes are over"
+        );
+        assert!(
+            !observed.is_node_lost(&map.nodes[3], &operations, later - SECOND),
+            "and not sooner"
+        );
+    }
+
+    #[test]
+    fn node_stuck_in_startup_counts_as_unreachable() {
+        let (mut observed, now) = (ObservedState::default(), Instant::now());
+        assert!(observed.is_reachable(3, Some(SECOND), now));
+        assert!(
+            !observed.is_reachable(3, Some(UNREACHABLE_AFTER), now)
+                && !observed.is_reachable(3, None, now)
+        );
+        observed.starting.insert(3, now);
+        assert!(
+            observed.is_reachable(3, Some(SECOND), now + 4 * SECOND),
+            "still starting normally"
+        );
+        assert!(!observed.is_reachable(3, Some(SECOND), now + 5 * SECOND));
+        observed.apply_report(3, &contacts(&[]), now + 9 * SECOND);
+        assert!(observed.is_reachable(3, Some(SECOND), now + 9 * SECOND));
+    }
+
+    #[test]
+    fn replica_is_lost_only_while_reported_lost() {
+        let absent = |replica| {
+            let role = crate::replica_status::ABSENT.to_owned();
+            v1::GroupStatus { replica, role, ..Default::default() }.encode_to_vec().into()
+        };
+        let report = |replicas: &[u64]| peer::NodeReport {
+            replicas: replicas.iter().copied().map(absent).collect(),
+            ..Default::default()
+        };
+        let (mut observed, now) = (ObservedState::default(), Instant::now());
+        observed.apply_report(1, &report(&[7, 8]), now);
+        observed.apply_report(2, &report(&[9]), now + SECOND);
+        // The node has now learned that a pending split will create replica 7.
+        observed.apply_report(1, &report(&[8]), now + 2 * SECOND);
+        let lost = |replica| observed.is_replica_lost(replica, now + 12 * SECOND);
+        assert_eq!([7, 8, 9].map(lost), [false, true, true]);
+    }
+
+    #[test]
+    fn shed_read_replicas_need_space_on_the_target() {
+        let replica = |node, role: v1::ReplicaRole| v1::Replica {
+            id: node,
+            node,
+            role: role.into(),
+            ..Default::default()
+        };
+        let shard =
+            |id, role| v1::Shard { id, replicas: vec![replica(1, role)], ..Default::default() };
+        let shards = vec![shard(5, v1::ReplicaRole::Learner), shard(6, v1::ReplicaRole::Voter)];
+        let map = v1::ShardMap { shards, ..map(3) };
+        let disk = |used| Disk { capacity: 100, used, reserve: 10 };
+        let mut observed = ObservedState {
+            disks: [(1, disk(95)), (2, disk(71)), (3, disk(70))].into(),
+            bytes: [(5, 10), (6, 90)].into(),
+            ..ObservedState::default()
+        };
+        assert_eq!(observed.without_space(&map, &[1].into()), [(5, 1), (5, 2)].into());
+        assert_eq!(observed.without_space(&map, &BTreeSet::new()), BTreeSet::new());
+        observed.disks.insert(4, Disk { capacity: 100, used: 0, reserve: 0 });
+        assert!(
+            observed.without_space(&map, &[1].into()).contains(&(5, 4)),
+            "a node of the first release"
+        );
+        observed.disks.remove(&4);
+        observed.bytes.remove(&5);
+        assert_eq!(
+            observed.without_space(&map, &[1].into()),
+            [(5, 1), (5, 2), (5, 3)].into(),
+            "unknown shard size"
+        );
+    }
+
+    #[test]
+    fn unreachable_node_is_not_counted_as_full() {
+        let (map, now) = (map(2), Instant::now());
+        let mut observed = ObservedState { full: [1, 2].into(), ..ObservedState::default() };
+        observed.unreachable.insert(2, now);
+        observed.prune(&map);
+        assert_eq!(observed.full, [1].into());
+    }
+
+    #[test]
+    fn outage_is_not_backdated_if_a_peer_has_contact() {
+        let (map, now) = (map(3), Instant::now() + 1_000 * SECOND);
+        let (mut observed, since) = (ObservedState::default(), now - 9 * SECOND);
+        observed.apply_report(1, &contacts(&[(3, 400 * SECOND)]), now);
+        observed.apply_report(2, &contacts(&[(3, Duration::ZERO)]), now);
+        let noticed = BTreeMap::from([(3, since)]);
+        assert_eq!(observed.unreachable_since(&map, &noticed)[&3], since, "n2 still reaches n3");
+    }
+
+    #[test]
+    fn unreachable_peer_may_have_had_contact() {
+        // Only n2, the former controller, reaches n3. n2 drops out; n1 takes over, and n4 is up.
+        let (map, now) = (map(4), Instant::now() + 1_000 * SECOND);
+        let (mut observed, operations) = (ObservedState::default(), Operations::default());
+        let mut noticed = BTreeMap::from([(3, now - 5 * SECOND), (2, now)]);
+        observed.apply_report(1, &contacts(&[(2, 5 * SECOND), (3, 400 * SECOND)]), now);
+        observed.apply_report(4, &contacts(&[(2, 6 * SECOND), (3, 400 * SECOND)]), now);
+        observed.unreachable = observed.unreachable_since(&map, &noticed);
+        assert_eq!(observed.unreachable[&3], now - 5 * SECOND, "n2 may have reached n3 until then");
+        assert_eq!(observed.unreachable[&2], now - 5 * SECOND);
+        assert!(!observed.is_node_lost(&map.nodes[2], &operations, now));
+        // Both stay unreachable, and n3's grace period keeps running.
+        noticed.insert(3, now);
+        let later = now + 200 * SECOND;
+        observed.apply_report(1, &contacts(&[(2, 205 * SECOND), (3, 600 * SECOND)]), later);
+        observed.apply_report(4, &contacts(&[(2, 206 * SECOND), (3, 600 * SECOND)]), later);
+        assert_eq!(observed.unreachable_since(&map, &noticed)[&3], now - 5 * SECOND);
+        // n2 was only partitioned, and reached n3 all along.
+        noticed.remove(&2);
+        observed.apply_report(2, &contacts(&[(1, SECOND), (3, SECOND)]), later);
+        assert_eq!(
+            observed.unreachable_since(&map, &noticed)[&3],
+            now,
+            "this controller's first observation"
+        );
+    }
+
+    #[test]
+    fn restarted_peer_may_have_had_contact() {
+        // As above, but n2 only restarted a second ago, after three seconds down.
+        let (map, now) = (map(4), Instant::now() + 1_000 * SECOND);
+        let (mut observed, noticed) = (ObservedState::default(), BTreeMap::from([(3, now)]));
+        observed.apply_report(1, &contacts(&[(2, SECOND), (3, 400 * SECOND)]), now);
+        observed.apply_report(4, &contacts(&[(2, SECOND), (3, 400 * SECOND)]), now);
+        observed.apply_report(2, &contacts(&[(1, SECOND), (3, contact_age(None, SECOND))]), now);
+        assert_eq!(observed.unreachable_since(&map, &noticed)[&3], now - SECOND);
+        assert_eq!(contact_age(Some(9 * SECOND), 70 * SECOND), 9 * SECOND, "known contact");
+    }
+}

@@ -1,0 +1,292 @@
+//! Defines the record of active and finished operations and of the balancer settings.
+//!
+//! This file only encodes and queries the record. The controller advances the operations.
+
+use coracle_proto::{peer, v1};
+use prost::Message;
+use v1::OperationState;
+
+/// Finished operations to keep. The newest keeps its moves, as does the newest that moved anything,
+/// for undo.
+const ENDED_MAX: usize = 16;
+/// Default limit on concurrent moves in the cluster.
+const MOVES_AT_A_TIME: u32 = 4;
+/// Default time for which a node may be unreachable before its replicas are replaced. Even a slow
+/// restart takes less.
+const NODE_LOST_AFTER_MS: u64 = 5 * 60 * 1_000;
+
+/// Default maximum disk usage that moves may cause, in thousandths.
+const DISK_FILL_MAX: u32 = 850;
+
+/// Default size threshold of automatic splits. Moving a shard of this size takes half an hour.
+const SPLIT_BYTES: u64 = 64 << 30;
+/// Default load threshold of automatic splits, in keys per second. Below it, one leader suffices.
+const SPLIT_LOAD: u64 = 2_000;
+/// Default pause between reshapes on a node. Each disturbs the node for about 150 ms, a thirtieth
+/// of this.
+const SPLIT_PAUSE_MS: u64 = 5_000;
+
+/// Request ids kept for deduplication. Retries come within seconds, and operators send few
+/// requests.
+const REQUESTS_MAX: usize = 64;
+
+/// The record of operations.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Operations {
+    /// Active and recently finished operations, oldest first.
+    pub list: Vec<v1::ClusterOperation>,
+    /// Highest assigned operation id.
+    pub last_id: u64,
+    /// Whether automatic balancing is off, and with it automatic splits and merges.
+    pub balancing_off: bool,
+    /// 0 means the default.
+    pub moves_at_a_time: u32,
+    /// 0 means the default.
+    pub down_after_ms: u64,
+    /// 0 means the default.
+    pub disk_fill_max: u32,
+    /// Excess over a node's share, in thousandths, up to which nothing is rebalanced.
+    pub threshold: u32,
+    /// 0 means the default.
+    pub split_bytes: u64,
+    /// 0 means the default.
+    pub split_load: u64,
+    /// `None` means the default.
+    pub split_pause_ms: Option<u64>,
+    /// Initial shard count plus operators' splits minus their merges; 0 if unknown. Automatic
+    /// merges never go below it.
+    pub shards_requested: u64,
+    /// Recent operator request ids and their operations, newest last.
+    pub requests: Vec<peer::AskedOperation>,
+}
+
+impl Operations {
+    /// Encodes the record.
+    pub fn to_proto(&self) -> peer::Operations {
+        peer::Operations {
+            operations: self.list.iter().map(|op| op.encode_to_vec().into()).collect(),
+            last_id: self.last_id,
+            manual: self.balancing_off,
+            moves_at_a_time: self.moves_at_a_time,
+            down_after_ms: self.down_after_ms,
+            disk_fill_max: self.disk_fill_max,
+            threshold: self.threshold,
+            split_bytes: self.split_bytes,
+            split_load: self.split_load,
+            shards_asked: self.shards_requested,
+            split_pause_ms: self.split_pause_ms,
+            asked: self.requests.clone(),
+        }
+    }
+
+    pub fn from_proto(record: peer::Operations) -> Result<Self, prost::DecodeError> {
+        let list = record.operations.into_iter().map(v1::ClusterOperation::decode);
+        Ok(Self {
+            list: list.collect::<Result<_, _>>()?,
+            last_id: record.last_id,
+            balancing_off: record.manual,
+            moves_at_a_time: record.moves_at_a_time,
+            down_after_ms: record.down_after_ms,
+            disk_fill_max: record.disk_fill_max,
+            threshold: record.threshold,
+            split_bytes: record.split_bytes,
+            split_load: record.split_load,
+            shards_requested: record.shards_asked,
+            split_pause_ms: record.split_pause_ms,
+            requests: record.asked,
+        })
+    }
+
+    /// Returns the operation of an already handled request. Id 0 never matches.
+    pub fn find_request(&self, request: u64) -> Option<u64> {
+        let entry = self.requests.iter().find(|entry| request != 0 && entry.request == request);
+        entry.map(|entry| entry.operation)
+    }
+
+    /// Records the operation of a request, for deduplication.
+    pub fn record_request(&mut self, request: u64, operation: u64) {
+        if request != 0 {
+            self.requests.push(peer::AskedOperation { request, operation });
+            self.requests.drain(..self.requests.len().saturating_sub(REQUESTS_MAX));
+        }
+    }
+
+    /// Returns the limit on concurrent moves in the cluster.
+    pub fn moves_at_a_time(&self) -> u32 {
+        if self.moves_at_a_time == 0 { MOVES_AT_A_TIME } else { self.moves_at_a_time }
+    }
+
+    /// Returns how long a node may be unreachable before its replicas are replaced.
+    pub fn down_after_ms(&self) -> u64 {
+        if self.down_after_ms == 0 { NODE_LOST_AFTER_MS } else { self.down_after_ms }
+    }
+
+    /// Returns the maximum disk usage that moves may cause, in thousandths. Compactions and
+    /// checkpoints need the rest.
+    pub fn disk_fill_max(&self) -> u32 {
+        if self.disk_fill_max == 0 { DISK_FILL_MAX } else { self.disk_fill_max }
+    }
+
+    /// Returns the size threshold of automatic splits.
+    pub fn split_bytes(&self) -> u64 {
+        if self.split_bytes == 0 { SPLIT_BYTES } else { self.split_bytes }
+    }
+
+    /// Returns the load threshold of automatic splits, in keys per second.
+    pub fn split_load(&self) -> u64 {
+        if self.split_load == 0 { SPLIT_LOAD } else { self.split_load }
+    }
+
+    /// Returns the pause between the end of a reshape and the next one on any of its nodes.
+    pub fn split_pause_ms(&self) -> u64 {
+        self.split_pause_ms.unwrap_or(SPLIT_PAUSE_MS)
+    }
+
+    /// Adjusts the requested shard count.
+    pub fn adjust_shard_count(&mut self, delta: i64) {
+        if self.shards_requested > 0 {
+            self.shards_requested = self.shards_requested.saturating_add_signed(delta).max(1);
+        }
+    }
+
+    /// Returns the running and paused operations.
+    pub fn active(&self) -> impl Iterator<Item = &v1::ClusterOperation> {
+        self.list.iter().filter(|operation| is_active(operation))
+    }
+
+    pub fn find(&self, id: u64) -> Option<&v1::ClusterOperation> {
+        self.list.iter().find(|operation| operation.id == id)
+    }
+
+    /// Returns whether a shard has a pending or running move, split or merge.
+    pub fn is_busy(&self, shard: u64) -> bool {
+        self.has_open_move(shard) || self.active().any(|operation| reshapes(operation, shard))
+    }
+
+    /// Returns whether a move, split or merge blocks a shard's repair. A pending split does not: it
+    /// waits for moves itself.
+    pub fn blocks_repair(&self, shard: u64) -> bool {
+        let is_pending = |op: &v1::ClusterOperation| op.split.is_some() && !locks_membership(op);
+        self.has_open_move(shard) || self.active().any(|op| reshapes(op, shard) && !is_pending(op))
+    }
+
+    /// Returns whether a shard has a pending or running move.
+    pub fn has_open_move(&self, shard: u64) -> bool {
+        let mut moves = self.active().flat_map(|operation| &operation.moves);
+        moves.any(|step| step.shard == shard && !has_ended(step.state()))
+    }
+
+    /// Returns whether a split or merge has locked a shard's membership and alone controls its arc
+    /// and epoch.
+    pub fn is_reshape_locked(&self, shard: u64) -> bool {
+        self.active().any(|operation| reshapes(operation, shard) && locks_membership(operation))
+    }
+
+    /// Returns whether a shard has an active split or merge, at any step.
+    pub fn has_reshape(&self, shard: u64) -> bool {
+        self.active().any(|operation| reshapes(operation, shard))
+    }
+
+    /// Returns whether a shard has a running move.
+    pub fn is_moving(&self, shard: u64) -> bool {
+        self.running_moves().any(|step| step.shard == shard)
+    }
+
+    pub fn running_moves(&self) -> impl Iterator<Item = &v1::OperationMove> {
+        let moves = self.active().flat_map(|operation| &operation.moves);
+        moves.filter(|step| step.state() == OperationState::Running)
+    }
+
+    pub fn prune_history(&mut self) {
+        let ended = self.list.iter().filter(|operation| !is_active(operation)).count();
+        let mut surplus = ended.saturating_sub(ENDED_MAX);
+        self.list.retain(|operation| {
+            let is_pruned = surplus > 0 && !is_active(operation);
+            surplus -= usize::from(is_pruned);
+            !is_pruned
+        });
+        let has_moved = |operation: &&v1::ClusterOperation| {
+            let mut moves = operation.moves.iter();
+            !is_active(operation) && moves.any(|step| step.state() == OperationState::Done)
+        };
+        let undoable = self.list.iter().rev().find(has_moved).map(|operation| operation.id);
+        let mut ended = self.list.iter_mut().filter(|operation| !is_active(operation));
+        ended.next_back();
+        ended.filter(|operation| Some(operation.id) != undoable).for_each(|operation| {
+            // Keep failed voter replacements, so that only their shards back off.
+            let replaces_voters =
+                operation.kind() == v1::OperationKind::Repair && operation.node == 0;
+            operation
+                .moves
+                .retain(|step| replaces_voters && step.state() == OperationState::Failed);
+            operation.transfers.clear();
+        });
+    }
+}
+
+/// Returns whether an operation splits or merges a shard.
+fn reshapes(operation: &v1::ClusterOperation, shard: u64) -> bool {
+    let split = operation.split.as_ref().is_some_and(|split| split.shard == shard);
+    let merge = operation.merge.as_ref();
+    split || merge.is_some_and(|merge| merge.left == shard || merge.right == shard)
+}
+
+/// Returns whether a reshape has reached a step that forbids membership changes.
+fn locks_membership(operation: &v1::ClusterOperation) -> bool {
+    let split = operation.split.as_ref();
+    split.is_some_and(|split| split.step() == v1::SplitStep::Split)
+        || operation.merge.as_ref().is_some_and(|merge| merge.step() > v1::MergeStep::Gather)
+}
+
+/// Returns whether an operation is running or paused.
+pub fn is_active(operation: &v1::ClusterOperation) -> bool {
+    matches!(operation.state(), OperationState::Running | OperationState::Paused)
+}
+
+/// Returns whether the state of an operation or move is final.
+pub fn has_ended(state: OperationState) -> bool {
+    use OperationState::{Cancelled, Done, Failed};
+    matches!(state, Done | Cancelled | Failed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn last_operation_with_moves_stays_undoable() {
+        let ended = |id, state: OperationState| {
+            let moves = vec![v1::OperationMove { state: state.into(), ..Default::default() }];
+            v1::ClusterOperation { id, state: state.into(), moves, ..Default::default() }
+        };
+        let mut operations = Operations::default();
+        let with_moves = |operations: &Operations| {
+            let with_moves =
+                operations.list.iter().filter(|with_moves| !with_moves.moves.is_empty());
+            with_moves.map(|with_moves| with_moves.id).collect::<Vec<_>>()
+        };
+        for (id, state, kept) in [
+            (1, OperationState::Done, vec![1]),
+            (2, OperationState::Cancelled, vec![1, 2]),
+            (3, OperationState::Cancelled, vec![1, 3]),
+            (4, OperationState::Done, vec![4]),
+        ] {
+            operations.list.push(ended(id, state));
+            operations.prune_history();
+            assert_eq!(with_moves(&operations), kept);
+        }
+    }
+
+    #[test]
+    fn recent_nonzero_request_ids_are_remembered() {
+        let mut operations = Operations::default();
+        operations.record_request(0, 1);
+        assert_eq!((operations.find_request(0), operations.requests.len()), (None, 0));
+        for request in 1..=100 {
+            operations.record_request(request, request + 7);
+        }
+        assert_eq!(operations.find_request(100), Some(107));
+        assert_eq!((operations.find_request(36), operations.find_request(37)), (None, Some(44)));
+        assert_eq!(Operations::from_proto(operations.to_proto()), Ok(operations));
+    }
+}

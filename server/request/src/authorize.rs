@@ -1,0 +1,295 @@
+//! Authorizes, limits and audits a client's operation before the router serves it. Forwarded
+//! requests do not pass through here: the node that they entered has done this.
+
+use bytes::Bytes;
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::shard_map::{DEFAULT_KEYSPACE_NAME, split_fence};
+use coracle_proto::v1::pipeline_request::Operation;
+use coracle_proto::v1::pipeline_response::Result as Answer;
+use coracle_proto::v1::{self, Role};
+use coracle_proto::{entity, limits};
+use coracle_server_security::access::{Keys, Need, Rights};
+use coracle_server_security::limit::Turn;
+
+use super::admission::Permit;
+use super::context::{Origin, RequestContext};
+use super::response::payload_bytes;
+use super::router::Router;
+use super::shard_request::{self, find_keyspace, is_write, name_of};
+
+impl Router {
+    /// Serves one operation of a client, whose request has `bytes`. See
+    /// [`Router::admit_and_execute`].
+    pub async fn serve_client(
+        &self,
+        rights: &Rights,
+        bytes: u64,
+        mut operation: Option<Operation>,
+        ctx: &RequestContext,
+    ) -> Result<(Answer, Permit), Fault> {
+        let Some(known) = &mut operation else {
+            return self.admit_and_execute(bytes, None, ctx).await;
+        };
+        let Some(keyspace) = self.authorize(rights, known, ctx).await? else {
+            return self.admit_and_execute(bytes, operation, ctx).await;
+        };
+        if !ctx.is_charged {
+            charge(rights, known, keyspace, bytes)?;
+        }
+        let _turn = self.take_turn(rights, keyspace, bytes, ctx).await?;
+        if let Some(Some(id)) = shard_request::request_id(known) {
+            rights.separate_id(id, ctx.id_secret);
+        }
+        let is_audited = rights.audits(keyspace, is_write(known));
+        let audited = is_audited.then(|| PendingAudit::new(rights, known));
+        let ctx = ctx.authorized_for(rights, keyspace);
+        let served = self.admit_and_execute(bytes, operation, &ctx).await;
+        if let Ok((response, _)) = &served {
+            rights.charge_response(keyspace, (0, payload_bytes(response)));
+        }
+        if let Some(mut audited) = audited {
+            audited.error = served.as_ref().err().cloned();
+        }
+        served
+    }
+
+    /// Checks the caller's grants, and returns the id of the operation's keyspace if it has one.
+    pub async fn authorize(
+        &self,
+        rights: &Rights,
+        operation: &Operation,
+        ctx: &RequestContext,
+    ) -> Result<Option<u32>, Fault> {
+        if matches!(operation, Operation::FixVersion(_) | Operation::PinVersion(_)) {
+            // Nodes send these to each other, and they affect all keyspaces of a shard.
+            rights.authorize(name_of(operation), &Need::cluster(Role::Admin))?;
+        }
+        check_count(operation)?;
+        let Some(name) = keyspace_name(operation) else { return Ok(None) };
+        let keyspace = self.keyspace_id(name, ctx).await.map_err(|fault| match fault.reason {
+            Reason::NotAllowed => rights.report_refusal(name_of(operation), name, fault),
+            _ => fault,
+        })?;
+        check_grants(rights, operation, keyspace)?;
+        Ok(Some(keyspace))
+    }
+
+    /// Waits for the caller's turn, if the node is overloaded. The request has no permit yet, so
+    /// its `bytes` are reserved meanwhile.
+    pub(super) async fn take_turn(
+        &self,
+        rights: &Rights,
+        keyspace: u32,
+        bytes: u64,
+        ctx: &RequestContext,
+    ) -> Result<Turn, Fault> {
+        if let Some(turn) = rights.account().try_turn(keyspace) {
+            return Ok(turn);
+        }
+        let mut waiting = self.admission().force_reserve(0);
+        waiting.resize(bytes)?;
+        Box::pin(rights.account().turn(keyspace, ctx.deadline)).await
+    }
+
+    /// Looks up a client's keyspace, open or closed, in a refreshed map if the cached one lacks it.
+    pub async fn keyspace_id(&self, name: &str, ctx: &RequestContext) -> Result<u32, Fault> {
+        let find = || match find_keyspace(&*self.current_map()?, name, Origin::Client)? {
+            (keyspace, 0) => Ok(keyspace.id.0),
+            _ => Err(Fault::invalid("keyspace", "only reads and writes name a fence: omit it")),
+        };
+        match find() {
+            Err(Fault { reason: Reason::UnknownKeyspace, .. }) => {
+                Box::pin(self.refresh(ctx.deadline)).await;
+                find()
+            }
+            found => found,
+        }
+    }
+}
+
+/// Rejects a batch with too many keys, before each is checked, charged and audited. A million of
+/// them would leave a shared limit in debt for hours.
+fn check_count(operation: &Operation) -> Result<(), limits::LimitError> {
+    match operation {
+        Operation::BatchGet(batch) if batch.keys.len() > limits::BATCH_GET_KEYS_MAX => {
+            limits::check_batch_get(&batch.keys)
+        }
+        Operation::Write(write) if write.operations.len() > limits::BATCH_OPERATIONS_MAX => {
+            limits::check_batch(&write.operations)
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns the name of an operation's keyspace, without a fence and with the default spelled out.
+pub fn keyspace_name(operation: &Operation) -> Option<&str> {
+    let (name, _) = split_fence(shard_request::requested_keyspace(operation)?);
+    Some(if name.is_empty() { DEFAULT_KEYSPACE_NAME } else { name })
+}
+
+/// Checks that the caller has every role that an operation needs in the keyspace with this id.
+pub fn check_grants(rights: &Rights, operation: &Operation, keyspace: u32) -> Result<(), Fault> {
+    let (action, keyspace_name) = (name_of(operation), keyspace_name(operation).unwrap_or(""));
+    for_each_need(operation, |role, keys| {
+        rights.authorize(action, &Need { role, keyspace, keyspace_name, keys })
+    })
+}
+
+/// Calls `check` with each role that an operation needs, and the keys that it needs it on.
+fn for_each_need(
+    operation: &Operation,
+    mut check: impl FnMut(Role, Keys<'_>) -> Result<(), Fault>,
+) -> Result<(), Fault> {
+    let mut on_key = |key: &[u8], writes: bool, reads: bool| {
+        let roles = [(Role::Write, writes), (Role::Read, reads)].into_iter();
+        roles.filter(|(_, is_needed)| *is_needed).try_for_each(|(it, _)| check(it, Keys::One(key)))
+    };
+    let (role, [start, end, prefix]) = match operation {
+        Operation::Get(get) => return on_key(&get.key, false, true),
+        Operation::BatchGet(batch) if batch.keys.is_empty() => return on_key(b"", false, true),
+        Operation::BatchGet(batch) => {
+            return batch.keys.iter().try_for_each(|key| on_key(key, false, true));
+        }
+        // A failed condition returns the current value.
+        Operation::Put(put) => return on_key(&put.key, true, put.condition.is_some()),
+        Operation::Delete(delete) => return on_key(&delete.key, true, delete.condition.is_some()),
+        Operation::Write(write) if write.operations.is_empty() => return on_key(b"", true, false),
+        Operation::Write(write) => {
+            return write.operations.iter().try_for_each(|part| {
+                use v1::operation::Kind::{Check, Delete, Put};
+                let is_blind = matches!(part.kind, Some(Put(_) | Delete(_)));
+                let writes = !matches!(part.kind, Some(Check(_)));
+                on_key(&part.key, writes, !is_blind || part.condition.is_some())
+            });
+        }
+        Operation::Scan(scan) => (Role::Scan, [&scan.start, &scan.end, &scan.prefix]),
+        Operation::DeleteRange(range) => (Role::Write, [&range.start, &range.end, &range.prefix]),
+        Operation::FixVersion(_) | Operation::PinVersion(_) => return Ok(()),
+    };
+    match entity::bounds(start, end, prefix) {
+        Some((start, end)) => check(role, Keys::Range(&start, end.as_deref())),
+        None => check(role, Keys::One(start.max(prefix))),
+    }
+}
+
+/// Charges an operation's request to the caller's limits.
+pub fn charge(
+    rights: &Rights,
+    operation: &Operation,
+    keyspace: u32,
+    bytes: u64,
+) -> Result<(), Fault> {
+    let adds_data = |part: &v1::Operation| {
+        use v1::operation::Kind::{Increment, IncrementKeepTtl, Put};
+        matches!(part.kind, Some(Put(_) | Increment(_) | IncrementKeepTtl(_)))
+    };
+    let (operations, grows) = match operation {
+        Operation::Put(_) => (1, true),
+        Operation::Write(write) => (write.operations.len(), write.operations.iter().any(adds_data)),
+        Operation::BatchGet(batch) => (batch.keys.len(), false),
+        _ => (1, false),
+    };
+    rights.charge(keyspace, (operations as u64, bytes), grows).map_err(|fault| {
+        rights.report_refusal(name_of(operation), keyspace_name(operation).unwrap_or(""), fault)
+    })
+}
+
+/// An operation that is audited when this is dropped: a write outlives a caller that cancels it.
+struct PendingAudit<'a> {
+    rights: &'a Rights,
+    operation: Operation,
+    error: Option<Fault>,
+}
+
+impl<'a> PendingAudit<'a> {
+    /// Boxed, to keep the future of every other operation small.
+    fn new(rights: &'a Rights, operation: &Operation) -> Box<PendingAudit<'a>> {
+        let error = Some(Fault::new(Reason::OutcomeUnknown, "the caller disconnected"));
+        Box::new(PendingAudit { rights, operation: operation.clone(), error })
+    }
+}
+
+impl Drop for PendingAudit<'_> {
+    fn drop(&mut self) {
+        audit(self.rights, &self.operation, self.error.as_ref());
+    }
+}
+
+/// Writes an operation's keys to the audit log; for a range, its start, end and prefix.
+pub fn audit(rights: &Rights, operation: &Operation, error: Option<&Fault>) {
+    let of_scan = |scan: &v1::ScanRequest| [&scan.start, &scan.end, &scan.prefix].map(Bytes::clone);
+    let keys = match operation {
+        Operation::Get(v1::GetRequest { key, .. })
+        | Operation::Put(v1::PutRequest { key, .. })
+        | Operation::Delete(v1::DeleteRequest { key, .. }) => vec![key.clone()],
+        Operation::BatchGet(batch) => batch.keys.clone(),
+        Operation::Write(write) => write.operations.iter().map(|part| part.key.clone()).collect(),
+        Operation::Scan(scan) => of_scan(scan).to_vec(),
+        Operation::FixVersion(fix) => fix.page.as_deref().into_iter().flat_map(of_scan).collect(),
+        Operation::DeleteRange(it) => [&it.start, &it.end, &it.prefix].map(Bytes::clone).to_vec(),
+        Operation::PinVersion(_) => Vec::new(),
+    };
+    rights.audit_data((name_of(operation), keyspace_name(operation).unwrap_or("")), keys, error);
+}
+
+#[cfg(test)]
+mod tests {
+    use v1::operation::Kind;
+
+    use super::*;
+
+    fn needs(operation: Operation) -> Vec<String> {
+        let mut needs = Vec::new();
+        let text = |bytes: &[u8]| bytes.escape_ascii().to_string();
+        let list = |role: Role, keys: Keys<'_>| {
+            needs.push(match keys {
+                Keys::One(key) | Keys::Prefix(key) => format!("{role:?} {}", text(key)),
+                Keys::Range(start, end) => {
+                    format!("{role:?} {}..{}", text(start), text(end.unwrap_or_default()))
+                }
+            });
+            Ok(())
+        };
+        for_each_need(&operation, list).unwrap();
+        needs
+    }
+
+    #[test]
+    fn every_write_that_returns_a_value_needs_read() {
+        let condition = Some(v1::Condition { kind: Some(v1::condition::Kind::IfAbsent(true)) });
+        let put = v1::PutRequest { key: "a".into(), ..Default::default() };
+        assert_eq!(needs(Operation::Put(put.clone())), ["Write a"]);
+        let put = v1::PutRequest { condition: condition.clone(), ..put };
+        assert_eq!(needs(Operation::Put(put)), ["Write a", "Read a"]);
+        let part = |key: &'static str, kind, condition| v1::Operation {
+            key: key.into(),
+            condition,
+            kind: Some(kind),
+        };
+        let operations = vec![
+            part("a", Kind::Put(Default::default()), None),
+            part("b", Kind::Delete(Default::default()), condition.clone()),
+            part("c", Kind::Increment(Default::default()), None),
+            part("d", Kind::Check(Default::default()), condition),
+        ];
+        assert_eq!(
+            needs(Operation::Write(v1::WriteRequest { operations, ..Default::default() })),
+            ["Write a", "Write b", "Read b", "Write c", "Read c", "Read d"]
+        );
+        let operations = vec![part("e", Kind::IncrementKeepTtl(Default::default()), None)];
+        let write = Operation::Write(v1::WriteRequest { operations, ..Default::default() });
+        assert_eq!(needs(write), ["Write e", "Read e"]);
+    }
+
+    #[test]
+    fn a_range_needs_the_intersection_of_its_bounds() {
+        let scan = |start: &'static str, end: &'static str, prefix: &'static str| {
+            let (start, end, prefix) = (start.into(), end.into(), prefix.into());
+            needs(Operation::Scan(v1::ScanRequest { start, end, prefix, ..Default::default() }))
+        };
+        assert_eq!(scan("", "", ""), ["Scan .."]);
+        assert_eq!(scan("a", "z", "m/"), ["Scan m/..m0"]);
+        assert_eq!(scan("m/5", "", ""), ["Scan m/5.."]);
+        assert_eq!(scan("b", "a", ""), ["Scan b"], "an empty range");
+    }
+}

@@ -1,0 +1,280 @@
+//! Answers another node's long poll, or this node's own, for the keys that changed on its shards.
+//!
+//! Each arc is read, and read again whenever its replica applies an entry beyond the last view. So
+//! no write can fall between a read and the wait. A poll takes no admission permit, or it would
+//! delay a drain.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_proto::feed::PAGE_BYTES_MAX;
+use coracle_proto::limits::DEADLINE_MAX;
+use coracle_proto::peer::{
+    ChangedKey, ChangesRequest, PollRequest, PollResponse, PolledShard, ShardCursor,
+};
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::shard_map::KeyspaceId;
+use coracle_raft::apply::history::REVISION_DELETED;
+use coracle_raft::change_log::{ChangedKeys, KeyQuery, read_changed_keys};
+use coracle_raft::error::GroupError;
+use coracle_raft::group::Group;
+use coracle_raft::state_machine::ReadView;
+use coracle_storage_env::Mutant;
+use futures_util::future::join_all;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use prost::Message;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::attached::{self, AttachedPage};
+use super::leader::{Leader, encode_error, is_serving, position, serve_error};
+use crate::error::ServeError;
+
+/// Bytes of keys in one response, a quarter of the forward lane. The shards get equal shares, and
+/// one that exceeds its share is skipped.
+const RESPONSE_BYTES_MAX: usize = 4 << 20;
+/// Timeout for reading one arc. It then answers with an error, and delays the others no longer.
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval for checking that a quiet shard is still led here, and for asking again to fix it.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Pause after a repeated read without a result, so that writes to other keyspaces do not cost a
+/// read per entry.
+const REREAD_PAUSE: Duration = Duration::from_millis(5);
+
+/// Waits until the poll has something to report, or its time is up. Also returns pages of
+/// `selections`.
+pub(super) async fn serve(
+    leader: &Leader,
+    request: &PollRequest,
+    selections: Vec<ChangesRequest>,
+) -> Result<(PollResponse, Vec<AttachedPage>), Fault> {
+    tokio::select! {
+        biased;
+        () = leader.router.admission().shutdown().cancelled() => {
+            Err(Fault::new(Reason::Draining, "this node is shutting down"))
+        }
+        answer = follow(leader, request, selections.into()) => Ok(answer),
+    }
+}
+
+async fn follow(
+    leader: &Leader,
+    request: &PollRequest,
+    selections: Arc<[ChangesRequest]>,
+) -> (PollResponse, Vec<AttachedPage>) {
+    let until = Instant::now() + Duration::from_millis(request.wait_ms).min(DEADLINE_MAX);
+    let mut reads = Vec::with_capacity(request.cursors.len());
+    for (place, cursor) in request.cursors.iter().enumerate() {
+        let (selections, cursor, pages) = (selections.clone(), *cursor, Vec::new());
+        reads
+            .push(PolledArc { leader, request, selections, place, cursor, reads: 0, pages }.read());
+    }
+    let (mut shards, mut waiting) = (Vec::with_capacity(reads.len()), FuturesUnordered::new());
+    let mut pages = Vec::new();
+    for (mut arc, shard, seen) in join_all(reads).await {
+        pages.append(&mut arc.pages);
+        shards.push(shard);
+        waiting.extend(seen.map(|seen| arc.read_next(seen)));
+    }
+    while !is_due(request, &shards) {
+        let Ok(Some((mut arc, shard, seen))) = timeout_at(until, waiting.next()).await else {
+            break;
+        };
+        pages.append(&mut arc.pages);
+        shards[arc.place] = shard;
+        waiting.extend(seen.map(|seen| arc.read_next(seen)));
+    }
+    (PollResponse { shards }, pages)
+}
+
+/// Returns whether to answer now: a shard has news, or all have reached `fix_below`, which the
+/// sender does not know yet.
+fn is_due(request: &PollRequest, shards: &[PolledShard]) -> bool {
+    let has_news = |(cursor, shard): (&ShardCursor, &PolledShard)| {
+        !shard.error.is_empty()
+            || !shard.keys.is_empty()
+            || shard.skipped
+            || shard.end != cursor.end
+    };
+    let was_behind = request.cursors.iter().any(|cursor| cursor.after < request.fix_below);
+    request.wait_ms == 0
+        || request.cursors.iter().zip(shards).any(has_news)
+        || (was_behind && shards.iter().all(|shard| shard.upto >= request.fix_below))
+}
+
+/// One arc of a poll.
+struct PolledArc<'a> {
+    leader: &'a Leader,
+    request: &'a PollRequest,
+    selections: Arc<[ChangesRequest]>,
+    /// Index in the request and the response.
+    place: usize,
+    /// Advances over versions without keys, or a long wait would end below the GC threshold.
+    cursor: ShardCursor,
+    reads: u32,
+    /// The pages of the last read.
+    pages: Vec<AttachedPage>,
+}
+
+/// What a read has seen of its replica.
+struct Seen {
+    group: Arc<Group>,
+    /// The last entry in the view.
+    index: u64,
+    /// Reports versions that were fixed after the view's.
+    fixed: watch::Receiver<u64>,
+}
+
+/// An arc, its answer, and what was seen unless that is an error.
+type Answered<'a> = (PolledArc<'a>, PolledShard, Option<Seen>);
+
+impl<'a> PolledArc<'a> {
+    async fn read(mut self) -> Answered<'a> {
+        let result = self.try_read(Instant::now() + READ_TIMEOUT).await;
+        self.reads += 1;
+        match result {
+            Ok((shard, pages, seen)) => {
+                self.cursor.after = shard.upto;
+                self.pages = pages;
+                self.request_fix(&seen.group);
+                (self, shard, Some(seen))
+            }
+            Err(fault) => {
+                (self, PolledShard { error: encode_error(&fault), ..Default::default() }, None)
+            }
+        }
+    }
+
+    /// Reads again once the answer may have changed. Only for an arc without news.
+    async fn read_next(self, mut seen: Seen) -> Answered<'a> {
+        if self.reads > 1 {
+            sleep(REREAD_PAUSE).await;
+        }
+        if Mutant::RegistersLate.enabled() {
+            sleep(CHECK_INTERVAL).await;
+            let index = seen.group.read_local(0, Instant::now(), |view| view.position.index).await;
+            seen.index = index.unwrap_or(seen.index);
+        }
+        loop {
+            let until = Instant::now() + CHECK_INTERVAL;
+            let is_quiet = tokio::select! {
+                biased;
+                applied = seen.group.wait_for_index(seen.index + 1, until) => {
+                    applied == Err(GroupError::TooStale)
+                }
+                _ = seen.fixed.changed() => false,
+            };
+            if !is_quiet || !is_serving(&seen.group) {
+                return self.read().await;
+            }
+            self.request_fix(&seen.group);
+        }
+    }
+
+    fn request_fix(&self, group: &Arc<Group>) {
+        // A shard without any write needs a version too: 0 cannot be a cursor.
+        let wanted = self.request.fix_below.max(1);
+        if self.cursor.after < wanted {
+            self.leader.fixer.request(group, wanted);
+        }
+    }
+
+    async fn try_read(
+        &self,
+        deadline: Instant,
+    ) -> Result<(PolledShard, Vec<AttachedPage>, Seen), Fault> {
+        let group = self.leader.group(&self.cursor, deadline).await?;
+        let mut fixed = self.leader.fixer.subscribe(&group);
+        let version = *fixed.borrow_and_update();
+        let read = timeout_at(deadline, self.read_keys(&group, version, deadline)).await;
+        let read = read.unwrap_or_else(|_| Err(GroupError::TooStale.into()));
+        let (shard, pages, index) = read.map_err(|error| self.leader.to_fault(&group, error))?;
+        Ok((shard, pages, Seen { group, index, fixed }))
+    }
+
+    /// Returns the answer, its pages and the last index of its view.
+    async fn read_keys(
+        &self,
+        group: &Group,
+        fixed: u64,
+        deadline: Instant,
+    ) -> Result<(PolledShard, Vec<AttachedPage>, u64), ServeError> {
+        let map = self.leader.router.current_map()?;
+        let (ShardCursor { start, end, after, .. }, request) = (self.cursor, self.request);
+        // Without a keyspace's entity rule its keys have no positions. The map is about to follow.
+        let skips = after == 0
+            || request.keyspaces.iter().any(|id| map.keyspace_by_id(KeyspaceId(*id)).is_none());
+        let keyspaces = if skips { Vec::new() } else { request.keyspaces.clone() };
+        let bytes_max = (RESPONSE_BYTES_MAX / request.cursors.len()).min(PAGE_BYTES_MAX);
+        let query = KeyQuery { keyspaces, arc: (start, end), after, fixed, bytes_max };
+        let (selections, place) = (self.selections.clone(), self.place);
+        let read = move |view: &ReadView| {
+            let position_of = |keyspace: u32, key: &[u8]| position(&map, keyspace, key);
+            let changed = read_changed_keys(view, &query, &position_of);
+            let pages = match &changed {
+                Ok(changed) => attached::read(view, &map, &selections, place, &query, changed),
+                Err(_) => Vec::new(),
+            };
+            (changed, pages, view.position.index)
+        };
+        let (changed, mut pages, index) = match request.confirm && self.reads == 0 {
+            true => group.read(deadline, read).await?,
+            false => group.read_local(0, deadline, read).await?,
+        };
+        let changed = changed.map_err(|error| serve_error(group, error))?;
+        // The cleanup of a deleted keyspace is no change that a watch may see.
+        pages.retain(|page| {
+            group.settings_revision(self.selections[page.selection].keyspace) != REVISION_DELETED
+        });
+        Ok((to_wire(changed, skips, bytes_max), pages, index))
+    }
+}
+
+fn to_wire(changed: ChangedKeys, skips: bool, bytes_max: usize) -> PolledShard {
+    let ChangedKeys { end, keys, upto, skipped } = changed;
+    let key = |(keyspace, key, version)| ChangedKey { keyspace, key, version };
+    let keys = keys.into_iter().map(key).collect();
+    let shard = PolledShard { end, upto, keys, ..Default::default() };
+    // Encoding enlarges short keys several times.
+    match skips || skipped || shard.encoded_len() > 2 * bytes_max {
+        true => PolledShard { keys: Vec::new(), skipped: true, ..shard },
+        false => shard,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+
+    #[test]
+    fn a_poll_waits_until_it_has_something_new() {
+        let cursors = vec![ShardCursor { shard: 1, start: 0, end: 100, after: 10 }; 2];
+        let request = PollRequest { cursors, wait_ms: 1, ..Default::default() };
+        let quiet = |upto| PolledShard { end: 100, upto, ..Default::default() };
+        assert!(!is_due(&request, &[quiet(10), quiet(99)]));
+        let news = [
+            PolledShard { keys: vec![ChangedKey::default()], ..quiet(11) },
+            PolledShard { skipped: true, ..quiet(11) },
+            PolledShard { end: 50, ..quiet(11) },
+            PolledShard { error: Bytes::from_static(b"x"), ..quiet(0) },
+        ];
+        for shard in news {
+            assert!(is_due(&request, &[quiet(10), shard]));
+        }
+        let fixing = |fix_below| PollRequest { fix_below, ..request.clone() };
+        assert!(!is_due(&fixing(10), &[quiet(10), quiet(10)]), "the sender knows that");
+        assert!(!is_due(&fixing(20), &[quiet(19), quiet(30)]));
+        assert!(is_due(&fixing(20), &[quiet(20), quiet(30)]));
+    }
+
+    #[test]
+    fn keys_that_exceed_the_share_once_encoded_are_skipped() {
+        let keys = vec![(1, Bytes::from_static(b"k"), u64::MAX); 100];
+        let changed = || ChangedKeys { end: 5, keys: keys.clone(), upto: 9, skipped: false };
+        assert_eq!(to_wire(changed(), false, 1_000).keys.len(), 100);
+        let skipped = PolledShard { end: 5, upto: 9, skipped: true, ..Default::default() };
+        assert_eq!(to_wire(changed(), false, 100), skipped);
+    }
+}

@@ -1,0 +1,602 @@
+//! Holds the watches of a node and decides what each must read and may send. It does no I/O:
+//! `notifier` reports polls to it, `reads` reports pages, and `watch` takes responses.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_proto::feed::WATCHES_MAX;
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::shard_map::{Keyspace, KeyspaceId, ShardId, ShardMap};
+use coracle_proto::{peer, v1};
+use coracle_raft::clock::HybridTime;
+use coracle_storage_env::Mutant;
+use tokio::time::Instant;
+
+use super::attached::SELECTIONS_MAX;
+use super::checks::Rounds;
+use super::cursors::{ArcMap, Cursor, Frontier, Span};
+use super::intervals::Intervals;
+use super::outlet::{Outlet, Signal, lowest};
+use super::pages::{Page, Pages, Query, SelectionId, Slices};
+
+/// Longest time between versions fixed on a quiet shard. Below the interval of responses, so that
+/// each response to an idle watch has a new resolved version.
+const QUIET_INTERVAL_MAX: Duration = Duration::from_secs(9);
+/// Distance from a cursor to its target beyond which a read catches up, and likely fills a page.
+const CATCH_UP_MS: u64 = 1_000;
+/// Pages that one watch requests ahead of its reader, of recent changes and while catching up.
+/// Its other arcs wait. Recent pages are small, and many shards change at once.
+const RECENT_PAGES_MAX: usize = 16;
+const CATCH_UP_PAGES_MAX: usize = 4;
+/// Retry delay for a watch beyond the limit: watches are long-lived, so places free up slowly.
+const FULL_RETRY: Duration = Duration::from_secs(1);
+
+/// Identifies a watch on this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct WatchId(u64);
+
+/// The changes that a watch asks for, apart from arcs and versions.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Selection {
+    pub(super) keyspace: u32,
+    pub(super) start: Bytes,
+    /// Exclusive; empty is unbounded.
+    pub(super) end: Bytes,
+    pub(super) keys_only: bool,
+    pub(super) with_before: bool,
+}
+
+impl Selection {
+    /// Returns a request for its changes, without a cursor.
+    pub(super) fn to_request(&self) -> peer::ChangesRequest {
+        peer::ChangesRequest {
+            keyspace: self.keyspace,
+            start: self.start.clone(),
+            end: self.end.clone(),
+            keys_only: self.keys_only,
+            with_before: self.with_before,
+            ..Default::default()
+        }
+    }
+}
+
+/// A read that the caller must run until it has finished or abandoned it.
+pub(super) struct Read {
+    pub(super) query: Query,
+    pub(super) selection: Selection,
+    pub(super) target: u64,
+    pub(super) is_catching_up: bool,
+}
+
+/// The result of [`Registry::take`].
+#[derive(Default)]
+pub(super) struct Taken {
+    /// A response, and the changes that belong in it.
+    pub(super) response: Option<(v1::WatchResponse, Slices)>,
+    pub(super) reads: Vec<Read>,
+}
+
+/// The watches of a node.
+///
+/// Invariant: while there is a watch, no version of `frontier` falls, and none rises before every
+/// watch whose range may have changed is marked.
+#[derive(Default)]
+pub(super) struct Registry {
+    pub(super) frontier: Frontier,
+    pub(super) rounds: Rounds,
+    /// The highest version that some watch's resolved version should soon reach.
+    pub(super) owed: u64,
+    /// Shards whose last read was slow or failed. Reads that wait for them hold up no others.
+    pub(super) slow_shards: BTreeSet<ShardId>,
+    outlets: BTreeMap<WatchId, Outlet>,
+    selection_ids: BTreeMap<Selection, SelectionId>,
+    selections: BTreeMap<SelectionId, (Selection, BTreeSet<WatchId>)>,
+    keyspaces: BTreeMap<u32, WatchedKeyspace>,
+    pages: Pages,
+    /// The reads under way, and the watches that have asked for them.
+    reads: BTreeMap<Query, BTreeSet<WatchId>>,
+    /// The watches marked since the last [`Registry::serve_marked`].
+    marked: Vec<WatchId>,
+    /// The last id of a watch or a selection. None is used twice.
+    last_id: u64,
+    /// When the notifier got its first watch.
+    active_since: Option<Instant>,
+}
+
+#[derive(Default)]
+struct WatchedKeyspace {
+    ranges: Intervals,
+    selections: BTreeSet<SelectionId>,
+    /// The keyspace in the map of the last tick.
+    record: Option<Keyspace>,
+    /// Whether the last tick found a different record.
+    is_changed: bool,
+}
+
+impl WatchedKeyspace {
+    /// Returns how often cursors must advance, so that the GC threshold does not pass them.
+    fn interval(&self) -> Duration {
+        let half = self.record.as_ref().map(|record| Duration::from_millis(record.history_ms / 2));
+        half.map_or(QUIET_INTERVAL_MAX, |half| half.min(QUIET_INTERVAL_MAX))
+    }
+}
+
+/// Adding and removing watches.
+impl Registry {
+    pub(super) fn count(&self) -> usize {
+        self.outlets.len()
+    }
+
+    /// Fails if the node serves as many watches as it may.
+    pub(super) fn check_room(&self) -> Result<(), Fault> {
+        if self.count() < WATCHES_MAX {
+            return Ok(());
+        }
+        let message = format!("this node serves {WATCHES_MAX} watches already: try another node");
+        Err(Fault::new(Reason::Overloaded, message).with_retry_after(FULL_RETRY))
+    }
+
+    /// Adds a watch that starts after `start`. Also returns its first response.
+    pub(super) fn add(
+        &mut self,
+        selection: Selection,
+        start: &ArcMap<u64>,
+        now: Instant,
+    ) -> Result<(WatchId, Arc<Signal>, v1::WatchResponse), Fault> {
+        self.check_room()?;
+        self.last_id += 1;
+        let (id, keyspace) = (WatchId(self.last_id), selection.keyspace);
+        let shared = *self.selection_ids.entry(selection.clone()).or_insert(SelectionId(id.0));
+        let watched = self.keyspaces.entry(keyspace).or_default();
+        if watched.selections.insert(shared) {
+            watched.ranges.insert(shared.0, selection.start.clone(), selection.end.clone());
+        }
+        self.selections.entry(shared).or_insert((selection, BTreeSet::new())).1.insert(id);
+        let (outlet, first) = Outlet::new(shared, keyspace, start, &self.frontier, now);
+        let signal = outlet.signal.clone();
+        self.outlets.insert(id, outlet);
+        self.active_since.get_or_insert(now);
+        Ok((id, signal, first))
+    }
+
+    /// Removes a watch, unless it has ended.
+    pub(super) fn remove(&mut self, id: WatchId) {
+        let Some(Outlet { selection: shared, .. }) = self.outlets.remove(&id) else { return };
+        let (selection, watches) = self.selections.get_mut(&shared).expect("it has a watch");
+        watches.remove(&id);
+        if !watches.is_empty() {
+            return;
+        }
+        let watched = self.keyspaces.get_mut(&selection.keyspace).expect("it has a selection");
+        watched.ranges.remove(shared.0, &selection.start);
+        watched.selections.remove(&shared);
+        if watched.selections.is_empty() {
+            self.keyspaces.remove(&selection.keyspace);
+        }
+        self.selection_ids.remove(&*selection);
+        self.selections.remove(&shared);
+    }
+
+    /// Removes a watch, whose stream then returns `fault`.
+    pub(super) fn end(&mut self, id: WatchId, fault: Fault) {
+        if let Some(outlet) = self.outlets.get(&id) {
+            outlet.signal.ended.get_or_init(|| fault);
+            outlet.signal.wake.notify_one();
+        }
+        self.remove(id);
+    }
+
+    pub(super) fn wake_all(&self) {
+        self.outlets.values().for_each(|outlet| outlet.signal.wake.notify_one());
+    }
+
+    /// Forgets the frontier if no watch is left. The notifier must then drop its polls.
+    pub(super) fn reset_if_empty(&mut self) -> bool {
+        let is_empty = self.outlets.is_empty();
+        if is_empty {
+            let reads = std::mem::take(&mut self.reads);
+            *self = Registry { reads, last_id: self.last_id, ..Registry::default() };
+        }
+        is_empty
+    }
+}
+
+/// The notifier's side.
+impl Registry {
+    /// Returns the ids of the watched keyspaces, in ascending order.
+    pub(super) fn keyspace_ids(&self) -> Vec<u32> {
+        self.keyspaces.keys().copied().collect()
+    }
+
+    /// Returns the selections whose pages a poll should bring: of the oldest, those that want them.
+    pub(super) fn read_selections(
+        &self,
+        now: Instant,
+    ) -> (Vec<SelectionId>, Vec<peer::ChangesRequest>) {
+        let oldest = self.selections.iter().take(SELECTIONS_MAX);
+        oldest
+            .filter(|(_, (_, watches))| watches.iter().any(|id| self.outlets[id].wants_pages(now)))
+            .map(|(id, (selection, _))| (*id, selection.to_request()))
+            .unzip()
+    }
+
+    /// Keeps a page that came with a poll, and begins after the cursor's version.
+    pub(super) fn attach(
+        &mut self,
+        selection: SelectionId,
+        from: &peer::ShardCursor,
+        page: peer::ChangesResponse,
+        now: Instant,
+    ) {
+        let (span, cursor) = (Span::new(from.start, from.end), Cursor::new(from.after, &[]));
+        if self.selections.contains_key(&selection)
+            && let Ok(page) = Page::decode(&Query { selection, span, cursor }, page)
+        {
+            self.pages.add(page, now);
+        }
+    }
+
+    /// Marks the watches that a poll's answer concerns, and raises the frontier. `keyspaces` are
+    /// those of the poll, in ascending order. Returns the arc that the answer covers. Call
+    /// [`Registry::serve_marked`] after the poll's last arc.
+    pub(super) fn book(
+        &mut self,
+        keyspaces: &[u32],
+        asked: &peer::ShardCursor,
+        answer: &peer::PolledShard,
+    ) -> Span {
+        let span = Span::new(asked.start, asked.end).answered(answer.end);
+        let parts = self.frontier.within(span).map(|(part, seen)| (part, *seen));
+        let parts: Vec<_> = parts.filter(|(_, seen)| *seen < answer.upto).collect();
+        if parts.is_empty() {
+            return span;
+        }
+        let has_gap = asked.after == 0 || parts.iter().any(|(_, seen)| *seen < asked.after);
+        for (selection, (unchanged, target)) in self.changed(keyspaces, answer, has_gap) {
+            for id in &self.selections[&selection].1 {
+                let outlet = self.outlets.get_mut(id).expect("a selection lists open watches");
+                for (part, seen) in &parts {
+                    if outlet.cursors.mark(*part, unchanged.max(*seen), target) {
+                        self.marked.push(*id);
+                    }
+                }
+            }
+        }
+        self.frontier.update(span, |_, seen| *seen = answer.upto.max(*seen));
+        span
+    }
+
+    /// Requests the pages of the marked watches whose readers wait, so that each wakes only once it
+    /// has a page. Returns the number of marked watches, and the new reads.
+    pub(super) fn serve_marked(&mut self, map: &ShardMap) -> (usize, Vec<Read>) {
+        let (mut marked, mut reads) = (std::mem::take(&mut self.marked), Vec::new());
+        marked.sort_unstable();
+        marked.dedup();
+        for id in &marked {
+            let Some(outlet) = self.outlets.get(id) else { continue };
+            if outlet.is_awaited() {
+                reads.extend(self.request_pages(*id, map));
+            } else {
+                outlet.signal.wake.notify_one();
+            }
+        }
+        (marked.len(), reads)
+    }
+
+    /// Returns the selections that may have changed, each with the versions above which and up to
+    /// which it may have.
+    fn changed(
+        &self,
+        keyspaces: &[u32],
+        answer: &peer::PolledShard,
+        has_gap: bool,
+    ) -> BTreeMap<SelectionId, (u64, u64)> {
+        let mut changed = BTreeMap::new();
+        for (id, watched) in &self.keyspaces {
+            let is_asked = keyspaces.binary_search(id).is_ok() || Mutant::SkipsUnasked.enabled();
+            if answer.skipped || has_gap || !is_asked {
+                changed.extend(watched.selections.iter().map(|id| (*id, (0, answer.upto))));
+            }
+        }
+        for key in answer.keys.iter().filter(|key| key.version <= answer.upto) {
+            let Some(watched) = self.keyspaces.get(&key.keyspace) else { continue };
+            let below = key.version.saturating_sub(1);
+            watched.ranges.containing(&key.key, |id| {
+                let known = changed.entry(SelectionId(id)).or_insert((below, key.version));
+                *known = (below.min(known.0), key.version.max(known.1));
+            });
+        }
+        changed
+    }
+
+    /// Wakes the watches whose checks a finished round serves.
+    pub(super) fn wake_checked(&self) {
+        let served = self.outlets.values().filter(|outlet| outlet.checks.has_round(&self.rounds));
+        served.for_each(|outlet| outlet.signal.wake.notify_one());
+    }
+
+    /// Does the work that depends on time or on the map. Returns how often quiet shards must fix a
+    /// version.
+    pub(super) fn tick(&mut self, map: &ShardMap, now: Instant) -> Duration {
+        self.pages.evict(now);
+        self.slow_shards.retain(|shard| map.shard(*shard).is_some());
+        for (id, watched) in &mut self.keyspaces {
+            let record = map.keyspace_by_id(KeyspaceId(*id));
+            watched.is_changed = watched.record.as_ref() != record;
+            if watched.is_changed {
+                watched.record = record.cloned();
+            }
+        }
+        let (lowest, mut ended) = (lowest(&self.frontier), Vec::new());
+        for (id, outlet) in &mut self.outlets {
+            let watched = &self.keyspaces[&outlet.keyspace];
+            if watched.record.as_ref().is_none_or(Keyspace::is_deleted) {
+                // Even if nobody reads the watch: leaders skip polls of an unknown keyspace.
+                let fault = Fault::new(Reason::UnknownKeyspace, "the watched keyspace was deleted");
+                ended.push((*id, fault));
+            } else if let Some(Err(fault)) = watched.record.as_ref().map(Keyspace::check_change_log)
+            {
+                // Likewise: its skipped polls would make the watches of other keyspaces read pages.
+                ended.push((*id, fault));
+            } else if watched.is_changed {
+                outlet.signal.wake.notify_one();
+            }
+            if let Err(fault) = outlet.tick(lowest, watched.interval(), &self.rounds, now) {
+                ended.push((*id, fault));
+            }
+        }
+        ended.into_iter().for_each(|(id, fault)| self.end(id, fault));
+        self.keyspaces.values().map(WatchedKeyspace::interval).min().unwrap_or(QUIET_INTERVAL_MAX)
+    }
+
+    /// Returns the slowest arc of the frontier and its lag, unless there is no watch.
+    pub(super) fn slowest(&self, now_ms: u64, now: Instant) -> Option<(Span, Duration)> {
+        let active_since = self.active_since.filter(|_| !self.outlets.is_empty())?;
+        let (span, version) = self.frontier.iter().min_by_key(|(_, version)| **version)?;
+        let lag = Duration::from_millis(now_ms.saturating_sub(HybridTime(*version).ms()));
+        // An arc has no version until its first answer.
+        Some((span, lag.min(now.saturating_duration_since(active_since))))
+    }
+}
+
+/// The streams' side.
+impl Registry {
+    /// Adds a check to a watch. Returns whether the notifier must be woken for it.
+    pub(super) fn check(&mut self, id: WatchId, number: u64, now: Instant) -> bool {
+        let outlet = self.outlets.get_mut(&id);
+        outlet.is_some_and(|outlet| outlet.checks.add(number, &mut self.rounds, now))
+    }
+
+    /// Takes a watch's next response, if it has one, and requests the pages that it needs next.
+    pub(super) fn take(&mut self, id: WatchId, map: &ShardMap, now: Instant) -> Taken {
+        let Some(outlet) = self.outlets.get_mut(&id) else { return Taken::default() };
+        let selection = outlet.selection;
+        let is_alone = self.selections[&selection].1.len() == 1;
+        let mut slices = Slices::default();
+        for unread in outlet.cursors.unread(map) {
+            outlet.owed = outlet.owed.max(unread.target);
+            let mut query = Query { selection, span: unread.span, cursor: unread.cursor };
+            while query.cursor.version < unread.target {
+                let Some((number, page)) = self.pages.find(&query) else { break };
+                let Some(cursor) = slices.add(&page, &query.cursor) else { break };
+                outlet.cursors.advance(page.span, &cursor);
+                if is_alone && cursor == page.to {
+                    self.pages.remove(number);
+                }
+                query = Query { selection, span: page.span, cursor };
+            }
+        }
+        let response = outlet.respond(&slices, &self.frontier, &self.rounds, now);
+        self.owed = self.owed.max(outlet.owed);
+        let response = response.map(|response| (response, slices));
+        Taken { response, reads: self.request_pages(id, map) }
+    }
+
+    /// Joins the reads under way that a watch needs, and returns those that are new.
+    fn request_pages(&mut self, id: WatchId, map: &ShardMap) -> Vec<Read> {
+        let outlet = &self.outlets[&id];
+        let (mut recent_left, mut catch_up_left) = (RECENT_PAGES_MAX, CATCH_UP_PAGES_MAX);
+        let mut reads = Vec::new();
+        for unread in outlet.cursors.unread(map) {
+            let target = unread.target;
+            let is_catching_up = HybridTime(target - unread.cursor.version).ms() > CATCH_UP_MS;
+            if !self.slow_shards.contains(&unread.shard) {
+                let left = if is_catching_up { &mut catch_up_left } else { &mut recent_left };
+                let Some(rest) = left.checked_sub(1) else { continue };
+                *left = rest;
+            }
+            let query =
+                Query { selection: outlet.selection, span: unread.span, cursor: unread.cursor };
+            if self.pages.find(&query).is_some() {
+                outlet.signal.wake.notify_one();
+            } else if let Some(waiting) = self.reads.get_mut(&query) {
+                waiting.insert(id);
+            } else {
+                self.reads.insert(query.clone(), BTreeSet::from([id]));
+                let selection = self.selections[&outlet.selection].0.clone();
+                reads.push(Read { query, selection, target, is_catching_up });
+            }
+        }
+        reads
+    }
+}
+
+/// The reads' side.
+impl Registry {
+    /// Forgets a read if no watch needs it any more. Returns whether it did.
+    pub(super) fn abandon_if_unneeded(&mut self, query: &Query) -> bool {
+        let is_needed =
+            self.reads.get(query).into_iter().flatten().any(|id| self.waits(*id, query));
+        if !is_needed {
+            self.reads.remove(query);
+        }
+        !is_needed
+    }
+
+    /// Finishes a read. An error ends the watches that are still at its cursor.
+    pub(super) fn finish(&mut self, query: &Query, result: Result<Page, Fault>, now: Instant) {
+        let fault = match result {
+            Ok(page) if self.selections.contains_key(&query.selection) => {
+                self.pages.add(page, now);
+                None
+            }
+            result => result.err(),
+        };
+        for id in self.reads.remove(query).unwrap_or_default() {
+            if let Some(fault) = fault.as_ref().filter(|_| self.waits(id, query)) {
+                self.end(id, fault.clone());
+            } else if let Some(outlet) = self.outlets.get(&id) {
+                outlet.signal.wake.notify_one();
+            }
+        }
+    }
+
+    fn waits(&self, id: WatchId, query: &Query) -> bool {
+        let outlet = self.outlets.get(&id);
+        outlet.is_some_and(|outlet| outlet.cursors.waits_at(query.span, &query.cursor))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use prost::Message;
+
+    use super::*;
+
+    const MIDDLE: u64 = 1 << 63;
+
+    /// Returns the map of a cluster with one shard.
+    fn map() -> ShardMap {
+        let shard = |id| v1::Shard {
+            id,
+            epoch: 1,
+            replicas: vec![v1::Replica { id: 10 + id, node: 1, role: 1, ..Default::default() }],
+            ..Default::default()
+        };
+        let (cluster_id, shards) = ("c".to_owned(), vec![shard(0), shard(1)]);
+        let map = v1::ShardMap { cluster_id, epoch: 1, shards, ..Default::default() };
+        ShardMap::from_proto(&map).unwrap()
+    }
+
+    /// Returns a registry whose frontier is at version 10.
+    fn registry() -> Registry {
+        Registry { frontier: ArcMap::new(vec![(Span::RING, 10)]), ..Registry::default() }
+    }
+
+    /// Adds a watch after version 10, of the keys from `start` on.
+    fn add(registry: &mut Registry, keyspace: u32, start: &'static str) -> WatchId {
+        let selection = Selection { keyspace, start: start.into(), ..Selection::default() };
+        registry.add(selection, &ArcMap::new(vec![(Span::RING, 10)]), Instant::now()).unwrap().0
+    }
+
+    /// Books a poll of keyspace 1, from version 10 to 20, in which `m` changed at version 15.
+    fn book(registry: &mut Registry, end: u64) {
+        let asked = peer::ShardCursor { shard: 1, start: 0, end: 0, after: 10 };
+        let keys = vec![peer::ChangedKey { keyspace: 1, key: "m".into(), version: 15 }];
+        let answer = peer::PolledShard { end, upto: 20, keys, ..Default::default() };
+        registry.book(&[1], &asked, &answer);
+    }
+
+    fn versions(registry: &Registry, id: WatchId) -> Vec<u64> {
+        let complete = registry.outlets[&id].cursors.complete(&registry.frontier);
+        complete.iter().map(|(_, version)| *version).collect()
+    }
+
+    #[test]
+    fn an_answer_advances_only_unchanged_ranges_of_the_keyspaces_that_were_asked() {
+        let mut registry = registry();
+        let watches = [(1, "a"), (1, "n"), (2, "n")].map(|it| add(&mut registry, it.0, it.1));
+        book(&mut registry, 0);
+        assert_eq!(watches.map(|id| versions(&registry, id)[0]), [14, 20, 10]);
+    }
+
+    #[test]
+    fn an_answer_advances_only_the_arc_that_it_names() {
+        let mut registry = registry();
+        let id = add(&mut registry, 1, "n");
+        book(&mut registry, MIDDLE);
+        assert_eq!(versions(&registry, id), [20, 10]);
+    }
+
+    #[test]
+    fn equal_watches_share_one_read_and_idle_ones_make_none() {
+        let (mut registry, map, now) = (registry(), map(), Instant::now());
+        let watches = ["a", "a", "n"].map(|start| add(&mut registry, 1, start));
+        book(&mut registry, 0);
+        let reads: Vec<_> =
+            watches.iter().flat_map(|id| registry.take(*id, &map, now).reads).collect();
+        assert_eq!(reads.len(), 1);
+        let answer = peer::ChangesResponse { upto: 25, ..Default::default() };
+        registry.finish(&reads[0].query, Page::decode(&reads[0].query, answer), now);
+        for id in &watches[..2] {
+            assert!(registry.take(*id, &map, now).reads.is_empty());
+            assert_eq!(versions(&registry, *id), [25]);
+        }
+        watches.into_iter().for_each(|id| registry.remove(id));
+        assert!(registry.keyspaces.is_empty() && registry.selection_ids.is_empty());
+    }
+
+    fn is_woken(registry: &Registry, id: WatchId) -> bool {
+        registry.outlets[&id].signal.wake.notified().now_or_never().is_some()
+    }
+
+    /// Returns a page up to version 20, with the change of [`book`].
+    fn page() -> peer::ChangesResponse {
+        let change = v1::Change { key: "m".into(), version: 15, ..Default::default() };
+        let changes = vec![Bytes::from(change.encode_to_vec())];
+        peer::ChangesResponse { changes, upto: 20, ..Default::default() }
+    }
+
+    #[test]
+    fn a_waiting_reader_wakes_only_with_its_page_and_a_stopped_one_causes_no_read() {
+        let (mut registry, map, now) = (registry(), map(), Instant::now());
+        let [waiting, _stopped] = ["a", "b"].map(|start| add(&mut registry, 1, start));
+        assert!(registry.take(waiting, &map, now).response.is_none());
+        let (_, selections) = registry.read_selections(now + Duration::from_secs(60));
+        assert!(selections.len() == 1 && selections[0].start == "a", "{selections:?}");
+        book(&mut registry, 0);
+        let (marked, reads) = registry.serve_marked(&map);
+        assert_eq!((marked, reads.len(), is_woken(&registry, waiting)), (2, 1, false));
+        registry.finish(&reads[0].query, Page::decode(&reads[0].query, page()), now);
+        assert!(is_woken(&registry, waiting));
+    }
+
+    #[test]
+    fn an_attached_page_replaces_the_read_only_if_it_leaves_no_gap() {
+        for (after, reads, version) in [(10, 0, 20), (15, 1, 14)] {
+            let (mut registry, map, now) = (registry(), map(), Instant::now());
+            let id = add(&mut registry, 1, "a");
+            registry.take(id, &map, now);
+            let from = peer::ShardCursor { shard: 1, start: 0, end: 0, after };
+            let (selections, _) = registry.read_selections(now);
+            registry.attach(selections[0], &from, page(), now);
+            book(&mut registry, 0);
+            assert_eq!(registry.serve_marked(&map).1.len(), reads);
+            assert_eq!(is_woken(&registry, id), reads == 0);
+            assert_eq!(registry.take(id, &map, now).response.is_some(), reads == 0);
+            assert_eq!(versions(&registry, id), [version]);
+        }
+    }
+
+    #[test]
+    fn polls_bring_no_pages_for_a_watch_of_some_arcs() {
+        let (mut registry, now) = (registry(), Instant::now());
+        let (low, high) = ((Span::new(0, MIDDLE), 10), (Span::new(MIDDLE, 0), 11));
+        for (arcs, count) in [(vec![low], 0), (vec![low, high], 1)] {
+            registry.add(Selection::default(), &ArcMap::new(arcs), now).unwrap();
+            assert_eq!(registry.read_selections(now).0.len(), count);
+        }
+    }
+
+    #[test]
+    fn a_full_node_refuses_watches_until_one_ends() {
+        let mut registry = registry();
+        let watches: Vec<_> = (0..WATCHES_MAX).map(|_| add(&mut registry, 1, "a")).collect();
+        assert_eq!(registry.check_room().unwrap_err().reason, Reason::Overloaded);
+        registry.remove(watches[0]);
+        assert_eq!(registry.check_room(), Ok(()));
+    }
+}

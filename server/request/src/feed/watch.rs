@@ -1,0 +1,263 @@
+//! Opens watches and produces their responses.
+//!
+//! 1. `notifier` polls the leaders for changed keys. Its progress on each arc is the *frontier*.
+//! 2. `registry` finds the watches of each key (`intervals`) and marks them as behind (`cursors`).
+//!    All others are complete up to the frontier, at no cost.
+//! 3. While its reader asks for a response, a watch that is behind requests pages. Unless the poll
+//!    has brought them (`attached`), `reads` fetches each once for all watches that need it.
+//!    `pages` keeps them for a few seconds.
+//! 4. `outlet` adds the resolved version, and the answer to a check (`checks`).
+//!
+//! A watch holds cursors and no changes. So a reader that stops costs no memory and no reads: the
+//! change log keeps what it lacks.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_proto::feed::{check_watch, empty_range};
+use coracle_proto::reason::{Fault, Reason, metadata};
+use coracle_proto::shard_map::{Keyspace, KeyspaceId, SYSTEM_KEYSPACE, ShardMap};
+use coracle_proto::{entity, v1};
+use coracle_storage_env::exec::Exec;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use super::cursors::{ArcMap, Span};
+use super::notifier;
+use super::outlet::{Signal, lowest};
+use super::peers::FeedPeers;
+use super::reads::Reads;
+use super::registry::{Registry, Selection, WatchId};
+use super::snapshot::Snapshots;
+use crate::context::{Origin, RequestContext};
+use crate::shard_request::open_keyspace;
+
+/// The watches of a node.
+pub struct Watches {
+    peers: Arc<FeedPeers>,
+    snapshots: Arc<Snapshots>,
+    registry: Arc<Mutex<Registry>>,
+    reads: Arc<Reads>,
+    wake_notifier: Arc<Notify>,
+}
+
+impl Watches {
+    /// Spawns the notifier on `exec`. All tasks end with the router's shutdown signal.
+    pub fn start(
+        peers: Arc<FeedPeers>,
+        snapshots: Arc<Snapshots>,
+        exec: Arc<dyn Exec>,
+    ) -> Arc<Watches> {
+        let registry = Arc::new(Mutex::new(Registry::default()));
+        let wake_notifier = Arc::new(Notify::new());
+        let reads = Reads::new(peers.clone(), registry.clone(), exec.clone());
+        let task =
+            notifier::run(peers.clone(), registry.clone(), reads.clone(), wake_notifier.clone());
+        exec.spawn("notifier", Box::pin(task));
+        Arc::new(Watches { peers, snapshots, registry, reads, wake_notifier })
+    }
+
+    /// Validates and registers a watch. One from now on first fixes a version on all shards; one
+    /// that resumes needs no quorum to open.
+    pub async fn open(
+        self: &Arc<Self>,
+        request: v1::WatchRequest,
+        ctx: RequestContext,
+    ) -> Result<Watch, Fault> {
+        check_watch(&request)?;
+        self.check_running()?;
+        self.check_versions(&request)?;
+        self.registry.lock().check_room()?;
+        let keyspace = self.resolve(&request.keyspace, &ctx).await?;
+        let mut start = start_of(&request);
+        if lowest(&start) == 0 {
+            let fixed = self.snapshots.fix(ctx.deadline).await?;
+            start.update(Span::RING, |_, version| {
+                if *version == 0 {
+                    *version = fixed;
+                }
+            });
+        }
+        keyspace.check_version(lowest(&start))?;
+        let selection = selection_of(&request, keyspace.id)?;
+        let (id, signal, first) = self.registry.lock().add(selection, &start, Instant::now())?;
+        self.wake_notifier.notify_one();
+        let mut watch = Watch {
+            watches: self.clone(),
+            id,
+            signal,
+            keyspace_name: request.keyspace,
+            keyspace: keyspace.id,
+            origin: ctx.origin,
+            resolved: first.resolved_version,
+            first: Some(first),
+        };
+        watch.check(request.check);
+        Ok(watch)
+    }
+
+    /// Returns the number of open watches.
+    pub fn count(&self) -> usize {
+        self.registry.lock().count()
+    }
+
+    /// Returns the age of the version up to which this node knows the changes of the slowest arc;
+    /// zero without watches. On quiet shards it reaches ten seconds.
+    pub fn lag(&self) -> Duration {
+        let now_ms = self.peers.router().now_ms();
+        let slowest = self.registry.lock().slowest(now_ms, Instant::now());
+        slowest.map_or(Duration::ZERO, |(_, lag)| lag)
+    }
+
+    fn check_running(&self) -> Result<(), Fault> {
+        if self.peers.router().admission().shutdown().is_cancelled() {
+            let message = "this node is shutting down: resume the watch on another node";
+            return Err(Fault::new(Reason::Draining, message));
+        }
+        Ok(())
+    }
+
+    /// Refuses a version that no shard can have assigned yet. A resolved version may be as far
+    /// ahead of this node's clock as the version of a read.
+    fn check_versions(&self, request: &v1::WatchRequest) -> Result<(), Fault> {
+        let of_arcs = request.arcs.iter().map(|arc| arc.version).max().unwrap_or(0);
+        for (field, at_version) in [("after_version", request.after_version), ("arcs", of_arcs)] {
+            let read = v1::ReadOptions { at_version, ..Default::default() };
+            self.peers.router().check_read_version(&read).map_err(|fault| {
+                Fault::invalid(field, format!("{}: is it another cluster's?", fault.message))
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Looks up the keyspace to watch, in a refreshed map if the cached one refuses the watch.
+    async fn resolve(&self, name: &str, ctx: &RequestContext) -> Result<Keyspace, Fault> {
+        let router = self.peers.router();
+        let look_up = || {
+            self.peers.check_enabled()?;
+            watched_keyspace(&*router.current_map()?, name, ctx)
+        };
+        if let Ok(keyspace) = look_up() {
+            return Ok(keyspace);
+        }
+        router.refresh_before_refusal(name, ctx).await;
+        look_up()
+    }
+}
+
+/// An open watch. Dropping it closes it.
+pub struct Watch {
+    watches: Arc<Watches>,
+    id: WatchId,
+    signal: Arc<Signal>,
+    /// As requested, so possibly with a fence.
+    keyspace_name: String,
+    keyspace: KeyspaceId,
+    origin: Origin,
+    /// The resolved version of the last response.
+    resolved: u64,
+    /// The first response, until it is taken.
+    first: Option<v1::WatchResponse>,
+}
+
+impl Watch {
+    /// Waits for the next response. Cancelling the call loses nothing. Only an error ends a watch,
+    /// and later calls repeat it.
+    pub async fn next(&mut self) -> Result<v1::WatchResponse, Fault> {
+        if let Some(first) = self.first.take() {
+            return Ok(first);
+        }
+        loop {
+            if let Some(fault) = self.signal.ended.get() {
+                return Err(fault.clone());
+            }
+            match self.take() {
+                Ok(Some(response)) => return Ok(response),
+                Ok(None) => self.signal.wake.notified().await,
+                Err(fault) => self.watches.registry.lock().end(self.id, fault),
+            }
+        }
+    }
+
+    /// Asks for a response with `number` in `checked`. Ignores 0, and a number that does not rise.
+    pub fn check(&mut self, number: u64) {
+        if self.watches.registry.lock().check(self.id, number, Instant::now()) {
+            self.watches.wake_notifier.notify_one();
+        }
+    }
+
+    /// Takes a response if one is ready, and starts the reads for the next.
+    fn take(&mut self) -> Result<Option<v1::WatchResponse>, Fault> {
+        let watches = &self.watches;
+        let router = watches.peers.router();
+        watches.check_running()?;
+        let map = router.current_map()?;
+        let taken = watches.registry.lock().take(self.id, &map, Instant::now());
+        watches.reads.start(taken.reads);
+        // After taking, so that no response resolves a version beyond a restore.
+        self.check_keyspace(&*router.current_map()?)?;
+        let Some((mut response, slices)) = taken.response else { return Ok(None) };
+        response.changes = slices.into_changes();
+        router.metrics().watch_changes.inc_by(response.changes.len() as u64);
+        self.resolved = response.resolved_version;
+        Ok(Some(response))
+    }
+
+    /// Fails if the keyspace was closed, deleted or restored, or its change log is off.
+    fn check_keyspace(&self, map: &ShardMap) -> Result<(), Fault> {
+        let keyspace = open_keyspace(map, &self.keyspace_name, self.origin)?;
+        if keyspace.id != self.keyspace {
+            let message = "the watched keyspace was deleted, and another one has its name: start \
+                           again from a snapshot";
+            let fault = Fault::new(Reason::UnknownKeyspace, message);
+            return Err(fault.with(metadata::KEYSPACE, &keyspace.name));
+        }
+        keyspace.check_change_log()?;
+        keyspace.check_version(self.resolved)
+    }
+}
+
+impl Drop for Watch {
+    fn drop(&mut self) {
+        self.watches.registry.lock().remove(self.id);
+    }
+}
+
+fn watched_keyspace(map: &ShardMap, name: &str, ctx: &RequestContext) -> Result<Keyspace, Fault> {
+    let keyspace = open_keyspace(map, name, ctx.origin)?;
+    if keyspace.id == SYSTEM_KEYSPACE {
+        return Err(Fault::new(Reason::NotAllowed, "the keyspace system has no change log"));
+    }
+    if ![0, keyspace.id.0].contains(&ctx.keyspace_id) {
+        return Err(Fault::new(Reason::StaleRoute, "the keyspace was deleted and created again"));
+    }
+    keyspace.check_change_log()?;
+    Ok(keyspace.clone())
+}
+
+/// Returns the version after which each watched arc starts; 0 for the present.
+fn start_of(request: &v1::WatchRequest) -> ArcMap<u64> {
+    let after = request.after_version;
+    if request.arcs.is_empty() {
+        return ArcMap::new(vec![(Span::RING, after)]);
+    }
+    let arcs = request.arcs.iter();
+    let arcs = arcs.map(|arc| (Span::new(arc.start, arc.end), arc.version.max(after)));
+    let mut start = ArcMap::new(arcs.collect());
+    start.coalesce();
+    start
+}
+
+fn selection_of(request: &v1::WatchRequest, keyspace: KeyspaceId) -> Result<Selection, Fault> {
+    let bounds = entity::bounds(&request.start, &request.end, &request.prefix);
+    let (start, end) = bounds.ok_or_else(empty_range)?;
+    Ok(Selection {
+        keyspace: keyspace.0,
+        start: Bytes::from(start),
+        end: Bytes::from(end.unwrap_or_default()),
+        keys_only: request.keys_only,
+        with_before: request.with_before,
+    })
+}

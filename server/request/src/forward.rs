@@ -1,0 +1,109 @@
+//! Forwards an operation to another node, and decides when to stop waiting for the response.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_proto::reason::{Fault, Outcome, Reason, metadata};
+use coracle_proto::shard_map::{NodeId, ShardId};
+use coracle_proto::v1;
+use coracle_proto::v1::pipeline_request::Operation;
+use coracle_proto::v1::pipeline_response::Result as Answer;
+use coracle_server_base::metrics::Stage;
+use prost::Message;
+
+use super::context::RequestContext;
+use super::error::{self, LeaderHint};
+use super::response;
+use super::router::{ForwardError, Router};
+use super::target::{latest_leader, leader_in};
+
+/// Time reserved for the response of a forwarded request to travel back.
+const FORWARD_MARGIN: Duration = Duration::from_millis(10);
+/// Timeout of one forwarded attempt, after which it counts as lost. A paused or partitioned node
+/// never responds, and its shards have new leaders by then.
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(2);
+/// Wait before checking for a new leader; nearly all responses arrive sooner.
+const LEADER_CHECK_DELAY: Duration = Duration::from_millis(100);
+
+impl Router {
+    /// Forwards an operation. Without a response its outcome is unknown. `known` is the shard's
+    /// latest known leader.
+    pub(super) async fn forward(
+        &self,
+        to: NodeId,
+        operation: Operation,
+        shard: ShardId,
+        known: Option<LeaderHint>,
+        ctx: &RequestContext,
+    ) -> Result<Answer, Fault> {
+        let remaining = ctx.remaining().min(FORWARD_TIMEOUT);
+        let Some(timeout) =
+            remaining.checked_sub(FORWARD_MARGIN).filter(|remaining| !remaining.is_zero())
+        else {
+            self.stages.count_expired(Stage::Queue);
+            return Err(error::expired());
+        };
+        let timeout_ms = (timeout.as_millis() as u64).max(1);
+        let (needs, operation) = (ctx.required_features, Some(operation));
+        let keyspace_id = ctx.keyspace_id;
+        let request = v1::PipelineRequest { id: 0, timeout_ms, needs, keyspace_id, operation };
+        self.parts.metrics.forwarded_requests.inc();
+        let body = Bytes::from(request.encode_to_vec());
+        let forwarded = self.parts.forwarder.forward(to, body, remaining);
+        let result = tokio::select! {
+            biased;
+            result = forwarded => result,
+            () = self.leader_changed_from(known, shard, to) => {
+                Err(ForwardError::Lost("the shard has a new leader".to_owned()))
+            }
+        };
+        let unreachable = |message: String| {
+            Fault::new(Reason::Unreachable, message)
+                .with(metadata::NODE, to)
+                .with(metadata::SHARD, shard)
+        };
+        let body = result.map_err(|error| match error {
+            ForwardError::NotSent(why) => unreachable(format!("node {to} is unreachable: {why}"))
+                .with_outcome(Outcome::NotApplied),
+            ForwardError::Lost(why) => unreachable(format!("no response from node {to}: {why}")),
+        })?;
+        let response = v1::PipelineResponse::decode(body);
+        let response = response
+            .map_err(|error| unreachable(format!("invalid response from node {to}: {error}")))?;
+        response::from_pipeline(response).map_err(|fault| {
+            if fault.reason == Reason::DeadlineNotApplied && remaining == FORWARD_TIMEOUT {
+                // Only this attempt's time is up, not the caller's.
+                return unreachable(format!(
+                    "node {to} did not serve the request within {remaining:?}"
+                ))
+                .with_outcome(fault.outcome);
+            }
+            // The node just started or is partitioned from its group. Other voters may know the
+            // leader.
+            let no_leader = fault.reason == Reason::NotLeader && error::leader_of(&fault).is_none();
+            match no_leader || matches!(fault.reason, Reason::Draining | Reason::TooStale) {
+                true => fault.with(metadata::NODE, to).with(metadata::SHARD, shard),
+                false => fault,
+            }
+        })
+    }
+
+    /// Waits until a new leader other than `target` is known. A partitioned node never responds, and
+    /// its successor knows the write's outcome. The leader known at the start does not count: it
+    /// was skipped on purpose.
+    pub(super) async fn leader_changed(&self, shard: ShardId, target: NodeId) {
+        self.leader_changed_from(self.known_leader(shard), shard, target).await;
+    }
+
+    fn known_leader(&self, shard: ShardId) -> Option<LeaderHint> {
+        let local = self.parts.host.group(shard).and_then(|group| leader_in(&group.status()));
+        latest_leader(self.parts.map.current().as_deref(), shard, local)
+    }
+
+    async fn leader_changed_from(&self, before: Option<LeaderHint>, shard: ShardId, to: NodeId) {
+        tokio::time::sleep(LEADER_CHECK_DELAY).await;
+        while self.known_leader(shard).is_none_or(|it| it.node == to || Some(it) == before) {
+            self.back_off(Some(shard), LEADER_CHECK_DELAY).await;
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! Batches the gets of one pipeline message. Gets for a shard led by this node share one read,
+//! which costs little more than a single get. Special cases (read options, a moving shard, a limit)
+//! fall back to the single-operation path.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use coracle_proto::shard_map::{KeyspaceId, ShardId};
+use coracle_proto::v1;
+use coracle_proto::v1::pipeline_request::Operation;
+use coracle_raft::group::Group;
+use coracle_server_security::access::{Keys, Need, Rights};
+use tokio::time::Instant;
+
+use super::admission::Permit;
+use super::consistency::{Lookup, ReadConsistency};
+use super::context::{Origin, RequestContext};
+use super::read::GET_BATCH_MAX;
+use super::response::value_bytes;
+use super::router::Router;
+use super::shard_request::{self, ShardOp};
+use super::trace::{RequestTrace, TraceStep};
+
+/// Gets of one shard and keyspace, at least two.
+pub struct GetBatch {
+    group: Arc<Group>,
+    shard: ShardId,
+    keyspace: KeyspaceId,
+    lookup: Lookup,
+    /// Index of each get in its message.
+    pub indexes: Vec<usize>,
+}
+
+impl GetBatch {
+    fn new(group: Arc<Group>, shard: ShardId, keyspace: KeyspaceId) -> GetBatch {
+        let lookup = Lookup {
+            keys: Vec::new(),
+            consistency: ReadConsistency::Linearizable { expiry_version_min: 0 },
+            // A linearizable read does not use it.
+            readable_from: 0,
+        };
+        GetBatch { group, shard, keyspace, lookup, indexes: Vec::new() }
+    }
+
+    /// Charges the gets, whose requests total `bytes`. Returns false if a limit refuses them.
+    pub fn charge(&self, rights: &Rights, bytes: u64) -> bool {
+        rights.charge(self.keyspace.0, (self.indexes.len() as u64, bytes), false).is_ok()
+    }
+}
+
+impl Router {
+    /// Groups the gets of a message into batches. Leaves out those that are refused or audited.
+    pub fn batch_gets(&self, message: &[v1::PipelineRequest], rights: &Rights) -> Vec<GetBatch> {
+        let Some(map) = self.map().current().filter(|_| message.len() > 1) else {
+            return Vec::new();
+        };
+        let (mut open, mut full) = (BTreeMap::new(), Vec::new());
+        for (index, request) in message.iter().enumerate() {
+            let Some(operation @ Operation::Get(v1::GetRequest { read: None, key, .. })) =
+                request.operation.as_ref().filter(|_| request.needs == 0)
+            else {
+                continue;
+            };
+            let Ok(request) = shard_request::resolve(&map, operation, Origin::Client) else {
+                continue;
+            };
+            let (keyspace, keys) = (request.keyspace.0, Keys::One(key));
+            let need = Need { role: v1::Role::Read, keyspace, keyspace_name: "", keys };
+            if !rights.passes(&need) || rights.audits(keyspace, false) {
+                continue;
+            }
+            let ShardOp::Get(lookup) = request.op else { continue };
+            let batch_if_leader = || {
+                let group = self.parts.host.group(request.shard).filter(|group| group.leads())?;
+                Some(GetBatch::new(group, request.shard, request.keyspace))
+            };
+            let gets =
+                open.entry((request.shard, request.keyspace)).or_insert_with(batch_if_leader);
+            let Some(batch) = gets else { continue };
+            batch.lookup.keys.extend(lookup.keys);
+            batch.indexes.push(index);
+            if batch.indexes.len() == GET_BATCH_MAX {
+                let next = GetBatch::new(batch.group.clone(), batch.shard, batch.keyspace);
+                full.push(std::mem::replace(batch, next));
+            }
+        }
+        let rest = open.into_values().flatten().filter(|gets| gets.indexes.len() > 1);
+        full.into_iter().chain(rest).collect()
+    }
+
+    /// Serves a charged batch of `bytes`, and returns the responses with their permit. On `None`,
+    /// the caller serves each get individually, which reports any error.
+    pub async fn serve_get_batch(
+        &self,
+        rights: &Rights,
+        batch: &GetBatch,
+        bytes: u64,
+        ctx: &RequestContext,
+    ) -> Option<(Vec<v1::GetResponse>, Permit)> {
+        let began = Instant::now();
+        let count = batch.indexes.len();
+        let keyspace = batch.keyspace.0;
+        let mut turn = self.take_turn(rights, keyspace, bytes, ctx).await.ok()?;
+        turn.add_operations(count - 1);
+        let mut permit = self.parts.admission.admit_all(count, bytes).ok()?;
+        let read = self.serve_read(&batch.group, batch.keyspace, &batch.lookup, ctx.deadline);
+        let (entries, served) = read.await.ok()?;
+        let response_bytes = entries.iter().map(value_bytes).sum::<usize>() as u64;
+        permit.charge(response_bytes).ok()?;
+        rights.charge_response(keyspace, (0, response_bytes));
+        self.count_lookup(batch.shard, batch.keyspace, &batch.lookup, began);
+        let mut trace = RequestTrace::default();
+        trace.shard = Some(batch.shard);
+        trace.add(TraceStep::Read, began.elapsed());
+        let (_, first) = &batch.lookup.keys[0];
+        self.log_if_slow("get", began, None, first.len(), ctx, &trace);
+        let response = |entry| v1::GetResponse { entry, served: Some(served) };
+        Some((entries.into_iter().map(response).collect(), permit))
+    }
+}

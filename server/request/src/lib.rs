@@ -1,0 +1,45 @@
+//! Serves reads and writes: the data plane. It never imports the control plane.
+//!
+//! A put or a get arrives from the server's `rpc` with its [`context::RequestContext`] and passes these
+//! files in order:
+//!
+//! 1. `authorize` checks the caller's grants and limits.
+//! 2. [`router`] admits it, gives a write a request id if it has none, and runs the retry loop.
+//! 3. `shard_request` validates it and finds its shard, which yields a `ShardRequest`.
+//! 4. `local` serves that on this node's replica; a write leaves the crate there, through
+//!    `Group::write`. If `target` chooses another node, `forward` sends it to that node's router.
+//! 5. `read` reads a get's key from the group, at the required consistency.
+//! 6. `response` converts the result.
+//!
+//! Pipelined gets and puts for a shard that this node leads enter through `get_batch` and
+//! `put_batch` instead.
+//! [`scan`] and [`delete_range`] span shards, and send each page or step through the router.
+//! `closed` explains how requests are kept out of a closed keyspace. [`feed`] streams changes.
+
+pub mod context;
+pub mod error;
+pub mod admission;
+pub mod request_ids;
+mod consistency;
+mod read;
+mod scan_page;
+mod delete_step;
+pub mod response;
+pub mod shard_request;
+mod target;
+mod retry;
+mod trace;
+mod write_tracker;
+mod refresh_pacer;
+pub mod router;
+mod closed;
+mod local;
+mod forward;
+mod newer_owner;
+pub mod authorize;
+pub mod get_batch;
+pub mod put_batch;
+pub mod fix_version;
+pub mod scan;
+pub mod delete_range;
+pub mod feed;

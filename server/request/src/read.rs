@@ -1,0 +1,413 @@
+//! Reads keys from one local replica: checks that the view may serve them, and chooses the version
+//! at which expiry is evaluated.
+//!
+//! A linearizable read needs a version only if an entry has an expiry: once one replica reports it
+//! expired, none may return it again. So the leader fixes a version V, also on behalf of a
+//! follower. An entry that expires after V was live when it was read. One that expires by V may
+//! have been overwritten between the read and V, so the read is repeated at V.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_proto::limits;
+use coracle_proto::reason::Fault;
+use coracle_raft::clock::HybridTime;
+use coracle_raft::error::GroupError;
+use coracle_raft::group::{FixedVersion, Group};
+use coracle_raft::raft_status::RaftRole;
+use coracle_raft::state_machine::ReadView;
+use coracle_raft::types::Position;
+use coracle_storage::state::Versioned;
+use coracle_storage_env::Mutant;
+use tokio::time::Instant;
+
+use super::consistency::{Lookup, ReadConsistency};
+use super::error::ServeError;
+
+/// Time for a follower to reach the session mark before the read goes to the leader: a few
+/// heartbeats, which carry the commit index.
+const CATCH_UP_MAX: Duration = Duration::from_millis(250);
+
+/// Maximum gets per batch. More would delay the first ones and leave other threads idle.
+pub(crate) const GET_BATCH_MAX: usize = 64;
+
+/// Maximum keys for a cached read: one full batch of gets. Each key blocks other reads for about a
+/// microsecond. Larger reads use a view directly.
+const CACHED_KEYS_MAX: usize = GET_BATCH_MAX;
+
+/// Entries read, and the log position of the state that they came from.
+pub(crate) struct ReadResult {
+    /// In the order of the keys; `None` where the key is absent.
+    pub(crate) entries: Vec<Option<Versioned>>,
+    pub(crate) position: Position,
+    /// The shard's arc in the view.
+    pub(crate) arc: Option<(u64, u64)>,
+    /// The group clock in the view.
+    pub(crate) clock: u64,
+    /// Version at which expiry was evaluated, for the session mark.
+    pub(crate) expiry_version: u64,
+    /// Upper bound of the staleness; `None` if only the group clock gives one.
+    pub(crate) staleness: Option<Duration>,
+}
+
+/// Keys to read from a view.
+#[derive(Clone)]
+struct KeyQuery {
+    keyspace: u32,
+    keys: Arc<Vec<(u64, Bytes)>>,
+}
+
+/// Backoff before repeating a read that raced with compaction; the race is brief.
+const RACE_BACKOFF: Duration = Duration::from_millis(2);
+
+/// Reads keys at the requested consistency. A read that outlasted the keyspace's retention may have
+/// missed compacted versions, and is repeated.
+pub(crate) async fn look_up(
+    group: &Group,
+    keyspace: u32,
+    lookup: &Lookup,
+    now_ms: u64,
+    deadline: Instant,
+) -> Result<ReadResult, ServeError> {
+    loop {
+        match look_up_once(group, keyspace, lookup, now_ms, deadline).await {
+            Err(ServeError::CompactionRace) if Instant::now() < deadline => {
+                tokio::time::sleep(RACE_BACKOFF).await;
+            }
+            result => return result,
+        }
+    }
+}
+
+async fn look_up_once(
+    group: &Group,
+    keyspace: u32,
+    lookup: &Lookup,
+    now_ms: u64,
+    deadline: Instant,
+) -> Result<ReadResult, ServeError> {
+    let query = KeyQuery { keyspace, keys: Arc::new(lookup.keys.clone()) };
+    match lookup.consistency.clone() {
+        ReadConsistency::Linearizable { expiry_version_min } => {
+            linearizable(group, query, expiry_version_min, deadline).await
+        }
+        mut other => {
+            // The replica may lack restored keys. Opening the keyspace raises its revision, whose
+            // entry advances the clock of an idle group too.
+            if lookup.readable_from > 0 && group.clock() < lookup.readable_from {
+                other = other.without_staleness();
+            }
+            Box::pin(look_up_relaxed(group, query, other, now_ms, deadline)).await
+        }
+    }
+}
+
+/// Serves all reads other than linearizable ones. Boxed: see [`Router::execute`].
+///
+/// [`Router::execute`]: super::router::Router::execute
+async fn look_up_relaxed(
+    group: &Group,
+    query: KeyQuery,
+    consistency: ReadConsistency,
+    now_ms: u64,
+    deadline: Instant,
+) -> Result<ReadResult, ServeError> {
+    match consistency {
+        ReadConsistency::Any => {
+            let read_fn = move |view: &ReadView| query.read(view, u64::MAX);
+            let mut found = group.read_local(0, deadline, read_fn).await??;
+            let expiry_version = found.clock.max(HybridTime::at_ms(now_ms).0);
+            found.drop_absent(expiry_version);
+            Ok(found)
+        }
+        ReadConsistency::Session { index, expiry_version_min, epoch } => {
+            let leads = group.status().state == RaftRole::Leader;
+            // A leader waits only for committed entries, through the linearizable path.
+            let wait = if leads { Duration::ZERO } else { CATCH_UP_MAX };
+            let until = deadline.min(Instant::now() + wait);
+            let local = query.clone();
+            let read_fn = move |view: &ReadView| {
+                // The read itself rejects a view without a descriptor.
+                let has_epoch = view.descriptor.as_ref().is_none_or(|shard| shard.epoch >= epoch);
+                has_epoch.then(|| local.read(view, u64::MAX)).transpose()
+            };
+            let index = if Mutant::ForgetsSessions.enabled() { 0 } else { index };
+            let found = match group.read_local(index, until, read_fn).await {
+                Err(GroupError::TooStale) if leads => None,
+                read => read??,
+            };
+            let resolved = found.and_then(|mut found| {
+                found.try_expire_locally(expiry_version_min, now_ms).then_some(found)
+            });
+            let found = match resolved {
+                Some(found) => found,
+                None => linearizable(group, query, expiry_version_min, deadline).await?,
+            };
+            check_session_index(index, found.position.index)?;
+            Ok(found)
+        }
+        ReadConsistency::Bounded { bound } => {
+            let local = query.clone();
+            let read_fn = move |view: &ReadView| local.read(view, u64::MAX);
+            let (found, staleness) = group.read_bounded(bound, deadline, read_fn).await?;
+            let mut found = found?;
+            found.staleness = Some(staleness);
+            match found.try_expire_locally(0, now_ms) {
+                true => Ok(found),
+                false => linearizable(group, query, 0, deadline).await,
+            }
+        }
+        ReadConsistency::AtVersion(version) => {
+            let mut found = query.read_at(group, Some(version), deadline).await?;
+            found.drop_absent(version);
+            found.expiry_version = version;
+            check_retained(group, query.keyspace, version, found.arc)?;
+            Ok(found)
+        }
+        ReadConsistency::Linearizable { expiry_version_min } => {
+            linearizable(group, query, expiry_version_min, deadline).await
+        }
+    }
+}
+
+/// Rejects a session that is ahead of the latest state. Sessions see only committed entries, so it
+/// comes from elsewhere and waiting would not help.
+fn check_session_index(session_index: u64, latest: u64) -> Result<(), Fault> {
+    if session_index <= latest {
+        return Ok(());
+    }
+    let message = format!(
+        "the session has seen entry {session_index} of a shard whose latest entry is {latest}: it \
+         belongs to another cluster, or predates a restore of this one; begin a new session"
+    );
+    Err(Fault::invalid("read.session", message))
+}
+
+/// Performs a linearizable read; see the module documentation.
+async fn linearizable(
+    group: &Group,
+    query: KeyQuery,
+    expiry_version_min: u64,
+    deadline: Instant,
+) -> Result<ReadResult, ServeError> {
+    let local = query.clone();
+    let read_fn = move |view: &ReadView| local.read(view, u64::MAX);
+    let mut found = match query.keys.len() {
+        ..=CACHED_KEYS_MAX => group.read_cached_first(deadline, read_fn).await??,
+        _ => group.read(deadline, read_fn).await??,
+    };
+    found.staleness = Some(Duration::ZERO);
+    match found.first_expiry_after(0) {
+        None => {
+            found.drop_absent(0);
+            Ok(found)
+        }
+        Some(expiry) => {
+            Box::pin(linearizable_with_expiry(
+                group,
+                query,
+                found,
+                expiry,
+                expiry_version_min,
+                deadline,
+            ))
+            .await
+        }
+    }
+}
+
+/// Completes a linearizable read that found an entry with an expiry.
+async fn linearizable_with_expiry(
+    group: &Group,
+    query: KeyQuery,
+    mut found: ReadResult,
+    expiry: u64,
+    expiry_version_min: u64,
+    deadline: Instant,
+) -> Result<ReadResult, ServeError> {
+    let mut fixed = fix(group, None, deadline).await?;
+    if fixed.version < expiry_version_min {
+        fixed = fix(group, Some(expiry_version_min), deadline).await?;
+    }
+    if fixed.version >= expiry {
+        found = query.read_fixed(group, fixed, deadline).await?;
+        match check_retained(group, query.keyspace, fixed.version, found.arc) {
+            Err(ServeError::VersionGone { .. }) => return Err(ServeError::CompactionRace),
+            checked => checked?,
+        }
+    }
+    found.drop_absent(fixed.version);
+    found.expiry_version = fixed.version;
+    Ok(found)
+}
+
+/// Fixes a version, within the deadline.
+pub(crate) async fn fix(
+    group: &Group,
+    version: Option<u64>,
+    deadline: Instant,
+) -> Result<FixedVersion, GroupError> {
+    let fixed = tokio::time::timeout_at(deadline, group.fix_version(version)).await;
+    fixed.unwrap_or(Err(GroupError::Expired))
+}
+
+/// Checks after a versioned read that garbage collection has not passed `version`; it follows the
+/// current state, not the view. The view's `arc` must be unchanged too, because keys that moved to
+/// a child may be dropped.
+pub(crate) fn check_retained(
+    group: &Group,
+    keyspace: u32,
+    version: u64,
+    arc: Option<(u64, u64)>,
+) -> Result<(), ServeError> {
+    let (oldest, descriptor) = group.threshold_and_descriptor(keyspace);
+    if descriptor.as_ref().is_none_or(|descriptor| descriptor.arc != arc) {
+        return Err(ServeError::StaleRoute(descriptor));
+    }
+    if version < oldest && !Mutant::ReadsBelowGcThreshold.enabled() {
+        return Err(ServeError::VersionGone { oldest });
+    }
+    Ok(())
+}
+
+impl KeyQuery {
+    async fn read_at(
+        &self,
+        group: &Group,
+        version: Option<u64>,
+        deadline: Instant,
+    ) -> Result<ReadResult, ServeError> {
+        let fixed = fix(group, version, deadline).await?;
+        self.read_fixed(group, fixed, deadline).await
+    }
+
+    async fn read_fixed(
+        &self,
+        group: &Group,
+        fixed: FixedVersion,
+        deadline: Instant,
+    ) -> Result<ReadResult, ServeError> {
+        let query = self.clone();
+        let read_fn = move |view: &ReadView| query.read(view, fixed.version);
+        let mut found: ReadResult = group.read_at(fixed, deadline, read_fn).await??;
+        found.staleness = Some(Duration::ZERO);
+        Ok(found)
+    }
+
+    fn read(&self, view: &ReadView, version: u64) -> Result<ReadResult, ServeError> {
+        let mut entries = Vec::with_capacity(self.keys.len());
+        let mut bytes = 0;
+        for (position, key) in self.keys.iter() {
+            // Only key ownership matters here, not the route's epoch.
+            let owns = |descriptor: &coracle_raft::command::descriptor::Descriptor| {
+                descriptor.owns(self.keyspace, *position)
+            };
+            if !view.descriptor.as_ref().is_some_and(owns) {
+                return Err(ServeError::StaleRoute(view.descriptor.clone()));
+            }
+            let found = view.reader.get_at(self.keyspace, key, version)?;
+            bytes += found.as_ref().map_or(0, |found| found.value.len());
+            limits::check_batch_get_answer(bytes).map_err(Fault::from)?;
+            entries.push(found);
+        }
+        if !view.is_complete(self.keyspace) {
+            return Err(ServeError::CompactionRace);
+        }
+        let arc = view.descriptor.as_ref().and_then(|descriptor| descriptor.arc);
+        let (position, clock) = (view.position, view.clock);
+        Ok(ReadResult { entries, position, arc, clock, expiry_version: 0, staleness: None })
+    }
+}
+
+impl ReadResult {
+    /// Returns the entries' earliest expiry above `version`.
+    fn first_expiry_after(&self, version: u64) -> Option<u64> {
+        let expiries = self.entries.iter().flatten().filter(|found| !found.tombstone);
+        expiries.map(|found| found.expires_at_version).filter(|expiry| *expiry > version).min()
+    }
+
+    /// Evaluates expiry locally if the result is certain; otherwise changes nothing and returns
+    /// false.
+    ///
+    /// An entry has expired once the group clock has passed its expiry. The session's version
+    /// (`expiry_version_min`) proves less: a lagging replica may lack the write that renewed the key. An
+    /// entry is live if it expires after `expiry_version_min` and after any possible leader timestamp:
+    /// this clock and the leader's may each be one bound off the median, and a reader can push a
+    /// leader one bound further. `now_ms` is 0 if this node's clock is out of bounds.
+    fn try_expire_locally(&mut self, expiry_version_min: u64, now_ms: u64) -> bool {
+        let version = self.clock.max(expiry_version_min);
+        let now = HybridTime::at_ms(now_ms).0.max(self.clock);
+        let horizon = now.saturating_add(3 * HybridTime::BOUND).max(expiry_version_min);
+        let expiry = self.first_expiry_after(self.clock);
+        if expiry.is_some_and(|expiry| expiry <= horizon || now_ms == 0) {
+            // Only the leader can decide the expiry in a way that binds all replicas.
+            return false;
+        }
+        self.drop_absent(version);
+        self.expiry_version = version;
+        true
+    }
+
+    /// Drops entries that are deleted, or expired at `version`.
+    fn drop_absent(&mut self, version: u64) {
+        for entry in &mut self.entries {
+            entry.take_if(|found| found.is_absent_at(version));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entry(expires_at_version: u64, tombstone: bool) -> Option<Versioned> {
+        Some(Versioned { version: 1, value: Bytes::new(), expires_at_version, tombstone })
+    }
+
+    fn found(entries: Vec<Option<Versioned>>) -> ReadResult {
+        let position = Position::default();
+        ReadResult { entries, position, arc: None, clock: 0, expiry_version: 0, staleness: None }
+    }
+
+    #[test]
+    fn only_expiring_entries_need_a_version() {
+        let first = |entries, version| found(entries).first_expiry_after(version);
+        assert_eq!(first(vec![None, entry(0, false), entry(9, true)], 0), None);
+        assert_eq!(first(vec![entry(9, false), entry(7, false)], 0), Some(7));
+        assert_eq!(first(vec![entry(9, false), entry(7, false)], 7), Some(9));
+    }
+
+    #[test]
+    fn uncertain_expiry_is_left_to_the_leader() {
+        let at = |ms| HybridTime::at_ms(ms).0;
+        let is_live = |expires_at, clock, expiry_version_min, now_ms| {
+            let mut found = ReadResult { clock, ..found(vec![entry(expires_at, false)]) };
+            let is_certain = found.try_expire_locally(expiry_version_min, now_ms);
+            is_certain.then(|| found.entries[0].is_some())
+        };
+        assert_eq!(is_live(at(5_000), at(5_000), 0, 4_000), Some(false), "past on the group clock");
+        assert_eq!(
+            is_live(at(5_000), at(1_000), at(6_000), 4_000),
+            None,
+            "a renewal may be missing"
+        );
+        assert_eq!(is_live(at(5_000), at(1_000), at(6_000), 1_000), None, "the session is ahead");
+        assert_eq!(is_live(at(5_000), at(1_000), 0, 3_499), Some(true), "beyond every clock");
+        assert_eq!(is_live(at(5_000), at(1_000), 0, 3_500), None);
+        assert_eq!(is_live(at(5_000), at(1_000), 0, 9_000), None);
+        assert_eq!(is_live(at(5_000), at(1_000), 0, 0), None, "the clock is out of bounds");
+        assert_eq!(is_live(0, at(1_000), 0, 0), Some(true), "it never expires");
+    }
+
+    #[test]
+    fn entry_is_gone_from_its_expiry_on() {
+        let is_live = |version| {
+            let mut found = found(vec![entry(0, true), entry(0, false), entry(7, false)]);
+            found.drop_absent(version);
+            found.entries.iter().map(Option::is_some).collect::<Vec<_>>()
+        };
+        assert_eq!(is_live(6), [false, true, true]);
+        assert_eq!(is_live(7), [false, true, false]);
+    }
+}

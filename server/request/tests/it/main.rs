@@ -1,0 +1,18 @@
+//! Tests the data plane of two nodes, without gRPC. `server` tests it through its services.
+
+#![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
+#![allow(clippy::disallowed_methods, reason = "tests run outside the env")]
+
+mod feed_changes;
+mod feed_retention;
+mod feed_watch;
+mod service_closed;
+mod service_counters;
+mod service_delete;
+mod service_forward;
+#[allow(dead_code, reason = "the tests of `server` use the rest")]
+mod service_harness;
+mod service_router;
+mod service_scan;
+mod service_scan_readers;
+mod service_split;

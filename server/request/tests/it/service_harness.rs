@@ -1,0 +1,516 @@
+//! Provides two in-process nodes for request path tests. Each holds two of four single-replica
+//! shards, and the link between them can lose responses.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_proto::formats::{CHANGE_LOG, NEWEST};
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::ring::equal_arcs;
+use coracle_proto::shard_map::{NodeId, ShardId, ShardMap};
+use coracle_proto::v1;
+use coracle_proto::v1::pipeline_request::Operation;
+use coracle_proto::v1::pipeline_response::Result as Answer;
+use coracle_raft::clock::Clock;
+use coracle_raft::command::descriptor::Descriptor;
+use coracle_raft::error::GroupError;
+use coracle_raft::host::{Host, HostOptions, LogBudget};
+use coracle_raft::lease::Timing;
+use coracle_raft::network::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
+use coracle_raft::observer::{Observer, Stage};
+use coracle_raft::raft_status::RaftRole;
+use coracle_server_base::load::Loads;
+use coracle_server_base::metrics::{Build, Metrics};
+use coracle_server_base::shard_map::{MapCache, MapSource};
+use coracle_server_request::admission::Admission;
+use coracle_server_request::context::RequestContext;
+use coracle_server_request::feed::peers::FeedPeers;
+use coracle_server_request::feed::snapshot::Snapshots;
+use coracle_server_request::feed::upkeep;
+use coracle_server_request::feed::watch::Watches;
+use coracle_server_request::request_ids::RequestIds;
+use coracle_server_request::router::{ForwardError, Forwarder, Router, RouterParts, WriteGate};
+use coracle_storage::log::Log;
+use coracle_storage::state::MapEngines;
+use coracle_storage::{LogOptions, ReplicaId};
+use coracle_storage_env::exec::{Exec, Job, RealExec, Task, Wake, WorkerStep};
+use coracle_storage_env::failpoint::{FailAction, Failpoint};
+use coracle_storage_env::fs::{Fs, RealFs};
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+pub(crate) const SEED: u64 = 7;
+
+/// The wall clock of all nodes, which a test can advance.
+#[derive(Default)]
+pub(crate) struct TestClock(AtomicU64);
+
+impl TestClock {
+    pub(crate) fn advance(&self, by: Duration) {
+        self.0.fetch_add(by.as_millis() as u64, Ordering::SeqCst);
+    }
+}
+
+impl Clock for TestClock {
+    fn now_ms(&self) -> u64 {
+        let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+        now.expect("after 1970").as_millis() as u64 + self.0.load(Ordering::SeqCst)
+    }
+
+    fn check(&self) -> Result<(), GroupError> {
+        Ok(())
+    }
+}
+
+/// A transport for single-replica groups, which have no peers.
+struct NoPeers;
+
+impl Transport for NoPeers {
+    fn ask(&self, _: Address, _: Lane, _: Bytes, _: Duration) -> ResponseFuture {
+        let error = TransportError::Unreachable("the group has no peers".to_owned());
+        Box::pin(std::future::ready(Err(error)))
+    }
+}
+
+/// An observer that ignores all events.
+struct NoopObserver;
+
+impl Observer for NoopObserver {
+    fn stage(&self, _: Stage, _: Duration) {}
+
+    fn elected(&self) {}
+}
+
+/// The link between the nodes, with its faults and counters.
+#[derive(Default)]
+pub(crate) struct TestNet {
+    routers: Mutex<BTreeMap<NodeId, Arc<Router>>>,
+    feeds: Mutex<BTreeMap<NodeId, Arc<FeedPeers>>>,
+    /// Number of responses to drop after serving the request.
+    pub(crate) lose: AtomicUsize,
+    /// Number of requests to leave hanging forever.
+    pub(crate) ignore: AtomicUsize,
+    /// Whether all traffic is blocked.
+    pub(crate) cut: AtomicBool,
+    /// The id of a node that is starting and has no replicas yet.
+    pub(crate) starting: AtomicU64,
+    /// Delay of gets.
+    pub(crate) get_delay_ms: AtomicU64,
+    pub(crate) forwards: AtomicUsize,
+    /// Reason with which the next forwarded request is rejected.
+    pub(crate) reject_next: Mutex<Option<Reason>>,
+    /// Delay of scan pages.
+    pub(crate) page_delay_ms: AtomicU64,
+    /// Extra delay of pages read at a version that the scan has already fixed.
+    pub(crate) later_page_delay_ms: AtomicU64,
+    /// Number of page requests that any replica could have served.
+    pub(crate) replica_pages: AtomicUsize,
+    /// The client watermark of the last forwarded put.
+    pub(crate) last_watermark: AtomicU64,
+}
+
+struct TestForwarder {
+    from: NodeId,
+    net: Arc<TestNet>,
+}
+
+impl Forwarder for TestForwarder {
+    fn forward(
+        &self,
+        to: NodeId,
+        body: Bytes,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Result<Bytes, ForwardError>> {
+        let (from, net) = (self.from, self.net.clone());
+        let lost = |why: String| ForwardError::Lost(why);
+        Box::pin(async move {
+            net.forwards.fetch_add(1, Ordering::SeqCst);
+            let request = v1::PipelineRequest::decode(body.clone()).expect("a valid request");
+            if let Some(Operation::Put(v1::PutRequest { request_id: Some(id), .. })) =
+                request.operation
+            {
+                net.last_watermark.store(id.lowest_unanswered, Ordering::SeqCst);
+            }
+            if to.0 == net.starting.load(Ordering::SeqCst) {
+                let refused = Fault::new(Reason::NotLeader, "this node is still starting");
+                let result = Some(Answer::Error(refused.to_pipeline()));
+                return Ok(v1::PipelineResponse { id: 0, result }.encode_to_vec().into());
+            }
+            if let Some(reason) = net.reject_next.lock().take() {
+                let result = Some(Answer::Error(Fault::new(reason, "injected").to_pipeline()));
+                return Ok(v1::PipelineResponse { id: 0, result }.encode_to_vec().into());
+            }
+            let router = net.routers.lock().get(&to).cloned();
+            let cut = net.cut.load(Ordering::SeqCst);
+            let router =
+                router.filter(|_| !cut).ok_or(ForwardError::Lost("no such link".to_owned()))?;
+            let pages = net.page_delay_ms.load(Ordering::SeqCst);
+            let later = pages + net.later_page_delay_ms.load(Ordering::SeqCst);
+            let delay = match v1::PipelineRequest::decode(body.clone()).map(|it| it.operation) {
+                Ok(Some(Operation::FixVersion(fix))) if fix.page.is_none() => 0,
+                Ok(Some(Operation::FixVersion(fix))) if fix.version == 0 => pages,
+                Ok(Some(Operation::FixVersion(_))) => later,
+                Ok(Some(Operation::Scan(_))) => {
+                    net.replica_pages.fetch_add(1, Ordering::SeqCst);
+                    later
+                }
+                Ok(Some(Operation::Get(_))) => net.get_delay_ms.load(Ordering::SeqCst),
+                _ => 0,
+            };
+            let served = async {
+                tokio::time::sleep(Duration::from_millis(delay)).await;
+                if FeedPeers::is_feed_request(&body) {
+                    let feed = net.feeds.lock()[&to].clone();
+                    return feed.serve_forwarded(from, body).await;
+                }
+                router.serve_forwarded(from, body).await
+            };
+            let less = |left: usize| left.checked_sub(1);
+            if net.ignore.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less).is_ok() {
+                return std::future::pending().await;
+            }
+            let answer = tokio::time::timeout(timeout, served)
+                .await
+                .map_err(|_| lost("timed out".to_owned()))?
+                .map_err(lost)?;
+            match net.lose.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less) {
+                Ok(_) => Err(lost("the response was lost".to_owned())),
+                Err(_) => Ok(answer),
+            }
+        })
+    }
+}
+
+/// A map source whose next refresh finds a newer map.
+#[derive(Default)]
+pub(crate) struct Source {
+    pub(crate) newer: Mutex<Option<v1::ShardMap>>,
+    pub(crate) asked: AtomicUsize,
+    cache: Arc<MapCache>,
+}
+
+impl MapSource for Source {
+    fn refresh(&self) -> BoxFuture<'static, ()> {
+        self.asked.fetch_add(1, Ordering::SeqCst);
+        if let Some(map) = self.newer.lock().take() {
+            self.cache.update_from_proto(&map).expect("a valid map");
+        }
+        Box::pin(std::future::ready(()))
+    }
+}
+
+/// A write gate that reports a full disk on demand.
+#[derive(Default)]
+pub(crate) struct Gate(pub(crate) AtomicBool);
+
+impl WriteGate for Gate {
+    fn check(&self, _: ShardId, only_deletes: bool) -> Result<(), Fault> {
+        if self.0.load(Ordering::SeqCst) && !only_deletes {
+            return Err(Fault::new(Reason::DiskFull, "a voter's disk is under its reserve"));
+        }
+        Ok(())
+    }
+}
+
+/// The production executor, with a delay before each apply on demand.
+struct TestExec {
+    real: RealExec,
+    apply_delay_ms: Arc<AtomicU64>,
+}
+
+impl Exec for TestExec {
+    fn worker(&self, name: &str, step: WorkerStep) -> Wake {
+        self.real.worker(name, step)
+    }
+
+    fn blocking(&self, job: Job) {
+        self.real.blocking(job);
+    }
+
+    fn background(&self, job: Job) {
+        self.real.background(job);
+    }
+
+    fn spawn(&self, name: &'static str, task: Task) {
+        self.real.spawn(name, task);
+    }
+
+    fn failpoint_action(&self, point: Failpoint, _: u64) -> FailAction {
+        match (point, self.apply_delay_ms.load(Ordering::SeqCst)) {
+            (Failpoint::Apply, delay_ms @ 1..) => FailAction::Wait(Duration::from_millis(delay_ms)),
+            _ => FailAction::GoOn,
+        }
+    }
+}
+
+/// A node's change feed.
+pub(crate) struct TestFeed {
+    pub(crate) peers: Arc<FeedPeers>,
+    pub(crate) snapshots: Arc<Snapshots>,
+    pub(crate) watches: Arc<Watches>,
+}
+
+impl TestFeed {
+    fn start(router: &Arc<Router>, exec: Arc<dyn Exec>, stop: &CancellationToken) -> TestFeed {
+        let peers = FeedPeers::new(router.clone(), true);
+        exec.spawn("change logs", Box::pin(upkeep::run(peers.clone(), stop.clone())));
+        let snapshots = Snapshots::new(peers.clone(), exec.clone());
+        let watches = Watches::start(peers.clone(), snapshots.clone(), exec);
+        TestFeed { peers, snapshots, watches }
+    }
+}
+
+pub(crate) struct Node {
+    pub(crate) feed: TestFeed,
+    pub(crate) router: Arc<Router>,
+    pub(crate) map: Arc<MapCache>,
+    pub(crate) source: Arc<Source>,
+    pub(crate) gate: Arc<Gate>,
+    pub(crate) draining: CancellationToken,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) host: Arc<Host>,
+    /// Delay before a replica applies committed entries.
+    pub(crate) apply_delay_ms: Arc<AtomicU64>,
+    log: Log,
+    stop: CancellationToken,
+}
+
+/// Node 1 holds shards 1 and 2, node 2 holds 3 and 4.
+pub(crate) struct Nodes {
+    pub(crate) one: Node,
+    pub(crate) two: Node,
+    pub(crate) net: Arc<TestNet>,
+    pub(crate) clock: Arc<TestClock>,
+    _dir: tempfile::TempDir,
+}
+
+/// Returns a map with four shards and the keyspaces `system`, `default` (whole keys) and `rows`
+/// (entity up to `/`).
+pub(crate) fn shard_map(epoch: u64) -> v1::ShardMap {
+    let replica =
+        |shard: u64, node| v1::Replica { id: 100 + shard, node, role: 1, ..Default::default() };
+    let mut shards =
+        vec![v1::Shard { id: 0, epoch: 1, replicas: vec![replica(0, 1)], ..Default::default() }];
+    for (id, arc) in (1..).zip(equal_arcs(4)) {
+        let replicas = vec![replica(id, if id <= 2 { 1 } else { 2 })];
+        let (start, end) = (arc.start().0, arc.end());
+        shards.push(v1::Shard { id, start, end, epoch: 1, replicas, ..Default::default() });
+    }
+    let whole = v1::entity_rule::Kind::Whole(v1::WholeKey {});
+    let row = v1::entity_rule::Kind::Delimiter(u32::from(b'/'));
+    let keyspaces = [(0, "system", whole), (1, "default", whole), (2, "rows", row)];
+    let keyspace = |(id, name, kind): (u32, &str, _)| v1::Keyspace {
+        id,
+        name: name.to_owned(),
+        entity_rule: Some(v1::EntityRule { kind: Some(kind) }),
+        history_ms: 60_000,
+        ..Default::default()
+    };
+    let node = |id: u64| v1::Node {
+        id,
+        address: format!("node-{id}:7400"),
+        peer_address: format!("node-{id}:7401"),
+        state: v1::NodeState::Active.into(),
+        ..Default::default()
+    };
+    v1::ShardMap {
+        cluster_id: "test".to_owned(),
+        hash_seed: SEED,
+        epoch,
+        shards,
+        nodes: vec![node(1), node(2)],
+        keyspaces: keyspaces.map(keyspace).to_vec(),
+        server_time_ms: 0,
+        read_replicas: Vec::new(),
+        replicas: 0,
+        new_shards_from: 5,
+        continues: String::new(),
+        active_version: NEWEST,
+    }
+}
+
+impl Nodes {
+    /// Starts both nodes and waits for all leaders and change logs.
+    pub(crate) async fn start() -> Nodes {
+        Nodes::start_at(NEWEST).await
+    }
+
+    /// Starts both nodes at an active version.
+    pub(crate) async fn start_at(active_version: u32) -> Nodes {
+        let dir = tempfile::tempdir().expect("a scratch directory");
+        let (net, clock) = (Arc::new(TestNet::default()), Arc::new(TestClock::default()));
+        let one = start(1, active_version, dir.path(), &net, &clock).await;
+        let two = start(2, active_version, dir.path(), &net, &clock).await;
+        Nodes { one, two, net, clock, _dir: dir }
+    }
+
+    pub(crate) async fn stop(self) {
+        for node in [self.one, self.two] {
+            node.stop.cancel();
+            node.host.shutdown().await;
+            node.log.close();
+        }
+    }
+}
+
+async fn start(
+    id: u64,
+    active_version: u32,
+    dir: &Path,
+    net: &Arc<TestNet>,
+    clock: &Arc<TestClock>,
+) -> Node {
+    let dir = dir.join(id.to_string());
+    let real = RealExec::new(tokio::runtime::Handle::current(), 8);
+    let apply_delay_ms = Arc::<AtomicU64>::default();
+    let exec: Arc<dyn Exec> = Arc::new(TestExec { real, apply_delay_ms: apply_delay_ms.clone() });
+    let fs: Arc<dyn Fs> = Arc::new(RealFs);
+    let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
+    let (log, recovery) =
+        Log::open(fs.clone(), exec.clone(), &dir.join("log"), options).expect("the log opens");
+    let stop = CancellationToken::new();
+    let clock: Arc<dyn Clock> = clock.clone();
+    let host = Host::new(HostOptions {
+        shards: dir.join("shards"),
+        timing: Timing::default(),
+        log: log.clone(),
+        log_budget: LogBudget { disk_bytes: 64 << 20, index_bytes: 8 << 20 },
+        engines: Arc::new(MapEngines::new(fs)),
+        exec: exec.clone(),
+        clock: clock.clone(),
+        transport: Arc::new(NoPeers),
+        observer: Arc::new(NoopObserver),
+        incarnation: 1,
+        stop: stop.clone(),
+        on_hang: Arc::new(|| panic!("the disk hangs")),
+    });
+    host.open_all(&recovery).await.expect("the host opens");
+    let node = NodeId(id);
+    let map = ShardMap::from_proto(&v1::ShardMap { active_version, ..shard_map(1) });
+    let map = map.expect("a valid map");
+    create_groups(&host, &map, node).await;
+    let cache = MapCache::new();
+    cache.update(map).expect("the first map");
+    let source = Arc::new(Source { cache: cache.clone(), ..Source::default() });
+    let (gate, draining) = (Arc::new(Gate::default()), stop.child_token());
+    let metrics = Metrics::new(&Build::default());
+    let router = Router::new(RouterParts {
+        node,
+        map: cache.clone(),
+        source: source.clone(),
+        host: host.clone(),
+        forwarder: Arc::new(TestForwarder { from: node, net: net.clone() }),
+        clock: clock.clone(),
+        gate: gate.clone(),
+        ids: RequestIds::new(1000 + id, clock),
+        admission: Admission::new(4_000, 64 << 20, draining.clone()),
+        metrics: metrics.clone(),
+        loads: Loads::new(),
+        slow_threshold: Duration::from_secs(60),
+    });
+    net.routers.lock().insert(node, router.clone());
+    let feed = TestFeed::start(&router, exec, &stop);
+    net.feeds.lock().insert(node, feed.peers.clone());
+    let map = cache;
+    Node { feed, router, map, source, gate, draining, metrics, host, apply_delay_ms, log, stop }
+}
+
+async fn create_groups(host: &Arc<Host>, map: &ShardMap, node: NodeId) {
+    for shard in map.shards().iter().filter(|shard| shard.replica_on(node).is_some()) {
+        let arc = shard.arc.map(|arc| (arc.start().0, arc.end()));
+        let initial = Descriptor { shard: shard.id.0, arc, epoch: shard.epoch.0 };
+        let replica = ReplicaId(shard.replicas[0].id.0);
+        let group = host.create(replica, initial).await.expect("a fresh replica");
+        group.initialize([(replica.0, node)].into()).await.expect("the only replica");
+        until(|| group.status().state == RaftRole::Leader && group.descriptor().is_some()).await;
+        if map.active_version() >= CHANGE_LOG {
+            group.start_change_log().await.expect("a healthy group");
+        }
+    }
+}
+
+/// Polls until the condition holds.
+pub(crate) async fn until(mut holds: impl FnMut() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(20);
+    while !holds() {
+        assert!(Instant::now() < deadline, "timed out waiting for the condition");
+        tokio::time::sleep(Duration::from_millis(2)).await;
+    }
+}
+
+/// Advances all timers. Requires a single-threaded runtime.
+pub(crate) async fn advance_time(time: Duration) {
+    tokio::time::pause();
+    tokio::time::advance(time).await;
+    tokio::time::resume();
+}
+
+impl Node {
+    pub(crate) async fn execute(&self, operation: Operation) -> Result<Answer, Fault> {
+        self.router.execute(operation, &RequestContext::client(None)).await
+    }
+
+    pub(crate) async fn put(&self, request: v1::PutRequest) -> Result<v1::PutResponse, Fault> {
+        match self.execute(Operation::Put(request)).await? {
+            Answer::Put(answer) => Ok(answer),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    pub(crate) async fn get(&self, request: v1::GetRequest) -> Result<v1::GetResponse, Fault> {
+        match self.execute(Operation::Get(request)).await? {
+            Answer::Get(answer) => Ok(answer),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Adds a nonexistent read replica to a shard's group. Returns the new epoch.
+    pub(crate) async fn add_learner(&self, shard: u64) -> u64 {
+        let group = self.host.group(ShardId(shard)).expect("the replica exists");
+        let deadline = Instant::now() + Duration::from_secs(20);
+        let added = group.add_learner(ReplicaId(900 + shard), NodeId(9), 1, deadline).await;
+        added.expect("a healthy group")
+    }
+
+    /// Reads a key in `default`.
+    pub(crate) async fn value(&self, key: &str) -> Option<String> {
+        let answer = self.get(get(key)).await.expect("a read");
+        answer.entry.map(|entry| String::from_utf8_lossy(&entry.value).into_owned())
+    }
+}
+
+/// Returns a map in which `default` has this fence, or is open for 0.
+pub(crate) fn fenced(epoch: u64, fence: u64) -> v1::ShardMap {
+    let mut map = shard_map(epoch);
+    map.keyspaces[1].fence = fence;
+    map
+}
+
+pub(crate) fn get(key: &str) -> v1::GetRequest {
+    v1::GetRequest { key: key.to_owned().into(), ..Default::default() }
+}
+
+pub(crate) fn put(key: &str, value: &str) -> v1::PutRequest {
+    let (key, value) = (key.to_owned().into(), value.to_owned().into());
+    v1::PutRequest { key, value, ..Default::default() }
+}
+
+/// Returns the shard that owns a key.
+pub(crate) fn shard_of(keyspace: &str, key: &str) -> u64 {
+    let map = ShardMap::from_proto(&shard_map(1)).expect("a valid map");
+    let keyspace = map.keyspace(keyspace).expect("a known keyspace");
+    map.locate_key(keyspace, key.as_bytes()).id.0
+}
+
+/// Returns a key of `default` in this shard.
+pub(crate) fn key_on(shard: u64) -> String {
+    let keys = (0..).map(|number| format!("key-{number}"));
+    keys.into_iter().find(|key| shard_of("", key) == shard).expect("every shard has keys")
+}

@@ -1,0 +1,14 @@
+//! Provides the env for files and threads, with real and faulty implementations, and the failpoints
+//! and mutants that tests switch on. It must not know RocksDB, Raft or the network.
+
+pub mod failpoint;
+pub mod exec;
+pub mod fs;
+pub mod mutant;
+mod replica;
+
+pub use exec::{Exec, Job, RealExec, Task, Wake};
+pub use failpoint::Failpoint;
+pub use fs::{File, Fs, OpenMode, RealFs, Space};
+pub use mutant::Mutant;
+pub use replica::ReplicaId;

@@ -1,0 +1,4 @@
+//! Tests the real and the faulty file system.
+
+mod fs_faulty;
+mod fs_real;
