@@ -1,0 +1,3 @@
+//! Stands for the target that a package needs. See `Cargo.toml`.
+
+fn main() {}
