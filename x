@@ -7,6 +7,7 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")"
 cache="${CORACLE_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/coracle}"
 export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$cache/target}"
+export RUSTC_WORKSPACE_WRAPPER="$CARGO_TARGET_DIR/source/.cargo/unoptimized-tests"
 
 say() { printf '\033[1m%s\033[0m\n' "x: $*" >&2; }
 die() { printf 'x: %s\n' "$*" >&2; exit 1; }
@@ -42,12 +43,18 @@ install_packages() {
   "${sudo[@]}" env DEBIAN_FRONTEND=noninteractive apt-get -o DPkg::Lock::Timeout=120 install -q -y --no-install-recommends "${missing[@]}" >/dev/null
 }
 
-# Builds the optimized RocksDB, and points the binding at it.
+# Builds the unoptimized RocksDB that the demo and the tests share, and points the binding at it.
 build_rocksdb() {
   local built dir faults wanted
-  built=$(PHASE=faults storage/build-rocksdb "$cache")
+  built=$(PHASE=faults storage/build-rocksdb "$cache" 0)
   dir=${built%$'\n'*} faults=${built#*$'\n'}
-  wanted=$(printf '# Written by ./x setup.\n[env]\nROCKSDB_LIB_DIR = "%s"\nROCKSDB_STATIC = "1"\nROCKSDB_INCLUDE_DIR = "%s"\nCORACLE_FAULT_ENV_DIR = "%s"\n' "$dir" "$dir/include" "$faults")
+  wanted="# Written by ./x setup.
+[env]
+ROCKSDB_LIB_DIR = \"$dir\"
+ROCKSDB_STATIC = \"1\"
+ROCKSDB_INCLUDE_DIR = \"$dir/include\"
+CORACLE_UNOPTIMIZED_ROCKSDB_DIR = \"$dir\"
+CORACLE_FAULT_ENV_DIR = \"$faults\""
   [[ -f .cargo/local.toml && $(<.cargo/local.toml) == "$wanted" ]] || printf '%s\n' "$wanted" >.cargo/local.toml
 }
 
@@ -91,16 +98,60 @@ develop() {
   client/develop "$cache" "$@"
 }
 
-# Builds all programs and modules. Cargo derives each dependency's features and flags from all that
-# it is asked to build. The examples of client and proto bring in the tests' dependencies, so that
-# nothing compiles twice.
-build_all() {
-  cargo build --locked --workspace "${cloud[@]}" --lib --bins --examples "$@"
+# Builds targets of the workspace. Every command selects the package coracle-features, so that all
+# of them share the same builds of the dependencies.
+build() { cargo build --locked --workspace "$@"; }
+
+# Builds the optimized `coracle`, and the other packages given, with an optimized RocksDB.
+build_release() {
+  local dir
+  dir=$(storage/build-rocksdb "$cache")
+  local -x ROCKSDB_LIB_DIR="$dir" ROCKSDB_INCLUDE_DIR="$dir/include" ROCKSDB_STATIC=1 CORACLE_FAULT_ENV_DIR=
+  cargo build --locked --release -p coracle-cli --features coracle-cli/jemalloc "$@"
+}
+
+# Builds the previous release once, without optimization, and prints the path of its program.
+build_previous() {
+  local commit dir rocksdb
+  commit=$(sed -n 's/^PREVIOUS_COMMIT = "\(.*\)"/\1/p' deploy/package/release.py)
+  dir=$cache/releases/$commit
+  if [[ ! -x $dir/coracle ]]; then
+    git cat-file -e "$commit^{commit}" || die "the previous release is commit $commit: git fetch --unshallow"
+    say "building the previous release once, into $dir"
+    rocksdb=$(storage/build-rocksdb "$cache" 0) || exit 1
+    mkdir -p "$dir/source"
+    git archive "$commit" | tar -xC "$dir/source" || exit 1
+    (cd "$dir/source" && env -u RUSTC_WORKSPACE_WRAPPER CARGO_TARGET_DIR=target CARGO_INCREMENTAL=0 \
+      ROCKSDB_LIB_DIR="$rocksdb" ROCKSDB_INCLUDE_DIR="$rocksdb/include" ROCKSDB_STATIC=1 \
+      cargo build --locked --quiet -p coracle-cli --config profile.dev.debug=false \
+      --config profile.dev.opt-level=0 --config 'profile.dev.package."*".opt-level=0') || exit 1
+    mv "$dir/source/target/debug/coracle" "$dir/coracle" && rm -rf "$dir/source"
+  fi
+  printf '%s\n' "$dir/coracle"
+}
+
+# Runs `soak` with what its parts need. A part whose need cannot be met says so in the table.
+soak() {
+  local harness=$CARGO_TARGET_DIR/debug/coracle-jepsen parts path needs=()
+  [[ " $* " =~ \ (--list|--help|-h)\  ]] && exec "$harness" soak "$@"
+  parts=$("$harness" soak --list "$@")
+  if [[ $parts == *OLD* && "$*" != *--old* ]] && path=$(build_previous); then needs+=(--old "$path"); fi
+  if [[ $parts == *WEED* && "$*" != *--weed* ]] && path=$(deploy/tool weed); then needs+=(--weed "$path"); fi
+  exec "$harness" soak "${needs[@]}" "$@"
+}
+
+# Prints the package in a folder, such as server/planner or just planner. Fails if there is none.
+package_in() {
+  local manifest
+  for manifest in "$1/Cargo.toml" */"$1/Cargo.toml"; do
+    if [[ -f $manifest ]]; then sed -n '/^name = /{s/.*"\(.*\)"/\1/p;q}' "$manifest" | grep . && return; fi
+  done
+  return 1
 }
 
 # Runs the Rust tests. The end-to-end tests mostly wait, so they run beside the others.
 test_rust() {
-  local test=(test --locked --workspace "${cloud[@]}") log=$CARGO_TARGET_DIR/e2e.log e2e code failed=0
+  local test=(test --locked --workspace) log=$CARGO_TARGET_DIR/e2e.log e2e code failed=0
   # A job started with & would ignore Ctrl-C.
   exec {e2e}< <(cargo "${test[@]}" --tests -- e2e:: &>"$log" && echo 0 || echo 1)
   cargo "${test[@]}" -- --skip e2e:: || failed=1
@@ -137,13 +188,10 @@ verify_scripts() {
   (cd client/frameworks && "$venv/bin/mypy" --strict --no-error-summary --cache-dir "$venv/cache" ./*.py)
   (cd client/node && npm run --silent lint)
   client/node/node_modules/.bin/eslint -c client/node/eslint.config.js client/frameworks benches/clients
-  shellcheck x .ci/run client/develop deploy/tool storage/build-rocksdb
+  shellcheck x .cargo/unoptimized-tests .ci/run client/develop deploy/tool storage/build-rocksdb
 }
 
 # --- commands ----------------------------------------------------------------------------------
-
-# Buckets in S3, GCS and Azure. The demo and the benchmarks do without their dependencies.
-cloud=(--features coracle-cli/cloud)
 
 # The server that the tests of the Python and Node.js packages start.
 export CORACLE_PROGRAM="${CORACLE_PROGRAM:-$CARGO_TARGET_DIR/debug/coracle}"
@@ -171,20 +219,26 @@ case "$command" in
     install_packages "${test_tools[@]}"
     case "$*" in
       '')
-        build_all --tests
+        build --lib --bins --tests --examples
         test_rust
         test_clients
         ;;
       clients)
-        build_all
+        build --lib --bins
         test_clients
         ;;
-      *) cargo test --locked --workspace "${cloud[@]}" "$@" ;;
+      *)
+        if package=$(package_in "$1"); then
+          cargo test --locked -p "$package" -p coracle-features "${@:2}"
+        else
+          cargo test --locked --workspace "$@"
+        fi
+        ;;
     esac
     ;;
   clients)
     setup
-    build_all --quiet
+    build --quiet --lib --bins
     develop "$CARGO_TARGET_DIR/debug"
     CORACLE_CACHE=$cache exec python3 -B client/frameworks "$@"
     ;;
@@ -192,25 +246,32 @@ case "$command" in
     setup
     cargo fmt --all --check
     verify_scripts
-    DOCS_RS=1 cargo clippy --locked --workspace "${cloud[@]}" --all-targets --target-dir "$CARGO_TARGET_DIR/lint" -- -D warnings
-    DOCS_RS=1 RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace "${cloud[@]}" --no-deps --quiet --target-dir "$CARGO_TARGET_DIR/lint"
+    cargo clippy --locked --workspace --all-targets -- -D warnings
+    RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps --quiet
     ;;
   fix)
     setup
-    CORACLE_REGENERATE=1 cargo test --locked --quiet -p coracle-proto generated
-    CORACLE_REGENERATE=1 cargo test --locked --quiet --workspace "${cloud[@]}" --tests -- \
+    CORACLE_REGENERATE=1 cargo test --locked --quiet -p coracle-proto -p coracle-features generated
+    CORACLE_REGENERATE=1 cargo test --locked --quiet --workspace --tests -- \
       config_display the_generated_page third_party help:: generated_rules
     cargo fmt --all
-    DOCS_RS=1 cargo clippy --locked --workspace "${cloud[@]}" --all-targets --fix --allow-dirty --allow-staged --target-dir "$CARGO_TARGET_DIR/lint"
+    cargo clippy --locked --workspace --all-targets --fix --allow-dirty --allow-staged
     ;;
-  sim | jepsen)
+  sim)
     setup
-    build_all --quiet
-    if [[ ${1:-} == clients ]]; then develop "$CARGO_TARGET_DIR/debug"; fi
-    [[ $command == sim ]] && set -- sim "$@"
+    build --bin coracle-jepsen
+    exec "$CARGO_TARGET_DIR/debug/coracle-jepsen" sim "$@"
+    ;;
+  jepsen)
+    setup
+    build --bin coracle --bin coracle-jepsen
+    if [[ ${1:-} == clients ]]; then
+      build --quiet --lib
+      develop "$CARGO_TARGET_DIR/debug"
+    fi
     if [[ ${1:-} =~ ^(elastic|security)$ && "$*" != *--program* && "$*" != *--help* ]]; then
       say "building release servers, because this test checks latency or deadlines (20 minutes the first time)"
-      cargo build --locked --quiet --release -p coracle-cli --features coracle-cli/jemalloc
+      build_release
       set -- "$@" --program "$CARGO_TARGET_DIR/release/coracle"
     fi
     if [[ ${1:-} == restore && ! "$*" =~ --bucket[\ =]folder|--weed|--help ]]; then
@@ -220,13 +281,25 @@ case "$command" in
     fi
     exec "$CARGO_TARGET_DIR/debug/coracle-jepsen" "$@"
     ;;
+  soak)
+    setup
+    install_packages "${test_tools[@]}"
+    build --lib --bins
+    develop "$CARGO_TARGET_DIR/debug"
+    soak "$@"
+    ;;
   package)
     fetch
     install_packages "${test_tools[@]}"
     exec python3 -B deploy/package "$@"
     ;;
+  release)
+    fetch
+    build_release "$@"
+    say "built $CARGO_TARGET_DIR/release/coracle"
+    ;;
   bench)
-    setup
+    fetch
     case "${1:-}" in
       # These are Debian's stock packages. The benchmark starts them only while it measures.
       setup | report | compare | watch) install_packages "${peers[@]}" ;;
@@ -237,7 +310,7 @@ case "$command" in
         ;;
     esac
     # Only a release build gives meaningful figures.
-    cargo build --locked --quiet --release -p coracle-cli -p coracle-benches --features coracle-cli/jemalloc
+    build_release -p coracle-benches
     [[ ${1:-} == setup ]] && set -- peers
     exec "$CARGO_TARGET_DIR/release/coracle-bench" "$@"
     ;;
@@ -246,12 +319,15 @@ case "$command" in
 ./x setup     install build dependencies, build RocksDB once per user
 ./x demo      run five local nodes; without a terminal, run the unattended tour
 ./x test      run all tests
+./x test CRATE [NAME]   run the tests of one crate, such as raft or planner
 ./x clients   run Python and Node.js frameworks against a real cluster
 ./x verify    check formatting, lints and docs (read-only)
 ./x fix       format, regenerate files, apply lints
+./x release   build the optimized program
 ./x package   build and test the .deb, .rpm, tarball, image, chart, wheel and npm package
 ./x sim       run simulated clusters
 ./x jepsen    run the fault harness
+./x soak [PART…]   run a quick form of every test of the fault harness, as root
 ./x bench     run the load generator
 ./x bench report [--quick]   compare with etcd, Redis and RocksDB; write docs/performance.md
 HELP

@@ -9,6 +9,7 @@ mod moves;
 mod security;
 mod sim;
 mod mutants;
+mod soak;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -34,6 +35,7 @@ pub use moves::{Elastic, Hot, Lost, PlanArgs, Steps};
 pub use mutants::Mutants;
 pub use security::Security;
 pub use sim::Sim;
+pub use soak::Soak;
 
 /// The fault harness of Coracle.
 #[derive(Debug, Parser)]
@@ -67,6 +69,11 @@ pub enum Command {
         coracle-jepsen mutants\n  \
         coracle-jepsen mutants --only forgets-votes --seeds 50")]
     Mutants(Mutants),
+    /// Runs a quick form of every test here, and prints a table of verdicts; requires root
+    #[command(after_help = "Examples:\n  \
+        ./x soak                  # 40 minutes at most\n  \
+        ./x soak restore rot")]
+    Soak(Soak),
     /// Rechecks a history file, or all histories in the directory of a run
     #[command(visible_alias = "replay")]
     Check(Check),
@@ -443,6 +450,7 @@ pub fn run(args: Args) -> ExitCode {
     let passed = match args.command {
         Command::Sim(cmd) => sim::run(&cmd),
         Command::Mutants(cmd) => mutants::run(&cmd),
+        Command::Soak(cmd) => cmd.run(),
         Command::Check(cmd) if cmd.history.is_dir() => {
             coracle_jepsen_live::chaos::replay(&cmd.history)
         }

@@ -1,0 +1,108 @@
+//! Lists the parts of `soak`, with the sizes that let all of them end within 40 minutes on two
+//! cores.
+
+/// The time in which a part runs.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Clock {
+    /// Real processes, which a busy machine can make miss their deadlines.
+    Real,
+    /// A simulation, whose result does not depend on the machine.
+    Virtual,
+}
+
+/// One command of the harness.
+#[derive(Debug)]
+pub(super) struct Part {
+    pub(super) name: &'static str,
+    /// The arguments. `OLD` and `WEED` stand for the options of `soak`, `DIR` for a new directory.
+    pub(super) command: &'static str,
+    pub(super) clock: Clock,
+    /// Whether this is a negative control, which passes if its command finds a violation.
+    pub(super) is_control: bool,
+}
+
+const fn real(name: &'static str, command: &'static str) -> Part {
+    Part { name, command, clock: Clock::Real, is_control: false }
+}
+
+const fn simulated(name: &'static str, command: &'static str) -> Part {
+    Part { clock: Clock::Virtual, ..real(name, command) }
+}
+
+const fn control(part: Part) -> Part {
+    Part { is_control: true, ..part }
+}
+
+pub(super) const PARTS: &[Part] = &[
+    real("run", "run --times 1 --dir DIR"),
+    real("disk", "disk --quick"),
+    real("clocks", "clocks --quick"),
+    real("copies", "copies --quick"),
+    real("doctor", "doctor --only killed,cut-link,disk-full,foreign-ca"),
+    real("failover", "failover --kills 5"),
+    real("saturation", "saturation --minutes 0.3"),
+    real(
+        "exactly-once",
+        "exactly-once --increments 20000 --changes 4 --drops 100 --duplicates 100",
+    ),
+    real(
+        "fresh-ids",
+        "exactly-once --fresh-ids --increments 10000 --changes 2 --drops 100 --duplicates 100 --runs 1",
+    ),
+    real("reads", "reads --checks 5000 --bounded 1000 --rounds 0"),
+    real("scan", "scan --keys 100000 --kills 1 --pause 5"),
+    real("reclaim", "reclaim --keys 4000 --ttl 20 --history 10"),
+    real("elastic", "elastic --quick --rate 200 --p99-times 1000"),
+    real("steps", "steps --quick"),
+    real("plan", "plan --quick"),
+    real("hot", "hot --quick"),
+    real("lost", "lost --quick"),
+    real("restart", "restart --rounds 1"),
+    real("security", "security --quick"),
+    real("restore", "restore --quick --weed WEED"),
+    real("rot", "rot --quick"),
+    real("clients", "clients --quick"),
+    real("near-cache", "feed near-cache --faults 2"),
+    real("slow-reader", "feed slow-reader --pause 150"),
+    real("upgrade", "upgrade --old OLD"),
+    simulated("log-histories", "log-histories --count 1000"),
+    control(simulated("lost-vote", "log-histories --sabotage lost-vote")),
+    simulated("sim", "sim --seeds 20 --from 51"),
+    simulated("mutants", "mutants"),
+];
+
+#[cfg(test)]
+mod tests {
+    use clap::{CommandFactory, Parser};
+
+    use super::*;
+    use crate::command::Args;
+
+    /// Commands that test nothing by themselves.
+    const TOOLS: &[&str] = &["check", "table", "scan-reader", "soak"];
+
+    #[test]
+    fn every_part_is_a_valid_command() {
+        for part in PARTS {
+            let words = ["coracle-jepsen"].into_iter().chain(part.command.split(' '));
+            Args::try_parse_from(words).unwrap_or_else(|error| panic!("{}: {error}", part.name));
+        }
+    }
+
+    #[test]
+    fn every_test_has_a_part() {
+        let harness = Args::command();
+        for command in harness.get_subcommands().filter(|it| !TOOLS.contains(&it.get_name())) {
+            let name = command.get_name();
+            let mut starts: Vec<String> =
+                command.get_subcommands().map(|test| format!("{name} {test} ")).collect();
+            if starts.is_empty() {
+                starts.push(format!("{name} "));
+            }
+            for start in starts {
+                let is_run = |part: &Part| format!("{} ", part.command).starts_with(&start);
+                assert!(PARTS.iter().any(is_run), "add a quick form of `{start}` to PARTS");
+            }
+        }
+    }
+}
