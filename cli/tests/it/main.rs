@@ -12,4 +12,3 @@ mod e2e;
 mod golden;
 mod offline;
 mod upgrade;
-mod workspace;

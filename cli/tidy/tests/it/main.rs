@@ -6,6 +6,8 @@
 //! Each rule is a function from the files or the dependency graph to a list of violations. A small
 //! fixture shows that the rule can fail.
 
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+
 mod documents;
 mod edges;
 mod graph;

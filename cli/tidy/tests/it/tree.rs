@@ -49,8 +49,9 @@ impl File {
 /// Returns the root of the checkout.
 pub(super) fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
-        .parent()
-        .expect("the crate is a folder of the workspace")
+        .ancestors()
+        .nth(2)
+        .expect("the crate is two folders below the root")
         .to_owned()
 }
 

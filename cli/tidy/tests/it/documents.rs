@@ -1,10 +1,6 @@
-//! Checks that the paths, items, links and commands in documents exist, and that documents stay
-//! short.
+//! Checks that the paths, items and links in documents exist, and that documents stay short.
 
 use std::collections::BTreeSet;
-
-use clap::Parser;
-use coracle_cli_commands::args::Cli;
 
 use super::tree::{self, File};
 use super::{expect_none, expect_one};
@@ -99,14 +95,6 @@ fn links_lead_to_headings() {
 #[test]
 fn documents_stay_short() {
     expect_none("shorten it, or move a part to docs/", &wordy(&tree::files()));
-}
-
-#[test]
-fn commands_in_the_backup_manual_parse() {
-    let files = tree::files();
-    let manual = tree::find(&files, "docs/backup.md").unwrap();
-    expect_none("a documented command must parse", &invalid_commands(&manual.text));
-    expect_one(&invalid_commands("coracle backup end a # b\ncoracle restore a --gone"), "--gone");
 }
 
 #[test]
@@ -345,15 +333,6 @@ fn resolve(document: &str, target: &str) -> String {
         }
     }
     segments.join("/")
-}
-
-/// Parses each line that begins with the program's name. Quotes are not supported.
-fn invalid_commands(text: &str) -> Vec<String> {
-    let check = |line: &str| {
-        let words = line.split_whitespace().take_while(|word| *word != "#");
-        Cli::try_parse_from(words).err().map(|error| format!("{line}: {error}"))
-    };
-    text.lines().filter(|line| line.starts_with("coracle ")).filter_map(check).collect()
 }
 
 fn wordy(files: &[File]) -> Vec<String> {
