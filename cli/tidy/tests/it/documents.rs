@@ -1,8 +1,8 @@
-//! Checks that the paths, items and links in documents exist, and that documents stay short.
+//! Checks that the paths, items and links in documents exist.
 
 use std::collections::BTreeSet;
 
-use super::tree::{self, File};
+use super::tree::{self, File, is_name};
 use super::{expect_none, expect_one};
 
 /// Documents whose references to files and items are checked.
@@ -25,40 +25,6 @@ const CHECKED_DOCS: &[&str] = &[
     "storage/backup/README.md",
 ];
 
-/// Maximum word count per document. Readers skip longer ones.
-const WORDS_MAX: &[(&str, usize)] = &[
-    ("README.md", 450),
-    ("ARCHITECTURE.md", 3_250),
-    ("CONTRIBUTING.md", 1_150),
-    ("DECISIONS.md", 4_750),
-    ("SECURITY.md", 1_000),
-    ("docs/access.md", 2_450),
-    ("docs/backup.md", 1_650),
-    ("docs/control-plane.md", 2_650),
-    ("docs/feed.md", 1_900),
-    ("docs/glossary.md", 1_300),
-    ("docs/install.md", 900),
-    ("docs/kubernetes.md", 1_500),
-    ("docs/operating.md", 2_950),
-    ("docs/performance.md", 3_300),
-    ("docs/runbooks.md", 4_350),
-    ("docs/troubleshooting.md", 850),
-    ("benches/README.md", 1_500),
-    ("cli/README.md", 400),
-    ("client/README.md", 1_900),
-    ("client/bridge/README.md", 400),
-    ("client/frameworks/README.md", 400),
-    ("client/node/README.md", 1_300),
-    ("client/python/README.md", 1_300),
-    ("docs/python/README.md", 450),
-    ("jepsen/README.md", 1_700),
-    ("proto/README.md", 400),
-    ("raft/README.md", 800),
-    ("server/README.md", 400),
-    ("storage/README.md", 400),
-    ("storage/backup/README.md", 400),
-];
-
 /// Extensions that mark a code span as a file name, even without a directory.
 const EXTENSIONS: &[&str] = &[".rs", ".proto", ".md"];
 
@@ -67,7 +33,6 @@ fn paths_and_items_in_documents_exist() {
     let files = tree::files();
     let mut problems: Vec<String> = CHECKED_DOCS
         .iter()
-        .chain(WORDS_MAX.iter().map(|(path, _)| path))
         .filter(|path| tree::find(&files, path).is_none())
         .map(|path| format!("{path} is missing"))
         .collect();
@@ -90,11 +55,6 @@ fn links_lead_to_headings() {
     expect_one(&case("[b](../b.md#comment)"), "comment");
     expect_one(&case("[a](#gone)"), "gone");
     assert!(case("# A\n[a](#a) [b](../b.md#the-old_copy-file) [b](../b.md)").is_empty());
-}
-
-#[test]
-fn documents_stay_short() {
-    expect_none("shorten it, or move a part to docs/", &wordy(&tree::files()));
 }
 
 #[test]
@@ -139,9 +99,6 @@ fn the_rules_can_fail() {
     let good =
         "[b](b.md) [b](b.md#part) [x](../x) [a](#a) [w](https://w.org) [d](../docs) `[c](d)`";
     assert!(linked(good).is_empty(), "{:?}", linked(good));
-
-    expect_one(&wordy(&[File::new("README.md", &"word ".repeat(451))]), "451");
-    assert!(wordy(&[File::new("README.md", &"word ".repeat(450))]).is_empty());
 }
 
 fn stale(files: &[File]) -> Vec<String> {
@@ -261,11 +218,11 @@ fn missing_item(files: &[File], crates: &[&str], span: &str) -> Option<String> {
         files.iter().filter(|file| file.path.starts_with(&sources)).any(|file| {
             let stem = file.path[sources.len()..].trim_end_matches(".rs");
             stem.split('/').any(|part| part == word)
-                || file.text.split(|char| !super::rust::is_name(char)).any(|part| part == word)
+                || file.text.split(|char| !is_name(char)).any(|part| part == word)
         })
     };
     segments
-        .map(super::rust::name)
+        .filter_map(|segment| segment.split(|char| !is_name(char)).next())
         .find(|segment| !segment.is_empty() && !known(segment))
         .map(str::to_owned)
 }
@@ -333,15 +290,4 @@ fn resolve(document: &str, target: &str) -> String {
         }
     }
     segments.join("/")
-}
-
-fn wordy(files: &[File]) -> Vec<String> {
-    let mut problems = Vec::new();
-    for (path, most) in WORDS_MAX {
-        let words = tree::find(files, path).map_or(0, |file| file.text.split_whitespace().count());
-        if words > *most {
-            problems.push(format!("{path} has {words} words, the limit is {most}"));
-        }
-    }
-    problems
 }

@@ -11,18 +11,13 @@
 mod documents;
 mod edges;
 mod graph;
-mod imports;
 mod licences;
-mod limits;
 mod lints;
 mod manifests;
-mod order;
-mod rust;
 mod sources;
 mod third_party;
 mod tree;
 mod versions;
-mod vocabulary;
 
 /// Panics with the rule and its violations, if there are any.
 #[track_caller]

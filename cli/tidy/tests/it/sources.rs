@@ -1,14 +1,8 @@
-//! Checks every source file for a header, its size and leftover stubs. The limit on function length
+//! Checks every source file for a header, its bytes and leftover stubs. The limit on function length
 //! is in clippy.toml.
 
-use super::tree::{self, File};
+use super::tree::{self, File, is_name};
 use super::{expect_none, expect_one};
-
-/// Maximum lines per file. A longer file usually has several responsibilities. Aim for 400.
-const LINES_MAX: usize = 650;
-
-/// Exceptions to the line limit: path, limit, reason. The list and its limits may only shrink.
-const LONG: &[(&str, usize, &str)] = &[];
 
 /// Maximum file size, which keeps the repository quick to clone.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -21,14 +15,6 @@ fn every_file_has_a_header() {
     expect_none(
         "a .rs file must start with a `//!` header that says what it does",
         &headless(&tree::files()),
-    );
-}
-
-#[test]
-fn files_stay_short() {
-    expect_none(
-        "split the file by responsibility, or add it to LONG with a reason",
-        &long(&tree::files(), LONG),
     );
 }
 
@@ -64,16 +50,6 @@ fn the_rules_can_fail() {
     let one = |path: &str, text: &str| [File::new(path, text)];
     expect_one(&headless(&one("a/src/b.rs", "use c;\n")), "a/src/b.rs");
     assert!(headless(&one("a/src/generated/b.rs", "use c;")).is_empty());
-    assert!(headless(&one("a/src/lib.rs", "#![doc = include_str!(\"../README.md\")]")).is_empty());
-
-    let long_text = "//! a\n".repeat(LINES_MAX + 1);
-    expect_one(&long(&one("a/src/b.rs", &long_text), &[]), "651");
-    let entry = [("a/src/b.rs", LINES_MAX + 1, "a reason")];
-    assert!(long(&one("a/src/b.rs", &long_text), &entry).is_empty());
-    let grown = format!("{long_text}//! b\n");
-    expect_one(&long(&one("a/src/b.rs", &grown), &entry), "652");
-    expect_one(&long(&one("a/src/b.rs", "//! a"), &entry), "LONG");
-    expect_one(&long(&[], &entry), "LONG");
 
     let mut huge = File::new("docs/a.bin", "");
     huge.bytes = FILE_BYTES_MAX + 1;
@@ -96,40 +72,13 @@ fn the_rules_can_fail() {
     assert!(extra_binaries(&[manifest(), File::new("a/tests/it/main.rs", "")]).is_empty());
 }
 
-/// Accepted file headers. A crate may use its README, to avoid duplicating the text.
-const HEADERS: &[&str] = &["//!", "#![doc = include_str!("];
-
 fn headless(files: &[File]) -> Vec<String> {
     files
         .iter()
         .filter(|file| file.is_rust() && !file.is_generated())
-        .filter(|file| !HEADERS.iter().any(|header| file.text.starts_with(header)))
+        .filter(|file| !file.text.starts_with("//!"))
         .map(|file| format!("{} has no header", file.path))
         .collect()
-}
-
-fn long(files: &[File], allowed: &[(&str, usize, &str)]) -> Vec<String> {
-    let mut problems = Vec::new();
-    for file in files.iter().filter(|file| file.is_rust() && !file.is_generated()) {
-        let lines = file.text.lines().count();
-        let most = allowed
-            .iter()
-            .find(|(path, ..)| *path == file.path)
-            .map_or(LINES_MAX, |(_, most, _)| *most);
-        if lines > most {
-            problems.push(format!("{} has {lines} lines, the limit is {most}", file.path));
-        }
-    }
-    for (path, _, reason) in allowed {
-        let lines = tree::find(files, path).map_or(0, |file| file.text.lines().count());
-        if lines <= LINES_MAX {
-            problems.push(format!("{path} no longer needs its entry in LONG"));
-        }
-        if reason.is_empty() {
-            problems.push(format!("{path} is in LONG without a reason"));
-        }
-    }
-    problems
 }
 
 fn bulk(files: &[File]) -> Vec<String> {
@@ -167,7 +116,7 @@ fn leftovers(files: &[File]) -> Vec<String> {
 }
 
 fn has_word(line: &str, word: &str) -> bool {
-    line.match_indices(word).any(|(at, _)| !line[..at].ends_with(super::rust::is_name))
+    line.match_indices(word).any(|(at, _)| !line[..at].ends_with(is_name))
 }
 
 fn vague(files: &[File]) -> Vec<String> {

@@ -106,3 +106,8 @@ pub(super) fn find<'a>(files: &'a [File], path: &str) -> Option<&'a File> {
 pub(super) fn crates(files: &[File]) -> Vec<&str> {
     files.iter().filter_map(|file| file.path.strip_suffix("/Cargo.toml")).collect()
 }
+
+/// Returns whether a character can be part of an identifier.
+pub(super) fn is_name(char: char) -> bool {
+    char.is_alphanumeric() || char == '_'
+}
