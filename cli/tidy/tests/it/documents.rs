@@ -12,6 +12,7 @@ const CHECKED_DOCS: &[&str] = &[
     "CONTRIBUTING.md",
     "DECISIONS.md",
     "SECURITY.md",
+    "cli/README.md",
     "docs/access.md",
     "docs/backup.md",
     "docs/control-plane.md",
@@ -22,6 +23,9 @@ const CHECKED_DOCS: &[&str] = &[
     "docs/operating.md",
     "docs/runbooks.md",
     "docs/troubleshooting.md",
+    "jepsen/README.md",
+    "server/README.md",
+    "storage/README.md",
     "storage/backup/README.md",
 ];
 
@@ -65,6 +69,8 @@ fn the_rules_can_fail() {
             File::new("raft/Cargo.toml", ""),
             File::new("raft/src/apply.rs", "pub fn judge() {}"),
             File::new("raft/src/lib.rs", "mod apply;"),
+            File::new("raft/inner/Cargo.toml", ""),
+            File::new("raft/inner/src/lib.rs", "pub fn moved() {}"),
             File::new("proto/proto/a.proto", ""),
         ])
     };
@@ -78,12 +84,15 @@ fn the_rules_can_fail() {
         ("see `raft::gone`", "gone"),
         ("see `raft::apply::gone()`", "gone"),
         ("see `coracle_raft::gone`", "gone"),
+        ("see `coracle_raft::moved`", "moved"),
+        ("see `coracle_raft_inner::judge`", "judge"),
     ] {
         expect_one(&case(wrong), what);
     }
     for right in [
         "see `raft/src/apply.rs`, `apply.rs:1`, `src/apply.rs`, `raft/`, `raft/src/{apply,lib}.rs`",
         "see `proto/*.proto`, `raft::apply::judge()`, `coracle_raft::apply`, `std::fs`",
+        "see `raft/inner/src/lib.rs`, `coracle_raft_inner::moved`",
         "run `coracle put a/b`, `/etc/coracle/a.toml`, `$HOME/x.md`, `https://example.org/a.md`",
         "```\nraft/src/gone.rs `gone.rs`\n```",
         "`GET /metrics`, `a/b`, `and/or`, `127.0.0.1:80`",
@@ -205,14 +214,13 @@ fn matches(name: &str, pattern: &str) -> bool {
     }
 }
 
-/// Returns the first segment of an item path that appears in no source file of its crate.
+/// Returns the first segment of an item path that appears in no source file of its crate. The
+/// crate in `server/base` is `coracle_server_base` or `server_base`.
 fn missing_item(files: &[File], crates: &[&str], span: &str) -> Option<String> {
     let mut segments = span.split("::");
     let top = segments.next()?;
-    let folder = top.strip_prefix("coracle_").unwrap_or(top);
-    if !crates.contains(&folder) {
-        return None;
-    }
+    let name = top.strip_prefix("coracle_").unwrap_or(top);
+    let folder = crates.iter().find(|folder| folder.replace('/', "_") == name)?;
     let sources = format!("{folder}/src/");
     let known = |word: &str| {
         files.iter().filter(|file| file.path.starts_with(&sources)).any(|file| {

@@ -1,26 +1,102 @@
 //! Checks the dependencies between our crates, and which crates may use certain packages.
 //! ARCHITECTURE.md gives the reasons.
 
-use std::collections::BTreeSet;
-
 use super::graph::{self, Kind, PREFIX, Package};
 use super::{expect_none, expect_one};
 
 /// The workspace dependencies of each crate.
-const EDGES: &[(&str, &[&str])] = &[
+const EDGES: &Edges = &[
     ("proto", &[]),
-    ("storage", &[]),
+    ("storage-env", &[]),
+    ("storage", &["storage-env"]),
     ("backup", &["proto"]),
-    ("raft", &["proto", "storage"]),
-    ("server", &["backup", "proto", "raft", "storage"]),
+    ("raft", &["proto", "storage", "storage-env"]),
+    ("server-base", &["backup", "proto", "storage-env"]),
+    ("server-security", &["proto", "server-base", "storage-env"]),
+    ("server-diagnosis", &["proto"]),
+    ("server-planner", &["proto"]),
+    (
+        "server-request",
+        &["proto", "raft", "server-base", "server-security", "storage", "storage-env"],
+    ),
+    (
+        "server-control",
+        &[
+            "backup",
+            "proto",
+            "raft",
+            "server-base",
+            "server-planner",
+            "server-security",
+            "storage",
+            "storage-env",
+        ],
+    ),
+    (
+        "server",
+        &[
+            "backup",
+            "proto",
+            "raft",
+            "server-base",
+            "server-control",
+            "server-diagnosis",
+            "server-request",
+            "server-security",
+            "storage",
+            "storage-env",
+        ],
+    ),
     ("client", &["proto"]),
     ("bridge", &["client", "proto"]),
     ("python", &["bridge"]),
     ("node", &["bridge"]),
-    ("cli", &["backup", "client", "proto", "server"]),
-    ("jepsen", &["backup", "client", "proto", "raft", "server", "storage"]),
-    ("benches", &["client", "proto", "server", "storage"]),
+    (
+        "cli-commands",
+        &["backup", "client", "proto", "server-base", "server-diagnosis", "server-security"],
+    ),
+    ("cli", &["cli-commands", "client", "proto", "server", "server-base", "server-security"]),
+    ("cli-tidy", &[]),
+    ("jepsen-check", &["client", "proto", "storage-env"]),
+    (
+        "jepsen-live",
+        &[
+            "backup",
+            "client",
+            "jepsen-check",
+            "proto",
+            "server-base",
+            "server-diagnosis",
+            "storage-env",
+        ],
+    ),
+    (
+        "jepsen",
+        &[
+            "backup",
+            "client",
+            "jepsen-check",
+            "jepsen-live",
+            "proto",
+            "raft",
+            "server",
+            "server-base",
+            "storage",
+            "storage-env",
+        ],
+    ),
+    ("benches", &["client", "proto", "server-base", "server-security", "storage", "storage-env"]),
 ];
+
+/// Further dependencies that only a crate's tests have.
+const TEST_EDGES: &Edges = &[("server-planner", &["storage-env"]), ("cli", &["server-diagnosis"])];
+
+/// The crate that only selects the features of the whole workspace. It depends on every other crate
+/// and is never built.
+const FEATURES: &str = "features";
+
+/// Crates with their dependencies, by package name without [`PREFIX`].
+type Edges = [(&'static str, &'static [&'static str])];
 
 /// Packages restricted to certain crates, so that replacing one stays local. `benches` measures raw
 /// RocksDB as an upper bound.
@@ -39,7 +115,7 @@ fn crate_dependencies_match_the_architecture() {
     expect_none(
         "dependencies between our crates must match ARCHITECTURE.md (Crates); adding one is \
          a design decision",
-        &wrong_edges(&graph::packages(), EDGES),
+        &wrong_edges(&graph::packages(), EDGES, TEST_EDGES),
     );
 }
 
@@ -66,9 +142,9 @@ fn our_crates_have_no_build_scripts() {
 
 #[test]
 fn the_rules_can_fail() {
-    let edges: &[(&str, &[&str])] = &[("low", &[]), ("high", &["low"])];
+    let edges: &Edges = &[("low", &[]), ("high", &["low"])];
     let package = |name: &str| Package::new(&format!("{PREFIX}{name}"), "0.1.0");
-    let check = |low: Package, high: Package| wrong_edges(&[low, high], edges);
+    let check = |low: Package, high: Package| wrong_edges(&[low, high], edges, &[]);
     let high = || package("high").needs("coracle-low", Kind::Normal);
 
     assert!(check(package("low"), high()).is_empty());
@@ -78,8 +154,17 @@ fn the_rules_can_fail() {
         let low = package("low").needs("coracle-high", kind);
         expect_one(&check(low, high()), "low → high");
     }
-    expect_one(&wrong_edges(&[package("low"), high(), package("new")], edges), "new");
-    expect_one(&wrong_edges(&[package("low")], edges), "high");
+    expect_one(&wrong_edges(&[package("low"), high(), package("new")], edges, &[]), "new");
+    expect_one(&wrong_edges(&[package("low")], edges, &[]), "high");
+
+    let in_tests = |low: Package| wrong_edges(&[low, high()], edges, &[("low", &["high"])]);
+    assert!(in_tests(package("low").needs("coracle-high", Kind::Dev)).is_empty());
+    expect_one(&in_tests(package("low")), "does not depend on high (Dev)");
+    assert!(!in_tests(package("low").needs("coracle-high", Kind::Normal)).is_empty());
+
+    let features = || package(FEATURES).needs("coracle-low", Kind::Normal);
+    assert!(wrong_edges(&[package("low"), high(), features()], edges, &[]).is_empty());
+    assert!(escaped(&[features().needs("openraft", Kind::Normal)]).is_empty());
 
     for kind in [Kind::Normal, Kind::Dev] {
         expect_one(&escaped(&[package("server").needs("openraft", kind)]), "openraft");
@@ -93,45 +178,53 @@ fn the_rules_can_fail() {
     expect_one(&build_scripts(&[scripted]), "proto");
 }
 
+/// Returns our crates but [`FEATURES`], with their short names.
+fn checked(packages: &[Package]) -> impl Iterator<Item = (&str, &Package)> {
+    let ours = packages.iter().filter_map(|package| Some((package.short_name()?, package)));
+    ours.filter(|(name, _)| *name != FEATURES)
+}
+
 /// Reports missing and unexpected dependencies, including those of tests.
-fn wrong_edges(packages: &[Package], edges: &[(&str, &[&str])]) -> Vec<String> {
+fn wrong_edges(packages: &[Package], edges: &Edges, test_edges: &Edges) -> Vec<String> {
     let mut problems = Vec::new();
-    let mut seen = BTreeSet::new();
-    for package in packages {
-        let Some(folder) = package.folder() else {
+    for (name, package) in checked(packages) {
+        let listed = |edges: &Edges| edges.iter().find(|row| row.0 == name).map(|row| row.1);
+        let Some(normal) = listed(edges) else {
+            problems.push(format!("{name} is not in the graph"));
             continue;
         };
-        seen.insert(folder);
-        let Some((_, allowed)) = edges.iter().find(|(name, _)| *name == folder) else {
-            problems.push(format!("{folder} is not in the graph"));
-            continue;
-        };
-        let ours = || {
-            let all = package.dependencies.iter();
-            all.filter_map(|(name, kind)| Some((name.strip_prefix(PREFIX)?, *kind)))
-        };
-        for (other, kind) in ours().filter(|(other, _)| !allowed.contains(other)) {
-            problems.push(format!("{folder} → {other} ({kind:?})"));
+        let in_tests = listed(test_edges).unwrap_or_default();
+        let all = package.dependencies.iter();
+        let ours: Vec<_> =
+            all.filter_map(|(other, kind)| Some((other.strip_prefix(PREFIX)?, *kind))).collect();
+        for (other, kind) in &ours {
+            let is_allowed =
+                normal.contains(other) || *kind == Kind::Dev && in_tests.contains(other);
+            if !is_allowed {
+                problems.push(format!("{name} → {other} ({kind:?})"));
+            }
         }
-        for other in *allowed {
-            if !ours().any(|edge| edge == (*other, Kind::Normal)) {
-                problems.push(format!("{folder} does not depend on {other}"));
+        for (others, kind) in [(normal, Kind::Normal), (in_tests, Kind::Dev)] {
+            for other in others.iter().filter(|other| !ours.contains(&(**other, kind))) {
+                problems.push(format!("{name} does not depend on {other} ({kind:?})"));
             }
         }
     }
-    for (folder, _) in edges.iter().filter(|(folder, _)| !seen.contains(folder)) {
-        problems.push(format!("{folder} is in the graph but not in the workspace"));
+    for (name, _) in edges {
+        if !checked(packages).any(|(other, _)| other == *name) {
+            problems.push(format!("{name} is in the graph but not in the workspace"));
+        }
     }
     problems
 }
 
 fn escaped(packages: &[Package]) -> Vec<String> {
     let mut problems = Vec::new();
-    for package in packages {
-        for (contained, homes) in RESTRICTED {
-            let names = package.dependencies.iter().any(|(name, _)| name == contained);
-            if names && package.folder().is_some_and(|folder| !homes.contains(&folder)) {
-                problems.push(format!("{} depends on {contained}", package.name));
+    for (name, package) in checked(packages) {
+        for (restricted, homes) in RESTRICTED {
+            let uses = package.dependencies.iter().any(|(other, _)| other == restricted);
+            if uses && !homes.contains(&name) {
+                problems.push(format!("{} depends on {restricted}", package.name));
             }
         }
     }
@@ -141,10 +234,8 @@ fn escaped(packages: &[Package]) -> Vec<String> {
 fn build_scripts(packages: &[Package]) -> Vec<String> {
     packages
         .iter()
-        .filter(|package| package.folder().is_some() && package.build_script)
-        .filter(|package| {
-            package.folder().is_some_and(|folder| !BUILD_SCRIPT_CRATES.contains(&folder))
-        })
+        .filter(|package| package.build_script)
+        .filter(|package| package.short_name().is_some_and(|it| !BUILD_SCRIPT_CRATES.contains(&it)))
         .map(|package| format!("{} has a build script", package.name))
         .collect()
 }

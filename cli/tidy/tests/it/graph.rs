@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::tree;
 
-/// Our packages are `coracle-<folder>`.
+/// The start of the names of our packages.
 pub(super) const PREFIX: &str = "coracle-";
 
 /// Supported platforms. Dependencies that only other platforms need are ignored.
@@ -52,8 +52,8 @@ impl Package {
         self
     }
 
-    /// Returns the directory of a workspace crate, or `None` for a third-party package.
-    pub(super) fn folder(&self) -> Option<&str> {
+    /// Returns the name of a workspace crate without [`PREFIX`], or `None` for a third-party package.
+    pub(super) fn short_name(&self) -> Option<&str> {
         self.name.strip_prefix(PREFIX)
     }
 

@@ -1,15 +1,20 @@
-//! Checks the `clippy.toml` files. A crate's file *replaces* the root's, so it must repeat the
-//! root's bans. Every ban needs a reason, and calls that bypass the env must stay banned.
+//! Checks the `clippy.toml` files. Clippy reads only the nearest one at or above a crate's folder, so
+//! each must repeat the root's bans. Every ban needs a reason, and calls that bypass the env must
+//! stay banned.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use toml::{Table, Value};
 
 use super::tree::{self, File};
 use super::{expect_none, expect_one};
 
-/// Crates that run in simulation, and so must reach the outside world only through the env.
+/// Folders whose crates run in simulation, and so must reach the outside world only through the env.
 const SIMULATED: &[&str] = &["raft", "storage", "server"];
+
+/// The crate among them that is itself the env of backups.
+const BACKUP_ENV: &str = "storage/backup";
 
 /// One example of each kind of call that bypasses the env. The files ban many more.
 const ENV_BYPASSES: &[&str] = &[
@@ -68,8 +73,18 @@ fn the_rules_can_fail() {
     );
     assert!(not_repeated(&[root(), File::new("raft/clippy.toml", &ban("a::b"))]).is_empty());
 
-    let missing = unguarded(&[]);
-    assert_eq!(missing.len(), ENV_BYPASSES.len() * SIMULATED.len());
+    let all = ENV_BYPASSES.iter().map(|call| format!("{call:?}")).collect::<Vec<_>>().join(",");
+    let nested = |folder: &str, settings: &str| {
+        unguarded(&[
+            File::new("server/clippy.toml", &format!("disallowed-methods = [{all}]")),
+            File::new(&format!("{folder}/Cargo.toml"), ""),
+            File::new(settings, ""),
+        ])
+    };
+    assert!(nested("server/a", "clippy.toml").is_empty());
+    assert_eq!(nested("server/a", "server/a/clippy.toml").len(), ENV_BYPASSES.len());
+    assert_eq!(nested("storage/a", "clippy.toml").len(), ENV_BYPASSES.len());
+    assert!(nested("cli/a", "clippy.toml").is_empty());
 
     let bare = "disallowed-types = [\"a::B\"]";
     expect_one(&without_reason(&[File::new("clippy.toml", bare)]), "a::B");
@@ -96,12 +111,16 @@ fn not_repeated(files: &[File]) -> Vec<String> {
 
 fn unguarded(files: &[File]) -> Vec<String> {
     let mut problems = Vec::new();
-    for folder in SIMULATED {
-        let path = format!("{folder}/clippy.toml");
-        let own = tree::find(files, &path).map(settings).unwrap_or_default();
-        let banned = bans(&own, "disallowed-methods");
+    for folder in tree::crates(files) {
+        if folder == BACKUP_ENV || !SIMULATED.iter().any(|top| Path::new(folder).starts_with(top)) {
+            continue;
+        }
+        let nearest = Path::new(folder)
+            .ancestors()
+            .find_map(|above| tree::find(files, above.join("clippy.toml").to_str()?));
+        let banned = bans(&nearest.map(settings).unwrap_or_default(), "disallowed-methods");
         for call in ENV_BYPASSES.iter().filter(|call| !banned.contains(**call)) {
-            problems.push(format!("{path} does not ban {call}"));
+            problems.push(format!("the clippy.toml nearest to {folder} does not ban {call}"));
         }
     }
     problems
