@@ -329,7 +329,7 @@ case "$command" in
 ./x jepsen    run the fault harness
 ./x soak [PART…]   run a quick form of every test of the fault harness, as root
 ./x bench     run the load generator
-./x bench report [--quick]   compare with etcd, Redis and RocksDB; write docs/performance.md
+./x bench report [--quick]   compare with etcd, Redis and RocksDB; write the performance pages
 HELP
     [[ $command == help || $command == --help || $command == -h ]] || exit 2
     ;;

@@ -1,8 +1,8 @@
 //! Enables each mutant (a deliberate bug) in turn and prints how many seeds it takes to detect it.
 //! The mutants are defined in `coracle_storage_env::mutant`.
 //!
-//! To add a mutant, list it in `storage/src/mutant.rs` and test `Mutant::ItsName.enabled()` in the
-//! code that it breaks. `mutants --only NAME` searches for it, and `sim --mutant NAME --seed N
+//! To add a mutant, list it in `storage/env/src/mutant.rs` and test `Mutant::ItsName.enabled()` in
+//! the code that it breaks. `mutants --only NAME` searches for it, and `sim --mutant NAME --seed N
 //! --trace` shows one run.
 //!
 //! The hardest mutants depend on specific faults. `acknowledges-before-sync` needs a power loss on

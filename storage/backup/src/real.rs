@@ -78,7 +78,7 @@ impl Buckets for RealBuckets {
             #[cfg(not(feature = "cloud"))]
             None => Err(Error::Invalid(format!(
                 "cannot open {url}: this build supports only folders; for S3, GCS and Azure, \
-                 build with `cargo build --release -p coracle-cli --features cloud`"
+                 build with `./x release --features coracle-cli/cloud`"
             ))),
         }
     }

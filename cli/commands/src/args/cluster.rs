@@ -197,8 +197,8 @@ pub enum Shard {
     /// Merge two adjacent shards, first moving the right shard's replicas to the left shard's nodes
     #[command(after_help = "Examples:\n  \
          coracle shard merge 7 8 --dry-run\n  \
-         coracle shard merge 7 8 --wait\n\nRequests to the right shard pause for at most \
-         half a second.")]
+         coracle shard merge 7 8 --wait\n\nBoth shards pause during the copy: some seconds at \
+         the size limit.")]
     Merge {
         /// Left shard, which remains
         #[arg(value_parser = parse_shard)]

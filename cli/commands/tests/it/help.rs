@@ -1,7 +1,7 @@
 //! Compares the golden help text and `docs/cli.md` with the parser's help. Detects accidental
 //! changes to commands and an outdated reference page.
 //!
-//! `CORACLE_REGENERATE=1 cargo test -p coracle-cli help` regenerates both.
+//! `./x fix` regenerates both.
 
 use std::fs;
 
@@ -10,7 +10,7 @@ use coracle_cli_commands::args::command;
 use crate::golden::{assert_golden, root};
 
 /// Marker after which the page is generated.
-const MARK: &str = "<!-- From here on generated from the program: CORACLE_REGENERATE=1 cargo test -p coracle-cli help -->\n";
+const MARK: &str = "<!-- From here on generated from the program, by ./x fix -->\n";
 
 /// Fixed width, so that the output does not depend on the terminal.
 const COLUMNS: usize = 100;

@@ -2,7 +2,7 @@
 //! `golden`, to detect layout changes. Uses synthetic cluster state so that every case can be
 //! covered. Also checks the layout of findings.
 //!
-//! `CORACLE_REGENERATE=1 cargo test -p coracle-cli rendering` regenerates the files.
+//! `CORACLE_REGENERATE=1 ./x test commands rendering` regenerates the files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

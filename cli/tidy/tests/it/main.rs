@@ -10,6 +10,7 @@
 
 mod documents;
 mod edges;
+mod features;
 mod graph;
 mod licences;
 mod lints;

@@ -10,7 +10,7 @@ pub fn page() -> String {
         "# Metrics\n\nEvery node serves these metrics at `GET /metrics` on its HTTP listener \
          (`listen.http`), in the OpenMetrics text format. Values use base units;\ndurations \
          are histograms in seconds. `./x fix` generates this page from \
-         `server/src/metrics.rs`.\n",
+         `server/base/src/metrics.rs`.\n",
     );
     for (area, specs) in TABLE {
         let _ =
