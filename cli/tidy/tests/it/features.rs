@@ -1,0 +1,25 @@
+//! Checks that `cli/features` selects the same features as the whole workspace with its tests.
+//! Otherwise `./x test CRATE` and `./x sim` would each compile some dependencies again.
+
+use std::collections::BTreeSet;
+
+use super::{expect_none, graph};
+
+#[test]
+fn one_package_selects_the_features_of_the_workspace() {
+    let missing = &selected(&["--workspace", "-e", "normal,build,dev"])
+        - &selected(&["-p", "coracle-features", "-e", "normal,build"]);
+    expect_none(
+        "only tests use these packages or features: add them to cli/features/Cargo.toml",
+        &Vec::from_iter(missing),
+    );
+}
+
+/// Returns each third-party package with its features.
+fn selected(selection: &[&str]) -> BTreeSet<String> {
+    let tree = graph::cargo(&[&["tree", "--prefix", "none", "-f", "{p} {f}"], selection].concat());
+    let lines = tree.lines().filter(|line| !line.is_empty() && !line.starts_with(graph::PREFIX));
+    let packages: BTreeSet<String> = lines.map(|line| line.replace(" (*)", "")).collect();
+    assert!(packages.iter().any(|line| line.starts_with("tokio ")), "cargo tree printed {tree}");
+    packages
+}
