@@ -103,6 +103,6 @@ mod tests {
     #[test]
     fn a_cloud_url_names_the_missing_feature() {
         let opened = RealBuckets::with_variables([]).open(&BucketUrl::parse("s3://b").unwrap());
-        assert!(opened.err().unwrap().to_string().contains("--features cloud"));
+        assert!(opened.err().unwrap().to_string().contains("coracle-cli/cloud"));
     }
 }
