@@ -72,8 +72,9 @@ pub struct ObservedState {
     pub damaged_voting: BTreeSet<u64>,
     /// Lost replicas in each node's last report.
     pub reported_lost: BTreeMap<u64, BTreeSet<u64>>,
-    /// Nodes and (shard, node) pairs that get no new replicas for now.
+    /// Nodes that get no new replicas for now.
     pub avoided_nodes: BTreeSet<u64>,
+    /// The (shard, node) pairs that get no new replicas for now.
     pub avoided_targets: BTreeSet<(u64, u64)>,
     /// The node ids, and when they last changed.
     pub nodes: Option<(Vec<u64>, Instant)>,
@@ -210,7 +211,7 @@ impl ObservedState {
     }
 
     /// Returns a shard's load summed over its replicas, so that leader changes do not affect it.
-    pub fn load(&self, shard: u64) -> u64 {
+    pub(crate) fn load(&self, shard: u64) -> u64 {
         let loads = self.loads.range((shard, 0)..=(shard, u64::MAX));
         loads.fold(0, |sum, (_, load)| sum.saturating_add(*load))
     }
@@ -229,7 +230,7 @@ impl ObservedState {
             || unreachable.is_some_and(|since| now.duration_since(*since) >= down_after)
     }
 
-    pub fn role(&self, node: &v1::Node, operations: &Operations, now: Instant) -> NodeRole {
+    pub(crate) fn role(&self, node: &v1::Node, operations: &Operations, now: Instant) -> NodeRole {
         match node.state() {
             _ if self.is_node_lost(node, operations, now) => NodeRole::Lost,
             NodeState::Decommissioning | NodeState::Decommissioned => NodeRole::Departing,
@@ -240,7 +241,7 @@ impl ObservedState {
     }
 
     /// Returns whether a node's disk space and recent failures allow new replicas.
-    pub fn accepts_replicas(&self, node: u64) -> bool {
+    pub(crate) fn accepts_replicas(&self, node: u64) -> bool {
         !self.full.contains(&node) && !self.avoided_nodes.contains(&node)
     }
 
@@ -271,7 +272,7 @@ impl ObservedState {
 
     /// Returns whether a node is reachable and has reported. Such a node sheds only replicas that
     /// do not fit.
-    pub fn is_available(&self, node: u64) -> bool {
+    pub(crate) fn is_available(&self, node: u64) -> bool {
         self.reported_at.contains_key(&node) && !self.unreachable.contains_key(&node)
     }
 
@@ -340,7 +341,7 @@ impl ObservedState {
     }
 
     /// Returns the expected nodes that are unreachable.
-    pub fn missing_nodes<'a>(
+    pub(crate) fn missing_nodes<'a>(
         &'a self,
         records: &'a RecordSet,
         now: Instant,
@@ -352,7 +353,7 @@ impl ObservedState {
     /// Returns whether the cluster is stable enough to balance: the node set is unchanged for a
     /// while, all nodes are reachable and have reported, no replica is lost, and all shard sizes
     /// are known. Partial sizes would look like imbalance.
-    pub fn is_stable(&self, records: &RecordSet, now: Instant) -> bool {
+    pub(crate) fn is_stable(&self, records: &RecordSet, now: Instant) -> bool {
         let since = self.nodes.as_ref().map(|(_, since)| *since);
         let sized = |shard: &v1::Shard| shard.forming || self.bytes.contains_key(&shard.id);
         since.is_some_and(|at| now.duration_since(at) >= STABLE_AFTER)

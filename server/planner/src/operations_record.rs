@@ -79,6 +79,7 @@ impl Operations {
         }
     }
 
+    /// Decodes the record.
     pub fn from_proto(record: peer::Operations) -> Result<Self, prost::DecodeError> {
         let list = record.operations.into_iter().map(v1::ClusterOperation::decode);
         Ok(Self {
@@ -143,7 +144,7 @@ impl Operations {
     }
 
     /// Adjusts the requested shard count.
-    pub fn adjust_shard_count(&mut self, delta: i64) {
+    pub(crate) fn adjust_shard_count(&mut self, delta: i64) {
         if self.shards_requested > 0 {
             self.shards_requested = self.shards_requested.saturating_add_signed(delta).max(1);
         }
@@ -154,6 +155,7 @@ impl Operations {
         self.list.iter().filter(|operation| is_active(operation))
     }
 
+    /// Returns the operation with this id, active or ended.
     pub fn find(&self, id: u64) -> Option<&v1::ClusterOperation> {
         self.list.iter().find(|operation| operation.id == id)
     }
@@ -165,13 +167,13 @@ impl Operations {
 
     /// Returns whether a move, split or merge blocks a shard's repair. A pending split does not: it
     /// waits for moves itself.
-    pub fn blocks_repair(&self, shard: u64) -> bool {
+    pub(crate) fn blocks_repair(&self, shard: u64) -> bool {
         let is_pending = |op: &v1::ClusterOperation| op.split.is_some() && !locks_membership(op);
         self.has_open_move(shard) || self.active().any(|op| reshapes(op, shard) && !is_pending(op))
     }
 
     /// Returns whether a shard has a pending or running move.
-    pub fn has_open_move(&self, shard: u64) -> bool {
+    pub(crate) fn has_open_move(&self, shard: u64) -> bool {
         let mut moves = self.active().flat_map(|operation| &operation.moves);
         moves.any(|step| step.shard == shard && !has_ended(step.state()))
     }
@@ -183,21 +185,21 @@ impl Operations {
     }
 
     /// Returns whether a shard has an active split or merge, at any step.
-    pub fn has_reshape(&self, shard: u64) -> bool {
+    pub(crate) fn has_reshape(&self, shard: u64) -> bool {
         self.active().any(|operation| reshapes(operation, shard))
     }
 
     /// Returns whether a shard has a running move.
-    pub fn is_moving(&self, shard: u64) -> bool {
+    pub(crate) fn is_moving(&self, shard: u64) -> bool {
         self.running_moves().any(|step| step.shard == shard)
     }
 
-    pub fn running_moves(&self) -> impl Iterator<Item = &v1::OperationMove> {
+    pub(crate) fn running_moves(&self) -> impl Iterator<Item = &v1::OperationMove> {
         let moves = self.active().flat_map(|operation| &operation.moves);
         moves.filter(|step| step.state() == OperationState::Running)
     }
 
-    pub fn prune_history(&mut self) {
+    pub(crate) fn prune_history(&mut self) {
         let ended = self.list.iter().filter(|operation| !is_active(operation)).count();
         let mut surplus = ended.saturating_sub(ENDED_MAX);
         self.list.retain(|operation| {

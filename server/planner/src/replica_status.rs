@@ -15,6 +15,6 @@ pub fn is_lost_role(role: &str) -> bool {
 }
 
 /// Returns whether a damaged replica still votes. One that does not run reports no term.
-pub fn is_damaged_voter(status: &v1::GroupStatus) -> bool {
+pub(crate) fn is_damaged_voter(status: &v1::GroupStatus) -> bool {
     status.role == DAMAGED && status.term > 0
 }

@@ -5,6 +5,7 @@ use coracle_proto::{peer, v1};
 use super::operations_record::Operations;
 use crate::record_set::RecordSet;
 
+/// Builds a voter with this replica id on a node.
 pub fn voter(id: u64, node: u64) -> v1::Replica {
     v1::Replica { id, node, role: v1::ReplicaRole::Voter.into(), ..Default::default() }
 }

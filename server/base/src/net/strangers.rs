@@ -26,6 +26,7 @@ struct StrangersState {
 }
 
 impl Strangers {
+    /// Creates an empty set that is full at `max` connections.
     pub fn new(max: usize) -> Strangers {
         Strangers { max, state: Arc::default() }
     }

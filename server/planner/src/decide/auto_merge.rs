@@ -85,7 +85,7 @@ impl AutoMerge {
 /// Returns the number of consecutive failed or cancelled automatic merges of a pair, or `None`
 /// during the backoff. Uses the records, so the backoff survives a change of controller and
 /// respects an operator's cancel.
-pub fn check_backoff(operations: &Operations, pair: Pair, now_ms: u64) -> Option<u32> {
+pub(crate) fn check_backoff(operations: &Operations, pair: Pair, now_ms: u64) -> Option<u32> {
     let same = |op: &&v1::ClusterOperation| {
         let merge = op.merge.as_ref();
         merge.is_some_and(|merge| merge.automatic && (merge.left, merge.right) == pair)

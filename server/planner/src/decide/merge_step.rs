@@ -48,7 +48,7 @@ pub fn next(
 }
 
 /// Returns whether both are data shards and `right` starts where `left` ends.
-pub fn are_neighbours(left: &v1::Shard, right: &v1::Shard) -> bool {
+pub(crate) fn are_neighbours(left: &v1::Shard, right: &v1::Shard) -> bool {
     left.id != 0 && right.id != 0 && left.id != right.id && left.end != 0 && left.end == right.start
 }
 
@@ -177,7 +177,7 @@ fn unpaired_learners(left: &v1::Shard, right: &v1::Shard) -> Vec<(u64, u64, u64)
 }
 
 /// Returns whether both shards have their voters, and their read replicas, on the same nodes.
-pub fn are_colocated(left: &v1::Shard, right: &v1::Shard) -> bool {
+pub(crate) fn are_colocated(left: &v1::Shard, right: &v1::Shard) -> bool {
     colocation_moves(left, right).is_empty() && unpaired_learners(left, right).is_empty()
 }
 

@@ -25,7 +25,7 @@ const ACTIVE_MAX: usize = 4;
 const REPAIRS_MAX: usize = 16;
 /// Maximum moves, and transfers, per operation, since all operations share one value. The next plan
 /// picks up the rest.
-pub const MOVES_MAX: usize = 2_048;
+pub(crate) const MOVES_MAX: usize = 2_048;
 /// Attempts before a move fails.
 const ATTEMPTS_MAX: u32 = 3;
 /// Concurrent moves to one node. Each sends it a snapshot.
@@ -72,12 +72,17 @@ impl Reachability {
 /// Parameters of a new operation.
 #[derive(Debug, Clone, Default)]
 pub struct OperationSpec {
+    /// Purpose of the operation.
     pub kind: OperationKind,
+    /// The decommissioned or lost node; 0 for none.
     pub node: u64,
+    /// The operation that this one reverses; 0 for none.
     pub undoes: u64,
     /// Consecutive earlier failures of the same work.
     pub failures: u32,
+    /// The moves, in start order.
     pub moves: Vec<v1::PlannedMove>,
+    /// Leadership transfers that follow the moves.
     pub transfers: Vec<v1::PlannedTransfer>,
 }
 
@@ -101,7 +106,7 @@ fn is_urgent(kind: OperationKind) -> bool {
 }
 
 /// Checks the limit on active operations. Decommissions never use up the slots of repairs.
-pub fn check_capacity(operations: &Operations, kind: OperationKind) -> Result<(), String> {
+pub(crate) fn check_capacity(operations: &Operations, kind: OperationKind) -> Result<(), String> {
     let limit = ACTIVE_MAX + usize::from(is_urgent(kind)) * REPAIRS_MAX;
     let counts = |other: &&v1::ClusterOperation| {
         let reshapes = other.split.is_some() || other.merge.is_some();
@@ -170,7 +175,7 @@ pub fn begin(records: &mut RecordSet, spec: OperationSpec, now_ms: u64) -> Resul
 
 /// Cancels pending lower-priority moves of these shards, and merges that are still colocating
 /// replicas. A pending split waits on its own. Returns whether anything changed.
-pub fn preempt(
+pub(crate) fn preempt(
     operations: &mut Operations,
     kind: OperationKind,
     moves: &[v1::PlannedMove],
@@ -202,7 +207,7 @@ pub fn preempt(
 }
 
 /// Adds moves to a running repair or decommission. Returns whether anything changed.
-pub fn extend(records: &mut RecordSet, id: u64, moves: &[v1::PlannedMove]) -> bool {
+pub(crate) fn extend(records: &mut RecordSet, id: u64, moves: &[v1::PlannedMove]) -> bool {
     let kind = records.operations.find(id).map(v1::ClusterOperation::kind).unwrap_or_default();
     let preempted = preempt(&mut records.operations, kind, moves);
     let open = |operation: &v1::ClusterOperation| {
@@ -232,7 +237,7 @@ pub fn extend(records: &mut RecordSet, id: u64, moves: &[v1::PlannedMove]) -> bo
 }
 
 /// Converts a planned move to its recorded form, resolving the source replica.
-pub fn to_recorded(
+pub(crate) fn to_recorded(
     map: &v1::ShardMap,
     planned: &v1::PlannedMove,
 ) -> Result<v1::OperationMove, String> {
@@ -572,7 +577,7 @@ fn end_if_done(
 }
 
 /// Returns whether the map has a replica on a node.
-pub fn hosts_replicas(map: &v1::ShardMap, node: u64) -> bool {
+pub(crate) fn hosts_replicas(map: &v1::ShardMap, node: u64) -> bool {
     let mut replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
     replicas.any(|replica| replica.node == node)
 }

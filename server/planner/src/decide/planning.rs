@@ -90,6 +90,7 @@ pub fn weight(recorded: u32) -> u16 {
     }
 }
 
+/// Derives the settings of a plan from the records and the shards' sizes.
 pub fn settings(records: &RecordSet, observed: &ObservedState, goal: Goal) -> PlanSettings {
     let largest = observed.bytes.values().copied().max().unwrap_or(0);
     PlanSettings {
@@ -176,7 +177,7 @@ pub fn plan_within(view: &ClusterView, settings: &PlanSettings, threshold: u64) 
     placement::plan(view, &PlanSettings { goal: Goal::Repair, ..settings.clone() })
 }
 
-pub fn moves_of(plan: &PlacementPlan) -> Vec<v1::PlannedMove> {
+pub(crate) fn moves_of(plan: &PlacementPlan) -> Vec<v1::PlannedMove> {
     let moves = plan.moves().map(|change| v1::PlannedMove {
         shard: change.shard.0,
         from_node: change.from.map_or(0, |voter| voter.node.0),
@@ -186,7 +187,7 @@ pub fn moves_of(plan: &PlacementPlan) -> Vec<v1::PlannedMove> {
     moves.collect()
 }
 
-pub fn transfers_of(plan: &PlacementPlan) -> Vec<v1::PlannedTransfer> {
+pub(crate) fn transfers_of(plan: &PlacementPlan) -> Vec<v1::PlannedTransfer> {
     let transfers = plan.transfers().map(|transfer| v1::PlannedTransfer {
         shard: transfer.shard.0,
         from_node: transfer.from.0,

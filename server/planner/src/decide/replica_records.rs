@@ -19,28 +19,43 @@ const JOINING_MAX: usize = 4;
 /// An idempotent change of the records.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReplicaChange {
+    /// Clears a replica's `joining` flag.
     Settle {
+        /// The shard.
         shard: u64,
+        /// The replica.
         replica: u64,
     },
+    /// Raises a shard's epoch to that of its group.
     Epoch {
+        /// The shard.
         shard: u64,
+        /// The group's epoch.
         epoch: u64,
     },
     /// The group's quorum-confirmed voters at this epoch.
     Voters {
+        /// The shard.
         shard: u64,
+        /// The group's epoch.
         epoch: u64,
+        /// The voters, as (replica, node).
         voters: Vec<(u64, u64)>,
     },
     /// Moves a replica to `leaving`. A stray is an unrecorded member that a delayed command added.
     Withdraw {
+        /// The shard.
         shard: u64,
+        /// The replica.
         replica: u64,
+        /// The replica's node.
         node: u64,
+        /// Whether the replica is a stray.
         stray: bool,
     },
+    /// Removes a replica from `leaving`.
     Forget {
+        /// The replica.
         replica: u64,
     },
 }
@@ -298,6 +313,7 @@ fn find(map: &mut v1::ShardMap, id: u64) -> Option<&mut v1::Shard> {
     map.shards.iter_mut().find(|shard| shard.id == id)
 }
 
+/// Converts a plan of read replicas for the API.
 pub fn to_proto(plan: &LearnerPlan) -> v1::SetReadReplicasResponse {
     let added = plan.add.iter().map(|(shard, node)| v1::ReplicaChange {
         shard: shard.0,

@@ -69,14 +69,14 @@ pub struct ReshapeFacts {
 
 impl ReshapeFacts {
     /// Returns the status of a shard's most advanced replica.
-    pub fn shard(&self, shard: u64) -> Option<&v1::GroupStatus> {
+    pub(crate) fn shard(&self, shard: u64) -> Option<&v1::GroupStatus> {
         let statuses =
             self.replicas.values().filter(|status| status.shard == shard && status.epoch > 0);
         statuses.max_by_key(|status| (status.epoch, status.applied_index))
     }
 
     /// Returns the status of the self-reported leader with the highest term.
-    pub fn leader_status(&self, shard: u64) -> Option<&v1::GroupStatus> {
+    pub(crate) fn leader_status(&self, shard: u64) -> Option<&v1::GroupStatus> {
         let is_leader = |it: &&v1::GroupStatus| it.role == "leader" && it.leader_node != 0;
         let statuses = self.replicas.values().filter(|it| it.shard == shard).filter(is_leader);
         statuses.max_by_key(|status| status.term)
@@ -87,7 +87,7 @@ impl ReshapeFacts {
         self.leader_status(shard).map(|status| status.leader_node)
     }
 
-    pub fn status(&self, replica: &v1::Replica) -> Option<&v1::GroupStatus> {
+    pub(crate) fn status(&self, replica: &v1::Replica) -> Option<&v1::GroupStatus> {
         self.replicas.get(&replica.id)
     }
 
@@ -123,33 +123,81 @@ pub enum Action {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReshapeChange {
     /// Allocates the child's ids, ignoring these replicas that await deletion on unreachable nodes.
-    PlanSplit { left_behind: BTreeSet<u64> },
+    PlanSplit {
+        /// Ids of the replicas to ignore.
+        left_behind: BTreeSet<u64>,
+    },
     /// Puts both halves in the map. The parent's leader node most likely leads the child too.
-    Split { epoch: u64, child_epoch: u64, leader: Option<u64> },
+    Split {
+        /// The parent's epoch after the split.
+        epoch: u64,
+        /// The child's epoch.
+        child_epoch: u64,
+        /// The node that leads the parent, if known.
+        leader: Option<u64>,
+    },
     /// Replans the split: the group has moved on to this epoch.
-    SplitAgain { epoch: u64 },
+    SplitAgain {
+        /// The group's epoch.
+        epoch: u64,
+    },
     /// Moves the right shard's voters and withdraws read replicas that are not colocated.
-    Gather { moves: Vec<(u64, u64)>, withdraw: Vec<(u64, u64, u64)> },
+    Gather {
+        /// The moves, as (source node, target node).
+        moves: Vec<(u64, u64)>,
+        /// The read replicas, as (shard, replica, node).
+        withdraw: Vec<(u64, u64, u64)>,
+    },
     /// Starts preparing both groups.
     Prepare,
     /// Starts freezing the right shard, for at most `for_ms`.
-    Freeze { for_ms: u64 },
+    Freeze {
+        /// Longest duration of the freeze.
+        for_ms: u64,
+    },
     /// Commits to the merge.
-    Absorb { frozen_at: u64, epoch: u64 },
+    Absorb {
+        /// Log index at which the right group froze.
+        frozen_at: u64,
+        /// The right group's epoch.
+        epoch: u64,
+    },
     /// Puts the merged shard in the map, after the left group absorbed the right.
-    Taken { epoch: u64 },
+    Taken {
+        /// The merged shard's epoch.
+        epoch: u64,
+    },
     /// Notes that the absorbed data is durable on all replicas.
     Flushed,
     /// Notes that the left group has ended the merge.
-    Ended { epoch: u64 },
+    Ended {
+        /// The left group's epoch.
+        epoch: u64,
+    },
     /// Aborts this attempt.
-    Cancel { why: String },
+    Cancel {
+        /// The cause, for the operator.
+        why: String,
+    },
     /// Notes that both groups have rolled back, at these epochs.
-    Back { left: u64, right: u64 },
+    Back {
+        /// The left group's epoch.
+        left: u64,
+        /// The right group's epoch.
+        right: u64,
+    },
     /// Ends the operation.
-    End { state: OperationState, message: String },
+    End {
+        /// The final state.
+        state: OperationState,
+        /// How it ended, for the operator; may be empty.
+        message: String,
+    },
     /// Requests cancellation because a group keeps refusing.
-    GiveUp { why: String },
+    GiveUp {
+        /// The cause, for the operator.
+        why: String,
+    },
 }
 
 /// Step and attempt that a change of the records requires. On a mismatch another controller was
@@ -161,6 +209,7 @@ pub struct Precondition {
 }
 
 impl Precondition {
+    /// Returns an operation's current step and attempt.
     pub fn of(operation: &v1::ClusterOperation) -> Self {
         match (&operation.split, &operation.merge) {
             (Some(split), _) => Precondition { step: split.step, attempts: split.attempts },
@@ -170,25 +219,31 @@ impl Precondition {
     }
 }
 
+/// Returns the action that ends an operation as failed.
 pub fn failed(why: impl Into<String>) -> Action {
     Action::Record(ReshapeChange::End { state: OperationState::Failed, message: why.into() })
 }
 
-pub fn cancelled() -> Action {
+pub(crate) fn cancelled() -> Action {
     Action::Record(ReshapeChange::End { state: OperationState::Cancelled, message: String::new() })
 }
 
-pub fn wait(why: impl Into<String>) -> Action {
+pub(crate) fn wait(why: impl Into<String>) -> Action {
     Action::Wait(why.into())
 }
 
+/// Returns the recorded shard with this id.
 pub fn find(records: &RecordSet, id: u64) -> Option<&v1::Shard> {
     records.map.shards.iter().find(|shard| shard.id == id)
 }
 
 /// Returns whether a shard has joining or leaving replicas. Former members on unreachable nodes do
 /// not count.
-pub fn is_changing(records: &RecordSet, shard: &v1::Shard, stranded: &BTreeSet<u64>) -> bool {
+pub(crate) fn is_changing(
+    records: &RecordSet,
+    shard: &v1::Shard,
+    stranded: &BTreeSet<u64>,
+) -> bool {
     let in_transition =
         |replica: &v1::Replica| replica.joining || replica.becomes_voter || replica.goes;
     let leaves = |leaving: &peer::LeavingReplica| {
@@ -200,7 +255,11 @@ pub fn is_changing(records: &RecordSet, shard: &v1::Shard, stranded: &BTreeSet<u
 /// Returns whether an operation must wait because one of its nodes is reshaping other shards or
 /// just did. A reshape creates stores and triggers compactions and route refreshes; an unbroken
 /// series would slow every request.
-pub fn must_pace(records: &RecordSet, operation: &v1::ClusterOperation, now_ms: u64) -> bool {
+pub(crate) fn must_pace(
+    records: &RecordSet,
+    operation: &v1::ClusterOperation,
+    now_ms: u64,
+) -> bool {
     let Some(shard) = shard_of(records, operation) else { return false };
     let pause_ms = records.operations.split_pause_ms();
     let disturbs = |op: &&v1::ClusterOperation| {
@@ -239,15 +298,15 @@ pub fn is_inside(shard: &v1::Shard, at: u64) -> bool {
     at > shard.start && (shard.end == 0 || at < shard.end)
 }
 
-pub fn has_open_moves(operation: &v1::ClusterOperation) -> bool {
+pub(crate) fn has_open_moves(operation: &v1::ClusterOperation) -> bool {
     operation.moves.iter().any(|step| !has_ended(step.state()))
 }
 
-pub fn is_paused(operation: &v1::ClusterOperation) -> bool {
+pub(crate) fn is_paused(operation: &v1::ClusterOperation) -> bool {
     operation.state() == OperationState::Paused
 }
 
-pub fn command(
+pub(crate) fn command(
     operation: &v1::ClusterOperation,
     shard: u64,
     step: ReshapeStep,

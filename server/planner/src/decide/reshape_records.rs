@@ -298,10 +298,15 @@ fn apply_gather(
 /// Parameters of a new split.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SplitSpec {
+    /// The shard to split.
     pub shard: u64,
+    /// The split position, where the child's arc starts.
     pub at: u64,
+    /// The criterion that chose the position.
     pub by: v1::SplitBy,
+    /// Whether the controller started the split on its own.
     pub automatic: bool,
+    /// The operation that this one reverses; 0 for none.
     pub undoes: u64,
 }
 
@@ -370,6 +375,7 @@ pub fn check_merge(records: &RecordSet, (left, right): (u64, u64)) -> Result<u64
     }
 }
 
+/// Refuses the meta group, a busy shard, and more than `RESHAPES_MAX` splits and merges at once.
 pub fn check_can_reshape(records: &RecordSet, shards: &[u64]) -> Result<(), String> {
     for shard in shards {
         if *shard == 0 {

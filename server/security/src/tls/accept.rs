@@ -21,7 +21,9 @@ const SLOT_TIME_MAX: Duration = Duration::from_millis(50);
 
 /// An accepted connection of known protocol. None of its bytes has been consumed.
 pub enum Opening {
+    /// Its first byte begins a TLS handshake.
     Tls(Box<dyn Stream>),
+    /// It is in plain text.
     Plain(Box<dyn Stream>),
 }
 

@@ -57,11 +57,11 @@ pub(super) struct Credentials {
     /// The node's own certificate.
     pub(super) own: ValidChain,
     /// [`fingerprint`] of the node's own chain.
-    pub fingerprint: Sha256,
+    pub(super) fingerprint: Sha256,
     pub(super) trust: Trust,
     pub(super) configs: Configs,
     pub(super) client_port: Arc<ServerConfig>,
-    pub http_port: Arc<ServerConfig>,
+    pub(super) http_port: Arc<ServerConfig>,
 }
 
 impl Files {

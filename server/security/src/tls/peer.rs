@@ -30,6 +30,7 @@ pub enum PeerError {
     NoTls,
     /// Either end refused the other. The text has cause and remedy.
     Refused(String),
+    /// The connection failed for another reason.
     Io(io::Error),
 }
 
