@@ -135,11 +135,20 @@ pub fn check_grants(rights: &Rights, operation: &Operation, keyspace: u32) -> Re
     })
 }
 
+/// Returns whether a batch may serve an operation: the caller has every role that it needs, and no
+/// rule audits it. Reports nothing, because the single-operation path serves all others.
+pub(super) fn may_batch(rights: &Rights, operation: &Operation, keyspace: u32) -> bool {
+    let granted = for_each_need(operation, |role, keys| {
+        rights.passes(&Need { role, keyspace, keyspace_name: "", keys }).then_some(()).ok_or(())
+    });
+    granted.is_ok() && !rights.audits(keyspace, is_write(operation))
+}
+
 /// Calls `check` with each role that an operation needs, and the keys that it needs it on.
-fn for_each_need(
+fn for_each_need<E>(
     operation: &Operation,
-    mut check: impl FnMut(Role, Keys<'_>) -> Result<(), Fault>,
-) -> Result<(), Fault> {
+    mut check: impl FnMut(Role, Keys<'_>) -> Result<(), E>,
+) -> Result<(), E> {
     let mut on_key = |key: &[u8], writes: bool, reads: bool| {
         let roles = [(Role::Write, writes), (Role::Read, reads)].into_iter();
         roles.filter(|(_, is_needed)| *is_needed).try_for_each(|(it, _)| check(it, Keys::One(key)))
@@ -248,7 +257,7 @@ mod tests {
                     format!("{role:?} {}..{}", text(start), text(end.unwrap_or_default()))
                 }
             });
-            Ok(())
+            Ok::<(), Fault>(())
         };
         for_each_need(&operation, list).unwrap();
         needs

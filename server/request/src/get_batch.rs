@@ -9,10 +9,11 @@ use coracle_proto::shard_map::{KeyspaceId, ShardId};
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_raft::group::Group;
-use coracle_server_security::access::{Keys, Need, Rights};
+use coracle_server_security::access::Rights;
 use tokio::time::Instant;
 
 use super::admission::Permit;
+use super::authorize::may_batch;
 use super::consistency::{Lookup, ReadConsistency};
 use super::context::{Origin, RequestContext};
 use super::read::GET_BATCH_MAX;
@@ -56,7 +57,7 @@ impl Router {
         };
         let (mut open, mut full) = (BTreeMap::new(), Vec::new());
         for (index, request) in message.iter().enumerate() {
-            let Some(operation @ Operation::Get(v1::GetRequest { read: None, key, .. })) =
+            let Some(operation @ Operation::Get(v1::GetRequest { read: None, .. })) =
                 request.operation.as_ref().filter(|_| request.needs == 0)
             else {
                 continue;
@@ -64,9 +65,7 @@ impl Router {
             let Ok(request) = shard_request::resolve(&map, operation, Origin::Client) else {
                 continue;
             };
-            let (keyspace, keys) = (request.keyspace.0, Keys::One(key));
-            let need = Need { role: v1::Role::Read, keyspace, keyspace_name: "", keys };
-            if !rights.passes(&need) || rights.audits(keyspace, false) {
+            if !may_batch(rights, operation, request.keyspace.0) {
                 continue;
             }
             let ShardOp::Get(lookup) = request.op else { continue };

@@ -10,13 +10,13 @@ use std::sync::Arc;
 
 use coracle_proto::reason::Fault;
 use coracle_proto::shard_map::{KeyspaceId, ShardId, ShardMap};
+use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
-use coracle_proto::v1::{self, Role};
 use coracle_raft::command::Write;
 use coracle_raft::group::Group;
 use coracle_raft::types::Position;
-use coracle_server_security::access::{Keys, Need, Rights};
+use coracle_server_security::access::Rights;
 use coracle_server_security::limit::Turn;
 use coracle_storage_env::Mutant;
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -24,7 +24,7 @@ use prost::Message;
 use tokio::time::Instant;
 
 use super::admission::Permit;
-use super::authorize::charge;
+use super::authorize::{charge, may_batch};
 use super::context::RequestContext;
 use super::response::{self, WriteKind, payload_bytes};
 use super::router::Router;
@@ -158,11 +158,8 @@ impl<'a, T> PutBatch<'a, T> {
     }
 
     fn admit(&self, operation: &Operation, bytes: u64) -> Option<(Write, Permit, Turn)> {
-        let Operation::Put(put) = operation else { return None };
-        let (keyspace, keys) = (self.keyspace.0, Keys::One(&put.key));
-        let has = |role| self.rights.passes(&Need { role, keyspace, keyspace_name: "", keys });
-        // A failed condition returns the current value.
-        if !has(Role::Write) || (put.condition.is_some() && !has(Role::Read)) {
+        let keyspace = self.keyspace.0;
+        if !matches!(operation, Operation::Put(_)) || !may_batch(self.rights, operation, keyspace) {
             return None;
         }
         let resolved = shard_request::resolve(&self.map, operation, self.ctx.origin).ok()?;
