@@ -11,4 +11,3 @@ mod backup;
 mod upgrade;
 pub(super) mod admin;
 mod reshape;
-mod access;

@@ -11,6 +11,8 @@
 //! its attempt and has no effect once that has ended, so the next controller continues from the
 //! records alone.
 
+mod record;
+mod state;
 mod settings;
 mod jobs;
 mod plan;
@@ -28,3 +30,5 @@ mod run;
 mod testing;
 #[cfg(test)]
 mod tests;
+
+pub use state::BackupControl;

@@ -304,7 +304,7 @@ impl Controller {
     }
 
     async fn send_first_map(&self, to: NodeId, map: Bytes) -> Result<(), String> {
-        if self.identity_store.identity().is_some_and(|(_, id)| id == to) {
+        if self.identity_store.is_local(to) {
             return self.handle_first_map(map).await.map_err(|error| error.to_string());
         }
         let call =
@@ -339,7 +339,7 @@ impl Controller {
                 !before.contains(&node.id) || (node.peer_address == address && !has_left)
             };
             if let Some(node) = nodes.iter().find(has_joined) {
-                self.publish(&records.map).await;
+                self.publisher.publish(&records.map).await;
                 return encode(&v1::AddNodeResponse { node: Some(node.clone()) });
             }
             let (target, probe) = (CommandTarget::Address(address.clone()), peer::Probe::default());

@@ -25,28 +25,31 @@ use coracle_server_base::shard_map::MapCache;
 use coracle_server_planner::observed::ObservedState;
 use coracle_server_planner::record_set::RecordsError;
 use coracle_storage::ReplicaId;
-use coracle_storage_env::fs::Space;
+use coracle_storage_env::exec::Exec;
+use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 use peer::cluster_command::Kind;
 use prost::Message;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::access_state::AccessControl;
-use super::backup_state::BackupControl;
+use super::access::AccessControl;
+use super::backup::BackupControl;
 use super::failpoints::Failpoints;
-use super::interfaces::{CommandTarget, IdentityStore, PeerCommands};
+use super::interfaces::{DataPlane, IdentityStore, PeerCommands};
+use super::node_backup::Uploader;
+use super::nodes::run_on_peer;
+use super::parts::ControllerParts;
+use super::publisher::Publisher;
 use super::records::Records;
-use super::reply::refused;
+use super::reply::{records_failure, refused};
+use super::reporter::Reporter;
+use super::restore::RestoreControl;
 
 /// Timeout of a cluster command. Creating a replica syncs a few files.
 pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for publishing a change while a caller waits. A dead node fails immediately; a hung one
-/// must not delay the caller for long.
-pub(super) const PUBLISH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time without a new initial replica after which a shard forms with just a majority. A node that
 /// dies during init may never return; its replicas are then repaired like any lost replica.
 pub(super) const FORMING_STALL_MAX: Duration = Duration::from_secs(10);
@@ -60,16 +63,6 @@ const RELAY_READ_TIMEOUT: Duration = Duration::from_millis(500);
 /// one shard only.
 const STALLED_AFTER: Duration = Duration::from_secs(1);
 
-/// The last map that a node acknowledged.
-#[derive(Debug, Clone, Default)]
-pub struct AckedMap {
-    /// The node's start count at that time.
-    pub(super) start: u64,
-    epoch: u64,
-    /// Names by keyspace id.
-    pub(super) keyspaces: Arc<BTreeMap<u32, String>>,
-}
-
 /// Control plane of one node. Its control loops act only while the node leads the meta group.
 pub struct Controller {
     /// Creates and hosts replicas.
@@ -78,33 +71,60 @@ pub struct Controller {
     pub records: Arc<Records>,
     /// The cached map.
     pub map: Arc<MapCache>,
-    /// Transport to other nodes.
-    pub commands: Arc<dyn PeerCommands>,
-    /// This node's cluster identity.
-    pub identity_store: Arc<dyn IdentityStore>,
-    /// Initial replicas created so far. Cleared when this node loses meta leadership.
-    pub created: Mutex<BTreeSet<u64>>,
-    /// The map that each node last acknowledged.
-    pub acked_maps: Mutex<BTreeMap<u64, AckedMap>>,
-    /// Observed state of nodes and shards. Cleared when this node loses meta leadership.
-    pub observed: Mutex<ObservedState>,
-    /// Failpoints between control plane steps.
-    pub failpoints: Failpoints,
-    /// Start time of this node.
-    pub started: Instant,
     /// Request rates of the local replicas.
     pub loads: Arc<Loads>,
-    /// Returns free and total space of the data directory's file system.
-    pub disk_space: Arc<dyn Fn() -> Option<Space> + Send + Sync>,
-    /// Bytes of that file system that must stay free.
-    pub disk_reserve: u64,
     /// Distribution of the access policy.
     pub access: AccessControl,
-    /// State and dependencies of backups and restores.
+    /// Scheduling and progress of backups.
     pub backup: BackupControl,
+    pub(super) restore: RestoreControl,
+    pub(super) publisher: Arc<Publisher>,
+    pub(super) reporter: Arc<Reporter>,
+    pub(super) commands: Arc<dyn PeerCommands>,
+    pub(super) identity_store: Arc<dyn IdentityStore>,
+    pub(super) exec: Arc<dyn Exec>,
+    uploader: Arc<Uploader>,
+    /// Initial replicas created so far. Cleared when this node loses meta leadership.
+    pub(super) created: Mutex<BTreeSet<u64>>,
+    /// Observed state of nodes and shards. Cleared when this node loses meta leadership.
+    pub(super) observed: Arc<Mutex<ObservedState>>,
+    /// Failpoints between control plane steps.
+    pub(super) failpoints: Failpoints,
 }
 
 impl Controller {
+    /// Creates the controller of a node that has just started. It runs no loop yet.
+    pub fn new(parts: ControllerParts) -> Controller {
+        let loads = Loads::new();
+        let observed = Arc::new(Mutex::new(ObservedState::default()));
+        let publisher = Arc::new(Publisher::new(&parts, observed.clone()));
+        let reporter = Arc::new(Reporter::new(&parts, loads.clone()));
+        Controller {
+            access: AccessControl::new(&parts),
+            backup: BackupControl::new(&parts, reporter.clone()),
+            restore: RestoreControl::new(&parts, publisher.clone(), observed.clone()),
+            failpoints: Failpoints::new(parts.hold_steps, parts.exec.clone()),
+            host: parts.host,
+            records: parts.records,
+            map: parts.map,
+            commands: parts.commands,
+            identity_store: parts.identity_store,
+            exec: parts.exec,
+            uploader: parts.uploader,
+            created: Mutex::default(),
+            loads,
+            publisher,
+            reporter,
+            observed,
+        }
+    }
+
+    /// Connects the data plane, which is built after the controller. Later calls have no effect.
+    pub fn set_data_plane(&self, data_plane: Arc<dyn DataPlane>) {
+        self.backup.set_data_plane(data_plane.clone());
+        self.restore.set_data_plane(data_plane);
+    }
+
     pub(super) async fn handle_first_map(&self, bytes: Bytes) -> Result<(), RecordsError> {
         let map = v1::ShardMap::decode(bytes)
             .map_err(|error| RecordsError::Refused(format!("not a shard map: {error}")))?;
@@ -117,11 +137,7 @@ impl Controller {
             next_shard: next(&mut map.shards.iter().map(|shard| shard.id)),
             next_keyspace: DEFAULT_KEYSPACE.0 + 1,
         };
-        // A cluster that is secured from its start never serves a caller without a grant.
-        let enforced =
-            v1::Policy { revision: 1, mode: v1::AccessMode::Enforced.into(), ..Default::default() };
-        let policy = self.access.access.protection().requires_tls().then_some(enforced);
-        self.records.write_first(map, ids, policy).await
+        self.records.write_first(map, ids, self.access.first_policy()).await
     }
 
     /// Handles a command from another node.
@@ -148,20 +164,20 @@ impl Controller {
             Kind::Probe(probe) => return self.handle_probe(probe),
             Kind::Reshape(request) => return self.handle_reshape(request).await,
             Kind::AccessUpdate(update) => {
-                self.handle_access_update(update).await.map(|it| it.encode_to_vec().into())
+                self.access.handle_access_update(update).await.map(|it| it.encode_to_vec().into())
             }
-            Kind::AccessCall(call) => match Box::pin(self.handle_access_call(call)).await {
+            Kind::AccessCall(call) => match Box::pin(self.access.handle_access_call(call)).await {
                 Ok(body) => Ok(body),
                 Err(refusal) => return refusal,
             },
             Kind::BackupCall(call) => return self.handle_backup_call(call).await,
-            Kind::UploadUpdate(update) => {
-                Ok(self.backup.uploader().update(update).encode_to_vec().into())
-            }
+            Kind::UploadUpdate(update) => Ok(self.uploader.update(update).encode_to_vec().into()),
             Kind::CheckBucket(check) => {
-                self.backup.uploader().check(check).await.map(|it| it.encode_to_vec().into())
+                self.uploader.check(check).await.map(|it| it.encode_to_vec().into())
             }
-            Kind::AwaitMap(command) => self.handle_await_map(command).await.map(|()| Bytes::new()),
+            Kind::AwaitMap(command) => {
+                self.restore.handle_await_map(command).await.map(|()| Bytes::new())
+            }
             Kind::MarkVersion(mark) => {
                 self.handle_mark_version(mark).await.map(|it| it.encode_to_vec().into())
             }
@@ -180,12 +196,7 @@ impl Controller {
     pub(super) fn reply(&self, result: Result<(), RecordsError>) -> peer::CommandDone {
         match result {
             Ok(()) => peer::CommandDone::default(),
-            Err(error) => peer::CommandDone {
-                error: error.to_string(),
-                ask_node: self.meta_leader().map_or(0, |node| node.0),
-                unknown: matches!(error, RecordsError::Unknown(_)),
-                ..Default::default()
-            },
+            Err(error) => records_failure(&error, self.meta_leader()),
         }
     }
 
@@ -320,7 +331,7 @@ impl Controller {
     async fn map_to_relay(&self) -> Option<v1::ShardMap> {
         let (map, (_, local_id)) = (self.map.current()?, self.identity_store.identity()?);
         let votes = map.meta().voters().any(|voter| voter.node == local_id);
-        if !votes || self.leads_meta() || self.stale_nodes(&map.to_proto()).is_empty() {
+        if !votes || self.leads_meta() || self.publisher.stale_nodes(&map.to_proto()).is_empty() {
             return None;
         }
         let confirmed = self.records.load_confirmed(Instant::now() + RELAY_READ_TIMEOUT).await;
@@ -334,9 +345,9 @@ impl Controller {
         map: &v1::ShardMap,
         in_flight: &mut BTreeSet<u64>,
     ) -> Vec<BoxFuture<'a, u64>> {
-        let stale = self.stale_nodes(map).into_iter();
+        let stale = self.publisher.stale_nodes(map).into_iter();
         let stale = stale.filter(|(node, _)| in_flight.insert(*node)).collect();
-        self.send_map(map, stale, COMMAND_TIMEOUT)
+        self.publisher.send_map(map, stale, COMMAND_TIMEOUT)
     }
 
     /// Disconnects the nodes that were pruned from the map.
@@ -445,12 +456,10 @@ impl Controller {
         node: u64,
         create: peer::CreateReplica,
     ) -> Result<(), String> {
-        if self.identity_store.identity().is_some_and(|(_, local_id)| local_id.0 == node) {
+        if self.identity_store.is_local(NodeId(node)) {
             return self.create_replica(create).await;
         }
-        let target = CommandTarget::Node(NodeId(node));
-        let reply = self.commands.command(target, Kind::Create(create), COMMAND_TIMEOUT).await?;
-        if reply.error.is_empty() { Ok(()) } else { Err(reply.error) }
+        run_on_peer(&*self.commands, NodeId(node), Kind::Create(create), COMMAND_TIMEOUT).await
     }
 
     /// Records the new addresses, zones and versions of nodes that restarted.
@@ -487,66 +496,6 @@ impl Controller {
         if let Err(error) = changed.await {
             tracing::info!(%error, "failed to record node addresses");
         }
-    }
-
-    /// Pushes the map to all reachable nodes, so that the caller's next request sees the change on
-    /// any of them. Unreachable nodes get it when they return.
-    pub(super) async fn publish(&self, map: &v1::ShardMap) {
-        if let Err(error) = self.map.update_from_proto(map) {
-            tracing::error!(%error, "recorded shard map is invalid");
-        }
-        self.broadcast_map(map, PUBLISH_TIMEOUT).await;
-    }
-
-    /// Sends the map to every node that lacks it.
-    pub(super) async fn broadcast_map(&self, map: &v1::ShardMap, timeout: Duration) {
-        futures_util::future::join_all(self.send_map(map, self.stale_nodes(map), timeout)).await;
-    }
-
-    /// Returns id and start count of the nodes that have not acknowledged this epoch since they
-    /// started. A node may have lost a map that it received just before stopping.
-    pub(super) fn stale_nodes(&self, map: &v1::ShardMap) -> Vec<(u64, u64)> {
-        let local_id = self.identity_store.identity().map(|(_, node)| node.0);
-        let peers = self.commands.known_nodes().into_iter();
-        let starts: BTreeMap<u64, u64> = peers.map(|node| (node.node, node.start_count)).collect();
-        let acked_maps = self.acked_maps.lock();
-        let nodes = map.nodes.iter().map(|node| node.id).filter(|id| Some(*id) != local_id);
-        let nodes = nodes.filter_map(|id| Some((id, *starts.get(&id)?)));
-        let acked = |id: &u64| acked_maps.get(id).map(|acked| (acked.start, acked.epoch));
-        nodes.filter(|(id, start)| acked(id) != Some((*start, map.epoch))).collect()
-    }
-
-    /// Sends the map to `nodes`. Each future yields its node id, even on failure.
-    fn send_map<'a>(
-        &'a self,
-        map: &v1::ShardMap,
-        nodes: Vec<(u64, u64)>,
-        timeout: Duration,
-    ) -> Vec<BoxFuture<'a, u64>> {
-        if nodes.is_empty() {
-            return Vec::new();
-        }
-        let (epoch, bytes) = (map.epoch, Bytes::from(map.encode_to_vec()));
-        let names = map.keyspaces.iter().map(|keyspace| (keyspace.id, keyspace.name.clone()));
-        let keyspaces: Arc<BTreeMap<u32, String>> = Arc::new(names.collect());
-        let send_map = nodes.into_iter().map(|(id, start)| {
-            let sent = AckedMap { start, epoch, keyspaces: keyspaces.clone() };
-            let kind = Kind::Map(bytes.clone());
-            let call = self.commands.command(CommandTarget::Node(NodeId(id)), kind, timeout);
-            async move {
-                if call.await.is_ok_and(|done| done.error.is_empty()) {
-                    let mut acked_maps = self.acked_maps.lock();
-                    // An older map may still be in flight.
-                    let acked = acked_maps.entry(id).or_default();
-                    if (acked.start, acked.epoch) < (start, epoch) {
-                        *acked = sent;
-                    }
-                }
-                id
-            }
-            .boxed()
-        });
-        send_map.collect()
     }
 }
 

@@ -1,10 +1,13 @@
-//! Declares what the control plane needs from its node: a command transport and identity storage.
+//! Declares what the control plane needs from its node: a command transport, identity storage and
+//! the data plane.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_proto::peer;
+use coracle_proto::reason::Fault;
 use coracle_proto::shard_map::NodeId;
+use coracle_proto::{peer, v1};
+use coracle_server_planner::observed::UNREACHABLE_AFTER;
 use futures_util::future::BoxFuture;
 use peer::cluster_command::Kind;
 
@@ -60,6 +63,11 @@ pub trait PeerCommands: Send + Sync + 'static {
     /// Returns the time since the last contact: zero for this node, `None` if there was none yet.
     fn since_contact(&self, node: NodeId) -> Option<Duration>;
 
+    /// Returns whether the last contact is recent enough for a node to count as reachable.
+    fn has_contact_with(&self, node: NodeId) -> bool {
+        self.since_contact(node).is_some_and(|age| age < UNREACHABLE_AFTER)
+    }
+
     /// Permanently disconnects a node that was removed from the cluster.
     fn forget(&self, node: NodeId);
 
@@ -74,6 +82,10 @@ pub trait PeerCommands: Send + Sync + 'static {
 pub trait IdentityStore: Send + Sync + 'static {
     /// Returns the cluster id and node id once the node has joined.
     fn identity(&self) -> Option<(String, NodeId)>;
+    /// Returns whether `node` is this node.
+    fn is_local(&self, node: NodeId) -> bool {
+        self.identity().is_some_and(|(_, local)| local == node)
+    }
     /// Durably makes the node a cluster member. Idempotent for the same values.
     fn adopt(&self, adopt: &peer::Adopt) -> Result<(), String>;
     /// Returns the version of formats that a program must know to start on the data directory.
@@ -86,4 +98,43 @@ pub trait IdentityStore: Send + Sync + 'static {
     fn store_plan(&self, plan: &[u8]) -> Result<(), String>;
     /// Deletes the plan, because its init has finished or lost to another one.
     fn drop_plan(&self);
+}
+
+/// The part of this node's data plane that backups and restores need.
+pub trait DataPlane: Send + Sync + 'static {
+    /// Fixes one version on all shards. It is at least `from`, lies above every acknowledged write,
+    /// and stays readable in `keyspaces` for a minute, unless that takes too many pins.
+    fn fix_version(
+        &self,
+        keyspaces: Vec<v1::Keyspace>,
+        from: u64,
+    ) -> BoxFuture<'static, Result<FixedRing, Fault>>;
+
+    /// Waits until this node has answered every request that it admitted before the call.
+    fn await_older_requests(&self) -> BoxFuture<'static, ()>;
+
+    /// Makes the cached map durable on this node.
+    fn store_map(&self) -> BoxFuture<'static, Result<(), String>>;
+}
+
+/// A version that is fixed on all shards.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FixedRing {
+    /// The version.
+    pub version: u64,
+    /// The shards that fixed it. Their arcs cover the ring once.
+    pub arcs: Vec<FixedArc>,
+}
+
+/// A shard that has fixed a version.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FixedArc {
+    /// The shard.
+    pub shard: u64,
+    /// First position of its arc.
+    pub start: u64,
+    /// One past the last position; 0 means 2^64.
+    pub end: u64,
+    /// A replica that has applied this log index has every write up to the version.
+    pub index: u64,
 }

@@ -9,7 +9,8 @@
 //! 3. The loops record that step or send it to a node, where `commands` executes it.
 //!
 //! `backup` drives the uploads, which each node performs in [`node_backup`]. `restore` closes
-//! keyspaces while a client fills them.
+//! keyspaces while a client fills them. `access` distributes the policy. Each of the three has a
+//! struct of its own, which the controller owns and calls, and which never calls back.
 //!
 //! Each step is recorded first or idempotent, so the next controller can resume the work.
 
@@ -17,25 +18,31 @@ pub mod node_backup;
 mod failpoints;
 pub mod records;
 mod access_records;
-mod access_state;
 mod interfaces;
 mod reply;
-mod backup_state;
+mod nodes;
+mod keyspace_settings;
+mod parts;
+mod publisher;
+mod reporter;
+mod access;
+mod restore;
+mod backup;
 mod controller;
 mod bootstrap;
 mod commands;
-mod access_round;
-mod restore;
-mod backup;
 mod api;
 mod reconcile;
 #[cfg(test)]
 mod reshape_tests;
 
-pub use access_round::is_unknown_command;
-pub use access_state::AccessControl;
-pub use backup_state::{BackupControl, DataPlane, FixedArc, FixedRing};
+pub use access::AccessControl;
+pub use backup::BackupControl;
 pub use bootstrap::{InitError, InitOptions, join_cluster, plan_and_adopt, store_new_plan};
-pub use controller::{AckedMap, Controller};
+pub use controller::Controller;
 pub use failpoints::{Failpoint, Failpoints};
-pub use interfaces::{CommandError, CommandTarget, IdentityStore, PeerCommands};
+pub use interfaces::{
+    CommandError, CommandTarget, DataPlane, FixedArc, FixedRing, IdentityStore, PeerCommands,
+};
+pub use parts::ControllerParts;
+pub use reply::is_unknown_command;

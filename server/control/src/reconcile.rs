@@ -1,8 +1,8 @@
 //! Runs the control loops, which compare the records with the observed state and take the next
 //! step.
 //!
-//! `node_reports`, `leaders`, `replicas`, `reshape` and `access` act only on the meta group's
-//! leader. `keyspaces` acts on every node.
+//! `node_reports`, `leaders`, `replicas` and `reshape` act only on the meta group's leader.
+//! `keyspaces` acts on every node.
 
 mod keyspaces;
 mod node_reports;
@@ -13,4 +13,3 @@ mod replicas;
 mod auto_reshape;
 pub(super) mod reshape_failpoints;
 mod reshape;
-mod access;

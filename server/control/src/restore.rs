@@ -22,7 +22,10 @@ mod record;
 mod checks;
 mod begin;
 mod update;
+mod state;
 mod confirm;
 mod handlers;
 #[cfg(test)]
 mod tests;
+
+pub(crate) use state::RestoreControl;

@@ -11,11 +11,10 @@ use coracle_proto::shard_map::ShardId;
 use coracle_raft::host::{Host, HostOptions, LogBudget};
 use coracle_raft::lease::Timing;
 use coracle_raft::types::NodeId;
-use coracle_server_base::load::Loads;
 use coracle_server_base::metrics::Stage;
 use coracle_server_control::node_backup::{Uploader, UploaderParts};
 use coracle_server_control::records::Records;
-use coracle_server_control::{AccessControl, BackupControl, Controller, Failpoints};
+use coracle_server_control::{Controller, ControllerParts};
 use coracle_server_request::admission::Admission;
 use coracle_server_request::feed::peers::FeedPeers;
 use coracle_server_request::feed::retention::Retention;
@@ -27,7 +26,6 @@ use coracle_server_request::router::{self, Router};
 use coracle_storage::log::{Log, Recovery};
 use coracle_storage::{Error, LogOptions};
 use coracle_storage_env::fs::Fs;
-use parking_lot::Mutex;
 
 use super::adapters::{ForwardOverTransport, GatedTransport, GroupMetrics, LocalMapSource};
 use super::catch_up::CatchUp;
@@ -98,28 +96,26 @@ impl Member {
         let uploader = start_uploader(ctx, &identity, &host)?;
         let records =
             Arc::new(Records::new(host.clone(), clock.clone(), ctx.draw("records client")));
-        let controller = Arc::new(Controller {
+        let controller = Arc::new(Controller::new(ControllerParts {
             host: host.clone(),
             records,
             map: ctx.map.clone(),
             commands: ctx.commands(),
             identity_store: ctx.data_dir.clone(),
-            created: Mutex::default(),
-            acked_maps: Mutex::default(),
-            observed: Mutex::default(),
-            failpoints: Failpoints::new(parts.config.test.hold_steps, parts.exec.clone()),
-            started: tokio::time::Instant::now(),
-            loads: Loads::new(),
+            exec: parts.exec.clone(),
+            hold_steps: parts.config.test.hold_steps,
             disk_space: {
                 let gossip = ctx.gossip.clone();
                 Arc::new(move || gossip.space())
             },
             disk_reserve: ctx.gossip.reserve_bytes(),
-            access: AccessControl::new(ctx.access.clone(), parts.net.clone(), parts.exec.clone()),
-            backup: BackupControl::new(uploader, ctx.metrics.clone()),
-        });
+            access: ctx.access.clone(),
+            net: parts.net.clone(),
+            uploader,
+            metrics: ctx.metrics.clone(),
+        }));
         let router = new_router(ctx, identity.node, &controller, clock);
-        controller.backup.set_data_plane(new_data_plane(ctx, &router));
+        controller.set_data_plane(new_data_plane(ctx, &router));
         spawn_loops(ctx, &controller, &router);
         let catch_up = spawn_catch_up(ctx, &host, &router);
         let feed_peers = FeedPeers::new(router.clone(), parts.config.test.change_log);

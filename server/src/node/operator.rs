@@ -133,7 +133,7 @@ impl Operator for NodeContext {
             problems: self.problems(),
             warnings: {
                 let issuers = member.iter().flat_map(|member| member.controller.access.warnings());
-                let backups = member.iter().flat_map(|member| member.controller.backup_warnings());
+                let backups = member.iter().flat_map(|member| member.controller.backup.warnings());
                 let own = self.access.warnings().into_iter().chain(self.vitals.audit_warning());
                 own.chain(issuers).chain(backups).chain(self.subscription_warnings()).collect()
             },

@@ -206,7 +206,7 @@ impl Controller {
             Ok(true)
         });
         let records = changed.await.map_err(|error| self.error_reply(error))?;
-        self.publish(&records.map).await;
+        self.publisher.publish(&records.map).await;
         encode(&v1::SetNodeStateResponse { node: Some(node), operation: started })
     }
 
@@ -276,7 +276,7 @@ impl Controller {
             Ok(std::mem::replace(&mut node.weight, weight.weight) != weight.weight)
         });
         let records = changed.await.map_err(|error| self.error_reply(error))?;
-        self.publish(&records.map).await;
+        self.publisher.publish(&records.map).await;
         let node = find_node(&records, weight.node).cloned();
         encode(&v1::SetNodeWeightResponse { node })
     }
@@ -300,7 +300,7 @@ impl Controller {
         });
         let records = changed.await.map_err(|error| self.error_reply(error))?;
         self.failpoints.at(Failpoint::OperationRecorded, 0, 0).await;
-        self.publish(&records.map).await;
+        self.publisher.publish(&records.map).await;
         let operation = records.operations.find(id).cloned();
         operation.ok_or_else(|| refused_for(Reason::Internal, "the operation is not recorded"))
     }

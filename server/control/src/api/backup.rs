@@ -13,9 +13,8 @@ use prost::Message;
 use tokio::time::Instant;
 use v1::{OperationControl, OperationState};
 
-use crate::access_round::is_unknown_command;
 use crate::controller::Controller;
-use crate::reply::refused_for;
+use crate::reply::{is_unknown_command, refused_for};
 
 impl Controller {
     /// Sends a request to the controller, and returns the encoded response. Callable on any node.
@@ -58,17 +57,17 @@ impl Controller {
             return Err(Fault::new(Reason::Unsupported, message));
         };
         Ok(match kind {
-            Call::Create(body) => self.create_backup(decode(body)?).await?.encode_to_vec(),
-            Call::List(_) => self.list_backups().await?.encode_to_vec(),
-            Call::End(body) => self.end_backup(decode(body)?).await?.encode_to_vec(),
+            Call::Create(body) => self.backup.create_backup(decode(body)?).await?.encode_to_vec(),
+            Call::List(_) => self.backup.list_backups().await?.encode_to_vec(),
+            Call::End(body) => self.backup.end_backup(decode(body)?).await?.encode_to_vec(),
             Call::BeginRestore(body) => {
-                self.begin_restore(decode(body)?, &call).await?.encode_to_vec()
+                self.restore.begin_restore(decode(body)?, &call).await?.encode_to_vec()
             }
             Call::UpdateRestore(body) => {
-                self.update_restore(decode(body)?, &call).await?.encode_to_vec()
+                self.restore.update_restore(decode(body)?, &call).await?.encode_to_vec()
             }
             Call::SetClosed(body) => {
-                self.set_keyspace_closed(decode(body)?, &call).await?.encode_to_vec()
+                self.restore.set_keyspace_closed(decode(body)?, &call).await?.encode_to_vec()
             }
         })
     }
@@ -88,8 +87,8 @@ impl Controller {
 
     /// Lists the job with this id, or for 0 all jobs, newest first.
     pub(super) async fn jobs(&self, id: u64) -> Result<Vec<v1::Job>, Fault> {
-        let mut jobs = self.restore_jobs().await?;
-        jobs.extend(self.backup_jobs().await?);
+        let mut jobs = self.records.restore_jobs().await?;
+        jobs.extend(self.backup.backup_jobs().await?);
         jobs.retain(|job| id == 0 || job.id == id);
         jobs.sort_by_key(|job| std::cmp::Reverse(job.id));
         Ok(jobs)
@@ -106,8 +105,8 @@ impl Controller {
         let Some(job) = self.jobs(request.id).await?.pop() else { return Ok(None) };
         check_control(&job, request.control())?;
         let cancelled = match job.kind() {
-            v1::JobKind::Backup => self.cancel_backup_job(job.id).await?,
-            _ => self.cancel_restore_job(job.id).await?,
+            v1::JobKind::Backup => self.backup.cancel_backup_job(job.id).await?,
+            _ => self.restore.cancel_restore_job(job.id).await?,
         };
         // A job that is cancelled already counts as success: this may be a retry.
         let cancelled = cancelled.unwrap_or(job);

@@ -6,17 +6,15 @@
 
 use bytes::Bytes;
 use coracle_proto::reason::Reason;
-use coracle_proto::shard_map::{Keyspace, KeyspaceId, NodeId};
+use coracle_proto::shard_map::{Keyspace, KeyspaceId};
 use coracle_proto::{peer, v1};
-use coracle_raft::apply::history::REVISION_DELETED;
-use coracle_server_planner::observed::UNREACHABLE_AFTER;
 use coracle_server_planner::record_set::RecordsError;
 use peer::cluster_command::Kind;
 use prost::Message;
 use tokio::time::Instant;
 
 use super::keyspaces::decode_keyspace;
-use crate::controller::{Controller, PUBLISH_TIMEOUT};
+use crate::controller::Controller;
 use crate::records::mark_deleted;
 use crate::reply::refused;
 
@@ -53,42 +51,11 @@ impl Controller {
         });
         let changed = changed.await;
         if changed.is_ok() && !request.validate_only {
-            self.end_orphaned_restores().await;
+            self.restore.end_orphaned_restores().await;
         }
         let why = format!("there is no keyspace named {}", request.name);
         let map = changed.map(|records| records.map);
         self.keyspace_reply(map, deleted, request.validate_only, why).await
-    }
-
-    /// Sends the map to the nodes that lack it, if a deletion is pending. The error is retryable.
-    pub(crate) async fn publish_deletions(&self) -> Result<(), peer::CommandDone> {
-        let map = self.records.load().await.map_err(|error| self.reply(Err(error)))?.map;
-        if map.keyspaces.iter().any(|keyspace| keyspace.revision == REVISION_DELETED) {
-            self.broadcast_map(&map, PUBLISH_TIMEOUT).await;
-        }
-        Ok(())
-    }
-
-    /// Returns a reachable node that may know a deleted keyspace by this name. It would send writes
-    /// for a new keyspace of that name to the deleted one, where they would be lost.
-    pub(crate) fn unaware_node(&self, map: &v1::ShardMap, name: &str) -> Option<u64> {
-        let may_know_name = |node: u64, start: u64| {
-            let acked = self.acked_maps.lock().get(&node).cloned();
-            let acked = acked.filter(|acked| acked.start == start).unwrap_or_default();
-            let mut deleted = map.keyspaces.iter().filter(|it| it.revision == REVISION_DELETED);
-            // A map that the node has not acknowledged may have given the id any name.
-            deleted.any(|it| acked.keyspaces.get(&it.id).is_none_or(|known| known == name))
-        };
-        let is_reachable = |node: u64| {
-            let age = self.commands.since_contact(NodeId(node));
-            // A node that only others reach can still lead shards, and gets new maps late.
-            age.is_some_and(|age| age < UNREACHABLE_AFTER)
-                || self.observed.lock().may_have_contact(node, Instant::now())
-        };
-        let mut stale = self.stale_nodes(map).into_iter();
-        let unaware =
-            stale.find(|(node, start)| may_know_name(*node, *start) && is_reachable(*node));
-        unaware.map(|(node, _)| node)
     }
 
     /// Removes a deleted, emptied keyspace from the map. Runs on the controller.
@@ -100,7 +67,7 @@ impl Controller {
             Ok(map.keyspaces.len() < before)
         });
         let records = changed.await?;
-        self.publish(&records.map).await;
+        self.publisher.publish(&records.map).await;
         Ok(())
     }
 }

@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_proto::reason::Reason;
-use coracle_proto::shard_map::{META_SHARD, NodeId};
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::shard_map::NodeId;
 use coracle_proto::{peer, v1};
 use peer::cluster_command::Kind;
 use peer::elastic::Kind as Elastic;
@@ -16,6 +16,8 @@ use tokio::time::Instant;
 
 use crate::controller::{COMMAND_TIMEOUT, Controller, RECONCILE_INTERVAL};
 use crate::interfaces::{CommandError, CommandTarget};
+use crate::nodes;
+use crate::reply::is_unknown_command;
 
 /// Time after which a node that reaches no other meta voter returns a refusal, so that the client
 /// can try another node within its timeout.
@@ -89,8 +91,24 @@ impl Controller {
 
     /// Returns the meta group's leader according to the local replica or the cached map.
     pub fn meta_leader(&self) -> Option<NodeId> {
-        let local = self.host.group(META_SHARD).and_then(|group| group.status().leader);
-        local.or_else(|| self.map.current()?.shard(META_SHARD)?.leader)
+        nodes::meta_leader(&self.host, &self.map)
+    }
+
+    /// Sends a request about access control to the controller, and returns the encoded response.
+    /// Callable on any node.
+    pub async fn access_call(
+        &self,
+        call: peer::AccessCall,
+        deadline: Instant,
+    ) -> Result<Bytes, Fault> {
+        self.call_controller(Kind::AccessCall(call), deadline).await.map_err(|done| {
+            if is_unknown_command(&done.error) {
+                let message = "the controller runs a release without access control: finish the \
+                               upgrade of the cluster first";
+                return Fault::new(Reason::Unsupported, message);
+            }
+            Fault::new(Reason::parse(&done.reason).unwrap_or(Reason::NoQuorum), done.error)
+        })
     }
 }
 

@@ -2,18 +2,26 @@
 //!
 //! `reconcile::keyspaces` propagates their settings to the groups.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use coracle_proto::limits::HISTORY_DEFAULT;
 use coracle_proto::reason::Reason;
-use coracle_proto::shard_map::{DELETED_KEYSPACE_PREFIX, META_SHARD, SYSTEM_KEYSPACE_NAME};
+use coracle_proto::shard_map::{DELETED_KEYSPACE_PREFIX, META_SHARD, NodeId, SYSTEM_KEYSPACE_NAME};
 use coracle_proto::{formats, peer, v1};
 use coracle_server_planner::record_set::RecordsError;
+use futures_util::future::{join, join_all};
 use peer::cluster_command::Kind;
 use prost::Message;
 use tokio::time::Instant;
 
 use crate::controller::Controller;
+use crate::keyspace_settings::adopt_settings;
+use crate::nodes::run_on_peer;
 use crate::reply::refused;
+
+/// Wait for a node to propose changed settings.
+const PROPAGATE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 impl Controller {
     /// Creates a keyspace through the controller. Callable on any node.
@@ -42,8 +50,8 @@ impl Controller {
             Err(error) => return refused(format!("not a request: {error}")),
         };
         let validate_only = request.validate_only;
-        if !validate_only && let Err(refused) = self.publish_deletions().await {
-            return refused;
+        if !validate_only && let Err(error) = self.publisher.publish_deletions().await {
+            return self.reply(Err(error));
         }
         let (mut created, mut unaware) = (None, None);
         let changed = self.records.change(|map, ids| {
@@ -72,7 +80,7 @@ impl Controller {
                 return Err(Reason::KeyspaceExists.as_str().to_owned());
             }
             // Check the map that this change replaces: a deletion may have been recorded just now.
-            unaware = self.unaware_node(map, &request.name).filter(|_| !validate_only);
+            unaware = self.publisher.unaware_node(map, &request.name).filter(|_| !validate_only);
             if unaware.is_some() {
                 return Ok(false);
             }
@@ -159,7 +167,7 @@ impl Controller {
             Ok(map) => {
                 // A validate-only change is not recorded and must not reach any cached map.
                 if !validate_only {
-                    self.publish(&map).await;
+                    self.publisher.publish(&map).await;
                 }
                 let body = keyspace.expect("set by the accepted change").encode_to_vec();
                 peer::CommandDone { body: body.into(), ..Default::default() }
@@ -174,6 +182,20 @@ impl Controller {
             },
             Err(error) => self.reply(Err(error)),
         }
+    }
+
+    /// Has the reachable nodes propose the keyspace settings of `map`, and waits a short time for
+    /// that. Reconciliation makes up for any failure.
+    async fn propagate_settings(&self, map: &v1::ShardMap) {
+        let command = peer::AwaitMap { map: Bytes::from(map.encode_to_vec()) };
+        let mut waits = Vec::new();
+        for node in map.nodes.iter().map(|node| NodeId(node.id)) {
+            if self.commands.has_contact_with(node) && !self.identity_store.is_local(node) {
+                let command = Kind::AwaitMap(command.clone());
+                waits.push(run_on_peer(&*self.commands, node, command, PROPAGATE_TIMEOUT));
+            }
+        }
+        join(join_all(waits), adopt_settings(&self.host, &self.map)).await;
     }
 }
 

@@ -61,7 +61,7 @@ impl Controller {
         match changed.await {
             Ok(records) => {
                 if !request.validate_only {
-                    self.publish(&records.map).await;
+                    self.publisher.publish(&records.map).await;
                 }
                 let body = response.encode_to_vec().into();
                 peer::CommandDone { body, ..Default::default() }

@@ -26,10 +26,9 @@ use prost::Message;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
-use crate::access_round::is_unknown_command;
 use crate::controller::Controller;
 use crate::interfaces::CommandTarget;
-use crate::reply::{encode, refused_for};
+use crate::reply::{encode, is_unknown_command, refused_for};
 
 /// Timeout of a node's report, which needs no I/O. A node that misses it counts as silent.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -110,7 +109,7 @@ impl Controller {
             map = changed.await.map_err(failed)?.map;
             tracing::info!(version, "finalized the upgrade");
         }
-        self.publish(&map).await;
+        self.publisher.publish(&map).await;
         let active_version = formats::from_wire(map.active_version);
         encode(&v1::FinalizeUpgradeResponse { active_version })
     }
@@ -160,7 +159,7 @@ impl Controller {
     async fn ask_node(&self, node: NodeId, version: u32) -> Result<peer::VersionReport, String> {
         let mark = peer::MarkVersion { version };
         let within = if version == 0 { REPORT_TIMEOUT } else { MARK_TIMEOUT };
-        if self.identity_store.identity().is_some_and(|(_, local)| local == node) {
+        if self.identity_store.is_local(node) {
             let report = timeout(within, self.handle_mark_version(mark)).await;
             return report.map_err(|_| "its disk is slow".to_owned())?;
         }
@@ -183,7 +182,7 @@ impl Controller {
     ) -> Result<peer::VersionReport, String> {
         if mark.version > self.identity_store.marked_version() {
             let (store, (done, marked)) = (self.identity_store.clone(), oneshot::channel());
-            self.access.exec.blocking(Box::new(move || {
+            self.exec.blocking(Box::new(move || {
                 // The controller may have timed out.
                 let _ = done.send(store.mark_version(mark.version));
             }));

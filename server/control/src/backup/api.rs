@@ -4,11 +4,11 @@ use coracle_proto::reason::Fault;
 use coracle_proto::v1;
 
 use super::jobs::{self, Creation};
+use super::record::{Backups, Entry};
+use super::state::BackupControl;
 use super::{health, settings};
-use crate::backup_state::record::{Backups, Entry};
-use crate::controller::Controller;
 
-impl Controller {
+impl BackupControl {
     /// Checks the bucket on all reachable nodes, records the backup, and starts a base.
     pub(crate) async fn create_backup(
         &self,
@@ -37,7 +37,7 @@ impl Controller {
     /// listing shows.
     pub(crate) async fn list_backups(&self) -> Result<v1::ListBackupsResponse, Fault> {
         let backups = self.load_backups().await?;
-        self.backup.listed.send_replace(());
+        self.listed.send_replace(());
         let backups = self.with_progress(&backups).entries.values().map(Entry::to_backup).collect();
         Ok(v1::ListBackupsResponse { backups })
     }
@@ -65,17 +65,17 @@ impl Controller {
     }
 
     /// Returns the warnings about scheduled backups, if this node is the controller.
-    pub fn backup_warnings(&self) -> Vec<v1::NodeProblem> {
+    pub fn warnings(&self) -> Vec<v1::NodeProblem> {
         if self.confirmed_term().is_none() {
             return Vec::new();
         }
-        let backups = self.with_progress(&self.backup.cached());
-        health::warnings(&backups, &self.backup.unreadable.lock(), self.records.now_ms())
+        let backups = self.with_progress(&self.cached());
+        health::warnings(&backups, &self.unreadable.lock(), self.records.now_ms())
     }
 
     /// Returns a copy of the record whose running jobs include the nodes' latest reports.
     pub(super) fn with_progress(&self, backups: &Backups) -> Backups {
-        let (mut backups, progress) = (backups.clone(), self.backup.progress.lock());
+        let (mut backups, progress) = (backups.clone(), self.progress.lock());
         for Entry { job, .. } in backups.entries.values_mut() {
             if let Some(progress) = progress.get(&job.id) {
                 jobs::add_progress(job, progress);

@@ -10,8 +10,8 @@ use coracle_proto::peer::{self, UploadState};
 use tokio::time::Instant;
 
 use super::jobs::{Failure, Totals};
-use crate::backup_state::Progress;
-use crate::backup_state::record::Entry;
+use super::record::Entry;
+use super::state::Progress;
 
 /// Time for which a node that owes a checkpoint may be silent. The version is readable for only a
 /// minute, so another replica must take over soon.

@@ -15,17 +15,18 @@ use tokio::time::{sleep, timeout};
 
 use super::jobs::{self, BACKOFF_MS_MAX, Failure};
 use super::plan::{self, Selection};
+use super::record::Entry;
+use super::state::BackupControl;
 use super::store::put_plan;
-use crate::backup_state::record::Entry;
-use crate::controller::{Controller, PUBLISH_TIMEOUT};
 use crate::interfaces::CommandTarget;
+use crate::publisher::PUBLISH_TIMEOUT;
 
 /// Timeout for fixing a version: half of the minute for which it stays readable.
 const FIX_TIMEOUT: Duration = Duration::from_secs(30);
 /// Longest sleep between readings of the wall clock, which may jump.
 const SLEEP_MS_MAX: u64 = 10_000;
 
-impl Controller {
+impl BackupControl {
     /// Waits until a scheduled backup's next base is due, and starts it.
     pub(super) async fn start_scheduled_base(&self, entry: &Entry) -> Result<(), Fault> {
         self.sleep_until_ms(entry.next_ms, entry.settings.every_ms + BACKOFF_MS_MAX).await;
@@ -55,7 +56,7 @@ impl Controller {
         entry: &Entry,
     ) -> Result<Result<(u64, peer::BasePlan), Failure>, Fault> {
         let starting = || Fault::new(Reason::NotInitialized, "the node is still starting");
-        let data_plane = self.backup.data_plane().ok_or_else(starting)?;
+        let data_plane = self.data_plane.get().ok_or_else(starting)?;
         if let Err(failure) = self.recheck_if_in_doubt(entry).await {
             return Ok(Err(failure));
         }
@@ -74,7 +75,7 @@ impl Controller {
         }
         let reports = self.fresh_node_reports().await?;
         let keyspaces = after.keyspaces.iter().map(|it| it.encode_to_vec().into()).collect();
-        let key_id = self.backup.uploader().keys().first_id().unwrap_or_default();
+        let key_id = self.uploader.keys().first_id().unwrap_or_default();
         let without = after.without;
         let arcs = plan::assign(&ring.arcs, &reports, &entry.avoided);
         let plan = arcs.map(|arcs| peer::BasePlan { keyspaces, without, arcs, fixed_ms, key_id });
@@ -86,7 +87,7 @@ impl Controller {
     /// and write the base itself, unencrypted.
     async fn recheck_if_in_doubt(&self, entry: &Entry) -> Result<(), Failure> {
         let url = BucketUrl::parse(&entry.job.url).map_err(|it| Failure::new(it.to_string()))?;
-        let lacks_key = entry.encrypted && self.backup.uploader().keys().is_empty();
+        let lacks_key = entry.encrypted && self.uploader.keys().is_empty();
         let is_in_doubt = lacks_key || (url.is_folder() && entry.failures > 0);
         if !is_in_doubt {
             return Ok(());
@@ -106,7 +107,7 @@ impl Controller {
         let local = self.identity_store.identity().map(|(_, node)| node.0);
         let probes = self.reachable_members(&map).into_iter().map(|node| async move {
             if local == Some(node) {
-                return Some((node, self.node_report()));
+                return Some((node, self.reporter.node_report()));
             }
             let probe = Kind::Probe(peer::Probe { node: true, ..Default::default() });
             let target = CommandTarget::Node(NodeId(node));

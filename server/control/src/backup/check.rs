@@ -16,11 +16,10 @@ use prost::Message;
 use tokio::time::{Instant, timeout};
 
 use super::attempt::key_name;
-use crate::access_round::is_unknown_command;
-use crate::backup_state::BucketCheck;
-use crate::controller::Controller;
+use super::state::{BackupControl, BucketCheck};
 use crate::interfaces::{CommandTarget, PeerCommands};
 use crate::node_backup::Uploader;
+use crate::reply::is_unknown_command;
 
 /// Time for which one request waits for a check. With the writes that follow, it fits the timeout
 /// of a command. After it, the calling node retries and joins the same check.
@@ -34,7 +33,7 @@ const CHECK_AGE_MAX: Duration = Duration::from_secs(20);
 /// Maximum concurrent checks. Beyond: `OVERLOADED`.
 const CHECKS_MAX: usize = 32;
 
-impl Controller {
+impl BackupControl {
     /// Checks a backup's URL in the series that was created at `created_ms`. Returns that time, or
     /// the one of an earlier try of the same request.
     pub(super) async fn check_bucket_on_nodes(
@@ -45,7 +44,7 @@ impl Controller {
     ) -> Result<u64, Fault> {
         let key = (url.to_string(), request);
         let check = {
-            let mut checks = self.backup.checks.lock();
+            let mut checks = self.checks.lock();
             checks.retain(|_, check| check.began.elapsed() < CHECK_AGE_MAX);
             match checks.get(&key) {
                 Some(check) => check.clone(),
@@ -68,7 +67,7 @@ impl Controller {
             );
             return Err(Fault::new(Reason::NoQuorum, message));
         };
-        self.backup.checks.lock().remove(&key);
+        self.checks.lock().remove(&key);
         result.map(|()| check.created_ms)
     }
 
@@ -88,7 +87,7 @@ impl Controller {
         let others = self.reachable_members(&map).into_iter().filter(|node| *node != local.0);
         Ok(Check {
             commands: self.commands.clone(),
-            uploader: self.backup.uploader().clone(),
+            uploader: self.uploader.clone(),
             nodes: [local.0].into_iter().chain(others).collect(),
             url: url.clone(),
             series: layout::series(created_ms, map.cluster_id()),

@@ -17,11 +17,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::attempt::{BLOCKED_MAX, base_folder, key_name};
 use super::jobs::{self, Failure};
+use super::record::{Backups, Entry};
+use super::state::{BackupControl, Progress};
 use super::store::{StoredAttempt, planned_keyspaces};
-use crate::backup_state::Progress;
-use crate::backup_state::record::{Backups, Entry};
-use crate::commands::access::members;
-use crate::controller::Controller;
+use crate::nodes::members;
 
 /// First and longest pause after a failed put of a manifest. It doubles in between.
 const PUT_PAUSE_MIN: Duration = Duration::from_millis(250);
@@ -31,7 +30,7 @@ const VERIFIED_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// Minimum of that interval, while an operator lists the backups.
 const VERIFIED_INTERVAL_MIN: Duration = Duration::from_secs(2);
 
-impl Controller {
+impl BackupControl {
     /// Writes the manifest of a base whose arcs are all recorded, and records the outcome.
     pub(super) async fn finish_base(&self, entry: &Entry) -> Result<(), Fault> {
         let id = entry.attempt();
@@ -95,8 +94,7 @@ impl Controller {
         plan: &peer::BasePlan,
         manifest: Manifest,
     ) -> Result<Result<(), String>, Fault> {
-        let uploader = self.backup.uploader();
-        let (keys, salt) = (uploader.keys(), uploader.salt());
+        let (keys, salt) = (self.uploader.keys(), self.uploader.salt());
         let key_id = keys.first_id().unwrap_or_default();
         if key_id != plan.key_id {
             return Ok(Err(format!(
@@ -111,7 +109,7 @@ impl Controller {
         let sealed_in = folder.clone();
         let lists: Vec<String> = manifest.arcs.iter().map(|arc| arc.list.name.clone()).collect();
         // With thousands of arcs, this would delay the other control loops.
-        self.access.exec.blocking(Box::new(move || {
+        self.exec.blocking(Box::new(move || {
             let seal = |()| manifest.seal(&layout::manifest(&sealed_in), &keys, salt);
             let _ = sender.send(manifest.check(&sealed_in).map(seal));
         }));
@@ -147,9 +145,9 @@ impl Controller {
             let message = format!("the controller cannot write the manifest: {error}");
             let as_of = (entry.job.attempts, entry.job.parts_done);
             let progress = Progress { as_of, message: message.clone(), ..Progress::default() };
-            self.backup.progress.lock().insert(entry.job.id, progress);
+            self.progress.lock().insert(entry.job.id, progress);
             // The answer may be lost, or the bucket may refuse to replace an earlier manifest.
-            if Base::open(bucket.clone(), folder, self.backup.uploader().keys()).await.is_ok() {
+            if Base::open(bucket.clone(), folder, self.uploader.keys()).await.is_ok() {
                 return Ok(());
             }
             if began.elapsed() >= BLOCKED_MAX {
@@ -184,7 +182,7 @@ impl Controller {
         if now_ms == 0 {
             return Err("the controller's clock is out of bounds: coracle doctor".to_owned());
         }
-        let (bucket, keys) = (self.open_bucket(entry)?, self.backup.uploader().keys());
+        let (bucket, keys) = (self.open_bucket(entry)?, self.uploader.keys());
         remove_abandoned(&*bucket, entry, cluster_id).await.map_err(|error| error.to_string())?;
         let (keep_ms, keep_monthly) = (entry.settings.keep_ms, entry.settings.keep_monthly);
         let retention = Retention { keep_ms, keep_monthly };
@@ -199,11 +197,11 @@ impl Controller {
     /// Keeps a backup's `verified_ms` current. Returns only if the record cannot be written.
     pub(super) async fn follow_verifications(&self, entry: &Entry) -> Result<(), Fault> {
         let map = self.map.current().ok_or(RecordsError::NoMap)?;
-        let (name, mut listed) = (&entry.settings.name, self.backup.listed.subscribe());
+        let (name, mut listed) = (&entry.settings.name, self.listed.subscribe());
         loop {
             match self.read_verified_ms(entry, map.cluster_id()).await {
                 Ok(verified_ms) => {
-                    self.backup.unreadable.lock().remove(name);
+                    self.unreadable.lock().remove(name);
                     let record = |backups: &mut Backups| {
                         if let Some(entry) = same_backup(backups, entry) {
                             entry.verified_ms = verified_ms.unwrap_or(entry.verified_ms);
@@ -211,7 +209,7 @@ impl Controller {
                     };
                     self.change_backups(record).await?;
                 }
-                Err(why) => drop(self.backup.unreadable.lock().insert(name.clone(), why)),
+                Err(why) => drop(self.unreadable.lock().insert(name.clone(), why)),
             }
             sleep(VERIFIED_INTERVAL_MIN).await;
             let _ = timeout(VERIFIED_INTERVAL, listed.changed()).await;
@@ -228,7 +226,7 @@ impl Controller {
     }
 
     fn open_bucket(&self, entry: &Entry) -> Result<Arc<dyn Bucket>, String> {
-        let opened = self.backup.uploader().open(&entry.job.url);
+        let opened = self.uploader.open(&entry.job.url);
         opened.map_err(|why| format!("the controller cannot use {}: {why}", entry.job.url))
     }
 }

@@ -6,7 +6,7 @@ use coracle_proto::v1;
 use coracle_server_base::metrics::{Family, Gauge, Metrics};
 use coracle_server_planner::operations_record::has_ended;
 
-use crate::backup_state::record::{Backups, Entry};
+use super::record::{Backups, Entry};
 
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;

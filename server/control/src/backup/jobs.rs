@@ -9,9 +9,9 @@ use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::{peer, v1};
 use v1::OperationState;
 
+use super::record::{AttemptId, Backups, Entry};
 use super::settings::ValidSettings;
-use crate::backup_state::Progress;
-use crate::backup_state::record::{AttemptId, Backups, Entry};
+use super::state::Progress;
 
 /// Maximum backups. With the limits of their settings, they fill less than half of one value.
 /// Beyond: `CONFLICT`.

@@ -8,7 +8,7 @@ use prost::Message;
 
 use super::jobs::Failure;
 use super::settings::holds_user_data;
-use crate::backup_state::FixedArc;
+use crate::interfaces::FixedArc;
 
 /// Entries that a caught-up follower may still lack. It applies them within a fraction of a second.
 const CAUGHT_UP_ENTRIES: u64 = 1_000;

@@ -11,7 +11,6 @@ use coracle_proto::peer;
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::reason::Fault;
 use coracle_proto::shard_map::{NodeId, ShardMap};
-use coracle_server_planner::observed::UNREACHABLE_AFTER;
 use coracle_server_planner::record_set::RecordsError;
 use futures_util::future::join_all;
 use prost::Message;
@@ -20,12 +19,12 @@ use tokio::time::{Instant, timeout};
 use super::attempt::{Attempt, PAUSE_MAX, Reports, Step};
 use super::jobs;
 use super::plan::check_not_deleted;
+use super::record::{AttemptId, Backups, Entry};
+use super::state::BackupControl;
 use super::store::{planned_keyspaces, put_arc};
-use crate::access_round::is_unknown_command;
-use crate::backup_state::record::{AttemptId, Backups, Entry};
-use crate::commands::access::members;
-use crate::controller::Controller;
 use crate::interfaces::CommandTarget;
+use crate::nodes::{members, serving_nodes};
+use crate::reply::is_unknown_command;
 
 /// Timeout of one node's report, which it builds from memory.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -42,10 +41,10 @@ struct Rounds {
     idle: BTreeMap<u64, u64>,
 }
 
-impl Controller {
+impl BackupControl {
     /// Runs a round after each change of the record, and after each pause.
     pub(super) async fn run_upload_rounds(&self, term: u64) {
-        let (mut rounds, mut changes) = (Rounds::default(), self.backup.record.subscribe());
+        let (mut rounds, mut changes) = (Rounds::default(), self.record.subscribe());
         loop {
             let backups = changes.borrow_and_update().clone();
             let pause = self.upload_round(term, &backups, &mut rounds).await;
@@ -83,7 +82,7 @@ impl Controller {
                 tracing::info!(id = id.job, %fault, "failed to record a step of a base");
             }
             if let Some(progress) = attempt.progress(id.attempt) {
-                self.backup.progress.lock().insert(id.job, progress);
+                self.progress.lock().insert(id.job, progress);
                 pause = pause.min(attempt.pause(entry.has_checkpoints, now));
             }
         }
@@ -98,7 +97,7 @@ impl Controller {
         attempts: &mut BTreeMap<AttemptId, Attempt>,
     ) -> Result<(), RecordsError> {
         let fixed: Vec<&Entry> = backups.running().filter(|it| it.job.version != 0).collect();
-        self.backup.progress.lock().retain(|id, _| fixed.iter().any(|it| it.job.id == *id));
+        self.progress.lock().retain(|id, _| fixed.iter().any(|it| it.job.id == *id));
         // The record counts more arcs after a write whose outcome was unknown.
         attempts.retain(|id, attempt| {
             backups.of_attempt(*id).is_some_and(|it| it.job.parts_done <= attempt.arcs_done())
@@ -129,8 +128,8 @@ impl Controller {
         let start = |node: u64| starts.get(&node).copied().unwrap_or(0);
         rounds.idle.retain(|node, then| map.node(NodeId(*node)).is_some() && *then == start(*node));
         let mut uploads = BTreeMap::<u64, Vec<peer::Upload>>::new();
-        for NodeId(node) in self.serving_nodes(map) {
-            if !rounds.idle.contains_key(&node) && self.has_contact_with(node) {
+        for NodeId(node) in serving_nodes(map, &*self.commands) {
+            if !rounds.idle.contains_key(&node) && self.commands.has_contact_with(NodeId(node)) {
                 uploads.insert(node, Vec::new());
             }
         }
@@ -141,7 +140,7 @@ impl Controller {
                 uploads.entry(node).or_default().extend(of_node);
             }
         }
-        let round = self.backup.rounds.fetch_add(1, Ordering::Relaxed);
+        let round = self.rounds.fetch_add(1, Ordering::Relaxed);
         let sequence = (self.commands.local_node().start_count << ROUND_BITS) + round;
         let exchanges = uploads.into_iter().map(|(node, uploads)| async move {
             let is_empty = uploads.is_empty();
@@ -164,8 +163,8 @@ impl Controller {
         node: u64,
         update: peer::UploadUpdate,
     ) -> Result<peer::UploadReport, String> {
-        if self.identity_store.identity().is_some_and(|(_, local)| local.0 == node) {
-            return Ok(self.backup.uploader().update(update));
+        if self.identity_store.is_local(NodeId(node)) {
+            return Ok(self.uploader.update(update));
         }
         let (target, command) = (CommandTarget::Node(NodeId(node)), Kind::UploadUpdate(update));
         let done = self.commands.command(target, command, REPORT_TIMEOUT).await?;
@@ -215,11 +214,7 @@ impl Controller {
 
     /// Lists the nodes that have not left the cluster and are in contact with this one.
     pub(super) fn reachable_members(&self, map: &ShardMap) -> Vec<u64> {
-        let nodes = members(map).into_iter().map(|node| node.0);
-        nodes.filter(|node| self.has_contact_with(*node)).collect()
-    }
-
-    fn has_contact_with(&self, node: u64) -> bool {
-        self.commands.since_contact(NodeId(node)).is_some_and(|age| age < UNREACHABLE_AFTER)
+        let nodes = members(map).into_iter().filter(|node| self.commands.has_contact_with(*node));
+        nodes.map(|node| node.0).collect()
     }
 }

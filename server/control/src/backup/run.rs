@@ -11,8 +11,8 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::health;
-use crate::backup_state::record::Backups;
-use crate::controller::Controller;
+use super::record::Backups;
+use super::state::BackupControl;
 
 /// Interval between checks of this node's leadership.
 const LEADERSHIP_INTERVAL: Duration = Duration::from_millis(250);
@@ -21,13 +21,13 @@ const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 /// The same otherwise. Each update reads the record, and so finds a write whose answer was lost.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 
-impl Controller {
+impl BackupControl {
     /// Runs backups and exports their gauges while this node is the controller.
-    pub(crate) async fn reconcile_backups(&self, stop: &CancellationToken) {
-        stop.run_until_cancelled(Box::pin(self.run_backups_as_controller())).await;
+    pub(crate) async fn run(&self, stop: &CancellationToken) {
+        stop.run_until_cancelled(Box::pin(self.run_as_controller())).await;
     }
 
-    async fn run_backups_as_controller(&self) {
+    async fn run_as_controller(&self) {
         loop {
             sleep(LEADERSHIP_INTERVAL).await;
             let Some(term) = self.leading_term() else { continue };
@@ -46,20 +46,20 @@ impl Controller {
                 () = deposed => {}
                 _ = join3(rounds, tasks, self.export_job_gauges()) => {}
             }
-            self.backup.record.send_replace(Arc::default());
-            self.backup.progress.lock().clear();
-            self.backup.unreadable.lock().clear();
+            self.record.send_replace(Arc::default());
+            self.progress.lock().clear();
+            self.unreadable.lock().clear();
             self.clear_job_gauges();
         }
     }
 
     async fn export_job_gauges(&self) {
-        let mut changes = self.backup.record.subscribe();
+        let mut changes = self.record.subscribe();
         loop {
             let mut pause = IDLE_INTERVAL;
-            match (self.load_backups().await, self.restore_jobs().await) {
+            match (self.load_backups().await, self.records.restore_jobs().await) {
                 (Ok(backups), Ok(restores)) => {
-                    health::export(&self.backup.metrics, &self.with_progress(&backups), &restores);
+                    health::export(&self.metrics, &self.with_progress(&backups), &restores);
                     let is_restoring = restores.iter().any(|job| !has_ended(job.state()));
                     if is_restoring || backups.running().next().is_some() {
                         pause = BUSY_INTERVAL;
@@ -73,7 +73,7 @@ impl Controller {
     }
 
     fn clear_job_gauges(&self) {
-        health::export(&self.backup.metrics, &Backups::default(), &[]);
+        health::export(&self.metrics, &Backups::default(), &[]);
     }
 
     /// Returns the meta group's term if this node leads it.

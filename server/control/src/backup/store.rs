@@ -24,8 +24,8 @@ use coracle_server_planner::record_set::RecordsError;
 use coracle_storage::state::KeyRange;
 use prost::Message;
 
-use crate::backup_state::record::{AttemptId, Backups};
-use crate::controller::Controller;
+use super::record::{AttemptId, Backups};
+use super::state::BackupControl;
 use crate::records::{self, CONFLICTS_MAX, RESTORES, Records, put, unreadable};
 
 const BACKUPS: &[u8] = b"backups";
@@ -54,11 +54,11 @@ pub(super) fn put_arc(id: AttemptId, shard: u64, json: Bytes) -> Operation {
     Operation { key: key.into(), condition: None, change: Change::Put { value: json, ttl_ms: 0 } }
 }
 
-impl Controller {
+impl BackupControl {
     /// Reads the latest record, and passes it to the loops. Works only on the controller.
     pub(super) async fn load_backups(&self) -> Result<Arc<Backups>, RecordsError> {
         let backups = Arc::new(self.records.read_as_leader(read_backups).await?);
-        self.backup.record.send_if_modified(|cached| {
+        self.record.send_if_modified(|cached| {
             // Concurrent reads may return in any order.
             let is_newer = backups.version > cached.version;
             if is_newer {
@@ -77,13 +77,13 @@ impl Controller {
         self.change_backups_with(Vec::new(), edit).await
     }
 
-    /// Like [`Controller::change_backups`]. If the record changes, `writes` apply with it.
+    /// Like [`BackupControl::change_backups`]. If the record changes, `writes` apply with it.
     pub(super) async fn change_backups_with<T: Send>(
         &self,
         writes: Vec<Operation>,
         edit: impl Fn(&mut Backups) -> T + Send,
     ) -> Result<T, Fault> {
-        let _writing = self.backup.writing.lock().await;
+        let _writing = self.writing.lock().await;
         for _ in 0..CONFLICTS_MAX {
             let before = self.load_backups().await?;
             let mut after = Backups::clone(&before);

@@ -10,8 +10,8 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, pending, poll_fn};
 use tokio::time::sleep;
 
-use crate::backup_state::record::{AttemptId, Backups};
-use crate::controller::Controller;
+use super::record::{AttemptId, Backups};
+use super::state::BackupControl;
 
 /// Pause before a task runs again, if the record still calls for it.
 const REPEAT_PAUSE: Duration = Duration::from_secs(1);
@@ -70,15 +70,15 @@ fn due_tasks(backups: &Backups) -> BTreeSet<Task> {
     tasks
 }
 
-impl Controller {
+impl BackupControl {
     /// Starts and drops tasks as the record changes. Each may be dropped at any point, like a
     /// controller that crashes.
     pub(super) async fn run_backup_tasks(&self) {
-        let mut changes = self.backup.record.subscribe();
+        let mut changes = self.record.subscribe();
         let mut running: BTreeMap<Task, BoxFuture<'_, ()>> = BTreeMap::new();
         loop {
             let backups = changes.borrow_and_update().clone();
-            self.backup.unreadable.lock().retain(|name, _| backups.entries.contains_key(name));
+            self.unreadable.lock().retain(|name, _| backups.entries.contains_key(name));
             let due = due_tasks(&backups);
             running.retain(|task, _| due.contains(task));
             for task in due {

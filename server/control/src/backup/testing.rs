@@ -5,7 +5,7 @@ use coracle_proto::{peer, v1};
 
 use super::jobs::{self, Creation};
 use super::settings::{ValidSettings, validate};
-use crate::backup_state::record::{AttemptId, Backups};
+use crate::backup::record::{AttemptId, Backups};
 
 /// The time at which [`created`] creates its backup.
 pub(super) const NOW: u64 = 1_800_000_000_000;

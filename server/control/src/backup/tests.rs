@@ -14,9 +14,9 @@ use coracle_proto::v1::{self, OperationState};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::backup_state::record::{AttemptId, Backups};
+use crate::backup::record::{AttemptId, Backups};
 use crate::controller::Controller;
-use cluster::{ALLOWED, FOLDER, Nodes, TIMEOUT, backup_control, start};
+use cluster::{ALLOWED, FOLDER, Nodes, TIMEOUT, next_controller, start};
 
 fn single() -> v1::BackupSettings {
     v1::BackupSettings { name: "main".to_owned(), url: ALLOWED.to_owned(), ..Default::default() }
@@ -24,7 +24,7 @@ fn single() -> v1::BackupSettings {
 
 async fn create(controller: &Controller, settings: v1::BackupSettings) -> Result<v1::Job, Fault> {
     let request = v1::CreateBackupRequest { settings: Some(settings), request: 0 };
-    Ok(controller.create_backup(request).await?.backup.unwrap().latest.unwrap())
+    Ok(controller.backup.create_backup(request).await?.backup.unwrap().latest.unwrap())
 }
 
 /// Runs the loops until `reached` holds, then drops them like a crash.
@@ -36,13 +36,13 @@ async fn run_until(controller: &Controller, reached: impl AsyncFn() -> bool) {
     };
     let stop = CancellationToken::new();
     tokio::select! {
-        () = controller.reconcile_backups(&stop) => panic!("the loop never ends"),
+        () = controller.backup.run(&stop) => panic!("the loop never ends"),
         waited = timeout(TIMEOUT, wait) => waited.expect("the condition holds in time"),
     }
 }
 
 async fn backup(controller: &Controller) -> v1::Backup {
-    controller.list_backups().await.unwrap().backups.remove(0)
+    controller.backup.list_backups().await.unwrap().backups.remove(0)
 }
 
 async fn latest(controller: &Controller) -> v1::Job {
@@ -71,7 +71,7 @@ fn are_idle(nodes: &Nodes) -> bool {
 
 #[tokio::test]
 async fn the_next_controller_completes_a_base_and_cleans_up() {
-    let (mut controller, nodes) = start().await;
+    let (controller, nodes) = start().await;
     nodes.stuck_shard.store(2, SeqCst);
     let id = create(&controller, single()).await.unwrap().id;
     run_until(&controller, async || latest(&controller).await.parts_done == 1).await;
@@ -79,7 +79,7 @@ async fn the_next_controller_completes_a_base_and_cleans_up() {
     // n2 has lost its result, which the record makes unnecessary.
     nodes.n2_fails.store(true, SeqCst);
     nodes.stuck_shard.store(0, SeqCst);
-    controller.backup = backup_control(&nodes, &controller.host, &controller.access.exec);
+    let controller = next_controller(&controller, &nodes);
     let job = complete(&controller).await;
     assert_eq!((job.id, job.attempts, job.parts_done, nodes.fixes.load(SeqCst)), (id, 1, 2, 1));
     let base = bases(&nodes).await.remove(0);
@@ -118,7 +118,7 @@ async fn a_cancelled_base_leaves_the_nodes() {
     let id = create(&controller, single()).await.unwrap().id;
     run_until(&controller, async || latest(&controller).await.parts_done == 1).await;
     assert_eq!(create(&controller, single()).await.unwrap_err().reason, Reason::Conflict);
-    let job = controller.cancel_backup_job(id).await.unwrap().unwrap();
+    let job = controller.backup.cancel_backup_job(id).await.unwrap().unwrap();
     assert_eq!(job.state(), OperationState::Cancelled);
     run_until(&controller, async || are_idle(&nodes)).await;
     assert!(bases(&nodes).await.is_empty());
@@ -147,9 +147,9 @@ async fn an_unusable_bucket_records_nothing_and_an_idle_cluster_sends_nothing() 
     nodes.buckets.deny_writes(true);
     assert_eq!(create(&controller, single()).await.unwrap_err().reason, Reason::BucketUnusable);
     let end = v1::EndBackupRequest { name: "main".to_owned() };
-    assert_eq!(controller.end_backup(end).await.unwrap().backup, None);
+    assert_eq!(controller.backup.end_backup(end).await.unwrap().backup, None);
     let stop = CancellationToken::new();
-    let run = timeout(Duration::from_millis(700), controller.reconcile_backups(&stop));
+    let run = timeout(Duration::from_millis(700), controller.backup.run(&stop));
     run.await.expect_err("the loop never ends");
     assert!(nodes.uploads.lock().is_empty() && controller.backup.cached().version == 0);
 }
@@ -173,7 +173,7 @@ async fn a_controller_without_the_others_key_begins_no_base_of_an_encrypted_back
     let (controller, nodes) = start().await;
     create(&controller, single()).await.unwrap();
     let encrypt = |backups: &mut Backups| backups.entries.get_mut("main").unwrap().encrypted = true;
-    controller.change_backups(encrypt).await.unwrap();
+    controller.backup.change_backups(encrypt).await.unwrap();
     *nodes.key_id.lock() = "a".to_owned();
     run_until(&controller, async || latest(&controller).await.attempts >= 2).await;
     let message = latest(&controller).await.message;

@@ -1,4 +1,4 @@
-//! Executes the controller's membership commands and reports replica status.
+//! Executes the controller's membership commands and answers its probes.
 //!
 //! Handles `ChangeMembers`, `HandOver`, `DestroyReplica` and `Probe`.
 
@@ -7,7 +7,6 @@ use std::time::Duration;
 use coracle_proto::shard_map::{NodeId, ShardId};
 use coracle_proto::{peer, v1};
 use coracle_raft::error::ChangeError;
-use coracle_raft::group::Group;
 use coracle_raft::host::ReplicaCondition;
 use coracle_raft::raft_status::RaftRole;
 use coracle_raft::types::Role;
@@ -18,39 +17,11 @@ use peer::cluster_command::Kind;
 use prost::Message;
 use tokio::time::Instant;
 
-use crate::controller::{COMMAND_TIMEOUT, Controller, PUBLISH_TIMEOUT};
+use crate::controller::{COMMAND_TIMEOUT, Controller};
 use crate::interfaces::CommandTarget;
+use crate::publisher::PUBLISH_TIMEOUT;
 use crate::reply::refused;
-
-/// Returns the local leader's view of a group's members; empty on a follower.
-pub(crate) fn member_statuses(group: &Group) -> Vec<v1::MemberStatus> {
-    let (status, lags) = (group.status(), group.lags());
-    let to_status = |(id, lag): (u64, coracle_raft::lag::Lag)| {
-        let member = status.members.get(&id)?;
-        let ms = |time: std::time::Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let is_leader = Some(id) == status.leader_replica;
-        Some(v1::MemberStatus {
-            replica: id,
-            node: member.node.0,
-            role: role(member.role).into(),
-            matched_index: match is_leader {
-                true => status.last_index.unwrap_or(0),
-                false => member.matched.map_or(0, |at| at.index),
-            },
-            lag_entries: lag.entries,
-            lag_ms: ms(lag.age),
-            heard_ms: if is_leader { 0 } else { member.last_contact.map_or(u64::MAX, ms) },
-        })
-    };
-    lags.into_iter().filter_map(to_status).collect()
-}
-
-fn role(role: Role) -> v1::ReplicaRole {
-    match role {
-        Role::Voter => v1::ReplicaRole::Voter,
-        Role::Learner => v1::ReplicaRole::Learner,
-    }
-}
+use crate::reporter::{member_statuses, role};
 
 impl Controller {
     /// Changes or just reads the membership of a group that this node leads. Replies with the
@@ -141,7 +112,7 @@ impl Controller {
         node: NodeId,
         transfer: peer::HandOver,
     ) -> Result<(), String> {
-        if self.identity_store.identity().is_some_and(|(_, id)| id == node) {
+        if self.identity_store.is_local(node) {
             return self.handle_transfer(transfer).await;
         }
         let kind = Kind::HandOver(transfer);
@@ -155,7 +126,7 @@ impl Controller {
         node: u64,
         destroy: peer::DestroyReplica,
     ) -> Result<(), String> {
-        if self.identity_store.identity().is_some_and(|(_, id)| id.0 == node) {
+        if self.identity_store.is_local(NodeId(node)) {
             return self.handle_destroy(destroy).await;
         }
         let target = CommandTarget::Node(NodeId(node));
@@ -184,8 +155,7 @@ impl Controller {
         timeout: Duration,
     ) -> Option<v1::GroupStatus> {
         let probe = peer::Probe { shard, replica: replica.id, ..Default::default() };
-        let local =
-            self.identity_store.identity().is_some_and(|(_, local)| local.0 == replica.node);
+        let local = self.identity_store.is_local(NodeId(replica.node));
         let reply = match local {
             true => self.handle_probe(probe),
             false => {
@@ -200,7 +170,7 @@ impl Controller {
     /// Replies with the requested replica status, node report or init plan.
     pub(crate) fn handle_probe(&self, probe: peer::Probe) -> peer::CommandDone {
         if probe.node {
-            let body = self.node_report().encode_to_vec().into();
+            let body = self.reporter.node_report().encode_to_vec().into();
             return peer::CommandDone { body, ..Default::default() };
         }
         if probe.plan {
@@ -213,14 +183,18 @@ impl Controller {
         let running = self.host.group(ShardId(probe.shard));
         let running = running.filter(|group| group.replica().0 == probe.replica);
         if let Some(group) = running.filter(|group| group.status().failed.is_none()) {
-            let body = self.replica_status(&group, false).encode_to_vec().into();
+            let body = self.reporter.replica_status(&group, false).encode_to_vec().into();
             return peer::CommandDone { body, ..Default::default() };
         }
         let map = self.map.current();
         let shard = map.as_ref().and_then(|map| map.shard(ShardId(probe.shard)));
         let role = match self.host.condition(ReplicaId(probe.replica)) {
             ReplicaCondition::Running => "",
-            ReplicaCondition::Absent if shard.is_some_and(|shard| self.awaits_split(shard)) => "",
+            ReplicaCondition::Absent
+                if shard.is_some_and(|shard| self.reporter.awaits_split(shard)) =>
+            {
+                ""
+            }
             ReplicaCondition::Damaged => DAMAGED,
             ReplicaCondition::Absent => ABSENT,
         };

@@ -48,7 +48,7 @@ impl Controller {
         };
         match execute(&group, decoded).await {
             Ok(()) => {
-                let body = self.replica_status(&group, false).encode_to_vec().into();
+                let body = self.reporter.replica_status(&group, false).encode_to_vec().into();
                 peer::CommandDone { body, ..Default::default() }
             }
             Err(error) => self.forward_or_refuse(request, error).await,

@@ -27,14 +27,15 @@ use coracle_storage::state::MapEngines;
 use coracle_storage_env::exec::{Exec, RealExec};
 use coracle_storage_env::fs::Fs;
 use coracle_storage_env::fs::faulty::FaultyFs;
+use futures_util::FutureExt;
 use peer::MemberChange;
 use tokio::time::{sleep, timeout};
 use v1::ReplicaRole;
 
 use super::*;
-use crate::access_round::Ask;
-use crate::interfaces::CommandError;
-use crate::node_backup::{Uploader, UploaderParts};
+use crate::access::Ask;
+use crate::interfaces::{CommandError, CommandTarget};
+use crate::node_backup::UploaderParts;
 
 /// Node that is reachable and answers probes, but hangs on all other commands.
 const HUNG_NODE: u64 = 2;
@@ -244,16 +245,15 @@ fn first_map() -> v1::ShardMap {
     v1::ShardMap { replicas: 1, read_replicas, ..testing::records(shards.into_iter(), 4).map }
 }
 
-/// Builds the backup state of a node that may use no bucket.
-fn backup_control(host: Arc<Host>, exec: Arc<dyn Exec>) -> BackupControl {
-    let metrics = Metrics::new(&Build::default());
+/// Starts the uploader of a node that may use no bucket.
+fn start_uploader(host: Arc<Host>, exec: Arc<dyn Exec>, metrics: Arc<Metrics>) -> Arc<Uploader> {
     let uploader = Uploader::start(UploaderParts {
         host,
         engines: Arc::new(MapEngines::new(Arc::new(FaultyFs::new(2)))),
         exec,
         clock: Arc::new(RealClock),
         buckets: Arc::new(MemoryBuckets::default()),
-        metrics: metrics.clone(),
+        metrics,
         dir: PathBuf::from("/backups"),
         allow: Vec::new(),
         keys: Keys::default(),
@@ -266,18 +266,35 @@ fn backup_control(host: Arc<Host>, exec: Arc<dyn Exec>) -> BackupControl {
         start_count: 1,
         stop: CancellationToken::new(),
     });
-    BackupControl::new(uploader.expect("no earlier uploads"), metrics)
+    uploader.expect("no earlier uploads")
 }
 
-/// Starts a controller with this map.
+fn fake_peers() -> Arc<FakePeers> {
+    let members = vec![member(21, 3, ReplicaRole::Voter)];
+    let group = v1::GroupStatus { shard: 2, epoch: 1, members, ..Default::default() };
+    let (group, split) = (Mutex::new(group), Mutex::new(None));
+    let (maps, cut_off) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let (responsive, deleted) = (AtomicBool::new(false), Mutex::default());
+    Arc::new(FakePeers { group, split, maps, cut_off, responsive, deleted })
+}
+
+/// Starts a controller with this map and fake peers.
 async fn start(map: v1::ShardMap) -> (Controller, Arc<FakePeers>) {
+    let peers = fake_peers();
+    (start_with(map, peers.clone()).await.0, peers)
+}
+
+/// Starts a controller with this map and transport. Also returns its node's access control.
+async fn start_with(
+    map: v1::ShardMap,
+    commands: Arc<dyn PeerCommands>,
+) -> (Controller, Arc<Access>) {
     let exec: Arc<dyn Exec> = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 8));
     let fs: Arc<dyn Fs> = Arc::new(FaultyFs::new(1));
     let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
     let opened = Log::open(fs.clone(), exec.clone(), Path::new("/log"), options);
     let (log, recovery) = opened.expect("a new log");
     let access = Access::open(AccessParts::plain(fs.clone(), exec.clone(), "/".into()));
-    let access = AccessControl::new(access, Arc::new(RealNet), exec.clone());
     let host = Host::new(HostOptions {
         shards: PathBuf::from("/shards"),
         timing: Timing::default(),
@@ -293,29 +310,22 @@ async fn start(map: v1::ShardMap) -> (Controller, Arc<FakePeers>) {
         on_hang: Arc::new(|| panic!("the disk hangs")),
     });
     host.open_all(&recovery).await.expect("nothing to open");
-    let members = vec![member(21, 3, ReplicaRole::Voter)];
-    let group = v1::GroupStatus { shard: 2, epoch: 1, members, ..Default::default() };
-    let (group, split) = (Mutex::new(group), Mutex::new(None));
-    let (maps, cut_off) = (AtomicUsize::new(0), AtomicBool::new(false));
-    let (responsive, deleted) = (AtomicBool::new(false), Mutex::default());
-    let peers = Arc::new(FakePeers { group, split, maps, cut_off, responsive, deleted });
-    let controller = Controller {
-        backup: backup_control(host.clone(), exec.clone()),
+    let metrics = Metrics::new(&Build::default());
+    let controller = Controller::new(ControllerParts {
+        uploader: start_uploader(host.clone(), exec.clone(), metrics.clone()),
         records: Arc::new(Records::new(host.clone(), Arc::new(WallClock), 7)),
         host,
         map: MapCache::new(),
-        commands: peers.clone(),
+        commands,
         identity_store: Arc::new(Stub),
-        created: Mutex::default(),
-        acked_maps: Mutex::default(),
-        observed: Mutex::default(),
-        failpoints: Failpoints::new(Duration::ZERO, exec),
-        started: Instant::now(),
-        loads: Loads::new(),
+        exec,
+        hold_steps: Duration::ZERO,
         disk_space: Arc::new(|| None),
         disk_reserve: 0,
-        access,
-    };
+        access: access.clone(),
+        net: Arc::new(RealNet),
+        metrics,
+    });
     let create = create_command(&map.shards[0], &map.shards[0].replicas[0], true);
     controller.create_replica(create).await.expect("a new replica");
     let elected = async {
@@ -325,7 +335,7 @@ async fn start(map: v1::ShardMap) -> (Controller, Arc<FakePeers>) {
     };
     timeout(Duration::from_secs(20), elected).await.expect("a sole voter elects itself");
     controller.handle_first_map(map.encode_to_vec().into()).await.expect("the first map");
-    (controller, peers)
+    (controller, access)
 }
 
 #[tokio::test]
@@ -573,17 +583,18 @@ async fn a_node_that_has_left_gets_the_policy_while_it_runs() {
     let (controller, peers) = start(map.clone()).await;
     controller.map.update_from_proto(&map).expect("a valid map");
     peers.cut_off.store(true, Ordering::SeqCst);
-    let nodes = controller.access_round(&v1::Policy::default(), &Ask::Callers).await;
+    let nodes = controller.access.access_round(&v1::Policy::default(), &Ask::Callers).await;
     assert_eq!(nodes.iter().map(|node| node.usage.node).collect::<Vec<_>>(), [1, 3, 4]);
     assert_eq!(nodes[2].usage.error, "it runs a release without access control");
 }
 
 #[tokio::test]
 async fn a_rolled_back_policy_overtakes_the_revision_of_a_node() {
-    let (controller, peers) = start(first_map()).await;
+    let peers = fake_peers();
+    let (controller, access) = start_with(first_map(), peers.clone()).await;
     controller.map.update_from_proto(&first_map()).expect("a valid map");
     peers.responsive.store(true, Ordering::SeqCst);
-    let (access, stop) = (&controller.access.access, CancellationToken::new());
+    let stop = CancellationToken::new();
     access.install(Some(v1::Policy { revision: 7, ..Default::default() }), 1);
     let overtaken = async {
         while access.policy().revision != 8 {
@@ -591,21 +602,21 @@ async fn a_rolled_back_policy_overtakes_the_revision_of_a_node() {
         }
     };
     tokio::select! {
-        () = controller.reconcile_access(&stop) => panic!("the loop never ends"),
+        () = controller.access.run(&stop) => panic!("the loop never ends"),
         done = timeout(Duration::from_secs(20), overtaken) => done.expect("a newer revision"),
     }
 }
 
 #[tokio::test]
 async fn a_node_without_a_controller_has_an_equal_share() {
-    let (controller, _) = start(first_map()).await;
+    let (controller, access) = start_with(first_map(), fake_peers()).await;
     controller.host.shutdown().await;
     controller.map.update_from_proto(&first_map()).expect("a valid map");
-    let (access, stop) = (&controller.access.access, CancellationToken::new());
+    let stop = CancellationToken::new();
     let limits = vec![v1::Limit { operations_per_second: 1_000, ..Default::default() }];
     access.install(Some(v1::Policy { limits, ..Default::default() }), 1);
     tokio::time::pause();
-    let rounds = timeout(Duration::from_secs(1), controller.reconcile_access(&stop));
+    let rounds = timeout(Duration::from_secs(1), controller.access.run(&stop));
     rounds.await.expect_err("the loop never ends");
     let account = access.limits().account(|_| true);
     account.charge(1, 700, 0, false).expect("no debt yet");

@@ -4,18 +4,13 @@
 //! group's own log, never the map.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
-use coracle_proto::shard_map::{META_SHARD, ShardId, ShardMap};
-use coracle_raft::command::Settings;
-use coracle_raft::group::Group;
+use coracle_proto::shard_map::{META_SHARD, ShardId};
 use coracle_raft::raft_status::RaftRole;
 use tokio_util::sync::CancellationToken;
 
 use crate::controller::{Controller, RECONCILE_INTERVAL};
-
-/// Timeout for a group to adopt settings, so that one without a quorum does not block the others.
-const ADOPT_TIMEOUT: Duration = Duration::from_secs(1);
+use crate::keyspace_settings::{ADOPT_TIMEOUT, missing_settings};
 
 impl Controller {
     /// Proposes missing keyspace settings to every group that this node leads.
@@ -52,31 +47,4 @@ impl Controller {
             futures_util::future::join_all(adopting).await;
         }
     }
-
-    /// Proposes the missing settings without waiting for the next round, which repeats a failure.
-    pub(crate) async fn adopt_settings(&self) {
-        let Some(map) = self.map.current() else { return };
-        let (groups, mut adopting) = (self.host.groups(), Vec::new());
-        for group in &groups {
-            let missing = missing_settings(group, &map);
-            if group.shard() != META_SHARD && group.leads() && !missing.is_empty() {
-                adopting.push(tokio::time::timeout(ADOPT_TIMEOUT, group.update_settings(missing)));
-            }
-        }
-        futures_util::future::join_all(adopting).await;
-    }
-}
-
-/// Returns the settings that are newer in the map than in the group.
-fn missing_settings(group: &Group, map: &ShardMap) -> Vec<Settings> {
-    let newer = map
-        .keyspaces()
-        .filter(|keyspace| keyspace.revision > group.settings_revision(keyspace.id.0));
-    let settings = newer.map(|keyspace| Settings {
-        keyspace: keyspace.id.0,
-        history_ms: keyspace.history_ms,
-        revision: keyspace.revision,
-        change_log_off: keyspace.change_log_off,
-    });
-    settings.collect()
 }

@@ -45,8 +45,9 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::shard_job::{ShardJob, ShardOutcome};
-use crate::controller::{COMMAND_TIMEOUT, Controller, PUBLISH_TIMEOUT, create_command};
+use crate::controller::{COMMAND_TIMEOUT, Controller, create_command};
 use crate::interfaces::CommandTarget;
+use crate::publisher::PUBLISH_TIMEOUT;
 use schedule::{ROUND_MAX, ShardTurns};
 use state::{GRACE, Reconciler};
 
@@ -64,7 +65,7 @@ impl Controller {
         let (replicas, reshape) = (self.reconcile_replicas(&stop), self.reconcile_reshapes(&stop));
         // The loops are independent, so a hung node or an election in one does not delay the
         // others.
-        let (access, backups) = (self.reconcile_access(&stop), self.reconcile_backups(&stop));
+        let (access, backups) = (self.access.run(&stop), self.backup.run(&stop));
         let others = futures_util::future::join(access, backups);
         futures_util::future::join5(replicas, reports, leaders, reshape, others).await;
     }
@@ -140,7 +141,7 @@ impl Controller {
             if let Some(map) = self.record_changes(&changes).await {
                 self.change_failpoints(&changes).await;
                 // Publish concurrently, so that a hung node does not delay other shards' changes.
-                publishing.push(async move { self.publish(&map).await }.boxed());
+                publishing.push(async move { self.publisher.publish(&map).await }.boxed());
             }
         }
     }
@@ -192,7 +193,7 @@ impl Controller {
         });
         let applied = applied.await?;
         self.operation_failpoints(&before, &applied.operations).await;
-        self.publish(&applied.map).await;
+        self.publisher.publish(&applied.map).await;
         Ok(applied)
     }
 
@@ -375,7 +376,7 @@ impl Controller {
         node: NodeId,
         request: peer::ChangeMembers,
     ) -> Result<v1::GroupStatus, (String, Option<NodeId>)> {
-        let local = self.identity_store.identity().is_some_and(|(_, local)| local == node);
+        let local = self.identity_store.is_local(node);
         let reply = match local {
             true => Ok(self.change_members(request).await),
             false => {

@@ -24,9 +24,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::auto_reshape::AutoReshape;
 use super::reshape_failpoints;
-use crate::controller::{COMMAND_TIMEOUT, Controller, PUBLISH_TIMEOUT};
+use crate::controller::{COMMAND_TIMEOUT, Controller};
 use crate::failpoints::Failpoint;
 use crate::interfaces::CommandTarget;
+use crate::publisher::PUBLISH_TIMEOUT;
 
 /// Interval between reconciliation rounds.
 const RESHAPE_INTERVAL: Duration = Duration::from_millis(100);
@@ -331,7 +332,7 @@ impl Controller {
                     _ => false,
                 };
                 if cached.is_ok() && epoch_raised {
-                    self.publish(&records.map).await;
+                    self.publisher.publish(&records.map).await;
                 }
                 true
             }
@@ -409,7 +410,7 @@ impl Controller {
         let failure = |why: String| ReshapeError { why, refused_by: None };
         let mut to = to;
         for _ in 0..HOPS_MAX {
-            let reply = match self.identity_store.identity().is_some_and(|(_, id)| id == to) {
+            let reply = match self.identity_store.is_local(to) {
                 true => self.handle_reshape(command.clone()).await,
                 false => {
                     let kind = Kind::Reshape(command.clone());

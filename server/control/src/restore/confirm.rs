@@ -8,7 +8,6 @@
 //! Every step can be repeated, and the last one spares a retry the others.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,16 +15,15 @@ use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::NodeId;
 use coracle_proto::{peer, v1};
-use coracle_server_planner::observed::UNREACHABLE_AFTER;
 use futures_util::future::join_all;
 use prost::Message;
 use tokio::time::timeout;
 
 use super::checks::silent_members;
-use crate::access_round::is_unknown_command;
-use crate::backup_state::DataPlane;
-use crate::controller::Controller;
-use crate::interfaces::CommandTarget;
+use super::state::RestoreControl;
+use crate::keyspace_settings::adopt_settings;
+use crate::nodes::run_on_peer;
+use crate::reply::is_unknown_command;
 
 /// Timeout of a probe, which needs no I/O. A node that misses it counts as silent.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -33,21 +31,20 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// for the others, the caller retries.
 const AWAIT_TIMEOUT: Duration = Duration::from_secs(3);
 
-impl Controller {
+impl RestoreControl {
     /// Refuses while a reachable node predates backups: it would upload nothing, and serve closed
     /// keyspaces. Returns the nodes that responded. Runs on the controller.
-    pub(crate) async fn require_backup_support(&self) -> Result<BTreeSet<u64>, Fault> {
+    pub(super) async fn require_backup_support(&self) -> Result<BTreeSet<u64>, Fault> {
         let map = self.records.load().await?.map;
-        let is_reachable = |node: &u64| {
-            self.commands.since_contact(NodeId(*node)).is_some_and(|age| age < UNREACHABLE_AFTER)
-        };
+        let is_reachable = |node: &u64| self.commands.has_contact_with(NodeId(*node));
         let nodes: Vec<u64> = map.nodes.iter().map(|node| node.id).filter(is_reachable).collect();
         let probes = nodes.into_iter().map(|node| async move {
             let probe = Kind::CheckBucket(peer::CheckBucket::default());
-            match self.is_local_node(node) {
-                true => (node, Ok(())),
-                false => (node, self.run_on_peer(node, probe, PROBE_TIMEOUT).await),
-            }
+            let result = match self.identity_store.is_local(NodeId(node)) {
+                true => Ok(()),
+                false => run_on_peer(&*self.commands, NodeId(node), probe, PROBE_TIMEOUT).await,
+            };
+            (node, result)
         });
         let mut responsive = BTreeSet::new();
         for (node, result) in join_all(probes).await {
@@ -87,24 +84,6 @@ impl Controller {
         confirmed.await.map(drop)
     }
 
-    /// Has the reachable nodes propose the keyspace settings of `map`, and waits a short time for
-    /// that. Reconciliation makes up for any failure.
-    pub(crate) async fn propagate_settings(&self, map: &v1::ShardMap) {
-        let command = peer::AwaitMap { map: Bytes::from(map.encode_to_vec()) };
-        let mut waits = Vec::new();
-        for node in &map.nodes {
-            let age = self.commands.since_contact(NodeId(node.id));
-            if !self.is_local_node(node.id) && age.is_some_and(|age| age < UNREACHABLE_AFTER) {
-                waits.push(self.run_on_peer(
-                    node.id,
-                    Kind::AwaitMap(command.clone()),
-                    PROBE_TIMEOUT,
-                ));
-            }
-        }
-        futures_util::future::join(join_all(waits), self.adopt_settings()).await;
-    }
-
     async fn drain_older_requests(
         &self,
         map: &v1::ShardMap,
@@ -116,9 +95,12 @@ impl Controller {
         for &node in responsive {
             let command = command.clone();
             waits.push(async move {
-                let done = match self.is_local_node(node) {
+                let done = match self.identity_store.is_local(NodeId(node)) {
                     true => self.handle_await_map(command).await,
-                    false => self.run_on_peer(node, Kind::AwaitMap(command), AWAIT_TIMEOUT).await,
+                    false => {
+                        let command = Kind::AwaitMap(command);
+                        run_on_peer(&*self.commands, NodeId(node), command, AWAIT_TIMEOUT).await
+                    }
                 };
                 done.map_err(|why| format!("n{node}: {why}"))
             });
@@ -145,24 +127,10 @@ impl Controller {
         let (stored, finished, ()) = futures_util::future::join3(
             timeout(AWAIT_TIMEOUT, data_plane.store_map()),
             timeout(AWAIT_TIMEOUT, data_plane.await_older_requests()),
-            self.adopt_settings(),
+            adopt_settings(&self.host, &self.map),
         )
         .await;
         stored.map_err(|_| "it is still storing the shard map".to_owned())??;
         finished.map_err(|_| "it is still serving older writes".to_owned())
-    }
-
-    pub(super) fn started_data_plane(&self) -> Result<Arc<dyn DataPlane>, String> {
-        self.backup.data_plane().ok_or_else(|| "the node is still starting".to_owned())
-    }
-
-    fn is_local_node(&self, node: u64) -> bool {
-        self.identity_store.identity().is_some_and(|(_, local)| local.0 == node)
-    }
-
-    async fn run_on_peer(&self, node: u64, command: Kind, within: Duration) -> Result<(), String> {
-        let done =
-            self.commands.command(CommandTarget::Node(NodeId(node)), command, within).await?;
-        if done.error.is_empty() { Ok(()) } else { Err(done.error) }
     }
 }

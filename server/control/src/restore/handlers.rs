@@ -12,9 +12,8 @@ use v1::RestoreStep;
 
 use super::begin::{self, after_backup_ms};
 use super::checks::{Context, check_running, named, unknown_restore};
-use super::record::Restores;
+use super::state::RestoreControl;
 use super::update;
-use crate::controller::Controller;
 
 /// Longest wait for the clock to pass a backup. One that was just taken can be ahead by the
 /// difference of two clocks, and its request ids by one more clock bound.
@@ -22,7 +21,7 @@ const CLOCK_WAIT_MAX: Duration = Duration::from_millis(1_500);
 /// Timeout of the second attempt to send an opened keyspace to a slow node.
 const REPUBLISH_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Controller {
+impl RestoreControl {
     /// Begins or continues a restore. Returns once only its fence can change the keyspaces.
     pub(crate) async fn begin_restore(
         &self,
@@ -49,7 +48,8 @@ impl Controller {
                 keyspaces: Vec::new(),
             });
         }
-        self.publish_deletions().await.map_err(|done| Fault::new(Reason::NoQuorum, done.error))?;
+        let published = self.publisher.publish_deletions().await;
+        published.map_err(|error| Fault::new(Reason::NoQuorum, error.to_string()))?;
         let begun = self.records.change_restores(|records, restores| {
             self.check_names_are_free(records, &request)?;
             let index = begin::begin(records, restores, &request, &observed, ctx)?;
@@ -79,7 +79,7 @@ impl Controller {
         let map = &records.map;
         let names = request.keyspaces.iter().map(|keyspace| keyspace.name.as_str());
         let mut missing = names.filter(|name| !request.in_place && named(map, name).is_none());
-        match missing.find_map(|name| self.unaware_node(map, name)) {
+        match missing.find_map(|name| self.publisher.unaware_node(map, name)) {
             Some(node) => {
                 let message = format!("n{node} has not yet acknowledged a keyspace deletion");
                 Err(Fault::new(Reason::NoQuorum, message))
@@ -157,15 +157,8 @@ impl Controller {
 
     /// Publishes a map with more patience than usual: clients do not retry `KEYSPACE_CLOSED`.
     async fn publish_opened(&self, map: &v1::ShardMap) {
-        self.publish(map).await;
-        self.broadcast_map(map, REPUBLISH_TIMEOUT).await;
-    }
-
-    /// Lists the unfinished and recently ended restores.
-    pub(crate) async fn restore_jobs(&self) -> Result<Vec<v1::Job>, Fault> {
-        let (_, Restores { list, .. }) = self.records.load_restores().await?;
-        let now_ms = self.records.now_ms();
-        Ok(list.iter().map(|restore| restore.shown(now_ms)).collect())
+        self.publisher.publish(map).await;
+        self.publisher.broadcast_map(map, REPUBLISH_TIMEOUT).await;
     }
 
     /// Cancels a restore unless it has ended. Returns `None` if the id names no restore.

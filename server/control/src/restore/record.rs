@@ -229,6 +229,13 @@ impl Records {
         Ok((records, restores))
     }
 
+    /// Lists the unfinished and recently ended restores.
+    pub(crate) async fn restore_jobs(&self) -> Result<Vec<v1::Job>, Fault> {
+        let (_, Restores { list, .. }) = self.load_restores().await?;
+        let now_ms = self.now_ms();
+        Ok(list.iter().map(|restore| restore.shown(now_ms)).collect())
+    }
+
     /// Edits the records and the restores, and writes what differs. `edit` runs again after a
     /// conflict. Returns the resulting map and the output of `edit`.
     pub(super) async fn change_restores<T: Send>(

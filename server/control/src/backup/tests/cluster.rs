@@ -20,7 +20,6 @@ use coracle_raft::host::{Host, HostOptions, LogBudget};
 use coracle_raft::lease::Timing;
 use coracle_raft::network::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
 use coracle_raft::observer::{Observer, Stage};
-use coracle_server_base::load::Loads;
 use coracle_server_base::metrics::{Build, Metrics};
 use coracle_server_base::net::RealNet;
 use coracle_server_base::shard_map::MapCache;
@@ -36,14 +35,15 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::controller::{Controller, create_command};
 use crate::node_backup::{Uploader, UploaderParts};
+use crate::records::Records;
 use crate::{
-    AccessControl, BackupControl, CommandError, CommandTarget, DataPlane, Failpoints, FixedArc,
-    FixedRing, IdentityStore, PeerCommands,
+    CommandError, CommandTarget, ControllerParts, DataPlane, FixedArc, FixedRing, IdentityStore,
+    PeerCommands,
 };
 
 /// The URL that the nodes allow.
@@ -268,12 +268,19 @@ async fn start_host(nodes: &Arc<Nodes>, fs: &Arc<dyn Fs>, exec: &Arc<dyn Exec>) 
     host
 }
 
-/// Builds the backup state of a controller that knows nothing yet.
-pub(super) fn backup_control(
+/// Builds the successor of a controller, which knows only the records and the map.
+pub(super) fn next_controller(previous: &Controller, nodes: &Arc<Nodes>) -> Controller {
+    let Controller { host, records, map, exec, .. } = previous;
+    new_controller(nodes, host.clone(), records.clone(), map.clone(), exec.clone())
+}
+
+fn new_controller(
     nodes: &Arc<Nodes>,
-    host: &Arc<Host>,
-    exec: &Arc<dyn Exec>,
-) -> BackupControl {
+    host: Arc<Host>,
+    records: Arc<Records>,
+    map: Arc<MapCache>,
+    exec: Arc<dyn Exec>,
+) -> Controller {
     let metrics = Metrics::new(&Build::default());
     let uploader = Uploader::start(UploaderParts {
         host: host.clone(),
@@ -294,9 +301,24 @@ pub(super) fn backup_control(
         start_count: 1,
         stop: CancellationToken::new(),
     });
-    let control = BackupControl::new(uploader.expect("no earlier uploads"), metrics);
-    control.set_data_plane(nodes.clone());
-    control
+    let access = AccessParts::plain(Arc::new(FaultyFs::new(3)), exec.clone(), "/".into());
+    let controller = Controller::new(ControllerParts {
+        host,
+        records,
+        map,
+        commands: nodes.clone(),
+        identity_store: nodes.clone(),
+        exec,
+        hold_steps: Duration::ZERO,
+        disk_space: Arc::new(|| None),
+        disk_reserve: 0,
+        access: Access::open(access),
+        net: Arc::new(RealNet),
+        uploader: uploader.expect("no earlier uploads"),
+        metrics,
+    });
+    controller.set_data_plane(nodes.clone());
+    controller
 }
 
 /// Starts the controller, without its loops.
@@ -304,24 +326,8 @@ pub(super) async fn start() -> (Controller, Arc<Nodes>) {
     let exec: Arc<dyn Exec> = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 8));
     let (fs, nodes): (Arc<dyn Fs>, Arc<Nodes>) = (Arc::new(FaultyFs::new(1)), Arc::default());
     let host = start_host(&nodes, &fs, &exec).await;
-    let access = Access::open(AccessParts::plain(fs, exec.clone(), "/".into()));
-    let controller = Controller {
-        backup: backup_control(&nodes, &host, &exec),
-        records: Arc::new(crate::records::Records::new(host.clone(), nodes.clone(), 7)),
-        host,
-        map: MapCache::new(),
-        commands: nodes.clone(),
-        identity_store: nodes.clone(),
-        created: Mutex::default(),
-        acked_maps: Mutex::default(),
-        observed: Mutex::default(),
-        failpoints: Failpoints::new(Duration::ZERO, exec.clone()),
-        started: Instant::now(),
-        loads: Loads::new(),
-        disk_space: Arc::new(|| None),
-        disk_reserve: 0,
-        access: AccessControl::new(access, Arc::new(RealNet), exec),
-    };
+    let records = Arc::new(Records::new(host.clone(), nodes.clone(), 7));
+    let controller = new_controller(&nodes, host, records, MapCache::new(), exec);
     let map = first_map();
     let create = create_command(&map.shards[0], &map.shards[0].replicas[0], true);
     controller.create_replica(create).await.expect("a new replica");

@@ -8,7 +8,7 @@ use peer::elastic::Kind as Asked;
 use v1::{OperationControl, OperationState, RestoreStep};
 
 use super::*;
-use crate::{DataPlane, FixedRing};
+use crate::FixedRing;
 
 /// Version of the backup.
 const VERSION: u64 = 1_000_000 << 16;
@@ -110,10 +110,9 @@ impl DataPlane for Cluster {
 async fn start_cluster() -> (Controller, Arc<Cluster>) {
     let keyspaces = vec![v1::Keyspace { id: 1, ..keyspace("default") }];
     let map = v1::ShardMap { keyspaces, continues: "lost".to_owned(), ..first_map() };
-    let (mut controller, _) = start(map).await;
     let cluster = Arc::new(Cluster::default());
-    controller.commands = cluster.clone();
-    controller.backup.set_data_plane(cluster.clone());
+    let (controller, _) = start_with(map, cluster.clone()).await;
+    controller.set_data_plane(cluster.clone());
     (controller, cluster)
 }
 
@@ -197,7 +196,7 @@ async fn restore_confirms_its_fence_once_and_opens_at_the_end() {
     report(&controller, RestoreStep::Finish, half).await;
     let cached = controller.map.current().unwrap().to_proto();
     assert_eq!((cached.keyspaces[0].fence, cached.continues.as_str()), (0, "lost"));
-    assert!(controller.stale_nodes(&cached).is_empty(), "every node knows");
+    assert!(controller.publisher.stale_nodes(&cached).is_empty(), "every node knows");
 }
 
 #[tokio::test]

@@ -1,6 +1,6 @@
 //! Defines the record of backups and their jobs.
 //!
-//! This file only encodes and queries the record. `backup::jobs` changes it.
+//! This file only encodes and queries the record. `jobs` changes it.
 
 use std::collections::BTreeMap;
 

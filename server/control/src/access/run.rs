@@ -10,10 +10,9 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::access_round::Ask;
-use crate::access_state::{ObservedAccess, quotas};
-use crate::commands::access::members;
-use crate::controller::Controller;
+use super::round::Ask;
+use super::state::{AccessControl, ObservedAccess, quotas};
+use crate::nodes::{leads_meta, members, serving_nodes};
 
 /// Interval between rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
@@ -30,9 +29,9 @@ struct Progress {
     estimate: Option<(Instant, u64)>,
 }
 
-impl Controller {
+impl AccessControl {
     /// Runs rounds and fetches keys while this node is the controller.
-    pub(crate) async fn reconcile_access(&self, stop: &CancellationToken) {
+    pub(crate) async fn run(&self, stop: &CancellationToken) {
         // A slow issuer must not delay the rounds.
         let both = futures_util::future::join(self.run_rounds(), self.refresh_keys());
         stop.run_until_cancelled(both).await;
@@ -45,16 +44,16 @@ impl Controller {
             let map = self.map.current();
             if let Some(map) = &map {
                 // A restarted node has an equal share of each limit, even without a controller.
-                self.access.access.install(None, members(map).len().max(1));
+                self.access.install(None, members(map).len().max(1));
             }
-            let Some(map) = map.filter(|_| self.leads_meta()) else {
+            let Some(map) = map.filter(|_| leads_meta(&self.host)) else {
                 if progress.round.is_some() {
                     progress = Progress::default();
-                    *self.access.observed.lock() = ObservedAccess::default();
+                    *self.observed.lock() = ObservedAccess::default();
                 }
                 continue;
             };
-            let nodes = self.serving_nodes(&map);
+            let nodes = serving_nodes(&map, &*self.commands);
             let is_recent = |(at, known): &(Instant, Vec<NodeId>)| {
                 at.elapsed() < ROUND_INTERVAL && *known == nodes
             };
@@ -80,7 +79,7 @@ impl Controller {
         if let Some(highest) = highest.filter(|highest| *highest > policy.revision) {
             self.overtake_revision(highest).await;
         }
-        let (mut observed, map) = (self.access.observed.lock(), self.map.current());
+        let (mut observed, map) = (self.observed.lock(), self.map.current());
         if estimates && let Some(map) = map {
             progress.estimate = Some((Instant::now(), policy.revision));
             let exists = |keyspace, shard| {
@@ -114,14 +113,14 @@ impl Controller {
     async fn refresh_keys(&self) {
         loop {
             sleep(ROUND_INTERVAL).await;
-            if !self.leads_meta() {
+            if !leads_meta(&self.host) {
                 continue;
             }
             let due = {
-                let mut observed = self.access.observed.lock();
+                let mut observed = self.observed.lock();
                 let unknown: Vec<_> =
                     std::mem::take(&mut observed.unknown_keys).into_iter().collect();
-                let policy = self.access.access.policy();
+                let policy = self.access.policy();
                 observed.refresher.due(&policy.issuers, &unknown, Instant::now())
             };
             let refresh = |issuer: v1::Issuer| async move {
@@ -129,7 +128,7 @@ impl Controller {
                 if let Err(why) = &result {
                     tracing::warn!(issuer = issuer.name, why, "keeping an issuer's previous keys");
                 }
-                self.access.observed.lock().refresher.record(&issuer.name, result, Instant::now());
+                self.observed.lock().refresher.record(&issuer.name, result, Instant::now());
             };
             join_all(due.into_iter().map(refresh)).await;
         }
@@ -137,7 +136,7 @@ impl Controller {
 
     /// Fetches an issuer's keys, and distributes them if they have changed.
     async fn refresh_issuer(&self, issuer: &v1::Issuer) -> Result<(), String> {
-        let (net, exec) = (&*self.access.net, &*self.access.exec);
+        let (net, exec) = (&*self.net, &*self.exec);
         let jwks = jwt::fetch_keys(net, exec, self.records.now_ms(), issuer).await?;
         let store = |policy: &mut v1::Policy| {
             // An operator may have changed the issuer meanwhile.

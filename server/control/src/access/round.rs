@@ -4,28 +4,22 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::peer::cluster_command::Kind;
-use coracle_proto::shard_map::{NodeId, ShardMap};
+use coracle_proto::shard_map::NodeId;
 use coracle_proto::{peer, v1};
-use coracle_server_planner::observed::UNREACHABLE_AFTER;
 use futures_util::future::join_all;
 use prost::Message;
 
-use super::commands::access::members;
-use super::controller::Controller;
-use super::interfaces::CommandTarget;
+use super::state::AccessControl;
+use crate::interfaces::CommandTarget;
+use crate::nodes::serving_nodes;
+use crate::reply::is_unknown_command;
 
 /// Timeout of one node's report. A change of the policy waits for two rounds, which must fit the
 /// timeout of a command.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// Returns whether this is the error of a node that predates a command. Release 431e8ab uses the
-/// first wording.
-pub fn is_unknown_command(error: &str) -> bool {
-    matches!(error, "this command is not known here" | "unknown cluster command")
-}
-
 /// What a round asks the nodes for.
-pub(super) enum Ask {
+pub(crate) enum Ask {
     /// Their demands, and the sizes of these keyspaces.
     Demands(Vec<u32>),
     /// Their callers.
@@ -33,24 +27,16 @@ pub(super) enum Ask {
 }
 
 /// A node's settings and the rest of its report. Without a report, `usage.error` says why.
-pub(super) struct NodeAccess {
-    pub(super) usage: v1::NodeUsage,
+pub(crate) struct NodeAccess {
+    pub(crate) usage: v1::NodeUsage,
     pub(super) report: peer::AccessReport,
 }
 
-impl Controller {
-    /// Lists the nodes that may serve clients. One that has left the cluster forwards their
-    /// requests for as long as it runs.
-    pub(super) fn serving_nodes(&self, map: &ShardMap) -> Vec<NodeId> {
-        let members = members(map);
-        let runs =
-            |node| self.commands.since_contact(node).is_some_and(|age| age < UNREACHABLE_AFTER);
-        map.nodes().map(|node| node.id).filter(|id| members.contains(id) || runs(*id)).collect()
-    }
-
+impl AccessControl {
     /// Updates all nodes concurrently, and returns one entry for each.
-    pub(super) async fn access_round(&self, policy: &v1::Policy, ask: &Ask) -> Vec<NodeAccess> {
-        let nodes = self.map.current().map(|map| self.serving_nodes(&map)).unwrap_or_default();
+    pub(crate) async fn access_round(&self, policy: &v1::Policy, ask: &Ask) -> Vec<NodeAccess> {
+        let nodes = self.map.current().map(|map| serving_nodes(&map, &*self.commands));
+        let nodes = nodes.unwrap_or_default();
         let updates = self.access_updates(&nodes, policy, ask);
         let exchange = |(node, update): (NodeId, peer::AccessUpdate)| async move {
             let decoded = self.send_access_update(node, update).await.and_then(|report| {
@@ -64,7 +50,7 @@ impl Controller {
         };
         let reports = join_all(nodes.iter().copied().zip(updates).map(exchange)).await;
         let revision = |it: &NodeAccess| Some((it.usage.node, it.usage.revision?));
-        self.access.observed.lock().revisions = reports.iter().filter_map(revision).collect();
+        self.observed.lock().revisions = reports.iter().filter_map(revision).collect();
         reports
     }
 
@@ -74,7 +60,7 @@ impl Controller {
         policy: &v1::Policy,
         ask: &Ask,
     ) -> Vec<peer::AccessUpdate> {
-        let observed = self.access.observed.lock();
+        let observed = self.observed.lock();
         let over_quota = observed.over_quota(&policy.limits);
         let mut encoded: Option<Bytes> = None;
         let update = |node: &NodeId| peer::AccessUpdate {
@@ -97,7 +83,7 @@ impl Controller {
         node: NodeId,
         update: peer::AccessUpdate,
     ) -> Result<peer::AccessReport, String> {
-        if self.identity_store.identity().is_some_and(|(_, local)| local == node) {
+        if self.identity_store.is_local(node) {
             return self.handle_access_update(update).await;
         }
         let (target, command) = (CommandTarget::Node(node), Kind::AccessUpdate(update));

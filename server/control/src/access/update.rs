@@ -2,28 +2,23 @@
 
 use std::time::Duration;
 
-use coracle_proto::shard_map::{META_SHARD, NodeId, NodeState, ShardMap};
+use coracle_proto::shard_map::META_SHARD;
 use coracle_proto::{peer, v1};
 use prost::Message;
 
-use crate::controller::Controller;
+use super::state::AccessControl;
+use crate::nodes::members;
 
 /// How long a report waits for the policy to be stored, and again for size estimates. After it, the
 /// report shows the previous revision, or lacks the sizes.
 const DISK_WAIT: Duration = Duration::from_millis(700);
 
-/// Lists the nodes that have not left the cluster.
-pub(crate) fn members(map: &ShardMap) -> Vec<NodeId> {
-    let has_left = |state| matches!(state, NodeState::Gone | NodeState::Decommissioned);
-    map.nodes().filter(|node| !has_left(node.state)).map(|node| node.id).collect()
-}
-
-impl Controller {
+impl AccessControl {
     pub(crate) async fn handle_access_update(
         &self,
         update: peer::AccessUpdate,
     ) -> Result<peer::AccessReport, String> {
-        let access = &self.access.access;
+        let access = &self.access;
         let policy = update.policy.map(v1::Policy::decode).transpose();
         let policy = policy.map_err(|error| format!("not a policy: {error}"))?;
         let nodes = self.map.current().map_or(1, |map| members(&map).len().max(1));

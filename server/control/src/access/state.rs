@@ -5,18 +5,27 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coracle_proto::{peer, v1};
+use coracle_raft::host::Host;
 use coracle_server_base::net::Net;
+use coracle_server_base::shard_map::MapCache;
 use coracle_server_security::access::Access;
 use coracle_server_security::jwt::Refresher;
 use coracle_server_security::limit;
 use coracle_storage_env::exec::Exec;
 use parking_lot::Mutex;
 
+use crate::interfaces::{IdentityStore, PeerCommands};
+use crate::parts::ControllerParts;
+use crate::records::Records;
+
 /// The part of a controller that distributes the policy.
 pub struct AccessControl {
-    /// This node's access control.
+    pub(super) host: Arc<Host>,
+    pub(super) records: Arc<Records>,
+    pub(super) map: Arc<MapCache>,
+    pub(super) commands: Arc<dyn PeerCommands>,
+    pub(super) identity_store: Arc<dyn IdentityStore>,
     pub(super) access: Arc<Access>,
-    /// Network for fetching the keys of JWT issuers.
     pub(super) net: Arc<dyn Net>,
     pub(super) exec: Arc<dyn Exec>,
     /// Cleared when this node loses meta leadership.
@@ -24,9 +33,26 @@ pub struct AccessControl {
 }
 
 impl AccessControl {
-    /// Creates it for a node that has observed nothing yet.
-    pub fn new(access: Arc<Access>, net: Arc<dyn Net>, exec: Arc<dyn Exec>) -> AccessControl {
-        AccessControl { access, net, exec, observed: Mutex::default() }
+    pub(crate) fn new(parts: &ControllerParts) -> AccessControl {
+        AccessControl {
+            host: parts.host.clone(),
+            records: parts.records.clone(),
+            map: parts.map.clone(),
+            commands: parts.commands.clone(),
+            identity_store: parts.identity_store.clone(),
+            access: parts.access.clone(),
+            net: parts.net.clone(),
+            exec: parts.exec.clone(),
+            observed: Mutex::default(),
+        }
+    }
+
+    /// Returns the policy of a new cluster. One that is secured from its start never serves a
+    /// caller without a grant.
+    pub(crate) fn first_policy(&self) -> Option<v1::Policy> {
+        let enforced =
+            v1::Policy { revision: 1, mode: v1::AccessMode::Enforced.into(), ..Default::default() };
+        self.access.protection().requires_tls().then_some(enforced)
     }
 
     /// Returns the age of each issuer's keys in seconds, if this node is the controller.

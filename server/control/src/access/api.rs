@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::peer::access_call::Kind as Call;
-use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::DELETED_KEYSPACE_PREFIX;
 use coracle_proto::v1::AccessMode;
@@ -15,11 +14,12 @@ use coracle_server_planner::record_set::RecordsError;
 use coracle_server_security::access::change::{self, Circumstances};
 use coracle_server_security::jwt;
 use prost::Message;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
-use crate::access_round::{Ask, is_unknown_command};
-use crate::controller::Controller;
-use crate::reply::{encode, refused, refused_for};
+use super::round::Ask;
+use super::state::AccessControl;
+use crate::nodes::meta_leader;
+use crate::reply::{encode, records_failure, refused, refused_for};
 
 /// How long setting an issuer waits for its keys. After it, they are fetched in the background.
 const FIRST_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -34,25 +34,10 @@ fn decode<T: Message + Default>(body: Bytes) -> Reply<T> {
     T::decode(body).map_err(|error| refused_for(Reason::InvalidArgument, &error.to_string()))
 }
 
-impl Controller {
-    /// Sends a request to the controller, and returns the encoded response. Callable on any node.
-    pub async fn access_call(
-        &self,
-        call: peer::AccessCall,
-        deadline: Instant,
-    ) -> Result<Bytes, Fault> {
-        self.call_controller(Kind::AccessCall(call), deadline).await.map_err(|done| {
-            if is_unknown_command(&done.error) {
-                let message = "the controller runs a release without access control: finish the \
-                               upgrade of the cluster first";
-                return Fault::new(Reason::Unsupported, message);
-            }
-            Fault::new(Reason::parse(&done.reason).unwrap_or(Reason::NoQuorum), done.error)
-        })
-    }
-
+impl AccessControl {
+    /// Answers a request on the controller.
     pub(crate) async fn handle_access_call(&self, call: peer::AccessCall) -> Reply<Bytes> {
-        let failed = |error: RecordsError| self.reply(Err(error));
+        let failed = |error: RecordsError| self.failure(&error);
         let (mut policy, _) = self.records.load_policy().await.map_err(failed)?;
         match call.kind {
             Some(Call::GetPolicy(_)) => {
@@ -66,7 +51,7 @@ impl Controller {
             }
             Some(Call::GetUsage(_)) => {
                 let nodes = self.usage_of_nodes(&policy).await;
-                let stored = self.access.observed.lock().stored().into_iter();
+                let stored = self.observed.lock().stored().into_iter();
                 let stored = stored.map(|(keyspace, bytes)| v1::StoredBytes { keyspace, bytes });
                 encode(&v1::GetUsageResponse { nodes, stored: stored.collect() })
             }
@@ -99,7 +84,7 @@ impl Controller {
         mut change: Change,
         within_keyspace: u32,
     ) -> Reply<v1::ChangePolicyResponse> {
-        let failed = |error: RecordsError| self.reply(Err(error));
+        let failed = |error: RecordsError| self.failure(&error);
         let mut warnings = self.prepare_change(before, &mut change).await?;
         let records = self.records.load().await.map_err(failed)?;
         // A keyspace that was created after this read is live too.
@@ -143,7 +128,7 @@ impl Controller {
                 }
             }
             Change::SetIssuer(issuer) if !issuer.fixed_keys => {
-                let (net, exec) = (&*self.access.net, &*self.access.exec);
+                let (net, exec) = (&*self.net, &*self.exec);
                 let fetch = jwt::fetch_keys(net, exec, self.records.now_ms(), issuer);
                 let fetched = timeout(FIRST_FETCH_TIMEOUT, fetch).await;
                 let fetched = fetched.unwrap_or(Err("the issuer answers slowly".to_owned()));
@@ -155,6 +140,10 @@ impl Controller {
             _ => {}
         }
         Ok(Vec::new())
+    }
+
+    fn failure(&self, error: &RecordsError) -> peer::CommandDone {
+        records_failure(error, meta_leader(&self.host, &self.map))
     }
 }
 

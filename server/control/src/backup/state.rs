@@ -1,67 +1,39 @@
-//! Holds the controller's in-memory state for backups, and declares what backups and restores need
-//! from the data plane.
-
-pub(super) mod record;
+//! Holds the controller's in-memory state for backups.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 
 use coracle_proto::reason::Fault;
-use coracle_proto::v1;
+use coracle_raft::host::Host;
 use coracle_server_base::metrics::Metrics;
+use coracle_server_base::shard_map::MapCache;
+use coracle_storage_env::exec::Exec;
 use futures_util::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::record::Backups;
+use crate::interfaces::{DataPlane, IdentityStore, PeerCommands};
 use crate::node_backup::Uploader;
-use record::Backups;
-
-/// The part of this node's data plane that backups and restores need.
-pub trait DataPlane: Send + Sync + 'static {
-    /// Fixes one version on all shards. It is at least `from`, lies above every acknowledged write,
-    /// and stays readable in `keyspaces` for a minute, unless that takes too many pins.
-    fn fix_version(
-        &self,
-        keyspaces: Vec<v1::Keyspace>,
-        from: u64,
-    ) -> BoxFuture<'static, Result<FixedRing, Fault>>;
-
-    /// Waits until this node has answered every request that it admitted before the call.
-    fn await_older_requests(&self) -> BoxFuture<'static, ()>;
-
-    /// Makes the cached map durable on this node.
-    fn store_map(&self) -> BoxFuture<'static, Result<(), String>>;
-}
-
-/// A version that is fixed on all shards.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FixedRing {
-    /// The version.
-    pub version: u64,
-    /// The shards that fixed it. Their arcs cover the ring once.
-    pub arcs: Vec<FixedArc>,
-}
-
-/// A shard that has fixed a version.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FixedArc {
-    /// The shard.
-    pub shard: u64,
-    /// First position of its arc.
-    pub start: u64,
-    /// One past the last position; 0 means 2^64.
-    pub end: u64,
-    /// A replica that has applied this log index has every write up to the version.
-    pub index: u64,
-}
+use crate::parts::ControllerParts;
+use crate::records::Records;
+use crate::reporter::Reporter;
 
 /// The part of a controller that runs backups.
 pub struct BackupControl {
-    uploader: Arc<Uploader>,
-    data_plane: OnceLock<Arc<dyn DataPlane>>,
+    pub(super) host: Arc<Host>,
+    pub(super) records: Arc<Records>,
+    pub(super) map: Arc<MapCache>,
+    pub(super) commands: Arc<dyn PeerCommands>,
+    pub(super) identity_store: Arc<dyn IdentityStore>,
+    pub(super) exec: Arc<dyn Exec>,
+    pub(super) uploader: Arc<Uploader>,
     pub(super) metrics: Arc<Metrics>,
+    pub(super) reporter: Arc<Reporter>,
+    /// Empty while the node is still starting.
+    pub(super) data_plane: OnceLock<Arc<dyn DataPlane>>,
     /// The newest record that this controller has read.
     pub(super) record: watch::Sender<Arc<Backups>>,
     /// Held while the record changes, so that this node's changes do not conflict with each other.
@@ -80,11 +52,18 @@ pub struct BackupControl {
 
 impl BackupControl {
     /// Creates it for a node that has read no record yet.
-    pub fn new(uploader: Arc<Uploader>, metrics: Arc<Metrics>) -> BackupControl {
+    pub(crate) fn new(parts: &ControllerParts, reporter: Arc<Reporter>) -> BackupControl {
         BackupControl {
-            uploader,
+            host: parts.host.clone(),
+            records: parts.records.clone(),
+            map: parts.map.clone(),
+            commands: parts.commands.clone(),
+            identity_store: parts.identity_store.clone(),
+            exec: parts.exec.clone(),
+            uploader: parts.uploader.clone(),
+            metrics: parts.metrics.clone(),
+            reporter,
             data_plane: OnceLock::new(),
-            metrics,
             record: watch::Sender::new(Arc::default()),
             writing: tokio::sync::Mutex::new(()),
             progress: Mutex::default(),
@@ -95,19 +74,8 @@ impl BackupControl {
         }
     }
 
-    /// Connects the data plane, which is built after the controller. Later calls have no effect.
-    pub fn set_data_plane(&self, data_plane: Arc<dyn DataPlane>) {
+    pub(crate) fn set_data_plane(&self, data_plane: Arc<dyn DataPlane>) {
         self.data_plane.get_or_init(|| data_plane);
-    }
-
-    /// Returns the data plane, unless the node is still starting.
-    pub fn data_plane(&self) -> Option<Arc<dyn DataPlane>> {
-        self.data_plane.get().cloned()
-    }
-
-    /// Returns this node's uploader.
-    pub fn uploader(&self) -> &Arc<Uploader> {
-        &self.uploader
     }
 
     /// Returns the newest record that this controller has read.

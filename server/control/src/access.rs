@@ -1,0 +1,14 @@
+//! Distributes the access policy, the shares of rate limits and the quotas.
+//!
+//! `api` changes the recorded policy. On the controller, `run` starts a `round` every second and
+//! keeps the reports in `state`. Each node applies its part of a round in `update`.
+
+mod state;
+mod update;
+mod round;
+mod api;
+mod run;
+
+#[cfg(test)]
+pub(crate) use round::Ask;
+pub use state::AccessControl;

@@ -1,0 +1,39 @@
+//! Finds and proposes the keyspace settings that the groups led by this node lack.
+
+use std::time::Duration;
+
+use coracle_proto::shard_map::{META_SHARD, ShardMap};
+use coracle_raft::command::Settings;
+use coracle_raft::group::Group;
+use coracle_raft::host::Host;
+use coracle_server_base::shard_map::MapCache;
+
+/// Timeout for a group to adopt settings, so that one without a quorum does not block the others.
+pub(crate) const ADOPT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Proposes the missing settings without waiting for the next round, which repeats a failure.
+pub(crate) async fn adopt_settings(host: &Host, map: &MapCache) {
+    let Some(map) = map.current() else { return };
+    let (groups, mut adopting) = (host.groups(), Vec::new());
+    for group in &groups {
+        let missing = missing_settings(group, &map);
+        if group.shard() != META_SHARD && group.leads() && !missing.is_empty() {
+            adopting.push(tokio::time::timeout(ADOPT_TIMEOUT, group.update_settings(missing)));
+        }
+    }
+    futures_util::future::join_all(adopting).await;
+}
+
+/// Returns the settings that are newer in the map than in the group.
+pub(crate) fn missing_settings(group: &Group, map: &ShardMap) -> Vec<Settings> {
+    let newer = map
+        .keyspaces()
+        .filter(|keyspace| keyspace.revision > group.settings_revision(keyspace.id.0));
+    let settings = newer.map(|keyspace| Settings {
+        keyspace: keyspace.id.0,
+        history_ms: keyspace.history_ms,
+        revision: keyspace.revision,
+        change_log_off: keyspace.change_log_off,
+    });
+    settings.collect()
+}

@@ -1,0 +1,151 @@
+//! Sends the shard map to the nodes, and tracks which map each has acknowledged.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_proto::peer::cluster_command::Kind;
+use coracle_proto::shard_map::NodeId;
+use coracle_proto::v1;
+use coracle_raft::apply::history::REVISION_DELETED;
+use coracle_server_base::shard_map::MapCache;
+use coracle_server_planner::observed::ObservedState;
+use coracle_server_planner::record_set::RecordsError;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::time::Instant;
+
+use super::interfaces::{CommandTarget, IdentityStore, PeerCommands};
+use super::parts::ControllerParts;
+use super::records::Records;
+
+/// Timeout for publishing a change while a caller waits. A dead node fails immediately; a hung one
+/// must not delay the caller for long.
+pub(super) const PUBLISH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The part of a controller that distributes the shard map.
+pub(super) struct Publisher {
+    records: Arc<Records>,
+    map: Arc<MapCache>,
+    commands: Arc<dyn PeerCommands>,
+    identity_store: Arc<dyn IdentityStore>,
+    observed: Arc<Mutex<ObservedState>>,
+    /// The map that each node last acknowledged.
+    acked_maps: Mutex<BTreeMap<u64, AckedMap>>,
+}
+
+/// The last map that a node acknowledged.
+#[derive(Debug, Clone, Default)]
+struct AckedMap {
+    /// The node's start count at that time.
+    start: u64,
+    epoch: u64,
+    /// Names by keyspace id.
+    keyspaces: Arc<BTreeMap<u32, String>>,
+}
+
+impl Publisher {
+    pub(super) fn new(parts: &ControllerParts, observed: Arc<Mutex<ObservedState>>) -> Publisher {
+        Publisher {
+            records: parts.records.clone(),
+            map: parts.map.clone(),
+            commands: parts.commands.clone(),
+            identity_store: parts.identity_store.clone(),
+            observed,
+            acked_maps: Mutex::default(),
+        }
+    }
+
+    /// Pushes the map to all reachable nodes, so that the caller's next request sees the change on
+    /// any of them. Unreachable nodes get it when they return.
+    pub(super) async fn publish(&self, map: &v1::ShardMap) {
+        if let Err(error) = self.map.update_from_proto(map) {
+            tracing::error!(%error, "recorded shard map is invalid");
+        }
+        self.broadcast_map(map, PUBLISH_TIMEOUT).await;
+    }
+
+    /// Sends the map to every node that lacks it.
+    pub(super) async fn broadcast_map(&self, map: &v1::ShardMap, timeout: Duration) {
+        futures_util::future::join_all(self.send_map(map, self.stale_nodes(map), timeout)).await;
+    }
+
+    /// Returns id and start count of the nodes that have not acknowledged this epoch since they
+    /// started. A node may have lost a map that it received just before stopping.
+    pub(super) fn stale_nodes(&self, map: &v1::ShardMap) -> Vec<(u64, u64)> {
+        let local_id = self.identity_store.identity().map(|(_, node)| node.0);
+        let peers = self.commands.known_nodes().into_iter();
+        let starts: BTreeMap<u64, u64> = peers.map(|node| (node.node, node.start_count)).collect();
+        let acked_maps = self.acked_maps.lock();
+        let nodes = map.nodes.iter().map(|node| node.id).filter(|id| Some(*id) != local_id);
+        let nodes = nodes.filter_map(|id| Some((id, *starts.get(&id)?)));
+        let acked = |id: &u64| acked_maps.get(id).map(|acked| (acked.start, acked.epoch));
+        nodes.filter(|(id, start)| acked(id) != Some((*start, map.epoch))).collect()
+    }
+
+    /// Sends the map to `nodes`. Each future yields its node id, even on failure.
+    pub(super) fn send_map<'a>(
+        &'a self,
+        map: &v1::ShardMap,
+        nodes: Vec<(u64, u64)>,
+        timeout: Duration,
+    ) -> Vec<BoxFuture<'a, u64>> {
+        if nodes.is_empty() {
+            return Vec::new();
+        }
+        let (epoch, bytes) = (map.epoch, Bytes::from(map.encode_to_vec()));
+        let names = map.keyspaces.iter().map(|keyspace| (keyspace.id, keyspace.name.clone()));
+        let keyspaces: Arc<BTreeMap<u32, String>> = Arc::new(names.collect());
+        let send_map = nodes.into_iter().map(|(id, start)| {
+            let sent = AckedMap { start, epoch, keyspaces: keyspaces.clone() };
+            let kind = Kind::Map(bytes.clone());
+            let call = self.commands.command(CommandTarget::Node(NodeId(id)), kind, timeout);
+            async move {
+                if call.await.is_ok_and(|done| done.error.is_empty()) {
+                    let mut acked_maps = self.acked_maps.lock();
+                    // An older map may still be in flight.
+                    let acked = acked_maps.entry(id).or_default();
+                    if (acked.start, acked.epoch) < (start, epoch) {
+                        *acked = sent;
+                    }
+                }
+                id
+            }
+            .boxed()
+        });
+        send_map.collect()
+    }
+
+    /// Sends the map to the nodes that lack it, if a deletion is pending. The error is retryable.
+    pub(super) async fn publish_deletions(&self) -> Result<(), RecordsError> {
+        let map = self.records.load().await?.map;
+        if map.keyspaces.iter().any(|keyspace| keyspace.revision == REVISION_DELETED) {
+            self.broadcast_map(&map, PUBLISH_TIMEOUT).await;
+        }
+        Ok(())
+    }
+
+    /// Returns a reachable node that may know a deleted keyspace by this name. It would send writes
+    /// for a new keyspace of that name to the deleted one, where they would be lost.
+    pub(super) fn unaware_node(&self, map: &v1::ShardMap, name: &str) -> Option<u64> {
+        let may_know_name = |node: u64, start: u64| {
+            let acked = self.acked_maps.lock().get(&node).cloned();
+            let acked = acked.filter(|acked| acked.start == start).unwrap_or_default();
+            let mut deleted = map.keyspaces.iter().filter(|it| it.revision == REVISION_DELETED);
+            // A map that the node has not acknowledged may have given the id any name.
+            deleted.any(|it| acked.keyspaces.get(&it.id).is_none_or(|known| known == name))
+        };
+        let is_reachable = |node: u64| {
+            // A node that only others reach can still lead shards, and gets new maps late.
+            self.commands.has_contact_with(NodeId(node))
+                || self.observed.lock().may_have_contact(node, Instant::now())
+        };
+        let mut stale = self.stale_nodes(map).into_iter();
+        let unaware =
+            stale.find(|(node, start)| may_know_name(*node, *start) && is_reachable(*node));
+        unaware.map(|(node, _)| node)
+    }
+}

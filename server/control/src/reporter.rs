@@ -1,0 +1,185 @@
+//! Builds this node's report, and the statuses of its replicas.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use coracle_proto::shard_map::{DEFAULT_KEYSPACE, Shard};
+use coracle_proto::{peer, v1};
+use coracle_raft::group::Group;
+use coracle_raft::host::{Host, ReplicaCondition};
+use coracle_raft::raft_status::RaftRole;
+use coracle_raft::types::Role;
+use coracle_server_base::load::Loads;
+use coracle_server_base::shard_map::MapCache;
+use coracle_server_planner::observed::contact_age;
+use coracle_server_planner::replica_status::{ABSENT, DAMAGED, STOPPED};
+use coracle_storage::ReplicaId;
+use coracle_storage_env::fs::Space;
+use prost::Message;
+use tokio::time::Instant;
+
+use super::interfaces::{IdentityStore, PeerCommands};
+use super::parts::ControllerParts;
+
+/// The part of a controller that describes its own node.
+pub(crate) struct Reporter {
+    host: Arc<Host>,
+    map: Arc<MapCache>,
+    commands: Arc<dyn PeerCommands>,
+    identity_store: Arc<dyn IdentityStore>,
+    loads: Arc<Loads>,
+    /// Start time of this node.
+    started: Instant,
+    disk_space: Arc<dyn Fn() -> Option<Space> + Send + Sync>,
+    disk_reserve: u64,
+}
+
+impl Reporter {
+    pub(crate) fn new(parts: &ControllerParts, loads: Arc<Loads>) -> Reporter {
+        Reporter {
+            host: parts.host.clone(),
+            map: parts.map.clone(),
+            commands: parts.commands.clone(),
+            identity_store: parts.identity_store.clone(),
+            loads,
+            started: Instant::now(),
+            disk_space: parts.disk_space.clone(),
+            disk_reserve: parts.disk_reserve,
+        }
+    }
+
+    /// Builds this node's report.
+    pub(crate) fn node_report(&self) -> peer::NodeReport {
+        let space = (self.disk_space)();
+        let replicas = self.replica_statuses(false);
+        let map = self.map.current();
+        let uptime = self.started.elapsed();
+        let contacts = map.iter().flat_map(|map| map.nodes()).filter_map(|node| {
+            let age = contact_age(self.commands.since_contact(node.id), uptime);
+            let silent_ms = u64::try_from(age.as_millis()).ok()?;
+            Some(peer::NodeHeard { node: node.id.0, silent_ms })
+        });
+        peer::NodeReport {
+            heard: contacts.collect(),
+            disk_free_bytes: space.map_or(0, |space| space.free_bytes),
+            disk_total_bytes: space.map_or(0, |space| space.total_bytes),
+            disk_reserve_bytes: self.disk_reserve,
+            replicas: replicas.iter().map(|status| Bytes::from(status.encode_to_vec())).collect(),
+        }
+    }
+
+    /// Returns the statuses of running replicas and of those that should run here but do not. With
+    /// `members`, leaders include their members' progress.
+    pub(crate) fn replica_statuses(&self, members: bool) -> Vec<v1::GroupStatus> {
+        let groups = self.host.groups();
+        self.loads.retain(|shard| groups.iter().any(|group| group.shard() == shard));
+        let running = groups.iter().map(|group| self.replica_status(group, members));
+        running.chain(self.lost_replicas()).collect()
+    }
+
+    /// Returns the status of a local replica.
+    pub(crate) fn replica_status(&self, group: &Group, members: bool) -> v1::GroupStatus {
+        let (status, rates) = (group.status(), self.loads.rates(group.shard()));
+        let (descriptor, merge) = (group.descriptor(), group.merge_status());
+        let (start, end) =
+            descriptor.as_ref().and_then(|descriptor| descriptor.arc).unwrap_or_default();
+        v1::GroupStatus {
+            shard: group.shard().0,
+            replica: group.replica().0,
+            role: match status.state {
+                RaftRole::Leader => "leader",
+                RaftRole::Stopped => STOPPED,
+                _ if group.is_damaged() => DAMAGED,
+                RaftRole::Follower => "follower",
+                RaftRole::Candidate => "candidate",
+                RaftRole::Learner => "learner",
+            }
+            .to_owned(),
+            term: status.term,
+            leader_node: status.leader.map_or(0, |node| node.0),
+            last_index: status.last_index.unwrap_or(0),
+            applied_index: status.applied.map_or(0, |at| at.index),
+            first_index: status.purged.map_or(0, |at| at.index + 1),
+            epoch: descriptor.map_or(0, |descriptor| descriptor.epoch),
+            state_bytes: group.state_bytes(),
+            joint: status.joint,
+            members: if members { member_statuses(group) } else { Vec::new() },
+            reads_per_second: rates.reads,
+            writes_per_second: rates.writes,
+            start,
+            end,
+            merging: merge.merging.unwrap_or(0),
+            frozen_for: merge.frozen.map_or(0, |frozen| frozen.merge),
+            frozen_at: merge.frozen.map_or(0, |frozen| frozen.index),
+            foreign_free: merge.clean_epoch.unwrap_or(0),
+            absorbed: merge.absorbed.map_or(0, |absorbed| absorbed.merge),
+            absorbed_durable: merge.absorbed.is_some_and(|absorbed| absorbed.flushed),
+        }
+    }
+
+    /// Returns the replicas that the map places here but that do not run. Only voters are reported
+    /// absent: learners may be in the middle of creation or removal.
+    fn lost_replicas(&self) -> Vec<v1::GroupStatus> {
+        let local_id = self.identity_store.identity().map(|(_, node)| node);
+        let (Some(map), Some(local_id)) = (self.map.current(), local_id) else { return Vec::new() };
+        let lost_status = |shard: &Shard| {
+            let replica = shard.replica_on(local_id)?;
+            let votes = shard.voters().any(|voter| voter.id == replica.id) && !shard.forming;
+            let role = match self.host.condition(ReplicaId(replica.id.0)) {
+                ReplicaCondition::Damaged if self.host.group(shard.id).is_none() => DAMAGED,
+                ReplicaCondition::Absent if votes && !self.awaits_split(shard) => ABSENT,
+                _ => return None,
+            };
+            Some(v1::GroupStatus {
+                shard: shard.id.0,
+                replica: replica.id.0,
+                role: role.to_owned(),
+                ..Default::default()
+            })
+        };
+        map.all_shards().filter_map(lost_status).collect()
+    }
+
+    /// Returns whether a pending split will create this shard's local replica: the local parent has
+    /// not applied the split and still covers the arc.
+    pub(crate) fn awaits_split(&self, shard: &Shard) -> bool {
+        let covers = |group: &Arc<Group>| {
+            let (descriptor, arc) = (group.descriptor(), shard.arc.as_ref());
+            let start = arc.map(|arc| arc.start().0).filter(|_| group.shard() != shard.id);
+            descriptor
+                .zip(start)
+                .is_some_and(|(descriptor, start)| descriptor.owns(DEFAULT_KEYSPACE.0, start))
+        };
+        self.host.groups().iter().any(covers)
+    }
+}
+
+/// Returns the local leader's view of a group's members; empty on a follower.
+pub(crate) fn member_statuses(group: &Group) -> Vec<v1::MemberStatus> {
+    let (status, lags) = (group.status(), group.lags());
+    let to_status = |(id, lag): (u64, coracle_raft::lag::Lag)| {
+        let member = status.members.get(&id)?;
+        let ms = |time: std::time::Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        let is_leader = Some(id) == status.leader_replica;
+        Some(v1::MemberStatus {
+            replica: id,
+            node: member.node.0,
+            role: role(member.role).into(),
+            matched_index: match is_leader {
+                true => status.last_index.unwrap_or(0),
+                false => member.matched.map_or(0, |at| at.index),
+            },
+            lag_entries: lag.entries,
+            lag_ms: ms(lag.age),
+            heard_ms: if is_leader { 0 } else { member.last_contact.map_or(u64::MAX, ms) },
+        })
+    };
+    lags.into_iter().filter_map(to_status).collect()
+}
+
+pub(crate) fn role(role: Role) -> v1::ReplicaRole {
+    match role {
+        Role::Voter => v1::ReplicaRole::Voter,
+        Role::Learner => v1::ReplicaRole::Learner,
+    }
+}
