@@ -6,16 +6,12 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use coracle_server_base::net::http_get;
 
 use crate::failure::Failure;
 
 /// Scrape timeout; a slower node is unhealthy.
 const TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Size limit of a scrape; a typical one is a few dozen kilobytes.
-const PAGE_BYTES_MAX: u64 = 16 << 20;
 
 /// Unit of CPU time in `/proc`, independent of the architecture and the kernel's tick rate.
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -27,11 +23,11 @@ pub struct Scrape(BTreeMap<String, f64>);
 impl Scrape {
     /// Scrapes a node.
     pub async fn read(http: SocketAddr) -> Result<Scrape, Failure> {
-        let page = tokio::time::timeout(TIMEOUT, get(http)).await;
+        let page = tokio::time::timeout(TIMEOUT, http_get(http, "/metrics")).await;
         let page = page.map_err(Failure::of(format!("read the metrics of {http}")))?;
         let page = page.map_err(Failure::of(format!("read the metrics of {http}")))?;
-        match page.split_once("\r\n\r\n") {
-            Some((head, body)) if head.starts_with("HTTP/1.1 200") => Ok(Scrape::parse(body)),
+        match page.status().as_u16() {
+            200 => Ok(Scrape::parse(page.body())),
             _ => Err(Failure::new(format!("{http} does not serve metrics"))),
         }
     }
@@ -67,15 +63,6 @@ impl Scrape {
             *self.0.entry(series.clone()).or_default() += value;
         }
     }
-}
-
-async fn get(http: SocketAddr) -> std::io::Result<String> {
-    let mut stream = TcpStream::connect(http).await?;
-    let request = format!("GET /metrics HTTP/1.1\r\nHost: {http}\r\nConnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).await?;
-    let mut page = String::new();
-    stream.take(PAGE_BYTES_MAX).read_to_string(&mut page).await?;
-    Ok(page)
 }
 
 /// Returns the CPU time of a process (`None` for this one), or 0 if it has exited.

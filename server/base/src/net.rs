@@ -11,10 +11,12 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 mod free;
+mod probe;
 pub mod strangers;
 pub mod peek;
 
 pub use free::{QUIET_PORTS, free_addresses, is_free};
+pub use probe::{http_get, http_get_over};
 
 /// Both directions of one connection.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}

@@ -6,8 +6,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use coracle_client::topology::ShardId;
+use coracle_server_base::net::http_get;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::{Testbed, plan, until};
 
@@ -16,10 +16,7 @@ const HARD: u64 = 1_024;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn gauge(http: std::net::SocketAddr, name: &str) -> u64 {
-    let mut stream = tokio::net::TcpStream::connect(http).await.unwrap();
-    stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.unwrap();
-    let mut page = String::new();
-    stream.read_to_string(&mut page).await.unwrap();
+    let page = http_get(http, "/metrics").await.unwrap().into_body();
     let mut values = page.lines().filter_map(|line| line.strip_prefix(name));
     values.next().unwrap_or_else(|| panic!("no {name}: {page}")).trim().parse().unwrap()
 }

@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use coracle_cli_commands::demo::ledger::Ledger;
 use coracle_cli_commands::demo::load::Load;
 use coracle_client::Client;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, copy_bidirectional};
+use coracle_server_base::net::http_get;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::python::{clean, example_dir, python};
@@ -73,13 +74,7 @@ impl Balancer {
 }
 
 async fn is_ready(http: SocketAddr) -> bool {
-    let ask = async {
-        let mut stream = TcpStream::connect(http).await?;
-        stream.write_all(b"GET /readyz HTTP/1.0\r\n\r\n").await?;
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).await.map(|_| answer)
-    };
-    matches!(ask.await, Ok(answer) if answer.starts_with(b"HTTP/1.0 200"))
+    http_get(http, "/readyz").await.is_ok_and(|response| response.status() == 200)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

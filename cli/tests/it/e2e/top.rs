@@ -10,9 +10,9 @@ use base64::engine::general_purpose::STANDARD;
 use coracle_cli_commands::encoding::hex;
 use coracle_client::admin::NewKeyspace;
 use coracle_client::{EntityRule, Keyspace};
+use coracle_server_base::net::{http_get, http_get_over};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::{Testbed, until};
@@ -81,14 +81,9 @@ async fn top_finds_hot_keys_and_names_missing_nodes() {
     bench.stop().await;
 }
 
-/// Sends an HTTP request and returns whatever arrives until the connection ends.
-async fn get_metrics(address: SocketAddr) -> String {
-    let mut stream = TcpStream::connect(address).await.unwrap();
-    stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.unwrap();
-    let mut page = Vec::new();
-    // The port for nodes may reset the connection.
-    let _ = stream.read_to_end(&mut page).await;
-    text(&page)
+/// Sends an HTTP request to the port for nodes, which may reset the connection.
+async fn call_as_stranger(peer: SocketAddr) {
+    let _ = http_get_over(TcpStream::connect(peer).await.unwrap(), "n1", "/metrics").await;
 }
 
 fn read_log(path: &Path) -> String {
@@ -142,7 +137,7 @@ async fn a_raised_log_level_returns_and_reveals_no_key_or_value() {
     // A node logs at level debug that a connection did not come from a node.
     let (first, first_log) = (specs[0].ports, specs[0].log());
     let debug_lines = || read_log(&first_log).matches("handshake failed").count();
-    get_metrics(first.peer).await;
+    call_as_stranger(first.peer).await;
     until("a debug line", LIMIT, async || debug_lines() > 0).await;
 
     marked_requests(&bench).await;
@@ -153,7 +148,7 @@ async fn a_raised_log_level_returns_and_reveals_no_key_or_value() {
     assert!(support.contains("handshake failed") && support.contains("slow request"), "{support}");
     let mut texts = vec![support, format!("{slow:?}")];
     for spec in &specs {
-        let metrics = get_metrics(spec.ports.http).await;
+        let metrics = http_get(spec.ports.http, "/metrics").await.unwrap().into_body();
         assert!(metrics.contains("coracle_requests_total"), "{metrics}");
         texts.extend([metrics, read_log(&spec.log())]);
     }
@@ -166,7 +161,7 @@ async fn a_raised_log_level_returns_and_reveals_no_key_or_value() {
     let has_returned = async || read_log(&first_log).contains("log level applies again");
     until("the configured level", LIMIT, has_returned).await;
     let before = debug_lines();
-    get_metrics(first.peer).await;
+    call_as_stranger(first.peer).await;
     assert_eq!(debug_lines(), before);
     bench.stop().await;
 }

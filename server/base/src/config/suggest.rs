@@ -7,7 +7,8 @@ pub(super) fn nearest<'a>(
 ) -> Option<&'a str> {
     let input = input.to_ascii_lowercase();
     let near = candidates.filter_map(|word| {
-        let distance = distance(&input, word);
+        // Swapping two adjacent letters counts as one edit.
+        let distance = strsim::osa_distance(&input, word);
         // Allow edits to a third of the letters; with more, any two short words match.
         (distance <= input.chars().count().max(word.chars().count()) / 3)
             .then_some((distance, word))
@@ -34,28 +35,6 @@ pub(super) fn nearest_key<'a>(
     by_name.next().or_else(|| by_part.next())
 }
 
-/// Computes the Levenshtein distance, counting an adjacent transposition as one edit.
-fn distance(left: &str, right: &str) -> usize {
-    let (left, right): (Vec<char>, Vec<char>) = (left.chars().collect(), right.chars().collect());
-    let mut two_above: Vec<usize> = Vec::new();
-    let mut above: Vec<usize> = (0..=right.len()).collect();
-    for i in 1..=left.len() {
-        let mut row = vec![i];
-        for j in 1..=right.len() {
-            let cost = usize::from(left[i - 1] != right[j - 1]);
-            let mut best = (above[j - 1] + cost).min(above[j] + 1).min(row[j - 1] + 1);
-            let swapped =
-                i > 1 && j > 1 && left[i - 1] == right[j - 2] && left[i - 2] == right[j - 1];
-            if swapped {
-                best = best.min(two_above[j - 2] + 1);
-            }
-            row.push(best);
-        }
-        two_above = std::mem::replace(&mut above, row);
-    }
-    above[right.len()]
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -76,14 +55,5 @@ mod tests {
         assert_eq!(find("server_settings.zone"), Some("node.zone"));
         assert_eq!(find("raft.heartbeat"), Some("raft.heartbeat_interval"));
         assert_eq!(find("quota.bytes"), None);
-    }
-
-    #[test]
-    fn distances() {
-        for (left, right, steps) in
-            [("", "abc", 3), ("abc", "abc", 0), ("abcd", "abdc", 1), ("kitten", "sitting", 3)]
-        {
-            assert_eq!(distance(left, right), steps, "{left} {right}");
-        }
     }
 }

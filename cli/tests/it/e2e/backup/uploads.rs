@@ -1,10 +1,8 @@
 //! Cancels a running base, and restarts a node during its upload.
 
-use std::net::SocketAddr;
-
 use coracle_cli_commands::demo::process::NodeSpec;
+use coracle_server_base::net::http_get;
 use serde_json::{Value, json};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::records;
 use super::site::{Encryption, SHARDS, Site, TIMEOUT, entries};
@@ -86,17 +84,9 @@ async fn wait_for_cleanup(site: &Site) {
 async fn metric(site: &Site, series: &str) -> Option<u64> {
     let mut highest = None;
     for spec in &site.specs {
-        let page = metrics_page(spec.ports.http).await;
+        let page = http_get(spec.ports.http, "/metrics").await.unwrap().into_body();
         let value = page.lines().find_map(|line| line.strip_prefix(series));
         highest = highest.max(value.map(|value| value.trim().parse::<u64>().unwrap()));
     }
     highest
-}
-
-async fn metrics_page(http: SocketAddr) -> String {
-    let mut stream = tokio::net::TcpStream::connect(http).await.unwrap();
-    stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.unwrap();
-    let mut page = String::new();
-    stream.read_to_string(&mut page).await.unwrap();
-    page
 }

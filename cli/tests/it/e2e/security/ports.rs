@@ -5,6 +5,7 @@ use std::io;
 use coracle_proto::credentials::NODE_NAME;
 use coracle_proto::peer::{Hello, KnownNode};
 use coracle_proto::reason::{Outcome, Reason};
+use coracle_server_base::net::http_get_over;
 use prost::Message;
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{CertificateParams, Issuer, KeyPair, date_time_ymd};
@@ -13,7 +14,6 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::cluster::{Cluster, Login, NODE};
 use super::wire::{DEADLINE, Dialer, refused};
 use crate::e2e::until;
-use crate::offline::text;
 
 /// The certificates that are no node's, and the client port's answer to each.
 const CERTIFICATES: [(&str, Reason, &str); 9] = [
@@ -149,12 +149,8 @@ async fn http_port(cluster: &Cluster) {
     }
 }
 
+/// Returns the head and the body of a page.
 async fn fetch(dialer: Dialer, path: &str) -> String {
-    let mut socket = dialer.connect().await.unwrap();
-    socket.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
-    socket.flush().await.unwrap();
-    let mut page = Vec::new();
-    // The caller checks the content, so a close without TLS's notice does not matter.
-    let _ = socket.read_to_end(&mut page).await;
-    text(&page)
+    let response = http_get_over(dialer.connect().await.unwrap(), "n1", path).await.unwrap();
+    format!("{:?}\r\n\r\n{}", response.headers(), response.body())
 }
