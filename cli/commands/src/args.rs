@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
+use coracle_proto::units::parse_duration;
 
 use coracle_client::EntityRule;
 
@@ -22,7 +23,7 @@ mod doctor;
 mod upgrade;
 pub mod tips;
 
-pub use crate::options::{ColorMode, Format, Global, parse_duration};
+pub use crate::options::{ColorMode, Format, Global};
 pub use access::{
     Access, Amounts, Audited, Cert, Erase, Explain, GrantScope, Issuer, IssuerArgs, Limit, Token,
 };

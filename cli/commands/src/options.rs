@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use coracle_proto::units::parse_duration;
 
 /// Options shared by all commands.
 #[derive(Clone, Debug, Default, Args)]
@@ -65,25 +66,4 @@ pub enum ColorMode {
     Always,
     /// No colours.
     Never,
-}
-
-/// Parses a number with its unit: `250ms`, `30s`, `5m`, `12h`, `7d`.
-pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    let invalid = || {
-        format!(
-            "invalid duration {text:?}: use a number and a unit, such as 250ms, 30s, 5m, 12h \
-             or 7d"
-        )
-    };
-    let at = text.find(|char: char| !char.is_ascii_digit()).ok_or_else(invalid)?;
-    let number: u64 = text[..at].parse().map_err(|_| invalid())?;
-    let unit_ms: u64 = match &text[at..] {
-        "ms" => 1,
-        "s" => 1_000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        "d" => 86_400_000,
-        _ => return Err(invalid()),
-    };
-    number.checked_mul(unit_ms).map(Duration::from_millis).ok_or_else(invalid)
 }

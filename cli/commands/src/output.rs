@@ -17,9 +17,9 @@ use serde::Serialize;
 use crate::failure::Failure;
 use crate::options::{ColorMode, Format, Global};
 
-pub use human::{
-    DAY_MS, bytes, count, count_of, date, duration, exact_duration, latency, plural, timestamp,
-};
+pub use coracle_proto::units::{DAY_MS, bytes, count, duration, exact_duration, latency};
+pub use coracle_proto::utc::{date, timestamp};
+pub use human::{count_of, plural};
 pub use progress::Progress;
 pub use table::{Column, render};
 

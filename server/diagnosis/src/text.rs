@@ -1,5 +1,7 @@
 //! Formats counts, lists and durations for findings.
 
+pub use coracle_proto::units::span;
+
 /// Nodes named in one sentence; more would bury the rest of it.
 const NAMES_MAX: usize = 8;
 
@@ -27,17 +29,6 @@ pub fn shards_with_verb(ids: &[u64], one: &str, many: &str) -> String {
         (_, true) => format!("{shards} and the meta group {many}"),
         (1, false) => format!("{shards} {one}"),
         (_, false) => format!("{shards} {many}"),
-    }
-}
-
-/// Formats a duration of a second or more: `40 s`, `4 min 20 s`, `3 h`.
-pub fn span(ms: u64) -> String {
-    match (ms / 60_000, ms / 1_000 % 60) {
-        (0, seconds) => format!("{seconds} s"),
-        (minutes @ ..10, seconds @ 1..) => format!("{minutes} min {seconds} s"),
-        (minutes @ ..60, _) => format!("{minutes} min"),
-        (minutes @ ..1_440, _) => format!("{} h", minutes / 60),
-        (minutes, _) => format!("{} d", minutes / 1_440),
     }
 }
 

@@ -1,5 +1,6 @@
 //! Finds the bases of a backup by their names, and selects one. It reads no object.
 
+use coracle_proto::utc::rfc3339;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use crate::bucket::Bucket;
@@ -136,17 +137,10 @@ pub fn choose(bases: &[BaseName], choice: Choice) -> Result<Chosen, Error> {
     Err(Error::Invalid(match (choice, oldest) {
         (Choice::Version(version), _) => format!("there is no base with version {version}"),
         (Choice::AtOrBefore(ms), Some(oldest)) => {
-            format!("there is no base up to {}; the oldest is of {}", utc(ms), utc(oldest))
+            format!("there is no base up to {}; the oldest is of {}", rfc3339(ms), rfc3339(oldest))
         }
         _ => "there is no complete base".to_owned(),
     }))
-}
-
-/// Formats a time as RFC 3339.
-fn utc(ms: u64) -> String {
-    let ((year, month, day), seconds) = (layout::date(ms), ms / 1000 % 86_400);
-    let (hour, minute, second) = (seconds / 3600, seconds / 60 % 60, seconds % 60);
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{:03}Z", ms % 1000)
 }
 
 /// Returns when a base of this cluster last passed a verification.

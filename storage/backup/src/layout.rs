@@ -3,6 +3,8 @@
 //! A *series* is the folder of one backup of one cluster. A `tag` is random for each uploading
 //! process, so that two processes never write different bytes under one name.
 
+use coracle_proto::utc::timestamp;
+
 /// The manifest's name within a base's folder.
 pub const MANIFEST: &str = "manifest.crb";
 
@@ -11,10 +13,7 @@ const VERSION_DIGITS: usize = 20;
 
 /// Returns the folder of a backup that a cluster created at `created_ms`.
 pub fn series(created_ms: u64, cluster_id: &str) -> String {
-    let (year, month, day) = date(created_ms);
-    let seconds = created_ms / 1000 % 86_400;
-    let (hour, minute, second) = (seconds / 3600, seconds / 60 % 60, seconds % 60);
-    format!("{year:04}{month:02}{day:02}T{hour:02}{minute:02}{second:02}Z-{cluster_id}")
+    format!("{}-{cluster_id}", timestamp(created_ms).replace(['-', ':'], ""))
 }
 
 /// Returns the folder that holds the folders of a series' bases.
@@ -91,19 +90,6 @@ pub fn is_inside(folder: &str, name: &str) -> bool {
     })
 }
 
-/// Returns the year, month and day in UTC of a time in milliseconds since 1970.
-pub fn date(ms: u64) -> (u64, u64, u64) {
-    // Howard Hinnant's `civil_from_days`: eras have 400 years, and years begin on March 1.
-    let days = ms / 86_400_000 + 719_468;
-    let (era, day_of_era) = (days / 146_097, days % 146_097);
-    let year = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year + year / 4 - year / 100);
-    let from_march = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * from_march + 2) / 5 + 1;
-    let month = (from_march + 2) % 12 + 1;
-    (era * 400 + year + u64::from(month <= 2), month, day)
-}
-
 fn parse_digits(text: &str, digits: usize) -> Option<u64> {
     let fits = text.len() == digits && text.bytes().all(|byte| byte.is_ascii_digit());
     text.parse().ok().filter(|_| fits)
@@ -145,21 +131,6 @@ mod tests {
         for name in ["a/b", "a/b/", "a/bc/d", "a/b/..", "a/b/../c", "a/b/c/d", "/a/b/c", "a/b/%2e"]
         {
             assert!(!is_inside("a/b", name), "{name}");
-        }
-    }
-
-    #[test]
-    fn dates_follow_the_calendar() {
-        let mut days = 0;
-        for year in 1970..2401_u64 {
-            let is_leap =
-                year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
-            let lengths = [31, 28 + u64::from(is_leap), 31, 30, 31, 30, 31, 31, 30, 31, 30, 31];
-            for (month, length) in (1..).zip(lengths) {
-                assert_eq!(date(days * 86_400_000), (year, month, 1));
-                days += length;
-                assert_eq!(date(days * 86_400_000 - 1), (year, month, length));
-            }
         }
     }
 }

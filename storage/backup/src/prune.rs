@@ -9,6 +9,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use coracle_proto::utc::calendar_day;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use crate::base::Base;
@@ -86,7 +87,7 @@ fn expired<'a>(bases: &[&'a BaseName], retention: Retention, now_ms: u64) -> Vec
 
 /// Numbers the calendar months consecutively.
 fn month(ms: u64) -> u64 {
-    let (year, month, _) = layout::date(ms);
+    let (year, month, _) = calendar_day(ms);
     year * 12 + month
 }
 

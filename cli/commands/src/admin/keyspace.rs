@@ -230,8 +230,9 @@ pub fn entity_text(rule: EntityRule) -> String {
 
 #[cfg(test)]
 mod tests {
+    use coracle_proto::units::parse_duration;
+
     use super::*;
-    use crate::args::parse_duration;
 
     #[test]
     fn history_format_round_trips() {

@@ -5,8 +5,9 @@ use std::path::PathBuf;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 use coracle_client::admin::access::{Mode, Role};
+use coracle_proto::units::parse_size;
 
-use super::values::{Encoding, parse_size};
+use super::values::Encoding;
 use crate::cert::CertCommand;
 
 /// Longest life of a token with an end: a century, so that its date has four digits.

@@ -4,11 +4,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args, Subcommand};
+use coracle_proto::units::parse_duration;
 
 use super::files::RecordFormat;
 use super::source::{LocationArgs, SourceArgs};
 use super::values::Encoding;
-use crate::options::parse_duration;
 
 /// See [`Command::Backup`](super::Command::Backup).
 #[derive(Debug, Subcommand)]

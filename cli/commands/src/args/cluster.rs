@@ -6,11 +6,11 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 use coracle_client::admin::OperationId;
 use coracle_client::{NodeId, ShardId};
+use coracle_proto::units::{parse_duration, parse_size};
 
 use super::data::Addressing;
 use super::top::NodeLog;
-use super::values::{parse_node, parse_shard, parse_size};
-use crate::options::parse_duration;
+use super::values::{parse_node, parse_shard};
 
 /// See [`Command::Node`](super::Command::Node).
 #[derive(Debug, Subcommand)]

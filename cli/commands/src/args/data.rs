@@ -4,9 +4,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use coracle_proto::units::parse_duration;
 
 use super::values::Encoding;
-use crate::options::parse_duration;
 
 /// The keyspace, and the encoding of keys and values.
 #[derive(Clone, Debug, Args)]

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-
-use crate::options::parse_duration;
+use coracle_proto::units::parse_duration;
 
 /// What `coracle doctor` examines.
 #[derive(Clone, Debug, Default, Args)]

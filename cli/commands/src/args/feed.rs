@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use coracle_client::queue::TaskId;
+use coracle_proto::units::parse_duration;
 
 use super::data::Addressing;
 use super::values::Encoding;
-use crate::options::parse_duration;
 
 /// See [`super::Command::Feed`].
 #[derive(Debug, Subcommand)]

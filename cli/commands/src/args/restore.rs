@@ -1,9 +1,10 @@
 //! Defines the arguments of `restore`.
 
 use clap::{ArgGroup, Args};
+use coracle_proto::units::parse_size;
 
 use super::source::SourceArgs;
-use super::values::{Encoding, parse_size};
+use super::values::Encoding;
 
 /// See [`super::Command::Restore`].
 #[derive(Debug, Args)]

@@ -1,6 +1,7 @@
 //! Parses points in time: RFC 3339 and the shorter forms that people type.
 
-use crate::output::{DAY_MS, date};
+use coracle_proto::units::DAY_MS;
+use coracle_proto::utc::day_start_ms;
 
 const MINUTE_MS: u64 = 60_000;
 
@@ -36,14 +37,7 @@ pub(super) fn parse_time(text: &str) -> Result<u64, String> {
 /// Parses `2026-12-24` into the start of that day.
 fn parse_day(text: &str) -> Option<u64> {
     let [year, month, day] = text.split('-').collect::<Vec<_>>()[..] else { return None };
-    let (year, month, day) = (number(year, 4, 9_999)?, number(month, 2, 12)?, number(day, 2, 31)?);
-    // The inverse of `date`: years start on 1 March.
-    let year = year.checked_sub(u64::from(month <= 2))?;
-    let day_of_year = (153 * ((month + 9) % 12) + 2) / 5 + day.checked_sub(1)?;
-    let days = year * 365 + year / 4 - year / 100 + year / 400 + day_of_year;
-    let ms = days.checked_sub(719_468)? * DAY_MS;
-    // A day that its month lacks comes back as another date.
-    (date(ms) == text).then_some(ms)
+    day_start_ms(number(year, 4, 9_999)?, number(month, 2, 12)?, number(day, 2, 31)?)
 }
 
 /// Parses `14:03`, `14:03:10` or `14:03:10.25`. Whole seconds include their last millisecond, so

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use coracle_client::NodeId;
+use coracle_proto::units::parse_duration;
 
 use super::values::parse_node;
-use crate::options::parse_duration;
 
 /// See [`Command::Top`](super::Command::Top).
 #[derive(Debug, Args)]

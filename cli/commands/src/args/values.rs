@@ -1,4 +1,4 @@
-//! Parses the values that several commands take: encodings, sizes, ids and entity rules.
+//! Parses the values that several commands take: encodings, ids and entity rules.
 
 use clap::ValueEnum;
 use coracle_client::{EntityRule, NodeId, ShardId};
@@ -14,23 +14,6 @@ pub enum Encoding {
     Base64,
     /// Text with \n, \t, \\ and \x00.
     Escape,
-}
-
-/// Parses a size: `64GiB`, `500MiB`, `1048576`.
-pub(super) fn parse_size(text: &str) -> Result<u64, String> {
-    let invalid = || format!("invalid size {text:?}: use 64GiB, 500MiB or a number of bytes");
-    let at = text.find(|digit: char| !digit.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(at);
-    let shift = match unit.trim() {
-        "" | "B" => 0,
-        "KiB" => 10,
-        "MiB" => 20,
-        "GiB" => 30,
-        "TiB" => 40,
-        _ => return Err(invalid()),
-    };
-    let bytes = number.parse::<u64>().ok().and_then(|number| number.checked_mul(1 << shift));
-    bytes.filter(|bytes| *bytes > 0).ok_or_else(invalid)
 }
 
 /// Parses a node id: `n3` or `3`.

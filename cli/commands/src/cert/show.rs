@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use coracle_proto::credentials::CertificateInfo;
+use coracle_proto::utc;
 use serde::Serialize;
 
 use super::authority::{hosts_of, node_name_of, now};
@@ -151,6 +152,6 @@ fn list(items: &[String]) -> String {
 
 fn end_date(row: &Description) -> String {
     let Some(end_ms) = row.expires_at_ms else { return "never".to_owned() };
-    let date = (rcgen::date_time_ymd(1970, 1, 1) + Duration::from_millis(end_ms)).date();
-    if row.expired { format!("{date} (expired)") } else { date.to_string() }
+    let date = utc::date(end_ms);
+    if row.expired { format!("{date} (expired)") } else { date }
 }

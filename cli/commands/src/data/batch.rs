@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_client::{BatchOutcome, ErrorKind, Operation, Version};
+use coracle_proto::units::parse_duration;
 use serde::Serialize;
 
 use super::kv_context::KvContext;
-use crate::args::{Batch, Encoding, Global, parse_duration, parse_increment};
+use crate::args::{Batch, Encoding, Global, parse_increment};
 use crate::encoding::{self, Text};
 use crate::failure::{Exit, Failure};
 use crate::output::Output;

@@ -4,10 +4,12 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use coracle_proto::units::{exact_bytes, exact_ms};
+
 use super::key::percent_of;
 use super::problem::{Code, Origin, Problem};
 use super::source::{Layers, Setting};
-use super::value::{Value, show_bytes, show_ms};
+use super::value::Value;
 
 /// Minimum heartbeats per lease (the maximum election timeout). With fewer, one slow disk write
 /// deposes a healthy leader.
@@ -98,7 +100,7 @@ fn socket<'a>(layers: &'a Layers, name: &str) -> Option<(&'a Setting, SocketAddr
 }
 
 fn show_duration(value: Duration) -> String {
-    show_ms(value.as_millis() as u64)
+    exact_ms(value.as_millis() as u64)
 }
 
 fn lease(layers: &Layers) -> Option<Problem> {
@@ -264,8 +266,8 @@ fn memory(layers: &Layers, memory_bytes: Option<u64>) -> Option<Problem> {
             format!(
                 "storage.memory_budget ({}) and limits.request_bytes_in_flight ({}) are more than \
                  {MEMORY_PERCENT_MAX} % of the {}MiB that this process may use",
-                show_bytes(budget),
-                show_bytes(requests),
+                exact_bytes(budget),
+                exact_bytes(requests),
                 memory >> 20
             ),
             &[budget_setting, requests_setting],
@@ -322,12 +324,12 @@ fn segments(layers: &Layers) -> Option<Problem> {
             format!(
                 "storage.log_bytes_target ({}) is less than {SEGMENTS_MIN} times \
                  storage.log_segment_bytes ({})",
-                show_bytes(target),
-                show_bytes(segment)
+                exact_bytes(target),
+                exact_bytes(segment)
             ),
             &[target_setting, segment_setting],
             "space is freed by whole segments",
-            format!("raise storage.log_bytes_target to \"{}\"", show_bytes(required)),
+            format!("raise storage.log_bytes_target to \"{}\"", exact_bytes(required)),
         )
     })
 }

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use coracle_proto::credentials::NODE_NAME;
+use coracle_proto::units::DAY_MS;
 
 use super::value::{Kind, OWN_RELEASE, RawValue, Value};
 
@@ -100,7 +101,6 @@ const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 const TIB: u64 = 1 << 40;
-const DAY_MS: u64 = 86_400_000;
 
 const fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)

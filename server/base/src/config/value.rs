@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use coracle_backup::BucketUrl;
+use coracle_proto::units::{SIZE_UNITS, TIME_UNITS, exact_bytes, exact_ms, split_number};
 use rustls::pki_types::DnsName;
 
 use super::problem::{Code, ValueError};
@@ -153,12 +154,6 @@ impl fmt::Display for RawValue<'_> {
     }
 }
 
-const SIZE_UNITS: [(&str, u64); 5] =
-    [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
-
-const TIME_UNITS: [(&str, u64); 5] =
-    [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
-
 /// Maximum length of a zone name, which appears in every node listing and in metric labels.
 const NAME_BYTES_MAX: usize = 64;
 
@@ -176,12 +171,12 @@ impl Kind {
             (Kind::Count(min, max), RawValue::Untyped(text)) => count(text, raw, *min, *max),
             (Kind::Bytes(min, max), RawValue::Text(text) | RawValue::Untyped(text)) => {
                 let bytes = parse_quantity(text, &SIZE_UNITS, SIZE_EXAMPLE)?;
-                check_range(bytes, *min, *max, show_bytes).map(Value::Bytes)
+                check_range(bytes, *min, *max, exact_bytes).map(Value::Bytes)
             }
             (Kind::Duration(min, max), RawValue::Text(text) | RawValue::Untyped(text)) => {
                 let ms = parse_quantity(text, &TIME_UNITS, TIME_EXAMPLE)?;
                 let (min, max) = (min.as_millis() as u64, max.as_millis() as u64);
-                let ms = check_range(ms, min, max, show_ms)?;
+                let ms = check_range(ms, min, max, exact_ms)?;
                 Ok(Value::Duration(Duration::from_millis(ms)))
             }
             (Kind::Bytes(..), RawValue::Number(number)) => Err(no_unit(number, SIZE_EXAMPLE)),
@@ -348,10 +343,10 @@ impl Kind {
             Kind::Bool => "true or false".to_owned(),
             Kind::Count(min, max) => format!("a whole number from {min} to {max}"),
             Kind::Bytes(min, max) => {
-                format!("a size from {} to {}", show_bytes(*min), show_bytes(*max))
+                format!("a size from {} to {}", exact_bytes(*min), exact_bytes(*max))
             }
             Kind::Duration(min, max) => {
-                let ms = |duration: &Duration| show_ms(duration.as_millis() as u64);
+                let ms = |duration: &Duration| exact_ms(duration.as_millis() as u64);
                 format!("a duration from {} to {}", ms(min), ms(max))
             }
             Kind::Listen => "\"ip:port\"; port 0 takes any free one".to_owned(),
@@ -379,8 +374,8 @@ impl fmt::Display for Value {
             Value::Text(text) => write!(f, "{}", toml::Value::from(text.as_str())),
             Value::Bool(bool) => write!(f, "{bool}"),
             Value::Count(count) => write!(f, "{count}"),
-            Value::Bytes(bytes) => write!(f, "\"{}\"", show_bytes(*bytes)),
-            Value::Duration(duration) => write!(f, "\"{}\"", show_ms(duration.as_millis() as u64)),
+            Value::Bytes(bytes) => write!(f, "\"{}\"", exact_bytes(*bytes)),
+            Value::Duration(duration) => write!(f, "\"{}\"", exact_ms(duration.as_millis() as u64)),
             Value::Listen(address) => write!(f, "\"{address}\""),
             Value::Address(address) => write!(f, "\"{address}\""),
             Value::Addresses(list) => {
@@ -393,29 +388,11 @@ impl fmt::Display for Value {
     }
 }
 
-/// `67108864` → `64MiB`: the largest unit that is exact.
-pub(super) fn show_bytes(bytes: u64) -> String {
-    show(bytes, &SIZE_UNITS, "B")
-}
-
-/// `90000` → `90s`: the largest unit that is exact.
-pub(super) fn show_ms(ms: u64) -> String {
-    show(ms, &TIME_UNITS, "ms")
-}
-
-fn show(amount: u64, units: &[(&str, u64)], zero: &str) -> String {
-    let exact = units.iter().find(|(_, unit)| amount >= *unit && amount.is_multiple_of(*unit));
-    match exact {
-        Some((name, unit)) => format!("{}{name}", amount / unit),
-        None => format!("{amount}{zero}"),
-    }
-}
-
 /// Parses an integer followed by one of `units`.
 fn parse_quantity(text: &str, units: &[(&str, u64)], example: &str) -> Result<u64, ValueError> {
     let text = text.trim();
-    let end = text.find(|char: char| !char.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = (&text[..end], text[end..].trim_start());
+    let (number, unit) = split_number(text);
+    let unit = unit.trim_start();
     if !number.is_empty() && unit.is_empty() {
         return Err(no_unit(number, example));
     }

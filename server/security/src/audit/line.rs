@@ -2,6 +2,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+pub(super) use coracle_proto::utc::rfc3339;
 use serde::Serialize;
 
 use super::event::{Entry, Kind};
@@ -104,18 +105,4 @@ pub(super) fn of_loss(count: u64, at_ms: u64, node: Option<u64>) -> String {
         ..Line::default()
     };
     line.text()
-}
-
-/// Formats milliseconds since 1970 in UTC, by Howard Hinnant's `civil_from_days`.
-pub(super) fn rfc3339(ms: u64) -> String {
-    // Years start in March here, so that a leap day comes last. An era has 400 years.
-    let days = ms / 86_400_000 + 719_468;
-    let (era, era_day) = (days / 146_097, days % 146_097);
-    let era_year = (era_day - era_day / 1_460 + era_day / 36_524 - era_day / 146_096) / 365;
-    let year_day = era_day - (365 * era_year + era_year / 4 - era_year / 100);
-    let months = (5 * year_day + 2) / 153;
-    let (month, day) = ((months + 2) % 12 + 1, year_day - (153 * months + 2) / 5 + 1);
-    let year = era * 400 + era_year + u64::from(month <= 2);
-    let (hour, minute, second) = (ms / 3_600_000 % 24, ms / 60_000 % 60, ms / 1_000 % 60);
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{:03}Z", ms % 1_000)
 }

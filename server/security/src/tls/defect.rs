@@ -3,12 +3,11 @@
 use std::fmt;
 
 use coracle_proto::credentials::CertificateInfo;
+use coracle_proto::utc::{date, time_of_day};
 use rustls::CertificateError;
 
 /// Characters quoted from a name in a certificate. Any stranger can choose it, and it is logged.
 const NAME_CHARS_MAX: usize = 100;
-
-const DAY_SECONDS: u64 = 86_400;
 
 /// What is wrong with a certificate.
 #[derive(Clone, Debug)]
@@ -68,8 +67,7 @@ impl fmt::Display for Defect {
 /// Points at the other possible cause of a validity error. Gives only the day, because a refusal is
 /// logged again whenever its text changes.
 pub(super) fn clock_note(now_ms: u64) -> String {
-    let today = format_date(now_ms / 1_000 / DAY_SECONDS);
-    format!("(unless the verifying node's clock is wrong: it shows {today})")
+    format!("(unless the verifying node's clock is wrong: it shows {})", date(now_ms))
 }
 
 fn printable(name: &str) -> String {
@@ -78,20 +76,7 @@ fn printable(name: &str) -> String {
 
 /// Formats milliseconds since 1970 as `2030-01-31 23:59:59 UTC`.
 pub fn format_time(ms: u64) -> String {
-    let (date, seconds) = (format_date(ms / 1_000 / DAY_SECONDS), ms / 1_000 % DAY_SECONDS);
-    format!("{date} {:02}:{:02}:{:02} UTC", seconds / 3_600, seconds / 60 % 60, seconds % 60)
-}
-
-/// Formats days since 1970, by Howard Hinnant's `civil_from_days`. Its years start in March, and
-/// an era has 400 of them.
-fn format_date(days: u64) -> String {
-    let (era, day) = ((days + 719_468) / 146_097, (days + 719_468) % 146_097);
-    let year = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;
-    let day = day - (365 * year + year / 4 - year / 100);
-    let month = (5 * day + 2) / 153;
-    let day = day - (153 * month + 2) / 5 + 1;
-    let (year, month) = if month < 10 { (year, month + 3) } else { (year + 1, month - 9) };
-    format!("{:04}-{month:02}-{day:02}", era * 400 + year)
+    format!("{} {} UTC", date(ms), time_of_day(ms))
 }
 
 #[cfg(test)]
