@@ -105,6 +105,7 @@ pub struct ForRestore {
 
 /// Result of [`Admin::init`].
 #[derive(Clone, Debug, Eq, PartialEq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "camelCase"))]
 pub struct Initialized {
     /// The new cluster's id.
     pub cluster_id: String,

@@ -1,6 +1,8 @@
 //! Lists the client's modules in dependency order.
 #![cfg_attr(any(doc, doctest), doc = include_str!("../README.md"))]
 
+#[cfg(feature = "serde")]
+mod json;
 pub mod topology;
 mod mark;
 pub mod answer;

@@ -59,6 +59,7 @@ pub struct DeadTask {
 
 /// The numbers of a queue's tasks.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct QueueInfo {
     /// The queue's name.
     pub name: String,

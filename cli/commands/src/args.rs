@@ -4,9 +4,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
-use coracle_proto::units::parse_duration;
-
 use coracle_client::EntityRule;
+use coracle_proto::units::parse_duration;
 
 mod values;
 mod data;

@@ -103,12 +103,17 @@ pub struct SlowRequest {
 /// One stage of a slow request.
 #[derive(Clone, Debug, Eq, PartialEq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct SlowStage {
     /// One of queue, replicate, read, tried, forwarded, pause. Later versions may add more.
     pub name: String,
     /// The node to which the request was forwarded.
     pub node: Option<NodeId>,
     /// Its duration.
+    #[cfg_attr(
+        feature = "serde",
+        serde(rename = "tookUs", serialize_with = "crate::json::micros")
+    )]
     pub took: Duration,
 }
 

@@ -34,10 +34,12 @@ pub enum Severity {
 /// One problem of one node or of the cluster.
 #[derive(Clone, Debug, Eq, PartialEq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct Finding {
     /// The problem's name, such as `disk_full`. Later versions may add more.
     pub problem: String,
     /// Its severity.
+    #[cfg_attr(feature = "serde", serde(serialize_with = "crate::json::text"))]
     pub severity: Severity,
     /// The node, such as `n3`; empty for the cluster.
     pub subject: String,
@@ -56,6 +58,7 @@ pub struct Finding {
 /// A cluster's problems, as one node sees them.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "camelCase"))]
 pub struct Diagnosis {
     /// The causes, most severe first; at most 100 findings with their consequences.
     pub findings: Vec<Finding>,

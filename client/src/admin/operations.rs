@@ -107,20 +107,24 @@ pub struct ClusterOperation {
 
 /// One move of an operation.
 #[derive(Clone, Debug, Eq, PartialEq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "camelCase"))]
 pub struct OperationMove {
     /// The shard.
     pub shard: ShardId,
     /// Node of the voter to remove.
+    #[cfg_attr(feature = "serde", serde(rename = "fromNode"))]
     pub from: Option<NodeId>,
     /// The replica to remove.
     pub from_replica: Option<ReplicaId>,
     /// Node of the new voter.
+    #[cfg_attr(feature = "serde", serde(rename = "toNode"))]
     pub to: Option<NodeId>,
     /// The new replica; `None` until it has an id.
     pub to_replica: Option<ReplicaId>,
     /// Estimated bytes to copy.
     pub bytes: u64,
     /// Current state.
+    #[cfg_attr(feature = "serde", serde(serialize_with = "crate::json::text"))]
     pub state: OperationState,
     /// Reason why the move is blocked or failed.
     pub message: String,

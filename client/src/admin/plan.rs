@@ -13,6 +13,8 @@ use crate::topology::{NodeId, ShardId};
 /// Proposed replica moves and leadership transfers. If the shard map changes, applying the plan
 /// fails with [`ErrorKind::Conflict`](crate::ErrorKind::Conflict).
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "serde", serde(rename_all = "camelCase"))]
 pub struct Plan {
     /// The cluster that the plan is for.
     pub cluster_id: String,
@@ -29,6 +31,7 @@ pub struct Plan {
     /// Estimated bytes to copy.
     pub bytes: u64,
     /// Estimated duration at the configured rate.
+    #[cfg_attr(feature = "serde", serde(rename = "estimateMs", with = "crate::json::millis"))]
     pub estimate: Duration,
     /// Problems that the plan cannot fix, with their causes.
     pub stalled: Vec<String>,
@@ -36,12 +39,15 @@ pub struct Plan {
 
 /// One replica move of a plan.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct PlannedMove {
     /// The shard.
     pub shard: ShardId,
     /// Source node; `None` if the move adds a missing voter.
+    #[cfg_attr(feature = "serde", serde(rename = "fromNode"))]
     pub from: Option<NodeId>,
     /// Target node; `None` if the move removes a surplus voter.
+    #[cfg_attr(feature = "serde", serde(rename = "toNode"))]
     pub to: Option<NodeId>,
     /// Estimated bytes to copy.
     pub bytes: u64,
@@ -49,17 +55,22 @@ pub struct PlannedMove {
 
 /// One leadership transfer of a plan.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct PlannedTransfer {
     /// The shard.
     pub shard: ShardId,
     /// The current leader, if there is one.
+    #[cfg_attr(feature = "serde", serde(rename = "fromNode"))]
     pub from: Option<NodeId>,
     /// The new leader; `None` lets the current leader choose.
+    #[cfg_attr(feature = "serde", serde(rename = "toNode"))]
     pub to: Option<NodeId>,
 }
 
 /// One node's totals before and after a plan.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "serde", serde(rename_all = "camelCase"))]
 pub struct PlannedNode {
     /// The node.
     pub node: NodeId,
@@ -76,8 +87,10 @@ pub struct PlannedNode {
     /// Bytes of the node's voters after the plan.
     pub bytes_after: u64,
     /// Keys read and written per second on the shards that the node leads.
+    #[cfg_attr(feature = "serde", serde(default))]
     pub load_before: u64,
     /// The same load after the plan.
+    #[cfg_attr(feature = "serde", serde(default))]
     pub load_after: u64,
 }
 

@@ -28,6 +28,7 @@ pub struct ReplicaPlace {
 
 /// Desired number of read replicas per shard in one zone.
 #[derive(Clone, Debug, Eq, PartialEq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct ReadReplicas {
     /// The zone. Empty means any node, in addition to the per-zone settings.
     pub zone: String,
@@ -46,6 +47,7 @@ pub struct Replicas {
 
 /// A read replica to add or remove.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct ReplicaChange {
     /// The shard.
     pub shard: ShardId,
@@ -57,6 +59,7 @@ pub struct ReplicaChange {
 
 /// Effect of a read replica setting.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct ReadReplicasSet {
     /// Replicas that will be created.
     pub made: Vec<ReplicaChange>,

@@ -48,16 +48,20 @@ pub enum MergeStep {
 
 /// Details of a split operation.
 #[derive(Clone, Debug, Eq, PartialEq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct ShardSplit {
     /// The shard.
     pub shard: ShardId,
     /// First position of the new shard.
+    #[cfg_attr(feature = "serde", serde(serialize_with = "crate::json::position"))]
     pub at: u64,
     /// Current step.
+    #[cfg_attr(feature = "serde", serde(serialize_with = "crate::json::text"))]
     pub step: SplitStep,
     /// The new shard; `None` until it has an id.
     pub child: Option<ShardId>,
     /// The new shard's replicas.
+    #[cfg_attr(feature = "serde", serde(skip))]
     pub replicas: Vec<ReplicaId>,
     /// Whether the cluster started the split automatically.
     pub automatic: bool,
@@ -65,12 +69,14 @@ pub struct ShardSplit {
 
 /// Details of a merge operation.
 #[derive(Clone, Debug, Eq, PartialEq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct ShardMerge {
     /// The surviving shard.
     pub left: ShardId,
     /// The absorbed shard.
     pub right: ShardId,
     /// Current step.
+    #[cfg_attr(feature = "serde", serde(serialize_with = "crate::json::text"))]
     pub step: MergeStep,
     /// Number of attempts that were aborted automatically for a retry.
     pub attempts: u32,

@@ -26,8 +26,10 @@ pub struct Upgrade {
 
 /// One node's part in an upgrade.
 #[derive(Clone, Debug, Eq, PartialEq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "camelCase"))]
 pub struct NodeUpgrade {
     /// The node.
+    #[cfg_attr(feature = "serde", serde(rename = "id"))]
     pub node: NodeId,
     /// The newest version that its program knows; `None` if it did not answer.
     pub newest_version: Option<u32>,

@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use bytes::Bytes;
 use coracle_client::admin::access::{ALL_KEYSPACES, Access, Policy, PolicyChanged};
-use coracle_client::{Client, Error, ErrorKind, NodeId};
+use coracle_client::{Client, Error, ErrorKind};
 use serde::Serialize;
 
 use crate::admin::client;
@@ -32,26 +32,15 @@ impl Connection {
 
 /// The result of a change of the policy.
 #[derive(Debug, Default, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(super) struct Change {
-    revision: u64,
-    changed: bool,
-    unreached_nodes: Vec<u64>,
-    warnings: Vec<String>,
-}
+#[serde(transparent)]
+pub(super) struct Change(PolicyChanged);
 
 /// Converts the result of a call that tried to do `what`.
 pub(super) fn changed(
     what: impl Display,
     result: Result<PolicyChanged, Error>,
 ) -> Result<Change, Failure> {
-    let result = result.map_err(|error| failure(what, &error))?;
-    Ok(Change {
-        revision: result.revision,
-        changed: result.changed,
-        unreached_nodes: node_numbers(&result.unreached_nodes),
-        warnings: result.warnings,
-    })
+    result.map(Change).map_err(|error| failure(what, &error))
 }
 
 impl Change {
@@ -62,7 +51,7 @@ impl Change {
         as_before: &str,
         output: &Output,
     ) -> Result<(), Failure> {
-        output.item("PolicyChange", self, || match self.changed {
+        output.item("PolicyChange", self, || match self.0.changed {
             true => printable(done),
             false => format!("nothing changed: {}", printable(as_before)),
         })?;
@@ -72,13 +61,13 @@ impl Change {
     /// Prints the warnings. Fails if the change has not reached every node.
     pub(super) fn finish(&self, output: &Output) -> Result<(), Failure> {
         output.flush()?;
-        for warning in &self.warnings {
+        for warning in &self.0.warnings {
             output.note(&format!("warning: {}", printable(warning)));
         }
-        if self.unreached_nodes.is_empty() {
+        if self.0.unreached_nodes.is_empty() {
             return Ok(());
         }
-        let nodes = node_names(&self.unreached_nodes);
+        let nodes = node_names(&self.0.unreached_nodes);
         let what = format!("the change is stored, but has not reached {nodes}");
         Err(Failure::new(Exit::Unhealthy, what).next(
             "a node uses its previous policy until it is reached: see coracle doctor, and rerun \
@@ -116,17 +105,14 @@ pub(super) fn keyspace_phrase(name: &str) -> String {
     }
 }
 
-pub(super) fn node_numbers(nodes: &[NodeId]) -> Vec<u64> {
-    nodes.iter().map(|node| node.0).collect()
-}
-
 /// Formats nodes: `n1, n3`.
-pub(super) fn node_names(nodes: &[u64]) -> String {
+pub(super) fn node_names(nodes: &[impl Display]) -> String {
     nodes.iter().map(|node| format!("n{node}")).collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]
 mod tests {
+    use coracle_client::NodeId;
     use coracle_client::testing::FakeCluster;
 
     use super::*;
@@ -135,7 +121,8 @@ mod tests {
     fn unreached_nodes_are_named_and_fail_the_command() {
         let output = Output::new(&Global::default());
         assert_eq!(Change::default().finish(&output), Ok(()));
-        let partial = Change { unreached_nodes: vec![2, 5], ..Change::default() };
+        let mut partial = Change::default();
+        partial.0.unreached_nodes.extend([NodeId(2), NodeId(5)]);
         let failure = partial.finish(&output).unwrap_err();
         assert_eq!(failure.exit, Exit::Unhealthy);
         assert!(failure.what.ends_with("has not reached n2, n5"), "{failure:?}");

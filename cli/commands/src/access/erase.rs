@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use coracle_client::NodeId;
 use coracle_client::admin::access::Erasure;
 use serde::Serialize;
 
@@ -14,7 +15,7 @@ use crate::failure::{Exit, Failure};
 use crate::output::{Column, DAY_MS, Output, date};
 use crate::prompt;
 
-use super::connection::{self, Connection, node_names, node_numbers};
+use super::connection::{self, Connection, node_names};
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -23,25 +24,15 @@ struct ErasedView {
     deleted: Summary,
     /// `None` if no node reported how soon it forgets.
     gone_by_ms: Option<u64>,
-    unreached_nodes: Vec<u64>,
+    unreached_nodes: Vec<NodeId>,
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct ErasureView {
-    keyspace: String,
-    keyspace_id: u32,
-    prefix_length: u32,
-    prefix_hash: String,
-    erased_at_ms: u64,
-}
-
-const COLUMNS: &[Column<ErasureView>] = &[
+const COLUMNS: &[Column<Erasure>] = &[
     Column::text("ERASED", |erasure| date(erasure.erased_at_ms)),
     Column::text("KEYSPACE", |erasure| erasure.keyspace.clone()),
     Column::number("LENGTH", |erasure| erasure.prefix_length.to_string()),
-    Column::text("SHA-256", |erasure| erasure.prefix_hash.clone()),
-    Column::number("ID", |erasure: &ErasureView| erasure.keyspace_id.to_string()).wide(),
+    Column::text("SHA-256", |erasure| hex(&erasure.prefix_hash)),
+    Column::number("ID", |erasure: &Erasure| erasure.keyspace_id.to_string()).wide(),
 ];
 
 /// Runs `coracle erase`.
@@ -75,7 +66,7 @@ pub async fn run(erase: Erase, global: &Global, output: &Output) -> Result<(), F
     let view = ErasedView {
         deleted,
         gone_by_ms: gone_by_ms(now_ms(), recorded.forget_after, keyspace.history),
-        unreached_nodes: node_numbers(&recorded.unreached_nodes),
+        unreached_nodes: recorded.unreached_nodes,
     };
     output.item("Erased", &view, || match view.gone_by_ms {
         Some(at) => format!("{}; the values leave the disks by {}", view.deleted.text(), day(at)),
@@ -103,25 +94,18 @@ fn day(at_ms: u64) -> String {
 
 async fn list(global: &Global, output: &Output) -> Result<(), Failure> {
     let connection = Connection::open(global).await?;
-    let view = |erasure: Erasure| ErasureView {
-        keyspace: erasure.keyspace,
-        keyspace_id: erasure.keyspace_id,
-        prefix_length: erasure.prefix_length,
-        prefix_hash: hex(&erasure.prefix_hash),
-        erased_at_ms: erasure.erased_at_ms,
-    };
-    let (mut views, mut resume_token) = (Vec::new(), None);
+    let (mut erasures, mut resume_token) = (Vec::new(), None);
     loop {
         let page = connection.access.erasures(resume_token).await;
         let page = page.map_err(|error| connection::failure("list the erasures", &error))?;
-        views.extend(page.erasures.into_iter().map(view));
+        erasures.extend(page.erasures);
         resume_token = page.resume_token;
         if resume_token.is_none() {
             break;
         }
     }
-    views.sort_by_key(|erasure| erasure.erased_at_ms);
-    output.list("ErasureList", COLUMNS, &views)
+    erasures.sort_by_key(|erasure| erasure.erased_at_ms);
+    output.list("ErasureList", COLUMNS, &erasures)
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Implements `coracle access grant`, `revoke`, `ls` and `explain`.
 
-use coracle_client::admin::access::{ALL_KEYSPACES, AuditRule, Grant, Mode, Role};
+use coracle_client::admin::access::{ALL_KEYSPACES, AuditRule, Grant, Mode, RevokedKey, Role};
 use serde::Serialize;
 
 use crate::args::{Explain, Format, Global, GrantScope};
@@ -26,22 +26,8 @@ struct PolicyView {
     revision: u64,
     mode: &'static str,
     items: Vec<GrantView>,
-    audited: Vec<AuditView>,
-    revoked: Vec<RevokedView>,
-}
-
-#[derive(Serialize)]
-struct AuditView {
-    keyspace: String,
-    reads: bool,
-    writes: bool,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct RevokedView {
-    key_hash: String,
-    names: String,
+    audited: Vec<AuditRule>,
+    revoked: Vec<RevokedKey>,
 }
 
 #[derive(Serialize)]
@@ -112,28 +98,20 @@ pub(super) async fn list(global: &Global, output: &Output) -> Result<(), Failure
     policy.grants.sort_by(|a, b| {
         (&a.principal, &a.keyspace, &a.prefix).cmp(&(&b.principal, &b.keyspace, &b.prefix))
     });
-    let audit_view = |rule: &AuditRule| AuditView {
-        keyspace: rule.keyspace.clone(),
-        reads: rule.reads,
-        writes: rule.writes,
-    };
-    let revoked = policy.revoked.into_iter();
     let view = PolicyView {
         revision: policy.revision,
         mode: policy.mode.as_str(),
         items: policy.grants.iter().map(view).collect(),
-        audited: policy.audit_rules.iter().map(audit_view).collect(),
-        revoked: revoked
-            .map(|key| RevokedView { key_hash: key.key_hash.to_string(), names: key.names })
-            .collect(),
+        audited: policy.audit_rules,
+        revoked: policy.revoked,
     };
     if output.format() == Format::Json {
         return output.item("GrantList", &view, String::new);
     }
     output.list("GrantList", COLUMNS, &view.items)?;
     output.flush()?;
-    policy.audit_rules.iter().for_each(|rule| output.note(&audit_text(rule)));
-    for RevokedView { key_hash, names } in &view.revoked {
+    view.audited.iter().for_each(|rule| output.note(&audit_text(rule)));
+    for RevokedKey { key_hash, names, .. } in &view.revoked {
         output.note(&format!("revoked: {} (key {key_hash})", printable(names)));
     }
     mode_notice(policy.mode).iter().for_each(|notice| output.note(notice));

@@ -27,12 +27,9 @@ const ID_BYTES: usize = 6;
 const SECRET_BYTES: usize = 32;
 
 #[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
 struct TokenView {
-    name: String,
-    id: String,
-    created_at_ms: u64,
-    expires_at_ms: Option<u64>,
+    #[serde(flatten)]
+    info: TokenInfo,
     expired: bool,
 }
 
@@ -50,10 +47,10 @@ struct NewTokenView<'a> {
 }
 
 const COLUMNS: &[Column<TokenView>] = &[
-    Column::text("NAME", |token| token.name.clone()),
-    Column::text("ID", |token| token.id.clone()),
-    Column::text("CREATED", |token| date(token.created_at_ms)),
-    Column::text("EXPIRES", |token| match token.expires_at_ms {
+    Column::text("NAME", |token| token.info.name.clone()),
+    Column::text("ID", |token| token.info.id.clone()),
+    Column::text("CREATED", |token| date(token.info.created_at_ms)),
+    Column::text("EXPIRES", |token| match token.info.expires_at_ms {
         None => "never".to_owned(),
         Some(at) if token.expired => format!("{} (expired)", date(at)),
         Some(at) => date(at),
@@ -67,12 +64,9 @@ pub(super) async fn run(command: Token, global: &Global, output: &Output) -> Res
             let mut tokens = Connection::open(global).await?.policy().await?.tokens;
             tokens.sort_by_key(|token| (token.name.clone(), token.created_at_ms));
             let now = now_ms();
-            let view = |token: TokenInfo| TokenView {
-                name: token.name,
-                id: token.id,
-                created_at_ms: token.created_at_ms,
-                expires_at_ms: token.expires_at_ms,
-                expired: token.expires_at_ms.is_some_and(|at| at <= now),
+            let view = |info: TokenInfo| TokenView {
+                expired: info.expires_at_ms.is_some_and(|at| at <= now),
+                info,
             };
             output.list("TokenList", COLUMNS, &tokens.into_iter().map(view).collect::<Vec<_>>())
         }

@@ -26,15 +26,6 @@ const CONNECT_BACKOFF: Duration = Duration::from_millis(200);
 /// Delay before `init` reports what it is waiting for. If all nodes are up, it finishes sooner.
 const NOTICE_DELAY: Duration = Duration::from_secs(1);
 
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct InitView {
-    cluster_id: String,
-    shards: u32,
-    replicas: u32,
-    warnings: Vec<String>,
-}
-
 /// Bootstraps a cluster.
 pub async fn init(init: args::Init, global: &Global, output: &Output) -> Result<(), Failure> {
     let target = resolve(global, &EnvVars::read())?;
@@ -104,14 +95,8 @@ fn print_initialized(result: Initialized, closed: bool, output: &Output) -> Resu
     for warning in &result.warnings {
         output.note(&format!("warning: {}", printable(warning)));
     }
-    let view = InitView {
-        cluster_id: result.cluster_id,
-        shards: result.shards,
-        replicas: result.replicas,
-        warnings: result.warnings,
-    };
-    output.item("Cluster", &view, || {
-        let InitView { cluster_id, shards, replicas, .. } = &view;
+    output.item("Cluster", &result, || {
+        let Initialized { cluster_id, shards, replicas, .. } = &result;
         let shards = count_of(u64::from(*shards), "shard");
         let replicas = count_of(u64::from(*replicas), "replica");
         let next = match closed {

@@ -6,8 +6,9 @@ use std::time::Duration;
 use coracle_client::Client;
 use coracle_client::admin::{
     ClusterOperation, Control, Job, OperationId, OperationKind, OperationMove, PlannedTransfer,
+    ShardMerge, ShardSplit,
 };
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use crate::args::{Format, Global, Operation, OperationArg};
 use crate::failure::{Exit, Failure};
@@ -43,70 +44,14 @@ pub struct OperationView {
     message: String,
     undoes: Option<u64>,
     /// Set for a split.
-    split: Option<SplitView>,
+    split: Option<ShardSplit>,
     /// Set for a merge.
-    merge: Option<MergeView>,
+    merge: Option<ShardMerge>,
     /// Set for a job.
     #[serde(skip_serializing_if = "Option::is_none")]
     job: Option<JobDetails>,
-    moves: Vec<MoveView>,
-    transfers: Vec<TransferView>,
-}
-
-#[derive(Serialize)]
-struct SplitView {
-    shard: u64,
-    /// The first position of the new shard, as 16 hex digits.
-    at: String,
-    /// One of plan, split, done.
-    step: String,
-    /// The new shard, once it has an id.
-    child: Option<u64>,
-    automatic: bool,
-}
-
-#[derive(Serialize)]
-struct MergeView {
-    left: u64,
-    right: u64,
-    /// One of gather, prepare, freeze, absorb, flush, end, cancel, done.
-    step: String,
-    /// Number of times the merge was cancelled automatically for a retry.
-    attempts: u32,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct MoveView {
-    shard: u64,
-    from_node: Option<u64>,
-    from_replica: Option<u64>,
-    to_node: Option<u64>,
-    to_replica: Option<u64>,
-    bytes: u64,
-    state: String,
-    message: String,
-    attempts: u32,
-}
-
-/// JSON form of a leadership transfer.
-#[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct TransferView {
-    pub(super) shard: u64,
-    pub(super) from_node: Option<u64>,
-    pub(super) to_node: Option<u64>,
-}
-
-impl TransferView {
-    /// Converts a transfer to its JSON form.
-    pub fn of(transfer: &PlannedTransfer) -> TransferView {
-        TransferView {
-            shard: transfer.shard.0,
-            from_node: transfer.from.map(|node| node.0),
-            to_node: transfer.to.map(|node| node.0),
-        }
-    }
+    moves: Vec<OperationMove>,
+    transfers: Vec<PlannedTransfer>,
 }
 
 /// Columns of the operations table.
@@ -351,22 +296,11 @@ pub fn view(operation: &ClusterOperation, now_ms: u64) -> OperationView {
         node: operation.node.map(|node| node.0),
         message: operation.message.clone(),
         undoes: operation.undoes.map(|id| id.0),
-        split: operation.split.as_ref().map(|split| SplitView {
-            shard: split.shard.0,
-            at: format!("{:016x}", split.at),
-            step: split.step.to_string(),
-            child: split.child.map(|child| child.0),
-            automatic: split.automatic,
-        }),
-        merge: operation.merge.as_ref().map(|merge| MergeView {
-            left: merge.left.0,
-            right: merge.right.0,
-            step: merge.step.to_string(),
-            attempts: merge.attempts,
-        }),
+        split: operation.split.clone(),
+        merge: operation.merge.clone(),
         job: None,
-        moves: operation.moves.iter().map(move_view).collect(),
-        transfers: operation.transfers.iter().map(TransferView::of).collect(),
+        moves: operation.moves.clone(),
+        transfers: operation.transfers.clone(),
     }
 }
 
@@ -384,19 +318,5 @@ pub fn job_view(job: &Job, now_ms: u64) -> OperationView {
         message: job.message.clone(),
         job: Some(JobDetails::of(job)),
         ..OperationView::default()
-    }
-}
-
-fn move_view(replica_move: &OperationMove) -> MoveView {
-    MoveView {
-        shard: replica_move.shard.0,
-        from_node: replica_move.from.map(|node| node.0),
-        from_replica: replica_move.from_replica.map(|replica| replica.0),
-        to_node: replica_move.to.map(|node| node.0),
-        to_replica: replica_move.to_replica.map(|replica| replica.0),
-        bytes: replica_move.bytes,
-        state: replica_move.state.to_string(),
-        message: replica_move.message.clone(),
-        attempts: replica_move.attempts,
     }
 }

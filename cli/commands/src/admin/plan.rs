@@ -1,17 +1,14 @@
-//! Converts rebalance plans to text and to and from JSON. `rebalance apply` reads the output of
+//! Formats rebalance plans as text, and parses their JSON. `rebalance apply` reads the output of
 //! `rebalance plan -o json`.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
-use coracle_client::admin::{Plan, PlannedMove, PlannedNode, PlannedTransfer};
-use coracle_client::{ClusterMap, NodeId, ShardId};
-use serde::{Deserialize, Serialize};
+use coracle_client::admin::{Plan, PlannedMove, PlannedNode};
+use coracle_client::{ClusterMap, NodeId};
+use serde::Deserialize;
 
 use crate::failure::Failure;
 use crate::output::{Column, bytes, duration, plural, render};
-
-use super::operation::TransferView;
 
 /// The `kind` field of a plan's JSON document.
 pub const KIND: &str = "RebalancePlan";
@@ -19,50 +16,6 @@ pub const KIND: &str = "RebalancePlan";
 /// Maximum number of moves listed individually. Larger plans are summarized by node pair, except
 /// with `-o wide`.
 const MOVES_SHOWN: usize = 12;
-
-/// JSON form of a plan.
-#[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct PlanView {
-    cluster_id: String,
-    epoch: u64,
-    moves: Vec<MoveView>,
-    transfers: Vec<TransferView>,
-    nodes: Vec<NodeView>,
-    /// Lower bound on the moves of any plan with the same result.
-    moves_min: u32,
-    bytes: u64,
-    estimate_ms: u64,
-    stalled: Vec<String>,
-}
-
-#[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct MoveView {
-    shard: u64,
-    /// `None` if the move adds a missing voter.
-    from_node: Option<u64>,
-    /// `None` if the move removes a surplus voter.
-    to_node: Option<u64>,
-    bytes: u64,
-}
-
-#[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct NodeView {
-    node: u64,
-    replicas_before: u32,
-    replicas_after: u32,
-    leaders_before: u32,
-    leaders_after: u32,
-    bytes_before: u64,
-    bytes_after: u64,
-    /// Keys per second on the shards that the node leads.
-    #[serde(default)]
-    load_before: u64,
-    #[serde(default)]
-    load_after: u64,
-}
 
 /// The envelope of a JSON document, for parsing.
 #[derive(Deserialize)]
@@ -92,92 +45,19 @@ fn change<T: PartialEq>(before: T, after: T, text: impl Fn(&T) -> String) -> Str
     }
 }
 
-impl PlanView {
-    /// Converts a plan to its JSON form.
-    pub fn of(plan: &Plan) -> PlanView {
-        let id = |node: Option<NodeId>| node.map(|node| node.0);
-        let planned = |planned: &PlannedMove| MoveView {
-            shard: planned.shard.0,
-            from_node: id(planned.from),
-            to_node: id(planned.to),
-            bytes: planned.bytes,
-        };
-        let node = |node: &PlannedNode| NodeView {
-            node: node.node.0,
-            replicas_before: node.replicas_before,
-            replicas_after: node.replicas_after,
-            leaders_before: node.leaders_before,
-            leaders_after: node.leaders_after,
-            bytes_before: node.bytes_before,
-            bytes_after: node.bytes_after,
-            load_before: node.load_before,
-            load_after: node.load_after,
-        };
-        PlanView {
-            cluster_id: plan.cluster_id.clone(),
-            epoch: plan.epoch,
-            moves: plan.moves.iter().map(planned).collect(),
-            transfers: plan.transfers.iter().map(TransferView::of).collect(),
-            nodes: plan.nodes.iter().map(node).collect(),
-            moves_min: plan.moves_min,
-            bytes: plan.bytes,
-            estimate_ms: plan.estimate.as_millis() as u64,
-            stalled: plan.stalled.clone(),
-        }
+/// Parses a plan's JSON document.
+pub fn parse(text: &[u8]) -> Result<Plan, Failure> {
+    let invalid = |why: String| {
+        Failure::usage(format!("invalid plan: {why}"))
+            .next("create one with: coracle rebalance plan -o json >plan.json")
+    };
+    let read = serde_json::from_slice::<Document>(text);
+    let document = read.map_err(|error| invalid(error.to_string()))?;
+    if document.kind != KIND {
+        return Err(invalid(format!("it is a {}", document.kind)));
     }
-
-    /// Parses a plan's JSON document.
-    pub fn parse(text: &[u8]) -> Result<PlanView, Failure> {
-        let invalid = |why: String| {
-            Failure::usage(format!("invalid plan: {why}"))
-                .next("create one with: coracle rebalance plan -o json >plan.json")
-        };
-        let read = serde_json::from_slice::<Document>(text);
-        let document = read.map_err(|error| invalid(error.to_string()))?;
-        if document.kind != KIND {
-            return Err(invalid(format!("it is a {}", document.kind)));
-        }
-        let content = serde_json::Value::Object(document.content);
-        serde_json::from_value(content).map_err(|error| invalid(error.to_string()))
-    }
-
-    /// Converts the JSON form back to a plan.
-    pub fn into_plan(self) -> Plan {
-        let id = |node: Option<u64>| node.map(NodeId);
-        let planned = |planned: MoveView| PlannedMove {
-            shard: ShardId(planned.shard),
-            from: id(planned.from_node),
-            to: id(planned.to_node),
-            bytes: planned.bytes,
-        };
-        let transfer = |transfer: TransferView| PlannedTransfer {
-            shard: ShardId(transfer.shard),
-            from: id(transfer.from_node),
-            to: id(transfer.to_node),
-        };
-        let node = |node: NodeView| PlannedNode {
-            node: NodeId(node.node),
-            replicas_before: node.replicas_before,
-            replicas_after: node.replicas_after,
-            leaders_before: node.leaders_before,
-            leaders_after: node.leaders_after,
-            bytes_before: node.bytes_before,
-            bytes_after: node.bytes_after,
-            load_before: node.load_before,
-            load_after: node.load_after,
-        };
-        Plan {
-            cluster_id: self.cluster_id,
-            epoch: self.epoch,
-            moves: self.moves.into_iter().map(planned).collect(),
-            transfers: self.transfers.into_iter().map(transfer).collect(),
-            nodes: self.nodes.into_iter().map(node).collect(),
-            moves_min: self.moves_min,
-            bytes: self.bytes,
-            estimate: Duration::from_millis(self.estimate_ms),
-            stalled: self.stalled,
-        }
-    }
+    let content = serde_json::Value::Object(document.content);
+    serde_json::from_value(content).map_err(|error| invalid(error.to_string()))
 }
 
 /// Returns the plan without removed nodes that hold no replicas.
@@ -282,6 +162,8 @@ fn spread(plan: &Plan, count: impl Fn(&PlannedNode) -> u32) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use coracle_client::topology::NodeState;
 
     use super::super::health::tests::map;

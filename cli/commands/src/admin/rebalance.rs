@@ -18,7 +18,7 @@ use crate::prompt;
 
 use super::cluster_state::ClusterState;
 use super::operation::{self, OperationView};
-use super::plan::{self, PlanView};
+use super::plan;
 use super::progress::now_ms;
 use super::{client, wait};
 
@@ -99,7 +99,7 @@ async fn create_plan(client: &Client, options: &PlanOptions) -> Result<Plan, Fai
 async fn show(plan: &Plan, client: &Client, output: &Output) -> Result<(), Failure> {
     let wide = output.format() == Format::Wide;
     let displayed = plan_for_display(plan, client).await?;
-    output.item(plan::KIND, &PlanView::of(plan), || plan::text(&displayed, wide))
+    output.item(plan::KIND, plan, || plan::text(&displayed, wide))
 }
 
 /// Returns the plan without removed nodes, for display.
@@ -222,7 +222,7 @@ fn read_plan(path: &Path) -> Result<Plan, Failure> {
             .and_then(|file| file.take(PLAN_BYTES_MAX).read_to_end(&mut text)),
     };
     read.map_err(|error| Failure::io("read", path, &error))?;
-    PlanView::parse(&text).map(PlanView::into_plan)
+    plan::parse(&text)
 }
 
 /// Asks for confirmation on the terminal. Scripts must pass `--yes`.

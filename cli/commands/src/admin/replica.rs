@@ -4,7 +4,9 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use coracle_client::admin::{MemberStatus, ReplicaChange, ReplicaPlace, Replicas};
+use coracle_client::admin::{
+    MemberStatus, ReadReplicas, ReadReplicasSet, ReplicaChange, ReplicaPlace, Replicas,
+};
 use coracle_client::{Client, NodeId, ShardId};
 use serde::Serialize;
 
@@ -64,33 +66,17 @@ struct SetView {
     zone: String,
     learners: u32,
     dry_run: bool,
-    made: Vec<ChangeView>,
-    removed: Vec<ChangeView>,
-    warnings: Vec<String>,
+    #[serde(flatten)]
+    changes: ReadReplicasSet,
 }
 
-/// The read replica setting of one zone.
-#[derive(Serialize)]
-struct RuleView {
-    /// Empty means any zone.
-    zone: String,
-    learners: u32,
-}
-
-const RULE_COLUMNS: &[Column<RuleView>] = &[
+const RULE_COLUMNS: &[Column<ReadReplicas>] = &[
     Column::text("ZONE", |rule| match rule.zone.as_str() {
         "" => "any".to_owned(),
         zone => zone.to_owned(),
     }),
     Column::number("READ REPLICAS PER SHARD", |rule| rule.learners.to_string()),
 ];
-
-#[derive(Serialize)]
-struct ChangeView {
-    shard: u64,
-    node: u64,
-    replica: Option<u64>,
-}
 
 /// Runs a `replica` subcommand.
 pub async fn run(command: Replica, global: &Global, output: &Output) -> Result<(), Failure> {
@@ -179,11 +165,11 @@ pub fn view(placed: &ReplicaPlace, cluster: &ClusterState) -> ReplicaView {
 }
 
 /// Returns the configured number of read replicas per zone.
-async fn rules(client: &Client) -> Result<Vec<RuleView>, Failure> {
+async fn rules(client: &Client) -> Result<Vec<ReadReplicas>, Failure> {
     let replicas = client.admin().replicas().await;
     let replicas = replicas.map_err(|error| Failure::call("read the shard map", &error))?;
     let nonzero = replicas.read_replicas.into_iter().filter(|rule| rule.learners > 0);
-    Ok(nonzero.map(|rule| RuleView { zone: rule.zone, learners: rule.learners }).collect())
+    Ok(nonzero.collect())
 }
 
 /// Rejects an unknown zone. A mistyped one would get no replicas and cause a permanent warning.
@@ -222,19 +208,7 @@ async fn set(
     for warning in &response.warnings {
         output.note(&format!("warning: {warning}"));
     }
-    let change = |change: &ReplicaChange| ChangeView {
-        shard: change.shard.0,
-        node: change.node.0,
-        replica: change.replica.map(|replica| replica.0),
-    };
-    let view = SetView {
-        zone: zone.to_owned(),
-        learners,
-        dry_run,
-        made: response.made.iter().map(change).collect(),
-        removed: response.removed.iter().map(change).collect(),
-        warnings: response.warnings,
-    };
+    let view = SetView { zone: zone.to_owned(), learners, dry_run, changes: response };
     // Each zone has a separate setting.
     let zone_rules = match learners == 0 && zone.is_empty() && !output.is_json() {
         true => rules(client).await?,
@@ -242,23 +216,23 @@ async fn set(
     };
     output.item("ReadReplicas", &view, || {
         let location = if zone.is_empty() { "any zone".to_owned() } else { format!("zone {zone}") };
-        let (created, removed) = (view.made.len(), view.removed.len());
+        let (created, removed) = (view.changes.made.len(), view.changes.removed.len());
         let verb = if dry_run { "would be" } else { "will be" };
         let noun = if learners == 1 { "read replica" } else { "read replicas" };
         let mut lines = vec![format!(
             "{learners} {noun} per shard in {location}: {created} {verb} created, {removed} removed"
         )];
-        let name = |sign: char, change: &ChangeView| {
+        let name = |sign: char, change: &ReplicaChange| {
             format!("{sign} shard {} on n{}", change.shard, change.node)
         };
         if dry_run {
-            lines.extend(view.made.iter().map(|change| name('+', change)));
-            lines.extend(view.removed.iter().map(|change| name('-', change)));
+            lines.extend(view.changes.made.iter().map(|change| name('+', change)));
+            lines.extend(view.changes.removed.iter().map(|change| name('-', change)));
         } else if created + removed > 0 {
             lines.push("Next: coracle replica ls".to_owned());
         }
         lines.extend(zone_rules.iter().filter(|rule| !rule.zone.is_empty()).map(|rule| {
-            let RuleView { zone, learners } = rule;
+            let ReadReplicas { zone, learners } = rule;
             format!("zone {zone} keeps {learners}: coracle replica set --learners 0 --zone {zone}")
         }));
         lines.join("\n")

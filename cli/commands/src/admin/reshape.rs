@@ -1,6 +1,6 @@
 //! Implements `coracle shard split` and `coracle shard merge`.
 
-use coracle_client::admin::SplitAt;
+use coracle_client::admin::{PlannedMove, SplitAt};
 use coracle_client::{Client, ShardId};
 use serde::Serialize;
 
@@ -50,16 +50,7 @@ struct MergeView {
     start: String,
     /// Exclusive end of the arc. 0 means the end of the ring.
     end: String,
-    moves: Vec<MoveView>,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct MoveView {
-    shard: u64,
-    from_node: Option<u64>,
-    to_node: Option<u64>,
-    bytes: u64,
+    moves: Vec<PlannedMove>,
 }
 
 /// Runs `coracle shard split`.
@@ -136,18 +127,12 @@ pub(super) async fn merge(
     let what = format!("merge shards {left} and {right}");
     let response = response.map_err(|error| operation::start_failure(what, &error))?;
     let Some(operation) = response.operation else {
-        let moves = response.moves.iter().map(|planned| MoveView {
-            shard: planned.shard.0,
-            from_node: planned.from.map(|node| node.0),
-            to_node: planned.to.map(|node| node.0),
-            bytes: planned.bytes,
-        });
         let view = MergeView {
             left: left.0,
             right: right.0,
             start: format!("{:016x}", response.start),
             end: format!("{:016x}", response.end),
-            moves: moves.collect(),
+            moves: response.moves,
         };
         return output.item("ShardMerge", &view, || {
             let moves = plural(view.moves.len(), "replica", "replicas");

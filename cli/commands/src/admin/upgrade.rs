@@ -18,17 +18,7 @@ struct UpgradeView {
     active_version: u32,
     newest_version: u32,
     can_finalize: bool,
-    nodes: Vec<NodeView>,
-}
-
-/// The versions are `None` if the node did not answer.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct NodeView {
-    id: u64,
-    newest_version: Option<u32>,
-    marked_version: Option<u32>,
-    obstacle: Option<String>,
+    nodes: Vec<NodeUpgrade>,
 }
 
 #[derive(Serialize)]
@@ -38,8 +28,8 @@ struct FinalizedView {
     changed: bool,
 }
 
-const COLUMNS: &[Column<NodeView>] = &[
-    Column::text("NODE", |node| format!("n{}", node.id)),
+const COLUMNS: &[Column<NodeUpgrade>] = &[
+    Column::text("NODE", |node| format!("n{}", node.node)),
     Column::number("KNOWS", |node| version_text(node.newest_version)),
     Column::number("MARKED", |node| version_text(node.marked_version)),
 ];
@@ -97,17 +87,11 @@ async fn finalize(
 }
 
 fn view(upgrade: Upgrade) -> UpgradeView {
-    let node = |node: NodeUpgrade| NodeView {
-        id: node.node.0,
-        newest_version: node.newest_version,
-        marked_version: node.marked_version,
-        obstacle: node.obstacle,
-    };
     UpgradeView {
         active_version: upgrade.active_version,
         newest_version: upgrade.newest_version,
         can_finalize: upgrade.can_finalize(),
-        nodes: upgrade.nodes.into_iter().map(node).collect(),
+        nodes: upgrade.nodes,
     }
 }
 

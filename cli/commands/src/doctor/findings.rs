@@ -19,52 +19,31 @@ const COLUMNS: usize = 100;
 pub struct DiagnosisView {
     /// Whether a node answered and no finding needs action.
     healthy: bool,
-    findings: Vec<FindingView>,
-    omitted: u32,
-    /// The node that made the diagnosis; `None` before init, or if this program made it.
-    node: Option<u64>,
-    cluster_id: String,
-    nodes: u32,
-    nodes_heard: u32,
-    shards: u32,
+    /// Its `node` is also `None` if this program made it.
+    #[serde(flatten)]
+    diagnosis: Diagnosis,
     #[serde(skip)]
     lists_shards: bool,
-}
-
-#[derive(Serialize)]
-struct FindingView {
-    problem: String,
-    /// One of critical, warning, info.
-    severity: String,
-    subject: String,
-    shards: Vec<u64>,
-    evidence: String,
-    command: String,
-    advice: String,
-    consequences: Vec<FindingView>,
 }
 
 impl DiagnosisView {
     /// Converts a diagnosis, and adds the connection flags of `global` to its commands.
     pub fn of(diagnosis: &Diagnosis, global: &Global) -> DiagnosisView {
+        let mut diagnosis = diagnosis.clone();
+        add_flags(&mut diagnosis.findings, global);
         DiagnosisView {
             healthy: diagnosis.is_healthy() && diagnosis.nodes_heard > 0,
-            findings: diagnosis.findings.iter().map(|it| FindingView::of(it, global)).collect(),
-            omitted: diagnosis.omitted,
-            node: diagnosis.node.map(|node| node.0),
-            cluster_id: diagnosis.cluster_id.clone(),
-            nodes: diagnosis.nodes,
-            nodes_heard: diagnosis.nodes_heard,
-            shards: diagnosis.shards,
+            diagnosis,
             lists_shards: global.output == Format::Wide,
         }
     }
 
     /// Formats the findings, or one line if there are none.
     pub fn text(&self) -> String {
-        let mut blocks: Vec<String> = self.findings.iter().map(|it| self.block(it)).collect();
-        if self.omitted > 0 {
-            let more = count_of(u64::from(self.omitted), "more finding");
+        let Diagnosis { findings, omitted, .. } = &self.diagnosis;
+        let mut blocks: Vec<String> = findings.iter().map(|it| self.block(it)).collect();
+        if *omitted > 0 {
+            let more = count_of(u64::from(*omitted), "more finding");
             blocks.push(format!("and {more}: fix these first, then run coracle doctor again"));
         }
         if self.healthy {
@@ -74,21 +53,22 @@ impl DiagnosisView {
     }
 
     fn summary(&self) -> String {
-        let nodes = count_of(u64::from(self.nodes), "node");
-        match self.nodes_heard < self.nodes {
-            true => format!("nothing to do, but only {} of {nodes} answered", self.nodes_heard),
-            false => format!("healthy: {nodes}, {}", count_of(u64::from(self.shards), "shard")),
+        let Diagnosis { nodes, nodes_heard, shards, .. } = self.diagnosis;
+        let all = count_of(u64::from(nodes), "node");
+        match nodes_heard < nodes {
+            true => format!("nothing to do, but only {nodes_heard} of {all} answered"),
+            false => format!("healthy: {all}, {}", count_of(u64::from(shards), "shard")),
         }
     }
 
     /// Formats a cause with its consequences and its remedy.
-    fn block(&self, cause: &FindingView) -> String {
-        let mut lines = vec![cause.headline()];
+    fn block(&self, cause: &Finding) -> String {
+        let mut lines = vec![headline(cause)];
         if self.lists_shards && !cause.shards.is_empty() {
-            let shards: Vec<String> = cause.shards.iter().map(u64::to_string).collect();
+            let shards: Vec<String> = cause.shards.iter().map(ToString::to_string).collect();
             lines.push(format!("  shards: {}", shards.join(", ")));
         }
-        lines.extend(cause.consequences.iter().map(|it| format!("  causes {}", it.headline())));
+        lines.extend(cause.consequences.iter().map(|it| format!("  causes {}", headline(it))));
         if !cause.advice.is_empty() {
             // Beside a command, the advice is its precondition or an alternative.
             let label = if cause.command.is_empty() { "do" } else { "note" };
@@ -105,24 +85,15 @@ impl DiagnosisView {
     }
 }
 
-impl FindingView {
-    fn of(finding: &Finding, global: &Global) -> FindingView {
-        let consequences = finding.consequences.iter();
-        FindingView {
-            problem: finding.problem.clone(),
-            severity: finding.severity.to_string(),
-            subject: finding.subject.clone(),
-            shards: finding.shards.iter().map(|shard| shard.0).collect(),
-            evidence: finding.evidence.clone(),
-            command: with_flags(&finding.command, global),
-            advice: finding.advice.clone(),
-            consequences: consequences.map(|it| FindingView::of(it, global)).collect(),
-        }
+fn add_flags(findings: &mut [Finding], global: &Global) {
+    for finding in findings {
+        finding.command = with_flags(&finding.command, global);
+        add_flags(&mut finding.consequences, global);
     }
+}
 
-    fn headline(&self) -> String {
-        let FindingView { problem, subject, evidence, .. } = self;
-        let space = if subject.is_empty() { "" } else { " " };
-        format!("{} {problem}{space}{subject}: {evidence}", self.severity.to_uppercase())
-    }
+fn headline(finding: &Finding) -> String {
+    let Finding { problem, subject, evidence, .. } = finding;
+    let space = if subject.is_empty() { "" } else { " " };
+    format!("{} {problem}{space}{subject}: {evidence}", finding.severity.to_string().to_uppercase())
 }

@@ -14,14 +14,6 @@ use crate::output::{Column, Output, count, count_of, timestamp};
 const RETRY_BATCH: u64 = 256;
 
 #[derive(Serialize)]
-struct QueueView {
-    name: String,
-    due: u64,
-    later: u64,
-    dead: u64,
-}
-
-#[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct DeadView {
     id: String,
@@ -38,7 +30,7 @@ struct RetryView<'a> {
     retried: u64,
 }
 
-const COLUMNS: &[Column<QueueView>] = &[
+const COLUMNS: &[Column<QueueInfo>] = &[
     Column::text("NAME", |queue| queue.name.clone()),
     Column::number("DUE", |queue| count(queue.due)),
     Column::number("LATER", |queue| count(queue.later)),
@@ -59,13 +51,12 @@ pub(super) async fn run(command: Queue, global: &Global, output: &Output) -> Res
         Queue::Create { name } => {
             let (queue, what) = (client.queue(name.as_str()), format!("create queue {name:?}"));
             queue.create().await.map_err(|error| failures::change(what, &error))?;
-            let view = QueueView::of(info(&queue, &name).await?);
-            output.item("Queue", &view, || format!("queue {name} is ready"))
+            let created = info(&queue, &name).await?;
+            output.item("Queue", &created, || format!("queue {name} is ready"))
         }
         Queue::Ls => {
             let listed = failures::list("queues", client.queues().await)?;
-            let views: Vec<QueueView> = listed.into_iter().map(QueueView::of).collect();
-            output.list("QueueList", COLUMNS, &views)
+            output.list("QueueList", COLUMNS, &listed)
         }
         Queue::Dead { name, limit, encoding } => {
             let tasks = dead(&client.queue(name.as_str()), &name, usize::from(limit)).await?;
@@ -131,12 +122,6 @@ async fn dead(
 ) -> Result<Vec<DeadTask>, Failure> {
     let tasks = queue.dead(limit).await;
     tasks.map_err(|error| failures::call(format!("list the dead tasks of {name:?}"), &error))
-}
-
-impl QueueView {
-    fn of(info: QueueInfo) -> QueueView {
-        QueueView { name: info.name, due: info.due, later: info.later, dead: info.dead }
-    }
 }
 
 impl DeadView {

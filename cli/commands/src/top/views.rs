@@ -206,16 +206,8 @@ pub(super) struct SlowView {
     took_us: u64,
     /// `None` if it succeeded.
     reason: Option<String>,
-    stages: Vec<StageView>,
+    stages: Vec<SlowStage>,
     stages_omitted: u32,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct StageView {
-    name: String,
-    node: Option<u64>,
-    took_us: u64,
 }
 
 pub(super) const SLOW: &[Column<SlowView>] = &[
@@ -231,11 +223,6 @@ pub(super) const SLOW: &[Column<SlowView>] = &[
 
 /// Returns the slow requests, the latest first.
 pub(super) fn slow(now: &Reading) -> Vec<SlowView> {
-    let stage = |stage: &SlowStage| StageView {
-        name: stage.name.clone(),
-        node: stage.node.map(|node| node.0),
-        took_us: stage.took.as_micros() as u64,
-    };
     let view = |node: NodeId, slow: &SlowRequest| SlowView {
         ended_ms: slow.ended_ms,
         node: node.0,
@@ -244,7 +231,7 @@ pub(super) fn slow(now: &Reading) -> Vec<SlowView> {
         shard: slow.shard.map(|shard| shard.0),
         took_us: slow.took.as_micros() as u64,
         reason: slow.reason.clone(),
-        stages: slow.stages.iter().map(stage).collect(),
+        stages: slow.stages.clone(),
         stages_omitted: slow.stages_omitted,
     };
     let mut requests = Vec::new();
@@ -258,8 +245,8 @@ pub(super) fn slow(now: &Reading) -> Vec<SlowView> {
 fn stages(slow: &SlowView) -> String {
     let earlier = (slow.stages_omitted > 0).then(|| format!("{} earlier", slow.stages_omitted));
     let stages = slow.stages.iter().map(|stage| match stage.node {
-        Some(node) => format!("{} to n{node} {}", stage.name, micros(stage.took_us)),
-        None => format!("{} {}", stage.name, micros(stage.took_us)),
+        Some(node) => format!("{} to n{node} {}", stage.name, latency(stage.took)),
+        None => format!("{} {}", stage.name, latency(stage.took)),
     });
     earlier.into_iter().chain(stages).collect::<Vec<_>>().join(", ")
 }

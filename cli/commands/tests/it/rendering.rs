@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use coracle_cli_commands::admin::operation;
-use coracle_cli_commands::admin::plan::{PlanView, text};
+use coracle_cli_commands::admin::plan::{parse, text};
 use coracle_cli_commands::admin::progress::{estimate, progress};
 use coracle_cli_commands::admin::rebalance::status_text;
 use coracle_cli_commands::admin::ring::{RingDiagram, draw};
@@ -186,18 +186,18 @@ fn plans() {
 #[test]
 fn plan_round_trips_through_json() {
     let plan = plan(5);
-    let mut document = serde_json::to_value(PlanView::of(&plan)).unwrap();
+    let mut document = serde_json::to_value(&plan).unwrap();
     document["apiVersion"] = "coracle.cli/v1".into();
     document["kind"] = "RebalancePlan".into();
     // Fields from a newer version are ignored.
     document["another"] = 7.into();
-    let read = PlanView::parse(document.to_string().as_bytes()).unwrap();
-    assert_eq!(read.into_plan(), plan);
+    let read = parse(document.to_string().as_bytes()).unwrap();
+    assert_eq!(read, plan);
     document["kind"] = "NodeList".into();
-    let wrong = PlanView::parse(document.to_string().as_bytes()).unwrap_err();
+    let wrong = parse(document.to_string().as_bytes()).unwrap_err();
     assert!(wrong.what.contains("it is a NodeList"), "{wrong:?}");
     for text in ["", "{}", "[]", r#"{"kind":"RebalancePlan","epoch":"x"}"#] {
-        let wrong = PlanView::parse(text.as_bytes()).unwrap_err();
+        let wrong = parse(text.as_bytes()).unwrap_err();
         assert!(wrong.what.contains("invalid plan") && wrong.next.is_some(), "{text}: {wrong:?}");
     }
 }

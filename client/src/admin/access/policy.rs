@@ -63,6 +63,7 @@ pub struct Grant {
 /// What the cluster reports about a token.
 #[derive(Clone, Debug, Eq, PartialEq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "camelCase"))]
 pub struct TokenInfo {
     /// Its name, which several tokens may share.
     pub name: String,
@@ -117,8 +118,10 @@ pub struct Limit {
 /// A key whose certificates are refused.
 #[derive(Clone, Debug, Eq, PartialEq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "camelCase"))]
 pub struct RevokedKey {
     /// Hash of the DER SubjectPublicKeyInfo.
+    #[cfg_attr(feature = "serde", serde(serialize_with = "crate::json::text"))]
     pub key_hash: Sha256,
     /// The names in the certificate.
     pub names: String,
@@ -127,6 +130,7 @@ pub struct RevokedKey {
 /// Auditing of data access in a keyspace. The audit log then contains keys.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct AuditRule {
     /// The keyspace's name, or [`ALL_KEYSPACES`].
     pub keyspace: String,
@@ -161,6 +165,7 @@ pub struct Policy {
 /// Result of a change of the policy.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "camelCase"))]
 pub struct PolicyChanged {
     /// The revision that contains the change.
     pub revision: u64,

@@ -76,6 +76,7 @@ pub struct ErasureRecorded {
 /// An erased prefix. A key was erased if its first `prefix_length` bytes have `prefix_hash`.
 #[derive(Clone, Debug, Eq, PartialEq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "camelCase"))]
 pub struct Erasure {
     /// The keyspace's name.
     pub keyspace: String,
@@ -84,6 +85,7 @@ pub struct Erasure {
     /// Length of the prefix.
     pub prefix_length: u32,
     /// SHA-256 of the prefix.
+    #[cfg_attr(feature = "serde", serde(serialize_with = "crate::json::hex"))]
     pub prefix_hash: Bytes,
     /// Time of the latest erasure in milliseconds since 1970.
     pub erased_at_ms: u64,
