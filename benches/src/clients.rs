@@ -48,7 +48,7 @@ pub async fn run(opts: RoundsOptions, progress: &dyn Fn(&str)) -> Result<(), Fai
     let (seeds, redis_address) = (cluster.addresses().join(","), redis.address().to_string());
     for load in LOADS {
         progress(&format!("{}: {rounds} rounds", load.name));
-        for &library in (0..rounds).flat_map(|round| turns(load.libraries, round)) {
+        for (_, &library) in turns(load.libraries, 0..rounds) {
             let address = if library.is_redis() { &redis_address } else { &seeds };
             let figures = match library {
                 Library::Rust => rust_turn(&rust, &workload, load, timing).await,

@@ -69,24 +69,17 @@ pub async fn run(
         gets: false,
     };
     let (few, many) = (closed(SHARDS, CALLERS), closed(64, CALLERS));
-    for round in 0..timing.cost_rounds {
-        for (name, load) in [(LONE, closed(1, 1)), (FEW_SHARDS, few), (MANY_SHARDS, many)] {
-            versus.round(round, name, load, results).await?;
-        }
-    }
+    let loads = [(LONE, closed(1, 1)), (FEW_SHARDS, few), (MANY_SHARDS, many)];
+    versus.run(timing.cost_rounds, &loads, results).await?;
     for (name, peak, load) in
         [(FEW_SHARDS_HALF, FEW_SHARDS, few), (MANY_SHARDS_HALF, MANY_SHARDS, many)]
     {
         let Some(peak) = results.rate(&format!("{peak}/{BASELINE}")) else { continue };
         let load = TurnLoad { rate: (peak / 2.0).max(1.0) as u64, ..load };
-        for round in 0..timing.cost_rounds {
-            versus.round(round, name, load, results).await?;
-        }
+        versus.run(timing.cost_rounds, &[(name, load)], results).await?;
     }
     if baseline.is_some() {
-        for round in 0..get_rounds(timing) {
-            versus.round(round, GETS, TurnLoad { gets: true, ..few }, results).await?;
-        }
+        versus.run(get_rounds(timing), &[(GETS, TurnLoad { gets: true, ..few })], results).await?;
     }
     Ok(())
 }

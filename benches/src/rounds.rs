@@ -60,9 +60,22 @@ pub fn workload(mix: Mix) -> Result<Workload, Failure> {
     Workload::new(mix, Distribution::Uniform, KEYS, 256, 1)
 }
 
+/// Returns the turns of some rounds, each with the number of its round.
+pub fn turns<T>(
+    variants: &[T],
+    rounds: impl Iterator<Item = usize>,
+) -> impl Iterator<Item = (usize, &T)> {
+    rounds.flat_map(move |round| order(variants, round).into_iter().map(move |it| (round, it)))
+}
+
+/// Returns the numbers of `count` rounds, from 0, and reports each round when it begins.
+pub fn announced(count: usize, progress: &dyn Fn(&str)) -> impl Iterator<Item = usize> {
+    (0..count).inspect(move |round| progress(&format!("round {} of {count}", round + 1)))
+}
+
 /// Returns the variants in their order for a round. The first one changes with each round and the
 /// direction alternates, so that no variant always follows the same other one.
-pub fn turns<T>(variants: &[T], round: usize) -> Vec<&T> {
+pub fn order<T>(variants: &[T], round: usize) -> Vec<&T> {
     let mut turns: Vec<&T> = variants.iter().cycle().skip(round).take(variants.len()).collect();
     if round % 2 == 1
         && let Some((_, rest)) = turns.split_first_mut()
@@ -79,12 +92,24 @@ pub fn change(ratio: f64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::RefCell;
+
     use super::*;
 
     #[test]
     fn every_round_has_each_variant_once_in_a_changing_order() {
-        let order = |round| turns(&['a', 'b', 'c'], round).into_iter().collect::<String>();
+        let order = |round| order(&['a', 'b', 'c'], round).into_iter().collect::<String>();
         assert_eq!([0, 1, 2, 3, 4, 5].map(order), ["abc", "bac", "cab", "acb", "bca", "cba"]);
         assert_eq!([change(1.052), change(0.9)], ["+5.2", "-10.0"]);
+    }
+
+    #[test]
+    fn a_round_is_announced_just_before_its_turns() {
+        let lines = RefCell::new(Vec::new());
+        let note = |line: &str| lines.borrow_mut().push(line.to_owned());
+        for (round, variant) in turns(&['a', 'b'], announced(2, &note)) {
+            note(&format!("{variant}{round}"));
+        }
+        assert_eq!(*lines.borrow(), ["round 1 of 2", "a0", "b0", "round 2 of 2", "b1", "a1"]);
     }
 }

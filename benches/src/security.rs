@@ -119,7 +119,7 @@ pub async fn run(opts: SecurityOptions, progress: &dyn Fn(&str)) -> Result<(), F
             // The first turn warms up the connection and the allocator.
             target.turn(load, &mut Results::default()).await?;
         }
-        for target in (0..rounds).flat_map(|round| turns(&targets, round)) {
+        for (_, target) in turns(&targets, 0..rounds) {
             target.turn(load, &mut results).await?;
         }
     }

@@ -12,6 +12,7 @@ use crate::limit::rocksdb;
 use crate::load::{self, LoadOptions, Tallies};
 use crate::report::Row;
 use crate::results::Results;
+use crate::rounds::announced;
 use crate::stages::{self, ClusterStats};
 use crate::testbed::{Testbed, TestbedOptions, cluster_options, scan};
 use crate::workload::{Distribution, Mix, OpKind, Workload, ycsb};
@@ -95,8 +96,7 @@ impl Suite<'_> {
         for _ in 0..self.timing.rounds {
             self.scans().await?;
         }
-        for round in 1..=self.timing.rounds {
-            (self.progress)(&format!("round {round} of {}", self.timing.rounds));
+        for _ in announced(self.timing.rounds, self.progress) {
             self.gets().await?;
             self.puts().await?;
             self.unary().await?;

@@ -5,7 +5,7 @@ mod greedy;
 
 use std::fmt::Write as _;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::Args;
 use coracle_client::Client;
@@ -14,19 +14,17 @@ use crate::answer_check::AnswerChecker;
 use crate::binding::System;
 use crate::cluster::{Cluster, ClusterOptions, connect_as, program};
 use crate::failure::Failure;
+use crate::interference::{self, KINDS, RATIO_MAX};
 use crate::load::{self, LoadOptions};
 use crate::report::{self, Row};
 use crate::results::{Quantile, Results};
-use crate::rounds::{self, KEYS, RoundsOptions, change, turns};
+use crate::rounds::{self, KEYS, RoundsOptions, announced, change, turns};
 use crate::section::Section;
 use crate::secured::{self, Certificates, KEYSPACE, NEVER_REACHED};
 use crate::testbed::SHARDS;
 use crate::workload::{Mix, OpKind};
 use greedy::Greedy;
 pub use greedy::GreedyOptions;
-
-/// Aim: the highest ratio of the quiet principal's p99 beside the greedy one to that without.
-const RATIO_MAX: f64 = 1.2;
 
 /// Names of the two principals' certificates and limits.
 const QUIET: &str = "quiet";
@@ -41,8 +39,6 @@ const QUIET_LOAD: LoadOptions = LoadOptions {
     window: Duration::from_secs(4),
     batch: 1,
 };
-const QUIET_READS_PERCENT: u32 = 75;
-const QUIET_KINDS: [OpKind; 2] = [OpKind::Get, OpKind::Put];
 
 /// Time by which the greedy load outlasts the quiet one, which starts slightly later.
 const OVERLAP: Duration = Duration::from_millis(100);
@@ -136,11 +132,8 @@ pub async fn run(opts: TenantsOptions, progress: &dyn Fn(&str)) -> Result<(), Fa
     let ops = opts.ops.unwrap_or(((peak * LIMIT_FRACTION) as u64).max(1));
     progress(&format!("the greedy principal reaches {peak:.0}/s; its limit is {ops}/s"));
     let (rounds, mut results) = (opts.run.rounds(ROUNDS_QUICK, ROUNDS_FULL), Results::default());
-    for round in 0..rounds {
-        progress(&format!("round {} of {rounds}", round + 1));
-        for case in turns(&Case::ALL, round) {
-            tenants.turn(*case, ops, &mut results, progress).await?;
-        }
+    for (_, &case) in turns(&Case::ALL, announced(rounds, progress)) {
+        tenants.turn(case, ops, &mut results, progress).await?;
     }
     tenants.cluster.stop().await;
     if let Some(wrong) = results.wrong().first() {
@@ -148,7 +141,7 @@ pub async fn run(opts: TenantsOptions, progress: &dyn Fn(&str)) -> Result<(), Fa
     }
     let text = format!("{}\n\n{}", method(&opts, rounds, ops, peak), table(&results, ops));
     opts.run.publish(Section::Security, "Tenants", &text)?;
-    match QUIET_KINDS.map(|kind| is_met(&results, Case::RateLimit, kind, ops)) {
+    match KINDS.map(|kind| is_met(&results, Case::RateLimit, kind, ops)) {
         [Some(true), Some(true)] => Ok(()),
         met if met.contains(&Some(false)) => {
             Err(Failure::new("the aim is missed under the rate limit"))
@@ -202,21 +195,11 @@ impl Tenants {
         for (name, limit) in [QUIET, GREEDY].into_iter().zip(case.limits(ops)) {
             secured::set_limit(&self.admin, name, &format!("cert:{name}"), limit).await?;
         }
-        let workload = rounds::workload(Mix::reads(QUIET_READS_PERCENT))?;
         let greedy = if case == Case::Alone { None } else { Some(self.start_greedy().await?) };
-        let (began, before) = (Instant::now(), self.cluster.cpu_time());
-        let tallies = load::run(&self.quiet, &workload, QUIET_LOAD).await?;
-        let used = self.cluster.cpu_time().saturating_sub(before);
-        results.record_figure(&case.cell("cores"), used.div_duration_f64(began.elapsed()));
-        let mut line = format!("{}: p99", case.name());
-        for kind in QUIET_KINDS {
-            let row = Row::new(kind.name(), &tallies.of(kind), QUIET_LOAD.window);
-            let _ = write!(line, " of {} {},", kind.name(), report::duration(row.latencies[1]));
-            if !row.errors.is_empty() {
-                let _ = write!(line, " failed: {:?},", row.errors);
-            }
-            results.record(&case.cell(kind.name()), row);
-        }
+        let (mut line, cores) =
+            interference::measure(&self.cluster, &self.quiet, QUIET_LOAD, case.name(), results)
+                .await?;
+        results.record_figure(&case.cell("cores"), cores);
         if let Some(greedy) = greedy {
             let (per_second, failed) = greedy.finish().await?;
             let _ = write!(line, " greedy {per_second:.0}/s");
@@ -232,9 +215,7 @@ impl Tenants {
 /// Returns whether the quiet principal met the aim without a failed operation; `None` if the greedy
 /// one was too slow to show that.
 fn is_met(results: &Results, case: Case, kind: OpKind, ops: u64) -> Option<bool> {
-    let [cell, alone] = [case, Case::Alone].map(|case| case.cell(kind.name()));
-    let ratio = results.latency_ratio(&cell, &alone, Quantile::P99)?;
-    if ratio > RATIO_MAX || results.failed(&cell) > 0 {
+    if !interference::is_met(results, case.name(), Case::Alone.name(), kind)? {
         return Some(false);
     }
     (results.rate(&case.cell(GREEDY))? >= ops as f64 * REACHED_FRACTION_MIN).then_some(true)
@@ -259,7 +240,7 @@ fn table(results: &Results, ops: u64) -> String {
          |---|---|---|---|---|---|---|---|\n",
         change(RATIO_MAX)
     );
-    for (kind, case) in QUIET_KINDS.into_iter().flat_map(|kind| Case::ALL.map(|it| (kind, it))) {
+    for (kind, case) in KINDS.into_iter().flat_map(|kind| Case::ALL.map(|it| (kind, it))) {
         let [cell, alone] = [case, Case::Alone].map(|case| case.cell(kind.name()));
         let [p50, p99] = [Quantile::P50, Quantile::P99]
             .map(|quantile| report::duration(results.latency(&cell, quantile).unwrap_or_default()));

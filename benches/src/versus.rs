@@ -16,7 +16,7 @@ use crate::failure::Failure;
 use crate::load::{self, LoadOptions};
 use crate::report::{self, Row};
 use crate::results::{Quantile, Results, Spread};
-use crate::rounds::{self, KEYS, change, turns};
+use crate::rounds::{self, KEYS, change, order};
 use crate::stages::{self, ClusterStats};
 use crate::suite::CALLERS;
 use crate::testbed::{CONNECTIONS, SHARDS};
@@ -123,20 +123,27 @@ pub struct Versus<'a> {
 }
 
 impl Versus<'_> {
-    /// Gives each program one turn. Records the cell `{name}/{program}`, and its costs below it.
-    pub async fn round(
+    /// Runs rounds in which each program has one turn under each named load. Records the cells
+    /// `{name}/{program}`, and their costs below them.
+    pub async fn run(
         &self,
-        round: usize,
-        name: &str,
-        load: TurnLoad,
+        rounds: usize,
+        loads: &[(&str, TurnLoad)],
         results: &mut Results,
     ) -> Result<(), Failure> {
-        for program in turns(self.programs, round) {
-            let cell = format!("{name}/{}", program.name);
-            let (row, costs) = self.turn(program, load).await.map_err(Failure::of(&cell))?;
-            let (rate, micros) = (row.per_second, costs[0]);
-            (self.progress)(&format!("round {}, {cell}: {rate:.0}/s, {micros:.1} µs", round + 1));
-            record(results, &cell, load.kind(), row, &costs);
+        for round in 0..rounds {
+            for &(name, load) in loads {
+                for program in order(self.programs, round) {
+                    let cell = format!("{name}/{}", program.name);
+                    let (row, costs) =
+                        self.turn(program, load).await.map_err(Failure::of(&cell))?;
+                    let (number, rate, micros) = (round + 1, row.per_second, costs[0]);
+                    (self.progress)(&format!(
+                        "round {number}, {cell}: {rate:.0}/s, {micros:.1} µs"
+                    ));
+                    record(results, &cell, load.kind(), row, &costs);
+                }
+            }
         }
         Ok(())
     }
@@ -260,14 +267,8 @@ pub async fn run(opts: VersusOptions, progress: &dyn Fn(&str)) -> Result<(), Fai
         window: Duration::from_secs(opts.seconds),
         progress,
     };
-    let kind = opts.load.kind();
-    let (mut results, mut outcome) = (Results::default(), Ok(()));
-    for round in 0..usize::from(opts.rounds) {
-        outcome = versus.round(round, kind.name(), opts.load, &mut results).await;
-        if outcome.is_err() {
-            break;
-        }
-    }
+    let (kind, mut results) = (opts.load.kind(), Results::default());
+    let outcome = versus.run(opts.rounds.into(), &[(kind.name(), opts.load)], &mut results).await;
     print!("{}\n{}\n{}", report::command(), report::machine(), text(&results, &names, kind));
     outcome.and(results.check_responses())
 }

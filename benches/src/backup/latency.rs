@@ -13,16 +13,13 @@ use super::status::mib;
 use crate::answer_check::AnswerChecker;
 use crate::binding::System;
 use crate::failure::Failure;
+use crate::interference::{self, KINDS, RATIO_MAX, cell};
 use crate::load::{self, LoadOptions};
-use crate::report::{self, Row};
 use crate::results::{Quantile, Results};
-use crate::rounds::{self, KEYS, turns};
+use crate::rounds::{self, KEYS, announced, turns};
 use crate::section::Section;
 use crate::testbed::SHARDS;
 use crate::workload::{Mix, OpKind};
-
-/// Aim: the highest ratio of the p99 during a base to that without.
-const RATIO_MAX: f64 = 1.2;
 
 /// Number of nodes. Each uploads one of the shards.
 const NODES: usize = 3;
@@ -35,8 +32,6 @@ const LOAD: LoadOptions = LoadOptions {
     window: Duration::from_secs(4),
     batch: 1,
 };
-const READS_PERCENT: u32 = 75;
-const KINDS: [OpKind; 2] = [OpKind::Get, OpKind::Put];
 
 /// Time within which the controller learns that a shard's upload has ended.
 const REPORT_DELAY: Duration = Duration::from_millis(1_200);
@@ -80,13 +75,10 @@ pub(super) async fn run(opts: &BackupOptions, progress: &dyn Fn(&str)) -> Result
     let mut latency = Latency { harness, system, rate: opts.rate, results: Results::default() };
     latency.prepare().await?;
     let rounds = opts.run.rounds(ROUNDS_QUICK, ROUNDS_FULL);
-    for round in 1..=rounds {
-        progress(&format!("round {round} of {rounds}"));
-        for case in turns(&[WITHOUT, DURING], round - 1) {
-            match *case {
-                DURING => latency.measure_during_base(&format!("round{round}")).await?,
-                _ => latency.measure(WITHOUT).await?,
-            }
+    for (round, &case) in turns(&[WITHOUT, DURING], announced(rounds, progress)) {
+        match case {
+            DURING => latency.measure_during_base(&format!("round{}", round + 1)).await?,
+            _ => latency.measure(WITHOUT).await?,
         }
     }
     let Latency { harness, results, .. } = latency;
@@ -119,20 +111,9 @@ impl Latency<'_> {
 
     /// Measures one turn of a case.
     async fn measure(&mut self, case: &str) -> Result<(), Failure> {
-        let workload = rounds::workload(Mix::reads(READS_PERCENT))?;
-        let (began, before) = (Instant::now(), self.harness.cluster.cpu_time());
-        let tallies = load::run(&self.system, &workload, LOAD).await?;
-        let used = self.harness.cluster.cpu_time().saturating_sub(before);
-        let cores = used.div_duration_f64(began.elapsed());
-        let mut line = format!("{case}: p99");
-        for kind in KINDS {
-            let row = Row::new(kind.name(), &tallies.of(kind), LOAD.window);
-            let _ = write!(line, " of {} {},", kind.name(), report::duration(row.latencies[1]));
-            if !row.errors.is_empty() {
-                let _ = write!(line, " failed: {:?},", row.errors);
-            }
-            self.results.record(&cell(case, kind), row);
-        }
+        let (cluster, results) = (&self.harness.cluster, &mut self.results);
+        let (line, cores) =
+            interference::measure(cluster, &self.system, LOAD, case, results).await?;
         (self.harness.progress)(&format!("{line} servers' cores {cores:.2}"));
         Ok(())
     }
@@ -197,15 +178,9 @@ fn is_uploading(job: &Job, attempts: u32) -> bool {
         && job.message.is_empty()
 }
 
-fn cell(case: &str, kind: OpKind) -> String {
-    format!("{case}/{}", kind.name())
-}
-
 /// Returns whether the p99 met the aim, and no operation failed during a base.
 fn is_met(results: &Results, kind: OpKind) -> bool {
-    let [during, without] = [DURING, WITHOUT].map(|case| cell(case, kind));
-    let ratio = results.latency_ratio(&during, &without, Quantile::P99);
-    ratio.is_some_and(|ratio| ratio <= RATIO_MAX) && results.failed(&during) == 0
+    interference::is_met(results, DURING, WITHOUT, kind) == Some(true)
 }
 
 /// Describes the loads.
@@ -243,6 +218,7 @@ fn table(results: &Results) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::report::Row;
 
     /// Returns results in which a get's p99 is 1 ms without a base.
     fn during(p99_us: u64, failed: u64) -> Results {

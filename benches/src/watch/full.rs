@@ -30,7 +30,7 @@ pub(super) async fn run(
 ) -> Result<String, Failure> {
     (harness.progress)(&format!("full load, with and without a watch: {rounds} rounds"));
     let target = harness.start(3, SHARDS, Vec::new()).await?;
-    for is_watched in (0..rounds).flat_map(|round| turns(&[false, true], round)) {
+    for (_, is_watched) in turns(&[false, true], 0..rounds) {
         turn(harness, &target, *is_watched, results).await?;
     }
     target.stop().await;

@@ -15,7 +15,7 @@ use crate::aims::{self, Aim, GATE_SHARDS};
 use crate::failure::Failure;
 use crate::page::aims_table;
 use crate::results::Results;
-use crate::rounds::turns;
+use crate::rounds::order;
 use crate::suite::CALLERS;
 
 use super::harness::{Harness, Target};
@@ -46,7 +46,7 @@ pub(super) async fn run(
         (harness.progress)(&format!("{shards} shards, with and without the log: {rounds} rounds"));
         for round in 0..rounds {
             let mut variants = Vec::new();
-            for &has_log in turns(&[true, false], round) {
+            for &has_log in order(&[true, false], round) {
                 let settings = vec![format!("test.change_log={has_log}")];
                 let target = harness.start(3, shards, settings).await?;
                 variants.push(Variant { has_log, target, puts: 0, took: Duration::ZERO });

@@ -68,13 +68,13 @@ pub(super) async fn run(
     // All delays come first, because the compactions after a load outlast its turn.
     for watches in WATCHES {
         (harness.progress)(&format!("delay to {watches} watches: {rounds} rounds"));
-        for side in (0..rounds).flat_map(|round| turns(&sides, round)) {
+        for (_, side) in turns(&sides, 0..rounds) {
             side.measure_delays(harness.window / 2, watches, results).await?;
         }
     }
     for watches in WATCHES {
         (harness.progress)(&format!("changes to {watches} watches: {rounds} rounds"));
-        for side in (0..rounds).flat_map(|round| turns(&sides, round)) {
+        for (_, side) in turns(&sides, 0..rounds) {
             side.measure_rate(harness, watches, results).await?;
         }
     }
