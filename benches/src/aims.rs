@@ -1,5 +1,7 @@
 //! Defines the performance aims and evaluates them against [`Results`].
 
+use std::time::Duration;
+
 use crate::put_cost::{self, BASELINE, OURS};
 use crate::results::{Quantile, Results, Spread};
 use crate::rounds::change;
@@ -8,6 +10,9 @@ use crate::versus::COSTS;
 
 /// Numbers of watches for which the change feed is compared with etcd's.
 pub const WATCHES: [usize; 3] = [1, 100, 1_000];
+
+/// The delay recorded for a change that arrives before the put's answer. With 0 no aim is judged.
+pub const DELAY_MIN: Duration = Duration::from_micros(1);
 
 /// Numbers of shards for which the change log's cost is measured. With few shards, many puts share
 /// a record of the log; with many, one or two do.
@@ -32,6 +37,8 @@ pub struct Aim {
     pub at_least: bool,
     /// Measured value; `None` if not measured.
     pub reached: Option<f64>,
+    /// False if `reached` is a ratio with [`DELAY_MIN`], which only shows who is faster.
+    pub is_meaningful: bool,
     /// The raw figures behind the measured value.
     pub figures: String,
 }
@@ -85,6 +92,7 @@ fn of_put_cost(results: &Results) -> [Aim; 5] {
         aim: 0.4,
         at_least: true,
         reached: results.ratio(&many, &few),
+        is_meaningful: true,
         figures: format!("{} / {} per s", rate(results, &many), rate(results, &few)),
     };
     let [ours, theirs] =
@@ -125,6 +133,7 @@ fn against_baseline(work: &str, aim: f64, ratio: Option<Spread>, medians: &str) 
         aim,
         at_least: false,
         reached: ratio.map(|ratio| ratio.median),
+        is_meaningful: true,
         figures: ratio.map_or("needs `--baseline`".to_owned(), figures),
     }
 }
@@ -145,7 +154,12 @@ pub fn of_watch_rates(results: &Results) -> Vec<Aim> {
     });
     let delays = WATCHES.map(|watches| {
         let work = format!("p50 of delay, watches: {watches}");
-        at_most(results, &work, 1.0, &format!("delay {watches}"), Quantile::P50)
+        let cell = format!("delay {watches}");
+        let is_meaningful = ["coracle", "etcd"].iter().all(|system| {
+            let rounds = results.of(&format!("{cell}/{system}"));
+            rounds.iter().all(|row| row.latencies[Quantile::P50 as usize] > DELAY_MIN)
+        });
+        Aim { is_meaningful, ..at_most(results, &work, 1.0, &cell, Quantile::P50) }
     });
     rates.into_iter().chain(delays).collect()
 }
@@ -162,6 +176,7 @@ pub fn of_change_log(results: &Results) -> Vec<Aim> {
             aim: if at_least { 1.0 - LOG_COST_MAX } else { 1.0 + LOG_COST_MAX },
             at_least,
             reached: ratio.map(|ratio| ratio.median),
+            is_meaningful: true,
             figures: format!("{} / {}{spread}", rate(results, &with), rate(results, &without)),
         }
     };
@@ -191,6 +206,7 @@ fn at_least(results: &Results, work: &str, aim: f64, cell: &str) -> Aim {
         aim,
         at_least: true,
         reached: results.ratio(&ours, &theirs),
+        is_meaningful: true,
         figures: format!("{} / {} per s", rate(results, &ours), rate(results, &theirs)),
     }
 }
@@ -203,6 +219,7 @@ fn at_most(results: &Results, work: &str, aim: f64, cell: &str, quantile: Quanti
         aim,
         at_least: false,
         reached: results.latency_ratio(&ours, &theirs, quantile),
+        is_meaningful: true,
         figures: latencies(results, &ours, &theirs, quantile),
     }
 }
@@ -217,6 +234,7 @@ fn share_of_limit(results: &Results, work: &str, aim: f64, cell: &str) -> Aim {
         aim,
         at_least: true,
         reached: results.ratio(&ours, &limit),
+        is_meaningful: true,
         figures: format!("{} / {} per s{batch}", rate(results, &ours), rate(results, &limit)),
     }
 }
@@ -231,6 +249,7 @@ fn get_limit(results: &Results) -> Aim {
         aim: 0.6,
         at_least: true,
         reached: ours.zip(limit).map(|(ours, limit)| ours / limit),
+        is_meaningful: true,
         figures: format!(
             "{} / {:.0} per s (echo {}, RocksDB {})",
             rate(results, "get/coracle"),
@@ -250,6 +269,7 @@ fn overload(results: &Results, work: &str, aim: f64, cell: &str) -> Aim {
         aim,
         at_least: true,
         reached: results.ratio(cell, "overload/before"),
+        is_meaningful: true,
         figures: format!("{now} / {before} per s, memory {} → {} MiB", memory[0], memory[1]),
     }
 }
@@ -261,6 +281,7 @@ fn idle(results: &Results) -> Vec<Aim> {
         aim,
         at_least: false,
         reached: results.rate(&format!("idle {shards}/cores")),
+        is_meaningful: true,
         figures: format!("{} MiB total", rate(results, &format!("idle {shards}/memory"))),
     };
     let [few, many] = [16, 64].map(|shards| results.rate(&format!("idle {shards}/memory")));
@@ -272,6 +293,7 @@ fn idle(results: &Results) -> Vec<Aim> {
         aim: 1.0,
         at_least: false,
         reached: replica,
+        is_meaningful: true,
         figures: "(64 shards − 16 shards) / 144 replicas".to_owned(),
     };
     vec![cores(16, 0.03), cores(64, 0.08), memory]

@@ -327,11 +327,16 @@ pub fn aims_table(aims: &[Aim]) -> String {
     for aim in aims {
         let sign = if aim.at_least { "≥" } else { "≤" };
         let show = |value: f64| match aim.measure {
+            measure if measure.starts_with('×') && value < 0.005 => format!("< 0.01 {measure}"),
             measure if measure.starts_with('×') => format!("{value:.2} {measure}"),
             "MiB" => format!("{value:.2} MiB"),
             measure => format!("{:.1} % {}", value * 100.0, measure.replace("share", "")),
         };
-        let reached = aim.reached.map_or("not measured".to_owned(), show);
+        let reached = match aim.reached {
+            None => "not measured".to_owned(),
+            Some(_) if !aim.is_meaningful => "no ratio".to_owned(),
+            Some(value) => show(value),
+        };
         let verdict = match aim.is_met() {
             _ if aim.aim == 0.0 => "",
             Some(true) => "✓",
@@ -351,6 +356,26 @@ pub fn aims_table(aims: &[Aim]) -> String {
 mod tests {
     use super::*;
     use crate::workload::{Distribution, Mix};
+
+    #[test]
+    fn no_ratio_is_shown_as_zero_or_against_the_least_delay() {
+        let mut results = Results::default();
+        for (watches, delays_us) in aims::WATCHES.iter().zip([[158, 1], [2, 900], [30, 20]]) {
+            for (system, us) in ["coracle", "etcd"].iter().zip(delays_us) {
+                let mut row = report::Row::figure("delay", 1.0);
+                row.latencies[0] = Duration::from_micros(us);
+                results.record(&format!("delay {watches}/{system}"), row);
+            }
+        }
+        let table = aims_table(&aims::of_watch_rates(&results));
+        for cells in [
+            "| no ratio | falls short | 158 µs / 1 µs |",
+            "| < 0.01 × etcd | ✓ | 2 µs / 900 µs |",
+            "| 1.50 × etcd | falls short | 30 µs / 20 µs |",
+        ] {
+            assert!(table.contains(cells), "{table}");
+        }
+    }
 
     #[test]
     fn the_page_contains_the_results() {

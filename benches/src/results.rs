@@ -115,7 +115,8 @@ impl Results {
         self.of(cell).last().map(|row| row.mean)
     }
 
-    fn of(&self, cell: &str) -> &[Row] {
+    /// Returns the rows of a cell, one per round.
+    pub fn of(&self, cell: &str) -> &[Row] {
         self.rows.get(cell).map_or(&[], Vec::as_slice)
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
-use crate::aims::{self, Aim, WATCHES};
+use crate::aims::{self, Aim, DELAY_MIN, WATCHES};
 use crate::answer_check::AnswerChecker;
 use crate::binding::{Binding, System};
 use crate::failure::Failure;
@@ -31,9 +31,6 @@ const ETCD_CONNECTIONS: usize = 64;
 
 /// Wait before each timed put, so that it meets an idle system.
 const PAUSE: Duration = Duration::from_millis(20);
-
-/// The delay recorded for a change that arrives before the put's answer. With 0 there is no ratio.
-const DELAY_MIN: Duration = Duration::from_micros(1);
 
 /// Prefix of the load's keys.
 const LOAD_PREFIX: &str = "key/";
@@ -159,8 +156,9 @@ fn text(results: &Results, rounds: usize, aims: &[Aim]) -> String {
         "Three nodes each, values of 256 bytes, the median of {rounds} rounds. All watches cover \
          one range; each has its own stream, on {CONNECTIONS} clients. *Changes* are summed over \
          the watches while {CALLERS} callers put; a backlog at the end does not count. The *delay* \
-         runs from a put's answer to its change, and is {DELAY_MIN:?} if the change comes first. \
-         Each timed put follows {PAUSE:?} after the last change, or *back to back*.\n\n{}\n\
+         runs from a put's answer to its change, and is {DELAY_MIN:?} if the change comes first; \
+         such a delay gives no ratio. Each timed put follows {PAUSE:?} after the last change, or \
+         *back to back*.\n\n{}\n\
          Coracle / etcd:\n\n\
          | watches | puts per s | failed puts | p99 of delay | p50 back to back | p50 from \
          sending |\n|---|---|---|---|---|---|\n",
