@@ -29,7 +29,6 @@ mod cases;
 pub mod doctor;
 
 pub use cases::{CaseOptions, Suite, run_cases};
-pub use fault::names;
-pub use run::{Options, Start, run};
-pub use table::table;
+pub use run::{Options, run};
+pub use table::{TableOptions, table};
 pub use workloads::replay;

@@ -35,16 +35,23 @@ pub enum Suite {
 }
 
 /// Options for running a suite.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, clap::Args)]
 pub struct CaseOptions {
-    /// Server binary; `None` for the one next to the harness.
-    pub program: Option<PathBuf>,
-    /// Cases to run; empty for all.
+    /// Run only these cases, named as in the output
+    #[arg(long, value_name = "CASE", value_delimiter = ',')]
     pub only: Vec<String>,
-    /// Whether to run only the most revealing cases.
+    /// Run only the most revealing cases; takes about a minute
+    #[arg(long)]
     pub quick: bool,
-    /// Random seed.
+    /// Random seed
+    #[arg(long, value_name = "SEED", default_value_t = 1)]
     pub seed: u64,
+    /// Server binary (default: `coracle` next to this binary)
+    #[arg(long, value_name = "FILE")]
+    pub program: Option<PathBuf>,
+    /// Internal: the process is already in private namespaces
+    #[arg(long, hide = true)]
+    pub inside: bool,
 }
 
 impl Suite {
@@ -88,18 +95,13 @@ impl Suite {
 }
 
 /// Runs the cases and returns whether all passed. Unless `inside` is set, re-executes this program
-/// in private namespaces with `flag` appended.
-pub fn run_cases(
-    suite: Suite,
-    opts: CaseOptions,
-    inside: bool,
-    flag: &str,
-) -> Result<bool, String> {
+/// in private namespaces.
+pub fn run_cases(suite: Suite, opts: CaseOptions) -> Result<bool, String> {
     let cases = suite.select(&opts)?;
     let program = process::server_binary(opts.program)?;
-    if !inside {
+    if !opts.inside {
         tools::prepare(suite.needs())?;
-        return Err(tools::enter(flag));
+        return Err(tools::enter());
     }
     tools::check_entered()?;
     shell::sh("ip link set lo up")?;

@@ -35,44 +35,55 @@ use case::{Case, Needs};
 use inputs::Inputs;
 use report::{Outcome, Report};
 
-/// Flag added when a process re-executes itself in private namespaces.
-const INSIDE: &str = "--inside";
+/// Cases at a time per core. A case mostly waits.
+const JOBS_PER_CORE: usize = 2;
 /// Delay between the starts of the first cases, because forming a cluster takes the most CPU.
 const STAGGER: Duration = Duration::from_secs(3);
 /// The value of `--case` for the quiet part.
 const QUIET: &str = "quiet";
 
 /// Options of the command.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// Server binary; `None` for the one next to the harness.
-    pub program: Option<PathBuf>,
-    /// Binary of the release before; `None` skips the case that needs it.
-    pub from: Option<PathBuf>,
-    /// Prometheus binary; `None` for the one from `deploy/tool`.
-    pub prometheus: Option<PathBuf>,
-    /// Cases to run; empty for all.
+    /// Run only these cases, named as in the output
+    #[arg(long, value_name = "CASE", value_delimiter = ',')]
     pub only: Vec<String>,
-    /// Number of cases at a time.
-    pub jobs: usize,
-    /// Whether the rules keep their `for`.
-    pub is_real_time: bool,
-    /// Duration of the quiet part, which runs instead of the cases.
+    /// Number of cases at a time (default: two per core)
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    pub jobs: Option<u16>,
+    /// Load the unchanged rules, whose alerts wait up to 30 minutes each
+    #[arg(long)]
+    pub real_time: bool,
+    /// Instead of faults, run load and rolling restarts for this long, such as 30m: no alert may
+    /// fire, and the dashboard must have data
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    #[arg(conflicts_with_all = ["only", "jobs", "from"])]
     pub quiet: Option<Duration>,
-    /// The one case of a child process.
+    /// Binary of the release before, for the case old-release (default: skip that case)
+    #[arg(long, value_name = "FILE")]
+    pub from: Option<PathBuf>,
+    /// Prometheus binary (default: the one from deploy/tool)
+    #[arg(long, value_name = "FILE")]
+    pub prometheus: Option<PathBuf>,
+    /// Binary of the servers and the commands (default: `coracle` next to this binary)
+    #[arg(long, value_name = "FILE")]
+    pub program: Option<PathBuf>,
+    /// Internal: the process runs this one case for its parent
+    #[arg(long, hide = true)]
     pub case: Option<String>,
-    /// Whether the process is already in private namespaces.
-    pub is_inside: bool,
+    /// Internal: the process is already in private namespaces
+    #[arg(long, hide = true)]
+    pub inside: bool,
 }
 
 /// Runs the cases or the quiet part, and returns whether all passed.
 pub fn run(opts: &Options) -> Result<bool, String> {
-    if opts.case.is_some() && !opts.is_inside {
-        return Err(tools::enter(INSIDE));
+    if opts.case.is_some() && !opts.inside {
+        return Err(tools::enter());
     }
     let selected = cases::select(&opts.only)?;
     let (program, from) = (opts.program.clone(), opts.from.clone());
-    let inputs = Inputs::find(program, from, opts.prometheus.clone(), opts.is_real_time)?;
+    let inputs = Inputs::find(program, from, opts.prometheus.clone(), opts.real_time)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.map_err(|error| format!("a runtime: {error}"))?;
     if let Some(name) = &opts.case {
@@ -95,15 +106,17 @@ pub fn run(opts: &Options) -> Result<bool, String> {
 
 /// Runs the cases, those that need the whole machine last and alone.
 async fn run_all(cases: &[&'static Case], opts: &Options, inputs: &Inputs) -> Vec<Report> {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let jobs = opts.jobs.map_or(cores * JOBS_PER_CORE, usize::from);
     let (heavy, light): (Vec<&Case>, Vec<&Case>) =
         cases.iter().copied().partition(|case| case.needs == Needs::WholeMachine);
     let light = stream::iter(light.into_iter().enumerate()).map(|(number, case)| async move {
-        if number < opts.jobs {
+        if number < jobs {
             tokio::time::sleep(STAGGER * number as u32).await;
         }
         spawn(case.name, case.about, opts, inputs).await
     });
-    let mut reports: Vec<Report> = light.buffer_unordered(opts.jobs).collect().await;
+    let mut reports: Vec<Report> = light.buffer_unordered(jobs).collect().await;
     for case in heavy {
         reports.push(spawn(case.name, case.about, opts, inputs).await);
     }
@@ -167,5 +180,25 @@ async fn run_in(
     match quiet {
         Some(lasts) => quiet::run(name, dir, lasts, inputs).await,
         None => cases::find(name)?.perform(dir, inputs).await,
+    }
+}
+
+fn parse_time(text: &str) -> Result<Duration, String> {
+    let in_unit = |(unit, seconds): (char, u64)| {
+        let number: u32 = text.strip_suffix(unit)?.parse().ok()?;
+        Some(Duration::from_secs(u64::from(number) * seconds))
+    };
+    let time = [('s', 1), ('m', 60), ('h', 3_600)].into_iter().find_map(in_unit);
+    time.ok_or_else(|| "use a whole number with s, m or h, such as 30m".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_needs_its_unit() {
+        assert_eq!(parse_time("30m"), Ok(Duration::from_secs(1_800)));
+        assert!(["30", "m", "-1s", "1d"].iter().all(|text| parse_time(text).is_err()));
     }
 }

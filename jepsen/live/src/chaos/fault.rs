@@ -145,6 +145,6 @@ const FULL: &str = "the leader's disk is full for 2 s";
 const BITS: &str = "bits flip in the leader's SST files, online or offline";
 
 /// Returns the names of all faults.
-pub fn names() -> impl Iterator<Item = &'static str> {
+pub(super) fn names() -> impl Iterator<Item = &'static str> {
     KINDS.iter().map(|kind| kind.name)
 }

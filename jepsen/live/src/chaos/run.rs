@@ -8,7 +8,10 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use super::fault::{FaultKind, KINDS};
+use clap::builder::PossibleValuesParser;
+use coracle_storage_env::Mutant;
+
+use super::fault::{FaultKind, KINDS, names};
 use super::journal::{self, Contents, InjectionStatus, Journal, Line, Opened};
 use super::net::TestNet;
 use super::test_run::{self, Campaign};
@@ -20,45 +23,65 @@ use super::{clock, shell, table, tools};
 const PER_TEST_RUN: u32 = 2;
 
 /// Options of a campaign.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// Server binary; `None` for the one next to the harness.
-    pub program: Option<PathBuf>,
-    /// Random seed.
-    pub seed: u64,
-    /// Minimum injections per fault.
-    pub times: u32,
-    /// Faults to inject; empty for all.
+    /// Inject only these faults
+    #[arg(long, value_name = "FAULT", value_parser = faults(), value_delimiter = ',')]
     pub only: Vec<String>,
-    /// Faults that may be skipped.
+    /// Injections per fault (default: 20; with --quick 2)
+    #[arg(long, value_name = "N")]
+    pub times: Option<u32>,
+    /// Inject each fault twice; takes about five minutes
+    #[arg(long)]
+    pub quick: bool,
+    /// Random seed
+    #[arg(long, value_name = "SEED", default_value_t = 1)]
+    pub seed: u64,
+    /// Faults that may be skipped if this machine does not support them
+    #[arg(long, value_name = "FAULT", value_parser = faults(), value_delimiter = ',')]
     pub allow_skip: Vec<String>,
-    /// Extra server settings.
-    pub settings: Vec<String>,
+    /// Directory for the journal, histories and disks (default: coracle-run-SEED)
+    #[arg(long, value_name = "DIR")]
+    pub dir: Option<PathBuf>,
+    /// Resume the run in this directory, with its original options
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["only", "times", "quick", "dir"])]
+    pub resume: Option<PathBuf>,
+    /// Enable a deliberate bug in the servers (see `mutants`); the run must fail
+    #[arg(long, value_name = "NAME", value_parser = parse_mutant)]
+    pub mutant: Option<Mutant>,
+    /// Server binary (default: `coracle` next to this binary)
+    #[arg(long, value_name = "FILE")]
+    pub program: Option<PathBuf>,
+    /// Internal: the process is already in private namespaces
+    #[arg(long, hide = true)]
+    pub inside: bool,
 }
 
-/// Starting point of a campaign.
-#[derive(Clone, Debug)]
-pub enum Start {
-    /// A new campaign; the directory is created.
-    New(Options, PathBuf),
-    /// An interrupted campaign in this directory.
-    Resume(PathBuf),
+fn faults() -> PossibleValuesParser {
+    PossibleValuesParser::new(names())
+}
+
+fn parse_mutant(name: &str) -> Result<Mutant, String> {
+    let names = || Mutant::ALL.iter().map(|mutant| mutant.name()).collect::<Vec<_>>().join(", ");
+    Mutant::from_name(name).ok_or_else(|| format!("expected one of {}", names()))
 }
 
 /// Runs a campaign and returns whether it passed. Unless `inside` is set, re-executes this program
-/// in private namespaces with `flag` appended.
-pub fn run(start: Start, inside: bool, flag: &str) -> Result<bool, String> {
-    if !inside {
+/// in private namespaces.
+pub fn run(opts: Options) -> Result<bool, String> {
+    if !opts.inside {
         tools::prepare(&[tools::NAMESPACES, tools::DISKS, tools::PACKETS, tools::CLOCKS])?;
-        return Err(tools::enter(flag));
+        return Err(tools::enter());
     }
     tools::check_entered()?;
-    let (dir, opened) = match start {
-        Start::Resume(dir) => {
+    let (dir, opened) = match opts.resume.clone() {
+        Some(dir) => {
             let opened = journal::read(&dir)?.opened;
             (dir, opened)
         }
-        Start::New(opts, dir) => {
+        None => {
+            let dir = opts.dir.clone();
+            let dir = dir.unwrap_or_else(|| format!("coracle-run-{}", opts.seed).into());
             if journal::read(&dir).is_ok() {
                 let dir = dir.display();
                 return Err(format!("{dir} already holds a run: use --resume or another --dir"));
@@ -83,7 +106,9 @@ pub fn run(start: Start, inside: bool, flag: &str) -> Result<bool, String> {
 }
 
 fn open(opts: Options) -> Opened {
-    let Options { program, seed, times, only, allow_skip, settings } = opts;
+    let Options { program, seed, only, allow_skip, .. } = opts;
+    let times = opts.times.unwrap_or(if opts.quick { 2 } else { 20 });
+    let settings = Vec::from_iter(opts.mutant.map(|it| format!("test.mutant={}", it.name())));
     let wanted = |kind: &&FaultKind| only.is_empty() || only.iter().any(|name| name == kind.name);
     let faults = KINDS.iter().filter(wanted).map(|kind| kind.name.to_owned()).collect();
     let (machine, date) = (machine(), shell::sh("date -u +%F").unwrap_or_default());

@@ -1,6 +1,6 @@
 //! Generates the page on downtime per fault from a campaign's journal.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -9,6 +9,17 @@ use super::fault::KINDS;
 use super::journal::{self, Contents, InjectionStatus, Round};
 use super::workloads;
 use crate::measure::Quantiles;
+
+/// Options of the command `table`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct TableOptions {
+    /// Directory of the run
+    #[arg(value_name = "DIR")]
+    pub dir: PathBuf,
+    /// Output file
+    #[arg(long, value_name = "FILE", default_value = "docs/failover.md")]
+    pub out: PathBuf,
+}
 
 /// Writes the page for the campaign in `dir` to `out`.
 pub fn table(dir: &Path, out: &Path) -> Result<bool, String> {

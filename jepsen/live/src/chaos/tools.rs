@@ -78,8 +78,9 @@ pub(super) fn check_entered() -> Result<(), String> {
     }
 }
 
-/// Re-executes this command in private mount and network namespaces. Returns only on failure.
-pub(super) fn enter(flag: &str) -> String {
+/// Re-executes this command in private mount and network namespaces, with `--inside` appended.
+/// Returns only on failure.
+pub(super) fn enter() -> String {
     let program = match std::env::current_exe() {
         Ok(program) => program,
         Err(error) => return format!("current executable: {error}"),
@@ -91,6 +92,6 @@ pub(super) fn enter(flag: &str) -> String {
     let mut command = Command::new("unshare");
     command.env(ORIGINAL_NS_VAR, left);
     command.args(["--mount", "--net", "--propagation", "private", "--"]).arg(program);
-    command.args(std::env::args_os().skip(1)).arg(flag);
+    command.args(std::env::args_os().skip(1)).arg("--inside");
     format!("unshare: {}", command.exec())
 }

@@ -28,22 +28,49 @@ use super::scratch::{binary, create_dir};
 use testbed::Run;
 
 /// Options of both tests.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// Binary of the servers and the commands; `None` for the one next to the harness.
-    pub program: Option<PathBuf>,
-    /// Directory for all files; `None` for one that is kept only after a failure.
-    pub dir: Option<PathBuf>,
-    /// Whether to use less data and fewer faults.
+    /// Use less data and fewer faults
+    #[arg(long)]
     pub quick: bool,
-    /// Seed of the data and the faults.
+    /// Random seed for data and faults
+    #[arg(long, value_name = "SEED", default_value_t = 1)]
     pub seed: u64,
+    /// Keep logs, data and backups in this new or empty directory, even if the test passes
+    #[arg(long, value_name = "DIR")]
+    pub dir: Option<PathBuf>,
+    /// Binary of the servers and the commands (default: `coracle` next to this binary)
+    #[arg(long, value_name = "FILE")]
+    pub program: Option<PathBuf>,
 }
 
-/// Runs the test `restore`, and returns whether it passed. `weed` is the binary of the S3 server;
-/// without it, the bucket is a folder.
-pub fn run_restore(opts: Options, weed: Option<PathBuf>) -> Result<bool, String> {
-    in_directory(opts, "coracle-restore-", async |run| restore::run(run, weed.as_deref()).await)
+/// Options of the test `restore`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct RestoreOptions {
+    /// Where the backup is stored
+    #[arg(long, value_name = "KIND", default_value = "s3")]
+    pub bucket: BucketKind,
+    /// Binary of SeaweedFS, the S3 server
+    #[arg(long, value_name = "FILE", default_value = "weed")]
+    pub weed: PathBuf,
+    /// The common arguments.
+    #[command(flatten)]
+    pub common: Options,
+}
+
+/// The kinds of buckets.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, clap::ValueEnum)]
+pub enum BucketKind {
+    /// SeaweedFS on loopback.
+    S3,
+    /// A local folder, which cannot be paused.
+    Folder,
+}
+
+/// Runs the test `restore`, and returns whether it passed.
+pub fn run_restore(opts: RestoreOptions) -> Result<bool, String> {
+    let weed = (opts.bucket == BucketKind::S3).then_some(opts.weed.as_path());
+    in_directory(opts.common, "coracle-restore-", async |run| restore::run(run, weed).await)
 }
 
 /// Runs the test `rot`, and returns whether it passed.

@@ -27,6 +27,9 @@ use super::attempts::{Attempt, Attempts};
 use super::checked_counter::CheckedCounter;
 use super::steal_time::CpuTicks;
 
+/// The usual percentage of requests that are scans.
+pub const SCANS: u32 = 4;
+
 /// Writes per ten requests, not counting scans and increments.
 const WRITES_OF_TEN: u32 = 3;
 /// Keys per scan.
@@ -57,6 +60,14 @@ pub struct LoadShape {
     pub deadline: Duration,
     /// Random seed.
     pub seed: u64,
+}
+
+impl LoadShape {
+    /// Returns the load of the tests that move replicas, whose requests have a short deadline.
+    pub const fn during_moves(rate: u32, keys: u64, seed: u64) -> LoadShape {
+        let deadline = Duration::from_secs(2);
+        LoadShape { keys, value_bytes: 256, rate, scans: SCANS, increments: 0, deadline, seed }
+    }
 }
 
 /// Ledger entry of a key. Its writes are numbered, and at most one is in flight.

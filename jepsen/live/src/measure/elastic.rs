@@ -24,7 +24,7 @@ use tokio::time::Instant;
 
 use super::attempts::Attempts;
 use super::block_on;
-use super::checked_load::{CheckedLoad, LoadShape, Phase};
+use super::checked_load::{CheckedLoad, LoadShape, Phase, SCANS};
 use super::moves::{self, MapWatch, TIMEOUT};
 use crate::cluster::process::{Cluster, Setup};
 
@@ -40,28 +40,69 @@ const SLOWEST: usize = 12;
 const RATE_MIN: f64 = 0.97;
 
 /// Options of the test.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// Server binary; `None` for the one next to the harness.
-    pub program: Option<PathBuf>,
-    /// Number of nodes.
+    /// Minimum duration (default: 20; with --quick one round)
+    #[arg(long, value_name = "N")]
+    pub minutes: Option<f64>,
+    /// Requests per second
+    #[arg(long, value_name = "N", default_value_t = 500)]
+    pub rate: u32,
+    /// Percentage of requests that are scans
+    #[arg(long, value_name = "PERCENT", default_value_t = SCANS,
+        value_parser = clap::value_parser!(u32).range(0..=100))]
+    pub scans: u32,
+    /// Number of keys (default: 20,000; with --quick 2,000)
+    #[arg(long, value_name = "N")]
+    pub keys: Option<u64>,
+    /// Number of nodes
+    #[arg(long, value_name = "N", default_value_t = 5)]
     pub nodes: usize,
-    /// Number of shards.
+    /// Number of shards
+    #[arg(long, value_name = "N", default_value_t = 8)]
     pub shards: u32,
-    /// Minimum duration of the load.
-    pub duration: Duration,
-    /// Duration of the baseline phase.
-    pub base: Duration,
-    /// Minimum duration of every other phase.
-    pub phase_min: Duration,
-    /// Load parameters.
-    pub shape: LoadShape,
-    /// Maximum p99 of a phase, as a multiple of the baseline's.
+    /// Maximum p99 of a phase, as a multiple of the baseline's
+    #[arg(long, value_name = "TIMES", default_value_t = 3.0)]
     pub p99_times: f64,
-    /// Number of slowest requests to print per phase; `None` prints a few, for slow phases only.
-    pub slowest: Option<usize>,
-    /// Negative control: stopping nodes neither transfer leadership nor finish requests.
+    /// Negative control: nodes stop without transferring leadership; the run must fail
+    #[arg(long)]
     pub no_drain: bool,
+    /// Print the N slowest requests of every phase with their attempts, at most 200 (default: 12,
+    /// only for phases that are too slow)
+    #[arg(long, value_name = "N")]
+    pub slowest: Option<usize>,
+    /// Run a small, short smoke test
+    #[arg(long)]
+    pub quick: bool,
+    /// Random seed
+    #[arg(long, value_name = "SEED", default_value_t = 1)]
+    pub seed: u64,
+    /// Server binary (default: `coracle` next to this binary)
+    #[arg(long, value_name = "FILE")]
+    pub program: Option<PathBuf>,
+}
+
+impl Options {
+    fn shape(&self) -> LoadShape {
+        let keys = self.keys.unwrap_or(if self.quick { 2_000 } else { 20_000 });
+        LoadShape { scans: self.scans, ..LoadShape::during_moves(self.rate, keys, self.seed) }
+    }
+
+    /// Returns the minimum duration of the load.
+    fn duration(&self) -> Duration {
+        let minutes = self.minutes.unwrap_or(if self.quick { 0.0 } else { 20.0 });
+        Duration::from_secs_f64(minutes * 60.0)
+    }
+
+    /// Returns the duration of the baseline phase.
+    fn base(&self) -> Duration {
+        Duration::from_secs(if self.quick { 15 } else { 90 })
+    }
+
+    /// Returns the minimum duration of every other phase.
+    fn phase_min(&self) -> Duration {
+        Duration::from_secs(if self.quick { 5 } else { 20 })
+    }
 }
 
 /// Runs the test, prints the results, and returns whether it passed.
@@ -79,7 +120,7 @@ struct ElasticRun<'a> {
 }
 
 async fn measure(plan: &Options) -> Result<bool, String> {
-    let LoadShape { keys, rate, deadline, .. } = plan.shape;
+    let LoadShape { keys, rate, deadline, .. } = plan.shape();
     println!(
         "{} nodes, {} shards; {rate} requests/s on {keys} keys, deadline {deadline:?}{}",
         plan.nodes,
@@ -100,7 +141,7 @@ async fn measure(plan: &Options) -> Result<bool, String> {
     let client = Client::builder().seeds(cluster.addresses()).name("coracle-jepsen-load");
     let client = client.operation_timeout(deadline).connect_lazy();
     let client = client.map_err(|error| error.to_string())?;
-    let load = CheckedLoad::start(&client, plan.shape, attempts).await?;
+    let load = CheckedLoad::start(&client, plan.shape(), attempts).await?;
     let watch = MapWatch::start(&cluster)?;
     let mut run = ElasticRun { opts: plan, cluster, load, oldest: 0 };
     let done = run.rounds().await;
@@ -122,15 +163,15 @@ impl ElasticRun<'_> {
         let (began, plan) = (Instant::now(), self.opts);
         // Let caches fill and connections open before measuring the baseline.
         self.begin("warm up");
-        self.run_for(began, plan.base / 3).await;
+        self.run_for(began, plan.base() / 3).await;
         let from = self.begin("baseline");
-        self.run_for(from, plan.base).await;
+        self.run_for(from, plan.base()).await;
         loop {
             self.grow().await?;
             self.shrink().await?;
             self.split_and_merge().await?;
             self.roll().await?;
-            if began.elapsed() >= plan.duration {
+            if began.elapsed() >= plan.duration() {
                 return Ok(());
             }
         }
@@ -179,7 +220,7 @@ impl ElasticRun<'_> {
             }
         };
         moves::done(self.cluster.client(), operation.id).await?;
-        self.run_for(from, self.opts.phase_min).await;
+        self.run_for(from, self.opts.phase_min()).await;
         Ok(())
     }
 
@@ -202,7 +243,7 @@ impl ElasticRun<'_> {
             tokio::time::sleep(POLL).await;
         }
         println!("        n{node} leads nothing after {:.1} s", from.elapsed().as_secs_f64());
-        self.run_for(from, self.opts.phase_min).await;
+        self.run_for(from, self.opts.phase_min()).await;
         let from = self.begin("decommission");
         let begun = admin.decommission(node).await;
         let (_, operation) = begun.map_err(|error| format!("decommission: {error}"))?;
@@ -215,7 +256,7 @@ impl ElasticRun<'_> {
         }
         let took = self.cluster.terminate(at).await?;
         println!("        n{node} is empty, and stopped in {:.1} s", took.as_secs_f64());
-        self.run_for(from, self.opts.phase_min).await;
+        self.run_for(from, self.opts.phase_min()).await;
         Ok(())
     }
 
@@ -227,7 +268,7 @@ impl ElasticRun<'_> {
         for shard in before.keys() {
             moves::halve(&client, *shard).await?;
         }
-        self.run_for(from, self.opts.phase_min).await;
+        self.run_for(from, self.opts.phase_min()).await;
         let from = self.begin("merge back");
         let halves = moves::arcs(&client).await?;
         if halves.len() != before.len() * 2 {
@@ -243,7 +284,7 @@ impl ElasticRun<'_> {
         if after != before {
             return Err(format!("shards changed from {before:?} to {after:?}"));
         }
-        self.run_for(from, self.opts.phase_min).await;
+        self.run_for(from, self.opts.phase_min()).await;
         Ok(())
     }
 
@@ -255,7 +296,7 @@ impl ElasticRun<'_> {
             moves::caught_up(&mut self.cluster, at).await?;
             println!("        n{} stopped in {:.1} s, and is back", at + 1, took.as_secs_f64());
         }
-        self.run_for(from, self.opts.phase_min).await;
+        self.run_for(from, self.opts.phase_min()).await;
         Ok(())
     }
 }
@@ -310,12 +351,9 @@ fn verdict(plan: &Options, phases: &[Phase], lost: &[String]) -> bool {
     });
     slow.iter().for_each(|line| println!("  {line}"));
     let is_slow = slow.iter().any(|line| !line.starts_with(' '));
-    let enough = rate >= f64::from(plan.shape.rate) * RATE_MIN;
+    let enough = rate >= f64::from(plan.rate) * RATE_MIN;
     if !enough {
-        println!(
-            "  reached {rate:.0} requests per second, below the requested {}",
-            plan.shape.rate
-        );
+        println!("  reached {rate:.0} requests per second, below the requested {}", plan.rate);
     }
     failed == 0 && wrong == 0 && lost.is_empty() && !is_slow && enough
 }

@@ -38,32 +38,50 @@ const MARGIN: f64 = 1.3;
 const EMBARGO: Duration = Duration::from_secs(1);
 
 /// Options of the test.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// Server binary; `None` for the one next to the harness.
-    pub program: Option<PathBuf>,
-    /// Number of nodes.
-    pub nodes: usize,
-    /// Number of clients, each with its own id and connections.
+    /// Number of increments (default: 1,000,000; with --fresh-ids 50,000)
+    #[arg(long, value_name = "N")]
+    pub increments: Option<u64>,
+    /// Number of clients, each with its own id and connections
+    #[arg(long, value_name = "N", default_value_t = 64)]
     pub clients: u64,
-    /// Increments in flight per client.
+    /// Increments in flight per client
+    #[arg(long, value_name = "N", default_value_t = 16)]
     pub in_flight: u64,
-    /// Number of counters, each a separate entity.
+    /// Number of counters
+    #[arg(long, value_name = "N", default_value_t = 100)]
     pub counters: usize,
-    /// Total number of increments by 1.
-    pub increments: u64,
-    /// Minimum number of leader changes, alternating kills and transfers.
+    /// Minimum number of leader changes, alternating kills and transfers
+    #[arg(long, value_name = "N", default_value_t = 12)]
     pub changes: u64,
-    /// Minimum number of dropped responses.
+    /// Minimum number of dropped responses
+    #[arg(long, value_name = "N", default_value_t = 1_000)]
     pub drops: u64,
-    /// Minimum number of duplicated requests.
+    /// Minimum number of duplicated requests
+    #[arg(long, value_name = "N", default_value_t = 1_000)]
     pub duplicates: u64,
-    /// Whether to run the negative control.
+    /// Negative control: use a new request id per attempt; passes if the sum drifts in every run
+    #[arg(long)]
     pub fresh_ids: bool,
-    /// Number of runs, with consecutive seeds.
-    pub runs: u64,
-    /// Random seed for faults, counters and victims.
+    /// Number of runs (default: 1; with --fresh-ids 3)
+    #[arg(long, value_name = "N")]
+    pub runs: Option<u64>,
+    /// Random seed for faults, counters and victims
+    #[arg(long, value_name = "SEED", default_value_t = 1)]
     pub seed: u64,
+    /// Number of nodes
+    #[arg(long, value_name = "N", default_value_t = 3)]
+    pub nodes: usize,
+    /// Server binary (default: `coracle` next to this binary)
+    #[arg(long, value_name = "FILE")]
+    pub program: Option<PathBuf>,
+}
+
+impl Options {
+    fn increments(&self) -> u64 {
+        self.increments.unwrap_or(if self.fresh_ids { 50_000 } else { 1_000_000 })
+    }
 }
 
 /// The values returned by the acknowledged increments of one counter.
@@ -94,23 +112,23 @@ pub(super) struct Verdict {
 /// Runs the test, prints the results, and returns whether it passed: every increment counted once
 /// or, for the negative control, the sum drifted in every run.
 pub fn run(opts: &Options) -> Result<bool, String> {
-    let mut good = 0;
-    for number in 0..opts.runs {
+    let (runs, mut good) = (opts.runs.unwrap_or(if opts.fresh_ids { 3 } else { 1 }), 0);
+    for number in 0..runs {
         let opts = Options { seed: opts.seed + number, ..opts.clone() };
         good += u64::from(block_on(one_run(&opts))?);
     }
     if opts.fresh_ids {
-        println!("the control drifted in {good} of {} runs", opts.runs);
+        println!("the control drifted in {good} of {runs} runs");
     }
-    Ok(good == opts.runs)
+    Ok(good == runs)
 }
 
 async fn one_run(opts: &Options) -> Result<bool, String> {
     let ids = if opts.fresh_ids { "a fresh request id on every attempt" } else { "request ids" };
-    println!("seed {}: {} increments with {ids}", opts.seed, opts.increments);
+    println!("seed {}: {} increments with {ids}", opts.seed, opts.increments());
     let setup = Setup { program: opts.program.clone(), nodes: opts.nodes, ..Setup::default() };
     let mut cluster = Cluster::start_with(setup).await?;
-    let share = |count: u64| (MARGIN * count as f64 / opts.increments as f64).min(0.5);
+    let share = |count: u64| (MARGIN * count as f64 / opts.increments() as f64).min(0.5);
     let (drop, duplicate) = (share(opts.drops), share(opts.duplicates));
     let mix = FaultRates { drop, duplicate };
     let proxies = Proxies::start(&cluster.addresses(), mix, opts.seed).await?;
@@ -160,7 +178,7 @@ fn load(
                 client.clone(),
                 ledger.clone(),
                 tickets.clone(),
-                opts.increments,
+                opts.increments(),
                 gate.clone(),
                 StdRng::seed_from_u64(seed),
             ));
@@ -240,8 +258,8 @@ async fn change_leaders(
     let mut changes = Changes::default();
     let steps = opts.changes + 1;
     for step in 1..steps {
-        gate.send_replace(opts.increments * (step + 1) / steps);
-        let due = opts.increments * step / steps;
+        gate.send_replace(opts.increments() * (step + 1) / steps);
+        let due = opts.increments() * step / steps;
         let stuck = Instant::now() + 2 * INCREMENT_TIMEOUT;
         // Allow for the few increments with an unknown outcome, which are never acknowledged.
         while ledger.acknowledged.load(Ordering::Relaxed) + ledger.unknown.lock().len() as u64 * 2
@@ -260,7 +278,7 @@ async fn change_leaders(
         changes.kills += step % 2;
         changes.transfers += 1 - step % 2;
     }
-    gate.send_replace(opts.increments);
+    gate.send_replace(opts.increments());
     Ok(changes)
 }
 
@@ -386,7 +404,7 @@ fn summary(
     let passed = match opts.fresh_ids {
         true => drift != 0,
         false => {
-            let all = verdict.sum == opts.increments as i64;
+            let all = verdict.sum == opts.increments() as i64;
             all && verdict.wrong.is_empty() && unknown.is_empty()
         }
     };

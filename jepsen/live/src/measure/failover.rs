@@ -33,7 +33,7 @@ const WINDOW: Duration = Duration::from_secs(2);
 const EMBARGO: Duration = Duration::from_secs(1);
 
 /// A fault injected into a leader.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[derive(Clone, Copy, Debug, Eq, PartialEq, clap::ValueEnum)]
 pub enum LeaderFault {
     /// SIGKILL.
     Kill,
@@ -44,18 +44,23 @@ pub enum LeaderFault {
 }
 
 /// Options of the measurement.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// Server binary; `None` for the one next to the harness.
-    pub program: Option<PathBuf>,
-    /// Number of nodes.
-    pub nodes: usize,
-    /// Number of failovers.
-    pub rounds: u32,
-    /// The fault to inject.
+    /// Number of failovers
+    #[arg(long, value_name = "N", default_value_t = 100)]
+    pub kills: u32,
+    /// Fault to inject into the leader
+    #[arg(long, value_enum, default_value_t = LeaderFault::Kill)]
     pub how: LeaderFault,
-    /// Maximum p99 of the write gaps.
-    pub p99_max: Option<Duration>,
+    /// Number of nodes
+    #[arg(long, value_name = "N", default_value_t = 5)]
+    pub nodes: usize,
+    /// Fail if the p99 write gap exceeds this, in milliseconds
+    #[arg(long, value_name = "MS")]
+    pub p99_ms_max: Option<u64>,
+    /// Server binary (default: `coracle` next to this binary)
+    #[arg(long, value_name = "FILE")]
+    pub program: Option<PathBuf>,
 }
 
 /// Runs the measurement and prints the results. Passes if no write is lost and the p99 is within
@@ -73,7 +78,7 @@ async fn measure(opts: &Options) -> Result<bool, String> {
         map.shards.iter().map(|shard| shard.id).filter(|shard| shard.0 != 0).collect();
     tokio::time::sleep(WINDOW).await;
     let (mut gaps, mut others, mut acknowledged) = (Vec::new(), Vec::new(), 0);
-    for round in 0..opts.rounds {
+    for round in 0..opts.kills {
         let shard = shards[round as usize % shards.len()];
         let (led, victim) = leader(&cluster, &client, shard).await?;
         let began = Instant::now();
@@ -98,7 +103,7 @@ async fn measure(opts: &Options) -> Result<bool, String> {
     let ledger = load.stop().await;
     let lost = ledger.lost(&client).await?;
     let (gaps, others) = (Quantiles::of(&gaps), Quantiles::of(&others));
-    println!("{:?}, {} rounds, {} nodes", opts.how, opts.rounds, opts.nodes);
+    println!("{:?}, {} rounds, {} nodes", opts.how, opts.kills, opts.nodes);
     println!("longest write gap, affected shard: {gaps}");
     println!("on shards led by other nodes:      {others}");
     println!(
@@ -107,7 +112,7 @@ async fn measure(opts: &Options) -> Result<bool, String> {
         lost.len()
     );
     lost.iter().chain(ledger.failed().iter().take(10)).for_each(|line| println!("  {line}"));
-    let is_late = opts.p99_max.is_some_and(|max| gaps.p99 > max);
+    let is_late = opts.p99_ms_max.is_some_and(|max| gaps.p99 > Duration::from_millis(max));
     Ok(lost.is_empty() && !is_late)
 }
 

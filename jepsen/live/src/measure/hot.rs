@@ -22,26 +22,44 @@ use crate::cluster::process::{Cluster, Setup};
 const POLL: Duration = Duration::from_secs(5);
 
 /// Options of the test.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// Server binary; `None` for the one next to the harness.
-    pub program: Option<PathBuf>,
-    /// Number of nodes.
+    /// Number of nodes
+    #[arg(long, value_name = "N", default_value_t = 5)]
     pub nodes: usize,
-    /// Number of shards.
+    /// Number of shards
+    #[arg(long, value_name = "N", default_value_t = 4)]
     pub shards: u32,
-    /// Extra server settings, as `key=value`.
-    pub settings: Vec<String>,
-    /// Keys read or written per second that trigger an automatic split.
-    pub split_load: u64,
-    /// Measurement time for the load distribution, before and after.
-    pub window: Duration,
-    /// Deadline for splitting and spreading the hot shard.
-    pub within: Duration,
-    /// Maximum percentage of the load that one node may serve afterwards.
+    /// Requests per second
+    #[arg(long, value_name = "N", default_value_t = 500)]
+    pub rate: u32,
+    /// Deadline for splitting and spreading the hot shard, in seconds
+    #[arg(long, value_name = "N", default_value_t = 300)]
+    pub within: u64,
+    /// Maximum share of the load that one node may serve afterwards
+    #[arg(long, value_name = "PERCENT", default_value_t = 60.0)]
     pub share_max: f64,
-    /// Load parameters.
-    pub shape: LoadShape,
+    /// Keys per second that trigger an automatic split (default: a third of the hot shard's load)
+    #[arg(long, value_name = "N")]
+    pub split_load: Option<u64>,
+    /// Extra server setting, as `key=value`; repeatable
+    #[arg(long, value_name = "SETTING")]
+    pub set: Vec<String>,
+    /// Run a short smoke test
+    #[arg(long)]
+    pub quick: bool,
+    /// Random seed
+    #[arg(long, value_name = "SEED", default_value_t = 1)]
+    pub seed: u64,
+    /// Server binary (default: `coracle` next to this binary)
+    #[arg(long, value_name = "FILE")]
+    pub program: Option<PathBuf>,
+}
+
+impl Options {
+    fn within(&self) -> Duration {
+        Duration::from_secs(self.within)
+    }
 }
 
 /// Runs the test, prints the results, and returns whether it passed.
@@ -50,23 +68,29 @@ pub fn run(opts: &Options) -> Result<bool, String> {
 }
 
 async fn measure(opts: &Options) -> Result<bool, String> {
+    // Scans touch every shard and would mask the hot one.
+    let shape = LoadShape { scans: 0, ..LoadShape::during_moves(opts.rate, 4_000, opts.seed) };
+    // A third of the hot shard's load: its halves exceed this, its quarters do not.
+    let split_load = opts.split_load.unwrap_or(u64::from(opts.rate) * 8 / 10 / 3);
+    // The load's distribution is measured for this long, before and after.
+    let window = Duration::from_secs(if opts.quick { 10 } else { 60 });
     let attempts = Attempts::subscribe()?;
     let cluster = Cluster::start_with(Setup {
         program: opts.program.clone(),
         nodes: opts.nodes,
         shards: opts.shards,
-        settings: opts.settings.clone(),
+        settings: opts.set.clone(),
         ..Setup::default()
     });
     let cluster = cluster.await?;
     let client = cluster.client().clone();
     let change = BalancingChange {
         automatic: Some(true),
-        split_load: Some(opts.split_load),
+        split_load: Some(split_load),
         ..BalancingChange::default()
     };
     moves::set_balancing(&client, change).await?;
-    let load = CheckedLoad::start(&client, opts.shape, attempts).await?;
+    let load = CheckedLoad::start(&client, shape, attempts).await?;
     let watch = MapWatch::start(&cluster)?;
     let map = client.admin().map().await.map_err(|error| error.to_string())?;
     let hot = map.shards.iter().map(|shard| shard.id).find(|id| id.0 != 0).ok_or("no shard")?;
@@ -75,17 +99,17 @@ async fn measure(opts: &Options) -> Result<bool, String> {
     println!(
         "shard {hot} is hot: {} of {} keys; automatic split at {} keys per second",
         keys.len(),
-        opts.shape.keys,
-        opts.split_load
+        shape.keys,
+        split_load
     );
     load.set_hot_keys(keys.clone());
     load.enter("hot");
-    tokio::time::sleep(opts.window).await;
+    tokio::time::sleep(window).await;
     let before = load.phase();
     print_shares("before", &before);
     let took = wait_spread(opts, &client, &load, &first).await?;
     load.enter("spread");
-    tokio::time::sleep(opts.window).await;
+    tokio::time::sleep(window).await;
     let after = load.phase();
     print_shares("after", &after);
     let (phases, lost) = load.stop().await?;
@@ -98,7 +122,7 @@ async fn measure(opts: &Options) -> Result<bool, String> {
     let (_, share) = busiest(&after.nodes);
     match took {
         Some(took) => println!("split and spread automatically in {:.0} s", took.as_secs_f64()),
-        None => println!("WRONG: not split and spread within {:?}", opts.within),
+        None => println!("WRONG: not split and spread within {:?}", opts.within()),
     }
     let passed =
         took.is_some() && share <= opts.share_max && failed == 0 && lost.is_empty() && healthy;
@@ -129,7 +153,7 @@ async fn wait_spread(
         if new > 0 && share <= opts.share_max {
             return Ok(Some(began.elapsed()));
         }
-        if began.elapsed() >= opts.within {
+        if began.elapsed() >= opts.within() {
             return Ok(None);
         }
     }

@@ -21,20 +21,41 @@ const PROGRESS: Duration = Duration::from_secs(2);
 const WARM_UP: Duration = Duration::from_secs(5);
 
 /// Options of the test.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// Server binary; `None` for the one next to the harness.
-    pub program: Option<PathBuf>,
-    /// Number of nodes.
+    /// Number of nodes
+    #[arg(long, value_name = "N", default_value_t = 5)]
     pub nodes: usize,
-    /// Number of shards.
-    pub shards: u32,
-    /// Time for which a node may be unreachable before it counts as lost.
-    pub grace: Duration,
-    /// Deadline for the repair, after the grace period.
-    pub within: Duration,
-    /// Load parameters.
-    pub shape: LoadShape,
+    /// Number of shards (default: 16; with --quick 4)
+    #[arg(long, value_name = "N")]
+    pub shards: Option<u32>,
+    /// Seconds for which a node may be unreachable before it counts as lost
+    #[arg(long, value_name = "N", default_value_t = 10)]
+    pub grace: u64,
+    /// Deadline for the repair after the grace period, in seconds
+    #[arg(long, value_name = "N", default_value_t = 180)]
+    pub within: u64,
+    /// Requests per second
+    #[arg(long, value_name = "N", default_value_t = 200)]
+    pub rate: u32,
+    /// Number of keys (default: 20,000; with --quick 2,000)
+    #[arg(long, value_name = "N")]
+    pub keys: Option<u64>,
+    /// Run a small smoke test
+    #[arg(long)]
+    pub quick: bool,
+    /// Random seed
+    #[arg(long, value_name = "SEED", default_value_t = 1)]
+    pub seed: u64,
+    /// Server binary (default: `coracle` next to this binary)
+    #[arg(long, value_name = "FILE")]
+    pub program: Option<PathBuf>,
+}
+
+impl Options {
+    fn grace(&self) -> Duration {
+        Duration::from_secs(self.grace)
+    }
 }
 
 /// Runs the test, prints the results, and returns whether it passed.
@@ -43,18 +64,20 @@ pub fn run(opts: &Options) -> Result<bool, String> {
 }
 
 async fn measure(opts: &Options) -> Result<bool, String> {
+    let (shards, keys) = if opts.quick { (4, 2_000) } else { (16, 20_000) };
+    let shape = LoadShape::during_moves(opts.rate, opts.keys.unwrap_or(keys), opts.seed);
     let attempts = Attempts::subscribe()?;
     let cluster = Cluster::start_with(Setup {
         program: opts.program.clone(),
         nodes: opts.nodes,
-        shards: opts.shards,
+        shards: opts.shards.unwrap_or(shards),
         ..Setup::default()
     });
     let mut cluster = cluster.await?;
     let client = cluster.client().clone();
-    let change = BalancingChange { down_after: Some(opts.grace), ..BalancingChange::default() };
+    let change = BalancingChange { down_after: Some(opts.grace()), ..BalancingChange::default() };
     moves::set_balancing(&client, change).await?;
-    let load = CheckedLoad::start(&client, opts.shape, attempts).await?;
+    let load = CheckedLoad::start(&client, shape, attempts).await?;
     let watch = MapWatch::start(&cluster)?;
     load.enter("before");
     tokio::time::sleep(WARM_UP).await;
@@ -71,7 +94,7 @@ async fn measure(opts: &Options) -> Result<bool, String> {
     let took = wait_repaired(&cluster, node, opts, began).await;
     load.enter("after");
     if let Ok(took) = took {
-        let behind = took.saturating_sub(opts.grace).as_secs_f64();
+        let behind = took.saturating_sub(opts.grace()).as_secs_f64();
         println!(
             "every shard has {} voters again after {:.1} s, {behind:.1} s after the grace period",
             map.voters_wanted,
@@ -137,7 +160,7 @@ async fn wait_repaired(
             let at = began.elapsed().as_secs_f64();
             println!("{at:>5.0} s: {left} shards lack a voter; {repair}");
         }
-        if began.elapsed() >= opts.grace + opts.within {
+        if began.elapsed() >= opts.grace() + Duration::from_secs(opts.within) {
             return Err(format!("n{node} was not replaced in time"));
         }
         tokio::time::sleep(POLL).await;

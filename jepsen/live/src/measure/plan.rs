@@ -18,6 +18,8 @@ use crate::cluster::process::{Cluster, Setup};
 
 /// Keeps the log short, so that a new replica needs a snapshot.
 const SETTINGS: &[&str] = &["storage.log_segment_bytes=1MiB", "storage.log_bytes_target=4MiB"];
+/// Size of each value.
+const VALUE_BYTES: usize = 2_048;
 /// Concurrent writes.
 const IN_FLIGHT: usize = 32;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -26,20 +28,26 @@ const POLL: Duration = Duration::from_millis(200);
 const SIZE_REFRESH: Duration = Duration::from_secs(12);
 
 /// Options of the test.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// Server binary; `None` for the one next to the harness.
-    pub program: Option<PathBuf>,
-    /// Number of shards.
+    /// Data to write, in MiB (default: 64; with --quick 16)
+    #[arg(long, value_name = "MIB")]
+    pub mib: Option<u64>,
+    /// Number of shards
+    #[arg(long, value_name = "N", default_value_t = 6)]
     pub shards: u32,
-    /// Total bytes to write.
-    pub bytes: u64,
-    /// Size of each value.
-    pub value_bytes: usize,
-    /// Maximum deviation of the bytes sent from the bytes planned, in percent.
+    /// Maximum deviation of the bytes sent from the bytes planned
+    #[arg(long, value_name = "PERCENT", default_value_t = 10.0)]
     pub off_max: f64,
-    /// Random seed for values.
+    /// Run a small smoke test
+    #[arg(long)]
+    pub quick: bool,
+    /// Random seed
+    #[arg(long, value_name = "SEED", default_value_t = 1)]
     pub seed: u64,
+    /// Server binary (default: `coracle` next to this binary)
+    #[arg(long, value_name = "FILE")]
+    pub program: Option<PathBuf>,
 }
 
 /// Runs the test, prints the results, and returns whether it passed.
@@ -103,14 +111,15 @@ fn mib(bytes: u64) -> f64 {
 }
 
 async fn fill(client: &Client, plan: &Options) -> Result<(), String> {
-    let (began, count) = (Instant::now(), plan.bytes / plan.value_bytes as u64);
+    let bytes = plan.mib.unwrap_or(if plan.quick { 16 } else { 64 }) << 20;
+    let (began, count) = (Instant::now(), bytes / VALUE_BYTES as u64);
     let puts = (0..count).map(|number| {
-        let value = noise(plan.seed ^ number << 16, plan.value_bytes);
+        let value = noise(plan.seed ^ number << 16, VALUE_BYTES);
         client.put(format!("p{number:09}"), value).timeout(WRITE_TIMEOUT).into_future()
     });
     let done = stream::iter(puts).buffer_unordered(IN_FLIGHT).try_for_each(|_| async { Ok(()) });
     done.await.map_err(|error| format!("fill: {error}"))?;
-    println!("{count} keys, {:.1} MiB in {:.1} s", mib(plan.bytes), began.elapsed().as_secs_f64());
+    println!("{count} keys, {:.1} MiB in {:.1} s", mib(bytes), began.elapsed().as_secs_f64());
     Ok(())
 }
 

@@ -40,9 +40,9 @@ async fn check_with_lag(opts: &Options) -> Result<bool, String> {
     cluster.lead_all(LEADER).await?;
     let proxies = Proxies::start(&cluster.addresses(), FaultRates::default(), opts.seed).await?;
     let ticker = Ticker::start(&cluster).await?;
-    cluster.delay_node(opts.delay).await?;
+    cluster.delay_node(opts.delay()).await?;
     // Wait until all traffic in flight has the full delay.
-    tokio::time::sleep(2 * opts.delay).await;
+    tokio::time::sleep(2 * opts.delay()).await;
     let terms = cluster.terms().await?;
     let mut passed = lag(opts, &cluster, &ticker).await?;
     passed &= reads_sessions::check(opts, &cluster, &proxies, &ticker).await?;
@@ -50,7 +50,7 @@ async fn check_with_lag(opts: &Options) -> Result<bool, String> {
     passed &= lag(opts, &cluster, &ticker).await?;
     // With a lag close to the bound, the follower is only sometimes fresh enough.
     cluster.delay_node(BOUND / 2).await?;
-    tokio::time::sleep(2 * opts.delay).await;
+    tokio::time::sleep(2 * opts.delay()).await;
     println!("traffic to n{} is now delayed by {:?}", LAGGING + 1, BOUND / 2);
     passed &= reads_bounded::check(opts, &cluster, &proxies, &ticker).await?;
     let elections = cluster.terms().await?.saturating_sub(terms);
@@ -71,9 +71,9 @@ async fn lag(opts: &Options, cluster: &Cluster, ticker: &Ticker) -> Result<bool,
         ages.len()
     );
     // Expect slightly less than the delay, because acknowledging a write also takes time.
-    let is_behind = lag.p50 >= opts.delay.mul_f64(0.9);
+    let is_behind = lag.p50 >= opts.delay().mul_f64(0.9);
     if !is_behind {
-        println!("FAIL: the follower does not lag by {:?}", opts.delay);
+        println!("FAIL: the follower does not lag by {:?}", opts.delay());
     }
     Ok(is_behind)
 }

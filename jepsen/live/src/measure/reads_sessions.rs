@@ -22,6 +22,9 @@ use super::reads_setup::{FOLLOWER, LAGGING, LEADER, Options, reader};
 use crate::cluster::process::Cluster;
 use crate::cluster::proxy::Proxies;
 
+/// Minimum percentage of session reads served by followers.
+const FOLLOWERS_MIN: f64 = 90.0;
+
 /// Read timeout; long enough for the follower to catch up.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -63,7 +66,7 @@ pub(super) async fn check(
         let (reached, reads, pause): (&[usize], u32, _) = match number % BOTH_ONE_IN {
             0 => (&[FOLLOWER, LAGGING], READS_BOTH, Duration::ZERO),
             // Longer than the delay, because appends also queue on the delayed link.
-            _ => (&[LAGGING], READS_LAGGING, opts.delay.mul_f64(1.75)),
+            _ => (&[LAGGING], READS_LAGGING, opts.delay().mul_f64(1.75)),
         };
         let writer = Client::builder().seeds(cluster.addresses()).name("coracle-jepsen-writer");
         let worker = SessionWorker {
@@ -153,6 +156,8 @@ impl SessionWorker {
 }
 
 fn summary(opts: &Options, counts: &SessionStats, took: Duration) -> bool {
+    // One read in a hundred must have waited at a follower and then been forwarded.
+    let moved_min = opts.checks / 100;
     let checks = counts.checks.load(Ordering::Relaxed);
     let (served, wrong) = (counts.served.lock(), counts.wrong.lock());
     let followers: u64 =
@@ -171,20 +176,20 @@ fn summary(opts: &Options, counts: &SessionStats, took: Duration) -> bool {
         println!("  served by n{node}, which {role}: {count}");
     }
     println!(
-        "  by followers: {share:.1} % (required {}); readers reach only n{} and n{}, not n{}",
-        opts.followers_min,
+        "  by followers: {share:.1} % (required {FOLLOWERS_MIN}); readers reach only n{} and n{}, \
+         not n{}",
         FOLLOWER + 1,
         LAGGING + 1,
         LEADER + 1
     );
     println!(
         "  forwarded to the leader after waiting at a lagging follower: {moved} (required {})",
-        opts.moved_min
+        moved_min
     );
     let failed = counts.failed.lock();
     println!("  session guarantee violations: {}; failed: {}", wrong.len(), failed.len());
     wrong.iter().chain(failed.iter()).take(10).for_each(|line| println!("  {line}"));
-    let enough = checks >= opts.checks && share >= opts.followers_min && moved >= opts.moved_min;
+    let enough = checks >= opts.checks && share >= FOLLOWERS_MIN && moved >= moved_min;
     if !enough {
         println!("FAIL: fewer reads than required");
     }

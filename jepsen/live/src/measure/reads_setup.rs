@@ -21,28 +21,38 @@ pub(super) const BOUND: Duration = Duration::from_millis(100);
 const NOWHERE: &str = "127.0.0.1:1";
 
 /// Options of the test.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// Server binary; `None` for the one next to the harness.
-    pub program: Option<PathBuf>,
-    /// Minimum number of session reads to check.
+    /// Minimum number of session reads to check
+    #[arg(long, value_name = "N", default_value_t = 100_000)]
     pub checks: u64,
-    /// Minimum number of bounded reads to check.
+    /// Minimum number of bounded reads to check
+    #[arg(long, value_name = "N", default_value_t = 20_000)]
     pub bounded: u64,
-    /// Delay of the lagging follower's incoming peer traffic.
-    pub delay: Duration,
-    /// Number of sessions, each with a writing and a reading client.
+    /// Delay of one follower's incoming peer traffic, in milliseconds
+    #[arg(long, value_name = "MS", default_value_t = 2_000)]
+    pub delay: u64,
+    /// Number of sessions, each with a writing and a reading client
+    #[arg(long, value_name = "N", default_value_t = 48)]
     pub sessions: u32,
-    /// Minimum percentage of session reads served by followers.
-    pub followers_min: f64,
-    /// Minimum number of reads that waited at a follower and were then forwarded.
-    pub moved_min: u64,
-    /// Rounds of the throughput comparison; 0 skips it.
+    /// Rounds of the throughput comparison, which requires root; 0 skips it
+    #[arg(long, value_name = "N", default_value_t = 5)]
     pub rounds: u32,
-    /// Minimum throughput of three replicas, as a multiple of the leader's alone; 0 only prints it.
+    /// Minimum throughput of three replicas, as a multiple of the leader's alone
+    #[arg(long, value_name = "TIMES", default_value_t = 2.0)]
     pub ratio_min: f64,
-    /// Random seed.
+    /// Random seed
+    #[arg(long, value_name = "SEED", default_value_t = 1)]
     pub seed: u64,
+    /// Server binary (default: `coracle` next to this binary)
+    #[arg(long, value_name = "FILE")]
+    pub program: Option<PathBuf>,
+}
+
+impl Options {
+    pub(super) fn delay(&self) -> Duration {
+        Duration::from_millis(self.delay)
+    }
 }
 
 /// Creates a client that can reach only the nodes in `reached`, through their proxies.

@@ -51,22 +51,43 @@ const FILLER_BYTES: usize = 64 << 10;
 const FILLERS_PER_ROUND: u32 = 128;
 
 /// Options of the test.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// Server binary; `None` for the one next to the harness.
-    pub program: Option<PathBuf>,
-    /// Number of shards.
-    pub shards: u32,
-    /// Number of keys with a TTL, each written once.
+    /// Test one store without servers: reclaim this amount of expired or deleted data during
+    /// writes. Needs somewhat more free disk space
+    #[arg(long, value_name = "GIB")]
+    pub store: Option<u64>,
+    /// Number of expiring keys; the same number of versions is overwritten
+    #[arg(long, value_name = "N", default_value_t = 20_000)]
     pub keys: u32,
-    /// The time to live.
-    pub ttl: Duration,
-    /// History retention of the keyspace.
-    pub history: Duration,
-    /// Maximum percentage of the bytes that may remain.
+    /// TTL of the keys in seconds; must exceed the time to write and read them all
+    #[arg(long, value_name = "N", default_value_t = 60)]
+    pub ttl: u64,
+    /// History retention of the keyspace, in seconds
+    #[arg(long, value_name = "N", default_value_t = 60)]
+    pub history: u64,
+    /// Maximum percentage of the bytes that may remain
+    #[arg(long, value_name = "PERCENT", default_value_t = 10.0)]
     pub left_max: f64,
-    /// Random seed for values.
+    /// Number of shards
+    #[arg(long, value_name = "N", default_value_t = 4)]
+    pub shards: u32,
+    /// Random seed for values
+    #[arg(long, value_name = "SEED", default_value_t = 1)]
     pub seed: u64,
+    /// Server binary (default: `coracle` next to this binary)
+    #[arg(long, value_name = "FILE")]
+    pub program: Option<PathBuf>,
+}
+
+impl Options {
+    fn ttl(&self) -> Duration {
+        Duration::from_secs(self.ttl)
+    }
+
+    fn history(&self) -> Duration {
+        Duration::from_secs(self.history)
+    }
 }
 
 /// Runs the test, prints the results, and returns whether it passed.
@@ -89,22 +110,22 @@ async fn measure(opts: &Options) -> Result<bool, String> {
         "seed {}: {} keys with TTL {:?}, {} overwritten {} times, history {:?}",
         opts.seed,
         opts.keys,
-        opts.ttl,
+        opts.ttl(),
         Keys::kept_of(opts.keys),
         Keys::ROUNDS,
-        opts.history
+        opts.history()
     );
     let mut run = start(opts).await?;
     let empty = run.disk()?;
-    run.load(opts.ttl).await?;
+    run.load(opts.ttl()).await?;
     let loaded = Instant::now();
     compact_all(&run.cluster).await?;
     let before = run.disk()?;
     run.check("written, not yet expired", false).await?;
-    tokio::time::sleep_until(loaded + opts.ttl + SLACK).await;
+    tokio::time::sleep_until(loaded + opts.ttl() + SLACK).await;
     run.check("expired", true).await?;
     // Expired keys stay readable at older versions until the retention has passed.
-    tokio::time::sleep_until(loaded + opts.ttl + opts.history + SLACK).await;
+    tokio::time::sleep_until(loaded + opts.ttl() + opts.history() + SLACK).await;
     let after = run.reclaim(empty, before, opts.left_max).await?;
     run.check("compacted", true).await?;
     run.crash_all().await?;
@@ -145,7 +166,7 @@ async fn start(opts: &Options) -> Result<ReclaimRun, String> {
         ..Setup::default()
     });
     let cluster = cluster.await?;
-    let history = Some(opts.history);
+    let history = Some(opts.history());
     let new = NewKeyspace { history, ..NewKeyspace::new(KEYSPACE) };
     let made = cluster.client().admin().create_keyspace(new).await;
     made.map_err(|error| format!("keyspace {KEYSPACE}: {error}"))?;

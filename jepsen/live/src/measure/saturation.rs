@@ -20,16 +20,20 @@ const PROGRESS: Duration = Duration::from_secs(15);
 const SETTLE: Duration = Duration::from_secs(3);
 
 /// Options of the test.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// Server binary; `None` for the one next to the harness.
-    pub program: Option<PathBuf>,
-    /// Number of nodes.
+    /// Duration in minutes
+    #[arg(long, value_name = "N", default_value_t = 10.0)]
+    pub minutes: f64,
+    /// Number of nodes
+    #[arg(long, value_name = "N", default_value_t = 5)]
     pub nodes: usize,
-    /// Number of writers, each with one write in flight.
+    /// Number of writers, each with one write in flight
+    #[arg(long, value_name = "N", default_value_t = 256)]
     pub writers: u32,
-    /// Duration of the load.
-    pub duration: Duration,
+    /// Server binary (default: `coracle` next to this binary)
+    #[arg(long, value_name = "FILE")]
+    pub program: Option<PathBuf>,
 }
 
 /// Runs the test and prints the results. Passes if no election occurs and no write is lost.
@@ -38,6 +42,7 @@ pub fn run(opts: &Options) -> Result<bool, String> {
 }
 
 async fn measure(opts: &Options) -> Result<bool, String> {
+    let duration = Duration::from_secs_f64(opts.minutes * 60.0);
     let cluster = Cluster::start(opts.program.as_deref(), opts.nodes).await?;
     let client = cluster.client().clone();
     let map = client.admin().map().await.map_err(|error| error.to_string())?;
@@ -46,7 +51,7 @@ async fn measure(opts: &Options) -> Result<bool, String> {
     let load = WriteLoad::start(&client, per_shard, Duration::ZERO).await?;
     tokio::time::sleep(SETTLE).await;
     let (before, began) = (cluster.terms().await?, Instant::now());
-    let end = began + opts.duration;
+    let end = began + duration;
     let mut acknowledged = 0;
     while Instant::now() < end {
         let from = Instant::now();
@@ -68,7 +73,7 @@ async fn measure(opts: &Options) -> Result<bool, String> {
     println!(
         "{acknowledged} writes by {} writers in {:.0} s, {} failed, {} lost; {elections} elections",
         per_shard * shards,
-        opts.duration.as_secs_f64(),
+        duration.as_secs_f64(),
         ledger.failed().len(),
         lost.len()
     );

@@ -39,22 +39,29 @@ const POLL: Duration = Duration::from_millis(50);
 const SCAN_MAX: Duration = Duration::from_secs(600);
 
 /// Options of the test.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// Server binary; `None` for the one next to the harness.
-    pub program: Option<PathBuf>,
-    /// Number of nodes.
-    pub nodes: usize,
-    /// Number of shards.
-    pub shards: u32,
-    /// Number of preloaded keys.
+    /// Number of 16-byte keys, each with a 100-byte value
+    #[arg(long, value_name = "N", default_value_t = 1_000_000)]
     pub keys: u64,
-    /// Writes per second during scans.
+    /// Number of shards
+    #[arg(long, value_name = "N", default_value_t = 16)]
+    pub shards: u32,
+    /// Number of nodes
+    #[arg(long, value_name = "N", default_value_t = 3)]
+    pub nodes: usize,
+    /// Writes per second during scans
+    #[arg(long, value_name = "N", default_value_t = 200)]
     pub rate: u32,
-    /// Servers killed during the second phase.
+    /// Number of servers killed during a scan, one at a time
+    #[arg(long, value_name = "N", default_value_t = 4)]
     pub kills: u32,
-    /// Pause of the reader in the third phase.
-    pub pause: Duration,
+    /// Pause of the stalled reader in seconds; above the 60 s retention it needs a pin
+    #[arg(long, value_name = "N", default_value_t = 90)]
+    pub pause: u64,
+    /// Server binary (default: `coracle` next to this binary)
+    #[arg(long, value_name = "FILE")]
+    pub program: Option<PathBuf>,
 }
 
 /// Runs all phases, prints the results, and returns whether they passed.
@@ -105,14 +112,14 @@ async fn measure(opts: &Options) -> Result<bool, String> {
     test.baseline(opts.kills).await?;
     let per_second = opts.keys / PACED.as_secs();
     test.scan("failovers", &ReaderOptions { per_second, ..config.clone() }, opts.kills).await?;
-    let (stop_after, stop_for) = (opts.keys / 2, opts.pause);
+    let (stop_after, stop_ms) = (opts.keys / 2, opts.pause * 1_000);
     // The servers have restarted, so the baseline no longer applies.
     test.idle.clear();
     for warm_up in ["warm-up of the new processes", "again"] {
         test.scan(warm_up, &config, 0).await?;
     }
     test.baseline(0).await?;
-    test.scan("stalled reader", &ReaderOptions { stop_after, stop_for, ..config }, 0).await?;
+    test.scan("stalled reader", &ReaderOptions { stop_after, stop_ms, ..config }, 0).await?;
     let (acknowledged, unknown) = test.writes.ledger().counts();
     println!("{acknowledged} writes acknowledged, {unknown} of unknown outcome");
     test.writes.failed().iter().take(10).for_each(|line| println!("  {line}"));

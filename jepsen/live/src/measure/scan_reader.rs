@@ -24,16 +24,20 @@ use super::scan_load::{fingerprint, key, number};
 const PAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Options of a reader.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, clap::Args)]
 pub struct ReaderOptions {
-    /// Seed nodes.
+    /// Seed nodes
+    #[arg(long)]
     pub seeds: String,
-    /// Entries per second; 0 for no limit.
+    /// Entries per second; 0 for no limit
+    #[arg(long)]
     pub per_second: u64,
-    /// Number of entries after which the reader pauses once; 0 for never.
+    /// Pause once after this number of entries; 0 for never
+    #[arg(long)]
     pub stop_after: u64,
-    /// Length of the pause.
-    pub stop_for: Duration,
+    /// Length of the pause in milliseconds
+    #[arg(long)]
+    pub stop_ms: u64,
 }
 
 /// Runs the child side: scans once and prints the entries.
@@ -77,7 +81,7 @@ async fn scan(client: &Client, opts: &ReaderOptions) -> Result<(), String> {
         out.flush().map_err(failed)?;
         if stops && seen >= opts.stop_after {
             stops = false;
-            tokio::time::sleep(opts.stop_for).await;
+            tokio::time::sleep(Duration::from_millis(opts.stop_ms)).await;
         }
         if opts.per_second > 0 {
             let due = Duration::from_secs_f64(seen as f64 / opts.per_second as f64);
@@ -117,7 +121,7 @@ impl Reader {
             .arg(format!("--seeds={}", opts.seeds))
             .arg(format!("--per-second={}", opts.per_second))
             .arg(format!("--stop-after={}", opts.stop_after))
-            .arg(format!("--stop-ms={}", opts.stop_for.as_millis()))
+            .arg(format!("--stop-ms={}", opts.stop_ms))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .kill_on_drop(true)

@@ -17,6 +17,7 @@ mod forgetting;
 
 use std::fs;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use super::attempts::Attempts;
 use super::block_on;
@@ -44,26 +45,42 @@ pub enum Part {
 }
 
 /// Options of the test.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// Binary of the servers and the commands; `None` for the one next to the harness.
-    pub program: Option<PathBuf>,
-    /// Server binary from which the migration starts; `None` for `program`.
+    /// Run only this phase; repeatable
+    #[arg(long, value_name = "PHASE", value_delimiter = ',')]
+    pub only: Vec<Part>,
+    /// Binary of an earlier release, from which the migration starts (default: --program)
+    #[arg(long, value_name = "FILE")]
     pub from: Option<PathBuf>,
-    /// Directory for all files; `None` for one that is kept only after a failure.
+    /// Number of TLS clients during the rolling restart (default: 1,000; with --quick 50)
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    pub clients: Option<u32>,
+    /// Keep logs, data and certificates in this new or empty directory, even if the test passes
+    #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
-    /// The parts to run.
-    pub parts: Vec<Part>,
-    /// Whether the migration is undone and repeated.
-    pub reverses: bool,
-    /// Number of additional clients during the rolling restart.
-    pub clients: u32,
-    /// Load parameters.
-    pub shape: LoadShape,
+    /// Migrate only forward, and restart with few clients
+    #[arg(long)]
+    pub quick: bool,
+    /// Random seed
+    #[arg(long, value_name = "SEED", default_value_t = 1)]
+    pub seed: u64,
+    /// Binary of the servers and the commands (default: `coracle` next to this binary)
+    #[arg(long, value_name = "FILE")]
+    pub program: Option<PathBuf>,
+}
+
+impl Options {
+    fn runs(&self, part: Part) -> bool {
+        self.only.is_empty() || self.only.contains(&part)
+    }
 }
 
 /// Runs the test, prints the results, and returns whether it passed.
 pub fn run(opts: &Options) -> Result<bool, String> {
+    if opts.from.is_some() && !opts.runs(Part::Migration) {
+        return Err("only the migration uses --from: add --only migration".to_owned());
+    }
     let program = binary(opts.program.clone())?;
     let from = binary(opts.from.clone().or(Some(program.clone())))?;
     let dir = create_dir(opts.dir.as_deref(), "coracle-security-")?;
@@ -83,16 +100,26 @@ async fn measure(
     from: PathBuf,
     dir: PathBuf,
 ) -> Result<bool, String> {
-    let LoadShape { keys, rate, deadline, .. } = opts.shape;
+    let shape = LoadShape {
+        keys: 1_000,
+        value_bytes: 256,
+        rate: 200,
+        scans: 4,
+        increments: 10,
+        // The client's default. A JWT with a new key waits some seconds for its fetch.
+        deadline: Duration::from_secs(5),
+        seed: opts.seed,
+    };
+    let LoadShape { keys, rate, deadline, .. } = shape;
     println!("{rate} requests/s on {keys} keys, deadline {deadline:?}");
     let attempts = Attempts::subscribe()?;
-    let stage = if opts.parts.contains(&Part::Migration) { Stage::Old } else { Stage::Secure };
+    let stage = if opts.runs(Part::Migration) { Stage::Old } else { Stage::Secure };
     let mut testbed = Testbed::start(program, from, dir, stage).await?;
     let clients = match stage {
         Stage::Secure => testbed.secure_clients()?,
         _ => testbed.plain_clients()?,
     };
-    let load = CheckedLoad::start(&clients[0].1, opts.shape, attempts).await?;
+    let load = CheckedLoad::start(&clients[0].1, shape, attempts).await?;
     load.set_clients(clients);
 
     let removed = under_load(opts, &mut testbed, &load).await;
@@ -117,27 +144,27 @@ async fn under_load(
     testbed: &mut Testbed,
     load: &CheckedLoad,
 ) -> Result<Option<Removed>, String> {
-    let runs = |part| opts.parts.contains(&part);
-    if runs(Part::Migration) {
+    if opts.runs(Part::Migration) {
         migration::forward(testbed, load).await?;
-        if opts.reverses {
+        if !opts.quick {
             migration::back(testbed, load).await?;
             migration::forward(testbed, load).await?;
         }
     }
-    if runs(Part::Rotation) {
-        rotation::run(testbed, load, opts.shape.seed).await?;
+    if opts.runs(Part::Rotation) {
+        rotation::run(testbed, load, opts.seed).await?;
     }
-    if runs(Part::Restart) {
-        phase(load, "rolling restart", restart::run(testbed, opts.clients)).await?;
+    if opts.runs(Part::Restart) {
+        let clients = opts.clients.unwrap_or(if opts.quick { 50 } else { 1_000 });
+        phase(load, "rolling restart", restart::run(testbed, clients)).await?;
     }
-    if runs(Part::Limits) {
+    if opts.runs(Part::Limits) {
         phase(load, "rate limits", limits::run(testbed)).await?;
     }
-    if !runs(Part::Forgetting) {
+    if !opts.runs(Part::Forgetting) {
         return Ok(None);
     }
-    phase(load, "remove values", Removed::create(testbed, opts.shape.seed)).await.map(Some)
+    phase(load, "remove values", Removed::create(testbed, opts.seed)).await.map(Some)
 }
 
 /// Prints the totals of the load, and returns whether all requests succeeded with right answers.

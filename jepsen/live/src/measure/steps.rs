@@ -49,19 +49,30 @@ const JOINT_ATTEMPTS: u32 = 40;
 const JOINT_STEP: Duration = Duration::from_millis(1);
 
 /// Options of the test.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// Server binary; `None` for the one next to the harness.
+    /// Test only this failpoint
+    #[arg(long, value_name = "POINT")]
+    pub point: Option<String>,
+    /// Kill only the controller, not the source or the target
+    #[arg(long)]
+    pub quick: bool,
+    /// Server binary (default: `coracle` next to this binary)
+    #[arg(long, value_name = "FILE")]
     pub program: Option<PathBuf>,
-    /// Roles to kill at each failpoint.
-    pub victims: Vec<Victim>,
-    /// The only failpoint to test; `None` for all.
-    pub only: Option<String>,
+}
+
+impl Options {
+    /// Returns the roles to kill at each failpoint.
+    fn victims(&self) -> &'static [Victim] {
+        use Victim::{Controller, Source, Target};
+        if self.quick { &[Controller] } else { &[Controller, Source, Target] }
+    }
 }
 
 /// Role of the node to kill.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Victim {
+enum Victim {
     /// The meta group's leader, which drives the operation.
     Controller,
     /// The node of the leaving replica.
@@ -77,7 +88,7 @@ pub fn run(opts: &Options) -> Result<bool, String> {
 
 async fn measure(opts: &Options) -> Result<bool, String> {
     let points = Failpoint::CONTROLLER.into_iter();
-    let asked = |point: &Failpoint| opts.only.as_ref().is_none_or(|only| *only == point.name());
+    let asked = |point: &Failpoint| opts.point.as_ref().is_none_or(|only| *only == point.name());
     let points: Vec<Failpoint> = points.filter(asked).collect();
     if points.is_empty() {
         let names = Failpoint::CONTROLLER.map(Failpoint::name).join(", ");
@@ -147,7 +158,7 @@ async fn rounds(
             Work::JointConfig if test.reached.contains_key(&point.name()) => continue,
             Work::JointConfig => passed &= test.kill_in_joint(*point).await?,
             _ => {
-                for victim in &opts.victims {
+                for victim in opts.victims() {
                     passed &= test.round(*work, *point, *victim).await?;
                 }
             }
