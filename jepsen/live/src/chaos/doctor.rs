@@ -7,7 +7,6 @@
 //! alert. A failed case keeps its logs and `commands.log`, and prints their directory.
 
 mod inputs;
-mod operator;
 mod verdict;
 mod runbook;
 mod prometheus;

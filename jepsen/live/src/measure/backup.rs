@@ -6,7 +6,6 @@
 
 mod ledger;
 mod damage;
-mod shell;
 mod s3;
 mod reading;
 mod load;

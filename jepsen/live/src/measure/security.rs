@@ -5,7 +5,6 @@
 //! Each [`Part`] has a module. A step that cannot be completed ends the test. Failed requests and
 //! other violations fail it too, but the later steps still run.
 
-mod operator;
 mod issuer;
 mod testbed;
 mod migration;

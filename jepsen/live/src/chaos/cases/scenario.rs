@@ -21,6 +21,7 @@ use crate::chaos::clock::FakeClock;
 use crate::chaos::disk::Disk;
 use crate::chaos::load::Load;
 use crate::chaos::{testbed, workloads};
+use crate::cluster::operator::Operator;
 use crate::cluster::process::{Cluster, NodeEnv, Setup, http_get};
 
 /// Deadline for reads and writes to resume once nothing prevents them.
@@ -71,7 +72,7 @@ pub(super) struct Scenario {
     pub(super) disks: Vec<Disk>,
     pub(super) clocks: Vec<FakeClock>,
     pub(super) dir: PathBuf,
-    program: PathBuf,
+    operator: Operator,
     start_load: Option<Load>,
     /// Nodes that are intentionally down.
     down: BTreeSet<usize>,
@@ -115,13 +116,16 @@ impl Scenario {
         };
         let cluster =
             Cluster::start_with(setup).await.map_err(|why| format!("startup failed: {why}"))?;
+        let program = std::path::absolute(&ctx.program).map_err(inconclusive)?;
+        let mut operator = Operator::new(&program, &ctx.dir);
+        operator.endpoints = cluster.addresses();
         Ok(Scenario {
             began: Instant::now(),
             cluster,
             disks,
             clocks,
             dir: ctx.dir.clone(),
-            program: ctx.program.clone(),
+            operator,
             start_load: None,
             down: BTreeSet::new(),
             duplicates: BTreeSet::new(),
@@ -321,16 +325,16 @@ impl Scenario {
         if self.down.iter().any(|at| !self.duplicates.contains(at)) {
             return None;
         }
-        match self.status() {
+        match self.status().await {
             Ok(status) => status.problems(),
             Err(why) => Some(why),
         }
     }
 
-    fn status(&self) -> Result<CliStatus, String> {
+    async fn status(&self) -> Result<CliStatus, String> {
         let members = (0..self.cluster.len()).filter(|at| !self.duplicates.contains(at));
         let addresses: Vec<&str> = members.map(|at| self.cluster.address(at)).collect();
-        status::query(&self.program, &addresses)
+        status::query(&self.operator, &addresses).await
     }
 
     /// Checks that `coracle status` reports `problem` for a node in time.
@@ -342,7 +346,7 @@ impl Scenario {
         let began = Instant::now();
         loop {
             self.supervise()?;
-            let status = self.status().map_err(CaseError::Inconclusive)?;
+            let status = self.status().await.map_err(CaseError::Inconclusive)?;
             // Node ids were assigned in address order.
             if status.reports(at + 1, problem) {
                 return Ok(());

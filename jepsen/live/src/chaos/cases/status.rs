@@ -1,10 +1,10 @@
 //! Runs `coracle status` as an operator would, and parses its exit code and list of sick nodes.
 
 use std::fmt;
-use std::path::Path;
-use std::process::{Command, Stdio};
 
 use serde_json::Value;
+
+use crate::cluster::operator::{Finished, Operator};
 
 /// Exit code for an unhealthy cluster.
 const UNHEALTHY: i32 = 4;
@@ -19,17 +19,12 @@ pub(super) struct CliStatus {
 }
 
 /// Runs the command against `addresses`.
-pub(super) fn query(program: &Path, addresses: &[&str]) -> Result<CliStatus, String> {
-    let mut command = Command::new(program);
-    command.args(["status", "--output=json", "--endpoints", &addresses.join(",")]);
-    let ended = command.stdin(Stdio::null()).output();
-    let ended = ended.map_err(|error| format!("{}: {error}", program.display()))?;
-    Ok(CliStatus {
-        code: ended.status.code(),
-        // Standard output is empty if the command could not query the cluster.
-        body: serde_json::from_slice(&ended.stdout).unwrap_or_default(),
-        stderr: String::from_utf8_lossy(&ended.stderr).trim().to_owned(),
-    })
+pub(super) async fn query(operator: &Operator, addresses: &[&str]) -> Result<CliStatus, String> {
+    let arguments = format!("status --output=json --endpoints {}", addresses.join(","));
+    let Finished { code, stdout, stderr, .. } = operator.attempt(&arguments).await?;
+    // Standard output is empty if the command could not query the cluster.
+    let body = serde_json::from_str(&stdout).unwrap_or_default();
+    Ok(CliStatus { code, body, stderr: stderr.trim().to_owned() })
 }
 
 impl CliStatus {

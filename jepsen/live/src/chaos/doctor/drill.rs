@@ -163,12 +163,12 @@ impl Drill {
     /// Runs `--explain` and the checks of a runbook. A check may report the cluster as unhealthy.
     async fn run_checks(&mut self, name: &str) -> Result<(), String> {
         let operator = &self.testbed.operator;
-        let explained = operator.run(&format!("coracle doctor --explain {name}")).await?;
+        let explained = operator.run_line(&format!("coracle doctor --explain {name}")).await?;
         for check in Runbook::of(name)?.checks {
             if !explained.contains(&check) {
                 return Err(format!("`coracle doctor --explain {name}` lacks `{check}`"));
             }
-            let finished = operator.attempt(&self.placeholders.fill(&check)).await?;
+            let finished = operator.attempt_line(&self.placeholders.fill(&check)).await?;
             self.report.commands += 1;
             if !matches!(finished.code, Some(0 | UNHEALTHY)) {
                 self.report.check(Err(format!("a check of the runbook {name} fails:\n{finished}")));
@@ -285,7 +285,7 @@ impl Drill {
         } else {
             String::new()
         };
-        self.testbed.operator.run(&format!("{line}{answer}")).await.map(drop)
+        self.testbed.operator.run_line(&format!("{line}{answer}")).await.map(drop)
     }
 
     /// Checks that the remedy has ended the problem, and that the case has left out no fix. A case

@@ -108,7 +108,7 @@ async fn roll(testbed: &mut Testbed, load: &CheckedLoad, lasts: Duration) -> Res
         load.enter("rolling restart");
         for at in 0..NODES {
             testbed.restart(at).await?;
-            testbed.operator.run("coracle doctor --wait 60s").await?;
+            testbed.operator.run_line("coracle doctor --wait 60s").await?;
         }
     }
     load.enter("steady");

@@ -9,12 +9,12 @@ use std::time::Duration;
 use coracle_client::Credentials;
 use tokio::time::{Instant, sleep};
 
-use super::operator::Operator;
 use super::slow_disk::{self, Backing};
 use super::verdict::Verdict;
 use crate::chaos::clock::FakeClock;
 use crate::chaos::disk::Disk;
 use crate::chaos::net::{self, TestNet};
+use crate::cluster::operator::Operator;
 use crate::cluster::process::{Cluster, NodeEnv, Setup};
 use crate::measure::moves;
 
@@ -26,6 +26,8 @@ pub(super) const DISK_BYTES: u64 = 384 << 20;
 const SHARDS: u32 = 3;
 /// Deadline for a clean diagnosis of a cluster without a fault, after a start or a restart.
 const CLEAN_MAX: Duration = Duration::from_secs(60);
+/// Time after which a command and its children are ended; enough to empty a small node.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL: Duration = Duration::from_millis(500);
 /// Server settings; the sizes are a sixteenth of the shipped defaults.
 const SETTINGS: &[&str] = &[
@@ -116,10 +118,12 @@ impl Testbed {
             settings.push(format!("backup.allow={}", machines.bucket().display()));
         }
         settings.extend(net.map(|_| "listen.insecure=true".to_owned()));
-        let (mut operator, mut flags) = (Operator::new(program, dir)?, Vec::new());
+        let (mut operator, mut flags) = (Operator::new(program, dir), Vec::new());
+        operator.enter_folder("operator")?;
+        operator.timeout = Some(COMMAND_TIMEOUT);
         if layout.has_credentials() {
             // A node's certificate has every role. The copy outlasts the nodes' renewals.
-            operator.run("coracle cert new && cp node.pem operator.pem").await?;
+            operator.run_line("coracle cert new && cp node.pem operator.pem").await?;
             operator.credentials = Some(operator.file("operator.pem"));
             for at in 0..nodes {
                 machines.install(at, &operator.file("node.pem"))?;
@@ -185,7 +189,7 @@ impl Testbed {
 
     /// Returns what `coracle doctor` prints for a person.
     pub(super) async fn diagnosis(&self) -> String {
-        let finished = self.operator.attempt("coracle doctor").await;
+        let finished = self.operator.attempt_line("coracle doctor").await;
         finished.map_or_else(|why| why, |finished| finished.to_string())
     }
 

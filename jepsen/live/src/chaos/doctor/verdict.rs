@@ -4,7 +4,7 @@ use coracle_proto::v1::Severity;
 use coracle_server_diagnosis::Problem;
 use serde::Deserialize;
 
-use super::operator::{Finished, Operator};
+use crate::cluster::operator::{Finished, Operator};
 
 /// Exit code for a problem of severity `warning` or worse.
 pub(super) const UNHEALTHY: i32 = 4;
@@ -35,7 +35,7 @@ pub(super) struct Verdict {
 impl Verdict {
     /// Runs the command.
     pub(super) async fn ask(operator: &Operator) -> Result<Verdict, String> {
-        Ok(Verdict::of(&operator.attempt("coracle doctor --output json").await?))
+        Ok(Verdict::of(&operator.attempt_line("coracle doctor --output json").await?))
     }
 
     /// Output that is no diagnosis gives a verdict that is neither clean nor lists anything.

@@ -13,8 +13,8 @@ use tokio::time::{Instant, sleep};
 use super::ledger::version_ms;
 use super::load::Load;
 use super::s3::S3;
-use super::shell::now_ms;
 use super::testbed::Testbed;
+use crate::cluster::operator::now_ms;
 use crate::measure::moves;
 
 /// The nodes' flag at their first start.
@@ -33,7 +33,7 @@ pub(super) async fn back_up(
     s3: Option<&S3>,
 ) -> Result<(Job, Option<Range<Instant>>), String> {
     let acknowledged = load.highest_version();
-    let mut command = testbed.shell.spawn(&format!("backup create main --to {to}"))?;
+    let mut command = testbed.operator.spawn(&format!("backup create main --to {to}"))?;
     let is_uploading = |job: &Job| {
         job.version != 0
             && (job.bytes_done > 0 || now_ms() > version_ms(job.version) + CHECKPOINTS_MS)

@@ -25,7 +25,7 @@ pub(super) async fn recover(
 ) -> Result<(), String> {
     (0..testbed.cluster.len()).try_for_each(|at| testbed.cluster.destroy(at))?;
     testbed.say("wiped all disks");
-    testbed.shell.run(&format!("backup verify {source}")).await?;
+    testbed.operator.run(&format!("backup verify {source}")).await?;
     testbed.say("ok: the backup verifies without a cluster");
 
     // Replaces the harness's own client, so that only the checks depend on an old one.
@@ -45,7 +45,7 @@ async fn form_cluster(testbed: &mut Testbed, continues: &str) -> Result<(), Stri
         testbed.cluster.wait_listening(at).await?;
     }
     let init = format!("init --nodes {NODES} --shards {SHARDS} --closed --continues {continues}");
-    testbed.shell.run(&init).await?;
+    testbed.operator.run(&init).await?;
     for at in 0..NODES {
         testbed.cluster.wait_ready(at).await?;
     }
@@ -55,7 +55,7 @@ async fn form_cluster(testbed: &mut Testbed, continues: &str) -> Result<(), Stri
 }
 
 async fn restore_under_kills(testbed: &mut Testbed, restore: &str) -> Result<(), String> {
-    let mut command = testbed.shell.spawn(restore)?;
+    let mut command = testbed.operator.spawn(restore)?;
     let has_begun = |job: &Job| job.bytes_done > 0;
     let begun = tokio::select! {
         job = testbed.wait_for_job(JobKind::Restore, "it writes", has_begun) => job,
@@ -72,7 +72,7 @@ async fn restore_under_kills(testbed: &mut Testbed, restore: &str) -> Result<(),
     let (done, all) = (job.bytes_done >> 10, job.bytes_all >> 10);
     testbed.say(&format!("killed the command after {done} of {all} KiB"));
 
-    let command = testbed.shell.spawn(restore)?;
+    let command = testbed.operator.spawn(restore)?;
     if !testbed.run.quick {
         let goes_on = |now: &Job| now.bytes_done > job.bytes_done;
         testbed.wait_for_job(JobKind::Restore, "it goes on", goes_on).await?;

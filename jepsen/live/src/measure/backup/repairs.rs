@@ -15,8 +15,8 @@ use tokio::time::sleep;
 use super::ledger::{Allowed, Contents, disallowed, exactly};
 use super::load::{ORDERS, value};
 use super::reading::scan;
-use super::shell::Running;
 use super::testbed::Testbed;
+use crate::cluster::operator::Running;
 
 /// Keys that are deleted, and as many that are changed or added.
 const SPOILT: usize = 60;
@@ -64,7 +64,7 @@ pub(super) async fn in_place(
     let contested = [&deleted[..deleted.len() / 2], &others[..others.len() / 2]].concat();
     let flags = if is_exact { "--in-place --exact" } else { "--in-place" };
     let arguments = format!("restore {source} -k {ORDERS} {flags} --rate {RATE} --yes");
-    let mut command = testbed.shell.spawn(&arguments)?;
+    let mut command = testbed.operator.spawn(&arguments)?;
     let mut writer = Writer { orders: client.keyspace(ORDERS), base, is_exact, allowed };
     let (writes, kept) = writer.write_beside(&mut command, &contested, &mut testbed.rng).await?;
     command.succeed().await?;

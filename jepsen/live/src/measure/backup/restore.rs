@@ -18,9 +18,9 @@ use super::load::{DEFAULT, KEYSPACES, Load, ORDERS, Request, SENSORS, fill, valu
 use super::reading::{self, scan};
 use super::retry::RawPut;
 use super::s3::{BUCKET, S3};
-use super::shell::now_ms;
 use super::testbed::{KEY_FILE, Run, Testbed};
 use super::{faults, recovery, repairs};
+use crate::cluster::operator::now_ms;
 use crate::cluster::process::Setup;
 use crate::measure::Quantiles;
 
@@ -255,7 +255,7 @@ async fn restore_beside(
     let (living, differences) = restored_differences(testbed, known, ORDERS, ORDERS).await?;
     testbed
         .require("negative control: spoilt keys differ from the ledger", !differences.is_empty());
-    testbed.shell.run(&format!("restore {source} -k {ORDERS} --as {COPY}")).await?;
+    testbed.operator.run(&format!("restore {source} -k {ORDERS} --as {COPY}")).await?;
     check_restored(testbed, known, ORDERS, COPY).await?;
     let is_unchanged = scan(testbed.cluster.client(), ORDERS).await? == living;
     testbed.require("--as leaves the living keyspace unchanged", is_unchanged);

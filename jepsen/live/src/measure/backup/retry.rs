@@ -11,7 +11,7 @@ use tonic::transport::Endpoint;
 
 use super::ledger::{Change, Ledger, Write};
 use super::load::DEFAULT;
-use super::shell::now_ms;
+use crate::cluster::operator::now_ms;
 
 const KEY: &str = "retried";
 const VALUE: Bytes = Bytes::from_static(b"once");

@@ -19,8 +19,8 @@ use super::forgery::forge;
 use super::ledger::{Allowed, Contents, Ledger, disallowed};
 use super::load::{DEFAULT, fill, value};
 use super::reading;
-use super::shell::Finished;
 use super::testbed::{KEY_FILE, Run, Testbed};
+use crate::cluster::operator::Finished;
 use crate::cluster::process::Setup;
 
 const SHARDS: u32 = 2;
@@ -88,15 +88,15 @@ impl Sample {
             let entries: Vec<_> = (0..KEYS).map(entry).collect();
             allowed.extend(entries.iter().cloned().map(|(key, value)| (key, vec![Some(value)])));
             fill(testbed.cluster.client(), DEFAULT, entries, &mut Ledger::default()).await?;
-            testbed.shell.run(&format!("backup create {name} --to {folder}")).await?;
+            testbed.operator.run(&format!("backup create {name} --to {folder}")).await?;
         }
         // The node must not touch the folder while it is damaged.
-        testbed.shell.run(&format!("backup end {name}")).await?;
+        testbed.operator.run(&format!("backup end {name}")).await?;
         let url = format!("{folder}/{name}");
         let source =
             if keys.is_empty() { url.clone() } else { format!("{url} --key-file {KEY_FILE}") };
         // Its record is one more object to damage.
-        testbed.shell.run(&format!("backup verify {source}")).await?;
+        testbed.operator.run(&format!("backup verify {source}")).await?;
         let bases = reading::bases(&url, Vec::new(), keys).await?;
         let [older, newest] = <[Base; 2]>::try_from(bases)
             .map_err(|bases| format!("{url} has {} bases instead of 2", bases.len()))?;
@@ -141,14 +141,14 @@ impl Sample {
                 self.export(testbed, &self.source).await?,
                 self.restore(testbed).await?,
             ];
-            for (Finished { code, output, transcript }, data) in outcomes {
-                let verdict = match code {
+            for (finished, data) in outcomes {
+                let verdict = match finished.code {
                     None | Some(PANICKED) => Err("crashed or hung"),
-                    Some(_) => case.judge(self.newest.folder(), data, &output),
+                    Some(_) => case.judge(self.newest.folder(), data, &finished.output()),
                 };
                 match verdict {
                     Ok(it) => *tally.entry(case.kind).or_default().entry(it).or_default() += 1,
-                    Err(why) => testbed.violation(format!("{}\n{why}: {transcript}", case.text())),
+                    Err(why) => testbed.violation(format!("{}\n{why}: {finished}", case.text())),
                 }
             }
         }
@@ -158,20 +158,20 @@ impl Sample {
     }
 
     async fn verify(&self, testbed: &Testbed) -> Result<Outcome, String> {
-        let command = testbed.shell.spawn(&format!("backup verify {}", self.source))?;
-        let finished = command.finish().await?;
+        let finished = testbed.operator.attempt(&format!("backup verify {}", self.source)).await?;
         let data = (finished.code == Some(0)).then_some(Data::Verified);
         Ok((finished, data))
     }
 
     async fn export(&self, testbed: &mut Testbed, source: &str) -> Result<Outcome, String> {
-        let command = testbed.shell.spawn(&format!("backup export {source} {EXPORT_FILE}"))?;
-        let (finished, path) = (command.finish().await?, testbed.run.dir.join(EXPORT_FILE));
+        let arguments = format!("backup export {source} {EXPORT_FILE}");
+        let finished = testbed.operator.attempt(&arguments).await?;
+        let path = testbed.operator.file(EXPORT_FILE);
         let data = (finished.code == Some(0))
             .then(|| reading::export(&path).map_or(Data::Wrong, |found| self.classify(&found)));
         let had_file = fs::remove_file(&path).is_ok();
         if had_file && data.is_none() {
-            testbed.violation(format!("a failed export left its file: {}", finished.transcript));
+            testbed.violation(format!("a failed export left its file: {finished}"));
         }
         Ok((finished, data))
     }
@@ -180,15 +180,14 @@ impl Sample {
     async fn restore(&self, testbed: &mut Testbed) -> Result<Outcome, String> {
         let name = format!("copy-{:x}", testbed.rng.next_u64());
         let arguments = format!("restore {} -k {DEFAULT} --as {name}", self.source);
-        let finished = testbed.shell.spawn(&arguments)?.finish().await?;
+        let finished = testbed.operator.attempt(&arguments).await?;
         let client = testbed.cluster.client().clone();
         let data = if finished.code == Some(0) {
             Some(self.classify(&reading::scan(&client, &name).await?))
         } else {
             let refusal = client.keyspace(&name).get("key0").await.err().map(|error| error.kind());
             if !matches!(refusal, Some(ErrorKind::KeyspaceClosed | ErrorKind::NotFound)) {
-                let transcript = &finished.transcript;
-                testbed.violation(format!("a get has the error {refusal:?} after {transcript}"));
+                testbed.violation(format!("a get has the error {refusal:?} after {finished}"));
             }
             None
         };

@@ -12,7 +12,7 @@ use coracle_storage_env::fs::faulty::SeededRng;
 use tokio::time::{Instant, sleep};
 
 use super::load::value;
-use super::shell::Shell;
+use crate::cluster::operator::Operator;
 use crate::cluster::process::{Cluster, Setup};
 use crate::measure::moves;
 
@@ -21,6 +21,8 @@ pub(super) const KEY_FILE: &str = "backup.key";
 
 /// Maximum number of lines that are printed for one comparison.
 const LINES_MAX: usize = 10;
+/// Time after which a command is killed; several times the slowest restore.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
 /// Deadline for a job to reach a state; longer than all attempts of a backup.
 const JOB_TIMEOUT: Duration = Duration::from_secs(120);
 /// Polling interval.
@@ -38,7 +40,7 @@ pub(super) struct Run {
 pub(super) struct Testbed {
     pub(super) run: Run,
     pub(super) cluster: Cluster,
-    pub(super) shell: Shell,
+    pub(super) operator: Operator,
     pub(super) rng: SeededRng,
     /// What went wrong so far.
     pub(super) violations: Vec<String>,
@@ -70,9 +72,11 @@ impl Testbed {
         let (variables, began) = (setup.variables.clone(), Instant::now());
         let cluster = Cluster::start_with(setup).await?;
         moves::disable_balancer(cluster.client()).await?;
-        let shell = Shell::new(&run.program, &run.dir, &cluster.addresses(), variables);
+        let mut operator = Operator::new(&run.program, &run.dir);
+        (operator.endpoints, operator.variables) = (cluster.addresses(), variables);
+        operator.timeout = Some(COMMAND_TIMEOUT);
         let rng = coracle_jepsen_check::rng::of(run.seed, "testbed");
-        Ok(Testbed { run, cluster, shell, rng, violations: Vec::new(), began })
+        Ok(Testbed { run, cluster, operator, rng, violations: Vec::new(), began })
     }
 
     /// Returns the violations, including the error that ended the steps, if any.

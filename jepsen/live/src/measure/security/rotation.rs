@@ -12,8 +12,7 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use tokio::time::sleep;
 
-use super::operator::{read, replace};
-use super::testbed::{HOLD, JWT_PRINCIPAL, NODES, Testbed, has_active, phase};
+use super::testbed::{HOLD, JWT_PRINCIPAL, NODES, Testbed, has_active, phase, read, replace};
 use crate::measure::checked_load::CheckedLoad;
 
 const REFUSED: Option<ErrorKind> = Some(ErrorKind::Unauthenticated);

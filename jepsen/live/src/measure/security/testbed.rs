@@ -1,14 +1,15 @@
 //! Holds the cluster, its operator and the issuer, and provides the steps that several parts use.
 
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use coracle_client::admin::access::{CallerUsage, NodeUsage};
 use coracle_client::{Builder, Client, Credentials, ErrorKind, Token};
 use tokio::time::{Instant, sleep};
 
 use super::issuer::{AUDIENCE, Issuer};
-use super::operator::{Operator, read, replace};
+use crate::cluster::operator::{Operator, now_ms};
 use crate::cluster::process::{Cluster, Setup};
 use crate::measure::checked_load::CheckedLoad;
 use crate::measure::moves;
@@ -30,6 +31,8 @@ pub(super) const HOLD: Duration = Duration::from_secs(2);
 /// Time without a request after which a caller counts as gone. The load's clients never pause so
 /// long. `coracle usage` waits ten minutes.
 const GONE_AFTER: Duration = Duration::from_secs(3);
+/// Time after which a command is killed; longer than its own timeouts.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// Deadline for the usage to show a change: several of the intervals at which files are read.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(45);
 /// Interval for polling the usage.
@@ -115,7 +118,9 @@ impl Testbed {
         dir: PathBuf,
         stage: Stage,
     ) -> Result<Testbed, String> {
-        let mut operator = Operator::new(&program, &dir)?;
+        let mut operator = Operator::new(&program, &dir);
+        operator.enter_folder("certs")?;
+        operator.timeout = Some(COMMAND_TIMEOUT);
         operator.run("cert new 127.0.0.1").await?;
         let node_pem = read(&operator.file("node.pem"))?;
         (0..NODES).try_for_each(|at| replace(&node_file(&dir, at), &node_pem))?;
@@ -194,8 +199,7 @@ impl Testbed {
 
     /// Replaces the load's JWT, and returns the new one's end in milliseconds since 1970.
     pub(super) fn write_jwt(&self, life: Duration) -> Result<u64, String> {
-        let end = (SystemTime::now() + life).duration_since(UNIX_EPOCH).unwrap_or_default();
-        let end_ms = end.as_millis() as u64;
+        let end_ms = now_ms() + life.as_millis() as u64;
         replace(&self.operator.file("app.jwt"), self.issuer.sign("app", end_ms))?;
         Ok(end_ms)
     }
@@ -289,4 +293,16 @@ impl Testbed {
 /// Creates a client without waiting for a node.
 pub(super) fn connect(builder: Builder) -> Result<Client, String> {
     builder.connect_lazy().map_err(|error| error.to_string())
+}
+
+/// Replaces a file by renaming, so that no reader sees a part of it.
+pub(super) fn replace(path: &Path, content: impl AsRef<[u8]>) -> Result<(), String> {
+    let partial = path.with_added_extension("partial");
+    let replaced = fs::write(&partial, content).and_then(|()| fs::rename(&partial, path));
+    replaced.map_err(|error| format!("{}: {error}", path.display()))
+}
+
+/// Reads a file.
+pub(super) fn read(path: &Path) -> Result<Vec<u8>, String> {
+    fs::read(path).map_err(|error| format!("{}: {error}", path.display()))
 }

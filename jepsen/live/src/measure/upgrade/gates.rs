@@ -4,7 +4,6 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 use std::{fs, io};
 
 use aws_lc_rs::digest::{SHA256, digest};
@@ -14,12 +13,10 @@ use coracle_proto::v1::admin_service_client::AdminServiceClient;
 use coracle_proto::v1::feed_service_client::FeedServiceClient;
 use coracle_proto::v1::{FinalizeUpgradeRequest, WatchRequest};
 use futures_util::TryStreamExt;
-use tokio::process::Command;
 use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint};
 
 use super::testbed::{Release, TIMEOUT, Testbed, until};
-use crate::cluster::process::coracle_command;
 use crate::measure::moves;
 
 /// The remedy that the old release prints for a finalized data directory.
@@ -71,15 +68,8 @@ pub(super) async fn check_watch_is_refused(testbed: &Testbed, at: usize) -> Resu
 /// Finalizes with the operator's command, and checks that a watch then works.
 pub(super) async fn finalize(testbed: &Testbed) -> Result<(), String> {
     let printed = until("`coracle upgrade finalize` succeeds", async || {
-        let mut command = Command::from(coracle_command(&testbed.new));
-        command.args(["upgrade", "finalize", "--yes"]).stdin(Stdio::null()).kill_on_drop(true);
-        // The user's own contexts must not supply endpoints or credentials.
-        command.env("XDG_CONFIG_HOME", &testbed.dir);
-        command.env("CORACLE_ENDPOINTS", testbed.cluster.addresses().join(","));
-        let output = command.output().await.map_err(|error| error.to_string())?;
-        let printed = [output.stdout, output.stderr].concat();
-        let printed = String::from_utf8_lossy(&printed).into_owned();
-        if output.status.success() { Ok(printed) } else { Err(printed) }
+        let finished = testbed.operator.attempt("upgrade finalize --yes").await?;
+        if finished.code == Some(0) { Ok(finished.output()) } else { Err(finished.output()) }
     });
     println!("        {}", printed.await?.trim_end());
     check_watch_works(testbed.cluster.client()).await

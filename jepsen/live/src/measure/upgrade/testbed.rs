@@ -6,6 +6,7 @@ use std::time::Duration;
 use coracle_client::{NodeId, ShardId};
 use tokio::time::{Instant, sleep};
 
+use crate::cluster::operator::Operator;
 use crate::cluster::process::{Cluster, Setup};
 use crate::measure::moves;
 
@@ -33,8 +34,7 @@ pub(super) enum Release {
 /// The cluster and its two programs.
 pub(super) struct Testbed {
     pub(super) cluster: Cluster,
-    pub(super) dir: PathBuf,
-    pub(super) new: PathBuf,
+    pub(super) operator: Operator,
     old: PathBuf,
 }
 
@@ -51,7 +51,9 @@ impl Testbed {
         let mut cluster = Cluster::start_with(setup).await?;
         moves::disable_balancer(cluster.client()).await?;
         cluster.add().await?;
-        Ok(Testbed { cluster, dir: dir.to_owned(), new, old })
+        let mut operator = Operator::new(&new, dir);
+        operator.endpoints = cluster.addresses();
+        Ok(Testbed { cluster, operator, old })
     }
 
     /// Returns a running node's id.
@@ -63,7 +65,7 @@ impl Testbed {
     pub(super) fn start_as(&mut self, at: usize, release: Release) -> Result<(), String> {
         let program = match release {
             Release::Old => &self.old,
-            Release::New => &self.new,
+            Release::New => &self.operator.program,
         };
         self.cluster.set_command(at, program, Vec::new());
         self.cluster.restart(at)

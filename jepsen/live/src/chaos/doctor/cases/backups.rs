@@ -39,7 +39,7 @@ async fn schedule(drill: &mut Drill, every: &str) -> Result<(), String> {
     fs::create_dir(&bucket).map_err(|error| format!("{}: {error}", bucket.display()))?;
     drill.placeholders.url = bucket.join("main").display().to_string();
     let line = format!("coracle backup create main --to '{}' --every {every}", bucket.display());
-    drill.testbed.operator.run(&line).await.map(drop)
+    drill.testbed.operator.run_line(&line).await.map(drop)
 }
 
 async fn late(drill: &mut Drill) -> Result<(), String> {

@@ -100,7 +100,7 @@ async fn two_full(drill: &mut Drill) -> Result<(), String> {
 async fn capacity(drill: &mut Drill) -> Result<(), String> {
     fill(drill.testbed.cluster.client(), LARGE_KEYS, LARGE_VALUE_BYTES).await?;
     // On so small a disk, the default limit lies within the reserve.
-    drill.testbed.operator.run("coracle rebalance set --disk-max 50%").await?;
+    drill.testbed.operator.run_line("coracle rebalance set --disk-max 50%").await?;
     drill.begin().await?;
     drill.testbed.machines.disks.iter().try_for_each(|disk| disk.leave_free(SCARCE_BYTES))?;
     drill.observe().await?;

@@ -58,10 +58,10 @@ pub(super) const CASES: &[Case] = &[
 ];
 
 async fn no_spare(drill: &mut Drill) -> Result<(), String> {
-    drill.testbed.operator.run("coracle rebalance set --moves-at-a-time 1").await?;
+    drill.testbed.operator.run_line("coracle rebalance set --moves-at-a-time 1").await?;
     drill.begin().await?;
     // Without a spare node, the decommission would be refused.
-    drill.testbed.operator.run("coracle node decommission n3").await?;
+    drill.testbed.operator.run_line("coracle node decommission n3").await?;
     let id = pause(drill).await?;
     drill.testbed.cluster.destroy(N4)?;
     let (admin, deadline) = (drill.testbed.cluster.client().admin(), Instant::now() + NOTICED_MAX);
@@ -73,17 +73,17 @@ async fn no_spare(drill: &mut Drill) -> Result<(), String> {
         sleep(POLL).await;
     }
     drill.restart_clock();
-    drill.testbed.operator.run(&format!("coracle rebalance resume {id}")).await?;
+    drill.testbed.operator.run_line(&format!("coracle rebalance resume {id}")).await?;
     drill.observe().await?;
     drill.run_printed().await
 }
 
 async fn forgotten(drill: &mut Drill) -> Result<(), String> {
-    drill.testbed.operator.run("coracle rebalance auto off").await?;
-    drill.testbed.operator.run("coracle rebalance set --moves-at-a-time 1").await?;
+    drill.testbed.operator.run_line("coracle rebalance auto off").await?;
+    drill.testbed.operator.run_line("coracle rebalance set --moves-at-a-time 1").await?;
     add_n4(drill).await?;
     drill.begin().await?;
-    drill.testbed.operator.run("coracle rebalance apply --yes").await?;
+    drill.testbed.operator.run_line("coracle rebalance apply --yes").await?;
     let id = pause(drill).await?;
     drill.testbed.machines.set_clocks(FORGOTTEN_S)?;
     drill.observe().await?;

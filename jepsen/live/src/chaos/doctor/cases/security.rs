@@ -53,7 +53,7 @@ pub(super) const CASES: &[Case] = &[
 
 /// Runs a command that replaces `node.pem`, and copies that file to every node.
 async fn renew(testbed: &Testbed, line: &str) -> Result<(), String> {
-    testbed.operator.run(line).await?;
+    testbed.operator.run_line(line).await?;
     let file = testbed.operator.file("node.pem");
     (0..testbed.cluster.len()).try_for_each(|at| testbed.machines.install(at, &file))
 }
@@ -68,7 +68,7 @@ async fn expiring(drill: &mut Drill) -> Result<(), String> {
 }
 
 async fn foreign_ca(drill: &mut Drill) -> Result<(), String> {
-    drill.testbed.operator.run("mkdir other && coracle cert new --dir other").await?;
+    drill.testbed.operator.run_line("mkdir other && coracle cert new --dir other").await?;
     drill.begin().await?;
     drill.testbed.machines.install(N3, &drill.testbed.operator.file("other/node.pem"))?;
     drill.observe().await?;
@@ -79,7 +79,7 @@ async fn foreign_ca(drill: &mut Drill) -> Result<(), String> {
 async fn insecure(drill: &mut Drill) -> Result<(), String> {
     let (program, secure) =
         (drill.inputs.program.clone(), drill.testbed.machines.credentials_flag(N3));
-    drill.testbed.operator.run("coracle access mode enforced").await?;
+    drill.testbed.operator.run_line("coracle access mode enforced").await?;
     drill.begin().await?;
     drill.testbed.restart_as(N3, &program, vec![secure.clone(), "--insecure".to_owned()]).await?;
     drill.observe().await?;
