@@ -1,8 +1,8 @@
 //! Tests and measures clusters of real processes, one property per command.
 //!
 //! A module named after a command runs it; modules with that name as a prefix are its parts. `load`
-//! and `checked_load` generate load for several commands. This file provides their runtime and
-//! latency summary.
+//! and `checked_load` generate load for several commands, and [`testbed`] shows how to write a new
+//! one. This file provides their runtime, verdict and latency summary.
 
 pub mod load;
 pub mod failover;
@@ -25,6 +25,7 @@ mod steal_time;
 mod checked_counter;
 pub mod checked_load;
 pub mod moves;
+pub mod testbed;
 pub mod elastic;
 mod steps_work;
 pub mod steps;
@@ -32,7 +33,6 @@ pub mod plan;
 pub mod hot;
 pub mod lost;
 pub mod restart;
-mod scratch;
 pub mod security;
 pub mod backup;
 pub mod clients;
@@ -83,6 +83,12 @@ impl std::fmt::Display for Quantiles {
 pub fn block_on<T>(run: impl Future<Output = Result<T, String>>) -> Result<T, String> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     runtime.map_err(|error| format!("a runtime: {error}"))?.block_on(run)
+}
+
+/// Prints the verdict, and returns it.
+pub fn conclude(passed: bool) -> bool {
+    println!("{}", if passed { "PASS" } else { "FAIL" });
+    passed
 }
 
 #[cfg(test)]

@@ -1,8 +1,7 @@
 //! Tests backups and restores with the commands that an operator uses: `restore` loses a cluster
 //! and brings it back, and `rot` damages each object of a backup.
 //!
-//! `ledger` and `damage` decide what is right, without I/O. A step that cannot be completed ends a
-//! test and fails it. Other violations fail it too, but the later steps still run.
+//! `ledger` and `damage` decide what is right, without I/O.
 
 mod ledger;
 mod damage;
@@ -19,11 +18,10 @@ mod restore;
 mod forgery;
 mod rot;
 
-use std::fs;
 use std::path::PathBuf;
 
-use super::block_on;
-use super::scratch::{binary, create_dir};
+use super::testbed::in_directory;
+use crate::cluster::operator::Operator;
 use testbed::Run;
 
 /// Options of both tests.
@@ -69,32 +67,24 @@ pub enum BucketKind {
 /// Runs the test `restore`, and returns whether it passed.
 pub fn run_restore(opts: RestoreOptions) -> Result<bool, String> {
     let weed = (opts.bucket == BucketKind::S3).then_some(opts.weed.as_path());
-    in_directory(opts.common, "coracle-restore-", async |run| restore::run(run, weed).await)
+    let Options { program, dir, .. } = &opts.common;
+    in_directory("restore", program.clone(), dir.as_deref(), async |operator| {
+        let run = begin(&opts.common, &operator);
+        restore::run(operator, run, weed).await
+    })
 }
 
 /// Runs the test `rot`, and returns whether it passed.
 pub fn run_rot(opts: Options) -> Result<bool, String> {
-    in_directory(opts, "coracle-rot-", rot::run)
+    in_directory("rot", opts.program.clone(), opts.dir.as_deref(), async |operator| {
+        let run = begin(&opts, &operator);
+        rot::run(operator, run).await
+    })
 }
 
-/// Runs a test that returns its violations, and prints the verdict.
-fn in_directory(
-    opts: Options,
-    prefix: &str,
-    test: impl AsyncFnOnce(Run) -> Result<Vec<String>, String>,
-) -> Result<bool, String> {
-    let (program, dir) = (binary(opts.program)?, create_dir(opts.dir.as_deref(), prefix)?);
-    println!("seed {}, files in {}", opts.seed, dir.display());
-    let run = Run { program, dir: dir.clone(), quick: opts.quick, seed: opts.seed };
-    let passed = block_on(async {
-        let violations = test(run).await?;
-        violations.iter().for_each(|line| println!("WRONG: {line}"));
-        Ok(violations.is_empty())
-    });
-    if passed == Ok(true) && opts.dir.is_none() {
-        fs::remove_dir_all(&dir).map_err(|error| format!("{}: {error}", dir.display()))?;
-    } else {
-        println!("logs in {}: commands.log, n1.log, and so on", dir.display());
-    }
-    passed.inspect(|passed| println!("{}", if *passed { "PASS" } else { "FAIL" }))
+/// Announces a run, and returns its parameters.
+fn begin(opts: &Options, operator: &Operator) -> Run {
+    let (dir, quick, seed) = (operator.root.clone(), opts.quick, opts.seed);
+    println!("seed {seed}, files in {}", dir.display());
+    Run { dir, quick, seed, rng: coracle_jepsen_check::rng::of(seed, "testbed") }
 }

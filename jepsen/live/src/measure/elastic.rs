@@ -23,9 +23,9 @@ use coracle_client::{Client, ErrorKind};
 use tokio::time::Instant;
 
 use super::attempts::Attempts;
-use super::block_on;
 use super::checked_load::{CheckedLoad, LoadShape, Phase, SCANS};
 use super::moves::{self, MapWatch, TIMEOUT};
+use super::{block_on, conclude};
 use crate::cluster::process::{Cluster, Setup};
 
 /// Interval between progress lines.
@@ -153,9 +153,7 @@ async fn measure(plan: &Options) -> Result<bool, String> {
     let passed = verdict(plan, &phases, &lost);
     let healthy = watch.check(&cluster).await?;
     done?;
-    let passed = passed && healthy && cluster.unexpected_exit().is_none();
-    println!("{}", if passed { "PASS" } else { "FAIL" });
-    Ok(passed)
+    Ok(conclude(passed && healthy && cluster.unexpected_exit().is_none()))
 }
 
 impl ElasticRun<'_> {

@@ -13,9 +13,9 @@ use coracle_client::{Client, ShardId};
 use tokio::time::Instant;
 
 use super::attempts::Attempts;
-use super::block_on;
 use super::checked_load::{CheckedLoad, LoadShape, Phase};
 use super::moves::{self, MapWatch};
+use super::{block_on, conclude};
 use crate::cluster::process::{Cluster, Setup};
 
 /// Interval between checks and progress lines.
@@ -126,8 +126,7 @@ async fn measure(opts: &Options) -> Result<bool, String> {
     }
     let passed =
         took.is_some() && share <= opts.share_max && failed == 0 && lost.is_empty() && healthy;
-    println!("{}", if passed { "PASS" } else { "FAIL" });
-    Ok(passed)
+    Ok(conclude(passed))
 }
 
 /// Waits until new shards exist and no node exceeds its share. Returns the time taken, or `None` on

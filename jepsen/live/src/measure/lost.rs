@@ -9,9 +9,9 @@ use coracle_client::{ClusterMap, NodeId};
 use tokio::time::Instant;
 
 use super::attempts::Attempts;
-use super::block_on;
 use super::checked_load::{CheckedLoad, LoadShape};
 use super::moves::{self, MapWatch};
+use super::{block_on, conclude};
 use crate::cluster::process::{Cluster, Setup};
 
 const POLL: Duration = Duration::from_millis(100);
@@ -114,9 +114,7 @@ async fn measure(opts: &Options) -> Result<bool, String> {
     lost.iter().take(10).for_each(|line| println!("  {line}"));
     took?;
     settled?;
-    let held = lost.is_empty() && wrong == 0 && healthy;
-    println!("{}", if held { "PASS" } else { "FAIL" });
-    Ok(held)
+    Ok(conclude(lost.is_empty() && wrong == 0 && healthy))
 }
 
 fn voters_on(map: &ClusterMap, node: NodeId) -> usize {

@@ -11,9 +11,9 @@ use coracle_client::{Client, ErrorKind};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use tokio::time::Instant;
 
-use super::block_on;
 use super::moves::{self, TIMEOUT};
 use super::reclaim_keys::noise;
+use super::{block_on, conclude};
 use crate::cluster::process::{Cluster, Setup};
 
 /// Keeps the log short, so that a new replica needs a snapshot.
@@ -94,8 +94,7 @@ async fn measure(plan: &Options) -> Result<bool, String> {
     let left = moves::wait_no_orphans(&cluster, TIMEOUT / 5).await?;
     left.iter().for_each(|line| println!("  {line}"));
     passed &= report(left.is_empty(), "nothing is left over on any node");
-    println!("{}", if passed { "PASS" } else { "FAIL" });
-    Ok(passed)
+    Ok(conclude(passed))
 }
 
 /// Metric for the snapshot bytes that a node has sent.

@@ -4,7 +4,7 @@
 
 use super::reads_bounded::{self, Ticker};
 use super::reads_setup::{BOUND, LAGGING, LEADER};
-use super::{Quantiles, block_on, reads_rate, reads_sessions};
+use super::{Quantiles, block_on, conclude, reads_rate, reads_sessions};
 use crate::cluster::process::{Cluster, Setup};
 use crate::cluster::proxy::{FaultRates, Proxies};
 
@@ -24,8 +24,7 @@ async fn measure(opts: &Options) -> Result<bool, String> {
     if opts.rounds > 0 {
         passed &= reads_rate::compare(opts).await?;
     }
-    println!("{}", if passed { "PASS" } else { "FAIL" });
-    Ok(passed)
+    Ok(conclude(passed))
 }
 
 /// Checks session and bounded reads with a lagging follower.

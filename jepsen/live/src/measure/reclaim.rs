@@ -17,8 +17,8 @@ use coracle_client::{Client, Keyspace, ShardId};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use tokio::time::Instant;
 
-use super::block_on;
 use super::reclaim_keys::{CheckResult, Keys};
+use super::{block_on, conclude};
 use crate::cluster::process::{Cluster, Setup};
 use crate::cluster::proxy;
 
@@ -147,8 +147,7 @@ async fn measure(opts: &Options) -> Result<bool, String> {
         mib(after),
         left(empty, before, after)
     );
-    println!("{}", if run.passed { "PASS" } else { "FAIL" });
-    Ok(run.passed)
+    Ok(conclude(run.passed))
 }
 
 /// Returns the remaining bytes as a percentage of those added to the empty cluster.

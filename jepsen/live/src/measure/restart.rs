@@ -14,8 +14,8 @@ use std::time::Duration;
 use coracle_client::Client;
 
 use super::attempts::Attempts;
-use super::block_on;
 use super::checked_load::{CheckedLoad, LoadShape};
+use super::{block_on, conclude};
 use crate::cluster::process::server_binary;
 use balancer::Balancer;
 use pods::{Child, NODES, Pods, until};
@@ -145,9 +145,7 @@ async fn measure(options: &Options, dir: &Path) -> Result<bool, String> {
     let printed = read();
     printed.lines().skip(1).take(REPORTED_MAX).for_each(|line| println!("plain gRPC: {line}"));
     let is_clean = phases.iter().all(|phase| phase.failed.is_empty() && phase.wrong.is_empty());
-    let passed = is_clean && lost.is_empty() && !printed.contains("failed");
-    println!("{}", if passed { "PASS" } else { "FAIL" });
-    Ok(passed)
+    Ok(conclude(is_clean && lost.is_empty() && !printed.contains("failed")))
 }
 
 /// Starts the plain calls, which continue until their standard input ends.

@@ -14,14 +14,13 @@ mod limits;
 mod search;
 mod forgetting;
 
-use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use super::attempts::Attempts;
-use super::block_on;
 use super::checked_load::{CheckedLoad, LoadShape, Phase};
-use super::scratch::{binary, create_dir};
+use super::testbed::{binary, in_directory};
+use crate::cluster::operator::Operator;
 use forgetting::Removed;
 use testbed::{Stage, Testbed, phase};
 
@@ -80,25 +79,14 @@ pub fn run(opts: &Options) -> Result<bool, String> {
     if opts.from.is_some() && !opts.runs(Part::Migration) {
         return Err("only the migration uses --from: add --only migration".to_owned());
     }
-    let program = binary(opts.program.clone())?;
-    let from = binary(opts.from.clone().or(Some(program.clone())))?;
-    let dir = create_dir(opts.dir.as_deref(), "coracle-security-")?;
-    println!("files in {}", dir.display());
-    let passed = block_on(measure(opts, program, from, dir.clone()));
-    if passed == Ok(true) && opts.dir.is_none() {
-        fs::remove_dir_all(&dir).map_err(|error| format!("{}: {error}", dir.display()))?;
-    } else {
-        println!("logs in {}: commands.log, n1.log, n1.audit, and so on", dir.display());
-    }
-    passed.inspect(|passed| println!("{}", if *passed { "PASS" } else { "FAIL" }))
+    let from = binary(opts.from.clone().or(opts.program.clone()))?;
+    in_directory("security", opts.program.clone(), opts.dir.as_deref(), async |operator| {
+        measure(opts, operator, from).await
+    })
 }
 
-async fn measure(
-    opts: &Options,
-    program: PathBuf,
-    from: PathBuf,
-    dir: PathBuf,
-) -> Result<bool, String> {
+async fn measure(opts: &Options, operator: Operator, from: PathBuf) -> Result<bool, String> {
+    println!("files in {}", operator.root.display());
     let shape = LoadShape {
         keys: 1_000,
         value_bytes: 256,
@@ -113,7 +101,7 @@ async fn measure(
     println!("{rate} requests/s on {keys} keys, deadline {deadline:?}");
     let attempts = Attempts::subscribe()?;
     let stage = if opts.runs(Part::Migration) { Stage::Old } else { Stage::Secure };
-    let mut testbed = Testbed::start(program, from, dir, stage).await?;
+    let mut testbed = testbed::start(operator, from, stage).await?;
     let clients = match stage {
         Stage::Secure => testbed.secure_clients()?,
         _ => testbed.plain_clients()?,
@@ -124,17 +112,12 @@ async fn measure(
     let removed = under_load(opts, &mut testbed, &load).await;
     let removed = removed.map_err(|why| testbed.violation(why)).ok().flatten();
     let stopped = load.stop().await.map_err(|why| testbed.violation(why));
-    if let Some(removed) = removed
-        && let Err(why) = removed.wait_forgotten(&testbed).await
-    {
-        testbed.violation(why);
-    }
-    if let Some(why) = testbed.cluster.unexpected_exit() {
-        testbed.violation(why);
-    }
+    let forgotten = match removed {
+        Some(removed) => removed.wait_forgotten(&testbed).await,
+        None => Ok(()),
+    };
     let is_load_right = stopped.is_ok_and(|(phases, lost)| verdict(&phases, &lost));
-    testbed.violations.iter().for_each(|line| println!("WRONG: {line}"));
-    Ok(is_load_right && testbed.violations.is_empty())
+    Ok(testbed.finish(forgotten) && is_load_right)
 }
 
 /// Runs the selected parts as far as they need the load. Returns the values to be forgotten.

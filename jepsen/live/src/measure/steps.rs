@@ -20,10 +20,10 @@ use coracle_client::{ClusterMap, ShardId};
 use coracle_storage_env::failpoint::Failpoint;
 use tokio::time::Instant;
 
-use super::block_on;
 use super::load::WriteLoad;
 use super::moves::{self, MapWatch};
 use super::steps_work::{RolePicker, Roles, Work, colocated_pair, outcome, works_at};
+use super::{block_on, conclude};
 use crate::cluster::process::{Cluster, Setup};
 
 /// Delay at each failpoint, during which the harness sees the log line and kills a node.
@@ -110,8 +110,7 @@ async fn measure(opts: &Options) -> Result<bool, String> {
         println!("{times:>6}: {}{verdict}", point.name());
         passed &= times > 0;
     }
-    println!("{}", if passed { "PASS" } else { "FAIL" });
-    Ok(passed)
+    Ok(conclude(passed))
 }
 
 /// A cluster and the state of its rounds.

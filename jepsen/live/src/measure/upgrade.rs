@@ -7,8 +7,7 @@
 mod testbed;
 mod gates;
 
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use coracle_client::admin::NewKeyspace;
@@ -16,9 +15,9 @@ use coracle_client::{Client, Entry, Error, ShardId};
 
 use super::attempts::Attempts;
 use super::checked_load::{CheckedLoad, LoadShape};
-use super::scratch::{binary, create_dir};
-use super::{block_on, moves};
-use testbed::{N1, N2, N3, N4, Release, Testbed, until};
+use super::moves;
+use super::testbed::{binary, in_directory, until};
+use testbed::{N1, N2, N3, N4, Release, TIMEOUT, Testbed};
 
 /// A light load, with a deadline that debug servers meet.
 const SHAPE: LoadShape = LoadShape {
@@ -36,8 +35,6 @@ const KEYSPACE: &str = "expiring";
 const TTL_SHORT: Duration = Duration::from_secs(5);
 /// TTL of a key that outlasts the test.
 const TTL_LONG: Duration = Duration::from_secs(3_600);
-/// Maximum number of lost writes that are printed.
-const REPORTED_MAX: usize = 10;
 
 /// Options of the test.
 #[derive(Clone, Debug, clap::Args)]
@@ -55,34 +52,15 @@ pub struct Options {
 
 /// Runs the test, prints the results, and returns whether it passed.
 pub fn run(options: &Options) -> Result<bool, String> {
-    let (old, new) = (binary(Some(options.old.clone()))?, binary(options.program.clone())?);
-    let dir = create_dir(options.dir.as_deref(), "coracle-upgrade-")?;
-    let passed = block_on(measure(old, new, &dir));
-    if passed == Ok(true) && options.dir.is_none() {
-        fs::remove_dir_all(&dir).map_err(|error| format!("{}: {error}", dir.display()))?;
-    } else {
-        println!("logs in {}: n1.log, and so on", dir.display());
-    }
-    passed.inspect(|passed| println!("{}", if *passed { "PASS" } else { "FAIL" }))
-}
-
-async fn measure(old: PathBuf, new: PathBuf, dir: &Path) -> Result<bool, String> {
-    let attempts = Attempts::subscribe()?;
-    let mut testbed = Testbed::start(old, new, dir).await?;
-    let load = CheckedLoad::start(testbed.cluster.client(), SHAPE, attempts).await?;
-    let mut wrong = Vec::from_iter(run_phases(&mut testbed, &load).await.err());
-    match load.stop().await {
-        Ok((phases, lost)) => {
-            for phase in &phases {
-                wrong.extend(phase.problems().map(|why| format!("{}: {why}", phase.name)));
-            }
-            wrong.extend(lost.into_iter().take(REPORTED_MAX));
-        }
-        Err(why) => wrong.push(why),
-    }
-    wrong.extend(testbed.cluster.unexpected_exit());
-    wrong.iter().for_each(|line| println!("WRONG: {line}"));
-    Ok(wrong.is_empty())
+    let old = binary(Some(options.old.clone()))?;
+    in_directory("upgrade", options.program.clone(), options.dir.as_deref(), async |operator| {
+        let attempts = Attempts::subscribe()?;
+        let mut testbed = testbed::start(operator, old).await?;
+        let load = CheckedLoad::start(testbed.cluster.client(), SHAPE, attempts).await?;
+        let steps = run_phases(&mut testbed, &load).await;
+        testbed.stop_load(load).await;
+        Ok(testbed.finish(steps))
+    })
 }
 
 async fn run_phases(testbed: &mut Testbed, load: &CheckedLoad) -> Result<(), String> {
@@ -163,7 +141,7 @@ async fn roll_back(testbed: &mut Testbed, shard: ShardId) -> Result<(), String> 
     testbed.roll(&[N2, N3, N4], Release::Old).await?;
     // Only a leader's copy is read, so let the node with that snapshot lead.
     let (admin, to) = (testbed.cluster.client().admin(), testbed.id(N1).await?);
-    until("n1 leads the moved shard", async || {
+    until("n1 leads the moved shard", TIMEOUT, async || {
         // The old release refuses a transfer to the leader itself.
         if testbed.cluster.leaders().await.get(&shard).is_some_and(|leader| leader.at == N1) {
             return Ok(());
@@ -179,7 +157,7 @@ async fn check_expiring(client: &Client, kept: &Entry) -> Result<(), String> {
     if found.as_ref() != Some(kept) {
         return Err(format!("a key with a TTL was {kept:?}, and is {found:?}"));
     }
-    until("a key expires", async || match keyspace.get("short").await.map_err(text)? {
+    until("a key expires", TIMEOUT, async || match keyspace.get("short").await.map_err(text)? {
         None => Ok(()),
         Some(entry) => Err(format!("{entry:?}")),
     })

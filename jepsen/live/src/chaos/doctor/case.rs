@@ -8,7 +8,7 @@ use futures_util::future::LocalBoxFuture;
 use super::drill::{Drill, Expected};
 use super::inputs::Inputs;
 use super::report::{Outcome, Report};
-use super::testbed::{Layout, Testbed};
+use super::testbed::{self, Layout};
 use crate::measure::load::WriteLoad;
 
 /// Pause of each shard's one writer.
@@ -46,7 +46,7 @@ impl Case {
             let why = "needs the release before: pass --from FILE".to_owned();
             return Ok(Report::without_result(self.name, Outcome::Skipped, why));
         }
-        let testbed = Testbed::start(&inputs.program, dir, self.layout).await?;
+        let testbed = testbed::start(&inputs.program, dir, self.layout).await?;
         let _load = WriteLoad::start(testbed.cluster.client(), 1, LOAD_PAUSE).await?;
         let mut drill = Drill::open(self.name, testbed, self.expected, inputs).await?;
         let mut result = (self.steps)(&mut drill).await;

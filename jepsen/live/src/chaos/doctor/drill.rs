@@ -87,8 +87,7 @@ impl Drill {
         expected: Expected,
         inputs: &Inputs,
     ) -> Result<Drill, String> {
-        let prometheus =
-            Prometheus::start(inputs, &testbed.machines.dir, &testbed.targets()).await?;
+        let prometheus = Prometheus::start(inputs, &testbed.extras.dir, &testbed.targets()).await?;
         Ok(Drill {
             testbed,
             inputs: inputs.clone(),

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::inputs::Inputs;
 use super::prometheus::{JOB, Prometheus};
 use super::report::Report;
-use super::testbed::{Equipment, Layout, Testbed};
+use super::testbed::{self, Equipment, Layout, Testbed};
 use crate::cluster::process::http_get;
 use crate::measure::attempts::Attempts;
 use crate::measure::checked_load::{CheckedLoad, LoadShape};
@@ -62,7 +62,7 @@ pub(super) async fn run(
     let queries = text.and_then(|text| queries(&text));
     let queries = queries.map_err(|why| format!("{}: {why}", dashboard.display()))?;
     let layout = Layout::of(NODES, Equipment::Plain);
-    let mut testbed = Testbed::start(&inputs.program, dir, layout).await?;
+    let mut testbed = testbed::start(&inputs.program, dir, layout).await?;
     let load = CheckedLoad::start(testbed.cluster.client(), LOAD, Attempts::subscribe()?).await?;
     let mut report = Report::new(name);
     report.check(wait_settled(&testbed).await);

@@ -6,7 +6,6 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use coracle_client::Credentials;
 use tokio::time::{Instant, sleep};
 
 use super::slow_disk::{self, Backing};
@@ -15,8 +14,8 @@ use crate::chaos::clock::FakeClock;
 use crate::chaos::disk::Disk;
 use crate::chaos::net::{self, TestNet};
 use crate::cluster::operator::Operator;
-use crate::cluster::process::{Cluster, NodeEnv, Setup};
-use crate::measure::moves;
+use crate::cluster::process::{NodeEnv, Setup};
+use crate::measure::testbed;
 
 /// Index of n3, which most faults hit. It is alone in its zone, so it votes in every shard.
 pub(super) const N3: usize = 2;
@@ -79,13 +78,7 @@ impl Layout {
     }
 }
 
-/// The cluster under test and its operator.
-pub(super) struct Testbed {
-    // Declared first, so that the processes are killed before their disks are unmounted.
-    pub(super) cluster: Cluster,
-    pub(super) machines: Machines,
-    pub(super) operator: Operator,
-}
+pub(super) type Testbed = testbed::Testbed<Machines>;
 
 /// The network, disks and clocks of the nodes.
 pub(super) struct Machines {
@@ -98,81 +91,48 @@ pub(super) struct Machines {
     backing: Option<Backing>,
 }
 
-impl Testbed {
-    /// Starts and bootstraps a cluster. Writes only under `dir`.
-    pub(super) async fn start(
-        program: &Path,
-        dir: &Path,
-        layout: Layout,
-    ) -> Result<Testbed, String> {
-        let Layout { nodes, equipment, .. } = layout;
-        let net = (equipment == Equipment::Network).then(|| TestNet::build(nodes)).transpose()?;
-        let (clocks, disks) = (Vec::new(), Vec::new());
-        let mut machines =
-            Machines { dir: dir.to_owned(), equipment, net, clocks, disks, backing: None };
-        let envs = (0..nodes).map(|at| machines.prepare(at)).collect::<Result<_, _>>()?;
-        machines.set_clocks(layout.clocks_s)?;
-        let mut settings: Vec<String> =
-            SETTINGS.iter().chain(layout.settings).map(ToString::to_string).collect();
-        if equipment == Equipment::Clocks {
-            settings.push(format!("backup.allow={}", machines.bucket().display()));
-        }
-        settings.extend(net.map(|_| "listen.insecure=true".to_owned()));
-        let (mut operator, mut flags) = (Operator::new(program, dir), Vec::new());
-        operator.enter_folder("operator")?;
-        operator.timeout = Some(COMMAND_TIMEOUT);
-        if layout.has_credentials() {
-            // A node's certificate has every role. The copy outlasts the nodes' renewals.
-            operator.run_line("coracle cert new && cp node.pem operator.pem").await?;
-            operator.credentials = Some(operator.file("operator.pem"));
-            for at in 0..nodes {
-                machines.install(at, &operator.file("node.pem"))?;
-                flags.push(vec![machines.credentials_flag(at)]);
-            }
-        }
-        if layout.is_old {
-            flags.resize(nodes, Vec::new());
-            flags.iter_mut().for_each(|flags| flags.push("--set=test.version=0.1.0".to_owned()));
-        }
-        let cluster = Cluster::start_with(Setup {
-            program: Some(program.to_owned()),
-            nodes,
-            shards: SHARDS,
-            settings,
-            envs,
-            flags,
-            credentials: operator.credentials.clone().map(Credentials::file),
-            ..Setup::default()
-        });
-        let cluster = cluster.await?;
-        operator.endpoints = cluster.addresses();
-        Ok(Testbed { cluster, machines, operator })
+/// Starts and bootstraps a cluster. Writes only under `dir`.
+pub(super) async fn start(program: &Path, dir: &Path, layout: Layout) -> Result<Testbed, String> {
+    let Layout { nodes, equipment, .. } = layout;
+    let net = (equipment == Equipment::Network).then(|| TestNet::build(nodes)).transpose()?;
+    let (clocks, disks) = (Vec::new(), Vec::new());
+    let mut machines =
+        Machines { dir: dir.to_owned(), equipment, net, clocks, disks, backing: None };
+    let envs = (0..nodes).map(|at| machines.prepare(at)).collect::<Result<_, _>>()?;
+    machines.set_clocks(layout.clocks_s)?;
+    let mut settings: Vec<String> =
+        SETTINGS.iter().chain(layout.settings).map(ToString::to_string).collect();
+    if equipment == Equipment::Clocks {
+        settings.push(format!("backup.allow={}", machines.bucket().display()));
     }
+    settings.extend(net.map(|_| "listen.insecure=true".to_owned()));
+    let (mut operator, mut flags) = (Operator::new(program, dir), Vec::new());
+    operator.enter_folder("operator")?;
+    operator.timeout = Some(COMMAND_TIMEOUT);
+    if layout.has_credentials() {
+        // A node's certificate has every role. The copy outlasts the nodes' renewals.
+        operator.run_line("coracle cert new && cp node.pem operator.pem").await?;
+        operator.credentials = Some(operator.file("operator.pem"));
+        for at in 0..nodes {
+            machines.install(at, &operator.file("node.pem"))?;
+            flags.push(vec![machines.credentials_flag(at)]);
+        }
+    }
+    if layout.is_old {
+        flags.resize(nodes, Vec::new());
+        flags.iter_mut().for_each(|flags| flags.push("--set=test.version=0.1.0".to_owned()));
+    }
+    let setup = Setup { nodes, shards: SHARDS, settings, envs, flags, ..Setup::default() };
+    Testbed::start(operator, setup, machines).await
+}
 
+impl Testbed {
     /// Adds a machine whose node would join the cluster, without starting it. Returns its index.
     pub(super) fn add_machine(&mut self) -> Result<usize, String> {
-        let node_env = self.machines.prepare(self.cluster.len())?;
+        let node_env = self.extras.prepare(self.cluster.len())?;
         let at = self.cluster.add_with_env(node_env);
         self.operator.endpoints = self.cluster.addresses();
         Ok(at)
-    }
-
-    /// Stops a node with SIGTERM, starts it, and waits until it has caught up.
-    pub(super) async fn restart(&mut self, at: usize) -> Result<(), String> {
-        self.cluster.terminate(at).await?;
-        self.cluster.restart(at)?;
-        moves::caught_up(&mut self.cluster, at).await
-    }
-
-    /// Restarts a node that has no wrapper with another binary or other flags.
-    pub(super) async fn restart_as(
-        &mut self,
-        at: usize,
-        program: &Path,
-        flags: Vec<String>,
-    ) -> Result<(), String> {
-        self.cluster.set_command(at, program, flags);
-        self.restart(at).await
     }
 
     /// Waits until `coracle doctor` lists nothing.
@@ -196,11 +156,6 @@ impl Testbed {
     /// Returns the nodes' HTTP addresses.
     pub(super) fn targets(&self) -> Vec<String> {
         (0..self.cluster.len()).map(|at| self.cluster.http(at).to_owned()).collect()
-    }
-
-    /// Returns all nodes except `at`.
-    pub(super) fn others(&self, at: usize) -> Vec<usize> {
-        (0..self.cluster.len()).filter(|other| *other != at).collect()
     }
 }
 

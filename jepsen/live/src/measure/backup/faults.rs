@@ -48,7 +48,7 @@ pub(super) async fn back_up(
     still_runs(testbed, &base, "killed the command").await?;
 
     load.set_impatient(true);
-    for _ in 0..if testbed.run.quick { 1 } else { 3 } {
+    for _ in 0..if testbed.extras.quick { 1 } else { 3 } {
         disturb(testbed, &base).await?;
     }
     let outage = match s3 {
@@ -60,7 +60,7 @@ pub(super) async fn back_up(
             None
         }
     };
-    if !testbed.run.quick {
+    if !testbed.extras.quick {
         // Races with the last uploads and the manifest.
         let at = testbed.controller().await?;
         testbed.crash(at).await?;
@@ -80,13 +80,13 @@ async fn disturb(testbed: &mut Testbed, base: &Job) -> Result<(), String> {
 
     let client = testbed.cluster.client().clone();
     let shards: Vec<_> = moves::arcs(&client).await?.into_keys().collect();
-    let shard = shards[testbed.rng.below(shards.len() as u64) as usize];
+    let shard = shards[testbed.extras.rng.below(shards.len() as u64) as usize];
     moves::halve(&client, shard).await?;
     still_runs(testbed, base, &format!("split shard {shard}")).await?;
 
     let mut ring: Vec<_> = moves::arcs(&client).await?.into_iter().collect();
     ring.sort_unstable_by_key(|(_, arc)| *arc);
-    let first = testbed.rng.below(ring.len() as u64 - 1) as usize;
+    let first = testbed.extras.rng.below(ring.len() as u64 - 1) as usize;
     let (left, right) = (ring[first].0, ring[first + 1].0);
     moves::merge(&client, left, right).await?;
     still_runs(testbed, base, &format!("merged shards {left} and {right}")).await
@@ -105,7 +105,7 @@ async fn pause_bucket(
     load.set_impatient(false);
     sleep(CALM_DOWN).await;
     let began = Instant::now();
-    sleep(Duration::from_secs(if testbed.run.quick { 5 } else { 20 })).await;
+    sleep(Duration::from_secs(if testbed.extras.quick { 5 } else { 20 })).await;
     let outage = began..Instant::now();
     still_runs(testbed, base, "left the uploads waiting for the bucket").await?;
     s3.pause(false)?;
@@ -120,7 +120,7 @@ async fn crash_all(
 ) -> Result<(), String> {
     for at in 0..testbed.cluster.len() {
         let flags = flags.iter().map(ToString::to_string).collect();
-        testbed.cluster.set_command(at, &testbed.run.program, flags);
+        testbed.cluster.set_command(at, &testbed.operator.program, flags);
         testbed.crash(at).await?;
         if let Some(base) = during {
             still_runs(testbed, base, &format!("killed n{}", at + 1)).await?;

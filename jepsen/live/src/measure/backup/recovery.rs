@@ -73,7 +73,7 @@ async fn restore_under_kills(testbed: &mut Testbed, restore: &str) -> Result<(),
     testbed.say(&format!("killed the command after {done} of {all} KiB"));
 
     let command = testbed.operator.spawn(restore)?;
-    if !testbed.run.quick {
+    if !testbed.extras.quick {
         let goes_on = |now: &Job| now.bytes_done > job.bytes_done;
         testbed.wait_for_job(JobKind::Restore, "it goes on", goes_on).await?;
         let at = (testbed.controller().await? + 1) % NODES;

@@ -30,7 +30,7 @@ pub(super) async fn spoil(
     testbed: &mut Testbed,
     base: &Contents,
 ) -> Result<(Vec<String>, Vec<String>), String> {
-    let (orders, rng) = (testbed.cluster.client().keyspace(ORDERS), &mut testbed.rng);
+    let (orders, rng) = (testbed.cluster.client().keyspace(ORDERS), &mut testbed.extras.rng);
     let mut keys: Vec<String> = base.keys().cloned().collect();
     let (mut deleted, mut others) = (Vec::new(), Vec::new());
     for _ in 0..SPOILT {
@@ -66,7 +66,8 @@ pub(super) async fn in_place(
     let arguments = format!("restore {source} -k {ORDERS} {flags} --rate {RATE} --yes");
     let mut command = testbed.operator.spawn(&arguments)?;
     let mut writer = Writer { orders: client.keyspace(ORDERS), base, is_exact, allowed };
-    let (writes, kept) = writer.write_beside(&mut command, &contested, &mut testbed.rng).await?;
+    let (writes, kept) =
+        writer.write_beside(&mut command, &contested, &mut testbed.extras.rng).await?;
     command.succeed().await?;
     let problems = disallowed(&writer.allowed, &scan(&client, ORDERS).await?);
     let claim = format!("{flags} is right beside {writes} writes, and kept those to {kept} keys");

@@ -18,9 +18,9 @@ use super::load::{DEFAULT, KEYSPACES, Load, ORDERS, Request, SENSORS, fill, valu
 use super::reading::{self, scan};
 use super::retry::RawPut;
 use super::s3::{BUCKET, S3};
-use super::testbed::{KEY_FILE, Run, Testbed};
+use super::testbed::{self, KEY_FILE, Run, Testbed};
 use super::{faults, recovery, repairs};
-use crate::cluster::operator::now_ms;
+use crate::cluster::operator::{Operator, now_ms};
 use crate::cluster::process::Setup;
 use crate::measure::Quantiles;
 
@@ -58,8 +58,8 @@ impl Target {
     }
 }
 
-/// Runs the test and returns its violations. Without `weed`, the bucket is a folder.
-pub(super) async fn run(run: Run, weed: Option<&Path>) -> Result<Vec<String>, String> {
+/// Runs the test and returns whether it passed. Without `weed`, the bucket is a folder.
+pub(super) async fn run(operator: Operator, run: Run, weed: Option<&Path>) -> Result<bool, String> {
     let (s3, to) = match weed {
         Some(weed) => (Some(S3::start(weed, &run.dir).await?), format!("s3://{BUCKET}/jepsen")),
         None => (None, run.create_folder()?),
@@ -76,7 +76,7 @@ pub(super) async fn run(run: Run, weed: Option<&Path>) -> Result<Vec<String>, St
         variables: target.variables(),
         ..Setup::default()
     };
-    let mut testbed = Testbed::start(run, setup).await?;
+    let mut testbed = testbed::start(operator, setup, run).await?;
     let steps = steps(&mut testbed, &target).await;
     Ok(testbed.finish(steps))
 }
@@ -86,11 +86,11 @@ async fn steps(testbed: &mut Testbed, target: &Target) -> Result<(), String> {
     let mut ledger = prepare(testbed, &client).await?;
     let raw_put = RawPut::new(1);
     raw_put.apply(testbed.cluster.address(0), &mut ledger).await?;
-    let load = Load::start(&client, ledger, testbed.run.seed);
+    let load = Load::start(&client, ledger, testbed.extras.seed);
     // Gives the base some writes of unknown outcome, and replicas that have recovered.
     load.set_impatient(true);
-    sleep(Duration::from_secs(if testbed.run.quick { 2 } else { 8 })).await;
-    let at = testbed.rng.below(NODES as u64) as usize;
+    sleep(Duration::from_secs(if testbed.extras.quick { 2 } else { 8 })).await;
+    let at = testbed.extras.rng.below(NODES as u64) as usize;
     testbed.crash(at).await?;
 
     let (job, outage) = faults::back_up(testbed, &load, &target.to, target.s3.as_ref()).await?;
@@ -126,12 +126,12 @@ async fn prepare(testbed: &mut Testbed, client: &Client) -> Result<Ledger, Strin
         let created = client.admin().create_keyspace(new).await;
         created.map_err(|error| format!("create {name}: {error}"))?;
     }
-    let (mib, mut ledger) = (if testbed.run.quick { 16 } else { 40 }, Ledger::default());
+    let (mib, mut ledger) = (if testbed.extras.quick { 16 } else { 40 }, Ledger::default());
     let ballast =
         (SENSORS, (mib << 20) / BALLAST_VALUE_BYTES, BALLAST_VALUE_BYTES, BALLAST_ENTITIES);
     for (name, count, bytes, entities) in [ballast, (ORDERS, 400, 1 << 10, 100)] {
         let key = |number: usize| format!("fixed{:03}/{number}", number % entities);
-        let entry = |number| (key(number), value(&mut testbed.rng, bytes));
+        let entry = |number| (key(number), value(&mut testbed.extras.rng, bytes));
         fill(client, name, (0..count).map(entry).collect(), &mut ledger).await?;
     }
     testbed.say(&format!("wrote {mib} MiB to {NODES} nodes and {SHARDS} shards"));

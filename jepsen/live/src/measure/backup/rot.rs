@@ -19,8 +19,8 @@ use super::forgery::forge;
 use super::ledger::{Allowed, Contents, Ledger, disallowed};
 use super::load::{DEFAULT, fill, value};
 use super::reading;
-use super::testbed::{KEY_FILE, Run, Testbed};
-use crate::cluster::operator::Finished;
+use super::testbed::{self, KEY_FILE, Run, Testbed};
+use crate::cluster::operator::{Finished, Operator};
 use crate::cluster::process::Setup;
 
 const SHARDS: u32 = 2;
@@ -49,12 +49,12 @@ struct Sample {
 /// A command, and the data that it delivered unless it failed.
 type Outcome = (Finished, Option<Data>);
 
-/// Runs the test and returns its violations.
-pub(super) async fn run(run: Run) -> Result<Vec<String>, String> {
+/// Runs the test and returns whether it passed.
+pub(super) async fn run(operator: Operator, run: Run) -> Result<bool, String> {
     let folder = run.create_folder()?;
     let settings = vec![format!("backup.allow={folder}")];
     let setup = Setup { nodes: 1, shards: SHARDS, settings, ..Setup::default() };
-    let mut testbed = Testbed::start(run, setup).await?;
+    let mut testbed = testbed::start(operator, setup, run).await?;
     let steps = steps(&mut testbed, &folder).await;
     Ok(testbed.finish(steps))
 }
@@ -63,10 +63,10 @@ async fn steps(testbed: &mut Testbed, folder: &str) -> Result<(), String> {
     let plain = Sample::create(testbed, folder, "plain", &Keys::default()).await?;
     plain.damage_all(testbed, Vec::new()).await?;
 
-    let keys = testbed.run.create_key(KEY_FILE)?;
-    let flag = format!("--set=backup.keys={}", testbed.run.dir.join(KEY_FILE).display());
+    let keys = testbed.extras.create_key(KEY_FILE)?;
+    let flag = format!("--set=backup.keys={}", testbed.extras.dir.join(KEY_FILE).display());
     testbed.cluster.terminate(0).await?;
-    testbed.cluster.set_command(0, &testbed.run.program, vec![flag]);
+    testbed.cluster.set_command(0, &testbed.operator.program, vec![flag]);
     testbed.cluster.restart(0)?;
     testbed.cluster.wait_ready(0).await?;
     let sealed = Sample::create(testbed, folder, "encrypted", &keys).await?;
@@ -84,7 +84,8 @@ impl Sample {
     ) -> Result<Sample, String> {
         let mut written = [Allowed::new(), Allowed::new()];
         for allowed in &mut written {
-            let entry = |number| (format!("key{number}"), value(&mut testbed.rng, VALUE_BYTES));
+            let entry =
+                |number| (format!("key{number}"), value(&mut testbed.extras.rng, VALUE_BYTES));
             let entries: Vec<_> = (0..KEYS).map(entry).collect();
             allowed.extend(entries.iter().cloned().map(|(key, value)| (key, vec![Some(value)])));
             fill(testbed.cluster.client(), DEFAULT, entries, &mut Ledger::default()).await?;
@@ -109,7 +110,7 @@ impl Sample {
     /// Plans the cases with forged objects. A forged base must be readable with its own key, which
     /// also shows that wrong data are noticed.
     async fn forgeries(&self, testbed: &mut Testbed) -> Result<Vec<Case>, String> {
-        let foreign = testbed.run.create_key(FOREIGN_KEY_FILE)?;
+        let foreign = testbed.extras.create_key(FOREIGN_KEY_FILE)?;
         let mut cases = Vec::new();
         for (kind, keys, flags) in [
             ("forged without a key", Keys::default(), String::new()),
@@ -131,7 +132,12 @@ impl Sample {
     async fn damage_all(&self, testbed: &mut Testbed, extra: Vec<Case>) -> Result<(), String> {
         let bases = [self.older.folder(), self.newest.folder()];
         let mut cases = vec![Case { kind: "intact", edits: Vec::new() }];
-        cases.extend(damage::plan(&self.objects, bases, testbed.run.quick, &mut testbed.rng));
+        cases.extend(damage::plan(
+            &self.objects,
+            bases,
+            testbed.extras.quick,
+            &mut testbed.extras.rng,
+        ));
         cases.extend(extra);
         let mut tally = BTreeMap::<&str, BTreeMap<Verdict, u32>>::new();
         for case in &cases {
@@ -178,7 +184,7 @@ impl Sample {
 
     /// Restores into a new keyspace, reads it, and deletes it.
     async fn restore(&self, testbed: &mut Testbed) -> Result<Outcome, String> {
-        let name = format!("copy-{:x}", testbed.rng.next_u64());
+        let name = format!("copy-{:x}", testbed.extras.rng.next_u64());
         let arguments = format!("restore {} -k {DEFAULT} --as {name}", self.source);
         let finished = testbed.operator.attempt(&arguments).await?;
         let client = testbed.cluster.client().clone();

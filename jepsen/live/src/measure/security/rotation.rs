@@ -108,7 +108,7 @@ async fn authority(testbed: &mut Testbed, order: &[usize]) -> Result<(), String>
 
 /// The cluster learns of the new key only from the load's first JWT that names it.
 async fn signing_key(testbed: &Testbed) -> Result<(), String> {
-    testbed.issuer.add_key()?;
+    testbed.extras.issuer.add_key()?;
     let end_ms = testbed.write_jwt(NEW_JWT_LIFE)?;
     let accepted = testbed.wait_for_usage("a node accepts the new JWT", |nodes| {
         let mut callers = nodes.iter().flat_map(|node| &node.callers);

@@ -1,4 +1,4 @@
-//! Holds the cluster, its operator and the issuer, and provides the steps that several parts use.
+//! Adds the credentials, the issuer and the steps that several parts use to the testbed.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,9 +10,9 @@ use tokio::time::{Instant, sleep};
 
 use super::issuer::{AUDIENCE, Issuer};
 use crate::cluster::operator::{Operator, now_ms};
-use crate::cluster::process::{Cluster, Setup};
+use crate::cluster::process::Setup;
 use crate::measure::checked_load::CheckedLoad;
-use crate::measure::moves;
+use crate::measure::testbed;
 
 /// Number of nodes. Each has a replica of every shard.
 pub(super) const NODES: usize = 3;
@@ -54,19 +54,15 @@ pub(super) enum Stage {
 /// Clients of the load, each with its name in reports.
 pub(super) type Clients = Vec<(&'static str, Client)>;
 
-/// The cluster under test and its surroundings.
-pub(super) struct Testbed {
-    pub(super) cluster: Cluster,
-    pub(super) operator: Operator,
+/// What the parts need besides the cluster and its operator.
+pub(super) struct Extras {
     pub(super) issuer: Issuer,
-    /// What went wrong so far, besides the load's requests.
-    pub(super) violations: Vec<String>,
-    program: PathBuf,
     old_program: PathBuf,
-    dir: PathBuf,
     /// Number of probes so far. Each writes a key of its own.
     probes: u32,
 }
+
+pub(super) type Testbed = testbed::Testbed<Extras>;
 
 /// Runs `steps` as a phase of the load, and prints its line.
 pub(super) async fn phase<T>(
@@ -109,64 +105,53 @@ fn flags(dir: &Path, at: usize, stage: Stage) -> Vec<String> {
     flags
 }
 
-impl Testbed {
-    /// Creates the nodes' certificate, and a cluster at `stage`. A secure one gets the load's
-    /// credentials and grants.
-    pub(super) async fn start(
-        program: PathBuf,
-        old_program: PathBuf,
-        dir: PathBuf,
-        stage: Stage,
-    ) -> Result<Testbed, String> {
-        let mut operator = Operator::new(&program, &dir);
-        operator.enter_folder("certs")?;
-        operator.timeout = Some(COMMAND_TIMEOUT);
-        operator.run("cert new 127.0.0.1").await?;
-        let node_pem = read(&operator.file("node.pem"))?;
-        (0..NODES).try_for_each(|at| replace(&node_file(&dir, at), &node_pem))?;
-        operator.credentials = (stage == Stage::Secure).then(|| node_file(&dir, 0));
-        let cluster = Cluster::start_with(Setup {
-            program: Some(if stage == Stage::Old { &old_program } else { &program }.clone()),
-            nodes: NODES,
-            shards: SHARDS,
-            settings: vec!["observability.log_filter=info".to_owned()],
-            flags: (0..NODES).map(|at| flags(&dir, at, stage)).collect(),
-            credentials: operator.credentials.clone().map(Credentials::file),
-            dir: Some(dir.clone()),
-            ..Setup::default()
-        });
-        let (cluster, issuer) = (cluster.await?, Issuer::start().await?);
-        operator.endpoints = cluster.addresses();
-        let violations = Vec::new();
-        let testbed =
-            Testbed { cluster, operator, issuer, violations, program, old_program, dir, probes: 0 };
-        if stage == Stage::Secure {
-            testbed.create_load_credentials().await?;
-            for principal in PRINCIPALS {
-                testbed.grant(principal).await?;
-            }
+/// Creates the nodes' certificate, and a cluster at `stage`. A secure one gets the load's
+/// credentials and grants.
+pub(super) async fn start(
+    mut operator: Operator,
+    old_program: PathBuf,
+    stage: Stage,
+) -> Result<Testbed, String> {
+    let dir = operator.root.clone();
+    operator.enter_folder("certs")?;
+    operator.timeout = Some(COMMAND_TIMEOUT);
+    operator.run("cert new 127.0.0.1").await?;
+    let node_pem = read(&operator.file("node.pem"))?;
+    (0..NODES).try_for_each(|at| replace(&node_file(&dir, at), &node_pem))?;
+    operator.credentials = (stage == Stage::Secure).then(|| node_file(&dir, 0));
+    let setup = Setup {
+        program: (stage == Stage::Old).then(|| old_program.clone()),
+        nodes: NODES,
+        shards: SHARDS,
+        settings: vec!["observability.log_filter=info".to_owned()],
+        flags: (0..NODES).map(|at| flags(&dir, at, stage)).collect(),
+        ..Setup::default()
+    };
+    let extras = Extras { issuer: Issuer::start().await?, old_program, probes: 0 };
+    let testbed = Testbed::start(operator, setup, extras).await?;
+    if stage == Stage::Secure {
+        testbed.create_load_credentials().await?;
+        for principal in PRINCIPALS {
+            testbed.grant(principal).await?;
         }
-        Ok(testbed)
     }
+    Ok(testbed)
+}
 
-    /// Records a violation, which fails the test.
-    pub(super) fn violation(&mut self, text: String) {
-        println!("    WRONG: {text}");
-        self.violations.push(text);
-    }
-
+impl Testbed {
     /// Restarts nodes at `stage`, one at a time.
     pub(super) async fn roll(
         &mut self,
         nodes: impl IntoIterator<Item = usize>,
         stage: Stage,
     ) -> Result<(), String> {
-        let program = if stage == Stage::Old { &self.old_program } else { &self.program };
+        let program = match stage {
+            Stage::Old => self.extras.old_program.clone(),
+            _ => self.operator.program.clone(),
+        };
         for at in nodes {
-            self.cluster.terminate(at).await?;
-            self.cluster.set_command(at, program, flags(&self.dir, at, stage));
-            self.cluster.restart(at)?;
-            moves::caught_up(&mut self.cluster, at).await?;
+            let flags = flags(&self.operator.root, at, stage);
+            self.restart_as(at, &program, flags).await?;
         }
         Ok(())
     }
@@ -174,13 +159,13 @@ impl Testbed {
     /// Copies the operator's `node.pem` to nodes.
     pub(super) fn copy_node_file(&self, nodes: &[usize]) -> Result<(), String> {
         let content = read(&self.operator.file("node.pem"))?;
-        nodes.iter().try_for_each(|at| replace(&node_file(&self.dir, *at), &content))
+        nodes.iter().try_for_each(|at| replace(&node_file(&self.operator.root, *at), &content))
     }
 
     /// Makes the operator and the harness connect with the first node's credentials, or else in
     /// plain text.
     pub(super) fn administer_with_tls(&mut self, uses_tls: bool) -> Result<(), String> {
-        self.operator.credentials = uses_tls.then(|| node_file(&self.dir, 0));
+        self.operator.credentials = uses_tls.then(|| node_file(&self.operator.root, 0));
         self.cluster.set_credentials(self.operator.credentials.clone().map(Credentials::file))
     }
 
@@ -191,8 +176,8 @@ impl Testbed {
         }
         self.operator.run("cert client app").await?;
         self.operator.run("access token new app --out app.token").await?;
-        replace(&self.operator.file("issuer.crt"), &self.issuer.ca_pem)?;
-        let settings = format!("--issuer {} --audience {AUDIENCE}", self.issuer.url);
+        replace(&self.operator.file("issuer.crt"), &self.extras.issuer.ca_pem)?;
+        let settings = format!("--issuer {} --audience {AUDIENCE}", self.extras.issuer.url);
         self.operator.run(&format!("access issuer set mock {settings} --ca issuer.crt")).await?;
         self.write_jwt(Duration::from_secs(3_600)).map(drop)
     }
@@ -200,7 +185,7 @@ impl Testbed {
     /// Replaces the load's JWT, and returns the new one's end in milliseconds since 1970.
     pub(super) fn write_jwt(&self, life: Duration) -> Result<u64, String> {
         let end_ms = now_ms() + life.as_millis() as u64;
-        replace(&self.operator.file("app.jwt"), self.issuer.sign("app", end_ms))?;
+        replace(&self.operator.file("app.jwt"), self.extras.issuer.sign("app", end_ms))?;
         Ok(end_ms)
     }
 
@@ -252,8 +237,8 @@ impl Testbed {
         client: Builder,
         refusal: Option<ErrorKind>,
     ) -> Result<(), String> {
-        self.probes += 1;
-        let key = format!("probe/{}", self.probes);
+        self.extras.probes += 1;
+        let key = format!("probe/{}", self.extras.probes);
         let written = async { client.connect().await?.put(key.clone(), "x").await }.await;
         let error = written.err();
         let stored = self.cluster.client().get(key).await;

@@ -16,8 +16,9 @@ use futures_util::TryStreamExt;
 use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint};
 
-use super::testbed::{Release, TIMEOUT, Testbed, until};
+use super::testbed::{Release, TIMEOUT, Testbed};
 use crate::measure::moves;
+use crate::measure::testbed::until;
 
 /// The remedy that the old release prints for a finalized data directory.
 const REMEDY: &str = "start the newer release";
@@ -34,7 +35,7 @@ pub(super) async fn check_finalize_is_refused(
 ) -> Result<(), String> {
     let expected = format!("n{} runs a program that knows versions up to", testbed.id(old).await?);
     let mut admin = AdminServiceClient::new(connect(testbed, at).await?);
-    let refusal = until("finalizing names the old node", async || {
+    let refusal = until("finalizing names the old node", TIMEOUT, async || {
         let Err(status) = admin.finalize_upgrade(FinalizeUpgradeRequest::default()).await else {
             return Ok(None);
         };
@@ -67,7 +68,7 @@ pub(super) async fn check_watch_is_refused(testbed: &Testbed, at: usize) -> Resu
 
 /// Finalizes with the operator's command, and checks that a watch then works.
 pub(super) async fn finalize(testbed: &Testbed) -> Result<(), String> {
-    let printed = until("`coracle upgrade finalize` succeeds", async || {
+    let printed = until("`coracle upgrade finalize` succeeds", TIMEOUT, async || {
         let finished = testbed.operator.attempt("upgrade finalize --yes").await?;
         if finished.code == Some(0) { Ok(finished.output()) } else { Err(finished.output()) }
     });
@@ -78,7 +79,7 @@ pub(super) async fn finalize(testbed: &Testbed) -> Result<(), String> {
 /// Checks that a watch opens and reports a write.
 pub(super) async fn check_watch_works(client: &Client) -> Result<(), String> {
     // The active version reaches the nodes with the shard map.
-    let opened = until("a watch opens", async || {
+    let opened = until("a watch opens", TIMEOUT, async || {
         let mut watch = client.keyspace("default").watch(..).prefix(WATCHED).stream();
         watch.try_next().await.map_err(|error| error.to_string())?;
         Ok(watch)
@@ -109,7 +110,7 @@ pub(super) async fn check_old_release_is_refused(
     let before = read()?;
     testbed.start_as(at, Release::Old)?;
     let cluster = &mut testbed.cluster;
-    let ended = until("the old release exits", async || {
+    let ended = until("the old release exits", TIMEOUT, async || {
         cluster.exit_reason(at).ok_or_else(|| "it runs on finalized data".to_owned())
     });
     let ended = ended.await?;

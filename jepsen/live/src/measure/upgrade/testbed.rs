@@ -1,14 +1,14 @@
 //! Starts a cluster of the old release, and switches its nodes between the two releases.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use coracle_client::{NodeId, ShardId};
-use tokio::time::{Instant, sleep};
 
 use crate::cluster::operator::Operator;
-use crate::cluster::process::{Cluster, Setup};
+use crate::cluster::process::Setup;
 use crate::measure::moves;
+use crate::measure::testbed::{self, until};
 
 /// Indexes of the nodes. The first and the last share a zone, so replicas can move between them.
 pub(super) const N1: usize = 0;
@@ -19,8 +19,6 @@ pub(super) const N4: usize = 3;
 const SHARDS: u32 = 2;
 /// Timeout for a condition that needs only nodes to reconnect, or a new shard map to reach them.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
-/// Polling interval.
-const POLL: Duration = Duration::from_millis(100);
 /// The metric that shows a snapshot, in both releases.
 const SNAPSHOT_BYTES: &str = "coracle_snapshot_sent_bytes_total";
 
@@ -31,31 +29,22 @@ pub(super) enum Release {
     New,
 }
 
-/// The cluster and its two programs.
-pub(super) struct Testbed {
-    pub(super) cluster: Cluster,
-    pub(super) operator: Operator,
-    old: PathBuf,
+/// The binary of the previous release. The operator has the new one.
+pub(super) struct OldProgram(PathBuf);
+
+pub(super) type Testbed = testbed::Testbed<OldProgram>;
+
+/// Starts three old nodes with all replicas, and a fourth without any.
+pub(super) async fn start(operator: Operator, old: PathBuf) -> Result<Testbed, String> {
+    let setup = Setup { program: Some(old.clone()), nodes: 3, shards: SHARDS, ..Setup::default() };
+    let mut testbed = Testbed::start(operator, setup, OldProgram(old)).await?;
+    moves::disable_balancer(testbed.cluster.client()).await?;
+    testbed.cluster.add().await?;
+    testbed.operator.endpoints = testbed.cluster.addresses();
+    Ok(testbed)
 }
 
 impl Testbed {
-    /// Starts three old nodes with all replicas, and a fourth without any.
-    pub(super) async fn start(old: PathBuf, new: PathBuf, dir: &Path) -> Result<Testbed, String> {
-        let setup = Setup {
-            program: Some(old.clone()),
-            nodes: 3,
-            shards: SHARDS,
-            dir: Some(dir.to_owned()),
-            ..Setup::default()
-        };
-        let mut cluster = Cluster::start_with(setup).await?;
-        moves::disable_balancer(cluster.client()).await?;
-        cluster.add().await?;
-        let mut operator = Operator::new(&new, dir);
-        operator.endpoints = cluster.addresses();
-        Ok(Testbed { cluster, operator, old })
-    }
-
     /// Returns a running node's id.
     pub(super) async fn id(&self, at: usize) -> Result<NodeId, String> {
         Ok(self.cluster.status(at).await?.node.id)
@@ -64,7 +53,7 @@ impl Testbed {
     /// Starts a stopped node, without waiting for it.
     pub(super) fn start_as(&mut self, at: usize, release: Release) -> Result<(), String> {
         let program = match release {
-            Release::Old => &self.old,
+            Release::Old => &self.extras.0,
             Release::New => &self.operator.program,
         };
         self.cluster.set_command(at, program, Vec::new());
@@ -98,7 +87,7 @@ impl Testbed {
         let (client, from, to) = (self.cluster.client(), self.id(from).await?, self.id(to).await?);
         let before = moves::metric_sum(&self.cluster, SNAPSHOT_BYTES).await?;
         let admin = client.admin();
-        let operation = until("the move begins", async || {
+        let operation = until("the move begins", TIMEOUT, async || {
             admin.move_replica(shard, from, to).await.map_err(|error| error.to_string())
         });
         moves::done(client, operation.await?.id).await?;
@@ -106,22 +95,5 @@ impl Testbed {
         let sent = moves::metric_sum(&self.cluster, SNAPSHOT_BYTES).await?.saturating_sub(before);
         println!("        shard {shard} moved from n{from} to n{to}: {sent} bytes of snapshots");
         if sent == 0 { Err(format!("shard {shard} moved without a snapshot")) } else { Ok(()) }
-    }
-}
-
-/// Repeats an attempt until it succeeds. After [`TIMEOUT`], fails with its last error.
-pub(super) async fn until<T>(
-    what: &str,
-    mut attempt: impl AsyncFnMut() -> Result<T, String>,
-) -> Result<T, String> {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        match attempt().await {
-            Ok(result) => return Ok(result),
-            Err(why) if Instant::now() >= deadline => {
-                return Err(format!("timed out waiting until {what}: {why}"));
-            }
-            Err(_) => sleep(POLL).await,
-        }
     }
 }

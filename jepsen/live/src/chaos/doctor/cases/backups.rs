@@ -35,7 +35,7 @@ pub(super) const CASES: &[Case] = &[
 
 /// Schedules a backup, and waits for its first base.
 async fn schedule(drill: &mut Drill, every: &str) -> Result<(), String> {
-    let bucket = drill.testbed.machines.bucket();
+    let bucket = drill.testbed.extras.bucket();
     fs::create_dir(&bucket).map_err(|error| format!("{}: {error}", bucket.display()))?;
     drill.placeholders.url = bucket.join("main").display().to_string();
     let line = format!("coracle backup create main --to '{}' --every {every}", bucket.display());
@@ -44,24 +44,24 @@ async fn schedule(drill: &mut Drill, every: &str) -> Result<(), String> {
 
 async fn late(drill: &mut Drill) -> Result<(), String> {
     schedule(drill, "1h").await?;
-    let bucket = drill.testbed.machines.bucket();
+    let bucket = drill.testbed.extras.bucket();
     let aside = bucket.with_extension("aside");
     let failed = |error: std::io::Error| format!("{}: {error}", bucket.display());
     drill.begin().await?;
     // A file in its place, because a node would create a missing folder.
     fs::rename(&bucket, &aside).and_then(|()| fs::write(&bucket, "")).map_err(failed)?;
-    drill.testbed.machines.set_clocks(2 * HOUR_S)?;
+    drill.testbed.extras.set_clocks(2 * HOUR_S)?;
     drill.observe().await?;
     drill.follow_advice("remove the cause");
     fs::remove_file(&bucket).and_then(|()| fs::rename(&aside, &bucket)).map_err(failed)?;
     // Skip the pause before the next attempt, which is five minutes at most.
-    drill.testbed.machines.set_clocks(2 * HOUR_S + 6 * 60)
+    drill.testbed.extras.set_clocks(2 * HOUR_S + 6 * 60)
 }
 
 async fn unverified(drill: &mut Drill) -> Result<(), String> {
     schedule(drill, "30d").await?;
     drill.begin().await?;
-    drill.testbed.machines.set_clocks(0)?;
+    drill.testbed.extras.set_clocks(0)?;
     drill.observe().await?;
     drill.run_printed().await?;
     drill.run_fixes().await?;

@@ -84,17 +84,17 @@ pub(super) const CASES: &[Case] = &[
 
 async fn one_full(drill: &mut Drill) -> Result<(), String> {
     drill.begin().await?;
-    drill.testbed.machines.disks[N3].leave_free(LOW_BYTES)?;
+    drill.testbed.extras.disks[N3].leave_free(LOW_BYTES)?;
     drill.observe().await?;
     drill.run_printed().await
 }
 
 async fn two_full(drill: &mut Drill) -> Result<(), String> {
     drill.begin().await?;
-    drill.testbed.machines.disks[1..].iter().try_for_each(|disk| disk.leave_free(LOW_BYTES))?;
+    drill.testbed.extras.disks[1..].iter().try_for_each(|disk| disk.leave_free(LOW_BYTES))?;
     drill.observe().await?;
     drill.follow_advice("free disk space");
-    drill.testbed.machines.disks[1..].iter().try_for_each(|disk| disk.remove_filler())
+    drill.testbed.extras.disks[1..].iter().try_for_each(|disk| disk.remove_filler())
 }
 
 async fn capacity(drill: &mut Drill) -> Result<(), String> {
@@ -102,15 +102,15 @@ async fn capacity(drill: &mut Drill) -> Result<(), String> {
     // On so small a disk, the default limit lies within the reserve.
     drill.testbed.operator.run_line("coracle rebalance set --disk-max 50%").await?;
     drill.begin().await?;
-    drill.testbed.machines.disks.iter().try_for_each(|disk| disk.leave_free(SCARCE_BYTES))?;
+    drill.testbed.extras.disks.iter().try_for_each(|disk| disk.leave_free(SCARCE_BYTES))?;
     drill.observe().await?;
     drill.follow_advice("more of what is short");
-    drill.testbed.machines.disks.iter().try_for_each(|disk| disk.remove_filler())
+    drill.testbed.extras.disks.iter().try_for_each(|disk| disk.remove_filler())
 }
 
 async fn slow(drill: &mut Drill) -> Result<(), String> {
     drill.begin().await?;
-    let _slowness = drill.testbed.machines.backing()?.slow_down();
+    let _slowness = drill.testbed.extras.backing()?.slow_down();
     drill.observe().await?;
     drill.run_printed().await?;
     drill.check_mended().await
@@ -118,7 +118,7 @@ async fn slow(drill: &mut Drill) -> Result<(), String> {
 
 async fn stalled(drill: &mut Drill) -> Result<(), String> {
     drill.begin().await?;
-    let _stall = drill.testbed.machines.backing()?.stall(STALL);
+    let _stall = drill.testbed.extras.backing()?.stall(STALL);
     drill.observe().await?;
     drill.follow_advice("replace it");
     // The runbook's way to replace a disk when no node is spare.

@@ -48,7 +48,7 @@ pub(super) const CASES: &[Case] = &[
 ];
 
 async fn partitioned(drill: &mut Drill) -> Result<(), String> {
-    let net = drill.testbed.machines.net()?;
+    let net = drill.testbed.extras.net()?;
     drill.begin().await?;
     net.cut(N3, &drill.testbed.others(N3), Direction::Both)?;
     drill.observe().await?;
@@ -57,7 +57,7 @@ async fn partitioned(drill: &mut Drill) -> Result<(), String> {
 }
 
 async fn cut_link(drill: &mut Drill) -> Result<(), String> {
-    let net = drill.testbed.machines.net()?;
+    let net = drill.testbed.extras.net()?;
     // The harder situation: the controller is at one end of the link.
     drill.testbed.cluster.lead_all(0).await?;
     drill.begin().await?;
@@ -70,7 +70,7 @@ async fn cut_link(drill: &mut Drill) -> Result<(), String> {
 }
 
 async fn thin_link(drill: &mut Drill) -> Result<(), String> {
-    let net = drill.testbed.machines.net()?;
+    let net = drill.testbed.extras.net()?;
     drill.testbed.cluster.lead_all(0).await?;
     let _flood = Flood::start(drill.testbed.cluster.client(), WRITES);
     drill.begin().await?;

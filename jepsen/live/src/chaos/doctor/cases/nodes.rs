@@ -178,8 +178,8 @@ async fn flapping(drill: &mut Drill) -> Result<(), String> {
 
 async fn clock(drill: &mut Drill) -> Result<(), String> {
     drill.begin().await?;
-    drill.testbed.machines.clocks[N3].set(2)?;
+    drill.testbed.extras.clocks[N3].set(2)?;
     drill.observe().await?;
     drill.follow_advice("correct the clock");
-    drill.testbed.machines.clocks[N3].set(0)
+    drill.testbed.extras.clocks[N3].set(0)
 }

@@ -85,7 +85,7 @@ async fn forgotten(drill: &mut Drill) -> Result<(), String> {
     drill.begin().await?;
     drill.testbed.operator.run_line("coracle rebalance apply --yes").await?;
     let id = pause(drill).await?;
-    drill.testbed.machines.set_clocks(FORGOTTEN_S)?;
+    drill.testbed.extras.set_clocks(FORGOTTEN_S)?;
     drill.observe().await?;
     drill.run_printed().await?;
     // In this runbook, 7 is the operation. Its second move has just begun, and takes seconds.

@@ -55,13 +55,13 @@ pub(super) const CASES: &[Case] = &[
 async fn renew(testbed: &Testbed, line: &str) -> Result<(), String> {
     testbed.operator.run_line(line).await?;
     let file = testbed.operator.file("node.pem");
-    (0..testbed.cluster.len()).try_for_each(|at| testbed.machines.install(at, &file))
+    (0..testbed.cluster.len()).try_for_each(|at| testbed.extras.install(at, &file))
 }
 
 async fn expiring(drill: &mut Drill) -> Result<(), String> {
     renew(&drill.testbed, "coracle cert node --days 1").await?;
     drill.begin().await?;
-    drill.testbed.machines.set_clocks(MOST_OF_A_DAY_S)?;
+    drill.testbed.extras.set_clocks(MOST_OF_A_DAY_S)?;
     drill.observe().await?;
     drill.follow_advice("coracle cert node");
     renew(&drill.testbed, "coracle cert node").await
@@ -70,15 +70,15 @@ async fn expiring(drill: &mut Drill) -> Result<(), String> {
 async fn foreign_ca(drill: &mut Drill) -> Result<(), String> {
     drill.testbed.operator.run_line("mkdir other && coracle cert new --dir other").await?;
     drill.begin().await?;
-    drill.testbed.machines.install(N3, &drill.testbed.operator.file("other/node.pem"))?;
+    drill.testbed.extras.install(N3, &drill.testbed.operator.file("other/node.pem"))?;
     drill.observe().await?;
     drill.follow_advice("copy the right node.pem");
-    drill.testbed.machines.install(N3, &drill.testbed.operator.file("node.pem"))
+    drill.testbed.extras.install(N3, &drill.testbed.operator.file("node.pem"))
 }
 
 async fn insecure(drill: &mut Drill) -> Result<(), String> {
     let (program, secure) =
-        (drill.inputs.program.clone(), drill.testbed.machines.credentials_flag(N3));
+        (drill.inputs.program.clone(), drill.testbed.extras.credentials_flag(N3));
     drill.testbed.operator.run_line("coracle access mode enforced").await?;
     drill.begin().await?;
     drill.testbed.restart_as(N3, &program, vec![secure.clone(), "--insecure".to_owned()]).await?;
@@ -88,7 +88,7 @@ async fn insecure(drill: &mut Drill) -> Result<(), String> {
 }
 
 async fn audit(drill: &mut Drill) -> Result<(), String> {
-    let folder = drill.testbed.machines.dir.join("audit");
+    let folder = drill.testbed.extras.dir.join("audit");
     let failed = |error: std::io::Error| format!("{}: {error}", folder.display());
     fs::create_dir(&folder).map_err(failed)?;
     let flag = format!("--set=observability.audit={}", folder.join("n3.audit").display());

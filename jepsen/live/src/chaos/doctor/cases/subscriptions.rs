@@ -30,7 +30,7 @@ pub(super) const CASES: &[Case] = &[
 async fn abandon(drill: &mut Drill, minutes: i64) -> Result<(), String> {
     drill.testbed.operator.run_line("coracle subscription create mailer --keep 1h").await?;
     drill.begin().await?;
-    drill.testbed.machines.set_clocks(minutes * 60)?;
+    drill.testbed.extras.set_clocks(minutes * 60)?;
     drill.observe().await
 }
 
