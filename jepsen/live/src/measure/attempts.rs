@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -18,22 +18,28 @@ const TARGET: &str = "coracle_jepsen::request";
 
 /// A failed attempt.
 #[derive(Clone, Debug)]
-pub struct Attempt {
+pub(super) struct Attempt {
     /// Time of the failure.
-    pub at: Instant,
+    pub(super) at: Instant,
     /// The event's fields: the failure and the client's next step.
-    pub details: String,
+    pub(super) details: String,
 }
 
 /// Failed attempts by request number.
 #[derive(Clone, Debug, Default)]
-pub struct Attempts(Arc<Mutex<BTreeMap<u64, Vec<Attempt>>>>);
+pub(super) struct Attempts(Arc<Mutex<BTreeMap<u64, Vec<Attempt>>>>);
 
 struct Number(u64);
 
 impl Attempts {
-    /// Installs a global subscriber for all clients of this process. Call once per process.
-    pub fn subscribe() -> Result<Attempts, String> {
+    /// Returns the attempts of all clients of this process. The first call installs the global
+    /// subscriber.
+    pub(super) fn of_process() -> Result<Attempts, String> {
+        static SUBSCRIBED: OnceLock<Result<Attempts, String>> = OnceLock::new();
+        SUBSCRIBED.get_or_init(Attempts::subscribe).clone()
+    }
+
+    fn subscribe() -> Result<Attempts, String> {
         let attempts = Attempts::default();
         let only = Targets::new()
             .with_target("coracle_client", Level::DEBUG)
@@ -44,12 +50,12 @@ impl Attempts {
     }
 
     /// Creates the span in which to run a request.
-    pub fn span(number: u64) -> tracing::Span {
+    pub(super) fn span(number: u64) -> tracing::Span {
         tracing::info_span!(target: TARGET, "request", number)
     }
 
     /// Removes and returns the failed attempts of a request.
-    pub fn take(&self, number: u64) -> Vec<Attempt> {
+    pub(super) fn take(&self, number: u64) -> Vec<Attempt> {
         self.0.lock().remove(&number).unwrap_or_default()
     }
 }

@@ -22,10 +22,11 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use super::Quantiles;
 use super::attempts::{Attempt, Attempts};
 use super::checked_counter::CheckedCounter;
 use super::steal_time::CpuTicks;
+
+pub use super::checked_report::{LoadReport, Phase};
 
 /// The usual percentage of requests that are scans.
 pub const SCANS: u32 = 4;
@@ -39,8 +40,7 @@ const DRAWS: u32 = 16;
 /// Concurrency and timeout of the preload and of the final reads.
 const FILLERS: usize = 64;
 const FILL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum numbers of failures and of slow requests reported per phase.
-const REPORTED_MAX: usize = 20;
+/// Maximum number of slow requests reported per phase.
 const SLOWEST_MAX: usize = 200;
 
 /// Parameters of the load.
@@ -63,10 +63,21 @@ pub struct LoadShape {
 }
 
 impl LoadShape {
+    /// A light load with every kind of request, and the client's default deadline.
+    pub const LIGHT: LoadShape = LoadShape {
+        keys: 1_000,
+        value_bytes: 256,
+        rate: 200,
+        scans: SCANS,
+        increments: 10,
+        deadline: Duration::from_secs(5),
+        seed: 1,
+    };
+
     /// Returns the load of the tests that move replicas, whose requests have a short deadline.
     pub const fn during_moves(rate: u32, keys: u64, seed: u64) -> LoadShape {
         let deadline = Duration::from_secs(2);
-        LoadShape { keys, value_bytes: 256, rate, scans: SCANS, increments: 0, deadline, seed }
+        LoadShape { keys, rate, increments: 0, deadline, seed, ..LoadShape::LIGHT }
     }
 }
 
@@ -87,33 +98,6 @@ struct KeyState {
 struct Bounds {
     oldest: KeyState,
     newest: u64,
-}
-
-/// Statistics of one phase.
-#[derive(Clone, Debug, Default)]
-pub struct Phase {
-    /// Name of the phase.
-    pub name: String,
-    /// Latency of each request, from its due time.
-    pub took: Vec<Duration>,
-    /// Failed requests, each with its error and attempts.
-    pub failed: Vec<String>,
-    /// Responses that contradict the ledger.
-    pub wrong: Vec<String>,
-    /// Request counts by number of attempts.
-    pub attempts: BTreeMap<usize, u64>,
-    /// Failed attempts by cause.
-    pub causes: BTreeMap<String, u64>,
-    /// The slowest requests with their attempts, slowest last.
-    pub slowest: Vec<(Duration, String)>,
-    /// Response counts by node.
-    pub nodes: BTreeMap<u64, u64>,
-    /// Response counts by shard.
-    pub shards: BTreeMap<u64, u64>,
-    /// Duration of the phase.
-    pub lasted: Duration,
-    /// CPU steal time during the phase, as a fraction from 0 to 1.
-    pub stolen: f64,
 }
 
 /// Time and CPU counters at the start of a phase.
@@ -193,17 +177,14 @@ impl Bounds {
 }
 
 impl CheckedLoad {
-    /// Preloads every key, then starts the load.
-    pub async fn start(
-        client: &Client,
-        shape: LoadShape,
-        attempts: Attempts,
-    ) -> Result<CheckedLoad, String> {
+    /// Preloads every key, then starts the load. A process runs one at a time, because their
+    /// requests would share numbers.
+    pub async fn start(client: &Client, shape: LoadShape) -> Result<CheckedLoad, String> {
         let state = Arc::new(LoadState {
             shape,
             began: Instant::now(),
             clients: Mutex::new(vec![("the client", client.clone())]),
-            attempts,
+            attempts: Attempts::of_process()?,
             counter: CheckedCounter::default(),
             keys: Mutex::new(vec![KeyState::default(); shape.keys as usize]),
             hot: Mutex::default(),
@@ -262,21 +243,33 @@ impl CheckedLoad {
         Ok(found.into_iter().flatten().collect())
     }
 
-    /// Reads every key while the load goes on, and returns the lost writes.
-    pub async fn read_back(&self) -> Result<Vec<String>, String> {
-        self.state.read_back().await
+    /// Runs `steps` as a phase, reads every key back while the load goes on, and prints the
+    /// phase's line. Fails if the steps do, or if a key is wrong.
+    pub async fn run_phase<T>(
+        &self,
+        name: &str,
+        steps: impl Future<Output = Result<T, String>>,
+    ) -> Result<T, String> {
+        self.enter(name);
+        let result = steps.await.map_err(|why| format!("{name}: {why}"))?;
+        let lost = self.state.read_back().await.map_err(|why| format!("{name}: {why}"))?;
+        println!("{}", self.phase().line());
+        match lost.first() {
+            None => Ok(result),
+            Some(first) => Err(format!("{name}: {} keys are wrong, such as {first}", lost.len())),
+        }
     }
 
-    /// Stops the load, waits for requests in flight, and reads every key back. Returns the phases
-    /// and the lost writes.
-    pub async fn stop(self) -> Result<(Vec<Phase>, Vec<String>), String> {
+    /// Stops the load, waits for requests in flight, and reads every key back.
+    pub async fn stop(self) -> Result<LoadReport, String> {
         self.stop.send_replace(true);
         self.requests.await.map_err(|error| error.to_string())?;
         self.state.close_phase();
         let mut lost = self.state.read_back().await?;
         lost.extend(self.state.counter.read_back(&self.state.client(0).1, FILL_TIMEOUT).await?);
-        let phases = std::mem::take(&mut self.state.phases.lock().0);
-        Ok((phases.into_iter().filter(|phase| !phase.took.is_empty()).collect(), lost))
+        let mut phases = std::mem::take(&mut self.state.phases.lock().0);
+        phases.retain(|phase| !phase.took.is_empty());
+        Ok(LoadReport { phases, lost })
     }
 }
 
@@ -517,44 +510,6 @@ impl PhaseStart {
     fn until_now(&self, phase: &mut Phase) {
         phase.lasted = self.at.elapsed();
         phase.stolen = CpuTicks::now().stolen_since(self.cpu);
-    }
-}
-
-impl Phase {
-    /// Returns the latency quantiles.
-    pub fn quantiles(&self) -> Quantiles {
-        Quantiles::of(&self.took)
-    }
-
-    /// Formats a one-line summary.
-    pub fn line(&self) -> String {
-        let attempts = self.attempts.iter().map(|(tries, count)| format!("{tries}: {count}"));
-        format!(
-            "{:<22} {:>5.0} s {:>8} requests, {:>5.0}/s, {} failed, {} wrong; {}; CPU steal \
-             {:.0} %; attempts {}",
-            self.name,
-            self.lasted.as_secs_f64(),
-            self.took.len(),
-            self.took.len() as f64 / self.lasted.as_secs_f64().max(1e-3),
-            self.failed.len(),
-            self.wrong.len(),
-            self.quantiles(),
-            self.stolen * 100.0,
-            attempts.collect::<Vec<_>>().join(", ")
-        )
-    }
-
-    /// Describes the `count` slowest requests, slowest first.
-    pub fn slowest(&self, count: usize) -> impl Iterator<Item = String> {
-        let details = |(took, details): &(Duration, String)| {
-            format!("{:.3} s: {details}", took.as_secs_f64())
-        };
-        self.slowest.iter().rev().take(count).map(details)
-    }
-
-    /// Describes the first failed requests and violations.
-    pub fn problems(&self) -> impl Iterator<Item = &String> {
-        self.failed.iter().take(REPORTED_MAX).chain(self.wrong.iter().take(REPORTED_MAX))
     }
 }
 

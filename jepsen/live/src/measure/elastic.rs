@@ -22,8 +22,7 @@ use coracle_client::topology::NodeState;
 use coracle_client::{Client, ErrorKind};
 use tokio::time::Instant;
 
-use super::attempts::Attempts;
-use super::checked_load::{CheckedLoad, LoadShape, Phase, SCANS};
+use super::checked_load::{CheckedLoad, LoadReport, LoadShape, Phase, SCANS};
 use super::moves::{self, MapWatch, TIMEOUT};
 use super::{block_on, conclude};
 use crate::cluster::process::{Cluster, Setup};
@@ -127,7 +126,6 @@ async fn measure(plan: &Options) -> Result<bool, String> {
         plan.shards,
         if plan.no_drain { "; negative control: no draining" } else { "" }
     );
-    let attempts = Attempts::subscribe()?;
     let cluster = Cluster::start_with(Setup {
         program: plan.program.clone(),
         nodes: plan.nodes,
@@ -141,7 +139,7 @@ async fn measure(plan: &Options) -> Result<bool, String> {
     let client = Client::builder().seeds(cluster.addresses()).name("coracle-jepsen-load");
     let client = client.operation_timeout(deadline).connect_lazy();
     let client = client.map_err(|error| error.to_string())?;
-    let load = CheckedLoad::start(&client, plan.shape(), attempts).await?;
+    let load = CheckedLoad::start(&client, plan.shape()).await?;
     let watch = MapWatch::start(&cluster)?;
     let mut run = ElasticRun { opts: plan, cluster, load, oldest: 0 };
     let done = run.rounds().await;
@@ -149,8 +147,7 @@ async fn measure(plan: &Options) -> Result<bool, String> {
     if let Some(why) = cluster.unexpected_exit() {
         println!("WRONG: {why}");
     }
-    let (phases, lost) = load.stop().await?;
-    let passed = verdict(plan, &phases, &lost);
+    let passed = verdict(plan, &load.stop().await?);
     let healthy = watch.check(&cluster).await?;
     done?;
     Ok(conclude(passed && healthy && cluster.unexpected_exit().is_none()))
@@ -300,17 +297,16 @@ impl ElasticRun<'_> {
 }
 
 /// Prints the phases and returns whether all guarantees held.
-fn verdict(plan: &Options, phases: &[Phase], lost: &[String]) -> bool {
+fn verdict(plan: &Options, report: &LoadReport) -> bool {
+    let LoadReport { phases, lost } = report;
     println!();
-    phases.iter().for_each(|phase| println!("{}", phase.line()));
+    report.print_phases(0);
     // A request may start before the first phase has a name.
     let checked = || phases.iter().filter(|phase| !["", "warm up"].contains(&&*phase.name));
     let base = checked().next().map(Phase::quantiles).unwrap_or_default().p99;
-    let (mut failed, mut wrong, mut slow) = (0, 0, Vec::new());
+    let (failed, wrong, mut slow) = (report.failed(), report.wrong(), Vec::new());
     let mut all = Phase { name: "all".to_owned(), ..Phase::default() };
     for phase in phases {
-        failed += phase.failed.len();
-        wrong += phase.wrong.len();
         all.took.extend(&phase.took);
         all.lasted += phase.lasted;
         phase.attempts.iter().for_each(|(tries, n)| *all.attempts.entry(*tries).or_default() += n);
@@ -344,14 +340,12 @@ fn verdict(plan: &Options, phases: &[Phase], lost: &[String]) -> bool {
         base.as_secs_f64() * 1e3,
         plan.p99_times
     );
-    phases.iter().flat_map(Phase::problems).chain(lost.iter().take(20)).for_each(|line| {
-        println!("  {line}");
-    });
+    report.problems().chain(lost.iter().take(20)).for_each(|line| println!("  {line}"));
     slow.iter().for_each(|line| println!("  {line}"));
     let is_slow = slow.iter().any(|line| !line.starts_with(' '));
     let enough = rate >= f64::from(plan.rate) * RATE_MIN;
     if !enough {
         println!("  reached {rate:.0} requests per second, below the requested {}", plan.rate);
     }
-    failed == 0 && wrong == 0 && lost.is_empty() && !is_slow && enough
+    report.is_clean() && !is_slow && enough
 }

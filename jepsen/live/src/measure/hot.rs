@@ -12,7 +12,6 @@ use coracle_client::admin::BalancingChange;
 use coracle_client::{Client, ShardId};
 use tokio::time::Instant;
 
-use super::attempts::Attempts;
 use super::checked_load::{CheckedLoad, LoadShape, Phase};
 use super::moves::{self, MapWatch};
 use super::{block_on, conclude};
@@ -74,7 +73,6 @@ async fn measure(opts: &Options) -> Result<bool, String> {
     let split_load = opts.split_load.unwrap_or(u64::from(opts.rate) * 8 / 10 / 3);
     // The load's distribution is measured for this long, before and after.
     let window = Duration::from_secs(if opts.quick { 10 } else { 60 });
-    let attempts = Attempts::subscribe()?;
     let cluster = Cluster::start_with(Setup {
         program: opts.program.clone(),
         nodes: opts.nodes,
@@ -90,7 +88,7 @@ async fn measure(opts: &Options) -> Result<bool, String> {
         ..BalancingChange::default()
     };
     moves::set_balancing(&client, change).await?;
-    let load = CheckedLoad::start(&client, shape, attempts).await?;
+    let load = CheckedLoad::start(&client, shape).await?;
     let watch = MapWatch::start(&cluster)?;
     let map = client.admin().map().await.map_err(|error| error.to_string())?;
     let hot = map.shards.iter().map(|shard| shard.id).find(|id| id.0 != 0).ok_or("no shard")?;
@@ -112,21 +110,18 @@ async fn measure(opts: &Options) -> Result<bool, String> {
     tokio::time::sleep(window).await;
     let after = load.phase();
     print_shares("after", &after);
-    let (phases, lost) = load.stop().await?;
-    phases.iter().for_each(|phase| println!("{}", phase.line()));
-    let failed: usize = phases.iter().map(|p| p.failed.len() + p.wrong.len()).sum();
-    phases.iter().flat_map(Phase::problems).for_each(|line| println!("  {line}"));
+    let report = load.stop().await?;
+    report.print_phases(0);
+    report.problems().for_each(|line| println!("  {line}"));
     moves::settle(&client).await?;
     let healthy = watch.check(&cluster).await?;
-    lost.iter().for_each(|line| println!("  {line}"));
+    report.lost.iter().for_each(|line| println!("  {line}"));
     let (_, share) = busiest(&after.nodes);
     match took {
         Some(took) => println!("split and spread automatically in {:.0} s", took.as_secs_f64()),
         None => println!("WRONG: not split and spread within {:?}", opts.within()),
     }
-    let passed =
-        took.is_some() && share <= opts.share_max && failed == 0 && lost.is_empty() && healthy;
-    Ok(conclude(passed))
+    Ok(conclude(took.is_some() && share <= opts.share_max && report.is_clean() && healthy))
 }
 
 /// Waits until new shards exist and no node exceeds its share. Returns the time taken, or `None` on

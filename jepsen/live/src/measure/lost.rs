@@ -8,7 +8,6 @@ use coracle_client::admin::{BalancingChange, OperationKind};
 use coracle_client::{ClusterMap, NodeId};
 use tokio::time::Instant;
 
-use super::attempts::Attempts;
 use super::checked_load::{CheckedLoad, LoadShape};
 use super::moves::{self, MapWatch};
 use super::{block_on, conclude};
@@ -66,7 +65,6 @@ pub fn run(opts: &Options) -> Result<bool, String> {
 async fn measure(opts: &Options) -> Result<bool, String> {
     let (shards, keys) = if opts.quick { (4, 2_000) } else { (16, 20_000) };
     let shape = LoadShape::during_moves(opts.rate, opts.keys.unwrap_or(keys), opts.seed);
-    let attempts = Attempts::subscribe()?;
     let cluster = Cluster::start_with(Setup {
         program: opts.program.clone(),
         nodes: opts.nodes,
@@ -77,7 +75,7 @@ async fn measure(opts: &Options) -> Result<bool, String> {
     let client = cluster.client().clone();
     let change = BalancingChange { down_after: Some(opts.grace()), ..BalancingChange::default() };
     moves::set_balancing(&client, change).await?;
-    let load = CheckedLoad::start(&client, shape, attempts).await?;
+    let load = CheckedLoad::start(&client, shape).await?;
     let watch = MapWatch::start(&cluster)?;
     load.enter("before");
     tokio::time::sleep(WARM_UP).await;
@@ -102,14 +100,11 @@ async fn measure(opts: &Options) -> Result<bool, String> {
         );
         tokio::time::sleep(WARM_UP).await;
     }
-    let (phases, lost) = load.stop().await?;
-    for phase in &phases {
-        println!("{}", phase.line());
-        phase.problems().take(3).for_each(|line| println!("  {line}"));
-    }
+    let report = load.stop().await?;
+    report.print_phases(3);
     let settled = moves::settle(&client).await.map(drop);
     let healthy = watch.check(&cluster).await?;
-    let wrong: usize = phases.iter().map(|phase| phase.wrong.len()).sum();
+    let (lost, wrong) = (&report.lost, report.wrong());
     println!("{} acknowledged writes lost, {wrong} wrong answers", lost.len());
     lost.iter().take(10).for_each(|line| println!("  {line}"));
     took?;

@@ -9,11 +9,9 @@ mod pods;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use coracle_client::Client;
 
-use super::attempts::Attempts;
 use super::checked_load::{CheckedLoad, LoadShape};
 use super::{block_on, conclude};
 use crate::cluster::process::server_binary;
@@ -27,16 +25,6 @@ const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/python");
 /// The program that makes the plain calls. The end-to-end tests use it too.
 const PLAIN_CALLS: &str =
     concat!(env!("CARGO_MANIFEST_DIR"), "/../../cli/tests/it/e2e/plain_calls.py");
-/// A light load with the client's default deadline.
-const SHAPE: LoadShape = LoadShape {
-    keys: 1_000,
-    value_bytes: 256,
-    rate: 200,
-    scans: 4,
-    increments: 10,
-    deadline: Duration::from_secs(5),
-    seed: 1,
-};
 /// Maximum lines printed per kind of failure.
 const REPORTED_MAX: usize = 10;
 
@@ -109,7 +97,6 @@ fn succeed(command: &mut Command) -> Result<(), String> {
 }
 
 async fn measure(options: &Options, dir: &Path) -> Result<bool, String> {
-    let attempts = Attempts::subscribe()?;
     let mut pods = Pods::new(server_binary(options.program.clone())?, dir, &options.stop_delay);
     let balancer = Balancer::start(NODES).await?;
     for pod in 0..NODES {
@@ -119,7 +106,7 @@ async fn measure(options: &Options, dir: &Path) -> Result<bool, String> {
     let seeds: Vec<String> = (0..NODES).map(|pod| format!("{}:7400", pods::name(pod))).collect();
     let client = Client::builder().seeds(seeds).connect().await;
     let client = client.map_err(|error| format!("connect: {error}"))?;
-    let load = CheckedLoad::start(&client, SHAPE, attempts).await?;
+    let load = CheckedLoad::start(&client, LoadShape::LIGHT).await?;
     let output = dir.join("plain-calls.txt");
     let mut plain = start_plain_calls(&python(options, dir), balancer.address(), &output)?;
     let read = || fs::read_to_string(&output).unwrap_or_default();
@@ -136,16 +123,12 @@ async fn measure(options: &Options, dir: &Path) -> Result<bool, String> {
 
     drop(plain.0.stdin.take());
     plain.wait("the plain calls end").await?;
-    let (phases, lost) = load.stop().await?;
-    for phase in &phases {
-        println!("{}", phase.line());
-        phase.problems().take(REPORTED_MAX).for_each(|line| println!("  {line}"));
-    }
-    println!("{} acknowledged writes lost", lost.len());
+    let report = load.stop().await?;
+    report.print_phases(REPORTED_MAX);
+    println!("{} acknowledged writes lost", report.lost.len());
     let printed = read();
     printed.lines().skip(1).take(REPORTED_MAX).for_each(|line| println!("plain gRPC: {line}"));
-    let is_clean = phases.iter().all(|phase| phase.failed.is_empty() && phase.wrong.is_empty());
-    Ok(conclude(is_clean && lost.is_empty() && !printed.contains("failed")))
+    Ok(conclude(report.is_clean() && !printed.contains("failed")))
 }
 
 /// Starts the plain calls, which continue until their standard input ends.

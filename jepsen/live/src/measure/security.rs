@@ -15,10 +15,8 @@ mod search;
 mod forgetting;
 
 use std::path::PathBuf;
-use std::time::Duration;
 
-use super::attempts::Attempts;
-use super::checked_load::{CheckedLoad, LoadShape, Phase};
+use super::checked_load::{CheckedLoad, LoadReport, LoadShape};
 use super::testbed::{binary, in_directory};
 use crate::cluster::operator::Operator;
 use forgetting::Removed;
@@ -87,26 +85,17 @@ pub fn run(opts: &Options) -> Result<bool, String> {
 
 async fn measure(opts: &Options, operator: Operator, from: PathBuf) -> Result<bool, String> {
     println!("files in {}", operator.root.display());
-    let shape = LoadShape {
-        keys: 1_000,
-        value_bytes: 256,
-        rate: 200,
-        scans: 4,
-        increments: 10,
-        // The client's default. A JWT with a new key waits some seconds for its fetch.
-        deadline: Duration::from_secs(5),
-        seed: opts.seed,
-    };
+    // A JWT with a new key waits some seconds for its fetch, within this deadline.
+    let shape = LoadShape { seed: opts.seed, ..LoadShape::LIGHT };
     let LoadShape { keys, rate, deadline, .. } = shape;
     println!("{rate} requests/s on {keys} keys, deadline {deadline:?}");
-    let attempts = Attempts::subscribe()?;
     let stage = if opts.runs(Part::Migration) { Stage::Old } else { Stage::Secure };
     let mut testbed = testbed::start(operator, from, stage).await?;
     let clients = match stage {
         Stage::Secure => testbed.secure_clients()?,
         _ => testbed.plain_clients()?,
     };
-    let load = CheckedLoad::start(&clients[0].1, shape, attempts).await?;
+    let load = CheckedLoad::start(&clients[0].1, shape).await?;
     load.set_clients(clients);
 
     let removed = under_load(opts, &mut testbed, &load).await;
@@ -116,7 +105,7 @@ async fn measure(opts: &Options, operator: Operator, from: PathBuf) -> Result<bo
         Some(removed) => removed.wait_forgotten(&testbed).await,
         None => Ok(()),
     };
-    let is_load_right = stopped.is_ok_and(|(phases, lost)| verdict(&phases, &lost));
+    let is_load_right = stopped.is_ok_and(|report| verdict(&report));
     Ok(testbed.finish(forgotten) && is_load_right)
 }
 
@@ -151,16 +140,15 @@ async fn under_load(
 
 /// Prints the totals of the load, and returns whether all requests succeeded with right answers.
 /// Repeats the phases with problems, since a request may fail after its phase was printed.
-fn verdict(phases: &[Phase], lost: &[String]) -> bool {
+fn verdict(report: &LoadReport) -> bool {
+    let LoadReport { phases, lost } = report;
     println!();
     for phase in phases.iter().filter(|phase| phase.problems().next().is_some()) {
         println!("{}", phase.line());
         phase.problems().for_each(|line| println!("    {line}"));
     }
     lost.iter().take(LOST_MAX).for_each(|line| println!("lost: {line}"));
-    let sum = |count: fn(&Phase) -> usize| phases.iter().map(count).sum::<usize>();
-    let (failed, wrong) = (sum(|phase| phase.failed.len()), sum(|phase| phase.wrong.len()));
-    let requests = sum(|phase| phase.took.len());
+    let (requests, failed, wrong) = (report.requests(), report.failed(), report.wrong());
     println!("{requests} requests: {failed} failed, {wrong} wrong answers, {} lost", lost.len());
-    requests > 0 && failed == 0 && wrong == 0 && lost.is_empty()
+    requests > 0 && report.is_clean()
 }

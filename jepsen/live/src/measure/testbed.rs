@@ -6,18 +6,21 @@
 //!
 //! ```no_run
 //! use coracle_jepsen_live::cluster::process::Setup;
+//! use coracle_jepsen_live::measure::checked_load::{CheckedLoad, LoadShape};
 //! use coracle_jepsen_live::measure::testbed::{Testbed, in_directory};
 //!
-//! async fn steps(testbed: &mut Testbed) -> Result<(), String> {
+//! async fn steps(testbed: &mut Testbed, load: &CheckedLoad) -> Result<(), String> {
 //!     let at = testbed.controller().await?;
-//!     testbed.crash(at).await?;
+//!     load.run_phase("kill the controller", testbed.crash(at)).await?;
 //!     testbed.operator.run("doctor --wait 60s").await
 //! }
 //!
 //! let passed = in_directory("example", None, None, async |operator| {
 //!     let setup = Setup { nodes: 3, ..Setup::default() };
 //!     let mut testbed = Testbed::start(operator, setup, ()).await?;
-//!     let steps = steps(&mut testbed).await;
+//!     let load = CheckedLoad::start(testbed.cluster.client(), LoadShape::LIGHT).await?;
+//!     let steps = steps(&mut testbed, &load).await;
+//!     testbed.stop_load(load).await;
 //!     Ok(testbed.finish(steps))
 //! });
 //! ```
@@ -29,7 +32,7 @@ use std::time::Duration;
 use coracle_client::{Client, Credentials, ShardId};
 use tokio::time::{Instant, sleep};
 
-use super::checked_load::CheckedLoad;
+use super::checked_load::{CheckedLoad, LoadReport};
 use super::{block_on, conclude, moves};
 use crate::cluster::operator::Operator;
 use crate::cluster::process::{Cluster, Setup, server_binary};
@@ -126,7 +129,7 @@ impl<Extras> Testbed<Extras> {
     /// Stops a load. Its failed requests, wrong answers and lost writes become violations.
     pub async fn stop_load(&mut self, load: CheckedLoad) {
         match load.stop().await {
-            Ok((phases, lost)) => {
+            Ok(LoadReport { phases, lost }) => {
                 for phase in &phases {
                     let problems = phase.problems().map(|why| format!("{}: {why}", phase.name));
                     self.violations.extend(problems);

@@ -13,22 +13,14 @@ use std::time::Duration;
 use coracle_client::admin::NewKeyspace;
 use coracle_client::{Client, Entry, Error, ShardId};
 
-use super::attempts::Attempts;
 use super::checked_load::{CheckedLoad, LoadShape};
 use super::moves;
 use super::testbed::{binary, in_directory, until};
 use testbed::{N1, N2, N3, N4, Release, TIMEOUT, Testbed};
 
 /// A light load, with a deadline that debug servers meet.
-const SHAPE: LoadShape = LoadShape {
-    keys: 1_000,
-    value_bytes: 256,
-    rate: 100,
-    scans: 4,
-    increments: 10,
-    deadline: Duration::from_secs(10),
-    seed: 1,
-};
+const SHAPE: LoadShape =
+    LoadShape { rate: 100, deadline: Duration::from_secs(10), ..LoadShape::LIGHT };
 /// The keyspace that the new release creates.
 const KEYSPACE: &str = "expiring";
 /// TTL of a key that expires during the test.
@@ -54,9 +46,8 @@ pub struct Options {
 pub fn run(options: &Options) -> Result<bool, String> {
     let old = binary(Some(options.old.clone()))?;
     in_directory("upgrade", options.program.clone(), options.dir.as_deref(), async |operator| {
-        let attempts = Attempts::subscribe()?;
         let mut testbed = testbed::start(operator, old).await?;
-        let load = CheckedLoad::start(testbed.cluster.client(), SHAPE, attempts).await?;
+        let load = CheckedLoad::start(testbed.cluster.client(), SHAPE).await?;
         let steps = run_phases(&mut testbed, &load).await;
         testbed.stop_load(load).await;
         Ok(testbed.finish(steps))
@@ -65,32 +56,16 @@ pub fn run(options: &Options) -> Result<bool, String> {
 
 async fn run_phases(testbed: &mut Testbed, load: &CheckedLoad) -> Result<(), String> {
     let client = testbed.cluster.client().clone();
-    let shard = phase(load, "old release", split(&client, ShardId(1))).await?;
-    phase(load, "roll forward", roll_forward(testbed, shard)).await?;
-    let (child, kept) = phase(load, "new release", use_new_release(testbed, shard)).await?;
-    phase(load, "roll back", roll_back(testbed, child)).await?;
-    phase(load, "old release again", check_expiring(&client, &kept)).await?;
-    phase(load, "roll forward again", testbed.roll(&[N1, N2, N3, N4], Release::New)).await?;
-    phase(load, "finalize", gates::finalize(testbed)).await?;
-    phase(load, "old release is refused", refuse_old_release(testbed)).await?;
+    let shard = load.run_phase("old release", split(&client, ShardId(1))).await?;
+    load.run_phase("roll forward", roll_forward(testbed, shard)).await?;
+    let (child, kept) = load.run_phase("new release", use_new_release(testbed, shard)).await?;
+    load.run_phase("roll back", roll_back(testbed, child)).await?;
+    load.run_phase("old release again", check_expiring(&client, &kept)).await?;
+    load.run_phase("roll forward again", testbed.roll(&[N1, N2, N3, N4], Release::New)).await?;
+    load.run_phase("finalize", gates::finalize(testbed)).await?;
+    load.run_phase("old release is refused", refuse_old_release(testbed)).await?;
     check_expiring(&client, &kept).await?;
     gates::check_watch_works(&client).await
-}
-
-/// Runs the steps of a phase, then reads every key back.
-async fn phase<T>(
-    load: &CheckedLoad,
-    name: &str,
-    steps: impl Future<Output = Result<T, String>>,
-) -> Result<T, String> {
-    load.enter(name);
-    let result = steps.await.map_err(|why| format!("{name}: {why}"))?;
-    let lost = load.read_back().await.map_err(|why| format!("{name}: {why}"))?;
-    println!("{}", load.phase().line());
-    match lost.first() {
-        None => Ok(result),
-        Some(first) => Err(format!("{name}: {} keys are wrong, such as {first}", lost.len())),
-    }
 }
 
 /// Splits a shard and returns its child. The child's log lacks the keys that it has inherited, so

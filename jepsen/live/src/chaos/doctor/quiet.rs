@@ -13,8 +13,7 @@ use super::prometheus::{JOB, Prometheus};
 use super::report::Report;
 use super::testbed::{self, Equipment, Layout, Testbed};
 use crate::cluster::process::http_get;
-use crate::measure::attempts::Attempts;
-use crate::measure::checked_load::{CheckedLoad, LoadShape};
+use crate::measure::checked_load::{CheckedLoad, LoadReport, LoadShape};
 
 /// Dashboard panels that may have no data here, with what they need.
 const MAY_BE_EMPTY: &[(&str, &str)] = &[
@@ -29,16 +28,7 @@ const VARIABLES: [(&str, &str); 4] =
 const NODES: usize = 3;
 /// Number of rolling restarts. They divide the time into equal parts.
 const ROLLS: u32 = 2;
-const LOAD: LoadShape = LoadShape {
-    keys: 1_000,
-    value_bytes: 256,
-    rate: 100,
-    scans: 2,
-    increments: 5,
-    // The client's default.
-    deadline: Duration::from_secs(5),
-    seed: 1,
-};
+const LOAD: LoadShape = LoadShape { rate: 100, scans: 2, increments: 5, ..LoadShape::LIGHT };
 /// Shortest run in which Prometheus can compute a rate over a minute.
 const DURATION_MIN: Duration = Duration::from_secs(90);
 /// Deadline for the nodes to withdraw the problems of their start from their metrics.
@@ -63,7 +53,7 @@ pub(super) async fn run(
     let queries = queries.map_err(|why| format!("{}: {why}", dashboard.display()))?;
     let layout = Layout::of(NODES, Equipment::Plain);
     let mut testbed = testbed::start(&inputs.program, dir, layout).await?;
-    let load = CheckedLoad::start(testbed.cluster.client(), LOAD, Attempts::subscribe()?).await?;
+    let load = CheckedLoad::start(testbed.cluster.client(), LOAD).await?;
     let mut report = Report::new(name);
     report.check(wait_settled(&testbed).await);
     let inputs = Inputs { is_real_time: true, ..inputs.clone() };
@@ -71,10 +61,10 @@ pub(super) async fn run(
     report.check(roll(&mut testbed, &load, lasts).await);
     check_rules(&prometheus, lasts, &mut report).await?;
     check_dashboard(&prometheus, &queries, &mut report).await;
-    let (phases, lost) = load.stop().await.unwrap_or_else(|why| (Vec::new(), vec![why]));
-    report.notes.extend(phases.iter().map(|phase| phase.line()));
-    let failed = phases.iter().flat_map(|phase| phase.problems()).take(REPORTED_MAX);
-    for why in failed.chain(lost.iter().take(REPORTED_MAX)) {
+    let loaded = load.stop().await;
+    let loaded = loaded.unwrap_or_else(|why| LoadReport { phases: Vec::new(), lost: vec![why] });
+    report.notes.extend(loaded.phases.iter().map(|phase| phase.line()));
+    for why in loaded.problems().take(REPORTED_MAX).chain(loaded.lost.iter().take(REPORTED_MAX)) {
         report.check(Err(why.clone()));
     }
     Ok(report)
