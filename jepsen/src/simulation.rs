@@ -33,7 +33,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::nemesis::{self, Nemesis};
-pub use params::{FeedWorkload, Options, RunParams, parse_mutant};
+pub use params::{FeedWorkload, Options, RunParams};
 use state::{OPERATION_TIMEOUT, Run, SAMPLE_INTERVAL, client_name};
 
 /// Bootstrap timeout; healthy machines need a second or two.

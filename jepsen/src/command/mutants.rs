@@ -44,14 +44,14 @@ use std::time::Duration;
 use coracle_storage_env::Mutant;
 
 use super::sim::cores;
-use crate::simulation::{FeedWorkload, RunParams, parse_mutant};
+use crate::simulation::{FeedWorkload, RunParams};
 use crate::sweep::{Summary, Sweep, reproduction};
 
 /// See [`Command::Mutants`](super::Command::Mutants).
 #[derive(Debug, clap::Args)]
 pub struct Mutants {
     /// Test only this mutant; repeatable
-    #[arg(long, value_name = "NAME", value_parser = parse_mutant)]
+    #[arg(long, value_name = "NAME")]
     pub only: Vec<Mutant>,
     /// Require this workload of the change feed to detect the mutants
     #[arg(long, value_name = "NAME")]

@@ -48,7 +48,7 @@ pub struct RunParams {
     #[arg(long)]
     pub lying_disks: bool,
     /// Enable a deliberate bug (see `mutants`); the run must fail
-    #[arg(long, value_name = "NAME", value_parser = parse_mutant)]
+    #[arg(long, value_name = "NAME")]
     pub mutant: Option<Mutant>,
 }
 
@@ -73,12 +73,6 @@ impl FeedWorkload {
         let value = self.to_possible_value().expect("no variant is hidden");
         value.get_name().to_owned()
     }
-}
-
-/// Parses a mutant's name.
-pub fn parse_mutant(name: &str) -> Result<Mutant, String> {
-    let names = || Mutant::ALL.iter().map(|mutant| mutant.name()).collect::<Vec<_>>().join(", ");
-    Mutant::from_name(name).ok_or_else(|| format!("expected one of {}", names()))
 }
 
 impl RunParams {

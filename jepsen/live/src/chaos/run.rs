@@ -47,7 +47,7 @@ pub struct Options {
     #[arg(long, value_name = "DIR", conflicts_with_all = ["only", "times", "quick", "dir"])]
     pub resume: Option<PathBuf>,
     /// Enable a deliberate bug in the servers (see `mutants`); the run must fail
-    #[arg(long, value_name = "NAME", value_parser = parse_mutant)]
+    #[arg(long, value_name = "NAME")]
     pub mutant: Option<Mutant>,
     /// Server binary (default: `coracle` next to this binary)
     #[arg(long, value_name = "FILE")]
@@ -59,11 +59,6 @@ pub struct Options {
 
 fn faults() -> PossibleValuesParser {
     PossibleValuesParser::new(names())
-}
-
-fn parse_mutant(name: &str) -> Result<Mutant, String> {
-    let names = || Mutant::ALL.iter().map(|mutant| mutant.name()).collect::<Vec<_>>().join(", ");
-    Mutant::from_name(name).ok_or_else(|| format!("expected one of {}", names()))
 }
 
 /// Runs a campaign and returns whether it passed. Unless `inside` is set, re-executes this program

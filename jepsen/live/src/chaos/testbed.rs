@@ -250,9 +250,8 @@ pub(super) async fn health_problem(
 async fn node_problem(cluster: &Cluster, nodes: impl IntoIterator<Item = usize>) -> Option<String> {
     for at in nodes {
         let name = format!("n{}", at + 1);
-        match http_get(cluster.http(at), "/readyz").await {
-            Ok(text) if text.starts_with("HTTP/1.0 200") => {}
-            text => return Some(format!("{name} is not ready: {text:?}")),
+        if let Err(why) = http_get(cluster.http(at), "/readyz").await {
+            return Some(format!("{name} is not ready: {why}"));
         }
         match cluster.status(at).await {
             Err(why) => return Some(why),

@@ -12,7 +12,7 @@ use std::time::Duration;
 use coracle_client::admin::{BalancingChange, Init, NodeStatus};
 use coracle_client::topology::NodeState;
 use coracle_client::{Client, Credentials, NodeId, ShardId};
-use coracle_server_base::net::{QUIET_PORTS, free_addresses};
+use coracle_server_base::net::{self, QUIET_PORTS, free_addresses};
 use rustix::process::Signal;
 use tempfile::TempDir;
 use tokio::time::Instant;
@@ -480,7 +480,7 @@ impl Cluster {
         let deadline = Instant::now() + START_DEADLINE;
         loop {
             let reply = http_get(&self.nodes[at].http, "/readyz").await;
-            if reply.as_ref().is_ok_and(|reply| reply.starts_with("HTTP/1.0 200")) {
+            if reply.is_ok() {
                 return Ok(());
             }
             if let Some(why) = self.nodes[at].exit_reason() {
@@ -544,20 +544,14 @@ fn all_led(status: &NodeStatus) -> bool {
     status.groups.iter().all(|group| group.leader.is_some())
 }
 
-/// Sends an HTTP GET with a timeout and returns the response, including headers.
+/// Sends an HTTP GET with a timeout. Returns the body, or an error unless the status is 200.
 pub async fn http_get(address: &str, path: &str) -> Result<String, String> {
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    let response = async {
-        let mut stream = tokio::net::TcpStream::connect(address).await?;
-        let request = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n");
-        stream.write_all(request.as_bytes()).await?;
-        let mut text = String::new();
-        stream.read_to_string(&mut text).await?;
-        Ok::<_, io::Error>(text)
-    };
-    let response = tokio::time::timeout(HTTP_DEADLINE, response).await;
+    let response = tokio::time::timeout(HTTP_DEADLINE, net::http_get(address, path)).await;
     let response = response.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-    response.map_err(|error| format!("{path} of {address}: {error}"))
+    match response.map_err(|error| format!("{path} of {address}: {error}"))? {
+        page if page.status() == 200 => Ok(page.into_body()),
+        page => Err(format!("{path} of {address}: {}: {}", page.status(), page.body())),
+    }
 }
 
 /// Returns the server binary: `named`, or the one next to the harness. Fails if it does not exist.
@@ -567,7 +561,7 @@ pub fn server_binary(named: Option<PathBuf>) -> Result<PathBuf, String> {
     match program.exists() {
         true => Ok(program),
         false => Err(format!(
-            "{} not found: build it (cargo build -p coracle-cli), or pass --program",
+            "{} not found: build it (./x jepsen does), or pass --program",
             program.display()
         )),
     }

@@ -51,9 +51,9 @@ const JOINT_STEP: Duration = Duration::from_millis(1);
 /// Options of the test.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// Test only this failpoint
-    #[arg(long, value_name = "POINT")]
-    pub point: Option<String>,
+    /// Test only these failpoints
+    #[arg(long, value_name = "POINT", value_delimiter = ',')]
+    pub point: Vec<String>,
     /// Kill only the controller, not the source or the target
     #[arg(long)]
     pub quick: bool,
@@ -88,9 +88,9 @@ pub fn run(opts: &Options) -> Result<bool, String> {
 
 async fn measure(opts: &Options) -> Result<bool, String> {
     let points = Failpoint::CONTROLLER.into_iter();
-    let asked = |point: &Failpoint| opts.point.as_ref().is_none_or(|only| *only == point.name());
+    let asked = |point: &Failpoint| opts.point.is_empty() || opts.point.contains(&point.name());
     let points: Vec<Failpoint> = points.filter(asked).collect();
-    if points.is_empty() {
+    if opts.point.iter().any(|name| points.iter().all(|point| point.name() != *name)) {
         let names = Failpoint::CONTROLLER.map(Failpoint::name).join(", ");
         return Err(format!("unknown failpoint; available: {names}"));
     }

@@ -53,7 +53,7 @@ pub(super) const PARTS: &[Part] = &[
     real("scan", "scan --keys 100000 --kills 1 --pause 5"),
     real("reclaim", "reclaim --keys 4000 --ttl 20 --history 10"),
     real("elastic", "elastic --quick --rate 200 --p99-times 1000"),
-    real("steps", "steps --quick"),
+    real("steps", "steps --quick --point added,promoted,split-done,frozen,absorb-decided"),
     real("plan", "plan --quick"),
     real("hot", "hot --quick"),
     real("lost", "lost --quick"),

@@ -186,9 +186,8 @@ fn shorten(rules: &str) -> String {
 
 /// Calls the HTTP API and returns the response's `data`.
 async fn get(path: &str) -> Result<Value, String> {
-    let response = http_get(ADDRESS, path).await?;
-    let body = response.split_once("\r\n\r\n").map_or("", |(_, body)| body);
-    match serde_json::from_str::<Value>(body) {
+    let body = http_get(ADDRESS, path).await?;
+    match serde_json::from_str::<Value>(&body) {
         Ok(mut parsed) if parsed["status"] == "success" => Ok(parsed["data"].take()),
         _ => Err(format!("Prometheus responds: {body}")),
     }

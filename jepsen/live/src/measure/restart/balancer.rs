@@ -71,7 +71,7 @@ async fn check_health(backends: Backends, at: usize) {
         let mut ready = None;
         if let Some(ip) = actual {
             let reply = http_get(&format!("{ip}:7600"), "/readyz").await;
-            ready = reply.is_ok_and(|reply| reply.starts_with("HTTP/1.0 200")).then_some(ip);
+            ready = reply.is_ok().then_some(ip);
         }
         results.push_back((Instant::now() + REACTION_TIME, ready));
         while let Some((_, ready)) = results.front().copied().filter(|it| it.0 <= Instant::now()) {
