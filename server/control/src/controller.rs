@@ -141,7 +141,13 @@ impl Controller {
     }
 
     /// Handles a command from another node.
-    pub async fn handle_command(&self, command: Kind) -> peer::CommandDone {
+    pub fn handle_command(&self, command: Kind) -> BoxFuture<'_, peer::CommandDone> {
+        // The future contains every handler. Without the box, each caller's crate would check and
+        // compile all of them again.
+        Box::pin(self.dispatch(command))
+    }
+
+    async fn dispatch(&self, command: Kind) -> peer::CommandDone {
         let result = match command {
             Kind::Adopt(adopt) => self.identity_store.adopt(&adopt).map(|()| Bytes::new()),
             Kind::Create(create) => self.create_replica(create).await.map(|()| Bytes::new()),
