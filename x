@@ -154,7 +154,7 @@ test_rust() {
   local test=(test --locked --workspace) log=$CARGO_TARGET_DIR/e2e.log e2e code failed=0
   # A job started with & would ignore Ctrl-C.
   exec {e2e}< <(cargo "${test[@]}" --tests -- e2e:: &>"$log" && echo 0 || echo 1)
-  cargo "${test[@]}" -- --skip e2e:: || failed=1
+  cargo "${test[@]}" --no-fail-fast -- --skip e2e:: || failed=1
   say "waiting for the end-to-end tests, which write to $log"
   read -r code <&"$e2e"
   cat "$log"
