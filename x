@@ -43,18 +43,12 @@ install_packages() {
   "${sudo[@]}" env DEBIAN_FRONTEND=noninteractive apt-get -o DPkg::Lock::Timeout=120 install -q -y --no-install-recommends "${missing[@]}" >/dev/null
 }
 
-# Builds the unoptimized RocksDB that the demo and the tests share, and points the binding at it.
+# Builds the optimized RocksDB, and points the binding at it.
 build_rocksdb() {
   local built dir faults wanted
-  built=$(PHASE=faults storage/build-rocksdb "$cache" 0)
+  built=$(PHASE=faults storage/build-rocksdb "$cache")
   dir=${built%$'\n'*} faults=${built#*$'\n'}
-  wanted="# Written by ./x setup.
-[env]
-ROCKSDB_LIB_DIR = \"$dir\"
-ROCKSDB_STATIC = \"1\"
-ROCKSDB_INCLUDE_DIR = \"$dir/include\"
-CORACLE_UNOPTIMIZED_ROCKSDB_DIR = \"$dir\"
-CORACLE_FAULT_ENV_DIR = \"$faults\""
+  wanted=$(printf '# Written by ./x setup.\n[env]\nROCKSDB_LIB_DIR = "%s"\nROCKSDB_STATIC = "1"\nROCKSDB_INCLUDE_DIR = "%s"\nCORACLE_FAULT_ENV_DIR = "%s"\n' "$dir" "$dir/include" "$faults")
   [[ -f .cargo/local.toml && $(<.cargo/local.toml) == "$wanted" ]] || printf '%s\n' "$wanted" >.cargo/local.toml
 }
 
@@ -102,13 +96,8 @@ develop() {
 # of them share the same builds of the dependencies.
 build() { cargo build --locked --workspace "$@"; }
 
-# Builds the optimized `coracle`, and the other packages given, with an optimized RocksDB.
-build_release() {
-  local dir
-  dir=$(storage/build-rocksdb "$cache")
-  local -x ROCKSDB_LIB_DIR="$dir" ROCKSDB_INCLUDE_DIR="$dir/include" ROCKSDB_STATIC=1 CORACLE_FAULT_ENV_DIR=
-  cargo build --locked --release -p coracle-cli --features coracle-cli/jemalloc "$@"
-}
+# Builds the optimized `coracle`, and the other packages given.
+build_release() { cargo build --locked --release -p coracle-cli --features coracle-cli/jemalloc "$@"; }
 
 # Builds the previous release once, without optimization, and prints the path of its program.
 build_previous() {
@@ -118,7 +107,7 @@ build_previous() {
   if [[ ! -x $dir/coracle ]]; then
     git cat-file -e "$commit^{commit}" || die "the previous release is commit $commit: git fetch --unshallow"
     say "building the previous release once, into $dir"
-    rocksdb=$(storage/build-rocksdb "$cache" 0) || exit 1
+    rocksdb=$(storage/build-rocksdb "$cache") || exit 1
     mkdir -p "$dir/source"
     git archive "$commit" | tar -xC "$dir/source" || exit 1
     (cd "$dir/source" && env -u RUSTC_WORKSPACE_WRAPPER CARGO_TARGET_DIR=target CARGO_INCREMENTAL=0 \
@@ -293,13 +282,8 @@ case "$command" in
     install_packages "${test_tools[@]}"
     exec python3 -B deploy/package "$@"
     ;;
-  release)
-    fetch
-    build_release "$@"
-    say "built $CARGO_TARGET_DIR/release/coracle"
-    ;;
   bench)
-    fetch
+    setup
     case "${1:-}" in
       # These are Debian's stock packages. The benchmark starts them only while it measures.
       setup | report | compare | watch) install_packages "${peers[@]}" ;;
@@ -323,7 +307,6 @@ case "$command" in
 ./x clients   run Python and Node.js frameworks against a real cluster
 ./x verify    check formatting, lints and docs (read-only)
 ./x fix       format, regenerate files, apply lints
-./x release   build the optimized program
 ./x package   build and test the .deb, .rpm, tarball, image, chart, wheel and npm package
 ./x sim       run simulated clusters
 ./x jepsen    run the fault harness

@@ -9,8 +9,8 @@ permissions:
 jobs:
   soak:
     runs-on: ubuntu-24.04
-    # It builds this release and the one before, and then runs for up to 40 minutes.
-    timeout-minutes: 120
+    # It builds this release and the one before first.
+    timeout-minutes: 180
     steps:
       - uses: actions/checkout@v4
         with:

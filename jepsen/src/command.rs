@@ -58,7 +58,7 @@ pub enum Command {
     Mutants(Mutants),
     /// Runs a quick form of every test here, and prints a table of verdicts; requires root
     #[command(after_help = "Examples:\n  \
-        ./x soak                  # 40 minutes at most\n  \
+        ./x soak\n  \
         ./x soak restore rot")]
     Soak(Soak),
     /// Rechecks a history file, or all histories in the directory of a run

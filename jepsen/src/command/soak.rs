@@ -22,7 +22,7 @@ use tokio::time::timeout;
 
 use parts::{Clock, PARTS, Part};
 
-/// Time for which a part may run before it counts as hung. The longest needs less than half.
+/// Time for which a part may run before it counts as hung.
 const REAL_TIME_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// The same for a part in virtual time, which may wait for the processor while the others run.

@@ -78,7 +78,7 @@ impl Buckets for RealBuckets {
             #[cfg(not(feature = "cloud"))]
             None => Err(Error::Invalid(format!(
                 "cannot open {url}: this build supports only folders; for S3, GCS and Azure, \
-                 build with `./x release --features coracle-cli/cloud`"
+                 build with `cargo build --release -p coracle-cli --features cloud`"
             ))),
         }
     }
@@ -103,6 +103,6 @@ mod tests {
     #[test]
     fn a_cloud_url_names_the_missing_feature() {
         let opened = RealBuckets::with_variables([]).open(&BucketUrl::parse("s3://b").unwrap());
-        assert!(opened.err().unwrap().to_string().contains("coracle-cli/cloud"));
+        assert!(opened.err().unwrap().to_string().contains("--features cloud"));
     }
 }

@@ -1,5 +1,4 @@
-//! Lists the parts of `soak`, with the sizes that let all of them end within 40 minutes on two
-//! cores.
+//! Lists the parts of `soak`, each with the sizes of its quick form.
 
 /// The time in which a part runs.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
