@@ -48,6 +48,7 @@ pub async fn http_get_over(
 }
 
 #[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "tests run outside the env")]
 mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 
