@@ -5,6 +5,7 @@
 
 mod start;
 mod append_receiver;
+mod heartbeat;
 mod install_state;
 mod install;
 mod bootstrap;
@@ -29,6 +30,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::campaigns::Campaigns;
 use crate::clock::HostServices;
 use crate::command::Command;
 use crate::command::descriptor::Descriptor;
@@ -38,6 +40,8 @@ use crate::job::blocking;
 use crate::lag::{LogGrowth, Stragglers};
 use crate::lease::{Timing, VoteEmbargo};
 use crate::load_histogram::LoadHistogram;
+use crate::network::NetworkFactory;
+use crate::network::acks::Acks;
 use crate::network::message::{PeerRequest, PeerResponse};
 use crate::network::outgoing::CommitNotices;
 use crate::network::snapshot::Snapshots;
@@ -77,6 +81,8 @@ pub struct Group {
     reads: ReadBatcher,
     snapshots: Arc<Snapshots>,
     notices: Arc<CommitNotices>,
+    acks: Arc<Acks>,
+    campaigns: Arc<Campaigns>,
     installs: Installs,
     timing: Timing,
     embargo: VoteEmbargo,
@@ -105,14 +111,13 @@ impl Group {
     ) -> Result<Arc<Self>, Error> {
         let timing = context.timing;
         let stop = context.stop.child_token();
-        let embargo =
-            if spec.restarted { VoteEmbargo::after_restart(&timing) } else { VoteEmbargo::none() };
+        let embargo = context.embargo(spec.restarted);
         let first_id = context.next_id_range();
         let (fs, slots) = (context.engines.fs(), context.snapshot_slots.clone());
         let snapshots =
             Arc::new(Snapshots::new(fs, context.exec.clone(), slots, &spec.store_path, first_id));
         let networks = start::networks(spec.shard, &context, snapshots.clone(), first_id);
-        let notices = networks.notices.clone();
+        let NetworkFactory { notices, acks, campaigns, .. } = networks.clone();
         let defers = !spec.restarted && has_only_bootstrap_entry(&context.log, spec.replica)?;
         let config = config(&timing, !embargo.is_active() && !defers);
         let raft = start_core(&spec, &context, networks, config, &stop).await?;
@@ -129,7 +134,7 @@ impl Group {
             raft.clone(),
             raft_status.clone(),
             proposer.clone(),
-            context.transport.clone(),
+            (context.transport.clone(), acks.clone()),
             context.clone(),
         );
         let (reads, read) = ReadBatcher::new(read_index, spec.state.clone(), stop.clone());
@@ -145,6 +150,8 @@ impl Group {
             reads,
             snapshots,
             notices,
+            acks,
+            campaigns,
             installs: Installs::default(),
             timing,
             embargo,
@@ -372,6 +379,7 @@ impl Group {
         };
         match message {
             PeerRequest::Append { session, first, request } => {
+                self.campaigns.heard_leader();
                 self.appends.receive(from, session, first, request)
             }
             other => {
@@ -391,11 +399,7 @@ impl Group {
         let why = |error: &dyn std::fmt::Display| error.to_string();
         match message {
             PeerRequest::Append { .. } => unreachable!("appends go through their session"),
-            PeerRequest::Heartbeat(request) => {
-                let (previous, last) = (request.prev_log_id, request.prev_log_id);
-                let response = self.raft.append_entries(request).await.map_err(|e| why(&e))?;
-                Ok(PeerResponse::Append(response.into_stream_result(previous, last)))
-            }
+            PeerRequest::Heartbeat(request) => self.receive_heartbeat(request).await,
             PeerRequest::Vote { .. }
                 if self.embargo.is_active() && !Mutant::VotesUnderEmbargo.enabled() =>
             {
@@ -405,6 +409,9 @@ impl Group {
                 Ok(PeerResponse::Vote(self.raft.pre_vote(request).await.map_err(|e| why(&e))?))
             }
             PeerRequest::Vote { pre: false, request } => {
+                if !request.leadership_transfer {
+                    self.campaigns.election_began(request.vote.leader_id.term);
+                }
                 Ok(PeerResponse::Vote(self.raft.vote(request).await.map_err(|e| why(&e))?))
             }
             PeerRequest::Transfer(request) => {
@@ -483,6 +490,7 @@ impl Group {
     /// Campaigns now, unless the vote embargo or a stalled disk prevents it.
     pub(crate) async fn campaign(&self) {
         if self.may_campaign() {
+            self.campaigns.allow();
             // A stopped group needs no leader.
             let _ = self.raft.trigger().elect(true).await;
         }

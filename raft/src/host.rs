@@ -73,7 +73,7 @@ const META_CLOCK_LAG_MS: u64 = 60_000;
 pub struct HostOptions {
     /// The directory that holds one store per replica.
     pub shards: PathBuf,
-    /// Raft timeouts, identical on all nodes.
+    /// Raft timeouts.
     pub timing: Timing,
     /// The node's shared log.
     pub log: Log,
@@ -155,6 +155,7 @@ impl Host {
     pub fn new(options: HostOptions) -> Arc<Self> {
         let context = Arc::new(HostContext {
             timing: options.timing,
+            earlier_lease: Mutex::default(),
             ticks: Ticks::new(options.timing.heartbeat),
             batch_interval: BatchInterval::new(),
             log: options.log,
@@ -199,6 +200,12 @@ impl Host {
         exec.spawn("commits", Box::pin(host.clone().watch_commits()));
         exec.spawn("batch interval", Box::pin(host.clone().adjust_batch_interval()));
         host
+    }
+
+    /// Extends the vote embargo to the lease that the node had before this start. Call it before
+    /// opening the replicas.
+    pub fn honour_earlier_lease(&self, lease: Duration) {
+        *self.context.earlier_lease.lock() = lease;
     }
 
     /// Creates a replica or returns the existing one. Durable when it returns. Continues if the

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use coracle_storage::log::Log;
 use coracle_storage::state::Engines;
@@ -12,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::batch_interval::BatchInterval;
 use crate::clock::{Clock, HostServices};
-use crate::lease::Timing;
+use crate::lease::{Timing, VoteEmbargo};
 use crate::network::snapshot::SnapshotSlots;
 use crate::network::transport::Transport;
 use crate::observer::Observer;
@@ -22,6 +23,8 @@ use crate::state_machine::local_groups::LocalGroupsRef;
 /// Resources shared by all groups of a node.
 pub(crate) struct HostContext {
     pub(crate) timing: Timing,
+    /// See [`Host::honour_earlier_lease`](crate::host::Host::honour_earlier_lease).
+    pub(crate) earlier_lease: Mutex<Duration>,
     pub(crate) ticks: Ticks,
     pub(crate) batch_interval: Arc<BatchInterval>,
     pub(crate) log: Log,
@@ -72,6 +75,14 @@ impl HostServices for HostContext {
 }
 
 impl HostContext {
+    /// Returns the vote embargo of a replica that starts now.
+    pub(crate) fn embargo(&self, has_restarted: bool) -> VoteEmbargo {
+        match has_restarted {
+            true => VoteEmbargo::after_restart(self.timing.lease().max(*self.earlier_lease.lock())),
+            false => VoteEmbargo::none(),
+        }
+    }
+
     /// Returns whether a leader on this node can accept writes: its clock is in bound and its log
     /// has space.
     pub(crate) fn accepts_writes(&self) -> bool {

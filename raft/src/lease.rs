@@ -7,8 +7,8 @@
 //!   lease (the *vote embargo*).
 //! - Clock drift could make the leader's lease outlast the followers'. Reads use only three
 //!   quarters of it.
-//! - Nodes could use different timeouts. The defaults are compiled in, and overrides must be the
-//!   same on all nodes.
+//! - Nodes could use different timeouts. Each names its lease when it connects, and a leader counts
+//!   an acknowledgement under the shorter one. The embargo covers the lease before the restart too.
 
 use std::time::Duration;
 
@@ -46,9 +46,9 @@ impl Timing {
         self.election_max
     }
 
-    /// Returns the maximum age of a quorum acknowledgement for lease reads.
-    pub fn read_lease(&self) -> Duration {
-        self.lease() * 3 / 4
+    /// Returns the part of a lease that reads may use.
+    pub(crate) fn read_share(lease: Duration) -> Duration {
+        lease * 3 / 4
     }
 
     /// Returns how long a commit notice may wait for the next entry.
@@ -95,11 +95,11 @@ pub(crate) struct VoteEmbargo(Option<Instant>);
 
 impl VoteEmbargo {
     /// Starts the embargo of a restarted replica, which may just have acknowledged a leader.
-    pub(crate) fn after_restart(timing: &Timing) -> Self {
+    pub(crate) fn after_restart(lease: Duration) -> Self {
         if Mutant::NoEmbargo.enabled() {
             return Self::none();
         }
-        Self(Some(Instant::now() + timing.lease()))
+        Self(Some(Instant::now() + lease))
     }
 
     /// Returns no embargo, for a new replica that has acknowledged no leader.

@@ -18,7 +18,9 @@ use futures_util::{Stream, StreamExt, stream};
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
+use crate::campaigns::Campaigns;
 use crate::entry::{decode_payload, encode_payload, get_log_id, get_vote, put_log_id, put_vote};
 use crate::job::blocking;
 use crate::types::{Entry, LogId, TypeConfig, Vote, id_bytes, id_from_bytes};
@@ -40,11 +42,19 @@ pub(crate) struct LogStore {
     exec: Arc<dyn Exec>,
     /// Whether to report the saved commit index.
     reports_committed: bool,
+    /// The last vote that this store has synced.
+    synced_vote: Option<Vote>,
+    campaigns: Option<Arc<Campaigns>>,
 }
 
 impl LogStore {
     pub(crate) fn new(log: Log, replica: ReplicaId, exec: Arc<dyn Exec>) -> Self {
-        Self { log, replica, exec, reports_committed: true }
+        Self { log, replica, exec, reports_committed: true, synced_vote: None, campaigns: None }
+    }
+
+    /// Reports how long votes take to sync.
+    pub(crate) fn reporting_to(self, campaigns: Arc<Campaigns>) -> Self {
+        Self { campaigns: Some(campaigns), ..self }
     }
 
     /// Hides the saved commit index, which is only a hint to openraft.
@@ -213,7 +223,17 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.failpoint(Failpoint::VoteSave).await;
         let (done, receiver) = completion();
         self.log.save_vote(self.replica, bytes.freeze(), done);
+        // The record that a candidate has won promises nothing new, and precedes its entries in the
+        // log. Waiting for it would hold up the first heartbeats for a sync.
+        if self.synced_vote.is_some_and(|synced| synced.leader_id == vote.leader_id) {
+            return Ok(());
+        }
+        let started = Instant::now();
         wait_durable(receiver).await?;
+        self.synced_vote = Some(*vote);
+        if let Some(campaigns) = &self.campaigns {
+            campaigns.vote_synced(started.elapsed());
+        }
         self.failpoint(Failpoint::VoteSaved).await;
         Ok(())
     }

@@ -8,6 +8,8 @@ pub(crate) mod message;
 pub mod transport;
 pub(crate) mod snapshot;
 pub(crate) mod outgoing;
+pub(crate) mod acks;
+mod heartbeats;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -25,10 +27,13 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError,
     StreamAppendResult, TransferLeaderError, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
-use tokio::time::Instant;
 
+use crate::campaigns::Campaigns;
+use crate::lease::Timing;
 use crate::log_store::READ_BYTES_MAX;
 use crate::types::{LogId, MemberNode, ShardId, TypeConfig, Vote};
+use acks::Acks;
+use heartbeats::Heartbeats;
 use message::{PeerRequest, PeerResponse};
 use outgoing::{CommitNotices, Outgoing};
 use snapshot::{SnapshotData, Snapshots};
@@ -41,15 +46,8 @@ const APPENDS_IN_FLIGHT_MAX: usize = 8;
 /// Timeout of an append, which includes the follower's sync. Longer than an ordinary stall, shorter
 /// than the hung-disk timeout.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
-/// Divisor of the lease that bounds how much openraft may underestimate a response's age.
-///
-/// openraft credits an append's response to the empty appends sent right after it too, and starts
-/// leases and read checks from the last of them. After a partition heals, an old response could
-/// thus confirm a deposed leader. The read lease ends a quarter before the followers' lease, so an
-/// error of a fifth is safe. An older response ends its stream, and the next stream resends.
-const ACK_AGE_DIVISOR: u32 = 5;
-/// Timeout of a vote, which takes at most one sync. By then the election is lost anyway.
-const VOTE_TIMEOUT: Duration = Duration::from_millis(750);
+/// Timeout of a vote, which takes a sync and may wait for others before it.
+const VOTE_TIMEOUT: Duration = Duration::from_secs(5);
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 
@@ -61,22 +59,25 @@ pub(crate) struct NetworkFactory {
     pub(crate) snapshots: Arc<Snapshots>,
     /// Counter of append stream ids, which lets a receiver discard late messages of an old stream.
     pub(crate) sessions: Arc<AtomicU64>,
-    /// Time during which followers grant no vote to another candidate.
-    pub(crate) lease: Duration,
+    pub(crate) timing: Timing,
     pub(crate) notices: Arc<CommitNotices>,
+    pub(crate) acks: Arc<Acks>,
+    pub(crate) campaigns: Arc<Campaigns>,
 }
 
 impl NetworkFactory {
     fn network(&self, replica: u64, member: &MemberNode, heartbeat: bool) -> Network {
+        let to = Address { node: member.node, shard: self.shard, replica: ReplicaId(replica) };
         Network {
-            to: Address { node: member.node, shard: self.shard, replica: ReplicaId(replica) },
+            to,
             transport: self.transport.clone(),
             snapshots: self.snapshots.clone(),
             sessions: self.sessions.clone(),
             snapshot_attempts: 0,
-            lease: self.lease,
             notices: self.notices.clone(),
-            heartbeat,
+            acks: self.acks.clone(),
+            campaigns: self.campaigns.clone(),
+            heartbeats: heartbeat.then(|| Heartbeats::new(to, self)),
         }
     }
 }
@@ -99,9 +100,11 @@ pub(crate) struct Network {
     transport: Arc<dyn Transport>,
     snapshots: Arc<Snapshots>,
     sessions: Arc<AtomicU64>,
-    lease: Duration,
     notices: Arc<CommitNotices>,
-    heartbeat: bool,
+    acks: Arc<Acks>,
+    campaigns: Arc<Campaigns>,
+    /// Present in the client that openraft uses for heartbeats.
+    heartbeats: Option<Heartbeats>,
     /// Snapshot transfers that the receiver has accepted since its last complete one.
     snapshot_attempts: u32,
 }
@@ -166,14 +169,8 @@ impl RaftNetworkV2<TypeConfig> for Network {
         request: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
     ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
-        let sent = last_sent(&request);
-        let message = PeerRequest::Heartbeat(request).encode();
-        let response = self.call(Lane::Heartbeat, message, APPEND_TIMEOUT).await;
-        Ok(match append_result(response, sent)? {
-            Ok(_) => AppendEntriesResponse::Success,
-            Err(StreamAppendError::Conflict(_)) => AppendEntriesResponse::Conflict,
-            Err(StreamAppendError::HigherVote(vote)) => AppendEntriesResponse::HigherVote(vote),
-        })
+        let heartbeats = self.heartbeats.as_mut().ok_or_else(|| unreachable("not on a stream"))?;
+        heartbeats.beat(request).await
     }
 
     fn stream_append<'s, S>(
@@ -187,20 +184,20 @@ impl RaftNetworkV2<TypeConfig> for Network {
             + Unpin
             + 'static,
     {
-        if self.heartbeat {
+        if self.heartbeats.is_some() {
             return openraft::network::stream_append_sequential(self, input, option);
         }
         let session = self.sessions.fetch_add(1, Ordering::Relaxed);
         let (transport, to) = (self.transport.clone(), self.to);
         let mut outgoing = Outgoing::new(input, to, self.notices.clone());
         let (mut first, mut accepts_entries) = (true, false);
-        let ack_age_max = self.lease / ACK_AGE_DIVISOR;
-        let snapshots = self.snapshots.clone();
+        let (snapshots, acks) = (self.snapshots.clone(), self.acks.clone());
         // `ask` enqueues the request when called, so wire order equals stream order. `buffered`
         // yields responses in that order.
         let responses = stream::poll_fn(move |cx| outgoing.poll_append(cx))
-            .map(move |(request, acks_later)| {
-                let (has_entries, sent) = (!request.entries.is_empty(), Instant::now());
+            .map(move |request| {
+                let (has_entries, acks) = (!request.entries.is_empty(), acks.clone());
+                let sent = acks.sending(to, request.vote.leader_id.term);
                 let last = last_sent(&request);
                 let message = PeerRequest::Append { session, first, request }.encode();
                 first = false;
@@ -210,19 +207,17 @@ impl RaftNetworkV2<TypeConfig> for Network {
                     let response = pending.await;
                     let pause = refusal_backoff(&response, bytes);
                     let response = append_result(decode(response), last);
-                    (response, sent, acks_later, has_entries, pause)
+                    if matches!(response, Ok(Ok(_) | Err(StreamAppendError::Conflict(_)))) {
+                        acks.record(sent);
+                    }
+                    (response, has_entries, pause)
                 }
             })
             .buffered(APPENDS_IN_FLIGHT_MAX)
-            .map(move |(response, sent, acks_later, has_entries, pause)| {
+            .map(move |(response, has_entries, pause)| {
                 accepts_entries |= has_entries && matches!(response, Ok(Ok(_)));
                 let pause = if accepts_entries { Duration::ZERO } else { pause };
-                // The flag is current, because openraft records a request only when it is polled.
-                let is_old = acks_later.load(Ordering::Relaxed) && sent.elapsed() > ack_age_max;
                 let response = match response {
-                    Ok(Ok(_)) if is_old => {
-                        Err(unreachable("response is too old to renew the lease"))
-                    }
                     // openraft purges nothing that the follower lacks while its stream is open.
                     Ok(Ok(matched))
                         if has_entries
@@ -253,6 +248,9 @@ impl RaftNetworkV2<TypeConfig> for Network {
         request: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
+        if !request.leadership_transfer {
+            self.campaigns.election_began(request.vote.leader_id.term);
+        }
         self.request_vote(false, request).await
     }
 
@@ -261,6 +259,10 @@ impl RaftNetworkV2<TypeConfig> for Network {
         request: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
+        // openraft tries again after the next election timeout.
+        if self.campaigns.must_wait() {
+            return Err(unreachable("the campaign is postponed"));
+        }
         self.request_vote(true, request).await
     }
 

@@ -99,14 +99,7 @@ impl RaftStatus {
         Err(GroupError::NotLeader { leader: leader.map(|location| location.node) })
     }
 
-    /// Returns the age of the latest message that a quorum has acknowledged.
-    pub(crate) fn quorum_ack_age(&self) -> Option<Duration> {
-        let metrics = self.0.borrow_watched();
-        let voters = metrics.membership_config.membership().voter_ids().count();
-        metrics.last_quorum_acked.as_ref().filter(|_| voters > 1).map(|acked| acked.elapsed())
-    }
-
-    /// Returns whether no quorum has acknowledged this replica for a lease. Another leader may then
+    /// Returns whether no quorum has responded to this replica for a lease. Another leader may then
     /// exist, and local proposals may never commit.
     pub(crate) fn has_lost_quorum(&self, lease: Duration) -> bool {
         let metrics = self.0.borrow_watched();
@@ -118,11 +111,17 @@ impl RaftStatus {
     /// Returns whether this replica and the voters on matching nodes form a majority, in both sets
     /// of a joint configuration.
     pub(crate) fn has_majority_on(&self, is_counted: impl Fn(NodeId) -> bool) -> bool {
+        self.has_majority(|_, node| is_counted(node))
+    }
+
+    /// Like [`RaftStatus::has_majority_on`], by each voter's replica id and node.
+    pub(crate) fn has_majority(&self, is_counted: impl Fn(u64, NodeId) -> bool) -> bool {
         let metrics = self.0.borrow_watched();
         let membership = metrics.membership_config.membership();
         let counts = |voter: &&u64| {
             let location = membership.get_node(voter);
-            **voter == metrics.id || location.is_some_and(|location| is_counted(location.node))
+            **voter == metrics.id
+                || location.is_some_and(|location| is_counted(**voter, location.node))
         };
         let has_majority =
             |voters: &BTreeSet<u64>| 2 * voters.iter().filter(counts).count() > voters.len();

@@ -1,4 +1,5 @@
-//! Implements openraft's async runtime on tokio, with aligned ticks and a seedable RNG.
+//! Implements openraft's async runtime on tokio, with aligned ticks, longer timeouts and a seedable
+//! RNG.
 //!
 //! openraft draws election timeouts and tick phases from the runtime's RNG. Production seeds it
 //! from the operating system. Simulation seeds it per thread, so that a seed reproduces a run.
@@ -8,6 +9,7 @@ use std::future::Future;
 use std::io;
 use std::time::Duration;
 
+use coracle_storage_env::Mutant;
 use openraft_rt::{AsyncRuntime, Instant as _, OptionalSend, Select2, Select3, Select4};
 use openraft_rt_tokio::{TokioInstant, TokioRuntime};
 use rand::rngs::SmallRng;
@@ -30,6 +32,10 @@ tokio::task_local! {
 /// Number of openraft ticks coalesced into one. A heartbeat is sent on the first tick after its
 /// interval: by default openraft's sixth, which coincides with our second.
 const TICKS_COALESCED: u32 = 3;
+
+/// Shortest timeout that openraft gets. It would end a request for a vote after the shortest
+/// election timeout, which a slow disk exceeds. Our network gives each request its own timeout.
+const TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
 /// The tick schedule shared by a node's replicas, so that a hundred idle groups wake the node once
 /// and their messages are batched.
@@ -105,7 +111,8 @@ impl AsyncRuntime for Runtime {
         duration: Duration,
         future: F,
     ) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout(duration, future)
+        let drops = Mutant::DropsLateResponses.enabled();
+        TokioRuntime::timeout(if drops { duration } else { duration.max(TIMEOUT_MIN) }, future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(

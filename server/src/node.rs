@@ -29,6 +29,7 @@ mod peer_handler;
 mod peer_statuses;
 mod alerts;
 mod diagnosis;
+mod stored_lease;
 mod assembly;
 mod shutdown;
 mod in_flight;

@@ -41,6 +41,7 @@ mod gate;
 
 mod peer;
 
+mod leases;
 mod hub;
 
 mod start_history;
@@ -134,6 +135,11 @@ impl PeerTransport {
         let mut directory = Directory::new(cluster_id, local);
         directory.learn_all(&known_peers, Instant::now(), &mut DirectoryChanges::default());
         Self { hub: Arc::new(Hub::new(directory, net, exec, seed, stop)), fault_injection }
+    }
+
+    /// Names this node's lease to its peers. Call it before starting the transport.
+    pub fn name_lease(&self, lease: Duration) {
+        assert!(self.hub.leases.own.set(lease).is_ok(), "a process has one lease");
     }
 
     /// Encrypts all connections. Call it before starting the transport.
@@ -379,6 +385,10 @@ impl Transport for PeerTransport {
             Ok(handle) => Box::pin(bytes_of(handle)),
             Err(error) => Box::pin(ready(Err(error))),
         }
+    }
+
+    fn lease_of(&self, node: NodeId) -> Duration {
+        self.hub.leases.of(node)
     }
 }
 

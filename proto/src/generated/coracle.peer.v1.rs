@@ -97,6 +97,9 @@ pub struct Hello {
     /// records nothing and closes the connection. `refused` is set too, so that 0.1.0 does the same.
     #[prost(bool, tag = "22")]
     pub inquiry: bool,
+    /// Time after acknowledging a leader in which the sender grants no vote. 0 stands for the default.
+    #[prost(uint64, tag = "23")]
+    pub lease_ms: u64,
 }
 /// A Raft request or response of one group, in the raft crate's encoding.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

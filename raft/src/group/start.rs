@@ -14,14 +14,16 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Config, SnapshotPolicy};
 use tokio_util::sync::CancellationToken;
 
+use crate::campaigns::Campaigns;
 use crate::command::descriptor::Descriptor;
 use crate::host_context::HostContext;
 use crate::lease::Timing;
 use crate::log_store::LogStore;
 use crate::network::NetworkFactory;
+use crate::network::acks::Acks;
 use crate::network::outgoing::CommitNotices;
 use crate::network::snapshot::Snapshots;
-use crate::raft_status::Raft;
+use crate::raft_status::{Raft, RaftStatus};
 use crate::state_machine::{self, AppliedState, Startup, StateMachine};
 use crate::types::ShardId;
 
@@ -50,8 +52,10 @@ pub(super) fn networks(
         transport: context.transport.clone(),
         snapshots,
         sessions: Arc::new(AtomicU64::new(first_id)),
-        lease: context.timing.lease(),
+        timing: context.timing,
         notices: Arc::new(CommitNotices::new(delay)),
+        acks: Arc::new(Acks::new(context.timing, context.transport.clone())),
+        campaigns: Arc::new(Campaigns::new(context.timing.lease())),
     }
 }
 
@@ -65,7 +69,8 @@ pub(super) async fn start_core(
     config: Config,
     stop: &CancellationToken,
 ) -> Result<Raft, Error> {
-    let mut log = LogStore::new(context.log.clone(), spec.replica, context.exec.clone());
+    let mut log = LogStore::new(context.log.clone(), spec.replica, context.exec.clone())
+        .reporting_to(networks.campaigns.clone());
     let config = Arc::new(config);
     let mut startup = Arc::new(Startup::default());
     loop {
@@ -90,6 +95,10 @@ pub(super) async fn start_core(
                     let metrics = metrics.borrow_watched();
                     let configs = metrics.membership_config.membership().get_joint_config();
                     configs.iter().any(|voters| voters.contains(&replica.0))
+                });
+                let status = RaftStatus::new(&raft);
+                networks.acks.set_quorum(move |counts| {
+                    status.has_majority(|replica, _| counts(ReplicaId(replica)))
                 });
                 return Ok(raft);
             }
@@ -118,8 +127,6 @@ pub(super) fn config(timing: &Timing, may_elect: bool) -> Config {
         election_timeout_max: ms(timing.election_max),
         enable_elect: may_elect,
         enable_pre_vote: Some(true),
-        // A leader that gets no responses must not keep a healthy quorum from electing another.
-        quorum_loss_probe_interval: Some(ms(timing.election_max) * 2),
         max_payload_entries: 512,
         // Bounds openraft's own queues; bytes are bounded by the proposer and the transport.
         api_channel_size: Some(4_096),

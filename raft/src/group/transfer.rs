@@ -109,8 +109,9 @@ impl Group {
     /// most of a lease. The gap between heartbeats explains half of a lease at most; after two
     /// leases the followers hold an election by themselves.
     pub(crate) fn leads_over_slow_link(&self) -> bool {
-        let slow = self.timing.lease() * 3 / 5..self.timing.lease() * 2;
-        self.leads() && self.raft_status.quorum_ack_age().is_some_and(|age| slow.contains(&age))
+        let Ok(term) = self.raft_status.leader_term() else { return false };
+        !self.leads_without_quorum()
+            && !self.acks.is_fresher_than(term, self.timing.lease() * 3 / 5)
     }
 
     /// Returns whether a quorum responds within a heartbeat interval to a request that needs no

@@ -12,7 +12,6 @@
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -36,10 +35,6 @@ pub(crate) const READER_PERIOD: Duration = Duration::from_secs(2);
 
 type Append = AppendEntriesRequest<TypeConfig>;
 type IsVoter = Box<dyn Fn(ReplicaId) -> bool + Send + Sync>;
-
-/// An append to send, and a flag that is set once openraft would credit its response to a later
-/// notice, whether that is sent, waits or is dropped.
-type Flagged = (Append, Arc<AtomicBool>);
 
 /// The state that decides whether a group's commit notices may wait.
 pub(crate) struct CommitNotices {
@@ -103,8 +98,7 @@ pub(super) struct Outgoing<S> {
     waiting: Option<Append>,
     /// End of the wait. One timer serves all notices, because postponing it is cheap.
     timer: Pin<Box<Sleep>>,
-    /// The flag of the last append sent; `None` before the first.
-    last_flag: Option<Arc<AtomicBool>>,
+    has_sent: bool,
     /// The last entry sent that may be other than writes.
     urgent: Option<LogId>,
     /// The last commit index sent.
@@ -119,22 +113,17 @@ impl<S: Stream<Item = Append> + Unpin> Outgoing<S> {
             notices,
             waiting: None,
             timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
-            last_flag: None,
+            has_sent: false,
             urgent: None,
             committed: None,
         }
     }
 
     /// Returns the next append to send; `None` at the end of the stream.
-    pub(super) fn poll_append(&mut self, cx: &mut Context<'_>) -> Poll<Option<Flagged>> {
+    pub(super) fn poll_append(&mut self, cx: &mut Context<'_>) -> Poll<Option<Append>> {
         while let Poll::Ready(next) = self.input.poll_next_unpin(cx) {
             let Some(append) = next else { return Poll::Ready(self.send_waiting()) };
-            let is_notice = append.entries.is_empty();
-            // openraft has recorded the notice as sent, whatever happens to it here.
-            if is_notice && let Some(flag) = &self.last_flag {
-                flag.store(true, Ordering::Relaxed);
-            }
-            if !is_notice || !self.may_delay() {
+            if !append.entries.is_empty() || !self.may_delay() {
                 self.waiting = None;
                 return Poll::Ready(Some(self.send(append)));
             }
@@ -150,28 +139,24 @@ impl<S: Stream<Item = Append> + Unpin> Outgoing<S> {
     }
 
     fn may_delay(&self) -> bool {
-        self.last_flag.is_some()
-            && self.committed >= self.urgent
-            && self.notices.may_delay(self.to.replica)
+        self.has_sent && self.committed >= self.urgent && self.notices.may_delay(self.to.replica)
     }
 
-    fn send_waiting(&mut self) -> Option<Flagged> {
+    fn send_waiting(&mut self) -> Option<Append> {
         let notice = self.waiting.take()?;
         Some(self.send(notice))
     }
 
-    fn send(&mut self, append: Append) -> Flagged {
-        if self.last_flag.is_none() {
+    fn send(&mut self, append: Append) -> Append {
+        if !self.has_sent {
             // Earlier streams may have sent entries of any kind.
             self.urgent = append.prev_log_id;
         }
         if let Some(entry) = append.entries.iter().rfind(|entry| is_urgent(entry)) {
             self.urgent = Some(entry.log_id);
         }
-        self.committed = append.leader_commit;
-        let flag = Arc::<AtomicBool>::default();
-        self.last_flag = Some(flag.clone());
-        (append, flag)
+        (self.committed, self.has_sent) = (append.leader_commit, true);
+        append
     }
 }
 
@@ -235,14 +220,14 @@ pub(super) mod tests {
         }
 
         /// Returns the append that leaves at once, if any.
-        fn offer(&mut self, append: Append) -> Option<Flagged> {
+        fn offer(&mut self, append: Append) -> Option<Append> {
             self.input.try_send(append).unwrap();
             poll_fn(|cx| self.outgoing.poll_append(cx)).now_or_never().flatten()
         }
 
         async fn sent(&mut self) -> Append {
             let next = poll_fn(|cx| self.outgoing.poll_append(cx));
-            tokio::time::timeout(DELAY * 10, next).await.unwrap().unwrap().0
+            tokio::time::timeout(DELAY * 10, next).await.unwrap().unwrap()
         }
     }
 
@@ -251,7 +236,7 @@ pub(super) mod tests {
         let mut stream = Fixture::new(VOTER);
         assert!(stream.offer(writes(5, 4)).is_some());
         assert!(stream.offer(notice(5, 5)).is_none());
-        assert_eq!(stream.offer(writes(6, 5)).unwrap().0.entries.len(), 1);
+        assert_eq!(stream.offer(writes(6, 5)).unwrap().entries.len(), 1);
         let next = poll_fn(|cx| stream.outgoing.poll_append(cx));
         assert!(tokio::time::timeout(DELAY * 10, next).await.is_err(), "the notice is dropped");
     }
@@ -266,17 +251,6 @@ pub(super) mod tests {
         assert!(stream.offer(notice(6, 6)).is_none());
         assert_eq!(stream.sent().await.leader_commit, Some(id(6)));
         assert!((DELAY..DELAY * 5 / 4).contains(&start.elapsed()), "{:?}", start.elapsed());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn waiting_notice_flags_the_last_append_sent() {
-        let mut stream = Fixture::new(VOTER);
-        let (_, first) = stream.offer(writes(5, 4)).unwrap();
-        let (_, second) = stream.offer(writes(6, 4)).unwrap();
-        assert!(stream.offer(notice(6, 6)).is_none());
-        assert!(second.load(Ordering::Relaxed), "openraft credits its response to the notice");
-        let (_, third) = stream.offer(writes(7, 6)).unwrap();
-        assert!(!first.load(Ordering::Relaxed) && !third.load(Ordering::Relaxed));
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,84 +1,131 @@
-//! Tests which responses of an append stream may renew the lease.
+//! Tests what late responses count for, and when a leader keeps quiet.
 
 use std::path::Path;
+use std::sync::atomic::AtomicUsize;
 
 use coracle_storage_env::exec::RealExec;
 use coracle_storage_env::fs::faulty::FaultyFs;
+use tokio::time::{Instant, advance, sleep_until};
 
 use super::outgoing::tests::{DELAY, VOTER, notice, writes};
 use super::transport::ResponseFuture;
 use super::*;
+use crate::types::NodeId;
 
-const LEASE: Duration = Duration::from_millis(500);
-/// The margin between the read lease and the followers' lease.
-const OLD: Duration = Duration::from_millis(125);
-const RECENT: Duration = Duration::from_millis(90);
+/// The term of the requests.
+const TERM: u64 = 1;
+/// The time between two heartbeats by default.
+const TICK: Duration = Duration::from_millis(120);
 
-/// A follower that accepts every append at once. Its responses take this long.
-struct Follower(Duration);
+fn ms(ms: u64) -> Duration {
+    Duration::from_millis(ms)
+}
+
+/// A follower that accepts every request at once.
+struct Follower {
+    round_trip: Duration,
+    lease: Duration,
+    requests: AtomicUsize,
+}
 
 impl Transport for Follower {
     fn ask(&self, _: Address, _: Lane, message: Bytes, _: Duration) -> ResponseFuture {
-        let Ok(PeerRequest::Append { request, .. }) = PeerRequest::decode(message) else {
-            panic!("a stream sends only appends");
+        let Ok(PeerRequest::Append { request, .. } | PeerRequest::Heartbeat(request)) =
+            PeerRequest::decode(message)
+        else {
+            panic!("a leader sends only appends and heartbeats");
         };
+        self.requests.fetch_add(1, Ordering::Relaxed);
         let response = PeerResponse::Append(Ok(last_sent(&request))).encode();
-        let arrival = Instant::now() + self.0;
+        let arrival = Instant::now() + self.round_trip;
         Box::pin(async move {
-            tokio::time::sleep_until(arrival).await;
+            sleep_until(arrival).await;
             Ok(response)
         })
     }
+
+    fn lease_of(&self, _: NodeId) -> Duration {
+        self.lease
+    }
 }
 
-/// Returns whether openraft gets the follower's response to the first of `appends`.
-async fn accepts_first_response(
-    appends: Vec<AppendEntriesRequest<TypeConfig>>,
-    notice_delay: Duration,
-    round_trip: Duration,
-) -> bool {
+/// Returns a leader's client for its only follower.
+fn client(round_trip: Duration, lease: Duration, heartbeat: bool) -> (Network, Arc<Follower>) {
     let exec = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 1));
-    let fs = Arc::new(FaultyFs::new(1));
+    let (fs, timing) = (Arc::new(FaultyFs::new(1)), Timing::default());
+    let follower = Arc::new(Follower { round_trip, lease, requests: AtomicUsize::new(0) });
     let factory = NetworkFactory {
         shard: VOTER.shard,
-        transport: Arc::new(Follower(round_trip)),
+        transport: follower.clone(),
         snapshots: Arc::new(Snapshots::new(fs, exec, Arc::default(), Path::new("/shards/1"), 0)),
         sessions: Arc::default(),
-        lease: LEASE,
-        notices: Arc::new(CommitNotices::new(notice_delay)),
+        timing,
+        notices: Arc::new(CommitNotices::new(DELAY)),
+        acks: Arc::new(Acks::new(timing, follower.clone())),
+        campaigns: Arc::new(Campaigns::new(timing.lease())),
     };
     factory.notices.set_voters(|_| true);
-    let mut network = factory.network(VOTER.replica.0, &MemberNode { node: VOTER.node }, false);
-    let input = stream::iter(appends).chain(stream::pending());
-    let mut responses = network.stream_append(input, RPCOption::new(LEASE)).await.unwrap();
-    let is_accepted = matches!(responses.next().await.unwrap(), Ok(Ok(_)));
-    if !is_accepted {
-        assert!(responses.next().await.is_none(), "a failure ends the stream");
+    factory.acks.set_quorum(|counts| counts(VOTER.replica));
+    (factory.network(VOTER.replica.0, &MemberNode { node: VOTER.node }, heartbeat), follower)
+}
+
+/// Sends a heartbeat on every tick, and returns which of them openraft counts as acknowledged.
+async fn beat(network: &mut Network, ticks: u32) -> Vec<bool> {
+    let (start, mut acked) = (Instant::now(), Vec::new());
+    for tick in 0..ticks {
+        sleep_until(start + TICK * tick).await;
+        acked.push(network.append_entries(notice(5, 5), RPCOption::new(TICK)).await.is_ok());
     }
-    is_accepted
+    acked
 }
 
 /// openraft would count the lease from the notice, which the follower may never have received.
 #[tokio::test(start_paused = true)]
-async fn old_response_before_a_notice_ends_the_stream() {
-    for (round_trip, expected) in [(RECENT, true), (OLD, false)] {
-        let cases = [
-            ("sent at once", Duration::ZERO, vec![writes(5, 4), notice(5, 5)]),
-            ("sent late", DELAY, vec![writes(5, 4), notice(5, 5)]),
-            ("still waiting", LEASE, vec![writes(5, 4), notice(5, 5)]),
-            ("dropped", DELAY, vec![writes(5, 4), notice(5, 5), writes(6, 5)]),
-            ("after another notice", DELAY, vec![notice(5, 5), notice(5, 5), writes(6, 5)]),
-        ];
-        for (case, delay, appends) in cases {
-            let is_accepted = accepts_first_response(appends, delay, round_trip).await;
-            assert_eq!(is_accepted, expected, "notice {case}, response after {round_trip:?}");
-        }
+async fn late_response_keeps_its_stream_and_counts_from_its_request() {
+    let (mut network, _) = client(ms(450), ms(500), false);
+    let acks = network.acks.clone();
+    let before = acks.mark();
+    let input = stream::iter([writes(5, 4), notice(5, 5)]).chain(stream::pending());
+    let mut responses = network.stream_append(input, RPCOption::new(TICK)).await.unwrap();
+    assert!(tokio::time::timeout(ms(1), responses.next()).await.is_err());
+    let between = acks.mark();
+    assert!(matches!(responses.next().await, Some(Ok(Ok(_)))));
+    assert!(acks.confirms(TERM, before) && !acks.confirms(TERM, between));
+    assert!(!acks.holds_lease(TERM));
+    assert!(matches!(responses.next().await, Some(Ok(Ok(_)))));
+    assert!(acks.confirms(TERM, between) && !acks.confirms(TERM + 1, before));
+}
+
+#[tokio::test(start_paused = true)]
+async fn reads_use_the_shorter_lease() {
+    for (lease, usable) in [(ms(200), ms(150)), (ms(500), ms(375)), (ms(5_000), ms(375))] {
+        let (mut network, _) = client(ms(50), lease, true);
+        assert_eq!(beat(&mut network, 1).await, [true]);
+        advance(usable - ms(52)).await;
+        assert!(network.acks.holds_lease(TERM), "{lease:?}");
+        advance(ms(2)).await;
+        assert!(!network.acks.holds_lease(TERM), "{lease:?}");
     }
 }
 
-/// openraft counts the lease from the append itself, so a slow follower keeps its stream.
 #[tokio::test(start_paused = true)]
-async fn old_response_before_an_entry_is_accepted() {
-    let appends = vec![writes(5, 4), writes(6, 4), notice(6, 5)];
-    assert!(accepts_first_response(appends, DELAY, OLD).await);
+async fn late_heartbeats_keep_the_quorum() {
+    for (round_trip, holds_lease) in [(ms(150), true), (ms(200), true), (ms(450), false)] {
+        let (mut network, follower) = client(round_trip, ms(500), true);
+        let acked = beat(&mut network, 40).await;
+        assert!(acked[4..].iter().all(|acked| *acked), "{round_trip:?}: {acked:?}");
+        assert_eq!(follower.requests.load(Ordering::Relaxed), 40);
+        assert_eq!(network.acks.holds_lease(TERM), holds_lease, "{round_trip:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_without_responses_keeps_quiet_for_an_election_and_tries_again() {
+    let (mut network, follower) = client(Duration::from_secs(60), ms(500), true);
+    let sent = || follower.requests.load(Ordering::Relaxed);
+    beat(&mut network, 13).await;
+    assert_eq!(sent(), 4, "a lease of heartbeats, then none for two leases");
+    advance(TICK).await;
+    beat(&mut network, 3).await;
+    assert_eq!(sent(), 7);
 }

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use coracle_storage::ReplicaId;
 
 use super::message::PeerRequest;
+use crate::lease::Timing;
 use crate::types::{NodeId, ShardId, position};
 
 /// The connection that a message uses. Separate lanes keep snapshots from delaying heartbeats.
@@ -72,4 +73,10 @@ pub type ResponseFuture = Pin<Box<dyn Future<Output = Result<Bytes, TransportErr
 pub trait Transport: Send + Sync + 'static {
     /// Sends a request and returns a future for its response.
     fn ask(&self, to: Address, lane: Lane, message: Bytes, timeout: Duration) -> ResponseFuture;
+
+    /// Returns the lease that a node named when it last connected; the default one if it named
+    /// none.
+    fn lease_of(&self, _node: NodeId) -> Duration {
+        Timing::default().lease()
+    }
 }

@@ -28,19 +28,22 @@ use tokio::time::Instant;
 
 use crate::clock::HostServices;
 use crate::error::GroupError;
+use crate::network::acks::Acks;
 use crate::network::message::{PeerRequest, PeerResponse, Refused};
 use crate::network::outgoing::READER_PERIOD;
 use crate::network::transport::{Address, Lane, Transport};
 use crate::observer::ReadPath;
 use crate::proposer::{FixTarget, Proposer};
 use crate::raft_status::{Raft, RaftStatus};
-use crate::types::{NodeId, ShardId, TypeConfig};
+use crate::types::{NodeId, Position, ShardId, TypeConfig, position};
 
 /// Concurrent requests to the leader to fix a version, per replica. Further ones fail with
 /// `Overloaded`.
 const REMOTE_FIXES_MAX: usize = 256;
 /// Timeout for fixing a version, in leases. The leader may need to commit an entry.
 const FIX_LEASES: u32 = 2;
+/// Longest wait for a slow quorum to confirm a leader, in leases.
+const CONFIRM_LEASES: u32 = 10;
 /// Read indexes that a lagging replica tracks before applying them. Beyond it a new one replaces
 /// the newest, keeping both the next to be reached and the freshest.
 const SAMPLES_MAX: usize = 64;
@@ -68,6 +71,7 @@ struct Inner {
     raft_status: RaftStatus,
     proposer: Proposer,
     transport: Arc<dyn Transport>,
+    acks: Arc<Acks>,
     context: Arc<dyn HostServices>,
     samples: Mutex<FreshnessLog>,
     remote_fixes: Semaphore,
@@ -81,7 +85,7 @@ impl ReadIndex {
         raft: Raft,
         raft_status: RaftStatus,
         proposer: Proposer,
-        transport: Arc<dyn Transport>,
+        (transport, acks): (Arc<dyn Transport>, Arc<Acks>),
         context: Arc<dyn HostServices>,
     ) -> Self {
         let (samples, remote_fixes) = (Mutex::default(), Semaphore::new(REMOTE_FIXES_MAX));
@@ -91,6 +95,7 @@ impl ReadIndex {
             raft_status,
             proposer,
             transport,
+            acks,
             context,
             samples,
             remote_fixes,
@@ -128,7 +133,7 @@ impl ReadIndex {
 
     /// Confirms leadership and returns the read index. A non-leader fails with the known leader.
     pub(crate) async fn confirm_leadership(&self) -> Result<(u64, ReadPath), GroupError> {
-        self.0.raft_status.leader_term()?;
+        let term = self.0.raft_status.leader_term()?;
         self.0
             .context
             .exec()
@@ -137,21 +142,21 @@ impl ReadIndex {
         if Mutant::SkipsReadIndex.enabled() {
             return Ok((0, ReadPath::Lease));
         }
-        let (timing, sent_at) = (self.0.context.timing(), Instant::now());
-        let under_lease = LinearizerOption::new(Some(timing.read_lease()), false)
-            .with_wait_timeout(Duration::ZERO);
-        let (checked, path) = match self.0.raft.get_read_linearizer(under_lease).await {
-            Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
-                if let Some(committed) = self.mutant_read_index().await {
-                    return Ok((committed, ReadPath::Lease));
-                }
-                let by_heartbeats = LinearizerOption::new(Some(timing.read_lease()), true)
-                    .with_wait_timeout(timing.lease());
-                (self.0.raft.get_read_linearizer(by_heartbeats).await, ReadPath::Quorum)
-            }
-            checked => (checked, ReadPath::Lease),
+        let sent_at = Instant::now();
+        let path = match self.0.acks.holds_lease(term) {
+            true => ReadPath::Lease,
+            false => self.await_quorum(term).await.map(|()| ReadPath::Quorum)?,
         };
-        let index = checked.map_err(to_group_error)?.read_log_id().index();
+        if let Some(committed) = self.mutant_read_index().await {
+            return Ok((committed, path));
+        }
+        // This comes last, because it fails once a transfer has begun, which overrides leases.
+        let option = LinearizerOption::new(None, true);
+        let checked = self.0.raft.get_read_linearizer(option).await.map_err(to_group_error)?;
+        let Position { term: read_term, index } = position(checked.read_log_id());
+        if read_term != term {
+            return Err(GroupError::NotLeader { leader: None });
+        }
         self.0
             .context
             .exec()
@@ -161,12 +166,32 @@ impl ReadIndex {
         Ok((if Mutant::ReadsBeforeApply.enabled() { 0 } else { index }, path))
     }
 
-    /// Returns the commit index despite an expired lease, under `Mutant::LeaseTooLong`. Passing a
-    /// longer lease would not work, because openraft caps it at the followers' lease.
+    /// Waits until a quorum has acknowledged the leader of `term`. Slow responses are awaited for as
+    /// long as any arrive.
+    async fn await_quorum(&self, term: u64) -> Result<(), GroupError> {
+        let Inner { acks, raft, raft_status, context, .. } = &*self.0;
+        let (mark, timing, started) = (acks.mark(), context.timing(), Instant::now());
+        raft.trigger().heartbeat().await.map_err(|_| GroupError::Stopped)?;
+        loop {
+            let changed = acks.changed();
+            if acks.holds_lease(term) || acks.confirms(term, mark) {
+                return Ok(());
+            }
+            let waited = started.elapsed();
+            let is_cut_off =
+                waited >= timing.lease() && raft_status.has_lost_quorum(timing.lease());
+            let is_late = waited >= timing.lease() * CONFIRM_LEASES;
+            if raft_status.leader_term()? != term || is_cut_off || is_late {
+                return Err(GroupError::NotLeader { leader: None });
+            }
+            let _ = tokio::time::timeout(timing.heartbeat, changed).await;
+        }
+    }
+
+    /// Returns the commit index under `Mutant::LeaseTooLong`, which openraft's own check would hide.
     async fn mutant_read_index(&self) -> Option<u64> {
-        let trust = self.0.context.timing().lease() * 20;
-        let is_trusted = Mutant::LeaseTooLong.enabled() && self.staleness(u64::MAX)?.0 < trust;
-        if !is_trusted {
+        let lease = self.0.context.timing().lease();
+        if !(Mutant::LeaseTooLong.enabled() && self.0.raft_status.has_lost_quorum(lease)) {
             return None;
         }
         let committed = self.0.raft.with_raft_state(|state| {

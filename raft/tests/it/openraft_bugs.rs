@@ -9,7 +9,7 @@
 //! | #2088 | a transfer to a dead voter leaves no leader | `transfer_to_a_dead_voter_or_learner_is_refused`, `transfers::leader_steps_down_after_a_lost_transfer` |
 //! | #1805 | a transfer to a learner panics | the same |
 //! | open | a restart forgets a lease | `a_voter_that_restarts_keeps_the_lease_that_it_gave`; in simulation `no_deposed_reads` |
-//! | open | an old append response counts for later empty appends, and confirms a deposed leader | `network::tests::old_response_before_a_notice_ends_the_stream`; in simulation `old_response_does_not_confirm_a_deposed_leader` |
+//! | open | an old append response counts for later empty appends, and confirms a deposed leader | `network::tests::late_response_keeps_its_stream_and_counts_from_its_request`; in simulation `old_response_does_not_confirm_a_deposed_leader` |
 //! | #1828 | a learner behind a fully purged log gets no snapshot | `learners::learner_catches_up_by_snapshot_and_survives_a_restart`, `split::child_starts_with_a_purged_log` |
 //! | #1871 | a joint configuration stays when its leader dies | `voters::leader_finishes_an_abandoned_joint_configuration` |
 //! | by design | a follower that lost acknowledged entries stops its leader | `rolled_back_follower_does_not_stop_the_leader` |

@@ -69,8 +69,19 @@ const PRE_IDENTITY_FILES: [&str; 12] = [
 const PROBE: &str = "PROBE";
 
 /// Files that only a node with an identity creates.
-const MEMBER_FILES: [&str; 10] =
-    ["log", "shards", "backups", "MAP", "ACCESS", "FORGOTTEN", "SALT", "STARTS", "SEEN", "REFUSED"];
+const MEMBER_FILES: [&str; 11] = [
+    "log",
+    "shards",
+    "backups",
+    "MAP",
+    "ACCESS",
+    "FORGOTTEN",
+    "LEASE",
+    "SALT",
+    "STARTS",
+    "SEEN",
+    "REFUSED",
+];
 
 /// Whether the directory is locked against other processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -44,6 +44,10 @@ impl Transport for GatedTransport {
         let why = "this node is still starting".to_owned();
         Box::pin(std::future::ready(Err(TransportError::NotSent(why))))
     }
+
+    fn lease_of(&self, node: NodeId) -> std::time::Duration {
+        self.transport.lease_of(node)
+    }
 }
 
 /// Observer that records group events as metrics.

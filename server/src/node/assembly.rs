@@ -37,6 +37,7 @@ use super::gossip::rollback::LOST_REASON;
 use super::keyspace_cleanup;
 use super::member::{Member, OpenLog};
 use super::memory::MemoryShares;
+use super::stored_lease;
 
 impl Member {
     /// Starts a node that just joined, or one on a copied directory once the copy is verified.
@@ -79,11 +80,13 @@ impl Member {
     ) -> Result<Arc<Self>, String> {
         let parts = &ctx.parts;
         log_damage(&recovery);
+        let earlier_lease = stored_lease::replace(ctx)?;
         let clock = Arc::new(LeaderClock::new(ctx.gossip.clone()));
         let all_open = Arc::new(AtomicBool::new(false));
         let transport =
             GatedTransport { transport: ctx.transport.clone(), all_open: all_open.clone() };
         let host = new_host(ctx, log.clone(), clock.clone(), (identity.start_count, transport));
+        host.honour_earlier_lease(earlier_lease);
         // Register the host first, then read the lost replicas, so that a concurrently detected
         // rollback is not missed.
         ctx.gossip.rollback().set_host(host.clone());

@@ -142,6 +142,7 @@ impl NodeContext {
             parts.exec.clone(),
             stop.clone(),
         );
+        transport.name_lease(parts.config.raft.election_timeout_max);
         transport.restore_starts(starts_to_proto(&data_dir.peer_starts()));
         if let Some(tls) = &tls {
             transport.use_tls(tls.clone());

@@ -8,6 +8,7 @@
 //! - `FORGOTTEN`: progress of removing deleted values from the disk.
 //! - `INIT`: plan of a bootstrap that began on this node.
 //! - `JOIN`: nonce of this node's join request.
+//! - `LEASE`: see `stored_lease`.
 //! - `SALT`: prevents client data from being mistaken for log records.
 //! - `SEEN`: start histories of the other nodes.
 

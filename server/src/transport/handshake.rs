@@ -101,6 +101,9 @@ pub(crate) async fn greet(
         writer.send(&hello, &activity).await?;
         let reply: Hello = reader.next(&activity).await.map_err(socket::explain)?;
         let access = hub.admit(&reply, to_node)?;
+        if let Access::Member(node) = access {
+            hub.leases.record(node, &reply);
+        }
         reader.set_bytes_max(FRAME_BYTES_MAX);
         let from = reply.from.unwrap_or_default();
         Ok(Link {

@@ -25,6 +25,7 @@ use tokio_util::task::TaskTracker;
 use super::directory::{Access, Directory, DirectoryChanges};
 use super::frame::LinkError;
 use super::gate::Gates;
+use super::leases::Leases;
 use super::message::Connection;
 use super::peer::Peer;
 
@@ -119,6 +120,7 @@ pub(crate) struct Hub {
     /// Held while `peers` changes.
     peers_lock: Mutex<()>,
     pub(crate) gates: Gates,
+    pub(crate) leases: Leases,
     partition: Mutex<BTreeSet<NodeId>>,
     refusals: Mutex<BTreeMap<String, String>>,
     /// Peers' start histories loaded at startup.
@@ -146,6 +148,7 @@ impl Hub {
             peers: ArcSwap::default(),
             peers_lock: Mutex::new(()),
             gates: Gates::default(),
+            leases: Leases::default(),
             partition: Mutex::new(BTreeSet::new()),
             refusals: Mutex::new(BTreeMap::new()),
             restored_starts: Mutex::default(),

@@ -33,6 +33,7 @@ impl Hub {
         // There are no handlers before the transport starts; only dialling by address is possible
         // then.
         hello.copied = self.started() && self.handlers().events.is_copy();
+        hello.lease_ms = self.leases.own_ms();
         if to != 0 && !hello.cluster_id.is_empty() {
             hello.memory = Some(self.start_history(NodeId(to)));
         }

@@ -57,6 +57,14 @@ mutants! {
     SkipsReadIndex = "skips-read-index",
     /// A leader trusts its last check for twenty leases.
     LeaseTooLong = "lease-too-long",
+    /// A leader reads under its own lease, although its followers' leases are shorter.
+    TrustsOwnLease = "trusts-own-lease",
+    /// A leader counts an acknowledgement from its arrival.
+    CountsFromResponse = "counts-from-response",
+    /// A leader ignores responses to heartbeats that take longer than their interval.
+    DropsLateResponses = "drops-late-responses",
+    /// A replica campaigns after every election timeout, however long elections take.
+    CampaignsAtOnce = "campaigns-at-once",
     /// A restarted replica votes immediately, ignoring the lease it granted.
     NoEmbargo = "no-embargo",
     /// A replica reports a vote embargo but votes anyway.

@@ -1,0 +1,139 @@
+//! Sends a leader's heartbeats to one follower, without waiting for late responses.
+//!
+//! openraft sends a heartbeat only after the previous one has ended, and accepts no writes unless a
+//! quorum has acknowledged one that was sent within the lease. A round trip of half a lease would
+//! thus stop a group. So a heartbeat ends after one interval and stays in flight, and its response
+//! counts for the one that is due when it arrives. Reads use the true times, from `acks`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_storage_env::Mutant;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendError};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::acks::Acks;
+use super::message::{PeerRequest, PeerResponse};
+use super::transport::{Address, Lane, Transport};
+use super::{NetworkFactory, RpcResult, unreachable};
+use crate::campaigns::Campaigns;
+use crate::lease::Timing;
+use crate::types::{LogId, TypeConfig};
+
+/// Timeout of a heartbeat. Divided by the interval, it limits the heartbeats in flight.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(5);
+
+type Response = AppendEntriesResponse<TypeConfig>;
+
+/// A heartbeat that has ended.
+struct Ended {
+    number: u64,
+    previous: Option<LogId>,
+    response: Option<Response>,
+}
+
+/// The heartbeats to one follower.
+pub(super) struct Heartbeats {
+    to: Address,
+    timing: Timing,
+    transport: Arc<dyn Transport>,
+    acks: Arc<Acks>,
+    campaigns: Arc<Campaigns>,
+    sent: u64,
+    /// Never contended: openraft's clients must be `Sync`.
+    in_flight: Mutex<FuturesUnordered<BoxFuture<'static, Ended>>>,
+}
+
+impl Heartbeats {
+    pub(super) fn new(to: Address, factory: &NetworkFactory) -> Self {
+        Self {
+            to,
+            timing: factory.timing,
+            transport: factory.transport.clone(),
+            acks: factory.acks.clone(),
+            campaigns: factory.campaigns.clone(),
+            sent: 0,
+            in_flight: Mutex::default(),
+        }
+    }
+
+    /// Sends a heartbeat, and returns its response or else that to an earlier one.
+    pub(super) async fn beat(
+        &mut self,
+        request: AppendEntriesRequest<TypeConfig>,
+    ) -> RpcResult<Response> {
+        let (previous, mut latest) = (request.prev_log_id, None);
+        if Mutant::DropsLateResponses.enabled() {
+            self.in_flight.get_mut().clear();
+        }
+        while let Some(Some(ended)) = self.in_flight.get_mut().next().now_or_never() {
+            latest = ended.response_for(previous).or(latest);
+        }
+        if !self.keeps_quiet(request.vote.leader_id.term) {
+            let deadline = Instant::now() + self.timing.heartbeat;
+            self.send(request);
+            let in_flight = self.in_flight.get_mut();
+            while let Ok(Some(ended)) = tokio::time::timeout_at(deadline, in_flight.next()).await {
+                let is_own = ended.number == self.sent;
+                latest = ended.response_for(previous).or(latest);
+                if is_own {
+                    break;
+                }
+            }
+        }
+        latest.ok_or_else(|| unreachable("no response to a heartbeat"))
+    }
+
+    /// Returns whether the heartbeat that is due must be omitted. A leader that gets no responses
+    /// must not keep a healthy quorum from electing another, so it alternates between keeping
+    /// quiet for as long as they wait before they campaign, and trying again.
+    fn keeps_quiet(&self, term: u64) -> bool {
+        let (lease, backoff) = (self.timing.lease(), self.campaigns.backoff());
+        let patience = lease - self.timing.heartbeat + backoff;
+        let cut_off_for = self.acks.heartbeat_due(self.to, term, patience);
+        let period = lease * 2 + backoff;
+        cut_off_for.is_some_and(|time| (time.as_nanos() / period.as_nanos()).is_multiple_of(2))
+    }
+
+    fn send(&mut self, request: AppendEntriesRequest<TypeConfig>) {
+        self.sent += 1;
+        let (number, previous, acks) = (self.sent, request.prev_log_id, self.acks.clone());
+        let sent = acks.sending(self.to, request.vote.leader_id.term);
+        let message = PeerRequest::Heartbeat(request).encode();
+        let pending = self.transport.ask(self.to, Lane::Heartbeat, message, HEARTBEAT_TIMEOUT);
+        self.in_flight.get_mut().push(Box::pin(async move {
+            let response = pending.await.ok().and_then(|bytes| PeerResponse::decode(bytes).ok());
+            let response = match response {
+                Some(PeerResponse::Append(Ok(acked))) if acked <= previous => {
+                    Some(Response::Success)
+                }
+                Some(PeerResponse::Append(Err(StreamAppendError::Conflict(_)))) => {
+                    Some(Response::Conflict)
+                }
+                Some(PeerResponse::Append(Err(StreamAppendError::HigherVote(vote)))) => {
+                    Some(Response::HigherVote(vote))
+                }
+                _ => None,
+            };
+            if matches!(response, Some(Response::Success | Response::Conflict)) {
+                acks.record(sent);
+            }
+            Ended { number, previous, response }
+        }));
+    }
+}
+
+impl Ended {
+    /// Returns the response as one to a heartbeat that names the entry `previous`.
+    fn response_for(self, previous: Option<LogId>) -> Option<Response> {
+        match self.response? {
+            // The follower lacks another entry. It has still accepted the leader.
+            Response::Conflict if self.previous != previous => Some(Response::Success),
+            response => Some(response),
+        }
+    }
+}
