@@ -475,6 +475,7 @@ impl Group {
             let current = group.status();
             let unchanged = current.leader == Some(node) && current.term == status.term;
             if unchanged {
+                group.campaigns.allow();
                 group.campaign().await;
             }
         };
@@ -490,7 +491,6 @@ impl Group {
     /// Campaigns now, unless the vote embargo or a stalled disk prevents it.
     pub(crate) async fn campaign(&self) {
         if self.may_campaign() {
-            self.campaigns.allow();
             // A stopped group needs no leader.
             let _ = self.raft.trigger().elect(true).await;
         }

@@ -28,6 +28,7 @@ use crate::entry::encode_stored_membership;
 use crate::group::Group;
 use crate::job::blocking;
 use crate::keyed_lock::KeyGuard;
+use crate::raft_status::RaftRole;
 use crate::state_machine::local_groups::{ChildSpec, FrozenReplica, LocalGroups, StartChild};
 use crate::state_machine::{AppliedState, applied_bytes, store_dir};
 use crate::types::{ShardId, StoredMembership, id_bytes, log_id};
@@ -244,7 +245,10 @@ async fn campaign_until_elected(child: &Arc<Group>) {
     let until = tokio::time::Instant::now() + CAMPAIGN_MAX;
     let mut pause = CAMPAIGN_PAUSE_MIN;
     while child.status().leader.is_none() && tokio::time::Instant::now() < until {
-        child.campaign().await;
+        // Another campaign would end the election that is under way.
+        if child.status().state != RaftRole::Candidate {
+            child.campaign().await;
+        }
         tokio::time::sleep(pause).await;
         pause = CAMPAIGN_PAUSE_MAX.min(pause * 2);
     }

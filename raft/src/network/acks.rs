@@ -32,7 +32,7 @@ pub(super) struct Sent {
     term: u64,
     /// Orders requests and reads where the clock has not moved between them.
     number: u64,
-    at: Instant,
+    pub(super) at: Instant,
     lease: Duration,
 }
 
@@ -50,6 +50,8 @@ struct Term {
     followers: BTreeMap<ReplicaId, Follower>,
     /// The time when the leader found that no quorum responds.
     cut_off_at: Option<Instant>,
+    /// The longest lease of a follower.
+    lease_max: Duration,
 }
 
 /// The acknowledgements of a replica's latest term as the leader.
@@ -106,25 +108,25 @@ impl Acks {
         self.changed.notify_waiters();
     }
 
-    /// Notes that a heartbeat is due, and returns for how long a quorum has been silent for more
-    /// than `patience`, if it has.
-    pub(super) fn heartbeat_due(
-        &self,
-        to: Address,
-        term: u64,
-        patience: Duration,
-    ) -> Option<Duration> {
-        let now = Instant::now();
-        let cut_off_at = self.update(term, |term| {
+    /// Notes that a heartbeat is due, and returns whether it may be sent. A leader that gets no
+    /// responses must not keep a healthy quorum from electing another. So it alternates between
+    /// keeping quiet until they have campaigned, which `backoff` delays, and trying again.
+    pub(super) fn allows_heartbeat(&self, to: Address, term: u64, backoff: Duration) -> bool {
+        let (now, lease) = (Instant::now(), self.timing.lease());
+        let patience = lease - self.timing.heartbeat + backoff;
+        let responds =
+            |follower: Follower| follower.silent_since.is_none_or(|since| now - since < patience);
+        let named = self.transport.lease_of(to.node);
+        let keeps_quiet = self.update(term, |term| {
             term.followers.entry(to.replica).or_default().silent_since.get_or_insert(now);
-            let responds = |follower: Follower| {
-                follower.silent_since.is_none_or(|since| now - since < patience)
-            };
+            term.lease_max = term.lease_max.max(named);
             let is_cut_off = !self.has_quorum(term, responds);
             term.cut_off_at = is_cut_off.then(|| term.cut_off_at.unwrap_or(now));
-            term.cut_off_at
+            let period = term.lease_max * 2 + backoff;
+            let periods = |since: Instant| (now - since).as_nanos() / period.as_nanos();
+            term.cut_off_at.is_some_and(|since| periods(since).is_multiple_of(2))
         });
-        cut_off_at.flatten().map(|at| now.saturating_duration_since(at))
+        keeps_quiet == Some(false)
     }
 
     /// Returns a mark that precedes every request sent from now on.

@@ -32,6 +32,7 @@ type Response = AppendEntriesResponse<TypeConfig>;
 /// A heartbeat that has ended.
 struct Ended {
     number: u64,
+    sent_at: Instant,
     previous: Option<LogId>,
     response: Option<Response>,
 }
@@ -73,7 +74,8 @@ impl Heartbeats {
         while let Some(Some(ended)) = self.in_flight.get_mut().next().now_or_never() {
             latest = ended.response_for(previous).or(latest);
         }
-        if !self.keeps_quiet(request.vote.leader_id.term) {
+        let (term, backoff) = (request.vote.leader_id.term, self.campaigns.backoff());
+        if self.acks.allows_heartbeat(self.to, term, backoff) {
             let deadline = Instant::now() + self.timing.heartbeat;
             self.send(request);
             let in_flight = self.in_flight.get_mut();
@@ -86,17 +88,6 @@ impl Heartbeats {
             }
         }
         latest.ok_or_else(|| unreachable("no response to a heartbeat"))
-    }
-
-    /// Returns whether the heartbeat that is due must be omitted. A leader that gets no responses
-    /// must not keep a healthy quorum from electing another, so it alternates between keeping
-    /// quiet for as long as they wait before they campaign, and trying again.
-    fn keeps_quiet(&self, term: u64) -> bool {
-        let (lease, backoff) = (self.timing.lease(), self.campaigns.backoff());
-        let patience = lease - self.timing.heartbeat + backoff;
-        let cut_off_for = self.acks.heartbeat_due(self.to, term, patience);
-        let period = lease * 2 + backoff;
-        cut_off_for.is_some_and(|time| (time.as_nanos() / period.as_nanos()).is_multiple_of(2))
     }
 
     fn send(&mut self, request: AppendEntriesRequest<TypeConfig>) {
@@ -122,7 +113,7 @@ impl Heartbeats {
             if matches!(response, Some(Response::Success | Response::Conflict)) {
                 acks.record(sent);
             }
-            Ended { number, previous, response }
+            Ended { number, sent_at: sent.at, previous, response }
         }));
     }
 }
@@ -130,7 +121,8 @@ impl Heartbeats {
 impl Ended {
     /// Returns the response as one to a heartbeat that names the entry `previous`.
     fn response_for(self, previous: Option<LogId>) -> Option<Response> {
-        match self.response? {
+        // While no heartbeat is due, a response can wait here for any time.
+        match self.response.filter(|_| self.sent_at.elapsed() < HEARTBEAT_TIMEOUT)? {
             // The follower lacks another entry. It has still accepted the leader.
             Response::Conflict if self.previous != previous => Some(Response::Success),
             response => Some(response),

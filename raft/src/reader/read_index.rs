@@ -42,6 +42,9 @@ use crate::types::{NodeId, Position, ShardId, TypeConfig, position};
 const REMOTE_FIXES_MAX: usize = 256;
 /// Timeout for fixing a version, in leases. The leader may need to commit an entry.
 const FIX_LEASES: u32 = 2;
+/// Timeout for a read index from the leader, in leases: two round trips of a slow link. By then the
+/// followers of a silent leader have elected another, which ends the wait too.
+const REQUEST_LEASES: u32 = 2;
 /// Longest wait for a slow quorum to confirm a leader, in leases.
 const CONFIRM_LEASES: u32 = 10;
 /// Read indexes that a lagging replica tracks before applying them. Beyond it a new one replaces
@@ -200,12 +203,12 @@ impl ReadIndex {
         committed.await.ok()
     }
 
-    /// Requests a read index from the leader, following leader changes for up to one lease.
+    /// Requests a read index from the leader, following leader changes.
     pub(crate) async fn request_from_leader(&self) -> Result<u64, GroupError> {
         if Mutant::FollowersDoNotAsk.enabled() {
             return Ok(0);
         }
-        let until = Instant::now() + self.0.context.timing().lease();
+        let until = Instant::now() + self.0.context.timing().lease() * REQUEST_LEASES;
         loop {
             let leader = self.0.raft_status.other_leader();
             let leader = leader.ok_or(GroupError::NotLeader { leader: None })?;
