@@ -65,6 +65,7 @@ fn the_rule_can_fail() {
         ]
         .into()
     );
+    assert_eq!(parse("a v1.0.0|MIT\na v1.0.0|MIT (*)\n"), [line("a")].into());
 }
 
 /// Name, version, licence.
@@ -73,7 +74,7 @@ type Lines = BTreeSet<(String, String, String)>;
 /// Lists packages with `cargo tree`, because `cargo metadata` includes disabled optional
 /// dependencies.
 fn listed(selection: &[&str]) -> Lines {
-    let mut arguments = vec!["tree", "--prefix", "none", "--no-dedupe", "--format", "{p}|{l}"];
+    let mut arguments = vec!["tree", "--prefix", "none", "--format", "{p}|{l}"];
     arguments.extend(selection);
     for platform in PLATFORMS {
         arguments.extend(["--target", platform]);
@@ -84,7 +85,8 @@ fn listed(selection: &[&str]) -> Lines {
 fn parse(tree: &str) -> Lines {
     let mut lines = Lines::new();
     for line in tree.lines() {
-        let Some((package, licence)) = line.rsplit_once('|') else {
+        // Cargo marks a package whose dependencies it has listed before.
+        let Some((package, licence)) = line.trim_end_matches(" (*)").rsplit_once('|') else {
             continue;
         };
         let mut words = package.split(' ');
