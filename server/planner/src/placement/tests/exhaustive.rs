@@ -1,7 +1,5 @@
 //! Compares plans with exhaustive search on all small clusters.
 
-use std::collections::BTreeMap;
-
 use super::super::model::{Goal, PlacementPlan};
 use super::worlds::{node, shard, view};
 use super::*;
@@ -79,28 +77,34 @@ impl<'a> Scorer<'a> {
     fn best_score(&self) -> Score {
         let serving: Vec<NodeId> = self.serving.iter().map(|node| node.id).collect();
         let options = subsets(&serving, self.settings.replicas.min(serving.len()));
-        let of = |shard: &ShardView| {
-            options.iter().map(|voters| self.shard(shard, voters)).collect::<Vec<_>>()
+        // A number holds the counts of all nodes, one digit each, so that one addition counts a
+        // shard's voters. Tests are not optimized, and this search visits millions of placements.
+        let base = self.view.shards.len() + 1;
+        let digits: Vec<usize> = (0..serving.len()).map(|at| base.pow(at as u32)).collect();
+        let number = |voters: &[NodeId]| -> usize {
+            let held = serving.iter().zip(&digits).filter(|(node, _)| voters.contains(node));
+            held.map(|(_, digit)| digit).sum()
         };
-        let costs: Vec<Vec<[u64; 3]>> = self.view.shards.iter().map(of).collect();
-        let mut cache: BTreeMap<Vec<u64>, [u64; 2]> = BTreeMap::new();
-        let mut best = [u64::MAX; 5];
-        let mut placed = vec![0_usize; self.view.shards.len()];
-        loop {
-            let (mut sum, mut counts) = ([0; 3], vec![0; serving.len()]);
-            for (at, option) in placed.iter().enumerate() {
-                sum = add(sum, costs[at][*option]);
-                self.count(&mut counts, &options[*option]);
-            }
-            let balance = match cache.get(&counts) {
-                Some(balance) => *balance,
-                None => *cache.entry(counts.clone()).or_insert(self.balance(&counts)),
-            };
-            best = best.min(self.combine(sum, balance));
-            if !increment(&mut placed, options.len()) {
-                return best;
+        let mut placements = vec![([0_u64; 3], 0_usize)];
+        for shard in &self.view.shards {
+            let before = std::mem::take(&mut placements);
+            for voters in &options {
+                let (cost, added) = (self.shard(shard, voters), number(voters));
+                for &(sum, counts) in &before {
+                    placements.push((add(sum, cost), counts + added));
+                }
             }
         }
+        let mut balances = vec![None; base.pow(serving.len() as u32)];
+        let mut best = [u64::MAX; 5];
+        for &(sum, counts) in &placements {
+            let balance = balances[counts].get_or_insert_with(|| {
+                let counts = digits.iter().map(|digit| (counts / digit % base) as u64);
+                self.balance(&counts.collect::<Vec<_>>())
+            });
+            best = best.min(self.combine(sum, *balance));
+        }
+        best
     }
 
     /// Scores leaders by count outside shares, squares and transfers, in the goal's order.
@@ -142,7 +146,7 @@ impl<'a> Scorer<'a> {
 }
 
 fn add(a: [u64; 3], b: [u64; 3]) -> [u64; 3] {
-    std::array::from_fn(|at| a[at] + b[at])
+    [a[0] + b[0], a[1] + b[1], a[2] + b[2]]
 }
 
 /// Increments a number in `base`. Returns false on overflow.
@@ -247,7 +251,7 @@ fn placements(nodes: usize, shards: usize, replicas: usize) -> Vec<Vec<Vec<NodeI
     multisets(&options, shards)
 }
 
-fn compare(nodes: usize) -> usize {
+fn compare(nodes: usize, goals: &[Goal]) -> usize {
     let mut compared = 0;
     for (replicas, shards) in (1..=nodes.min(3)).flat_map(|r| (1..=4).map(move |s| (r, s))) {
         let placements = placements(nodes, shards, replicas);
@@ -257,7 +261,7 @@ fn compare(nodes: usize) -> usize {
                     shard(id, &voters.iter().map(|node| node.0).collect::<Vec<u64>>())
                 });
                 let view = view(nodes.clone(), shards.collect());
-                for goal in [Goal::Balance, Goal::Repair] {
+                for &goal in goals {
                     let settings = PlanSettings { replicas, goal, ..PlanSettings::default() };
                     let scorer = Scorer::new(&view, &settings);
                     let planned = plan(&view, &settings);
@@ -286,10 +290,16 @@ fn compare(nodes: usize) -> usize {
 
 #[test]
 fn up_to_three_nodes_and_four_shards_nothing_is_better() {
-    assert!((1..=3).map(compare).sum::<usize>() > 5_000);
+    let compared = (1..=3).map(|nodes| compare(nodes, &[Goal::Balance, Goal::Repair]));
+    assert!(compared.sum::<usize>() > 5_000);
 }
 
 #[test]
-fn with_four_nodes_and_up_to_four_shards_nothing_is_better() {
-    assert!(compare(4) > 50_000);
+fn with_four_nodes_and_up_to_four_shards_no_balance_is_better() {
+    assert!(compare(4, &[Goal::Balance]) > 25_000);
+}
+
+#[test]
+fn with_four_nodes_and_up_to_four_shards_no_repair_is_better() {
+    assert!(compare(4, &[Goal::Repair]) > 25_000);
 }
