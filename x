@@ -280,6 +280,8 @@ case "$command" in
   package)
     fetch
     install_packages "${test_tools[@]}"
+    # It builds copies of the sources, which must not depend on a script in this checkout.
+    unset RUSTC_WORKSPACE_WRAPPER
     exec python3 -B deploy/package "$@"
     ;;
   bench)
@@ -289,7 +291,7 @@ case "$command" in
       setup | report | compare | watch) install_packages "${peers[@]}" ;;
       clients)
         install_packages redis-server
-        python3 -B deploy/package build --only wheel,npm
+        env -u RUSTC_WORKSPACE_WRAPPER python3 -B deploy/package build --only wheel,npm
         develop "$cache/package/modules"
         ;;
     esac
