@@ -1,9 +1,11 @@
 //! Sets up a node's log on standard error, with a level that operators can change for a while and a
-//! copy of the latest lines for bug reports.
+//! copy of the latest lines for bug reports. Only the thread of `queue` writes to standard error.
 
 mod level;
 mod recent;
+mod queue;
 
+use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::IsTerminal;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -21,10 +23,39 @@ use tracing_subscriber::{EnvFilter, fmt};
 
 use crate::log_throttle::LogThrottle;
 use level::{AdjustableFilter, TemporaryLevel};
+use queue::{LineQueue, Priority};
 use recent::RecentLines;
 
-/// Installs the subscriber and the log control. Returns the rate limiter and whether logs are JSON.
-pub(crate) fn start(config: &Config) -> Result<(LogThrottle, bool), Failure> {
+/// The log of this process. Dropping it gives the reader a moment to take the last lines.
+pub(crate) struct Log {
+    /// The rate limiter of repeated lines.
+    pub(crate) throttle: LogThrottle,
+    /// Whether lines are JSON.
+    pub(crate) is_json: bool,
+    queue: LineQueue,
+}
+
+impl Log {
+    /// Writes text as it is, whatever the filter and the format.
+    pub(crate) fn print(&self, text: &str) {
+        self.queue.push(format!("{text}\n").as_bytes(), Priority::Error);
+    }
+
+    /// Keeps the audit log from delaying the node's stop.
+    pub(crate) fn close(&self) {
+        self.queue.close();
+    }
+}
+
+impl Drop for Log {
+    fn drop(&mut self) {
+        self.queue.close();
+        self.queue.flush();
+    }
+}
+
+/// Installs the subscriber, the panic hook and the log control.
+pub(crate) fn start(config: &Config) -> Result<Log, Failure> {
     let configured = config.observability.log_filter.clone();
     let filter = EnvFilter::try_new(&configured)
         .map_err(|error| Failure::usage(format!("observability.log_filter: {error}")))?;
@@ -35,7 +66,13 @@ pub(crate) fn start(config: &Config) -> Result<(LogThrottle, bool), Failure> {
         LogFormat::Auto => !terminal,
     };
     let (throttle, control) = (LogThrottle::default(), Control::new(configured));
-    let writer = std::io::stderr.and(control.recent.clone());
+    let report = |dropped: u64| {
+        tracing::error!(dropped, "dropped log lines: the reader of standard error fell behind");
+    };
+    let queue = LineQueue::start(std::io::stderr(), report)
+        .map_err(|error| Failure::failed(format!("cannot start the log's thread: {error}")))?;
+    queue_panics(queue.clone());
+    let writer = queue.clone().and(control.recent.clone());
     // Use colours only on a terminal.
     let lines = fmt::layer().with_writer(writer).with_ansi(terminal);
     let filter = AdjustableFilter::new(filter, control.level.clone());
@@ -45,7 +82,22 @@ pub(crate) fn start(config: &Config) -> Result<(LogThrottle, bool), Failure> {
         false => logs.with(lines.with_filter(throttle.clone())).init(),
     }
     install_log_control(Arc::new(control));
-    Ok((throttle, json))
+    Ok(Log { throttle, is_json: json, queue })
+}
+
+/// Replaces the default panic hook, which writes to standard error on the thread that panics.
+fn queue_panics(queue: LineQueue) {
+    std::panic::set_hook(Box::new(move |panic| {
+        let thread = std::thread::current();
+        let mut text = format!("thread '{}' {panic}\n", thread.name().unwrap_or("<unnamed>"));
+        let backtrace = Backtrace::capture();
+        if backtrace.status() == BacktraceStatus::Captured {
+            text.push_str(&format!("stack backtrace:\n{backtrace}"));
+        }
+        queue.push(text.as_bytes(), Priority::Error);
+        // The process may abort while it unwinds.
+        queue.flush();
+    }));
 }
 
 struct Control {

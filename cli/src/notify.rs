@@ -7,6 +7,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
 
+/// Longest wait of a stopping node for a service manager that does not read.
+const STOPPING_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Sender of notifications to the service manager, if there is one.
 pub struct Notifier {
     socket: Option<OsString>,
@@ -19,37 +22,44 @@ impl Notifier {
     }
 
     /// Reports that the node is listening and has replayed its log.
-    pub fn ready(&self, status: &str) {
-        self.notify(&format!("READY=1\nSTATUS={status}"));
+    pub async fn ready(&self, status: &str) {
+        self.notify(&format!("READY=1\nSTATUS={status}")).await;
     }
 
     /// Sends a watchdog keep-alive. Without one for `WatchdogSec`, systemd restarts the process.
-    pub fn keep_alive(&self) {
-        self.notify("WATCHDOG=1");
+    pub async fn keep_alive(&self) {
+        self.notify("WATCHDOG=1").await;
     }
 
     /// Reports that the node will stop within the given time.
-    pub fn stopping(&self, status: &str, within: Duration) {
+    pub async fn stopping(&self, status: &str, within: Duration) {
         let within = within.as_micros();
-        self.notify(&format!("STOPPING=1\nSTATUS={status}\nEXTEND_TIMEOUT_USEC={within}"));
+        let what = format!("STOPPING=1\nSTATUS={status}\nEXTEND_TIMEOUT_USEC={within}");
+        if tokio::time::timeout(STOPPING_TIMEOUT, self.notify(&what)).await.is_err() {
+            tracing::warn!("the service manager takes no notifications");
+        }
     }
 
-    fn notify(&self, what: &str) {
+    async fn notify(&self, what: &str) {
         let Some(name) = &self.socket else { return };
         // A failed notification must not stop a serving node.
-        if let Err(error) = send(name, what) {
+        if let Err(error) = send(name, what).await {
             tracing::warn!(%error, socket = %name.display(), "cannot notify the service manager");
         }
     }
 }
 
 /// Sends a datagram. A name that starts with `@` is in the abstract namespace; any other is a path.
-fn send(name: &OsStr, what: &str) -> std::io::Result<()> {
+async fn send(name: &OsStr, what: &str) -> std::io::Result<()> {
     let address = match name.as_bytes().strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name)?,
         None => SocketAddr::from_pathname(name)?,
     };
-    UnixDatagram::unbound()?.send_to_addr(what.as_bytes(), &address).map(drop)
+    let socket = UnixDatagram::unbound()?;
+    socket.connect_addr(&address)?;
+    // The receiver's queue may be full, and this thread also handles the signals.
+    socket.set_nonblocking(true)?;
+    tokio::net::UnixDatagram::from_std(socket)?.send(what.as_bytes()).await.map(drop)
 }
 
 #[cfg(test)]
@@ -62,28 +72,40 @@ mod tests {
         String::from_utf8(buffer[..bytes].to_vec()).unwrap()
     }
 
-    #[test]
-    fn notifies_path_and_abstract_sockets() {
+    #[tokio::test]
+    async fn notifies_path_and_abstract_sockets() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("notify");
         let socket = UnixDatagram::bind(&path).unwrap();
         let notifier = Notifier { socket: Some(path.into()) };
-        notifier.ready("serving");
+        notifier.ready("serving").await;
         assert_eq!(receive(&socket), "READY=1\nSTATUS=serving");
         let name = format!("coracle-notify-{}", std::process::id());
         let address = SocketAddr::from_abstract_name(&name).unwrap();
         let socket = UnixDatagram::bind_addr(&address).unwrap();
         let notifier = Notifier { socket: Some(format!("@{name}").into()) };
-        notifier.keep_alive();
+        notifier.keep_alive().await;
         assert_eq!(receive(&socket), "WATCHDOG=1");
-        notifier.stopping("handing over", Duration::from_secs(20));
+        notifier.stopping("handing over", Duration::from_secs(20)).await;
         let stopping = "STOPPING=1\nSTATUS=handing over\nEXTEND_TIMEOUT_USEC=20000000";
         assert_eq!(receive(&socket), stopping);
     }
 
-    #[test]
-    fn missing_socket_is_ignored() {
-        Notifier { socket: None }.ready("serving");
-        Notifier { socket: Some("/nowhere/at-all".into()) }.ready("serving");
+    #[tokio::test(start_paused = true)]
+    async fn a_manager_that_does_not_read_delays_no_stop() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("notify");
+        let _unread = UnixDatagram::bind(&path).unwrap();
+        let notifier = Notifier { socket: Some(path.into()) };
+        // More than the kernel queues.
+        for _ in 0..600 {
+            notifier.stopping("handing over", Duration::ZERO).await;
+        }
+    }
+
+    #[tokio::test]
+    async fn missing_socket_is_ignored() {
+        Notifier { socket: None }.ready("serving").await;
+        Notifier { socket: Some("/nowhere/at-all".into()) }.ready("serving").await;
     }
 }

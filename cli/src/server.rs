@@ -14,7 +14,7 @@ use coracle_server::RunningNode;
 use coracle_server_base::config::Config;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::logging;
+use crate::logging::{self, Log};
 use crate::notify::Notifier;
 
 mod seeds;
@@ -37,10 +37,19 @@ const PARENT_INTERVAL: Duration = Duration::from_millis(200);
 /// Runs a node until a signal or a fatal error ends it.
 pub async fn run(server: Server, output: &Output) -> Result<(), Failure> {
     let config = load(&server.settings, None)?;
-    let (throttle, logs_json) = logging::start(&config)?;
+    let log = logging::start(&config)?;
+    serve(config, server.exit_with_parent, &log).await.map_err(|failure| {
+        // Printing it directly would overtake queued lines, and wait for a stalled reader.
+        log.print(&output.failure_text(&failure));
+        Failure::new(failure.exit, "")
+    })
+}
+
+async fn serve(config: Config, parent: Option<u32>, log: &Log) -> Result<(), Failure> {
     // Listen before starting, so that a signal during log replay is not lost.
     let mut terminate = listen(SignalKind::terminate())?;
     let mut interrupt = listen(SignalKind::interrupt())?;
+    let hangup = listen(SignalKind::hangup())?;
     let settings = config.show(true, true);
     let banner = banner(&config, &settings);
     let join: BTreeSet<String> = config.cluster.join.iter().map(ToString::to_string).collect();
@@ -56,12 +65,12 @@ pub async fn run(server: Server, output: &Output) -> Result<(), Failure> {
         })?,
         _ = terminate.recv() => return Ok(()),
         _ = interrupt.recv() => return Ok(()),
-        () = orphaned(server.exit_with_parent) => return Ok(()),
+        () = orphaned(parent) => return Ok(()),
     };
     let addresses = node.addresses();
     let init_hint =
         needs_init.then(|| init_hint(&addresses.client, &addresses.peer, &join, &tls_flags));
-    match logs_json {
+    match log.is_json {
         // Plain text lines would break a JSON log parser.
         true => {
             let (client, peer, http) = (&addresses.client, &addresses.peer, &addresses.http);
@@ -74,39 +83,53 @@ pub async fn run(server: Server, output: &Output) -> Result<(), Failure> {
             }
         }
         false => {
-            output.note(&format!(
+            log.print(&format!(
                 "{banner}  clients {}   nodes {}   http {}",
                 addresses.client, addresses.peer, addresses.http
             ));
-            init_hint.iter().for_each(|text| output.note(text));
+            init_hint.iter().for_each(|text| log.print(text));
         }
     }
     let notifier = Notifier::from_env();
-    let watchdog = async {
-        // Report readiness only once the node can lead again, because a rolling restart then
-        // proceeds.
-        node.ready().await;
-        notifier.ready(&format!("listening for clients at {}", addresses.client));
-        let mut interval = tokio::time::interval(WATCHDOG_INTERVAL);
-        loop {
-            interval.tick().await;
-            // Withholding the keep-alive makes systemd restart the node.
-            if node.live().is_ok() {
-                notifier.keep_alive();
-            }
-        }
-    };
     tokio::select! {
-        () = watchdog => Ok(()),
-        () = throttle.report_suppressed() => Ok(()),
+        () = notify_while_live(&node, &notifier) => Ok(()),
+        () = log.throttle.clone().report_suppressed() => Ok(()),
+        () = ignore_hangups(hangup) => Ok(()),
         () = seeds::watch(&join, &identity) => Ok(()),
         () = stopped(&node) => {
             Err(Failure::failed("the node stopped unexpectedly; see its log"))
         }
-        _ = terminate.recv() => drain(&node, "SIGTERM", &notifier, interrupt).await,
-        _ = interrupt.recv() => drain(&node, "SIGINT", &notifier, interrupt).await,
+        _ = terminate.recv() => drain(&node, "SIGTERM", &notifier, log, interrupt).await,
+        _ = interrupt.recv() => drain(&node, "SIGINT", &notifier, log, interrupt).await,
         // No drain is needed: the data is in the temporary directory of a demo that has exited.
-        () = orphaned(server.exit_with_parent) => Ok(()),
+        () = orphaned(parent) => Ok(()),
+    }
+}
+
+/// Tells the service manager when the node is ready, and then that it is alive. Never returns.
+async fn notify_while_live(node: &RunningNode, notifier: &Notifier) {
+    // Report readiness only once the node can lead again, because a rolling restart then proceeds.
+    node.ready().await;
+    notifier.ready(&format!("listening for clients at {}", node.addresses().client)).await;
+    let mut interval = tokio::time::interval(WATCHDOG_INTERVAL);
+    loop {
+        interval.tick().await;
+        // Withholding the keep-alive makes systemd restart the node.
+        if node.live().is_ok() {
+            notifier.keep_alive().await;
+        }
+    }
+}
+
+/// Logs each SIGHUP, which log rotation and reloads send. By default it would end the process, and
+/// systemd would not restart it. Never returns.
+async fn ignore_hangups(mut hangup: Signal) {
+    loop {
+        hangup.recv().await;
+        tracing::info!(
+            "ignoring SIGHUP: the node notices new credentials and a moved audit file by itself, \
+             and reads its settings only at the start"
+        );
     }
 }
 
@@ -119,9 +142,11 @@ async fn drain(
     node: &RunningNode,
     signal: &str,
     notifier: &Notifier,
+    log: &Log,
     mut interrupt: Signal,
 ) -> Result<(), Failure> {
-    notifier.stopping("transferring leaderships", node.stop_delay() + STOP_MARGIN);
+    log.close();
+    notifier.stopping("transferring leaderships", node.stop_delay() + STOP_MARGIN).await;
     tracing::info!(signal, "transferring leaderships, then stopping");
     tokio::select! {
         () = node.drain_and_stop(DRAIN_TIMEOUT) => tracing::info!("stopped"),

@@ -185,17 +185,21 @@ impl Output {
 
     /// Prints a command's error to standard error.
     pub fn failure(&self, failure: &Failure) {
-        if failure.what.is_empty() {
-            return;
+        if !failure.what.is_empty() {
+            self.note(&self.failure_text(failure));
         }
-        let head = self.paint("coracle:", "1;31");
-        self.note(&format!("{head} {}", failure.what));
+    }
+
+    /// Formats a command's error, without a final line end.
+    pub fn failure_text(&self, failure: &Failure) -> String {
+        let mut text = format!("{} {}", self.paint("coracle:", "1;31"), failure.what);
         if let Some(details) = failure.details.as_ref().filter(|_| self.verbose) {
-            self.note(&format!("  details: {details}"));
+            text.push_str(&format!("\n  details: {details}"));
         }
         if let Some(next) = &failure.next {
-            self.note(&format!("  next: {next}"));
+            text.push_str(&format!("\n  next: {next}"));
         }
+        text
     }
 
     /// Prints clap's usage error or help text.
