@@ -1,6 +1,6 @@
 //! Implements `coracle import`: writes a file's records concurrently, in file order per key, and
-//! can resume. `source` opens the file, `table` detects its format, `record` parses it, and `state`
-//! saves progress.
+//! can resume. `source` opens the file, `table` detects its format, `record` parses it, `pace`
+//! adapts the writes to the cluster, and `state` saves progress.
 //!
 //! The saved position advances only when all earlier records are acknowledged, so a resumed import
 //! misses nothing. It may write some records again, which is harmless.
@@ -10,15 +10,17 @@ pub mod table;
 pub mod record;
 mod bad;
 mod source;
+mod pace;
 
 use std::collections::HashSet;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use coracle_client::{ErrorKind, Keyspace, Outcome};
+use coracle_client::{Error, ErrorKind, Keyspace, Outcome};
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesOrdered;
@@ -35,6 +37,7 @@ use crate::state;
 pub use options::{ImportOptions, OnBad};
 
 use bad::BadRecords;
+use pace::Pace;
 use record::{Lifetime, Parsed, Position, Record, Records};
 use source::{Reader, Source, open_source, skip_imported};
 use table::Layout;
@@ -42,11 +45,15 @@ use table::Layout;
 /// Interval between state saves. Bounds the work that a resumed import repeats.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time limit for retrying a record. Long enough for a failover or a rolling restart.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time without any acknowledgement after which an import fails. Long enough for a failover or a
+/// rolling restart.
+const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Backoff after the client's own retries have failed.
 const BACKOFF: Duration = Duration::from_millis(250);
+
+/// Longest backoff, whatever a node asks for. The record holds up the import meanwhile.
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 /// Maximum bytes in flight. Reduces concurrency for large values.
 const BYTES_IN_FLIGHT_MAX: usize = 16 << 20;
@@ -120,6 +127,7 @@ pub async fn run(import: Import, global: &Global, output: &Output) -> Result<(),
         on_bad: if import.skip_bad { OnBad::Keep(import.bad_file) } else { OnBad::Stop },
         limit: import.limit,
         concurrency: import.concurrency.into(),
+        patience: PATIENCE.max(global.timeout.unwrap_or_default()),
     };
     let started = Instant::now();
     let state = import_all(&options, &keyspace, output).await?;
@@ -175,6 +183,7 @@ pub async fn import_all(
         bad,
         failed: false,
         in_flight: InFlight::default(),
+        pace: Arc::new(Pace::new(options.concurrency, options.patience)),
         saved_at: Instant::now(),
         started: Instant::now(),
         progress: output.progress(),
@@ -313,6 +322,7 @@ struct ImportRun<'a> {
     /// Whether a write failed. The next run writes all later records again.
     failed: bool,
     in_flight: InFlight,
+    pace: Arc<Pace>,
     saved_at: Instant,
     started: Instant,
     progress: crate::output::Progress,
@@ -387,10 +397,10 @@ impl ImportRun<'_> {
         self.in_flight.keys.insert(record.key.clone());
         let bytes = record.key.len() + record.value.len();
         self.in_flight.bytes += bytes;
-        let keyspace = self.keyspace.clone();
+        let (keyspace, pace) = (self.keyspace.clone(), self.pace.clone());
         self.in_flight.writes.push_back(Box::pin(async move {
             let key = Some(record.key.clone());
-            let result = put(&keyspace, record, line).await;
+            let result = put(&keyspace, &pace, record, line).await;
             Completed { key, bytes, line, start, end, result }
         }));
         Ok(1)
@@ -438,7 +448,8 @@ impl ImportRun<'_> {
         }
         let (state, started) = (&self.state, self.started);
         self.progress.update(|| {
-            let rate = state.records as f64 / started.elapsed().as_secs_f64().max(0.001);
+            let rate =
+                (state.records - state.earlier) as f64 / started.elapsed().as_secs_f64().max(0.001);
             format!("{}, {} per second", count_of(state.records, "record"), count(rate as u64))
         });
         if self.saved_at.elapsed() >= SAVE_INTERVAL {
@@ -479,9 +490,15 @@ impl ImportRun<'_> {
 }
 
 /// Writes one record. Retrying after an unknown outcome is safe because the value is the same.
-async fn put(keyspace: &Keyspace, record: Record, line: u64) -> Result<RecordStatus, Failure> {
-    let deadline = Instant::now() + RETRY_TIMEOUT;
-    loop {
+async fn put(
+    keyspace: &Keyspace,
+    pace: &Pace,
+    record: Record,
+    line: u64,
+) -> Result<RecordStatus, Failure> {
+    let failed = |error: &Error| Failure::call(format!("write the record on line {line}"), error);
+    let (since, mut last_error) = (tokio::time::Instant::now(), None);
+    while let Some(turn) = pace.turn().await {
         let now_ms = now_ms(keyspace);
         let ttl = match record.lifetime {
             Lifetime::Forever => None,
@@ -495,17 +512,25 @@ async fn put(keyspace: &Keyspace, record: Record, line: u64) -> Result<RecordSta
             call = call.ttl(ttl);
         }
         let Err(error) = call.await else {
+            turn.acknowledged();
             return Ok(RecordStatus::Stored);
         };
         let is_transient = matches!(
             error.kind(),
-            ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::TimedOut
+            ErrorKind::Unavailable
+                | ErrorKind::Overloaded
+                | ErrorKind::TimedOut
+                | ErrorKind::RateLimited
         ) || error.outcome() == Outcome::Unknown;
-        if !is_transient || Instant::now() >= deadline {
-            return Err(Failure::call(format!("write the record on line {line}"), &error));
+        if !is_transient {
+            return Err(failed(&error));
         }
-        tokio::time::sleep(error.retry_after().unwrap_or(BACKOFF)).await;
+        turn.failed(since);
+        tokio::time::sleep(error.retry_after().unwrap_or(BACKOFF).min(BACKOFF_MAX)).await;
+        last_error = Some(error);
     }
+    let untried = || Failure::new(Exit::Unreachable, "the cluster acknowledges no writes");
+    Err(last_error.as_ref().map_or_else(untried, failed))
 }
 
 /// Returns the server time, which determines expiry. The local clock may be wrong.
@@ -518,7 +543,7 @@ fn now_ms(keyspace: &Keyspace) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use coracle_client::testing::FakeCluster;
+    use coracle_client::testing::{FakeCluster, Refusal};
 
     use super::*;
     use crate::args::{RecordFormat, Table};
@@ -533,6 +558,7 @@ mod tests {
             on_bad: OnBad::Stop,
             limit: None,
             concurrency: 1,
+            patience: PATIENCE,
         }
     }
 
@@ -546,13 +572,31 @@ mod tests {
         let write = async |expires_at_ms| {
             let (key, value) = (Bytes::from_static(b"a"), Bytes::from_static(b"1"));
             let lifetime = Lifetime::UntilMs(expires_at_ms);
-            put(&keyspace, Record { key, value, lifetime }, 1).await.expect("a put")
+            let pace = Pace::new(1, PATIENCE);
+            put(&keyspace, &pace, Record { key, value, lifetime }, 1).await.expect("a put")
         };
         assert_eq!(write(now_ms - 1).await, RecordStatus::Expired);
         assert_eq!(write(now_ms + 60_000).await, RecordStatus::Stored);
         let entry = keyspace.get("a").await.expect("a get").expect("the key exists");
         let expires_at_ms = entry.expires_at_ms.expect("the key has an expiry time");
         assert!(expires_at_ms.abs_diff(now_ms + 60_000) < 10_000, "{expires_at_ms}, {now_ms}");
+    }
+
+    #[tokio::test]
+    async fn a_record_outlasts_refusals_while_there_is_patience() {
+        let cluster = FakeCluster::start();
+        let keyspace = cluster.client().await.keyspace("default");
+        let write = async |patience| {
+            let (key, value) = (Bytes::from_static(b"a"), Bytes::from_static(b"1"));
+            let record = Record { key, value, lifetime: Lifetime::Forever };
+            put(&keyspace, &Pace::new(1, patience), record, 1).await
+        };
+        // The client itself does not wait beyond its timeout.
+        let refusal = Refusal::rate_limited(Duration::from_secs(3_600));
+        cluster.refuse(1, refusal.clone());
+        assert_eq!(write(PATIENCE).await, Ok(RecordStatus::Stored));
+        cluster.refuse(1, refusal);
+        assert_eq!(write(Duration::ZERO).await.unwrap_err().exit, Exit::Overloaded);
     }
 
     #[test]

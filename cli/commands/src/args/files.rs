@@ -92,7 +92,7 @@ pub struct Import {
     /// Maximum number of records, including those of earlier runs with --resume
     #[arg(long, value_name = "N")]
     pub limit: Option<u64>,
-    /// Maximum number of writes in flight
+    /// Maximum number of writes in flight; fewer while the cluster is slow
     #[arg(long, value_name = "N", default_value_t = 256, value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub concurrency: u16,
 }

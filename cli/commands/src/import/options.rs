@@ -1,6 +1,7 @@
 //! Defines the options of an import.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use crate::args::{RecordFormat, Table};
 
@@ -23,6 +24,8 @@ pub struct ImportOptions {
     pub limit: Option<u64>,
     /// Maximum number of writes in flight.
     pub concurrency: usize,
+    /// Time without any acknowledgement after which the import fails.
+    pub patience: Duration,
 }
 
 /// Handling of a bad record.

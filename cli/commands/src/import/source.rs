@@ -129,6 +129,7 @@ mod tests {
             on_bad: OnBad::Stop,
             limit: None,
             concurrency: 1,
+            patience: std::time::Duration::ZERO,
         };
         let rows = "a title\n".repeat(table::HEADER_ROWS_MAX);
         for (format, head, enough) in [
