@@ -5,6 +5,7 @@
 //! records which writes were acknowledged. `screen` draws the terminal; `tour` is the script.
 
 mod backups;
+mod patience;
 pub mod ports;
 pub mod process;
 pub mod cluster;

@@ -12,11 +12,9 @@ use tempfile::TempDir;
 
 use crate::failure::{Exit, Failure};
 
+use super::patience::{PATIENCE, patiently};
 use super::ports::{self, Ports};
 use super::process::{NodeProcess, NodeSpec};
-
-/// Startup timeout, sized for a slow machine with slow disks.
-const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Timeout of a graceful stop when data is kept. All nodes stop together, so the last ones have no
 /// target for leadership transfers. Killing them loses nothing.
@@ -27,6 +25,9 @@ const POLL: Duration = Duration::from_millis(50);
 
 /// Timeout of a node status request.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Timeout of a status request to a node that must answer before anything can go on.
+const AWAITED_STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Number of shards, the same as a cluster's default.
 pub const SHARDS: u32 = 16;
@@ -165,7 +166,7 @@ impl LocalCluster {
         mut on_ready: impl FnMut(&Node, Duration),
     ) -> Result<Duration, Failure> {
         let started = Instant::now();
-        let deadline = started + START_TIMEOUT;
+        let deadline = started + PATIENCE;
         for node in &mut self.nodes {
             node.process.start()?;
         }
@@ -181,17 +182,27 @@ impl LocalCluster {
             on_ready(&self.nodes[index], started.elapsed());
         }
         if !initialized {
-            let nodes = self.nodes.len() as u32;
-            let init = Init { nodes, shards: SHARDS, replicas: 3.min(nodes) };
-            let result = self.client.admin().init(init).await;
-            result.map_err(|error| self.call_failure("initialize the cluster", &error))?;
+            patiently(async || self.init().await).await?;
         }
+        let deadline = Instant::now() + PATIENCE;
         self.wait_for_leaders(deadline).await?;
         for index in 0..self.nodes.len() {
             self.nodes[index].id = self.wait_for_status(index, deadline).await?.node.id;
         }
         self.nodes.sort_by_key(|node| node.id);
         Ok(started.elapsed())
+    }
+
+    async fn init(&self) -> Result<(), Failure> {
+        let nodes = self.nodes.len() as u32;
+        let init = Init { nodes, shards: SHARDS, replicas: 3.min(nodes) };
+        match self.client.admin().init(init).await {
+            // An earlier attempt may have succeeded after its timeout.
+            Err(error) if error.reason() != Some("ALREADY_INITIALIZED") => {
+                Err(self.call_failure("initialize the cluster", &error))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Returns a node's index in [`LocalCluster::nodes`].
@@ -215,7 +226,7 @@ impl LocalCluster {
 
     /// Restarts killed nodes concurrently and waits until each responds.
     pub async fn restart(&mut self, indexes: &[usize]) -> Result<(), Failure> {
-        let deadline = Instant::now() + START_TIMEOUT;
+        let deadline = Instant::now() + PATIENCE;
         for index in indexes {
             self.nodes[*index].process.start()?;
         }
@@ -255,14 +266,18 @@ impl LocalCluster {
 
     /// Returns each node's status, in the order of [`LocalCluster::nodes`].
     pub async fn statuses(&self) -> Vec<Option<NodeStatus>> {
+        self.statuses_within(STATUS_TIMEOUT).await
+    }
+
+    async fn statuses_within(&self, timeout: Duration) -> Vec<Option<NodeStatus>> {
         let admin = self.client.admin();
-        join_all(self.nodes.iter().map(|node| status(&admin, node.address()))).await
+        join_all(self.nodes.iter().map(|node| status(&admin, node.address(), timeout))).await
     }
 
     /// Waits until each of a node's replicas reaches the index that its leader had applied at the
     /// time of the call.
     pub async fn wait_caught_up(&self, index: usize, deadline: Instant) -> Result<(), Failure> {
-        let others = self.statuses().await;
+        let others = self.statuses_within(AWAITED_STATUS_TIMEOUT).await;
         let target = |replica: &GroupStatus| {
             let groups = others.iter().flatten().flat_map(|status| &status.groups);
             let applied =
@@ -271,7 +286,7 @@ impl LocalCluster {
         };
         let admin = self.client.admin();
         loop {
-            let status = status(&admin, self.nodes[index].address()).await;
+            let status = status(&admin, self.nodes[index].address(), AWAITED_STATUS_TIMEOUT).await;
             // A leaderless group has no target index, so wait until it has a leader.
             let caught_up = status.is_some_and(|status| {
                 !status.groups.is_empty()
@@ -323,7 +338,7 @@ impl LocalCluster {
         let admin = self.client.admin();
         loop {
             let node = &mut self.nodes[index];
-            if let Some(status) = status(&admin, node.address()).await {
+            if let Some(status) = status(&admin, node.address(), AWAITED_STATUS_TIMEOUT).await {
                 return Ok(status);
             }
             if let Some(why) = node.process.exit_report() {
@@ -342,7 +357,8 @@ impl LocalCluster {
     async fn wait_for_leaders(&self, deadline: Instant) -> Result<(), Failure> {
         loop {
             if let Ok(map) = self.client.admin().map().await {
-                let nodes = self.statuses().await.into_iter().flatten();
+                let nodes =
+                    self.statuses_within(AWAITED_STATUS_TIMEOUT).await.into_iter().flatten();
                 let nodes = nodes.map(|status| (status.node.id, status)).collect();
                 let has_leader =
                     |shard| crate::admin::cluster_state::leader(shard, &nodes).is_some();
@@ -371,8 +387,8 @@ impl LocalCluster {
     }
 }
 
-async fn status(admin: &Admin, address: String) -> Option<NodeStatus> {
-    tokio::time::timeout(STATUS_TIMEOUT, admin.node_status(&address)).await.ok()?.ok()
+async fn status(admin: &Admin, address: String, timeout: Duration) -> Option<NodeStatus> {
+    tokio::time::timeout(timeout, admin.node_status(&address)).await.ok()?.ok()
 }
 
 fn node_specs(spec: &ClusterSpec, dir: &Path, ports: &[Ports]) -> Vec<NodeSpec> {

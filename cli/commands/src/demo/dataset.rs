@@ -59,20 +59,31 @@ impl Dataset {
     /// Loads this machine's package data. If it comes from a command, saves a copy in `dir`.
     pub async fn find(dir: &Path) -> Result<Dataset, Failure> {
         if let Some(path) = std::env::var_os(DATA_ENV_VAR).map(PathBuf::from) {
-            return Dataset::read(&path, format!("{} ({DATA_ENV_VAR})", path.display()));
+            return Dataset::read(
+                &path,
+                format!("{} ({DATA_ENV_VAR})", path.display()),
+                RECORDS_MAX,
+            );
         }
         if let Some(file) = dumpavail(dir).await {
-            let dataset = Dataset::read(&file, "apt-cache dumpavail".to_owned())?;
+            let dataset = Dataset::read(&file, "apt-cache dumpavail".to_owned(), RECORDS_MAX)?;
             if dataset.records.len() >= RECORDS_MIN {
                 return Ok(dataset);
             }
         }
-        Dataset::read(Path::new(DPKG_STATUS), DPKG_STATUS.to_owned()).map_err(|failure| {
-            failure.next(format!("set {DATA_ENV_VAR} to a file of Debian control records"))
-        })
+        Dataset::read(Path::new(DPKG_STATUS), DPKG_STATUS.to_owned(), RECORDS_MAX).map_err(
+            |failure| {
+                failure.next(format!("set {DATA_ENV_VAR} to a file of Debian control records"))
+            },
+        )
     }
 
-    fn read(file: &Path, origin: String) -> Result<Dataset, Failure> {
+    /// Returns the data set that an import of the first `count` records writes.
+    pub fn first(self, count: usize) -> Result<Dataset, Failure> {
+        if count >= self.count { Ok(self) } else { Dataset::read(&self.file, self.origin, count) }
+    }
+
+    fn read(file: &Path, origin: String, count_max: usize) -> Result<Dataset, Failure> {
         let unreadable = |error: std::io::Error| Failure::io("read", file, &error);
         let reader = BufReader::with_capacity(256 << 10, File::open(file).map_err(unreadable)?);
         let parser = Records::new(reader, RecordFormat::Packages, Position::default());
@@ -83,7 +94,7 @@ impl Dataset {
             if let Ok(record) = parsed.map_err(unreadable)?.record {
                 records.insert(record.key, record.value);
                 count += 1;
-                if count == RECORDS_MAX {
+                if count == count_max {
                     break;
                 }
             }
@@ -146,8 +157,9 @@ mod tests {
         let bad = "Package: bad\n\n";
         let text = [&record("a", "old"), bad, &record("b", "b"), &record("a", "new")].concat();
         fs::write(&file, text).unwrap();
-        let dataset = Dataset::read(&file, "test".to_owned()).unwrap();
+        let dataset = Dataset::read(&file, "test".to_owned(), RECORDS_MAX).unwrap();
         assert_eq!((dataset.count, dataset.records.len()), (3, 2));
         assert!(dataset.records[&b"a/1/all"[..]].ends_with(b"Description: new\n"));
+        assert!(dataset.first(2).unwrap().records[&b"a/1/all"[..]].ends_with(b": old\n"));
     }
 }

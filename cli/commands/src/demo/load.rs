@@ -14,6 +14,7 @@ use tokio::time::MissedTickBehavior;
 use crate::failure::{Exit, Failure};
 
 use super::ledger::{KeyId, Ledger, Verdict};
+use super::patience::PATIENCE;
 
 /// Keys per writer. Few enough that they are overwritten often.
 const KEYS_PER_WRITER: usize = 16;
@@ -27,8 +28,8 @@ const BACKOFF: Duration = Duration::from_millis(50);
 /// Keys per request during verification.
 const VERIFY_CHUNK: usize = 256;
 
-/// Timeout of the verification.
-const VERIFY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time for which the verification repeats one request.
+const VERIFY_TIMEOUT: Duration = PATIENCE;
 
 /// Upper bound of the latency histogram in microseconds. Exceeds every timeout.
 const LATENCY_MAX_US: u64 = 120_000_000;
@@ -231,10 +232,10 @@ pub struct Verified {
 /// Checks every key in the ledger with a linearizable read. All writers must have stopped.
 pub async fn verify(client: &Client, keyspace: &str, ledger: &Ledger) -> Result<Verified, Failure> {
     let keyspace = client.keyspace(keyspace);
-    let deadline = Instant::now() + VERIFY_TIMEOUT;
     let mut verified = Verified::default();
     for chunk in ledger.all().chunks(VERIFY_CHUNK) {
         let keys: Vec<_> = chunk.iter().map(|(id, _)| ledger.key(*id)).collect();
+        let deadline = Instant::now() + VERIFY_TIMEOUT;
         let found = loop {
             match keyspace.multi_get(keys.clone()).await {
                 Ok(found) => break found,

@@ -13,10 +13,11 @@ use crate::failure::{Exit, Failure};
 use crate::import::{ImportOptions, OnBad, import_all};
 use crate::output::{Output, count, count_of, duration};
 
-use super::cluster::LocalCluster;
-use super::dataset::{Comparison, Dataset, RECORDS_MAX};
+use super::cluster::{LocalCluster, Node};
+use super::dataset::{Comparison, Dataset, RECORDS_MAX, RECORDS_MIN};
 use super::ledger::{Failover, Ledger, ShardWrites};
 use super::load::{Load, verify};
+use super::patience::{PATIENCE, patiently};
 use super::screen::{Screen, stats_line};
 use super::verdict::{TourResults, WRITES_MIN};
 
@@ -32,17 +33,21 @@ const BEFORE_KILL: Duration = Duration::from_secs(4);
 /// Target number of acknowledged writes: 20% above the required minimum.
 const WRITES_TARGET: u64 = WRITES_MIN + WRITES_MIN / 5;
 
-/// Timeout for all shards of the killed node to accept a write again.
-const FAILOVER_TIMEOUT: Duration = Duration::from_secs(20);
+/// Records of the import's first part, whose duration shows how fast the machine is.
+const RECORDS_FIRST: usize = 2 * RECORDS_MIN;
 
-/// Timeout for the restarted node to catch up.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time for which the import's second part is sized. A slow machine imports fewer records.
+const IMPORT_TIME: Duration = Duration::from_secs(60);
 
-/// Timeout for the load to reach its target.
-const LOAD_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout of a call. The tour checks results, so it waits longer than an application would.
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Maximum wait for a write to be in flight on the busiest leader.
-const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time after which a request is repeated, and a connection given up. On a busy machine, earlier
+/// retries only add to the load. A killed node is noticed by its broken connection.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Longest wait for the nodes' diagnosis, without which the tour goes on.
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Polling interval.
 const POLL: Duration = Duration::from_millis(5);
@@ -57,15 +62,12 @@ pub async fn run(
     output: &Output,
     rate: u32,
 ) -> Result<(), Failure> {
-    let dataset = Dataset::find(cluster.dir()).await?;
-    let mut results = TourResults {
-        imported: import(cluster, screen, output, &dataset).await?,
-        ..TourResults::default()
-    };
+    let (dataset, imported) = import(cluster, screen, output).await?;
+    let mut results = TourResults { imported, ..TourResults::default() };
 
     screen.caption("Load: writers record every acknowledgement and read their own keys back");
     let ledger = Arc::new(Ledger::new(format!("{:08x}", rand::random::<u32>())));
-    let keyspace = cluster.client().keyspace("default");
+    let keyspace = client(cluster.nodes())?.keyspace("default");
     let load = Load::start(vec![keyspace; WRITERS], ledger.clone(), rate);
     let mut monitor = LoadMonitor::new(&load, screen);
     let acknowledged = monitor.until(BEFORE_KILL, |_| false).await;
@@ -83,19 +85,20 @@ pub async fn run(
     screen.caption("Restart the node and wait until it has caught up");
     let restarted = Instant::now();
     cluster.restart(&[victim]).await?;
-    cluster.wait_caught_up(victim, restarted + CATCH_UP_TIMEOUT).await?;
+    cluster.wait_caught_up(victim, Instant::now() + PATIENCE).await?;
     results.caught_up = restarted.elapsed();
     let name = cluster.nodes()[victim].name();
     screen.event(&format!("{name} is back, caught up after {}", duration(results.caught_up)));
 
-    monitor.until(LOAD_TIMEOUT, |ledger| ledger.acknowledgements() >= WRITES_TARGET).await;
+    monitor.until_acknowledged(WRITES_TARGET).await;
+    mention_starvation(cluster, screen).await;
     results.lost_under_load = monitor.lost;
     load.finish().await;
 
     screen.caption("Read every acknowledged write back, linearizably, and compare with the ledger");
-    let reader = client(cluster, victim)?;
+    let reader = client(&cluster.nodes()[victim..=victim])?;
     results.verified = verify(&reader, "default", &ledger).await?;
-    results.imported_after = dataset.compare(&reader.keyspace(KEYSPACE)).await?;
+    results.imported_after = compare(&dataset, &reader).await?;
     screen.event(&format!(
         "{} acknowledged writes and {} read",
         count(results.verified.acknowledged),
@@ -110,29 +113,34 @@ pub async fn run(
     }
 }
 
-/// Imports the data through one node, and reads it back through another.
+/// Imports the data through one node, and reads it back through another. Returns the part that was
+/// imported, and its comparison.
 async fn import(
     cluster: &LocalCluster,
     screen: &Screen<'_>,
     output: &Output,
-    dataset: &Dataset,
-) -> Result<Comparison, Failure> {
+) -> Result<(Dataset, Comparison), Failure> {
+    let dataset = Dataset::find(cluster.dir()).await?;
     screen.caption("Import a real data set, one record per package");
-    let writer = client(cluster, 0)?;
-    let created = writer.admin().create_keyspace(NewKeyspace::new(KEYSPACE)).await;
-    created.map_err(|error| Failure::call("create the keyspace", &error))?;
-    let options = ImportOptions {
+    let writer = client(&cluster.nodes()[..1])?;
+    patiently(async || create_keyspace(&writer).await).await?;
+    let scratch = tempfile::tempdir_in(cluster.dir());
+    let scratch = scratch.map_err(|error| Failure::io("write in", cluster.dir(), &error))?;
+    let options = |limit: usize| ImportOptions {
         file: dataset.file.clone(),
         format: Some(RecordFormat::Packages),
         table: Table::default(),
-        resume: None,
+        resume: Some(scratch.path().join("import.state")),
         origin: String::new(),
         on_bad: OnBad::Skip,
-        limit: Some(RECORDS_MAX as u64),
+        limit: Some(limit as u64),
         concurrency: 256,
+        patience: PATIENCE,
     };
-    let started = Instant::now();
-    let imported = import_all(&options, &writer.keyspace(KEYSPACE), output).await?;
+    let (keyspace, started) = (writer.keyspace(KEYSPACE), Instant::now());
+    import_all(&options(RECORDS_FIRST), &keyspace, output).await?;
+    let records = records_in_all(started.elapsed());
+    let imported = import_all(&options(records), &keyspace, output).await?;
     screen.event(&format!(
         "{} from {} imported through {} in {}",
         count_of(imported.records, "record"),
@@ -140,9 +148,11 @@ async fn import(
         cluster.nodes()[0].name(),
         duration(started.elapsed())
     ));
+    mention_starvation(cluster, screen).await;
+    let dataset = dataset.first(records)?;
     let other = cluster.nodes().len() - 1;
     let started = Instant::now();
-    let comparison = dataset.compare(&client(cluster, other)?.keyspace(KEYSPACE)).await?;
+    let comparison = compare(&dataset, &client(&cluster.nodes()[other..])?).await?;
     screen.event(&format!(
         "{} read back through {} in {}, all identical byte for byte: {}",
         count(comparison.equal),
@@ -150,15 +160,46 @@ async fn import(
         duration(started.elapsed()),
         if comparison.mismatch_count == 0 { "yes" } else { "NO" }
     ));
-    Ok(comparison)
+    Ok((dataset, comparison))
 }
 
-/// Creates a client seeded with a single node.
-fn client(cluster: &LocalCluster, at: usize) -> Result<Client, Failure> {
-    let node = &cluster.nodes()[at];
-    let builder = Client::builder().seeds([node.address()]).name("coracle-tour");
+/// Returns how many records to import in all, if the first part took this long.
+fn records_in_all(first_part: Duration) -> usize {
+    let parts = 1.0 + IMPORT_TIME.div_duration_f64(first_part);
+    ((RECORDS_FIRST as f64 * parts) as usize).min(RECORDS_MAX)
+}
+
+async fn create_keyspace(client: &Client) -> Result<(), Failure> {
+    let created = client.admin().create_keyspace(NewKeyspace::new(KEYSPACE)).await;
+    created.map(drop).map_err(|error| Failure::call("create the keyspace", &error))
+}
+
+/// Compares the records in the cluster with the data set.
+async fn compare(dataset: &Dataset, client: &Client) -> Result<Comparison, Failure> {
+    let keyspace = client.keyspace(KEYSPACE);
+    patiently(async || dataset.compare(&keyspace).await).await
+}
+
+/// Tells the user if the nodes lack processor time, which explains the tour's times.
+async fn mention_starvation(cluster: &LocalCluster, screen: &Screen<'_>) {
+    let Some(node) = cluster.nodes().iter().find(|node| node.is_started()) else { return };
+    let (admin, address) = (cluster.client().admin().diagnosis(), node.address());
+    let asked = tokio::time::timeout(DIAGNOSIS_TIMEOUT, admin.diagnose(&address)).await;
+    let Ok(Ok(diagnosis)) = asked else { return };
+    let causes = diagnosis.findings.iter();
+    let mut findings = causes.flat_map(|cause| std::iter::once(cause).chain(&cause.consequences));
+    if findings.any(|finding| finding.problem == "cpu_starved") {
+        screen.event("coracle doctor finds cpu_starved: this machine is busy, so the tour is slow");
+    }
+}
+
+/// Creates a client with these nodes as seeds.
+fn client(seeds: &[Node]) -> Result<Client, Failure> {
+    let builder = Client::builder().seeds(seeds.iter().map(Node::address)).name("coracle-tour");
     builder
-        .operation_timeout(crate::context::TIMEOUT_DEFAULT)
+        .operation_timeout(CALL_TIMEOUT)
+        .attempt_timeout(ATTEMPT_TIMEOUT)
+        .connect_timeout(ATTEMPT_TIMEOUT)
         .connect_lazy()
         .map_err(|error| Failure::call("create a client", &error))
 }
@@ -178,7 +219,7 @@ async fn kill(
     ledger: &Ledger,
     screen: &Screen<'_>,
 ) -> Result<(usize, usize), Failure> {
-    let deadline = Instant::now() + KILL_TIMEOUT;
+    let deadline = Instant::now() + PATIENCE;
     loop {
         if let Some((node, led)) = busiest(ledger) {
             let at = cluster.find(node)?;
@@ -214,7 +255,7 @@ async fn watch_failover(
     let done = |ledger: &Ledger| {
         ledger.failover().is_some_and(|failover| failover.first_writes.len() == failover.led.len())
     };
-    monitor.until(FAILOVER_TIMEOUT, done).await;
+    monitor.until(PATIENCE, done).await;
     let failover = ledger.failover().expect("the kill started failover tracking");
     let (first, last) =
         (failover.first_writes.values().min(), failover.first_writes.values().max());
@@ -258,10 +299,33 @@ impl<'a> LoadMonitor<'a> {
         ledger.acknowledgements()
     }
 
+    /// Waits for `target` acknowledged writes, for as long as their number rises.
+    async fn until_acknowledged(&mut self, target: u64) {
+        let mut before = self.load.ledger().acknowledgements();
+        loop {
+            let now = self.until(PATIENCE, |ledger| ledger.acknowledgements() >= target).await;
+            if now >= target || now == before {
+                return;
+            }
+            before = now;
+        }
+    }
+
     fn show(&mut self) {
         self.shown_at = Instant::now();
         let stats = self.load.take_stats();
         self.lost += stats.lost;
         self.screen.line(&stats_line(&stats));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_machine_imports_fewer_records_but_enough() {
+        let records = [0, 5, 30, 120].map(|seconds| records_in_all(Duration::from_secs(seconds)));
+        assert_eq!(records, [RECORDS_MAX, RECORDS_MAX, 6_000, 3_000]);
     }
 }
