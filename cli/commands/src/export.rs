@@ -4,6 +4,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{BufWriter, Seek, SeekFrom, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -181,8 +182,8 @@ pub(crate) fn choose_format(
     output: &Output,
 ) -> Result<RecordFormat, Failure> {
     let format = requested.unwrap_or_else(|| format_of(file));
-    if matches!(format, RecordFormat::Packages | RecordFormat::Csv) {
-        let text = "csv and packages can only be imported; export as ndjson or tsv";
+    if !matches!(format, RecordFormat::Ndjson | RecordFormat::Tsv) {
+        let text = "this format can only be imported; export as ndjson or tsv";
         return Err(Failure::usage(text));
     }
     if requested.is_none()
@@ -324,7 +325,9 @@ fn load_state(
 fn open(path: &Path, bytes: u64) -> Result<BufWriter<File>, Failure> {
     let failed = |error: std::io::Error| Failure::io("write", path, &error);
     let mut options = OpenOptions::new();
-    let mut file = options.write(true).create(true).truncate(false).open(path).map_err(failed)?;
+    // The records may be private. A replaced file passes its permissions on when it is complete.
+    options.write(true).create(true).truncate(false).mode(0o600);
+    let mut file = options.open(path).map_err(failed)?;
     let metadata = file.metadata().map_err(failed)?;
     // Pipes and devices have no length to check or truncate.
     if metadata.is_file() {
@@ -405,6 +408,15 @@ fn summary(current: &ExportState, output: &Output, is_stdout: bool) -> Result<()
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_new_export_is_private() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, output) = (dir.path().join("a.ndjson"), Output::new(&Global::default()));
+        Sink::create(&path, &output).unwrap().finish().unwrap();
+        let mode = std::os::unix::fs::MetadataExt::mode(&path.metadata().unwrap());
+        assert_eq!(mode & 0o077, 0);
+    }
 
     #[test]
     fn spreadsheet_extensions_are_detected() {

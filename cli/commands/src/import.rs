@@ -1,16 +1,25 @@
 //! Implements `coracle import`: writes a file's records concurrently, in file order per key, and
 //! can resume. `source` opens the file, `table` detects its format, `record` parses it, `pace`
-//! adapts the writes to the cluster, and `state` saves progress.
+//! adapts the writes to the cluster, and `state` saves progress. `json_list`, `dynamodb` and
+//! `redis` parse the dumps of other stores.
 //!
 //! The saved position advances only when all earlier records are acknowledged, so a resumed import
 //! misses nothing. It may write some records again, which is harmless.
 
 mod options;
+mod json_head;
+mod redis_row;
 pub mod table;
 pub mod record;
+mod json_list;
+mod dynamodb;
+mod redis;
 mod bad;
 mod source;
 mod pace;
+mod repeats;
+#[cfg(test)]
+mod dump_tests;
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -35,11 +44,14 @@ use crate::output::{Output, count, count_of};
 use crate::state;
 
 pub use options::{ImportOptions, OnBad};
+pub use repeats::Repeats;
 
 use bad::BadRecords;
+use dynamodb::Attributes;
 use pace::Pace;
-use record::{Lifetime, Parsed, Position, Record, Records};
-use source::{Reader, Source, open_source, skip_imported};
+use record::{Lifetime, Parsed, Position, Record};
+use repeats::SeenKeys;
+use source::{Input, Source, open_source, records, skip_imported};
 use table::Layout;
 
 /// Interval between state saves. Bounds the work that a resumed import repeats.
@@ -94,6 +106,9 @@ pub struct ImportState {
     /// Records written by earlier runs.
     #[serde(skip)]
     pub earlier: u64,
+    /// The repeated keys of this run.
+    #[serde(skip)]
+    pub repeats: Repeats,
 }
 
 #[derive(Serialize)]
@@ -101,6 +116,7 @@ struct Summary {
     records: u64,
     skipped: u64,
     expired: u64,
+    repeated: u64,
     #[serde(rename = "badFile", skip_serializing_if = "Option::is_none")]
     bad_file: Option<PathBuf>,
     seconds: f64,
@@ -132,24 +148,46 @@ pub async fn run(import: Import, global: &Global, output: &Output) -> Result<(),
     let started = Instant::now();
     let state = import_all(&options, &keyspace, output).await?;
     let seconds = started.elapsed().as_secs_f64();
-    let ImportState { records, skipped, expired, earlier, bad_file, .. } = state;
-    let view = Summary { records, skipped, expired, bad_file, seconds };
-    output.item("Import", &view, || {
-        let mut text = format!("{} in keyspace {}", count_of(records, "record"), keyspace.name());
-        for (number, what) in [
-            (earlier, format!("{} of them by earlier runs", count(earlier))),
-            (skipped, format!("{} skipped", count_of(skipped, "bad record"))),
-            (expired, format!("{} skipped", count_of(expired, "expired record"))),
-        ] {
-            if number > 0 {
-                text.push_str(&format!(", {what}"));
-            }
+    let ImportState { records, skipped, expired, repeats, .. } = state;
+    let (repeated, bad_file) = (repeats.records, state.bad_file.clone());
+    let view = Summary { records, skipped, expired, repeated, bad_file, seconds };
+    output.item("Import", &view, || describe(&state, keyspace.name()))?;
+    verdict(&state)
+}
+
+/// Formats the result of an import.
+fn describe(state: &ImportState, keyspace: &str) -> String {
+    let ImportState { records, skipped, expired, earlier, repeats, .. } = *state;
+    let repeated = format!(
+        "{}{} of them with a repeated key (first on line {})",
+        if repeats.is_partial { "at least " } else { "" },
+        count(repeats.records),
+        repeats.first_line
+    );
+    let mut text = format!("{} in keyspace {keyspace}", count_of(records, "record"));
+    for (number, what) in [
+        (earlier, format!("{} of them by earlier runs", count(earlier))),
+        (repeats.records, repeated),
+        (skipped, format!("{} skipped", count_of(skipped, "bad record"))),
+        (expired, format!("{} skipped", count_of(expired, "expired record"))),
+    ] {
+        if number > 0 {
+            text.push_str(&format!(", {what}"));
         }
-        if let Some(path) = &view.bad_file {
-            text.push_str(&format!("; bad records saved to {}", path.display()));
-        }
-        text
-    })
+    }
+    if let Some(path) = &state.bad_file {
+        text.push_str(&format!("; bad records saved to {}", path.display()));
+    }
+    text
+}
+
+/// Fails an import that found only bad records, which means that it misread the file.
+fn verdict(state: &ImportState) -> Result<(), Failure> {
+    if state.skipped == 0 || state.records + state.expired > 0 {
+        return Ok(());
+    }
+    Err(Failure::failed(format!("every record of {} is bad", state.file))
+        .next("check --format and the columns; coracle import --help lists the formats"))
 }
 
 /// Writes all records after the saved position. Returns when all are acknowledged.
@@ -159,22 +197,23 @@ pub async fn import_all(
     output: &Output,
 ) -> Result<ImportState, Failure> {
     let owned = options.clone();
-    let Source { reader, layout, title_warning: title, spool } =
+    let Source { reader, layout, attributes, warning, spool } =
         run_blocking(move || open_source(&owned)).await??;
-    if let Some(title) = title {
-        output.note(&format!("{}: {title}", options.file.display()));
+    if let Some(warning) = warning {
+        output.note(&format!("{}: {warning}", options.file.display()));
     }
-    let (stored, fresh) = load_state(options, layout, keyspace.name())?;
+    let format = attributes.as_ref().map_or_else(|| layout.name(), Attributes::name);
+    let (stored, fresh) = load_state(options, format, keyspace.name())?;
     let (file, position) = (options.file.clone(), stored.position);
     let (reader, is_unchanged) =
-        run_blocking(move || skip_imported(reader, &file, position)).await??;
+        run_blocking(move || skip_imported(reader, &file, position, layout.format)).await??;
     let initial = if is_unchanged { stored } else { fresh };
     if !is_unchanged {
         let file = options.file.display();
         output.note(&format!("{file} changed since the last import: starting over"));
     }
     let bad = open_bad_records(options, &initial, layout, spool)?;
-    let input = read_ahead(Records::new(reader, layout, initial.position))?;
+    let input = read_ahead(records(reader, layout, attributes, initial.position))?;
     let mut run = ImportRun {
         options,
         keyspace,
@@ -184,6 +223,7 @@ pub async fn import_all(
         failed: false,
         in_flight: InFlight::default(),
         pace: Arc::new(Pace::new(options.concurrency, options.patience)),
+        seen: SeenKeys::default(),
         saved_at: Instant::now(),
         started: Instant::now(),
         progress: output.progress(),
@@ -220,13 +260,13 @@ fn open_bad_records(
 /// Returns the saved state, validated against the current options, and an initial state.
 fn load_state(
     options: &ImportOptions,
-    layout: Layout,
+    format: String,
     keyspace: &str,
 ) -> Result<(ImportState, ImportState), Failure> {
     let fresh = ImportState {
         file: options.file.display().to_string(),
         keyspace: keyspace.to_owned(),
-        format: layout.name(),
+        format,
         origin: options.origin.clone(),
         ..ImportState::default()
     };
@@ -271,7 +311,7 @@ async fn run_blocking<T: Send + 'static>(
 }
 
 /// Parses records on a separate thread, ahead of the writes.
-fn read_ahead(records: Records<Reader>) -> Result<mpsc::Receiver<io::Result<Parsed>>, Failure> {
+fn read_ahead(records: Input) -> Result<mpsc::Receiver<io::Result<Parsed>>, Failure> {
     let (tx, rx) = mpsc::channel(READ_AHEAD);
     spawn_detached(move || {
         for parsed in records {
@@ -323,6 +363,7 @@ struct ImportRun<'a> {
     failed: bool,
     in_flight: InFlight,
     pace: Arc<Pace>,
+    seen: SeenKeys,
     saved_at: Instant,
     started: Instant,
     progress: crate::output::Progress,
@@ -432,7 +473,11 @@ impl ImportRun<'_> {
             Ok(status) => status,
         };
         match status {
-            RecordStatus::Stored => self.state.records += 1,
+            RecordStatus::Stored => {
+                self.state.records += 1;
+                let key = completed.key.unwrap_or_default();
+                self.seen.add(&key, completed.line, &mut self.state.repeats);
+            }
             RecordStatus::Expired => self.state.expired += 1,
             RecordStatus::Bad => {
                 self.state.skipped += 1;
@@ -502,6 +547,7 @@ async fn put(
         let now_ms = now_ms(keyspace);
         let ttl = match record.lifetime {
             Lifetime::Forever => None,
+            Lifetime::Over => return Ok(RecordStatus::Expired),
             Lifetime::For(ttl) => Some(ttl),
             // The record expired after the export, so it must not reappear.
             Lifetime::UntilMs(ms) if ms <= now_ms => return Ok(RecordStatus::Expired),
@@ -546,7 +592,7 @@ mod tests {
     use coracle_client::testing::{FakeCluster, Refusal};
 
     use super::*;
-    use crate::args::{RecordFormat, Table};
+    use crate::args::Table;
 
     fn options(file: &str, resume: &Path) -> ImportOptions {
         ImportOptions {
@@ -604,7 +650,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
         let load_state = |file: &str, keyspace: &str| {
-            load_state(&options(file, &path), RecordFormat::Tsv.into(), keyspace)
+            load_state(&options(file, &path), "tsv".to_owned(), keyspace)
         };
         let (initial, _) = load_state("a.tsv", "default").unwrap();
         assert_eq!(initial.position, Position::default());

@@ -1,8 +1,9 @@
 //! Loads and atomically saves the state files that commands keep between runs, such as import
 //! progress and session marks. Also identifies the keyspace that a state file belongs to.
 
-use std::fs::{self, File};
+use std::fs::{self, OpenOptions};
 use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use coracle_client::Client;
@@ -31,7 +32,13 @@ pub fn save<T: Serialize>(path: &Path, state: &T) -> Result<(), Failure> {
     let mut temp = path.as_os_str().to_owned();
     temp.push(".new");
     let write = || -> std::io::Result<()> {
-        let mut file = File::create(&temp)?;
+        // A state may contain keys, so a new file is private.
+        let mut options = OpenOptions::new();
+        let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&temp)?;
+        if let Ok(old) = fs::metadata(path) {
+            // Some file systems have no permissions.
+            let _ = file.set_permissions(old.permissions());
+        }
         file.write_all(&text)?;
         file.sync_all()?;
         fs::rename(&temp, path)

@@ -18,6 +18,14 @@ pub enum RecordFormat {
     Csv,
     /// Debian control records, keyed by package/version/architecture (import only)
     Packages,
+    /// Output of etcdctl get -w json (import only)
+    Etcd,
+    /// Output of consul kv export (import only)
+    Consul,
+    /// Export of a table in DynamoDB JSON; needs --key-column (import only)
+    Dynamodb,
+    /// Key, value and expiry time per line, from redis-cli --csv (import only)
+    Redis,
 }
 
 /// A column of a table.
@@ -35,10 +43,13 @@ pub struct Table {
     /// Key column, by name or number (default: key, or 1 for tsv)
     #[arg(long, value_name = "COLUMN", value_parser = parse_column)]
     pub key_column: Option<Column>,
+    /// Sort key of a DynamoDB table, appended to the key after a /
+    #[arg(long, value_name = "NAME")]
+    pub sort_column: Option<String>,
     /// Value column, by name or number (default: value, or 2 for tsv)
     #[arg(long, value_name = "COLUMN", value_parser = parse_column)]
     pub value_column: Option<Column>,
-    /// Column with the expiry time, in milliseconds since 1970
+    /// Column with the expiry time, in milliseconds since 1970 (seconds for dynamodb)
     #[arg(long, value_name = "COLUMN", value_parser = parse_column)]
     pub expires_column: Option<Column>,
     /// Skip the first row when columns are selected by number

@@ -160,7 +160,7 @@ impl BadRecords {
             true => options.append(true),
             false => options.write(true).truncate(true),
         };
-        let file = options.create(true).open(path).map_err(unwritable)?;
+        let file = options.create(true).mode(0o600).open(path).map_err(unwritable)?;
         if !append {
             self.copy_header(&file).map_err(unwritable)?;
         }

@@ -45,6 +45,8 @@ pub enum Lifetime {
     For(Duration),
     /// Absolute expiry time, in milliseconds since 1970.
     UntilMs(u64),
+    /// Expired before it could be exported.
+    Over,
 }
 
 impl Lifetime {
@@ -97,10 +99,14 @@ impl Position {
     }
 }
 
+/// A parser for a format with one record per line.
+type LineParser = Box<dyn Fn(&[u8]) -> Result<Record, String> + Send>;
+
 /// An iterator over a file's records. Skips empty lines.
 pub struct Records<R> {
     reader: R,
     layout: Layout,
+    parse_line: LineParser,
     position: Position,
     line: Vec<u8>,
     /// The raw continuation lines of the current multi-line row.
@@ -128,12 +134,21 @@ impl<R: BufRead> Records<R> {
         Records {
             reader,
             layout,
+            parse_line: Box::new(parse_ndjson),
             position,
             line: Vec::new(),
             continued: None,
             has_warned: false,
             pushback,
         }
+    }
+
+    /// Parses each line with `parse` instead of as `ndjson`.
+    pub(super) fn parsed_by(
+        self,
+        parse: impl Fn(&[u8]) -> Result<Record, String> + Send + 'static,
+    ) -> Records<R> {
+        Records { parse_line: Box::new(parse), ..self }
     }
 
     /// Reads the next line into the buffer.
@@ -192,7 +207,7 @@ impl<R: BufRead> Records<R> {
                 Line::End => return Ok(None),
                 Line::TooLong => Err(too_long()),
                 Line::Complete if self.line.iter().all(u8::is_ascii_whitespace) => continue,
-                Line::Complete => parse_ndjson(&self.line),
+                Line::Complete => (self.parse_line)(&self.line),
             };
             return Ok(Some(Parsed { line, start, end: self.position, record, warning: None }));
         }
@@ -308,14 +323,15 @@ impl<R: BufRead> Iterator for Records<R> {
     fn next(&mut self) -> Option<io::Result<Parsed>> {
         match self.layout.format {
             RecordFormat::Packages => self.next_package(),
-            RecordFormat::Ndjson => self.next_line_record(),
             RecordFormat::Csv | RecordFormat::Tsv => self.next_row(),
+            _ => self.next_line_record(),
         }
         .transpose()
     }
 }
 
-fn too_long() -> String {
+/// Returns the error for a record beyond [`RECORD_BYTES_MAX`].
+pub(super) fn too_long() -> String {
     format!("the record is longer than {} MiB", RECORD_BYTES_MAX >> 20)
 }
 
@@ -460,7 +476,7 @@ pub fn write(format: RecordFormat, key: &[u8], value: &[u8], expires_at_ms: Opti
             let expires = expires_at_ms.map(|ms| format!("\t{ms}")).unwrap_or_default();
             format!("{}\t{}{expires}\n", escape(key), escape(value))
         }
-        RecordFormat::Ndjson | RecordFormat::Packages | RecordFormat::Csv => {
+        _ => {
             let line = Line { key: Text::of(key), value: Text::of(value), expires_at_ms };
             let json = serde_json::to_string(&line).expect("strings and a number always serialize");
             format!("{json}\n")

@@ -8,14 +8,20 @@ use crate::args::{RecordFormat, Table};
 use crate::failure::Failure;
 
 use super::bad::Spool;
+use super::dynamodb::Attributes;
+use super::json_list::JsonList;
 use super::options::{ImportOptions, OnBad};
-use super::record::Position;
+use super::record::{Parsed, Position, Records};
+use super::redis;
 use super::table::{self, Layout};
 
 /// Size of the read buffer, and of the prefix used for format detection.
 const HEAD_BYTES: usize = 256 << 10;
 
 pub(super) type Reader = Box<dyn BufRead + Send>;
+
+/// The records of an input.
+pub(super) type Input = Box<dyn Iterator<Item = io::Result<Parsed>> + Send>;
 
 /// Returns whether the input is a regular file, which can be read again.
 fn is_file(path: &Path) -> bool {
@@ -34,8 +40,10 @@ fn open(path: &Path) -> Result<Reader, Failure> {
 pub(super) struct Source {
     pub(super) reader: Reader,
     pub(super) layout: Layout,
-    /// A warning if the first record looks like a title or header.
-    pub(super) title_warning: Option<String>,
+    /// The attributes to read, if the input is from DynamoDB.
+    pub(super) attributes: Option<Attributes>,
+    /// A warning if the first lines look like a title, or like another format.
+    pub(super) warning: Option<String>,
     /// The spool file, if the input is a pipe and bad records are saved.
     pub(super) spool: Option<File>,
 }
@@ -61,12 +69,42 @@ pub(super) fn open_source(options: &ImportOptions) -> Result<Source, Failure> {
         head.extend_from_slice(available);
         reader.consume(used);
     }
-    let layout = table::detect_layout(&head, path, options.format, &options.table)
-        .map_err(|why| Failure::failed(format!("cannot import {}: {why}", path.display())))?;
-    let is_tsv = layout.format == RecordFormat::Tsv && !layout.explicit_columns;
-    let title_warning = is_tsv.then(|| table::title_warning(&head)).flatten();
+    let refused = |why| Failure::failed(format!("cannot import {}: {why}", path.display()));
+    let layout =
+        table::detect_layout(&head, path, options.format, &options.table).map_err(refused)?;
+    let first_line = head.split(|byte| *byte == b'\n').next().unwrap_or_default();
+    let is_dynamodb = layout.format == RecordFormat::Dynamodb;
+    let attributes = is_dynamodb.then(|| Attributes::of(&options.table, first_line));
+    let attributes = attributes.transpose().map_err(refused)?;
+    let warning = match layout.format {
+        RecordFormat::Tsv if !layout.explicit_columns => table::title_warning(&head),
+        RecordFormat::Csv if head.contains(&b'\\') && table::is_from_redis(&head) => Some(
+            "backslashes are read as they are; if the file is from redis-cli, pass --format redis \
+             and no columns"
+                .to_owned(),
+        ),
+        _ => None,
+    };
     let reader = Box::new(io::Cursor::new(head).chain(reader));
-    Ok(Source { reader, layout, title_warning, spool })
+    Ok(Source { reader, layout, attributes, warning, spool })
+}
+
+/// Returns the records from `position` on, where `reader` must be.
+pub(super) fn records(
+    reader: Reader,
+    layout: Layout,
+    attributes: Option<Attributes>,
+    position: Position,
+) -> Input {
+    if matches!(layout.format, RecordFormat::Etcd | RecordFormat::Consul) {
+        return Box::new(JsonList::new(reader, layout, position));
+    }
+    let records = Records::new(reader, layout, position);
+    Box::new(match attributes {
+        Some(attributes) => records.parsed_by(move |line| attributes.parse(line)),
+        None if layout.format == RecordFormat::Redis => records.parsed_by(redis::parse),
+        None => records,
+    })
 }
 
 /// Returns whether `head` suffices to detect the layout. A header may follow several rows, but
@@ -76,8 +114,9 @@ fn can_detect_layout(head: &[u8], options: &ImportOptions) -> bool {
     let is_plain = match options.format {
         Some(RecordFormat::Csv) => false,
         Some(RecordFormat::Tsv) => options.table == Table::default(),
-        Some(RecordFormat::Ndjson | RecordFormat::Packages) => true,
-        None => text.starts_with(b"{"),
+        Some(_) => true,
+        // Indented JSON shows its kind only in later lines.
+        None => text.starts_with(b"{") && !matches!(text.get(1), Some(b'\r' | b'\n')),
     };
     let rows = if is_plain { 1 } else { table::HEADER_ROWS_MAX };
     head.iter().filter(|byte| **byte == b'\n').count() >= rows
@@ -89,6 +128,7 @@ pub(super) fn skip_imported(
     mut reader: Reader,
     path: &Path,
     target: Position,
+    format: RecordFormat,
 ) -> Result<(Reader, bool), Failure> {
     let mut skipped = Position::default();
     let mut last = b'\n';
@@ -103,7 +143,9 @@ pub(super) fn skip_imported(
         reader.consume(used);
     }
     // An unterminated last line may have grown since.
-    let has_grown = last != b'\n' && !reader.fill_buf().map_err(unreadable)?.is_empty();
+    let ends_at_lines = !matches!(format, RecordFormat::Etcd | RecordFormat::Consul);
+    let has_grown =
+        ends_at_lines && last != b'\n' && !reader.fill_buf().map_err(unreadable)?.is_empty();
     if (skipped.offset, skipped.crc) == (target.offset, target.crc) && !has_grown {
         return Ok((reader, true));
     }
@@ -157,7 +199,7 @@ mod tests {
             let mut target = Position::default();
             target.advance(skipped);
             let (mut reader, is_unchanged) =
-                skip_imported(open(&path).unwrap(), &path, target).unwrap();
+                skip_imported(open(&path).unwrap(), &path, target, RecordFormat::Tsv).unwrap();
             let mut rest = String::new();
             reader.read_to_string(&mut rest).unwrap();
             (rest, is_unchanged)

@@ -6,6 +6,8 @@ use std::path::Path;
 use crate::args::{Column, RecordFormat, Table};
 use crate::encoding::escape;
 
+use super::{json_head, redis_row};
+
 /// The byte order mark that some programs prepend to UTF-8.
 pub const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
@@ -38,6 +40,8 @@ pub struct Layout {
     pub explicit_format: bool,
     /// The file has a byte order mark or Windows line ends, so it is not an export.
     pub is_from_windows: bool,
+    /// Whether the records are the objects of a JSON list.
+    pub is_list: bool,
 }
 
 impl From<RecordFormat> for Layout {
@@ -52,6 +56,7 @@ impl From<RecordFormat> for Layout {
             explicit_columns: false,
             explicit_format: true,
             is_from_windows: false,
+            is_list: false,
         }
     }
 }
@@ -82,9 +87,12 @@ pub fn detect_layout(
     let explicit_format = format.is_some();
     let format = match format {
         Some(format) => format,
+        None if *table == Table::default() && is_from_redis(text) => RecordFormat::Redis,
         None => format_of(name, text)?,
     };
     let layout = match format {
+        RecordFormat::Dynamodb => Ok(format.into()),
+        _ if table.sort_column.is_some() => Err("--sort-column is only for dynamodb".to_owned()),
         RecordFormat::Tsv if table.delimiter.is_some() => {
             Err("tsv is always tab-separated: --delimiter requires --format csv".to_owned())
         }
@@ -98,7 +106,16 @@ pub fn detect_layout(
         )),
     };
     let is_from_windows = head.starts_with(BYTE_ORDER_MARK) || head.contains(&b'\r');
-    layout.map(|layout| Layout { explicit_format, is_from_windows, ..layout })
+    let is_list = json_head::is_list(text);
+    layout.map(|layout| Layout { explicit_format, is_from_windows, is_list, ..layout })
+}
+
+/// Returns whether the first lines are rows of `redis-cli --csv`.
+pub fn is_from_redis(text: &[u8]) -> bool {
+    // The last line may be cut off.
+    let whole = text.iter().rposition(|byte| *byte == b'\n').map_or(text, |end| &text[..end]);
+    let lines = whole.split(|byte| *byte == b'\n').take(HEADER_ROWS_MAX);
+    redis_row::is_dump(lines.map(<[u8]>::trim_ascii))
 }
 
 /// Returns whether to read TSV in spreadsheet style, with quoting and without escapes. Selecting
@@ -131,6 +148,10 @@ fn format_of(name: &Path, text: &[u8]) -> Result<RecordFormat, String> {
     let lines = || text.split(|byte| *byte == b'\n').take(HEADER_ROWS_MAX).map(<[u8]>::trim_ascii);
     let any_has = |bytes: &[u8]| lines().any(|line| line.iter().any(|byte| bytes.contains(byte)));
     let is_json = lines().any(|line| matches!(line.first(), Some(b'{' | b'[')));
+    // The first key of an export may be any JSON.
+    if let Some(format) = json_head::format_of(text).filter(|_| extension != "tsv") {
+        return Ok(format);
+    }
     match extension.as_str() {
         // The first release exports NDJSON to a name that ends in `.TSV`.
         "tsv" if text.starts_with(b"{\"key\":") && !text.contains(&b'\t') => {

@@ -1,0 +1,141 @@
+//! Parses the lines of a DynamoDB export in the format `DYNAMODB_JSON`, each of which is one item.
+//!
+//! The export does not say which attributes are the table's key, so flags name them.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::args::{Column, Encoding, Table};
+use crate::encoding::{decode, escape};
+
+use super::record::{Lifetime, Record};
+
+/// The attributes that make a record.
+#[derive(Clone, Debug)]
+pub(super) struct Attributes {
+    key: String,
+    sort: Option<String>,
+    /// `None` stores the whole item.
+    value: Option<String>,
+    expires: Option<String>,
+}
+
+type Item = BTreeMap<String, Attribute>;
+
+#[derive(Deserialize)]
+struct Line {
+    #[serde(rename = "Item")]
+    item: Item,
+}
+
+/// A value with its type. Numbers are text, because they have up to 38 digits. Bytes are base64.
+#[derive(Deserialize)]
+enum Attribute {
+    S(String),
+    N(String),
+    B(String),
+    #[serde(rename = "BOOL")]
+    Bool(bool),
+    #[serde(rename = "NULL")]
+    Null(serde::de::IgnoredAny),
+    M(Item),
+    L(Vec<Attribute>),
+    #[serde(rename = "SS", alias = "BS")]
+    Texts(Vec<String>),
+    #[serde(rename = "NS")]
+    Numbers(Vec<String>),
+}
+
+impl Attributes {
+    /// Takes the names from the flags. `first_line` of the file helps to choose them.
+    pub(super) fn of(table: &Table, first_line: &[u8]) -> Result<Attributes, String> {
+        let name = |column: &Option<Column>| match column.clone()? {
+            Column::Name(name) => Some(name),
+            Column::Number(number) => Some(number.to_string()),
+        };
+        let key = name(&table.key_column).ok_or_else(|| {
+            let item = serde_json::from_slice(first_line).map(|line: Line| names(&line.item));
+            format!(
+                "a DynamoDB export does not name its key: pass the partition key as --key-column \
+                 NAME, and a sort key as --sort-column NAME{}",
+                item.map(|names| format!(". The first item has: {names}")).unwrap_or_default()
+            )
+        })?;
+        let (value, expires) = (name(&table.value_column), name(&table.expires_column));
+        Ok(Attributes { key, sort: table.sort_column.clone(), value, expires })
+    }
+
+    /// Returns a description that must match when an import resumes.
+    pub(super) fn name(&self) -> String {
+        let others =
+            [&self.sort, &self.value, &self.expires].map(|it| it.as_deref().unwrap_or("-"));
+        format!("dynamodb (attributes {}, {})", self.key, others.join(", "))
+    }
+
+    /// Parses one line.
+    pub(super) fn parse(&self, line: &[u8]) -> Result<Record, String> {
+        let Line { item } = serde_json::from_slice(line)
+            .map_err(|error| format!("not an item of a full export in DynamoDB JSON: {error}"))?;
+        let bytes = |name: &String| match item.get(name) {
+            None => Err(format!("the item has no attribute {name}, only: {}", names(&item))),
+            Some(Attribute::S(text) | Attribute::N(text)) => Ok(text.clone().into_bytes()),
+            Some(Attribute::B(text)) => decode(Encoding::Base64, text),
+            Some(other) => json(other).map(String::into_bytes),
+        };
+        let mut key = bytes(&self.key)?;
+        if let Some(sort) = &self.sort {
+            key.push(b'/');
+            key.extend(bytes(sort)?);
+        }
+        let value = match &self.value {
+            Some(name) => bytes(name)?,
+            None => object(&item)?.into_bytes(),
+        };
+        let lifetime = match self.expires.as_ref().and_then(|name| item.get(name)) {
+            Some(Attribute::N(seconds)) => lifetime(seconds)?,
+            // DynamoDB ignores a time of another type too.
+            _ => Lifetime::Forever,
+        };
+        Ok(Record { key: Bytes::from(key), value: Bytes::from(value), lifetime })
+    }
+}
+
+fn names(item: &Item) -> String {
+    item.keys().take(12).map(|name| escape(name.as_bytes())).collect::<Vec<_>>().join(", ")
+}
+
+/// Converts seconds since 1970. Applications write 0 for "never".
+fn lifetime(seconds: &str) -> Result<Lifetime, String> {
+    let seconds: f64 = seconds.parse().map_err(|_| format!("{seconds:?} is not a number"))?;
+    Ok(if seconds > 0.0 { Lifetime::UntilMs((seconds * 1e3) as u64) } else { Lifetime::Forever })
+}
+
+/// Formats a value as plain JSON, with every digit of its numbers.
+fn json(attribute: &Attribute) -> Result<String, String> {
+    let number = |text: &String| match serde_json::from_str::<serde_json::Number>(text) {
+        Ok(_) => Ok(text.clone()),
+        Err(_) => Err(format!("{text:?} is not a number")),
+    };
+    let list = |items: Result<Vec<String>, String>| items.map(|it| format!("[{}]", it.join(",")));
+    match attribute {
+        Attribute::S(text) | Attribute::B(text) => Ok(Value::from(text.as_str()).to_string()),
+        Attribute::N(text) => number(text),
+        Attribute::Bool(value) => Ok(value.to_string()),
+        Attribute::Null(_) => Ok("null".to_owned()),
+        Attribute::M(item) => object(item),
+        Attribute::L(items) => list(items.iter().map(json).collect()),
+        Attribute::Texts(texts) => Ok(Value::from(texts.clone()).to_string()),
+        Attribute::Numbers(texts) => list(texts.iter().map(number).collect()),
+    }
+}
+
+fn object(item: &Item) -> Result<String, String> {
+    let mut members = Vec::new();
+    for (name, attribute) in item {
+        members.push(format!("{}:{}", Value::from(name.as_str()), json(attribute)?));
+    }
+    Ok(format!("{{{}}}", members.join(",")))
+}

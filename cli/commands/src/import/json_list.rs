@@ -1,0 +1,185 @@
+//! Reads the dumps of etcd and Consul, whose records are the objects of a JSON list. It holds one
+//! object at a time, because a dump may be a single line of gigabytes.
+//!
+//! It also reads such objects without their list, as a file of bad records has them.
+
+use std::io::{self, BufRead};
+
+use bytes::Bytes;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+
+use crate::args::{Encoding, RecordFormat};
+use crate::encoding::decode;
+
+use super::json_head::Nesting;
+use super::record::{Lifetime, Parsed, Position, RECORD_BYTES_MAX, Record, too_long};
+use super::table::{BYTE_ORDER_MARK, Layout};
+
+/// Bytes examined after a list. etcd adds only `more` and `count` there.
+const TAIL_BYTES_MAX: usize = 256;
+
+/// An iterator over a dump's records.
+pub(super) struct JsonList<R> {
+    reader: R,
+    format: RecordFormat,
+    position: Position,
+    is_in_list: bool,
+    /// Whether etcd said that it has more keys than the last list.
+    has_more: bool,
+    has_warned: bool,
+}
+
+/// A key in either dump, or etcd's answer if it found none.
+#[derive(Deserialize)]
+struct Pair {
+    key: Option<String>,
+    /// Base64. etcd omits an empty value.
+    value: Option<String>,
+    #[serde(default)]
+    lease: i64,
+    #[serde(default)]
+    flags: u64,
+    header: Option<IgnoredAny>,
+}
+
+impl<R: BufRead> JsonList<R> {
+    /// Creates the iterator. `reader` must be at `position`: the start, or the end of a record.
+    pub(super) fn new(reader: R, layout: Layout, position: Position) -> JsonList<R> {
+        let (format, is_in_list) = (layout.format, layout.is_list && position.offset > 0);
+        JsonList { reader, format, position, is_in_list, has_more: false, has_warned: false }
+    }
+
+    fn next_record(&mut self) -> io::Result<Option<Parsed>> {
+        let is_filler = |byte: u8| {
+            byte.is_ascii_whitespace() || byte == b',' || BYTE_ORDER_MARK.contains(&byte)
+        };
+        loop {
+            match self.read_while(is_filler)? {
+                None if self.is_in_list => return Err(cut_off()),
+                None if self.has_more => {
+                    return Err(invalid("etcd has more keys than it holds: dump without --limit"));
+                }
+                None => return Ok(None),
+                Some(b'[') if !self.is_in_list => {
+                    let mut is_first = true;
+                    self.read_while(|_| std::mem::take(&mut is_first))?;
+                    self.is_in_list = true;
+                }
+                Some(b']') => self.read_tail()?,
+                Some(b'{') => {
+                    if let Some(parsed) = self.read_object()? {
+                        return Ok(Some(parsed));
+                    }
+                }
+                Some(_) => {
+                    let line = self.position.lines + 1;
+                    return Err(invalid(&format!("line {line} is not part of a JSON dump")));
+                }
+            }
+        }
+    }
+
+    /// Reads from the end of a list to the next dump, if several were appended to one file.
+    fn read_tail(&mut self) -> io::Result<()> {
+        let mut tail = String::new();
+        self.read_while(|byte| {
+            if !byte.is_ascii_whitespace() && tail.len() < TAIL_BYTES_MAX {
+                tail.push(char::from(byte));
+            }
+            !matches!(byte, b'{' | b'[')
+        })?;
+        (self.is_in_list, self.has_more) = (false, tail.contains("\"more\":true"));
+        Ok(())
+    }
+
+    /// Reads an object. Returns `None` for the one around etcd's list, and stops before the list.
+    fn read_object(&mut self) -> io::Result<Option<Parsed>> {
+        let (line, start) = (self.position.lines + 1, self.position.offset);
+        let may_hold_list = self.format == RecordFormat::Etcd && !self.is_in_list;
+        let (mut text, mut nesting) = (Vec::new(), Nesting::default());
+        let mut is_complete = false;
+        let next = self.read_while(|byte| {
+            if is_complete || (may_hold_list && byte == b'[' && nesting.is_between_members()) {
+                return false;
+            }
+            nesting.advance(byte);
+            is_complete = nesting.depth == 0;
+            if text.len() <= RECORD_BYTES_MAX {
+                text.push(byte);
+            }
+            true
+        })?;
+        if !is_complete {
+            return next.map(|_| None).ok_or_else(cut_off);
+        }
+        let pair = match text.len() > RECORD_BYTES_MAX {
+            true => Err(too_long()),
+            false => {
+                serde_json::from_slice::<Pair>(&text).map_err(|why| format!("not a key: {why}"))
+            }
+        };
+        if pair.as_ref().is_ok_and(|pair| pair.header.is_some()) {
+            self.has_more = false;
+            return Ok(None);
+        }
+        let warning = pair.as_ref().ok().and_then(Pair::warning).filter(|_| !self.has_warned);
+        self.has_warned |= warning.is_some();
+        let record = pair.and_then(|pair| pair.into_record(self.format));
+        Ok(Some(Parsed { line, start, end: self.position, record, warning }))
+    }
+
+    /// Consumes the bytes that `accept` accepts. Returns the next one, or `None` at the end.
+    fn read_while(&mut self, mut accept: impl FnMut(u8) -> bool) -> io::Result<Option<u8>> {
+        loop {
+            let available = self.reader.fill_buf()?;
+            let used = available.iter().take_while(|byte| accept(**byte)).count();
+            let (accepted, next) = (&available[..used], available.get(used).copied());
+            self.position.advance(accepted);
+            self.position.lines += accepted.iter().filter(|byte| **byte == b'\n').count() as u64;
+            self.reader.consume(used);
+            if next.is_some() || used == 0 {
+                return Ok(next);
+            }
+        }
+    }
+}
+
+impl<R: BufRead> Iterator for JsonList<R> {
+    type Item = io::Result<Parsed>;
+
+    fn next(&mut self) -> Option<io::Result<Parsed>> {
+        self.next_record().transpose()
+    }
+}
+
+impl Pair {
+    fn warning(&self) -> Option<String> {
+        let what = match (self.lease, self.flags) {
+            (0, 0) => return None,
+            (0, _) => "flags are not imported; Consul's locks have them",
+            _ => "keys with a lease are imported without expiry, because the dump lacks its time",
+        };
+        Some(format!("{what}. To leave such keys out, see docs/migrating.md"))
+    }
+
+    fn into_record(self, format: RecordFormat) -> Result<Record, String> {
+        // The decoder's own message would quote the whole value.
+        let base64 = |name: &str, text: &str| {
+            decode(Encoding::Base64, text).map_err(|_| format!("the {name} is not base64"))
+        };
+        let key = self.key.ok_or("the record has no key")?;
+        let key =
+            if format == RecordFormat::Etcd { base64("key", &key)? } else { key.into_bytes() };
+        let value = base64("value", &self.value.unwrap_or_default())?;
+        Ok(Record { key: Bytes::from(key), value: Bytes::from(value), lifetime: Lifetime::Forever })
+    }
+}
+
+fn cut_off() -> io::Error {
+    invalid("it ends in the middle of the dump: dump the keys again")
+}
+
+fn invalid(why: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, why)
+}
