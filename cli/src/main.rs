@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use clap::FromArgMatches;
 use coracle_cli::server;
-use coracle_cli_commands::args::{Cert, Cli, Command, Global, Node, Operation, command, tips};
+use coracle_cli_commands::args::{
+    Cert, Cli, Command, Global, Node, Operation, command, slips, tips,
+};
 use coracle_cli_commands::failure::{Exit, Failure};
 use coracle_cli_commands::output::Output;
 use coracle_cli_commands::{
@@ -26,9 +28,11 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ExitCode {
-    let parsed = command().try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches));
-    let cli = match parsed {
-        Ok(cli) => cli,
+    let (mut parser, words) = (command(), std::env::args_os().collect::<Vec<_>>());
+    let matches = parser.try_get_matches_from_mut(&words);
+    let parsed = matches.and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches)));
+    let (cli, matches) = match parsed {
+        Ok(parsed) => parsed,
         Err(error) => {
             let error = tips::add(error);
             Output::usage(&error);
@@ -37,6 +41,13 @@ fn main() -> ExitCode {
         }
     };
     let output = Output::new(&cli.global);
+    match slips::check(&parser, &matches, &words) {
+        Ok(warning) => warning.iter().for_each(|text| output.note(text)),
+        Err(failure) => {
+            output.failure(&failure);
+            return code(failure.exit);
+        }
+    }
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {

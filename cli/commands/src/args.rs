@@ -21,6 +21,7 @@ mod restore;
 mod doctor;
 mod upgrade;
 pub mod tips;
+pub mod slips;
 
 pub use crate::options::{ColorMode, Format, Global};
 pub use access::{
@@ -137,7 +138,9 @@ pub enum Command {
         coracle import users.ndjson --resume users.state\n  \
         coracle import table.tsv --skip-bad\n  \
         coracle import people.csv --key-column id --value-column name\n  \
-        apt-cache dumpavail | coracle import - --format packages --keyspace packages")]
+        etcdctl get '' --prefix -w json | coracle import -\n  \
+        apt-cache dumpavail | coracle import - --format packages --keyspace packages\n\nTo move from etcd, \
+        Consul, DynamoDB or Redis, see docs/migrating.md")]
     Import(Import),
     /// Export keys to a file, at a consistent version
     #[command(after_help = "Examples:\n  \

@@ -108,14 +108,22 @@ pub struct EnvVars {
     pub config_home: Option<OsString>,
     /// `HOME`.
     pub home: Option<OsString>,
+    /// A variable that would select the cluster, but is empty.
+    pub empty_cluster: Option<&'static str>,
+    /// A variable that would select the credentials, but is empty.
+    pub empty_auth: Option<&'static str>,
 }
 
 impl EnvVars {
-    /// Reads the process environment. Empty variables count as unset.
+    /// Reads the process environment. Empty variables count as unset, but see [`resolve`].
     pub fn read() -> EnvVars {
         let os = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
         let text = |name: &str| os(name).and_then(|value| value.into_string().ok());
+        let is_empty = |name: &&str| std::env::var_os(name).is_some_and(|value| value.is_empty());
+        let auth_names = ["CORACLE_CREDENTIALS", "CORACLE_TOKEN_FILE", "CORACLE_TOKEN"];
         EnvVars {
+            empty_cluster: [ENDPOINTS_VARIABLE, "CORACLE_CONTEXT"].into_iter().find(is_empty),
+            empty_auth: auth_names.into_iter().find(is_empty),
             endpoints: text("CORACLE_ENDPOINTS"),
             context: text("CORACLE_CONTEXT"),
             auth: Auth {
@@ -214,9 +222,25 @@ impl Contexts {
 }
 
 /// Resolves the target cluster and the credentials for it.
+///
+/// An empty variable never gives way to a context. A script that lost its value would otherwise act
+/// on its user's cluster, or with its user's rights.
 pub fn resolve(global: &Global, env: &EnvVars) -> Result<Target, Failure> {
     let target = resolve_cluster(global, env)?;
+    let is_given =
+        global.credentials.is_some() || global.token_file.is_some() || env.auth != Auth::default();
+    if let (Some(variable), Some(context)) = (env.empty_auth, &target.context)
+        && !is_given
+        && target.auth != Auth::default()
+    {
+        return Err(empty_variable(variable, &format!("the credentials of context {context}")));
+    }
     Ok(Target { auth: Auth::select(global, &env.auth, target.auth)?, ..target })
+}
+
+fn empty_variable(variable: &str, instead: &str) -> Failure {
+    Failure::usage(format!("{variable} is set but empty, so nothing was done"))
+        .next(format!("give it a value, or unset it to use {instead}"))
 }
 
 /// Resolves the target cluster. Precedence: flags, environment, current context, localhost.
@@ -245,7 +269,10 @@ fn resolve_cluster(global: &Global, env: &EnvVars) -> Result<Target, Failure> {
     if let Ok(path) = env.path() {
         let contexts = Contexts::parse_optional(fs::read_to_string(&path), &path)?;
         if let Some(name) = &contexts.current {
-            return context_target(name, "current context", &contexts);
+            return match env.empty_cluster {
+                Some(variable) => Err(empty_variable(variable, &format!("the context {name}"))),
+                None => context_target(name, "current context", &contexts),
+            };
         }
     }
     Ok(direct(vec![ENDPOINT_DEFAULT.to_owned()], ORIGIN_DEFAULT))
@@ -405,6 +432,26 @@ mod tests {
 
     fn environment(home: &Path) -> EnvVars {
         EnvVars { home: Some(home.as_os_str().to_owned()), ..EnvVars::default() }
+    }
+
+    #[test]
+    fn an_empty_variable_does_not_give_way_to_a_context() {
+        let dir = tempfile::tempdir().unwrap();
+        let (global, home) = (Global::default(), environment(dir.path()));
+        let no_cluster = EnvVars { empty_cluster: Some("CORACLE_CONTEXT"), ..home.clone() };
+        let no_token = EnvVars { empty_auth: Some("CORACLE_TOKEN"), ..home.clone() };
+        assert!(resolve(&global, &no_cluster).is_ok() && resolve(&global, &no_token).is_ok());
+        let (endpoints, credentials) = (vec!["n1:7400".to_owned()], Some("admin.pem".into()));
+        let entry = ContextEntry { endpoints, credentials, ..ContextEntry::default() };
+        let mut contexts = Contexts::default();
+        contexts.contexts.insert("prod".to_owned(), entry);
+        contexts.set_current("prod");
+        contexts.save(&home.path().unwrap()).unwrap();
+        for env in [&no_cluster, &no_token] {
+            assert!(resolve(&global, env).unwrap_err().what.contains("is set but empty"));
+        }
+        let selected = EnvVars { endpoints: Some("n2:7400".to_owned()), ..no_cluster };
+        assert_eq!(resolve(&global, &selected).unwrap().endpoints, ["n2:7400"]);
     }
 
     #[test]

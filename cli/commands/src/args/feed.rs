@@ -53,7 +53,7 @@ pub struct Watch {
     /// Omit the values
     #[arg(long)]
     pub keys_only: bool,
-    /// Exit after this many changes
+    /// Exit after this many changes; with --after, go on until a printed resolved version covers them
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub limit: Option<u64>,
     /// Keyspace and encoding.

@@ -63,6 +63,8 @@ async fn wrong_keys_and_values_are_refused_and_nothing_changes() {
         let (_, err) = bench.expect(read, 2).await;
         assert!(err.contains("--at"), "there is no version 0: {err}");
     }
+    bench.expect(&["delete-range", "-k", "", "--yes"], 2).await;
+    bench.expect(&["put", "kept", "--ifabsent", "--ttl", "30s"], 2).await;
     bench.expect(&["get", "kept", "--timeout", "0s"], 2).await;
     assert_eq!(bench.expect(&["get", "kept"], 0).await.0, "1");
     bench.stop().await;
