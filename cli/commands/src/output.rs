@@ -9,10 +9,13 @@ mod progress;
 mod table;
 
 use std::io::{self, BufWriter, IsTerminal, Write};
+use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use serde::Serialize;
+use tokio::io::Interest;
+use tokio::net::unix::pipe;
 
 use crate::failure::Failure;
 use crate::options::{ColorMode, Format, Global};
@@ -123,6 +126,20 @@ impl Output {
     /// Flushes standard output.
     pub fn flush(&self) -> Result<(), Failure> {
         checked(self.stdout().flush())
+    }
+
+    /// Waits until standard output is a pipe that has lost its reader. A command that rarely writes
+    /// would otherwise learn that only from its next line.
+    pub async fn closed(&self) -> Failure {
+        // The checked constructor would make the pipe non-blocking for all its writers.
+        let copy = io::stdout().as_fd().try_clone_to_owned();
+        if let Ok(pipe) = copy.and_then(pipe::Sender::from_owned_fd_unchecked)
+            && pipe.ready(Interest::ERROR).await.is_ok()
+        {
+            return Failure::pipe_closed();
+        }
+        // A file cannot be polled, and has no reader to lose.
+        std::future::pending().await
     }
 
     /// Prints one result as a JSON document or as `text`.

@@ -1,6 +1,9 @@
 //! Implements `coracle watch`.
 
+use std::time::Duration;
+
 use coracle_client::{Change, Client, Entry, Error, ErrorKind, Event, Version, WatchStream};
+use coracle_proto::feed::RESOLVED_INTERVAL;
 use futures_util::{FutureExt, StreamExt};
 use serde::Serialize;
 
@@ -9,7 +12,10 @@ use crate::args::{Encoding, Format, Global, Watch};
 use crate::data::{decode, keyspace_name};
 use crate::encoding::{self, Text};
 use crate::failure::Failure;
-use crate::output::Output;
+use crate::output::{Output, timestamp};
+
+/// Silence after which the user is told. Even a quiet watch gets resolved versions.
+const SILENCE_MAX: Duration = RESOLVED_INTERVAL.saturating_add(Duration::from_secs(5));
 
 #[derive(Default, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -57,24 +63,29 @@ pub(super) async fn run(args: Watch, global: &Global, output: &Output) -> Result
         return Err(Failure::usage("a watch never ends, so it cannot be one JSON document")
             .next("use -o jsonl, or add --limit"));
     }
-    let (_client, mut events) = open(&args, global).await?;
-    let mut printer = Printer { args: &args, is_first: true, output };
-    let (mut changes, mut resolved) = (0, None);
-    while args.limit.is_none_or(|limit| changes < limit) {
-        let event = match events.next().now_or_never() {
-            Some(event) => event,
-            None => {
-                output.flush()?;
-                events.next().await
-            }
-        };
-        let event = event.ok_or_else(|| Failure::failed("the watch ended without an error"))?;
-        match event.map_err(|error| failure(&error, resolved))? {
-            Event::Change(change) => {
-                changes += 1;
-                printer.change(&change)?;
-            }
-            Event::Resolved(version) => {
+    let (_client, events) = open(&args, global).await?;
+    tokio::select! {
+        biased;
+        result = print_events(events, &args, output) => result,
+        failure = output.closed() => Err(failure),
+    }
+}
+
+async fn print_events(
+    mut events: WatchStream,
+    args: &Watch,
+    output: &Output,
+) -> Result<(), Failure> {
+    let mut printer = Printer { args, is_first: true, has_explained_expiry: false, output };
+    let must_resolve = args.after.is_some() && output.format() != Format::Table;
+    let mut limit = Limit::new(args.limit, must_resolve);
+    let mut resolved = None;
+    while !limit.is_done {
+        let event = next_event(&mut events, output).await?;
+        match limit.admit(event.map_err(|error| failure(&error, resolved))?) {
+            None => {}
+            Some(Event::Change(change)) => printer.change(&change)?,
+            Some(Event::Resolved(version)) => {
                 if resolved.is_none() && output.format() == Format::Table {
                     output.note(&format!("watching for changes after version {version}"));
                 }
@@ -87,6 +98,64 @@ pub(super) async fn run(args: Watch, global: &Global, output: &Output) -> Result
     match output.format() {
         Format::Json => output.list_end(),
         _ => Ok(()),
+    }
+}
+
+/// Waits for an event, and says so if the watch is stuck rather than quiet.
+async fn next_event(
+    events: &mut WatchStream,
+    output: &Output,
+) -> Result<Result<Event, Error>, Failure> {
+    let mut event = events.next().now_or_never();
+    if event.is_none() {
+        output.flush()?;
+        event = tokio::time::timeout(SILENCE_MAX, events.next()).await.ok();
+    }
+    if event.is_none() {
+        output.note(&format!(
+            "the watch has not advanced for {} s, and keeps trying; coracle doctor shows the cause",
+            SILENCE_MAX.as_secs()
+        ));
+        event = Some(events.next().await);
+        if matches!(event, Some(Some(Ok(_)))) {
+            output.note("the watch advances again, and has missed no change");
+        }
+    }
+    event.flatten().ok_or_else(|| Failure::failed("the watch ended without an error"))
+}
+
+/// The end that `--limit` sets.
+struct Limit {
+    /// Changes still wanted; `None` without a limit.
+    left: Option<u64>,
+    /// Whether the output must end with a version to resume from. The watch then goes on until it
+    /// has printed every change up to `highest`, so that the next run repeats and misses none.
+    must_resolve: bool,
+    /// Highest version of the changes within the limit.
+    highest: Version,
+    is_done: bool,
+}
+
+impl Limit {
+    fn new(changes: Option<u64>, must_resolve: bool) -> Limit {
+        Limit { left: changes, must_resolve, highest: Version(0), is_done: false }
+    }
+
+    /// Returns what to print for an event.
+    fn admit(&mut self, event: Event) -> Option<Event> {
+        match (self.left, &event) {
+            (Some(0), Event::Change(change)) if change.version > self.highest => return None,
+            (Some(0), Event::Resolved(version)) if *version >= self.highest => {
+                self.is_done = true;
+                return Some(Event::Resolved(self.highest));
+            }
+            (Some(left @ 1..), Event::Change(change)) => {
+                (self.left, self.highest) = (Some(left - 1), self.highest.max(change.version));
+                self.is_done = left == 1 && !self.must_resolve;
+            }
+            _ => {}
+        }
+        Some(event)
     }
 }
 
@@ -134,6 +203,7 @@ fn failure(error: &Error, resolved: Option<Version>) -> Failure {
 struct Printer<'a> {
     args: &'a Watch,
     is_first: bool,
+    has_explained_expiry: bool,
     output: &'a Output,
 }
 
@@ -167,9 +237,23 @@ impl Printer<'_> {
         if self.output.format() == Format::Wide {
             cells.push(change.version.to_string().into_bytes());
         }
+        if let Some(ms) = change.entry.as_ref().and_then(|entry| entry.expires_at_ms) {
+            cells.extend(self.expiry_cell(ms));
+        }
         let mut line = cells.join(&b'\t');
         line.push(b'\n');
         self.output.data(&line)
+    }
+
+    /// Returns the cell with an expiry time, except in the plain lines that scripts split.
+    fn expiry_cell(&mut self, expires_at_ms: u64) -> Option<Vec<u8>> {
+        if self.output.format() == Format::Wide || self.output.is_terminal() {
+            return Some(format!("expires {}", timestamp(expires_at_ms)).into_bytes());
+        }
+        if !std::mem::replace(&mut self.has_explained_expiry, true) {
+            self.output.note("a key expires without an event; -o wide and -o jsonl show when");
+        }
+        None
     }
 
     fn resolved(&mut self, version: Version) -> Result<(), Failure> {

@@ -33,6 +33,8 @@ async fn watches_subscriptions_and_queues() {
     live_watch(&bench).await;
     let version = write(&bench, "put 7/state open").await;
     resumed_watch(&bench, &version).await;
+    limited_watches_see_each_change_once(&bench, &version).await;
+    a_quiet_watch_ends_with_its_pipe(&bench).await;
     subscriptions(&bench, &version).await;
     queues(&bench).await;
     bench.stop().await;
@@ -108,7 +110,10 @@ async fn resumed_watch(bench: &Testbed, after: &str) {
         assert_eq!(run(bench, &format!("{watch} {flags}"), 0).await.0, expected);
     }
     let list = json(bench, &format!("{watch} --prefix 7/ --with-before")).await;
-    let last = list["items"].as_array().unwrap().last().unwrap();
+    let [.., resolved] = &list["items"].as_array().unwrap()[..] else { panic!("{list}") };
+    assert!(resolved["type"] == "resolved" && resolved["version"] == deleted, "{list}");
+    let mut items = list["items"].as_array().unwrap().iter();
+    let last = items.rfind(|item| item["type"] != "resolved").unwrap();
     assert!(last["type"] == "delete" && last["version"] == deleted, "{list}");
     assert!(last["value"].is_null() && last["before"]["value"]["utf8"] == "paid", "{list}");
 
@@ -116,6 +121,32 @@ async fn resumed_watch(bench: &Testbed, after: &str) {
     assert!(out.is_empty() && err.contains("--with-snapshot"), "{out}{err}");
     assert!(run(bench, "watch -o json", 2).await.1.contains("-o jsonl"));
     assert!(run(bench, "watch -k nowhere", 1).await.1.contains("keyspace ls"));
+}
+
+async fn limited_watches_see_each_change_once(bench: &Testbed, after: &str) {
+    for line in ["put 9/a 1", "put 9/b 2", "put 9/c 3 --ttl 1h"] {
+        write(bench, line).await;
+    }
+    let mut after = after.to_owned();
+    for key in ["9/a", "9/b", "9/c"] {
+        let line = format!("watch -k orders --prefix 9/ --after {after} --limit 1 -o wide");
+        let (out, _) = run(bench, &line, 0).await;
+        let puts: Vec<&str> = out.lines().filter(|line| line.starts_with("put")).collect();
+        assert!(puts.len() == 1 && puts[0].contains(key), "{out}");
+        assert_eq!(puts[0].contains("\texpires 2"), key == "9/c", "{out}");
+        after = out.lines().last().unwrap().strip_prefix("resolved\t").expect(&out).to_owned();
+    }
+}
+
+async fn a_quiet_watch_ends_with_its_pipe(bench: &Testbed) {
+    let line = "watch -k orders --prefix 9/a --with-snapshot --endpoints";
+    let mut command = coracle(bench.home.path(), &line.split(' ').collect::<Vec<_>>());
+    command.arg(bench.endpoints()).stdout(Stdio::piped());
+    let mut child = tokio::process::Command::from(command).kill_on_drop(true).spawn().unwrap();
+    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+    assert_eq!(lines.next_line().await.unwrap().unwrap(), "put\t9/a\t1");
+    drop(lines);
+    assert!(tokio::time::timeout(DEADLINE, child.wait()).await.unwrap().unwrap().success());
 }
 
 async fn subscriptions(bench: &Testbed, version: &str) {
