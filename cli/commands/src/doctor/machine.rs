@@ -1,6 +1,7 @@
 //! Checks whether this machine can run a node with the given settings. Changes nothing.
 
 mod check;
+mod owner;
 mod disk;
 mod network;
 mod system;

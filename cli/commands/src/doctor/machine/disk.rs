@@ -1,4 +1,5 @@
 //! Checks the file system of the data directory: its free space, and how long a sync takes.
+//! Runs `owner` under the same timeout.
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -7,6 +8,7 @@ use std::time::{Duration, Instant};
 use crate::output::{bytes, latency};
 
 use super::check::{Check, Verdict};
+use super::owner;
 
 /// Number of syncs to measure: enough for a median, and no load for a running node.
 const SYNCS_MAX: usize = 20;
@@ -27,7 +29,8 @@ pub(super) async fn check(data_dir: PathBuf, reserve_bytes: u64) -> Vec<Check> {
     let hangs = format!("{} has not answered for {} s", data_dir.display(), HANG_TIME.as_secs());
     let checks = tokio::task::spawn_blocking(move || {
         let dir = nearest_existing(&data_dir);
-        vec![space(dir, reserve_bytes), sync(dir)]
+        let checks = [space(dir, reserve_bytes), sync(dir)].into_iter();
+        checks.chain(owner::check(&data_dir)).collect::<Vec<_>>()
     });
     match tokio::time::timeout(HANG_TIME, checks).await {
         Ok(Ok(checks)) => checks,
