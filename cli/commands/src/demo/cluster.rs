@@ -196,12 +196,14 @@ impl LocalCluster {
     async fn init(&self) -> Result<(), Failure> {
         let nodes = self.nodes.len() as u32;
         let init = Init { nodes, shards: SHARDS, replicas: 3.min(nodes) };
-        match self.client.admin().init(init).await {
-            // An earlier attempt may have succeeded after its timeout.
-            Err(error) if error.reason() != Some("ALREADY_INITIALIZED") => {
-                Err(self.call_failure("initialize the cluster", &error))
-            }
-            _ => Ok(()),
+        let Err(error) = self.client.admin().init(init).await else { return Ok(()) };
+        let failure = self.call_failure("initialize the cluster", &error);
+        match error.reason() {
+            // An earlier attempt succeeded after its timeout.
+            Some("ALREADY_INITIALIZED") => Ok(()),
+            // A node answered too late. The next attempt continues the same plan.
+            Some("CONFLICT") => Err(Failure { exit: Exit::Unreachable, ..failure }),
+            _ => Err(failure),
         }
     }
 
