@@ -1,24 +1,35 @@
 //! Implements `coracle import`: writes a file's records concurrently, in file order per key, and
-//! can resume. `source` opens the file, `table` detects its format, `record` parses it, and `state`
-//! saves progress.
+//! can resume. `source` opens the file, `table` detects its format, `record` parses it, `pace`
+//! adapts the writes to the cluster, and `state` saves progress. `json_list`, `dynamodb` and
+//! `redis` parse the dumps of other stores.
 //!
 //! The saved position advances only when all earlier records are acknowledged, so a resumed import
 //! misses nothing. It may write some records again, which is harmless.
 
 mod options;
+mod json_head;
+mod redis_row;
 pub mod table;
 pub mod record;
+mod json_list;
+mod dynamodb;
+mod redis;
 mod bad;
 mod source;
+mod pace;
+mod repeats;
+#[cfg(test)]
+mod dump_tests;
 
 use std::collections::HashSet;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use coracle_client::{ErrorKind, Keyspace, Outcome};
+use coracle_client::{Error, ErrorKind, Keyspace, Outcome};
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesOrdered;
@@ -33,20 +44,28 @@ use crate::output::{Output, count, count_of};
 use crate::state;
 
 pub use options::{ImportOptions, OnBad};
+pub use repeats::Repeats;
 
 use bad::BadRecords;
-use record::{Lifetime, Parsed, Position, Record, Records};
-use source::{Reader, Source, open_source, skip_imported};
+use dynamodb::Attributes;
+use pace::Pace;
+use record::{Lifetime, Parsed, Position, Record};
+use repeats::SeenKeys;
+use source::{Input, Source, open_source, records, skip_imported};
 use table::Layout;
 
 /// Interval between state saves. Bounds the work that a resumed import repeats.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time limit for retrying a record. Long enough for a failover or a rolling restart.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time without any acknowledgement after which an import fails. Long enough for a failover or a
+/// rolling restart.
+const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Backoff after the client's own retries have failed.
 const BACKOFF: Duration = Duration::from_millis(250);
+
+/// Longest backoff, whatever a node asks for. The record holds up the import meanwhile.
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 /// Maximum bytes in flight. Reduces concurrency for large values.
 const BYTES_IN_FLIGHT_MAX: usize = 16 << 20;
@@ -87,6 +106,9 @@ pub struct ImportState {
     /// Records written by earlier runs.
     #[serde(skip)]
     pub earlier: u64,
+    /// The repeated keys of this run.
+    #[serde(skip)]
+    pub repeats: Repeats,
 }
 
 #[derive(Serialize)]
@@ -94,6 +116,7 @@ struct Summary {
     records: u64,
     skipped: u64,
     expired: u64,
+    repeated: u64,
     #[serde(rename = "badFile", skip_serializing_if = "Option::is_none")]
     bad_file: Option<PathBuf>,
     seconds: f64,
@@ -120,28 +143,51 @@ pub async fn run(import: Import, global: &Global, output: &Output) -> Result<(),
         on_bad: if import.skip_bad { OnBad::Keep(import.bad_file) } else { OnBad::Stop },
         limit: import.limit,
         concurrency: import.concurrency.into(),
+        patience: PATIENCE.max(global.timeout.unwrap_or_default()),
     };
     let started = Instant::now();
     let state = import_all(&options, &keyspace, output).await?;
     let seconds = started.elapsed().as_secs_f64();
-    let ImportState { records, skipped, expired, earlier, bad_file, .. } = state;
-    let view = Summary { records, skipped, expired, bad_file, seconds };
-    output.item("Import", &view, || {
-        let mut text = format!("{} in keyspace {}", count_of(records, "record"), keyspace.name());
-        for (number, what) in [
-            (earlier, format!("{} of them by earlier runs", count(earlier))),
-            (skipped, format!("{} skipped", count_of(skipped, "bad record"))),
-            (expired, format!("{} skipped", count_of(expired, "expired record"))),
-        ] {
-            if number > 0 {
-                text.push_str(&format!(", {what}"));
-            }
+    let ImportState { records, skipped, expired, repeats, .. } = state;
+    let (repeated, bad_file) = (repeats.records, state.bad_file.clone());
+    let view = Summary { records, skipped, expired, repeated, bad_file, seconds };
+    output.item("Import", &view, || describe(&state, keyspace.name()))?;
+    verdict(&state)
+}
+
+/// Formats the result of an import.
+fn describe(state: &ImportState, keyspace: &str) -> String {
+    let ImportState { records, skipped, expired, earlier, repeats, .. } = *state;
+    let repeated = format!(
+        "{}{} of them with a repeated key (first on line {})",
+        if repeats.is_partial { "at least " } else { "" },
+        count(repeats.records),
+        repeats.first_line
+    );
+    let mut text = format!("{} in keyspace {keyspace}", count_of(records, "record"));
+    for (number, what) in [
+        (earlier, format!("{} of them by earlier runs", count(earlier))),
+        (repeats.records, repeated),
+        (skipped, format!("{} skipped", count_of(skipped, "bad record"))),
+        (expired, format!("{} skipped", count_of(expired, "expired record"))),
+    ] {
+        if number > 0 {
+            text.push_str(&format!(", {what}"));
         }
-        if let Some(path) = &view.bad_file {
-            text.push_str(&format!("; bad records saved to {}", path.display()));
-        }
-        text
-    })
+    }
+    if let Some(path) = &state.bad_file {
+        text.push_str(&format!("; bad records saved to {}", path.display()));
+    }
+    text
+}
+
+/// Fails an import that found only bad records, which means that it misread the file.
+fn verdict(state: &ImportState) -> Result<(), Failure> {
+    if state.skipped == 0 || state.records + state.expired > 0 {
+        return Ok(());
+    }
+    Err(Failure::failed(format!("every record of {} is bad", state.file))
+        .next("check --format and the columns; coracle import --help lists the formats"))
 }
 
 /// Writes all records after the saved position. Returns when all are acknowledged.
@@ -151,22 +197,23 @@ pub async fn import_all(
     output: &Output,
 ) -> Result<ImportState, Failure> {
     let owned = options.clone();
-    let Source { reader, layout, title_warning: title, spool } =
+    let Source { reader, layout, attributes, warning, spool } =
         run_blocking(move || open_source(&owned)).await??;
-    if let Some(title) = title {
-        output.note(&format!("{}: {title}", options.file.display()));
+    if let Some(warning) = warning {
+        output.note(&format!("{}: {warning}", options.file.display()));
     }
-    let (stored, fresh) = load_state(options, layout, keyspace.name())?;
+    let format = attributes.as_ref().map_or_else(|| layout.name(), Attributes::name);
+    let (stored, fresh) = load_state(options, format, keyspace.name())?;
     let (file, position) = (options.file.clone(), stored.position);
     let (reader, is_unchanged) =
-        run_blocking(move || skip_imported(reader, &file, position)).await??;
+        run_blocking(move || skip_imported(reader, &file, position, layout.format)).await??;
     let initial = if is_unchanged { stored } else { fresh };
     if !is_unchanged {
         let file = options.file.display();
         output.note(&format!("{file} changed since the last import: starting over"));
     }
     let bad = open_bad_records(options, &initial, layout, spool)?;
-    let input = read_ahead(Records::new(reader, layout, initial.position))?;
+    let input = read_ahead(records(reader, layout, attributes, initial.position))?;
     let mut run = ImportRun {
         options,
         keyspace,
@@ -175,6 +222,8 @@ pub async fn import_all(
         bad,
         failed: false,
         in_flight: InFlight::default(),
+        pace: Arc::new(Pace::new(options.concurrency, options.patience)),
+        seen: SeenKeys::default(),
         saved_at: Instant::now(),
         started: Instant::now(),
         progress: output.progress(),
@@ -211,13 +260,13 @@ fn open_bad_records(
 /// Returns the saved state, validated against the current options, and an initial state.
 fn load_state(
     options: &ImportOptions,
-    layout: Layout,
+    format: String,
     keyspace: &str,
 ) -> Result<(ImportState, ImportState), Failure> {
     let fresh = ImportState {
         file: options.file.display().to_string(),
         keyspace: keyspace.to_owned(),
-        format: layout.name(),
+        format,
         origin: options.origin.clone(),
         ..ImportState::default()
     };
@@ -262,7 +311,7 @@ async fn run_blocking<T: Send + 'static>(
 }
 
 /// Parses records on a separate thread, ahead of the writes.
-fn read_ahead(records: Records<Reader>) -> Result<mpsc::Receiver<io::Result<Parsed>>, Failure> {
+fn read_ahead(records: Input) -> Result<mpsc::Receiver<io::Result<Parsed>>, Failure> {
     let (tx, rx) = mpsc::channel(READ_AHEAD);
     spawn_detached(move || {
         for parsed in records {
@@ -313,6 +362,8 @@ struct ImportRun<'a> {
     /// Whether a write failed. The next run writes all later records again.
     failed: bool,
     in_flight: InFlight,
+    pace: Arc<Pace>,
+    seen: SeenKeys,
     saved_at: Instant,
     started: Instant,
     progress: crate::output::Progress,
@@ -387,10 +438,10 @@ impl ImportRun<'_> {
         self.in_flight.keys.insert(record.key.clone());
         let bytes = record.key.len() + record.value.len();
         self.in_flight.bytes += bytes;
-        let keyspace = self.keyspace.clone();
+        let (keyspace, pace) = (self.keyspace.clone(), self.pace.clone());
         self.in_flight.writes.push_back(Box::pin(async move {
             let key = Some(record.key.clone());
-            let result = put(&keyspace, record, line).await;
+            let result = put(&keyspace, &pace, record, line).await;
             Completed { key, bytes, line, start, end, result }
         }));
         Ok(1)
@@ -422,7 +473,11 @@ impl ImportRun<'_> {
             Ok(status) => status,
         };
         match status {
-            RecordStatus::Stored => self.state.records += 1,
+            RecordStatus::Stored => {
+                self.state.records += 1;
+                let key = completed.key.unwrap_or_default();
+                self.seen.add(&key, completed.line, &mut self.state.repeats);
+            }
             RecordStatus::Expired => self.state.expired += 1,
             RecordStatus::Bad => {
                 self.state.skipped += 1;
@@ -438,7 +493,8 @@ impl ImportRun<'_> {
         }
         let (state, started) = (&self.state, self.started);
         self.progress.update(|| {
-            let rate = state.records as f64 / started.elapsed().as_secs_f64().max(0.001);
+            let rate =
+                (state.records - state.earlier) as f64 / started.elapsed().as_secs_f64().max(0.001);
             format!("{}, {} per second", count_of(state.records, "record"), count(rate as u64))
         });
         if self.saved_at.elapsed() >= SAVE_INTERVAL {
@@ -479,12 +535,19 @@ impl ImportRun<'_> {
 }
 
 /// Writes one record. Retrying after an unknown outcome is safe because the value is the same.
-async fn put(keyspace: &Keyspace, record: Record, line: u64) -> Result<RecordStatus, Failure> {
-    let deadline = Instant::now() + RETRY_TIMEOUT;
-    loop {
+async fn put(
+    keyspace: &Keyspace,
+    pace: &Pace,
+    record: Record,
+    line: u64,
+) -> Result<RecordStatus, Failure> {
+    let failed = |error: &Error| Failure::call(format!("write the record on line {line}"), error);
+    let (since, mut last_error) = (tokio::time::Instant::now(), None);
+    while let Some(turn) = pace.turn().await {
         let now_ms = now_ms(keyspace);
         let ttl = match record.lifetime {
             Lifetime::Forever => None,
+            Lifetime::Over => return Ok(RecordStatus::Expired),
             Lifetime::For(ttl) => Some(ttl),
             // The record expired after the export, so it must not reappear.
             Lifetime::UntilMs(ms) if ms <= now_ms => return Ok(RecordStatus::Expired),
@@ -495,17 +558,25 @@ async fn put(keyspace: &Keyspace, record: Record, line: u64) -> Result<RecordSta
             call = call.ttl(ttl);
         }
         let Err(error) = call.await else {
+            turn.acknowledged();
             return Ok(RecordStatus::Stored);
         };
         let is_transient = matches!(
             error.kind(),
-            ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::TimedOut
+            ErrorKind::Unavailable
+                | ErrorKind::Overloaded
+                | ErrorKind::TimedOut
+                | ErrorKind::RateLimited
         ) || error.outcome() == Outcome::Unknown;
-        if !is_transient || Instant::now() >= deadline {
-            return Err(Failure::call(format!("write the record on line {line}"), &error));
+        if !is_transient {
+            return Err(failed(&error));
         }
-        tokio::time::sleep(error.retry_after().unwrap_or(BACKOFF)).await;
+        turn.failed(since);
+        tokio::time::sleep(error.retry_after().unwrap_or(BACKOFF).min(BACKOFF_MAX)).await;
+        last_error = Some(error);
     }
+    let untried = || Failure::new(Exit::Unreachable, "the cluster acknowledges no writes");
+    Err(last_error.as_ref().map_or_else(untried, failed))
 }
 
 /// Returns the server time, which determines expiry. The local clock may be wrong.
@@ -518,10 +589,10 @@ fn now_ms(keyspace: &Keyspace) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use coracle_client::testing::FakeCluster;
+    use coracle_client::testing::{FakeCluster, Refusal};
 
     use super::*;
-    use crate::args::{RecordFormat, Table};
+    use crate::args::Table;
 
     fn options(file: &str, resume: &Path) -> ImportOptions {
         ImportOptions {
@@ -533,6 +604,7 @@ mod tests {
             on_bad: OnBad::Stop,
             limit: None,
             concurrency: 1,
+            patience: PATIENCE,
         }
     }
 
@@ -546,7 +618,8 @@ mod tests {
         let write = async |expires_at_ms| {
             let (key, value) = (Bytes::from_static(b"a"), Bytes::from_static(b"1"));
             let lifetime = Lifetime::UntilMs(expires_at_ms);
-            put(&keyspace, Record { key, value, lifetime }, 1).await.expect("a put")
+            let pace = Pace::new(1, PATIENCE);
+            put(&keyspace, &pace, Record { key, value, lifetime }, 1).await.expect("a put")
         };
         assert_eq!(write(now_ms - 1).await, RecordStatus::Expired);
         assert_eq!(write(now_ms + 60_000).await, RecordStatus::Stored);
@@ -555,12 +628,29 @@ mod tests {
         assert!(expires_at_ms.abs_diff(now_ms + 60_000) < 10_000, "{expires_at_ms}, {now_ms}");
     }
 
+    #[tokio::test]
+    async fn a_record_outlasts_refusals_while_there_is_patience() {
+        let cluster = FakeCluster::start();
+        let keyspace = cluster.client().await.keyspace("default");
+        let write = async |patience| {
+            let (key, value) = (Bytes::from_static(b"a"), Bytes::from_static(b"1"));
+            let record = Record { key, value, lifetime: Lifetime::Forever };
+            put(&keyspace, &Pace::new(1, patience), record, 1).await
+        };
+        // The client itself does not wait beyond its timeout.
+        let refusal = Refusal::rate_limited(Duration::from_secs(3_600));
+        cluster.refuse(1, refusal.clone());
+        assert_eq!(write(PATIENCE).await, Ok(RecordStatus::Stored));
+        cluster.refuse(1, refusal);
+        assert_eq!(write(Duration::ZERO).await.unwrap_err().exit, Exit::Overloaded);
+    }
+
     #[test]
     fn a_state_of_another_import_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
         let load_state = |file: &str, keyspace: &str| {
-            load_state(&options(file, &path), RecordFormat::Tsv.into(), keyspace)
+            load_state(&options(file, &path), "tsv".to_owned(), keyspace)
         };
         let (initial, _) = load_state("a.tsv", "default").unwrap();
         assert_eq!(initial.position, Position::default());

@@ -9,10 +9,13 @@ mod progress;
 mod table;
 
 use std::io::{self, BufWriter, IsTerminal, Write};
+use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use serde::Serialize;
+use tokio::io::Interest;
+use tokio::net::unix::pipe;
 
 use crate::failure::Failure;
 use crate::options::{ColorMode, Format, Global};
@@ -125,6 +128,20 @@ impl Output {
         checked(self.stdout().flush())
     }
 
+    /// Waits until standard output is a pipe that has lost its reader. A command that rarely writes
+    /// would otherwise learn that only from its next line.
+    pub async fn closed(&self) -> Failure {
+        // The checked constructor would make the pipe non-blocking for all its writers.
+        let copy = io::stdout().as_fd().try_clone_to_owned();
+        if let Ok(pipe) = copy.and_then(pipe::Sender::from_owned_fd_unchecked)
+            && pipe.ready(Interest::ERROR).await.is_ok()
+        {
+            return Failure::pipe_closed();
+        }
+        // A file cannot be polled, and has no reader to lose.
+        std::future::pending().await
+    }
+
     /// Prints one result as a JSON document or as `text`.
     pub fn item<T: Serialize>(
         &self,
@@ -185,17 +202,21 @@ impl Output {
 
     /// Prints a command's error to standard error.
     pub fn failure(&self, failure: &Failure) {
-        if failure.what.is_empty() {
-            return;
+        if !failure.what.is_empty() {
+            self.note(&self.failure_text(failure));
         }
-        let head = self.paint("coracle:", "1;31");
-        self.note(&format!("{head} {}", failure.what));
+    }
+
+    /// Formats a command's error, without a final line end.
+    pub fn failure_text(&self, failure: &Failure) -> String {
+        let mut text = format!("{} {}", self.paint("coracle:", "1;31"), failure.what);
         if let Some(details) = failure.details.as_ref().filter(|_| self.verbose) {
-            self.note(&format!("  details: {details}"));
+            text.push_str(&format!("\n  details: {details}"));
         }
         if let Some(next) = &failure.next {
-            self.note(&format!("  next: {next}"));
+            text.push_str(&format!("\n  next: {next}"));
         }
+        text
     }
 
     /// Prints clap's usage error or help text.
