@@ -355,7 +355,9 @@ impl NodeContext {
         // The cluster id is checked first: another cluster's client must move on, not fail.
         let routes = self.guarded(routes);
         let routes = cluster_check::require_cluster(routes, &member.identity.cluster_id);
-        listener.set_routes(response_bytes::counted(routes, member.router.admission()));
+        let (admission, exec) = (member.router.admission(), &*self.parts.exec);
+        let budget_bytes = self.parts.config.limits.request_bytes_in_flight;
+        listener.set_routes(response_bytes::counted(routes, admission, budget_bytes, exec));
         self.member.send_replace(Some(member));
     }
 

@@ -1,44 +1,190 @@
-//! Accounts for response bytes that are encoded but not yet sent, which a slow client leaves in its
-//! connection's buffer. They need no separate limit: a stream holds at most two messages plus
-//! HTTP/2's buffers, and streams are limited.
+//! Hands responses to their connections piece by piece, and counts what is not yet sent.
+//!
+//! What HTTP/2 has taken stays in memory until the client reads or disconnects, and an error would
+//! only queue behind it. So a connection gets small pieces, and the rest waits in the `backlog`,
+//! which can drop it. The reader then finds an error after the pieces that it already has.
 
+mod backlog;
+
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
-use axum::body::Body;
-use axum::http::Response;
+use axum::body::{Body, HttpBody};
+use axum::http::{HeaderMap, Response, Uri};
 use axum::middleware::map_response;
+use backlog::{Backlog, Charge, PIECE_BYTES, Taken, Ticket};
 use bytes::Bytes;
-use coracle_server_request::admission::{Admission, Reservation};
+use coracle_proto::reason::{Fault, Reason};
+use coracle_server_request::admission::Admission;
+use coracle_storage_env::Exec;
+use futures_util::stream;
 use http_body_util::BodyExt;
+use tokio::sync::oneshot;
 use tonic::service::Routes;
 
-/// Wraps `routes` so that responses count against the byte budget until they are written to the
-/// socket or their stream ends.
-pub fn counted(routes: Routes, admission: &Arc<Admission>) -> Routes {
-    let admission = admission.clone();
-    let count = move |response: Response<Body>| {
-        let admission = admission.clone();
-        async move {
-            response.map(|body| {
-                let reserve = move |data: Bytes| {
-                    let reservation = admission.force_reserve(data.len() as u64);
-                    Bytes::from_owner(ReservedChunk { data, _reservation: reservation })
-                };
-                Body::new(body.map_frame(move |frame| frame.map_data(&reserve)))
-            })
-        }
+/// Divisor for the backlog's share of the byte budget. Requests keep the rest, whatever readers do.
+const SHARE_DIVISOR: u64 = 2;
+/// How long the reader of a watch may take nothing while the backlog is full. Other watches wait
+/// for it, and it resumes without loss.
+const WATCH_PATIENCE: Duration = Duration::from_secs(1);
+/// The same for other calls. Longer, so that stalled watches go first.
+const CALL_PATIENCE: Duration = Duration::from_secs(5);
+/// Pieces of a stream that count as its fixed cost, like its other buffers. Flow control leaves this
+/// many in the connection, and nothing could free them.
+const UNCOUNTED_PIECES: usize = 2;
+
+/// Wraps `routes` so that responses count against the byte budget, `budget_bytes`, until they are
+/// sent, and so that readers who stop cannot use it up. Spawns a task that ends at shutdown.
+pub fn counted(
+    routes: Routes,
+    admission: &Arc<Admission>,
+    budget_bytes: u64,
+    exec: &dyn Exec,
+) -> Routes {
+    let backlog = Backlog::new(admission.clone(), budget_bytes / SHARE_DIVISOR);
+    exec.spawn("response backlog", Box::pin(backlog.clone().run()));
+    let wrap = move |uri: Uri, response: Response<Body>| {
+        let (backlog, call) = (backlog.clone(), Call::of(uri.path()));
+        async move { response.map(|body| in_pieces(body, call, backlog)) }
     };
-    Routes::from(routes.into_axum_router().layer(map_response(count)))
+    Routes::from(routes.into_axum_router().layer(map_response(wrap)))
 }
 
-/// A response chunk with its reservation. The connection drops it after writing it.
-struct ReservedChunk {
+/// The kind of call that a response answers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Call {
+    /// A watch. No admission precedes its responses, so it waits for room in the backlog.
+    Watch,
+    /// Any other read of keys.
+    Read,
+    /// A call that may have changed something.
+    Other,
+}
+
+impl Call {
+    fn of(path: &str) -> Call {
+        match path.strip_prefix("/coracle.v1.") {
+            Some("FeedService/Watch") => Call::Watch,
+            Some("KvService/Scan" | "KvService/Get" | "KvService/BatchGet") => Call::Read,
+            _ => Call::Other,
+        }
+    }
+
+    fn patience(self) -> Duration {
+        if self == Call::Watch { WATCH_PATIENCE } else { CALL_PATIENCE }
+    }
+
+    /// Returns the trailers that follow a dropped response.
+    fn dropped(self) -> HeaderMap {
+        let (reason, remedy) = match self {
+            Call::Watch => (Reason::Overloaded, "resume the watch from its last resolved version"),
+            Call::Read => (Reason::Overloaded, "ask again, or resume a scan with its last token"),
+            Call::Other => (Reason::OutcomeUnknown, "retry with the same request ids"),
+        };
+        let message = format!("the node dropped a response that was not read in time: {remedy}");
+        let (status, mut trailers) = (Fault::new(reason, message).to_status(), HeaderMap::new());
+        status.add_header(&mut trailers).expect("a fault's status makes valid headers");
+        trailers
+    }
+}
+
+fn in_pieces(body: Body, call: Call, backlog: Arc<Backlog>) -> Body {
+    // Its status is in the headers, which must end the stream.
+    if body.is_end_stream() {
+        return body;
+    }
+    let (sender, trailers) = oneshot::channel();
+    let (state, handed) = (State::Building(body), Arc::default());
+    let mut response = Outflow { backlog, call, state, handed, trailers: Some(sender) };
+    let pieces = Body::from_stream(stream::poll_fn(move |context| response.poll_piece(context)));
+    Body::new(pieces.with_trailers(async move { trailers.await.ok().map(Ok) }))
+}
+
+/// A response on its way to the connection.
+struct Outflow {
+    backlog: Arc<Backlog>,
+    call: Call,
+    state: State,
+    /// Cloned into each piece, so that it counts those that the connection has.
+    handed: Arc<()>,
+    trailers: Option<oneshot::Sender<HeaderMap>>,
+}
+
+enum State {
+    /// The service builds the next chunk.
+    Building(Body),
+    Parked(Ticket),
+    Ended,
+}
+
+impl Outflow {
+    fn poll_piece(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Bytes, axum::Error>>> {
+        loop {
+            let body = match &mut self.state {
+                State::Building(body) => body,
+                State::Parked(ticket) => {
+                    match ticket.take() {
+                        Taken::Piece(data) => return Poll::Ready(Some(Ok(self.hand(data)))),
+                        Taken::Body(body) => self.state = State::Building(body),
+                        Taken::Dropped => self.end(Some(self.call.dropped())),
+                    }
+                    continue;
+                }
+                State::Ended => return Poll::Ready(None),
+            };
+            if self.call == Call::Watch {
+                ready!(self.backlog.poll_room(context));
+            }
+            let Some(frame) = ready!(Pin::new(&mut *body).poll_frame(context)).transpose()? else {
+                self.end(None);
+                continue;
+            };
+            match frame.into_data() {
+                // A watch is parked even so: it has a buffer as large as its largest response.
+                Ok(data) if data.len() <= PIECE_BYTES && self.call != Call::Watch => {
+                    return Poll::Ready(Some(Ok(self.hand(data))));
+                }
+                Ok(data) => {
+                    let (body, patience) = (std::mem::take(body), self.call.patience());
+                    self.state = State::Parked(self.backlog.park(data, body, patience));
+                }
+                Err(frame) => self.end(frame.into_trailers().ok()),
+            }
+        }
+    }
+
+    fn hand(&self, data: Bytes) -> Bytes {
+        let is_counted = Arc::strong_count(&self.handed) > UNCOUNTED_PIECES;
+        let _charge = is_counted.then(|| self.backlog.charge(data.len()));
+        Bytes::from_owner(Piece { data, _handed: self.handed.clone(), _charge })
+    }
+
+    fn end(&mut self, trailers: Option<HeaderMap>) {
+        self.state = State::Ended;
+        if let Some((sender, trailers)) = self.trailers.take().zip(trailers) {
+            // The receiver is part of the body that polls this.
+            let _ = sender.send(trailers);
+        }
+    }
+}
+
+/// A piece of a response. The connection drops it after writing it.
+struct Piece {
     data: Bytes,
-    _reservation: Reservation,
+    _handed: Arc<()>,
+    _charge: Option<Charge>,
 }
 
-impl AsRef<[u8]> for ReservedChunk {
+impl AsRef<[u8]> for Piece {
     fn as_ref(&self) -> &[u8] {
         &self.data
     }
 }
+
+#[cfg(test)]
+mod tests;

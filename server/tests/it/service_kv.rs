@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_proto::cluster::HEADER;
+use coracle_proto::feed::UNREAD_MAX;
 use coracle_proto::limits::{MESSAGE_BYTES_MAX, SCAN_PAGE_BYTES};
 use coracle_proto::reason::{Fault, Outcome, Reason};
 use coracle_proto::shard_map::{NodeId, ShardId};
@@ -82,7 +83,7 @@ pub(crate) async fn serve(nodes: &Nodes) -> (Channel, Health) {
     let exec = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 1));
     let access =
         Access::open(AccessParts::plain(Arc::new(FaultyFs::new(1)), exec.clone(), "/".into()));
-    let kv = KvServiceServer::new(Kv::new(router.clone(), exec))
+    let kv = KvServiceServer::new(Kv::new(router.clone(), exec.clone()))
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let facts = ClusterApi::new(router, Arc::new(FailingKeyspaces));
@@ -94,7 +95,7 @@ pub(crate) async fn serve(nodes: &Nodes) -> (Channel, Health) {
         .add_service(reflection)
         .add_service(older);
     let routes = cluster_check::require_cluster(authenticated(routes, &access), "test");
-    let routes = response_bytes::counted(routes, nodes.one.router.admission());
+    let routes = response_bytes::counted(routes, nodes.one.router.admission(), 64 << 20, &*exec);
     let server = Server::builder().add_routes(routes);
     tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
     let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
@@ -297,7 +298,7 @@ async fn health_reflects_the_node_condition() {
 }
 
 #[tokio::test]
-async fn scan_whose_reader_stops_holds_two_pages_that_are_counted_until_they_are_sent() {
+async fn scan_whose_reader_stops_holds_one_page_that_is_counted_until_it_is_sent_or_dropped() {
     let nodes = Nodes::start().await;
     let (channel, _) = serve(&nodes).await;
     let mut kv = KvServiceClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
@@ -309,8 +310,8 @@ async fn scan_whose_reader_stops_holds_two_pages_that_are_counted_until_they_are
     let admission = nodes.one.router.admission().clone();
     let mut pages = kv.scan(v1::ScanRequest::default()).await.unwrap().into_inner();
     let mut found = vec![pages.message().await.unwrap().unwrap()];
-    // Only the pages in the connection's buffer remain, and no request is in flight.
-    let most = 2 * (SCAN_PAGE_BYTES as u64 + (64 << 10));
+    // Only the page that waits for the connection remains, and no request is in flight.
+    let most = SCAN_PAGE_BYTES as u64 + (128 << 10);
     until(|| admission.in_flight().0 == 0).await;
     advance_time(2 * RELEASE_AFTER).await;
     // Wait for a stable value: the read-ahead, of about the same size, must be released.
@@ -322,13 +323,32 @@ async fn scan_whose_reader_stops_holds_two_pages_that_are_counted_until_they_are
         looks >= 100
     })
     .await;
-    assert!(held > SCAN_PAGE_BYTES as u64, "{held} bytes in the connection's buffer");
+    assert!(held > SCAN_PAGE_BYTES as u64 / 2, "{held} bytes wait for the connection");
     while let Some(page) = pages.message().await.unwrap() {
         found.push(page);
     }
     let found: Vec<_> = found.iter().flat_map(|page| &page.entries).collect();
     assert!(found.iter().map(|found| &found.key).eq(keys.iter().map(|key| key.as_bytes())));
     until(|| admission.in_flight() == (0, 0) && admission.scans_open() == 0).await;
+    // A reader that stays connected loses its page at the timeout.
+    let mut pages = kv.scan(v1::ScanRequest::default()).await.unwrap().into_inner();
+    until(|| admission.in_flight().0 == 0 && admission.in_flight().1 > u64::from(WINDOW)).await;
+    // The connection may take another piece after the first jump.
+    for _ in 0..10 {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        if admission.in_flight() == (0, 0) && admission.scans_open() == 0 {
+            break;
+        }
+        advance_time(UNREAD_MAX).await;
+    }
+    until(|| admission.in_flight() == (0, 0) && admission.scans_open() == 0).await;
+    let status = loop {
+        match pages.message().await {
+            Ok(page) => assert!(page.is_some(), "the scan ended without an error"),
+            Err(status) => break status,
+        }
+    };
+    assert_eq!(Fault::from_status(&status).reason, Reason::Overloaded, "{status}");
     // A client that disconnects releases everything.
     let mut pages = kv.scan(v1::ScanRequest::default()).await.unwrap().into_inner();
     pages.message().await.unwrap().unwrap();
